@@ -1,17 +1,29 @@
 //! Connects to a node over gRPC, and converts its failures into messages and exit codes.
 
+mod credentials;
+
+use std::io;
+use std::os::fd::AsRawFd as _;
+use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::Duration;
 
 use anyhow::anyhow;
+use holdfast_client::client::{BearerAuth, codes};
 use holdfast_client::proto::v1::admin_client::AdminClient;
 use holdfast_client::proto::v1::reservations_client::ReservationsClient;
+use holdfast_client::tls::GrpcConnector;
+use hyper_util::rt::TokioIo;
+use tokio::net::UnixStream;
+use tonic::service::interceptor::InterceptedService;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Response, Status};
 use tonic_types::StatusExt as _;
 
 use crate::cli::exit::{CommandError, Exit};
 use crate::limits;
+
+pub(crate) use self::credentials::{AccessArgs, Credentials, connect_error};
 
 /// Time limit for a connection. A node on the same continent needs less than a tenth of it.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -21,8 +33,12 @@ pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 /// the maximum number of policies.
 const MAX_ADMIN_RESPONSE_BYTES: usize =
     limits::MAX_POLICY_REVISIONS * limits::MAX_POLICIES * (limits::MAX_POLICY_NAME_BYTES + 8);
+/// Maximum bytes of the path in the address of a Unix socket.
+const MAX_SOCKET_PATH_BYTES: usize = 107;
+/// The forms of an address, for messages.
+const ADDRESS_FORMS: &str = "http://HOST:PORT, https://HOST:PORT or unix:PATH";
 
-/// The address of a node, as `http://HOST:PORT`.
+/// The address of a node, in one of the [`ADDRESS_FORMS`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Address(String);
 
@@ -30,14 +46,18 @@ impl FromStr for Address {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
+        // `unix:7400` is a host with a port.
+        if let Some(path) = text.strip_prefix("unix:").filter(|path| !path.is_empty() && path.parse::<u16>().is_err()) {
+            return Ok(Self(format!("unix:{}", path.strip_prefix("//").unwrap_or(path))));
+        }
         let url = match text.split_once("://") {
-            Some(("http", _)) => text.trim_end_matches('/').to_owned(),
-            Some((scheme, _)) => return Err(format!("{scheme}:// is not supported: write http://HOST:PORT")),
+            Some(("http" | "https", _)) => text.trim_end_matches('/').to_owned(),
+            Some((scheme, _)) => return Err(format!("{scheme}:// is not supported: write {ADDRESS_FORMS}")),
             None => format!("http://{}", text.trim_end_matches('/')),
         };
         match url.parse::<http::Uri>() {
             Ok(uri) if uri.port().is_some() && matches!(uri.path(), "" | "/") => Ok(Self(url)),
-            Ok(_) | Err(_) => Err(format!("{text:?} is not the address of a node: write http://HOST:PORT")),
+            Ok(_) | Err(_) => Err(format!("{text:?} is not the address of a node: write {ADDRESS_FORMS}")),
         }
     }
 }
@@ -51,6 +71,15 @@ impl std::fmt::Display for Address {
 impl Address {
     /// The address that is used if none is given.
     pub(crate) const DEFAULT: &'static str = "http://127.0.0.1:7400";
+
+    /// The path, if this is the address of a Unix socket.
+    pub(crate) fn socket_path(&self) -> Option<&Path> {
+        self.0.strip_prefix("unix:").map(Path::new)
+    }
+
+    fn is_https(&self) -> bool {
+        self.0.starts_with("https://")
+    }
 
     /// The error for a call that the node refused or that failed.
     fn call_error(&self, status: &Status) -> CommandError {
@@ -68,7 +97,11 @@ impl Address {
             | Code::DataLoss
             | Code::Unauthenticated => Exit::Failed,
         };
-        CommandError { exit, error: anyhow!("the node at {self} answers {}: {}", error_code(status), status.message()) }
+        let code = error_code(status);
+        CommandError {
+            exit,
+            error: anyhow!("the node at {self} answers {code}: {}{}", status.message(), access_advice(&code)),
+        }
     }
 }
 
@@ -78,34 +111,62 @@ pub(crate) struct NodeConnection {
     /// The address of the node.
     pub(crate) address: Address,
     channel: Channel,
+    credentials: Credentials,
 }
 
 impl NodeConnection {
     /// Connects, for a few calls with a time limit of `timeout` each.
     ///
     /// # Errors
-    /// When no node can be reached at the address.
-    pub(crate) async fn open(address: &Address, timeout: Duration) -> Result<Self, CommandError> {
-        let endpoint = Endpoint::from_shared(address.0.clone()).map_err(CommandError::usage)?;
-        let endpoint = endpoint.connect_timeout(CONNECT_TIMEOUT).tcp_nodelay(true).timeout(timeout);
-        let channel = endpoint.connect().await.map_err(|error| {
-            let cause = anyhow::Error::new(error);
-            let cause = cause.root_cause();
-            CommandError::unavailable(anyhow!(
-                "cannot reach a node at {address} ({cause}): start a node, or set --address"
-            ))
-        })?;
-        Ok(Self { address: address.clone(), channel })
+    /// When no node can be reached at the address, or the address is plaintext although a flag for TLS is set.
+    pub(crate) async fn open(
+        address: &Address,
+        credentials: &Credentials,
+        timeout: Duration,
+    ) -> Result<Self, CommandError> {
+        let limited = |endpoint: Endpoint| endpoint.connect_timeout(CONNECT_TIMEOUT).timeout(timeout);
+        let (connected, advice) = if let Some(path) = address.socket_path().map(Path::to_owned) {
+            let connector = tower::service_fn(move |_| connect_socket(path.clone()));
+            let endpoint = limited(Endpoint::from_static("http://localhost"));
+            (
+                endpoint.connect_with_connector(connector).await,
+                "run this as the user of a running node, or set --address",
+            )
+        } else if credentials.has_tls() && !address.is_https() {
+            return Err(CommandError::usage(anyhow!(
+                "{address} is plaintext, and a --tls-* flag or its variable is set: write --address https://HOST:PORT"
+            )));
+        } else {
+            let connector = GrpcConnector::new(address.is_https().then(|| credentials.connector()));
+            let endpoint = limited(Endpoint::from_shared(address.0.clone()).map_err(CommandError::usage)?);
+            (endpoint.connect_with_connector(connector).await, "start a node, or set --address")
+        };
+        let channel = connected.map_err(|error| connect_error(address, &error.into(), advice))?;
+        Ok(Self { address: address.clone(), channel, credentials: credentials.clone() })
+    }
+
+    /// Connects in the same way to another node, at the `HOST:PORT` that this one has reported.
+    ///
+    /// # Errors
+    /// When that node cannot be reached.
+    pub(crate) async fn open_other(&self, reported: &str, timeout: Duration) -> Result<Self, CommandError> {
+        // The socket does not show whether nodes have TLS, and a token is not sent in plaintext on a guess.
+        let may_expose_token = self.address.socket_path().is_some() && self.credentials.auth.0.is_some();
+        let is_https = self.address.is_https() || self.credentials.has_tls() || may_expose_token;
+        let scheme = if is_https { "https" } else { "http" };
+        Self::open(&Address(format!("{scheme}://{reported}")), &self.credentials, timeout).await
     }
 
     /// The operators' API of the node. Accepts the largest response.
-    pub(crate) fn admin(&self) -> AdminClient<Channel> {
-        AdminClient::new(self.channel.clone()).max_decoding_message_size(MAX_ADMIN_RESPONSE_BYTES)
+    pub(crate) fn admin(&self) -> AdminClient<InterceptedService<Channel, BearerAuth>> {
+        AdminClient::with_interceptor(self.channel.clone(), self.credentials.auth.clone())
+            .max_decoding_message_size(MAX_ADMIN_RESPONSE_BYTES)
     }
 
     /// The API for keys. Accepts the largest record.
-    pub(crate) fn reservations(&self) -> ReservationsClient<Channel> {
-        ReservationsClient::new(self.channel.clone()).max_decoding_message_size(limits::MAX_GRPC_MESSAGE_BYTES)
+    pub(crate) fn reservations(&self) -> ReservationsClient<InterceptedService<Channel, BearerAuth>> {
+        ReservationsClient::with_interceptor(self.channel.clone(), self.credentials.auth.clone())
+            .max_decoding_message_size(limits::MAX_GRPC_MESSAGE_BYTES)
     }
 
     /// Returns the response of a call.
@@ -120,7 +181,7 @@ impl NodeConnection {
 /// Flags of every command that calls a node.
 #[derive(Debug, clap::Args)]
 pub(crate) struct CommonArgs {
-    /// Address of a node
+    /// Address of a node: `http://HOST:PORT`, `https://HOST:PORT`, or `unix:PATH` of `admin.sock` in its data directory
     #[arg(long, global = true, env = "HOLDFAST_ADDRESS", hide_env_values = true, value_name = "URL")]
     #[arg(default_value = Address::DEFAULT)]
     pub(crate) address: Address,
@@ -128,6 +189,29 @@ pub(crate) struct CommonArgs {
     /// Output format
     #[arg(long, global = true, value_name = "FORMAT", default_value = "text")]
     pub(crate) output: crate::cli::output::Output,
+
+    #[command(flatten)]
+    pub(crate) credentials: AccessArgs,
+}
+
+impl CommonArgs {
+    /// Connects to the node, as [`NodeConnection::open`] does.
+    pub(crate) async fn connect(&self, timeout: Duration) -> Result<NodeConnection, CommandError> {
+        // The socket needs no credentials, and creates the first token: its file may be named before it exists.
+        let is_local = self.address.socket_path().is_some();
+        let credentials =
+            if is_local { self.credentials.load().unwrap_or_default() } else { self.credentials.load()? };
+        NodeConnection::open(&self.address, &credentials, timeout).await
+    }
+}
+
+/// What to add to the message of a failure with this code: the flag to set, if credentials were refused.
+pub(crate) fn access_advice(code: &str) -> &'static str {
+    match code {
+        codes::UNAUTHENTICATED => " (set --token-file to a file with a valid token)",
+        codes::FORBIDDEN => " (set --token-file to a file with a token that permits this)",
+        _ => "",
+    }
 }
 
 /// The name of a failure: the stable code of docs/reference/errors if the node returned one, else the gRPC code.
@@ -137,6 +221,18 @@ pub(crate) fn error_code(status: &Status) -> String {
         Some(info) if !info.reason.is_empty() => info.reason,
         Some(_) | None => format!("{:?}", status.code()),
     }
+}
+
+/// Connects to a Unix socket. A path that is too long for an address is reached through its open directory.
+async fn connect_socket(path: PathBuf) -> io::Result<TokioIo<UnixStream>> {
+    let stream = match path.parent().zip(path.file_name()) {
+        Some((directory, name)) if path.as_os_str().len() > MAX_SOCKET_PATH_BYTES => {
+            let directory = std::fs::File::open(directory)?;
+            UnixStream::connect(Path::new(&format!("/proc/self/fd/{}", directory.as_raw_fd())).join(name)).await?
+        }
+        Some(_) | None => UnixStream::connect(&path).await?,
+    };
+    Ok(TokioIo::new(stream))
 }
 
 #[cfg(test)]
@@ -153,14 +249,29 @@ mod tests {
             ("127.0.0.1:7400", "http://127.0.0.1:7400"),
             ("http://127.0.0.1:7400/", "http://127.0.0.1:7400"),
             ("http://node-1.eu:80", "http://node-1.eu:80"),
+            ("https://a:1/", "https://a:1"),
+            ("unix:data/admin.sock", "unix:data/admin.sock"),
+            ("unix:///data/admin.sock", "unix:/data/admin.sock"),
+            ("unix:7400", "http://unix:7400"),
             ("http://[::1]:7400", "http://[::1]:7400"),
         ] {
             assert_eq!(text.parse::<Address>(), Ok(Address(expected.to_owned())), "{text}");
         }
-        for bad in ["", "127.0.0.1", "https://a:1", "http://a:1/v1", "ftp://a:1", "a b:1"] {
+        for bad in ["", "127.0.0.1", "unix:", "http://a:1/v1", "ftp://a:1", "a b:1"] {
             assert!(bad.parse::<Address>().is_err(), "{bad}");
         }
         assert_eq!(Address::DEFAULT, format!("http://{}", crate::cli::settings::DEFAULT_LISTEN));
+    }
+
+    #[tokio::test]
+    async fn a_socket_with_a_long_path_is_reached() -> io::Result<()> {
+        let dir = tempfile::tempdir()?;
+        let (short, long) = (dir.path().join("d"), dir.path().join("d".repeat(MAX_SOCKET_PATH_BYTES)));
+        std::fs::create_dir(&short)?;
+        let _listener = tokio::net::UnixListener::bind(short.join("admin.sock"))?;
+        std::fs::rename(&short, &long)?;
+        assert!(UnixStream::connect(long.join("admin.sock")).await.is_err());
+        connect_socket(long.join("admin.sock")).await.map(drop)
     }
 
     #[test]

@@ -29,10 +29,9 @@
 //! ```
 //!
 //! Reading order: `types` (requests and outcomes), `call` (one call with its resends), `grant`; below them
-//! `cluster_view` (the cached topology), `node`, `session`; and the pure modules `retry` and `routing`.
-//!
-//! Not included: TLS and client authentication, which nodes do not support yet.
+//! `cluster_view` (the cached topology), `node`, `session`, `access_token`; and the pure `retry` and `routing`.
 
+mod access_token;
 mod builder;
 mod call;
 pub(crate) mod clock;
@@ -66,6 +65,7 @@ use crate::proto::v1;
 use crate::proto::v1::session_answer::Answer;
 use crate::proto::v1::session_call::Call;
 
+pub use self::access_token::{AccessToken, AccessTokenError, BearerAuth};
 pub use self::builder::Builder;
 pub use self::error::{Certainty, Error, codes};
 pub use self::grant::{Grant, GrantExpired};
@@ -121,6 +121,21 @@ struct Settings {
     backoff: Backoff,
     on_drop: OnDrop,
     client_version: String,
+    auth: BearerAuth,
+    /// If it is set, all connections use TLS.
+    #[cfg(feature = "tls")]
+    tls: Option<crate::tls::TlsConnector>,
+}
+
+impl Settings {
+    /// The scheme of all nodes.
+    fn scheme(&self) -> &'static str {
+        #[cfg(feature = "tls")]
+        if self.tls.is_some() {
+            return "https";
+        }
+        "http"
+    }
 }
 
 /// A client of one region, which fails over to nodes of other regions if that region does not respond. Clones share
@@ -135,8 +150,8 @@ struct Inner {
     /// Notified when a response shows that a leader has changed.
     stale: Arc<Notify>,
     runtime: tokio::runtime::Handle,
-    /// The task that refreshes the view.
-    refresh_task: Mutex<JoinSet<()>>,
+    /// The tasks that refresh the view and the access token.
+    refresh_tasks: Mutex<JoinSet<()>>,
     /// Calls that continue without their caller.
     background: Mutex<JoinSet<()>>,
 }
@@ -154,12 +169,17 @@ impl Client {
             view: Mutex::new(known),
             stale: Arc::new(Notify::new()),
             runtime: tokio::runtime::Handle::current(),
-            refresh_task: Mutex::default(),
+            refresh_tasks: Mutex::default(),
             background: Mutex::default(),
         };
         let inner = Arc::new(inner);
         let upkeep = refresh_periodically(Arc::downgrade(&inner), Arc::clone(&inner.stale));
-        inner.refresh_task.lock().unwrap_or_else(PoisonError::into_inner).spawn(upkeep);
+        let mut tasks = inner.refresh_tasks.lock().unwrap_or_else(PoisonError::into_inner);
+        tasks.spawn(upkeep);
+        if let Some(token) = inner.settings.auth.0.clone() {
+            tasks.spawn(token.reload_periodically());
+        }
+        drop(tasks);
         Self(inner)
     }
 
@@ -437,7 +457,10 @@ impl Inner {
                 }
                 Err(failed) if failed.node_unresponsive => {
                     self.view().suspect(picked.serial, Moment::now());
-                    last = failed;
+                    // A refusal says more than that another node is down.
+                    if !codes::is_access_denied(&last.code) {
+                        last = failed;
+                    }
                 }
                 Err(failed) => last = failed,
             }

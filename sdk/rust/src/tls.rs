@@ -8,7 +8,8 @@ mod error;
 mod pem;
 mod preface;
 
-use std::path::PathBuf;
+use std::os::unix::fs::FileTypeExt as _;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock};
 
 use rustls::crypto::{CryptoProvider, aws_lc_rs};
@@ -75,11 +76,13 @@ impl ClientTls {
         Ok(builder.with_client_cert_resolver(Arc::new(identity)))
     }
 
-    /// Reads the files, and returns a digest that changes with their content.
+    /// Reads the files, and returns a digest that changes with their content. A pipe can be read only once, and is
+    /// left to `read_config`.
     fn read_digest(&self) -> Result<[u8; 32], TlsError> {
         let identity = self.identity.iter().flat_map(|(certificate, key)| [certificate, key]);
+        let is_pipe = |path: &Path| path.metadata().is_ok_and(|file| file.file_type().is_fifo());
         let mut digest = Sha256::new();
-        for path in self.ca_file.iter().chain(identity) {
+        for path in self.ca_file.iter().chain(identity).filter(|path| !is_pipe(path)) {
             digest.update(pem::read(path)?);
         }
         Ok(digest.finalize().into())

@@ -7,7 +7,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
-use holdfast_client::client::Client;
+use holdfast_client::client::{Client, codes};
 use tokio::task::{JoinSet, LocalSet};
 
 use crate::cli::bench::BenchPlan;
@@ -15,6 +15,7 @@ use crate::cli::bench::cycle::{self, CycleResult, ThreadState};
 use crate::cli::bench::dataset::Dataset;
 use crate::cli::bench::schedule::{Schedule, share_of_thread};
 use crate::cli::bench::stats::{Operation, Stats};
+use crate::cli::client::{NodeConnection, access_advice};
 use crate::cli::exit::CommandError;
 use crate::clock::monotonic;
 
@@ -105,7 +106,9 @@ pub(super) async fn run_first_thread(plan: &BenchPlan, give_up: Duration) -> any
 /// Connects a thread. Its clients do not retry: failures are counted.
 async fn connect(plan: &BenchPlan, index: usize) -> Result<Client, CommandError> {
     let connections = share_of_thread(plan.connections as u64, index, plan.threads).max(1);
-    let client = Client::builder()
+    let client = plan
+        .credentials
+        .configure(Client::builder())
         .nodes(plan.targets.iter().map(ToString::to_string))
         .transport(plan.transport)
         .connections(usize::try_from(connections).unwrap_or(usize::MAX))
@@ -113,9 +116,18 @@ async fn connect(plan: &BenchPlan, index: usize) -> Result<Client, CommandError>
         .attempt_timeout(CALL_TIMEOUT)
         .deadline(CALL_TIMEOUT)
         .connect();
-    client
-        .await
-        .map_err(|error| CommandError::unavailable(anyhow!("{}: start a node, or set --address", error.message())))
+    let error = match client.await {
+        Ok(client) => return Ok(client),
+        Err(error) => error,
+    };
+    if codes::is_access_denied(error.code()) {
+        return Err(anyhow!("{} answers {error}{}", plan.targets(), access_advice(error.code())).into());
+    }
+    if let Some(target) = plan.targets.last() {
+        // Its error names the flag to set, which the client does not know.
+        NodeConnection::open(target, &plan.credentials, CALL_TIMEOUT).await?;
+    }
+    Err(CommandError::unavailable(anyhow!("{}: start a node, or set --address", error.message())))
 }
 
 /// Runs the clients of a thread until the schedule ends.

@@ -25,7 +25,7 @@ use std::time::Duration;
 use anyhow::anyhow;
 use holdfast_client::client::Transport;
 
-use crate::cli::client::{Address, CommonArgs};
+use crate::cli::client::{Address, CommonArgs, Credentials};
 use crate::cli::exit::{CommandError, Exit};
 use crate::cli::output;
 use crate::cli::parse;
@@ -128,6 +128,8 @@ pub(crate) struct Bench {
 struct BenchPlan {
     /// The addresses of the nodes.
     targets: Vec<Address>,
+    /// TLS and the access token.
+    credentials: Credentials,
     /// How calls are sent.
     transport: Transport,
     /// When cycles start.
@@ -192,8 +194,14 @@ impl Bench {
             [] => vec![self.asking.address.clone()],
             named => named.to_vec(),
         };
+        if let Some(socket) = targets.iter().find(|target| target.socket_path().is_some()) {
+            return Err(CommandError::usage(anyhow!(
+                "{socket} is for operators: set --address to the port of clients"
+            )));
+        }
         Ok(BenchPlan {
             targets,
+            credentials: self.asking.credentials.load()?,
             transport,
             pacing,
             warmup: self.warmup,

@@ -8,6 +8,7 @@ use crate::cli::output::Output;
 fn plan(fake: &FakeNode, pacing: Pacing) -> anyhow::Result<BenchPlan> {
     Ok(BenchPlan {
         targets: vec![fake.address.to_string().parse().map_err(anyhow::Error::msg)?],
+        credentials: Credentials::default(),
         transport: Transport::Unary,
         pacing,
         warmup: Duration::from_millis(20),
@@ -128,6 +129,7 @@ fn connections_grow_with_the_clients() {
 fn the_flags_make_a_plan_or_say_what_does_not_go_together() -> anyhow::Result<()> {
     let bench = |concurrency, connections| Bench {
         asking: CommonArgs {
+            credentials: Default::default(),
             address: Address::DEFAULT.parse().expect("the default address parses"),
             output: Output::Text,
         },

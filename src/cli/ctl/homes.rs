@@ -8,7 +8,7 @@ use serde_json::json;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use crate::cli::client::{Address, NodeConnection};
+use crate::cli::client::NodeConnection;
 use crate::cli::ctl::actor_args::SignatureArgs;
 use crate::cli::exit::{CommandError, Exit};
 use crate::cli::output::{self, Output};
@@ -134,7 +134,7 @@ async fn fetch_homes(node: &NodeConnection) -> Result<Vec<v1::HomeStatus>, Comma
     let mut reports = node.response(node.admin().homes(v1::HomesRequest {}).await)?.homes;
     let mut queries = JoinSet::new();
     for other in node.response(node.reservations().topology(v1::TopologyRequest {}).await)?.nodes {
-        queries.spawn(fetch_homes_of_node(other.address));
+        queries.spawn(fetch_homes_of_node(node.clone(), other.address));
     }
     while let Some(more) = queries.join_next().await {
         reports.extend(more.unwrap_or_default());
@@ -150,9 +150,9 @@ async fn fetch_homes(node: &NodeConnection) -> Result<Vec<v1::HomeStatus>, Comma
 }
 
 /// Returns the status of the homes as one node reports it; empty if it does not respond in time.
-async fn fetch_homes_of_node(address: String) -> Vec<v1::HomeStatus> {
+async fn fetch_homes_of_node(first: NodeConnection, address: String) -> Vec<v1::HomeStatus> {
     let query = async {
-        let node = NodeConnection::open(&address.parse::<Address>().ok()?, NODE_TIMEOUT).await.ok()?;
+        let node = first.open_other(&address, NODE_TIMEOUT).await.ok()?;
         Some(node.admin().homes(v1::HomesRequest {}).await.ok()?.into_inner().homes)
     };
     timeout(NODE_TIMEOUT, query).await.ok().flatten().unwrap_or_default()

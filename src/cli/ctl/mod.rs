@@ -49,7 +49,9 @@ Examples:
   holdfast ctl home move eu --to us --reason 'maintenance in eu, ticket 77'
   holdfast ctl backup > holdfast.tar
   holdfast ctl plan capacity --file payments.toml
-  holdfast ctl --address http://10.0.0.7:7400 status")]
+  holdfast ctl --address http://10.0.0.7:7400 status
+  holdfast ctl --address https://10.0.0.7:7400 --tls-ca ca.pem --token-file operator.token status
+  holdfast ctl --address unix:/var/lib/holdfast/admin.sock status")]
 pub(crate) struct Ctl {
     #[command(flatten)]
     asking: CommonArgs,
@@ -144,7 +146,7 @@ pub(crate) fn run(ctl: Ctl) -> Result<Exit, CommandError> {
             with_node(&ctl.asking, RESPONSE_TIMEOUT, async move |node| tenant::run(&node, output, tenant).await)
         }
         CtlCommand::Backup(backup) => backup::run(&ctl.asking, &backup),
-        CtlCommand::Plan(plan) => plan::run(plan, ctl.asking.output),
+        CtlCommand::Plan(plan) => plan::run(plan, &ctl.asking),
     }
 }
 
@@ -190,5 +192,5 @@ fn with_node(
     ask: impl AsyncFnOnce(NodeConnection) -> Result<Exit, CommandError>,
 ) -> Result<Exit, CommandError> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().context("cannot start")?;
-    runtime.block_on(async { ask(NodeConnection::open(&common.address, timeout).await?).await })
+    runtime.block_on(async { ask(common.connect(timeout).await?).await })
 }

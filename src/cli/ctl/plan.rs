@@ -15,8 +15,9 @@ use anyhow::anyhow;
 
 use crate::capacity::workload::Workload;
 use crate::capacity::{self, workload_file as plan_file};
+use crate::cli::client::{AccessArgs, CommonArgs};
 use crate::cli::exit::{CommandError, Exit};
-use crate::cli::output::{self, Output};
+use crate::cli::output;
 use crate::cli::parse;
 use crate::files;
 use crate::limits;
@@ -107,21 +108,24 @@ fn retention(text: &str) -> Result<Span, String> {
 }
 
 /// Calculates and prints the plan.
-pub(super) fn run(plan: PlanCommand, output: Output) -> Result<Exit, CommandError> {
+pub(super) fn run(plan: PlanCommand, common: &CommonArgs) -> Result<Exit, CommandError> {
     let PlanCommand::Capacity(capacity) = plan;
-    let (workload, observed) = workload(&capacity)?;
+    let (workload, observed) = workload(&capacity, &common.credentials)?;
     if capacity.print_file {
         output::emit(&report::file(&workload, observed.as_ref()))?;
         return Ok(Exit::Ok);
     }
     let plan = capacity::CapacityPlan::of(&workload);
     let observed = observed.as_ref();
-    output.print(&report::text(&workload, &plan, observed), &report::document(&workload, &plan, observed))?;
+    common.output.print(&report::text(&workload, &plan, observed), &report::document(&workload, &plan, observed))?;
     let failed = plan.findings.iter().any(|finding| finding.level == Level::Error);
     Ok(if failed { Exit::Failed } else { Exit::Ok })
 }
 
-fn workload(capacity: &CapacityArgs) -> Result<(Workload, Option<ObservedWorkload>), CommandError> {
+fn workload(
+    capacity: &CapacityArgs,
+    credentials: &AccessArgs,
+) -> Result<(Workload, Option<ObservedWorkload>), CommandError> {
     if let Some(path) = &capacity.origin.file {
         let text = files::read_text(path, limits::MAX_PLAN_FILE_BYTES).map_err(CommandError::usage)?;
         let workload = plan_file::parse(&text);
@@ -129,7 +133,7 @@ fn workload(capacity: &CapacityArgs) -> Result<(Workload, Option<ObservedWorkloa
             .map(|workload| (workload, None))
             .map_err(|wrong| invalid_file(&path.display().to_string(), &wrong));
     }
-    let looks = metric_sources::fetch_all(&capacity.origin.metrics, capacity.over)?;
+    let looks = metric_sources::fetch_all(&capacity.origin.metrics, capacity.over, &credentials.load()?)?;
     let assumed = Assumptions { peak_factor: capacity.peak_factor, retention_ms: capacity.retention.map(Span::ms) };
     let observed = ObservedWorkload::of(&looks, assumed).map_err(|why| CommandError::from(anyhow!(why)))?;
     Ok((observed.workload.clone(), Some(observed)))

@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context as _, anyhow, bail, ensure};
 use holdfast_client::proto::v1;
 
-use crate::cli::client::NodeConnection;
+use crate::cli::client::{Credentials, NodeConnection};
 use crate::clock;
 use crate::wan_simulator::WanProxy;
 
@@ -144,7 +144,7 @@ impl Site {
 
     async fn connect(&self) -> anyhow::Result<NodeConnection> {
         let address = self.api.to_string().parse().map_err(anyhow::Error::msg)?;
-        NodeConnection::open(&address, RESPONSE_TIMEOUT).await.map_err(|problem| problem.error)
+        NodeConnection::open(&address, &Credentials::default(), RESPONSE_TIMEOUT).await.map_err(|problem| problem.error)
     }
 
     /// The homes and their acting regions, as the node has applied them.

@@ -19,7 +19,7 @@ use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 
 use super::report::{StepFailure, StepResult};
-use crate::cli::client::{Address, NodeConnection, RESPONSE_TIMEOUT};
+use crate::cli::client::{AccessArgs, Address, NodeConnection, RESPONSE_TIMEOUT};
 use crate::cli::mock_bank::{Bank, OrderNumber};
 use crate::clock;
 use crate::ids::TenantId;
@@ -85,10 +85,15 @@ impl fmt::Display for DrillOutcome {
 
 impl Deployment {
     /// Connects to every node, and checks that all belong to one cluster and that the tenant is the drill's own.
-    pub(super) async fn open(addresses: &[Address], tenant: &TenantId) -> Result<Self, StepFailure> {
+    pub(super) async fn open(
+        addresses: &[Address],
+        credentials: &AccessArgs,
+        tenant: &TenantId,
+    ) -> Result<Self, StepFailure> {
+        let credentials = credentials.load()?;
         let (mut nodes, mut clusters) = (Vec::new(), BTreeSet::new());
         for address in addresses {
-            let node = NodeConnection::open(address, RESPONSE_TIMEOUT).await?;
+            let node = NodeConnection::open(address, &credentials, RESPONSE_TIMEOUT).await?;
             clusters.insert(node.response(node.admin().status(v1::StatusRequest {}).await)?.cluster_id);
             nodes.push(node);
         }

@@ -20,7 +20,7 @@ use holdfast_client::proto::v1;
 use self::deployment::Deployment;
 use self::report::{CompletedStep, DrillReport, StepFailure, StepResult};
 use self::steps::Step;
-use crate::cli::client::Address;
+use crate::cli::client::{AccessArgs, Address};
 use crate::cli::ctl::actor_args::ActorArgs;
 use crate::cli::exit::{CommandError, Exit};
 use crate::cli::node_process::{Signals, exit_interrupted};
@@ -88,6 +88,9 @@ pub(crate) struct Drill {
     /// Reason, recorded in the audit log with the result
     #[arg(long, value_name = "TEXT", default_value = "a drill")]
     reason: String,
+
+    #[command(flatten)]
+    credentials: AccessArgs,
 }
 
 fn period(text: &str) -> Result<Duration, String> {
@@ -174,7 +177,7 @@ async fn run_drill(flags: &Drill, signature: &v1::Signature) -> Result<DrillRepo
 /// Runs one step. The first one connects to the deployment for the others.
 async fn run_step(flags: &Drill, signature: &v1::Signature, store: &mut Option<Deployment>, step: Step) -> StepResult {
     if step == Step::Ready {
-        *store = Some(Deployment::open(&flags.address, &flags.tenant).await?);
+        *store = Some(Deployment::open(&flags.address, &flags.credentials, &flags.tenant).await?);
     }
     let Some(store) = store else { return Err(StepFailure::Skipped("the deployment is not ready")) };
     match step {

@@ -1,5 +1,6 @@
 //! Settings of a client and their defaults.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use super::clock::Moment;
@@ -7,7 +8,9 @@ use super::cluster_view::{ClusterView, url};
 use super::error::{Certainty, Error, SendError, codes};
 use super::node::Node;
 use super::retry::{Backoff, RetryBudget, RetryBudgetRules};
-use super::{Client, OnDrop, Settings, Transport};
+use super::{AccessToken, BearerAuth, Client, OnDrop, Settings, Transport};
+#[cfg(feature = "tls")]
+use crate::tls::{ClientTls, TlsConnector};
 
 /// Maximum number of connections to one node.
 const MAX_CONNECTIONS: usize = 64;
@@ -20,6 +23,9 @@ pub struct Builder {
     fallback_nodes: Vec<String>,
     settings: Settings,
     budget: RetryBudgetRules,
+    token_file: Option<PathBuf>,
+    #[cfg(feature = "tls")]
+    tls: Option<ClientTls>,
 }
 
 impl Default for Builder {
@@ -37,15 +43,23 @@ impl Default for Builder {
                 backoff: Backoff { base: Duration::from_millis(100), cap: Duration::from_secs(5) },
                 on_drop: OnDrop::Lapse,
                 client_version: String::new(),
+                auth: BearerAuth::default(),
+                #[cfg(feature = "tls")]
+                tls: None,
             },
             budget: RetryBudgetRules { share: 0.2, per_second: 10.0 },
+            token_file: None,
+            #[cfg(feature = "tls")]
+            tls: None,
         }
     }
 }
 
 impl Builder {
-    /// Adds nodes, as `http://HOST:PORT` or `HOST:PORT`. The client discovers the others from any one of them; give
-    /// several in case one is down.
+    /// Adds nodes, as `https://HOST:PORT`, `http://HOST:PORT` or `HOST:PORT`. The client discovers the others from any
+    /// one of them; give several in case one is down.
+    ///
+    /// With one `https://` address (feature `tls`), all connections use TLS, and an `http://` address is an error.
     pub fn nodes(mut self, nodes: impl IntoIterator<Item = impl Into<String>>) -> Self {
         self.nodes.extend(nodes.into_iter().map(Into::into));
         self
@@ -55,6 +69,26 @@ impl Builder {
     /// Every region accepts calls for every key.
     pub fn fallback_nodes(mut self, nodes: impl IntoIterator<Item = impl Into<String>>) -> Self {
         self.fallback_nodes.extend(nodes.into_iter().map(Into::into));
+        self
+    }
+
+    /// Uses TLS with these settings for all connections. Default: TLS if an address is `https://`, with the CAs of the
+    /// system.
+    #[cfg(feature = "tls")]
+    pub fn tls(mut self, tls: ClientTls) -> Self {
+        self.tls = Some(tls);
+        self
+    }
+
+    /// Authenticates with the access token in a file. A changed file is used within a second.
+    pub fn token_file(mut self, path: impl Into<PathBuf>) -> Self {
+        self.token_file = Some(path.into());
+        self
+    }
+
+    /// Authenticates with an access token. Keep a clone to [replace](AccessToken::replace) it later.
+    pub fn token(mut self, token: AccessToken) -> Self {
+        (self.settings.auth, self.token_file) = (BearerAuth(Some(token)), None);
         self
     }
 
@@ -124,7 +158,7 @@ impl Builder {
     /// Connects to the first node that responds, and discovers the others.
     ///
     /// # Errors
-    /// If an address is invalid, or no node responds.
+    /// If an address or a file is invalid, no node responds, or the credentials are refused.
     pub async fn connect(self) -> Result<Client, Error> {
         let client = self.connect_lazy()?;
         client.refresh().await?;
@@ -135,17 +169,28 @@ impl Builder {
     /// runtime.
     ///
     /// # Errors
-    /// If an address is invalid.
+    /// If an address or a file is invalid.
     pub fn connect_lazy(self) -> Result<Client, Error> {
-        let Self { nodes, fallback_nodes: elsewhere, settings, budget } = self;
+        self.build().map_err(|message| {
+            SendError::permanent(codes::UNREACHABLE, Certainty::Definite, message).into_error(Certainty::Definite)
+        })
+    }
+
+    fn build(self) -> Result<Client, String> {
+        let mut settings = self.settings;
+        if let Some(path) = self.token_file {
+            settings.auth = BearerAuth(Some(AccessToken::from_file(path).map_err(|error| error.to_string())?));
+        }
+        #[cfg(feature = "tls")]
+        if self.tls.is_some() || self.nodes.iter().chain(&self.fallback_nodes).any(|node| node.starts_with("https://"))
+        {
+            settings.tls = Some(TlsConnector::new(&self.tls.unwrap_or_default()).map_err(|error| error.to_string())?);
+        }
         let create = |addresses: &[String]| {
-            let nodes =
-                addresses.iter().map(|address| Node::new(&url(address), &settings)).collect::<Result<Vec<_>, _>>();
-            nodes.map_err(|message| {
-                SendError::permanent(codes::UNREACHABLE, Certainty::Definite, message).into_error(Certainty::Definite)
-            })
+            addresses.iter().map(|address| Node::new(&url(address, &settings), &settings)).collect::<Result<_, _>>()
         };
-        let view = ClusterView::new(create(&nodes)?, create(&elsewhere)?, RetryBudget::new(budget, Moment::now()));
+        let budget = RetryBudget::new(self.budget, Moment::now());
+        let view = ClusterView::new(create(&self.nodes)?, create(&self.fallback_nodes)?, budget);
         Ok(Client::new(settings, view))
     }
 }

@@ -52,6 +52,7 @@ impl Client {
         let deadline = started.plus(settings.deadline).plus(wait);
         let mut tried = Vec::new();
         let mut earlier = Certainty::Definite;
+        let mut has_changed_token = false;
         loop {
             let sent = Moment::now();
             let wait_left = wait_until.since(sent);
@@ -60,6 +61,7 @@ impl Client {
                 return Err(SendError::permanent(codes::UNREACHABLE, Certainty::Definite, message).into_error(earlier));
             };
             let limit = deadline.since(sent).min(settings.attempt_timeout.saturating_add(wait_left));
+            let token_generation = settings.auth.generation();
             let mut failed = match picked.node.call(call.clone(), limit).await {
                 Ok(answer) => {
                     self.0.view().trust(picked.serial);
@@ -68,6 +70,14 @@ impl Client {
                 }
                 Err(failed) => failed,
             };
+            if failed.code == codes::UNAUTHENTICATED && !has_changed_token {
+                self.0.reload_token(&mut failed, deadline).await;
+                has_changed_token = settings.auth.generation() != token_generation;
+                if has_changed_token {
+                    earlier = combined_certainty(earlier, failed.certainty);
+                    continue;
+                }
+            }
             // A leader that another region names leads that region's group only.
             failed.leader = failed.leader.filter(|_| !picked.far);
             let resends = u32::try_from(tried.len()).unwrap_or(u32::MAX);
@@ -88,6 +98,14 @@ impl Client {
 impl Inner {
     pub(super) fn view(&self) -> MutexGuard<'_, ClusterView> {
         self.view.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Reads the token file after a refusal. If the file is invalid, the refusal says so.
+    async fn reload_token(&self, refusal: &mut SendError, deadline: Moment) {
+        let Some(token) = &self.settings.auth.0 else { return };
+        if let Ok(Err(error)) = tokio::time::timeout(deadline.since(Moment::now()), token.reload()).await {
+            refusal.message = format!("{} (the previous token was sent, because {error})", refusal.message);
+        }
     }
 
     /// Picks the node of a send, and updates the fields of `call` that differ between sends.

@@ -207,7 +207,7 @@ impl ClusterView {
             .into_iter()
             .filter(|node| !node.address.is_empty())
             .take(MAX_NODES)
-            .map(|node| (node.node_id, url(&node.address)))
+            .map(|node| (node.node_id, url(&node.address, settings)))
             .collect();
         self.members
             .retain(|member| member.configured || named.iter().any(|(_, address)| address == member.node.address()));
@@ -244,8 +244,8 @@ impl Member {
     }
 }
 
-/// Normalizes an address to `http://HOST:PORT`.
-pub(super) fn url(address: &str) -> String {
+/// Normalizes an address to `SCHEME://HOST:PORT`. Nodes report their addresses without a scheme.
+pub(super) fn url(address: &str, settings: &Settings) -> String {
     let address = address.trim_end_matches('/');
-    if address.contains("://") { address.to_owned() } else { format!("http://{address}") }
+    if address.contains("://") { address.to_owned() } else { format!("{}://{address}", settings.scheme()) }
 }

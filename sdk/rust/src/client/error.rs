@@ -11,7 +11,8 @@ use crate::proto::v1;
 /// `ErrorInfo.domain` in failures that a node reports.
 const DOMAIN: &str = "holdfast";
 
-/// Codes of errors that arise in the client. Those of nodes are in docs/reference/errors.
+/// Codes of errors that arise in the client, and of refused credentials. All codes of nodes are in
+/// docs/reference/errors.
 pub mod codes {
     /// No node could be reached. Nothing was sent.
     pub const UNREACHABLE: &str = "unreachable";
@@ -27,6 +28,16 @@ pub mod codes {
     pub const ANSWER_UNKNOWN: &str = "answer-unknown";
     /// Too many calls wait in this client to be sent.
     pub const CLIENT_OVERLOADED: &str = "client-overloaded";
+    /// The node requires credentials, or the access token is unknown, expired or revoked. Not retryable.
+    pub const UNAUTHENTICATED: &str = "unauthenticated";
+    /// The role or the tenants of the caller do not permit the call. Not retryable.
+    pub const FORBIDDEN: &str = "forbidden";
+
+    /// Whether a code is [`UNAUTHENTICATED`] or [`FORBIDDEN`]: the store works, and only other credentials help.
+    #[must_use]
+    pub fn is_access_denied(code: &str) -> bool {
+        matches!(code, UNAUTHENTICATED | FORBIDDEN)
+    }
 }
 
 /// Whether a failed call is known to have changed nothing.

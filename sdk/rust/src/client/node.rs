@@ -9,8 +9,8 @@ use tonic::transport::{Channel, Endpoint};
 
 use super::clock::Moment;
 use super::error::{Certainty, SendError, codes};
-use super::session::Session;
-use super::{Settings, Transport};
+use super::session::{GrpcClient, Session};
+use super::{BearerAuth, Settings, Transport};
 use crate::proto::v1;
 use crate::proto::v1::reservations_client::ReservationsClient;
 use crate::proto::v1::session_answer::Answer;
@@ -33,6 +33,9 @@ const BUFFERED_CALLS: usize = 1_024;
 pub(super) struct Node {
     address: String,
     endpoint: Endpoint,
+    #[cfg(feature = "tls")]
+    connector: crate::tls::GrpcConnector,
+    auth: BearerAuth,
     transport: Transport,
     slots: Vec<ConnectionSlot>,
     next: AtomicUsize,
@@ -43,26 +46,42 @@ pub(super) struct Node {
 struct ConnectionSlot {
     open: Mutex<Option<Connection>>,
     /// Held while connecting; other calls wait for it.
-    connecting: tokio::sync::Mutex<()>,
+    connecting: tokio::sync::Mutex<Option<RefusedSession>>,
+}
+
+/// The last session that the node refused for its credentials. The calls that waited for it share the refusal: if each
+/// connected in turn, the last ones would time out, and report an outage.
+#[derive(Debug)]
+struct RefusedSession {
+    error: SendError,
+    at: Moment,
+    token_generation: u64,
 }
 
 #[derive(Clone, Debug)]
 struct Connection {
-    client: ReservationsClient<Channel>,
+    client: GrpcClient,
     /// `None` with [`Transport::Unary`].
     session: Option<Session>,
+    /// Of the token that opened the session.
+    token_generation: u64,
 }
 
 impl Node {
-    /// Creates a node without connecting. `address` is `http://HOST:PORT`.
+    /// Creates a node without connecting. `address` is `SCHEME://HOST:PORT`.
     ///
     /// # Errors
     /// Why the address is invalid.
     pub(super) fn new(address: &str, settings: &Settings) -> Result<Self, String> {
         let wrong = |why: &dyn std::fmt::Display| format!("{address:?} is not a valid node address: {why}");
         let endpoint = Endpoint::from_shared(address.to_owned()).map_err(|error| wrong(&error))?;
-        if endpoint.uri().scheme_str() != Some("http") || endpoint.uri().authority().is_none() {
-            return Err(wrong(&"write http://HOST:PORT"));
+        match endpoint.uri().scheme_str() {
+            Some(scheme) if scheme == settings.scheme() => {}
+            Some("http") => return Err(wrong(&"the client uses TLS: write https://HOST:PORT")),
+            Some("https") if cfg!(not(feature = "tls")) => {
+                return Err(wrong(&"enable the feature `tls` of holdfast-client"));
+            }
+            Some(_) | None => return Err(wrong(&"write http://HOST:PORT or https://HOST:PORT")),
         }
         let endpoint = endpoint
             .connect_timeout(settings.connect_timeout)
@@ -75,7 +94,16 @@ impl Node {
             .buffer_size(BUFFERED_CALLS);
         let lines = (0..settings.connections.max(1)).map(|_| ConnectionSlot::default()).collect();
         let transport = settings.transport;
-        Ok(Self { address: address.to_owned(), endpoint, transport, slots: lines, next: AtomicUsize::new(0) })
+        Ok(Self {
+            address: address.to_owned(),
+            endpoint,
+            #[cfg(feature = "tls")]
+            connector: crate::tls::GrpcConnector::new(settings.tls.clone()),
+            auth: settings.auth.clone(),
+            transport,
+            slots: lines,
+            next: AtomicUsize::new(0),
+        })
     }
 
     pub(super) fn address(&self) -> &str {
@@ -119,40 +147,62 @@ impl Node {
 
     /// Returns a connection, and what is left of `limit`.
     async fn connection(&self, line: &ConnectionSlot, limit: Duration) -> Result<(Connection, Duration), SendError> {
-        if let Some(connection) = line.connection() {
+        if let Some(connection) = line.connection(self.auth.generation()) {
             return Ok((connection, limit));
         }
         let started = Moment::now();
-        let connection = tokio::time::timeout(limit, self.connect(line)).await.map_err(|_| {
+        let connection = tokio::time::timeout(limit, self.connect(line, started)).await.map_err(|_| {
             unreachable(format!("cannot connect to a node at {} within {} ms", self.address, limit.as_millis()))
         })??;
         Ok((connection, limit.saturating_sub(Moment::now().since(started))))
     }
 
-    async fn connect(&self, line: &ConnectionSlot) -> Result<Connection, SendError> {
-        let _turn = line.connecting.lock().await;
-        if let Some(connection) = line.connection() {
+    /// Connects for a call that has waited since `started`.
+    async fn connect(&self, line: &ConnectionSlot, started: Moment) -> Result<Connection, SendError> {
+        let mut last_refusal = line.connecting.lock().await;
+        let token_generation = self.auth.generation();
+        if let Some(connection) = line.connection(token_generation) {
             return Ok(connection);
         }
-        let channel = self.endpoint.connect().await.map_err(|error| connect_error(&self.address, &error))?;
-        let client = ReservationsClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES);
+        if let Some(refusal) = &*last_refusal
+            && refusal.at >= started
+            && refusal.token_generation == token_generation
+        {
+            return Err(refusal.error.clone());
+        }
+        let channel = self.open_channel().await.map_err(|error| connect_error(&self.address, &error))?;
+        let client = ReservationsClient::with_interceptor(channel, self.auth.clone())
+            .max_decoding_message_size(MAX_MESSAGE_BYTES);
         let session = match self.transport {
             Transport::Unary => None,
-            Transport::Session => Some(Session::open(client.clone()).await?),
+            Transport::Session => Some(Session::open(client.clone()).await.inspect_err(|error| {
+                if codes::is_access_denied(&error.code) {
+                    *last_refusal = Some(RefusedSession { error: error.clone(), at: Moment::now(), token_generation });
+                }
+            })?),
         };
-        let connection = Connection { client, session };
+        let connection = Connection { client, session, token_generation };
         *line.open.lock().unwrap_or_else(PoisonError::into_inner) = Some(connection.clone());
         Ok(connection)
+    }
+
+    async fn open_channel(&self) -> Result<Channel, tonic::transport::Error> {
+        #[cfg(feature = "tls")]
+        let connecting = self.endpoint.connect_with_connector(self.connector.clone());
+        #[cfg(not(feature = "tls"))]
+        let connecting = self.endpoint.connect();
+        connecting.await
     }
 }
 
 impl ConnectionSlot {
-    fn connection(&self) -> Option<Connection> {
+    /// Returns the connection, unless its session has ended or has an older token. Calls in flight keep such a session
+    /// open until they have their responses.
+    fn connection(&self, token_generation: u64) -> Option<Connection> {
         let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
-        let broken = open.as_ref()?.session.as_ref().is_some_and(Session::has_ended);
-        if broken {
-            *open = None;
-        }
+        open.take_if(|open| {
+            open.session.as_ref().is_some_and(|session| session.has_ended() || open.token_generation < token_generation)
+        });
         open.clone()
     }
 
@@ -161,7 +211,7 @@ impl ConnectionSlot {
     }
 }
 
-async fn unary_call(mut client: ReservationsClient<Channel>, call: Call) -> Result<Answer, SendError> {
+async fn unary_call(mut client: GrpcClient, call: Call) -> Result<Answer, SendError> {
     let response = match call {
         Call::Reserve(request) => client.reserve(request).await.map(|answer| Answer::Reserve(answer.into_inner())),
         Call::Complete(request) => client.complete(request).await.map(|answer| Answer::Complete(answer.into_inner())),

@@ -13,9 +13,11 @@ use std::time::Duration;
 use futures_util::Stream;
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
+use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 
+use super::BearerAuth;
 use super::error::{Certainty, SendError, codes};
 use crate::proto::v1;
 use crate::proto::v1::reservations_client::ReservationsClient;
@@ -28,6 +30,8 @@ const MAX_QUEUED: usize = 16_384;
 /// large ones.
 const FRAME_BYTES: usize = 64 * 1024;
 
+/// The generated client, on one connection.
+pub(super) type GrpcClient = ReservationsClient<InterceptedService<Channel, BearerAuth>>;
 type CallResult = Result<Answer, SendError>;
 
 /// An open session. Clones share it; it ends with the last one.
@@ -81,7 +85,7 @@ enum Slot {
 
 impl Session {
     /// Opens a session on a connection, and waits for the node's first message, which has its limit of calls in flight.
-    pub(super) async fn open(mut client: ReservationsClient<Channel>) -> Result<Self, SendError> {
+    pub(super) async fn open(mut client: GrpcClient) -> Result<Self, SendError> {
         let shared = Arc::new(Shared::default());
         let opened = client.session(RequestStream(Arc::clone(&shared))).await;
         let mut answers = opened.map_err(|status| open_error(&status))?.into_inner();

@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::completion::ExecutedRequest;
 use super::lease_keepalive::with_keepalive;
 use crate::client::clock::Moment;
-use crate::client::{self, Completed, Envelope, Error, Outcome, Replay};
+use crate::client::{self, Completed, Envelope, Error, Outcome, Replay, codes};
 use crate::http::{Unavailable, encode_outcome};
 
 /// Time limit for all retries.
@@ -65,7 +65,9 @@ impl<'a> CompletionRetry<'a> {
                 envelope = encode_outcome(status, self.why, None);
                 continue;
             }
-            if error.retry_after().is_none() || Moment::now() >= until {
+            // A token that is replaced in time still delivers the outcome.
+            let may_succeed = error.retry_after().is_some() || codes::is_access_denied(error.code());
+            if !may_succeed || Moment::now() >= until {
                 return Err(Some(error));
             }
             tokio::time::sleep(if self.executed.grant.try_resend() { PAUSE } else { LONG_PAUSE }).await;

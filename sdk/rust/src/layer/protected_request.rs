@@ -313,7 +313,8 @@ pub(super) fn refusal_of(error: &Error) -> Refusal {
     }
     let is_the_services =
         error.retry_after().is_none() && error.certainty() == Certainty::Definite && code != codes::UNREACHABLE;
-    if is_the_services {
+    // Refused credentials are no outage, even if an earlier send of the call had no response.
+    if is_the_services || codes::is_access_denied(code) {
         return Refusal::StoreRefused { detail: code.to_owned() };
     }
     let retry_after = error.retry_after().unwrap_or_default().max(MIN_RETRY_AFTER);

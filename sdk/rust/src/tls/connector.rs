@@ -117,6 +117,13 @@ impl TlsConnector {
     }
 }
 
+impl Default for TlsConnector {
+    /// Trusts the CAs of the system, and has no client certificate.
+    fn default() -> Self {
+        Self::from_config(Arc::new(ClientTls::default().read_config().expect("the default settings have no files")))
+    }
+}
+
 impl std::fmt::Debug for TlsConnector {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("TlsConnector").field("files", &self.files).finish_non_exhaustive()

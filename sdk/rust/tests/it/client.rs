@@ -12,12 +12,12 @@ use tokio::task::JoinSet;
 
 use crate::fake::{Fault, MAX_IN_FLIGHT, Node, Region};
 
-const TRANSPORTS: [Transport; 2] = [Transport::Session, Transport::Unary];
+pub(crate) const TRANSPORTS: [Transport; 2] = [Transport::Session, Transport::Unary];
 /// Longer than any step takes on a healthy machine.
-const PATIENCE: Duration = Duration::from_secs(20);
+pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
 
 /// Returns a builder with these nodes and short timeouts.
-fn builder(nodes: &[Node], transport: Transport) -> Builder {
+pub(crate) fn builder(nodes: &[Node], transport: Transport) -> Builder {
     Client::builder()
         .nodes(nodes.iter().map(|node| node.address.to_string()))
         .transport(transport)
@@ -25,11 +25,11 @@ fn builder(nodes: &[Node], transport: Transport) -> Builder {
         .backoff(Duration::from_millis(5), Duration::from_millis(20))
 }
 
-fn reserve_call(key: &str) -> Reserve {
+pub(crate) fn reserve_call(key: &str) -> Reserve {
     Reserve::new("acme", key).digest("fingerprint")
 }
 
-async fn granted(client: &Client, key: &str) -> anyhow::Result<Grant> {
+pub(crate) async fn granted(client: &Client, key: &str) -> anyhow::Result<Grant> {
     match client.reserve(reserve_call(key)).await? {
         Outcome::Granted(grant) => Ok(grant),
         other => bail!("a grant was expected: {other:?}"),
@@ -228,7 +228,7 @@ async fn what_was_not_sent_is_definite() -> anyhow::Result<()> {
         let error = Client::builder().nodes(addresses).connect().await.err().context("no node is running")?;
         ensure!((error.code(), error.certainty()) == (codes::UNREACHABLE, Certainty::Definite), "{error}");
     }
-    let error = Client::builder().nodes(["https://127.0.0.1:1"]).connect().await.err().context("no such address")?;
+    let error = Client::builder().nodes(["ftp://127.0.0.1:1"]).connect().await.err().context("no such address")?;
     ensure!(error.to_string().contains("http://HOST:PORT"), "{error}");
     Ok(())
 }

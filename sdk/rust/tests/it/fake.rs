@@ -39,6 +39,8 @@ pub(crate) enum Fault {
     Refuses,
     /// Refuses calls because the tenant is unknown.
     TenantUnknown,
+    /// Refuses calls because of the role of the caller.
+    Forbidden,
     /// Refuses calls because of overload.
     Overloaded,
     /// Refuses sessions because it is shutting down.
@@ -66,6 +68,10 @@ struct World {
     faults: BTreeMap<u64, Fault>,
     keys: BTreeMap<String, Key>,
     received: Vec<ReceivedCall>,
+    /// The only access token that is accepted, if one is required.
+    required_token: Option<String>,
+    /// The access token of each call, and of each session that was opened.
+    tokens: Vec<String>,
     /// Calls in flight on sessions now, and their maximum so far.
     in_flight: u32,
     most_in_flight: u32,
@@ -114,6 +120,8 @@ impl Drop for Node {
 struct Server {
     region: Region,
     node: u64,
+    /// The access token of the request that is served.
+    token: String,
 }
 
 impl Region {
@@ -128,7 +136,7 @@ impl Region {
                 TcpIncoming::bind(SocketAddr::from(([127, 0, 0, 1], 0)))?.with_nodelay(Some(true))
             };
             let address = incoming.local_addr()?;
-            let server = Server { region: region.clone(), node };
+            let server = Server { region: region.clone(), node, token: String::new() };
             let serving = tonic::transport::Server::builder().add_service(ReservationsServer::new(server));
             drop(runtime.spawn(serving.serve_with_incoming(incoming)));
             nodes.push(Node { address, runtime: Some(runtime) });
@@ -153,6 +161,19 @@ impl Region {
 
     pub(crate) fn fault(&self, node: u64, fault: Fault) {
         self.world().faults.insert(node, fault);
+    }
+
+    pub(crate) fn require_token(&self, token: &str) {
+        self.world().required_token = Some(token.to_owned());
+    }
+
+    pub(crate) fn tokens(&self) -> Vec<String> {
+        self.world().tokens.clone()
+    }
+
+    /// Sets the addresses of the nodes in the topology.
+    pub(crate) fn advertise(&self, addresses: impl IntoIterator<Item = String>) {
+        self.world().topology.nodes.iter_mut().zip(addresses).for_each(|(node, address)| node.address = address);
     }
 
     pub(crate) fn leader(&self, node: u64) {
@@ -364,7 +385,21 @@ enum NoResponse {
 }
 
 impl Server {
+    fn for_request<T>(&self, request: &Request<T>) -> Self {
+        let token =
+            request.metadata().get("authorization").and_then(|value| value.to_str().ok()?.strip_prefix("Bearer "));
+        Self { token: token.unwrap_or_default().to_owned(), ..self.clone() }
+    }
+
+    fn authenticate(&self) -> Result<(), v1::Failure> {
+        let mut world = self.region.world();
+        world.tokens.push(self.token.clone());
+        let is_valid = world.required_token.as_ref().is_none_or(|required| *required == self.token);
+        if is_valid { Ok(()) } else { Err(failure("unauthenticated", 0, 0)) }
+    }
+
     async fn answer(&self, call: Call) -> Result<Answer, NoResponse> {
+        self.authenticate().map_err(NoResponse::Failure)?;
         let fault = {
             let mut world = self.region.world();
             world.received.push(ReceivedCall { node: self.node, call: call.clone() });
@@ -375,6 +410,7 @@ impl Server {
             Fault::NotLeader(leader) => return failure("store-unavailable", 100, leader),
             Fault::Refuses => return failure("key-invalid", 0, 0),
             Fault::TenantUnknown => return failure("tenant-unknown", 0, 0),
+            Fault::Forbidden => return failure("forbidden", 0, 0),
             Fault::Overloaded => return failure("overloaded", 10, 0),
             Fault::Unavailable => return failure("store-unavailable", 100, 0),
             Fault::RefusesCompletions if matches!(call, Call::Complete(_)) => {
@@ -448,6 +484,11 @@ impl Server {
     }
 }
 
+/// An access token that consists of one letter.
+pub(crate) fn token(letter: char) -> String {
+    format!("hfat_{}", letter.to_string().repeat(43))
+}
+
 fn has_body(call: &Call) -> bool {
     matches!(call, Call::Complete(complete) if complete.envelope.as_ref().is_some_and(|envelope| !envelope.body.is_empty()))
 }
@@ -480,7 +521,7 @@ macro_rules! calls {
         #[tonic::async_trait]
         impl Reservations for Server {
             $(async fn $name(&self, request: Request<v1::$request>) -> Result<Response<v1::$response>, Status> {
-                self.unary(Call::$variant(request.into_inner()), |answer| match answer {
+                self.for_request(&request).unary(Call::$variant(request.into_inner()), |answer| match answer {
                     Answer::$variant(answer) => Some(answer),
                     _ => None,
                 }).await
@@ -499,7 +540,8 @@ macro_rules! calls {
                 if self.region.world().faults.get(&self.node) == Some(&Fault::Closes) {
                     return Err(status(&failure("store-unavailable", 60_000, 0)));
                 }
-                let server = self.clone();
+                let server = self.for_request(&requests);
+                server.authenticate().map_err(|refusal| status(&refusal))?;
                 let hello = v1::SessionResponse { answers: Vec::new(), max_in_flight: MAX_IN_FLIGHT };
                 let answered = requests
                     .into_inner()

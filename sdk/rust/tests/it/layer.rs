@@ -1,5 +1,6 @@
 //! The tower layer around test services, against a simulated region with faults.
 
+mod access;
 mod bodies;
 mod executions;
 mod grpc;

@@ -3,6 +3,7 @@
 
 #![expect(clippy::wildcard_enum_match_arm, reason = "a test that expects one outcome fails on every other one")]
 
+mod access_tokens;
 mod client;
 mod examples;
 mod fake;
@@ -11,6 +12,7 @@ mod fingerprint_v2;
 mod keys;
 mod layer;
 mod renamed;
+mod tls;
 
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()

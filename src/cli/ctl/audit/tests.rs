@@ -1,7 +1,7 @@
 //! Tests with the entries of a fake node: two pages in each of two partitions.
 
 use super::*;
-use crate::cli::client::{Address, RESPONSE_TIMEOUT};
+use crate::cli::client::{Address, Credentials, RESPONSE_TIMEOUT};
 use crate::cli::fake_node::{FakeNode, Fault};
 use crate::cli::golden_files;
 
@@ -12,7 +12,7 @@ fn entries(after: &[(u32, u64)]) -> anyhow::Result<(Vec<v1::AuditEntry>, Vec<Str
     let after = after.iter().map(|(partition, last)| (("eu".to_owned(), *partition), *last)).collect();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let got = runtime.block_on(async {
-        let node = NodeConnection::open(&address, RESPONSE_TIMEOUT).await?;
+        let node = NodeConnection::open(&address, &Credentials::default(), RESPONSE_TIMEOUT).await?;
         let mut merge = MergedEntries::start(&node, &after).await?;
         let mut entries = Vec::new();
         while let Some(entry) = merge.next().await? {

@@ -6,11 +6,18 @@ use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
 use bytes::Bytes;
-use http::{StatusCode, Uri};
+use holdfast_client::client::codes;
+use holdfast_client::tls::{ALPN_HTTP1, ConnectError, Socket};
+use http::uri::{Authority, PathAndQuery, Scheme};
+use http::{Request, Response, StatusCode, Uri, header};
 use http_body_util::{BodyExt as _, Empty, Limited};
-use hyper_util::client::legacy::Client;
-use hyper_util::rt::TokioExecutor;
+use hyper::body::Incoming;
+use hyper::rt::Executor as _;
+use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use tower::ServiceExt as _;
 
+use crate::cli::client::{Credentials, access_advice, connect_error};
 use crate::cli::ctl::plan::prometheus_text::MetricsPage;
 use crate::cli::exit::CommandError;
 use crate::cli::output;
@@ -38,11 +45,11 @@ impl FromStr for MetricSource {
             None if has_port => ("http", text),
             None => return Ok(Self::File(PathBuf::from(text))),
         };
-        if scheme != "http" {
-            return Err(format!("{scheme}:// is not supported: write http://HOST:PORT/metrics"));
+        if !matches!(scheme, "http" | "https") {
+            return Err(format!("{scheme}:// is not supported: write http://HOST:PORT/metrics, or https://"));
         }
         let path = if rest.trim_end_matches('/').contains('/') { "" } else { "/metrics" };
-        let uri: Uri = format!("http://{}{path}", rest.trim_end_matches('/')).parse().map_err(|_| wrong())?;
+        let uri: Uri = format!("{scheme}://{}{path}", rest.trim_end_matches('/')).parse().map_err(|_| wrong())?;
         match uri.authority() {
             Some(authority) if !authority.host().is_empty() => Ok(Self::Node(uri)),
             Some(_) | None => Err(wrong()),
@@ -74,7 +81,11 @@ pub(super) struct MetricSample {
 ///
 /// # Errors
 /// When a node cannot be reached, or a page is invalid.
-pub(super) fn fetch_all(places: &[MetricSource], over: Option<Duration>) -> Result<Vec<MetricSample>, CommandError> {
+pub(super) fn fetch_all(
+    places: &[MetricSource],
+    over: Option<Duration>,
+    credentials: &Credentials,
+) -> Result<Vec<MetricSample>, CommandError> {
     let most = limits::MAX_METRICS_PAGES;
     if places.len() > most {
         return Err(CommandError::usage(anyhow!(
@@ -86,7 +97,7 @@ pub(super) fn fetch_all(places: &[MetricSource], over: Option<Duration>) -> Resu
     runtime.block_on(async {
         let mut looks = Vec::new();
         for place in places {
-            looks.push(fetch(place).await?);
+            looks.push(fetch(place, credentials).await?);
         }
         let nodes: Vec<&MetricSource> = places.iter().filter(|place| matches!(place, MetricSource::Node(_))).collect();
         let Some(over) = over else { return Ok(looks) };
@@ -98,13 +109,13 @@ pub(super) fn fetch_all(places: &[MetricSource], over: Option<Duration>) -> Resu
         output::emit_stderr(&format!("holdfast: taking the second sample in {} s", over.as_secs()));
         tokio::time::sleep(over).await;
         for place in nodes {
-            looks.push(fetch(place).await?);
+            looks.push(fetch(place, credentials).await?);
         }
         Ok(looks)
     })
 }
 
-async fn fetch(place: &MetricSource) -> Result<MetricSample, CommandError> {
+async fn fetch(place: &MetricSource, credentials: &Credentials) -> Result<MetricSample, CommandError> {
     let (text, at_unix_ms) = match place {
         MetricSource::File(path) => {
             let most = u64::try_from(limits::MAX_METRICS_PAGE_BYTES).unwrap_or(u64::MAX);
@@ -113,7 +124,7 @@ async fn fetch(place: &MetricSource) -> Result<MetricSample, CommandError> {
         MetricSource::Node(uri) => {
             let timeout = Duration::from_millis(limits::METRICS_TIMEOUT_MS);
             let late = |_| CommandError::unavailable(anyhow!("{uri} did not respond within {} s", timeout.as_secs()));
-            let text = tokio::time::timeout(timeout, http_get(uri)).await.map_err(late)??;
+            let text = tokio::time::timeout(timeout, http_get(uri, credentials)).await.map_err(late)??;
             (text, Some(clock::wall_unix_ms()))
         }
     };
@@ -123,20 +134,47 @@ async fn fetch(place: &MetricSource) -> Result<MetricSample, CommandError> {
 }
 
 /// Fetches a page over HTTP.
-async fn http_get(uri: &Uri) -> Result<String, CommandError> {
-    let client = Client::builder(TokioExecutor::new()).build_http::<Empty<Bytes>>();
-    let answer = client.get(uri.clone()).await.map_err(|error| {
-        let error = anyhow::Error::new(error);
-        let cause = error.root_cause();
-        CommandError::unavailable(anyhow!("cannot reach a node at {uri} ({cause}): start it, or correct the address"))
-    })?;
-    if answer.status() != StatusCode::OK {
-        let status = answer.status();
-        return Err(anyhow!("{uri} returned {status}: pass a page such as http://127.0.0.1:7400/metrics").into());
+async fn http_get(uri: &Uri, credentials: &Credentials) -> Result<String, CommandError> {
+    let answer = send_get(uri, credentials)
+        .await
+        .map_err(|error| connect_error(uri, &error, "start it, or correct the address"))?;
+    let status = answer.status();
+    if status != StatusCode::OK {
+        let advice = match status {
+            StatusCode::UNAUTHORIZED => access_advice(codes::UNAUTHENTICATED),
+            StatusCode::FORBIDDEN => access_advice(codes::FORBIDDEN),
+            _ => ": pass a page such as http://127.0.0.1:7400/metrics",
+        };
+        return Err(anyhow!("{uri} returned {status}{advice}").into());
     }
     let body = Limited::new(answer.into_body(), limits::MAX_METRICS_PAGE_BYTES).collect().await;
     let body = body.map_err(|error| anyhow!("cannot read the whole page at {uri}: {error}"))?.to_bytes();
     String::from_utf8(body.into()).map_err(|_| anyhow!("the page at {uri} is not text").into())
+}
+
+async fn send_get(uri: &Uri, credentials: &Credentials) -> anyhow::Result<Response<Incoming>> {
+    let is_https = uri.scheme() == Some(&Scheme::HTTPS);
+    let mut tcp = HttpConnector::new();
+    tcp.enforce_http(false);
+    let stream = tcp.oneshot(uri.clone()).await?.into_inner();
+    let socket: Box<dyn Socket> = match is_https {
+        true => Box::new(credentials.connector().handshake(stream, uri, ALPN_HTTP1).await?),
+        false => Box::new(stream),
+    };
+    let mut request = Request::get(uri.path_and_query().map_or("/", PathAndQuery::as_str))
+        .header(header::HOST, uri.authority().map_or("", Authority::as_str))
+        .body(Empty::<Bytes>::new())?;
+    // The health port of a node with TLS is plaintext, and needs no token.
+    if is_https || !credentials.has_tls() {
+        request.headers_mut().extend(credentials.auth.headers());
+    }
+    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(socket)).await?;
+    TokioExecutor::new().execute(connection);
+    sender.send_request(request).await.map_err(|error| {
+        let error = anyhow::Error::new(error);
+        let refusal = error.chain().find_map(|cause| ConnectError::refused_certificate(cause.downcast_ref()?));
+        refusal.map_or(error, Into::into)
+    })
 }
 
 #[cfg(test)]
@@ -151,11 +189,12 @@ mod tests {
             ("http://node-1.eu/metrics", "http://node-1.eu/metrics"),
             ("127.0.0.1:7400", "http://127.0.0.1:7400/metrics"),
             ("http://[::1]:7400/m?x=1", "http://[::1]:7400/m?x=1"),
+            ("https://a:1", "https://a:1/metrics"),
             ("pages/before.txt", "pages/before.txt"),
         ] {
             assert_eq!(text.parse::<MetricSource>().map(|place| place.to_string()), Ok(expected.to_owned()));
         }
-        for bad in ["https://a:1/metrics", "ftp://a", "http://", "http:///metrics", "http://a b/"] {
+        for bad in ["ftp://a", "http://", "http:///metrics", "http://a b/"] {
             assert!(bad.parse::<MetricSource>().is_err(), "{bad}");
         }
     }

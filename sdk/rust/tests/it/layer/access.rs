@@ -1,0 +1,55 @@
+//! The layer with credentials that the store refuses.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::ensure;
+use holdfast_client::client::{AccessToken, Client};
+use holdfast_client::http::{Rules, Severity};
+use holdfast_client::layer::IdempotencyLayer;
+
+use super::{Bench, PATIENCE, answer, count, counting, full, post, ran};
+use crate::fake::{Fault, Region, token};
+
+/// Two nodes, and a layer that fails open.
+async fn bench(token: AccessToken) -> anyhow::Result<Bench> {
+    let (region, nodes) = Region::start(2)?;
+    let client = Client::builder().nodes(nodes.iter().map(|node| node.address.to_string())).token(token);
+    let layer = IdempotencyLayer::builder(client.connect().await?).tenant("acme").rules(Rules::of(Severity::Low));
+    Ok(Bench {
+        region,
+        layer: layer.record_limit(Duration::from_millis(200)).build(),
+        results: Arc::default(),
+        _nodes: nodes,
+    })
+}
+
+#[tokio::test]
+async fn refused_credentials_do_not_fail_open_even_after_a_lost_send() -> anyhow::Result<()> {
+    let (bench, runs) = (bench(AccessToken::new(&token('a'))?).await?, count());
+    bench.region.fault(1, Fault::ResetsConnection);
+    bench.region.fault(2, Fault::Forbidden);
+    let forbidden = bench.send(counting(&runs, 201), post("k", "{}")).await?;
+    ensure!(forbidden.code() == "store-refused" && bench.region.reserves().len() == 2, "{}", forbidden.head());
+    bench.region.require_token(&token('b'));
+    let revoked = bench.send(counting(&runs, 201), post("k", "{}")).await?;
+    ensure!(revoked.code() == "store-refused" && ran(&runs) == 0, "{}", revoked.head());
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_replaced_token_delivers_an_outcome_that_was_refused() -> anyhow::Result<()> {
+    let current = AccessToken::new(&token('a'))?;
+    let bench = bench(current.clone()).await?;
+    let region = bench.region.clone();
+    let app = move |_| {
+        region.require_token(&token('b'));
+        std::future::ready(answer(201, &[], full("paid")))
+    };
+    let first = bench.send(app, post("k", "{}")).await?;
+    ensure!(first.header("idempotency-status") == Some("unrecorded"), "{}", first.head());
+    current.replace(&token('b'))?;
+    tokio::time::timeout(PATIENCE, bench.layer.settle()).await?;
+    ensure!(bench.region.stored("k").is_some());
+    Ok(())
+}
