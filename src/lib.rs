@@ -28,4 +28,5 @@ pub mod state_machine;
 pub mod store;
 pub mod telemetry;
 pub mod time;
+pub mod tls;
 pub mod wan_simulator;

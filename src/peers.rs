@@ -20,6 +20,7 @@ use crate::limits;
 use crate::peer_proto::v1::peer_client::PeerClient;
 use crate::peer_proto::v1::{Facts, Node};
 use crate::platform;
+use crate::tls::{PortTls, TlsMode};
 
 /// The version of the node-to-node protocol.
 pub const PROTOCOL: u32 = 8;
@@ -45,6 +46,8 @@ pub fn is_compatible(protocol: u32) -> bool {
 
 /// The timeout for establishing a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// The same with TLS, which takes three round trips. It is short, because calls to a lost node wait for it.
+const TLS_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval and timeout of keep-alive probes on an idle connection. An unreachable host is detected after their sum.
 const KEEPALIVE: Duration = Duration::from_secs(1);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -94,6 +97,7 @@ struct PeerState {
 pub struct Peers {
     me: Node,
     facts: Facts,
+    tls: PortTls,
     states: RwLock<HashMap<u64, PeerState>>,
 }
 
@@ -132,10 +136,22 @@ fn metadata_value(text: &str) -> Option<MetadataValue<Ascii>> {
 }
 
 impl Peers {
-    /// Creates the value without any other nodes.
+    /// Creates the value without any other nodes, and without TLS.
     #[must_use]
     pub fn new(me: Node, facts: Facts) -> Arc<Self> {
-        Arc::new(Self { me, facts, states: RwLock::default() })
+        Self::with_tls(me, facts, PortTls::off("peer_listen"))
+    }
+
+    /// Like [`Peers::new`], with the TLS of the peer port.
+    #[must_use]
+    pub fn with_tls(me: Node, facts: Facts, tls: PortTls) -> Arc<Self> {
+        Arc::new(Self { me, facts, tls, states: RwLock::default() })
+    }
+
+    /// The TLS of connections from and to other nodes.
+    #[must_use]
+    pub fn tls(&self) -> &PortTls {
+        &self.tls
     }
 
     /// This node.
@@ -223,7 +239,15 @@ impl Peers {
             from: metadata_value(&identity_text(&self.me))?,
             to: metadata_value(&identity_text(node))?,
         };
-        let client = PeerClient::with_interceptor(platform::channel(&endpoint), identify);
+        let channel = match self.tls.mode() {
+            TlsMode::Off | TlsMode::Allow => platform::channel(&endpoint),
+            TlsMode::Prefer | TlsMode::Require => {
+                let tls = self.tls.clone();
+                let connector = tower::service_fn(move |target| tls.clone().connect(target));
+                endpoint.connect_timeout(TLS_CONNECT_TIMEOUT).connect_with_connector_lazy(connector)
+            }
+        };
+        let client = PeerClient::with_interceptor(channel, identify);
         Some(
             client
                 .max_decoding_message_size(limits::MAX_PEER_MESSAGE_BYTES)

@@ -9,7 +9,7 @@
 use std::cell::Cell;
 use std::fmt::Debug;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll, Wake};
@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::{TcpListener, TcpStream, UnixListener};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tonic::transport::{Channel, Endpoint};
@@ -40,7 +40,7 @@ pub trait SimulatedMachine: Sync {
 /// Incoming simulated connections, each with the address of its client.
 pub type SimulatedConnections = mpsc::Receiver<(Box<dyn Duplex>, SocketAddr)>;
 
-/// A simulated connection, in both directions.
+/// A connection, in both directions.
 pub trait Duplex: AsyncRead + AsyncWrite + Debug + Send + Unpin {}
 
 impl<S: AsyncRead + AsyncWrite + Debug + Send + Unpin> Duplex for S {}
@@ -145,11 +145,16 @@ pub fn channel(endpoint: &Endpoint) -> Channel {
     }
 }
 
+/// Stands for the addresses of both ends of a Unix socket.
+const UNIX_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
+
 /// A listening socket.
 #[derive(Debug)]
 pub enum Listener {
     /// A socket of a real machine.
     Tcp(TcpListener),
+    /// A Unix socket.
+    Unix(UnixListener),
     /// A socket of a simulated machine.
     Simulated(SimulatedConnections, SocketAddr),
 }
@@ -173,6 +178,7 @@ impl Listener {
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
         match self {
             Self::Tcp(listener) => listener.local_addr(),
+            Self::Unix(_) => Ok(UNIX_ADDRESS),
             Self::Simulated(_, address) => Ok(*address),
         }
     }
@@ -185,9 +191,10 @@ impl Listener {
     pub async fn accept(&mut self) -> io::Result<(Stream, SocketAddr)> {
         match self {
             Self::Tcp(listener) => listener.accept().await.map(|(stream, peer)| (Stream::Tcp(stream), peer)),
+            Self::Unix(listener) => Ok((Stream::Other(Box::new(listener.accept().await?.0)), UNIX_ADDRESS)),
             Self::Simulated(connections, _) => {
                 let (stream, peer) = connections.recv().await.ok_or(io::ErrorKind::NetworkDown)?;
-                Ok((Stream::Simulated(stream), peer))
+                Ok((Stream::Other(stream), peer))
             }
         }
     }
@@ -202,10 +209,10 @@ impl From<TcpListener> for Listener {
 /// An accepted connection.
 #[derive(Debug)]
 pub enum Stream {
-    /// A connection of a real machine.
+    /// A TCP connection of a real machine.
     Tcp(TcpStream),
-    /// A connection of a simulated machine.
-    Simulated(Box<dyn Duplex>),
+    /// A connection with TLS, over a Unix socket, or of a simulated machine.
+    Other(Box<dyn Duplex>),
 }
 
 impl Stream {
@@ -216,7 +223,7 @@ impl Stream {
     pub fn set_nodelay(&self) -> io::Result<()> {
         match self {
             Self::Tcp(stream) => stream.set_nodelay(true),
-            Self::Simulated(_) => Ok(()),
+            Self::Other(_) => Ok(()),
         }
     }
 }
@@ -225,7 +232,7 @@ impl AsyncRead for Stream {
     fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         match self.get_mut() {
             Self::Tcp(stream) => Pin::new(stream).poll_read(context, into),
-            Self::Simulated(stream) => Pin::new(stream).poll_read(context, into),
+            Self::Other(stream) => Pin::new(stream).poll_read(context, into),
         }
     }
 }
@@ -234,7 +241,7 @@ impl AsyncWrite for Stream {
     fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         match self.get_mut() {
             Self::Tcp(stream) => Pin::new(stream).poll_write(context, bytes),
-            Self::Simulated(stream) => Pin::new(stream).poll_write(context, bytes),
+            Self::Other(stream) => Pin::new(stream).poll_write(context, bytes),
         }
     }
 
@@ -245,28 +252,28 @@ impl AsyncWrite for Stream {
     ) -> Poll<io::Result<usize>> {
         match self.get_mut() {
             Self::Tcp(stream) => Pin::new(stream).poll_write_vectored(context, slices),
-            Self::Simulated(stream) => Pin::new(stream).poll_write_vectored(context, slices),
+            Self::Other(stream) => Pin::new(stream).poll_write_vectored(context, slices),
         }
     }
 
     fn is_write_vectored(&self) -> bool {
         match self {
             Self::Tcp(stream) => stream.is_write_vectored(),
-            Self::Simulated(stream) => stream.is_write_vectored(),
+            Self::Other(stream) => stream.is_write_vectored(),
         }
     }
 
     fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         match self.get_mut() {
             Self::Tcp(stream) => Pin::new(stream).poll_flush(context),
-            Self::Simulated(stream) => Pin::new(stream).poll_flush(context),
+            Self::Other(stream) => Pin::new(stream).poll_flush(context),
         }
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         match self.get_mut() {
             Self::Tcp(stream) => Pin::new(stream).poll_shutdown(context),
-            Self::Simulated(stream) => Pin::new(stream).poll_shutdown(context),
+            Self::Other(stream) => Pin::new(stream).poll_shutdown(context),
         }
     }
 }

@@ -166,3 +166,22 @@ groups:
         annotations:
           summary: "{{ $value }} executions of partition {{ $labels.partition }} have to be made up for"
           description: "They ran beside the answer of their key: docs/operations/conflicts.md."
+
+      # Lower the threshold if certificates are issued for less than a month.
+      - alert: HoldfastCertificateExpires
+        expr: floor(holdfast_tls_certificate_remaining_seconds / 86400) < 14
+        for: 15m
+        labels:
+          severity: ticket
+        annotations:
+          summary: "a certificate in {{ $labels.setting }} of {{ $labels.instance }} expires in {{ $value }} days"
+          description: "New connections fail after that. Replace the file; no restart is needed: docs/reference/tls.md."
+
+      - alert: HoldfastTlsFilesInvalid
+        expr: holdfast_tls_reload_failing == 1
+        for: 5m
+        labels:
+          severity: ticket
+        annotations:
+          summary: "{{ $labels.instance }} cannot use the TLS files of {{ $labels.port }}"
+          description: "The previous ones stay in use, but the node would not start again. Its log has the reason."

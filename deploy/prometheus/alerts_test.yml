@@ -99,3 +99,31 @@ tests:
       - alertname: HoldfastHomeWithoutLease
         eval_time: 8m
         exp_alerts: []
+
+  - name: a certificate near its expiry, whose replacement does not fit at first
+    interval: 1m
+    input_series:
+      - series: holdfast_tls_certificate_remaining_seconds{instance="eu-1", setting="tls_cert"}
+        values: 1209600-60x30 7776000-60x10
+      - series: holdfast_tls_certificate_remaining_seconds{instance="eu-1", setting="tls_client_ca"}
+        values: 1296000-60x40
+      - series: holdfast_tls_reload_failing{instance="eu-1", port="listen"}
+        values: 0x19 1x10 0x10
+    alert_rule_test:
+      - alertname: HoldfastCertificateExpires
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: { severity: ticket, instance: eu-1, setting: tls_cert }
+            exp_annotations:
+              summary: a certificate in tls_cert of eu-1 expires in 13 days
+              description: "New connections fail after that. Replace the file; no restart is needed: docs/reference/tls.md."
+      - alertname: HoldfastTlsFilesInvalid
+        eval_time: 28m
+        exp_alerts:
+          - exp_labels: { severity: ticket, instance: eu-1, port: listen }
+            exp_annotations:
+              summary: eu-1 cannot use the TLS files of listen
+              description: "The previous ones stay in use, but the node would not start again. Its log has the reason."
+      - alertname: HoldfastCertificateExpires
+        eval_time: 35m
+        exp_alerts: []

@@ -11,6 +11,10 @@ rule_files:
 
 scrape_configs:
   - job_name: holdfast
+    # For nodes with TLS and auth, with a token of the role viewer. The health port needs none of these.
+    # scheme: https
+    # tls_config: { ca_file: ca.pem }
+    # authorization: { credentials_file: viewer.token }
     static_configs:
       - targets:
           - 127.0.0.1:7400

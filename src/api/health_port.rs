@@ -89,7 +89,12 @@ impl NodeHealth {
 ///
 /// # Errors
 /// If the address cannot be bound, or the system cannot start a thread.
-pub fn start(address: SocketAddr, node: Arc<NodeHealth>, node_runtime: Handle) -> io::Result<SocketAddr> {
+pub fn start(
+    address: SocketAddr,
+    has_metrics: bool,
+    node: Arc<NodeHealth>,
+    node_runtime: Handle,
+) -> io::Result<SocketAddr> {
     let listener = std::net::TcpListener::bind(address)?;
     listener.set_nonblocking(true)?;
     let bound = listener.local_addr()?;
@@ -98,19 +103,19 @@ pub fn start(address: SocketAddr, node: Arc<NodeHealth>, node_runtime: Handle) -
         let _inside = runtime.enter();
         TcpListener::from_std(listener)?
     };
-    let serve = async move { tokio::join!(accept(listener, Arc::clone(&node)), watch_runtime(node_runtime, &node)) };
+    let serve = async move {
+        tokio::join!(accept(listener, has_metrics, Arc::clone(&node)), watch_runtime(node_runtime, &node))
+    };
     // Not joined: the port has to respond until the process ends.
     std::thread::Builder::new().name("holdfast-health".to_owned()).spawn(move || runtime.block_on(serve))?;
     Ok(bound)
 }
 
 /// Accepts connections forever. If too many are open, the oldest one is closed: slow clients must not keep out a prober.
-async fn accept(listener: TcpListener, node: Arc<NodeHealth>) {
-    let routes = axum::Router::new()
-        .route("/livez", get(livez))
-        .route("/readyz", get(readyz))
-        .route("/metrics", get(metrics))
-        .with_state(node);
+async fn accept(listener: TcpListener, has_metrics: bool, node: Arc<NodeHealth>) {
+    let routes = axum::Router::new().route("/livez", get(livez)).route("/readyz", get(readyz));
+    let routes = if has_metrics { routes.route("/metrics", get(metrics)) } else { routes };
+    let routes = routes.with_state(node);
     let mut connections = JoinSet::new();
     let mut open: VecDeque<AbortHandle> = VecDeque::new();
     loop {

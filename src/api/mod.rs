@@ -4,8 +4,7 @@
 //! message into a call. The router returns the gRPC response of the call, `http` converts it into JSON, and [`error`]
 //! converts failures. [`health_port`] is a server of its own, for probes.
 //!
-//! Deliberately absent: TLS and authentication (without them, a node refuses to listen beyond loopback), compression (a
-//! small message could expand to a large one), and all decisions on keys.
+//! Deliberately absent: compression (a small message could expand to a large one), and all decisions on keys.
 
 mod admin;
 mod backup;
@@ -32,6 +31,8 @@ mod upgrade;
 pub use self::http::fuzz::refusals;
 pub use self::peer_service::serve as serve_peers;
 
+use std::fmt;
+use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -48,12 +49,59 @@ use crate::platform::Listener;
 use crate::router::Router;
 use crate::router::cluster::Cluster;
 use crate::server::{self, ConnectionLimits};
+use crate::tls::PortTls;
 
 /// How often the health service checks the node.
 const HEALTH_PERIOD: Duration = Duration::from_secs(1);
 
 /// The names that the health service knows: the node, and each of its services.
 const HEALTH_NAMES: [&str; 3] = ["", "holdfast.v1.Reservations", "holdfast.v1.Admin"];
+
+/// Maximum number of connections to the admin socket. They do not count in `max_connections`, so that an operator
+/// reaches a node that has no room for clients.
+const MAX_ADMIN_CONNECTIONS: usize = 64;
+
+/// Whether callers need a role.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum AuthMode {
+    /// Every call is served.
+    #[default]
+    Off,
+    /// Every call is served, and those that `Require` would refuse are counted.
+    Observe,
+    /// A call is served only if the role of its caller permits it.
+    Require,
+}
+
+impl FromStr for AuthMode {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let mut modes = [Self::Off, Self::Observe, Self::Require].into_iter();
+        modes.find(|mode| mode.to_string() == text).ok_or("the modes are off, observe and require")
+    }
+}
+
+impl fmt::Display for AuthMode {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Off => "off",
+            Self::Observe => "observe",
+            Self::Require => "require",
+        })
+    }
+}
+
+/// The bound sockets of the API.
+#[derive(Debug)]
+pub struct ApiListeners {
+    /// The port for clients.
+    pub clients: Listener,
+    /// Its TLS.
+    pub tls: PortTls,
+    /// The Unix socket in the data directory, unless authentication is off.
+    pub admin_socket: Option<Listener>,
+}
 
 /// Settings of the API.
 #[derive(Clone, Copy, Debug)]
@@ -64,6 +112,8 @@ pub struct ApiSettings {
     pub max_connections: usize,
     /// How long running requests may take at a shutdown.
     pub drain: Duration,
+    /// Whether callers need a role.
+    pub auth: AuthMode,
 }
 
 impl Default for ApiSettings {
@@ -72,15 +122,16 @@ impl Default for ApiSettings {
             max_envelope_body_bytes: limits::DEFAULT_ENVELOPE_BODY_BYTES,
             max_connections: limits::MAX_CONNECTIONS,
             drain: Duration::from_millis(limits::DEFAULT_DRAIN_MS),
+            auth: AuthMode::Off,
         }
     }
 }
 
-/// Serves the API on a bound listener until `shutdown` is true or its sender is gone. Then accepts no more connections
+/// Serves the API on its listeners until `shutdown` is true or its sender is gone. Then accepts no more connections
 /// and gives the running requests [`ApiSettings::drain`] to end. Returns when the last connection is closed and
 /// `router` is no longer used.
 pub async fn serve(
-    listener: Listener,
+    listeners: ApiListeners,
     router: Router,
     cluster: Arc<Cluster>,
     settings: ApiSettings,
@@ -102,16 +153,23 @@ pub async fn serve(
 
     let mut watcher = JoinSet::new();
     watcher.spawn(report_health(reporter.clone(), router));
-    let mut connections = server::accept(
-        listener,
-        |_| dispatch.clone(),
-        ConnectionLimits::for_clients(settings.max_connections),
-        &mut shutdown,
-    )
-    .await;
+    let ApiListeners { clients, tls, admin_socket } = listeners;
+    let mut admin_shutdown = shutdown.clone();
+    let accept_admins = async {
+        let Some(socket) = admin_socket else { return JoinSet::new() };
+        let bounds = ConnectionLimits::for_clients(MAX_ADMIN_CONNECTIONS);
+        server::accept(socket, PortTls::off("admin_socket"), |_| dispatch.clone(), bounds, &mut admin_shutdown).await
+    };
+    let bounds = ConnectionLimits::for_clients(settings.max_connections);
+    let accept_clients = server::accept(clients, tls, |_| dispatch.clone(), bounds, &mut shutdown);
+    let (mut connections, mut admin_connections) = tokio::join!(accept_clients, accept_admins);
     watcher.shutdown().await;
     stop_health(reporter).await;
-    tokio::join!(server::drain(&mut connections, settings.drain), sessions.drain(settings.drain));
+    tokio::join!(
+        server::drain(&mut connections, settings.drain),
+        server::drain(&mut admin_connections, settings.drain),
+        sessions.drain(settings.drain)
+    );
 }
 
 /// The reflection service (v1) for this package and the health service.

@@ -40,11 +40,12 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// Serves the peers on a bound listener until `shutdown` is true or its sender is gone. Returns when the last
 /// connection is closed and `cluster` is no longer used.
 pub async fn serve(listener: Listener, cluster: Arc<Cluster>, mut shutdown: watch::Receiver<bool>) {
+    let tls = cluster.peers().tls().clone();
     let service = PeerServer::new(PeerService { cluster, shutdown: shutdown.clone() })
         .max_decoding_message_size(limits::MAX_PEER_MESSAGE_BYTES)
         .max_encoding_message_size(limits::MAX_PEER_MESSAGE_BYTES);
     let mut connections =
-        server::accept(listener, |_| TowerToHyperService::new(service.clone()), PEER_LIMITS, &mut shutdown).await;
+        server::accept(listener, tls, |_| TowerToHyperService::new(service.clone()), PEER_LIMITS, &mut shutdown).await;
     server::drain(&mut connections, DRAIN_TIMEOUT).await;
 }
 

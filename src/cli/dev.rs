@@ -1,5 +1,7 @@
 //! `holdfast dev`: one node on this machine, without configuration.
 
+mod certificates;
+
 use std::fmt;
 use std::net::SocketAddr;
 use std::os::unix::fs::DirBuilderExt as _;
@@ -8,6 +10,7 @@ use std::path::{Path, PathBuf};
 use anyhow::Context as _;
 use holdfast_client::fingerprint::FINGERPRINT_VERSION;
 
+use crate::api::AuthMode;
 use crate::cli::exit::{CommandError, Exit};
 use crate::cli::node_process::serve;
 use crate::cli::output;
@@ -15,6 +18,7 @@ use crate::cli::settings::resolve::{self, ResolvedSettings};
 use crate::cli::settings::{DEFAULT_LISTEN, Settings};
 use crate::cluster_config::state::AllowedTenants;
 use crate::limits;
+use crate::node::ADMIN_SOCKET;
 use crate::policy::Severity;
 use crate::telemetry;
 
@@ -24,6 +28,7 @@ use crate::telemetry;
 Examples:
   holdfast dev
   holdfast dev --data-dir ./holdfast-data --severity critical
+  holdfast dev --tls --auth
 
 Any tenant may have keys. The node has 4 partitions; its region and only home is `local`.
 SIGTERM or Ctrl-C stops the node when requests in flight have completed; a second one stops it at once.")]
@@ -36,7 +41,16 @@ pub(crate) struct Dev {
     #[arg(long, value_name = "ADDRESS:PORT")]
     health_listen: Option<SocketAddr>,
 
-    /// Allow `--listen` to be reachable from other machines, although there is no encryption and no authentication
+    /// Require TLS and a client certificate. Creates a CA and certificates for the node and a client in the folder `tls`
+    /// of the data directory, unless they are there
+    #[arg(long)]
+    tls: bool,
+
+    /// Require a role of every caller. The first token is created through the socket in the data directory
+    #[arg(long)]
+    auth: bool,
+
+    /// Allow `--listen` to be reachable from other machines without both `--tls` and `--auth`
     #[arg(long)]
     insecure: bool,
 
@@ -59,9 +73,20 @@ pub(crate) struct Dev {
 
 /// Runs the node until it ends.
 pub(crate) fn run(dev: Dev) -> Result<Exit, CommandError> {
+    let data = DevData::new(dev.data_dir)?;
+    let tls_dir = dev.tls.then(|| data.path.join("tls"));
+    if let Some(directory) = &tls_dir {
+        certificates::create(directory, dev.listen.ip())
+            .with_context(|| format!("cannot create certificates in {}", directory.display()))?;
+    }
+    let tls_file = |name| tls_dir.as_ref().map(|directory| directory.join(name));
     let settings = Settings {
         listen: Some(dev.listen),
         health_listen: dev.health_listen,
+        tls_cert: tls_file("node.pem"),
+        tls_key: tls_file("node.key"),
+        tls_client_ca: tls_file("ca.pem"),
+        auth: dev.auth.then(|| AuthMode::Require.to_string()),
         insecure: Some(dev.insecure),
         severity: Some(dev.severity.to_string()),
         fingerprint_version: Some(dev.fingerprint_version),
@@ -70,39 +95,73 @@ pub(crate) fn run(dev: Dev) -> Result<Exit, CommandError> {
         linger_ms: Some(0),
         ..Settings::default()
     };
-    let (data, resolved) = DevData::open(dev.data_dir, settings)?;
+    let resolved = data.resolve(settings)?;
     telemetry::init(resolved.log, resolved.log_format).map_err(anyhow::Error::new)?;
-    serve(resolved.node, resolved.process, |node| Ok(output::emit(&welcome(node.local_addr(), &data))?))
+    serve(resolved.node, resolved.process, |node| {
+        Ok(output::emit(&welcome(node.local_addr(), &data, dev.tls, dev.auth))?)
+    })
 }
 
 /// The text that is printed after the start.
-fn welcome(address: SocketAddr, data: &DevData) -> String {
+fn welcome(address: SocketAddr, data: &DevData, has_tls: bool, has_auth: bool) -> String {
+    let file = |name| shell_word(&data.path.join(name));
+    let url = format!("{}://{}", if has_tls { "https" } else { "http" }, reachable_address(address));
+    let (mut steps, mut curl_flags) = (String::new(), String::new());
+    if has_tls {
+        let (ca, cert, key) = (file("tls/ca.pem"), file("tls/client.pem"), file("tls/client.key"));
+        steps += &format!(
+            "Let holdfast commands use the client certificate, with --address {url}:\n\n  \
+             export HOLDFAST_CLIENT_TLS_CA={ca} HOLDFAST_CLIENT_TLS_CERT={cert} HOLDFAST_CLIENT_TLS_KEY={key}\n\n"
+        );
+        curl_flags += &format!(" --cacert {ca} --cert {cert} --key {key}");
+    }
+    let mut curl = curl_line(&url, &curl_flags);
+    if has_auth {
+        let (socket, token) = (file(ADMIN_SOCKET), file("demo.token"));
+        steps += &format!(
+            "Create a token:\n\n  holdfast ctl --address unix:{socket} \
+             token create demo --role service --tenant demo --expires 30d > {token}\n\n"
+        );
+        // Through a pipe, because other users can read the arguments of a process.
+        curl = format!("sed 's/^/authorization: Bearer /' {token} | {curl} -H @-");
+    }
     format!(
         "\
 holdfast {version} serves gRPC and HTTP/JSON on {address}
 {data}
 
-Ask whether the request with a key may run:
+{steps}Ask whether the request with a key may run:
 
   {curl}
 
 Press Ctrl-C to stop.
 ",
         version = env!("CARGO_PKG_VERSION"),
-        curl = curl_line(address),
     )
 }
 
-/// A command for the shell that reserves a key.
-fn curl_line(address: SocketAddr) -> String {
-    // An unspecified address stands for all interfaces, and a client needs one of them.
-    let host = match address.ip() {
+/// An unspecified address stands for all interfaces, and a client needs one of them.
+fn reachable_address(address: SocketAddr) -> String {
+    match address.ip() {
         ip if !ip.is_unspecified() => address.to_string(),
         std::net::IpAddr::V4(_) => format!("127.0.0.1:{}", address.port()),
         std::net::IpAddr::V6(_) => format!("[::1]:{}", address.port()),
-    };
+    }
+}
+
+/// A path for a shell in any directory, in quotes if it needs them.
+fn shell_word(path: &Path) -> String {
+    let text = std::path::absolute(path).as_deref().unwrap_or(path).display().to_string();
+    if text.chars().all(|character| character.is_alphanumeric() || "/._-".contains(character)) {
+        return text;
+    }
+    format!("'{}'", text.replace('\'', r"'\''"))
+}
+
+/// A command for the shell that reserves a key.
+fn curl_line(url: &str, flags: &str) -> String {
     let body = r#"{"tenant":"demo","key":"order-1","fingerprint":"2a97516c354b68848cdbd8f54a226a0a"}"#;
-    format!("curl -s http://{host}/v1/reserve -H 'content-type: application/json' -d '{body}'")
+    format!("curl -s{flags} {url}/v1/reserve -H 'content-type: application/json' -d '{body}'")
 }
 
 /// The data directory of a node without configuration, which `dev` and the gateway run.
@@ -120,18 +179,28 @@ impl DevData {
     /// # Errors
     /// When the directory cannot be created, or a setting is invalid.
     pub(crate) fn open(given: Option<PathBuf>, settings: Settings) -> Result<(Self, ResolvedSettings), CommandError> {
+        let data = Self::new(given)?;
+        let resolved = data.resolve(settings)?;
+        Ok((data, resolved))
+    }
+
+    fn new(given: Option<PathBuf>) -> Result<Self, CommandError> {
         let (path, temporary) = match given {
             Some(path) => (path, None),
             None => TemporaryDir::create().map(|dir| (dir.0.clone(), Some(dir)))?,
         };
+        Ok(Self { path, temporary })
+    }
+
+    fn resolve(&self, settings: Settings) -> Result<ResolvedSettings, CommandError> {
         let settings = Settings {
-            data_dir: Some(path.clone()),
+            data_dir: Some(self.path.clone()),
             region: Some("local".to_owned()),
             partitions: Some(limits::DEV_PARTITIONS),
             tenants: Some(AllowedTenants::Any.to_string()),
             ..settings
         };
-        Ok((Self { path, temporary }, resolve::resolve(settings).map_err(CommandError::usage)?))
+        resolve::resolve(settings).map_err(CommandError::usage)
     }
 }
 
@@ -182,12 +251,13 @@ mod tests {
 
     #[test]
     fn the_curl_line_is_valid_json_at_a_reachable_address() -> anyhow::Result<()> {
-        let line = curl_line("0.0.0.0:7400".parse()?);
+        let data = DevData { path: "/d".into(), temporary: None };
+        let line = welcome("0.0.0.0:7400".parse()?, &data, false, false);
         assert!(line.contains("http://127.0.0.1:7400/v1/reserve"), "{line}");
         let body = line.split("-d '").nth(1).and_then(|rest| rest.split('\'').next()).unwrap_or_default();
         let body: serde_json::Value = serde_json::from_str(body)?;
         assert_eq!(body["fingerprint"].as_str().map(str::len), Some(32));
-        assert!(curl_line("[::1]:7400".parse()?).contains("http://[::1]:7400/"));
+        assert!(welcome("[::1]:7400".parse()?, &data, false, false).contains("http://[::1]:7400/"));
         Ok(())
     }
 

@@ -58,7 +58,10 @@ async fn run(
     announce: impl FnOnce(&Node) -> Result<(), CommandError>,
 ) -> Result<Exit, CommandError> {
     let mut signals = Signals::new()?;
-    let health = start_health_port(process)?;
+    let health = start_health_port(&process)?;
+    if let Some(effect) = &process.insecure_warning {
+        tracing::warn!(effect, "insecure is set");
+    }
     let shutdown_limit = process.linger + settings.drain + SHUTDOWN_MARGIN;
     let Some(node) = signals.unless_signaled(Node::start(settings, &health)).await else { return Ok(Exit::Ok) };
     let node = node.map_err(node_start_error)?;
@@ -81,13 +84,13 @@ async fn run(
 }
 
 /// Starts the health port. Without it, the node starts only if the address is the default one.
-fn start_health_port(process: ProcessSettings) -> Result<Arc<NodeHealth>, CommandError> {
+fn start_health_port(process: &ProcessSettings) -> Result<Arc<NodeHealth>, CommandError> {
     let health = Arc::new(NodeHealth::default());
     let Some(address) = process.health_listen else {
         tracing::warn!("no health port, because a node has its default address: set health_listen");
         return Ok(health);
     };
-    match health_port::start(address, Arc::clone(&health), Handle::current()) {
+    match health_port::start(address, process.health_metrics, Arc::clone(&health), Handle::current()) {
         Ok(bound) => tracing::info!(health_listen = %bound, "the health port responds"),
         Err(source) if process.requires_health_port => {
             return Err(node_start_error(NodeError::Listen { address, source }));
@@ -119,6 +122,7 @@ pub(crate) fn node_start_error(error: NodeError) -> CommandError {
         | NodeError::OldProgram { .. } => Exit::Usage,
         NodeError::Store(StoreError::InUse { .. } | StoreError::Damaged(_) | StoreError::Disk(_))
         | NodeError::Listen { .. }
+        | NodeError::AdminSocket { .. }
         | NodeError::Thread(_)
         | NodeError::Refused(_) => Exit::Failed,
     };

@@ -84,7 +84,7 @@ pub(crate) fn run(restore: Restore) -> Result<Exit, CommandError> {
         if let Some(address) = restore.health_listen {
             let health = Arc::new(NodeHealth::default());
             health.set_busy_with(Some("restoring the region"));
-            let started = health_port::start(address, health, Handle::current());
+            let started = health_port::start(address, true, health, Handle::current());
             started.map_err(|source| node_start_error(NodeError::Listen { address, source }))?;
         }
         restore_region(restore)

@@ -28,7 +28,8 @@ pub(crate) struct Server {
     #[arg(long, env = "HOLDFAST_CONFIG", hide_env_values = true, value_name = "FILE")]
     config: Option<PathBuf>,
 
-    /// Only check the settings: exits with 0, or exits with 2 and prints all errors. Opens no data, port or connection
+    /// Only check the settings and the TLS files: exits with 0, or exits with 2 and prints all errors. Opens no data, port
+    /// or connection
     #[arg(long)]
     check: bool,
 
@@ -43,14 +44,17 @@ pub(crate) fn run(server: Server) -> Result<Exit, CommandError> {
         checked.map_err(|mistakes| CommandError::invalid_settings(&mistakes))?;
     if server.check {
         output::emit(&summary(&node))?;
+        if let Some(effect) = &process.insecure_warning {
+            output::emit_stderr(&format!("holdfast: warning: insecure is set: {effect}"));
+        }
         return Ok(Exit::Ok);
     }
     telemetry::init(log, log_format).map_err(anyhow::Error::new)?;
-    let node_id = node.node_id;
+    let (node_id, tls, peer_tls, auth) = (node.node_id, node.tls.mode(), node.peer_tls.mode(), node.auth);
     serve(node, process, |node| {
         let (address, region) = (node.local_addr(), node.region());
         let (version, commit) = (env!("CARGO_PKG_VERSION"), telemetry::commit());
-        tracing::info!(%address, %region, node_id, version, commit, "serving");
+        tracing::info!(%address, %region, node_id, version, commit, %tls, %peer_tls, %auth, "serving");
         Ok(())
     })
 }

@@ -59,6 +59,7 @@ use self::settings::{InvalidSettings, Settings};
 use self::tunnel::Tunnels;
 use crate::server::{self, ConnectionLimits};
 use crate::telemetry::metrics;
+use crate::tls::PortTls;
 
 pub use self::header_filter::Forwarded;
 
@@ -187,14 +188,18 @@ impl Gateway {
         let (front_state, mut front_stop) = (Arc::clone(&shared), stopping.clone());
         let admin_state = Arc::clone(&shared);
         servers.spawn(async move {
-            let front = |peer: SocketAddr| Handler { state: Arc::clone(&front_state), peer: peer.ip() };
-            let mut connections = server::accept(listener, front, bounds, &mut front_stop).await;
+            let front =
+                |remote: &server::Remote| Handler { state: Arc::clone(&front_state), peer: remote.address.ip() };
+            let mut connections =
+                server::accept(listener, PortTls::off("gateway"), front, bounds, &mut front_stop).await;
             server::drain(&mut connections, drain).await;
         });
         servers.spawn(async move {
             let admin = Admin { shared: admin_state, store };
             let bounds = ConnectionLimits::for_clients(MAX_ADMIN_CONNECTIONS);
-            let mut connections = server::accept(admin_listener, |_| admin.clone(), bounds, &mut stopping).await;
+            let mut connections =
+                server::accept(admin_listener, PortTls::off("gateway_admin"), |_| admin.clone(), bounds, &mut stopping)
+                    .await;
             connections.shutdown().await;
         });
         Ok(Self { address, admin_address, shared, stop, servers, watchers })

@@ -17,6 +17,7 @@ use crate::raft::{Address, Membership, NodeId};
 use crate::router::cluster::Cluster;
 use crate::router::quorum_rules::{lost_data_directory, node_id_in_use};
 use crate::telemetry::LogThrottle;
+use crate::tls::PortTls;
 
 /// How often a member is asked again.
 const RETRY_PERIOD: Duration = Duration::from_secs(1);
@@ -30,8 +31,11 @@ const NOTICE_PERIOD: Duration = Duration::from_secs(5);
 ///
 /// # Errors
 /// If they differ from the expected ones, or the node number is in use.
-pub(super) async fn learn_settings(join: &JoinSettings, node_id: NodeId) -> Result<Facts, NodeError> {
-    let stranger = Peers::new(Node::default(), Facts::default());
+pub(super) async fn learn_settings(join: &JoinSettings, node_id: NodeId, tls: &PortTls) -> Result<Facts, NodeError> {
+    let stranger = Peers::with_tls(Node::default(), Facts::default(), tls.clone());
+    // The peer port does not reload the files yet, and the operator may correct them while this node waits.
+    let mut reloader = tokio::task::JoinSet::new();
+    reloader.spawn(tls.clone().reload_forever());
     let mut notices = LogThrottle::new(NOTICE_PERIOD);
     loop {
         for address in &join.addresses {

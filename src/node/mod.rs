@@ -9,8 +9,10 @@
 //! | `region_bootstrap`, `expansion` | adds a region to a cluster; prepares a single-region cluster for a second one |
 //! | `leader_balancer`, `peer_monitor` | distributes Raft leaders; monitors the other members |
 //! | `hello` | asks other nodes for their identity and state |
+//! | `admin_socket` | the Unix socket in the data directory |
 //! | [`restore`] | restores a region from one data directory |
 
+mod admin_socket;
 mod bootstrap;
 mod expansion;
 mod hello;
@@ -34,8 +36,10 @@ use tokio::sync::watch as signal;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
+pub use self::admin_socket::ADMIN_SOCKET;
+use self::admin_socket::SocketFile;
 use crate::api::health_port::NodeHealth;
-use crate::api::{self, ApiSettings};
+use crate::api::{self, ApiListeners, ApiSettings, AuthMode};
 use crate::cluster_config::state::AllowedTenants;
 use crate::cluster_config::version::ClusterVersion;
 use crate::codec::pb;
@@ -68,6 +72,14 @@ pub enum NodeError {
     Listen {
         /// The address.
         address: SocketAddr,
+        /// The cause.
+        source: std::io::Error,
+    },
+    /// The Unix socket in the data directory cannot be created.
+    #[error("cannot listen on {}: {source}: auth needs a data directory that can have a Unix socket", path.display())]
+    AdminSocket {
+        /// The path of the socket.
+        path: PathBuf,
         /// The cause.
         source: std::io::Error,
     },
@@ -147,6 +159,7 @@ impl Node {
         let settings = rejoin::returning_settings(&settings, found.as_ref()).await.unwrap_or(settings);
         let StartingNode { listener, address, identity, store, cluster, peer_service, stop_peers, founders } =
             StartingNode::begin(&settings, configured, health).await?;
+        let (admin_socket, socket_file) = bind_admin_socket(&settings)?.unzip();
         let new = !cluster.is_created() && founders.is_none();
         let founders = match founders {
             Some(founders) => founders,
@@ -186,13 +199,16 @@ impl Node {
             max_envelope_body_bytes: settings.max_envelope_body_bytes,
             max_connections: settings.max_connections,
             drain: settings.drain,
+            auth: settings.auth,
         };
         let (ended, api_ended) = signal::channel(false);
         let mut api = JoinSet::new();
         let router = Router::new(Arc::clone(&region), Arc::clone(cluster.peers()));
-        let serve = api::serve(listener, router, Arc::clone(&cluster), api_settings, stop);
+        let listeners = ApiListeners { clients: listener, tls: settings.tls, admin_socket };
+        let serve = api::serve(listeners, router, Arc::clone(&cluster), api_settings, stop);
         api.spawn(async move {
             serve.await;
+            drop(socket_file);
             // If the task panics, the dropped sender signals the end as well.
             ended.send_replace(true);
         });
@@ -290,7 +306,7 @@ impl StartingNode {
         let learned = match (&settings.cluster_source, &found) {
             (ClusterSource::Join(join), None) => {
                 health.set_busy_with(Some("starting: waiting for a member of the cluster that this node joins"));
-                Some(join::learn_settings(join, settings.node_id).await?)
+                Some(join::learn_settings(join, settings.node_id, &settings.peer_tls).await?)
             }
             (ClusterSource::Join(_), Some(_)) | (ClusterSource::SingleNode(_) | ClusterSource::RegionFile(_), _) => {
                 None
@@ -310,7 +326,7 @@ impl StartingNode {
         };
         let made = has_raft_state(&store, &identity)?;
         let founders = founders(&me, &settings.cluster_source, found.as_ref(), made);
-        let peers = Peers::new(me, identity::facts(&identity));
+        let peers = Peers::with_tls(me, identity::facts(&identity), settings.peer_tls.clone());
         let cluster = Cluster::new(peers, made || founders.is_some());
         cluster.set_recorded_version(ClusterVersion(identity.version).max(ClusterVersion::FIRST));
         let (stop_peers, stop) = signal::channel(false);
@@ -431,6 +447,15 @@ async fn bind(address: SocketAddr) -> Result<(Listener, SocketAddr), NodeError> 
     let listener = Listener::bind(address).await.map_err(listening)?;
     let local = listener.local_addr().map_err(listening)?;
     Ok((listener, local))
+}
+
+/// Creates the admin socket if the node has one. The store has to be open: it holds the lock of the directory.
+fn bind_admin_socket(settings: &NodeSettings) -> Result<Option<(Listener, SocketFile)>, NodeError> {
+    if settings.auth == AuthMode::Off || platform::simulated_machine().is_some() {
+        return Ok(None);
+    }
+    let failed = |source| NodeError::AdminSocket { path: settings.data_dir.join(ADMIN_SOCKET), source };
+    admin_socket::listen(&settings.data_dir).map(Some).map_err(failed)
 }
 
 /// The address under which others reach a listener: the configured one, else the bound one. Empty if that is a wildcard

@@ -32,7 +32,7 @@ pub(super) async fn returning_settings(settings: &NodeSettings, found: Option<&p
         return is_replacement.then(|| with_number(settings, found.node_id, addresses));
     }
     let own = own_address(settings).filter(|_| settings.on_lost_disk == OnLostDisk::Rejoin)?;
-    let stranger = Peers::new(Node::default(), Facts::default());
+    let stranger = Peers::with_tls(Node::default(), Facts::default(), settings.peer_tls.clone());
     for address in &addresses {
         // Without any reply, the cluster may not exist yet.
         let Ok(reply) = hello::ask(stranger.client_for_address(address)).await else { continue };

@@ -5,10 +5,12 @@ use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
+use crate::api::AuthMode;
 use crate::cluster_config::state::AllowedTenants;
 use crate::ids::{HomeId, PartitionCount, RegionName};
 use crate::peer_proto::v1::Facts;
 use crate::policy::Severity;
+use crate::tls::PortTls;
 
 /// The settings of a node.
 #[derive(Clone, Debug)]
@@ -23,6 +25,12 @@ pub struct NodeSettings {
     pub advertise: Option<String>,
     /// host:port under which peers reach `peer_listen`. `None`: the bound address.
     pub peer_advertise: Option<String>,
+    /// The TLS of `listen`.
+    pub tls: PortTls,
+    /// The TLS of `peer_listen`, and of calls to other nodes.
+    pub peer_tls: PortTls,
+    /// Whether callers need a role.
+    pub auth: AuthMode,
     /// The node number, unique in the cluster and never reused.
     pub node_id: u64,
     /// How the node gets its cluster.

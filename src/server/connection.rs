@@ -3,7 +3,6 @@
 
 use std::convert::Infallible;
 use std::io;
-use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
@@ -25,6 +24,8 @@ use super::stalled_streams::{self, MonitoredBody};
 use crate::limits;
 use crate::platform::{Listener, Stream};
 use crate::telemetry::LogThrottle;
+use crate::telemetry::metrics::PlaintextConnection;
+use crate::tls::{PortTls, Remote, TlsMode};
 
 /// Shortest time between two log messages about refused connections, or about connections that cannot be accepted.
 const LOG_WINDOW: Duration = Duration::from_secs(10);
@@ -39,7 +40,7 @@ const FRAME_BYTES: u32 = 64 * 1024;
 /// Limits of one kind of connections.
 #[derive(Clone, Copy, Debug)]
 pub struct ConnectionLimits {
-    /// Maximum number of open connections.
+    /// Maximum number of open connections, including those in their TLS handshake.
     pub connections: usize,
     /// Maximum number of concurrent streams on one connection.
     pub streams: u32,
@@ -73,11 +74,12 @@ impl ConnectionLimits {
 }
 
 /// Accepts connections until the shutdown begins. Returns those that are still open; each of them shuts down
-/// gracefully. `service` creates the service of a connection from the peer's address. A service may upgrade an HTTP/1.1
-/// connection, and owns it from then on.
+/// gracefully. `service` creates the service of a connection after its handshake. A service may upgrade an HTTP/1.1
+/// connection, and owns it from then on. The files of `tls` are reloaded meanwhile.
 pub async fn accept<S, B>(
     listener: impl Into<Listener>,
-    service: impl Fn(SocketAddr) -> S,
+    tls: PortTls,
+    service: impl Fn(&Remote) -> S,
     bounds: ConnectionLimits,
     shutdown: &mut watch::Receiver<bool>,
 ) -> JoinSet<()>
@@ -88,6 +90,9 @@ where
 {
     let mut listener = listener.into();
     let mut connections = JoinSet::new();
+    let mut handshakes = JoinSet::new();
+    let mut reloader = JoinSet::new();
+    reloader.spawn(tls.clone().reload_forever());
     let mut refused = LogThrottle::new(LOG_WINDOW);
     let mut failed = LogThrottle::new(LOG_WINDOW);
     loop {
@@ -97,17 +102,35 @@ where
                 report_panic(ended);
                 continue;
             }
+            Some(ended) = handshakes.join_next() => {
+                match ended {
+                    Ok(Some((stream, remote))) => {
+                        connections.spawn(serve(stream, tls.port(), service(&remote), bounds, shutdown.clone()));
+                    }
+                    Ok(None) => {}
+                    Err(error) => report_panic(Err(error)),
+                }
+                continue;
+            }
             accepted = listener.accept() => accepted,
         };
         match accepted {
-            Ok((stream, peer)) if connections.len() >= bounds.connections => {
+            Ok((stream, peer)) if connections.len() + handshakes.len() >= bounds.connections => {
                 drop(stream);
                 if let Some(count) = refused.count() {
                     tracing::warn!(count, most = bounds.connections, %peer, "refusing connections: the maximum number is open");
                 }
             }
             Ok((stream, peer)) => {
-                connections.spawn(serve(stream, service(peer), bounds, shutdown.clone()));
+                if let Err(error) = stream.set_nodelay() {
+                    tracing::debug!(%error, "cannot disable Nagle's algorithm: small responses may be delayed");
+                }
+                if tls.mode() == TlsMode::Off {
+                    let service = service(&Remote::plaintext(peer));
+                    connections.spawn(serve(stream, tls.port(), service, bounds, shutdown.clone()));
+                } else {
+                    handshakes.spawn(tls.clone().accept(stream, peer));
+                }
             }
             Err(error) if is_peer_error(&error) => tracing::debug!(%error, "connection ended before it began"),
             Err(error) => {
@@ -134,15 +157,18 @@ pub async fn drain(connections: &mut JoinSet<()>, timeout: Duration) {
 }
 
 /// Serves one connection until it ends.
-async fn serve<S, B>(stream: Stream, service: S, bounds: ConnectionLimits, mut shutdown: watch::Receiver<bool>)
-where
+async fn serve<S, B>(
+    stream: Stream,
+    port: &'static str,
+    service: S,
+    bounds: ConnectionLimits,
+    mut shutdown: watch::Receiver<bool>,
+) where
     S: Service<Request<Incoming>, Response = Response<B>, Error = Infallible> + Send + 'static,
     S::Future: Send + 'static,
     B: Body<Data = Bytes, Error: Into<Box<dyn std::error::Error + Send + Sync>>> + Send + Unpin + 'static,
 {
-    if let Err(error) = stream.set_nodelay() {
-        tracing::debug!(%error, "cannot disable Nagle's algorithm: small responses may be delayed");
-    }
+    let _counted = matches!(stream, Stream::Tcp(_)).then(|| PlaintextConnection::count(port));
     // When the connection ends, this set is dropped, which aborts the tasks of its streams.
     let streams = Arc::default();
     let builder = builder(StreamExecutor(Arc::downgrade(&streams)), bounds);

@@ -17,7 +17,7 @@ use crate::platform::Stream;
 /// The first bytes of an HTTP/2 connection (RFC 9113 section 3.4).
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-/// A TCP stream with timeouts.
+/// A stream with timeouts.
 #[derive(Debug)]
 pub(super) struct Socket {
     stream: Stream,
@@ -98,11 +98,14 @@ impl AsyncWrite for Socket {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(context)
+        // TLS buffers what is written, so a flush can stall too. One that ends is no proof that the client reads.
+        let progress = Pin::new(&mut self.stream).poll_flush(context);
+        if progress.is_ready() { progress } else { self.check_stall(context, progress) }
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_shutdown(context)
+        let progress = Pin::new(&mut self.stream).poll_shutdown(context);
+        self.check_stall(context, progress)
     }
 }
 

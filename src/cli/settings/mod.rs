@@ -11,6 +11,7 @@ mod cluster_source;
 mod reference_docs;
 pub(crate) mod region_file;
 pub(crate) mod resolve;
+mod security;
 pub(crate) mod validate;
 
 use std::net::{Ipv4Addr, SocketAddr};
@@ -59,8 +60,58 @@ pub(crate) struct Settings {
     #[arg(long, env = "HOLDFAST_JOIN", hide_env_values = true, value_name = "ADDRESSES", value_delimiter = ',')]
     pub(crate) join: Option<Vec<String>>,
 
-    /// Whether `listen` and `peer_listen` may be reachable from other machines, although there is no encryption and no
-    /// authentication
+    /// Which connections `listen` accepts: `off` (plaintext), `allow` (both) or `require` (TLS 1.2 or 1.3)
+    #[arg(long, env = "HOLDFAST_TLS", hide_env_values = true, value_name = "MODE")]
+    pub(crate) tls: Option<String>,
+
+    /// PEM file with the certificate of `listen`, followed by those of intermediate CAs. All TLS files are reloaded
+    /// when they change
+    #[arg(long, env = "HOLDFAST_TLS_CERT", hide_env_values = true, value_name = "FILE")]
+    pub(crate) tls_cert: Option<PathBuf>,
+
+    /// PEM file with the private key of `tls_cert`
+    #[arg(long, env = "HOLDFAST_TLS_KEY", hide_env_values = true, value_name = "FILE")]
+    pub(crate) tls_key: Option<PathBuf>,
+
+    /// PEM file with one or more CAs. If it is set, every TLS client needs a certificate from one of them
+    #[arg(long, env = "HOLDFAST_TLS_CLIENT_CA", hide_env_values = true, value_name = "FILE")]
+    pub(crate) tls_client_ca: Option<PathBuf>,
+
+    /// TLS 1.3 between nodes: `off`, `allow` (accepts TLS too, calls in plaintext), `prefer` (accepts plaintext too,
+    /// calls with TLS) or `require`. A running cluster moves one step per rolling restart
+    #[arg(long, env = "HOLDFAST_PEER_TLS", hide_env_values = true, value_name = "MODE")]
+    pub(crate) peer_tls: Option<String>,
+
+    /// PEM file with the certificate that the node shows to other nodes, as a server and as a client, followed by those
+    /// of intermediate CAs
+    #[arg(long, env = "HOLDFAST_PEER_TLS_CERT", hide_env_values = true, value_name = "FILE")]
+    pub(crate) peer_tls_cert: Option<PathBuf>,
+
+    /// PEM file with the private key of `peer_tls_cert`
+    #[arg(long, env = "HOLDFAST_PEER_TLS_KEY", hide_env_values = true, value_name = "FILE")]
+    pub(crate) peer_tls_key: Option<PathBuf>,
+
+    /// PEM file with the CAs of all nodes' certificates, for calls in both directions. Required with `peer_tls`
+    #[arg(long, env = "HOLDFAST_PEER_TLS_CLIENT_CA", hide_env_values = true, value_name = "FILE")]
+    pub(crate) peer_tls_client_ca: Option<PathBuf>,
+
+    /// DNS names or URIs. A certificate is a node's only if it has one of them. Required with `peer_tls`. In the
+    /// environment and as a flag, separated by commas
+    #[arg(long, env = "HOLDFAST_PEER_NAMES", hide_env_values = true, value_name = "NAMES", value_delimiter = ',')]
+    pub(crate) peer_names: Option<Vec<String>>,
+
+    /// Whether callers of `listen` need a role: `off`, `observe` (serves all, and counts what would be refused) or
+    /// `require`. Unless it is `off`, the node also listens on `admin.sock` in its data directory
+    #[arg(long, env = "HOLDFAST_AUTH", hide_env_values = true, value_name = "MODE")]
+    pub(crate) auth: Option<String>,
+
+    /// Whether `health_listen` serves `/metrics`, which has the names of tenants and endpoints
+    #[arg(long, env = "HOLDFAST_HEALTH_METRICS", hide_env_values = true, value_name = "BOOL")]
+    #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub(crate) health_metrics: Option<bool>,
+
+    /// Whether `listen` may be reachable from other machines although `tls` or `auth` is not `require`, and `peer_listen`
+    /// although `peer_tls` is not. The node logs a warning
     #[arg(long, env = "HOLDFAST_INSECURE", hide_env_values = true, value_name = "BOOL")]
     #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub(crate) insecure: Option<bool>,
@@ -168,6 +219,8 @@ impl Settings {
         Self {
             listen: Some(DEFAULT_LISTEN),
             health_listen: Some(DEFAULT_HEALTH_LISTEN),
+            auth: Some(crate::api::AuthMode::default().to_string()),
+            health_metrics: Some(true),
             insecure: Some(false),
             node_id: Some(1),
             partitions: Some(limits::DEFAULT_PARTITIONS),
@@ -200,6 +253,17 @@ impl Settings {
             peer_advertise: self.peer_advertise.or(other.peer_advertise),
             region_file: self.region_file.or(other.region_file),
             join: self.join.or(other.join),
+            tls: self.tls.or(other.tls),
+            tls_cert: self.tls_cert.or(other.tls_cert),
+            tls_key: self.tls_key.or(other.tls_key),
+            tls_client_ca: self.tls_client_ca.or(other.tls_client_ca),
+            peer_tls: self.peer_tls.or(other.peer_tls),
+            peer_tls_cert: self.peer_tls_cert.or(other.peer_tls_cert),
+            peer_tls_key: self.peer_tls_key.or(other.peer_tls_key),
+            peer_tls_client_ca: self.peer_tls_client_ca.or(other.peer_tls_client_ca),
+            peer_names: self.peer_names.or(other.peer_names),
+            auth: self.auth.or(other.auth),
+            health_metrics: self.health_metrics.or(other.health_metrics),
             insecure: self.insecure.or(other.insecure),
             region: self.region.or(other.region),
             node_id: self.node_id.or(other.node_id),
@@ -251,6 +315,8 @@ pub(crate) fn annotate(argument: clap::Arg) -> clap::Arg {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     #[test]
@@ -266,13 +332,14 @@ mod tests {
     #[test]
     fn every_setting_merges() -> anyhow::Result<()> {
         // Takes each setting from either side: one that `or` omits would be lost on one of them.
-        let all: Settings = serde_json::from_value(serde_json::json!({
-            "data_dir": "/d", "listen": "127.0.0.1:1", "peer_listen": "127.0.0.1:2", "health_listen": "127.0.0.1:3", "linger_ms": 1, "advertise": "a:1",
-            "peer_advertise": "a:2", "region_file": "/r", "join": ["b:2"], "insecure": true, "region": "r", "node_id": 1, "partitions": 1,
-            "homes": ["r"], "tenants": "any", "on_lost_disk": "rejoin", "severity": "low", "fingerprint_version": 2, "max_envelope_body_bytes": 1, "max_connections": 1, "drain_ms": 1,
-            "min_free_disk_bytes": 1, "accept_clock_jump": true, "block_cache_bytes": 1, "write_buffer_bytes": 1,
-            "log": "info", "log_format": "json",
-        }))?;
+        let mut all = serde_json::Map::new();
+        for argument in Settings::arguments() {
+            let name = argument.get_id().as_str();
+            let mut values = [json!("127.0.0.1:1"), json!(1), json!(true), json!(["a"])].into_iter();
+            let value = values.find(|value| serde_json::from_value::<Settings>(json!({ name: value })).is_ok());
+            all.insert(name.to_owned(), value.unwrap_or_default());
+        }
+        let all: Settings = serde_json::from_value(all.into())?;
         let written = serde_json::to_value(&all)?;
         assert!(Settings::arguments().iter().all(|argument| !written[argument.get_id().as_str()].is_null()));
         assert_eq!(all.clone().or(Settings::default()), all);

@@ -57,7 +57,9 @@ fn without_default(name: &str) -> &'static str {
         "fingerprint_version" => "that of the cluster: 2 from [version 11](../operations/upgrade.md) on, 1 before",
         "advertise" => "`listen`",
         "peer_advertise" => "`peer_listen`",
-        "peer_listen" | "region_file" | "join" => "none",
+        "tls" | "peer_tls" => "`require` if one of its files is set, else `off`: see [TLS](tls.md)",
+        "peer_listen" | "region_file" | "join" | "peer_names" => "none",
+        file if file.contains("tls_") => "none",
         _ => "none: must be set",
     }
 }

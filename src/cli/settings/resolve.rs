@@ -7,6 +7,7 @@ use std::time::Duration;
 use holdfast_client::keys;
 
 use crate::cli::settings::bounds::{self, SettingBounds};
+use crate::cli::settings::security::{self, Security};
 use crate::cli::settings::{Settings, cluster_source};
 use crate::ids::{HomeId, PartitionCount, RegionName};
 use crate::node::settings::NodeSettings;
@@ -29,12 +30,16 @@ pub(crate) struct ResolvedSettings {
 }
 
 /// The configuration of the process that runs a node.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct ProcessSettings {
     /// The address of the health port. `None` if this node or another one of its region file uses the default one.
     pub(crate) health_listen: Option<SocketAddr>,
     /// Whether that address was set, so that the node does not start without it.
     pub(crate) requires_health_port: bool,
+    /// Whether the health port serves `/metrics`.
+    pub(crate) health_metrics: bool,
+    /// What `insecure = true` permits, if it is set.
+    pub(crate) insecure_warning: Option<String>,
     /// How long clients are served after SIGTERM.
     pub(crate) linger: Duration,
 }
@@ -52,6 +57,11 @@ pub(crate) struct SettingsError {
 impl SettingsError {
     pub(super) fn new(settings: &[&'static str], why: impl Into<String>) -> Self {
         Self { why: why.into(), settings: settings.to_vec() }
+    }
+
+    /// Replaces the settings that the error concerns.
+    pub(super) fn concerning(self, settings: &[&'static str]) -> Self {
+        Self::new(settings, self.why)
     }
 
     /// A setting without a default is not set.
@@ -76,16 +86,8 @@ impl SettingsError {
 pub(crate) fn resolve(settings: Settings) -> Result<ResolvedSettings, SettingsError> {
     let plan = cluster_source::read_region_file(&settings)?;
     let addresses = cluster_source::addresses(&settings, plan.as_ref())?;
-    let exposed = [("listen", Some(addresses.listen)), ("peer_listen", addresses.peer_listen)];
-    for (name, listen) in exposed.into_iter().filter_map(|(name, listen)| Some((name, listen?))) {
-        if !listen.ip().is_loopback() && !settings.insecure.unwrap_or_default() {
-            let why = format!(
-                "{name} = {listen} is reachable from other machines and insecure = false: there is no encryption and \
-                 no authentication, so listen on 127.0.0.1, or set insecure = true (--insecure) in a trusted network"
-            );
-            return Err(SettingsError::new(&[name], why));
-        }
-    }
+    let Security { tls, peer_tls, auth, insecure_warning } =
+        security::resolve(&settings, addresses.listen, addresses.peer_listen)?;
     let health_listen = cluster_source::health_listen(&settings, &addresses, plan.as_ref())?;
     let requires_health_port = settings.health_listen.is_some();
     let origin = cluster_source::cluster_source(&settings, plan)?;
@@ -96,6 +98,9 @@ pub(crate) fn resolve(settings: Settings) -> Result<ResolvedSettings, SettingsEr
         peer_listen: addresses.peer_listen,
         advertise: addresses.advertise,
         peer_advertise: addresses.peer_advertise,
+        tls,
+        peer_tls,
+        auth,
         node_id: bounded("node_id", settings.node_id)?,
         cluster_source: origin,
         on_lost_disk: parsed("on_lost_disk", settings.on_lost_disk)?,
@@ -112,10 +117,11 @@ pub(crate) fn resolve(settings: Settings) -> Result<ResolvedSettings, SettingsEr
         block_cache_bytes: size("block_cache_bytes", settings.block_cache_bytes)?,
         write_buffer_bytes: size("write_buffer_bytes", settings.write_buffer_bytes)?,
     };
+    let health_metrics = required("health_metrics", settings.health_metrics)?;
     let linger = Duration::from_millis(bounded("linger_ms", settings.linger_ms)?);
     Ok(ResolvedSettings {
         node,
-        process: ProcessSettings { health_listen, requires_health_port, linger },
+        process: ProcessSettings { health_listen, requires_health_port, health_metrics, insecure_warning, linger },
         log: parsed("log", settings.log)?,
         log_format: parsed("log_format", settings.log_format)?,
     })
@@ -143,7 +149,7 @@ fn size(name: &'static str, value: Option<u64>) -> Result<usize, SettingsError> 
     usize::try_from(got).map_err(too_large)
 }
 
-fn parsed<T>(name: &'static str, value: Option<String>) -> Result<T, SettingsError>
+pub(super) fn parsed<T>(name: &'static str, value: Option<String>) -> Result<T, SettingsError>
 where
     T: std::str::FromStr,
     T::Err: std::fmt::Display,

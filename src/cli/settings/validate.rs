@@ -49,6 +49,8 @@ fn without(settings: &Settings, names: &[&str]) -> Option<Settings> {
         let value = match *name {
             "data_dir" => json!("."),
             "region" => json!("region"),
+            // A port whose protection is omitted here must not be reported as unprotected.
+            "insecure" => json!(true),
             _ => Value::Null,
         };
         fields.insert((*name).to_owned(), value);

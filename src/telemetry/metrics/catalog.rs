@@ -256,6 +256,20 @@ table! {
         MIN_FREE_DISK_BYTES = Gauge, "holdfast_min_free_disk_bytes" []
             "Free bytes on the data disk below which no new grant is made.";
     }
+    "Security" {
+        PLAINTEXT_OPEN = Gauge, "holdfast_plaintext_connections" ["port"]
+            "Open incoming connections without TLS. port is listen or peer_listen. The mode require is safe once this is 0 on every node and holdfast_plaintext_accepted_total no longer grows.";
+        PLAINTEXT_ACCEPTED = Counter, "holdfast_plaintext_accepted_total" ["port"]
+            "Accepted connections without TLS, including those that were too short for a scrape to see.";
+        TLS_REFUSED = Counter, "holdfast_tls_refused_total" ["port"]
+            "Incoming connections whose handshake failed or timed out, and those in plaintext where TLS is required. The log has the reasons.";
+        TLS_RELOAD_FAILING = Gauge, "holdfast_tls_reload_failing" ["port"]
+            "1 while the TLS files of the port cannot be used. The previous ones stay in use, but the node would not start again.";
+        CERTIFICATE_REMAINING = Gauge, "holdfast_tls_certificate_remaining_seconds" ["setting"]
+            "Time until the first of the certificates in use expires, by the setting that names their file. Negative after that. Divide by 86400 for days.";
+        ACCESS_REFUSED = Counter, "holdfast_access_refused_total" ["tenant" "client_version" "code" "enforced"]
+            "Calls whose caller is unauthenticated or lacks the role. enforced is no if auth = observe served the call all the same. The caller chooses tenant and client version: invalid ones, and those beyond the limit of label sets, are counted as (other).";
+    }
     "Process" {
         NODE_INFO = Gauge, "holdfast_node_info" ["version" "cluster_id" "region" "node_id"]
             "Always 1. The labels name the program's version and the node.";

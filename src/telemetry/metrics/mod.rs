@@ -16,6 +16,7 @@ mod process;
 mod recorders;
 #[cfg(test)]
 mod reference_docs;
+mod security;
 
 pub use exposition::{CONTENT_TYPE, Page, Samples};
 pub use gateway::{
@@ -30,4 +31,7 @@ pub use recorders::{
     count_call, count_forwarded, count_key_storm, count_leader_change, count_limited, count_log_sync,
     count_modified_replays, count_overload, count_read_confirmation, count_record_changes, count_reserve,
     count_snapshot, count_snapshot_bytes, leader_changes, write,
+};
+pub use security::{
+    PlaintextConnection, count_access_refusal, count_tls_refusal, set_certificate_expiry, set_tls_reload_failing,
 };

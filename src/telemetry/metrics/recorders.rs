@@ -8,6 +8,7 @@ use std::time::Duration;
 use super::exposition::Page;
 use super::instruments::{Counter, Histogram};
 use super::label_sets::{LABEL_SET_LIMITS, LabelSets};
+use super::security::{self, ACCESS_REFUSALS};
 use super::{catalog, process};
 use crate::ids::{EndpointName, PartitionId, TenantId};
 use crate::limits;
@@ -440,6 +441,7 @@ pub fn write(page: &mut Page) {
         page.metric(metric).histogram(&[], histogram);
     }
     page.single_sample(&catalog::APPLIED_OPERATIONS, APPLIED_OPERATIONS.get());
+    security::write(page);
     process::write(page);
 }
 
@@ -503,6 +505,7 @@ fn write_sets(page: &mut Page) {
         (RECORDS.name(), RECORDS.len(), RECORDS.overflows()),
         (LIMITED.name(), LIMITED.len(), LIMITED.overflows()),
         (CLIENT_ALARMS.name(), CLIENT_ALARMS.len(), CLIENT_ALARMS.overflows()),
+        (ACCESS_REFUSALS.name(), ACCESS_REFUSALS.len(), ACCESS_REFUSALS.overflows()),
     ];
     let mut samples = page.metric(&catalog::LABEL_SETS);
     for (name, sets, _) in metrics {

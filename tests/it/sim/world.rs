@@ -13,6 +13,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
+use holdfast::api::AuthMode;
 use holdfast::api::health_port::NodeHealth;
 use holdfast::cluster_config::Signature;
 use holdfast::cluster_config::state::AllowedTenants;
@@ -24,6 +25,7 @@ use holdfast::node::settings::{
     ClusterShape, ClusterSource, Founder, JoinSettings, NodeSettings, OnLostDisk, RegionFile,
 };
 use holdfast::policy::Severity;
+use holdfast::tls::PortTls;
 use rand::Rng as _;
 use tokio::sync::{oneshot, watch};
 use turmoil::Sim;
@@ -395,6 +397,9 @@ fn settings(plan: &RegionFile, spot: &Founder, data_dir: PathBuf, severity: Seve
         peer_listen: Some(spot.peer.parse()?),
         advertise: None,
         peer_advertise: None,
+        tls: PortTls::off("listen"),
+        peer_tls: PortTls::off("peer_listen"),
+        auth: AuthMode::Off,
         node_id: spot.node_id,
         cluster_source: origin,
         severity,
