@@ -190,6 +190,18 @@ impl NodeCommand {
         self.wait_for(|_| true).await
     }
 
+    /// Like [`NodeCommand::run`], for a node that requires TLS or a token: waits until it prints its address, which it
+    /// does when it serves. It has to listen on 127.0.0.1.
+    pub async fn run_secured(&self) -> anyhow::Result<Node> {
+        let mut node = self.spawn()?;
+        node.address = until("the node serves", START_DEADLINE, async || match node.exit_status()? {
+            Some(status) => bail!("the node did not start ({status}):\n{}", node.output()),
+            None => Ok(node.logs.address()),
+        })
+        .await?;
+        Ok(node)
+    }
+
     async fn wait_for(&self, health: impl Fn(u16) -> bool) -> anyhow::Result<Result<Node, StartFailure>> {
         let mut process = self.spawn()?;
         let end = clock::now() + START_DEADLINE;
@@ -267,6 +279,13 @@ impl Node {
                 .map(|port| SocketAddr::from(([127, 0, 0, 1], port))))
         })
         .await
+    }
+
+    /// Waits for a line of the output that contains all of `parts`.
+    pub async fn until_logged(&self, parts: &[&str]) -> anyhow::Result<()> {
+        let is_logged = || self.output().lines().any(|line| parts.iter().all(|part| line.contains(part)));
+        let logged = until("a log line", STOP_DEADLINE, async || Ok(is_logged().then_some(()))).await;
+        logged.with_context(|| format!("no line has {parts:?}:\n{}", self.output()))
     }
 
     /// Its process id.

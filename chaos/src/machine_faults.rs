@@ -24,6 +24,8 @@ pub enum Requirement {
     Faketime,
     /// setpriv, and the permission to run a process as another user.
     Setpriv,
+    /// tcpdump, and the permission to capture packets on loopback.
+    Tcpdump,
 }
 
 /// Whether the machine has what a test requires. If not, the missing part is printed, and the test is to pass without
@@ -57,6 +59,10 @@ pub fn available(needs: &[Requirement]) -> anyhow::Result<bool> {
                     ),
                 }
             }
+            Requirement::Tcpdump => match Command::new("tcpdump").args(["-i", "lo", "-p", "-L"]).output() {
+                Ok(run) if run.status.success() => None,
+                _ => Some("tcpdump cannot capture: install it with `make setup`, and run as root".to_owned()),
+            },
             Requirement::Faketime => faketime("+1d").err().map(|why| format!("{why:#}")),
             Requirement::Mount => {
                 (!rustix::process::geteuid().is_root()).then(|| "a tmpfs cannot be mounted: this needs root".to_owned())

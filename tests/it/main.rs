@@ -11,6 +11,7 @@
 //!   left: `restore`.
 //! * Input and load: `api…` (also hostile input), `overload`, `policies` with tenants, `quotas`.
 //! * Operation: `metrics` with logs, `health_port` and `cluster_probes`, `data_owner`, `deploy`, `drill`, `soak`.
+//! * TLS: `tls` for one node and `cluster_tls` for three, with `certificates`.
 //! * The gateway: `gateway`, `gateway_crash`, `gateway_figures`, and with programs of other projects `foreign` and
 //!   `foreign_clients`. A `gateway_fixture` has a store, a `gateway_process` and an
 //!   `upstream` that misbehaves.
@@ -31,12 +32,14 @@ mod api_garbage;
 mod api_grpc;
 mod api_hostile;
 mod backup;
+mod certificates;
 mod chaos;
 mod cluster_faults;
 mod cluster_life;
 mod cluster_probes;
 mod cluster_refused;
 mod cluster_soak;
+mod cluster_tls;
 mod cluster_upgrade;
 mod corruption;
 mod crash;
@@ -75,6 +78,7 @@ mod session;
 mod sim;
 mod soak;
 mod tenants;
+mod tls;
 mod unknown_outcomes;
 mod upstream;
 mod wan;
