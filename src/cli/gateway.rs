@@ -113,7 +113,7 @@ pub(crate) fn run(flags: Gateway) -> Result<Exit, CommandError> {
 
 fn overrides(flags: &Gateway) -> Overrides {
     let nodes = (!flags.nodes.is_empty()).then(|| flags.nodes.clone());
-    Overrides { listen: flags.listen, admin_listen: flags.admin_listen, nodes }
+    Overrides { listen: flags.listen, admin_listen: flags.admin_listen, nodes, is_embedded: flags.embedded }
 }
 
 /// Checks the settings without a start.
@@ -220,11 +220,12 @@ store {store}
 {routes}
 A request with an Idempotency-Key is executed once, and every retry gets the first response:
 
-  curl -i http://{address}/ -X POST -H 'Idempotency-Key: order-1' -d 'hello'
+  curl -i {scheme}://{address}/ -X POST -H 'Idempotency-Key: order-1' -d 'hello'
 
 Press Ctrl-C to stop.
 ",
         version = env!("CARGO_PKG_VERSION"),
+        scheme = gateway.scheme(),
         address = gateway.local_addr(),
         admin = gateway.admin_addr(),
     )

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use super::credentials::{self, StoreCredentials};
 use super::reload::{self, PolicyFetcher};
 use super::route_table::RouteTable;
 use super::settings::{InvalidSettings, RouteSettings, Settings};
@@ -52,8 +53,10 @@ pub fn check_settings(settings: Settings, overrides: &Overrides) -> Result<Valid
     let (settings, now) = (overrides.apply(settings), monotonic());
     let mut wrong = validation::find_mistakes(&settings);
     wrong.extend(TenantId::parse(&settings.tenant).err().map(|error| InvalidSettings(format!("tenant: {error}"))));
-    let nodes = PolicyFetcher::new(&[&settings.nodes[..], &settings.elsewhere].concat());
-    wrong.extend(nodes.and_then(|_| build_layer(&settings)).err());
+    wrong.extend(credentials::listener_tls(&settings).err());
+    let credentials = StoreCredentials::load(&settings).map_err(|mistake| wrong.push(mistake)).unwrap_or_default();
+    let nodes = PolicyFetcher::new(&settings, &credentials);
+    wrong.extend(nodes.and_then(|_| build_layer(&settings, &credentials)).err());
     // The table stops at the first mistake, which may be in the list already.
     match RouteTable::new(&settings, None, now) {
         Ok(table) if wrong.is_empty() => {

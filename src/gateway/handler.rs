@@ -34,9 +34,11 @@ pub(super) struct GatewayState {
 }
 
 /// Serves the connections of one client.
+#[derive(Clone)]
 pub(super) struct Handler {
     pub(super) state: Arc<GatewayState>,
     pub(super) peer: IpAddr,
+    pub(super) is_tls: bool,
 }
 
 impl Service<Request<Incoming>> for Handler {
@@ -45,18 +47,19 @@ impl Service<Request<Incoming>> for Handler {
     type Future = Pin<Box<dyn Future<Output = Result<Response<AnyBody>, Infallible>> + Send>>;
 
     fn call(&self, request: Request<Incoming>) -> Self::Future {
-        let (shared, peer) = (Arc::clone(&self.state), self.peer);
-        Box::pin(async move { Ok(handle(shared, peer, request).await) })
+        let handler = self.clone();
+        Box::pin(async move { Ok(handle(handler, request).await) })
     }
 }
 
-async fn handle(shared: Arc<GatewayState>, peer: IpAddr, mut request: Request<Incoming>) -> Response<AnyBody> {
+async fn handle(handler: Handler, mut request: Request<Incoming>) -> Response<AnyBody> {
+    let Handler { state: shared, peer, is_tls } = handler;
     if header_filter::is_server_check(request.method(), request.version(), request.uri(), request.headers()) {
         // The request checks the gateway itself. It is not forwarded, because a healthy service may refuse this method.
         return Response::new(body::empty());
     }
     let view = shared.config.snapshot();
-    let context = match route_request(&view, peer, &request) {
+    let context = match route_request(&view, peer, is_tls, &request) {
         Ok(context) => Arc::new(context),
         Err(refusal) => {
             metrics::count_gateway_refusal(refusal.code());
@@ -68,12 +71,13 @@ async fn handle(shared: Arc<GatewayState>, peer: IpAddr, mut request: Request<In
     header_filter::join_cookies(request.headers_mut());
     let script = CrossOriginRequest::from_request(&request);
     let watched = RequestObserver::new(&shared, &context, request.headers());
+    let upstreams = context.route.client(&shared.proxy.upstreams);
     let is_websocket = header_filter::is_websocket_handshake(request.method(), request.headers());
     if is_websocket && request.version() == Version::HTTP_11 {
         if let Some(refusal) = tunnel::handshake_refusal(&context, &request) {
             return watched.finish(refusal_response(&refusal, &view.settings.pages, false, Disposition::Released));
         }
-        let response = shared.tunnels.upgrade(&shared.proxy.upstreams, &context, request).await;
+        let response = shared.tunnels.upgrade(upstreams, &context, request).await;
         return watched.finish(response);
     }
     request.extensions_mut().insert(Arc::clone(&context));
@@ -85,7 +89,7 @@ async fn handle(shared: Arc<GatewayState>, peer: IpAddr, mut request: Request<In
         Err(never) => match never {},
     };
     if let Some(script) = script {
-        shared.cors_permissions.add_to_response(&shared.proxy.upstreams, &context, &script, &mut response).await;
+        shared.cors_permissions.add_to_response(upstreams, &context, &script, &mut response).await;
     }
     watched.context.route.apply_spelling(response.extensions_mut()).await;
     watched.finish(response)
@@ -95,6 +99,7 @@ async fn handle(shared: Arc<GatewayState>, peer: IpAddr, mut request: Request<In
 fn route_request(
     view: &Arc<ConfigSnapshot>,
     peer: IpAddr,
+    is_tls: bool,
     request: &Request<Incoming>,
 ) -> Result<RequestContext, Refusal> {
     if request.method() == Method::CONNECT {
@@ -105,7 +110,7 @@ fn route_request(
     let route = view.table.find(&host, request.method(), request.uri()).ok_or(Refusal::RouteUnknown)?;
     let endpoint = route.endpoint(request.method(), request.uri().path());
     let onward = if route.settings.http2 { Version::HTTP_2 } else { Version::HTTP_11 };
-    let hop = Hop { client: peer, host, version: request.version(), upstream_version: onward };
+    let hop = Hop { client: peer, is_tls, host, version: request.version(), upstream_version: onward };
     Ok(RequestContext { config: Arc::clone(view), route: Arc::clone(route), endpoint, hop })
 }
 

@@ -168,6 +168,8 @@ fn is_underscore_variant(name: &str) -> bool {
 #[derive(Clone, Debug)]
 pub(super) struct Hop {
     pub(super) client: IpAddr,
+    /// Whether the connection of the client has TLS.
+    pub(super) is_tls: bool,
     /// The host that the client sent; empty if there is none.
     pub(super) host: String,
     /// HTTP version of the client.
@@ -212,8 +214,9 @@ pub(super) fn prepare_for_upstream(headers: &mut HeaderMap, hop: &Hop, forwarded
 /// Adds this hop to the forwarding headers.
 fn add_forwarding(headers: &mut HeaderMap, hop: &Hop) {
     let Hop { client, host, .. } = hop;
+    let scheme = if hop.is_tls { "https" } else { "http" };
     append(headers, &X_FORWARDED_FOR, &client.to_string());
-    for (name, value) in [(&X_FORWARDED_PROTO, "http"), (&X_FORWARDED_HOST, host.as_str())] {
+    for (name, value) in [(&X_FORWARDED_PROTO, scheme), (&X_FORWARDED_HOST, host.as_str())] {
         // The values of the first hop take precedence.
         if !headers.contains_key(name)
             && !value.is_empty()
@@ -227,7 +230,7 @@ fn add_forwarding(headers: &mut HeaderMap, hop: &Hop) {
         IpAddr::V6(client) => format!("\"[{client}]\""),
     };
     let host = if host.is_empty() { String::new() } else { format!("host=\"{host}\";") };
-    append(headers, &FORWARDED, &format!("for={node};{host}proto=http"));
+    append(headers, &FORWARDED, &format!("for={node};{host}proto={scheme}"));
 }
 
 /// Appends an element to a list header.
@@ -278,7 +281,7 @@ mod tests {
 
     fn hop(version: Version) -> Hop {
         let (client, host) = (IpAddr::from([10, 0, 0, 7]), "shop.example".to_owned());
-        Hop { client, host, version, upstream_version: Version::HTTP_11 }
+        Hop { client, is_tls: false, host, version, upstream_version: Version::HTTP_11 }
     }
 
     #[test]

@@ -25,6 +25,7 @@ pub(super) struct LoadBalancer {
 /// One address.
 #[derive(Debug)]
 struct UpstreamAddress {
+    scheme: Scheme,
     authority: Authority,
     health: Arc<Mutex<AddressHealth>>,
 }
@@ -47,7 +48,7 @@ impl AddressHealth {
 }
 
 impl LoadBalancer {
-    /// Parses addresses such as `http://127.0.0.1:9000`.
+    /// Parses addresses such as `http://127.0.0.1:9000` or `https://pay.internal`.
     ///
     /// # Errors
     /// If an address is invalid, or there is none.
@@ -57,8 +58,7 @@ impl LoadBalancer {
                 "has no upstream: write at least one address, such as http://127.0.0.1:9000".to_owned(),
             ));
         }
-        let all =
-            texts.iter().map(|text| Ok(UpstreamAddress { authority: parse_authority(text)?, health: Arc::default() }));
+        let all = texts.iter().map(|text| parse_address(text));
         Ok(Self { addresses: all.collect::<Result<_, InvalidSettings>>()?, next: AtomicUsize::new(0) })
     }
 
@@ -91,9 +91,10 @@ impl LoadBalancer {
 
     /// Returns the URI of a path at an address.
     pub(super) fn target(&self, at: usize, path: uri::PathAndQuery) -> Option<Uri> {
+        let address = self.addresses.get(at)?;
         let mut parts = uri::Parts::default();
-        (parts.scheme, parts.path_and_query) = (Some(Scheme::HTTP), Some(path));
-        parts.authority = Some(self.addresses.get(at)?.authority.clone());
+        (parts.scheme, parts.path_and_query) = (Some(address.scheme.clone()), Some(path));
+        parts.authority = Some(address.authority.clone());
         Uri::from_parts(parts).ok()
     }
 
@@ -137,14 +138,20 @@ impl LoadBalancer {
     }
 }
 
-fn parse_authority(text: &str) -> Result<Authority, InvalidSettings> {
+fn parse_address(text: &str) -> Result<UpstreamAddress, InvalidSettings> {
     let wrong = || {
         InvalidSettings(format!("has the invalid upstream {text:?}: write an address such as http://127.0.0.1:9000"))
     };
     let uri: Uri = text.parse().map_err(|_| wrong())?;
-    let plain = uri.scheme_str() == Some("http") && matches!(uri.path(), "" | "/") && uri.query().is_none();
-    let authority = uri.authority().filter(|authority| !authority.as_str().contains('@') && authority.port().is_some());
-    authority.filter(|_| plain).cloned().ok_or_else(wrong)
+    let (scheme, authority) = uri.scheme().cloned().zip(uri.authority().cloned()).ok_or_else(wrong)?;
+    let has_port = match scheme.as_str() {
+        "http" => authority.port().is_some(),
+        "https" => authority.port().is_some() || authority == authority.host(),
+        _ => false,
+    };
+    let is_host = !authority.host().is_empty() && !authority.as_str().contains('@');
+    let is_valid = is_host && has_port && matches!(uri.path(), "" | "/") && uri.query().is_none();
+    is_valid.then(|| UpstreamAddress { scheme, authority, health: Arc::default() }).ok_or_else(wrong)
 }
 
 #[cfg(test)]
@@ -197,9 +204,20 @@ mod tests {
 
     #[test]
     fn an_upstream_is_a_host_and_a_port() {
-        for bad in ["127.0.0.1:9000", "https://a:1", "http://a", "http://a:1/v1", "http://u@a:1", "http://a:1/?q", ""] {
+        for bad in [
+            "127.0.0.1:9000",
+            "ftp://a:1",
+            "https://a:99999",
+            "https://:1",
+            "http://a",
+            "http://a:1/v1",
+            "http://u@a:1",
+            "http://a:1/?q",
+            "",
+        ] {
             assert!(LoadBalancer::parse(&[bad.to_owned()]).is_err(), "{bad}");
         }
+        assert!(LoadBalancer::parse(&["https://charges.internal".to_owned()]).is_ok());
         let named = LoadBalancer::parse(&["http://charges.internal:80/".to_owned()]).expect("valid upstream");
         let target = named.target(0, uri::PathAndQuery::from_static("/v1/a?b=c"));
         assert_eq!(target.map(|uri| uri.to_string()), Some("http://charges.internal:80/v1/a?b=c".to_owned()));

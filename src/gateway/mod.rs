@@ -6,14 +6,16 @@
 //! `reload`; `dry_run` (checks settings without a start). Pure functions: `route_table` with `route`,
 //! `default_endpoint` and `load_balancer`, `effective_rules`, `retry_budget`, `header_filter`, `execution_headers`,
 //! `recent_failures`. `body` has the body types, and `upstream_timer` measures the upstream's time.
+//! `credentials` reads certificates and the access token, also when a route is created.
 //!
-//! Not included: TLS (terminate it before the gateway), client authentication, changes of bodies, and decisions about
-//! keys, which the store makes.
+//! Not included: authentication of clients other than by certificate, changes of bodies, and decisions about keys,
+//! which the store makes.
 
 mod admin;
 mod body;
 mod config_snapshot;
 mod cors;
+mod credentials;
 mod default_endpoint;
 pub mod dry_run;
 mod effective_rules;
@@ -37,10 +39,10 @@ mod validation;
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use holdfast_client::client::{Client, OnDrop};
+use holdfast_client::client::{Client, OnDrop, codes};
 use holdfast_client::http::{MAX_BODY_BYTES, Stage};
 use holdfast_client::layer::{Builder, IdempotencyLayer, Verdict};
 use http::Method;
@@ -52,14 +54,15 @@ use tokio::task::JoinSet;
 use self::admin::Admin;
 use self::config_snapshot::CurrentConfig;
 use self::cors::PermissionCache;
+use self::credentials::StoreCredentials;
 use self::handler::{GatewayState, Handler};
 use self::proxy::{Proxy, RequestContext};
 use self::reload::PolicyFetcher;
 use self::settings::{InvalidSettings, Settings};
 use self::tunnel::Tunnels;
 use crate::server::{self, ConnectionLimits};
-use crate::telemetry::metrics;
-use crate::tls::PortTls;
+use crate::telemetry::{LogThrottle, metrics};
+use crate::tls::{PortTls, TlsMode};
 
 pub use self::header_filter::Forwarded;
 
@@ -67,6 +70,8 @@ pub use self::header_filter::Forwarded;
 const MAX_ADMIN_CONNECTIONS: usize = 64;
 /// Time limit of a call to the store, including resends. A client waits for it.
 const STORE_DEADLINE: Duration = Duration::from_secs(5);
+/// Shortest time between two log messages about refused credentials.
+const LOG_WINDOW: Duration = Duration::from_secs(10);
 
 /// Why a gateway does not start.
 #[derive(Debug, thiserror::Error)]
@@ -107,6 +112,8 @@ pub struct Overrides {
     pub admin_listen: Option<SocketAddr>,
     /// The store's nodes.
     pub nodes: Option<Vec<String>>,
+    /// Whether the store runs in this process, where it needs neither TLS nor a token.
+    pub is_embedded: bool,
 }
 
 impl Overrides {
@@ -116,6 +123,8 @@ impl Overrides {
             listen: self.listen.unwrap_or(settings.listen),
             admin_listen: self.admin_listen.unwrap_or(settings.admin_listen),
             nodes: self.nodes.clone().unwrap_or(settings.nodes),
+            store_tls: settings.store_tls.filter(|_| !self.is_embedded),
+            token_file: settings.token_file.filter(|_| !self.is_embedded),
             ..settings
         }
     }
@@ -124,6 +133,7 @@ impl Overrides {
 /// A running gateway.
 pub struct Gateway {
     address: SocketAddr,
+    scheme: &'static str,
     admin_address: SocketAddr,
     shared: Arc<GatewayState>,
     stop: flag::Sender<bool>,
@@ -156,13 +166,15 @@ impl Gateway {
     pub async fn start(start: GatewayConfig) -> Result<Self, GatewayError> {
         let GatewayConfig { settings, file, overrides } = start;
         let settings = overrides.apply(settings);
+        let (tls, credentials) = (credentials::listener_tls(&settings)?, StoreCredentials::load(&settings)?);
+        let scheme = if tls.mode() == TlsMode::Off { "http" } else { "https" };
         let (listener, address) = bind(settings.listen).await?;
         let (admin_listener, admin_address) = bind(settings.admin_listen).await?;
-        let store = Arc::new(PolicyFetcher::new(&[&settings.nodes[..], &settings.elsewhere].concat())?);
+        let store = Arc::new(PolicyFetcher::new(&settings, &credentials)?);
         let drain = settings.drain.duration();
         let max_tunnels = settings.max_tunnels;
         let bounds = ConnectionLimits::for_clients(settings.max_connections);
-        let (proxy, layer) = (Proxy::new(&settings), build_layer(&settings)?);
+        let (proxy, layer) = (Proxy::new(&settings), build_layer(&settings, &credentials)?);
         let views = Arc::new(CurrentConfig::new(settings)?);
         store.refresh(&views).await;
 
@@ -188,10 +200,12 @@ impl Gateway {
         let (front_state, mut front_stop) = (Arc::clone(&shared), stopping.clone());
         let admin_state = Arc::clone(&shared);
         servers.spawn(async move {
-            let front =
-                |remote: &server::Remote| Handler { state: Arc::clone(&front_state), peer: remote.address.ip() };
-            let mut connections =
-                server::accept(listener, PortTls::off("gateway"), front, bounds, &mut front_stop).await;
+            let front = |remote: &server::Remote| Handler {
+                state: Arc::clone(&front_state),
+                peer: remote.address.ip(),
+                is_tls: remote.is_tls,
+            };
+            let mut connections = server::accept(listener, tls, front, bounds, &mut front_stop).await;
             server::drain(&mut connections, drain).await;
         });
         servers.spawn(async move {
@@ -202,13 +216,19 @@ impl Gateway {
                     .await;
             connections.shutdown().await;
         });
-        Ok(Self { address, admin_address, shared, stop, servers, watchers })
+        Ok(Self { address, scheme, admin_address, shared, stop, servers, watchers })
     }
 
     /// Returns the address for clients.
     #[must_use]
     pub fn local_addr(&self) -> SocketAddr {
         self.address
+    }
+
+    /// Returns `https` if clients can use TLS, else `http`.
+    #[must_use]
+    pub fn scheme(&self) -> &'static str {
+        self.scheme
     }
 
     /// Returns the address of the admin listener.
@@ -253,8 +273,9 @@ impl Gateway {
 }
 
 /// Builds the layer from the settings.
-fn build_layer(settings: &Settings) -> Result<IdempotencyLayer, InvalidSettings> {
-    let client = Client::builder()
+fn build_layer(settings: &Settings, credentials: &StoreCredentials) -> Result<IdempotencyLayer, InvalidSettings> {
+    let client = credentials
+        .configure(Client::builder())
         .nodes(settings.nodes.iter().cloned())
         .fallback_nodes(settings.elsewhere.iter().cloned())
         .deadline(STORE_DEADLINE)
@@ -273,13 +294,19 @@ fn build_layer(settings: &Settings) -> Result<IdempotencyLayer, InvalidSettings>
         )));
     }
     let methods = settings.protect.iter().map(method).collect::<Result<Vec<_>, _>>()?;
+    let refusals = Mutex::new(LogThrottle::new(LOG_WINDOW));
     let builder: Builder = IdempotencyLayer::builder(client)
         .tenant(settings.tenant.as_str())
         .methods(methods)
         .pages(settings.pages.as_str())
         .compare_in_store()
         .max_buffered_bytes(settings.max_held_bytes)
-        .on_verdict(|event| {
+        .on_verdict(move |event| {
+            if let Some(error) = event.error.filter(|error| codes::is_access_denied(error.code()))
+                && let Some(count) = refusals.lock().unwrap_or_else(PoisonError::into_inner).count()
+            {
+                tracing::error!(%error, count, "the store refuses the gateway's credentials: check token_file");
+            }
             if event.stage == Stage::Observe {
                 let (endpoint, verdict) = (event.endpoint, event.verdict.as_str());
                 metrics::count_gateway_observed(endpoint, verdict);

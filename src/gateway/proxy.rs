@@ -80,7 +80,7 @@ struct NoResponse {
 impl Proxy {
     pub(super) fn new(settings: &Settings) -> Self {
         let room = settings.max_held_bytes.min(Semaphore::MAX_PERMITS);
-        Self { upstreams: UpstreamClient::new(settings), buffer_budget: Arc::new(Semaphore::new(room)) }
+        Self { upstreams: UpstreamClient::new(settings, None), buffer_budget: Arc::new(Semaphore::new(room)) }
     }
 
     async fn forward(self, request: Request<LayerBody<ClientBody>>) -> Response<AnyBody> {
@@ -125,7 +125,7 @@ impl Proxy {
             keep_budget: route.settings.http2.then(|| Arc::clone(&self.buffer_budget)),
             execution,
         };
-        match outgoing.send_with_retries(&self.upstreams).await {
+        match outgoing.send_with_retries(route.client(&self.upstreams)).await {
             Ok((response, tried_before)) => context.client_response(response, tried_before, place),
             Err(NoResponse { refusal, fate, late_response: coming }) => {
                 let mut response = refusal_response(&refusal, &settings.pages, is_grpc, fate);

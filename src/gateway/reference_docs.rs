@@ -6,7 +6,7 @@ use std::fmt::Write as _;
 use serde_json::Value;
 
 use super::route_table::RouteTable;
-use super::settings::{RetrySettings, RouteSettings, Settings};
+use super::settings::{ClientTlsSettings, RetrySettings, RouteSettings, Settings};
 use crate::cli::golden_files;
 use crate::clock::Monotonic;
 use crate::telemetry::metrics::gateway::SECTIONS;
@@ -21,7 +21,7 @@ not start; if the file changes while it runs, the previous settings stay in effe
 `--nodes` take precedence over the file. See also the [gateway guide](../guides/gateway.md) and an example,
 [deploy/gateway/gateway.toml](../../deploy/gateway/gateway.toml).
 
-A duration is a whole number with a unit: `500ms`, `30s`, `2m`, `1h`, `7d`.
+A duration is a whole number with a unit: `500ms`, `30s`, `2m`, `1h`, `7d`. A relative path starts at the working directory.
 ";
 
 /// Returns the table of a settings type: one row for each field, with its default.
@@ -48,11 +48,13 @@ fn page() -> String {
     let settings = value(serde_json::to_value(Settings::default()));
     let route = value(serde_json::to_value(RouteSettings::new("", Vec::new())));
     let retry = value(serde_json::to_value(RetrySettings::default()));
+    let tls = value(serde_json::to_value(ClientTlsSettings::default()));
     let mut text = HEAD.to_owned();
     for (title, rows) in [
         ("Gateway", rows(&schemars::schema_for!(Settings), &settings, &[])),
         ("`[[route]]`", rows(&schemars::schema_for!(RouteSettings), &route, &["path", "upstream"])),
         ("`[route.retry]`", rows(&schemars::schema_for!(RetrySettings), &retry, &[])),
+        ("`[store_tls]` and `[route.tls]`", rows(&schemars::schema_for!(ClientTlsSettings), &tls, &[])),
     ] {
         let _infallible = write!(text, "\n## {title}\n\n{rows}");
     }

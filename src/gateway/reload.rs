@@ -6,14 +6,18 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use holdfast_client::client::BearerAuth;
 use holdfast_client::proto::v1;
 use holdfast_client::proto::v1::admin_client::AdminClient;
+use holdfast_client::tls::GrpcConnector;
 use http::uri::PathAndQuery;
 use http::{Method, Request, StatusCode, Version};
 use tokio::signal::unix::Signal;
+use tonic::service::interceptor::InterceptedService;
 use tonic::transport::{Channel, Endpoint};
 
 use super::config_snapshot::{CurrentConfig, StorePolicies};
+use super::credentials::StoreCredentials;
 use super::route::Route;
 use super::settings::{InvalidSettings, Settings};
 use super::upstream_client::UpstreamClient;
@@ -33,22 +37,28 @@ const HEALTH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Fetches policies from the store's nodes.
 pub(super) struct PolicyFetcher {
-    nodes: Vec<AdminClient<Channel>>,
+    nodes: Vec<AdminClient<InterceptedService<Channel, BearerAuth>>>,
     is_reachable: AtomicBool,
 }
 
 impl PolicyFetcher {
-    /// Creates the clients for nodes, given as `HOST:PORT` or `http://HOST:PORT`.
+    /// Creates the clients for the nodes of all regions.
     ///
     /// # Errors
     /// If an address is invalid, or there is none.
-    pub(super) fn new(nodes: &[String]) -> Result<Self, InvalidSettings> {
+    pub(super) fn new(settings: &Settings, credentials: &StoreCredentials) -> Result<Self, InvalidSettings> {
+        let (nodes, tls) = ([&settings.nodes[..], &settings.elsewhere].concat(), credentials.connector());
+        let scheme = if tls.is_some() { "https" } else { "http" };
         let node = |text: &String| {
-            let url = if text.contains("://") { text.clone() } else { format!("http://{text}") };
+            let url = if text.contains("://") { text.clone() } else { format!("{scheme}://{text}") };
             let endpoint =
                 Endpoint::from_shared(url).map_err(|error| InvalidSettings(format!("nodes: {text:?}: {error}")))?;
-            let channel = endpoint.connect_timeout(POLICIES_TIMEOUT).timeout(POLICIES_TIMEOUT).connect_lazy();
-            Ok(AdminClient::new(channel).max_decoding_message_size(MAX_POLICIES_BYTES))
+            let channel = endpoint
+                .connect_timeout(POLICIES_TIMEOUT)
+                .timeout(POLICIES_TIMEOUT)
+                .connect_with_connector_lazy(GrpcConnector::new(tls.clone()));
+            Ok(AdminClient::with_interceptor(channel, credentials.auth.clone())
+                .max_decoding_message_size(MAX_POLICIES_BYTES))
         };
         if nodes.is_empty() {
             return Err(InvalidSettings("nodes: is empty: write at least one node of the store".to_owned()));
@@ -126,7 +136,7 @@ pub(super) async fn check_upstreams(upstreams: UpstreamClient, views: Arc<Curren
     loop {
         let view = views.snapshot();
         let checked = view.table.routes().iter().filter(|route| route.settings.health_path.is_some());
-        futures_util::future::join_all(checked.map(|route| check_route(&upstreams, route))).await;
+        futures_util::future::join_all(checked.map(|route| check_route(route.client(&upstreams), route))).await;
         tokio::time::sleep(view.settings.health_every.duration()).await;
     }
 }

@@ -12,10 +12,12 @@ use http::{Extensions, Method};
 
 use self::header_spelling::HeaderSpelling;
 pub(super) use self::header_spelling::MAX_NAMES;
+use super::credentials;
 use super::default_endpoint;
 use super::load_balancer::LoadBalancer;
 use super::retry_budget::{self, FailedTry, RetryBudget, RetryDecision};
-use super::settings::{InvalidSettings, RouteSettings};
+use super::settings::{InvalidSettings, RouteSettings, Settings};
+use super::upstream_client::UpstreamClient;
 use crate::clock::Monotonic;
 
 /// A route with its state.
@@ -29,6 +31,8 @@ pub(super) struct Route {
     pub(super) name: String,
     /// The addresses of its upstream.
     pub(super) load_balancer: LoadBalancer,
+    /// For `https://` upstreams. Routes do not share such connections, because their certificates may differ.
+    tls_client: Option<UpstreamClient>,
     state: Arc<RouteState>,
     spelling: HeaderSpelling,
 }
@@ -85,9 +89,24 @@ impl Route {
             settings: settings.clone(),
             name: settings.endpoint.clone().unwrap_or(name),
             load_balancer,
+            tls_client: None,
             state,
             spelling: HeaderSpelling::new(&settings.header_spelling),
         })
+    }
+
+    /// Reads the TLS files, if the upstream is `https://`.
+    ///
+    /// # Errors
+    /// If a file is invalid.
+    pub(super) fn load_tls(self, gateway: &Settings) -> Result<Self, InvalidSettings> {
+        let tls = credentials::upstream_tls(&self.settings).map_err(InvalidSettings)?;
+        Ok(Self { tls_client: tls.map(|tls| UpstreamClient::new(gateway, Some(tls))), ..self })
+    }
+
+    /// Returns the client for the upstream: the route's own with TLS, else the one that all routes share.
+    pub(super) fn client<'a>(&'a self, plaintext: &'a UpstreamClient) -> &'a UpstreamClient {
+        self.tls_client.as_ref().unwrap_or(plaintext)
     }
 
     /// Returns true if other settings describe the same route: the same host, methods and path.

@@ -38,7 +38,7 @@ impl RouteTable {
         let mut routes = Vec::new();
         for (number, route_settings) in settings.route.iter().enumerate() {
             let same = before.and_then(|table| table.routes.iter().find(|route| route.is_same_route(route_settings)));
-            routes.push(Arc::new(Route::new(number, route_settings, same.map(Arc::as_ref), now)?));
+            routes.push(Arc::new(Route::new(number, route_settings, same.map(Arc::as_ref), now)?.load_tls(settings)?));
         }
         let mut table = Self { routes, hosts: BTreeMap::new() };
         let hosts: BTreeSet<String> = table.routes.iter().map(|route| host_of(&route.settings)).collect();

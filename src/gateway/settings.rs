@@ -4,6 +4,7 @@
 //! Omitted settings have the defaults below; the store's policy provides those for the protection of a route.
 
 use std::net::SocketAddr;
+use std::path::PathBuf;
 
 use holdfast_client::http::{FailMode, InFlight, OnFailure, Profile, Stage};
 use serde_json::json;
@@ -20,14 +21,34 @@ pub struct Settings {
     #[schemars(with = "String")]
     pub listen: SocketAddr,
 
+    /// TLS on `listen`: `off`, `allow` (TLS and plaintext) or `require`. If omitted: `require` with a certificate, else
+    /// `off`
+    pub tls: Option<ListenerTlsMode>,
+
+    /// PEM file with the certificate of `listen`, followed by those of intermediate CAs
+    pub tls_cert: Option<PathBuf>,
+
+    /// PEM file with the key of that certificate
+    pub tls_key: Option<PathBuf>,
+
+    /// PEM file with CAs. If it is set, clients that use TLS need a certificate of one of them
+    pub tls_client_ca: Option<PathBuf>,
+
     /// Address and port of `/healthz` and `/metrics`. Port 0 selects a free port
     #[schemars(with = "String")]
     pub admin_listen: SocketAddr,
 
-    /// Nodes of the store, as `HOST:PORT`. Any node reports the others; list several in case one is down
+    /// Nodes of the store, as `HOST:PORT` or `https://HOST:PORT`. Any node reports the others; list several in case
+    /// one is down
     pub nodes: Vec<String>,
     /// Nodes of the store in other regions. A call is sent there if it failed on those in `nodes`
     pub elsewhere: Vec<String>,
+
+    /// TLS towards the store: a table, described below. If it is set, all nodes are called with TLS
+    pub store_tls: Option<ClientTlsSettings>,
+
+    /// File with the access token for the store, of the role `service`. A changed file is used within a second
+    pub token_file: Option<PathBuf>,
 
     /// The tenant that the keys belong to
     pub tenant: String,
@@ -62,7 +83,7 @@ pub struct Settings {
     /// Idle timeout of request and response bodies. It does not apply to responses of type `text/event-stream`
     pub body_idle: Span,
 
-    /// Time limit for connecting to an upstream
+    /// Time limit for connecting to an upstream, and again for its TLS handshake
     pub connect_timeout: Span,
 
     /// How long an idle connection to an upstream is kept for reuse. It must be shorter than the upstream's own limit:
@@ -101,10 +122,13 @@ pub struct RouteSettings {
     /// Host of the request, without a port; any if omitted
     pub host: Option<String>,
 
-    /// Addresses of the upstream, as `http://HOST:PORT`. Several are used in turn
+    /// Addresses of the upstream, as `http://HOST:PORT` or `https://HOST:PORT`. Several are used in turn
     pub upstream: Vec<String>,
 
-    /// Whether the upstream is called over HTTP/2 (with prior knowledge)
+    /// TLS towards an `https://` upstream: a table, described below
+    pub tls: Option<ClientTlsSettings>,
+
+    /// Whether the upstream is called over HTTP/2: with prior knowledge, or by ALPN if it is `https://`
     #[serde(default)]
     pub http2: bool,
 
@@ -191,6 +215,32 @@ pub struct RouteSettings {
     pub max_response_bytes: Option<usize>,
 }
 
+/// Which connections `listen` accepts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Deserialize, serde::Serialize, schemars::JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum ListenerTlsMode {
+    /// Plaintext only.
+    Off,
+    /// Plaintext and TLS.
+    Allow,
+    /// TLS only.
+    Require,
+}
+
+/// TLS towards a server: the store, or an upstream.
+#[derive(Clone, Debug, Default, PartialEq, Eq, serde::Deserialize, serde::Serialize, schemars::JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct ClientTlsSettings {
+    /// PEM file with the CAs that sign the server's certificate. Those of the system if omitted
+    pub ca: Option<PathBuf>,
+    /// PEM file with the gateway's client certificate
+    pub cert: Option<PathBuf>,
+    /// PEM file with the key of that certificate
+    pub key: Option<PathBuf>,
+    /// Name that the server's certificate must have. The host of its address if omitted
+    pub server_name: Option<String>,
+}
+
 /// Retries to an upstream.
 #[derive(Clone, Debug, PartialEq, serde::Deserialize, serde::Serialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields, default)]
@@ -230,9 +280,15 @@ impl Default for Settings {
     fn default() -> Self {
         Self {
             listen: SocketAddr::from(([127, 0, 0, 1], 8_080)),
+            tls: None,
+            tls_cert: None,
+            tls_key: None,
+            tls_client_ca: None,
             admin_listen: SocketAddr::from(([127, 0, 0, 1], 9_464)),
             nodes: vec!["127.0.0.1:7400".to_owned()],
             elsewhere: Vec::new(),
+            store_tls: None,
+            token_file: None,
             tenant: "default".to_owned(),
             protect: vec!["POST".to_owned(), "PATCH".to_owned()],
             policies_every: Span::from_ms(5_000),
@@ -299,6 +355,12 @@ impl Settings {
             ("admin_listen", self.admin_listen != new.admin_listen),
             ("nodes", self.nodes != new.nodes),
             ("elsewhere", self.elsewhere != new.elsewhere),
+            ("tls", self.tls != new.tls),
+            ("tls_cert", self.tls_cert != new.tls_cert),
+            ("tls_key", self.tls_key != new.tls_key),
+            ("tls_client_ca", self.tls_client_ca != new.tls_client_ca),
+            ("store_tls", self.store_tls != new.store_tls),
+            ("token_file", self.token_file != new.token_file),
             ("tenant", self.tenant != new.tenant),
             ("protect", self.protect != new.protect),
             ("pages", self.pages != new.pages),

@@ -1,26 +1,26 @@
 //! HTTP client for upstreams: sends one request on a pooled connection, and returns the response or what is known about
 //! the failure.
 
+mod connector;
 mod http1;
 mod recorded_socket;
 mod response_head;
 #[cfg(test)]
 mod tests;
 
-use std::pin::{Pin, pin};
+use std::pin::pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures_util::future::{BoxFuture, Either, select};
+use holdfast_client::tls::TlsConnector;
 use http::{Request, Response, Version};
 use http_body_util::BodyExt as _;
-use hyper_util::client::legacy::connect::dns::{GaiAddrs, GaiResolver, Name};
-use hyper_util::client::legacy::connect::{HttpConnector, capture_connection};
+use hyper_util::client::legacy::connect::capture_connection;
 use hyper_util::client::legacy::{self, Client};
 use hyper_util::rt::{TokioExecutor, TokioTimer};
-use tower::Service;
 
+use self::connector::Connector;
 use self::http1::Http1Client;
 use super::body::{AnyBody, BoxError};
 use super::settings::Settings;
@@ -29,23 +29,13 @@ use crate::limits::MAX_RESPONSE_HEAD_BYTES;
 
 pub(super) use self::response_head::{Defect, Defects};
 
-/// TCP keep-alive: time until the first probe of a silent connection, interval, and number of lost probes. Without it,
-/// a request on a connection that a firewall has dropped would wait until its timeout, and a stream of events forever.
-///
-/// HTTP/2 pings are not used: gRPC servers close a connection that sends them more often than every five minutes
-/// (`too_many_pings`), and with it all its calls.
-const KEEPALIVE: Duration = Duration::from_secs(10);
-const KEEPALIVE_PROBES: u32 = 3;
-
-/// Connects to upstreams.
-type Connector = HttpConnector<TimedResolver>;
 /// Resolves when the request must not be written any more.
 pub(super) type LeaseExpiry = BoxFuture<'static, ()>;
 /// A pending response.
 pub(super) type PendingResponse = BoxFuture<'static, Result<Response<AnyBody>, SendError>>;
 
 /// HTTP clients for both versions.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub(super) struct UpstreamClient {
     http1: Http1Client,
     http2: Client<Connector, AnyBody>,
@@ -62,7 +52,7 @@ pub(super) enum TryOutcome {
 /// Why a request has no response.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum SendError {
-    /// The connection failed, so nothing was written.
+    /// The connection or its TLS handshake failed, so the upstream has received no request.
     #[error("no connection to the upstream")]
     Connect(#[source] BoxError),
     /// The lease expired before there was a connection, so nothing was written.
@@ -108,15 +98,10 @@ impl SendError {
 }
 
 impl UpstreamClient {
-    pub(super) fn new(settings: &Settings) -> Self {
-        let limit = settings.connect_timeout.duration();
+    /// With `tls` it calls `https://` upstreams, else `http://` ones.
+    pub(super) fn new(settings: &Settings, tls: Option<TlsConnector>) -> Self {
         let idle_timeout = settings.idle_timeout.duration();
-        let mut connector = HttpConnector::new_with_resolver(TimedResolver { system: GaiResolver::new(), limit });
-        connector.set_connect_timeout(Some(limit));
-        connector.set_nodelay(true);
-        connector.set_keepalive(Some(KEEPALIVE));
-        connector.set_keepalive_interval(Some(KEEPALIVE));
-        connector.set_keepalive_retries(Some(KEEPALIVE_PROBES));
+        let connector = Connector::new(settings.connect_timeout.duration(), tls);
         let two = Client::builder(TokioExecutor::new())
             .pool_timer(TokioTimer::new())
             .timer(TokioTimer::new())
@@ -186,28 +171,6 @@ async fn http2(
         Either::Right((Either::Right(_), _)) => return Err(SendError::LeaseExpired),
     };
     Ok(response.map_err(SendError::of_http2)?.map(|body| body.map_err(Into::into).boxed_unsync()))
-}
-
-/// The system's resolver with a time limit, since its own is far longer. If it fails, nothing was sent.
-#[derive(Clone, Debug)]
-struct TimedResolver {
-    system: GaiResolver,
-    limit: Duration,
-}
-
-impl Service<Name> for TimedResolver {
-    type Response = GaiAddrs;
-    type Error = BoxError;
-    type Future = Pin<Box<dyn Future<Output = Result<GaiAddrs, BoxError>> + Send>>;
-
-    fn poll_ready(&mut self, _context: &mut Context<'_>) -> Poll<Result<(), BoxError>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, name: Name) -> Self::Future {
-        let finding = tokio::time::timeout(self.limit, self.system.call(name));
-        Box::pin(async move { Ok(finding.await??) })
-    }
 }
 
 /// Returns true if an error or one of its causes has type `E` and satisfies `is`.

@@ -3,6 +3,7 @@
 
 use std::ops::RangeInclusive;
 
+use super::credentials;
 use super::effective_rules::rules;
 use super::load_balancer::LoadBalancer;
 use super::route::{MAX_NAMES, is_path};
@@ -68,6 +69,7 @@ fn check_requests(settings: &RouteSettings) -> Result<(), String> {
 /// Checks where a route sends its requests.
 fn check_upstream(settings: &RouteSettings, connect_timeout: Span) -> Result<(), String> {
     LoadBalancer::parse(&settings.upstream).map_err(|InvalidSettings(why)| why)?;
+    credentials::upstream_tls(settings)?;
     let timeout = settings.upstream_timeout;
     if timeout <= connect_timeout {
         return Err(format!(

@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::{Either, select};
+use holdfast_client::tls::ALPN_HTTP1;
 use http::header::HOST;
 use http::uri::Authority;
 use http::{HeaderValue, Request, Response, Uri};
@@ -16,7 +17,6 @@ use http_body_util::BodyExt as _;
 use hyper::client::conn::http1::{Builder, SendRequest};
 use hyper::rt::Executor as _;
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use tower::ServiceExt as _;
 
 use super::recorded_socket::{ExchangeRecord, RecordedSocket};
 use super::response_head::{Defect, defects, salvage};
@@ -27,7 +27,7 @@ use crate::gateway::upstream_timer::UpstreamTimer;
 use crate::limits::{MAX_RESPONSE_HEAD_BYTES, MAX_RESPONSE_HEADERS};
 
 /// Client for all upstreams that use HTTP/1.1.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub(super) struct Http1Client {
     connector: Connector,
     pool: Arc<ConnectionPool>,
@@ -78,7 +78,8 @@ impl Http1Client {
             *request.uri_mut() = Uri::from(path.clone());
         }
         if !request.headers().contains_key(HOST) {
-            let host = if authority.port_u16() == Some(80) { authority.host() } else { authority.as_str() };
+            let default_port = if self.connector.is_tls() { 443 } else { 80 };
+            let host = if authority.port_u16() == Some(default_port) { authority.host() } else { authority.as_str() };
             let host = HeaderValue::try_from(host).map_err(|error| SendError::Connect(error.into()))?;
             request.headers_mut().insert(HOST, host);
         }
@@ -94,7 +95,11 @@ impl Http1Client {
             };
             timer.connected();
             connection.record.begin();
-            match connection.sender.try_send_request(request).await {
+            let sent = connection.sender.try_send_request(request).await;
+            if let Some(refusal) = connection.record.take_certificate_refusal() {
+                return Err(SendError::Connect(self.connector.handshake_error(&target, refusal)));
+            }
+            match sent {
                 Ok(response) => return Ok(self.finish_response(authority, connection, response)),
                 Err(mut failed) => match failed.take_message() {
                     // The upstream had closed the idle connection before the request was written. The loop ends,
@@ -108,8 +113,7 @@ impl Http1Client {
     }
 
     async fn connect(&self, target: &Uri) -> Result<Connection, SendError> {
-        let stream = self.connector.clone().oneshot(target.clone()).await;
-        let stream = stream.map_err(|error| SendError::Connect(error.into()))?.into_inner();
+        let stream = self.connector.connect(target, ALPN_HTTP1).await.map_err(SendError::Connect)?;
         let record = ExchangeRecord::default();
         let handshake = Builder::new()
             .allow_obsolete_multiline_headers_in_responses(true)
@@ -117,7 +121,7 @@ impl Http1Client {
             .ignore_invalid_headers_in_responses(true)
             .max_headers(MAX_RESPONSE_HEADERS)
             .max_header_size(MAX_RESPONSE_HEAD_BYTES)
-            .handshake(TokioIo::new(RecordedSocket::new(stream, record.clone())));
+            .handshake(TokioIo::new(RecordedSocket::new(stream, self.connector.is_tls(), record.clone())));
         let (sender, connection) = handshake.await.map_err(|error| SendError::Connect(error.into()))?;
         TokioExecutor::new().execute(async move {
             if let Err(error) = connection.with_upgrades().await {

@@ -6,8 +6,8 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, ready};
 
+use holdfast_client::tls::{ConnectError, Socket};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::TcpStream;
 
 use crate::limits::MAX_RESPONSE_HEAD_BYTES;
 
@@ -18,7 +18,10 @@ use crate::limits::MAX_RESPONSE_HEAD_BYTES;
 /// instead, and the reading side decides: it ends with the response, or with an error.
 #[derive(Debug)]
 pub(super) struct RecordedSocket {
-    stream: TcpStream,
+    stream: Box<dyn Socket>,
+    is_tls: bool,
+    /// Whether the upstream has sent data, which proves that it has accepted the handshake.
+    is_accepted: bool,
     record: ExchangeRecord,
 }
 
@@ -32,12 +35,14 @@ struct ExchangeState {
     write_failed: bool,
     /// The first bytes received; `None` after they were taken.
     received: Option<Vec<u8>>,
+    certificate_refusal: Option<ConnectError>,
 }
 
 impl ExchangeRecord {
     /// Resets the record for a new request, the only one on the connection.
     pub(super) fn begin(&self) {
-        *self.state() = ExchangeState { received: Some(Vec::new()), ..ExchangeState::default() };
+        let mut state = self.state();
+        (state.written, state.write_failed, state.received) = (false, false, Some(Vec::new()));
     }
 
     /// Returns true if any byte of the request was written.
@@ -48,6 +53,12 @@ impl ExchangeRecord {
     /// Returns the first bytes of the response, which begin with its head, and stops recording.
     pub(super) fn take_received(&self) -> Vec<u8> {
         self.state().received.take().unwrap_or_default()
+    }
+
+    /// Returns the upstream's refusal of the gateway's certificate. In TLS 1.3 it may arrive after the request was
+    /// written, which the upstream has then not read.
+    pub(super) fn take_certificate_refusal(&self) -> Option<ConnectError> {
+        self.state().certificate_refusal.take()
     }
 
     fn state(&self) -> MutexGuard<'_, ExchangeState> {
@@ -74,8 +85,15 @@ impl ExchangeRecord {
 }
 
 impl RecordedSocket {
-    pub(super) fn new(stream: TcpStream, record: ExchangeRecord) -> Self {
-        Self { stream, record }
+    pub(super) fn new(stream: Box<dyn Socket>, is_tls: bool, record: ExchangeRecord) -> Self {
+        Self { stream, is_tls, is_accepted: false, record }
+    }
+
+    /// A TLS write that fails may have sent some of its records, so the attempt counts.
+    fn before_write(&self) {
+        if self.is_tls {
+            self.record.state().written = true;
+        }
     }
 
     fn discards_writes(&self) -> bool {
@@ -86,7 +104,15 @@ impl RecordedSocket {
 impl AsyncRead for RecordedSocket {
     fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let before = into.filled().len();
-        ready!(Pin::new(&mut self.stream).poll_read(context, into))?;
+        if let Err(error) = ready!(Pin::new(&mut self.stream).poll_read(context, into)) {
+            if !self.is_accepted
+                && let Some(refusal) = ConnectError::refused_certificate(&error)
+            {
+                self.record.state().certificate_refusal = Some(refusal);
+            }
+            return Poll::Ready(Err(error));
+        }
+        self.is_accepted = true;
         let bytes = into.filled().get(before..).unwrap_or_default();
         let mut state = self.record.state();
         if bytes.is_empty() && state.write_failed {
@@ -107,6 +133,7 @@ impl AsyncWrite for RecordedSocket {
         if self.discards_writes() {
             return Poll::Ready(Ok(bytes.len()));
         }
+        self.before_write();
         let result = ready!(Pin::new(&mut self.stream).poll_write(context, bytes));
         Poll::Ready(self.record.after_write(result, bytes.len()))
     }
@@ -120,6 +147,7 @@ impl AsyncWrite for RecordedSocket {
         if self.discards_writes() {
             return Poll::Ready(Ok(length));
         }
+        self.before_write();
         let result = ready!(Pin::new(&mut self.stream).poll_write_vectored(context, slices));
         Poll::Ready(self.record.after_write(result, length))
     }
@@ -129,7 +157,12 @@ impl AsyncWrite for RecordedSocket {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(context)
+        if self.discards_writes() {
+            return Poll::Ready(Ok(()));
+        }
+        // TLS writes buffered data here.
+        let result = ready!(Pin::new(&mut self.stream).poll_flush(context));
+        Poll::Ready(self.record.after_write(result.map(|()| 0), 0).map(drop))
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {

@@ -18,7 +18,7 @@ const LIMIT: Duration = Duration::from_secs(20);
 const OK: &str = "HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n";
 
 fn upstreams(idle_timeout_ms: u64) -> UpstreamClient {
-    UpstreamClient::new(&Settings { idle_timeout: Span::from_ms(idle_timeout_ms), ..Settings::default() })
+    UpstreamClient::new(&Settings { idle_timeout: Span::from_ms(idle_timeout_ms), ..Settings::default() }, None)
 }
 
 fn request(address: SocketAddr, body: impl Into<Bytes>) -> Request<AnyBody> {
@@ -191,7 +191,7 @@ async fn nothing_is_written_once_the_lease_is_over() {
 
 #[tokio::test]
 async fn a_name_that_is_not_found_in_time_sent_nothing() {
-    let upstreams = UpstreamClient::new(&Settings { connect_timeout: Span::from_ms(0), ..Settings::default() });
+    let upstreams = UpstreamClient::new(&Settings { connect_timeout: Span::from_ms(0), ..Settings::default() }, None);
     let request = Request::post("http://localhost:1/").body(AnyBody::default()).expect("valid request");
     assert!(send(&upstreams, request).await.is_err_and(|error| error.is_connect()));
 }

@@ -17,6 +17,7 @@
 //! * `fingerprints`: which requests are the same, for the gateway and the tower layer
 //! * `services`: services written with Node.js, Flask and grpcio
 //! * `slow_clients`: clients that read slowly
+//! * `tls`: TLS from clients and to upstreams
 //! * `upstream`: an upstream that counts its effects
 
 mod browsers;
@@ -36,6 +37,7 @@ mod regions;
 mod released_data;
 mod services;
 mod slow_clients;
+mod tls;
 mod upstream;
 
 use std::net::SocketAddr;

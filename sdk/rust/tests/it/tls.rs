@@ -86,7 +86,7 @@ async fn discovered_nodes_are_called_with_tls() -> anyhow::Result<()> {
         );
 
         region.advertise([first.to_string(), format!("http://{}", nodes[1].address)]);
-        granted(&builder.connect().await?, "other").await?.release().await?;
+        granted(&builder.connect().await?, "other").await?.start()?;
         ensure!(region.reserves().iter().map(|(node, _)| *node).eq([2, 2, 1]), "a plaintext leader is not called");
     }
     Ok(())

@@ -143,6 +143,7 @@ async fn http_get(uri: &Uri, credentials: &Credentials) -> Result<String, Comman
         let advice = match status {
             StatusCode::UNAUTHORIZED => access_advice(codes::UNAUTHENTICATED),
             StatusCode::FORBIDDEN => access_advice(codes::FORBIDDEN),
+            StatusCode::BAD_REQUEST => ": if the node requires TLS, write https://",
             _ => ": pass a page such as http://127.0.0.1:7400/metrics",
         };
         return Err(anyhow!("{uri} returned {status}{advice}").into());

@@ -287,7 +287,7 @@ fn commands_end_as_documented() -> anyhow::Result<()> {
         (vec!["--metrics", &missing], Exit::Failed),
         (vec!["--metrics", &endless], Exit::Failed),
         (vec!["--metrics", "http://127.0.0.1:1"], Exit::Unavailable),
-        (vec!["--metrics", "https://127.0.0.1:1"], Exit::Usage),
+        (vec!["--metrics", "ftp://127.0.0.1:1"], Exit::Usage),
         (vec![], Exit::Usage),
         (vec!["--file", &good, "--metrics", &before], Exit::Usage),
         (vec!["--file", &good, "--over", "60s"], Exit::Usage),
