@@ -121,6 +121,18 @@ text_id!(
     |b| b.is_ascii_alphanumeric() || matches!(b, b'_' | b'-')
 );
 
+text_id!(
+    /// The name of a credential: 1-64 of `A-Z a-z 0-9 . _ - @`.
+    CredentialName, "name", limits::MAX_CREDENTIAL_NAME_BYTES, "use A-Z a-z 0-9 . _ - @",
+    |b| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'_' | b'-' | b'@')
+);
+
+text_id!(
+    /// A DNS or URI name in a client certificate: 1-512 visible ASCII characters.
+    CertificateName, "certificate name", limits::MAX_CERTIFICATE_NAME_BYTES, "use visible ASCII",
+    |b| b.is_ascii_graphic()
+);
+
 impl RegionName {
     /// The home that is named after the region.
     #[must_use]

@@ -128,6 +128,20 @@ pub const MAX_STREAMS_LISTED: usize = 20_000;
 pub const MAX_SELECTIONS: usize = 4_096;
 /// Tenants: each node keeps all of them in memory.
 pub const MAX_TENANTS: usize = 10_000;
+/// Credentials: each node keeps all of them in memory.
+pub const MAX_CREDENTIALS: usize = 10_000;
+/// Tenants that one credential names: every call of its holder searches them.
+pub const MAX_TENANTS_PER_CREDENTIAL: usize = 64;
+/// Credentials in one response: with all their tenants they stay below gRPC's usual 4 MiB.
+pub const MAX_CREDENTIALS_PAGE: usize = 500;
+/// Bytes of a credential's name: half of an actor in the audit log.
+pub const MAX_CREDENTIAL_NAME_BYTES: usize = 64;
+/// Bytes of a name in a client certificate that can have a role: twice those of a DNS name, for URIs.
+pub const MAX_CERTIFICATE_NAME_BYTES: usize = 512;
+/// Lifetime of a credential, in milliseconds: up to a year, and a month to replace it.
+pub const CREDENTIAL_LIFETIME_MS: RangeInclusive<u64> = 1_000..=400 * 86_400_000;
+/// How long an expired credential may still finish its grants, in milliseconds: far longer than the longest lease.
+pub const CREDENTIAL_GRACE_MS: u64 = 86_400_000;
 /// Endpoints of a tenant in one response: those with the highest usage.
 pub const MAX_ENDPOINTS_LISTED: usize = 1_000;
 /// Endpoints of one tenant with keys in one partition: their usage is counted in memory.

@@ -4,6 +4,7 @@ use holdfast_client::proto::v1;
 use holdfast_client::proto::v1::admin_server::Admin;
 use tonic::{Request, Response};
 
+use super::access::{Caller, signed};
 use super::backup;
 use super::config;
 use super::conflicts;
@@ -29,14 +30,14 @@ impl Admin for Services {
         &self,
         request: Request<v1::RotateClusterKeyRequest>,
     ) -> GrpcResult<v1::RotateClusterKeyResponse> {
-        let v1::RotateClusterKeyRequest { signature, end_running } = request.into_inner();
+        let v1::RotateClusterKeyRequest { signature, end_running } = signed(request);
         let signature = config::optional_signature(signature)?;
         let key_id = self.router.rotate_cluster_key(signature, end_running).await.map_err(ApiError::from)?;
         Ok(Response::new(v1::RotateClusterKeyResponse { key_id }))
     }
 
     async fn accept_clock(&self, request: Request<v1::AcceptClockRequest>) -> GrpcResult<v1::AcceptClockResponse> {
-        let signature = config::optional_signature(request.into_inner().signature)?;
+        let signature = config::optional_signature(signed(request).signature)?;
         let log_times = self.router.accept_clock(&signature).await.map_err(ApiError::from)?;
         let log_time_unix_ms = log_times.into_iter().map(LogTime::unix_ms).collect();
         Ok(Response::new(v1::AcceptClockResponse { log_time_unix_ms }))
@@ -52,7 +53,7 @@ impl Admin for Services {
         &self,
         request: Request<v1::ChangeMembersRequest>,
     ) -> GrpcResult<v1::ChangeMembersResponse> {
-        let request = request.into_inner();
+        let request = signed(request);
         let signature = config::optional_signature(request.signature.clone())?;
         let some = |node_id: u64| (node_id > 0).then_some(node_id);
         let changed = self.cluster.change_voters(some(request.promote_node_id), some(request.remove_node_id)).await;
@@ -96,7 +97,7 @@ impl Admin for Services {
         &self,
         request: Request<v1::ApplyPoliciesRequest>,
     ) -> GrpcResult<v1::ApplyPoliciesResponse> {
-        Ok(Response::new(config::apply(self, request.into_inner()).await?))
+        Ok(Response::new(config::apply(self, signed(request)).await?))
     }
 
     async fn get_policies(&self, request: Request<v1::GetPoliciesRequest>) -> GrpcResult<v1::GetPoliciesResponse> {
@@ -111,11 +112,11 @@ impl Admin for Services {
     }
 
     async fn create_tenant(&self, request: Request<v1::CreateTenantRequest>) -> GrpcResult<v1::TenantResponse> {
-        Ok(Response::new(config::create_tenant(self, request.into_inner()).await?))
+        Ok(Response::new(config::create_tenant(self, signed(request)).await?))
     }
 
     async fn change_tenant(&self, request: Request<v1::ChangeTenantRequest>) -> GrpcResult<v1::TenantResponse> {
-        Ok(Response::new(config::change_tenant(self, request.into_inner()).await?))
+        Ok(Response::new(config::change_tenant(self, signed(request)).await?))
     }
 
     async fn list_tenants(&self, request: Request<v1::ListTenantsRequest>) -> GrpcResult<v1::ListTenantsResponse> {
@@ -137,18 +138,18 @@ impl Admin for Services {
     }
 
     async fn conflicts(&self, request: Request<v1::ConflictsRequest>) -> GrpcResult<v1::ConflictsResponse> {
-        Ok(Response::new(conflicts::list(self, request.into_inner())?))
+        Ok(Response::new(conflicts::list(self, &Caller::of(request.extensions()), request.into_inner()).await?))
     }
 
     async fn watch_conflicts(
         &self,
         request: Request<v1::WatchConflictsRequest>,
     ) -> GrpcResult<v1::WatchConflictsResponse> {
-        Ok(Response::new(conflicts::watch(self, request.into_inner()).await?))
+        Ok(Response::new(conflicts::watch(self, &Caller::of(request.extensions()), request.into_inner()).await?))
     }
 
     async fn take_conflict(&self, request: Request<v1::TakeConflictRequest>) -> GrpcResult<v1::TakeConflictResponse> {
-        conflicts::take(self, request.into_inner()).await?;
+        conflicts::take(self, &Caller::of(request.extensions()), request.into_inner()).await?;
         Ok(Response::new(v1::TakeConflictResponse {}))
     }
 
@@ -156,7 +157,7 @@ impl Admin for Services {
         &self,
         request: Request<v1::CloseConflictRequest>,
     ) -> GrpcResult<v1::CloseConflictResponse> {
-        conflicts::close(self, request.into_inner()).await?;
+        conflicts::close(self, &Caller::of(request.extensions()), request.into_inner()).await?;
         Ok(Response::new(v1::CloseConflictResponse {}))
     }
 
@@ -164,24 +165,24 @@ impl Admin for Services {
         &self,
         request: Request<v1::SetHomeConsistencyRequest>,
     ) -> GrpcResult<v1::SetHomeConsistencyResponse> {
-        let v1::SetHomeConsistencyRequest { signature, home, global } = request.into_inner();
+        let v1::SetHomeConsistencyRequest { signature, home, global } = signed(request);
         config::set_home_consistency(self, signature, &home, global).await?;
         Ok(Response::new(v1::SetHomeConsistencyResponse {}))
     }
 
     async fn move_home(&self, request: Request<v1::MoveHomeRequest>) -> GrpcResult<v1::MoveHomeResponse> {
-        let v1::MoveHomeRequest { signature, home, region } = request.into_inner();
+        let v1::MoveHomeRequest { signature, home, region } = signed(request);
         config::move_home(self, signature, (&home, &region)).await?;
         Ok(Response::new(v1::MoveHomeResponse {}))
     }
 
     async fn declare_lost(&self, request: Request<v1::DeclareLostRequest>) -> GrpcResult<v1::DeclareLostResponse> {
-        let v1::DeclareLostRequest { signature, region } = request.into_inner();
+        let v1::DeclareLostRequest { signature, region } = signed(request);
         Ok(Response::new(config::declare_lost(self, signature, &region).await?))
     }
 
     async fn note_drill(&self, request: Request<v1::NoteDrillRequest>) -> GrpcResult<v1::NoteDrillResponse> {
-        let v1::NoteDrillRequest { signature, tenant, verdict } = request.into_inner();
+        let v1::NoteDrillRequest { signature, tenant, verdict } = signed(request);
         let (signature, tenant) = (config::required_signature(signature)?, decode::tenant(&tenant)?);
         let target = format!("tenant {tenant}, {}", decode::verdict(verdict)?);
         config::write_audit_entry(self, signature, AuditAction::Drill, target).await?;
@@ -193,7 +194,7 @@ impl Admin for Services {
     }
 
     async fn finish_upgrade(&self, request: Request<v1::FinishUpgradeRequest>) -> GrpcResult<v1::UpgradeResponse> {
-        Ok(Response::new(upgrade::finish(self, request.into_inner().signature).await?))
+        Ok(Response::new(upgrade::finish(self, signed(request).signature).await?))
     }
 
     async fn regions(&self, _request: Request<v1::RegionsRequest>) -> GrpcResult<v1::RegionsResponse> {
@@ -201,30 +202,30 @@ impl Admin for Services {
     }
 
     async fn add_region(&self, request: Request<v1::AddRegionRequest>) -> GrpcResult<v1::AddRegionResponse> {
-        let start_anew_ids = regions::add(self, request.into_inner()).await?;
+        let start_anew_ids = regions::add(self, signed(request)).await?;
         Ok(Response::new(v1::AddRegionResponse { start_anew_ids }))
     }
 
     async fn drain_region(&self, request: Request<v1::DrainRegionRequest>) -> GrpcResult<v1::DrainRegionResponse> {
-        let v1::DrainRegionRequest { signature, region } = request.into_inner();
+        let v1::DrainRegionRequest { signature, region } = signed(request);
         regions::drain(self, signature, &region).await?;
         Ok(Response::new(v1::DrainRegionResponse {}))
     }
 
     async fn remove_region(&self, request: Request<v1::RemoveRegionRequest>) -> GrpcResult<v1::RemoveRegionResponse> {
-        let v1::RemoveRegionRequest { signature, region } = request.into_inner();
+        let v1::RemoveRegionRequest { signature, region } = signed(request);
         regions::remove(self, signature, &region).await?;
         Ok(Response::new(v1::RemoveRegionResponse {}))
     }
 
     async fn set_failover(&self, request: Request<v1::SetFailoverRequest>) -> GrpcResult<v1::SetFailoverResponse> {
-        let v1::SetFailoverRequest { signature, manual } = request.into_inner();
+        let v1::SetFailoverRequest { signature, manual } = signed(request);
         regions::set_failover(self, signature, manual).await?;
         Ok(Response::new(v1::SetFailoverResponse {}))
     }
 
     async fn set_bounds(&self, request: Request<v1::SetBoundsRequest>) -> GrpcResult<v1::SetBoundsResponse> {
-        regions::set_bounds(self, request.into_inner()).await?;
+        regions::set_bounds(self, signed(request)).await?;
         Ok(Response::new(v1::SetBoundsResponse {}))
     }
 

@@ -382,6 +382,25 @@ fn audit_entry_message(partition: u32, entry: AuditEntry) -> v1::AuditEntry {
     }
 }
 
+/// Commits a change of regions, credentials or common settings.
+pub(super) async fn commit_change(
+    services: &Services,
+    signature: Signature,
+    kind: ConfigChange,
+) -> Result<(), ApiError> {
+    match services.router.change_config(ConfigCommand { signature, kind }).await?.0 {
+        ConfigReply::Region => Ok(()),
+        ConfigReply::RegionRefused { why } => Err(ApiError::ChangeRefused(why)),
+        other @ (ConfigReply::OtherRevision { .. }
+        | ConfigReply::Policies { .. }
+        | ConfigReply::LimitReached { .. }
+        | ConfigReply::TenantExists
+        | ConfigReply::TenantUnknown
+        | ConfigReply::Tenant
+        | ConfigReply::Noted) => Err(unexpected_reply(&other)),
+    }
+}
+
 /// Records an action in the audit log that does not change the cluster configuration.
 pub(super) async fn write_audit_entry(
     services: &Services,

@@ -1,15 +1,19 @@
-//! The API of the conflict ledger: lists and watches conflicts, and lets workers take and close them.
+//! The API of the conflict ledger: lists and watches conflicts, and lets workers take and close them. A worker
+//! sees the conflicts of its tenants; a viewer sees all, and of their responses only the status.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use holdfast_client::proto::v1;
 
+use super::access::{Attempt, Caller};
 use super::config::{default_deadline, required_signature};
 use super::decode;
 use super::error::{ApiError, Code};
 use super::grpc::Services;
 use crate::clock;
-use crate::ids::PartitionId;
+use crate::cluster_config::access::Permission;
+use crate::ids::{PartitionId, TenantId};
 use crate::multi_region::conflicts::{ConflictEvent, LedgerEntry, TaskId, TaskState, TaskVerdict};
 use crate::region::conflicts::ConflictDetails;
 use crate::router::proto_convert::{envelope, fencing};
@@ -73,29 +77,68 @@ fn conflict_message(partition: PartitionId, conflict: ConflictDetails) -> v1::Co
 }
 
 /// Lists a page of the open conflicts in a partition.
-pub(super) fn list(services: &Services, request: v1::ConflictsRequest) -> Result<v1::ConflictsResponse, ApiError> {
+pub(super) async fn list(
+    services: &Services,
+    caller: &Caller,
+    request: v1::ConflictsRequest,
+) -> Result<v1::ConflictsResponse, ApiError> {
     let v1::ConflictsRequest { partition: number, after } = request;
     let after =
         after.map(|last| parse_conflict_id(&last.id).map(|(_, id)| (LogTime::from_unix_ms(last.found_at_unix_ms), id)));
-    let of = partition(number);
-    let conflicts = services.router.region().open_conflicts(of, after.transpose()?, (PAGE_CONFLICTS, PAGE_BYTES));
-    let conflicts = conflicts.map_err(ApiError::from)?;
-    // The last page is followed by one more request, unless there are no open conflicts.
-    let more = !conflicts.is_empty();
-    Ok(v1::ConflictsResponse { conflicts: conflicts.into_iter().map(|one| conflict_message(of, one)).collect(), more })
+    let (of, mut after) = (partition(number), after.transpose()?);
+    loop {
+        let page = services.router.region().open_conflicts(of, after, (PAGE_CONFLICTS, PAGE_BYTES))?;
+        let Some(last) = page.last() else { return Ok(v1::ConflictsResponse::default()) };
+        after = Some((last.task.found_at, last.id));
+        let conflicts: Vec<_> =
+            page.into_iter().filter_map(|one| visible_part(caller, conflict_message(of, one))).collect();
+        if !conflicts.is_empty() {
+            // The last page is followed by one more request.
+            return Ok(v1::ConflictsResponse { conflicts, more: true });
+        }
+        tokio::task::yield_now().await;
+    }
+}
+
+/// What the caller may see of a conflict.
+fn visible_part(caller: &Caller, mut conflict: v1::Conflict) -> Option<v1::Conflict> {
+    if !caller.may(Permission::UseKeys, &conflict.tenant) {
+        for response in conflict.ran.iter_mut().chain(&mut conflict.answer) {
+            *response = v1::Envelope { status: response.status, ..v1::Envelope::default() };
+        }
+    }
+    caller.may(Permission::ListConflicts, &conflict.tenant).then_some(conflict)
 }
 
 /// Returns the events after the given positions. Waits for one if there are none.
 pub(super) async fn watch(
     services: &Services,
+    caller: &Caller,
     request: v1::WatchConflictsRequest,
 ) -> Result<v1::WatchConflictsResponse, ApiError> {
     let v1::WatchConflictsRequest { after, wait_ms } = request;
-    let after: Vec<(PartitionId, u64)> = after.iter().map(|one| (partition(one.partition), one.sequence)).collect();
+    let mut after: BTreeMap<_, _> = after.iter().map(|one| (partition(one.partition), one.sequence)).collect();
     let until = clock::monotonic().plus(Duration::from_millis(wait_ms.min(MAX_WATCH_MS).into()));
-    let events =
-        services.router.region().next_ledger_entries(&after, MAX_EVENTS, until).await.map_err(ApiError::from)?;
-    Ok(v1::WatchConflictsResponse { events: events.into_iter().map(|(of, entry)| event_message(of, &entry)).collect() })
+    loop {
+        let entries = services.router.region().next_ledger_entries(&after, MAX_EVENTS, until).await?;
+        let events = entries.iter().map(|(of, entry)| event_message(*of, entry));
+        let events: Vec<_> = events.filter(|event| caller.may(Permission::ListConflicts, &event.tenant)).collect();
+        if entries.is_empty() || !events.is_empty() {
+            return Ok(v1::WatchConflictsResponse { events });
+        }
+        after.extend(entries.iter().map(|(of, entry)| (*of, entry.sequence)));
+        tokio::task::yield_now().await;
+    }
+}
+
+/// Parses the name of a conflict that the caller may take and close. For a worker of some tenants, a conflict that does
+/// not exist is like one of another tenant.
+async fn own_conflict(services: &Services, caller: &Caller, id: &str) -> Result<(PartitionId, TaskId), ApiError> {
+    let id = parse_conflict_id(id)?;
+    let tenant = services.router.region().conflict_tenant(id, default_deadline()).await?;
+    let tenant = Some(tenant.as_ref().map_or("", TenantId::as_str));
+    caller.check(Attempt { tenant, ..Attempt::new(Permission::Recover) })?;
+    Ok(id)
 }
 
 fn event_message(partition: PartitionId, entry: &LedgerEntry) -> v1::ConflictEvent {
@@ -118,25 +161,34 @@ fn event_message(partition: PartitionId, entry: &LedgerEntry) -> v1::ConflictEve
 }
 
 /// Assigns a conflict to a worker.
-pub(super) async fn take(services: &Services, request: v1::TakeConflictRequest) -> Result<(), ApiError> {
+pub(super) async fn take(
+    services: &Services,
+    caller: &Caller,
+    request: v1::TakeConflictRequest,
+) -> Result<(), ApiError> {
     let v1::TakeConflictRequest { id, worker, instead_of } = request;
     // The worker that takes a conflict also closes it, and signs with the same name.
     let worker = decode::actor("worker", worker)?;
     let instead_of = Some(instead_of).filter(|other| !other.is_empty());
     let instead_of = instead_of.map(|other| decode::actor("instead_of", other)).transpose()?;
-    let taken = services
-        .router
-        .region()
-        .take_conflict(parse_conflict_id(&id)?, &worker, instead_of.as_deref(), default_deadline())
-        .await;
+    let id = own_conflict(services, caller, &id).await?;
+    let taken = services.router.region().take_conflict(id, &worker, instead_of.as_deref(), default_deadline()).await;
     check_refusal(taken.map_err(ApiError::from)?)
 }
 
 /// Closes a conflict.
-pub(super) async fn close(services: &Services, request: v1::CloseConflictRequest) -> Result<(), ApiError> {
+pub(super) async fn close(
+    services: &Services,
+    caller: &Caller,
+    request: v1::CloseConflictRequest,
+) -> Result<(), ApiError> {
     let v1::CloseConflictRequest { id, compensated, signature } = request;
     let verdict = if compensated { TaskVerdict::Compensated } else { TaskVerdict::NotNeeded };
-    let (id, signature) = (parse_conflict_id(&id)?, required_signature(signature)?);
+    let (id, mut signature) = (own_conflict(services, caller, &id).await?, required_signature(signature)?);
+    // The actor stays the name under which the worker took the conflict, perhaps with a token that is replaced since.
+    if let Some(name) = caller.name() {
+        signature.reason = format!("{name}: {}", signature.reason).into();
+    }
     let closed = services.router.region().close_conflict(id, verdict, &signature, default_deadline()).await;
     check_refusal(closed.map_err(ApiError::from)?)
 }

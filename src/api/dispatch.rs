@@ -6,9 +6,11 @@
 
 use std::convert::Infallible;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use axum::routing::RouterIntoService;
+use futures_util::future;
 use holdfast_client::proto::v1::reservations_server::ReservationsServer;
 use http::{HeaderMap, HeaderName, Request, Response, header};
 use http_body_util::Either;
@@ -17,8 +19,10 @@ use tonic::Status;
 use tonic::codegen::{BoxFuture, Service};
 use tracing::Instrument as _;
 
+use super::access::{Gate, Origin};
 use super::error::from_decode_status;
 use super::grpc::Services;
+use super::http::refuse;
 use super::request_body::{BufferedBytes, MessageCounter, RequestBody};
 use super::session::Sessions;
 use crate::telemetry::traceparent;
@@ -35,13 +39,22 @@ type GrpcResponse = Response<tonic::body::Body>;
 type HttpResponse = Response<axum::body::Body>;
 type Body = Either<tonic::body::Body, axum::body::Body>;
 
-/// The service of every connection. A clone copies a few reference counts.
-#[derive(Clone)]
+/// The handlers, which all connections share.
 pub(super) struct Dispatch {
     reservations: ReservationsServer<Services>,
     sessions: Sessions,
     routes: RouterIntoService<RequestBody>,
     buffered: BufferedBytes,
+    /// Bodies of refused and anonymous callers have a limit of their own, so that they take no room from the others.
+    untrusted: BufferedBytes,
+}
+
+/// The service of one connection: dispatches the requests that the gate admits.
+pub(super) struct ConnectionService {
+    pub(super) dispatch: Arc<Dispatch>,
+    /// `None` with `auth = "off"`.
+    pub(super) gate: Option<Arc<Gate>>,
+    pub(super) origin: Origin,
 }
 
 /// Whether a request is gRPC by its content type.
@@ -51,22 +64,22 @@ pub(super) fn is_grpc(headers: &HeaderMap) -> bool {
 
 impl Dispatch {
     pub(super) fn new(reservations: ReservationsServer<Services>, sessions: Sessions, routes: axum::Router) -> Self {
-        Self { reservations, sessions, routes: routes.into_service(), buffered: BufferedBytes::default() }
+        Self {
+            reservations,
+            sessions,
+            routes: routes.into_service(),
+            buffered: BufferedBytes::default(),
+            untrusted: BufferedBytes::default(),
+        }
     }
-}
 
-impl hyper::service::Service<Request<Incoming>> for Dispatch {
-    type Response = Response<Body>;
-    type Error = Infallible;
-    type Future = ResponseFuture;
-
-    fn call(&self, request: Request<Incoming>) -> ResponseFuture {
+    fn call(&self, request: Request<Incoming>, buffered: &BufferedBytes) -> ResponseFuture {
         if request.uri().path() == SESSION && is_grpc(request.headers()) {
             let messages = MessageCounter::default();
-            let body = |incoming| RequestBody::for_stream(incoming, self.buffered.clone(), messages.clone());
+            let body = |incoming| RequestBody::for_stream(incoming, buffered.clone(), messages.clone());
             return ResponseFuture::Grpc(self.sessions.open(request.map(body), messages.clone()));
         }
-        let request = request.map(|incoming| RequestBody::new(incoming, self.buffered.clone()));
+        let request = request.map(|incoming| RequestBody::new(incoming, buffered.clone()));
         let traceparent = request.headers().get(traceparent::TRACEPARENT).and_then(|value| value.to_str().ok());
         let span = traceparent.and_then(traceparent::span);
         if request.uri().path().starts_with(RESERVATIONS) && is_grpc(request.headers()) {
@@ -82,6 +95,32 @@ impl hyper::service::Service<Request<Incoming>> for Dispatch {
             None => Box::pin(answer),
             Some(span) => Box::pin(answer.instrument(span)),
         })
+    }
+}
+
+impl hyper::service::Service<Request<Incoming>> for ConnectionService {
+    type Response = Response<Body>;
+    type Error = Infallible;
+    type Future = future::Either<ResponseFuture, BoxFuture<Response<Body>, Infallible>>;
+
+    fn call(&self, mut request: Request<Incoming>) -> Self::Future {
+        let Some(gate) = self.gate.clone() else {
+            return future::Either::Left(self.dispatch.call(request, &self.dispatch.buffered));
+        };
+        let (dispatch, origin) = (Arc::clone(&self.dispatch), self.origin.clone());
+        future::Either::Right(Box::pin(async move {
+            match gate.admit(&origin, request.uri().path(), request.headers()).await {
+                Ok(caller) => {
+                    let buffered = if caller.is_anonymous() { &dispatch.untrusted } else { &dispatch.buffered };
+                    request.extensions_mut().insert(caller);
+                    dispatch.call(request, buffered).await
+                }
+                Err(error) => {
+                    let body = |incoming| axum::body::Body::new(RequestBody::new(incoming, dispatch.untrusted.clone()));
+                    Ok(refuse(request.map(body), error).await.map(Either::Right))
+                }
+            }
+        }))
     }
 }
 

@@ -17,6 +17,7 @@ use http::{HeaderName, HeaderValue, StatusCode, header};
 use tonic::{Code as Grpc, Status};
 use tonic_types::{ErrorDetails, StatusExt as _};
 
+use crate::cluster_config::access::AccessRefusal;
 use crate::limits;
 use crate::region::failure::{CallError, Cause, Certainty, Failure, InvalidInput, LeaderNode};
 use crate::router::cluster::ChangeError;
@@ -90,6 +91,10 @@ macro_rules! codes {
 }
 
 codes! {
+    /// The caller has no valid credential.
+    Unauthenticated = "unauthenticated", "The caller is not authenticated", UNAUTHORIZED, Unauthenticated, retryable false, definite true;
+    /// The caller's credential does not allow the call.
+    Forbidden = "forbidden", "The caller may not make this call", FORBIDDEN, PermissionDenied, retryable false, definite true;
     /// The idempotency key is malformed, names an unknown home, or has a time too far ahead.
     KeyInvalid = "key-invalid", "The idempotency key is not valid", BAD_REQUEST, InvalidArgument, retryable false, definite true;
     /// The tenant's name is malformed.
@@ -171,6 +176,9 @@ impl Code {
 /// Why a call has no outcome.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum ApiError {
+    /// The caller is refused.
+    #[error(transparent)]
+    Access(#[from] AccessRefusal),
     /// One field is invalid.
     #[error("{detail}")]
     Input {
@@ -258,6 +266,8 @@ impl ApiError {
     #[must_use]
     pub fn code(&self) -> Code {
         match self {
+            Self::Access(refusal) if refusal.is_forbidden() => Code::Forbidden,
+            Self::Access(_) => Code::Unauthenticated,
             Self::Input { code, .. } => *code,
             Self::Body(_) => Code::BodyInvalid,
             Self::BodyTooLarge { .. } => Code::BodyTooLarge,
@@ -292,6 +302,7 @@ impl ApiError {
             | Self::MethodNotAllowed { .. }
             | Self::ChangeRefused(_)
             | Self::BackupRefused(_)
+            | Self::Access(_)
             | Self::KeyUnknown => None,
         }
     }
@@ -311,6 +322,7 @@ impl ApiError {
             | Self::MethodNotAllowed { .. }
             | Self::ChangeRefused(_)
             | Self::BackupRefused(_)
+            | Self::Access(_)
             | Self::KeyUnknown => None,
         }
     }
@@ -402,6 +414,9 @@ impl IntoResponse for ApiError {
         let mut response = (self.code().facts().http, body).into_response();
         let headers = response.headers_mut();
         headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/problem+json"));
+        if self.code() == Code::Unauthenticated {
+            headers.insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer realm=\"holdfast\""));
+        }
         if let Some(after) = self.retry_after() {
             let seconds = u64::try_from(after.as_millis().div_ceil(1_000)).unwrap_or(u64::MAX);
             headers.insert(header::RETRY_AFTER, HeaderValue::from(seconds));

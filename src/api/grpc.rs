@@ -5,9 +5,11 @@ use std::time::Duration;
 
 use holdfast_client::proto::v1;
 use holdfast_client::proto::v1::admin_server::AdminServer;
+use holdfast_client::proto::v1::credentials_server::CredentialsServer;
 use holdfast_client::proto::v1::reservations_server::{Reservations, ReservationsServer};
 use tonic::{Request, Response, Status};
 
+use super::access::{Caller, KeyRequest};
 use super::error::ApiError;
 use super::{decode, encode, reserve_call};
 use crate::clock::{self, Monotonic};
@@ -23,7 +25,7 @@ const GRPC_TIMEOUT: &str = "grpc-timeout";
 
 pub(super) type GrpcResult<T> = Result<Response<T>, Status>;
 
-/// Implements both services of the package.
+/// Implements the services of the package.
 #[derive(Clone)]
 pub(super) struct Services {
     pub(super) router: Router,
@@ -42,6 +44,11 @@ impl CallTiming {
         let timeout = request.metadata().get(GRPC_TIMEOUT).and_then(|value| parse_timeout(value.to_str().ok()?));
         Self { received: clock::monotonic(), timeout }
     }
+}
+
+/// The message of a request, if its caller may make the call for the tenant.
+fn authorized<R: KeyRequest>(request: Request<R>) -> Result<R, ApiError> {
+    Caller::of(request.extensions()).authorize(request.into_inner())
 }
 
 /// Parses a timeout of the gRPC protocol over HTTP/2: at most eight digits and a unit.
@@ -75,6 +82,10 @@ impl Services {
         AdminServer::new(self.clone()).max_decoding_message_size(limits::MAX_GRPC_MESSAGE_BYTES)
     }
 
+    pub(super) fn credentials(&self) -> CredentialsServer<Self> {
+        CredentialsServer::new(self.clone())
+    }
+
     async fn call<C: Call<Answer: KeyResponse>>(&self, call: &C, timing: CallTiming) -> GrpcResult<C::Answer> {
         let until = router::call_deadline(timing.received, timing.timeout, Duration::ZERO);
         Ok(Response::new(self.router.call(call, until).await.map_err(ApiError::from)?))
@@ -85,43 +96,46 @@ impl Services {
 impl Reservations for Services {
     async fn reserve(&self, request: Request<v1::ReserveRequest>) -> GrpcResult<v1::ReserveResponse> {
         let timing = CallTiming::now(&request);
-        let input = decode::reserve(request.into_inner(), timing.received)?;
+        let input = decode::reserve(authorized(request)?, timing.received)?;
         Ok(Response::new(reserve_call::reserve(&self.router, input, timing.timeout).await?))
     }
 
     async fn complete(&self, request: Request<v1::CompleteRequest>) -> GrpcResult<v1::CompleteResponse> {
         let timing = CallTiming::now(&request);
-        self.call(&decode::complete(request.into_inner(), self.max_envelope_body_bytes)?, timing).await
+        self.call(&decode::complete(authorized(request)?, self.max_envelope_body_bytes)?, timing).await
     }
 
     async fn release(&self, request: Request<v1::ReleaseRequest>) -> GrpcResult<v1::ReleaseResponse> {
         let timing = CallTiming::now(&request);
-        self.call(&decode::release(request.into_inner())?, timing).await
+        self.call(&decode::release(authorized(request)?)?, timing).await
     }
 
     async fn extend(&self, request: Request<v1::ExtendRequest>) -> GrpcResult<v1::ExtendResponse> {
         let timing = CallTiming::now(&request);
-        self.call(&decode::extend(request.into_inner())?, timing).await
+        self.call(&decode::extend(authorized(request)?)?, timing).await
     }
 
     async fn checkpoint(&self, request: Request<v1::CheckpointRequest>) -> GrpcResult<v1::CheckpointResponse> {
         let timing = CallTiming::now(&request);
-        self.call(&decode::checkpoint(request.into_inner())?, timing).await
+        self.call(&decode::checkpoint(authorized(request)?)?, timing).await
     }
 
     async fn lookup(&self, request: Request<v1::LookupRequest>) -> GrpcResult<v1::LookupResponse> {
         let timing = CallTiming::now(&request);
-        self.call(&decode::lookup(request.get_ref())?, timing).await
+        self.call(&decode::lookup(&authorized(request)?)?, timing).await
     }
 
     async fn claim(&self, request: Request<v1::ClaimRequest>) -> GrpcResult<v1::ClaimResponse> {
         let timing = CallTiming::now(&request);
-        self.call(&decode::claim(request.into_inner(), timing.received)?, timing).await
+        self.call(&decode::claim(authorized(request)?, timing.received)?, timing).await
     }
 
     async fn resolve(&self, request: Request<v1::ResolveRequest>) -> GrpcResult<v1::ResolveResponse> {
         let timing = CallTiming::now(&request);
-        self.call(&decode::resolve(request.into_inner(), self.max_envelope_body_bytes)?, timing).await
+        let caller = Caller::of(request.extensions());
+        let mut request = authorized(request)?;
+        caller.attribute(&mut request.actor);
+        self.call(&decode::resolve(request, self.max_envelope_body_bytes)?, timing).await
     }
 
     async fn epochs(&self, _request: Request<v1::EpochsRequest>) -> GrpcResult<v1::EpochsResponse> {

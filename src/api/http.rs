@@ -26,17 +26,18 @@ use bytes::Bytes;
 use holdfast_client::proto::v1;
 use http::{HeaderName, HeaderValue, StatusCode, Uri, header};
 use serde::Serialize;
-use tonic::Status;
 use utoipa::{IntoResponses, ToSchema};
 
 use self::responses::{
     CheckpointAnswer, ClaimAnswer, ClockAnswer, ClusterKeyAnswer, CompleteAnswer, Epoch, EpochsAnswer, ExtendAnswer,
     KeyAnswer, ReleaseAnswer, ReserveAnswer, ResolveAnswer, StatusAnswer, TopologyAnswer,
 };
+use super::access::Caller;
 use super::error::{ApiError, Code, LEADER_HEADER, Problem};
 use super::{config, reserve_call};
 use super::{decode, is_grpc, metrics_page};
 use crate::clock::{self, Monotonic};
+use crate::cluster_config::Signature;
 use crate::router::{self, Router};
 use crate::time::LogTime;
 
@@ -90,6 +91,13 @@ pub(super) fn routes(router: Router, max_envelope_body_bytes: usize) -> axum::Ro
 /// Deadline of a call without a timeout of its own.
 fn default_deadline(received: Monotonic) -> Monotonic {
     router::call_deadline(received, None, Duration::ZERO)
+}
+
+/// The signature of a decision whose request has neither an actor nor a reason.
+fn signature(caller: &Caller) -> Result<Signature, ApiError> {
+    let mut signature = v1::Signature::default();
+    caller.attribute(&mut signature.actor);
+    config::optional_signature(Some(signature))
 }
 
 /// A response about a key, with the epoch and the position at which it was determined.
@@ -151,10 +159,10 @@ enum CallResponses<T: ToSchema> {
 /// Call it before the side effect. A resend of the same attempt has the same nonce.
 #[utoipa::path(post, path = "/v1/reserve", tag = "reservations", request_body = requests::ReserveRequest,
     responses(CallResponses<ReserveAnswer>))]
-async fn reserve(State(app): AppState, request: Request) -> KeyResult<ReserveAnswer> {
+async fn reserve(State(app): AppState, caller: Caller, request: Request) -> KeyResult<ReserveAnswer> {
     let received = clock::monotonic();
     let body: requests::ReserveRequest = extract::parse_call(request).await?;
-    let input = decode::reserve(body.into_message()?, received)?;
+    let input = decode::reserve(caller.authorize(body.into_message()?)?, received)?;
     let response = reserve_call::reserve(&app.router, input, None).await?;
     app.key_response(response.outcome.and_then(ReserveAnswer::from_outcome), response.epoch)
 }
@@ -164,10 +172,10 @@ async fn reserve(State(app): AppState, request: Request) -> KeyResult<ReserveAns
 /// Idempotent for the same token and envelope. A completion with a stale token is recorded, never refused.
 #[utoipa::path(post, path = "/v1/complete", tag = "reservations", request_body = requests::CompleteRequest,
     responses(CallResponses<CompleteAnswer>))]
-async fn complete(State(app): AppState, request: Request) -> KeyResult<CompleteAnswer> {
+async fn complete(State(app): AppState, caller: Caller, request: Request) -> KeyResult<CompleteAnswer> {
     let received = clock::monotonic();
     let body: requests::CompleteRequest = extract::parse_call(request).await?;
-    let call = decode::complete(body.into_message()?, app.max_envelope_body_bytes)?;
+    let call = decode::complete(caller.authorize(body.into_message()?)?, app.max_envelope_body_bytes)?;
     let response = app.router.call(&call, default_deadline(received)).await?;
     app.key_response(response.outcome.and_then(CompleteAnswer::from_outcome), response.epoch)
 }
@@ -177,10 +185,10 @@ async fn complete(State(app): AppState, request: Request) -> KeyResult<CompleteA
 /// For an attempt that executed nothing. The next attempt may execute.
 #[utoipa::path(post, path = "/v1/release", tag = "reservations", request_body = requests::ReleaseRequest,
     responses(CallResponses<ReleaseAnswer>))]
-async fn release(State(app): AppState, request: Request) -> KeyResult<ReleaseAnswer> {
+async fn release(State(app): AppState, caller: Caller, request: Request) -> KeyResult<ReleaseAnswer> {
     let received = clock::monotonic();
     let body: requests::ReleaseRequest = extract::parse_call(request).await?;
-    let call = decode::release(body.into_message())?;
+    let call = decode::release(caller.authorize(body.into_message())?)?;
     let response = app.router.call(&call, default_deadline(received)).await?;
     app.key_response(response.outcome.and_then(ReleaseAnswer::from_outcome), response.epoch)
 }
@@ -188,10 +196,10 @@ async fn release(State(app): AppState, request: Request) -> KeyResult<ReleaseAns
 /// Restarts the lease of a grant.
 #[utoipa::path(post, path = "/v1/extend", tag = "reservations", request_body = requests::ExtendRequest,
     responses(CallResponses<ExtendAnswer>))]
-async fn extend(State(app): AppState, request: Request) -> KeyResult<ExtendAnswer> {
+async fn extend(State(app): AppState, caller: Caller, request: Request) -> KeyResult<ExtendAnswer> {
     let received = clock::monotonic();
     let body: requests::ExtendRequest = extract::parse_call(request).await?;
-    let call = decode::extend(body.into_message())?;
+    let call = decode::extend(caller.authorize(body.into_message())?)?;
     let response = app.router.call(&call, default_deadline(received)).await?;
     app.key_response(response.outcome.and_then(ExtendAnswer::from_outcome), response.epoch)
 }
@@ -199,10 +207,10 @@ async fn extend(State(app): AppState, request: Request) -> KeyResult<ExtendAnswe
 /// Stores a named recovery point with a grant.
 #[utoipa::path(post, path = "/v1/checkpoint", tag = "reservations", request_body = requests::CheckpointRequest,
     responses(CallResponses<CheckpointAnswer>))]
-async fn checkpoint(State(app): AppState, request: Request) -> KeyResult<CheckpointAnswer> {
+async fn checkpoint(State(app): AppState, caller: Caller, request: Request) -> KeyResult<CheckpointAnswer> {
     let received = clock::monotonic();
     let body: requests::CheckpointRequest = extract::parse_call(request).await?;
-    let call = decode::checkpoint(body.into_message()?)?;
+    let call = decode::checkpoint(caller.authorize(body.into_message()?)?)?;
     let response = app.router.call(&call, default_deadline(received)).await?;
     app.key_response(response.outcome.and_then(CheckpointAnswer::from_outcome), response.epoch)
 }
@@ -210,10 +218,10 @@ async fn checkpoint(State(app): AppState, request: Request) -> KeyResult<Checkpo
 /// Claims a key whose outcome is unknown, with its checkpoint.
 #[utoipa::path(post, path = "/v1/claim", tag = "reservations", request_body = requests::ClaimRequest,
     responses(CallResponses<ClaimAnswer>))]
-async fn claim(State(app): AppState, request: Request) -> KeyResult<ClaimAnswer> {
+async fn claim(State(app): AppState, caller: Caller, request: Request) -> KeyResult<ClaimAnswer> {
     let received = clock::monotonic();
     let body: requests::ClaimRequest = extract::parse_call(request).await?;
-    let call = decode::claim(body.into_message()?, received)?;
+    let call = decode::claim(caller.authorize(body.into_message()?)?, received)?;
     let response = app.router.call(&call, default_deadline(received)).await?;
     app.key_response(response.outcome.and_then(ClaimAnswer::from_outcome), response.epoch)
 }
@@ -230,10 +238,12 @@ async fn claim(State(app): AppState, request: Request) -> KeyResult<ClaimAnswer>
     (status = "5XX", description = "The call may have been executed unless `definite` is true", body = Problem,
         content_type = "application/problem+json"),
 ))]
-async fn resolve(State(app): AppState, request: Request) -> KeyResult<ResolveAnswer> {
+async fn resolve(State(app): AppState, caller: Caller, request: Request) -> KeyResult<ResolveAnswer> {
     let received = clock::monotonic();
     let body: requests::ResolveRequest = extract::parse_decision(request).await?;
-    let call = decode::resolve(body.into_message()?, app.max_envelope_body_bytes)?;
+    let mut message = caller.authorize(body.into_message()?)?;
+    caller.attribute(&mut message.actor);
+    let call = decode::resolve(message, app.max_envelope_body_bytes)?;
     let response = app.router.call(&call, default_deadline(received)).await?;
     app.key_response(response.outcome.and_then(ResolveAnswer::from_outcome), response.epoch)
 }
@@ -258,13 +268,17 @@ async fn resolve(State(app): AppState, request: Request) -> KeyResult<ResolveAns
         (status = "5XX", description = "The record is unavailable", body = Problem, content_type = "application/problem+json"),
     ),
 )]
-async fn lookup(State(app): AppState, path: Result<Path<(String, String)>, PathRejection>) -> KeyResult<KeyAnswer> {
+async fn lookup(
+    State(app): AppState,
+    caller: Caller,
+    path: Result<Path<(String, String)>, PathRejection>,
+) -> KeyResult<KeyAnswer> {
     let Path((tenant, key)) = path.map_err(|rejection| ApiError::Input {
         code: Code::KeyInvalid,
         field: "key",
         detail: format!("tenant and key are not percent-encoded text: {}", rejection.body_text()),
     })?;
-    let call = decode::lookup(&v1::LookupRequest { tenant, key })?;
+    let call = decode::lookup(&caller.authorize(v1::LookupRequest { tenant, key })?)?;
     let response = app.router.call(&call, default_deadline(clock::monotonic())).await?;
     let record = response.record.ok_or(ApiError::KeyUnknown)?;
     app.key_response(KeyAnswer::from_record(&call.0, record), response.epoch)
@@ -306,9 +320,13 @@ async fn status(State(app): AppState) -> Json<StatusAnswer> {
     (status = "4XX", description = "Not executed", body = Problem, content_type = "application/problem+json"),
     (status = "5XX", description = "Not rotated, or unknown", body = Problem, content_type = "application/problem+json"),
 ))]
-async fn rotate_cluster_key(State(app): AppState, request: Request) -> Result<Json<ClusterKeyAnswer>, ApiError> {
+async fn rotate_cluster_key(
+    State(app): AppState,
+    caller: Caller,
+    request: Request,
+) -> Result<Json<ClusterKeyAnswer>, ApiError> {
     let requests::RotateClusterKeyRequest { end_running } = extract::parse_decision(request).await?;
-    let key_id = app.router.rotate_cluster_key(config::optional_signature(None)?, end_running).await?;
+    let key_id = app.router.rotate_cluster_key(signature(&caller)?, end_running).await?;
     Ok(Json(ClusterKeyAnswer { key_id }))
 }
 
@@ -320,9 +338,9 @@ async fn rotate_cluster_key(State(app): AppState, request: Request) -> Result<Js
     (status = "4XX", description = "Not executed", body = Problem, content_type = "application/problem+json"),
     (status = "5XX", description = "Not accepted, or unknown", body = Problem, content_type = "application/problem+json"),
 ))]
-async fn accept_clock(State(app): AppState, request: Request) -> Result<Json<ClockAnswer>, ApiError> {
+async fn accept_clock(State(app): AppState, caller: Caller, request: Request) -> Result<Json<ClockAnswer>, ApiError> {
     let requests::Empty {} = extract::parse_decision(request).await?;
-    let log_times = app.router.accept_clock(&config::optional_signature(None)?).await?;
+    let log_times = app.router.accept_clock(&signature(&caller)?).await?;
     Ok(Json(ClockAnswer { log_time_unix_ms: log_times.into_iter().map(LogTime::unix_ms).collect() }))
 }
 
@@ -384,18 +402,22 @@ fn markdown(text: &'static str) -> Response {
     ([(header::CONTENT_TYPE, "text/markdown; charset=utf-8")], Body::from(text)).into_response()
 }
 
-async fn method_not_allowed(request: Request) -> ApiError {
-    let (head, body) = request.into_parts();
-    extract::discard(&head.headers, body).await;
-    ApiError::MethodNotAllowed { method: head.method.to_string() }
+async fn method_not_allowed(request: Request) -> Response {
+    let method = request.method().to_string();
+    refuse(request, ApiError::MethodNotAllowed { method }).await
 }
 
-/// A gRPC client that calls an unknown service gets a gRPC status.
 async fn path_unknown(request: Request) -> Response {
+    let path = request.uri().path().to_owned();
+    refuse(request, ApiError::PathUnknown { path }).await
+}
+
+/// Responds to a request that no handler reads: with a status to gRPC, else with a problem.
+pub(super) async fn refuse(request: Request, error: ApiError) -> Response {
     if is_grpc(request.headers()) {
-        return Status::unimplemented("this node does not have this service").into_http::<Body>();
+        return error.to_status().into_http();
     }
     let (head, body) = request.into_parts();
     extract::discard(&head.headers, body).await;
-    ApiError::PathUnknown { path: head.uri.path().to_owned() }.into_response()
+    error.into_response()
 }

@@ -1,16 +1,18 @@
 //! The servers of the public API: gRPC and HTTP/JSON on one port, over HTTP/1.1 and over HTTP/2 with prior knowledge.
 //!
-//! [`serve`] owns the connections. `dispatch` sends a request to `grpc`, `session` or `http`. `decode` converts its
-//! message into a call. The router returns the gRPC response of the call, `http` converts it into JSON, and [`error`]
-//! converts failures. [`health_port`] is a server of its own, for probes.
+//! [`serve`] owns the connections. `access` checks the caller, and `dispatch` sends the request to `grpc`, `session` or
+//! `http`. `decode` converts its message into a call. The router returns the gRPC response of the call, `http` converts
+//! it into JSON, and [`error`] converts failures. [`health_port`] is a server of its own, for probes.
 //!
 //! Deliberately absent: compression (a small message could expand to a large one), and all decisions on keys.
 
+mod access;
 mod admin;
 mod backup;
 mod call_runner;
 mod config;
 mod conflicts;
+mod credentials;
 mod decode;
 mod dispatch;
 mod encode;
@@ -41,7 +43,8 @@ use tokio::task::JoinSet;
 use tonic_health::ServingStatus;
 use tonic_health::server::{HealthReporter, health_reporter};
 
-use self::dispatch::{Dispatch, is_grpc};
+use self::access::{Gate, Origin};
+use self::dispatch::{ConnectionService, Dispatch, is_grpc};
 use self::grpc::Services;
 use self::session::Sessions;
 use crate::limits;
@@ -141,6 +144,7 @@ pub async fn serve(
     let (reporter, health) = health_reporter();
     let mut routes = http::routes(router.clone(), settings.max_envelope_body_bytes)
         .route_service("/holdfast.v1.Admin/{*method}", services.admin())
+        .route_service("/holdfast.v1.Credentials/{*method}", services.credentials())
         .route_service("/grpc.health.v1.Health/{*method}", health);
     match reflection() {
         Ok(reflection) => {
@@ -149,7 +153,9 @@ pub async fn serve(
         Err(error) => tracing::warn!(%error, "serving without reflection: the descriptors cannot be decoded"),
     }
     let sessions = Sessions::new(services.clone(), shutdown.clone());
-    let dispatch = Dispatch::new(services.reservations(), sessions.clone(), routes);
+    let dispatch = Arc::new(Dispatch::new(services.reservations(), sessions.clone(), routes));
+    let gate = Gate::new(router.clone(), settings.auth);
+    let service = |origin| ConnectionService { dispatch: Arc::clone(&dispatch), gate: gate.clone(), origin };
 
     let mut watcher = JoinSet::new();
     watcher.spawn(report_health(reporter.clone(), router));
@@ -158,10 +164,17 @@ pub async fn serve(
     let accept_admins = async {
         let Some(socket) = admin_socket else { return JoinSet::new() };
         let bounds = ConnectionLimits::for_clients(MAX_ADMIN_CONNECTIONS);
-        server::accept(socket, PortTls::off("admin_socket"), |_| dispatch.clone(), bounds, &mut admin_shutdown).await
+        server::accept(
+            socket,
+            PortTls::off("admin_socket"),
+            |_| service(Origin::AdminSocket),
+            bounds,
+            &mut admin_shutdown,
+        )
+        .await
     };
     let bounds = ConnectionLimits::for_clients(settings.max_connections);
-    let accept_clients = server::accept(clients, tls, |_| dispatch.clone(), bounds, &mut shutdown);
+    let accept_clients = server::accept(clients, tls, |remote| service(remote.into()), bounds, &mut shutdown);
     let (mut connections, mut admin_connections) = tokio::join!(accept_clients, accept_admins);
     watcher.shutdown().await;
     stop_health(reporter).await;

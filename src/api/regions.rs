@@ -4,11 +4,10 @@ use std::collections::BTreeSet;
 
 use holdfast_client::proto::v1;
 
-use super::config::{default_deadline, required_signature, unexpected_reply};
+use super::config::{commit_change, default_deadline, required_signature};
 use super::error::{ApiError, Code};
 use super::grpc::Services;
-use crate::cluster_config::ConfigReply;
-use crate::cluster_config::command::{ConfigChange, ConfigCommand};
+use crate::cluster_config::command::ConfigChange;
 use crate::cluster_config::regions::{Failover, RegionChange, RegionEntry, RegionState, Regions};
 use crate::cluster_config::replication_limits::{ReplicationLimitChanges, ReplicationLimits};
 use crate::ids::RegionName;
@@ -154,15 +153,5 @@ async fn propose_change(
         let alone = RegionEntry::new(RegionState::Active, false, BTreeSet::new());
         made.insert(region.name().clone(), alone);
     }
-    match services.router.change_config(ConfigCommand { signature, kind: kind(made) }).await?.0 {
-        ConfigReply::Region => Ok(()),
-        ConfigReply::RegionRefused { why } => Err(ApiError::ChangeRefused(why)),
-        other @ (ConfigReply::OtherRevision { .. }
-        | ConfigReply::Policies { .. }
-        | ConfigReply::LimitReached { .. }
-        | ConfigReply::TenantExists
-        | ConfigReply::TenantUnknown
-        | ConfigReply::Tenant
-        | ConfigReply::Noted) => Err(unexpected_reply(&other)),
-    }
+    commit_change(services, signature, kind(made)).await
 }

@@ -23,6 +23,7 @@ use tonic::{Request, Response, Status, Streaming};
 use self::codec::{Calls, SessionCodec};
 use self::event_loop::Session;
 use self::send_queue::{SendQueue, SendStream};
+use super::access::Caller;
 use super::error::ApiError;
 use super::grpc::Services;
 use super::request_body::{MessageCounter, RequestBody};
@@ -72,7 +73,12 @@ impl Sessions {
         }
     }
 
-    fn start(&self, incoming: Streaming<Calls>, messages: MessageCounter) -> Result<SendStream, ApiError> {
+    fn start(
+        &self,
+        caller: Caller,
+        incoming: Streaming<Calls>,
+        messages: MessageCounter,
+    ) -> Result<SendStream, ApiError> {
         if *self.shutdown.borrow() {
             let reason = "the node is shutting down: open the session on another one";
             return Err(ApiError::from(Cause::other(reason, RETRY_AFTER).definite()));
@@ -81,7 +87,7 @@ impl Sessions {
         let place = place.map_err(|_| ApiError::from(Failure::Overloaded { retry_after: RETRY_AFTER }))?;
         let (queue, answers) = SendQueue::new();
         answers.send_hello();
-        let running = Session::new(self.services.clone(), incoming, messages, queue).run(self.shutdown.clone());
+        let running = Session::new(self.services.clone(), caller, incoming, messages, queue).run(self.shutdown.clone());
         let mut tasks = self.tasks.lock().unwrap_or_else(PoisonError::into_inner);
         while let Some(ended) = tasks.try_join_next() {
             if let Err(error) = ended {
@@ -108,7 +114,8 @@ impl StreamingService<Calls> for SessionHandler {
     type Future = Ready<Result<Response<SendStream>, Status>>;
 
     fn call(&mut self, request: Request<Streaming<Calls>>) -> Self::Future {
-        let answers = self.sessions.start(request.into_inner(), self.messages.clone());
+        let answers =
+            self.sessions.start(Caller::of(request.extensions()), request.into_inner(), self.messages.clone());
         std::future::ready(answers.map(Response::new).map_err(Status::from))
     }
 }

@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use holdfast_client::proto::v1;
 
-use super::config::{required_signature, unexpected_reply};
+use super::config::{commit_change, required_signature};
 use super::error::ApiError;
 use super::grpc::Services;
 use crate::clock;
+use crate::cluster_config::ConfigChange;
 use crate::cluster_config::version::ClusterVersion;
-use crate::cluster_config::{ConfigChange, ConfigCommand, ConfigReply};
 use crate::router::node_versions::{NodeVersion, check_known};
 
 /// How long to wait until every node has recorded a new version.
@@ -29,11 +29,7 @@ pub(super) async fn finish(
 ) -> Result<v1::UpgradeResponse, ApiError> {
     let (signature, version) = (required_signature(signature)?, ClusterVersion::NEWEST);
     check_known(&services.cluster.node_versions().await, version).map_err(ApiError::ChangeRefused)?;
-    let command = ConfigCommand { signature, kind: ConfigChange::SetVersion(version) };
-    let (reply, _) = services.router.change_config(command).await?;
-    if reply != ConfigReply::Region {
-        return Err(unexpected_reply(&reply));
-    }
+    commit_change(services, signature, ConfigChange::SetVersion(version)).await?;
     let until = clock::monotonic().plus(RECORD_TIMEOUT);
     loop {
         let nodes = services.cluster.node_versions().await;

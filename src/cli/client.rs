@@ -11,6 +11,7 @@ use std::time::Duration;
 use anyhow::anyhow;
 use holdfast_client::client::{BearerAuth, codes};
 use holdfast_client::proto::v1::admin_client::AdminClient;
+use holdfast_client::proto::v1::credentials_client::CredentialsClient;
 use holdfast_client::proto::v1::reservations_client::ReservationsClient;
 use holdfast_client::tls::GrpcConnector;
 use hyper_util::rt::TokioIo;
@@ -161,6 +162,11 @@ impl NodeConnection {
     pub(crate) fn admin(&self) -> AdminClient<InterceptedService<Channel, BearerAuth>> {
         AdminClient::with_interceptor(self.channel.clone(), self.credentials.auth.clone())
             .max_decoding_message_size(MAX_ADMIN_RESPONSE_BYTES)
+    }
+
+    /// The API for tokens and roles.
+    pub(crate) fn credentials_api(&self) -> CredentialsClient<InterceptedService<Channel, BearerAuth>> {
+        CredentialsClient::with_interceptor(self.channel.clone(), self.credentials.auth.clone())
     }
 
     /// The API for keys. Accepts the largest record.

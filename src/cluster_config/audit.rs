@@ -44,6 +44,10 @@ pub enum AuditAction {
     FinishUpgrade,
     /// A drill verified the deployment.
     Drill,
+    /// An access token was created, or a name in client certificates got a role.
+    CreateCredential,
+    /// A credential was revoked.
+    RevokeCredential,
 }
 
 /// An audit entry.
@@ -65,7 +69,7 @@ pub struct AuditEntry {
 
 impl AuditAction {
     /// All actions.
-    pub const ALL: [Self; 19] = [
+    pub const ALL: [Self; 21] = [
         Self::SetPolicies,
         Self::CreateTenant,
         Self::SetTenantLimits,
@@ -85,6 +89,8 @@ impl AuditAction {
         Self::SetBounds,
         Self::FinishUpgrade,
         Self::Drill,
+        Self::CreateCredential,
+        Self::RevokeCredential,
     ];
 
     /// The name under which the action is stored and shown.
@@ -110,6 +116,8 @@ impl AuditAction {
             Self::SetBounds => "set-bounds",
             Self::FinishUpgrade => "finish-upgrade",
             Self::Drill => "drill",
+            Self::CreateCredential => "create-credential",
+            Self::RevokeCredential => "revoke-credential",
         }
     }
 

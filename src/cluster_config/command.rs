@@ -1,10 +1,11 @@
 //! Commands that change the cluster configuration.
 
 use crate::cluster_config::audit::AuditAction;
+use crate::cluster_config::credentials::Credential;
 use crate::cluster_config::regions::{self, Failover, Regions};
 use crate::cluster_config::replication_limits::ReplicationLimitChanges;
 use crate::cluster_config::version::ClusterVersion;
-use crate::ids::{Digest, HomeId, PolicyName, RegionName, TenantId};
+use crate::ids::{CredentialName, Digest, HomeId, PolicyName, RegionName, TenantId};
 
 /// Who decided something, and why.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -157,6 +158,10 @@ pub enum ConfigChange {
     SetBounds(ReplicationLimitChanges),
     /// Raises the active version. The proposer has checked that every node knows it.
     SetVersion(ClusterVersion),
+    /// Adds a credential.
+    CreateCredential(Credential),
+    /// Removes a credential.
+    RevokeCredential(CredentialName),
     /// Adds an audit entry for a decision that was made by other means.
     Note {
         /// What was done.
@@ -187,7 +192,9 @@ impl ConfigCommand {
             }
             ConfigChange::ChangeRegion { made, .. } => made.len() * 128 + 256,
             ConfigChange::Note { target, .. } => target.len() + 128,
+            ConfigChange::CreateCredential(credential) => credential.tenants.names().concat().len() + 1_024,
             ConfigChange::CreateTenant { .. }
+            | ConfigChange::RevokeCredential(_)
             | ConfigChange::ChangeTenant { .. }
             | ConfigChange::SetFailover(_)
             | ConfigChange::SetBounds(_)

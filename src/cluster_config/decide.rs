@@ -1,5 +1,7 @@
 //! Decides a committed command from the current cluster configuration and the log entry alone.
 
+mod credentials;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -12,7 +14,7 @@ use crate::cluster_config::regions::{self, Failover, Regions};
 use crate::cluster_config::replication_limits::ReplicationLimitChanges;
 use crate::cluster_config::state::{ClusterConfig, Revision, RevisionPolicy, Tenant};
 use crate::cluster_config::version::ClusterVersion;
-use crate::ids::{HomeId, PolicyName, RegionName, TenantId};
+use crate::ids::{CredentialName, HomeId, PolicyName, RegionName, TenantId};
 use crate::limits;
 use crate::time::LogTime;
 
@@ -42,9 +44,9 @@ pub enum ConfigReply {
     TenantUnknown,
     /// The tenant is as requested.
     Tenant,
-    /// The regions, or the common settings of all nodes, are as requested.
+    /// The regions, the credentials or the common settings of all nodes are as requested.
     Region,
-    /// The change of a region or a common setting is refused.
+    /// The change of a region, a credential or a common setting is refused.
     RegionRefused {
         /// Why, and what to do.
         why: String,
@@ -64,6 +66,8 @@ pub enum ConfigWrite {
     Selection(u32),
     /// A new or changed tenant.
     Tenant(TenantId),
+    /// A new or removed credential.
+    Credential(CredentialName),
     /// A new or changed region.
     Region(RegionName),
     /// The failover mode.
@@ -117,6 +121,8 @@ pub fn decide(state: &ClusterConfig, command: &ConfigCommand, now: LogTime) -> C
         ConfigChange::SetFailover(failover) => set_failover(state, *failover),
         ConfigChange::SetBounds(changes) => set_bounds(state, changes),
         ConfigChange::SetVersion(version) => set_version(state, *version),
+        ConfigChange::CreateCredential(credential) => credentials::create(state, credential, now),
+        ConfigChange::RevokeCredential(name) => credentials::revoke(state, name),
         ConfigChange::Note { action, target } => ConfigDecision {
             audit: Some(AuditRecord { action: *action, target: target.clone(), detail: String::new() }),
             ..ConfigDecision::unchanged(ConfigReply::Noted)

@@ -6,14 +6,17 @@
 //! | [`state`], [`command`], [`decide`](mod@decide) | the configuration, its commands, and the decisions |
 //! | [`regions`], [`replication_limits`] | regions of a multi-region cluster; limits for home leases and replication lag |
 //! | [`fingerprint_selection`] | which parts of a request a fingerprint covers |
+//! | [`credentials`], [`access`] | who may call; roles and their permissions |
 //! | [`version`] | which operations and rules the nodes use |
 //! | [`usage`] | stored keys and bytes of each endpoint |
 //! | [`audit`] | who decided what |
 //!
 //! This module has no storage and no clock. The meaning of policies is in `policy`.
 
+pub mod access;
 pub mod audit;
 pub mod command;
+pub mod credentials;
 pub mod decide;
 pub mod fingerprint_selection;
 pub mod regions;

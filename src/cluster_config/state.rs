@@ -7,6 +7,7 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use crate::cluster_config::command::{PolicySource, Signature, TenantLimits};
+use crate::cluster_config::credentials::CredentialSet;
 use crate::cluster_config::regions::{Failover, Regions};
 use crate::cluster_config::replication_limits::ReplicationLimits;
 use crate::cluster_config::version::ClusterVersion;
@@ -102,6 +103,8 @@ pub struct ClusterConfig {
     pub selections: BTreeMap<u32, String>,
     /// The tenants.
     pub tenants: BTreeMap<TenantId, Tenant>,
+    /// Who may call.
+    pub credentials: Arc<CredentialSet>,
     /// The registered regions. Empty until the first change: then the regions are those that the cluster was created
     /// with.
     pub regions: Regions,

@@ -7,7 +7,7 @@
 //! | version | since | adds |
 //! |---|---|---|
 //! | 10 | 0.1.0 | |
-//! | 11 | unreleased | fingerprints of version 2, unless the settings name another |
+//! | 11 | unreleased | fingerprints of version 2, unless the settings name another; credentials |
 
 use std::fmt;
 
@@ -24,6 +24,12 @@ impl ClusterVersion {
     /// Whether the fingerprints of new keys have version 2.
     #[must_use]
     pub const fn has_new_fingerprints(self) -> bool {
+        self.0 >= 11
+    }
+
+    /// Whether the log may have commands on credentials.
+    #[must_use]
+    pub const fn has_credentials(self) -> bool {
         self.0 >= 11
     }
 }

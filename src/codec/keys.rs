@@ -16,6 +16,7 @@
 //! | `pNNNN` | `50` tenant `00` endpoint | the horizon, 8 bytes |
 //! | `pNNNN` | `60` tenant `00` endpoint | [`pb::Usage`](super::pb::Usage) |
 //! | `pNNNN` | `70` sequence (8 bytes) | [`pb::AuditEntry`](super::pb::AuditEntry) |
+//! | `p0000` or `g0000` | `7f` name | [`pb::Credential`](super::pb::Credential) |
 //! | `p0000` | `80` revision (4 bytes) | [`pb::PolicyRevision`](super::pb::PolicyRevision) |
 //! | `p0000` | `81` selection (4 bytes) | [`pb::StoredSelection`](super::pb::StoredSelection) |
 //! | `p0000` | `82` tenant | [`pb::Tenant`](super::pb::Tenant) |
@@ -44,7 +45,8 @@
 pub mod global;
 
 use crate::ids::{
-    Digest, EndpointName, Epoch, GroupId, HomeId, IdError, IdempotencyKey, PartitionId, RecordKey, RegionName, TenantId,
+    CredentialName, Digest, EndpointName, Epoch, GroupId, HomeId, IdError, IdempotencyKey, PartitionId, RecordKey,
+    RegionName, TenantId,
 };
 use crate::time::LogTime;
 
@@ -71,6 +73,7 @@ const HELD: u8 = 0x40;
 const HORIZON: u8 = 0x50;
 const USAGE: u8 = 0x60;
 const AUDIT: u8 = 0x70;
+const CREDENTIAL: u8 = 0x7f;
 const REVISION: u8 = 0x80;
 const SELECTION: u8 = 0x81;
 const TENANT: u8 = 0x82;
@@ -238,6 +241,12 @@ pub fn audit(sequence: u64) -> Vec<u8> {
     [&[AUDIT][..], &sequence.to_be_bytes()].concat()
 }
 
+/// Key of a credential.
+#[must_use]
+pub fn credential(name: &CredentialName) -> Vec<u8> {
+    [&[CREDENTIAL][..], name.as_str().as_bytes()].concat()
+}
+
 /// Key of a policy revision.
 #[must_use]
 pub fn revision(number: u32) -> Vec<u8> {
@@ -303,7 +312,7 @@ pub fn records_after(key: &RecordKey) -> (Vec<u8>, Vec<u8>) {
 /// The range of the cluster configuration. The rows that concern regions come last.
 #[must_use]
 pub fn config_range() -> (Vec<u8>, Vec<u8>) {
-    (vec![REVISION], vec![LAST_CONTROL + 1])
+    (vec![CREDENTIAL], vec![LAST_CONTROL + 1])
 }
 
 /// The kinds of rows that have a tag of their own.
@@ -315,6 +324,8 @@ pub enum RowKind {
     Usages,
     /// Horizons of endpoints.
     Horizons,
+    /// Credentials.
+    Credentials,
     /// Revisions of the policies.
     Revisions,
     /// Selections.
@@ -332,6 +343,7 @@ pub fn all(kind: RowKind) -> (Vec<u8>, Vec<u8>) {
         RowKind::Records => RECORD,
         RowKind::Usages => USAGE,
         RowKind::Horizons => HORIZON,
+        RowKind::Credentials => CREDENTIAL,
         RowKind::Revisions => REVISION,
         RowKind::Selections => SELECTION,
         RowKind::Tenants => TENANT,

@@ -16,6 +16,7 @@
 
 pub mod batch;
 pub mod cluster_config;
+pub mod credentials;
 pub mod keys;
 pub mod multi_region;
 pub mod record;

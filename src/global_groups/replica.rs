@@ -118,6 +118,14 @@ impl Replica {
         self.rows.open_tasks(after, limit)
     }
 
+    /// A compensation task.
+    ///
+    /// # Errors
+    /// If the disk fails or stored data is damaged.
+    pub fn task(&self, id: TaskId) -> Result<Option<Task>, StoreError> {
+        self.rows.task(id)
+    }
+
     /// Entries of the conflict ledger from a number on, at most `limit`.
     ///
     /// # Errors

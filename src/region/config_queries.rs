@@ -29,6 +29,12 @@ impl Region {
         self.homes.cluster_config()
     }
 
+    /// Whether the configuration is as new as before this node started. After a crash it may be any earlier one.
+    #[must_use]
+    pub fn is_config_recovered(&self) -> bool {
+        self.homes.is_recovered()
+    }
+
     /// Calls `then` on the terms that new keys of an endpoint get, and on the cluster configuration. Fails until the
     /// configuration is recovered after a start.
     pub(super) fn with_effective_policy<T>(

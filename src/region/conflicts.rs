@@ -4,18 +4,18 @@
 //! The merge finds the losers and opens a task for each. This module reads the tasks with their responses. Workers take
 //! them and close them.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::clock::{self, Monotonic};
 use crate::cluster_config::Signature;
-use crate::ids::{Digest, EndpointName, PartitionId, RecordKey};
+use crate::ids::{Digest, EndpointName, PartitionId, RecordKey, TenantId};
 use crate::multi_region::GlobalCommand;
 use crate::multi_region::command::AcknowledgeTasks;
 use crate::multi_region::conflicts::{LedgerEntry, Subject, Task, TaskId, TaskVerdict};
 use crate::region::Region;
 use crate::region::calls::Envelope;
-use crate::region::failure::Failure;
-use crate::region::failure::unexpected_reply;
+use crate::region::failure::{Failure, from_propose_error, unexpected_reply};
 use crate::region::home_admin::propose_home_command;
 use crate::store::StoreError;
 use crate::time::LogTime;
@@ -100,7 +100,7 @@ impl Region {
     /// If the store cannot be read.
     pub async fn next_ledger_entries(
         &self,
-        after: &[(PartitionId, u64)],
+        after: &BTreeMap<PartitionId, u64>,
         limit: usize,
         until: Monotonic,
     ) -> Result<Vec<(PartitionId, LedgerEntry)>, Failure> {
@@ -108,7 +108,7 @@ impl Region {
             let mut found = Vec::new();
             for partition in self.partition_count().all() {
                 let Some(replica) = self.global_replica(partition) else { return Ok(found) };
-                let last = after.iter().find(|(of, _)| *of == partition).map_or(0, |(_, last)| *last);
+                let last = after.get(&partition).copied().unwrap_or_default();
                 let left = limit.saturating_sub(found.len());
                 let entries = replica.ledger(last.saturating_add(1), left).map_err(|error| unexpected_reply(&error))?;
                 found.extend(entries.into_iter().map(|entry| (partition, entry)));
@@ -119,6 +119,23 @@ impl Region {
             }
             tokio::time::sleep(POLL_INTERVAL.min(left)).await;
         }
+    }
+
+    /// The tenant of a conflict's key. `None` if there is no such conflict.
+    ///
+    /// # Errors
+    /// If the store cannot be read, or this node lacks the conflict and cannot catch up.
+    pub async fn conflict_tenant(
+        &self,
+        (partition, id): (PartitionId, TaskId),
+        until: Monotonic,
+    ) -> Result<Option<TenantId>, Failure> {
+        let (Some(global), Some(replica)) = (self.global(), self.global_replica(partition)) else { return Ok(None) };
+        let read = || replica.task(id).map_err(|error| unexpected_reply(&error));
+        if read()?.is_none() {
+            global.propose(partition, None, until).await.map_err(from_propose_error)?;
+        }
+        Ok(read()?.map(|task| task.key.tenant))
     }
 
     /// Assigns a conflict to a worker, also in place of another one if `instead_of` names that. Returns the reason if

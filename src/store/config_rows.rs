@@ -7,6 +7,7 @@ use crate::cluster_config::ConfigWrite;
 use crate::cluster_config::command::PolicySource;
 use crate::cluster_config::state::{ClusterConfig, Revision};
 use crate::codec::cluster_config as codec;
+use crate::codec::credentials;
 use crate::codec::keys::{self, RowKind};
 
 impl GroupStore {
@@ -21,7 +22,10 @@ impl GroupStore {
             self.rows(keys::all(RowKind::Selections), usize::MAX, |_, row| Ok(codec::decode_selection(row)?))?;
         let tenants = self.rows(keys::all(RowKind::Tenants), usize::MAX, |_, row| Ok(codec::decode_tenant(row)?))?;
         let regions = self.rows(keys::all(RowKind::Regions), usize::MAX, |_, row| Ok(codec::decode_region(row)?))?;
+        let credentials =
+            self.rows(keys::all(RowKind::Credentials), usize::MAX, |_, row| Ok(credentials::decode(row)?))?;
         let mut state = ClusterConfig {
+            credentials: Arc::new(credentials.into_iter().collect()),
             selections: selections.into_iter().collect(),
             tenants: tenants.into_iter().collect(),
             regions: regions.into_iter().collect(),
@@ -70,6 +74,9 @@ impl GroupBatch {
                 }
                 ConfigWrite::Tenant(name) => {
                     (keys::tenant(name), state.tenants.get(name).map(|tenant| codec::encode_tenant(name, tenant)))
+                }
+                ConfigWrite::Credential(name) => {
+                    (keys::credential(name), state.credentials.named(name).map(|known| credentials::encode(known)))
                 }
                 ConfigWrite::Region(name) => {
                     (keys::region(name), state.regions.get(name).map(|region| codec::encode_region(name, region)))

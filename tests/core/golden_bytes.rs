@@ -14,7 +14,7 @@ use holdfast::cluster_config::regions::Failover;
 use holdfast::cluster_config::usage::Usage;
 use holdfast::cluster_config::version::ClusterVersion;
 use holdfast::codec::token::{ClusterKey, TokenError, mint, verify};
-use holdfast::codec::{batch, cluster_config, decode_message, encode_message, keys, pb, record};
+use holdfast::codec::{batch, cluster_config, credentials, decode_message, encode_message, keys, pb, record};
 use holdfast::ids::{Digest, GroupId, TenantId};
 use holdfast::time::LogTime;
 use proptest::prelude::*;
@@ -174,6 +174,18 @@ fn whole_regions() {
     frozen("batch-v1-version", &batch, &batch::encode(&batch), |from| batch::decode(bytes(from)));
     let batch = samples::spanning_batch();
     frozen("batch-v1-spanning", &batch, &batch::encode(&batch), |from| batch::decode(bytes(from)));
+}
+
+#[test]
+fn credentials() {
+    let decode = |bytes: &[u8]| credentials::decode(Bytes::copy_from_slice(bytes));
+    for (name, value) in ["credential-v1-token", "credential-v1-certificate"].into_iter().zip(samples::credentials()) {
+        frozen(name, &value, &credentials::encode(&value), decode);
+        versioned(name, &credentials::encode(&value), decode);
+        assert_eq!(keys::credential(&value.name), b"\x7fshop");
+    }
+    let batch = samples::credentials_batch();
+    frozen("batch-v1-credentials", &batch, &batch::encode(&batch), |from| batch::decode(Bytes::copy_from_slice(from)));
 }
 
 #[test]

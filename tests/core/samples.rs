@@ -3,8 +3,10 @@
 use bytes::Bytes;
 use holdfast::cluster_config;
 use holdfast::cluster_config::Signature;
+use holdfast::cluster_config::access::Role;
 use holdfast::cluster_config::audit::{AuditAction, AuditEntry};
 use holdfast::cluster_config::command::{LimitChange, LimitChanges, PolicySource, PolicySummary, TenantLimits};
+use holdfast::cluster_config::credentials::{Credential, Proof, TenantScope};
 use holdfast::cluster_config::regions::{self, Failover, RegionEntry, RegionState, Regions};
 use holdfast::cluster_config::replication_limits::{ReplicationLimitChanges, ReplicationLimits};
 use holdfast::cluster_config::state::{Revision, RevisionPolicy, Tenant};
@@ -13,8 +15,8 @@ use holdfast::codec::batch::{Batch, GlobalOperation, KeyOperation, LogOperation}
 use holdfast::codec::pb;
 use holdfast::codec::token::Claims;
 use holdfast::ids::{
-    Digest, EndpointName, Epoch, FencingToken, Fingerprint, HomeId, IdempotencyKey, Nonce, PartitionId, PolicyName,
-    RecordKey, RegionName, TenantId,
+    CertificateName, CredentialName, Digest, EndpointName, Epoch, FencingToken, Fingerprint, HomeId, IdempotencyKey,
+    Nonce, PartitionId, PolicyName, RecordKey, RegionName, TenantId,
 };
 use holdfast::reservation::command::{CommandKind, Complete, Doubt, KeyCommand, KeyVerdict, Reserve};
 use holdfast::reservation::record::{
@@ -442,6 +444,34 @@ pub(crate) fn version_batch() -> Batch {
     let kind = cluster_config::ConfigChange::SetVersion(ClusterVersion(11));
     let command = cluster_config::ConfigCommand { signature: signature(), kind };
     Batch { clock_unix_ms: AT, operations: vec![LogOperation::Config(Box::new(command))] }
+}
+
+/// A token of one tenant, and a certificate name of all.
+pub(crate) fn credentials() -> [Credential; 2] {
+    let token = Credential {
+        name: CredentialName::parse("shop").expect("a name"),
+        proof: Proof::Token(Digest([7; 32])),
+        role: Role::Service,
+        tenants: TenantScope::Only([TenantId::parse("acme").expect("a tenant")].into()),
+        expires_at_unix_ms: Some(AT),
+    };
+    let proof = Proof::Certificate(CertificateName::parse("spiffe://example.org/shop").expect("a name"));
+    [
+        token.clone(),
+        Credential { proof, role: Role::Worker, tenants: TenantScope::All, expires_at_unix_ms: None, ..token },
+    ]
+}
+
+/// A batch that creates a credential and revokes it.
+pub(crate) fn credentials_batch() -> Batch {
+    let [token, _] = credentials();
+    let kinds = [
+        cluster_config::ConfigChange::CreateCredential(token.clone()),
+        cluster_config::ConfigChange::RevokeCredential(token.name),
+    ];
+    let operation =
+        |kind| LogOperation::Config(Box::new(cluster_config::ConfigCommand { signature: signature(), kind }));
+    Batch { clock_unix_ms: AT, operations: kinds.map(operation).to_vec() }
 }
 
 /// The limits that apply to all regions.

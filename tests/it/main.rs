@@ -26,6 +26,7 @@
     reason = "a test that expects one outcome treats every other one as a failure"
 )]
 
+mod access;
 mod acknowledged_keys;
 mod api;
 mod api_garbage;

@@ -350,7 +350,7 @@ async fn a_double_execution_is_found_and_resolved() -> anyhow::Result<()> {
         }
 
         let id = cluster.conflicts(3).await?.pop().context("it is open")?.id;
-        cluster.ctl(2, &["conflict", "take", &id, "--actor", "ada"]).await?;
+        crate::access::cluster::take_conflict_with_tokens(cluster, 2, &id, "ada").await?;
         ensure!(cluster.ctl(3, &["conflict", "take", &id, "--actor", "bob"]).await.is_err(), "taken by ada");
         cluster.ctl(3, &["conflict", "close", &id, "--compensated", "--actor", "ada", "--reason", "refunded"]).await?;
         cluster.ctl(3, &["conflicts"]).await?;

@@ -33,7 +33,7 @@ struct RawCodec {
 }
 
 /// A session without the client library.
-struct RawSession {
+pub(crate) struct RawSession {
     requests: mpsc::Sender<RawCodec>,
     answers: Streaming<api::SessionResponse>,
     ready: VecDeque<api::SessionAnswer>,
@@ -46,13 +46,23 @@ impl RawSession {
     }
 
     async fn over(channel: Channel) -> anyhow::Result<Self> {
+        Self::with_token(channel, None).await
+    }
+
+    /// Makes one call and returns its answer.
+    pub(crate) async fn call(&mut self, one: Call) -> anyhow::Result<Answer> {
+        self.send([call(1, one)]).await?;
+        Ok(self.answer().await?.1)
+    }
+
+    pub(crate) async fn with_token(channel: Channel, token: Option<&str>) -> anyhow::Result<Self> {
         let (requests, queue) = mpsc::channel(AHEAD);
         let queue = stream::unfold(queue, |mut queue| async move { queue.recv().await.map(|one| (one, queue)) });
         let codec = tonic_prost::ProstCodec::<RawCodec, api::SessionResponse>::default();
         let path = http::uri::PathAndQuery::from_static("/holdfast.v1.Reservations/Session");
         let mut grpc = tonic::client::Grpc::new(channel).max_decoding_message_size(8 * 1024 * 1024);
         grpc.ready().await?;
-        let mut answers = grpc.streaming(tonic::Request::new(queue), path, codec).await?.into_inner();
+        let mut answers = grpc.streaming(crate::access::request(queue, token)?, path, codec).await?.into_inner();
         let hello = answers.message().await?.context("the session ended before it began")?;
         ensure!(hello.answers.is_empty() && hello.max_in_flight > 0, "{hello:?}");
         let most_in_flight = usize::try_from(hello.max_in_flight)?;

@@ -23,6 +23,7 @@ impl ApiError {
     fn reason(&self) -> Option<String> {
         match self {
             Self::Failure(CallError { failure: Failure::Unavailable { cause, .. }, .. }) => Some(cause.to_string()),
+            Self::Access(refusal) => Some(refusal.to_string()),
             Self::BackupRefused(reason) => Some((*reason).to_owned()),
             Self::Failure(_)
             | Self::Input { .. }

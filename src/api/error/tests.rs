@@ -13,6 +13,8 @@ fn examples() -> Vec<ApiError> {
     let input = |code| ApiError::Input { code, field: "field", detail: "detail".to_owned() };
     let unavailable = || Cause::other("reason", Duration::from_millis(1_200));
     vec![
+        AccessRefusal::Expired.into(),
+        AccessRefusal::Tenant.into(),
         input(Code::TenantInvalid),
         input(Code::EndpointInvalid),
         input(Code::FingerprintInvalid),

@@ -55,7 +55,20 @@ pub(super) fn document() -> Bytes {
             schema.insert("oneOf".to_owned(), choices);
         }
     }
+    add_security(&mut document);
     document.to_string().into()
+}
+
+/// Describes access tokens. They are optional here, because the setting `auth` decides.
+fn add_security(document: &mut Value) {
+    if let Some(components) = document.get_mut("components").and_then(Value::as_object_mut) {
+        let description = "From `holdfast ctl token create`. A node with `auth = require` answers 401 without one.";
+        let token = json!({ "type": "http", "scheme": "bearer", "description": description });
+        components.insert("securitySchemes".to_owned(), json!({ "accessToken": token }));
+    }
+    if let Some(document) = document.as_object_mut() {
+        document.insert("security".to_owned(), json!([{}, { "accessToken": [] }]));
+    }
 }
 
 /// Rules that the types cannot express: which fields of a request exclude each other, and that the endpoint's default

@@ -25,6 +25,7 @@ use tonic::{Status, Streaming};
 
 use super::codec::{CallId, Calls, ResponseFrames};
 use super::send_queue::SendQueue;
+use crate::api::access::Caller;
 use crate::api::call_runner::run_session_call;
 use crate::api::error::{ApiError, from_decode_status};
 use crate::api::grpc::Services;
@@ -62,6 +63,7 @@ enum CallKind {
 /// A session.
 pub(super) struct Session {
     services: Services,
+    caller: Caller,
     /// `None` once no more calls are read.
     incoming: Option<Streaming<Calls>>,
     messages: MessageCounter,
@@ -79,12 +81,14 @@ pub(super) struct Session {
 impl Session {
     pub(super) fn new(
         services: Services,
+        caller: Caller,
         incoming: Streaming<Calls>,
         messages: MessageCounter,
         send_queue: SendQueue,
     ) -> Self {
         Self {
             services,
+            caller,
             incoming: Some(incoming),
             messages,
             send_queue,
@@ -185,7 +189,11 @@ impl Session {
     fn start_call(&mut self, bytes: Bytes, received: Monotonic, out: &mut ResponseFrames) {
         let held = bytes.len();
         let refused = match v1::SessionCall::decode(bytes.clone()) {
-            Ok(call) if !self.in_flight.contains_key(&call.id) => return self.run_call(call, held, received),
+            Ok(mut call) if !self.in_flight.contains_key(&call.id) => match self.caller.authorize_in_session(&mut call)
+            {
+                Ok(()) => return self.run_call(call, held, received),
+                Err(error) => (call.id, error),
+            },
             Ok(call) => {
                 let error = ApiError::Body(format!("the call id {} is already in flight on this session", call.id));
                 (call.id, error)

@@ -33,7 +33,7 @@ pub(super) struct OptionalSignatureArgs {
 /// The flag for the actor of a change.
 #[derive(Clone, Debug, clap::Args)]
 pub(in crate::cli) struct ActorArgs {
-    /// Name of the actor, recorded in the audit log. Without it, the current user: from USER, LOGNAME or the system
+    /// Name of the actor, recorded in the audit log after that of the authenticated caller. Without it, the current user: from USER, LOGNAME or the system
     #[arg(long, value_name = "NAME", env = "HOLDFAST_ACTOR", hide_env_values = true)]
     actor: Option<String>,
 }

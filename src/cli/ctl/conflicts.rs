@@ -45,7 +45,7 @@ pub(super) enum ConflictCommand {
 
 /// Prints the open conflicts. Exits with 1 if there are any.
 pub(super) async fn list(node: &NodeConnection, output: Output) -> Result<Exit, CommandError> {
-    let partitions = node.response(node.admin().status(v1::StatusRequest {}).await)?.partitions;
+    let partitions = node.response(node.reservations().topology(v1::TopologyRequest {}).await)?.partitions;
     let mut all = Vec::new();
     for partition in 0..partitions {
         let mut after = None;

@@ -19,6 +19,7 @@ mod streams;
 mod tenant;
 #[cfg(test)]
 mod tests;
+mod token;
 mod upgrade;
 
 use std::time::Duration;
@@ -92,6 +93,9 @@ enum NodeCommand {
     Snapshot(groups::Snapshot),
     /// Create a new cluster key, which signs tokens; the previous one stays valid until the next rotation
     RotateClusterKey(cluster::Rotate),
+    /// Create, list and revoke access tokens, and give roles to client certificates
+    #[command(subcommand)]
+    Token(token::TokenCommand),
     /// Show the audit log: who decided what, when and why
     Audit(audit::Audit),
     /// Manage log time, which decides when records expire
@@ -172,6 +176,7 @@ fn run_on_node(common: &CommonArgs, question: NodeCommand) -> Result<Exit, Comma
         NodeCommand::Key(KeySubcommand::History(name)) => key::history(&node, output, name).await,
         NodeCommand::Key(KeySubcommand::Resolve(resolve)) => resolve::run(&node, output, resolve).await,
         NodeCommand::RotateClusterKey(rotate) => cluster::rotate(&node, output, rotate).await,
+        NodeCommand::Token(token) => token::run(&node, output, token).await,
         NodeCommand::Audit(audit) => audit::run(&node, output, audit).await,
         NodeCommand::Clock(ClockSubcommand::Accept(signed)) => cluster::accept_clock(&node, output, signed).await,
         NodeCommand::Homes => homes::show(&node, output).await,

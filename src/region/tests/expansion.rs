@@ -1,9 +1,11 @@
 //! A single-region cluster that gets a second region: it creates the global groups and replicates its records to them.
 
 use super::*;
+use crate::cluster_config::access::Role;
+use crate::cluster_config::credentials::{Credential, Proof, TenantScope};
 use crate::cluster_config::regions::Failover;
 use crate::cluster_config::replication_limits::ReplicationLimitChanges;
-use crate::ids::{PartitionId, RegionName};
+use crate::ids::{CredentialName, Digest, PartitionId, RegionName};
 use crate::multi_region::GlobalCommand;
 use crate::multi_region::attempt::LOCAL_EPOCH;
 use crate::multi_region::command::{Adopt, TakeOver, TakeOverCause};
@@ -46,12 +48,15 @@ fn lag_limit(changes: u64) -> cluster_config::ConfigChange {
 }
 
 /// Changes the cluster configuration of a single region: manual failover, a bound on the replication lag, another
-/// cluster key.
+/// cluster key, a credential.
 async fn configure_single_region(node: &Fixture) {
     let signature = cluster_config::Signature { actor: "ada".into(), reason: "a test".into() };
     assert_eq!(node.region.rotate_cluster_key(&signature, false, test_deadline()).await, Ok(2));
     decide(node, cluster_config::ConfigChange::SetFailover(Failover::Manual)).await;
     decide(node, lag_limit(2_000)).await;
+    let (name, proof) = (CredentialName::parse("ops").unwrap(), Proof::Token(Digest([7; 32])));
+    let token = Credential { name, proof, role: Role::Operator, tenants: TenantScope::All, expires_at_unix_ms: None };
+    decide(node, cluster_config::ConfigChange::CreateCredential(token)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -74,6 +79,7 @@ async fn records_and_configuration_are_replicated_before_a_second_region_joins()
     let config = region.global().unwrap().cluster_config();
     assert_eq!(config.failover, Failover::Manual, "failover stays manual");
     assert_eq!(config.replication_limits.max_unshipped_changes, 2_000);
+    assert_eq!(config.credentials.after(None).count(), 1);
     let again = region.rotate_cluster_key(&cluster_config::Signature::default(), false, test_deadline()).await;
     assert!(
         matches!(again, Err(Failure::Invalid(InvalidInput::ClusterKeyIsNew { .. }))),

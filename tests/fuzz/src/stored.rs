@@ -6,7 +6,9 @@ use std::fmt::Debug;
 use bytes::Bytes;
 use holdfast::backup;
 use holdfast::codec::keys::{self, global};
-use holdfast::codec::{CodecError, batch, cluster_config, decode_message, encode_message, multi_region, pb, record};
+use holdfast::codec::{
+    CodecError, batch, cluster_config, credentials, decode_message, encode_message, multi_region, pb, record,
+};
 use holdfast::ids::Digest;
 use prost::Message;
 
@@ -23,6 +25,7 @@ pub fn rows(bytes: &[u8]) {
     again(bytes, cluster_config::decode_selection, |(number, spec)| {
         cluster_config::encode_selection(*number, spec).into()
     });
+    again(bytes, credentials::decode, |credential| credentials::encode(credential).into());
     again(bytes, cluster_config::decode_tenant, |(name, tenant)| cluster_config::encode_tenant(name, tenant).into());
     again(bytes, cluster_config::decode_region, |(name, region)| cluster_config::encode_region(name, region).into());
     again(bytes, cluster_config::decode_failover, |failover| cluster_config::encode_failover(*failover).into());

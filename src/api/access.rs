@@ -1,0 +1,113 @@
+//! Authenticates and authorizes callers. [`Gate::admit`] checks the head of each request against the table in `methods`,
+//! before its body is read. It leaves a [`Caller`] with the request, with which the handler checks the tenant.
+//!
+//! The decision itself is [`Credential::authorize`](crate::cluster_config::credentials::Credential::authorize). Calls
+//! that other nodes forward are not checked again: TLS between nodes says who they are.
+
+mod caller;
+mod identity;
+mod methods;
+mod signature;
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use http::HeaderMap;
+
+pub(super) use self::caller::Caller;
+use self::identity::Identity;
+pub(super) use self::identity::{ADMIN_SOCKET, Origin};
+use self::methods::Rule;
+pub(super) use self::methods::{Attempt, KeyRequest};
+pub(super) use self::signature::signed;
+use super::AuthMode;
+use super::error::ApiError;
+use crate::clock::{self, Monotonic};
+use crate::cluster_config::access::AccessRefusal;
+use crate::region::failure::Cause;
+use crate::router::Router;
+use crate::telemetry::LogThrottle;
+
+/// Shortest time between two reads of the newest credentials. Each is a log entry, and any caller can cause one.
+const CATCH_UP_PERIOD: Duration = Duration::from_millis(100);
+/// Time limit of such a read.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
+/// Shortest time between two log messages about refused callers.
+const LOG_PERIOD: Duration = Duration::from_secs(1);
+
+/// Admits the requests of a node.
+pub(super) struct Gate {
+    router: Router,
+    /// `false` with `auth = "observe"`: refusals are counted and logged, and the call is served.
+    is_enforced: bool,
+    /// When the last read of the newest credentials began, and whether it succeeded: `None` if its request was
+    /// cancelled. Locked while one runs.
+    last_catch_up: tokio::sync::Mutex<Option<(Monotonic, Option<bool>)>>,
+    refusal_log: Mutex<LogThrottle>,
+}
+
+impl Gate {
+    /// `None` if callers are not checked.
+    pub(super) fn new(router: Router, mode: AuthMode) -> Option<Arc<Self>> {
+        let is_enforced = match mode {
+            AuthMode::Off => return None,
+            AuthMode::Observe => false,
+            AuthMode::Require => true,
+        };
+        let refusal_log = Mutex::new(LogThrottle::new(LOG_PERIOD));
+        Some(Arc::new(Self { router, is_enforced, last_catch_up: None.into(), refusal_log }))
+    }
+
+    /// Returns the caller of a request, if it may call the path.
+    pub(super) async fn admit(
+        self: Arc<Self>,
+        origin: &Origin,
+        path: &str,
+        headers: &HeaderMap,
+    ) -> Result<Caller, ApiError> {
+        let identity = Identity::of(origin, headers);
+        let permission = match methods::rule(path) {
+            None if self.is_enforced => return Err(ApiError::PathUnknown { path: path.to_owned() }),
+            None | Some(Rule::Public) => None,
+            // Counted by the handler, which knows the tenant and the client's version.
+            Some(Rule::OnKey(_)) if !self.is_enforced => None,
+            Some(Rule::Needs(permission) | Rule::OnKey(permission)) => Some(permission),
+        };
+        if permission.is_some() && self.is_enforced && self.may_be_outdated_for(&identity) && !self.catch_up().await {
+            return Err(Cause::NotApplied("the latest credentials".to_owned()).definite().into());
+        }
+        let caller = Caller::new(self, identity, origin.address());
+        if let Some(permission) = permission {
+            caller.check(Attempt::new(permission))?;
+        }
+        Ok(caller)
+    }
+
+    /// Whether this node's credentials cannot decide on a caller. One that it lacks may be new, and after a crash it may
+    /// have one again whose revocation it had applied.
+    fn may_be_outdated_for(&self, identity: &Identity) -> bool {
+        let region = self.router.region();
+        match identity.credential(&region.cluster_config().credentials) {
+            Ok(_) => !matches!(identity, Identity::AdminSocket) && !region.is_config_recovered(),
+            Err(refusal) => matches!(refusal, AccessRefusal::UnknownToken | AccessRefusal::UnknownCertificate),
+        }
+    }
+
+    /// Waits until this node has every change of credentials that was made before the call. Returns `false` if it cannot
+    /// get them. Concurrent callers share one read.
+    async fn catch_up(&self) -> bool {
+        let called = clock::monotonic();
+        let mut last = self.last_catch_up.lock().await;
+        if let Some((begun, succeeded)) = *last {
+            if let Some(succeeded) = succeeded.filter(|_| begun > called) {
+                return succeeded;
+            }
+            tokio::time::sleep(begun.plus(CATCH_UP_PERIOD).since(clock::monotonic())).await;
+        }
+        let begun = clock::monotonic();
+        *last = Some((begun, None));
+        let succeeded = self.router.catch_up_config(begun.plus(CATCH_UP_TIMEOUT)).await.is_ok();
+        *last = Some((begun, Some(succeeded)));
+        succeeded
+    }
+}

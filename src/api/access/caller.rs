@@ -1,0 +1,115 @@
+//! The caller of a request or a session. Each check reads the credentials as they are applied at that moment, so a
+//! revocation or an expiry also reaches open sessions.
+
+use std::convert::Infallible;
+use std::net::SocketAddr;
+use std::sync::{Arc, PoisonError};
+
+use axum::extract::FromRequestParts;
+use holdfast_client::proto::v1;
+use holdfast_client::proto::v1::session_call::Call;
+use http::Extensions;
+use http::request::Parts;
+
+use super::identity::Identity;
+use super::{Attempt, Gate, KeyRequest};
+use crate::api::error::ApiError;
+use crate::cluster_config::access::{AccessRefusal, Permission};
+use crate::ids::CredentialName;
+use crate::telemetry::metrics;
+use crate::{clock, limits};
+
+/// The name of a caller without a credential, which `auth = "observe"` serves.
+const UNAUTHENTICATED: &str = "(unauthenticated)";
+
+/// Who has sent a request. With `auth = "off"` that is unknown, and every check passes. Cheap to clone.
+#[derive(Clone)]
+pub(in crate::api) struct Caller(Option<Arc<CheckedCaller>>);
+
+struct CheckedCaller {
+    gate: Arc<Gate>,
+    identity: Identity,
+    /// The name of its credential when the request arrived.
+    name: Option<CredentialName>,
+    address: Option<SocketAddr>,
+}
+
+impl Caller {
+    pub(super) fn new(gate: Arc<Gate>, identity: Identity, address: Option<SocketAddr>) -> Self {
+        let config = gate.router.region().cluster_config();
+        let name = identity.credential(&config.credentials).ok().map(|credential| credential.name.clone());
+        Self(Some(Arc::new(CheckedCaller { gate, identity, name, address })))
+    }
+
+    /// The caller of the request that has these extensions.
+    pub(in crate::api) fn of(extensions: &Extensions) -> Self {
+        extensions.get().cloned().unwrap_or(Self(None))
+    }
+
+    /// The caller's name, unless `auth` is off.
+    pub(in crate::api) fn name(&self) -> Option<&str> {
+        Some(self.0.as_ref()?.name.as_ref().map_or(UNAUTHENTICATED, CredentialName::as_str))
+    }
+
+    /// Whether the caller has no credential where one is required, so that it reaches public paths only.
+    pub(in crate::api) fn is_anonymous(&self) -> bool {
+        self.0.as_ref().is_some_and(|caller| caller.gate.is_enforced && caller.name.is_none())
+    }
+
+    /// Returns the request, if the caller may make it.
+    pub(in crate::api) fn authorize<R: KeyRequest>(&self, request: R) -> Result<R, ApiError> {
+        self.check(request.attempt()).map(|()| request)
+    }
+
+    /// Checks a call of a session, and makes the caller its actor if it has one.
+    pub(in crate::api) fn authorize_in_session(&self, call: &mut v1::SessionCall) -> Result<(), ApiError> {
+        if let Some(Call::Resolve(request)) = &mut call.call {
+            self.attribute(&mut request.actor);
+        }
+        call.call.as_ref().map_or(Ok(()), |call| self.check(call.into()))
+    }
+
+    /// Checks an attempt. Counts and logs a refusal, also one that is not enforced.
+    pub(in crate::api) fn check(&self, attempt: Attempt<'_>) -> Result<(), ApiError> {
+        let Some(caller) = &self.0 else { return Ok(()) };
+        let Attempt { permission, tenant, client_version } = attempt;
+        let Err(refusal) = caller.decide(permission, tenant) else { return Ok(()) };
+        let (error, enforced) = (ApiError::from(refusal), caller.gate.is_enforced);
+        metrics::count_access_refusal(tenant.unwrap_or_default(), client_version, error.code().facts().code, enforced);
+        let count = caller.gate.refusal_log.lock().unwrap_or_else(PoisonError::into_inner).count();
+        if let Some(count) = count {
+            let (name, address) = (self.name(), caller.address.map(tracing::field::display));
+            tracing::warn!(count, name, address, ?permission, reason = %refusal, enforced, "a caller has no access");
+        }
+        if enforced { Err(error) } else { Ok(()) }
+    }
+
+    /// Whether the caller is served what needs a permission for a tenant. For filtering lists: nothing is counted.
+    pub(in crate::api) fn may(&self, permission: Permission, tenant: &str) -> bool {
+        self.0.as_ref().is_none_or(|caller| !caller.gate.is_enforced || caller.decide(permission, Some(tenant)).is_ok())
+    }
+
+    /// Replaces the actor that a request names with the caller: `NAME`, or `NAME for ACTOR`.
+    pub(in crate::api) fn attribute(&self, actor: &mut String) {
+        let Some(name) = self.name() else { return };
+        // An actor of valid length stays valid, and one that is too long is still refused.
+        let most = actor.len().max(limits::MAX_ACTOR_BYTES);
+        *actor = if actor.is_empty() || actor == name { name.to_owned() } else { format!("{name} for {actor}") };
+        actor.truncate(actor.floor_char_boundary(most));
+    }
+}
+
+impl CheckedCaller {
+    fn decide(&self, permission: Permission, tenant: Option<&str>) -> Result<(), AccessRefusal> {
+        let config = self.gate.router.region().cluster_config();
+        self.identity.credential(&config.credentials)?.authorize(permission, tenant, clock::wall_unix_ms())
+    }
+}
+
+impl<S: Sync> FromRequestParts<S> for Caller {
+    type Rejection = Infallible;
+
+    async fn from_request_parts(head: &mut Parts, _: &S) -> Result<Self, Infallible> {
+        Ok(Self::of(&head.extensions))
+    }
+}

@@ -1,0 +1,177 @@
+//! `holdfast ctl token`: creates, lists and revokes credentials. A token is generated here, and only its SHA-256 is sent.
+
+use anyhow::Context as _;
+use holdfast_client::proto::v1;
+use holdfast_client::proto::v1::create_credential_request::Proof;
+use rand::TryRngCore as _;
+use serde_json::{Value, json};
+
+use crate::cli::client::NodeConnection;
+use crate::cli::ctl::actor_args::OptionalSignatureArgs;
+use crate::cli::exit::{CommandError, Exit};
+use crate::cli::output::{self, Output};
+use crate::clock;
+use crate::cluster_config::access::Role;
+use crate::cluster_config::credentials::format_token;
+use crate::ids::Digest;
+use crate::time::Span;
+
+/// Commands for credentials.
+#[derive(Debug, clap::Subcommand)]
+pub(super) enum TokenCommand {
+    /// Create an access token and print it. It cannot be shown again
+    #[command(after_help = "\
+Stdout has only the token. The first operator connects through the socket in a node's data directory.
+
+Examples:
+  holdfast ctl token create shop --role service --tenant acme --expires 90d > shop.token
+  holdfast ctl --address unix:/var/lib/holdfast/admin.sock token create ada --role operator > ada.token")]
+    Create {
+        #[command(flatten)]
+        credential: CredentialArgs,
+
+        /// Lifetime of the token, at most 400d
+        #[arg(long, value_name = "DURATION", default_value = "90d")]
+        expires: Span,
+    },
+    /// Give a role to callers whose client certificate has a name. They need no token
+    #[command(after_help = "\
+Example:
+  holdfast ctl token bind shop --certificate-name spiffe://example.org/shop --role service --tenant acme")]
+    Bind {
+        #[command(flatten)]
+        credential: CredentialArgs,
+
+        /// A DNS or URI name among the certificate's subject alternative names
+        #[arg(long, value_name = "NAME")]
+        certificate_name: String,
+
+        /// How long the name has the role, at most 400d. Without it, until it is revoked
+        #[arg(long, value_name = "DURATION")]
+        expires: Option<Span>,
+    },
+    /// List the tokens and certificate names, with their roles
+    List,
+    /// Revoke a token, or the role of a certificate name, also in open sessions
+    Revoke {
+        /// Name of the credential
+        name: String,
+
+        #[command(flatten)]
+        signed: OptionalSignatureArgs,
+    },
+}
+
+/// A new credential.
+#[derive(Debug, clap::Args)]
+pub(super) struct CredentialArgs {
+    /// Name of the credential, by which the audit log names its holder
+    name: String,
+
+    /// service (its tenants' keys), worker (also claims and conflicts), viewer (status and lists, no responses), or operator
+    #[arg(long)]
+    role: Role,
+
+    /// A tenant whose keys a service or a worker may use. Can be repeated
+    #[arg(long = "tenant", value_name = "NAME", value_delimiter = ',')]
+    tenants: Vec<String>,
+
+    /// Allow the keys of every tenant, as a gateway for many tenants needs it
+    #[arg(long, conflicts_with = "tenants")]
+    all_tenants: bool,
+
+    #[command(flatten)]
+    signed: OptionalSignatureArgs,
+}
+
+/// Runs the command.
+pub(super) async fn run(node: &NodeConnection, output: Output, command: TokenCommand) -> Result<Exit, CommandError> {
+    match command {
+        TokenCommand::Create { credential, expires } => {
+            let mut random = [0; 32];
+            rand::rngs::OsRng.try_fill_bytes(&mut random).context("the system provides no random bytes")?;
+            let token = format_token(&random);
+            let proof = Proof::TokenSha256(Digest::of(token.as_bytes()).0.to_vec().into());
+            let created = create(node, credential, proof, Some(expires)).await?;
+            output::emit_stderr(&format!(
+                "created {}, which expires {}: the token is not shown again",
+                created.name,
+                expiry(&created)
+            ));
+            output.print(&format!("{token}\n"), &output::merge_json(document(&created), json!({ "token": token })))
+        }
+        TokenCommand::Bind { credential, certificate_name, expires } => {
+            let created = create(node, credential, Proof::CertificateName(certificate_name), expires).await?;
+            output.print(&table(std::slice::from_ref(&created)), &document(&created))
+        }
+        TokenCommand::List => {
+            let all = list(node).await?;
+            output.print(&table(&all), &json!({ "credentials": all.iter().map(document).collect::<Vec<_>>() }))
+        }
+        TokenCommand::Revoke { name, signed } => {
+            let request = v1::RevokeCredentialRequest { signature: Some(signed.signature()), name: name.clone() };
+            node.response(node.credentials_api().revoke_credential(request).await)?;
+            output.print(&format!("revoked {name}\n"), &json!({ "revoked": name }))
+        }
+    }
+}
+
+async fn create(
+    node: &NodeConnection,
+    credential: CredentialArgs,
+    proof: Proof,
+    lifetime: Option<Span>,
+) -> Result<v1::Credential, CommandError> {
+    let CredentialArgs { name, role, tenants, all_tenants, signed } = credential;
+    let request = v1::CreateCredentialRequest {
+        signature: Some(signed.signature()),
+        name,
+        role: role.to_string(),
+        tenants,
+        all_tenants,
+        proof: Some(proof),
+        lifetime_ms: lifetime.map(Span::ms),
+    };
+    Ok(node.response(node.credentials_api().create_credential(request).await)?.credential.unwrap_or_default())
+}
+
+async fn list(node: &NodeConnection) -> Result<Vec<v1::Credential>, CommandError> {
+    let mut all: Vec<v1::Credential> = Vec::new();
+    loop {
+        let after = all.last().map(|last| last.name.clone()).unwrap_or_default();
+        let page =
+            node.response(node.credentials_api().list_credentials(v1::ListCredentialsRequest { after }).await)?;
+        all.extend(page.credentials);
+        if !page.more {
+            return Ok(all);
+        }
+    }
+}
+
+fn expiry(credential: &v1::Credential) -> String {
+    match credential.expires_at_unix_ms {
+        None => "never".to_owned(),
+        Some(at) if at <= clock::wall_unix_ms() => format!("{} (expired)", output::rfc3339(at)),
+        Some(at) => output::rfc3339(at),
+    }
+}
+
+fn table(credentials: &[v1::Credential]) -> String {
+    let rows = credentials.iter().map(|one| {
+        let tenants = if one.all_tenants { "(all)".to_owned() } else { one.tenants.join(",") };
+        let proof = if one.certificate_name.is_empty() { "token" } else { &one.certificate_name };
+        [one.name.clone(), one.role.clone(), tenants, proof.to_owned(), expiry(one)]
+    });
+    output::columns(["name", "role", "tenants", "presents", "expires"], rows)
+}
+
+fn document(credential: &v1::Credential) -> Value {
+    json!({
+        "name": credential.name,
+        "role": credential.role,
+        "tenants": credential.tenants,
+        "all_tenants": credential.all_tenants,
+        "certificate_name": Some(&credential.certificate_name).filter(|name| !name.is_empty()),
+        "expires_at_unix_ms": credential.expires_at_unix_ms,
+    })
+}

@@ -1,0 +1,133 @@
+//! Roles, their permissions, and the reasons for which a caller is refused. `api/access` has the permission that each
+//! method needs.
+
+use std::fmt;
+use std::str::FromStr;
+
+/// What the holder of a credential does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Role {
+    /// Reserves, completes and looks up keys of its tenants.
+    Service,
+    /// A service that also claims keys of unknown outcome and compensates conflicts.
+    Worker,
+    /// Reads status, lists and metrics, but no stored response.
+    Viewer,
+    /// May do everything.
+    Operator,
+}
+
+/// What a method needs of its caller.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Permission {
+    /// Reads what a client needs to address its calls: nodes and epochs.
+    Discover,
+    /// Reads the policies.
+    ReadPolicies,
+    /// Reserves keys and reads their stored responses.
+    UseKeys,
+    /// Continues or ends a grant, whose token the caller has.
+    FinishGrant,
+    /// Claims keys of unknown outcome; takes and closes conflicts.
+    Recover,
+    /// Lists and watches conflicts.
+    ListConflicts,
+    /// Reads status, lists and metrics.
+    View,
+    /// Changes the cluster, decides on outcomes, makes backups.
+    Operate,
+}
+
+/// Why a caller is refused. No message depends on whether a tenant or a key exists.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum AccessRefusal {
+    /// The request has neither a token nor a client certificate.
+    #[error("the request has no credentials: send the header `authorization: Bearer TOKEN`, or a client certificate")]
+    NoCredentials,
+    /// The header `authorization` has no access token.
+    #[error("the header authorization is malformed: send it once, as `Bearer hfat_` and 43 more characters")]
+    Malformed,
+    /// The cluster does not have the token.
+    #[error("the access token is unknown or revoked: `holdfast ctl token create` makes a new one")]
+    UnknownToken,
+    /// No name of the client certificate has a role.
+    #[error("no name in the client certificate has a role: send a token, or run `holdfast ctl token bind`")]
+    UnknownCertificate,
+    /// The credential has expired.
+    #[error("the credential has expired: `holdfast ctl token create` makes a new one")]
+    Expired,
+    /// The role lacks the permission.
+    #[error("the role {0} does not allow this call: use a credential with another role")]
+    Role(Role),
+    /// The credential is for other tenants.
+    #[error("the credential is not valid for this tenant: `holdfast ctl token list` shows its tenants")]
+    Tenant,
+}
+
+impl Role {
+    /// All roles.
+    pub const ALL: [Self; 4] = [Self::Service, Self::Worker, Self::Viewer, Self::Operator];
+
+    /// The name under which the role is stored and shown.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Service => "service",
+            Self::Worker => "worker",
+            Self::Viewer => "viewer",
+            Self::Operator => "operator",
+        }
+    }
+
+    /// Whether a credential of this role can be limited to some tenants.
+    #[must_use]
+    pub const fn has_tenants(self) -> bool {
+        matches!(self, Self::Service | Self::Worker)
+    }
+
+    /// Whether the role has a permission.
+    #[must_use]
+    pub const fn has(self, permission: Permission) -> bool {
+        use Role::{Operator, Service, Viewer, Worker};
+        match permission {
+            Permission::Discover | Permission::ReadPolicies => true,
+            Permission::UseKeys | Permission::FinishGrant => matches!(self, Service | Worker | Operator),
+            Permission::Recover => matches!(self, Worker | Operator),
+            Permission::ListConflicts => matches!(self, Worker | Viewer | Operator),
+            Permission::View => matches!(self, Viewer | Operator),
+            Permission::Operate => matches!(self, Operator),
+        }
+    }
+}
+
+impl fmt::Display for Role {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.as_str())
+    }
+}
+
+impl FromStr for Role {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let found = Self::ALL.into_iter().find(|role| role.as_str() == text);
+        found.ok_or_else(|| format!("{text:?} is not a role: write one of {}", Self::ALL.map(Self::as_str).join(", ")))
+    }
+}
+
+impl Permission {
+    /// Whether a credential keeps the permission for [`crate::limits::CREDENTIAL_GRACE_MS`] after it has expired. An
+    /// effect that ran has to be recorded, or its retry would run it again.
+    #[must_use]
+    pub const fn outlasts_expiry(self) -> bool {
+        matches!(self, Self::Discover | Self::FinishGrant)
+    }
+}
+
+impl AccessRefusal {
+    /// Whether the caller has a valid credential, which does not allow the call.
+    #[must_use]
+    pub const fn is_forbidden(self) -> bool {
+        matches!(self, Self::Role(_) | Self::Tenant)
+    }
+}
