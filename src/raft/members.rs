@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::errors::{ClientWriteError, RaftError};
+use openraft::raft::Precondition;
+use openraft::vote::RaftLeaderId as _;
 use openraft::{ChangeMembers, Raft};
 use tokio::sync::watch;
 
@@ -14,7 +16,7 @@ use crate::peers::Peers;
 use crate::raft::ProposeError;
 use crate::raft::entry_applier::EntryApplier;
 use crate::raft::group::{Group, Leadership, Membership};
-use crate::raft::types::{Address, NodeId, Types};
+use crate::raft::types::{Address, Leader, NodeId, Types};
 use crate::telemetry;
 
 /// Timeout of a membership change: a learner has to catch up before it can vote.
@@ -119,12 +121,22 @@ impl Group {
         matched.map(|(id, log_id)| (*id, log_id.as_ref().map_or(0, |id| id.index))).collect()
     }
 
-    async fn change(&self, change: ChangeMembers<NodeId, Address>, retain: bool) -> Result<(), ProposeError> {
+    /// Waits until this leader has committed an entry of its own term, and returns the condition that the term lasts.
+    /// Before that, a membership from an earlier term that it does not know could still be committed. The pinned
+    /// version of openraft does not check this.
+    async fn established_term(&self) -> Result<Precondition<Types>, ProposeError> {
         let now = self.leader();
-        if !now.leads {
-            return Err(ProposeError::NotLeader { leader: now.leader });
+        let me = now.leader.filter(|_| now.leads).ok_or(ProposeError::NotLeader { leader: now.leader })?;
+        let committed_leader_id = Leader::new(now.term, me).to_committed();
+        if self.applied().is_none_or(|entry| entry.leader_id != committed_leader_id) {
+            self.confirm_read().await?;
         }
-        match tokio::time::timeout(CHANGE_TIMEOUT, self.raft.change_membership(change, retain)).await {
+        Ok(Precondition::CommittedLeaderId { committed_leader_id })
+    }
+
+    async fn change(&self, change: ChangeMembers<NodeId, Address>, retain: bool) -> Result<(), ProposeError> {
+        let term = self.established_term().await?;
+        match tokio::time::timeout(CHANGE_TIMEOUT, self.raft.change_membership_if(change, retain, [term])).await {
             Ok(changed) => changed.map(|_| ()).map_err(|error| match to_propose_error(error) {
                 // A change of voters takes two entries, and the first may be in the log.
                 ProposeError::NotLeader { .. } => {
@@ -144,7 +156,8 @@ impl Group {
         if self.members().nodes.get(&node_id) == Some(&at) {
             return Ok(());
         }
-        match tokio::time::timeout(CHANGE_TIMEOUT, self.raft.add_learner(node_id, at, false)).await {
+        let (term, add) = (self.established_term().await?, ChangeMembers::AddNodes(BTreeMap::from([(node_id, at)])));
+        match tokio::time::timeout(CHANGE_TIMEOUT, self.raft.change_membership_if(add, true, [term])).await {
             Ok(added) => added.map(|_| ()).map_err(to_propose_error),
             Err(_) => Err(ProposeError::Indefinite("the membership change was not committed in time".to_owned())),
         }

@@ -12,7 +12,8 @@ use crate::peer_proto::v1;
 use crate::peers::Peers;
 use crate::raft::Group;
 
-/// The current faults: (from, to) is a cut link, (to, to) a node that neither accepts nor answers entries.
+/// The current faults: (from, to) is a cut link, (to, to) a node that neither accepts nor answers entries, and
+/// (0, to) one that answers heartbeats only.
 pub(super) type Faults = Arc<watch::Sender<BTreeSet<(u64, u64)>>>;
 
 pub(super) struct Service {
@@ -56,6 +57,14 @@ impl v1::peer_server::Peer for Service {
         let requests = request.into_inner().scan((), |(), request| std::future::ready(request.ok()));
         let requests =
             requests.take_until(cut(self.faults.clone(), link)).take_until(cut(self.faults.clone(), (me, me)));
+        let faults = self.faults.clone();
+        let requests = requests.then(move |request| {
+            let mut faults = faults.clone();
+            async move {
+                let _ = faults.wait_for(|faults| request.entries.is_empty() || !faults.contains(&(0, me))).await;
+                request
+            }
+        });
         let answers = self.group.peer_append(requests);
         let answers = answers.map(|answer| answer.map_err(|refused| Status::unavailable(refused.to_string())));
         // A silent node does not even end the stream.

@@ -36,6 +36,35 @@ fn a_node_joins_and_the_leader_leaves() {
     cluster.write(&two, 3);
 }
 
+#[test]
+fn a_leader_changes_no_member_before_an_entry_of_its_term_is_committed() {
+    let mut cluster = Cluster::create(3);
+    let old = cluster.write(&[1, 2, 3], 1);
+    let rest: Vec<u64> = (1..=3).filter(|id| *id != old).collect();
+    rest.iter().for_each(|id| cluster.wait_applied(*id, 1));
+    let at = cluster.add(4);
+    cluster.faults.send_modify(|faults| faults.extend(rest.iter().map(|id| (0, *id))));
+    cluster.kill(old);
+    let group = cluster.group(cluster.leader(&rest));
+    let mut members = group.membership();
+    let before = group.members();
+    cluster.wait("a refusal", async {
+        let refused = async {
+            // Heartbeats give the new leader its lease, without which it accepts nothing.
+            while let (Err(ProposeError::NotLeader { .. }), _) =
+                tokio::join!(group.add_learner(4, at.clone()), group.promote_and_remove(None, Some(old)))
+            {
+                tokio::time::sleep(std::time::Duration::from_millis(50)).await;
+            }
+        };
+        tokio::select! {
+            () = refused => {}
+            _ = members.wait_for(|now| *now != before) => {}
+        }
+    });
+    assert_eq!(group.members(), before);
+}
+
 /// Of five voters two are dead. If another one were demoted before they are removed, three of four would be needed.
 #[test]
 fn dead_voters_and_surplus_votes_are_removed_in_one_change() {
