@@ -1,4 +1,4 @@
-//! Runs the tutorials of README.md and of the gateway's guide as they are written: every command succeeds, and prints
+//! Runs the tutorials of README.md and of the guides as they are written: every command succeeds, and prints
 //! what the page shows.
 //!
 //! In the shown output numbers may differ, and `…` matches anything. The ports are replaced, so that a tutorial can run
@@ -37,6 +37,7 @@ impl Server {
     fn start(command: &str, output: PathBuf) -> anyhow::Result<Self> {
         let mut shell = Command::new("sh");
         shell.args(["-c", &format!("exec {command}")]).stdin(Stdio::null()).env("NO_COLOR", "1");
+        shell.current_dir(output.parent().context("no folder")?);
         let written = File::create(&output)?;
         let child = shell.stderr(written.try_clone()?).stdout(written).spawn()?;
         Ok(Self { child, output })
@@ -137,6 +138,8 @@ async fn run_tutorial(path: &str, heading: &str, renamed: &[(&str, String)], lea
     let steps = steps(path, heading)?;
     ensure!(steps.len() >= least, "{path}: {} steps", steps.len());
     let (mut servers, mut token) = (Vec::new(), String::new());
+    // What earlier commands have changed in the shell.
+    let mut prelude = String::new();
     for (number, Step { command, shown }) in steps.into_iter().enumerate() {
         let mut run = renamed.iter().fold(command.clone(), |run, (from, to)| run.replace(from, to));
         let shown: Vec<String> = shown
@@ -158,7 +161,12 @@ async fn run_tutorial(path: &str, heading: &str, renamed: &[(&str, String)], lea
             ensure!(!token.is_empty() && shown.is_empty(), "{command}");
             continue;
         }
-        let ran = Command::new("sh").args(["-c", &run]).env("TOKEN", &token).env("NO_COLOR", "1").output()?;
+        if command.starts_with("export ") || command.starts_with("umask ") {
+            prelude += &format!("{run}\n");
+        }
+        let mut shell = Command::new("sh");
+        shell.args(["-c", &format!("{prelude}{run}")]).current_dir(place.path());
+        let ran = shell.env("TOKEN", &token).env("NO_COLOR", "1").output()?;
         let text = String::from_utf8_lossy(&ran.stdout);
         ensure!(ran.status.success(), "{run}: {}: {text}{}", ran.status, String::from_utf8_lossy(&ran.stderr));
         ensure!(
@@ -212,6 +220,18 @@ async fn the_store_commands_of_the_readme_work() -> anyhow::Result<()> {
         ("cargo run --release --quiet -- ctl", format!("{binary} ctl --address http://127.0.0.1:{port}")),
     ];
     run_tutorial("README.md", "### Inside a service", &renamed, 7).await
+}
+
+#[tokio::test]
+async fn the_commands_that_secure_a_cluster_work() -> anyhow::Result<()> {
+    let _machine = harness::half_machine().await?;
+    let renamed = [
+        (":7400", format!(":{}", free_port()?)),
+        (":7401", format!(":{}", free_port()?)),
+        ("holdfast server", format!("{} server --health-listen 127.0.0.1:0 --linger-ms 0", crate::binary())),
+        ("holdfast ctl", format!("{} ctl", crate::binary())),
+    ];
+    run_tutorial("docs/guides/security.md", "## A new cluster", &renamed, 16).await
 }
 
 #[test]
