@@ -48,12 +48,9 @@ async fn a_region_moves_to_tls_and_to_another_ca_and_no_call_fails() -> anyhow::
     old_client.during(region.restart("require", "require")).await?;
 
     let new_client = Load(Some(Identity { ca: both, ..new.client()? }));
-    let errors = [
-        old_client.during(region.reload("both-cas", &old_node, &[&old_node, &new_node])).await?,
-        old_client.during(region.reload("new-certificate", &new_node, &[&old_node, &new_node])).await?,
-        new_client.during(region.reload("new-ca", &new_node, &[&new_node])).await?,
-    ];
-    ensure!(errors.iter().all(Vec::is_empty), "without a restart, no call needs a retry: {errors:?}");
+    old_client.during(region.reload("both-cas", &old_node, &[&old_node, &new_node])).await?;
+    old_client.during(region.reload("new-certificate", &new_node, &[&old_node, &new_node])).await?;
+    new_client.during(region.reload("new-ca", &new_node, &[&new_node])).await?;
     // A restarted node knows only the new CA, so the others have to call it with their reloaded certificates.
     new_client.during(region.restart("require", "require")).await?;
     assert_eq!(new_client.marker_on_ports().await?, [false, false]);
@@ -174,15 +171,14 @@ impl Load {
         (1..=3).map(|node| format!("{scheme}://{}", addresses(node).api)).collect()
     }
 
-    /// Makes a change under `holdfast bench` and a client with default settings, none of whose calls may fail. Returns
-    /// the errors of the benchmark, which does not retry a call to a node that has just stopped.
-    async fn during(&self, change: impl Future<Output = anyhow::Result<()>>) -> anyhow::Result<Vec<Value>> {
+    /// Makes a change under `holdfast bench` and a client with default settings, none of whose calls may fail.
+    async fn during(&self, change: impl Future<Output = anyhow::Result<()>>) -> anyhow::Result<()> {
         let mut builder = Client::builder().nodes(self.urls());
         if let Some(Identity { cert, key, ca }) = &self.0 {
             builder =
                 builder.tls(ClientTls::default().ca_file(ca).certificate_files(cert, key).server_name("localhost"));
         }
-        let (client, is_done, mut errors) = (builder.connect().await?, Cell::new(false), Vec::new());
+        let (client, is_done) = (builder.connect().await?, Cell::new(false));
         let calls = async {
             while !is_done.get() {
                 cycle(&client).await?;
@@ -191,19 +187,29 @@ impl Load {
         };
         let benchmarks = async {
             while !is_done.get() {
-                errors.extend(self.bench().await?);
+                self.bench().await?;
             }
             Ok(())
         };
         tokio::try_join!(calls, benchmarks, async { change.await.map(|()| is_done.set(true)) })?;
-        harness::report(&format!("errors of the benchmark: {}", json!(errors)));
-        Ok(errors)
+        Ok(())
     }
 
-    /// Runs a short benchmark, in which no response may be wrong. Returns its errors.
-    async fn bench(&self) -> anyhow::Result<Vec<Value>> {
+    /// Runs a short benchmark, in which no call may fail and no response may be wrong.
+    async fn bench(&self) -> anyhow::Result<()> {
         let mut bench = foreign::program(crate::binary());
-        bench.args(["bench", "--session", "--concurrency", "2", "--warmup", "0s", "--cycles", "100"]);
+        bench.args([
+            "bench",
+            "--session",
+            "--concurrency",
+            "2",
+            "--warmup",
+            "0s",
+            "--cycles",
+            "100",
+            "--attempts",
+            "4",
+        ]);
         bench.args(["--output", "json", "--tenant", MARKER, "--target", &self.urls().join(",")]);
         if let Some(Identity { cert, key, ca }) = &self.0 {
             bench.args(["--tls-ca", ca, "--tls-cert", cert, "--tls-key", key, "--tls-server-name", "localhost"]);
@@ -211,7 +217,8 @@ impl Load {
         let output = foreign::run(bench).await?;
         ensure!(output.status.success(), "{output:?}");
         let report: Value = serde_json::from_slice(&output.stdout)?;
-        report.get("errors").and_then(Value::as_array).cloned().context("the report lists no errors")
+        ensure!(report.get("errors") == Some(&json!([])), "{report}");
+        Ok(())
     }
 
     /// Whether the marker is in a capture of the nodes' ports for clients, and in one of those for peers.

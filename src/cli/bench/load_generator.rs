@@ -103,7 +103,7 @@ pub(super) async fn run_first_thread(plan: &BenchPlan, give_up: Duration) -> any
     Ok(stats(&shared))
 }
 
-/// Connects a thread. Its clients do not retry: failures are counted.
+/// Connects a thread.
 async fn connect(plan: &BenchPlan, index: usize) -> Result<Client, CommandError> {
     let connections = share_of_thread(plan.connections as u64, index, plan.threads).max(1);
     let client = plan
@@ -112,7 +112,7 @@ async fn connect(plan: &BenchPlan, index: usize) -> Result<Client, CommandError>
         .nodes(plan.targets.iter().map(ToString::to_string))
         .transport(plan.transport)
         .connections(usize::try_from(connections).unwrap_or(usize::MAX))
-        .attempts(1)
+        .attempts(plan.attempts)
         .attempt_timeout(CALL_TIMEOUT)
         .deadline(CALL_TIMEOUT)
         .connect();

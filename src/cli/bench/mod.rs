@@ -42,6 +42,8 @@ const DEFAULT_MAX_CONNECTIONS: usize = 8;
 const MAX_CONCURRENCY: u64 = 16_384;
 /// Maximum number of connections.
 const MAX_CONNECTIONS: u64 = 256;
+/// Maximum number of sends of one call.
+const MAX_ATTEMPTS: i64 = 16;
 /// Maximum number of threads.
 const MAX_THREADS: u64 = 64;
 
@@ -66,8 +68,7 @@ pub(crate) struct Bench {
     #[command(flatten)]
     asking: CommonArgs,
 
-    /// Nodes of a region, instead of --address. The client finds the leader of each partition, and does not retry
-    /// failed calls on other nodes
+    /// Nodes of a region, instead of --address. The client finds the leader of each partition
     #[arg(long, value_name = "URL", value_delimiter = ',')]
     target: Vec<Address>,
 
@@ -109,6 +110,10 @@ pub(crate) struct Bench {
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..=MAX_CONNECTIONS))]
     connections: Option<u64>,
 
+    /// Sends of one call, as services make up to 4. With 1, every failure is counted, also a node's restart
+    #[arg(long, value_name = "COUNT", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=MAX_ATTEMPTS))]
+    attempts: u32,
+
     /// Number of client threads [default: half of the cores, at most one per connection]
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..=MAX_THREADS))]
     threads: Option<u64>,
@@ -126,6 +131,8 @@ pub(crate) struct Bench {
 /// The validated settings of a run.
 #[derive(Clone, Debug)]
 struct BenchPlan {
+    /// Maximum number of sends of one call.
+    attempts: u32,
     /// The addresses of the nodes.
     targets: Vec<Address>,
     /// TLS and the access token.
@@ -200,6 +207,7 @@ impl Bench {
             )));
         }
         Ok(BenchPlan {
+            attempts: self.attempts,
             targets,
             credentials: self.asking.credentials.load()?,
             transport,

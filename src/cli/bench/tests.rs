@@ -7,6 +7,7 @@ use crate::cli::output::Output;
 
 fn plan(fake: &FakeNode, pacing: Pacing) -> anyhow::Result<BenchPlan> {
     Ok(BenchPlan {
+        attempts: 1,
         targets: vec![fake.address.to_string().parse().map_err(anyhow::Error::msg)?],
         credentials: Credentials::default(),
         transport: Transport::Unary,
