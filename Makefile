@@ -13,8 +13,11 @@ SOAK_OUT ?= $(or $(CARGO_TARGET_DIR),$(CURDIR)/target)/soak
 # `make dev`, `make bench` and deploy/region/start never take its binary.
 QUICK_DIR ?= $(or $(CARGO_TARGET_DIR),target)/quick
 QUICK = --release --locked --workspace --target-dir '$(QUICK_DIR)' --config .config/quick.toml
+# benches/compare is a workspace of its own.
+COMPARE_MANIFEST = --manifest-path benches/compare/Cargo.toml
+COMPARE = --release --locked $(COMPARE_MANIFEST) --target-dir '$(or $(CARGO_TARGET_DIR),target)'
 
-.PHONY: help setup setup-build dev run test soak chaos sim fuzz bench lint fmt
+.PHONY: help setup setup-build dev run test soak chaos sim fuzz bench compare lint fmt
 
 help: ## Lists the targets.
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-8s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -35,6 +38,7 @@ test: ## Runs every test but the long ones, on an unoptimised build. ARGS filter
 	@scripts/setup build test
 	$(CARGO) nextest run $(QUICK) $(ARGS)
 	$(if $(ARGS),,$(CARGO) test $(QUICK) --doc --quiet)
+	$(if $(ARGS),,$(CARGO) test $(COMPARE) --quiet)
 
 soak: ## Runs the long tests (minutes to hours each). ARGS filter by name.
 	@scripts/setup build test
@@ -59,11 +63,19 @@ bench: setup-build ## Measures: the micro benchmarks, then a whole node with `ho
 	$(CARGO) bench --locked --workspace
 	scripts/bench $(ARGS)
 
+compare: ## Measures Holdfast beside Redis, PostgreSQL and etcd, which it installs. ARGS are its flags: --help lists them.
+	@scripts/setup build compare
+	$(CARGO) build --release --locked --bin holdfast
+	$(CARGO) run $(COMPARE) -- --holdfast '$(or $(CARGO_TARGET_DIR),target)/release/holdfast' $(ARGS)
+
 lint: ## Checks formatting, lints and docs; any warning fails.
 	@scripts/setup build lint
 	$(CARGO) fmt --all --check
+	$(CARGO) fmt $(COMPARE_MANIFEST) --check
 	$(CARGO) clippy --release --locked --workspace --all-targets -- -D warnings
+	$(CARGO) clippy $(COMPARE) --all-targets -- -D warnings
 	RUSTDOCFLAGS='-D warnings' $(CARGO) doc --release --locked --workspace --no-deps
 
 fmt: ## Formats the sources.
 	$(CARGO) fmt --all
+	$(CARGO) fmt $(COMPARE_MANIFEST)

@@ -1,0 +1,139 @@
+//! The stores. Each module has the settings of a server and its driver, whose number of connections is the fastest that
+//! was found for that store on two cores.
+
+mod etcd;
+mod holdfast;
+mod postgres;
+mod redis;
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use anyhow::{Context as _, Result};
+use clap::ValueEnum;
+
+use crate::cluster::Cluster;
+use crate::driver::Driver;
+use crate::program;
+
+#[derive(Clone, Copy, PartialEq, ValueEnum)]
+pub(crate) enum Kind {
+    Holdfast,
+    /// One node with mutual TLS and an access token
+    HoldfastSecure,
+    /// Three nodes
+    Holdfast3,
+    Redis,
+    /// A primary and two replicas, with WAIT 1
+    Redis3,
+    Postgres,
+    Etcd,
+    /// Three members
+    Etcd3,
+}
+
+impl Kind {
+    pub(crate) fn node_count(self) -> usize {
+        match self {
+            Self::Holdfast | Self::HoldfastSecure | Self::Redis | Self::Postgres | Self::Etcd => 1,
+            Self::Holdfast3 | Self::Redis3 | Self::Etcd3 => 3,
+        }
+    }
+
+    /// What has happened to an acknowledged write.
+    pub(crate) fn durability(self) -> &'static str {
+        match self {
+            Self::Holdfast | Self::HoldfastSecure | Self::Redis | Self::Postgres | Self::Etcd => "synced",
+            Self::Holdfast3 | Self::Etcd3 => "synced on 2 of 3 nodes (Raft)",
+            Self::Redis3 => "synced on the primary, received by a replica (no consensus)",
+        }
+    }
+
+    /// The folder of a log whose size is bounded, and so is not a cost of each key.
+    pub(crate) fn log_folder(self) -> Option<&'static str> {
+        match self {
+            Self::Holdfast | Self::HoldfastSecure | Self::Holdfast3 => Some("log"),
+            Self::Redis | Self::Redis3 => None,
+            Self::Postgres => Some("pg_wal"),
+            Self::Etcd | Self::Etcd3 => Some("wal"),
+        }
+    }
+
+    /// The programs to measure, with absolute paths.
+    fn find_builds(self, holdfast_builds: &[Build]) -> Result<Vec<Build>> {
+        let (path, package) = match self {
+            Self::Holdfast | Self::HoldfastSecure | Self::Holdfast3 => {
+                return holdfast_builds.iter().map(Build::find_holdfast).collect();
+            }
+            Self::Redis | Self::Redis3 => (program::find("redis-server"), "redis-server"),
+            Self::Postgres => (postgres::find(), "postgresql"),
+            Self::Etcd | Self::Etcd3 => (program::find("etcd"), "etcd-server"),
+        };
+        let missing = || format!("{package} is missing: install that package, or run `scripts/setup compare`");
+        Ok(vec![Build { label: None, path: path.with_context(missing)? }])
+    }
+}
+
+/// The program of a server.
+#[derive(Clone)]
+pub(crate) struct Build {
+    pub(crate) label: Option<String>,
+    pub(crate) path: PathBuf,
+}
+
+impl Build {
+    fn find_holdfast(&self) -> Result<Self> {
+        let missing = || format!("{} is missing: run `make compare`, or pass --holdfast PATH", self.path.display());
+        Ok(Self { label: self.label.clone(), path: program::find(&self.path).with_context(missing)? })
+    }
+}
+
+/// A store whose program is installed.
+pub(crate) struct Store {
+    pub(crate) kind: Kind,
+    pub(crate) name: String,
+    pub(crate) version: String,
+    program: PathBuf,
+}
+
+impl Store {
+    /// One store for each kind and build. Fails if a program is missing.
+    pub(crate) async fn find_all(kinds: &[Kind], holdfast_builds: &[Build]) -> Result<Vec<Self>> {
+        let mut stores = Vec::new();
+        for &kind in kinds {
+            let value = kind.to_possible_value().expect("every kind is a value of --stores");
+            let name = value.get_name();
+            for Build { label, path } in kind.find_builds(holdfast_builds)? {
+                let name = label.map_or(name.to_owned(), |label| format!("{name} ({label})"));
+                let output = program::run(program::command(&path, "--version")).await?;
+                // Redis continues with details of its build.
+                let version = output.lines().flat_map(|line| line.split(" sha=")).next().unwrap_or_default();
+                stores.push(Self { kind, name, version: version.to_owned(), program: path });
+            }
+        }
+        Ok(stores)
+    }
+
+    /// Starts the servers, which may not be ready on return.
+    pub(crate) async fn start(&self, cluster: &Cluster) -> Result<()> {
+        match self.kind {
+            Kind::Holdfast => holdfast::start_node(&self.program, cluster).await,
+            Kind::HoldfastSecure => holdfast::start_secure_node(&self.program, cluster).await,
+            Kind::Holdfast3 => holdfast::start_region(&self.program, cluster).await,
+            Kind::Redis | Kind::Redis3 => redis::start(&self.program, cluster).await,
+            Kind::Postgres => postgres::start(&self.program, cluster).await,
+            Kind::Etcd | Kind::Etcd3 => etcd::start(&self.program, cluster),
+        }
+    }
+
+    /// Opens connections for a number of concurrent clients.
+    pub(crate) async fn connect(&self, cluster: &Cluster, clients: usize) -> Result<Arc<dyn Driver>> {
+        Ok(match self.kind {
+            Kind::Holdfast | Kind::Holdfast3 => Arc::new(holdfast::connect(cluster, clients).await?),
+            Kind::HoldfastSecure => Arc::new(holdfast::connect_securely(cluster, clients).await?),
+            Kind::Redis | Kind::Redis3 => Arc::new(redis::connect(cluster, clients).await?),
+            Kind::Postgres => Arc::new(postgres::connect(cluster, clients).await?),
+            Kind::Etcd | Kind::Etcd3 => Arc::new(etcd::connect(cluster, clients).await?),
+        })
+    }
+}
