@@ -129,6 +129,7 @@ fn connections_grow_with_the_clients() {
 #[test]
 fn the_flags_make_a_plan_or_say_what_does_not_go_together() -> anyhow::Result<()> {
     let bench = |concurrency, connections| Bench {
+        attempts: 1,
         asking: CommonArgs {
             credentials: Default::default(),
             address: Address::DEFAULT.parse().expect("the default address parses"),
