@@ -15,6 +15,7 @@
 //! * `regions`: failure of the store's region
 //! * `released_data`: data that released versions wrote
 //! * `fingerprints`: which requests are the same, for the gateway and the tower layer
+//! * `secured_store`: a store that requires TLS and a token
 //! * `services`: services written with Node.js, Flask and grpcio
 //! * `slow_clients`: clients that read slowly
 //! * `tls`: TLS from clients and to upstreams
@@ -35,6 +36,7 @@ mod malformed_responses;
 mod process;
 mod regions;
 mod released_data;
+mod secured_store;
 mod services;
 mod slow_clients;
 mod tls;
