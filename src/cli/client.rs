@@ -138,7 +138,8 @@ impl NodeConnection {
                 "{address} is plaintext, and a --tls-* flag or its variable is set: write --address https://HOST:PORT"
             )));
         } else {
-            let connector = GrpcConnector::new(address.is_https().then(|| credentials.connector()));
+            let connector =
+                GrpcConnector::new(address.is_https().then(|| credentials.connector())).tcp_timeout(CONNECT_TIMEOUT);
             let endpoint = limited(Endpoint::from_shared(address.0.clone()).map_err(CommandError::usage)?);
             (endpoint.connect_with_connector(connector).await, "start a node, or set --address")
         };

@@ -56,7 +56,7 @@ impl PolicyFetcher {
             let channel = endpoint
                 .connect_timeout(POLICIES_TIMEOUT)
                 .timeout(POLICIES_TIMEOUT)
-                .connect_with_connector_lazy(GrpcConnector::new(tls.clone()));
+                .connect_with_connector_lazy(GrpcConnector::new(tls.clone()).tcp_timeout(POLICIES_TIMEOUT));
             Ok(AdminClient::with_interceptor(channel, credentials.auth.clone())
                 .max_decoding_message_size(MAX_POLICIES_BYTES))
         };

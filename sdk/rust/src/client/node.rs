@@ -98,7 +98,7 @@ impl Node {
             address: address.to_owned(),
             endpoint,
             #[cfg(feature = "tls")]
-            connector: crate::tls::GrpcConnector::new(settings.tls.clone()),
+            connector: crate::tls::GrpcConnector::new(settings.tls.clone()).tcp_timeout(settings.connect_timeout),
             auth: settings.auth.clone(),
             transport,
             slots: lines,

@@ -132,13 +132,22 @@ impl std::fmt::Debug for TlsConnector {
 
 /// Opens HTTP/2 connections for tonic's `Endpoint::connect_with_connector`.
 #[derive(Clone, Debug)]
-pub struct GrpcConnector(Option<TlsConnector>);
+pub struct GrpcConnector {
+    tls: Option<TlsConnector>,
+    tcp_timeout: Option<Duration>,
+}
 
 impl GrpcConnector {
     /// With `tls`, every connection uses TLS. Without, an `https://` target is an error.
     #[must_use]
     pub fn new(tls: Option<TlsConnector>) -> Self {
-        Self(tls)
+        Self { tls, tcp_timeout: None }
+    }
+
+    /// Divides this time among the IP addresses of a host, so that one that does not respond leaves time for the others.
+    #[must_use]
+    pub fn tcp_timeout(self, timeout: Duration) -> Self {
+        Self { tcp_timeout: Some(timeout), ..self }
     }
 
     /// Connects, and confirms that the server accepts the connection.
@@ -149,8 +158,9 @@ impl GrpcConnector {
         let mut tcp = HttpConnector::new();
         tcp.enforce_http(false);
         tcp.set_nodelay(true);
+        tcp.set_connect_timeout(self.tcp_timeout);
         let stream = tcp.call(target.clone()).await.map_err(|error| ConnectError::Io(io::Error::other(error)))?;
-        let socket = match self.0 {
+        let socket = match self.tls {
             Some(tls) => {
                 let stream = tls.handshake(stream.into_inner(), &target, ALPN_HTTP2).await?;
                 exchange_prefaces(stream).await.map_err(ConnectError::from_handshake)?
