@@ -215,9 +215,27 @@ pub const MAX_FORWARDING_BYTES: usize = 64 * 1024 * 1024;
 pub const MAX_SYNC_BYTES: usize = 4 * 1024 * 1024;
 /// Bytes of durable and applied entries of one group that are kept in memory, for followers that lag a little.
 pub const LOG_TAIL_BYTES: usize = 1024 * 1024;
-/// The log may fill one part in this number of the write buffers before it is written to a table.
+/// Size of the first segment of the log. Each further one has twice the size, so a node with little traffic stays small.
+pub const FIRST_LOG_SEGMENT_BYTES: u64 = 256 * 1024;
+/// Full size of a segment of the log: several of the largest writes, and quick to prepare.
+pub const LOG_SEGMENT_BYTES: u64 = 16 * 1024 * 1024;
+/// Size that the segments may always have, in percent of their live entries. With less, entries of idle groups would be
+/// rewritten more often.
+pub const LOG_SPACE_PERCENT: u64 = 150;
+/// Segments beyond that: the oldest and the active one, which are partly used, and the next one.
+pub const EXTRA_LOG_SEGMENTS: u64 = 3;
+/// Free disk space below which reclaimed segments are deleted instead of being kept for recycling.
+pub const SPARE_LOG_FREE_DISK_BYTES: u64 = 2 * 1024 * 1024 * 1024;
+/// Bytes of entries that are migrated or rewritten at a time. Other writes of the log wait meanwhile.
+pub const LOG_COPY_BYTES: usize = 256 * 1024;
+/// Bytes that an entry counts at least for the limits on a group's log. This bounds the number of entries, and so the
+/// memory of their index.
+pub const MIN_LOG_ENTRY_BYTES: usize = 256;
+/// Memory that an entry takes in the index of the log.
+pub const LOG_INDEX_ENTRY_BYTES: u64 = 17;
+/// A log in a column family may fill one part in this number of the write buffers before it is written to a table.
 pub const LOG_BUFFER_DIVISOR: usize = 3;
-/// Tables of the log before they are compacted: compaction only copies entries that the next purge removes.
+/// Tables of such a log before they are compacted: compaction only copies entries that the next purge removes.
 pub const LOG_TABLES: i32 = 16;
 /// Log bytes after which a group takes a snapshot and purges its log.
 pub const SNAPSHOT_LOG_BYTES: u64 = 64 * 1024 * 1024;

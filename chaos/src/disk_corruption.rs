@@ -1,7 +1,8 @@
 //! Corrupts files of a stopped node.
 //!
-//! It selects RocksDB tables and files of large responses, because their checksums reveal the damage. A log that lost
-//! its end looks like one that never had it, so a single copy cannot detect that: `tests/it/corruption.rs` covers it.
+//! It selects RocksDB tables, files of large responses and segments of the log, because their checksums and recorded
+//! lengths reveal the damage. A write-ahead log of RocksDB that lost its end looks like one that never had it, so a
+//! single copy cannot detect that: `tests/it/corruption.rs` covers it.
 
 use std::fs::OpenOptions;
 use std::os::unix::fs::FileExt as _;
@@ -37,7 +38,7 @@ fn data_files(folder: &Path) -> anyhow::Result<Vec<PathBuf>> {
         let path = entry?.path();
         if path.is_dir() {
             found.extend(data_files(&path)?);
-        } else if path.extension().is_some_and(|kind| kind == "sst" || kind == "blob") {
+        } else if path.extension().is_some_and(|kind| kind == "sst" || kind == "blob" || kind == "seg") {
             found.push(path);
         }
     }

@@ -1,8 +1,8 @@
 //! The file format of a backup: a tar archive of a data directory, which any `tar` can read.
 //!
-//! The entries are the files of the database (`db/…`), `identity`, a [`Manifest`] with the size and the SHA-256 of each,
-//! and last the SHA-256 of the manifest. Headers and padding follow from names and sizes. So every byte is determined,
-//! and the reader finds each changed one, and that an archive was cut.
+//! The entries are the files of the database (`db/…`) and of the log (`log/…`), `identity`, a [`Manifest`] with the
+//! size and the SHA-256 of each, and last the SHA-256 of the manifest. Headers and padding follow from names and sizes.
+//! So every byte is determined, and the reader finds each changed one, and that an archive was cut.
 //!
 //! `identity` is the last file of the data directory: without it no node starts from a directory that was unpacked
 //! partly, whichever program did it.
@@ -31,6 +31,8 @@ pub const FORMAT: u32 = 1;
 
 /// The folder of the database's files in the data directory.
 const DATABASE: &str = "db";
+/// The folder of the log's files. A cluster with version 10 has none.
+const LOG: &str = "log";
 /// The file that makes a folder a data directory.
 const IDENTITY: &str = "identity";
 const MANIFEST: &str = "manifest.json";
@@ -150,6 +152,7 @@ fn hex(sum: Sha256) -> String {
 /// Whether a name is that of a file in a data directory. No other path is ever written to.
 fn is_data_file(name: &str) -> bool {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
-    let in_database = |file: &str| !file.starts_with('.') && !file.is_empty() && file.bytes().all(is_plain);
-    name == IDENTITY || name.strip_prefix("db/").is_some_and(in_database) && name.len() <= MAX_NAME_BYTES
+    let is_file = |file: &str| !file.starts_with('.') && !file.is_empty() && file.bytes().all(is_plain);
+    let in_folder = |(folder, file)| [DATABASE, LOG].contains(&folder) && is_file(file);
+    name == IDENTITY || name.split_once('/').is_some_and(in_folder) && name.len() <= MAX_NAME_BYTES
 }

@@ -9,8 +9,8 @@ use sha2::{Digest as _, Sha256};
 use tar::Header;
 
 use super::{
-    ArchivedFile, BLOCK_BYTES, BackupError, DATABASE, FORMAT, IDENTITY, MANIFEST, Manifest, READ_BYTES, end, header,
-    hex, is_data_file, padding,
+    ArchivedFile, BLOCK_BYTES, BackupError, DATABASE, FORMAT, IDENTITY, LOG, MANIFEST, Manifest, READ_BYTES, end,
+    header, hex, is_data_file, padding,
 };
 use crate::limits;
 
@@ -45,9 +45,12 @@ pub fn unpack(archive: impl Read, directory: &Path) -> Result<Manifest, BackupEr
     let (database, unverified) = (directory.join(DATABASE), directory.join(UNVERIFIED_IDENTITY));
     // From here on the directory has a database and no identity, which no node accepts.
     fs::create_dir(&database).map_err(failed)?;
+    let log = directory.join(LOG);
+    fs::create_dir(&log).map_err(failed)?;
     let unpacked = ArchiveReader::new(archive, Some(directory)).read().and_then(|manifest| {
         let install = || {
             File::open(&database)?.sync_all()?;
+            File::open(&log)?.sync_all()?;
             fs::rename(&unverified, directory.join(IDENTITY))?;
             File::open(directory)?.sync_all()
         };
@@ -57,6 +60,7 @@ pub fn unpack(archive: impl Read, directory: &Path) -> Result<Manifest, BackupEr
     if unpacked.is_err() {
         // If this fails too, the next attempt reports that the directory is not empty.
         let _ = fs::remove_dir_all(&database);
+        let _ = fs::remove_dir_all(&log);
         let _ = fs::remove_file(&unverified);
     }
     unpacked

@@ -138,7 +138,7 @@ fn a_failed_unpack_leaves_nothing() {
         assert_eq!(names(&target), Vec::<String>::new(), "{length}");
     }
     unpack(good.as_slice(), &target).unwrap();
-    assert_eq!(names(&target), ["db", "identity"]);
+    assert_eq!(names(&target), ["db", "identity", LOG]);
     assert!(text(unpack(good.as_slice(), &target)).contains("is not empty"));
     assert_eq!(names(&target), ["db", "identity"]);
 }

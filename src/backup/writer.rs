@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use sha2::{Digest as _, Sha256};
 
 use super::{
-    ArchivedFile, BackupError, DATABASE, IDENTITY, MANIFEST, Manifest, READ_BYTES, end, header, hex, is_data_file,
+    ArchivedFile, BackupError, DATABASE, IDENTITY, LOG, MANIFEST, Manifest, READ_BYTES, end, header, hex, is_data_file,
     padding,
 };
 use crate::limits;
@@ -40,15 +40,17 @@ impl ArchiveWriter {
     /// # Errors
     /// If the directory cannot be read, or has files that no data directory has.
     pub fn new(directory: &Path, manifest: Manifest) -> Result<Self, BackupError> {
-        let database = directory.join(DATABASE);
         let mut names = Vec::new();
-        for entry in fs::read_dir(&database).map_err(|error| file_error(&database, error))? {
-            let entry = entry.map_err(|error| file_error(&database, error))?;
-            let name = format!("{DATABASE}/{}", entry.file_name().to_string_lossy());
-            if !is_data_file(&name) {
-                return Err(file_error(&entry.path(), io::Error::other("a file of unknown kind")));
+        for folder in [DATABASE].into_iter().chain(directory.join(LOG).exists().then_some(LOG)) {
+            let path = directory.join(folder);
+            for entry in fs::read_dir(&path).map_err(|error| file_error(&path, error))? {
+                let entry = entry.map_err(|error| file_error(&path, error))?;
+                let name = format!("{folder}/{}", entry.file_name().to_string_lossy());
+                if !is_data_file(&name) {
+                    return Err(file_error(&entry.path(), io::Error::other("a file of unknown kind")));
+                }
+                names.push(name);
             }
-            names.push(name);
         }
         names.sort();
         names.push(IDENTITY.to_owned());

@@ -63,20 +63,25 @@ fn compaction(tables: f64, blobs: f64, machines: &NodeConfig) -> [SizeItem; 2] {
 fn log(machines: &NodeConfig) -> [SizeItem; 2] {
     let behind = if machines.nodes > 1 { limits::RETAINED_LOG_BYTES } else { 0 };
     let each = limits::SNAPSHOT_LOG_BYTES + behind;
-    let buffer = machines.write_buffer_bytes / (limits::LOG_BUFFER_DIVISOR as u64);
-    let tables = u64::from(limits::LOG_TABLES.unsigned_abs());
+    let live = each.saturating_mul(machines.partitions);
+    // One more may be spare.
+    let segments = limits::EXTRA_LOG_SEGMENTS + 1;
+    let percent = limits::LOG_SPACE_PERCENT - 100;
     [
         SizeItem::new(
             "log",
-            each.saturating_mul(machines.partitions),
+            live,
             format!("up to {} for each of {} partitions", bytes(each), machines.partitions),
             LIMITS,
         ),
         SizeItem::new(
             "log that is done with",
-            buffer.saturating_mul(tables).saturating_add(machines.write_buffer_bytes),
-            format!("{tables} tables of {} until they are compacted, and newer entries", bytes(buffer)),
-            OPTIONS,
+            (live.saturating_mul(percent) / 100).saturating_add(segments * limits::LOG_SEGMENT_BYTES),
+            format!(
+                "until it is overwritten: {percent} % of the log, and {segments} segments of {}",
+                bytes(limits::LOG_SEGMENT_BYTES)
+            ),
+            LIMITS,
         ),
     ]
 }

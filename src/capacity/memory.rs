@@ -42,6 +42,8 @@ pub(super) fn items(carried: &[EndpointLoad], workload: &Workload, machines: &No
     let partitions = machines.partitions;
     let each = measurements::IDLE_PARTITION_BYTES;
     let tail = limits::LOG_TAIL_BYTES as u64;
+    let retained = if machines.nodes > 1 { limits::RETAINED_LOG_BYTES } else { 0 };
+    let entries = limits::SNAPSHOT_LOG_ENTRIES + retained / limits::MIN_LOG_ENTRY_BYTES as u64;
     // If one node fails, the others lead its partitions too.
     let leading = machines.nodes.saturating_sub(1).max(1);
     let held = held(carried).min(limits::MAX_HELD_KEYS as u64).div_ceil(leading);
@@ -52,6 +54,12 @@ pub(super) fn items(carried: &[EndpointLoad], workload: &Workload, machines: &No
         item("blocks", machines.block_cache_bytes, "block_cache_bytes".to_owned(), SETTINGS),
         item("write buffers", machines.write_buffer_bytes, "write_buffer_bytes".to_owned(), SETTINGS),
         item("log tails", tail * partitions, format!("the newest {} of each partition's log", bytes(tail)), LIMITS),
+        item(
+            "log index",
+            entries * limits::LOG_INDEX_ENTRY_BYTES * partitions,
+            format!("up to {} entries of each partition", count(entries)),
+            LIMITS,
+        ),
         item(
             "held keys",
             held.saturating_mul(limits::HELD_KEY_BYTES),

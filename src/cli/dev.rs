@@ -66,6 +66,10 @@ pub(crate) struct Dev {
     #[arg(long, value_name = "VERSION", default_value_t = u64::from(FINGERPRINT_VERSION))]
     fingerprint_version: u64,
 
+    /// Cluster version of a new data directory, if not the newest: with 10, Holdfast 0.1.0 can open it
+    #[arg(long, value_name = "VERSION")]
+    initial_version: Option<u64>,
+
     /// Filter of the log on stderr: a level, or levels by module
     #[arg(long, value_name = "FILTER", default_value = "warn,openraft=error")]
     log: String,
@@ -90,6 +94,7 @@ pub(crate) fn run(dev: Dev) -> Result<Exit, CommandError> {
         insecure: Some(dev.insecure),
         severity: Some(dev.severity.to_string()),
         fingerprint_version: Some(dev.fingerprint_version),
+        initial_version: dev.initial_version,
         log: Some(dev.log),
         // No load balancer has to notice the end of a node for development.
         linger_ms: Some(0),

@@ -156,7 +156,8 @@ pub enum ConfigChange {
     SetFailover(Failover),
     /// Changes the limits for home leases and replication lag.
     SetBounds(ReplicationLimitChanges),
-    /// Raises the active version. The proposer has checked that every node knows it.
+    /// Raises the active version. The proposer has checked that every node knows it. Without an actor it is the
+    /// initial version of a new cluster, which is not audited.
     SetVersion(ClusterVersion),
     /// Adds a credential.
     CreateCredential(Credential),

@@ -120,7 +120,7 @@ pub fn decide(state: &ClusterConfig, command: &ConfigCommand, now: LogTime) -> C
         ConfigChange::ChangeRegion { name, change, made } => change_region(state, name, change, made),
         ConfigChange::SetFailover(failover) => set_failover(state, *failover),
         ConfigChange::SetBounds(changes) => set_bounds(state, changes),
-        ConfigChange::SetVersion(version) => set_version(state, *version),
+        ConfigChange::SetVersion(version) => set_version(state, *version, !command.signature.actor.is_empty()),
         ConfigChange::CreateCredential(credential) => credentials::create(state, credential, now),
         ConfigChange::RevokeCredential(name) => credentials::revoke(state, name),
         ConfigChange::Note { action, target } => ConfigDecision {
@@ -341,7 +341,7 @@ fn set_bounds(state: &ClusterConfig, changes: &ReplicationLimitChanges) -> Confi
     ConfigDecision { reply: ConfigReply::Region, state, writes: vec![ConfigWrite::Bounds], audit: audited }
 }
 
-fn set_version(state: &ClusterConfig, version: ClusterVersion) -> ConfigDecision {
+fn set_version(state: &ClusterConfig, version: ClusterVersion, is_upgrade: bool) -> ConfigDecision {
     if version <= state.version {
         return ConfigDecision::unchanged(ConfigReply::Region);
     }
@@ -350,7 +350,7 @@ fn set_version(state: &ClusterConfig, version: ClusterVersion) -> ConfigDecision
         reply: ConfigReply::Region,
         state: Some(ClusterConfig { version, ..state.clone() }),
         writes: vec![ConfigWrite::Version],
-        audit: Some(AuditRecord { action: AuditAction::FinishUpgrade, target, detail }),
+        audit: is_upgrade.then_some(AuditRecord { action: AuditAction::FinishUpgrade, target, detail }),
     }
 }
 

@@ -7,7 +7,7 @@
 //! | version | since | adds |
 //! |---|---|---|
 //! | 10 | 0.1.0 | |
-//! | 11 | unreleased | fingerprints of version 2, unless the settings name another; credentials |
+//! | 11 | unreleased | fingerprints of version 2, unless the settings name another; credentials; log segments |
 
 use std::fmt;
 
@@ -16,10 +16,16 @@ use std::fmt;
 pub struct ClusterVersion(pub u32);
 
 impl ClusterVersion {
-    /// The version of a cluster that was never upgraded.
+    /// The version of a cluster whose configuration names none.
     pub const FIRST: Self = Self(10);
     /// The newest version that this program knows.
     pub const NEWEST: Self = Self(11);
+
+    /// Whether nodes keep their Raft log in segment files.
+    #[must_use]
+    pub const fn has_log_segments(self) -> bool {
+        self.0 >= 11
+    }
 
     /// Whether the fingerprints of new keys have version 2.
     #[must_use]

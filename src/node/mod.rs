@@ -181,7 +181,7 @@ impl Node {
         cluster.set_region(&region);
         health.set_region(&region);
         store_founders(&settings, &BTreeMap::new()).await?;
-        let refused = start_tasks(&cluster, &settings, new, &mut tasks);
+        let refused = start_tasks(&cluster, &store, &settings, new, &mut tasks);
         if configured != settings.node_id {
             tasks.spawn(rejoin::take_vote(Arc::clone(&cluster), configured));
         }
@@ -192,6 +192,7 @@ impl Node {
             if let Ok(ready) = timeout(limit, region.wait_until_serving()).await {
                 ready?;
             }
+            upgrade::adopt_version(&cluster, &store, &settings.data_dir, region.cluster_config().version).await;
         }
 
         let (stop_api, stop) = signal::channel(false);
@@ -394,6 +395,7 @@ async fn is_only_voter(region: &Region, me: NodeId) -> bool {
 /// Starts the background tasks of a cluster member. The receiver gets the reason if the region refuses the node.
 fn start_tasks(
     cluster: &Arc<Cluster>,
+    store: &Arc<Store>,
     settings: &NodeSettings,
     new: bool,
     tasks: &mut JoinSet<()>,
@@ -411,9 +413,10 @@ fn start_tasks(
     tasks.spawn(async move {
         sender.send_replace(Some(peer_monitor::monitor_members(known).await));
     });
-    let (known, sender, data_dir) = (Arc::clone(cluster), refuse.clone(), settings.data_dir.clone());
+    let (follow, sender) =
+        (upgrade::follow_version(Arc::clone(cluster), Arc::clone(store), settings.data_dir.clone()), refuse.clone());
     tasks.spawn(async move {
-        sender.send_replace(Some(upgrade::follow_version(known, data_dir).await));
+        sender.send_replace(Some(follow.await));
     });
     let (known, sender) = (Arc::clone(cluster), refuse.clone());
     tasks.spawn(async move {
@@ -495,6 +498,7 @@ fn region_settings(
         tenants: AllowedTenants::of(identity.registered_tenants),
         default_severity: settings.severity,
         fingerprint_version: settings.fingerprint_version,
+        initial_version: settings.initial_version,
         min_free_disk_bytes: settings.min_free_disk_bytes,
         accept_clock_jump: settings.accept_clock_jump,
         generate_secret: identity::secret,

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use crate::api::AuthMode;
 use crate::cluster_config::state::AllowedTenants;
+use crate::cluster_config::version::ClusterVersion;
 use crate::ids::{HomeId, PartitionCount, RegionName};
 use crate::peer_proto::v1::Facts;
 use crate::policy::Severity;
@@ -41,6 +42,8 @@ pub struct NodeSettings {
     pub severity: Severity,
     /// The version of the fingerprints that new keys get: 1 or 2. `None` follows the cluster's version.
     pub fingerprint_version: Option<u32>,
+    /// The newest version with which this node lets a new cluster start.
+    pub initial_version: ClusterVersion,
     /// The maximum size of a response body, in bytes.
     pub max_envelope_body_bytes: usize,
     /// The maximum number of open connections.

@@ -1,4 +1,5 @@
-//! Records the cluster's active version in the data directory, so that no program opens it that lacks that version.
+//! Records the cluster's active version in the data directory, so that no program opens it that lacks that version,
+//! and migrates the log to the format of that version.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -9,10 +10,12 @@ use crate::codec::pb;
 use crate::node::NodeError;
 use crate::platform;
 use crate::router::cluster::Cluster;
-use crate::store;
+use crate::store::{self, Store, StoreError};
 
 /// How often the applied configuration is compared with the recorded version.
 const CHECK_PERIOD: Duration = Duration::from_millis(250);
+/// The wait after a failure. An attempt may copy the whole log.
+const RETRY_PERIOD: Duration = Duration::from_secs(10);
 
 /// Refuses a data directory whose cluster has a version that this program does not know.
 pub(super) fn check_directory(path: &Path, found: &pb::Identity) -> Result<(), NodeError> {
@@ -20,9 +23,9 @@ pub(super) fn check_directory(path: &Path, found: &pb::Identity) -> Result<(), N
     if active > newest { Err(NodeError::OldProgram { path: path.to_owned(), active, newest }) } else { Ok(()) }
 }
 
-/// Records each new active version that this node has applied. Returns why the node has to stop: its program does not
+/// Adopts each new active version that this node has applied. Returns why the node has to stop: its program does not
 /// know the version.
-pub(super) async fn follow_version(cluster: Arc<Cluster>, data_dir: PathBuf) -> String {
+pub(super) async fn follow_version(cluster: Arc<Cluster>, store: Arc<Store>, data_dir: PathBuf) -> String {
     loop {
         tokio::time::sleep(CHECK_PERIOD).await;
         let Some(active) = cluster.region().map(|region| region.cluster_config().version) else { continue };
@@ -30,17 +33,40 @@ pub(super) async fn follow_version(cluster: Arc<Cluster>, data_dir: PathBuf) -> 
             let newest = ClusterVersion::NEWEST;
             return NodeError::OldProgram { path: data_dir, active, newest }.to_string();
         }
-        if active <= cluster.recorded_version() {
-            continue;
-        }
-        let path = data_dir.clone();
-        match platform::run_blocking(move || store::set_version(&path, active)).await {
-            Ok(Ok(())) => {
-                cluster.set_recorded_version(active);
-                tracing::info!(%active, "the cluster has a new version: older programs can no longer open the data");
-            }
-            Ok(Err(error)) => tracing::warn!(%error, "cannot record the cluster's version: retrying"),
-            Err(error) => tracing::error!(%error, "recording the cluster's version panicked"),
+        if !adopt_version(&cluster, &store, &data_dir, active).await {
+            tokio::time::sleep(RETRY_PERIOD).await;
         }
     }
+}
+
+/// Records the active version, then migrates the log. Returns `false` if that has to be repeated; the node can serve
+/// meanwhile.
+pub(super) async fn adopt_version(
+    cluster: &Cluster,
+    store: &Arc<Store>,
+    data_dir: &Path,
+    active: ClusterVersion,
+) -> bool {
+    if active > cluster.recorded_version() {
+        let path = data_dir.to_owned();
+        if let Err(error) = on_disk(move || store::set_version(&path, active)).await {
+            tracing::warn!(%error, "cannot record the cluster's version: retrying");
+            return false;
+        }
+        cluster.set_recorded_version(active);
+        tracing::info!(%active, "the cluster has a new version: older programs can no longer open the data");
+    }
+    if active.has_log_segments() && !store.log().has_segments() {
+        let store = Arc::clone(store);
+        if let Err(error) = on_disk(move || store.migrate_log()).await {
+            tracing::warn!(%error, "cannot migrate the log to segments: retrying");
+            return false;
+        }
+        tracing::info!("the log is in segments now");
+    }
+    true
+}
+
+async fn on_disk(work: impl FnOnce() -> Result<(), StoreError> + Send + 'static) -> Result<(), StoreError> {
+    platform::run_blocking(work).await.map_err(|panicked| StoreError::Disk(panicked.to_string()))?
 }

@@ -181,7 +181,8 @@ impl GroupLog {
         let first = purged.map_or(0, |id| id.index.saturating_add(1));
         let mut tail = LogTail { vote, purged, first, last, ..LogTail::default() };
         tail.durable = tail.end();
-        tail.size = LogSize::estimate(first, tail.end(), store.bytes(group));
+        let least_bytes = tail.end().saturating_sub(first).saturating_mul(limits::MIN_LOG_ENTRY_BYTES as u64);
+        tail.size = LogSize::estimate(first, tail.end(), store.bytes(group).max(least_bytes));
         Ok(Self { group, log, tail: Arc::new(Mutex::new(tail)), synced_notify: Arc::default() })
     }
 
@@ -434,7 +435,7 @@ impl RaftLogStorage<Types> for GroupLog {
                     tail.first = id.index;
                 }
                 tail.bytes = tail.bytes.saturating_add(bytes);
-                tail.size.add(id.index, bytes);
+                tail.size.add(id.index, bytes.max(limits::MIN_LOG_ENTRY_BYTES));
                 tail.last = Some(id);
                 tail.entries.push_back(cached);
             }

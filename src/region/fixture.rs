@@ -12,6 +12,7 @@ use tokio::task::JoinSet;
 use crate::clock::{self, Monotonic};
 use crate::cluster_config;
 use crate::cluster_config::regions::{RegionChange, RegionEntry, RegionState, Regions};
+use crate::cluster_config::version::ClusterVersion;
 use crate::codec::batch::{Batch, GlobalOperation, KeyOperation, LogOperation};
 use crate::codec::{self, pb};
 use crate::ids::{
@@ -188,6 +189,7 @@ impl Fixture {
             tenants: cluster_config::state::AllowedTenants::Any,
             default_severity: Severity::High,
             fingerprint_version: None,
+            initial_version: ClusterVersion::FIRST,
             min_free_disk_bytes: 0,
             accept_clock_jump: false,
             generate_secret: || Ok([7; 32]),

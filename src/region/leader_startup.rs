@@ -134,6 +134,7 @@ impl Region {
             }
         }
         if partition.id() == PartitionId(0) {
+            self.set_initial_version(partition).await?;
             if self.config_client.group().state().cluster_keys.is_empty() {
                 let secret = (self.settings.generate_secret)().map_err(StartupError::Secret)?;
                 let first = LogOperation::RotateClusterKey { key_id: 1, secret, signature: None };

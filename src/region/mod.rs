@@ -26,6 +26,7 @@ pub mod health;
 pub mod home_admin;
 mod home_controller;
 mod home_resolver;
+mod initial_version;
 mod key_calls;
 mod leader;
 mod leader_call;
@@ -59,6 +60,7 @@ use tokio::task::JoinSet;
 use crate::clock::{self, Monotonic};
 use crate::cluster_config::Signature;
 use crate::cluster_config::state::AllowedTenants;
+use crate::cluster_config::version::ClusterVersion;
 use crate::codec::batch::LogOperation;
 use crate::global_groups::{GlobalGroups, Replica};
 use crate::ids::{Epoch, GroupId, HomeId, PartitionCount, PartitionId, RegionName};
@@ -103,6 +105,8 @@ pub struct RegionSettings {
     pub default_severity: Severity,
     /// Version of the fingerprints that are computed for new keys: 1 or 2. `None` follows the cluster's version.
     pub fingerprint_version: Option<u32>,
+    /// The newest version with which this node lets a new cluster start.
+    pub initial_version: ClusterVersion,
     /// Free bytes on the data disk under which no grant is made.
     pub min_free_disk_bytes: u64,
     /// Accept a clock that jumped ahead by over an hour, without an operator.

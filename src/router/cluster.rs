@@ -224,6 +224,7 @@ impl Cluster {
             facts: Some(v1::Facts { protocol: peers::protocol_of(facts.protocol, active), ..facts.clone() }),
             newest_version: ClusterVersion::NEWEST.0,
             active_version: active.0,
+            initial_version: self.region().map_or(0, |region| region.initial_version().0),
             program: format!("{} ({:.10})", env!("CARGO_PKG_VERSION"), telemetry::commit()),
             made: self.is_created(),
             members: self.region_nodes(),

@@ -10,7 +10,7 @@ use std::sync::{Arc, PoisonError, RwLock};
 
 use rocksdb::{BoundColumnFamily, ColumnFamilyDescriptor, DEFAULT_COLUMN_FAMILY_NAME};
 
-use super::{Database, StoreError, options, wal_check};
+use super::{Database, LogStore, StoreError, options, wal_check};
 use crate::codec::{self, keys, pb};
 use crate::ids::GroupId;
 
@@ -44,6 +44,7 @@ pub(super) fn open(path: &Path, shared: &options::SharedOptions, groups: &[Group
 /// single-region until now.
 pub(super) fn resolve_generations(
     db: &Database,
+    log: &LogStore,
     path: &Path,
     shared: &options::SharedOptions,
     groups: &[GroupId],
@@ -54,7 +55,7 @@ pub(super) fn resolve_generations(
         let generation = read_pointer(db, group)?.map_or(0, |pointer| pointer.number);
         let name = keys::family(group, generation);
         if db.cf_handle(&name).is_none() {
-            let begins = is_new || (group.is_global() && !has_log(db, group)?);
+            let begins = is_new || (group.is_global() && !has_log(log, group)?);
             if !begins || generation > 0 {
                 let text = format!("{} has no column family {name}, which stores group {group}", path.display());
                 return Err(StoreError::Damaged(text));
@@ -83,9 +84,8 @@ pub(super) fn resolve_generations(
 }
 
 /// Whether a group ever voted or purged its log.
-fn has_log(db: &Database, group: GroupId) -> Result<bool, StoreError> {
-    let log = family(db, keys::LOG_FAMILY)?;
-    Ok(db.get_cf(&log, keys::vote(group))?.is_some() || db.get_cf(&log, keys::purged(group))?.is_some())
+fn has_log(log: &LogStore, group: GroupId) -> Result<bool, StoreError> {
+    Ok(log.vote(group)?.is_some() || log.purged(group)?.is_some())
 }
 
 /// Reads the generation of a group from the default family.

@@ -25,6 +25,8 @@ const FORMAT_RESTORED: u8 = 3;
 /// Format of the file once the cluster's active version was raised. A program from before that would decide entries by
 /// other rules.
 const FORMAT_UPGRADED: u8 = 4;
+/// Format of the file once the log is in segments. A program that does not know them would find an empty log.
+const FORMAT_LOG_SEGMENTS: u8 = 5;
 
 /// The content of the file, read before the database is opened.
 pub(super) struct IdentityFile(pb::Identity);
@@ -47,7 +49,7 @@ fn disk_error(path: &Path, error: &io::Error) -> StoreError {
 pub fn read_identity(path: &Path) -> Result<Option<pb::Identity>, StoreError> {
     match std::fs::read(path.join(FILE)) {
         Ok(bytes) => {
-            const OTHERS: [u8; 3] = [FORMAT_EXPANDABLE, FORMAT_RESTORED, FORMAT_UPGRADED];
+            const OTHERS: [u8; 4] = [FORMAT_EXPANDABLE, FORMAT_RESTORED, FORMAT_UPGRADED, FORMAT_LOG_SEGMENTS];
             let mut body = verify_checksum(path, &bytes)?.to_vec();
             if let Some(format) = body.first_mut().filter(|format| OTHERS.contains(format)) {
                 *format = codec::FORMAT;
@@ -82,6 +84,11 @@ pub fn set_regions(path: &Path, regions: Vec<String>) -> Result<(), StoreError> 
 /// If the disk fails, or the file is damaged or missing.
 pub fn set_version(path: &Path, version: ClusterVersion) -> Result<(), StoreError> {
     update(path, |identity| pb::Identity { version: version.0, ..identity })
+}
+
+/// Records that the log is in segments.
+pub(super) fn set_log_segments(path: &Path) -> Result<(), StoreError> {
+    update(path, |identity| pb::Identity { log_segments: true, ..identity })
 }
 
 /// Begins the restore of a region from this directory, and gives the directory a new id, so that nodes that know the
@@ -158,7 +165,8 @@ fn restrict_access(path: &Path) -> Result<(), StoreError> {
 
 /// Compares the database's identity with the file's. A new database gets the identity of the file.
 pub(super) fn check_database(path: &Path, db: &Database, claim: IdentityFile) -> Result<pb::Identity, StoreError> {
-    let IdentityFile(mut identity) = claim;
+    // Read again: until this process locked the database, another one could change the file, and the format of the log.
+    let mut identity = read_identity(path)?.unwrap_or(claim.0);
     match db.get(keys::IDENTITY)? {
         Some(bytes) => {
             let stored: pb::Identity = codec::decode_message("the database's identity", bytes)?;
@@ -205,6 +213,7 @@ fn write(path: &Path, identity: &pb::Identity) -> Result<(), StoreError> {
         let mut body = codec::encode_message(identity);
         if let Some(format) = body.first_mut() {
             *format = match identity.regions.as_slice() {
+                _ if identity.log_segments => FORMAT_LOG_SEGMENTS,
                 _ if identity.version > 0 => FORMAT_UPGRADED,
                 _ if identity.restored => FORMAT_RESTORED,
                 [_] => FORMAT_EXPANDABLE,

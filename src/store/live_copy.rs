@@ -1,9 +1,10 @@
 //! Copies the data directory of a running node, for a backup. RocksDB calls this a checkpoint: tables are hard links, so
 //! the copy takes no space at first. Tables that the node replaces are kept while the copy exists.
 //!
-//! The copy has everything that the node had applied, and at least the log entries that it had written. RocksDB copies
-//! tables first and its write-ahead log a moment later. The log must not be purged in between: it could lack entries
-//! that the older tables need.
+//! The copy has everything that the node had applied, and at least the log entries that it had written. Tables are
+//! copied first and the log a moment later. The log must not be purged in between: it could lack entries that the older
+//! tables need. Segments are overwritten and cannot be linked, so the copy gets new ones, with only the entries after
+//! the flushed state.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -47,9 +48,12 @@ impl Store {
     pub fn copy_live(&self) -> Result<Option<LiveCopy>, StoreError> {
         let Some((directory, permit)) = self.inner.snapshots.try_copy_dir() else { return Ok(None) };
         let copy = LiveCopy { directory, _permit: permit };
+        let _format = self.inner.log.hold_format();
         self.inner.require_free_space(0)?;
         // RocksDB flushes too. What is flushed before makes the time short in which there must be no purge.
+        let mut flushed = Vec::new();
         for group in self.groups.keys() {
+            flushed.push((*group, self.group(*group).state()?.and_then(|state| state.applied)));
             self.group(*group).flush()?;
         }
         self.log().flush()?;
@@ -58,6 +62,7 @@ impl Store {
             fs::create_dir(&copy.directory).map_err(|error| disk_error(&copy.directory, &error))?;
             let before = self.purged_entries()?;
             Checkpoint::new(&self.inner.db)?.create_checkpoint(copy.directory.join(identity::DATABASE))?;
+            self.inner.log.copy_segments(&copy.directory, &flushed)?;
             if self.purged_entries()? == before {
                 identity::copy_for_restore(&self.inner.path, &copy.directory)?;
                 return Ok(Some(copy));
@@ -102,7 +107,7 @@ mod tests {
         let state = pb::GroupState { applied: Some(id), ..pb::GroupState::default() };
         batch.put_state(|bytes| bytes.extend(codec::encode_message(&state)));
         store.group(GROUP).write(batch).unwrap();
-        if index.is_multiple_of(64) {
+        if index.is_multiple_of(256) {
             store.group(GROUP).flush().unwrap();
             let mut batch = LogBatch::default();
             batch.purge(GROUP, index, codec::encode_message(&id));
@@ -112,8 +117,16 @@ mod tests {
 
     #[test]
     fn a_copy_under_load_has_state_and_log_without_a_gap() {
+        copy_under_load(true);
+        copy_under_load(false);
+    }
+
+    fn copy_under_load(has_segments: bool) {
         let dir = tempfile::tempdir().unwrap();
         let store = open(&dir.path().join("node"));
+        if has_segments {
+            store.migrate_log().unwrap();
+        }
         let is_over = AtomicBool::new(false);
         std::thread::scope(|scope| {
             scope.spawn(|| {
@@ -133,6 +146,9 @@ mod tests {
                 let entries = copied.log().entries(GROUP, 0, u64::MAX).unwrap();
                 let indexes: Vec<u64> = entries.iter().map(|(index, _)| *index).collect();
                 assert!(indexes.first().is_none_or(|first| *first <= applied + 1), "{applied}, {indexes:?}");
+                let purged = copied.log().purged_id(GROUP).unwrap().map_or(0, |id| id.index);
+                assert!(purged <= applied && applied <= *indexes.last().unwrap_or(&purged), "{purged}, {applied}");
+                assert_eq!(copied.log().has_segments(), has_segments);
                 assert!(indexes.windows(2).all(|pair| pair[0] + 1 == pair[1]), "{indexes:?}");
             }
             is_over.store(true, Ordering::Relaxed);

@@ -1,58 +1,80 @@
-//! The logs of all groups, in one column family. Only the log thread writes to it.
+//! The Raft logs of all groups. They are in a column family (`column_family`) until the cluster has version 11, and in
+//! files of their own (`segments`) after the `migration`. The file `identity` says which format is in use.
 
-use std::sync::Arc;
+mod batch;
+mod column_family;
+mod migration;
+#[cfg(test)]
+mod model;
+mod segments;
 
-use bytes::Bytes;
-use rocksdb::{Direction, IteratorMode, Range, ReadOptions, WriteBatch};
+use std::path::Path;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
-use super::column_families::family;
+use rocksdb::WriteBatch;
+
+pub use self::batch::LogBatch;
+use self::batch::Slot;
+use self::column_family::FamilyLog;
+use self::migration::Mirror;
+pub use self::segments::fuzz_log_segment;
+use self::segments::{SegmentLog, SegmentSettings};
+use super::options::SharedOptions;
+use super::snapshot_dirs::remove_dir;
 use super::{Database, StoreError};
-use crate::codec::keys;
+use crate::codec::{self, pb};
 use crate::ids::GroupId;
 
-/// The column family of the logs.
+/// The directory of the segments inside the data directory.
+const DIRECTORY: &str = "log";
+
+/// The logs of all groups. Clones share them.
 #[derive(Clone)]
-pub struct LogStore {
-    db: Arc<Database>,
+pub struct LogStore(Arc<Formats>);
+
+struct Formats {
+    /// Set once the segments are the log.
+    segments: OnceLock<Arc<SegmentLog>>,
+    /// Locked for every write to the column family.
+    mirror: Mutex<Mirror>,
+    /// Held while waiting for `mirror`, so that a migration and a writer take turns.
+    turnstile: Mutex<()>,
+    /// Held by a migration, and by work during which the format must not change.
+    format: Mutex<()>,
+    /// Dropped last, because the lock of the database also protects the segments from other processes.
+    family: FamilyLog,
 }
 
-/// Writes that are synced together.
-#[derive(Default)]
-pub struct LogBatch {
-    changes: Vec<LogChange>,
-}
-
-enum LogChange {
-    Put(Vec<u8>, Bytes),
-    DeleteEntries { group: GroupId, from: u64, until: Option<u64> },
-}
-
-impl LogBatch {
-    /// Puts an entry.
-    pub fn put_entry(&mut self, group: GroupId, index: u64, bytes: impl Into<Bytes>) {
-        self.changes.push(LogChange::Put(keys::entry(group, index).to_vec(), bytes.into()));
-    }
-
-    /// Puts a group's vote.
-    pub fn put_vote(&mut self, group: GroupId, bytes: Vec<u8>) {
-        self.changes.push(LogChange::Put(keys::vote(group).to_vec(), bytes.into()));
-    }
-
-    /// Deletes every entry from an index on.
-    pub fn truncate(&mut self, group: GroupId, from: u64) {
-        self.changes.push(LogChange::DeleteEntries { group, from, until: None });
-    }
-
-    /// Deletes every entry up to and including an index, and stores the id of the last one.
-    pub fn purge(&mut self, group: GroupId, index: u64, log_id: Vec<u8>) {
-        self.changes.push(LogChange::DeleteEntries { group, from: 0, until: Some(index.saturating_add(1)) });
-        self.changes.push(LogChange::Put(keys::purged(group).to_vec(), log_id.into()));
-    }
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl LogStore {
-    pub(super) fn new(db: Arc<Database>) -> Self {
-        Self { db }
+    /// Opens the log of a data directory, and deletes what an interrupted migration has left of the other format.
+    pub(super) fn open(
+        path: &Path,
+        identity: &pb::Identity,
+        db: Arc<Database>,
+        options: &SharedOptions,
+        groups: usize,
+    ) -> Result<Self, StoreError> {
+        let (directory, family) = (path.join(DIRECTORY), FamilyLog { db });
+        let segments = if identity.log_segments {
+            let segments = SegmentLog::open(&directory, SegmentSettings::for_groups(groups))?;
+            family.clear(options)?;
+            OnceLock::from(Arc::new(segments))
+        } else {
+            remove_dir(&directory)?;
+            OnceLock::new()
+        };
+        let (mirror, turnstile, format) = Default::default();
+        Ok(Self(Arc::new(Formats { segments, mirror, turnstile, format, family })))
+    }
+
+    /// Whether the log is in segment files.
+    #[must_use]
+    pub fn has_segments(&self) -> bool {
+        self.0.segments.get().is_some()
     }
 
     /// Writes a batch in its order, and syncs it.
@@ -60,25 +82,23 @@ impl LogStore {
     /// # Errors
     /// If the disk fails. The content of the disk is then unknown, and the caller must not write any more.
     pub fn write(&self, batch: LogBatch) -> Result<(), StoreError> {
-        let log = family(&self.db, keys::LOG_FAMILY)?;
-        let mut writes = WriteBatch::default();
-        for change in batch.changes {
-            match change {
-                LogChange::Put(key, value) => writes.put_cf(&log, key, value),
-                LogChange::DeleteEntries { group, from, until } => {
-                    let start = keys::entry(group, from).to_vec();
-                    let end = match until {
-                        Some(until) => keys::entry(group, until).to_vec(),
-                        None => keys::entries_end(group).to_vec(),
-                    };
-                    writes.delete_range_cf(&log, start, end);
-                }
-            }
+        match self.0.segments.get() {
+            Some(segments) => segments.write(&batch),
+            None => self.write_after(WriteBatch::default(), &batch),
         }
-        // In two steps: a synced write would block all other writes of the database until it is on disk, also those of
-        // the groups' state, which do not use this log.
-        self.db.write(writes)?;
-        Ok(self.db.flush_wal(true)?)
+    }
+
+    /// Writes and syncs rows of the database, then a batch. With segments, a crash can leave the rows without the batch.
+    pub(super) fn write_after(&self, rows: WriteBatch, batch: &LogBatch) -> Result<(), StoreError> {
+        let mut mirror = self.lock_mirror();
+        let Some(segments) = self.0.segments.get() else {
+            let written = self.0.family.write(rows, batch);
+            return mirror.follow(batch, written);
+        };
+        drop(mirror);
+        self.0.family.db.write(rows)?;
+        self.0.family.db.flush_wal(true)?;
+        segments.write(batch)
     }
 
     /// A group's vote.
@@ -86,7 +106,7 @@ impl LogStore {
     /// # Errors
     /// If the disk fails or stored data is damaged.
     pub fn vote(&self, group: GroupId) -> Result<Option<Vec<u8>>, StoreError> {
-        Ok(self.db.get_cf(&family(&self.db, keys::LOG_FAMILY)?, keys::vote(group))?)
+        self.read(|log| log.get(group, Slot::Vote), |log| log.get(group, Slot::Vote))
     }
 
     /// The id of a group's last purged entry.
@@ -94,7 +114,12 @@ impl LogStore {
     /// # Errors
     /// If the disk fails or stored data is damaged.
     pub fn purged(&self, group: GroupId) -> Result<Option<Vec<u8>>, StoreError> {
-        Ok(self.db.get_cf(&family(&self.db, keys::LOG_FAMILY)?, keys::purged(group))?)
+        self.read(|log| log.get(group, Slot::Purged), |log| log.get(group, Slot::Purged))
+    }
+
+    /// Like [`Self::purged`], decoded.
+    pub(super) fn purged_id(&self, group: GroupId) -> Result<Option<pb::LogId>, StoreError> {
+        Ok(self.purged(group)?.map(|bytes| codec::decode_message("the last purged entry's id", bytes)).transpose()?)
     }
 
     /// The existing entries of a group from `start` up to `end`, exclusive, each with its index.
@@ -102,26 +127,13 @@ impl LogStore {
     /// # Errors
     /// If the disk fails or stored data is damaged.
     pub fn entries(&self, group: GroupId, start: u64, end: u64) -> Result<Vec<(u64, Vec<u8>)>, StoreError> {
-        let mut options = ReadOptions::default();
-        options.set_iterate_upper_bound(keys::entry(group, end).to_vec());
-        let first = keys::entry(group, start);
-        let log = family(&self.db, keys::LOG_FAMILY)?;
-        let mut entries = Vec::new();
-        for item in self.db.iterator_cf_opt(&log, options, IteratorMode::From(&first, Direction::Forward)) {
-            let (key, value) = item?;
-            let index = keys::entry_index(&key)
-                .ok_or_else(|| StoreError::Damaged(format!("the log has a key of {} bytes", key.len())))?;
-            entries.push((index, value.into_vec()));
-        }
-        Ok(entries)
+        self.read(|log| log.entries(group, start..end, usize::MAX), |log| log.entries(group, start..end))
     }
 
     /// Approximate size of a group's entries on disk, in bytes.
     #[must_use]
     pub fn bytes(&self, group: GroupId) -> u64 {
-        let (start, end) = (keys::entry(group, 0), keys::entries_end(group));
-        let Ok(log) = family(&self.db, keys::LOG_FAMILY) else { return 0 };
-        self.db.get_approximate_sizes_cf(&log, &[Range::new(&start, &end)]).into_iter().sum()
+        self.read(|log| log.bytes(group), |log| log.bytes(group))
     }
 
     /// A group's last entry.
@@ -129,19 +141,68 @@ impl LogStore {
     /// # Errors
     /// If the disk fails or stored data is damaged.
     pub fn last_entry(&self, group: GroupId) -> Result<Option<Vec<u8>>, StoreError> {
-        let mut options = ReadOptions::default();
-        options.set_iterate_lower_bound(keys::entry(group, 0).to_vec());
-        let last = keys::entry(group, u64::MAX);
-        let log = family(&self.db, keys::LOG_FAMILY)?;
-        let mut backwards = self.db.iterator_cf_opt(&log, options, IteratorMode::From(&last, Direction::Reverse));
-        Ok(backwards.next().transpose()?.map(|(_, value)| value.into_vec()))
+        self.read(|log| Ok(log.last_entry(group)?.map(|(_, entry)| entry)), |log| log.last_entry(group))
     }
 
-    /// Flushes the memtables to tables.
-    ///
-    /// # Errors
-    /// If the disk fails.
-    pub fn flush(&self) -> Result<(), StoreError> {
-        Ok(self.db.flush_cf(&family(&self.db, keys::LOG_FAMILY)?)?)
+    /// Flushes the memtables of the column family to tables.
+    pub(super) fn flush(&self) -> Result<(), StoreError> {
+        self.0.family.flush()
+    }
+
+    /// Cancels a migration, and records where the log ends.
+    pub(super) fn close(&self) -> Result<(), StoreError> {
+        self.lock_mirror().cancel();
+        let _format = self.hold_format();
+        self.flush()?;
+        if let Some(Err(error)) = self.0.segments.get().map(|segments| segments.record_end()) {
+            tracing::warn!(%error, "the end of the log was not recorded: the next start checks less");
+        }
+        Ok(())
+    }
+
+    /// Waits for a running migration. None begins while the result exists.
+    pub(super) fn hold_format(&self) -> MutexGuard<'_, ()> {
+        lock(&self.0.format)
+    }
+
+    /// Writes the segments for a copy of the data directory. Each group's log is purged there up to the given entry,
+    /// which the copied state must include. Does nothing while the log is a part of the database.
+    pub(super) fn copy_segments(&self, to: &Path, flushed: &[(GroupId, Option<pb::LogId>)]) -> Result<(), StoreError> {
+        if !self.has_segments() {
+            return Ok(());
+        }
+        let settings = SegmentSettings { has_thread: false, ..SegmentSettings::for_groups(flushed.len()) };
+        let copy = SegmentLog::create(&to.join(DIRECTORY), settings)?;
+        for &(group, flushed) in flushed {
+            let mut batch = LogBatch::default();
+            let purged = flushed.into_iter().chain(self.purged_id(group)?).max_by_key(|id| id.index);
+            if let Some(id) = purged {
+                batch.purge(group, id.index, codec::encode_message(&id));
+            }
+            for (index, entry) in self.entries(group, purged.map_or(0, |id| id.index.saturating_add(1)), u64::MAX)? {
+                batch.put_entry(group, index, entry);
+            }
+            // Read last, so that no entry has a later term.
+            if let Some(vote) = self.vote(group)? {
+                batch.put_vote(group, vote);
+            }
+            copy.write(&batch)?;
+        }
+        copy.record_end()
+    }
+
+    fn lock_mirror(&self) -> MutexGuard<'_, Mirror> {
+        let _waiting = lock(&self.0.turnstile);
+        lock(&self.0.mirror)
+    }
+
+    /// Reads from the format that is in use.
+    fn read<T>(&self, family: impl FnOnce(&FamilyLog) -> T, segments: impl FnOnce(&SegmentLog) -> T) -> T {
+        if let Some(log) = self.0.segments.get() {
+            return segments(log);
+        }
+        let found = family(&self.0.family);
+        // A migration may have ended meanwhile, and cleared the column family.
+        self.0.segments.get().map_or(found, |log| segments(log))
     }
 }

@@ -1,6 +1,6 @@
-//! The only module that uses RocksDB. A node has one database, with one column family for all logs and one for the
-//! state of each group. Snapshots of a group are exported by `export` and installed by `snapshot_install`. `live_copy`
-//! copies the whole directory for a backup.
+//! The only module that uses RocksDB. A node has one database, with one column family for the state of each group,
+//! and one `log` for all groups. Snapshots of a group are exported by `export` and installed by `snapshot_install`.
+//! `live_copy` copies the whole directory for a backup.
 //!
 //! Writes to `LogStore` are synced before they return. Writes to `GroupStore` bypass the write-ahead log: after a
 //! crash, a group has the state that was last flushed, and later entries are applied again from the log. The state is
@@ -38,7 +38,7 @@ pub use global_rows::{GlobalRows, OutboxRow};
 pub use group::{GroupBatch, GroupSizes, GroupStore};
 pub use identity::{begin_restore, finish_restore, read_identity, set_founders, set_regions, set_version};
 pub use live_copy::LiveCopy;
-pub use log::{LogBatch, LogStore};
+pub use log::{LogBatch, LogStore, fuzz_log_segment};
 pub use snapshot_dirs::SnapshotFile;
 pub use snapshot_install::{FilePosition, IncomingSnapshot, ReceiveError, ReceivedFiles};
 
@@ -111,6 +111,7 @@ pub struct Store {
 
 /// What all column families share.
 struct Inner {
+    log: LogStore,
     db: Arc<Database>,
     options: options::SharedOptions,
     path: PathBuf,
@@ -139,25 +140,27 @@ impl Store {
         let options = options::SharedOptions::new(settings);
         let global = partitions.all().map(GroupId::global).filter(|_| spans_regions);
         let groups: Vec<GroupId> = partitions.all().map(GroupId::regional).chain(global).collect();
-        let db = column_families::open(&directory, &options, &groups)?;
+        let db = Arc::new(column_families::open(&directory, &options, &groups)?);
         // Safe here: this process has the database open, so no other one can write the record again.
         clean_shutdown::delete(path)?;
         let was_clean = manifest.is_some() && db.get(keys::CLEAN_SHUTDOWN)? == manifest;
         let identity = identity::check_database(path, &db, claim)?;
-        let generations = column_families::resolve_generations(&db, &directory, &options, &groups, is_new)?;
+        let log = LogStore::open(path, &identity, Arc::clone(&db), &options, groups.len())?;
+        let generations = column_families::resolve_generations(&db, &log, &directory, &options, &groups, is_new)?;
+        snapshot_install::complete_purges(&db, &log, &groups)?;
         let snapshots = SnapshotDirs::open(path)?;
         let groups = generations
             .into_iter()
             .map(|(id, generation)| (id, Arc::new(CurrentFamily::new(id, generation))))
             .collect();
-        let inner = Inner { db: Arc::new(db), options, path: path.to_owned(), snapshots, was_clean };
+        let inner = Inner { log, db, options, path: path.to_owned(), snapshots, was_clean };
         Ok((Self { inner: Arc::new(inner), groups }, identity))
     }
 
     /// The logs of all groups.
     #[must_use]
     pub fn log(&self) -> LogStore {
-        LogStore::new(Arc::clone(&self.inner.db))
+        self.inner.log.clone()
     }
 
     /// The state of one group.
@@ -188,7 +191,7 @@ impl Store {
             let manifest = wal_check::current_manifest(&self.inner.path.join(identity::DATABASE))?;
             self.inner.db.put(keys::CLEAN_SHUTDOWN, manifest.unwrap_or_default())?;
         }
-        self.log().flush()?;
+        self.inner.log.close()?;
         self.inner.db.flush_wal(true)?;
         self.inner.db.cancel_all_background_work(true);
         // Without this record the next start can check less, but no data is lost.
@@ -201,10 +204,14 @@ impl Store {
 
 impl Inner {
     fn free_bytes(&self) -> Result<u64, StoreError> {
-        let stat = rustix::fs::statvfs(&self.path)
-            .map_err(|error| StoreError::Disk(format!("{}: {error}", self.path.display())))?;
-        Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
+        free_bytes(&self.path)
     }
+}
+
+/// Free bytes on the disk of a path, for an unprivileged process.
+fn free_bytes(path: &Path) -> Result<u64, StoreError> {
+    let stat = rustix::fs::statvfs(path).map_err(|error| StoreError::Disk(format!("{}: {error}", path.display())))?;
+    Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
 }
 
 /// Converts an error of opening the database. RocksDB's C interface has one kind for all I/O errors, so the cause is

@@ -1,10 +1,10 @@
 //! Installs a snapshot of another node: receives its files, verifies them, ingests them into a new column family, and
 //! makes that the current one.
 //!
-//! One synced batch is the commit point: it sets the pointer to the next generation and purges the log up to the
-//! snapshot. If the process ends before it, a restart discards the install; if after it, a restart completes it. The
-//! files are synced before they are linked into the database, and the MANIFEST is synced before the batch, so a power
-//! loss has the same two outcomes.
+//! One synced write is the commit point: it sets the pointer to the next generation, which names the snapshot. The log
+//! is purged up to there next. If the process ends before the commit, a restart discards the install; if after it, a
+//! restart completes it. The files are synced before they are linked into the database, and the MANIFEST is synced
+//! before the commit, so a power loss has the same two outcomes.
 
 #[cfg(test)]
 mod soak;
@@ -15,13 +15,14 @@ use std::fs::{self, File, OpenOptions};
 use std::io::Write as _;
 use std::path::PathBuf;
 
-use rocksdb::{IngestExternalFileOptions, WriteBatch, WriteOptions};
+use rocksdb::{IngestExternalFileOptions, WriteBatch};
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::column_families::family;
+use super::column_families::{family, read_pointer};
 use super::snapshot_dirs::{self, SnapshotFile, disk_error};
-use super::{GroupStore, StoreError};
+use super::{Database, GroupStore, LogBatch, LogStore, StoreError};
 use crate::codec::{self, keys, pb};
+use crate::ids::GroupId;
 use crate::limits;
 
 /// A position in a snapshot.
@@ -223,6 +224,24 @@ impl ReceivedFiles {
     }
 }
 
+/// Purges the logs of groups whose process ended between the commit of an install and its purge.
+pub(super) fn complete_purges(db: &Database, log: &LogStore, groups: &[GroupId]) -> Result<(), StoreError> {
+    for group in groups.iter().copied() {
+        if let Some(last) = read_pointer(db, group)?.and_then(|pointer| pointer.snapshot)
+            && log.purged_id(group)?.is_none_or(|purged| purged.index < last.index)
+        {
+            log.write(purge_through(group, last))?;
+        }
+    }
+    Ok(())
+}
+
+fn purge_through(group: GroupId, last: pb::LogId) -> LogBatch {
+    let mut batch = LogBatch::default();
+    batch.purge(group, last.index, codec::encode_message(&last));
+    batch
+}
+
 /// An install in progress.
 struct Install {
     group: GroupStore,
@@ -284,18 +303,15 @@ impl Install {
         }
     }
 
-    fn commit(&mut self) -> Result<(), StoreError> {
-        let (db, id) = (&self.group.inner.db, self.group.id());
-        let log = family(db, keys::LOG_FAMILY)?;
-        let mut batch = WriteBatch::default();
+    fn pointer_row(&self) -> WriteBatch {
+        let mut rows = WriteBatch::default();
         let pointer = pb::Generation { number: self.generation, snapshot: Some(self.last) };
-        batch.put(keys::generation(id), codec::encode_message(&pointer));
-        let after = self.last.index.saturating_add(1);
-        batch.delete_range_cf(&log, keys::entry(id, 0), keys::entry(id, after));
-        batch.put_cf(&log, keys::purged(id), codec::encode_message(&self.last));
-        let mut options = WriteOptions::default();
-        options.set_sync(true);
-        Ok(db.write_opt(batch, &options)?)
+        rows.put(keys::generation(self.group.id()), codec::encode_message(&pointer));
+        rows
+    }
+
+    fn commit(&mut self) -> Result<(), StoreError> {
+        self.group.inner.log.write_after(self.pointer_row(), &purge_through(self.group.id(), self.last))
     }
 
     fn switch(&mut self) -> Result<(), StoreError> {

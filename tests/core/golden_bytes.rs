@@ -324,6 +324,9 @@ fn every_file_is_read() {
     let known = [
         "audit-v1.hex",
         "backup-v1.hex",
+        // These two are read by the tests of `store::log`.
+        "log-manifest-v1.hex",
+        "log-segment-v1.hex",
         "batch-v1-bounds.hex",
         "batch-v1-control-2.hex",
         "batch-v1-control-3.hex",

@@ -16,6 +16,7 @@ use serde_json::Value;
 
 use crate::client::Client;
 use crate::cluster::{self, Cluster, ClusterConfig, SERVING_DEADLINE};
+use crate::harness::TestFolder;
 use crate::history::OnLapse;
 use crate::key_calls::TENANT;
 use crate::members::ctl_until_done;
@@ -26,8 +27,8 @@ use crate::{harness, policies, soak};
 
 /// The command that raises the active version.
 const FINISH: [&str; 6] = ["upgrade", "finish", "--actor", "ada", "--reason", "every node is new"];
-/// The first byte of the file `identity` from which programs of 0.1.0 refuse a data directory.
-const UPGRADED: u8 = 4;
+/// The first byte of the file `identity` once the log is in segments. Programs of 0.1.0 refuse it.
+const UPGRADED: u8 = 5;
 
 async fn versions(cluster: &mut Cluster) -> anyhow::Result<Value> {
     Ok(serde_json::from_str(&cluster.ctl(1, &["upgrade", "--output", "json"]).await?)?)
@@ -37,9 +38,79 @@ fn identity_format(cluster: &Cluster, node: u64) -> anyhow::Result<Option<u8>> {
     Ok(std::fs::read(cluster.data_dir(node).join("identity"))?.first().copied())
 }
 
+/// Waits until every node has its log in segments.
+async fn until_migrated(cluster: &Cluster) -> anyhow::Result<()> {
+    for node in cluster.nodes() {
+        let migrated = async || Ok(identity_format(cluster, node).ok().flatten().filter(|format| *format == UPGRADED));
+        harness::until("the log is migrated", SERVING_DEADLINE, migrated).await?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_cluster_starts_at_the_newest_version() -> anyhow::Result<()> {
+    for config in [ClusterConfig::default(), ClusterConfig::default().one_node_each(REGIONS)] {
+        cluster::with_cluster(config, async |cluster| {
+            if !cluster.has_several_regions() {
+                cluster.add(4)?;
+                cluster.start(4)?;
+            }
+            until_migrated(cluster).await?;
+            ensure!(versions(cluster).await?["active_version"] == ClusterVersion::NEWEST.0);
+            ensure!(!cluster.ctl(1, &["audit"]).await?.contains("finish-upgrade"));
+            Ok(())
+        })
+        .await?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn one_founder_keeps_a_new_cluster_at_an_earlier_version() -> anyhow::Result<()> {
+    let earlier = ["env", "HOLDFAST_INITIAL_VERSION=10"].map(str::to_owned).to_vec();
+    cluster::with_cluster(ClusterConfig::default().under(3, earlier), async |cluster| {
+        cluster.until_caught_up().await?;
+        ensure!(versions(cluster).await?["active_version"] == 10);
+        Ok(())
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_the_first_start_of_a_single_node_sets_its_version() -> anyhow::Result<()> {
+    let _machine = harness::half_machine().await?;
+    for (first, second) in [(10, 11), (11, 10)] {
+        let place = TestFolder::new()?;
+        for version in [first, second] {
+            let node = place.start().flag("--initial-version", version).run().await?;
+            ensure!(place.data().join("log").exists() == (first == 11), "created with {first}, started with {version}");
+            node.stop().await?;
+        }
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn logs_are_migrated_under_load_and_kills() -> anyhow::Result<()> {
+    let seed = harness::seed(98)?;
+    cluster::with_cluster(ClusterConfig::default().flag("--initial-version", 10), async |cluster| {
+        let (work, mut nemesis) = (RunningWorkload::start(cluster, OnLapse::Regrant, seed), NodeNemesis::new(seed));
+        nemesis.wait_without_fault().await;
+        cluster.ctl(1, &FINISH).await?;
+        cluster.nodes().into_iter().try_for_each(|node| cluster.kill(node))?;
+        cluster.nodes().into_iter().try_for_each(|node| cluster.start(node))?;
+        cluster.until_serving(SERVING_DEADLINE).await?;
+        until_migrated(cluster).await?;
+        nemesis.inject(cluster, NodeFault::KillLeader).await?;
+        work.check(cluster, seed).await?;
+        Ok(())
+    })
+    .await
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_version_is_activated_when_every_node_knows_it() -> anyhow::Result<()> {
-    cluster::with_cluster(ClusterConfig::default(), async |cluster| {
+    cluster::with_cluster(ClusterConfig::default().flag("--initial-version", 10), async |cluster| {
         let fingerprint = async |cluster: &mut Cluster, key: &str| {
             let client = &Client::grpc(cluster.addresses(1)?.api)?;
             policies::outcome(client, policies::described(key, 1, 5, 1)).await?;
@@ -59,9 +130,7 @@ async fn a_version_is_activated_when_every_node_knows_it() -> anyhow::Result<()>
         cluster.ctl(1, &FINISH).await?;
         let shown = versions(cluster).await?;
         ensure!(shown["active_version"] == 11, "{shown}");
-        for node in cluster.nodes() {
-            ensure!(identity_format(cluster, node)? == Some(UPGRADED), "node {node}");
-        }
+        until_migrated(cluster).await?;
         ensure!(fingerprint(cluster, "after").await? == 2);
 
         // The nodes know the version of their directories, and accept each other.

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
+use holdfast::cluster_config::version::ClusterVersion;
 use rand::Rng as _;
 use tokio::time::sleep;
 
@@ -27,7 +28,7 @@ const NAMES: &[&str] = &["damaged", "corrupt", "checksum", "does not open", "No 
 enum StopKind {
     /// Cleanly: everything is in tables and blob files.
     Stopped,
-    /// With SIGKILL: the latest writes are only in the write-ahead log.
+    /// With SIGKILL: the latest writes are only in the log.
     Killed,
 }
 
@@ -36,7 +37,7 @@ struct Specimen {
     data: PathBuf,
     /// Acknowledged before a clean stop: in tables and blob files.
     old: Vec<AcknowledgedKey>,
-    /// Acknowledged since the last start, in this order: in the write-ahead log.
+    /// Acknowledged since the last start, in this order: in the log.
     new: Vec<AcknowledgedKey>,
 }
 
@@ -46,8 +47,8 @@ fn server(data: &Path, logs: &Path) -> NodeCommand {
     start.flag("--write-buffer-bytes", 4 * 1024 * 1024)
 }
 
-async fn specimen(place: &TestFolder, end: StopKind) -> anyhow::Result<Specimen> {
-    let start = server(place.data(), place.root());
+async fn specimen(place: &TestFolder, end: StopKind, version: ClusterVersion) -> anyhow::Result<Specimen> {
+    let start = server(place.data(), place.root()).flag("--initial-version", version);
     let sizes = [0, 100, 2_000, 9_000, 60_000];
     let mut old = Vec::new();
     for from in [0, 200] {
@@ -98,13 +99,22 @@ impl Specimen {
         Ok(files.into_iter().map(|(_, path)| path).collect())
     }
 
-    fn trials(&self, random: &mut SeededRng) -> anyhow::Result<Vec<Trial>> {
+    fn trials(&self, version: ClusterVersion, random: &mut SeededRng) -> anyhow::Result<Vec<Trial>> {
         let mut trials = Vec::new();
         let mut logs = self.files(|name| name.ends_with(".log"))?;
         logs.sort();
-        if !self.new.is_empty() {
+        if !version.has_log_segments() {
             let live = logs.pop().context("there is no write-ahead log")?;
-            trials.extend(damage::of_live_log(&live, random)?);
+            return damage::of_live_log(&live, random);
+        }
+        let mut segments = self.files(|name| name.ends_with(".seg"))?;
+        segments.sort();
+        // The manifest may not list the newest one yet.
+        let newest = segments.pop().context("there is no segment")?;
+        trials.extend(damage::cuts(&newest, 1, random)?);
+        ensure!(segments.len() > 2, "too few segments: {segments:?}");
+        for segment in &segments {
+            trials.extend(damage::of_segment(segment, random)?);
         }
         for older in &logs {
             trials.extend(damage::cuts(older, 2, random)?);
@@ -114,6 +124,7 @@ impl Specimen {
             (".sst", 40, 12),
             (".blob", 24, 8),
             ("MANIFEST", 40, 12),
+            ("manifest", 4, 2),
             ("CURRENT", 12, 4),
             ("identity", 12, 4),
             ("OPTIONS", 2, 1),
@@ -128,7 +139,7 @@ impl Specimen {
             if kind == "MANIFEST" {
                 trials.extend(damage::cuts_at_borders(files.first().context("no file")?)?);
             }
-            if matches!(kind, ".sst" | ".blob" | "MANIFEST") {
+            if matches!(kind, ".sst" | ".blob" | "MANIFEST" | "manifest") {
                 let file = files.get(random.random_range(0..files.len())).context("no file")?.clone();
                 trials.push(Trial { file, damage: Damage::Removed, allowed: Allowed::RefuseOrRight });
             }
@@ -152,23 +163,28 @@ enum DamageResult {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn damage_after_a_kill_is_detected_or_harmless() -> anyhow::Result<()> {
-    damage_again_and_again(StopKind::Killed).await
+    damage_again_and_again(StopKind::Killed, ClusterVersion::NEWEST).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn damage_to_the_log_of_version_10_is_detected_or_harmless() -> anyhow::Result<()> {
+    damage_again_and_again(StopKind::Killed, ClusterVersion::FIRST).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn damage_after_a_clean_stop_is_detected_or_harmless() -> anyhow::Result<()> {
-    damage_again_and_again(StopKind::Stopped).await
+    damage_again_and_again(StopKind::Stopped, ClusterVersion::NEWEST).await
 }
 
-async fn damage_again_and_again(end: StopKind) -> anyhow::Result<()> {
+async fn damage_again_and_again(end: StopKind, version: ClusterVersion) -> anyhow::Result<()> {
     let _machine = harness::half_machine().await?;
     let seed = harness::seed(4)?;
     let mut random = SeededRng::new(seed);
     let place = TestFolder::new()?;
-    let specimen = specimen(&place, end).await?;
+    let specimen = specimen(&place, end, version).await?;
     let mut took = BTreeMap::new();
     let mut broken = Vec::new();
-    for (number, trial) in specimen.trials(&mut random)?.iter().enumerate() {
+    for (number, trial) in specimen.trials(version, &mut random)?.iter().enumerate() {
         let name = trial.file.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
         let what = format!("{name} {:?}, {:?} allowed", trial.damage, trial.allowed);
         let kind = name.split(['-', '.']).next_back().unwrap_or_default().trim_matches(|c: char| c.is_ascii_digit());
@@ -210,6 +226,7 @@ async fn attempt(
     };
     std::fs::remove_dir_all(&data)?;
     let fits = match (trial.allowed, took) {
+        (Allowed::Refuse, took) => took == DamageResult::Refused,
         (Allowed::ForgetSuffix, _) | (_, DamageResult::Right) => true,
         (Allowed::RefuseOrRight, DamageResult::Refused | DamageResult::Stopped) => true,
         (Allowed::RefuseOrRight | Allowed::Right, DamageResult::Forgot) => false,

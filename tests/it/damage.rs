@@ -9,6 +9,8 @@
 //!   single copy cannot detect that. The same holds for a record near the end whose *length* was changed so that it
 //!   extends past the end: it looks like the second case. The store may then lose the latest acknowledged writes, and
 //!   nothing else: no gap, no other bytes. (Replicas can detect it.)
+//!
+//! The last case exists only up to cluster version 10. Segments have fixed lengths, and a checksum in every sector.
 
 use std::fs::OpenOptions;
 use std::os::unix::fs::FileExt as _;
@@ -24,6 +26,11 @@ const BLOCK: usize = 32 * 1024;
 /// Size of a record's header in bytes: checksum (4), length (2), type (1).
 const HEADER: usize = 7;
 
+/// The unit in which a disk writes, in bytes.
+pub(crate) const SECTOR: usize = 512;
+/// A sector of a segment without a record.
+pub(crate) const BLANK_SECTOR: [u8; SECTOR] = [0xa5; SECTOR];
+
 /// A change of a file.
 #[derive(Clone, Debug)]
 pub(crate) enum Damage {
@@ -31,6 +38,8 @@ pub(crate) enum Damage {
     Flip { at: u64, bit: u8 },
     /// Truncates the file.
     Cut { to: u64 },
+    /// Sets every byte of a sector.
+    Fill { sector: usize, byte: u8 },
     /// Appends bytes.
     Append { bytes: Vec<u8> },
     /// Removes the file.
@@ -40,6 +49,8 @@ pub(crate) enum Damage {
 /// What a node may do when it starts on the damaged file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Allowed {
+    /// Only refuse to start.
+    Refuse,
     /// Refuse to start, or answer everything as acknowledged.
     RefuseOrRight,
     /// Only answer everything as acknowledged.
@@ -70,6 +81,9 @@ impl Damage {
         match self {
             Self::Removed => std::fs::remove_file(path)?,
             Self::Cut { to } => OpenOptions::new().write(true).open(path)?.set_len(*to)?,
+            Self::Fill { sector, byte } => {
+                OpenOptions::new().write(true).open(path)?.write_all_at(&[*byte; SECTOR], (sector * SECTOR) as u64)?;
+            }
             Self::Append { bytes } => {
                 let file = OpenOptions::new().write(true).open(path)?;
                 file.write_all_at(bytes, file.metadata()?.len())?;
@@ -142,6 +156,20 @@ pub(crate) fn cuts_at_borders(file: &Path) -> anyhow::Result<Vec<Trial>> {
         Trial { file: file.to_owned(), damage: Damage::Cut { to }, allowed: Allowed::RefuseOrRight }
     };
     Ok(records.into_iter().map(trial).collect())
+}
+
+/// All damage that is tested on a segment of the log that was never recycled.
+pub(crate) fn of_segment(file: &Path, random: &mut SeededRng) -> anyhow::Result<Vec<Trial>> {
+    let used = std::fs::read(file)?.chunks(SECTOR).take_while(|sector| *sector != BLANK_SECTOR).count();
+    let mut damages = vec![Damage::Removed, Damage::Cut { to: (used.saturating_sub(1) * SECTOR) as u64 }];
+    if let Some(last) = used.checked_sub(1) {
+        // The checksum, the number and the length of the last record, and any byte.
+        let places =
+            [0, 11, 14].map(|field| last * SECTOR + field).into_iter().chain([random.random_range(0..used * SECTOR)]);
+        damages.extend(places.map(|at| Damage::Flip { at: at as u64, bit: random.random_range(0..8) }));
+        damages.push(Damage::Fill { sector: last, byte: 0 });
+    }
+    Ok(damages.into_iter().map(|damage| Trial { file: file.to_owned(), damage, allowed: Allowed::Refuse }).collect())
 }
 
 /// All damage that is tested on the current write-ahead log of a killed node.

@@ -3,25 +3,29 @@
 //!
 //! The node runs under strace, which records every write and sync, and delays the syncs a little, so that the end often
 //! falls between the two. After a SIGKILL each file is truncated to what its last successful sync covers or, depending
-//! on the seed, to a length between that and its end, or everything after it is replaced with zeroes. Then the node
-//! restarts, and the checker verifies the history.
+//! on the seed, to a length between that and its end, or everything after it is replaced with zeroes. Segments of the
+//! log are overwritten, so they lose all or some of their unsynced sectors instead. Then the node restarts, and the
+//! checker verifies the history.
 //!
-//! Deliberately absent: directory entries that were never synced, and blocks of one write that reach the disk in
-//! another order, which would need a special block device. (A single copy cannot distinguish a record with a missing
-//! middle from a damaged one: the node refuses to start on it.)
+//! Deliberately absent: directory entries that were never synced, and blocks of one append that reach the disk in
+//! another order. (RocksDB cannot distinguish a record with a missing middle from a damaged one.)
 
 use std::collections::HashMap;
 use std::fs::OpenOptions;
+use std::ops::Range;
+use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
+use holdfast::cluster_config::version::ClusterVersion;
 use rand::Rng as _;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use crate::corruption::all_files;
+use crate::damage::{BLANK_SECTOR, SECTOR};
 use crate::harness::{self, TestFolder};
 use crate::history::OnLapse;
 use crate::machine_faults::{DiskFault, Requirement, available, trace_writes};
@@ -33,11 +37,11 @@ const WORKERS: u64 = 8;
 const CUTS: u32 = 12;
 /// Delay of each sync.
 const SYNC: Duration = Duration::from_millis(4);
-/// The number of real syncs of each thread before the disk begins to ignore them: enough to create a database.
+/// The number of real syncs of each thread before the disk begins to ignore them: enough to open a database.
 const TRUE_SYNCS: u32 = 30;
 /// Minimum number of ignored syncs before the power cut. Each time, a caller got an answer that relied on the sync.
 const LYING_SYNCS: usize = 50;
-const UP_MS: std::ops::Range<u64> = 400..1_600;
+const UP_MS: Range<u64> = 400..1_600;
 
 /// The written length of a file, and the synced one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -50,6 +54,8 @@ struct Length {
 #[derive(Debug, Default)]
 struct Files {
     lengths: HashMap<PathBuf, Length>,
+    /// The bytes of each file that `pwrite64` wrote since its last sync.
+    overwritten: HashMap<PathBuf, Vec<Range<u64>>>,
     /// Unfinished calls by thread: name, arguments, and the length of the file at the start of the call.
     begun: HashMap<String, (String, String, u64)>,
 }
@@ -109,9 +115,16 @@ impl Files {
         let length = self.lengths.entry(path.to_owned()).or_default();
         match name {
             "write" => length.written += result,
-            "pwrite64" => length.written = length.written.max(number()? + result),
+            "pwrite64" => {
+                length.written = length.written.max(number()? + result);
+                self.overwritten.entry(path.to_owned()).or_default().push(number()?..number()? + result);
+            }
             "ftruncate" => length.written = number()?,
-            "fsync" | "fdatasync" => length.synced = length.synced.max(length_before),
+            "fsync" | "fdatasync" => {
+                length.synced = length.synced.max(length_before);
+                // No segment is written during its sync.
+                self.overwritten.remove(path);
+            }
             _ => {}
         }
         Ok(())
@@ -130,6 +143,14 @@ fn file_of(arguments: &str) -> Option<&Path> {
 fn cut(files: &Files, data: &Path, disk: DiskFault, random: &mut SeededRng) -> anyhow::Result<(u64, usize)> {
     let mut lost = (0, 0);
     for path in all_files(data)? {
+        if path.extension() == Some("seg".as_ref()) {
+            let share = if is_lying(disk) || random.random_bool(0.4) { 1.0 } else { 0.5 };
+            let unsynced =
+                files.overwritten.get(&path).into_iter().flatten().flat_map(|bytes| bytes.clone().step_by(SECTOR));
+            let bytes = blank_sectors(&path, unsynced.filter(|_| random.random_bool(share)))?;
+            lost = (lost.0 + bytes, lost.1 + usize::from(bytes > 0));
+            continue;
+        }
         let Some(length) = files.lengths.get(&path) else { continue };
         let there = std::fs::metadata(&path)?.len().min(length.written);
         // RocksDB's own log is for developers, and is never synced.
@@ -150,6 +171,20 @@ fn cut(files: &Files, data: &Path, disk: DiskFault, random: &mut SeededRng) -> a
     Ok(lost)
 }
 
+/// Makes the sectors at these offsets blank again. Returns the number of bytes that were not.
+fn blank_sectors(path: &Path, offsets: impl Iterator<Item = u64>) -> anyhow::Result<u64> {
+    let file = OpenOptions::new().read(true).write(true).open(path)?;
+    let (mut sector, mut lost) = ([0; SECTOR], 0);
+    for offset in offsets {
+        file.read_exact_at(&mut sector, offset)?;
+        if sector != BLANK_SECTOR {
+            file.write_all_at(&BLANK_SECTOR, offset)?;
+            lost += SECTOR as u64;
+        }
+    }
+    Ok(lost)
+}
+
 fn is_lying(disk: DiskFault) -> bool {
     matches!(disk, DiskFault::SkipsSyncsAfter(_))
 }
@@ -164,9 +199,14 @@ async fn until_first_lie(trace: &Path) -> anyhow::Result<()> {
 }
 
 /// Cuts the power of a node repeatedly under load, and checks the history.
-async fn cut_again_and_again(cuts: u32, disk: DiskFault, seed: u64) -> anyhow::Result<()> {
+async fn cut_again_and_again(cuts: u32, disk: DiskFault, version: ClusterVersion) -> anyhow::Result<()> {
+    let seed = harness::seed(7)?;
     let mut random = SeededRng::new(seed);
     let place = TestFolder::new()?;
+    let start = place.start().flag("--initial-version", version);
+    if is_lying(disk) {
+        start.run().await?.stop().await?;
+    }
     let (target, seen) = watch::channel(Target::new());
     let (end, over) = watch::channel(false);
     let crowd = Workload::new(seed, OnLapse::Regrant, seen, over, false);
@@ -177,7 +217,7 @@ async fn cut_again_and_again(cuts: u32, disk: DiskFault, seed: u64) -> anyhow::R
     let mut lost = (0, 0);
     for round in 0..cuts {
         let trace = place.root().join(format!("trace-{round}"));
-        let mut node = place.start().wrapped_by(trace_writes(&trace, disk)).run().await?;
+        let mut node = start.clone().wrapped_by(trace_writes(&trace, disk)).run().await?;
         target.send(vec![(u64::from(round), node.address())])?;
         sleep(Duration::from_millis(random.random_range(UP_MS))).await;
         if is_lying(disk) {
@@ -211,7 +251,16 @@ async fn a_power_cut_loses_nothing_that_was_acknowledged() -> anyhow::Result<()>
         return Ok(());
     }
     let _machine = harness::half_machine().await?;
-    cut_again_and_again(harness::number("POWER_CUTS", CUTS)?, DiskFault::Slow(SYNC), harness::seed(7)?).await
+    cut_again_and_again(harness::number("POWER_CUTS", CUTS)?, DiskFault::Slow(SYNC), ClusterVersion::NEWEST).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_power_cut_loses_nothing_with_the_log_of_version_10() -> anyhow::Result<()> {
+    if !available(&[Requirement::Strace])? {
+        return Ok(());
+    }
+    let _machine = harness::half_machine().await?;
+    cut_again_and_again(CUTS, DiskFault::Slow(SYNC), ClusterVersion::FIRST).await
 }
 
 /// The planted bug: answers that do not wait for the disk.
@@ -221,8 +270,10 @@ async fn a_disk_that_does_not_sync_is_detected() -> anyhow::Result<()> {
         return Ok(());
     }
     let _machine = harness::half_machine().await?;
-    match cut_again_and_again(1, DiskFault::SkipsSyncsAfter(TRUE_SYNCS), harness::seed(7)?).await {
+    match cut_again_and_again(1, DiskFault::SkipsSyncsAfter(TRUE_SYNCS), ClusterVersion::NEWEST).await {
         Err(error) if format!("{error:#}").contains("broken promises") => Ok(()),
+        // The manifest of the log was written after a lost record.
+        Err(error) if format!("{error:#}").contains("lacks the synced records") => Ok(()),
         other => bail!("syncs that did nothing went unnoticed: {other:?}"),
     }
 }
@@ -271,6 +322,7 @@ fn a_trace_shows_which_bytes_are_synced() -> anyhow::Result<()> {
     assert_eq!(length("/d/1.log"), Some(Length { written: 150, synced: 100 }));
     assert_eq!(length("/d/CURRENT"), Some(Length { written: 16, synced: 16 }));
     assert_eq!(length("/d/2.sst"), Some(Length { written: 80, synced: 0 }));
+    assert_eq!(files.overwritten[Path::new("/d/2.sst")].first(), Some(&(90..100)));
     if Files::read("10  <... write resumed>) = 1").is_ok() {
         bail!("a call without a beginning was accepted");
     }

@@ -20,7 +20,7 @@ pub(crate) fn out() -> Option<PathBuf> {
 
 pub(crate) fn disk_bytes(place: &TestFolder) -> anyhow::Result<u64> {
     let mut bytes = 0;
-    for entry in std::fs::read_dir(place.data().join("db"))? {
+    for entry in std::fs::read_dir(place.data().join("db"))?.chain(std::fs::read_dir(place.data().join("log"))?) {
         bytes += entry?.metadata()?.len();
     }
     Ok(bytes)

@@ -4,6 +4,7 @@ use std::fmt;
 
 use holdfast_client::fingerprint::{FINGERPRINT_VERSION, FINGERPRINT_VERSION_2};
 
+use crate::cluster_config::version::ClusterVersion;
 use crate::limits;
 
 /// The lowest and the highest value of a setting, both allowed.
@@ -26,7 +27,7 @@ impl fmt::Display for SettingBounds {
 const GIB: u64 = 1024 * 1024 * 1024;
 
 /// The bounds of all numeric settings.
-pub(crate) const BOUNDS: [SettingBounds; 10] = [
+pub(crate) const BOUNDS: [SettingBounds; 11] = [
     // A missing number in a protobuf message reads as 0, so no node has this number.
     SettingBounds { name: "node_id", least: 1, most: u64::MAX },
     SettingBounds {
@@ -38,6 +39,11 @@ pub(crate) const BOUNDS: [SettingBounds; 10] = [
         name: "fingerprint_version",
         least: FINGERPRINT_VERSION as u64,
         most: FINGERPRINT_VERSION_2 as u64,
+    },
+    SettingBounds {
+        name: "initial_version",
+        least: ClusterVersion::FIRST.0 as u64,
+        most: ClusterVersion::NEWEST.0 as u64,
     },
     // Below 1 KiB, hardly any error response fits.
     SettingBounds { name: "max_envelope_body_bytes", least: 1_024, most: limits::MAX_ENVELOPE_BODY_BYTES as u64 },

@@ -17,6 +17,7 @@ pub(crate) mod validate;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
+use crate::cluster_config::version::ClusterVersion;
 use crate::limits;
 use crate::telemetry::LogFormat;
 
@@ -151,10 +152,15 @@ pub(crate) struct Settings {
 
     /// Fingerprint version of new keys, where the store computes the fingerprint. Version 2 also compares multipart
     /// bodies by their parts, compressed bodies by their content, exact numbers, and the parameters of a query. Without
-    /// the setting, it is 2 once `holdfast ctl upgrade finish` has activated version 11 of the cluster, and 1 before.
+    /// the setting, it is 2 once the cluster has version 11, and 1 before.
     /// Existing keys keep their version
     #[arg(long, env = "HOLDFAST_FINGERPRINT_VERSION", hide_env_values = true, value_name = "VERSION")]
     pub(crate) fingerprint_version: Option<u64>,
+
+    /// Version with which a new cluster starts; the lowest among its founders counts. With 10, nodes can return to
+    /// Holdfast 0.1.0 until `holdfast ctl upgrade finish`. It has no effect on an existing cluster.
+    #[arg(long, env = "HOLDFAST_INITIAL_VERSION", hide_env_values = true, value_name = "VERSION")]
+    pub(crate) initial_version: Option<u64>,
 
     /// Maximum size of the body of a response envelope, in bytes
     #[arg(long, env = "HOLDFAST_MAX_ENVELOPE_BODY_BYTES", hide_env_values = true, value_name = "BYTES")]
@@ -223,6 +229,7 @@ impl Settings {
             health_metrics: Some(true),
             insecure: Some(false),
             node_id: Some(1),
+            initial_version: Some(ClusterVersion::NEWEST.0.into()),
             partitions: Some(limits::DEFAULT_PARTITIONS),
             on_lost_disk: Some("refuse".to_owned()),
             severity: Some(crate::policy::Severity::High.to_string()),
@@ -273,6 +280,7 @@ impl Settings {
             on_lost_disk: self.on_lost_disk.or(other.on_lost_disk),
             severity: self.severity.or(other.severity),
             fingerprint_version: self.fingerprint_version.or(other.fingerprint_version),
+            initial_version: self.initial_version.or(other.initial_version),
             max_envelope_body_bytes: self.max_envelope_body_bytes.or(other.max_envelope_body_bytes),
             max_connections: self.max_connections.or(other.max_connections),
             linger_ms: self.linger_ms.or(other.linger_ms),

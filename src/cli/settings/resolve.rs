@@ -9,6 +9,7 @@ use holdfast_client::keys;
 use crate::cli::settings::bounds::{self, SettingBounds};
 use crate::cli::settings::security::{self, Security};
 use crate::cli::settings::{Settings, cluster_source};
+use crate::cluster_config::version::ClusterVersion;
 use crate::ids::{HomeId, PartitionCount, RegionName};
 use crate::node::settings::NodeSettings;
 use crate::telemetry::{LogFilter, LogFormat};
@@ -109,6 +110,8 @@ pub(crate) fn resolve(settings: Settings) -> Result<ResolvedSettings, SettingsEr
             None => None,
             version => u32::try_from(bounded("fingerprint_version", version)?).ok(),
         },
+        initial_version: u32::try_from(bounded("initial_version", settings.initial_version)?)
+            .map_or(ClusterVersion::FIRST, ClusterVersion),
         max_envelope_body_bytes: size("max_envelope_body_bytes", settings.max_envelope_body_bytes)?,
         max_connections: size("max_connections", settings.max_connections)?,
         drain: Duration::from_millis(bounded("drain_ms", settings.drain_ms)?),

@@ -48,7 +48,9 @@ fn peers(node_id: NodeId) -> Arc<Peers> {
 fn open(path: &Path, node_id: NodeId) -> Store {
     let identity = pb::Identity { cluster_id: "c".to_owned(), node_id, partitions: 1, ..pb::Identity::default() };
     let settings = StoreSettings { block_cache_bytes: 8 << 20, write_buffer_bytes: 8 << 20 };
-    Store::open(path, &settings, PartitionCount::new(1).unwrap(), identity).unwrap().0
+    let (store, _) = Store::open(path, &settings, PartitionCount::new(1).unwrap(), identity).unwrap();
+    store.migrate_log().unwrap();
+    store
 }
 
 async fn try_node(path: &Path, peers: Arc<Peers>, founds: bool) -> Result<Node, StoreError> {

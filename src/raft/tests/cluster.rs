@@ -69,7 +69,9 @@ pub(in crate::raft) fn open_store(directory: &Path) -> Store {
     let regions = vec!["eu".to_owned(), "us".to_owned()];
     let identity =
         pb::Identity { cluster_id: "c".into(), node_id: 1, partitions: 1, regions, ..pb::Identity::default() };
-    Store::open(directory, &settings, PartitionCount::new(1).unwrap(), identity).unwrap().0
+    let (store, _) = Store::open(directory, &settings, PartitionCount::new(1).unwrap(), identity).unwrap();
+    store.migrate_log().unwrap();
+    store
 }
 
 impl Node {

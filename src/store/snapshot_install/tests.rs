@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-use rocksdb::IteratorMode;
+use rocksdb::{IteratorMode, WriteOptions};
 
 use super::*;
 use crate::ids::{GroupId, PartitionCount};
@@ -94,7 +94,7 @@ fn receive(group: &GroupStore, export: &Export) -> ReceivedFiles {
 }
 
 fn families(store: &Store, path: &Path) -> Vec<String> {
-    let mut names = super::super::Database::list_cf(&store.inner.options.database(), path.join("db")).unwrap();
+    let mut names = Database::list_cf(&store.inner.options.database(), path.join("db")).unwrap();
     names.sort();
     names
 }
@@ -157,9 +157,12 @@ fn an_interrupted_install_leaves_the_old_or_the_new_state() {
     let export = export(&source);
     let new = rows(&source);
     let commit = STEPS.iter().position(|(name, _)| *name == "commit").unwrap();
-    for done in 0..=STEPS.len() {
-        let path = dir.path().join(done.to_string());
+    for (done, has_segments) in (0..=STEPS.len()).flat_map(|done| [(done, false), (done, true)]) {
+        let path = dir.path().join(format!("{done}-{has_segments}"));
         let store = open(&path).unwrap();
+        if has_segments {
+            store.migrate_log().unwrap();
+        }
         let target = store.group(PARTITION);
         fill(&target, 3, 50, 20);
         target.flush().unwrap();
@@ -192,6 +195,28 @@ fn an_interrupted_install_leaves_the_old_or_the_new_state() {
         drop((target, store));
         assert!(rows(&open(&path).unwrap().group(PARTITION)) == new, "after {done} steps, once more, and a restart");
     }
+}
+
+#[test]
+fn a_restart_between_the_commit_and_the_purge_completes_the_install() {
+    let dir = tempfile::tempdir().unwrap();
+    let (from, path) = (open(&dir.path().join("from")).unwrap(), dir.path().join("to"));
+    fill(&from.group(PARTITION), 1, 500, 70);
+    let store = open(&path).unwrap();
+    store.migrate_log().unwrap();
+    let mut log = LogBatch::default();
+    (68..=71).for_each(|index| log.put_entry(PARTITION, index, vec![1]));
+    store.log().write(log).unwrap();
+    let target = store.group(PARTITION);
+    let mut install = Install::new(target.clone(), receive(&target, &export(&from.group(PARTITION))), id(70));
+    STEPS.iter().take_while(|(name, _)| *name != "commit").for_each(|(name, step)| step(&mut install).expect(name));
+    store.log().write_after(install.pointer_row(), &LogBatch::default()).unwrap();
+    drop((install, target, store));
+
+    let store = open(&path).unwrap();
+    assert!(rows(&store.group(PARTITION)) == rows(&from.group(PARTITION)));
+    assert_eq!(store.log().purged_id(PARTITION), Ok(Some(id(70))));
+    assert_eq!(store.log().entries(PARTITION, 0, 1_000), Ok(vec![(71, vec![1])]));
 }
 
 #[test]

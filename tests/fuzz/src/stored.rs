@@ -17,6 +17,7 @@ use prost::Message;
 /// # Panics
 /// If a decoded value changes when it is written again.
 pub fn rows(bytes: &[u8]) {
+    assert!(holdfast::store::fuzz_log_segment(bytes) <= bytes.len().div_ceil(512) as u64, "a record takes a sector");
     let bytes = &Bytes::copy_from_slice(bytes);
     again(bytes, |from| record::decode(&from), |record| record::encode(record).into());
     again(bytes, cluster_config::decode_revision, |(number, revision, sources)| {

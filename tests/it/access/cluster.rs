@@ -36,7 +36,7 @@ async fn status(address: SocketAddr, token: &str) -> anyhow::Result<u16> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_revocation_reaches_other_nodes_and_outlasts_their_crash() -> anyhow::Result<()> {
-    cluster::with_cluster(ClusterConfig::default(), async |cluster| {
+    cluster::with_cluster(ClusterConfig::default().flag("--initial-version", 10), async |cluster| {
         let first = cluster.addresses(1)?.api.to_string();
         let create = |name| ctl(&first, &format!("token create {name} --role service --tenant acme"));
         ensure!(create("early").is_err_and(|error| error.to_string().contains("upgrade finish")));
@@ -86,7 +86,6 @@ pub(crate) async fn take_conflict_with_tokens(
     worker: &str,
 ) -> anyhow::Result<()> {
     let open = cluster.addresses(node)?.api.to_string();
-    ctl(&open, "upgrade finish --reason tokens")?;
     let create = |words| ctl(&open, &format!("token create {words}"));
     let callers = [
         (create("other --role worker --tenant other")?, false, false),

@@ -60,10 +60,8 @@ fn admin(data_dir: &Path, words: &str) -> anyhow::Result<String> {
     ctl(&format!("unix:{}/admin.sock", data_dir.display()), words)
 }
 
-/// Starts a node with this `auth`, at a version that has credentials. It logs everything.
+/// Starts a node with this `auth`. It logs everything.
 async fn start(data_dir: &Path, auth: &str) -> anyhow::Result<Node> {
     let command = NodeCommand::new(data_dir).server().flag("--partitions", 1).flag("--auth", auth);
-    let node = command.log("trace,openraft=info").run().await?;
-    admin(data_dir, "upgrade finish --reason tokens")?;
-    Ok(node)
+    command.log("trace,openraft=info").run().await
 }

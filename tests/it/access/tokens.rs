@@ -155,7 +155,6 @@ async fn a_name_in_a_client_certificate_has_its_role() -> anyhow::Result<()> {
         );
         called.err().map(|error| error.to_string()).unwrap_or_default()
     };
-    admin(place.data(), "upgrade finish --reason tokens")?;
     admin(place.data(), &format!("token bind shop --certificate-name {CLIENT_NAME} --role viewer"))?;
     ensure!(call(&shop, "tenant list").is_empty());
     ensure!(call(&shop, "snapshot").contains("forbidden"));

@@ -33,6 +33,15 @@ const REQUESTS: [(&str, &str, &str, &str); 4] = [
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn keys_of_version_0_1_0_are_replayed() -> anyhow::Result<()> {
+    replay_released_keys(false).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn keys_of_version_0_1_0_are_replayed_after_an_upgrade() -> anyhow::Result<()> {
+    replay_released_keys(true).await
+}
+
+async fn replay_released_keys(upgrades: bool) -> anyhow::Result<()> {
     let _machine = harness::half_machine().await?;
     let (place, upstream) = (TestFolder::new()?, Upstream::counting().await?);
     let archive = Path::new(crate::REPOSITORY).join("tests/released/0.1.0.tar.gz");
@@ -40,7 +49,18 @@ async fn keys_of_version_0_1_0_are_replayed() -> anyhow::Result<()> {
     let unpacked = Command::new("tar").arg("-xzf").arg(&archive).arg("-C").arg(place.data()).status()?;
     ensure!(unpacked.success(), "tar cannot unpack {}", archive.display());
 
-    let node = place.start().run().await?;
+    let mut node = place.start().run().await?;
+    if upgrades {
+        let finish = ["upgrade", "finish", "--actor", "ada", "--reason", "a test"];
+        let run = Command::new(harness::binary()?)
+            .args(["ctl", "--address", &node.address().to_string()])
+            .args(finish)
+            .output()?;
+        ensure!(run.status.success(), "{run:?}");
+        node.kill()?;
+        node = place.start().run().await?;
+    }
+    ensure!(place.data().join("log/manifest").exists() == upgrades, "only an upgrade migrates the log");
     let settings = place.root().join("gateway.toml");
     let text = format!(
         "nodes = [\"{}\"]\ntenant = \"{TENANT}\"\n[[route]]\npath = \"/v1/accounts/{{account}}/charges\"\nupstream = \

@@ -29,6 +29,9 @@ const UPTIME: Duration = Duration::from_secs(86_400);
 /// Maximum number of connections that wait to be accepted.
 const BACKLOG: usize = 64;
 
+/// The synced content of sectors, by their offset.
+type OldSectors = BTreeMap<u64, Vec<u8>>;
+
 thread_local! {
     /// Time since the simulation of this thread began.
     static NOW: Cell<Option<Duration>> = const { Cell::new(None) };
@@ -40,6 +43,8 @@ thread_local! {
     static RANDOM: Cell<Option<u64>> = const { Cell::new(None) };
     /// Whether the disks of this thread's simulation report logs as synced without syncing them.
     static LIES: Cell<bool> = const { Cell::new(false) };
+    /// For each inode, the sectors that were overwritten since its last sync.
+    static OVERWRITTEN: RefCell<BTreeMap<u64, OldSectors>> = const { RefCell::new(BTreeMap::new()) };
 }
 
 /// Length of each file at its last sync, by inode, for the files that simulations write.
@@ -101,6 +106,11 @@ pub(super) fn synced(inode: u64) -> u64 {
     SYNCED.lock().unwrap_or_else(PoisonError::into_inner).get(&inode).copied().unwrap_or_default()
 }
 
+/// The sectors of a file that a power cut may reset.
+pub(super) fn overwritten(inode: u64) -> OldSectors {
+    OVERWRITTEN.with_borrow(|files| files.get(&inode).cloned().unwrap_or_default())
+}
+
 struct Turmoil;
 
 impl SimulatedMachine for Turmoil {
@@ -156,7 +166,8 @@ mod replaced {
 
     use rand::RngCore as _;
 
-    use super::{LIES, NOW, SKIPPED, START_TIME, SYNCED, UPTIME, next_generator};
+    use super::{LIES, NOW, OVERWRITTEN, SKIPPED, START_TIME, SYNCED, UPTIME, next_generator};
+    use crate::damage::SECTOR;
 
     #[unsafe(no_mangle)]
     extern "C" fn getrandom(buffer: *mut c_void, length: usize, flags: c_uint) -> isize {
@@ -189,11 +200,33 @@ mod replaced {
         0
     }
 
+    /// Writes at an offset, and keeps what was there. Only segments of the log are written so, in whole sectors.
+    #[unsafe(no_mangle)]
+    extern "C" fn pwrite64(file: c_int, buffer: *const c_void, length: usize, offset: i64) -> isize {
+        if NOW.get().is_some() {
+            let mut old = vec![0_u8; length];
+            // SAFETY: `old` has room for `length` bytes, and a struct of numbers may be all zeroes until it is written.
+            let (read, inode) = unsafe {
+                let mut found: libc::stat = std::mem::zeroed();
+                libc::fstat(file, &raw mut found);
+                (libc::pread(file, old.as_mut_ptr().cast(), length, offset), found.st_ino)
+            };
+            old.truncate(usize::try_from(read).unwrap_or_default());
+            OVERWRITTEN.with_borrow_mut(|files| {
+                for (offset, sector) in (offset as u64..).step_by(SECTOR).zip(old.chunks(SECTOR)) {
+                    files.entry(inode).or_default().entry(offset).or_insert_with(|| sector.to_vec());
+                }
+            });
+        }
+        // SAFETY: the caller's arguments are passed on unchanged.
+        unsafe { libc::syscall(libc::SYS_pwrite64, file, buffer, length, offset) as isize }
+    }
+
     /// Syncs a file and records its length, unless it is a log and the disk is to lie.
     fn sync(call: libc::c_long, file: c_int) -> c_int {
         if LIES.get()
             && std::fs::read_link(format!("/proc/self/fd/{file}"))
-                .is_ok_and(|path| path.extension() == Some("log".as_ref()))
+                .is_ok_and(|path| call == libc::SYS_fdatasync && path.extension() == Some("seg".as_ref()))
         {
             return 0;
         }
@@ -205,6 +238,9 @@ mod replaced {
         };
         if let (0, Some(inode)) = (done, inode) {
             SYNCED.lock().unwrap_or_else(PoisonError::into_inner).insert(inode, length);
+            if NOW.get().is_some() {
+                OVERWRITTEN.with_borrow_mut(|files| files.remove(&inode));
+            }
         }
         done
     }

@@ -17,6 +17,7 @@ use holdfast::api::AuthMode;
 use holdfast::api::health_port::NodeHealth;
 use holdfast::cluster_config::Signature;
 use holdfast::cluster_config::state::AllowedTenants;
+use holdfast::cluster_config::version::ClusterVersion;
 use holdfast::ids::{PartitionCount, RegionName};
 use holdfast::limits::RETENTION_MS;
 use holdfast::node::Node;
@@ -404,6 +405,7 @@ fn settings(plan: &RegionFile, spot: &Founder, data_dir: PathBuf, severity: Seve
         cluster_source: origin,
         severity,
         fingerprint_version: None,
+        initial_version: ClusterVersion::NEWEST,
         on_lost_disk: OnLostDisk::Refuse,
         max_envelope_body_bytes: 1024 * 1024,
         max_connections: 1_000,
