@@ -58,8 +58,8 @@ pub(super) struct SegmentSettings {
 impl SegmentSettings {
     pub(super) fn for_groups(groups: usize) -> Self {
         if platform::simulated_machine().is_some() {
-            // Small, so that a short simulation recycles segments too.
-            let (first_bytes, full_bytes) = (32 * 1024, 128 * 1024);
+            // Small, because a simulation has many nodes and writes little.
+            let (first_bytes, full_bytes) = (32 * 1024, 1024 * 1024);
             return Self { first_bytes, full_bytes, expected_bytes: 0, min_free_bytes: 0, has_thread: false };
         }
         Self {
@@ -131,13 +131,14 @@ impl SegmentLog {
         std::fs::create_dir(directory).map_err(|error| disk_error(directory, &error))?;
         let first = Segment::create(directory, NonZeroU64::MIN, settings.first_bytes as usize / SECTOR_BYTES)?;
         Manifest { records: 1..1, segments: vec![(first.number, first.sectors)] }.write(directory)?;
-        sync_directory(&directory.join(".."))?;
         Self::open(directory, settings)
     }
 
     /// Opens a log that no other process uses.
     pub(super) fn open(directory: &Path, settings: SegmentSettings) -> Result<Self, StoreError> {
         let (contents, writer) = recovery::recover(directory)?;
+        // The directory, and the file `identity` that selects it, have to be durable before any record is.
+        sync_directory(&directory.join(".."))?;
         let shared = Arc::new(SharedLog {
             directory: directory.to_owned(),
             settings,
