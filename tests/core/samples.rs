@@ -348,6 +348,7 @@ pub(crate) fn identity() -> pb::Identity {
         restoring: false,
         version: 0,
         configured_node_id: 0,
+        log_segments: false,
     }
 }
 
