@@ -5,10 +5,12 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
 use openraft::Raft;
 use openraft::errors::{ClientWriteError, RaftError};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
-use tokio::task::JoinSet;
+use tokio::task::coop::unconstrained;
 
 use crate::clock;
 use crate::codec::batch::{Batch, LogOperation};
@@ -17,6 +19,7 @@ use crate::peers::Peers;
 use crate::raft::ProposeError;
 use crate::raft::entry_applier::EntryApplier;
 use crate::raft::group::Leadership;
+use crate::raft::proposal_scope::after_scope;
 use crate::raft::types::{LoggedBatch, NodeId, Types};
 use crate::state_machine::OperationReply;
 use crate::telemetry::metrics::{self, Overload};
@@ -89,53 +92,52 @@ async fn serve(
     mut leadership: watch::Receiver<Leadership>,
     in_flight: usize,
 ) {
-    let flights = Arc::new(Semaphore::new(in_flight));
-    let mut tasks = JoinSet::new();
-    let mut carried: Option<QueuedOperation> = None;
+    let mut writes = FuturesUnordered::new();
+    let mut first: Option<QueuedOperation> = None;
     loop {
-        let first = match carried.take() {
-            Some(first) => first,
-            None => match waiting.recv().await {
-                Some(first) => first,
+        tokio::select! {
+            biased;
+            Some(()) = writes.next() => {}
+            next = after_scope(waiting.recv()), if first.is_none() => match next {
+                Some(next) => first = Some(next),
                 None => break,
             },
-        };
-        let flight = tokio::select! {
-            biased;
-            flight = Arc::clone(&flights).acquire_owned() => flight,
-            leader = wait_until_deposed(&mut leadership) => {
-                // Batches in flight may stay open until the new leader is known. Waiting operations do not wait for
-                // them.
-                refuse_queued(first, &mut waiting, leader);
-                continue;
+            // Batches in flight may stay open until the new leader is known. Waiting operations do not wait for them.
+            leader = wait_until_deposed(&mut leadership), if first.is_some() => {
+                refuse_queued(first.take(), &mut waiting, leader);
             }
-        };
-        let Ok(flight) = flight else { return };
-        while tasks.try_join_next().is_some() {}
-        let mut bytes = first.weight;
-        let is_alone = first.operation.needs_own_entry();
-        let mut gathered = vec![first];
-        while !is_alone && gathered.len() < limits::MAX_BATCH_OPERATIONS {
-            let Ok(next) = waiting.try_recv() else { break };
-            if next.operation.needs_own_entry() || bytes.saturating_add(next.weight) > limits::MAX_BATCH_BYTES {
-                carried = Some(next);
-                break;
-            }
-            bytes = bytes.saturating_add(next.weight);
-            gathered.push(next);
         }
-        let (raft, peers) = (raft.clone(), Arc::clone(&peers));
-        let mut writing = Box::pin(async move {
-            write(&raft, &peers, gathered).await;
-            drop(flight);
-        });
-        // The first poll hands the batch to openraft, so batches enter the log in the order in which they were
-        // gathered. The streams of other regions rely on that order.
-        if std::future::poll_fn(|context| Poll::Ready(writing.as_mut().poll(context))).await.is_pending() {
-            tasks.spawn(writing);
+        while let Some(operation) = first.take_if(|_| writes.len() < in_flight) {
+            let gathered;
+            (gathered, first) = gather(operation, &mut waiting);
+            // The first poll hands the batch to openraft, also if the task has used up its budget, so batches enter the
+            // log in the order in which they were gathered. The streams of other regions rely on that order.
+            let mut writing = Box::pin(unconstrained(write(&raft, &peers, gathered)));
+            if std::future::poll_fn(|context| Poll::Ready(writing.as_mut().poll(context))).await.is_pending() {
+                writes.push(writing);
+            }
         }
     }
-    while tasks.join_next().await.is_some() {}
+    while writes.next().await.is_some() {}
+}
+
+/// Takes the operations of one log entry. Also returns the first one of the next entry, if it had to be taken.
+fn gather(
+    first: QueuedOperation,
+    waiting: &mut mpsc::Receiver<QueuedOperation>,
+) -> (Vec<QueuedOperation>, Option<QueuedOperation>) {
+    let most = if first.operation.needs_own_entry() { 1 } else { limits::MAX_BATCH_OPERATIONS };
+    let (mut bytes, mut gathered) = (first.weight, Vec::with_capacity(most.min(waiting.len().saturating_add(1))));
+    gathered.push(first);
+    while gathered.len() < most {
+        let Ok(next) = waiting.try_recv() else { break };
+        bytes = bytes.saturating_add(next.weight);
+        if next.operation.needs_own_entry() || bytes > limits::MAX_BATCH_BYTES {
+            return (gathered, Some(next));
+        }
+        gathered.push(next);
+    }
+    (gathered, None)
 }
 
 /// Waits until this node is not the leader. Returns the leader, if it is known.
@@ -148,8 +150,11 @@ async fn wait_until_deposed(leadership: &mut watch::Receiver<Leadership>) -> Opt
 }
 
 /// Refuses all waiting operations. None of them was proposed.
-fn refuse_queued(first: QueuedOperation, waiting: &mut mpsc::Receiver<QueuedOperation>, leader: Option<NodeId>) {
-    let mut next = Some(first);
+fn refuse_queued(
+    mut next: Option<QueuedOperation>,
+    waiting: &mut mpsc::Receiver<QueuedOperation>,
+    leader: Option<NodeId>,
+) {
     while let Some(QueuedOperation { reply, room, .. }) = next {
         drop(room);
         // The caller may have been cancelled.

@@ -20,6 +20,7 @@ mod log_thread;
 mod members;
 mod network;
 mod pipeline;
+mod proposal_scope;
 mod quorum_recovery;
 mod raft_service;
 mod snapshot_builder;
@@ -33,6 +34,7 @@ mod types;
 pub use gauges::Gauges;
 pub use group::{Group, GroupSettings, Leadership, LogProgress, Membership};
 pub use log_thread::{LogHandle, LogThread};
+pub use proposal_scope::propose_together;
 pub use quorum_recovery::RecoveredGroup;
 pub use raft_service::PeerMessageError;
 #[doc(hidden)]

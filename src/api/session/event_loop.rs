@@ -1,8 +1,8 @@
 //! The event loop of a session: reads calls up to the limits, runs them concurrently, and queues their answers as they
 //! complete. A session has one task, a call has none.
 //!
-//! Calls that are ready at the same time are read, started, answered and sent as one batch. No call waits for a batch
-//! to fill.
+//! Calls that are ready at the same time are read, started, answered and sent as one batch, with one log entry for each
+//! partition. No call waits for a batch to fill.
 //!
 //! Another task sends the answers. If a client does not read its answers, the session stops reading its calls, while
 //! running ones complete: another client may wait for one of them.
@@ -32,6 +32,7 @@ use crate::api::grpc::Services;
 use crate::api::request_body::MessageCounter;
 use crate::clock::{self, Monotonic};
 use crate::limits;
+use crate::raft::propose_together;
 use crate::region::failure::Cause;
 
 /// Calls that are started before the size of the send queue is checked again.
@@ -113,7 +114,7 @@ impl Session {
                 open = false;
                 self.shut_down(&mut out);
             }
-            self.poll(context, out)
+            propose_together(|| self.poll(context, out))
         })
         .await;
     }
