@@ -6,13 +6,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use rocksdb::{BoundColumnFamily, ColumnFamilyDescriptor, DEFAULT_COLUMN_FAMILY_NAME};
 
 use super::{Database, LogStore, StoreError, options, wal_check};
 use crate::codec::{self, keys, pb};
 use crate::ids::GroupId;
+use crate::store::recent_rows::RecentRows;
 
 /// Returns the family with that name. An error means that the database is damaged.
 pub(super) fn family<'a>(db: &'a Database, name: &str) -> Result<Arc<BoundColumnFamily<'a>>, StoreError> {
@@ -98,10 +99,13 @@ pub(super) fn read_pointer(db: &Database, group: GroupId) -> Result<Option<pb::G
     }
 }
 
-/// The column family that has a group's current state.
+/// The column family that has a group's current state, with the rows that are not written to it yet.
 pub(super) struct CurrentFamily {
     pub(super) group: GroupId,
     selected: RwLock<SelectedFamily>,
+    recent: RwLock<RecentRows>,
+    /// Held while rows are changed or written back, and during a switch. Taken before the other locks.
+    pub(super) writer: Mutex<()>,
 }
 
 struct SelectedFamily {
@@ -112,7 +116,20 @@ struct SelectedFamily {
 impl CurrentFamily {
     pub(super) fn new(group: GroupId, generation: u64) -> Self {
         let selected = SelectedFamily { generation, name: keys::family(group, generation) };
-        Self { group, selected: RwLock::new(selected) }
+        Self { group, selected: RwLock::new(selected), recent: RwLock::default(), writer: Mutex::default() }
+    }
+
+    pub(super) fn recent(&self) -> RwLockReadGuard<'_, RecentRows> {
+        self.recent.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn recent_mut(&self) -> RwLockWriteGuard<'_, RecentRows> {
+        self.recent.write().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// `None` if another thread uses the rows.
+    pub(super) fn try_recent_mut(&self) -> Option<RwLockWriteGuard<'_, RecentRows>> {
+        self.recent.try_write().ok()
     }
 
     /// Returns the family. The handle remains readable after a switch, and after the family was dropped.
@@ -126,9 +143,12 @@ impl CurrentFamily {
         self.selected.read().unwrap_or_else(PoisonError::into_inner).generation
     }
 
-    /// Switches the group to another generation.
+    /// Switches the group to another generation. No reader sees it with the recent rows of the previous one.
     pub(super) fn switch(&self, generation: u64) {
         let next = SelectedFamily { generation, name: keys::family(self.group, generation) };
+        let _writer = self.writer.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut recent = self.recent_mut();
+        recent.clear(0);
         *self.selected.write().unwrap_or_else(PoisonError::into_inner) = next;
     }
 }

@@ -70,6 +70,7 @@ impl GroupStore {
     /// # Errors
     /// If the disk fails, stored data is damaged, or the system cannot start a thread.
     pub fn pin(&self) -> Result<Option<PinnedState>, StoreError> {
+        self.write_back()?;
         let (sender, pinned) = sync_channel(1);
         let (orders, queue) = sync_channel(1);
         let group = self.clone();

@@ -3,9 +3,10 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use rocksdb::{BoundColumnFamily, Direction, IteratorMode, ReadOptions, WriteBatch, WriteOptions};
+use rocksdb::BoundColumnFamily;
 
 use super::column_families::CurrentFamily;
+use super::recent_rows::RecentRows;
 use super::{Inner, StoreError};
 use crate::cluster_config::audit::AuditEntry;
 use crate::cluster_config::usage::{PartitionUsage, RecordSize, Usage};
@@ -15,9 +16,6 @@ use crate::ids::{Digest, EndpointName, GroupId, RecordKey, TenantId};
 use crate::limits;
 use crate::reservation::Record;
 use crate::time::LogTime;
-
-/// Upper bound for the overhead of a row in a RocksDB batch, in bytes.
-const ROW_BYTES: usize = 16;
 
 /// One group's state, in the column family of its current generation. Cheap to clone.
 #[derive(Clone)]
@@ -53,6 +51,8 @@ pub struct GroupBatch {
 struct RowLengths {
     key: usize,
     value: Option<usize>,
+    /// The row is known not to exist yet.
+    is_new: bool,
 }
 
 impl GroupBatch {
@@ -68,13 +68,13 @@ impl GroupBatch {
     fn write(&mut self, key: impl FnOnce(&mut Vec<u8>), value: impl FnOnce(&mut Vec<u8>)) -> usize {
         let key = self.append(key);
         let value = self.append(value);
-        self.rows.push(RowLengths { key, value: Some(value) });
+        self.rows.push(RowLengths { key, value: Some(value), is_new: false });
         value
     }
 
     fn remove(&mut self, key: impl FnOnce(&mut Vec<u8>)) {
         let key = self.append(key);
-        self.rows.push(RowLengths { key, value: None });
+        self.rows.push(RowLengths { key, value: None, is_new: false });
     }
 
     fn append(&mut self, write: impl FnOnce(&mut Vec<u8>)) -> usize {
@@ -83,15 +83,15 @@ impl GroupBatch {
         self.bytes.len().saturating_sub(before)
     }
 
-    /// All rows in the order in which they were added: the key, and the value or `None` for a deletion.
-    fn rows(&self) -> impl Iterator<Item = (&[u8], Option<&[u8]>)> {
+    /// Applies the rows in the order in which they were added.
+    pub(super) fn apply_to(&self, recent: &mut RecentRows) {
         let mut rest = self.bytes.as_slice();
-        self.rows.iter().map(move |row| {
+        for row in &self.rows {
             let (key, after) = rest.split_at(row.key);
             let (value, after) = after.split_at(row.value.unwrap_or_default());
             rest = after;
-            (key, row.value.map(|_| value))
-        })
+            recent.set(key, row.value.map(|_| value), row.is_new);
+        }
     }
 
     pub(super) fn put_part(&mut self, key: &RecordKey, part: RecordRow<'_>, value: &[u8]) {
@@ -108,7 +108,10 @@ impl GroupBatch {
             .write(|bytes| RecordRow::Record.append_key(key, bytes), |bytes| codec::record::encode_to(after, bytes));
         self.index_expiry(key, before.and_then(Record::expires_at), after.expires_at());
         match (before.is_some_and(|record| record.active_grant().is_some()), after.active_grant().is_some()) {
-            (false, true) => self.put_part(key, RecordRow::Held, &[]),
+            (false, true) => {
+                let key = self.append(|bytes| RecordRow::Held.append_key(key, bytes));
+                self.rows.push(RowLengths { key, value: Some(0), is_new: true });
+            }
             (true, false) => self.delete_part(key, RecordRow::Held),
             (true, true) | (false, false) => {}
         }
@@ -204,32 +207,8 @@ impl GroupStore {
         self.inner.was_clean
     }
 
-    fn family(&self) -> Result<Arc<BoundColumnFamily<'_>>, StoreError> {
+    pub(super) fn family(&self) -> Result<Arc<BoundColumnFamily<'_>>, StoreError> {
         self.current.family(&self.inner.db)
-    }
-
-    /// Makes a batch visible at once. It is durable after the next flush; until then it can be applied again from the
-    /// log.
-    ///
-    /// # Errors
-    /// If the disk fails.
-    pub fn write(&self, batch: GroupBatch) -> Result<(), StoreError> {
-        let state = self.family()?;
-        let room = batch.rows.len().saturating_mul(ROW_BYTES).saturating_add(batch.bytes.len());
-        let mut writes = WriteBatch::with_capacity_bytes(room);
-        // Sorted, because RocksDB is faster if a row goes next to the one before it in memory, and new keys ascend. The
-        // sort is stable: of two changes of one row the later one wins.
-        let mut rows: Vec<_> = batch.rows().collect();
-        rows.sort_by_key(|(key, _)| *key);
-        for (key, value) in rows {
-            match value {
-                Some(value) => writes.put_cf(&state, key, value),
-                None => writes.delete_cf(&state, key),
-            }
-        }
-        let mut options = WriteOptions::default();
-        options.disable_wal(true);
-        Ok(self.inner.db.write_opt(writes, &options)?)
     }
 
     /// A key's record.
@@ -245,12 +224,12 @@ impl GroupStore {
     /// # Errors
     /// If the disk fails or stored data is damaged.
     pub fn sized_record(&self, key: &RecordKey) -> Result<Option<(Record, RecordSize)>, StoreError> {
-        let Some(bytes) = self.inner.db.get_pinned_cf(&self.family()?, keys::record(key))? else {
-            return Ok(None);
+        let decode = |bytes: &[u8]| {
+            let record = codec::record::decode(bytes)?;
+            let size = size(key, &record, bytes.len());
+            Ok((record, size))
         };
-        let record = codec::record::decode(&bytes)?;
-        let size = size(key, &record, bytes.len());
-        Ok(Some((record, size)))
+        self.read_row(&keys::record(key), decode)?.transpose()
     }
 
     /// The stored usage of keys.
@@ -290,25 +269,6 @@ impl GroupStore {
     pub fn audit(&self, from: u64, limit: usize) -> Result<Vec<AuditEntry>, StoreError> {
         let range = (keys::audit(from), keys::audit(u64::MAX));
         self.rows(range, limit, |_, value| Ok(codec::cluster_config::decode_audit(value)?))
-    }
-
-    /// Returns the value of a row.
-    pub(super) fn row(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
-        Ok(self.inner.db.get_cf(&self.family()?, key)?.map(Bytes::from))
-    }
-
-    /// Reads the first `limit` rows of a range.
-    pub(super) fn rows<T>(
-        &self,
-        (start, end): (Vec<u8>, Vec<u8>),
-        limit: usize,
-        mut read: impl FnMut(&[u8], Bytes) -> Result<T, StoreError>,
-    ) -> Result<Vec<T>, StoreError> {
-        let mut options = ReadOptions::default();
-        options.set_iterate_upper_bound(end);
-        let mode = IteratorMode::From(&start, Direction::Forward);
-        let rows = self.inner.db.iterator_cf_opt(&self.family()?, options, mode).take(limit);
-        rows.map(|row| row.map_err(StoreError::from).and_then(|(key, value)| read(&key, value.into()))).collect()
     }
 
     /// An envelope, verified against its digest.
@@ -381,13 +341,14 @@ impl GroupStore {
             live_bytes: of("rocksdb.estimate-live-data-size")?,
             table_bytes: of("rocksdb.total-sst-files-size")?,
             blob_bytes: of("rocksdb.total-blob-file-size")?,
-            memory_bytes: of("rocksdb.cur-size-all-mem-tables")?,
+            memory_bytes: of("rocksdb.cur-size-all-mem-tables")?.saturating_add(self.current.recent().size() as u64),
         })
     }
 
     /// Compacts all tables, so that no replaced or removed row is left.
     #[cfg(test)]
     pub(crate) fn compact(&self) {
+        self.write_back().expect("the disk works");
         let mut options = rocksdb::CompactOptions::default();
         options.set_bottommost_level_compaction(rocksdb::BottommostLevelCompaction::Force);
         let family = self.family().expect("the column family exists");
@@ -422,6 +383,7 @@ impl GroupStore {
     /// # Errors
     /// If the disk fails.
     pub fn flush(&self) -> Result<(), StoreError> {
+        self.write_back()?;
         let generation = self.current.generation();
         match self.inner.db.flush_cf(&self.family()?) {
             // A snapshot was installed meanwhile: it is durable, and newer than the state to flush.
@@ -446,30 +408,4 @@ pub(super) fn decode_horizon(bytes: &[u8]) -> Result<u64, StoreError> {
 /// Returns the parsed key of a row, or the error that `what` has a damaged one.
 pub(super) fn require_parsed<T>(key: Option<T>, what: &str) -> Result<T, StoreError> {
     key.ok_or_else(|| StoreError::Damaged(format!("{what} has a key that does not parse")))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::ids::{PartitionCount, PartitionId};
-    use crate::store::{Store, StoreSettings};
-
-    #[test]
-    fn the_later_of_two_changes_of_a_row_wins() {
-        let dir = tempfile::tempdir().unwrap();
-        let settings = StoreSettings { block_cache_bytes: 1 << 20, write_buffer_bytes: 4 << 20 };
-        let identity = pb::Identity { cluster_id: "c".to_owned(), partitions: 1, ..pb::Identity::default() };
-        let (store, _) = Store::open(dir.path(), &settings, PartitionCount::new(1).unwrap(), identity).unwrap();
-        let group = store.group(GroupId::regional(PartitionId(0)));
-        let mut batch = GroupBatch::default();
-        batch.put("b", "deleted");
-        batch.put("a", "first");
-        batch.delete("b");
-        batch.delete("c");
-        batch.put("a", "second");
-        batch.put("c", "");
-        group.write(batch).unwrap();
-        let read = |key: &str| group.row(key.as_bytes()).unwrap();
-        assert_eq!(["a", "b", "c"].map(read), [Some(Bytes::from("second")), None, Some(Bytes::new())]);
-    }
 }

@@ -19,6 +19,8 @@ mod identity;
 mod live_copy;
 mod log;
 mod options;
+mod recent_rows;
+mod rows;
 mod snapshot_dirs;
 mod snapshot_install;
 mod wal_check;
@@ -31,6 +33,7 @@ use rocksdb::{DBWithThreadMode, ErrorKind, MultiThreaded};
 
 use crate::codec::{CodecError, keys, pb};
 use crate::ids::{GroupId, PartitionCount};
+use crate::limits;
 
 pub use config_handover::StoredRow;
 pub use export::{Export, PinnedState};
@@ -118,6 +121,8 @@ struct Inner {
     snapshots: SnapshotDirs,
     /// Whether the previous shutdown left nothing to recover.
     was_clean: bool,
+    /// Bytes of recent rows at which a group writes them back.
+    recent_bytes: usize,
 }
 
 impl Store {
@@ -149,11 +154,13 @@ impl Store {
         let generations = column_families::resolve_generations(&db, &log, &directory, &options, &groups, is_new)?;
         snapshot_install::complete_purges(&db, &log, &groups)?;
         let snapshots = SnapshotDirs::open(path)?;
+        let share = settings.write_buffer_bytes / limits::RECENT_ROWS_DIVISOR / groups.len().max(1);
+        let recent_bytes = share.min(limits::MAX_RECENT_ROWS_BYTES);
         let groups = generations
             .into_iter()
             .map(|(id, generation)| (id, Arc::new(CurrentFamily::new(id, generation))))
             .collect();
-        let inner = Inner { log, db, options, path: path.to_owned(), snapshots, was_clean };
+        let inner = Inner { log, db, options, path: path.to_owned(), snapshots, was_clean, recent_bytes };
         Ok((Self { inner: Arc::new(inner), groups }, identity))
     }
 

@@ -1,0 +1,139 @@
+//! Reads and writes the rows of a group: in its table of recent rows first, and in RocksDB behind it.
+
+use std::sync::PoisonError;
+
+use bytes::Bytes;
+use rocksdb::{Direction, IteratorMode, ReadOptions, WriteBatch, WriteOptions};
+
+use super::{GroupBatch, GroupStore, StoreError};
+
+impl GroupStore {
+    /// Makes a batch visible at once. It is durable after the next flush; until then it can be applied again from the
+    /// log.
+    ///
+    /// # Errors
+    /// If the disk fails.
+    pub fn write(&self, batch: GroupBatch) -> Result<(), StoreError> {
+        let is_full = {
+            let _writer = self.current.writer.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut recent = self.current.recent_mut();
+            batch.apply_to(&mut recent);
+            recent.size() >= self.inner.recent_bytes
+        };
+        if is_full { self.write_back() } else { Ok(()) }
+    }
+
+    /// Moves the recent rows to RocksDB. Readers find each of them in one of the two at every moment.
+    pub(super) fn write_back(&self) -> Result<(), StoreError> {
+        let _writer = self.current.writer.lock().unwrap_or_else(PoisonError::into_inner);
+        let (family, recent) = (self.family()?, self.current.recent());
+        // Sorted, because RocksDB is faster if a row goes next to the one before it in memory.
+        let mut changes: Vec<_> = recent.changes().collect();
+        changes.sort_unstable_by_key(|(key, _)| *key);
+        let mut writes = WriteBatch::with_capacity_bytes(recent.size());
+        for (key, value) in changes {
+            match value {
+                Some(value) => writes.put_cf(&family, key, value),
+                None => writes.delete_cf(&family, key),
+            }
+        }
+        // RocksDB may stall the write. Readers go on meanwhile.
+        drop(recent);
+        if !writes.is_empty() {
+            let mut options = WriteOptions::default();
+            options.disable_wal(true);
+            self.inner.db.write_opt(writes, &options)?;
+        }
+        self.current.recent_mut().clear(self.inner.recent_bytes);
+        Ok(())
+    }
+
+    /// Returns the value of a row.
+    pub(super) fn row(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
+        self.read_row(key, Bytes::copy_from_slice)
+    }
+
+    /// Calls `read` on the value of a row, without a copy. It must not use the store.
+    pub(super) fn read_row<T>(&self, key: &[u8], read: impl FnOnce(&[u8]) -> T) -> Result<Option<T>, StoreError> {
+        let miss = match self.current.recent().get(key) {
+            Ok(value) => return Ok(value.map(read)),
+            Err(miss) => miss,
+        };
+        let stored = self.inner.db.get_pinned_cf(&self.family()?, key)?;
+        if stored.is_none()
+            && let Some(mut recent) = self.current.try_recent_mut()
+            && recent.size() < self.inner.recent_bytes
+        {
+            recent.set_absent(key, miss);
+        }
+        Ok(stored.as_deref().map(read))
+    }
+
+    /// Reads the first `limit` rows of a range. Only RocksDB has them in order, so recent ones are written back first.
+    pub(super) fn rows<T>(
+        &self,
+        (start, end): (Vec<u8>, Vec<u8>),
+        limit: usize,
+        mut read: impl FnMut(&[u8], Bytes) -> Result<T, StoreError>,
+    ) -> Result<Vec<T>, StoreError> {
+        let has_recent = self.current.recent().changes().any(|(key, _)| (start.as_slice()..&end).contains(&key));
+        if has_recent {
+            self.write_back()?;
+        }
+        let mut options = ReadOptions::default();
+        options.set_iterate_upper_bound(end);
+        let mode = IteratorMode::From(&start, Direction::Forward);
+        let rows = self.inner.db.iterator_cf_opt(&self.family()?, options, mode).take(limit);
+        rows.map(|row| row.map_err(StoreError::from).and_then(|(key, value)| read(&key, value.into()))).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use rand::{Rng as _, SeedableRng as _};
+
+    use super::*;
+    use crate::codec::pb;
+    use crate::ids::{GroupId, PartitionCount};
+    use crate::store::{Store, StoreSettings};
+
+    #[test]
+    fn rows_behave_like_a_sorted_map_and_rocksdb_has_whole_batches() {
+        let dir = tempfile::tempdir().unwrap();
+        let settings = StoreSettings { block_cache_bytes: 1 << 20, write_buffer_bytes: 4 << 20 };
+        let identity = pb::Identity { cluster_id: "c".to_owned(), partitions: 1, ..pb::Identity::default() };
+        let (store, _) = Store::open(dir.path(), &settings, PartitionCount::new(1).unwrap(), identity).unwrap();
+        let (group, mut random) = (store.group(GroupId(0)), rand::rngs::StdRng::seed_from_u64(29));
+        let (mut model, mut written_back) = (BTreeMap::new(), BTreeMap::new());
+        for round in 0..1_000_u32 {
+            let mut batch = GroupBatch::default();
+            for _ in 0..random.random_range(0..5) {
+                let (key, value) =
+                    (random.random_range(0..40_u8), round.to_be_bytes().repeat(random.random_range(0..4_000)));
+                if random.random() {
+                    batch.put([key], &value);
+                    model.insert(key, Bytes::from(value));
+                } else {
+                    batch.delete([key]);
+                    model.remove(&key);
+                }
+            }
+            group.write(batch).unwrap();
+            assert!(group.current.recent().size() < group.inner.recent_bytes);
+            let key = random.random_range(0..40_u8);
+            assert!(group.row(&[key]).unwrap().as_ref() == model.get(&key), "round {round}");
+            if random.random_ratio(1, 20) {
+                let found = group.rows((vec![key], vec![key + 3]), 9, |_, value| Ok(value)).unwrap();
+                assert!(found.iter().eq(model.range(key..key + 3).map(|(_, value)| value)), "round {round}");
+            }
+            let stored = group.inner.db.iterator_cf(&group.family().unwrap(), IteratorMode::Start).map(Result::unwrap);
+            let stored: BTreeMap<u8, Bytes> = stored.map(|(key, value)| (key[0], value.into())).collect();
+            assert!(stored == written_back || stored == model, "round {round}");
+            written_back = stored;
+        }
+        group.flush().unwrap();
+        assert_eq!(group.current.recent().size(), 0);
+    }
+}
