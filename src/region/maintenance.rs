@@ -13,7 +13,7 @@ use crate::limits;
 use crate::multi_region::attempt::GrantScope;
 use crate::region::Region;
 use crate::region::leader::PartitionLeader;
-use crate::region::leader::grant_leases::ExpiredLease;
+use crate::region::leader::grant_leases::{ExpiredLease, GrantLeases};
 use crate::region::leader_call::LeaderCall;
 use crate::region::partition::Partition;
 use crate::reservation::command::CommandKind;
@@ -213,7 +213,7 @@ pub(super) async fn lapse_leases(partition: Partition, leader: Arc<PartitionLead
     let leases = &leader.grant_leases;
     loop {
         let now = clock::monotonic();
-        let pause = leases.next_expiry().map_or(IDLE_INTERVAL, |at| at.since(now));
+        let pause = leases.next_expiry().map_or(Duration::MAX, |at| at.since(now)).min(GrantLeases::CHECK_INTERVAL);
         // A new lease may end before the one that this waits for.
         let _ = tokio::time::timeout(pause, leases.changed.notified()).await;
         let due = leases.take_due(clock::monotonic(), MAX_LAPSES, LAPSE_RETRY);

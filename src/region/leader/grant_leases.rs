@@ -47,7 +47,7 @@ struct LeaseTable {
 /// The leases of one partition in one term.
 pub(crate) struct GrantLeases {
     table: Mutex<LeaseTable>,
-    /// Notified when the earliest lease may have changed.
+    /// Notified when a lease begins that may expire before the next check.
     pub(crate) changed: Notify,
 }
 
@@ -78,15 +78,17 @@ impl LeaseTable {
         (at, self.next_number)
     }
 
-    /// Starts a lease in place of the key's previous one. Returns whether it is the next to expire.
+    /// Starts a lease in place of the key's previous one. Returns whether it may expire before the table is
+    /// checked again.
     fn start(&mut self, key: RecordKey, holding: ActiveGrant, now: Monotonic, returned: bool) -> bool {
         self.end(&key);
-        let deadline = now.plus(Duration::from_millis(u64::from(holding.lease_ms)));
+        let lease = Duration::from_millis(u64::from(holding.lease_ms));
+        let deadline = now.plus(lease);
         let due = self.next_due(deadline);
         self.due.insert(due, key.clone());
         self.counts.add(&key.tenant);
         self.held.insert(key, GrantLease { grant: holding, deadline, due, returned, voided: false });
-        self.due.first_key_value().is_some_and(|(first, _)| *first == due)
+        lease < GrantLeases::CHECK_INTERVAL && self.due.first_key_value().is_some_and(|(first, _)| *first == due)
     }
 
     /// Ends the lease of a key, if there is one, and with it the proposals for it.
@@ -106,6 +108,9 @@ impl Default for GrantLeases {
 }
 
 impl GrantLeases {
+    /// The longest time between two checks for expired leases. A longer lease begins without waking a task.
+    pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
     fn table(&self) -> MutexGuard<'_, LeaseTable> {
         self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -137,9 +142,9 @@ impl GrantLeases {
         // A client that extended the lease has the grant.
         let returned = holding.lease_revision > 0
             || before.is_some_and(|(known, returned)| returned && known.token == holding.token);
-        let is_next = table.start(key.clone(), holding, now, returned);
+        let is_urgent = table.start(key.clone(), holding, now, returned);
         drop(table);
-        if is_next {
+        if is_urgent {
             self.changed.notify_one();
         }
     }
@@ -151,9 +156,9 @@ impl GrantLeases {
         if table.changed.as_ref().is_none_or(|changed| changed.contains(&key)) {
             return;
         }
-        let is_next = table.start(key, holding, now, true);
+        let is_urgent = table.start(key, holding, now, true);
         drop(table);
-        if is_next {
+        if is_urgent {
             self.changed.notify_one();
         }
     }
