@@ -1,5 +1,6 @@
 //! Encodes and decodes the operations of a log entry.
 
+mod direct;
 mod regional;
 
 use bytes::Bytes;
@@ -12,7 +13,7 @@ use crate::codec::record::{
     checkpoint_from, checkpoint_to, digest_from, digest_to, fingerprint_from, fingerprint_to, home_from, nonce_from,
     nonce_to, terms_from, terms_to, token_from, token_to,
 };
-use crate::codec::{self, CodecError, pb, required};
+use crate::codec::{self, CodecError, pb, required, wire};
 use crate::ids::{EndpointName, Epoch, FencingToken, HomeId, IdError, IdempotencyKey, RecordKey, TenantId};
 use crate::multi_region;
 use crate::reservation::command::{CommandKind, Complete, Doubt, KeyCommand, KeyVerdict, Reserve};
@@ -197,11 +198,14 @@ fn checkpoint_bytes(kind: &CommandKind) -> usize {
 /// Encodes a batch. It has no format byte, since the surrounding entry has one.
 #[must_use]
 pub fn encode(batch: &Batch) -> Bytes {
-    let message = pb::Batch {
-        clock_unix_ms: batch.clock_unix_ms,
-        operations: batch.operations.iter().map(operation_to).collect(),
-    };
-    message.encode_to_vec().into()
+    // The weight of other operations is known only by encoding them.
+    let on_keys = batch.operations.iter().filter(|operation| matches!(operation, LogOperation::Key(_)));
+    let mut bytes = Vec::with_capacity(on_keys.map(LogOperation::weight).sum());
+    wire::number(&mut bytes, 1, batch.clock_unix_ms);
+    for operation in &batch.operations {
+        wire::nested(&mut bytes, 2, |to| direct::write_operation(to, operation));
+    }
+    bytes.into()
 }
 
 /// Decodes a batch.
@@ -403,13 +407,7 @@ fn reserve_to(reserve: &Reserve) -> pb::Reserve {
         endpoint: text_to(reserve.endpoint.as_str()),
         terms: Some(terms_to(&reserve.terms)),
         nonce: nonce_to(reserve.nonce.as_ref()),
-        doubt: match reserve.doubt {
-            Doubt::Settled => pb::Doubt::Settled,
-            Doubt::Lost => pb::Doubt::Lost,
-            Doubt::UnsettledFailClosed => pb::Doubt::UnsettledFailClosed,
-            Doubt::UnsettledFailOpen => pb::Doubt::UnsettledFailOpen,
-        }
-        .into(),
+        doubt: direct::doubt_to(reserve.doubt).into(),
         known: reserve.expected_token.map(token_to),
     }
 }

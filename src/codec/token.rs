@@ -11,14 +11,15 @@ use bytes::Bytes;
 use hmac::{Hmac, KeyInit as _, Mac as _};
 use sha2::Sha256;
 
-use crate::codec::record::{endpoint_from, fingerprint_from, fingerprint_to, nonce_from, nonce_to};
-use crate::codec::{decode_message, encode_message, pb};
+use crate::codec::record::{endpoint_from, fingerprint_from, nonce_from};
+use crate::codec::{FORMAT, decode_message, pb, wire};
 use crate::ids::{EndpointName, Epoch, FencingToken, Fingerprint, HomeId, Nonce, PartitionId, RegionName, TenantId};
 use crate::limits;
 use crate::time::LogTime;
 
 const DOMAIN: &[u8] = b"holdfast-token-v1";
 const MAC_BYTES: usize = 16;
+const USUAL_TOKEN_BYTES: usize = 256;
 const WHAT: &str = "a token";
 
 /// A key that signs tokens.
@@ -92,19 +93,19 @@ fn mac(key: &ClusterKey, fencing: FencingToken, claims: &[u8]) -> Option<Hmac<Sh
 /// Creates a token, signed with a cluster key.
 #[must_use]
 pub fn mint(key: &ClusterKey, claims: &Claims) -> String {
-    let name = |name: &str| Bytes::copy_from_slice(name.as_bytes());
-    let mut bytes = encode_message(&pb::TokenClaims {
-        key_id: key.id,
-        tenant: name(claims.tenant.as_str()),
-        key_hash: Bytes::copy_from_slice(&claims.key_hash),
-        home: name(claims.home.as_str()),
-        region: name(claims.region.as_str()),
-        partition: u32::from(claims.partition.0),
-        fingerprint: Some(fingerprint_to(&claims.fingerprint)),
-        endpoint: name(claims.endpoint.as_str()),
-        policy_revision: claims.policy_revision,
-        nonce: nonce_to(claims.nonce.as_ref()),
-    });
+    // The fields of `pb::TokenClaims`, written without a copy of each.
+    let mut bytes = Vec::with_capacity(USUAL_TOKEN_BYTES);
+    bytes.push(FORMAT);
+    wire::number(&mut bytes, 1, key.id.into());
+    wire::bytes(&mut bytes, 2, claims.tenant.as_str().as_bytes());
+    wire::bytes(&mut bytes, 3, &claims.key_hash);
+    wire::bytes(&mut bytes, 4, claims.home.as_str().as_bytes());
+    wire::bytes(&mut bytes, 5, claims.region.as_str().as_bytes());
+    wire::number(&mut bytes, 6, claims.partition.0.into());
+    wire::fingerprint(&mut bytes, 7, &claims.fingerprint);
+    wire::bytes(&mut bytes, 8, claims.endpoint.as_str().as_bytes());
+    wire::number(&mut bytes, 9, claims.policy_revision.into());
+    wire::nonce(&mut bytes, 10, claims.nonce.as_ref());
     if let Some(mac) = mac(key, claims.fencing, &bytes) {
         bytes.extend(mac.finalize().into_bytes().iter().take(MAC_BYTES));
     }

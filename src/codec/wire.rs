@@ -4,6 +4,8 @@
 
 use prost::Message;
 
+use crate::ids::{Fingerprint, Nonce};
+
 /// The protobuf wire type of length-delimited fields.
 const LENGTH_DELIMITED: u8 = 2;
 
@@ -29,13 +31,27 @@ pub(super) fn bytes(to: &mut Vec<u8>, field: u8, value: &[u8]) {
     }
 }
 
+/// Writes a fingerprint.
+pub(super) fn fingerprint(to: &mut Vec<u8>, field: u8, fingerprint: &Fingerprint) {
+    nested(to, field, |to| {
+        number(to, 1, fingerprint.version.into());
+        number(to, 2, fingerprint.selection.into());
+        bytes(to, 3, &fingerprint.digest);
+    });
+}
+
+/// Writes a nonce, if there is one.
+pub(super) fn nonce(to: &mut Vec<u8>, field: u8, nonce: Option<&Nonce>) {
+    bytes(to, field, nonce.map(Nonce::as_bytes).unwrap_or_default());
+}
+
 /// Writes a nested message.
 pub(crate) fn message(to: &mut Vec<u8>, field: u8, message: &impl Message) {
     nested(to, field, |to| message.encode_raw(to));
 }
 
-/// Writes a nested message. Its length precedes it but is known only afterwards. It nearly always fits into the one
-/// byte that is reserved.
+/// Writes a nested message. Its length precedes it but is known only afterwards. If it needs more than the one byte
+/// that is reserved, the message is moved.
 pub(super) fn nested(to: &mut Vec<u8>, field: u8, write: impl FnOnce(&mut Vec<u8>)) {
     to.extend_from_slice(&[(field << 3) | LENGTH_DELIMITED, 0]);
     let start = to.len();
@@ -45,9 +61,9 @@ pub(super) fn nested(to: &mut Vec<u8>, field: u8, write: impl FnOnce(&mut Vec<u8
         *place = short;
         return;
     }
-    let mut long = Vec::new();
-    varint(&mut long, length as u64);
-    drop(to.splice(start - 1..start, long));
+    let mut long = [0; 10];
+    prost::encoding::encode_varint(length as u64, &mut long.as_mut_slice());
+    drop(to.splice(start - 1..start, long.into_iter().take(prost::length_delimiter_len(length))));
 }
 
 fn varint(to: &mut Vec<u8>, mut value: u64) {

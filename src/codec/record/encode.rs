@@ -3,9 +3,9 @@
 //! are built.
 
 use crate::codec::record::{checkpoint_to, kind_to, terms_to, token_to};
-use crate::codec::wire::{bytes, message, nested, number, present};
+use crate::codec::wire::{self, bytes, message, nested, number, present};
 use crate::codec::{FORMAT, pb};
-use crate::ids::{Epoch, Nonce};
+use crate::ids::Epoch;
 use crate::reservation::record::{Attempt, Phase, Record};
 
 /// Appends an encoded record to `to`.
@@ -50,12 +50,8 @@ fn write_attempt(to: &mut Vec<u8>, attempt: &Attempt) {
     let Attempt { token, number: which, fingerprint, nonce, flagged, phase } = attempt;
     message(to, 1, &token_to(*token));
     number(to, 2, (*which).into());
-    nested(to, 3, |to| {
-        number(to, 1, fingerprint.version.into());
-        number(to, 2, fingerprint.selection.into());
-        bytes(to, 3, &fingerprint.digest);
-    });
-    bytes(to, 4, nonce.as_ref().map(Nonce::as_bytes).unwrap_or_default());
+    wire::fingerprint(to, 3, fingerprint);
+    wire::nonce(to, 4, nonce.as_ref());
     number(to, 5, (*flagged).into());
     match phase {
         Phase::Held { lease_ms, lease_revision } => {
