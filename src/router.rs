@@ -109,26 +109,39 @@ impl Router {
     /// If there is no outcome. The failure says whether that is definite, and which node leads.
     pub async fn call<C: Call<Answer: KeyResponse>>(&self, call: &C, until: Monotonic) -> Result<C::Answer, CallError> {
         let begun = clock::monotonic();
-        let answered = match call.subject() {
+        let admitted = match call.subject() {
             Subject::Key(key) if !self.region.knows_tenant(&key.tenant) => {
-                match self.require_tenant(&key.tenant, until).await {
-                    Ok(()) => self.route(call, until).await,
-                    Err(failed) => Err(failed),
-                }
+                Box::pin(self.require_tenant(&key.tenant, until)).await
             }
-            Subject::Key(_) | Subject::Partition(_) => self.route(call, until).await,
+            Subject::Key(_) | Subject::Partition(_) => Ok(()),
+        };
+        let answered = match admitted {
+            Ok(()) => self.route(call, until).await,
+            Err(failed) => Err(failed),
         };
         call_metrics::count_call(&self.region, call, begun, &answered);
         answered
     }
 
     async fn route<C: Call>(&self, call: &C, until: Monotonic) -> Result<C::Answer, CallError> {
-        let (mut permit, mut replacement) = (None, None);
+        match call.serve(&self.region, until).await {
+            Ok(answer) => Ok(answer),
+            // Boxed, like all rare branches of a call: the largest one determines the memory of every call in flight.
+            Err(failure) => Box::pin(self.reroute(call, failure, until)).await,
+        }
+    }
+
+    /// Finds another place for a call that this node did not serve.
+    async fn reroute<C: Call>(&self, call: &C, failure: Failure, until: Monotonic) -> Result<C::Answer, CallError> {
+        let (mut permit, mut replacement, mut first_failure) = (None, None, Some(failure));
         loop {
             let call = replacement.as_deref().unwrap_or(call);
-            let failure = match call.serve(&self.region, until).await {
-                Ok(answer) => return Ok(answer),
-                Err(failure) => failure,
+            let failure = match first_failure.take() {
+                Some(failure) => failure,
+                None => match call.serve(&self.region, until).await {
+                    Ok(answer) => return Ok(answer),
+                    Err(failure) => failure,
+                },
             };
             // Computed only here, since it hashes the key.
             let partition = call.subject().partition(&self.region);

@@ -186,22 +186,30 @@ async fn serve(target: CallTarget<'_>, message: Option<Message>, options: CallOp
                 CallTarget::ThisNode(_) => {
                     let until = router::call_deadline(received, timeout, input.wait());
                     let call = input.into_forwarded_call(fingerprint).ok_or_else(unsupported_call)?;
-                    target.call(&ReserveCall { is_region_unreachable, only_compares, ..call }, until).await?
+                    Box::pin(target.call(&ReserveCall { is_region_unreachable, only_compares, ..call }, until)).await?
                 }
             })
         }
         Some(Message::Complete(request)) => {
             Answer::Complete(target.call(&decode::complete(request, max_body_bytes)?, until).await?)
         }
-        Some(Message::Release(request)) => Answer::Release(target.call(&decode::release(request)?, until).await?),
-        Some(Message::Extend(request)) => Answer::Extend(target.call(&decode::extend(request)?, until).await?),
-        Some(Message::Checkpoint(request)) => {
-            Answer::Checkpoint(target.call(&decode::checkpoint(request)?, until).await?)
+        Some(Message::Release(request)) => {
+            Answer::Release(Box::pin(target.call(&decode::release(request)?, until)).await?)
         }
-        Some(Message::Lookup(request)) => Answer::Lookup(target.call(&decode::lookup(&request)?, until).await?),
-        Some(Message::Claim(request)) => Answer::Claim(target.call(&decode::claim(request, received)?, until).await?),
+        Some(Message::Extend(request)) => {
+            Answer::Extend(Box::pin(target.call(&decode::extend(request)?, until)).await?)
+        }
+        Some(Message::Checkpoint(request)) => {
+            Answer::Checkpoint(Box::pin(target.call(&decode::checkpoint(request)?, until)).await?)
+        }
+        Some(Message::Lookup(request)) => {
+            Answer::Lookup(Box::pin(target.call(&decode::lookup(&request)?, until)).await?)
+        }
+        Some(Message::Claim(request)) => {
+            Answer::Claim(Box::pin(target.call(&decode::claim(request, received)?, until)).await?)
+        }
         Some(Message::Resolve(request)) => {
-            Answer::Resolve(target.call(&decode::resolve(request, max_body_bytes)?, until).await?)
+            Answer::Resolve(Box::pin(target.call(&decode::resolve(request, max_body_bytes)?, until)).await?)
         }
     })
 }
@@ -217,6 +225,6 @@ mod tests {
             size_of::<F>()
         }
         let bytes = size(&run_session_call);
-        assert!(bytes < 6 * 1024, "{bytes} bytes: box the futures of rare branches");
+        assert!(bytes < 3 * 1024, "{bytes} bytes: box the futures of rare branches");
     }
 }

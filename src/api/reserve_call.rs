@@ -53,7 +53,7 @@ async fn reserve_with_digest(
             result => return Ok(result?),
         };
         let fingerprint = granted.fingerprint(Arc::clone(&call.fingerprint.digest));
-        match router.call(&ReserveCall { fingerprint, only_compares: true, ..(*call).clone() }, until).await {
+        match Box::pin(router.call(&ReserveCall { fingerprint, only_compares: true, ..(*call).clone() }, until)).await {
             // Digests of the same request also differ if they were computed with different methods.
             Ok(v1::ReserveResponse { outcome: Some(Outcome::Mismatch(_)), .. }) => return Err(not_comparable(granted)),
             // The key was released or granted again in between.

@@ -100,7 +100,7 @@ impl Region {
         let known = || if is_certain(key) { self.homes.resolve(key).transpose() } else { None };
         let home = match known() {
             Some(home) => Some(home),
-            None => self.wait_for_config(until, |_| known()).await,
+            None => Box::pin(self.wait_for_config(until, |_| known())).await,
         };
         Ok(home.ok_or_else(|| not_applied(format!("tenant {}", key.tenant)))??)
     }

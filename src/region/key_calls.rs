@@ -87,7 +87,7 @@ impl Region {
                 self.tokens.update_keys(&self.config_client.group().state().cluster_keys);
                 self.tokens.current_key()
             };
-            let _current = self.config_client.wait_for(deadline, current).await;
+            let _current = Box::pin(self.config_client.wait_for(deadline, current)).await;
         }
     }
 
@@ -106,11 +106,11 @@ impl Region {
         if !is_verified(&verified) {
             let not_applied = || Cause::NotApplied("the cluster key of this token".to_owned()).definite();
             let deadline = clock::monotonic().plus(KEY_TIMEOUT).min(until);
-            verified = match self.config_client.confirm_current(deadline).await.map_err(|_| not_applied())? {
+            verified = match Box::pin(self.config_client.confirm_current(deadline)).await.map_err(|_| not_applied())? {
                 true => verify_with_latest(),
                 false => {
                     let applied = |_: &_| Some(verify_with_latest()).filter(is_verified);
-                    self.config_client.wait_for(deadline, applied).await.ok_or_else(not_applied)?
+                    Box::pin(self.config_client.wait_for(deadline, applied)).await.ok_or_else(not_applied)?
                 }
             };
         }

@@ -174,7 +174,7 @@ impl<'a> LeaderCall<'a> {
                 KeyView { answer_record: Some(*record), earlier_epochs: EarlierEpochs::Settled, tokens }
             }
             Resolution::NeedsImport(import) => {
-                self.import(key, import).await?;
+                Box::pin(self.import(key, import)).await?;
                 return Ok(None);
             }
         }))
@@ -196,7 +196,7 @@ impl<'a> LeaderCall<'a> {
             // `local` grants end with their lease.
             let view = self.partition.global_view.as_ref().filter(|_| self.scope != GrantScope::Local);
             match view.map(|view| view.completion_import(key, own.as_ref())).transpose()?.flatten() {
-                Some(import) => self.import(key, import).await?,
+                Some(import) => Box::pin(self.import(key, import)).await?,
                 None => return Ok(known),
             }
         }
@@ -241,7 +241,7 @@ impl<'a> LeaderCall<'a> {
         // The response may be of an earlier epoch in which this region acted.
         for (epoch, written) in own.streams.range(..=current) {
             let up_to = written.next.saturating_sub(1);
-            let is_merged = view.wait_merged(&self.home, (*epoch, own.incarnation), up_to, until).await;
+            let is_merged = Box::pin(view.wait_merged(&self.home, (*epoch, own.incarnation), up_to, until)).await;
             is_replicated &= is_merged.map_err(|error| storage_failure(&error).into_indefinite())?
                 || view.is_settled(&self.home, *epoch);
         }

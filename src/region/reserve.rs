@@ -90,7 +90,8 @@ impl Region {
                 Err(Failure::Unavailable { certainty: Certainty::Definite, cause })
                     if !has_waited
                         && (matches!(cause, Cause::EpochChanged { .. })
-                            || matches!(cause, Cause::NoHomeLease(_)) && served.wait_for_lease(until).await) =>
+                            || matches!(cause, Cause::NoHomeLease(_))
+                                && Box::pin(served.wait_for_lease(until)).await) =>
                 {
                     has_waited = true;
                 }
@@ -243,7 +244,7 @@ impl Region {
             let (reply, led_at) = match preview {
                 Some(reply) if is_final || confirmed.is_some() => (reply, confirmed.unwrap_or(now)),
                 Some(_) => {
-                    served.confirm_read().await?;
+                    Box::pin(served.confirm_read()).await?;
                     *confirmed = Some(now);
                     continue;
                 }
@@ -257,7 +258,7 @@ impl Region {
                     if matches!(admitted, Ok(AdmissionDecision::Refused { .. }) | Err(Failure::Invalid(_)))
                         && confirmed.is_none()
                     {
-                        served.confirm_read().await?;
+                        Box::pin(served.confirm_read()).await?;
                         *confirmed = Some(now);
                         continue;
                     }
@@ -446,7 +447,7 @@ impl LeaderCall<'_> {
             }
             KeyReply::Replay(answer) => {
                 if !self.partition.matches_merged_answer(&call.key, &answer.envelope)? {
-                    self.wait_until_replicated(times.until).await?;
+                    Box::pin(self.wait_until_replicated(times.until)).await?;
                 }
                 match self.partition.load_replay(&call.key, &answer)? {
                     None => return Ok(None),

@@ -75,7 +75,7 @@ impl LeaderCall<'_> {
             GrantCheck::Gone => Err(not_returned("the grant is no longer the key's current one")),
             GrantCheck::Void => {
                 if self.may_void(grant.token) {
-                    self.void(key, grant).await;
+                    Box::pin(self.void(key, grant)).await;
                 }
                 Err(not_returned("the grant's lease expired before the grant could be returned"))
             }
@@ -100,7 +100,7 @@ impl LeaderCall<'_> {
             return Ok(());
         }
         if !grant.repeated {
-            self.void(&call.key, grant).await;
+            Box::pin(self.void(&call.key, grant)).await;
         }
         Err(not_returned("the key's endpoint is no longer `local`"))
     }
@@ -121,7 +121,7 @@ impl LeaderCall<'_> {
         self.wait_until_replicated(until).await?;
         if grant.repeated {
             // Without a lease the revalidation refuses the grant.
-            self.wait_for_lease(until).await;
+            Box::pin(self.wait_for_lease(until)).await;
         }
         Ok(())
     }

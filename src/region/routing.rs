@@ -140,7 +140,7 @@ impl Partition {
         loop {
             match self.decide_reserve(call, home, policy)? {
                 Ok(routed) => return Ok(routed),
-                Err(wait) => self.wait(wait, home, until).await?,
+                Err(wait) => Box::pin(self.wait(wait, home, until)).await?,
             }
         }
     }
@@ -204,7 +204,7 @@ impl Partition {
             let route = route_served(&applied.view(None)?, is_local.then_some(LocalReason::Endpoint));
             match applied.serve(route, false)? {
                 Ok((served, _)) => return Ok(served),
-                Err(wait) => self.wait(wait, home, until).await?,
+                Err(wait) => Box::pin(self.wait(wait, home, until)).await?,
             }
         }
     }
