@@ -205,7 +205,7 @@ impl Client {
             OnDrop::Lapse => self.reserve_now(reserve).await,
             OnDrop::ReleaseUnstarted => {
                 let client = self.clone();
-                self.run_to_completion(async move { client.reserve_now(reserve).await }).await
+                Box::pin(self.run_to_completion(async move { client.reserve_now(reserve).await })).await
             }
         }
     }

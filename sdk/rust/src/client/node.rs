@@ -2,7 +2,7 @@
 //! was not sent, so its failure is definite.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use tonic::transport::{Channel, Endpoint};
@@ -44,7 +44,7 @@ pub(super) struct Node {
 /// A slot for one connection.
 #[derive(Debug, Default)]
 struct ConnectionSlot {
-    open: Mutex<Option<Connection>>,
+    open: Mutex<Option<Arc<Connection>>>,
     /// Held while connecting; other calls wait for it.
     connecting: tokio::sync::Mutex<Option<RefusedSession>>,
 }
@@ -58,7 +58,7 @@ struct RefusedSession {
     token_generation: u64,
 }
 
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 struct Connection {
     client: GrpcClient,
     /// `None` with [`Transport::Unary`].
@@ -114,10 +114,11 @@ impl Node {
     pub(super) async fn call(&self, call: Call, limit: Duration) -> Result<Answer, SendError> {
         let line = self.next_slot()?;
         let (connection, limit) = self.connection(line, limit).await?;
-        if let Some(session) = connection.session {
+        if let Some(session) = &connection.session {
             return session.call(call, limit).await;
         }
-        let response = with_timeout(limit, unary_call(connection.client, call)).await;
+        // Boxed, like connecting: both are many times larger than a call in a session.
+        let response = Box::pin(with_timeout(limit, unary_call(connection.client.clone(), call))).await;
         if response.as_ref().is_err_and(|failed| failed.code == codes::CONNECTION_LOST) {
             line.discard();
         }
@@ -127,7 +128,7 @@ impl Node {
     /// Requests the nodes of the region and the leaders of its partitions, within `limit`.
     pub(super) async fn topology(&self, limit: Duration) -> Result<v1::TopologyResponse, SendError> {
         let (connection, limit) = self.connection(self.next_slot()?, limit).await?;
-        let mut client = connection.client;
+        let mut client = connection.client.clone();
         with_timeout(limit, async {
             match client.topology(v1::TopologyRequest {}).await {
                 Ok(answer) => Ok(answer.into_inner()),
@@ -146,19 +147,23 @@ impl Node {
     }
 
     /// Returns a connection, and what is left of `limit`.
-    async fn connection(&self, line: &ConnectionSlot, limit: Duration) -> Result<(Connection, Duration), SendError> {
+    async fn connection(
+        &self,
+        line: &ConnectionSlot,
+        limit: Duration,
+    ) -> Result<(Arc<Connection>, Duration), SendError> {
         if let Some(connection) = line.connection(self.auth.generation()) {
             return Ok((connection, limit));
         }
         let started = Moment::now();
-        let connection = tokio::time::timeout(limit, self.connect(line, started)).await.map_err(|_| {
+        let connection = tokio::time::timeout(limit, Box::pin(self.connect(line, started))).await.map_err(|_| {
             unreachable(format!("cannot connect to a node at {} within {} ms", self.address, limit.as_millis()))
         })??;
         Ok((connection, limit.saturating_sub(Moment::now().since(started))))
     }
 
     /// Connects for a call that has waited since `started`.
-    async fn connect(&self, line: &ConnectionSlot, started: Moment) -> Result<Connection, SendError> {
+    async fn connect(&self, line: &ConnectionSlot, started: Moment) -> Result<Arc<Connection>, SendError> {
         let mut last_refusal = line.connecting.lock().await;
         let token_generation = self.auth.generation();
         if let Some(connection) = line.connection(token_generation) {
@@ -181,8 +186,8 @@ impl Node {
                 }
             })?),
         };
-        let connection = Connection { client, session, token_generation };
-        *line.open.lock().unwrap_or_else(PoisonError::into_inner) = Some(connection.clone());
+        let connection = Arc::new(Connection { client, session, token_generation });
+        *line.open.lock().unwrap_or_else(PoisonError::into_inner) = Some(Arc::clone(&connection));
         Ok(connection)
     }
 
@@ -198,7 +203,7 @@ impl Node {
 impl ConnectionSlot {
     /// Returns the connection, unless its session has ended or has an older token. Calls in flight keep such a session
     /// open until they have their responses.
-    fn connection(&self, token_generation: u64) -> Option<Connection> {
+    fn connection(&self, token_generation: u64) -> Option<Arc<Connection>> {
         let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
         open.take_if(|open| {
             open.session.as_ref().is_some_and(|session| session.has_ended() || open.token_generation < token_generation)
