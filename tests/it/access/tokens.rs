@@ -73,9 +73,11 @@ async fn the_audit_log_names_the_caller_and_nothing_has_its_token() -> anyhow::R
         send(address, "POST /v1/admin/rotate-cluster-key", &json!({ "end_running": true }), Some(&token)).await?;
     ensure!(rotated.status == 200, "{rotated:?}");
     let audit = as_ops("audit")?;
-    for (action, actor) in
-        [("create-credential", "admin.sock for ada"), ("create-tenant", "ops for bob"), ("rotate-cluster-key", " ops: ")]
-    {
+    for (action, actor) in [
+        ("create-credential", "admin.sock for ada"),
+        ("create-tenant", "ops for bob"),
+        ("rotate-cluster-key", " ops: "),
+    ] {
         ensure!(audit.lines().any(|line| line.contains(action) && line.contains(actor)), "{action}: {audit}");
     }
 

@@ -247,11 +247,17 @@ async fn with_timeout<T>(
 }
 
 fn connect_error(address: &str, error: &tonic::transport::Error) -> SendError {
-    let mut cause: &dyn std::error::Error = error;
+    let mut cause: &(dyn std::error::Error + 'static) = error;
     while let Some(deeper) = cause.source() {
         cause = deeper;
     }
-    unreachable(format!("cannot reach a node at {address} ({cause})"))
+    let message = format!("cannot reach a node at {address} ({cause})");
+    // No outage, so no reason to fail open. Another node may trust the certificate, while a CA is replaced.
+    #[cfg(feature = "tls")]
+    if let Some(crate::tls::ConnectError::ClientCertificate(_)) = cause.downcast_ref() {
+        return SendError::connection_error(codes::UNAUTHENTICATED, Certainty::Definite, message);
+    }
+    unreachable(message)
 }
 
 fn unreachable(message: String) -> SendError {

@@ -108,7 +108,9 @@ async fn a_failed_handshake_is_definite_and_says_why() -> anyhow::Result<()> {
         for transport in TRANSPORTS {
             let client = builder.clone().transport(transport).connect_lazy()?;
             let error = client.reserve(reserve_call("k")).await.err().context(expected)?;
-            ensure!((error.code(), error.certainty()) == (codes::UNREACHABLE, Certainty::Definite), "{error:?}");
+            let code =
+                if expected.contains("client certificate") { codes::UNAUTHENTICATED } else { codes::UNREACHABLE };
+            ensure!((error.code(), error.certainty()) == (code, Certainty::Definite), "{error:?}");
             ensure!(error.message().contains(expected), "{expected}: {error}");
         }
     }
