@@ -1,6 +1,7 @@
 //! Accepts, serves and closes connections. Every task has an owner: the set of connections owns one task for each
 //! connection, and a connection owns the tasks of its streams.
 
+use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::io;
 use std::pin::pin;
@@ -17,7 +18,7 @@ use hyper::service::Service;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use tokio::sync::watch;
-use tokio::task::{JoinError, JoinSet};
+use tokio::task::{AbortHandle, JoinError, JoinSet};
 
 use super::socket::Socket;
 use super::stalled_streams::{self, MonitoredBody};
@@ -91,6 +92,7 @@ where
     let mut listener = listener.into();
     let mut connections = JoinSet::new();
     let mut handshakes = JoinSet::new();
+    let mut oldest_handshakes = VecDeque::new();
     let mut reloader = JoinSet::new();
     reloader.spawn(tls.clone().reload_forever());
     let mut refused = LogThrottle::new(LOG_WINDOW);
@@ -114,14 +116,20 @@ where
             }
             accepted = listener.accept() => accepted,
         };
+        oldest_handshakes.retain(|handshake: &AbortHandle| !handshake.is_finished());
+        let is_full = connections.len() + handshakes.len() >= bounds.connections;
         match accepted {
-            Ok((stream, peer)) if connections.len() + handshakes.len() >= bounds.connections => {
+            Ok((stream, peer)) if is_full && oldest_handshakes.is_empty() => {
                 drop(stream);
                 if let Some(count) = refused.count() {
                     tracing::warn!(count, most = bounds.connections, %peer, "refusing connections: the maximum number is open");
                 }
             }
             Ok((stream, peer)) => {
+                // Otherwise silent sockets would keep out callers that have a certificate.
+                if let Some(oldest) = oldest_handshakes.pop_front_if(|_| is_full) {
+                    oldest.abort();
+                }
                 if let Err(error) = stream.set_nodelay() {
                     tracing::debug!(%error, "cannot disable Nagle's algorithm: small responses may be delayed");
                 }
@@ -129,7 +137,7 @@ where
                     let service = service(&Remote::plaintext(peer));
                     connections.spawn(serve(stream, tls.port(), service, bounds, shutdown.clone()));
                 } else {
-                    handshakes.spawn(tls.clone().accept(stream, peer));
+                    oldest_handshakes.push_back(handshakes.spawn(tls.clone().accept(stream, peer)));
                 }
             }
             Err(error) if is_peer_error(&error) => tracing::debug!(%error, "connection ended before it began"),

@@ -102,19 +102,17 @@ async fn a_node_joins_a_node_but_no_server_with_another_certificate() -> anyhow:
 }
 
 #[tokio::test]
-async fn unfinished_handshakes_count_as_connections_for_ten_seconds() -> anyhow::Result<()> {
+async fn an_unfinished_handshake_ends_after_ten_seconds_or_when_its_place_is_needed() -> anyhow::Result<()> {
     let folder = TestFolder::new()?;
     let own = Authority::new(folder.root(), "ours")?.node()?;
     let node = own.on_client_port(server(&folder)).flag("--max-connections", 2).run_secured().await?;
     let began = clock::now();
-    let (silent, mut slow) = (TcpStream::connect(node.address()).await?, TcpStream::connect(node.address()).await?);
+    let (mut silent, mut slow) = (TcpStream::connect(node.address()).await?, TcpStream::connect(node.address()).await?);
     slow.write_all(&[22, 3, 1]).await?;
-    ensure!(curl(node.address(), &own.ca, Some(&own), &[]).await?.starts_with("000"));
-    node.until_logged(&["the maximum number is open"]).await?;
-    for mut stream in [silent, slow] {
-        assert_eq!(timeout(DEADLINE, stream.read(&mut [0])).await??, 0);
-        ensure!(clock::now() >= began + Duration::from_secs(10));
-    }
+    assert_eq!(curl(node.address(), &own.ca, Some(&own), &[]).await?, "200 2");
+    assert_eq!(timeout(Duration::from_secs(1), silent.read(&mut [0])).await??, 0, "the oldest has made room");
+    assert_eq!(timeout(DEADLINE, slow.read(&mut [0])).await??, 0);
+    ensure!(clock::now() >= began + Duration::from_secs(10));
     node.until_logged(&["the handshake timed out"]).await?;
     assert_eq!(curl(node.address(), &own.ca, Some(&own), &[]).await?, "200 2");
     node.stop().await
