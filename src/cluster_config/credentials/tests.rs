@@ -60,3 +60,14 @@ fn credentials_count_against_the_limit_until_their_grace_period_ends() {
     assert_eq!(create(state, service("new"), GRACE_END), Ok(limits::MAX_CREDENTIALS + 1));
     assert_eq!(*state.credentials, CredentialSet::from_iter([service("new")]));
 }
+
+#[test]
+fn binding_a_certificate_name_again_sets_its_expiry() {
+    let (state, proof) =
+        (&mut ClusterConfig::default(), Proof::Certificate(CertificateName::parse("a.example").unwrap()));
+    for expires_at_unix_ms in [Some(EXPIRY), Some(2 * EXPIRY), None, Some(EXPIRY)] {
+        let bound = Credential { proof: proof.clone(), expires_at_unix_ms, ..service("a") };
+        assert_eq!(create(state, bound.clone(), 0), Ok(1));
+        assert_eq!(*state.credentials, CredentialSet::from_iter([bound]));
+    }
+}

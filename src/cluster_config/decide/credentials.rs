@@ -19,13 +19,14 @@ pub(super) fn create(state: &ClusterConfig, new: &Credential, now: LogTime) -> C
             writes.push(ConfigWrite::Credential(old.name.clone()));
         }
     }
-    if let Some(known) = credentials.named(&new.name) {
-        // The expiry of a resend is counted from a later moment.
-        let is_resend = **known == Credential { expires_at_unix_ms: known.expires_at_unix_ms, ..new.clone() };
-        return match is_resend && !known.is_expired_for(0, now.unix_ms()) {
-            true => ConfigDecision::unchanged(ConfigReply::Region),
-            false => refused(format!("the name {} is in use: choose another one, or revoke that credential", new.name)),
-        };
+    if let Some(known) = credentials.remove(&new.name) {
+        if *known != (Credential { expires_at_unix_ms: known.expires_at_unix_ms, ..new.clone() }) {
+            return refused(format!("the name {} is in use: choose another one, or revoke that credential", new.name));
+        }
+        // The role of a certificate name is renewed in this way. For a token it is a resend, which does not prolong it.
+        if *known == *new || matches!(new.proof, Proof::Token(_)) {
+            return ConfigDecision::unchanged(ConfigReply::Region);
+        }
     }
     if let Some(known) = credentials.proved_by(&new.proof) {
         return refused(format!("{} has the same token or certificate name: revoke it first", known.name));
