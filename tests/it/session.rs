@@ -75,7 +75,7 @@ impl RawSession {
     }
 
     /// The next answer. `None` when the session has ended cleanly.
-    async fn next(&mut self) -> anyhow::Result<Option<api::SessionAnswer>> {
+    pub(crate) async fn next(&mut self) -> anyhow::Result<Option<api::SessionAnswer>> {
         while self.ready.is_empty() {
             let message = tokio::time::timeout(STOP_DEADLINE, self.answers.message()).await.context("no answer")?;
             match message? {

@@ -4,6 +4,7 @@
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::{Arc, PoisonError};
+use std::time::Duration;
 
 use axum::extract::FromRequestParts;
 use holdfast_client::proto::v1;
@@ -21,6 +22,9 @@ use crate::{clock, limits};
 
 /// The name of a caller without a credential, which `auth = "observe"` serves.
 const UNAUTHENTICATED: &str = "(unauthenticated)";
+
+/// How often an open session is checked, whether or not it has calls.
+const SESSION_CHECK_PERIOD: Duration = Duration::from_secs(5);
 
 /// Who has sent a request. With `auth = "off"` that is unknown, and every check passes. Cheap to clone.
 #[derive(Clone)]
@@ -67,6 +71,16 @@ impl Caller {
             self.attribute(&mut request.actor);
         }
         call.call.as_ref().map_or(Ok(()), |call| self.check(call.into()))
+    }
+
+    /// Returns when the caller's sessions should end, which take places of other callers. Until then each of their calls
+    /// gets its own, definite refusal.
+    pub(in crate::api) async fn session_expired(self) {
+        let Some(caller) = self.0.filter(|caller| caller.gate.is_enforced) else { return std::future::pending().await };
+        while caller.decide(Permission::FinishGrant, None).is_ok() {
+            tokio::time::sleep(SESSION_CHECK_PERIOD).await;
+        }
+        tokio::time::sleep(SESSION_CHECK_PERIOD).await;
     }
 
     /// Checks an attempt. Counts and logs a refusal, also one that is not enforced.

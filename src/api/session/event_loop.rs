@@ -102,17 +102,21 @@ impl Session {
         }
     }
 
-    /// Runs the session until the client ends it, until a message is malformed, or until `closing` announces the
-    /// shutdown.
+    /// Runs the session until the client ends it, until a message is malformed, until its credential is no longer
+    /// valid, or until `closing` announces the shutdown.
     pub(super) async fn run(mut self, mut closing: watch::Receiver<bool>) {
         // `wait_for` fails if the sender is gone, which counts as a shutdown.
         let mut closing = pin!(async move { closing.wait_for(|begun| *begun).await.is_ok() });
+        let mut expired = pin!(self.caller.clone().session_expired());
         let mut open = true;
         std::future::poll_fn(|context| {
             let mut out = ResponseFrames::default();
             if open && closing.as_mut().poll(context).is_ready() {
                 open = false;
                 self.shut_down(&mut out);
+            }
+            if self.incoming.is_some() && expired.as_mut().poll(context).is_ready() {
+                self.incoming = None;
             }
             propose_together(|| self.poll(context, out))
         })

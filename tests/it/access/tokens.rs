@@ -52,6 +52,7 @@ async fn an_expired_token_completes_its_grants_until_it_is_revoked() -> anyhow::
     ensure!(code(open, third.clone()).await? == "unauthenticated");
     let next = admin(place.data(), "token create shop --role service --tenant acme")?;
     ensure!(code(open, third.clone()).await? == "unauthenticated", "the name does not bring the old token back");
+    ensure!(open.next().await?.is_none(), "the node ends the idle session");
     node.stop().await?;
     let node = start(place.data(), "require").await?;
     ensure!(session(node.address(), &token).await.is_err());
