@@ -149,13 +149,16 @@ async fn fetch_homes(node: &NodeConnection) -> Result<Vec<v1::HomeStatus>, Comma
     Ok(all.into_values().collect())
 }
 
-/// Returns the status of the homes as one node reports it; empty if it does not respond in time.
+/// Returns the status of the homes as one node reports it; empty, with a warning, if it does not.
 async fn fetch_homes_of_node(first: NodeConnection, address: String) -> Vec<v1::HomeStatus> {
     let query = async {
         let node = first.open_other(&address, NODE_TIMEOUT).await.ok()?;
         Some(node.admin().homes(v1::HomesRequest {}).await.ok()?.into_inner().homes)
     };
-    timeout(NODE_TIMEOUT, query).await.ok().flatten().unwrap_or_default()
+    timeout(NODE_TIMEOUT, query).await.ok().flatten().unwrap_or_else(|| {
+        output::emit_stderr(&format!("warning: the node at {address} is unreachable or refuses this caller: leases and lag of the partitions that it leads may be missing"));
+        Vec::new()
+    })
 }
 
 /// Orders the reports of two nodes on a home: the greater one is more complete.
