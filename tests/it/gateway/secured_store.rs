@@ -21,7 +21,6 @@ impl SecuredStore {
         let ca = Authority::new(place.root(), "ca")?;
         let node = ca.node()?.on_client_port(place.start().server()).flag("--auth", "require").run_secured().await?;
         let store = Self { node, client: ca.client()?, place };
-        store.ctl("upgrade finish --reason tokens").await?;
         Ok(store)
     }
 

@@ -113,7 +113,7 @@ async fn the_admin_socket_is_private_and_belongs_to_the_running_node() -> anyhow
 async fn the_commands_that_dev_prints_get_a_grant() -> anyhow::Result<()> {
     let folder = TestFolder::new()?;
     let data = folder.root().join("it's data");
-    let command = NodeCommand::new(&data).switch("--tls");
+    let command = NodeCommand::new(&data).switch("--tls").switch("--auth");
     let node = command.run_secured().await?;
     node.until_logged(&["Press Ctrl-C"]).await?;
     let output = node.output();
