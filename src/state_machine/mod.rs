@@ -53,6 +53,8 @@ pub use state_reader::StateReader;
 
 /// A run of entries is written after this many bytes, so that the first replies do not wait for the last.
 const CHUNK_BYTES: usize = 1024 * 1024;
+/// Bytes of the rows that an operation with a small response writes.
+const USUAL_OPERATION_BYTES: usize = 1024;
 
 /// The result of one operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -144,6 +146,8 @@ impl StateMachine {
         if let Advance::To(now) = advanced {
             self.state.log_time = now;
         }
+        self.unwritten.batch.reserve(batch.operations.len().saturating_mul(USUAL_OPERATION_BYTES));
+        self.unwritten.changes.reserve(batch.operations.len());
         let mut replies = Vec::with_capacity(batch.operations.len());
         for operation in &batch.operations {
             replies.push(self.apply_operation(operation, received_at)?);

@@ -56,6 +56,11 @@ struct RowLengths {
 }
 
 impl GroupBatch {
+    /// Makes room for further rows with this many bytes.
+    pub fn reserve(&mut self, bytes: usize) {
+        self.bytes.reserve(bytes);
+    }
+
     pub(super) fn put(&mut self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) {
         self.write(|bytes| bytes.extend_from_slice(key.as_ref()), |bytes| bytes.extend_from_slice(value.as_ref()));
     }

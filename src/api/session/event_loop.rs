@@ -118,7 +118,7 @@ impl Session {
             if self.incoming.is_some() && expired.as_mut().poll(context).is_ready() {
                 self.incoming = None;
             }
-            propose_together(|| self.poll(context, out))
+            self.poll(context, out)
         })
         .await;
     }
@@ -135,7 +135,8 @@ impl Session {
             let has_room = status.bytes < limits::SESSION_UNSENT_BYTES;
             let read = has_room && self.read(context);
             let started = has_room && self.start(&mut out);
-            let answered = self.collect(context, &mut out);
+            // For each round, and not for the whole poll: the log syncs one round while this task prepares the next.
+            let answered = propose_together(|| self.collect(context, &mut out));
             self.send_queue.push(out.take());
             if !read && !started && !answered {
                 break;
