@@ -71,7 +71,7 @@ fn page() -> String {
             let _infallible = writeln!(text, "| `{name}` | {kind} | {} | {help} |", labels.join(", "));
         }
     }
-    text.push_str("\nThe gateway also has the metrics of the [process](metrics.md#process).\n");
+    text.push_str("\nThe gateway also has the metrics of the [process](metrics.md#process), and `holdfast_tls_*` and `holdfast_plaintext_*`.\n");
     text
 }
 

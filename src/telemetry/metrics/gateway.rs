@@ -9,7 +9,7 @@ use super::catalog::{LATENCIES, Metric, Section};
 use super::exposition::Page;
 use super::instruments::{Counter, Histogram};
 use super::label_sets::{LABEL_SET_LIMITS, LabelSets};
-use super::process;
+use super::{process, security};
 
 super::catalog::table! {
     "Requests" {
@@ -171,6 +171,7 @@ pub fn write_gateway(page: &mut Page, gauges: &GatewayGauges) {
     if let Some(revision) = gauges.policy_revision {
         samples.value(&[], revision);
     }
+    security::write_tls(page);
     process::write(page);
 }
 

@@ -76,6 +76,12 @@ pub fn count_access_refusal(tenant: &str, client_version: &str, code: &'static s
 }
 
 pub(super) fn write(page: &mut Page) {
+    write_tls(page);
+    ACCESS_REFUSALS.write(page);
+}
+
+/// Writes the metrics of connections and certificates, which the gateway has too.
+pub(super) fn write_tls(page: &mut Page) {
     let ports = PORTS.lock().unwrap_or_else(PoisonError::into_inner).clone();
     let mut by_port = |metric, value: fn(&PortCounts) -> u64| {
         let mut samples = page.metric(metric);
@@ -90,7 +96,6 @@ pub(super) fn write(page: &mut Page) {
     for (setting, unix_s) in EXPIRIES.lock().unwrap_or_else(PoisonError::into_inner).iter() {
         samples.value(&[setting], unix_s.saturating_sub(now_unix_s));
     }
-    ACCESS_REFUSALS.write(page);
 }
 
 fn update(port: &'static str, change: impl FnOnce(&mut PortCounts)) {
