@@ -11,7 +11,12 @@ const HEAD: &str = "\
 
 /// Adds a command, followed by its subcommands.
 fn section(command: &mut clap::Command, path: &str, page: &mut String) {
-    let help = command.render_long_help().to_string();
+    // The flags for TLS and tokens are the same in all commands of `ctl`, and are listed once.
+    let is_repeated = |flag: &clap::Arg| {
+        path.starts_with("holdfast ctl ") && flag.is_global_set() && flag.get_help_heading().is_some()
+    };
+    let mut shown = command.clone().mut_args(|flag| if is_repeated(&flag) { flag.hide(true) } else { flag });
+    let help = shown.render_long_help().to_string();
     let help: Vec<&str> = help.lines().map(str::trim_end).collect();
     page.push_str(&format!("\n## `{path}`\n\n```text\n{}\n```\n", help.join("\n").trim_end()));
     for subcommand in command.get_subcommands_mut().filter(|subcommand| subcommand.get_name() != "help") {
