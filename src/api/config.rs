@@ -255,8 +255,8 @@ async fn propose_tenant_change(
         }
         other @ (ConfigReply::OtherRevision { .. }
         | ConfigReply::Policies { .. }
-        | ConfigReply::Region
-        | ConfigReply::RegionRefused { .. }
+        | ConfigReply::Done
+        | ConfigReply::Refused { .. }
         | ConfigReply::Noted) => Err(unexpected_reply(&other)),
     }
 }
@@ -389,8 +389,8 @@ pub(super) async fn commit_change(
     kind: ConfigChange,
 ) -> Result<(), ApiError> {
     match services.router.change_config(ConfigCommand { signature, kind }).await?.0 {
-        ConfigReply::Region => Ok(()),
-        ConfigReply::RegionRefused { why } => Err(ApiError::ChangeRefused(why)),
+        ConfigReply::Done => Ok(()),
+        ConfigReply::Refused { why } => Err(ApiError::ChangeRefused(why)),
         other @ (ConfigReply::OtherRevision { .. }
         | ConfigReply::Policies { .. }
         | ConfigReply::LimitReached { .. }

@@ -45,9 +45,9 @@ pub enum ConfigReply {
     /// The tenant is as requested.
     Tenant,
     /// The regions, the credentials or the common settings of all nodes are as requested.
-    Region,
+    Done,
     /// The change of a region, a credential or a common setting is refused.
-    RegionRefused {
+    Refused {
         /// Why, and what to do.
         why: String,
     },
@@ -299,8 +299,8 @@ fn change_region(
 ) -> ConfigDecision {
     let after = match regions::change(&state.regions, made, name, change) {
         Ok(Some(after)) => after,
-        Ok(None) => return ConfigDecision::unchanged(ConfigReply::Region),
-        Err(refused) => return ConfigDecision::unchanged(ConfigReply::RegionRefused { why: refused.to_string() }),
+        Ok(None) => return ConfigDecision::unchanged(ConfigReply::Done),
+        Err(refused) => return ConfigDecision::unchanged(ConfigReply::Refused { why: refused.to_string() }),
     };
     let changed = after.iter().filter(|(name, region)| state.regions.get(name) != Some(region));
     let writes = changed.map(|(name, _)| ConfigWrite::Region(name.clone())).collect();
@@ -312,7 +312,7 @@ fn change_region(
     };
     let audited = Some(AuditRecord { action, target: format!("region {name}"), detail: String::new() });
     ConfigDecision {
-        reply: ConfigReply::Region,
+        reply: ConfigReply::Done,
         state: Some(ClusterConfig { regions: after, ..state.clone() }),
         writes,
         audit: audited,
@@ -321,33 +321,33 @@ fn change_region(
 
 fn set_failover(state: &ClusterConfig, failover: Failover) -> ConfigDecision {
     if state.failover == failover {
-        return ConfigDecision::unchanged(ConfigReply::Region);
+        return ConfigDecision::unchanged(ConfigReply::Done);
     }
     let target = format!("failover {}", failover.as_str());
     let audited = Some(AuditRecord { action: AuditAction::SetFailover, target, detail: String::new() });
     let state = Some(ClusterConfig { failover, ..state.clone() });
-    ConfigDecision { reply: ConfigReply::Region, state, writes: vec![ConfigWrite::Failover], audit: audited }
+    ConfigDecision { reply: ConfigReply::Done, state, writes: vec![ConfigWrite::Failover], audit: audited }
 }
 
 fn set_bounds(state: &ClusterConfig, changes: &ReplicationLimitChanges) -> ConfigDecision {
     let bounds = match state.replication_limits.after(changes) {
-        Ok(bounds) if bounds == state.replication_limits => return ConfigDecision::unchanged(ConfigReply::Region),
+        Ok(bounds) if bounds == state.replication_limits => return ConfigDecision::unchanged(ConfigReply::Done),
         Ok(bounds) => bounds,
-        Err(outside) => return ConfigDecision::unchanged(ConfigReply::RegionRefused { why: outside.to_string() }),
+        Err(outside) => return ConfigDecision::unchanged(ConfigReply::Refused { why: outside.to_string() }),
     };
     let audited =
         Some(AuditRecord { action: AuditAction::SetBounds, target: "bounds".to_owned(), detail: bounds.to_string() });
     let state = Some(ClusterConfig { replication_limits: bounds, ..state.clone() });
-    ConfigDecision { reply: ConfigReply::Region, state, writes: vec![ConfigWrite::Bounds], audit: audited }
+    ConfigDecision { reply: ConfigReply::Done, state, writes: vec![ConfigWrite::Bounds], audit: audited }
 }
 
 fn set_version(state: &ClusterConfig, version: ClusterVersion, is_upgrade: bool) -> ConfigDecision {
     if version <= state.version {
-        return ConfigDecision::unchanged(ConfigReply::Region);
+        return ConfigDecision::unchanged(ConfigReply::Done);
     }
     let (target, detail) = (format!("version {version}"), format!("{} -> {version}", state.version));
     ConfigDecision {
-        reply: ConfigReply::Region,
+        reply: ConfigReply::Done,
         state: Some(ClusterConfig { version, ..state.clone() }),
         writes: vec![ConfigWrite::Version],
         audit: is_upgrade.then_some(AuditRecord { action: AuditAction::FinishUpgrade, target, detail }),

@@ -15,8 +15,8 @@ pub(crate) fn encode_reply(reply: ConfigReply) -> ControlReply {
         ConfigReply::TenantExists => Wire::TenantExists(Empty {}),
         ConfigReply::TenantUnknown => Wire::TenantUnknown(Empty {}),
         ConfigReply::Tenant => Wire::Tenant(Empty {}),
-        ConfigReply::Region => Wire::Region(Empty {}),
-        ConfigReply::RegionRefused { why } => Wire::RegionRefused(why),
+        ConfigReply::Done => Wire::Region(Empty {}),
+        ConfigReply::Refused { why } => Wire::RegionRefused(why),
         ConfigReply::Noted => Wire::Noted(Empty {}),
     };
     ControlReply { reply: Some(reply) }
@@ -33,8 +33,8 @@ pub(crate) fn decode_reply(reply: ControlReply) -> Option<ConfigReply> {
         Wire::TenantExists(Empty {}) => ConfigReply::TenantExists,
         Wire::TenantUnknown(Empty {}) => ConfigReply::TenantUnknown,
         Wire::Tenant(Empty {}) => ConfigReply::Tenant,
-        Wire::Region(Empty {}) => ConfigReply::Region,
-        Wire::RegionRefused(why) => ConfigReply::RegionRefused { why },
+        Wire::Region(Empty {}) => ConfigReply::Done,
+        Wire::RegionRefused(why) => ConfigReply::Refused { why },
         Wire::Noted(Empty {}) => ConfigReply::Noted,
     })
 }

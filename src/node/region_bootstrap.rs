@@ -118,8 +118,8 @@ async fn create_region(region: &Region, me: &Node, voters: &BTreeMap<NodeId, Add
     };
     let reply = region.change_config(ConfigCommand { signature, kind }, clock::monotonic().plus(RECORD_TIMEOUT)).await;
     match reply.map_err(|failure| failure.to_string())? {
-        ConfigReply::Region => {}
-        ConfigReply::RegionRefused { why } => return Err(why),
+        ConfigReply::Done => {}
+        ConfigReply::Refused { why } => return Err(why),
         other @ (ConfigReply::OtherRevision { .. }
         | ConfigReply::Policies { .. }
         | ConfigReply::LimitReached { .. }

@@ -69,7 +69,7 @@ impl ConfigClient {
                     cluster_config::ConfigChange::ChangeRegion { change: RegionChange::Add { .. }, .. }
                 );
                 if is_more && self.first_partition.group.state().is_restored() {
-                    return Ok(cluster_config::ConfigReply::RegionRefused { why: RESTORED_CLUSTER_REFUSAL.to_owned() });
+                    return Ok(cluster_config::ConfigReply::Refused { why: RESTORED_CLUSTER_REFUSAL.to_owned() });
                 }
                 self.first_partition.propose_config(command).await
             }

@@ -79,8 +79,8 @@ pub(in crate::api) async fn apply(
         other @ (ConfigReply::TenantExists
         | ConfigReply::TenantUnknown
         | ConfigReply::Tenant
-        | ConfigReply::Region
-        | ConfigReply::RegionRefused { .. }
+        | ConfigReply::Done
+        | ConfigReply::Refused { .. }
         | ConfigReply::Noted) => Err(unexpected_reply(&other)),
     }
 }

@@ -21,7 +21,7 @@ fn apply(state: &mut ClusterConfig, kind: ConfigChange, now: u64) -> Result<usiz
     if let Some(next) = decision.state {
         *state = next;
     }
-    if let ConfigReply::RegionRefused { why } = decision.reply { Err(why) } else { Ok(decision.writes.len()) }
+    if let ConfigReply::Refused { why } = decision.reply { Err(why) } else { Ok(decision.writes.len()) }
 }
 
 fn create(state: &mut ClusterConfig, credential: Credential, now: u64) -> Result<usize, String> {

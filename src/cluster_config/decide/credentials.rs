@@ -25,7 +25,7 @@ pub(super) fn create(state: &ClusterConfig, new: &Credential, now: LogTime) -> C
         }
         // The role of a certificate name is renewed in this way. For a token it is a resend, which does not prolong it.
         if *known == *new || matches!(new.proof, Proof::Token(_)) {
-            return ConfigDecision::unchanged(ConfigReply::Region);
+            return ConfigDecision::unchanged(ConfigReply::Done);
         }
     }
     if let Some(known) = credentials.proved_by(&new.proof) {
@@ -53,7 +53,7 @@ pub(super) fn revoke(state: &ClusterConfig, name: &CredentialName) -> ConfigDeci
 }
 
 fn refused(why: String) -> ConfigDecision {
-    ConfigDecision::unchanged(ConfigReply::RegionRefused { why })
+    ConfigDecision::unchanged(ConfigReply::Refused { why })
 }
 
 fn changed(
@@ -63,7 +63,7 @@ fn changed(
     audit: AuditRecord,
 ) -> ConfigDecision {
     let state = Some(ClusterConfig { credentials: Arc::new(credentials), ..state.clone() });
-    ConfigDecision { reply: ConfigReply::Region, state, writes, audit: Some(audit) }
+    ConfigDecision { reply: ConfigReply::Done, state, writes, audit: Some(audit) }
 }
 
 fn audit_record(action: AuditAction, credential: &Credential) -> AuditRecord {

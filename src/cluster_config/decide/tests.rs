@@ -195,14 +195,14 @@ fn the_first_region_change_stores_the_initial_regions() {
         decide(&state, &add, LogTime::default()).writes,
         [ConfigWrite::Region(ap.clone()), ConfigWrite::Region(eu.clone())]
     );
-    assert_eq!(then(&mut state, &add, 1), (ConfigReply::Region, Some("add-region region ap: ".to_owned())));
-    assert_eq!(then(&mut state, &add, 2), (ConfigReply::Region, None), "sent twice");
+    assert_eq!(then(&mut state, &add, 1), (ConfigReply::Done, Some("add-region region ap: ".to_owned())));
+    assert_eq!(then(&mut state, &add, 2), (ConfigReply::Done, None), "sent twice");
     let found = command(&ap, regions::RegionChange::Create { disk: "a".to_owned() });
-    assert_eq!(then(&mut state, &found, 2).0, ConfigReply::Region);
+    assert_eq!(then(&mut state, &found, 2).0, ConfigReply::Done);
     let drain = command(&eu, regions::RegionChange::Drain);
     assert_eq!(decide(&state, &drain, LogTime::default()).writes, [ConfigWrite::Region(eu.clone())]);
     let (reply, audited) = then(&mut state, &command(&eu, regions::RegionChange::Remove { nodes: [1].into() }), 3);
-    assert!(matches!(reply, ConfigReply::RegionRefused { why } if why.contains("region drain eu")));
+    assert!(matches!(reply, ConfigReply::Refused { why } if why.contains("region drain eu")));
     assert_eq!(audited, None);
 }
 
@@ -210,9 +210,9 @@ fn the_first_region_change_stores_the_initial_regions() {
 fn failover_is_automatic_by_default() {
     let command = |failover| ConfigCommand { signature: signature(), kind: ConfigChange::SetFailover(failover) };
     let mut state = ClusterConfig::default();
-    assert_eq!(then(&mut state, &command(Failover::Automatic), 1), (ConfigReply::Region, None), "nothing changes");
+    assert_eq!(then(&mut state, &command(Failover::Automatic), 1), (ConfigReply::Done, None), "nothing changes");
     let manual = Some("set-failover failover manual: ".to_owned());
-    assert_eq!(then(&mut state, &command(Failover::Manual), 2), (ConfigReply::Region, manual));
+    assert_eq!(then(&mut state, &command(Failover::Manual), 2), (ConfigReply::Done, manual));
     assert_eq!((state.failover, then(&mut state, &command(Failover::Manual), 3).1), (Failover::Manual, None));
 }
 
@@ -224,11 +224,11 @@ fn bounds_change_by_name_and_stay_within_theirs() {
         ConfigCommand { signature: signature(), kind: ConfigChange::SetBounds(changes) }
     };
     let mut state = ClusterConfig::default();
-    assert_eq!(then(&mut state, &command(10_000), 1), (ConfigReply::Region, None), "nothing changes");
+    assert_eq!(then(&mut state, &command(10_000), 1), (ConfigReply::Done, None), "nothing changes");
     let (reply, audited) = then(&mut state, &command(30_000), 2);
     let detail = "set-bounds bounds: home_lease_ms 30000, max_unshipped_changes 100000, max_unshipped_age_ms 30000";
-    assert_eq!((reply, audited.as_deref()), (ConfigReply::Region, Some(detail)));
+    assert_eq!((reply, audited.as_deref()), (ConfigReply::Done, Some(detail)));
     let (reply, audited) = then(&mut state, &command(1), 3);
-    assert!(matches!(reply, ConfigReply::RegionRefused { why } if why.contains("9000 to 300000")));
+    assert!(matches!(reply, ConfigReply::Refused { why } if why.contains("9000 to 300000")));
     assert_eq!((audited, state.replication_limits.home_lease_ms), (None, 30_000));
 }

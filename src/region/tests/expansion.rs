@@ -36,7 +36,7 @@ async fn decide(node: &Fixture, kind: cluster_config::ConfigChange) {
         signature: cluster_config::Signature { actor: "ada".into(), reason: "a test".into() },
         kind,
     };
-    assert_eq!(node.region.change_config(command, test_deadline()).await, Ok(cluster_config::ConfigReply::Region));
+    assert_eq!(node.region.change_config(command, test_deadline()).await, Ok(cluster_config::ConfigReply::Done));
 }
 
 /// The command that limits the number of unreplicated mutations.

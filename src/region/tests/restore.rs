@@ -73,7 +73,7 @@ async fn a_restored_region_accepts_no_second_region() {
     open_restored_epoch(&node, 7, 1).await;
     let result = node.region.change_config(add_region_command("us", 4), test_deadline()).await;
     assert!(
-        matches!(&result, Ok(cluster_config::ConfigReply::RegionRefused { why }) if why.contains("restored")),
+        matches!(&result, Ok(cluster_config::ConfigReply::Refused { why }) if why.contains("restored")),
         "{result:?}"
     );
     assert!(node.region.regions().is_empty() && !node.region.needs_restart());
