@@ -140,7 +140,7 @@ fn a_failed_unpack_leaves_nothing() {
     unpack(good.as_slice(), &target).unwrap();
     assert_eq!(names(&target), ["db", "identity", LOG]);
     assert!(text(unpack(good.as_slice(), &target)).contains("is not empty"));
-    assert_eq!(names(&target), ["db", "identity"]);
+    assert_eq!(names(&target), ["db", "identity", LOG]);
 }
 
 /// An archive cannot write outside of the directory.

@@ -20,7 +20,6 @@ use self::migration::Mirror;
 pub use self::segments::fuzz_log_segment;
 use self::segments::{SegmentLog, SegmentSettings};
 use super::options::SharedOptions;
-use super::snapshot_dirs::remove_dir;
 use super::{Database, StoreError};
 use crate::codec::{self, pb};
 use crate::ids::GroupId;
@@ -64,7 +63,7 @@ impl LogStore {
             family.clear(options)?;
             OnceLock::from(Arc::new(segments))
         } else {
-            remove_dir(&directory)?;
+            SegmentLog::delete(&directory)?;
             OnceLock::new()
         };
         let (mirror, turnstile, format) = Default::default();

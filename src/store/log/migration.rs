@@ -15,7 +15,6 @@ use super::segments::{SegmentLog, SegmentSettings};
 use super::{DIRECTORY, LogStore};
 use crate::ids::GroupId;
 use crate::limits;
-use crate::store::snapshot_dirs::remove_dir;
 use crate::store::{Store, StoreError, identity};
 
 /// Where batches are written besides the column family.
@@ -97,7 +96,7 @@ impl Store {
             if !mirror.is_final() {
                 *mirror = Mirror::Off;
                 drop(mirror);
-                remove_dir(&self.inner.path.join(DIRECTORY))?;
+                SegmentLog::delete(&self.inner.path.join(DIRECTORY))?;
             }
             return Err(error);
         }

@@ -18,6 +18,7 @@ mod recovery;
 mod tests;
 
 use std::collections::BTreeMap;
+use std::fs;
 use std::num::NonZeroU64;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -26,7 +27,7 @@ use std::sync::mpsc::{SyncSender, sync_channel};
 use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
 
-use self::file::{PAGE_SECTORS, Segment, sync_directory};
+use self::file::{EXTENSION, PAGE_SECTORS, Segment, sync_directory};
 use self::index::{GroupIndex, Index, Location};
 use self::maintenance::UnusedSegments;
 use self::manifest::Manifest;
@@ -49,7 +50,7 @@ pub(super) struct SegmentSettings {
     pub(super) full_bytes: u64,
     /// The size that the log reaches if all groups are equally busy.
     pub(super) expected_bytes: u64,
-    /// With less free disk space, no spare segments are kept.
+    /// With less free disk space, no spare segments are kept, and the log stays as small as its live values allow.
     pub(super) min_free_bytes: u64,
     /// Without a thread, `write` does the maintenance.
     pub(super) has_thread: bool,
@@ -72,9 +73,9 @@ impl SegmentSettings {
     }
 
     /// The size of all segments above which the oldest is reclaimed, however much of it is live.
-    fn max_bytes(&self, live_bytes: u64) -> u64 {
+    fn max_bytes(&self, live_bytes: u64, is_disk_low: bool) -> u64 {
         let allowed = live_bytes * limits::LOG_SPACE_PERCENT / 100;
-        allowed.max(self.expected_bytes) + limits::EXTRA_LOG_SEGMENTS * self.full_bytes
+        allowed.max(if is_disk_low { 0 } else { self.expected_bytes }) + limits::EXTRA_LOG_SEGMENTS * self.full_bytes
     }
 }
 
@@ -126,12 +127,26 @@ struct ListedSegment {
 }
 
 impl SegmentLog {
-    /// Creates a directory with an empty log.
+    /// Creates an empty log, and its directory if that is missing.
     pub(super) fn create(directory: &Path, settings: SegmentSettings) -> Result<Self, StoreError> {
-        std::fs::create_dir(directory).map_err(|error| disk_error(directory, &error))?;
+        fs::create_dir_all(directory).map_err(|error| disk_error(directory, &error))?;
         let first = Segment::create(directory, NonZeroU64::MIN, settings.first_bytes as usize / SECTOR_BYTES)?;
         Manifest { records: 1..1, segments: vec![(first.number, first.sectors)] }.write(directory)?;
         Self::open(directory, settings)
+    }
+
+    /// Deletes the files of a log, if there are any. Other files stay: an operator may have a directory of this name.
+    pub(super) fn delete(directory: &Path) -> Result<(), StoreError> {
+        if !directory.is_dir() {
+            return Ok(());
+        }
+        for entry in fs::read_dir(directory).map_err(|error| disk_error(directory, &error))? {
+            let path = entry.map_err(|error| disk_error(directory, &error))?.path();
+            if path.extension() == Some(EXTENSION.as_ref()) || path.ends_with(manifest::FILE) {
+                fs::remove_file(&path).map_err(|error| disk_error(&path, &error))?;
+            }
+        }
+        Ok(())
     }
 
     /// Opens a log that no other process uses.

@@ -60,7 +60,7 @@ fn a_migration_that_ends_at_any_step_loses_nothing() {
         drop(store);
 
         let store = open(directory.path()).unwrap();
-        assert_eq!(directory.path().join(DIRECTORY).exists(), is_committed);
+        assert_eq!(directory.path().join("log/manifest").exists(), is_committed);
         assert!(content(&store) == model, "after step {last_step} and a restart");
         store.migrate_log().unwrap();
         assert!(store.log().has_segments() && content(&store) == model, "after step {last_step} and a migration");
@@ -112,4 +112,14 @@ fn a_migrated_directory_without_its_log_is_damaged() {
     assert_eq!(fs::read(directory.path().join("identity")).unwrap()[0], 5, "earlier programs refuse this format");
     fs::remove_dir_all(directory.path().join(DIRECTORY)).unwrap();
     assert!(matches!(open(directory.path()), Err(StoreError::Damaged(_))));
+}
+
+#[test]
+fn files_of_an_operator_in_the_directory_of_the_log_stay() {
+    let directory = tempfile::tempdir().unwrap();
+    let (model, own) = (filled(directory.path()).1, directory.path().join("log/holdfast.log"));
+    fs::create_dir(directory.path().join(DIRECTORY)).unwrap();
+    fs::write(&own, "started").unwrap();
+    open(directory.path()).unwrap().migrate_log().unwrap();
+    assert!(content(&open(directory.path()).unwrap()) == model && own.exists());
 }

@@ -89,7 +89,7 @@ impl SharedLog {
         drop(contents);
         for oldest in full {
             let live = self.live_values(oldest);
-            if self.is_closing() || !self.should_reclaim(oldest, &live) {
+            if self.is_closing() || !self.should_reclaim(oldest, &live, self.is_disk_low()?) {
                 break;
             }
             self.rewrite(oldest, live)?;
@@ -113,11 +113,11 @@ impl SharedLog {
         live
     }
 
-    fn should_reclaim(&self, oldest: NonZeroU64, live: &[LiveValue]) -> bool {
+    fn should_reclaim(&self, oldest: NonZeroU64, live: &[LiveValue], is_disk_low: bool) -> bool {
         let live_bytes: u64 = live.iter().map(|(_, _, location)| location.stored_bytes()).sum();
         let contents = lock(&self.contents);
         live_bytes <= contents.segment(oldest).file.bytes() / NEARLY_EMPTY
-            || contents.file_bytes() > self.settings.max_bytes(contents.index.bytes())
+            || contents.file_bytes() > self.settings.max_bytes(contents.index.bytes(), is_disk_low)
     }
 
     /// Writes values of a segment again, except those that were replaced or deleted meanwhile.
@@ -133,7 +133,8 @@ impl SharedLog {
                 part.push((group, slot, location, file.read_value(location.extent, first_record)?));
                 bytes += location.stored_bytes();
             }
-            self.prepare_next()?;
+            // On a full disk this fails, and the values may still fit into the active segment.
+            let _ = self.prepare_next();
             // The index changes only under this lock.
             let mut writer = lock(&self.writer);
             let mut batch = LogBatch::default();
@@ -169,13 +170,18 @@ impl SharedLog {
         Ok(())
     }
 
+    fn is_disk_low(&self) -> Result<bool, StoreError> {
+        Ok(free_bytes(&self.directory)? < self.settings.min_free_bytes)
+    }
+
     /// Deletes spare segments while the log is too large with them, or the disk is nearly full.
     fn delete_spares(&self) -> Result<(), StoreError> {
         loop {
-            let is_disk_low = free_bytes(&self.directory)? < self.settings.min_free_bytes;
+            let is_disk_low = self.is_disk_low()?;
             let (mut unused, contents) = (lock(&self.unused), lock(&self.contents));
             let bytes = contents.file_bytes() + unused.spare.iter().map(Segment::bytes).sum::<u64>();
-            let is_too_large = bytes > self.settings.max_bytes(contents.index.bytes()) + self.settings.full_bytes;
+            let is_too_large =
+                bytes > self.settings.max_bytes(contents.index.bytes(), is_disk_low) + self.settings.full_bytes;
             let Some(spare) = unused.spare.pop_if(|_| is_disk_low || is_too_large) else { return Ok(()) };
             drop((unused, contents));
             spare.delete()?;

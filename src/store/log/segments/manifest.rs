@@ -16,7 +16,7 @@ use super::file::{open_error, sync_directory};
 use crate::store::StoreError;
 use crate::store::snapshot_dirs::disk_error;
 
-const FILE: &str = "manifest";
+pub(super) const FILE: &str = "manifest";
 const FORMAT: u8 = 1;
 /// Enough for a million segments.
 const MAX_BYTES: u64 = 12 * 1024 * 1024;

@@ -235,6 +235,17 @@ fn an_idle_group_does_not_keep_segments_from_being_recycled() {
 }
 
 #[test]
+fn an_idle_group_keeps_no_purged_segments_if_the_disk_is_nearly_full() {
+    let mut fixture = Fixture::new(SegmentSettings { expected_bytes: 1 << 20, min_free_bytes: u64::MAX, ..TINY });
+    let mut idle = LogBatch::default();
+    idle.put_entry(GROUPS[1], 0, vec![6; 1_000]);
+    fixture.write(&idle);
+    (1..200).for_each(|index| fixture.write(&append_and_purge(index)));
+    assert!(fixture.files().len() <= 10, "{:?}", fixture.files());
+    fixture.restart();
+}
+
+#[test]
 fn spare_segments_are_deleted_if_the_disk_is_nearly_full() {
     let files_after_a_purge = |min_free_bytes| {
         let mut fixture = Fixture::new(SegmentSettings { expected_bytes: 1 << 20, min_free_bytes, ..TINY });
