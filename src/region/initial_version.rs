@@ -50,7 +50,9 @@ impl Region {
             tracing::warn!("a founder does not reply, so the cluster starts at version 10: see `holdfast ctl upgrade`");
             return Ok(());
         };
-        let Some(version) = versions.into_iter().min().filter(|version| *version > ClusterVersion::FIRST) else {
+        // Another region may have stopped waiting, and begun to serve.
+        let Some(version) = versions.into_iter().min().filter(|version| *version > ClusterVersion::FIRST && is_new())
+        else {
             return Ok(());
         };
         let signature = Signature { actor: "".into(), reason: "".into() };
