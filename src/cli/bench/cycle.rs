@@ -16,6 +16,8 @@ pub(super) struct ThreadState {
     pub(super) source: Dataset,
     /// The fraction of keys that are replayed.
     pub(super) replay_share: f64,
+    /// Whether calls are retried, so that a node may report one as repeated.
+    pub(super) retries_calls: bool,
     /// When cycles start.
     pub(super) schedule: Schedule,
     /// The counters and latencies.
@@ -111,7 +113,7 @@ impl ThreadState {
             return None;
         };
         let (attempt, flagged, repeated) = (grant.attempt(), grant.possible_duplicate(), grant.repeated());
-        if attempt == 1 && !flagged && !repeated {
+        if attempt == 1 && !flagged && (!repeated || self.retries_calls) {
             return Some(grant);
         }
         let what =
@@ -123,6 +125,7 @@ impl ThreadState {
     fn check_completion(&self, number: u64, recorded: Recorded) {
         match recorded {
             Recorded::Answer => {}
+            Recorded::Repeated if self.retries_calls => {}
             Recorded::Repeated => self.record_wrong(number, "the first completion was recorded as repeated"),
             Recorded::Late => self.record_wrong(number, "the only completion was recorded as late, after another one"),
         }

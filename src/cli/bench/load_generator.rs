@@ -74,6 +74,7 @@ fn new_thread_state(plan: &BenchPlan, index: usize) -> anyhow::Result<Rc<ThreadS
     Ok(Rc::new(ThreadState {
         source: Dataset::new(plan.tenant.as_str(), plan.seed, plan.body_bytes),
         replay_share: plan.replay_share,
+        retries_calls: plan.attempts > 1,
         last_end: Cell::new(schedule.measure_from),
         schedule,
         tally: RefCell::new(Stats::new()),
