@@ -112,7 +112,8 @@ impl Specimen {
         // The manifest may not list the newest one yet.
         let newest = segments.pop().context("there is no segment")?;
         trials.extend(damage::cuts(&newest, 1, random)?);
-        ensure!(segments.len() > 2, "too few segments: {segments:?}");
+        // How many are left depends on whether the node has purged its logs.
+        ensure!(!segments.is_empty(), "there is no segment before {}", newest.display());
         for segment in &segments {
             trials.extend(damage::of_segment(segment, random)?);
         }
