@@ -121,12 +121,12 @@ async fn connect(plan: &BenchPlan, index: usize) -> Result<Client, CommandError>
         Ok(client) => return Ok(client),
         Err(error) => error,
     };
-    if codes::is_access_denied(error.code()) {
-        return Err(anyhow!("{} answers {error}{}", plan.targets(), access_advice(error.code())).into());
-    }
     if let Some(target) = plan.targets.last() {
         // Its error names the flag to set, which the client does not know.
         NodeConnection::open(target, &plan.credentials, CALL_TIMEOUT).await?;
+    }
+    if codes::is_access_denied(error.code()) {
+        return Err(anyhow!("{} answers {error}{}", plan.targets(), access_advice(error.code())).into());
     }
     Err(CommandError::unavailable(anyhow!("{}: start a node, or set --address", error.message())))
 }
