@@ -341,12 +341,15 @@ impl GroupStore {
     pub fn sizes(&self) -> Result<GroupSizes, StoreError> {
         let state = self.family()?;
         let of = |name| self.inner.db.property_int_value_cf(&state, name).map(Option::unwrap_or_default);
+        let recent = self.current.recent();
+        let (recent_rows, recent_bytes) = (recent.count() as u64, recent.size() as u64);
+        drop(recent);
         Ok(GroupSizes {
-            keys: of("rocksdb.estimate-num-keys")?,
+            keys: of("rocksdb.estimate-num-keys")?.saturating_add(recent_rows),
             live_bytes: of("rocksdb.estimate-live-data-size")?,
             table_bytes: of("rocksdb.total-sst-files-size")?,
             blob_bytes: of("rocksdb.total-blob-file-size")?,
-            memory_bytes: of("rocksdb.cur-size-all-mem-tables")?.saturating_add(self.current.recent().size() as u64),
+            memory_bytes: of("rocksdb.cur-size-all-mem-tables")?.saturating_add(recent_bytes),
         })
     }
 

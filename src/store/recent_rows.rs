@@ -80,6 +80,11 @@ impl RecentRows {
         changed.map(|row| (slice(&self.bytes, &row.key), row.value.as_ref().map(|value| slice(&self.bytes, value))))
     }
 
+    /// The number of rows with a value.
+    pub(super) fn count(&self) -> usize {
+        self.rows.iter().filter(|row| row.value.is_some()).count()
+    }
+
     /// Bytes of memory that the rows use.
     pub(super) fn size(&self) -> usize {
         self.bytes.len().saturating_add(self.rows.len().saturating_mul(size_of::<Row>()))
