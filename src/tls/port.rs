@@ -1,4 +1,4 @@
-//! The TLS of one port: tells TLS from plaintext, runs handshakes, and reloads the files.
+//! The TLS of one port: distinguishes TLS from plaintext, runs handshakes, and reloads the files.
 
 use std::convert::Infallible;
 use std::io;
