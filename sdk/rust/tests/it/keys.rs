@@ -27,6 +27,7 @@ struct Valid {
     tenant: String,
     key: String,
     slot_text: String,
+    #[serde(deserialize_with = "decimal")]
     mint_epoch: u64,
     slot_hex: String,
     key_hash: String,
@@ -39,8 +40,10 @@ struct Valid {
 #[serde(deny_unknown_fields)]
 struct TagParts {
     home: String,
+    #[serde(deserialize_with = "decimal")]
     mint_epoch: u64,
     uuid: String,
+    #[serde(deserialize_with = "decimal")]
     unix_ms: u64,
 }
 
@@ -63,10 +66,17 @@ struct HeaderValue {
 #[serde(deny_unknown_fields)]
 struct Minted {
     home: String,
+    #[serde(deserialize_with = "decimal")]
     mint_epoch: u64,
+    #[serde(deserialize_with = "decimal")]
     unix_ms: u64,
     random_hex: String,
     key: String,
+}
+
+/// Reads a 64-bit number. The files have them as text, because JavaScript rounds numbers above 2^53.
+fn decimal<'de, D: serde::Deserializer<'de>>(text: D) -> Result<u64, D::Error> {
+    String::deserialize(text)?.parse().map_err(serde::de::Error::custom)
 }
 
 fn vectors() -> Vectors {
