@@ -4,8 +4,8 @@ use std::path::PathBuf;
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let root = PathBuf::from(std::env::var("CARGO_MANIFEST_DIR")?).join("../../proto");
-    let files = ["holdfast/v1/reservations.proto", "holdfast/v1/admin.proto", "holdfast/v1/credentials.proto"];
-    for file in files {
+    let files = ["reservations", "queries", "admin", "credentials"].map(|name| format!("holdfast/v1/{name}.proto"));
+    for file in &files {
         println!("cargo:rerun-if-changed={}", root.join(file).display());
     }
     let descriptors = protox::compile(files, [&root])?;

@@ -88,6 +88,7 @@ pub const FINGERPRINT_VERSION: u32 = 1;
 pub const MAX_JSON_DEPTH: usize = 64;
 
 const DOMAIN: &[u8; 23] = b"holdfast-fingerprint-v1";
+const PARTIAL_DOMAIN: &[u8] = b"holdfast-compared-first-v1";
 const CONTENT_TYPE: &str = "content-type";
 
 /// The request that a fingerprint is computed of.
@@ -128,6 +129,13 @@ pub fn fingerprint_v1(request: &Request<'_>, selection: &Selection) -> [u8; 32] 
     hash_head(&mut hash, request, selection, header_value);
     hash_body(&mut hash, request, selection.members());
     hash.finalize().into()
+}
+
+/// Computes the fingerprint of a request of which only the beginning is known, from the fingerprint of that beginning
+/// in any version: SHA-256 over `holdfast-compared-first-v1` and it. So it never equals that of a whole request.
+#[must_use]
+pub fn partial_fingerprint(beginning: [u8; 32]) -> [u8; 32] {
+    Sha256::new().chain_update(PARTIAL_DOMAIN).chain_update(beginning).finalize().into()
 }
 
 /// Hashes method, endpoint and selected headers, which follow the domain and precede the body. `value_of` normalizes

@@ -81,7 +81,8 @@ impl Reserve {
         body: impl Into<Bytes>,
     ) -> Self {
         let headers = headers.into_iter().map(|(name, value)| v1::Header { name, value }).collect();
-        let request = v1::Request { method: method.into(), path: path.into(), headers, body: body.into() };
+        let request =
+            v1::Request { method: method.into(), path: path.into(), headers, body: body.into(), partial: false };
         let kind = Some(v1::fingerprint::Kind::Request(request));
         self.request.fingerprint = Some(v1::Fingerprint { kind });
         self

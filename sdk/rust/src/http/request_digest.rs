@@ -2,10 +2,9 @@
 
 use bytes::Bytes;
 use http::{HeaderMap, Method};
-use sha2::{Digest as _, Sha256};
 
 use super::rules::is_never_stored;
-use crate::fingerprint::{Request, Selection, fingerprint_v1};
+use crate::fingerprint::{Request, Selection, fingerprint_v1, partial_fingerprint};
 
 /// The part of a body that is available when the request is compared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -16,9 +15,6 @@ pub enum ComparedBody<'a> {
     /// them have the same digest, so their responses are not replayed.
     First(&'a [u8]),
 }
-
-/// Hashed first if only a part of the body was compared, so that the digest never equals that of a whole body.
-const PARTIAL_DOMAIN: &[u8] = b"holdfast-compared-first-v1";
 
 /// Limits of a node for the headers of a request: number of lines, bytes of a name, and total bytes of names and
 /// values.
@@ -58,9 +54,7 @@ pub fn request_digest(
         |body| fingerprint_v1(&Request { method: method.as_str(), endpoint, headers: &headers, body }, selection);
     match body {
         ComparedBody::Whole(body) => digest(body),
-        ComparedBody::First(first) => {
-            Sha256::new().chain_update(PARTIAL_DOMAIN).chain_update(digest(first)).finalize().into()
-        }
+        ComparedBody::First(first) => partial_fingerprint(digest(first)),
     }
 }
 
