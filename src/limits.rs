@@ -376,6 +376,24 @@ pub const BLOB_BYTES: u64 = 4 * 1024;
 pub const MAX_HELD_KEYS: usize = 1_000_000;
 /// Bytes of memory for a held key on the partition's leader: its lease, its place in the queue of expiries, its name.
 pub const HELD_KEY_BYTES: u64 = 600;
+/// Bytes of one node's recent outcomes, for callers that watch keys: about half a million.
+pub const OUTCOME_FEED_BYTES: usize = 64 * 1024 * 1024;
+/// Calls of one node that wait for outcomes. Each reads all new ones, of every tenant.
+pub const MAX_WATCHES: usize = 256;
+/// How long such a call may wait, in milliseconds: less than the idle timeout of usual proxies.
+pub const MAX_WATCH_MS: u32 = 30_000;
+/// Outcomes from which a response takes no further log entry: with the last entry it stays under 2 MiB.
+pub const MAX_WATCH_EVENTS: usize = 1_000;
+/// Keys in a page of a list unless the caller names a number.
+pub const DEFAULT_LIST_KEYS: u32 = 100;
+/// Keys that a caller may request in a page: under 1 MiB.
+pub const LIST_KEYS: RangeInclusive<u32> = 1..=1_000;
+/// Records that one call reads for a page: some 20 ms.
+pub const MAX_LIST_RECORDS: usize = 10_000;
+/// Partitions that one call reads for a page. Each takes a round trip to a majority.
+pub const MAX_LIST_PARTITIONS: usize = 64;
+/// After reading for a list, a node pauses for this multiple of the time that it took: lists get a tenth of one core.
+pub const LIST_PAUSE_FACTOR: u32 = 9;
 /// Reserve calls of one node that wait for another attempt. Beyond it, and beyond a tenant's share, a call returns at
 /// once that the key is in progress.
 pub const MAX_WAITERS: usize = 16_384;

@@ -13,6 +13,7 @@ mod call_metrics;
 pub mod cluster;
 pub mod config_calls;
 mod forward_stream;
+pub mod key_lists;
 pub mod key_response;
 mod leader_search;
 pub mod membership_changes;

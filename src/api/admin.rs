@@ -138,18 +138,20 @@ impl Admin for Services {
     }
 
     async fn conflicts(&self, request: Request<v1::ConflictsRequest>) -> GrpcResult<v1::ConflictsResponse> {
-        Ok(Response::new(conflicts::list(self, &Caller::of(request.extensions()), request.into_inner()).await?))
+        Ok(Response::new(conflicts::list(&self.router, &Caller::of(request.extensions()), request.into_inner()).await?))
     }
 
     async fn watch_conflicts(
         &self,
         request: Request<v1::WatchConflictsRequest>,
     ) -> GrpcResult<v1::WatchConflictsResponse> {
-        Ok(Response::new(conflicts::watch(self, &Caller::of(request.extensions()), request.into_inner()).await?))
+        Ok(Response::new(
+            conflicts::watch(&self.router, &Caller::of(request.extensions()), request.into_inner()).await?,
+        ))
     }
 
     async fn take_conflict(&self, request: Request<v1::TakeConflictRequest>) -> GrpcResult<v1::TakeConflictResponse> {
-        conflicts::take(self, &Caller::of(request.extensions()), request.into_inner()).await?;
+        conflicts::take(&self.router, &Caller::of(request.extensions()), request.into_inner()).await?;
         Ok(Response::new(v1::TakeConflictResponse {}))
     }
 
@@ -157,7 +159,7 @@ impl Admin for Services {
         &self,
         request: Request<v1::CloseConflictRequest>,
     ) -> GrpcResult<v1::CloseConflictResponse> {
-        conflicts::close(self, &Caller::of(request.extensions()), request.into_inner()).await?;
+        conflicts::close(&self.router, &Caller::of(request.extensions()), request.into_inner()).await?;
         Ok(Response::new(v1::CloseConflictResponse {}))
     }
 

@@ -10,12 +10,13 @@ use super::access::{Attempt, Caller};
 use super::config::{default_deadline, required_signature};
 use super::decode;
 use super::error::{ApiError, Code};
-use super::grpc::Services;
 use crate::clock;
 use crate::cluster_config::access::Permission;
 use crate::ids::{PartitionId, TenantId};
+use crate::limits;
 use crate::multi_region::conflicts::{ConflictEvent, LedgerEntry, TaskId, TaskState, TaskVerdict};
 use crate::region::conflicts::ConflictDetails;
+use crate::router::Router;
 use crate::router::proto_convert::{envelope, fencing};
 use crate::time::LogTime;
 
@@ -24,8 +25,6 @@ const PAGE_CONFLICTS: usize = 64;
 const PAGE_BYTES: usize = 2 * 1024 * 1024;
 /// Events in one response.
 const MAX_EVENTS: usize = 1_000;
-/// How long a call may wait for new events, in milliseconds.
-const MAX_WATCH_MS: u32 = 30_000;
 
 fn check_refusal(reason: Option<String>) -> Result<(), ApiError> {
     reason.map_or(Ok(()), |why| Err(ApiError::ChangeRefused(why)))
@@ -78,7 +77,7 @@ fn conflict_message(partition: PartitionId, conflict: ConflictDetails) -> v1::Co
 
 /// Lists a page of the open conflicts in a partition.
 pub(super) async fn list(
-    services: &Services,
+    router: &Router,
     caller: &Caller,
     request: v1::ConflictsRequest,
 ) -> Result<v1::ConflictsResponse, ApiError> {
@@ -87,7 +86,7 @@ pub(super) async fn list(
         after.map(|last| parse_conflict_id(&last.id).map(|(_, id)| (LogTime::from_unix_ms(last.found_at_unix_ms), id)));
     let (of, mut after) = (partition(number), after.transpose()?);
     loop {
-        let page = services.router.region().open_conflicts(of, after, (PAGE_CONFLICTS, PAGE_BYTES))?;
+        let page = router.region().open_conflicts(of, after, (PAGE_CONFLICTS, PAGE_BYTES))?;
         let Some(last) = page.last() else { return Ok(v1::ConflictsResponse::default()) };
         after = Some((last.task.found_at, last.id));
         let conflicts: Vec<_> =
@@ -112,15 +111,15 @@ fn visible_part(caller: &Caller, mut conflict: v1::Conflict) -> Option<v1::Confl
 
 /// Returns the events after the given positions. Waits for one if there are none.
 pub(super) async fn watch(
-    services: &Services,
+    router: &Router,
     caller: &Caller,
     request: v1::WatchConflictsRequest,
 ) -> Result<v1::WatchConflictsResponse, ApiError> {
     let v1::WatchConflictsRequest { after, wait_ms } = request;
     let mut after: BTreeMap<_, _> = after.iter().map(|one| (partition(one.partition), one.sequence)).collect();
-    let until = clock::monotonic().plus(Duration::from_millis(wait_ms.min(MAX_WATCH_MS).into()));
+    let until = clock::monotonic().plus(Duration::from_millis(wait_ms.min(limits::MAX_WATCH_MS).into()));
     loop {
-        let entries = services.router.region().next_ledger_entries(&after, MAX_EVENTS, until).await?;
+        let entries = router.region().next_ledger_entries(&after, MAX_EVENTS, until).await?;
         let events = entries.iter().map(|(of, entry)| event_message(*of, entry));
         let events: Vec<_> = events.filter(|event| caller.may(Permission::ListConflicts, &event.tenant)).collect();
         if entries.is_empty() || !events.is_empty() {
@@ -133,9 +132,9 @@ pub(super) async fn watch(
 
 /// Parses the name of a conflict that the caller may take and close. For a worker of some tenants, a conflict that does
 /// not exist is like one of another tenant.
-async fn own_conflict(services: &Services, caller: &Caller, id: &str) -> Result<(PartitionId, TaskId), ApiError> {
+async fn own_conflict(router: &Router, caller: &Caller, id: &str) -> Result<(PartitionId, TaskId), ApiError> {
     let id = parse_conflict_id(id)?;
-    let tenant = services.router.region().conflict_tenant(id, default_deadline()).await?;
+    let tenant = router.region().conflict_tenant(id, default_deadline()).await?;
     let tenant = Some(tenant.as_ref().map_or("", TenantId::as_str));
     caller.check(Attempt { tenant, ..Attempt::new(Permission::Recover) })?;
     Ok(id)
@@ -161,35 +160,27 @@ fn event_message(partition: PartitionId, entry: &LedgerEntry) -> v1::ConflictEve
 }
 
 /// Assigns a conflict to a worker.
-pub(super) async fn take(
-    services: &Services,
-    caller: &Caller,
-    request: v1::TakeConflictRequest,
-) -> Result<(), ApiError> {
+pub(super) async fn take(router: &Router, caller: &Caller, request: v1::TakeConflictRequest) -> Result<(), ApiError> {
     let v1::TakeConflictRequest { id, worker, instead_of } = request;
     // The worker that takes a conflict also closes it, and signs with the same name.
     let worker = decode::actor("worker", worker)?;
     let instead_of = Some(instead_of).filter(|other| !other.is_empty());
     let instead_of = instead_of.map(|other| decode::actor("instead_of", other)).transpose()?;
-    let id = own_conflict(services, caller, &id).await?;
-    let taken = services.router.region().take_conflict(id, &worker, instead_of.as_deref(), default_deadline()).await;
+    let id = own_conflict(router, caller, &id).await?;
+    let taken = router.region().take_conflict(id, &worker, instead_of.as_deref(), default_deadline()).await;
     check_refusal(taken.map_err(ApiError::from)?)
 }
 
 /// Closes a conflict.
-pub(super) async fn close(
-    services: &Services,
-    caller: &Caller,
-    request: v1::CloseConflictRequest,
-) -> Result<(), ApiError> {
+pub(super) async fn close(router: &Router, caller: &Caller, request: v1::CloseConflictRequest) -> Result<(), ApiError> {
     let v1::CloseConflictRequest { id, compensated, signature } = request;
     let verdict = if compensated { TaskVerdict::Compensated } else { TaskVerdict::NotNeeded };
-    let (id, mut signature) = (own_conflict(services, caller, &id).await?, required_signature(signature)?);
+    let (id, mut signature) = (own_conflict(router, caller, &id).await?, required_signature(signature)?);
     // The actor stays the name under which the worker took the conflict, perhaps with a token that is replaced since.
     if let Some(name) = caller.name() {
         signature.reason = format!("{name}: {}", signature.reason).into();
     }
-    let closed = services.router.region().close_conflict(id, verdict, &signature, default_deadline()).await;
+    let closed = router.region().close_conflict(id, verdict, &signature, default_deadline()).await;
     check_refusal(closed.map_err(ApiError::from)?)
 }
 

@@ -8,7 +8,7 @@ mod tests;
 mod validate;
 
 use holdfast_client::fingerprint::{
-    FINGERPRINT_VERSION, FINGERPRINT_VERSION_2, Request, Selection, fingerprint_v1, fingerprint_v2,
+    FINGERPRINT_VERSION, FINGERPRINT_VERSION_2, Request, Selection, fingerprint_v1, fingerprint_v2, partial_fingerprint,
 };
 use holdfast_client::proto::v1;
 
@@ -77,11 +77,12 @@ pub(super) fn lookup(request: &v1::LookupRequest) -> Result<LookupCall, ApiError
 
 /// Parses a Claim.
 pub(super) fn claim(request: v1::ClaimRequest, received: Monotonic) -> Result<ClaimCall, ApiError> {
-    let v1::ClaimRequest { tenant, key, worker, nonce, lease_ms } = request;
+    let v1::ClaimRequest { tenant, key, worker, nonce, lease_ms, include_released } = request;
     Ok(ClaimCall {
         key: validate::record_key(&tenant, &key)?,
         worker: validate::audit_text("worker", worker, limits::MAX_ACTOR_BYTES)?,
         nonce: validate::nonce(&nonce)?,
+        include_released,
         lease_ms: lease_ms.map(validate::lease_ms).transpose()?,
         received,
     })
@@ -135,6 +136,11 @@ pub(super) fn verdict(text: String) -> Result<String, ApiError> {
 /// Parses a tenant's name.
 pub(super) fn tenant(name: &str) -> Result<TenantId, ApiError> {
     validate::tenant(name)
+}
+
+/// Parses an endpoint's name.
+pub(super) fn endpoint(name: &str) -> Result<EndpointName, ApiError> {
+    validate::endpoint(name)
 }
 
 fn grant(tenant: &str, key: &str, token: String) -> Result<GrantCall, ApiError> {
@@ -211,5 +217,6 @@ pub(super) fn fingerprint_of(
         FINGERPRINT_VERSION_2 => fingerprint_v2(&described, selection),
         _ => return None,
     };
+    let digest = if request.partial { partial_fingerprint(digest) } else { digest };
     Some(method.fingerprint(digest.into()))
 }

@@ -41,6 +41,7 @@ pub(super) fn topology(topology: Topology) -> v1::TopologyResponse {
         partitions: u32::try_from(topology.leaders.len()).unwrap_or(u32::MAX),
         nodes: nodes.collect(),
         leaders: topology.leaders.into_iter().map(Option::unwrap_or_default).collect(),
+        partial_requests: topology.partial_requests,
     }
 }
 

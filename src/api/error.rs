@@ -151,6 +151,8 @@ codes! {
     RequestNotComparable = "request-not-comparable", "The request cannot be compared with the key's first one", CONFLICT, FailedPrecondition, retryable false, definite true;
     /// A region that was declared lost, or restored, may have granted the key.
     GrantUnknown = "grant-unknown", "It is unknown whether this key was granted", CONFLICT, FailedPrecondition, retryable false, definite true;
+    /// The node lacks events after the position of a watch.
+    PositionGone = "position-gone", "The events after this position are gone", GONE, FailedPrecondition, retryable false, definite true;
     /// A queue or another resource of the node is full.
     Overloaded = "overloaded", "The node is overloaded", TOO_MANY_REQUESTS, ResourceExhausted, retryable true, definite true;
     /// The data disk is nearly full.
@@ -231,6 +233,11 @@ pub enum ApiError {
     /// The store has no record of the key.
     #[error("the tenant has no record of this key: it was never granted, or its record was removed")]
     KeyUnknown,
+    /// The node lacks events after the position of a watch.
+    #[error(
+        "this node lacks events after the position: take a new position, list the keys again, and watch from there"
+    )]
+    PositionGone,
     /// A response lacks a part, although the router checks that it is complete.
     #[error("the response is incomplete: retry with the same key")]
     ResponseIncomplete,
@@ -278,6 +285,7 @@ impl ApiError {
             Self::PathUnknown { .. } => Code::PathUnknown,
             Self::MethodNotAllowed { .. } => Code::MethodNotAllowed,
             Self::KeyUnknown => Code::KeyUnknown,
+            Self::PositionGone => Code::PositionGone,
             Self::ResponseIncomplete => Code::OutcomeIndefinite,
             Self::ChangeRefused(_) => Code::ChangeRefused,
             Self::BackupRefused(_) => Code::BackupRefused,
@@ -303,6 +311,7 @@ impl ApiError {
             | Self::ChangeRefused(_)
             | Self::BackupRefused(_)
             | Self::Access(_)
+            | Self::PositionGone
             | Self::KeyUnknown => None,
         }
     }
@@ -323,6 +332,7 @@ impl ApiError {
             | Self::ChangeRefused(_)
             | Self::BackupRefused(_)
             | Self::Access(_)
+            | Self::PositionGone
             | Self::KeyUnknown => None,
         }
     }
@@ -392,6 +402,7 @@ impl ApiError {
             code: facts.code.to_owned(),
             retryable: facts.retryable,
             definite: facts.definite,
+            retry_after_ms: self.retry_after().map(millis),
             field: self.field().map(str::to_owned),
         }
     }
@@ -447,6 +458,9 @@ pub struct Problem {
     pub retryable: bool,
     /// Nothing was done, and nothing will be.
     pub definite: bool,
+    /// When to retry, in milliseconds. Absent if a retry does not help.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub retry_after_ms: Option<u32>,
     /// The invalid field, if the error concerns one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub field: Option<String>,
@@ -460,7 +474,9 @@ fn failure_code(failure: &Failure) -> Code {
         Failure::Invalid(InvalidInput::TenantClosed { .. }) => Code::TenantClosed,
         Failure::Invalid(InvalidInput::Tenant(_)) => Code::TenantRefused,
         Failure::Invalid(InvalidInput::Policies(_)) => Code::PoliciesRefused,
-        Failure::Invalid(InvalidInput::ClusterKeyIsNew { .. }) => Code::ChangeRefused,
+        Failure::Invalid(InvalidInput::ClusterKeyIsNew { .. } | InvalidInput::NeedsUpgrade { .. }) => {
+            Code::ChangeRefused
+        }
         Failure::OtherMethod(_) | Failure::NotComparable { .. } => Code::RequestNotComparable,
         Failure::GrantUnknown => Code::GrantUnknown,
         Failure::Overloaded { .. } => Code::Overloaded,
@@ -496,7 +512,7 @@ fn failure_field(failure: &Failure) -> Option<&'static str> {
         | Failure::OtherMethod(_)
         | Failure::NotComparable { .. }
         | Failure::GrantUnknown
-        | Failure::Invalid(InvalidInput::ClusterKeyIsNew { .. })
+        | Failure::Invalid(InvalidInput::ClusterKeyIsNew { .. } | InvalidInput::NeedsUpgrade { .. })
         | Failure::Unavailable { .. } => None,
     }
 }

@@ -3,10 +3,12 @@
 //! An outcome is a 200 whose `outcome` names it; a failure is `application/problem+json`. Deliberately absent: the
 //! status codes that a protected service returns to its own clients. The gateway and the layer produce those.
 
+mod conflicts;
 mod error_pages;
 mod extract;
 pub(super) mod fuzz;
 mod openapi;
+mod queries;
 mod requests;
 mod responses;
 mod schemas;
@@ -34,6 +36,7 @@ use self::responses::{
 };
 use super::access::Caller;
 use super::error::{ApiError, Code, LEADER_HEADER, Problem};
+use super::queries::QueryService;
 use super::{config, reserve_call};
 use super::{decode, is_grpc, metrics_page};
 use crate::clock::{self, Monotonic};
@@ -53,6 +56,7 @@ const ERROR_INDEX: &str = include_str!("../../docs/reference/errors/README.md");
 /// State that the handlers share.
 struct HttpState {
     router: Router,
+    queries: QueryService,
     max_envelope_body_bytes: usize,
     openapi: Bytes,
 }
@@ -61,8 +65,9 @@ type AppState = State<Arc<HttpState>>;
 type KeyResult<T> = Result<KeyResponse<T>, ApiError>;
 
 /// The routes of HTTP/JSON, with responses for unknown paths and methods.
-pub(super) fn routes(router: Router, max_envelope_body_bytes: usize) -> axum::Router {
-    let shared = HttpState { router, max_envelope_body_bytes, openapi: openapi::document() };
+pub(super) fn routes(queries: QueryService, max_envelope_body_bytes: usize) -> axum::Router {
+    let shared =
+        HttpState { router: queries.router.clone(), queries, max_envelope_body_bytes, openapi: openapi::document() };
     axum::Router::new()
         .route("/v1/reserve", post(reserve))
         .route("/v1/complete", post(complete))
@@ -72,6 +77,12 @@ pub(super) fn routes(router: Router, max_envelope_body_bytes: usize) -> axum::Ro
         .route("/v1/claim", post(claim))
         .route("/v1/resolve", post(resolve))
         .route("/v1/keys/{tenant}/{key}", get(lookup))
+        .route("/v1/keys/{tenant}", get(queries::list_keys))
+        .route("/v1/watch", get(queries::watch_keys))
+        .route("/v1/contract", get(queries::contract))
+        .route("/v1/conflicts", get(conflicts::list_conflicts))
+        .route("/v1/conflicts/take", post(conflicts::take_conflict))
+        .route("/v1/conflicts/close", post(conflicts::close_conflict))
         .route("/v1/epochs", get(epochs))
         .route("/v1/topology", get(topology))
         .route("/v1/status", get(status))
@@ -216,6 +227,8 @@ async fn checkpoint(State(app): AppState, caller: Caller, request: Request) -> K
 }
 
 /// Claims a key whose outcome is unknown, with its checkpoint.
+///
+/// From version 11 of the cluster on, also a lapsed one.
 #[utoipa::path(post, path = "/v1/claim", tag = "reservations", request_body = requests::ClaimRequest,
     responses(CallResponses<ClaimAnswer>))]
 async fn claim(State(app): AppState, caller: Caller, request: Request) -> KeyResult<ClaimAnswer> {

@@ -23,6 +23,7 @@ pub mod health_port;
 mod http;
 mod metrics_page;
 mod peer_service;
+mod queries;
 mod regions;
 mod request_body;
 mod reserve_call;
@@ -38,6 +39,7 @@ use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use holdfast_client::proto::v1::queries_server::QueriesServer;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tonic_health::ServingStatus;
@@ -46,6 +48,7 @@ use tonic_health::server::{HealthReporter, health_reporter};
 use self::access::{Gate, Origin};
 use self::dispatch::{ConnectionService, Dispatch, is_grpc};
 use self::grpc::Services;
+use self::queries::QueryService;
 use self::session::Sessions;
 use crate::limits;
 use crate::platform::Listener;
@@ -58,7 +61,7 @@ use crate::tls::PortTls;
 const HEALTH_PERIOD: Duration = Duration::from_secs(1);
 
 /// The names that the health service knows: the node, and each of its services.
-const HEALTH_NAMES: [&str; 3] = ["", "holdfast.v1.Reservations", "holdfast.v1.Admin"];
+const HEALTH_NAMES: [&str; 4] = ["", "holdfast.v1.Reservations", "holdfast.v1.Queries", "holdfast.v1.Admin"];
 
 /// Maximum number of connections to the admin socket. They do not count in `max_connections`, so that an operator
 /// reaches a node that has no room for clients.
@@ -142,7 +145,9 @@ pub async fn serve(
 ) {
     let services = Services::new(router.clone(), cluster, settings.max_envelope_body_bytes);
     let (reporter, health) = health_reporter();
-    let mut routes = http::routes(router.clone(), settings.max_envelope_body_bytes)
+    let queries = QueryService { router: router.clone(), shutdown: shutdown.clone() };
+    let mut routes = http::routes(queries.clone(), settings.max_envelope_body_bytes)
+        .route_service("/holdfast.v1.Queries/{*method}", QueriesServer::new(queries))
         .route_service("/holdfast.v1.Admin/{*method}", services.admin())
         .route_service("/holdfast.v1.Credentials/{*method}", services.credentials())
         .route_service("/grpc.health.v1.Health/{*method}", health);

@@ -60,6 +60,7 @@ pub(super) fn items(carried: &[EndpointLoad], workload: &Workload, machines: &No
             format!("up to {} entries of each partition", count(entries)),
             LIMITS,
         ),
+        item("outcomes", limits::OUTCOME_FEED_BYTES as u64, "for callers that watch keys".to_owned(), LIMITS),
         item(
             "held keys",
             held.saturating_mul(limits::HELD_KEY_BYTES),

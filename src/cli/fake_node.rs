@@ -196,7 +196,7 @@ impl Reservations for FakeReservations {
     }
 
     async fn topology(&self, _: Request<v1::TopologyRequest>) -> RpcResult<v1::TopologyResponse> {
-        Ok(Response::new(v1::TopologyResponse { partitions: 1, nodes: Vec::new(), leaders: vec![0] }))
+        Ok(Response::new(v1::TopologyResponse { partitions: 1, leaders: vec![0], ..Default::default() }))
     }
 }
 

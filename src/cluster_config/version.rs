@@ -7,7 +7,7 @@
 //! | version | since | adds |
 //! |---|---|---|
 //! | 10 | 0.1.0 | |
-//! | 11 | unreleased | fingerprints of version 2, unless the settings name another; credentials; log segments |
+//! | 11 | unreleased | fingerprints of version 2, unless the settings name another; credentials; log segments; claims of lapsed and released keys |
 
 use std::fmt;
 
@@ -30,6 +30,18 @@ impl ClusterVersion {
     /// Whether the fingerprints of new keys have version 2.
     #[must_use]
     pub const fn has_new_fingerprints(self) -> bool {
+        self.0 >= 11
+    }
+
+    /// Whether every node fingerprints requests of which only the beginning is sent.
+    #[must_use]
+    pub const fn has_partial_requests(self) -> bool {
+        self.0 >= 11
+    }
+
+    /// Whether a Claim may take keys whose outcome is not unknown.
+    #[must_use]
+    pub const fn has_claim_scopes(self) -> bool {
         self.0 >= 11
     }
 

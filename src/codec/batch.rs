@@ -16,7 +16,7 @@ use crate::codec::record::{
 use crate::codec::{self, CodecError, pb, required, wire};
 use crate::ids::{EndpointName, Epoch, FencingToken, HomeId, IdError, IdempotencyKey, RecordKey, TenantId};
 use crate::multi_region;
-use crate::reservation::command::{CommandKind, Complete, Doubt, KeyCommand, KeyVerdict, Reserve};
+use crate::reservation::command::{ClaimScope, CommandKind, Complete, Doubt, KeyCommand, KeyVerdict, Reserve};
 use crate::reservation::import::Import;
 use crate::time::LogTime;
 
@@ -381,9 +381,16 @@ fn kind_to(kind: &CommandKind, envelope: &Bytes) -> pb::key_command::Kind {
             token: Some(token_to(*token)),
             checkpoint: Some(checkpoint_to(checkpoint)),
         }),
-        CommandKind::Claim { nonce, lease_ms, worker } => {
-            To::Claim(pb::Claim { nonce: nonce_to(nonce.as_ref()), lease_ms: *lease_ms, worker: worker.to_string() })
-        }
+        CommandKind::Claim { scope, nonce, lease_ms, worker } => To::Claim(pb::Claim {
+            nonce: nonce_to(nonce.as_ref()),
+            lease_ms: *lease_ms,
+            worker: worker.to_string(),
+            scope: match scope {
+                ClaimScope::OutcomeUnknown => 0,
+                ClaimScope::Lapsed => 1,
+                ClaimScope::Unfinished => 2,
+            },
+        }),
         CommandKind::Resolve { token, verdict, actor, reason } => To::Resolve(pb::Resolve {
             token: Some(token_to(*token)),
             actor: actor.to_string(),
@@ -487,6 +494,12 @@ fn kind_from(kind: pb::key_command::Kind, names: &mut NameCache) -> Result<(Comm
             checkpoint: checkpoint_from(required(at.checkpoint, WHAT, "checkpoint")?),
         }),
         From::Claim(claim) => plain(CommandKind::Claim {
+            scope: match claim.scope {
+                0 => ClaimScope::OutcomeUnknown,
+                1 => ClaimScope::Lapsed,
+                2 => ClaimScope::Unfinished,
+                _ => return Err(CodecError::Field { what: WHAT, field: "scope" }),
+            },
             nonce: nonce_from(&claim.nonce, WHAT)?,
             lease_ms: claim.lease_ms,
             worker: claim.worker.into(),

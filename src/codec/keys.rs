@@ -13,6 +13,7 @@
 //! | `pNNNN` | `20` tenant `00` key `00` digest (32 bytes) | [`pb::Envelope`](super::pb::Envelope) |
 //! | `pNNNN` | `30` expiry (8 bytes) tenant `00` key | empty: the record expires after that log time |
 //! | `pNNNN` | `40` tenant `00` key | empty: the key is held |
+//! | `pNNNN` | `41` tenant `00` key | empty: the key is unfinished |
 //! | `pNNNN` | `50` tenant `00` endpoint | the horizon, 8 bytes |
 //! | `pNNNN` | `60` tenant `00` endpoint | [`pb::Usage`](super::pb::Usage) |
 //! | `pNNNN` | `70` sequence (8 bytes) | [`pb::AuditEntry`](super::pb::AuditEntry) |
@@ -25,7 +26,7 @@
 //! | `g0000` | `85` | [`pb::Bounds`](super::pb::Bounds): absent until they are set |
 //! | `p0000` or `g0000` | `86` | [`pb::ActiveVersion`](super::pb::ActiveVersion): absent until it is raised |
 //! | `pNNNN` | `b0` home `00` epoch (8 bytes) position (8 bytes) | the chain hash before (32 bytes), [`pb::Mutation`](super::pb::Mutation) |
-//! | global | `00`, `20…`, `30…`, `50…` | as in `pNNNN`, of merged records |
+//! | global | `00`, `20…`, `30…`, `40…`, `41…`, `50…` | as in `pNNNN`, of merged records |
 //! | global | `01` | [`pb::GlobalGroup`](super::pb::GlobalGroup) |
 //! | global | `11` tenant `00` key | [`pb::MergedRecord`](super::pb::MergedRecord) |
 //! | global | `90` home | [`pb::GlobalHome`](super::pb::GlobalHome) |
@@ -70,6 +71,7 @@ const RECORD: u8 = 0x10;
 const ENVELOPE: u8 = 0x20;
 const EXPIRY: u8 = 0x30;
 const HELD: u8 = 0x40;
+const UNFINISHED: u8 = 0x41;
 const HORIZON: u8 = 0x50;
 const USAGE: u8 = 0x60;
 const AUDIT: u8 = 0x70;
@@ -152,6 +154,8 @@ pub enum RecordRow<'a> {
     Record,
     /// The mark of a held key.
     Held,
+    /// The mark of an unfinished key.
+    Unfinished,
     /// An envelope.
     Envelope(&'a Digest),
     /// The record's entry in the index of expiries.
@@ -164,6 +168,7 @@ impl RecordRow<'_> {
         match self {
             Self::Record => bytes.push(RECORD),
             Self::Held => bytes.push(HELD),
+            Self::Unfinished => bytes.push(UNFINISHED),
             Self::Envelope(_) => bytes.push(ENVELOPE),
             Self::Expiry(at) => {
                 bytes.push(EXPIRY);
@@ -307,6 +312,49 @@ pub fn records_after(key: &RecordKey) -> (Vec<u8>, Vec<u8>) {
     let mut next = record(key);
     next.push(0);
     (next, vec![RECORD + 1])
+}
+
+/// The rows that are ordered by tenant and key, and have no other part in their key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum KeyedRows {
+    /// Regional records.
+    Records,
+    /// Merged records, in a global group.
+    MergedRecords,
+    /// Marks of held keys.
+    Held,
+    /// Marks of unfinished keys.
+    Unfinished,
+}
+
+impl KeyedRows {
+    const fn tag(self) -> u8 {
+        match self {
+            Self::Records => RECORD,
+            Self::MergedRecords => global::RECORD,
+            Self::Held => HELD,
+            Self::Unfinished => UNFINISHED,
+        }
+    }
+
+    /// The range of a tenant's rows whose idempotency key sorts after `after`. Every key sorts after the empty one.
+    #[must_use]
+    pub fn of_tenant(self, tenant: &TenantId, after: &str) -> (Vec<u8>, Vec<u8>) {
+        let (tag, tenant) = ([self.tag()], tenant.as_str().as_bytes());
+        ([&tag[..], tenant, &[0], after.as_bytes(), &[0]].concat(), [&tag[..], tenant, &[1]].concat())
+    }
+
+    /// The range of the rows of all tenants.
+    #[must_use]
+    pub fn all(self) -> (Vec<u8>, Vec<u8>) {
+        (vec![self.tag()], vec![self.tag() + 1])
+    }
+
+    /// The name in the key of such a row.
+    #[must_use]
+    pub fn parse(self, bytes: &[u8]) -> Option<RecordKey> {
+        parse_named(bytes.strip_prefix(&[self.tag()])?)
+    }
 }
 
 /// The range of the cluster configuration. The rows that concern regions come last.

@@ -11,7 +11,7 @@ use holdfast_client::http::{self as sdk, Rules};
 use super::settings::{InvalidSettings, RouteSettings};
 use crate::policy::Severity;
 use crate::policy::contract::status_range;
-use crate::policy::document::{CompletePolicy, Document};
+use crate::policy::document::CompletePolicy;
 use crate::time::Span;
 
 /// Returns the rules for a route, with the policy of the request's endpoint.
@@ -29,10 +29,8 @@ pub(super) fn rules(promise: &CompletePolicy, route: &RouteSettings) -> Result<R
         .with_window(Duration::from_millis(contract.retention_ms))
         .with_max_response_bytes(usize::try_from(contract.max_body_bytes).unwrap_or(usize::MAX));
     rules = rules.with_headers(&contract.headers).map_err(|error| InvalidSettings(error.to_string()))?;
-    // If the policy has the default statuses, those of the profile apply.
-    let default_statuses = Document::defaults(contract.severity).into_complete().contract.statuses;
-    if contract.statuses != default_statuses {
-        rules = rules.with_statuses(contract.statuses.iter().copied());
+    if let Some(statuses) = contract.own_statuses() {
+        rules = rules.with_statuses(statuses.iter().copied());
     }
     with_route_settings(rules, route)
 }

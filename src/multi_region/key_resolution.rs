@@ -11,7 +11,8 @@ use crate::multi_region::attempt::{self, Completion, GrantName, LOCAL_EPOCH};
 use crate::multi_region::merge;
 use crate::multi_region::regional_epoch::{as_regional_attempt, import_of_removed_key, missing_import};
 use crate::multi_region::state::{EarlierEpochs, Home};
-use crate::reservation::import::Import;
+use crate::reservation::command::{KeyContext, KeyFacts};
+use crate::reservation::import::{Import, import};
 use crate::reservation::record::{Attempt, Phase, Record, StoredAnswer};
 use crate::time::LogTime;
 
@@ -137,6 +138,35 @@ pub fn record_of_foreign_grants(own: Option<&Record>, merged: &merge::MergedReco
     let attempts: Vec<Attempt> = foreign_local_grants(own, Some(merged), me).filter_map(as_regional_attempt).collect();
     let record = Record::with_attempts(merged.endpoint()?.clone(), merged.terms()?, attempts);
     (!record.attempts.is_empty()).then_some(record)
+}
+
+/// The record to list for a key: the regional one, as it would be after an import of everything in the merged one.
+#[must_use]
+pub fn listed_record(
+    own: Option<Record>,
+    merged: &merge::MergedRecord,
+    me: &RegionName,
+    key_time_ms: Option<u64>,
+) -> Option<Record> {
+    if own.as_ref().is_some_and(|own| own.answer.is_some()) {
+        return own;
+    }
+    if merged.answer().is_some() {
+        return answer_record(merged, key_time_ms);
+    }
+    let key = KeyFacts { mint_epoch: Epoch::FIRST, time_ms: key_time_ms };
+    // In the last of all epochs, so that the import's checkpoint counts. It has one only if the regional record has none.
+    let open_epoch = Some(Epoch(u64::MAX));
+    let context = KeyContext { open_epoch, next_position: 0, now: merged.changed_at, key, horizon_ms: None };
+    let lacks_checkpoint = own.as_ref().is_none_or(|own| own.checkpoint.is_none());
+    let missing = missing_import(own.as_ref(), merged, lacks_checkpoint, |_| true);
+    match missing.and_then(|missing| import(own.as_ref(), &missing, &context)).or(own) {
+        Some(record) if !record.state().is_free() => Some(record),
+        free => {
+            let checkpoint = merged.checkpoint_update.as_ref().and_then(|update| update.checkpoint.clone());
+            record_of_foreign_grants(free.as_ref(), merged, me).map(|record| Record { checkpoint, ..record }).or(free)
+        }
+    }
 }
 
 /// Whether a grant may still be returned, by the merged record as it is now: the key has no completion, the grant has

@@ -156,6 +156,14 @@ impl MergedRecord {
         })
     }
 
+    /// Whether a region may find the key unfinished: it has no answer, and a lapsed grant or a checkpoint.
+    #[must_use]
+    pub fn may_be_unfinished(&self) -> bool {
+        let has_lapsed = || self.attempts.iter().any(|attempt| attempt.phase == ReplicatedPhase::Lapsed);
+        let has_checkpoint = self.checkpoint_update.as_ref().is_some_and(|update| update.checkpoint.is_some());
+        self.answer().is_none() && (has_checkpoint || has_lapsed())
+    }
+
     /// The winning grant: that of the answer, else the highest held one.
     #[must_use]
     pub fn winner(&self) -> Option<Winner> {

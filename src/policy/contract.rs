@@ -100,6 +100,13 @@ impl Contract {
         }
     }
 
+    /// The stored statuses, unless they are the default ones. Then those of the caller's profile apply.
+    #[must_use]
+    pub fn own_statuses(&self) -> Option<&BTreeSet<u16>> {
+        let defaults = Document::defaults(self.severity).into_complete().contract.statuses;
+        (self.statuses != defaults).then_some(&self.statuses)
+    }
+
     /// The terms of a grant under this revision of the policy.
     #[must_use]
     pub const fn terms(&self, policy_revision: u32) -> GrantTerms {

@@ -31,7 +31,7 @@ use crate::raft::snapshot_exports::SnapshotExports;
 use crate::raft::types::{Address, EntryId, NodeId, Types, entry_id_from};
 use crate::raft::{LogHandle, ProposeError};
 use crate::reservation::{KeyCommand, KeyReply, Record};
-use crate::state_machine::{ApplyHooks, GlobalHomes, GroupState, OperationReply, StateReader};
+use crate::state_machine::{ApplyHooks, GlobalHomes, GroupState, OperationReply, OutcomeFeed, StateReader};
 use crate::store::{GroupStore, StoreError};
 use crate::time::LogTime;
 
@@ -332,6 +332,12 @@ impl Group {
     #[must_use]
     pub fn cluster_config(&self) -> Arc<cluster_config::ClusterConfig> {
         Arc::clone(&self.state().cluster_config)
+    }
+
+    /// The recent outcomes of the group's keys.
+    #[must_use]
+    pub fn feed(&self) -> &OutcomeFeed {
+        self.applied.feed()
     }
 
     /// Reads the applied usage of keys.

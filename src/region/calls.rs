@@ -127,7 +127,7 @@ pub struct CheckpointCall {
 #[derive(Clone, Debug)]
 pub struct LookupCall(pub RecordKey);
 
-/// Claims a key whose outcome is unknown.
+/// Claims a key whose attempt ended without an outcome.
 #[derive(Clone, Debug)]
 pub struct ClaimCall {
     /// The key.
@@ -136,6 +136,8 @@ pub struct ClaimCall {
     pub worker: String,
     /// Random name of the attempt.
     pub nonce: Option<Nonce>,
+    /// Whether a key that was released with a checkpoint is claimed too.
+    pub include_released: bool,
     /// Lease of the new grant, in milliseconds. `None`: the lease of the previous grant.
     pub lease_ms: Option<u32>,
     /// When the request reached this node.
@@ -288,7 +290,7 @@ pub enum GrantOutcome {
 pub enum ClaimOutcome {
     /// The caller holds the key.
     Claimed(Box<ClientGrant>),
-    /// The key has no unknown outcome. It is in this state.
+    /// The key is in this state, which the call does not claim.
     NotClaimable(RecordState),
     /// A limit refuses new grants.
     Limited(Limit),

@@ -13,8 +13,9 @@ use crate::cluster_config::fingerprint_selection::{BUILT_IN, SelectionSpec};
 use crate::cluster_config::state::{AllowedTenants, Revision};
 use crate::cluster_config::usage::Usage;
 use crate::cluster_config::{self, ClusterConfig};
-use crate::ids::{EndpointName, FingerprintMethod, HomeId, PartitionId, RecordKey, TenantId};
+use crate::ids::{EndpointName, FingerprintMethod, HomeId, PartitionId, PolicyName, RecordKey, TenantId};
 use crate::policy::Severity;
+use crate::policy::contract::Contract;
 use crate::region::Region;
 use crate::region::failure::{Cause, Failure, InvalidInput, unexpected_reply};
 use crate::region::policy_cache::EffectivePolicy;
@@ -49,6 +50,20 @@ impl Region {
         let config = self.cluster_config();
         let parsed = self.policies.current(&config)?;
         Ok(then(self.policies.effective(&parsed, tenant, endpoint), &config))
+    }
+
+    /// The contract of an endpoint, with the name of its policy, if it has one, and the revision of the policies.
+    ///
+    /// # Errors
+    /// If this node does not know the policies yet, or cannot parse them.
+    pub fn contract(
+        &self,
+        tenant: &TenantId,
+        endpoint: &EndpointName,
+    ) -> Result<(Contract, Option<PolicyName>, u32), Failure> {
+        self.with_effective_policy(tenant, endpoint, |policy, _| {
+            (policy.contract.clone(), policy.name.cloned(), policy.terms.policy_revision)
+        })
     }
 
     /// Severity of an endpoint: how bad a second execution of its requests is.

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crate::cluster_config::version::ClusterVersion;
 use crate::ids::{Epoch, FingerprintMethod, HomeId, PartitionId, RegionName};
 use crate::raft::ProposeError;
 use crate::store::StoreError;
@@ -10,7 +11,7 @@ use crate::telemetry::metrics::{self, Overload};
 /// Retry time after a failure that may be temporary.
 pub(super) const RETRY: Duration = Duration::from_millis(500);
 /// Longest retry time while another attempt is in flight, and after a failure that lasts.
-pub(super) const LONGEST_RETRY: Duration = Duration::from_secs(5);
+pub(crate) const LONGEST_RETRY: Duration = Duration::from_secs(5);
 
 /// The node that leads a partition, with the address that clients use.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -294,6 +295,14 @@ pub enum InvalidInput {
     ClusterKeyIsNew {
         /// Age of the current cluster key, in milliseconds.
         age_ms: u64,
+    },
+    /// The call needs a later version of the cluster.
+    #[error("version {version} of the cluster has no {lacks}: run `holdfast ctl upgrade finish` first")]
+    NeedsUpgrade {
+        /// The active version.
+        version: ClusterVersion,
+        /// What the call needs.
+        lacks: &'static str,
     },
     /// The key names a home that this cluster does not have.
     #[error("the key names the home {home:?}; this cluster has {known}")]

@@ -25,7 +25,7 @@ use crate::region::replays::check_reportable;
 use crate::region::revalidation::CallTimes;
 use crate::region::token_signer::VerifyError;
 use crate::reservation::KeyReply;
-use crate::reservation::command::{CommandKind, Complete, KeyVerdict};
+use crate::reservation::command::{ClaimScope, CommandKind, Complete, KeyVerdict};
 use crate::reservation::record::{GrantTerms, RecordState};
 use crate::reservation::reply::CompletionResult;
 
@@ -234,7 +234,22 @@ impl Region {
         self.change_grant(&call.grant, until, |token| CommandKind::Checkpoint { token, checkpoint }).await
     }
 
-    /// Claims a key whose outcome is unknown.
+    /// The scope of a Claim: the widest one that the caller accepts and every node applies.
+    fn claim_scope(&self, call: &ClaimCall) -> Result<ClaimScope, Failure> {
+        let version = self.cluster_config().version;
+        match (version.has_claim_scopes(), call.include_released) {
+            (true, true) => Ok(ClaimScope::Unfinished),
+            (true, false) => Ok(ClaimScope::Lapsed),
+            // After a crash the version may be an earlier one than before.
+            (false, _) if !self.is_config_recovered() => {
+                Err(Cause::NotApplied("the version of the cluster".to_owned()).definite())
+            }
+            (false, true) => Err(InvalidInput::NeedsUpgrade { version, lacks: "claims of released keys" }.into()),
+            (false, false) => Ok(ClaimScope::OutcomeUnknown),
+        }
+    }
+
+    /// Claims a key whose attempt ended without an outcome.
     ///
     /// # Errors
     /// If there is no outcome. The failure says whether it is definite.
@@ -253,8 +268,8 @@ impl Region {
             ));
         }
         self.resolve_key_consistency(&mut served, &call.key)?;
-        let worker = call.worker.as_str().into();
-        let kind = CommandKind::Claim { nonce: call.nonce.clone(), lease_ms: call.lease_ms, worker };
+        let (scope, worker) = (self.claim_scope(call)?, call.worker.as_str().into());
+        let kind = CommandKind::Claim { scope, nonce: call.nonce.clone(), lease_ms: call.lease_ms, worker };
         let led_at = clock::monotonic();
         #[expect(clippy::wildcard_enum_match_arm, reason = "every other reply is an error")]
         let outcome = match served.propose(&call.key, kind, Bytes::new()).await? {

@@ -28,6 +28,8 @@ mod home_controller;
 mod home_resolver;
 mod initial_version;
 mod key_calls;
+pub mod key_lists;
+pub mod key_watches;
 mod leader;
 mod leader_call;
 mod leader_startup;
@@ -54,7 +56,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use tokio::sync::Semaphore;
+use tokio::sync::{Mutex, Semaphore};
 use tokio::task::JoinSet;
 
 use crate::clock::{self, Monotonic};
@@ -140,6 +142,9 @@ pub struct Region {
     anomaly_detector: AnomalyDetector,
     /// Limits the node to one sweep at a time, over all partitions.
     sweep_permit: Arc<Semaphore>,
+    /// When the node may read for a list of keys again. Locked while it does.
+    next_list_read: Arc<Mutex<Monotonic>>,
+    watch_permits: Semaphore,
     partitions: Vec<Partition>,
     tokens: TokenSigner,
     store: Arc<Store>,
@@ -206,6 +211,8 @@ impl Region {
             rates: KeyRateLimiter::default(),
             anomaly_detector: AnomalyDetector::default(),
             sweep_permit: Arc::new(Semaphore::new(1)),
+            next_list_read: Arc::new(Mutex::new(clock::monotonic())),
+            watch_permits: Semaphore::new(limits::MAX_WATCHES),
             partitions,
             tokens: TokenSigner::default(),
             store,

@@ -42,6 +42,8 @@ pub(super) struct ParsedPolicies {
 
 /// Contract and terms of a tenant's endpoint in the current revision.
 pub(super) struct EffectivePolicy<'a> {
+    /// `None` if no policy names the endpoint.
+    pub(super) name: Option<&'a PolicyName>,
     pub(super) contract: &'a Contract,
     pub(super) terms: GrantTerms,
     /// Number of the fingerprint selection.
@@ -119,13 +121,19 @@ impl PolicyCache {
         tenant: &TenantId,
         endpoint: &EndpointName,
     ) -> EffectivePolicy<'a> {
-        let (contract, selection) = match parsed.policies.find(Some(tenant), endpoint) {
+        let found = parsed.policies.find(Some(tenant), endpoint);
+        let (contract, selection) = match found {
             Some((name, policy)) => {
                 (&policy.complete.contract, parsed.selections.get(name).copied().unwrap_or(BUILT_IN))
             }
             None => (&self.defaults.contract, BUILT_IN),
         };
-        EffectivePolicy { contract, terms: contract.terms(parsed.revision), selection }
+        EffectivePolicy {
+            name: found.map(|(name, _)| name),
+            contract,
+            terms: contract.terms(parsed.revision),
+            selection,
+        }
     }
 
     pub(super) fn selection(&self, number: u32) -> Option<Arc<Selection>> {

@@ -66,6 +66,17 @@ pub enum KeyVerdict {
     NotExecuted,
 }
 
+/// The states in which a Claim takes a key. Each scope includes those before it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum ClaimScope {
+    /// The outcome is unknown. The only scope in version 10 of a cluster.
+    OutcomeUnknown,
+    /// The lease expired, whatever `on_lapse` says.
+    Lapsed,
+    /// The key was released with a checkpoint: its operation is done in part.
+    Unfinished,
+}
+
 /// The kinds of commands.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CommandKind {
@@ -92,8 +103,10 @@ pub enum CommandKind {
         /// The checkpoint.
         checkpoint: Checkpoint,
     },
-    /// Claims a key whose outcome is unknown.
+    /// Takes over a key whose attempt ended without an outcome.
     Claim {
+        /// The states in which the key is taken.
+        scope: ClaimScope,
         /// The nonce of the attempt.
         nonce: Option<Nonce>,
         /// The lease of the new grant in milliseconds. `None` selects that of the key's terms.

@@ -26,8 +26,8 @@ pub fn decide(record: Option<&Record>, command: &KeyCommand, context: &KeyContex
         CommandKind::Release { token } => settle::release(record, *token, context),
         CommandKind::Extend { token, lease_ms } => settle::extend(record, *token, *lease_ms, context),
         CommandKind::Checkpoint { token, checkpoint } => settle::checkpoint(record, *token, checkpoint, context),
-        CommandKind::Claim { nonce, lease_ms, worker } => {
-            settle::claim(record, nonce.as_ref(), *lease_ms, worker, context)
+        CommandKind::Claim { scope, nonce, lease_ms, worker } => {
+            settle::claim(record, *scope, nonce.as_ref(), *lease_ms, worker, context)
         }
         CommandKind::Resolve { token, verdict, actor, reason } => {
             settle::resolve(record, *token, *verdict, &settle::OperatorSignature { actor, reason }, context)

@@ -259,7 +259,12 @@ mod tests {
     fn an_unknown_outcome_can_be_claimed_where_it_is_taken_over() {
         let record = import(None, &of(vec![attempt(1, 7, Phase::Lapsed)]), &context(2)).unwrap();
         assert_eq!((record.state(), record.expires_at()), (RecordState::OutcomeUnknown, None));
-        let claim = CommandKind::Claim { nonce: None, lease_ms: None, worker: "w".into() };
+        let claim = CommandKind::Claim {
+            scope: crate::reservation::command::ClaimScope::OutcomeUnknown,
+            nonce: None,
+            lease_ms: None,
+            worker: "w".into(),
+        };
         let claimed = decide(Some(&record), &KeyCommand { epoch: Epoch(2), kind: claim }, &context(2));
         let KeyReply::Claimed(grant) = claimed.reply else { panic!("an unknown outcome can be claimed") };
         assert_eq!(grant.checkpoint.map(|checkpoint| checkpoint.name), Some("booked".into()));

@@ -2,7 +2,8 @@
 //!
 //! Reading order: [`record`] (the stored state), [`command`] (the commands), [`reply`] (the replies),
 //! [`decide`](mod@decide) (Reserve and its precedence), [`complete`] (records outcomes), [`settle`] (ends, extends or
-//! takes over grants), [`import`] (adds grants of other regions), [`sweep`] (decides when a record is removed).
+//! takes over grants), [`import`] (adds grants of other regions), [`sweep`] (decides when a record is removed),
+//! [`summary`] (what lists show of a record).
 //!
 //! Deliberately absent: clocks, randomness, storage, logging. Time and positions come from the log entry; a refusal is
 //! a value. Leases are not counted here: the region counts them and proposes a [`CommandKind::Lapse`].
@@ -14,6 +15,7 @@ pub mod import;
 pub mod record;
 pub mod reply;
 pub mod settle;
+pub mod summary;
 pub mod sweep;
 
 pub use command::{CommandKind, KeyCommand, KeyContext};

@@ -4,7 +4,7 @@ pub use holdfast_client::http::OnLapse;
 
 use crate::ids::{Digest, EndpointName, Epoch, FencingToken, Fingerprint, Nonce};
 use crate::limits;
-use crate::reservation::command::KeyContext;
+use crate::reservation::command::{ClaimScope, KeyContext};
 use crate::time::LogTime;
 
 /// The terms that a key was granted under. Later changes of the policy do not affect them.
@@ -292,6 +292,30 @@ impl Record {
                 OnLapse::Hold => RecordState::OutcomeUnknown,
             },
         }
+    }
+
+    /// The narrowest scope of a Claim that takes the key. `None` if none does.
+    #[must_use]
+    pub fn claim_scope(&self) -> Option<ClaimScope> {
+        match self.state() {
+            RecordState::OutcomeUnknown => Some(ClaimScope::OutcomeUnknown),
+            RecordState::Lapsed => Some(ClaimScope::Lapsed),
+            RecordState::Released if self.checkpoint.is_some() => Some(ClaimScope::Unfinished),
+            RecordState::Absent | RecordState::Held | RecordState::Released | RecordState::Completed => None,
+        }
+    }
+
+    /// Whether an attempt ended without an outcome and no other runs, so that a worker may claim the key.
+    #[must_use]
+    pub fn is_unfinished(&self) -> bool {
+        self.claim_scope().is_some()
+    }
+
+    /// The grant of the answer, else the current one.
+    #[must_use]
+    pub fn deciding_attempt(&self) -> Option<&Attempt> {
+        let answered = self.answer.and_then(|answer| self.attempts.iter().find(|one| one.token == answer.token));
+        answered.or_else(|| self.current_attempt())
     }
 
     /// The grant whose lease the region has to count, if there is one.

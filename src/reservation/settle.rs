@@ -8,7 +8,7 @@
 //!   gets the same reply. Earlier grants that may have executed stay: the key's outcome remains unknown, or its
 //!   next grant is flagged.
 //! * Extend, Checkpoint: the running grant.
-//! * Claim: names no grant. The key's outcome is unknown, or the same nonce claimed the running grant.
+//! * Claim: names no grant. The key's state is in the claim's scope, or the same nonce claimed the running grant.
 //! * Resolve: the last grant, if the lease of the current one has expired. A repeated verdict finds the key resolved,
 //!   and is refused as stale with the resulting state: the operator has to check whether that is the intended one.
 //! * Lapse: the running grant, in the lease that has expired.
@@ -19,7 +19,7 @@
 
 use crate::ids::{Digest, FencingToken, Nonce};
 use crate::limits;
-use crate::reservation::command::{KeyContext, KeyVerdict};
+use crate::reservation::command::{ClaimScope, KeyContext, KeyVerdict};
 use crate::reservation::complete::{expiry, set_answer};
 use crate::reservation::decide::{add_attempt, may_have_executed, next_number, next_token, same_grant};
 use crate::reservation::record::{Attempt, Checkpoint, EventKind, Phase, Record, RecordState};
@@ -113,9 +113,10 @@ pub(super) fn checkpoint(
     KeyDecision::changed(KeyReply::Checkpointed, next)
 }
 
-/// Claims a key whose outcome is unknown: makes a new grant for the same request, flagged.
+/// Claims a key: makes a new grant for the same request, flagged.
 pub(super) fn claim(
     record: Option<&Record>,
+    scope: ClaimScope,
     nonce: Option<&Nonce>,
     lease_ms: Option<u32>,
     worker: &str,
@@ -132,7 +133,7 @@ pub(super) fn claim(
     {
         return KeyDecision::unchanged(KeyReply::Claimed(Box::new(grant)));
     }
-    if record.state() != RecordState::OutcomeUnknown {
+    if record.claim_scope().is_none_or(|needed| scope < needed) {
         return not_claimable;
     }
     if may_have_executed(record).count() >= limits::MAX_ATTEMPTS {

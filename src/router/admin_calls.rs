@@ -141,11 +141,16 @@ impl Router {
         let until = call_deadline(clock::monotonic(), None, Duration::ZERO);
         let mut positions = Vec::new();
         for partition in self.region().partition_count().all() {
-            let position = self.route(&PositionCall(partition), until).await?;
-            let applied = self.region().wait_applied(partition, position, until).await;
-            applied.map_err(|failure| self.call_error(partition, failure, None))?;
-            positions.push(position);
+            positions.push(self.catch_up_partition(partition, until).await?);
         }
         Ok(positions)
+    }
+
+    /// The same for one partition.
+    pub(super) async fn catch_up_partition(&self, partition: PartitionId, until: Monotonic) -> Result<u64, CallError> {
+        let position = self.route(&PositionCall(partition), until).await?;
+        let applied = self.region().wait_applied(partition, position, until).await;
+        applied.map_err(|failure| self.call_error(partition, failure, None))?;
+        Ok(position)
     }
 }

@@ -323,7 +323,8 @@ impl Call for ClaimCall {
     fn to_message(&self) -> ForwardCall {
         let (tenant, key) = tenant_and_key(&self.key);
         let (worker, nonce) = (self.worker.clone(), nonce_bytes(self.nonce.as_ref()));
-        message(Message::Claim(v1::ClaimRequest { tenant, key, worker, nonce, lease_ms: self.lease_ms }))
+        let (lease_ms, include_released) = (self.lease_ms, self.include_released);
+        message(Message::Claim(v1::ClaimRequest { tenant, key, worker, nonce, lease_ms, include_released }))
     }
 
     fn parse_answer(answer: ForwardAnswer) -> Option<v1::ClaimResponse> {

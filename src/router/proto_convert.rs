@@ -13,6 +13,7 @@ use crate::region::calls::{
     ClaimOutcome, ClientGrant, CompleteOutcome, Envelope, GrantOutcome, KeyDetails, KeyLocation, Located, Replay,
     ReserveOutcome, ResolveOutcome,
 };
+use crate::region::failure::LONGEST_RETRY;
 use crate::reservation::record::{Checkpoint, EventKind, HistoryEvent, RecordState};
 use crate::reservation::reply::{CompletionResult, Limit};
 use crate::time::LogTime;
@@ -93,7 +94,7 @@ pub(super) fn claim_response(located: Located<ClaimOutcome>) -> v1::ClaimRespons
             grant: Some(granted(*grant)),
         }),
         ClaimOutcome::NotClaimable(state) => Outcome::NotClaimable(v1::NotClaimable { state: key_state(state) }),
-        ClaimOutcome::Limited(limit) => Outcome::Limited(limited(limit, None, Duration::ZERO)),
+        ClaimOutcome::Limited(limit) => Outcome::Limited(limited(limit, None, LONGEST_RETRY)),
     };
     v1::ClaimResponse { outcome: Some(outcome), epoch: Some(epoch(&located.location)) }
 }
@@ -228,7 +229,7 @@ fn stale_token(state: RecordState) -> v1::StaleToken {
 }
 
 /// The state of a key, as the number that messages have.
-fn key_state(state: RecordState) -> i32 {
+pub(crate) fn key_state(state: RecordState) -> i32 {
     let state = match state {
         RecordState::Absent => v1::KeyState::Absent,
         RecordState::Held => v1::KeyState::Held,

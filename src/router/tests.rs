@@ -458,8 +458,14 @@ async fn the_time_before_a_call_was_forwarded_is_added_to_the_durations_of_its_g
     let claimed = Answer::Claim(v1::ClaimResponse { outcome: Some(claimed), epoch: epoch() });
     let bench = Bench::new([reserved(Some(Outcome::Granted(grant)), epoch()), ScriptedReply::Answer(claimed)]).await;
     let reserve = reserve("a");
-    let claim =
-        ClaimCall { key: key("a"), worker: "w".into(), nonce: None, lease_ms: None, received: reserve.received };
+    let claim = ClaimCall {
+        key: key("a"),
+        worker: "w".into(),
+        nonce: None,
+        include_released: true,
+        lease_ms: None,
+        received: reserve.received,
+    };
     tokio::time::sleep(Duration::from_millis(30)).await;
     let reserved = bench.router.call(&reserve, test_deadline()).await.unwrap();
     let Some(Outcome::Granted(granted)) = reserved.outcome else { panic!("{reserved:?}") };

@@ -135,6 +135,8 @@ impl GroupState {
         for node in self.founders.iter() {
             wire::message(to, 10, node);
         }
+        // Likewise the index of unfinished keys.
+        wire::number(to, 11, 1);
     }
 
     /// Reads the stored message, which has neither the cluster configuration nor the homes of a global group.
@@ -249,12 +251,16 @@ mod tests {
             next_audit: 12,
             usage_counted: true,
             spanning: nodes,
+            unfinished_indexed: true,
         }
     }
 
     #[test]
     fn the_stored_bytes_are_those_of_the_message() {
-        for message in [full_message(), pb::GroupState { usage_counted: true, ..pb::GroupState::default() }] {
+        for message in [
+            full_message(),
+            pb::GroupState { usage_counted: true, unfinished_indexed: true, ..pb::GroupState::default() },
+        ] {
             let mut bytes = Vec::new();
             GroupState::from_message(message.clone()).unwrap().encode_to(&mut bytes);
             assert_eq!(bytes, codec::encode_message(&message));

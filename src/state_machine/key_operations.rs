@@ -8,6 +8,7 @@ use crate::multi_region::attempt::{CommitPosition, LOCAL_EPOCH};
 use crate::multi_region::command::StreamChange;
 use crate::multi_region::outbox;
 use crate::reservation::command::{CommandKind, KeyVerdict};
+use crate::reservation::record::RecordState;
 use crate::reservation::{KeyContext, KeyReply, Record, decide, import};
 use crate::state_machine::record_cache::SizedRecord;
 use crate::state_machine::state_reader::key_facts;
@@ -82,6 +83,10 @@ impl StateMachine {
     /// Stores a changed record with its indexes.
     fn put_record(&mut self, key: &RecordKey, before: Option<&SizedRecord>, next: Record, is_local: bool) {
         let size = self.unwritten.batch.put_record(key, before.map(|(record, _)| record), &next);
+        let state = next.state();
+        if state != RecordState::Held && before.is_none_or(|(record, _)| record.state() != state) {
+            self.reader.feed().push((self.unwritten.entry_index, self.state.log_time), key, &next);
+        }
         let change = ChangedKey { key: key.clone(), active_grant: next.active_grant(), is_local };
         self.unwritten.changes.push(change);
         let next = (next, size);

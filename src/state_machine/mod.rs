@@ -12,6 +12,7 @@
 //! | `group_state`, `regional_home` | the state besides records; a home with its epochs and streams |
 //! | `state_reader` | the applied state, for readers |
 //! | `record_cache`, `usage_delta` | records of recent commands; the usage of keys |
+//! | `outcome_feed` | recent outcomes of keys, for callers that watch them |
 //! | `apply_hooks` | callbacks for changed keys |
 //!
 //! Deliberately absent: consensus. `raft` says which entries are committed, and when they may be written.
@@ -21,6 +22,7 @@ mod config_operations;
 mod global_operations;
 mod group_state;
 mod key_operations;
+mod outcome_feed;
 mod record_cache;
 mod regional_home;
 mod state_reader;
@@ -48,6 +50,7 @@ use crate::time::{Advance, LogTime, advance};
 
 pub use apply_hooks::{ApplyHooks, ChangedKey};
 pub use group_state::{GlobalHomes, GroupState};
+pub use outcome_feed::{OutcomeFeed, PositionGone};
 pub use regional_home::RegionalHome;
 pub use state_reader::StateReader;
 
@@ -98,6 +101,8 @@ struct Unwritten {
     changes: Vec<ChangedKey>,
     /// Whether the batch has configuration rows that a former single-region cluster handed over.
     has_config_rows: bool,
+    /// The index of the entry that is being applied.
+    entry_index: u64,
     /// The number of operations, and when the first was applied.
     operations: usize,
     started_at: Option<Monotonic>,
@@ -138,6 +143,7 @@ impl StateMachine {
         batch: &Batch,
         received_at: Monotonic,
     ) -> Result<Vec<OperationReply>, StoreError> {
+        self.unwritten.entry_index = position.index;
         self.unwritten.started_at.get_or_insert_with(clock::monotonic);
         self.unwritten.operations = self.unwritten.operations.saturating_add(batch.operations.len());
         let is_accepted = batch.clock_unix_ms <= self.state.accepted_clock_unix_ms;
@@ -222,7 +228,7 @@ impl StateMachine {
     /// # Errors
     /// If the disk fails or stored data is damaged.
     pub fn write(&mut self) -> Result<(), StoreError> {
-        let Unwritten { mut batch, usage, changes, has_config_rows, operations, started_at } =
+        let Unwritten { mut batch, usage, changes, has_config_rows, entry_index: _, operations, started_at } =
             std::mem::take(&mut self.unwritten);
         batch.put_state(|bytes| self.state.encode_to(bytes));
         self.reader.change_usages(|totals| usage.add_to(totals, &mut batch));
@@ -232,6 +238,7 @@ impl StateMachine {
             self.state.cluster_config = Arc::new(self.store.cluster_config()?);
         }
         self.reader.publish(self.state.clone());
+        self.reader.feed().publish(self.state.position());
         (self.hooks.after)(&changes);
         self.record_cache.evict_after_write();
         if let Some(started_at) = started_at {

@@ -6,9 +6,11 @@ use std::sync::{Arc, PoisonError, RwLock};
 use crate::clock;
 use crate::cluster_config::usage::{PartitionUsage, Usage};
 use crate::ids::{EndpointName, Epoch, RecordKey};
+use crate::limits;
 use crate::reservation::command::KeyFacts;
 use crate::reservation::{KeyCommand, KeyContext, KeyReply, Record, decide};
 use crate::state_machine::group_state::GroupState;
+use crate::state_machine::outcome_feed::OutcomeFeed;
 use crate::store::{GroupBatch, GroupStore, StoreError};
 use crate::time::LogTime;
 
@@ -20,6 +22,7 @@ pub struct StateReader {
     /// The expiry time from which the next sweep continues, in milliseconds since the Unix epoch. Sweeps since the
     /// start have removed or kept everything before it, and no new record expires there.
     sweep_position: AtomicU64,
+    feed: OutcomeFeed,
 }
 
 /// The facts that a key itself contains.
@@ -29,20 +32,23 @@ pub(super) fn key_facts(key: &RecordKey) -> KeyFacts {
 
 impl StateReader {
     pub(crate) fn open(store: GroupStore) -> Result<Self, StoreError> {
-        let reader =
-            Self { store, state: RwLock::default(), usages: RwLock::default(), sweep_position: AtomicU64::default() };
+        let feed = OutcomeFeed::new(limits::OUTCOME_FEED_BYTES / usize::from(store.partition_count().get().get()));
+        let (state, usages, sweep_position) = (RwLock::default(), RwLock::default(), AtomicU64::default());
+        let reader = Self { store, state, usages, sweep_position, feed };
         reader.publish(reader.load()?);
         Ok(reader)
     }
 
-    /// Loads the state from the store. If the usage of keys was never counted, counts it from all records and writes it
-    /// together with the state that marks it as counted. Blocks on the disk, for long if there are many records.
+    /// Loads the state from the store. If the program that wrote it did not count the usage of keys or index unfinished
+    /// ones, does that from all records, and writes the result together with the state that marks it as done. Blocks on
+    /// the disk, for long if there are many records.
     ///
     /// # Errors
     /// If the disk fails or stored data is damaged.
     pub fn load(&self) -> Result<GroupState, StoreError> {
         let stored = self.store.state()?;
-        let (is_new, is_counted) = (stored.is_none(), stored.as_ref().is_some_and(|stored| stored.usage_counted));
+        let (is_counted, is_indexed) =
+            stored.as_ref().map_or((true, true), |stored| (stored.usage_counted, stored.unfinished_indexed));
         let published = self.state();
         let mut state = GroupState {
             cluster_config: Arc::new(self.store.cluster_config()?),
@@ -54,10 +60,19 @@ impl StateReader {
             state.put_global_home(name, home, clock::monotonic());
         }
         let usages = if is_counted { self.store.usages()? } else { self.store.count_usages()? };
-        if !is_counted && !is_new {
-            write_counted_usages(&self.store, &usages, &state)?;
+        let mut batch = GroupBatch::default();
+        if !is_counted {
+            replace_usages(&self.store, &usages, &mut batch)?;
+        }
+        if !is_indexed {
+            self.store.rebuild_unfinished_index(&mut batch)?;
+        }
+        if !is_counted || !is_indexed {
+            batch.put_state(|bytes| state.encode_to(bytes));
+            self.store.write(batch)?;
         }
         self.change_usages(|known| *known = usages);
+        self.feed.restart(state.position());
         Ok(state)
     }
 
@@ -75,6 +90,12 @@ impl StateReader {
     #[must_use]
     pub const fn store(&self) -> &GroupStore {
         &self.store
+    }
+
+    /// The recent outcomes of the group's keys. Empty in a global group.
+    #[must_use]
+    pub const fn feed(&self) -> &OutcomeFeed {
+        &self.feed
     }
 
     /// Reads the usage of keys.
@@ -123,15 +144,13 @@ impl StateReader {
     }
 }
 
-/// Writes newly counted totals and removes those of an earlier count.
-fn write_counted_usages(store: &GroupStore, usages: &PartitionUsage, state: &GroupState) -> Result<(), StoreError> {
-    let mut batch = GroupBatch::default();
+/// Adds newly counted totals to a batch, and removes those of an earlier count.
+fn replace_usages(store: &GroupStore, usages: &PartitionUsage, batch: &mut GroupBatch) -> Result<(), StoreError> {
     for (tenant, endpoint, _) in store.usages()?.all() {
         batch.put_usage(tenant, endpoint, Usage::default());
     }
     for (tenant, endpoint, usage) in usages.all() {
         batch.put_usage(tenant, endpoint, usage);
     }
-    batch.put_state(|bytes| state.encode_to(bytes));
-    store.write(batch)
+    Ok(())
 }

@@ -179,6 +179,8 @@ impl GroupBatch {
         let is_held =
             |record: &MergedRecord| record.answer().is_none() && record.attempts.iter().any(|one| one.is_held());
         self.index_expiry(key, before.and_then(expires_at), after.and_then(expires_at));
+        let is_unfinished = |record: Option<&MergedRecord>| record.is_some_and(MergedRecord::may_be_unfinished);
+        self.index_unfinished(key, is_unfinished(before), is_unfinished(after));
         match (before.is_some_and(is_held), after.is_some_and(is_held)) {
             (false, true) => self.put_part(key, RecordRow::Held, &[]),
             (true, false) => self.delete_part(key, RecordRow::Held),

@@ -12,7 +12,7 @@ use crate::cluster_config::audit::AuditEntry;
 use crate::cluster_config::usage::{PartitionUsage, RecordSize, Usage};
 use crate::codec::keys::{self, RecordRow};
 use crate::codec::{self, pb};
-use crate::ids::{Digest, EndpointName, GroupId, RecordKey, TenantId};
+use crate::ids::{Digest, EndpointName, GroupId, PartitionCount, RecordKey, TenantId};
 use crate::limits;
 use crate::reservation::Record;
 use crate::time::LogTime;
@@ -120,7 +120,16 @@ impl GroupBatch {
             (true, false) => self.delete_part(key, RecordRow::Held),
             (true, true) | (false, false) => {}
         }
+        self.index_unfinished(key, before.is_some_and(Record::is_unfinished), after.is_unfinished());
         size(key, after, encoded)
+    }
+
+    pub(super) fn index_unfinished(&mut self, key: &RecordKey, before: bool, after: bool) {
+        match (before, after) {
+            (false, true) => self.put_part(key, RecordRow::Unfinished, &[]),
+            (true, false) => self.delete_part(key, RecordRow::Unfinished),
+            (true, true) | (false, false) => {}
+        }
     }
 
     pub(super) fn index_expiry(&mut self, key: &RecordKey, before: Option<LogTime>, after: Option<LogTime>) {
@@ -144,6 +153,7 @@ impl GroupBatch {
     pub fn remove_record(&mut self, key: &RecordKey, record: &Record) {
         self.delete_part(key, RecordRow::Record);
         self.index_expiry(key, record.expires_at(), None);
+        self.index_unfinished(key, record.is_unfinished(), false);
         for digest in record.envelopes() {
             self.delete_part(key, RecordRow::Envelope(&digest));
         }
@@ -204,6 +214,12 @@ impl GroupStore {
     #[must_use]
     pub fn id(&self) -> GroupId {
         self.current.group
+    }
+
+    /// The number of partitions of the cluster.
+    #[must_use]
+    pub fn partition_count(&self) -> PartitionCount {
+        self.inner.partitions
     }
 
     /// Whether the database contained everything that was ever applied when it was opened.

@@ -16,6 +16,7 @@ mod export;
 mod global_rows;
 mod group;
 mod identity;
+mod key_ranges;
 mod live_copy;
 mod log;
 mod options;
@@ -123,6 +124,7 @@ struct Inner {
     was_clean: bool,
     /// Bytes of recent rows at which a group writes them back.
     recent_bytes: usize,
+    partitions: PartitionCount,
 }
 
 impl Store {
@@ -160,7 +162,7 @@ impl Store {
             .into_iter()
             .map(|(id, generation)| (id, Arc::new(CurrentFamily::new(id, generation))))
             .collect();
-        let inner = Inner { log, db, options, path: path.to_owned(), snapshots, was_clean, recent_bytes };
+        let inner = Inner { log, db, options, path: path.to_owned(), snapshots, was_clean, recent_bytes, partitions };
         Ok((Self { inner: Arc::new(inner), groups }, identity))
     }
 

@@ -10,6 +10,7 @@
 use std::hash::{BuildHasher as _, RandomState};
 use std::ops::Range;
 
+use bytes::Bytes;
 use hashbrown::HashTable;
 
 /// Rows by key.
@@ -78,6 +79,15 @@ impl RecentRows {
     pub(super) fn changes(&self) -> impl Iterator<Item = (&[u8], Option<&[u8]>)> {
         let changed = self.rows.iter().filter(|row| row.value.is_some() || row.may_be_stored);
         changed.map(|row| (slice(&self.bytes, &row.key), row.value.as_ref().map(|value| slice(&self.bytes, value))))
+    }
+
+    /// Copies the changes in a range, ordered by key, up to the `limit`th that has a value.
+    pub(super) fn first_changes(&self, range: Range<&[u8]>, limit: usize) -> Vec<(Box<[u8]>, Option<Bytes>)> {
+        let mut changes: Vec<_> = self.changes().filter(|(key, _)| range.contains(key)).collect();
+        changes.sort_unstable_by_key(|(key, _)| *key);
+        let past_limit = changes.iter().enumerate().filter(|(_, (_, value))| value.is_some()).nth(limit);
+        changes.truncate(past_limit.map_or(usize::MAX, |(at, _)| at));
+        changes.into_iter().map(|(key, value)| (key.into(), value.map(Bytes::copy_from_slice))).collect()
     }
 
     /// The number of rows with a value.

@@ -3,7 +3,7 @@
 use std::sync::PoisonError;
 
 use bytes::Bytes;
-use rocksdb::{Direction, IteratorMode, ReadOptions, WriteBatch, WriteOptions};
+use rocksdb::{ReadOptions, WriteBatch, WriteOptions};
 
 use super::{GroupBatch, GroupStore, StoreError};
 
@@ -69,22 +69,43 @@ impl GroupStore {
         Ok(stored.as_deref().map(read))
     }
 
-    /// Reads the first `limit` rows of a range. Only RocksDB has them in order, so recent ones are written back first.
+    /// Reads the first `limit` rows of a range, as they are at one moment: those of RocksDB, merged with the recent ones.
     pub(super) fn rows<T>(
         &self,
         (start, end): (Vec<u8>, Vec<u8>),
         limit: usize,
         mut read: impl FnMut(&[u8], Bytes) -> Result<T, StoreError>,
     ) -> Result<Vec<T>, StoreError> {
-        let has_recent = self.current.recent().changes().any(|(key, _)| (start.as_slice()..&end).contains(&key));
-        if has_recent {
-            self.write_back()?;
-        }
+        let recent = self.current.recent();
+        let mut changes = recent.first_changes(start.as_slice()..end.as_slice(), limit).into_iter().peekable();
         let mut options = ReadOptions::default();
         options.set_iterate_upper_bound(end);
-        let mode = IteratorMode::From(&start, Direction::Forward);
-        let rows = self.inner.db.iterator_cf_opt(&self.family()?, options, mode).take(limit);
-        rows.map(|row| row.map_err(StoreError::from).and_then(|(key, value)| read(&key, value.into()))).collect()
+        // A long scan would evict the blocks that calls on keys need.
+        options.fill_cache(false);
+        // Created under the lock, the iterator sees RocksDB before or after the write-back of exactly these changes.
+        let family = self.family()?;
+        let mut stored = self.inner.db.raw_iterator_cf_opt(&family, options);
+        drop(recent);
+        stored.seek(&start);
+        let mut rows = Vec::new();
+        while rows.len() < limit {
+            // After an error the iterator is at its end, and the rows that it lacks would count as absent.
+            stored.status()?;
+            match (changes.next_if(|(key, _)| stored.key().is_none_or(|next| **key <= *next)), stored.item()) {
+                (Some((key, value)), _) => {
+                    if stored.key() == Some(&*key) {
+                        stored.next();
+                    }
+                    rows.extend(value.map(|value| read(&key, value)).transpose()?);
+                }
+                (None, Some((key, value))) => {
+                    rows.push(read(key, Bytes::copy_from_slice(value))?);
+                    stored.next();
+                }
+                (None, None) => break,
+            }
+        }
+        Ok(rows)
     }
 }
 
@@ -93,6 +114,8 @@ mod tests {
     use std::collections::BTreeMap;
 
     use rand::{Rng as _, SeedableRng as _};
+
+    use rocksdb::IteratorMode;
 
     use super::*;
     use crate::codec::pb;
@@ -124,10 +147,9 @@ mod tests {
             assert!(group.current.recent().size() < group.inner.recent_bytes);
             let key = random.random_range(0..40_u8);
             assert!(group.row(&[key]).unwrap().as_ref() == model.get(&key), "round {round}");
-            if random.random_ratio(1, 20) {
-                let found = group.rows((vec![key], vec![key + 3]), 9, |_, value| Ok(value)).unwrap();
-                assert!(found.iter().eq(model.range(key..key + 3).map(|(_, value)| value)), "round {round}");
-            }
+            let (end, limit) = (key + random.random_range(0..20), random.random_range(0..12));
+            let found = group.rows((vec![key], vec![end]), limit, |_, value| Ok(value)).unwrap();
+            assert!(found.iter().eq(model.range(key..end).map(|(_, value)| value).take(limit)), "round {round}");
             let stored = group.inner.db.iterator_cf(&group.family().unwrap(), IteratorMode::Start).map(Result::unwrap);
             let stored: BTreeMap<u8, Bytes> = stored.map(|(key, value)| (key[0], value.into())).collect();
             assert!(stored == written_back || stored == model, "round {round}");

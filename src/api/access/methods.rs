@@ -36,6 +36,9 @@ const TABLE: &[(&str, Rule)] = &[
     ("/holdfast.v1.Reservations/Session", Needs(FinishGrant)),
     ("/holdfast.v1.Reservations/Epochs", Needs(Discover)),
     ("/holdfast.v1.Reservations/Topology", Needs(Discover)),
+    ("/holdfast.v1.Queries/ListKeys", OnKey(v1::ListKeysRequest::PERMISSION)),
+    ("/holdfast.v1.Queries/WatchKeys", OnKey(v1::WatchKeysRequest::PERMISSION)),
+    ("/holdfast.v1.Queries/GetContract", OnKey(v1::GetContractRequest::PERMISSION)),
     ("/holdfast.v1.Admin/GetPolicies", Needs(ReadPolicies)),
     ("/holdfast.v1.Admin/Conflicts", Needs(ListConflicts)),
     ("/holdfast.v1.Admin/WatchConflicts", Needs(ListConflicts)),
@@ -83,6 +86,12 @@ const TABLE: &[(&str, Rule)] = &[
     ("/v1/claim", OnKey(v1::ClaimRequest::PERMISSION)),
     ("/v1/resolve", OnKey(v1::ResolveRequest::PERMISSION)),
     ("/v1/keys/{tenant}/{key}", OnKey(v1::LookupRequest::PERMISSION)),
+    ("/v1/keys/{tenant}", OnKey(v1::ListKeysRequest::PERMISSION)),
+    ("/v1/watch", OnKey(v1::WatchKeysRequest::PERMISSION)),
+    ("/v1/contract", OnKey(v1::GetContractRequest::PERMISSION)),
+    ("/v1/conflicts", Needs(ListConflicts)),
+    ("/v1/conflicts/take", Needs(Recover)),
+    ("/v1/conflicts/close", Needs(Recover)),
     ("/v1/epochs", Needs(Discover)),
     ("/v1/topology", Needs(Discover)),
     ("/v1/status", Needs(View)),
@@ -114,7 +123,7 @@ pub(in crate::api) struct Attempt<'a> {
 }
 
 macro_rules! key_requests {
-    ($($call:ident($request:ident) needs $permission:ident $(with $version:ident)?;)*) => {
+    ($($request:ident needs $permission:ident $(with $version:ident)?;)*) => {
         $(impl KeyRequest for v1::$request {
             const PERMISSION: Permission = $permission;
 
@@ -122,26 +131,36 @@ macro_rules! key_requests {
                 Attempt { tenant: Some(&self.tenant), $(client_version: &self.$version,)? ..Attempt::new($permission) }
             }
         })*
-
-        impl<'a> From<&'a Call> for Attempt<'a> {
-            fn from(call: &'a Call) -> Self {
-                match call {
-                    $(Call::$call(request) => request.attempt(),)*
-                }
-            }
-        }
     };
 }
 
 key_requests! {
-    Reserve(ReserveRequest) needs UseKeys with client_version;
-    Lookup(LookupRequest) needs UseKeys;
-    Complete(CompleteRequest) needs FinishGrant;
-    Release(ReleaseRequest) needs FinishGrant;
-    Extend(ExtendRequest) needs FinishGrant;
-    Checkpoint(CheckpointRequest) needs FinishGrant;
-    Claim(ClaimRequest) needs Recover;
-    Resolve(ResolveRequest) needs Operate;
+    ReserveRequest needs UseKeys with client_version;
+    LookupRequest needs UseKeys;
+    CompleteRequest needs FinishGrant;
+    ReleaseRequest needs FinishGrant;
+    ExtendRequest needs FinishGrant;
+    CheckpointRequest needs FinishGrant;
+    ClaimRequest needs Recover;
+    ResolveRequest needs Operate;
+    ListKeysRequest needs UseKeys;
+    WatchKeysRequest needs UseKeys;
+    GetContractRequest needs UseKeys;
+}
+
+impl<'a> From<&'a Call> for Attempt<'a> {
+    fn from(call: &'a Call) -> Self {
+        match call {
+            Call::Reserve(request) => request.attempt(),
+            Call::Lookup(request) => request.attempt(),
+            Call::Complete(request) => request.attempt(),
+            Call::Release(request) => request.attempt(),
+            Call::Extend(request) => request.attempt(),
+            Call::Checkpoint(request) => request.attempt(),
+            Call::Claim(request) => request.attempt(),
+            Call::Resolve(request) => request.attempt(),
+        }
+    }
 }
 
 impl Attempt<'_> {

@@ -36,6 +36,7 @@ impl ApiError {
             | Self::PathUnknown { .. }
             | Self::MethodNotAllowed { .. }
             | Self::KeyUnknown
+            | Self::PositionGone
             | Self::ResponseIncomplete
             | Self::ChangeRefused(_) => None,
         }

@@ -36,6 +36,7 @@ fn examples() -> Vec<ApiError> {
         ApiError::PathUnknown { path: "/".to_owned() },
         ApiError::MethodNotAllowed { method: "PUT".to_owned() },
         ApiError::KeyUnknown,
+        ApiError::PositionGone,
         ApiError::ResponseIncomplete,
         ChangeError::Refused("node 4 does not respond".to_owned()).into(),
         ChangeError::NotLeader { leader: None }.into(),
@@ -131,6 +132,7 @@ fn the_example_of_every_page_is_a_problem_of_its_code() {
         let members = example.as_object_mut().expect("an object");
         members.remove("detail").expect("a detail");
         members.remove("field");
+        assert_eq!(members.remove("retry_after_ms").is_some(), facts.retryable, "{}.md", facts.code);
         let problem = serde_json::json!({
             "type": format!("/errors/{}", facts.code),
             "title": facts.title,

@@ -1,4 +1,4 @@
-//! Reads the typed body of an HTTP request, or refuses it.
+//! Reads the typed body or query of an HTTP request, or refuses it.
 
 use std::marker::PhantomData;
 use std::sync::{Arc, OnceLock};
@@ -8,13 +8,13 @@ use axum::extract::Request;
 use axum::middleware::Next;
 use axum::response::Response;
 use bytes::Bytes;
-use http::{HeaderMap, HeaderName, HeaderValue, header};
+use http::{HeaderMap, HeaderName, HeaderValue, Uri, header};
 use http_body_util::{BodyExt as _, LengthLimitError, Limited};
 use serde::de::{DeserializeOwned, DeserializeSeed as _};
 use serde_json::error::Category;
 
 use super::strict_json::CallSeed;
-use crate::api::error::ApiError;
+use crate::api::error::{ApiError, Code};
 use crate::api::request_body;
 use crate::limits;
 
@@ -86,6 +86,15 @@ pub(super) fn parse_object<T: DeserializeOwned>(
     let mut json = serde_json::Deserializer::from_slice(text);
     let call = CallSeed { is_strict, ignored, marker: PhantomData }.deserialize(&mut json);
     call.and_then(|call| json.end().map(|()| call)).map_err(|error| ApiError::Body(explain(&error)))
+}
+
+/// Parses the query of a request. The type refuses unknown parameters: a misspelt filter would select too much.
+pub(super) fn parse_query<T: DeserializeOwned>(uri: &Uri) -> Result<T, ApiError> {
+    serde_urlencoded::from_str(uri.query().unwrap_or_default()).map_err(|error| ApiError::Input {
+        code: Code::InputInvalid,
+        field: "query",
+        detail: format!("the query does not match the parameters of this path in /openapi.json: {error}"),
+    })
 }
 
 /// Whether the client wants unknown members to be refused: `Prefer: handling=strict` (RFC 7240 section 4.4).

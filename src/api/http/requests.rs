@@ -76,6 +76,9 @@ pub(super) struct FingerprintedRequest {
     #[schema(value_type = Base64)]
     #[serde(default)]
     body_base64: String,
+    /// `body_base64` is only the beginning of the body. Such a request never equals one that was sent whole.
+    #[serde(default)]
+    partial: bool,
 }
 
 /// The response to store.
@@ -178,7 +181,7 @@ pub(super) struct Checkpoint {
     data_base64: String,
 }
 
-/// Claims a key whose outcome is unknown.
+/// Claims a key that is lapsed or whose outcome is unknown.
 #[derive(Debug, Deserialize, ToSchema)]
 pub(super) struct ClaimRequest {
     /// The tenant.
@@ -196,6 +199,9 @@ pub(super) struct ClaimRequest {
     /// The lease, in milliseconds. The default is that of the last grant.
     #[schema(value_type = Option<u32>, minimum = 50, maximum = 3_600_000)]
     lease_ms: Option<WholeNumber<u32>>,
+    /// Also claim the key if it was released with a checkpoint. Needs version 11 of the cluster.
+    #[serde(default)]
+    include_released: bool,
 }
 
 /// An operator's verdict on a key whose outcome is unknown.
@@ -295,6 +301,7 @@ impl FingerprintedRequest {
             path: self.path,
             headers: headers(self.headers, Code::FingerprintInvalid, "request.headers")?,
             body: base64(&self.body_base64, Code::FingerprintInvalid, "request.body_base64")?,
+            partial: self.partial,
         })
     }
 }
@@ -354,6 +361,7 @@ impl ClaimRequest {
             worker: self.worker,
             nonce: nonce(self.nonce.as_deref())?,
             lease_ms: self.lease_ms.map(number),
+            include_released: self.include_released,
         })
     }
 }

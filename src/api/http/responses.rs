@@ -1,7 +1,7 @@
 //! Response bodies of HTTP/JSON. Every outcome of a call is a response with status 200, whose member `outcome` names
 //! it.
 
-mod convert;
+pub(super) mod convert;
 
 use serde::Serialize;
 use utoipa::ToSchema;
@@ -22,6 +22,8 @@ pub(super) enum ReserveAnswer {
         expires_at_unix_ms: u64,
         /// The grant that it completed.
         fencing: FencingToken,
+        /// The same as text, `<epoch>.<sequence>`, for languages whose numbers have less than 64 bits.
+        fencing_token: String,
     },
     /// The key was used for another request.
     Mismatch,
@@ -72,6 +74,8 @@ pub(super) struct Granted {
     token: String,
     /// For the target of a side effect, which can refuse a lower one.
     fencing: FencingToken,
+    /// The same as text, `<epoch>.<sequence>`, for languages whose numbers have less than 64 bits.
+    fencing_token: String,
     /// Start within this time after sending the request, or drop the grant. In milliseconds.
     start_within_ms: u32,
     /// Complete or extend within this time after sending the request. In milliseconds.
@@ -209,7 +213,7 @@ pub(super) enum CheckpointAnswer {
 pub(super) enum ClaimAnswer {
     /// The caller holds the key now.
     Claimed(Claimed),
-    /// The key's outcome is not unknown.
+    /// The key is in no state that the call claims.
     NotClaimable {
         /// The state of the key.
         state: KeyState,
@@ -218,6 +222,8 @@ pub(super) enum ClaimAnswer {
     Limited {
         /// The name of the limit.
         limit: String,
+        /// Retry after this time, in milliseconds.
+        retry_after_ms: u32,
     },
 }
 
@@ -268,6 +274,9 @@ pub(super) struct KeyAnswer {
     /// The grant that completed the key, else the last one.
     #[serde(skip_serializing_if = "Option::is_none")]
     fencing: Option<FencingToken>,
+    /// The same as text, `<epoch>.<sequence>`, for languages whose numbers have less than 64 bits.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    fencing_token: Option<String>,
     /// The number of that attempt.
     attempt: u32,
     /// The lease of the grant, in milliseconds.
@@ -301,6 +310,8 @@ pub(super) struct Event {
     kind: String,
     /// The grant that it concerns.
     fencing: FencingToken,
+    /// The same as text, `<epoch>.<sequence>`, for languages whose numbers have less than 64 bits.
+    fencing_token: String,
     /// Actor and reason, name of the checkpoint, or the worker that claimed the key. Empty for most kinds.
     detail: String,
 }

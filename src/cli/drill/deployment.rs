@@ -189,7 +189,7 @@ impl Deployment {
             key: payment.key.clone(),
             worker: CLIENT.to_owned(),
             nonce: random::<16>().to_vec().into(),
-            lease_ms: None,
+            ..v1::ClaimRequest::default()
         };
         match node.response(node.reservations().claim(request).await)?.outcome {
             Some(Claimed::Claimed(v1::Claimed { grant: Some(grant), .. })) => Ok(grant),

@@ -10,7 +10,7 @@ use crate::time::LogTime;
 /// Key of the row of the group itself.
 pub const GROUP: &[u8] = &[0x01];
 
-const RECORD: u8 = 0x11;
+pub(super) const RECORD: u8 = 0x11;
 const HOME: u8 = 0x90;
 const STREAM: u8 = 0x91;
 /// The tag `92` was reserved for an earlier format, in which nothing was ever written.

@@ -130,6 +130,10 @@ label! {
         Races = "races",
         /// Bytes of unfinished messages.
         Messages = "messages",
+        /// Calls that watch keys.
+        Watches = "watches",
+        /// Time for reading lists of keys.
+        Lists = "lists",
     }
 }
 

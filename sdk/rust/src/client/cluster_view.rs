@@ -191,7 +191,7 @@ impl ClusterView {
     /// Replaces nodes and leaders by those of a topology response. Nodes that the application configured stay. Of
     /// another region (`far`) only the number of partitions is taken.
     pub(super) fn apply_topology(&mut self, topology: v1::TopologyResponse, far: bool, settings: &Settings) {
-        let v1::TopologyResponse { partitions, nodes, leaders } = topology;
+        let v1::TopologyResponse { partitions, nodes, leaders, .. } = topology;
         let Some(partitions) = u16::try_from(partitions).ok().and_then(NonZeroU16::new) else { return };
         if self.partitions != Some(partitions) {
             self.partitions = Some(partitions);

@@ -27,6 +27,7 @@ impl ReserveAnswer {
                 completed_at_unix_ms: replay.completed_at_unix_ms,
                 expires_at_unix_ms: replay.expires_at_unix_ms,
                 fencing: fencing(replay.fencing?),
+                fencing_token: fencing_text(replay.fencing?),
             },
             Outcome::Mismatch(_) => Self::Mismatch,
             Outcome::InProgress(held) => Self::InProgress { retry_after_ms: held.retry_after_ms },
@@ -97,7 +98,7 @@ impl ClaimAnswer {
                 fingerprint: hex(&claimed.fingerprint),
             }),
             Outcome::NotClaimable(not) => Self::NotClaimable { state: key_state(not.state())? },
-            Outcome::Limited(limited) => Self::Limited { limit: limited.limit },
+            Outcome::Limited(v1::Limited { limit, retry_after_ms, .. }) => Self::Limited { limit, retry_after_ms },
         })
     }
 }
@@ -122,6 +123,7 @@ impl KeyAnswer {
             fingerprint_version: record.fingerprint_version,
             fingerprint: hex(&record.fingerprint),
             fencing: record.fencing.map(fencing),
+            fencing_token: record.fencing.map(fencing_text),
             attempt: record.attempt,
             lease_ms: record.lease_ms,
             retention_ms: record.retention_ms,
@@ -139,6 +141,7 @@ fn granted(grant: v1::Granted) -> Option<Granted> {
     Some(Granted {
         token: grant.token,
         fencing: fencing(grant.fencing?),
+        fencing_token: fencing_text(grant.fencing?),
         start_within_ms: grant.start_within_ms,
         finish_within_ms: grant.finish_within_ms,
         lease_ms: grant.lease_ms,
@@ -149,21 +152,30 @@ fn granted(grant: v1::Granted) -> Option<Granted> {
     })
 }
 
-fn envelope(envelope: v1::Envelope) -> Option<Envelope> {
+pub(in crate::api::http) fn envelope(envelope: v1::Envelope) -> Option<Envelope> {
     let headers = envelope.headers.into_iter().map(|header| (header.name, latin1(&header.value))).collect();
     let status = u16::try_from(envelope.status).ok()?;
     Some(Envelope { status, headers, body_base64: STANDARD.encode(&envelope.body) })
 }
 
-fn fencing(token: v1::FencingToken) -> FencingToken {
+pub(in crate::api::http) fn fencing(token: v1::FencingToken) -> FencingToken {
     FencingToken { epoch: token.epoch, sequence: token.sequence }
+}
+
+pub(in crate::api::http) fn fencing_text(token: v1::FencingToken) -> String {
+    format!("{}.{}", token.epoch, token.sequence)
+}
+
+/// A text in a message, where the empty one means none.
+pub(in crate::api::http) fn nonempty(text: String) -> Option<String> {
+    (!text.is_empty()).then_some(text)
 }
 
 fn checkpoint(checkpoint: v1::CheckpointData) -> Checkpoint {
     Checkpoint { name: checkpoint.name, data_base64: STANDARD.encode(&checkpoint.data) }
 }
 
-fn key_state(state: v1::KeyState) -> Option<KeyState> {
+pub(in crate::api::http) fn key_state(state: v1::KeyState) -> Option<KeyState> {
     match state {
         v1::KeyState::Unspecified => None,
         v1::KeyState::Absent => Some(KeyState::Absent),
@@ -177,11 +189,11 @@ fn key_state(state: v1::KeyState) -> Option<KeyState> {
 
 fn event(event: v1::Event) -> Option<Event> {
     let v1::Event { at_unix_ms, kind, fencing: token, detail } = event;
-    Some(Event { at_unix_ms, kind, fencing: fencing(token?), detail })
+    Some(Event { at_unix_ms, kind, fencing: fencing(token?), fencing_token: fencing_text(token?), detail })
 }
 
 /// A time in a message, where 0 means none.
-fn nonzero(unix_ms: u64) -> Option<u64> {
+pub(in crate::api::http) fn nonzero(unix_ms: u64) -> Option<u64> {
     (unix_ms > 0).then_some(unix_ms)
 }
 

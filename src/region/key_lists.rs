@@ -1,0 +1,148 @@
+//! Reads a tenant's keys in one partition, from what this node has applied: regional records, combined with the merged
+//! ones of other regions.
+//!
+//! Not here: pages across partitions, and catching up with their leaders (`router/key_lists.rs`).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use crate::clock::{self, Monotonic};
+use crate::codec;
+use crate::codec::keys::KeyedRows;
+use crate::ids::{PartitionId, RecordKey, TenantId};
+use crate::limits;
+use crate::multi_region::key_resolution::listed_record;
+use crate::multi_region::merge::MergedRecord;
+use crate::platform;
+use crate::region::Region;
+use crate::region::failure::{Failure, overloaded, unexpected_reply};
+use crate::region::partition::Partition;
+use crate::reservation::Record;
+use crate::reservation::record::RecordState;
+use crate::reservation::summary::{KeyFilter, KeySummary};
+use crate::telemetry::metrics::Overload;
+use crate::time::LogTime;
+
+/// Requests the next keys of a tenant in one partition.
+#[derive(Clone, Debug)]
+pub struct KeyScan {
+    /// The tenant.
+    pub tenant: TenantId,
+    /// The keys to return.
+    pub filter: KeyFilter,
+    /// The partition.
+    pub partition: PartitionId,
+    /// The scan begins after this key. Empty: with the first one.
+    pub after: String,
+}
+
+/// The result of a scan.
+#[derive(Debug, Default)]
+pub struct ScannedKeys {
+    /// The keys that the filter selects, in ascending order.
+    pub keys: Vec<KeySummary>,
+    /// The last key that was checked. `None` if the partition has no later one.
+    pub last: Option<String>,
+    /// The number of keys that were checked.
+    pub checked: usize,
+}
+
+/// The records of a key that a scan has read.
+struct Candidate {
+    key: RecordKey,
+    own: Option<Record>,
+    merged: Option<MergedRecord>,
+}
+
+impl Region {
+    /// Checks up to `limit` keys. Scans run one at a time, with pauses that leave the processors to calls on keys.
+    ///
+    /// # Errors
+    /// If the store cannot be read, or other scans take the time up to `until`.
+    pub async fn scan_keys(&self, scan: &KeyScan, limit: usize, until: Monotonic) -> Result<ScannedKeys, Failure> {
+        let partition = self.partition_by_id(scan.partition)?.clone();
+        partition.check_running()?;
+        let turn = async {
+            let next_read = Arc::clone(&self.next_list_read).lock_owned().await;
+            let pause = next_read.since(clock::monotonic());
+            if !pause.is_zero() {
+                tokio::time::sleep(pause).await;
+            }
+            next_read
+        };
+        let turn = tokio::time::timeout(until.since(clock::monotonic()), turn).await;
+        let (mut next_read, scan) = (turn.map_err(|_| overloaded(Overload::Lists))?, scan.clone());
+        // The work owns the lock, so a caller that disconnects does not shorten the pause.
+        let scanned = platform::run_blocking(move || {
+            let begun = clock::monotonic();
+            let scanned = partition.scan_keys(&scan, limit);
+            let now = clock::monotonic();
+            *next_read = now.plus(now.since(begun).saturating_mul(limits::LIST_PAUSE_FACTOR).min(MAX_PAUSE));
+            scanned
+        });
+        scanned.await.map_err(|panicked| unexpected_reply(&panicked))?
+    }
+}
+
+/// A scan that waited for a slow disk does not stop lists for long.
+const MAX_PAUSE: std::time::Duration = std::time::Duration::from_millis(250);
+
+/// The index that has every key that a filter selects, if there is one.
+fn index_for(filter: &KeyFilter) -> Option<KeyedRows> {
+    match filter.state {
+        _ if filter.unfinished => Some(KeyedRows::Unfinished),
+        Some(RecordState::Lapsed | RecordState::OutcomeUnknown) => Some(KeyedRows::Unfinished),
+        Some(RecordState::Held) => Some(KeyedRows::Held),
+        Some(RecordState::Absent | RecordState::Released | RecordState::Completed) | None => None,
+    }
+}
+
+impl Partition {
+    fn scan_keys(&self, scan: &KeyScan, limit: usize) -> Result<ScannedKeys, Failure> {
+        let candidates = self.candidates(scan, limit)?;
+        let is_full = candidates.len() >= limit;
+        let last = candidates.last().filter(|_| is_full).map(|last| last.key.key.as_str().to_owned());
+        let checked = candidates.len();
+        let summary = |Candidate { key, own, merged }| {
+            let (record, replicated_at) = match (merged, &self.global_view) {
+                (Some(merged), Some(view)) => {
+                    (listed_record(own, &merged, &view.own_region, key.time_ms())?, merged.changed_at)
+                }
+                _ => (own?, LogTime::default()),
+            };
+            scan.filter.matches(&record).then(|| KeySummary::of(key.key.as_str(), &record, replicated_at))?
+        };
+        Ok(ScannedKeys { keys: candidates.into_iter().filter_map(summary).collect(), last, checked })
+    }
+
+    /// The first `limit` keys that have a row in the regional or the global group, with their records.
+    fn candidates(&self, scan: &KeyScan, limit: usize) -> Result<Vec<Candidate>, Failure> {
+        let (index, from) = (index_for(&scan.filter), (&scan.tenant, scan.after.as_str()));
+        let mut rows = BTreeMap::new();
+        for (key, value) in
+            self.read(self.group.store().tenant_rows(index.unwrap_or(KeyedRows::Records), from, limit))?
+        {
+            rows.insert(key.key.as_str().to_owned(), (key, Some(value), None));
+        }
+        if let Some(view) = &self.global_view {
+            let kind = index.unwrap_or(KeyedRows::MergedRecords);
+            for (key, value) in view.read(view.replica.group().store().tenant_rows(kind, from, limit))? {
+                rows.entry(key.key.as_str().to_owned()).or_insert((key, None, None)).2 = Some(value);
+            }
+        }
+        let candidate = |(key, own, merged): (RecordKey, Option<bytes::Bytes>, Option<bytes::Bytes>)| {
+            let own = self.read(match index {
+                Some(_) => self.group.record(&key),
+                None => own.map(|bytes| codec::record::decode(&bytes)).transpose().map_err(Into::into),
+            })?;
+            let merged = self.global_view.as_ref().map(|view| {
+                view.read(match index {
+                    Some(_) => view.replica.record(&key),
+                    None => merged.map(codec::multi_region::decode_record).transpose().map_err(Into::into),
+                })
+            });
+            Ok(Candidate { merged: merged.transpose()?.flatten(), own, key })
+        };
+        rows.into_values().take(limit).map(candidate).collect()
+    }
+}

@@ -1,0 +1,48 @@
+//! Reads a tenant's records and indexes in the order of its keys, and builds the index of unfinished keys.
+
+use bytes::Bytes;
+
+use super::group::require_parsed;
+use super::{GroupBatch, GroupStore, StoreError};
+use crate::codec;
+use crate::codec::keys::KeyedRows;
+use crate::ids::{RecordKey, TenantId};
+
+impl GroupStore {
+    /// The first `limit` rows of a tenant whose idempotency key sorts after `after`, with their values.
+    ///
+    /// # Errors
+    /// If the disk fails or stored data is damaged.
+    pub fn tenant_rows(
+        &self,
+        kind: KeyedRows,
+        (tenant, after): (&TenantId, &str),
+        limit: usize,
+    ) -> Result<Vec<(RecordKey, Bytes)>, StoreError> {
+        self.rows(kind.of_tenant(tenant, after), limit, |key, value| {
+            Ok((require_parsed(kind.parse(key), "a record")?, value))
+        })
+    }
+
+    /// Adds the changes to `batch` that replace the index of unfinished keys with one that is built from all records.
+    ///
+    /// # Errors
+    /// If the disk fails or stored data is damaged.
+    pub fn rebuild_unfinished_index(&self, batch: &mut GroupBatch) -> Result<(), StoreError> {
+        self.rows(KeyedRows::Unfinished.all(), usize::MAX, |key, _| {
+            batch.delete(key);
+            Ok(())
+        })?;
+        let is_global = self.id().is_global();
+        let records = if is_global { KeyedRows::MergedRecords } else { KeyedRows::Records };
+        self.rows(records.all(), usize::MAX, |key, value| {
+            let is_unfinished = match is_global {
+                true => codec::multi_region::decode_record(value)?.may_be_unfinished(),
+                false => codec::record::decode(&value)?.is_unfinished(),
+            };
+            batch.index_unfinished(&require_parsed(records.parse(key), "a record")?, false, is_unfinished);
+            Ok(())
+        })?;
+        Ok(())
+    }
+}
