@@ -1,0 +1,98 @@
+"""Clients, middleware and sagas for Holdfast, an idempotency store.
+
+Middleware is in `asgi`, `wsgi`, `flask` and `django`; retries of outgoing calls are in `httpx` and `requests`.
+"""
+
+from ._core.retry import RetryPolicy
+from ._http.options import Options, RequestEvent
+from ._http.rules import Rules
+from .async_client import AsyncClient, AsyncGrant
+from .client import Client, Grant
+from .credentials import AccessToken, Tls
+from .errors import GrantExpiredError, HoldfastError, NotExecutedError, NotNow, Refused, StoreError
+from .execution import Execution, Step, current_execution, current_step
+from .keys import InvalidKeyError, child_key
+from .model import (
+    Changes,
+    Checkpoint,
+    Compensation,
+    Completed,
+    Conflict,
+    Contract,
+    Digest,
+    Envelope,
+    Expired,
+    FencingToken,
+    HistoryEvent,
+    InDoubt,
+    InProgress,
+    KeyState,
+    KeySummary,
+    Limited,
+    Mismatch,
+    NotClaimable,
+    NotGranted,
+    OutcomeUnknown,
+    Record,
+    Recovery,
+    Replay,
+    Request,
+    Result,
+    Superseded,
+)
+from .saga import AsyncSaga, AsyncSteps, Saga, Steps
+
+__all__ = [
+    "AccessToken",
+    "AsyncClient",
+    "AsyncGrant",
+    "AsyncSaga",
+    "AsyncSteps",
+    "Changes",
+    "Checkpoint",
+    "Client",
+    "Compensation",
+    "Completed",
+    "Conflict",
+    "Contract",
+    "Digest",
+    "Envelope",
+    "Execution",
+    "Expired",
+    "FencingToken",
+    "Grant",
+    "GrantExpiredError",
+    "HistoryEvent",
+    "HoldfastError",
+    "InDoubt",
+    "InProgress",
+    "InvalidKeyError",
+    "KeyState",
+    "KeySummary",
+    "Limited",
+    "Mismatch",
+    "NotClaimable",
+    "NotExecutedError",
+    "NotGranted",
+    "NotNow",
+    "Options",
+    "OutcomeUnknown",
+    "Record",
+    "Recovery",
+    "Refused",
+    "Replay",
+    "Request",
+    "RequestEvent",
+    "Result",
+    "RetryPolicy",
+    "Rules",
+    "Saga",
+    "Step",
+    "Steps",
+    "StoreError",
+    "Superseded",
+    "Tls",
+    "child_key",
+    "current_execution",
+    "current_step",
+]

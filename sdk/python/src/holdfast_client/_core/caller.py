@@ -1,0 +1,191 @@
+"""Sends one call, with resends, until it has a response or may not be sent again."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Generic, TypeVar
+
+from ..credentials import AccessToken
+from ..errors import StoreError
+from . import wire
+from .retry import RetryBudget, RetryPolicy
+from .runtime import NodeError, PerProcess, Reply, Runtime, Send
+from .view import Node, View
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True, slots=True)
+class Settings:
+    """The validated settings of a client. Addresses are URLs."""
+
+    scheme: str
+    nodes: Sequence[str]
+    elsewhere: Sequence[str]
+    token: AccessToken | None
+    deadline: float
+    attempt_timeout: float
+    retry: RetryPolicy
+    client_version: str
+
+
+@dataclass(frozen=True, slots=True)
+class Call:
+    """What all sends of a call share, the nonce in `body` included. Without a body it is a GET."""
+
+    target: str
+    body: Mapping[str, Any] | None = None
+    key: tuple[str, str] | None = None
+    """Tenant and key, to find the leader."""
+    wait: float = 0.0
+    """How long the store may delay its response on purpose."""
+    deadline: float | None = None
+    """A shorter limit than that of the client."""
+    etag: str | None = None
+    is_reserve: bool = False
+    is_of_grant: bool = False
+    """Calls of a grant are not limited, so that waiting reserves cannot block the completion that they wait for."""
+    is_watch: bool = False
+    """A watch stays in its region, because no other knows its position."""
+
+
+@dataclass(frozen=True, slots=True)
+class Answer(Generic[T]):
+    """A response, when its send began, and whether all earlier sends are known to have changed nothing."""
+
+    value: T
+    reply: Reply
+    sent_at: float
+    earlier_were_definite: bool
+
+
+class Caller:
+    """Routes, resends and fails over."""
+
+    def __init__(self, runtime: Runtime, settings: Settings) -> None:
+        self.runtime = runtime
+        self.settings = settings
+        self._view = PerProcess(
+            lambda: View(
+                settings.scheme, settings.nodes, settings.elsewhere, RetryBudget(settings.retry, runtime.now())
+            )
+        )
+
+    @property
+    def view(self) -> View:
+        return self._view.get()
+
+    async def call(self, call: Call, decode: Callable[[wire.Json], T]) -> Answer[T]:
+        """Raises `StoreError`, which is indefinite if any send was."""
+        runtime, settings, view = self.runtime, self.settings, self.view
+        started = runtime.now()
+        if view.begin_refresh(started):
+            runtime.spawn(self._refresh_quietly, is_upkeep=True)
+        limit = settings.deadline if call.deadline is None else min(call.deadline, settings.deadline)
+        deadline = started + limit + call.wait
+        tried: list[Node] = []
+        definite, has_changed_token = True, False
+        view.record_call()
+        while True:
+            sent_at = runtime.now()
+            partition = view.partition(*call.key) if call.key else None
+            node = view.pick(partition, tried, sent_at, may_leave_region=not call.is_watch)
+            wait = max(call.wait - (sent_at - started), 0.0)
+            send = self._prepare(call, node, partition, wait, min(deadline - sent_at, settings.attempt_timeout + wait))
+            leader = None
+            try:
+                reply = await runtime.send(send)
+                if reply.status == 200 or (reply.status == 304 and call.etag):
+                    view.learn(node, reply.headers)
+                    return Answer(_decode(reply, decode), reply, sent_at, definite)
+                leader = None if node.is_far else reply.headers.get("holdfast-leader")
+                failed = wire.failure(reply)
+            except StoreError as error:
+                failed = error
+            definite &= failed.definite
+            message = failed.message
+            if failed.code == "unauthenticated" and settings.token and not has_changed_token:
+                if problem := settings.token.reload():
+                    message += f" (the previous token was sent, because {problem})"
+                has_changed_token = ("authorization", settings.token.header()) not in send.headers
+                if has_changed_token:
+                    continue
+            tried.append(node)
+            if isinstance(failed, NodeError):
+                view.suspect(node, runtime.now())
+            if leader and partition is not None:
+                view.set_leader(partition, leader)
+            pause = self._pause(failed, tried, deadline, names_leader=leader is not None)
+            if pause is None:
+                raise StoreError(failed.code, message, definite, failed.retry_after) from failed.__cause__
+            if pause > 0:
+                await runtime.sleep(pause)
+
+    async def refresh(self) -> None:
+        """Requests the topology from each node until one responds. Raises `StoreError`."""
+        view = self.view
+        failures: list[StoreError] = []
+        for node in view.nodes(self.runtime.now()):
+            try:
+                send = self._prepare(Call("/v1/topology"), node, None, 0.0, self.settings.attempt_timeout)
+                reply = await self.runtime.send(send)
+                if reply.status != 200:
+                    raise wire.failure(reply)
+                view.learn(node, reply.headers)
+                view.apply_topology(node, *_decode(reply, wire.topology))
+                return view.end_refresh(self.runtime.now(), has_succeeded=True)
+            except StoreError as error:
+                if isinstance(error, NodeError):
+                    view.suspect(node, self.runtime.now())
+                failures.append(error)
+        view.end_refresh(self.runtime.now(), has_succeeded=False)
+        # A refusal says more than that another node is down.
+        failed = next((error for error in failures if error.is_access_denied), failures[-1])
+        raise StoreError(failed.code, failed.message, True, failed.retry_after) from failed.__cause__
+
+    def try_resend(self) -> bool:
+        """Takes one resend from the budget, for a failed call that is made again."""
+        return self.view.try_resend(self.runtime.now())
+
+    async def _refresh_quietly(self) -> None:
+        # If no node responds, the next call reports it.
+        with contextlib.suppress(StoreError):
+            await self.refresh()
+
+    def _prepare(self, call: Call, node: Node, partition: int | None, wait: float, timeout: float) -> Send:
+        headers: list[tuple[str, str]] = []
+        if self.settings.token:
+            headers.append(("authorization", self.settings.token.header()))
+        if call.etag:
+            headers.append(("if-none-match", call.etag))
+        if call.body is None:
+            target = f"{call.target}&wait_ms={wire.millis(wait)}" if call.is_watch else call.target
+            return Send(node.url, target, headers, None, timeout, True)
+        fields = dict(call.body)
+        if call.is_reserve:
+            # Positions of one region's log mean nothing in another's.
+            fields["seen"] = None if node.is_far else self.view.position(partition)
+            fields["wait_ms"] = wire.millis(wait) or None
+        body = json.dumps({name: value for name, value in fields.items() if value is not None}, separators=(",", ":"))
+        headers.append(("content-type", "application/json"))
+        return Send(node.url, call.target, headers, body.encode(), timeout, not call.is_of_grant)
+
+    def _pause(self, failed: StoreError, tried: Sequence[Node], deadline: float, *, names_leader: bool) -> float | None:
+        """Returns the pause before the next send; `None` if there is none."""
+        retry, now = self.settings.retry, self.runtime.now()
+        if failed.retry_after is None or len(tried) >= retry.attempts:
+            return None
+        tries_another = (names_leader or isinstance(failed, NodeError)) and self.view.has_untried_node(tried, now)
+        pause = 0.0 if tries_another else failed.retry_after + retry.pause(len(tried) - 1)
+        return pause if now + pause < deadline and self.try_resend() else None
+
+
+def _decode(reply: Reply, decode: Callable[[wire.Json], T]) -> T:
+    try:
+        return decode({} if reply.status == 304 else json.loads(reply.body))
+    except wire.MALFORMED as error:
+        message = "the response has an outcome that this client version does not know: update it"
+        raise StoreError("answer-unknown", message, False) from error

@@ -1,0 +1,133 @@
+"""A grant with its deadlines, its calls, and the extension of its lease."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable
+from typing import TypeVar
+
+from ..errors import GrantExpiredError, StoreError
+from ..model import Checkpoint, Completed, Envelope
+from . import wire
+from .caller import Answer, Call, Caller
+from .runtime import Cancel, Signal
+
+T = TypeVar("T")
+
+_MIN_PAUSE = 0.005
+_MAX_LEASE = 3600.0
+
+
+class GrantState:
+    """One grant. Its deadlines count from before the request was sent; the store counts from a later moment."""
+
+    def __init__(self, caller: Caller, tenant: str, key: str, granted: wire.Granted, sent_at: float) -> None:
+        self.caller = caller
+        self.runtime = caller.runtime
+        self.tenant = tenant
+        self.key = key
+        self.granted = granted
+        self.is_started = False
+        self.is_finished = False
+        self._start_by = sent_at + min(granted.start_within, granted.finish_within)
+        self._finish_by = sent_at + granted.finish_within
+
+    def remaining(self) -> float:
+        return max((self._finish_by if self.is_started else self._start_by) - self.runtime.now(), 0.0)
+
+    def start(self) -> None:
+        if not self.is_started and (self.is_finished or self.remaining() == 0):
+            raise GrantExpiredError
+        self.is_started = True
+
+    async def complete(self, envelope: Envelope, retention: float | None, deadline: float | None = None) -> Completed:
+        self.is_started = True
+        retention_ms = None if retention is None else wire.millis(retention)
+        fields = {"envelope": wire.encode_envelope(envelope), "retention_ms": retention_ms}
+        answer = await self._call("/v1/complete", fields, wire.completed, deadline)
+        self.is_finished = True
+        return answer.value
+
+    async def release(self, deadline: float | None = None) -> bool:
+        # Even a release that fails may have given the key to another attempt.
+        self.is_finished = True
+        return (await self._call("/v1/release", {}, wire.is_current, deadline)).value
+
+    async def try_release(self, deadline: float | None = None) -> bool:
+        """Returns whether the key is known to be released. Otherwise its lease expires."""
+        try:
+            return await self.release(deadline)
+        except StoreError:
+            return False
+
+    def abandon(self) -> None:
+        """Releases, in the background, a grant that no caller has received."""
+        self.runtime.spawn(self.try_release)
+
+    async def extend(self, lease: float, deadline: float | None = None) -> bool:
+        answer = await self._call("/v1/extend", {"lease_ms": wire.millis(lease)}, wire.extended_lease, deadline)
+        if answer.value is not None:
+            self._finish_by = answer.sent_at + answer.value
+        return answer.value is not None
+
+    async def checkpoint(self, checkpoint: Checkpoint) -> bool:
+        fields = {"checkpoint": wire.encode_checkpoint(checkpoint)}
+        return (await self._call("/v1/checkpoint", fields, wire.is_current, None)).value
+
+    async def _call(
+        self, target: str, fields: wire.Json, decode: Callable[[wire.Json], T], deadline: float | None
+    ) -> Answer[T]:
+        body = {"tenant": self.tenant, "key": self.key, "token": self.granted.token, **fields}
+        call = Call(target, body, (self.tenant, self.key), deadline=deadline, is_of_grant=True)
+        return await self.caller.call(call, decode)
+
+
+class KeepAlive:
+    """Extends the lease of a started grant until it is stopped, but not after `until`.
+
+    It is a timer, so work that ends within a third of its lease costs no thread or task.
+    """
+
+    def __init__(self, grant: GrantState, limit: float) -> None:
+        self._grant = grant
+        self._is_stopped = False
+        self._extension: Signal | None = None
+        self._cancel: Cancel
+        self.until = grant.runtime.now() + limit
+        self._schedule(self._until_due())
+
+    def stop(self) -> None:
+        self._is_stopped = True
+        self._cancel()
+
+    async def stop_after(self, grace: float, timeout: float) -> None:
+        """Stops, and makes the lease last for work that may continue, even if this process ends."""
+        self.stop()
+        grant, started = self._grant, self._grant.runtime.now()
+        if self._extension:
+            # An extension in flight would shorten the lease again.
+            await self._extension.wait(timeout)
+        now = grant.runtime.now()
+        lease = min(grace, self.until - now, _MAX_LEASE)
+        if 0 < grant.remaining() < lease:
+            with contextlib.suppress(StoreError):
+                await grant.extend(lease, timeout - (now - started))
+
+    def _until_due(self) -> float:
+        # After a third of the lease there is time for two more tries and a slow response.
+        return self._grant.remaining() - self._grant.granted.lease * 2 / 3
+
+    def _schedule(self, delay: float) -> None:
+        self._cancel = self._grant.runtime.later(max(delay, _MIN_PAUSE), self._extend)
+
+    async def _extend(self) -> None:
+        grant = self._grant
+        extension = self._extension = grant.runtime.signal()
+        try:
+            # Under a stale grant the work continues, since it cannot be aborted safely, and its outcome is reported.
+            if not self._is_stopped and grant.runtime.now() < self.until and await grant.extend(grant.granted.lease):
+                self._schedule(self._until_due())
+        except StoreError:
+            self._schedule((grant.remaining() or grant.granted.lease) / (10 if grant.caller.try_resend() else 3))
+        finally:
+            extension.set()

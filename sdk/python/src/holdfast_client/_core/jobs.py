@@ -1,0 +1,156 @@
+"""Work outside HTTP requests: jobs, the recovery of sagas, and the compensation of conflicts."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import replace
+from typing import TypeAlias
+
+from .._http.rules import is_never_stored
+from ..errors import GrantExpiredError, HoldfastError, NotExecutedError, NotNow, StoreError
+from ..execution import EXECUTION, STEP, Execution, Step, bound
+from ..model import Compensation, Conflict, Envelope, Recovery, Replay, Result
+from .completion import Completion
+from .grant import GrantState, KeepAlive
+from .runtime import log
+from .store import Reservation, Store
+
+Effect: TypeAlias = Callable[[Execution], Awaitable[Envelope]]
+
+_GRACE_TIMEOUT = 5.0
+
+
+async def run(
+    store: Store, reservation: Reservation, effect: Effect, retention: float | None, work_limit: float
+) -> Result:
+    outcome = (await store.reserve(reservation)).outcome
+    if isinstance(outcome, Replay):
+        return Result(outcome.envelope, "replayed")
+    if not isinstance(outcome, GrantState):
+        raise NotExecutedError(outcome)
+    return await _execute(store, outcome, effect, retention, work_limit)
+
+
+async def recover(
+    store: Store, tenant: str, sagas: Mapping[str, Effect], worker: str, work_limit: float
+) -> list[Recovery]:
+    """`sagas` has the effect that continues each saga, by the name of its checkpoint."""
+    recoveries: list[Recovery] = []
+    after = None
+    while True:
+        keys, after = await store.key_page(tenant, "unfinished", None, after)
+        for key in keys:
+            if key.checkpoint_name in sagas:
+                recoveries.append(await _recover_key(store, tenant, key.key, sagas, worker, work_limit))
+        if after is None:
+            return recoveries
+
+
+async def compensate(
+    store: Store, tenant: str, worker: str, undo: Callable[[Conflict], Awaitable[bool]]
+) -> list[Compensation]:
+    compensations: list[Compensation] = []
+    after = None
+    while True:
+        conflicts, after = await store.conflict_page(tenant, after)
+        for conflict in conflicts:
+            try:
+                compensations.append(await _compensate_one(store, conflict, worker, undo))
+            except Exception as error:
+                log.exception("a conflict was not compensated, and stays open")
+                compensations.append(Compensation(conflict, "failed", error))
+        if after is None:
+            return compensations
+
+
+async def _execute(
+    store: Store, grant: GrantState, effect: Effect, retention: float | None, work_limit: float
+) -> Result:
+    try:
+        grant.start()
+    except GrantExpiredError:
+        await grant.try_release()
+        raise
+    execution, keep_alive = Execution(grant, {}), KeepAlive(grant, work_limit)
+    try:
+        with bound(EXECUTION, execution), bound(STEP, None):
+            envelope = _checked(await effect(execution))
+    except BaseException as error:
+        # Unless the effect says otherwise, it is unknown what was executed: the lease expires, and the policy decides.
+        keep_alive.stop()
+        if isinstance(error, NotNow):
+            execution.disposition = "released"
+        if isinstance(error, Exception):
+            await _leave_unrecorded(grant, keep_alive, execution)
+        raise
+    if execution.disposition in ("released", "lapses"):
+        return Result(envelope, "released" if await _leave_unrecorded(grant, keep_alive, execution) else "unknown")
+    completion = Completion(store, grant, keep_alive, envelope, retention)
+    recorded = await store.runtime.detach(completion.run, lambda _: None)
+    return Result(recorded.envelope, "replayed") if isinstance(recorded, Replay) else Result(envelope, "executed")
+
+
+async def _leave_unrecorded(grant: GrantState, keep_alive: KeepAlive, execution: Execution) -> bool:
+    """Returns whether the key was released."""
+    if execution.disposition == "released":
+        keep_alive.stop()
+        return await grant.try_release()
+    await keep_alive.stop_after(execution.grace, _GRACE_TIMEOUT)
+    return False
+
+
+def _checked(result: object) -> Envelope:
+    if not isinstance(result, Envelope):
+        raise TypeError(f"the effect returned {type(result).__name__}: return an Envelope, such as Envelope(204)")
+    return result
+
+
+async def _recover_key(
+    store: Store, tenant: str, key: str, sagas: Mapping[str, Effect], worker: str, work_limit: float
+) -> Recovery:
+    try:
+        grant = await store.claim(tenant, key, worker, None, include_released=True)
+        if not isinstance(grant, GrantState):
+            return Recovery(key, "skipped")
+        resume = sagas.get(grant.granted.checkpoint.name) if grant.granted.checkpoint else None
+        if resume is None:
+            await grant.try_release()
+            return Recovery(key, "skipped")
+
+        async def effect(execution: Execution) -> Envelope:
+            # The function of a saga is written for a caller, and may set headers that belong to that caller alone.
+            response = await resume(execution)
+            return replace(
+                response, headers=[line for line in response.headers if not is_never_stored(line[0].lower())]
+            )
+
+        result = await _execute(store, grant, effect, None, work_limit)
+    except HoldfastError as error:
+        log.warning("a saga was not recovered: %s", error)
+        return Recovery(key, "failed", error=error)
+    return Recovery(key, "completed" if result.status in ("executed", "replayed") else "suspended", result.envelope)
+
+
+async def _compensate_one(
+    store: Store, conflict: Conflict, worker: str, undo: Callable[[Conflict], Awaitable[bool]]
+) -> Compensation:
+    if conflict.worker not in (None, worker):
+        return Compensation(conflict, "skipped")
+    try:
+        await store.take_conflict(conflict.id, worker, None)
+    except StoreError as error:
+        if error.code != "change-refused":
+            raise
+        return Compensation(conflict, "skipped")
+    with bound(STEP, Step("compensate", conflict.id, None, {})):
+        compensated = _decided(await undo(conflict))
+    reason = "the effect was undone" if compensated else "there was no effect to undo"
+    await store.close_conflict(conflict.id, worker, reason, compensated=compensated)
+    return Compensation(conflict, "compensated" if compensated else "not_needed")
+
+
+def _decided(result: object) -> bool:
+    # A forgotten `return` must not close a conflict.
+    if not isinstance(result, bool):
+        raise TypeError(f"undo returned {type(result).__name__}: return True if it undid an effect, else False")
+    return result

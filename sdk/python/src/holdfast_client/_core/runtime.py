@@ -1,0 +1,133 @@
+"""What the core needs from its surroundings.
+
+The core is written once, as coroutines over `Runtime`. Under asyncio they suspend. Under threads every method of the
+runtime blocks instead, so a coroutine never suspends, and `run_blocking` runs it to its end without an event loop.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Callable, Coroutine, Mapping
+from dataclasses import dataclass
+from typing import Any, Generic, Protocol, TypeAlias, TypeVar
+
+from ..errors import StoreError
+
+T = TypeVar("T")
+Work: TypeAlias = Callable[[], Coroutine[Any, Any, object]]
+Cancel: TypeAlias = Callable[[], object]
+
+log = logging.getLogger("holdfast")
+
+
+@dataclass(frozen=True, slots=True)
+class Send:
+    """One HTTP request to one node. `is_limited`: it counts against the limit of connections."""
+
+    node: str
+    target: str
+    headers: list[tuple[str, str]]
+    body: bytes | None
+    timeout: float
+    is_limited: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Reply:
+    """The response to a `Send`. Header names are in lower case."""
+
+    status: int
+    headers: Mapping[str, str]
+    body: bytes
+
+
+class NodeError(StoreError):
+    """A send failed because its node is unreachable or does not respond. Another node may be tried at once."""
+
+    def __init__(self, code: str, message: str, definite: bool, retry_after: float | None = 0.0) -> None:
+        super().__init__(code, message, definite, retry_after)
+
+
+class Signal(Protocol):
+    """An event that is set once."""
+
+    def set(self) -> None: ...
+
+    async def wait(self, timeout: float) -> bool:
+        """Returns whether the event was set in time."""
+        ...
+
+
+class Bridge(Protocol):
+    """Lets handlers of both kinds call the store: frameworks run `def` and `async def` behind one middleware."""
+
+    def call_from_thread(self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
+        """Runs work for a caller that may block."""
+        ...
+
+    async def call_from_task(self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
+        """Runs work for a caller on an event loop."""
+        ...
+
+
+class Runtime(Protocol):
+    """The network, the clock and concurrency."""
+
+    def now(self) -> float:
+        """Returns seconds on a clock that counts suspend."""
+        ...
+
+    async def send(self, send: Send) -> Reply:
+        """Raises `StoreError` if there is no response."""
+        ...
+
+    async def sleep(self, seconds: float) -> None: ...
+
+    def signal(self) -> Signal: ...
+
+    def spawn(self, work: Work, *, is_upkeep: bool = False) -> bool:
+        """Starts work in the background; false if there is no room. `settle` does not wait for upkeep."""
+        ...
+
+    def later(self, delay: float, work: Work) -> Cancel:
+        """Starts work as upkeep after a delay, unless it is cancelled before."""
+        ...
+
+    async def settle(self, timeout: float) -> bool:
+        """Waits for background work. Returns whether it ended in time."""
+        ...
+
+    async def detach(self, work: Callable[[], Coroutine[Any, Any, T]], abandon: Callable[[T], object]) -> T:
+        """Runs work to its end even if the caller is cancelled. `abandon` then gets the result."""
+        ...
+
+    def bridge(self) -> Bridge: ...
+
+
+def run_blocking(coroutine: Coroutine[Any, Any, T]) -> T:
+    """Runs a coroutine that never suspends."""
+    try:
+        coroutine.send(None)
+    except StopIteration as end:
+        return end.value
+    coroutine.close()
+    raise RuntimeError("a blocking call tried to suspend: use AsyncClient with asynchronous code")
+
+
+class PerProcess(Generic[T]):
+    """A value that each process makes for itself, so that a forked child inherits no socket, thread or held lock.
+
+    It compares process ids, because servers that fork in C do not run the hooks of `os.register_at_fork`.
+    """
+
+    def __init__(self, make: Callable[[], T]) -> None:
+        self._make = make
+        self._values: dict[int, T] = {}
+
+    def get(self) -> T:
+        pid = os.getpid()
+        if pid not in self._values:
+            # If two threads race, `setdefault` gives both the same value.
+            self._values.setdefault(pid, self._make())
+        return self._values[pid]

@@ -1,0 +1,174 @@
+"""The calls of the store's API."""
+
+from __future__ import annotations
+
+import os
+import time
+from dataclasses import dataclass, replace
+from urllib.parse import quote, urlencode
+
+from .. import keys, model
+from ..errors import StoreError
+from . import wire
+from .caller import Call, Caller
+from .grant import GrantState
+from .view import parse_epoch
+
+_NONCE_BYTES = 16
+
+
+@dataclass(frozen=True, slots=True)
+class Reservation:
+    """The arguments of a Reserve."""
+
+    tenant: str
+    key: str
+    request: model.Request | model.Digest
+    endpoint: str | None = None
+    lease: float | None = None
+    wait: float = 0.0
+    client_version: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Reserved:
+    """The outcome of a Reserve, and the header `Holdfast-Epoch` that came with it."""
+
+    outcome: GrantState | model.Replay | model.NotGranted
+    epoch: str | None
+    earlier_were_definite: bool
+
+
+class Store:
+    """Every method raises `StoreError` if its call has no outcome."""
+
+    def __init__(self, caller: Caller) -> None:
+        self.caller = caller
+        self.runtime = caller.runtime
+
+    async def reserve(self, reservation: Reservation) -> Reserved:
+        """Reserves a key. If the caller is cancelled, the call goes on, and its grant is released."""
+        return await self.runtime.detach(lambda: self.reserve_in_place(reservation), lambda r: _abandon(r.outcome))
+
+    async def reserve_in_place(self, reservation: Reservation) -> Reserved:
+        """Reserves a key for a caller that is not cancelled."""
+        tenant, key = reservation.tenant, reservation.key
+        body = wire.encode_fingerprint(reservation.request) | {
+            "tenant": tenant,
+            "key": key,
+            "endpoint": reservation.endpoint,
+            "nonce": os.urandom(_NONCE_BYTES).hex(),
+            "client_version": reservation.client_version or self.caller.settings.client_version or None,
+            "lease_ms": None if reservation.lease is None else wire.millis(reservation.lease),
+        }
+        call = Call("/v1/reserve", body, (tenant, key), reservation.wait, is_reserve=True)
+        answer = await self.caller.call(call, wire.reserve_outcome)
+        outcome = answer.value
+        if isinstance(outcome, wire.Granted):
+            outcome = self._grant(tenant, key, outcome, answer.sent_at)
+        return Reserved(outcome, answer.reply.headers.get("holdfast-epoch"), answer.earlier_were_definite)
+
+    async def begin(self, reservation: Reservation) -> tuple[str, Reserved | StoreError]:
+        """Reserves a new tagged key. One that is in doubt, though certainly never granted, gets the newer epoch."""
+        while True:
+            try:
+                reserved = await self.reserve(reservation)
+            except StoreError as error:
+                return reservation.key, error
+            tagged, epoch = keys.parse_key(reservation.key), parse_epoch(reserved.epoch)
+            is_unused = isinstance(reserved.outcome, model.InDoubt) and reserved.earlier_were_definite
+            if not (is_unused and tagged and epoch and tagged.mint_epoch < epoch[2]):
+                return reservation.key, reserved
+            reservation = replace(reservation, key=str(replace(tagged, mint_epoch=epoch[2])))
+
+    def mint_key(self, tenant: str, home: str) -> str:
+        key, view = keys.TaggedKey.mint(home, 0, time.time_ns() // 1_000_000, os.urandom(10)), self.caller.view
+        return str(replace(key, mint_epoch=view.epoch(home, view.partition(tenant, str(key)))))
+
+    async def claim(
+        self, tenant: str, key: str, worker: str, lease: float | None, *, include_released: bool
+    ) -> GrantState | model.NotClaimable | model.Limited:
+        body = {
+            "tenant": tenant,
+            "key": key,
+            "worker": worker,
+            "nonce": os.urandom(_NONCE_BYTES).hex(),
+            "lease_ms": None if lease is None else wire.millis(lease),
+            "include_released": include_released or None,
+        }
+
+        async def claim() -> GrantState | model.NotClaimable | model.Limited:
+            answer = await self.caller.call(Call("/v1/claim", body, (tenant, key)), wire.claim_outcome)
+            outcome = answer.value
+            return self._grant(tenant, key, outcome, answer.sent_at) if isinstance(outcome, wire.Granted) else outcome
+
+        return await self.runtime.detach(claim, _abandon)
+
+    async def lookup(self, tenant: str, key: str) -> model.Record | None:
+        call = Call(f"/v1/keys/{_segment(tenant)}/{_segment(key)}", key=(tenant, key))
+        try:
+            return (await self.caller.call(call, wire.record)).value
+        except StoreError as error:
+            if error.code == "key-unknown":
+                return None
+            raise
+
+    async def key_page(
+        self, tenant: str, state: str | None, endpoint: str | None, after: str | None, limit: int | None = None
+    ) -> tuple[list[model.KeySummary], str | None]:
+        target = _target(f"/v1/keys/{_segment(tenant)}", state=state, endpoint=endpoint, after=after, limit=limit)
+        return (await self.caller.call(Call(target), wire.key_page)).value
+
+    async def watch(self, tenant: str, after: str | None, wait: float) -> model.Changes:
+        call = Call(_target("/v1/watch", tenant=tenant, after=after), wait=0 if after is None else wait, is_watch=True)
+        return (await self.caller.call(call, wire.changes)).value
+
+    async def contract(
+        self,
+        tenant: str,
+        endpoint: str,
+        known: tuple[model.Contract, str | None] | None = None,
+        deadline: float | None = None,
+    ) -> tuple[model.Contract, str | None]:
+        """Returns the contract and its entity tag; `known` if that is still current."""
+        target = _target("/v1/contract", tenant=tenant, endpoint=endpoint)
+        call = Call(target, etag=known[1] if known else None, deadline=deadline)
+        answer = await self.caller.call(
+            call, lambda fields: known[0] if known and not fields else wire.contract(fields)
+        )
+        return answer.value, answer.reply.headers.get("etag", call.etag)
+
+    async def conflict_page(self, tenant: str | None, after: str | None) -> tuple[list[model.Conflict], str | None]:
+        call = Call(_target("/v1/conflicts", tenant=tenant, after=after))
+        return (await self.caller.call(call, wire.conflict_page)).value
+
+    async def take_conflict(self, conflict_id: str, worker: str, instead_of: str | None) -> None:
+        body = {"id": conflict_id, "worker": worker, "instead_of": instead_of}
+        await self.caller.call(Call("/v1/conflicts/take", body), dict)
+
+    async def close_conflict(self, conflict_id: str, worker: str, reason: str, *, compensated: bool) -> None:
+        body = {"id": conflict_id, "worker": worker, "reason": reason, "compensated": compensated}
+        await self.caller.call(Call("/v1/conflicts/close", body), dict)
+
+    def _grant(self, tenant: str, key: str, granted: wire.Granted, sent_at: float) -> GrantState:
+        grant = GrantState(self.caller, tenant, key, granted, sent_at)
+        if grant.remaining() > 0:
+            return grant
+        grant.abandon()
+        message = "the grant arrived after its start deadline and was dropped: retry with the same key"
+        raise StoreError("grant-late", message, False, 0.0)
+
+
+def _abandon(outcome: object) -> None:
+    if isinstance(outcome, GrantState):
+        outcome.abandon()
+
+
+def _segment(text: str) -> str:
+    # A key may be `..`, which a URL would resolve.
+    return quote(text, safe="").replace(".", "%2E")
+
+
+def _target(path: str, **query: str | int | None) -> str:
+    given = {name: value for name, value in query.items() if value is not None}
+    return f"{path}?{urlencode(given, quote_via=quote)}" if given else path

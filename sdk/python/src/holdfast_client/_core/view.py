@@ -1,0 +1,164 @@
+"""The client's view of its cluster. All of it is a hint, except the log positions, which only grow."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+import threading
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+from .. import keys
+from .retry import RANDOM, RetryBudget
+
+_MAX_NODES = 64
+_MAX_EPOCHS = 65_536
+_MIN_SUSPICION, _MAX_SUSPICION = 1.0, 30.0
+# The whole region may be down, and a call has few attempts.
+_MAX_LOCAL_TRIES = 2
+_TOPOLOGY_PERIOD, _TOPOLOGY_PAUSE = 30.0, 0.5
+_ADDRESS = re.compile(r"(?:(https?)://)?((?:[A-Za-z0-9._-]+|\[[0-9A-Fa-f:.]+\])(?::([0-9]{1,5}))?)/?")
+_EPOCH = re.compile(r"([a-z0-9-]{1,32})/([0-9]{1,5})=([0-9]{1,20})")
+_POSITION = re.compile(r"[0-9]{1,20}")
+
+
+def node_url(address: str, scheme: str) -> str:
+    """Returns `SCHEME://HOST:PORT`. Raises `ValueError` for an invalid address, or one of another scheme."""
+    found = _ADDRESS.fullmatch(address)
+    if not found or int(found[3] or 0) > 65_535:
+        raise ValueError(f"{address!r} is not the address of a node: write HOST:PORT or https://HOST:PORT")
+    if found[1] not in (None, scheme):
+        raise ValueError(f"{address} has no TLS, and other settings require it: write https://")
+    return f"{scheme}://{found[2]}"
+
+
+def parse_epoch(header: str | None) -> tuple[str, int, int] | None:
+    """Returns home, partition and epoch of a `Holdfast-Epoch` header."""
+    found = _EPOCH.fullmatch(header or "")
+    return (found[1], int(found[2]), int(found[3])) if found else None
+
+
+@dataclass(eq=False, slots=True)
+class Node:
+    """A node. `is_far`: it is in another region, which has its own logs and leaders."""
+
+    url: str
+    is_configured: bool = False
+    is_far: bool = False
+    suspect_until: float = 0.0
+    suspicion: float = 0.0
+
+
+class View:
+    """Nodes, leaders, positions, epochs and the retry budget of one process."""
+
+    def __init__(self, scheme: str, near: Sequence[str], far: Sequence[str], budget: RetryBudget) -> None:
+        self._lock = threading.Lock()
+        self._scheme = scheme
+        self._budget = budget
+        self._nodes = [Node(url, True) for url in near] + [Node(url, True, True) for url in far]
+        self._partitions = 0
+        self._leaders: dict[int, str] = {}
+        self._positions: dict[int, int] = {}
+        self._epochs: dict[tuple[str, int], int] = {}
+        self._refreshed_at = -_TOPOLOGY_PERIOD
+        self._is_stale = True
+
+    def partition(self, tenant: str, key: str) -> int | None:
+        """Returns the partition of a valid key, once the number of partitions is known."""
+        try:
+            return keys.partition(tenant, key, self._partitions) if self._partitions else None
+        except ValueError:
+            return None
+
+    def position(self, partition: int | None) -> int | None:
+        return None if partition is None else self._positions.get(partition)
+
+    def epoch(self, home: str, partition: int | None) -> int:
+        return 0 if partition is None else self._epochs.get((home, partition), 0)
+
+    def nodes(self, now: float) -> list[Node]:
+        """Returns those of this region first, and suspects last in each."""
+        return sorted(self._nodes, key=lambda node: (node.is_far, now < node.suspect_until))
+
+    def pick(self, partition: int | None, tried: Sequence[Node], now: float, *, may_leave_region: bool) -> Node:
+        """Prefers, in this order: untried, not suspect, the right region, the leader. Equals are picked at random."""
+        leaves_region = len({node for node in tried if not node.is_far}) >= _MAX_LOCAL_TRIES
+        leader = None if partition is None else self._leaders.get(partition)
+        ranks = {
+            node: (node in tried, now < node.suspect_until, node.is_far != leaves_region, node.url != leader)
+            for node in self._nodes
+            if may_leave_region or not node.is_far
+        }
+        best = min(ranks.values())
+        return RANDOM.choice([node for node, rank in ranks.items() if rank == best])
+
+    def has_untried_node(self, tried: Sequence[Node], now: float) -> bool:
+        return any(node not in tried and now >= node.suspect_until for node in self._nodes)
+
+    def suspect(self, node: Node, now: float) -> None:
+        with self._lock:
+            self._is_stale = True
+            # Many calls that fail at once count as one failure.
+            if now >= node.suspect_until:
+                node.suspicion = min(max(node.suspicion * 2, _MIN_SUSPICION), _MAX_SUSPICION)
+                node.suspect_until = now + node.suspicion
+
+    def learn(self, node: Node, headers: Mapping[str, str]) -> None:
+        """Takes epoch, position and leader from a successful response."""
+        epoch = parse_epoch(headers.get("holdfast-epoch"))
+        with self._lock:
+            node.suspect_until = node.suspicion = 0.0
+            if epoch is None:
+                return
+            home, partition, number = epoch
+            if (home, partition) in self._epochs or len(self._epochs) < _MAX_EPOCHS:
+                self._epochs[home, partition] = max(number, self._epochs.get((home, partition), 0))
+            if node.is_far:
+                return
+            if position := _POSITION.fullmatch(headers.get("holdfast-position", "")):
+                self._positions[partition] = max(int(position[0]), self._positions.get(partition, 0))
+        if leader := headers.get("holdfast-leader"):
+            self.set_leader(partition, leader)
+
+    def set_leader(self, partition: int, address: str) -> None:
+        with self._lock, contextlib.suppress(ValueError):
+            url = self._leaders[partition] = node_url(address, self._scheme)
+            self._is_stale |= all(node.url != url for node in self._nodes)
+
+    def begin_refresh(self, now: float) -> bool:
+        """Returns true if the topology is due, and the caller is the one to request it."""
+        with self._lock:
+            if now - self._refreshed_at < (_TOPOLOGY_PAUSE if self._is_stale else _TOPOLOGY_PERIOD):
+                return False
+            # No other refresh begins until this one has ended, or its task is lost.
+            self._refreshed_at, self._is_stale = now + _TOPOLOGY_PERIOD, False
+            return True
+
+    def end_refresh(self, now: float, *, has_succeeded: bool) -> None:
+        with self._lock:
+            self._refreshed_at, self._is_stale = now, not has_succeeded
+
+    def apply_topology(self, source: Node, partitions: int, leaders: Sequence[str], addresses: Sequence[str]) -> None:
+        """Replaces the discovered nodes and the leaders. Of another region only the number of partitions counts."""
+        urls: dict[str, str] = {}
+        for address in addresses[:_MAX_NODES]:
+            with contextlib.suppress(ValueError):
+                urls[address] = node_url(address, self._scheme)
+        with self._lock:
+            if self._partitions not in (0, partitions):
+                self._positions, self._epochs = {}, {}
+            self._partitions = partitions
+            if source.is_far:
+                return
+            kept = {node.url: node for node in self._nodes if node.is_configured or node.url in urls.values()}
+            self._nodes = [*kept.values(), *(Node(url) for url in set(urls.values()) - kept.keys())]
+            self._leaders = {partition: urls[leader] for partition, leader in enumerate(leaders) if leader in urls}
+
+    def record_call(self) -> None:
+        with self._lock:
+            self._budget.record_call()
+
+    def try_resend(self, now: float) -> bool:
+        with self._lock:
+            return self._budget.try_resend(now)

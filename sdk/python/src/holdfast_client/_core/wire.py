@@ -1,0 +1,257 @@
+"""The JSON of the store's HTTP API. A decoder raises one of `MALFORMED` for a response that it does not understand."""
+
+from __future__ import annotations
+
+import base64
+import json
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any, TypeAlias, get_args
+
+from .. import model
+from ..errors import StoreError
+from .runtime import NodeError, Reply
+
+Json: TypeAlias = Mapping[str, Any]
+
+MALFORMED = (LookupError, TypeError, ValueError, AttributeError, ArithmeticError, RecursionError)
+# An intermediary that answers with one of these has not passed the request on.
+_REFUSED_OUTRIGHT = frozenset({400, 401, 403, 404, 405, 407, 411, 413, 414, 415, 431, 501})
+
+
+@dataclass(frozen=True, slots=True)
+class Granted:
+    """A grant as the store sent it. The durations count from before the request was sent."""
+
+    token: str = field(repr=False)
+    fencing: model.FencingToken
+    start_within: float
+    finish_within: float
+    lease: float
+    attempt: int
+    checkpoint: model.Checkpoint | None
+    possible_duplicate: bool
+    repeated: bool
+    endpoint: str | None
+    fingerprint: bytes | None
+
+
+def millis(seconds: float) -> int:
+    """Converts seconds to whole milliseconds, rounded up."""
+    return math.ceil(round(seconds * 1000, 6))
+
+
+def encode_fingerprint(request: model.Request | model.Digest) -> dict[str, Any]:
+    if isinstance(request, model.Digest):
+        return {"fingerprint": request.value.hex()}
+    fields = {"method": request.method, "path": request.path, "headers": list(request.headers)}
+    return {"request": fields | {"body_base64": _base64(request.body)} | ({"partial": True} if request.partial else {})}
+
+
+def encode_envelope(envelope: model.Envelope) -> Json:
+    return {"status": envelope.status, "headers": list(envelope.headers), "body_base64": _base64(envelope.body)}
+
+
+def encode_checkpoint(checkpoint: model.Checkpoint) -> Json:
+    return {"name": checkpoint.name, "data_base64": _base64(checkpoint.data)}
+
+
+def failure(reply: Reply) -> StoreError:
+    """Converts a response that is not a success. It is indefinite unless it shows that nothing was done."""
+    try:
+        problem: Json = json.loads(reply.body)
+        code, definite, retryable = str(problem["code"]), problem["definite"] is True, problem["retryable"] is True
+        # Nodes of version 0.1 have only the header, in seconds.
+        delay_ms = problem.get("retry_after_ms", 1000 * int(reply.headers.get("retry-after", 0)))
+        return StoreError(code, str(problem["detail"]), definite, int(delay_ms) / 1000 if retryable else None)
+    except MALFORMED:
+        message = f"status {reply.status} is not from a node: check the address, and proxies on the way"
+    if reply.status in _REFUSED_OUTRIGHT:
+        return StoreError("status-foreign", message, True)
+    return NodeError("status-foreign", message, False)
+
+
+def reserve_outcome(answer: Json) -> Granted | model.Replay | model.NotGranted:
+    match answer["outcome"]:
+        case "granted":
+            return _granted(answer)
+        case "replay":
+            times = int(answer["completed_at_unix_ms"]), int(answer["expires_at_unix_ms"])
+            return model.Replay(envelope(answer["envelope"]), *times, _fencing(answer))
+        case "mismatch":
+            return model.Mismatch()
+        case "in_progress":
+            return model.InProgress(answer["retry_after_ms"] / 1000)
+        case "outcome_unknown":
+            return model.OutcomeUnknown(int(answer["attempt"]), _checkpoint(answer))
+        case "in_doubt":
+            return model.InDoubt(answer["retry_after_ms"] / 1000)
+        case "superseded":
+            return model.Superseded(int(answer["epoch"]))
+        case "expired":
+            return model.Expired()
+        case "limited":
+            return _limited(answer)
+        case other:
+            raise ValueError(other)
+
+
+def claim_outcome(answer: Json) -> Granted | model.NotClaimable | model.Limited:
+    match answer["outcome"]:
+        case "claimed":
+            return _granted(answer)
+        case "not_claimable":
+            return model.NotClaimable(_state(answer))
+        case "limited":
+            return _limited(answer)
+        case other:
+            raise ValueError(other)
+
+
+def completed(answer: Json) -> model.Completed:
+    return model.Completed(_one_of(answer["recorded"], "answer", "repeated", "late"), int(answer["expires_at_unix_ms"]))
+
+
+def is_current(answer: Json) -> bool:
+    """Decodes the outcome of Release, Extend or Checkpoint: false if the token is stale."""
+    return _one_of(answer["outcome"], "released", "extended", "checkpointed", "stale_token") != "stale_token"
+
+
+def extended_lease(answer: Json) -> float | None:
+    return answer["lease_ms"] / 1000 if is_current(answer) else None
+
+
+def envelope(fields: Json) -> model.Envelope:
+    headers = tuple((str(name), str(value)) for name, value in fields["headers"])
+    return model.Envelope(int(fields["status"]), base64.b64decode(fields["body_base64"], validate=True), headers)
+
+
+def record(answer: Json) -> model.Record:
+    return model.Record(
+        key=answer["key"],
+        state=_state(answer),
+        endpoint=answer["endpoint"],
+        fingerprint=bytes.fromhex(answer["fingerprint"]),
+        fencing=_optional_fencing(answer),
+        attempt=answer["attempt"],
+        checkpoint=_checkpoint(answer),
+        envelope=envelope(answer["envelope"]) if answer.get("envelope") else None,
+        completed_at_unix_ms=answer.get("completed_at_unix_ms"),
+        expires_at_unix_ms=answer.get("expires_at_unix_ms"),
+        history=[
+            model.HistoryEvent(event["at_unix_ms"], event["kind"], _fencing(event), event.get("detail", ""))
+            for event in answer["history"]
+        ],
+    )
+
+
+def key_page(answer: Json) -> tuple[list[model.KeySummary], str | None]:
+    return [_summary(key) for key in answer["keys"]], answer.get("next")
+
+
+def changes(answer: Json) -> model.Changes:
+    return model.Changes([_summary(event) for event in answer["events"]], answer["position"])
+
+
+def conflict_page(answer: Json) -> tuple[list[model.Conflict], str | None]:
+    return [_conflict(conflict) for conflict in answer["conflicts"]], answer.get("next")
+
+
+def contract(answer: Json) -> model.Contract:
+    return model.Contract(
+        policy=answer.get("policy"),
+        revision=int(answer["revision"]),
+        severity=_one_of(answer["severity"], "critical", "high", "medium", "low"),
+        stage=_one_of(answer["stage"], "off", "observe", "optional", "required", "strict"),
+        consistency=answer["consistency"],
+        fail=_one_of(answer["fail"], "open", "closed"),
+        on_lapse=_one_of(answer["on_lapse"], "regrant", "hold"),
+        lease=answer["lease_ms"] / 1000,
+        retention=answer["retention_ms"] / 1000,
+        statuses=None if answer.get("statuses") is None else frozenset(answer["statuses"]),
+        headers=frozenset(name.lower() for name in answer["headers"]),
+        max_body_bytes=int(answer["max_body_bytes"]),
+        fingerprint_headers=frozenset(name.lower() for name in answer["fingerprint_headers"]),
+    )
+
+
+def topology(answer: Json) -> tuple[int, list[str], list[str]]:
+    """Returns the number of partitions, the address of each one's leader (empty if unknown), and all addresses."""
+    addresses = {node["node_id"]: str(node["address"]) for node in answer["nodes"]}
+    return int(answer["partitions"]), [addresses.get(node, "") for node in answer["leaders"]], list(addresses.values())
+
+
+def _granted(answer: Json) -> Granted:
+    return Granted(
+        token=str(answer["token"]),
+        fencing=_fencing(answer),
+        start_within=answer["start_within_ms"] / 1000,
+        finish_within=answer["finish_within_ms"] / 1000,
+        lease=answer["lease_ms"] / 1000,
+        attempt=int(answer["attempt"]),
+        checkpoint=_checkpoint(answer),
+        possible_duplicate=bool(answer["possible_duplicate"]),
+        repeated=bool(answer["repeated"]),
+        endpoint=answer.get("endpoint"),
+        fingerprint=bytes.fromhex(answer["fingerprint"]) if "fingerprint" in answer else None,
+    )
+
+
+def _limited(answer: Json) -> model.Limited:
+    retry_after = answer.get("retry_after_ms", 0) / 1000
+    return model.Limited(str(answer["limit"]), retry_after, answer.get("quota"), answer.get("window_s"))
+
+
+def _summary(fields: Json) -> model.KeySummary:
+    return model.KeySummary(
+        key=fields["key"],
+        state=_state(fields),
+        endpoint=fields["endpoint"],
+        fencing=_optional_fencing(fields),
+        attempt=fields["attempt"],
+        changed_at_unix_ms=fields["changed_at_unix_ms"],
+        checkpoint_name=fields.get("checkpoint_name"),
+        expires_at_unix_ms=fields.get("expires_at_unix_ms"),
+    )
+
+
+def _conflict(fields: Json) -> model.Conflict:
+    return model.Conflict(
+        id=fields["id"],
+        tenant=fields["tenant"],
+        key=fields["key"],
+        endpoint=fields["endpoint"],
+        found_at_unix_ms=fields["found_at_unix_ms"],
+        fencing=_optional_fencing(fields),
+        ran=[envelope(response) for response in fields["ran"]],
+        answer=envelope(fields["answer"]) if fields.get("answer") else None,
+        worker=fields.get("worker") or None,
+    )
+
+
+def _checkpoint(answer: Json) -> model.Checkpoint | None:
+    fields = answer.get("checkpoint")
+    return model.Checkpoint(fields["name"], base64.b64decode(fields["data_base64"], validate=True)) if fields else None
+
+
+def _fencing(fields: Json) -> model.FencingToken:
+    return model.FencingToken(int(fields["fencing"]["epoch"]), int(fields["fencing"]["sequence"]))
+
+
+def _optional_fencing(fields: Json) -> model.FencingToken | None:
+    return _fencing(fields) if fields.get("fencing") else None
+
+
+def _state(fields: Json) -> model.KeyState:
+    return _one_of(fields["state"], *get_args(model.KeyState))
+
+
+def _one_of(value: Any, *known: str) -> Any:
+    if value not in known:
+        raise ValueError(value)
+    return value
+
+
+def _base64(data: bytes) -> str:
+    return base64.b64encode(data).decode()

@@ -1,0 +1,1 @@
+"""The middleware without a framework: rules, problems, and the course of a protected request."""

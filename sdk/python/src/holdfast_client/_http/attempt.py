@@ -1,0 +1,113 @@
+"""A started execution of a request, and the ways in which it ends: recorded, released, or left to lapse."""
+
+from __future__ import annotations
+
+from .._core.completion import Completion, Recorded
+from .._core.grant import GrantState, KeepAlive
+from .._core.runtime import log
+from ..errors import StoreError
+from ..execution import TRACING_HEADERS, Execution
+from ..model import Disposition, Envelope, Headers, Replay
+from . import problems
+from .engine import Admitted
+from .envelopes import Marks, Outcome, Unavailable, decode_envelope, header, with_length
+from .problems import Refusal
+
+
+def replay(stored: Replay, marks: Marks) -> Envelope | Refusal:
+    response = decode_envelope(stored.envelope)
+    if response is None:
+        return problems.store_refused("the response that is stored for the key is not a valid http response")
+    if isinstance(response, Outcome):
+        return problems.replay_unavailable(response)
+    headers = marks.apply(response.headers, "replayed", stored.expires_at_unix_ms)
+    return with_length(Envelope(response.status, response.body, headers))
+
+
+class Attempt:
+    """Its lease is extended until one of `record`, `leave_unrecorded` and `die` is called."""
+
+    def __init__(self, admitted: Admitted, grant: GrantState, marks: Marks, *, is_partial: bool) -> None:
+        self.endpoint = admitted.endpoint
+        self.marks = marks
+        self.is_partial = is_partial
+        self.has_raised = False
+        """The framework has turned an exception of the application into a response."""
+        tracing = {name: header(admitted.head.headers, name) for name in TRACING_HEADERS}
+        self.execution = Execution(grant, {name: value for name, value in tracing.items() if value is not None})
+        self._shared = admitted.endpoint.shared
+        self._grant = grant
+        self._keep_alive = KeepAlive(grant, self.endpoint.rules.given.work_limit)
+        self._shared.running.add(self._keep_alive)
+
+    def work_time_left(self) -> float:
+        return max(self._keep_alive.until - self._shared.runtime.now(), 0.0)
+
+    def disposition(self, status: int) -> Disposition:
+        if self.has_raised and status >= 500:
+            # After an exception it is unknown what was executed, whatever was decided before it.
+            return "lapses"
+        return self.execution.disposition or self.endpoint.rules.disposition(status)
+
+    def die(self) -> None:
+        """The application failed without a response. The lease expires, and the policy decides."""
+        self.stop_extending()
+        self.endpoint.report("died")
+
+    def stop_extending(self) -> None:
+        self._keep_alive.stop()
+        self._shared.running.discard(self._keep_alive)
+
+    async def leave_unrecorded(self, status: int, headers: Headers) -> Headers:
+        """Releases the key or lets it lapse before the caller is answered, so that a retry finds it that way."""
+        self.stop_extending()
+        limit, result = self._shared.record_limit, "unknown"
+        if self.disposition(status) == "lapses":
+            await self._keep_alive.stop_after(self.execution.grace, limit)
+        elif await self._grant.try_release(limit):
+            result = "released"
+        self.endpoint.report("died" if self.has_raised and status >= 500 else result)
+        return self.marks.apply(headers, result)
+
+    async def record(self, stored: Envelope, headers: Headers, unavailable: Unavailable | None) -> Headers | Envelope:
+        """Returns the headers for the caller, or the response of an execution that was recorded first."""
+        retention = self.endpoint.rules.given.retention
+        completion = Completion(self._shared.store, self._grant, self._keep_alive, stored, retention, unavailable)
+        try:
+            result = await self._complete_in_time(completion)
+        finally:
+            self._shared.running.discard(self._keep_alive)
+        if isinstance(result, Recorded):
+            self.endpoint.report("executed")
+            return self.marks.apply(headers, "executed", result.expires_at_unix_ms, result.unavailable)
+        if isinstance(result, Replay) and isinstance(response := replay(result, self.marks), Envelope):
+            self.endpoint.report("replayed")
+            return response
+        self.endpoint.report("unrecorded", result if isinstance(result, StoreError) else None)
+        return self.marks.apply(headers, "unrecorded", None, unavailable)
+
+    async def _complete_in_time(self, completion: Completion) -> Recorded | Replay | StoreError:
+        """The first call is made in place, which saves a thread. Retries outlive the caller's time limit."""
+        runtime = self._shared.runtime
+        deadline = runtime.now() + self._shared.record_limit
+        try:
+            return await completion.try_once(self._shared.record_limit)
+        except StoreError as error:
+            results: list[Recorded | Replay | StoreError] = [error]
+            may_succeed = completion.may_succeed(error)
+        done = runtime.signal()
+
+        async def retry() -> None:
+            await completion.pause()
+            try:
+                results.append(await completion.run())
+            except StoreError as error:
+                log.error("the outcome of an execution was not recorded: %s", error)
+                results.append(error)
+            done.set()
+
+        if may_succeed and runtime.spawn(retry):
+            await done.wait(max(deadline - runtime.now(), 0.0))
+        else:
+            self._keep_alive.stop()
+        return results[-1]

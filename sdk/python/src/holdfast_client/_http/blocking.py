@@ -1,0 +1,180 @@
+"""What the WSGI and the Django middleware share: bodies that are files and iterators."""
+
+from __future__ import annotations
+
+import concurrent.futures
+import contextvars
+import io
+import re
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any
+from urllib.parse import quote, urlsplit
+
+from .._core.runtime import run_blocking
+from . import problems
+from .admission import Head
+from .protected import ProtectedRequest
+from .recorder import Opening, Recorder
+
+_READ_BYTES = 64 * 1024
+_CONTENT = ("CONTENT_TYPE", "CONTENT_LENGTH")
+_KEY_HEADERS = ("idempotency-key", "repeatability-request-id")
+_KEY_LINE = re.compile(r'(?:^|,)\s*("(?:[^"\\]|\\.)*"(?=\s*(?:,|$))|[^,]*)')
+_VISIBLE = "".join(map(chr, range(0x21, 0x7F)))
+
+
+def escape_target(raw: bytes) -> str:
+    """Percent-encodes what no valid target has, and changes nothing else."""
+    return quote(raw, safe=_VISIBLE)
+
+
+def escape_path(decoded: bytes) -> str:
+    """Restores a path that the server has decoded."""
+    return quote(decoded, safe="/:@!$&'()*+,;=")
+
+
+def head_of(environ: Mapping[str, Any], path: bytes) -> Head:
+    """`path` is the decoded path, for servers that do not pass the original one."""
+    headers: list[tuple[str, str]] = []
+    for variable, value in environ.items():
+        if (variable in _CONTENT and value) or (variable.startswith("HTTP_") and variable[5:] not in _CONTENT):
+            name = variable.removeprefix("HTTP_").replace("_", "-").lower()
+            # WSGI joins repeated lines with commas. Taken for one key, two would be a third one.
+            lines = _KEY_LINE.findall(value) if name in _KEY_HEADERS and "," in value else [str(value)]
+            headers += [(name, line) for line in lines]
+    if raw := environ.get("RAW_URI") or environ.get("REQUEST_URI"):
+        target = escape_target(raw.encode("latin-1", "replace"))
+        if not target.startswith("/"):
+            target = urlsplit(target)._replace(scheme="", netloc="").geturl()
+    else:
+        query = escape_target(environ.get("QUERY_STRING", "").encode("latin-1", "replace"))
+        target = escape_path(path) + (f"?{query}" if query else "")
+    return Head(environ["REQUEST_METHOD"], target or "/", headers)
+
+
+class Input(io.RawIOBase):
+    """A request body: what was buffered, then up to `length` bytes of `read`. `on_data` sees those bytes."""
+
+    def __init__(
+        self,
+        read: Callable[[int], bytes],
+        length: int | None,
+        on_data: Callable[[bytes, bool], object] | None = None,
+    ) -> None:
+        super().__init__()
+        self._read = read
+        self._on_data = on_data
+        self._buffered = memoryview(b"")
+        self._left = length
+        if length == 0 and on_data:
+            on_data(b"", True)
+
+    def fill(self, request: ProtectedRequest) -> None:
+        """Buffers what the request is compared by."""
+        try:
+            while wanted := request.wants_more():
+                chunk = self._next(min(wanted, _READ_BYTES))
+                request.receive(chunk, is_last=not chunk or self._left == 0)
+                if not chunk and self._left and not request.refusal:
+                    request.refusal = problems.REQUEST_UNREADABLE
+        except TimeoutError:
+            request.stop_waiting()
+        except Exception:
+            # Each server has exceptions of its own for a body that breaks off.
+            request.refusal = problems.REQUEST_UNREADABLE
+        self._buffered = memoryview(request.body)
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any, /) -> int:
+        if self._buffered:
+            chunk, self._buffered = self._buffered[: len(buffer)], self._buffered[len(buffer) :]
+        else:
+            chunk = self._next(len(buffer))
+        buffer[: len(chunk)] = chunk
+        return len(chunk)
+
+    def _next(self, size: int) -> bytes:
+        if self._left == 0:
+            return b""
+        chunk = self._read(size if self._left is None else min(size, self._left))
+        if self._left is not None:
+            self._left -= len(chunk)
+        if self._on_data:
+            self._on_data(chunk, self._left == 0 or (self._left is None and not chunk))
+        return chunk
+
+
+class ResponsePump:
+    """Moves the chunks of a response through its recorder. All of the application runs in `context`.
+
+    An iterator cannot be interrupted. So one of unknown length runs in a thread of its own, for which the request's
+    thread waits with a time limit.
+    """
+
+    def __init__(
+        self,
+        recorder: Recorder,
+        chunks: Iterator[bytes],
+        context: contextvars.Context,
+        end_thread: Callable[[], object] | None = None,
+    ) -> None:
+        self._recorder = recorder
+        self._chunks = chunks
+        self._context = context
+        self._end_thread = end_thread
+        self._thread: concurrent.futures.ThreadPoolExecutor | None = None
+        self._pending: concurrent.futures.Future[bytes | None] | None = None
+        self._error: Exception | None = None
+        self._is_complete = False
+
+    def open(self, *, may_block: bool) -> Opening:
+        """Buffers a response that its recorder holds back."""
+        recorder, opening = self._recorder, None
+        if may_block and recorder.idle_timeout is not None:
+            self._thread = concurrent.futures.ThreadPoolExecutor(1, "holdfast-body")
+        while opening is None:
+            if self._thread:
+                self._pending = self._thread.submit(self._pull)
+                if not concurrent.futures.wait([self._pending], recorder.idle_timeout).done:
+                    opening = run_blocking(recorder.interrupt())
+                    continue
+            try:
+                chunk = self._next()
+            except Exception as error:
+                # The caller gets the partial body, as without the middleware.
+                self._error, opening = error, run_blocking(recorder.interrupt())
+            else:
+                opening = run_blocking(recorder.write(chunk or b"", is_last=chunk is None))
+        self._is_complete = opening.is_complete
+        return opening
+
+    def rest(self) -> Iterator[bytes]:
+        """Yields what follows the opening."""
+        if self._error and not self._is_complete:
+            raise self._error
+        while not self._is_complete:
+            chunk = self._next()
+            self._is_complete = chunk is None
+            run_blocking(self._recorder.write(chunk or b"", is_last=chunk is None))
+            if chunk is not None:
+                yield chunk
+
+    def close(self) -> None:
+        """Afterwards the application's iterator is not running, and can be closed."""
+        run_blocking(self._recorder.close())
+        thread, self._thread = self._thread, None
+        if thread:
+            if self._end_thread:
+                thread.submit(self._end_thread)
+            thread.shutdown()
+
+    def _next(self) -> bytes | None:
+        if self._thread is None:
+            return self._pull()
+        pending, self._pending = self._pending or self._thread.submit(self._pull), None
+        return pending.result()
+
+    def _pull(self) -> bytes | None:
+        return self._context.run(next, self._chunks, None)

@@ -1,0 +1,65 @@
+"""The contracts of endpoints, cached by tenant and endpoint."""
+
+from __future__ import annotations
+
+import threading
+from collections import OrderedDict
+from dataclasses import dataclass
+
+from .._core.runtime import Signal, log
+from .._core.store import Store
+from ..errors import StoreError
+from ..model import Contract
+
+_MAX_ENTRIES = 4096
+_RENEW_AFTER = 5.0
+_RETRY_UNKNOWN_AFTER = 1.0
+# A request waits for the first fetch, and for its Reserve afterwards.
+_FETCH_LIMIT = 3.0
+
+
+@dataclass(slots=True)
+class _Entry:
+    fetched: Signal | None
+    """Set when the first fetch has ended, and then removed."""
+    renew_at: float
+    known: tuple[Contract, str | None] | None = None
+
+
+class Contracts:
+    """Fetches a contract at its first use, renews it in the background, and keeps it while the store is away."""
+
+    def __init__(self, store: Store) -> None:
+        self._store = store
+        self._lock = threading.Lock()
+        self._entries: OrderedDict[tuple[str, str], _Entry] = OrderedDict()
+
+    async def get(self, tenant: str, endpoint: str) -> Contract | None:
+        runtime, name = self._store.runtime, (tenant, endpoint)
+        now = runtime.now()
+        with self._lock:
+            if name not in self._entries:
+                self._entries[name] = _Entry(runtime.signal(), now)
+                if len(self._entries) > _MAX_ENTRIES:
+                    self._entries.popitem(last=False)
+            self._entries.move_to_end(name)
+            entry = self._entries[name]
+            is_due = now >= entry.renew_at
+            if is_due:
+                entry.renew_at = now + _FETCH_LIMIT + _RENEW_AFTER
+        if is_due:
+            runtime.spawn(lambda: self._fetch(tenant, endpoint, entry), is_upkeep=True)
+        if fetched := entry.fetched:
+            await fetched.wait(_FETCH_LIMIT)
+        return entry.known[0] if entry.known else None
+
+    async def _fetch(self, tenant: str, endpoint: str, entry: _Entry) -> None:
+        try:
+            entry.known = await self._store.contract(tenant, endpoint, entry.known, _FETCH_LIMIT)
+        except StoreError as error:
+            log.info("the contract of an endpoint was not renewed: %s", error)
+        finally:
+            entry.renew_at = self._store.runtime.now() + (_RENEW_AFTER if entry.known else _RETRY_UNKNOWN_AFTER)
+            fetched, entry.fetched = entry.fetched, None
+            if fetched:
+                fetched.set()

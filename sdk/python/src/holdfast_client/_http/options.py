@@ -1,0 +1,50 @@
+"""The options that all middleware takes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from dataclasses import dataclass
+from typing import TypedDict
+
+from ..errors import StoreError
+from .rules import Rules, Stage
+
+
+@dataclass(frozen=True, slots=True)
+class RequestEvent:
+    """The result of a request; at the stage `observe`, the result that protection would have had.
+
+    `verdict` is an `Idempotency-Status`, the code of a problem, `no-key`, `died`, `caller-gone` or `unseen`.
+    """
+
+    endpoint: str
+    stage: Stage
+    verdict: str
+    error: StoreError | None
+
+
+class Options(TypedDict, total=False):
+    """Keyword arguments of the middleware. Durations are seconds."""
+
+    rules: Rules | Callable[[str | None, str], Rules]
+    """Overrides of the store's policies, or a function of tenant and endpoint that returns them."""
+    methods: Collection[str]
+    """The methods that are protected. Default: POST and PATCH."""
+    pages: str
+    """The URL prefix of the error pages. Default: `/errors/`."""
+    challenge: str
+    """`WWW-Authenticate` for a request without a tenant. Default: `Bearer realm="api"`."""
+    on_verdict: Callable[[RequestEvent], object]
+    """Receives the result of each request, for metrics. It must not block."""
+    request_limit: float
+    """The time for receiving a request body. Default: 30."""
+    buffer_idle_timeout: float
+    """A response of unknown length that is silent for this time is a stream. Default: 1."""
+    record_limit: float
+    """How long a caller waits until its response is stored. Default: 5."""
+    max_buffered_bytes: int
+    """Memory for all request bodies, and again for all response bodies. Default: 256 MiB."""
+    max_protected: int
+    """Protected requests at a time. Default: 16,384."""
+    max_observed: int
+    """Observed requests at a time. Default: 1,024."""

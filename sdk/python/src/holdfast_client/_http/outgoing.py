@@ -1,0 +1,98 @@
+"""Calls of other services: which key they get, and when they are sent again."""
+
+from __future__ import annotations
+
+import email.utils
+import threading
+import uuid
+from collections import OrderedDict
+from collections.abc import Callable, Collection, Mapping, MutableMapping
+
+from .._core.retry import RetryBudget, RetryPolicy
+from .._core.runtime import PerProcess
+from ..execution import current_execution, current_step
+
+_MAX_HOSTS = 1024
+_RETRIED_STATUSES = frozenset({408, 425, 429, 500, 502, 503, 504})
+
+
+class Outgoing:
+    """The settings of a transport, and a retry budget for each host."""
+
+    def __init__(
+        self, retry: RetryPolicy | None, methods: Collection[str], max_retry_after: float, now: Callable[[], float]
+    ) -> None:
+        self.retry = retry or RetryPolicy()
+        self.max_retry_after = max_retry_after
+        self._methods = {method.upper() for method in methods}
+        self._now = now
+        self._budgets = PerProcess(lambda: (threading.Lock(), OrderedDict[str, RetryBudget]()))
+
+    def begin(self, method: str, origin: str, path: str, headers: MutableMapping[str, str]) -> Operation | None:
+        """Adds the headers of an operation that are missing. `None` for a call without a key, which is sent once."""
+        if method.upper() not in self._methods and "idempotency-key" not in headers:
+            return None
+        if step := current_step():
+            added = step.headers
+        elif execution := current_execution():
+            added = execution.propagate(f"{method.upper()} {origin}{path}")
+        else:
+            added = {"idempotency-key": f'"{uuid.uuid4()}"'}
+        for name, value in added.items():
+            headers.setdefault(name, value)
+        self._use_budget(origin, RetryBudget.record_call)
+        return Operation(self, origin)
+
+    def try_resend(self, origin: str) -> bool:
+        return bool(self._use_budget(origin, lambda budget: budget.try_resend(self._now())))
+
+    def _use_budget(self, origin: str, use: Callable[[RetryBudget], object]) -> object:
+        lock, budgets = self._budgets.get()
+        with lock:
+            if origin not in budgets:
+                budgets[origin] = RetryBudget(self.retry, self._now())
+                if len(budgets) > _MAX_HOSTS:
+                    budgets.popitem(last=False)
+            budgets.move_to_end(origin)
+            return use(budgets[origin])
+
+
+class Operation:
+    """The sends of one key. Both methods return the pause before the next one; `None` if there is none."""
+
+    def __init__(self, outgoing: Outgoing, origin: str) -> None:
+        self._outgoing = outgoing
+        self._origin = origin
+        self._resends = 0
+
+    def after_error(self) -> float | None:
+        return self._pause(0.0)
+
+    def after_response(self, status: int, headers: Mapping[str, str], unix_time: float) -> float | None:
+        advice = headers.get("stripe-should-retry", "").lower()
+        # A stored response is the same for every retry.
+        is_stored = headers.get("idempotency-status") in ("executed", "replayed") or "idempotent-replayed" in headers
+        is_temporary = status in _RETRIED_STATUSES or (status in (409, 423) and "retry-after" in headers)
+        if status < 400 or advice == "false" or not (advice == "true" or (is_temporary and not is_stored)):
+            return None
+        delay = retry_after(headers.get("retry-after", ""), unix_time)
+        return self._pause(delay) if delay <= self._outgoing.max_retry_after else None
+
+    def _pause(self, delay: float) -> float | None:
+        retry = self._outgoing.retry
+        if self._resends + 1 >= retry.attempts or not self._outgoing.try_resend(self._origin):
+            return None
+        self._resends += 1
+        return delay + retry.pause(self._resends - 1)
+
+
+def retry_after(value: str, unix_time: float) -> float:
+    """Returns the seconds that `Retry-After` requests, as a number or a date; 0 if it is neither."""
+    value = value.strip()
+    if value.isascii() and value.isdigit():
+        return float(value)
+    try:
+        date = email.utils.parsedate_tz(value)
+        return max(email.utils.mktime_tz(date) - unix_time, 0.0) if date else 0.0
+    except (ValueError, OverflowError, LookupError):
+        return 0.0

@@ -1,0 +1,1 @@
+"""The two runtimes, for threads and for asyncio, and their connections."""

@@ -1,0 +1,1 @@
+"""Sagas without I/O: the journal in the checkpoint, and one attempt over it."""

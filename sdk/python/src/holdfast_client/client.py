@@ -1,0 +1,228 @@
+"""The blocking client. `async_client` has the same for asyncio; the logic of both is in `_core`."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any, Literal
+
+from . import model
+from ._base import STOP_TIMEOUT, WORK_LIMIT, BaseClient, BaseGrant
+from ._core import jobs
+from ._core.grant import GrantState
+from ._core.runtime import run_blocking
+from ._core.store import Reservation
+from ._io.threads import ThreadRuntime
+from ._saga.attempt import as_async
+from .errors import StoreError
+from .execution import Execution
+from .model import Checkpoint, Conflict, Digest, Envelope, NotGranted, Replay, Request
+from .saga import Saga
+
+__all__ = ["Client", "Grant"]
+
+
+class Grant(BaseGrant):
+    """The permission to execute one request once: call `start`, execute the effect, then call `complete`.
+
+    A `with` block releases the grant if it ends before `start`. Otherwise an unfinished grant lapses.
+    """
+
+    def complete(self, envelope: Envelope, *, retention: float | None = None) -> model.Completed:
+        """Stores the response. Safe to repeat until it succeeds, even after the lease has expired."""
+        return run_blocking(self._state.complete(envelope, retention))
+
+    def release(self) -> bool:
+        """Gives the key back, because nothing was executed. False if the grant is stale."""
+        return run_blocking(self._state.release())
+
+    def extend(self, lease: float | None = None) -> bool:
+        """Restarts the lease, by default with its first length. False if the grant is stale."""
+        return run_blocking(self._state.extend(self.lease if lease is None else lease))
+
+    def checkpoint(self, checkpoint: Checkpoint) -> bool:
+        """Stores a checkpoint for the next attempt. False if the grant is stale."""
+        return run_blocking(self._state.checkpoint(checkpoint))
+
+    def __enter__(self) -> Grant:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        if self._is_unused:
+            run_blocking(self._state.try_release())
+
+
+class Client(BaseClient[ThreadRuntime]):
+    """A client of one region. Threads share it, and it may be created before a `fork`.
+
+    Durations are seconds. Every call raises `StoreError` if it has no outcome.
+    """
+
+    _make_runtime = ThreadRuntime
+
+    def connect(self) -> None:
+        """Waits for the first node that responds. Optional: it reports wrong settings early."""
+        run_blocking(self._store.caller.refresh())
+
+    def run(
+        self,
+        key: str,
+        request: Request | Digest,
+        effect: Callable[[Execution], Envelope],
+        *,
+        tenant: str | None = None,
+        endpoint: str = "default",
+        lease: float | None = None,
+        wait: float = 0.0,
+        retention: float | None = None,
+        work_limit: float = WORK_LIMIT,
+    ) -> model.Result:
+        """Executes an effect once for a key, or returns its stored response.
+
+        The lease is extended for up to `work_limit`, and the completion is retried for five minutes. If the effect
+        raises `NotNow`, the key is released. After any other exception the lease expires, and the policy decides.
+
+        Raises:
+            NotExecutedError: The key was neither granted nor completed.
+            GrantExpiredError: The process was paused between the grant and its start. Nothing was executed.
+        """
+        reservation = Reservation(self._tenant(tenant), key, request, endpoint, lease, wait)
+        return run_blocking(jobs.run(self._store, reservation, as_async(effect), retention, work_limit))
+
+    def run_saga(
+        self,
+        key: str,
+        saga: Saga[Any],
+        input: object,
+        *,
+        tenant: str | None = None,
+        endpoint: str = "default",
+        wait: float = 0.0,
+    ) -> model.Result:
+        """`run` for a saga, whose input is the request. A suspended one has the status `released`."""
+        effect = functools.partial(saga.run, input)
+        return self.run(key, Request.json(input), effect, tenant=tenant, endpoint=endpoint, wait=wait)
+
+    def reserve(
+        self,
+        key: str,
+        request: Request | Digest,
+        *,
+        tenant: str | None = None,
+        endpoint: str | None = None,
+        lease: float | None = None,
+        wait: float = 0.0,
+    ) -> Grant | Replay | NotGranted:
+        """Asks whether a request may be executed. Waits up to `wait` for another attempt that is running."""
+        reservation = Reservation(self._tenant(tenant), key, request, endpoint, lease, wait)
+        outcome = run_blocking(self._store.reserve(reservation)).outcome
+        return Grant(outcome) if isinstance(outcome, GrantState) else outcome
+
+    def begin(
+        self,
+        home: str,
+        request: Request | Digest,
+        *,
+        tenant: str | None = None,
+        endpoint: str | None = None,
+        lease: float | None = None,
+    ) -> tuple[str, Grant | Replay | NotGranted | StoreError]:
+        """Reserves a new tagged key, which no other caller may know. Keep it for all retries, also after an error."""
+        reservation = Reservation(self._tenant(tenant), self.mint_key(home, tenant=tenant), request, endpoint, lease)
+        key, reserved = run_blocking(self._store.begin(reservation))
+        outcome = reserved if isinstance(reserved, StoreError) else reserved.outcome
+        return key, Grant(outcome) if isinstance(outcome, GrantState) else outcome
+
+    def claim(
+        self,
+        key: str,
+        worker: str,
+        *,
+        tenant: str | None = None,
+        lease: float | None = None,
+        include_released: bool = False,
+    ) -> Grant | model.NotClaimable | model.Limited:
+        """Takes a key that has lapsed or whose outcome is unknown; on request also a released one with a checkpoint."""
+        claim = self._store.claim(self._tenant(tenant), key, worker, lease, include_released=include_released)
+        outcome = run_blocking(claim)
+        return Grant(outcome) if isinstance(outcome, GrantState) else outcome
+
+    def lookup(self, key: str, *, tenant: str | None = None) -> model.Record | None:
+        """Returns the record of a key, if there is one."""
+        return run_blocking(self._store.lookup(self._tenant(tenant), key))
+
+    def list_keys(
+        self,
+        *,
+        tenant: str | None = None,
+        state: model.KeyState | Literal["unfinished"] | None = None,
+        endpoint: str | None = None,
+        page_size: int | None = None,
+    ) -> Iterator[model.KeySummary]:
+        """Yields the keys of a tenant, page by page."""
+        after = None
+        while True:
+            keys, after = run_blocking(self._store.key_page(self._tenant(tenant), state, endpoint, after, page_size))
+            yield from keys
+            if after is None:
+                return
+
+    def watch(self, after: str | None = None, *, tenant: str | None = None, wait: float = 30.0) -> model.Changes:
+        """Waits for changes after a position. Without one, returns the current position at once.
+
+        After the error `position-gone`, take a new position, list the keys again, then watch.
+        """
+        return run_blocking(self._store.watch(self._tenant(tenant), after, wait))
+
+    def contract(self, endpoint: str, *, tenant: str | None = None) -> model.Contract:
+        """Returns the policy that applies to an endpoint."""
+        return run_blocking(self._store.contract(self._tenant(tenant), endpoint))[0]
+
+    def list_conflicts(self, *, tenant: str | None = None, all_tenants: bool = False) -> Iterator[Conflict]:
+        """Yields the open conflicts: keys that were executed twice."""
+        tenant, after = None if all_tenants else self._tenant(tenant), None
+        while True:
+            conflicts, after = run_blocking(self._store.conflict_page(tenant, after))
+            yield from conflicts
+            if after is None:
+                return
+
+    def take_conflict(self, conflict_id: str, worker: str, *, instead_of: str | None = None) -> None:
+        """Assigns a conflict to a worker. The error is `change-refused` if another one has it, or it is closed."""
+        run_blocking(self._store.take_conflict(conflict_id, worker, instead_of))
+
+    def close_conflict(self, conflict_id: str, worker: str, *, compensated: bool, reason: str) -> None:
+        """Closes a conflict: its effect was undone (`compensated`), or there was none."""
+        run_blocking(self._store.close_conflict(conflict_id, worker, reason, compensated=compensated))
+
+    def recover(
+        self, sagas: Iterable[Saga[Any]], worker: str, *, tenant: str | None = None, work_limit: float = WORK_LIMIT
+    ) -> list[model.Recovery]:
+        """Continues the sagas that are suspended or whose process died. One pass: call it periodically."""
+        effects = {saga.checkpoint_name: as_async(saga.resume) for saga in sagas}
+        return run_blocking(jobs.recover(self._store, self._tenant(tenant), effects, worker, work_limit))
+
+    def compensate(
+        self, worker: str, undo: Callable[[Conflict], bool], *, tenant: str | None = None
+    ) -> list[model.Compensation]:
+        """Takes each open conflict, calls `undo`, and closes it. One pass: call it periodically.
+
+        `undo` uses `conflict.id` as its idempotency key, and returns whether there was an effect. If it raises, the
+        conflict stays with this worker for the next pass.
+        """
+        return run_blocking(jobs.compensate(self._store, self._tenant(tenant), worker, as_async(undo)))
+
+    def settle(self, timeout: float = STOP_TIMEOUT) -> bool:
+        """Waits for releases and completions in the background. Returns whether they ended in time."""
+        return run_blocking(self._runtime.settle(timeout))
+
+    def close(self) -> None:
+        """Settles, then closes the connections."""
+        self.settle()
+        self._runtime.close()
+
+    def __enter__(self) -> Client:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()

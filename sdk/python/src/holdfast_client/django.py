@@ -1,0 +1,207 @@
+"""Middleware for Django, under WSGI and ASGI. It records a response only after the request's transaction committed.
+
+`settings.HOLDFAST` is a dictionary: `client` is a `Client`; `tenant`, `endpoint` and the rest are the arguments of the
+WSGI middleware, whose functions get the `HttpRequest` here.
+"""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import contextvars
+import io
+import itertools
+from collections.abc import Callable
+from typing import Any, cast
+
+from django.conf import settings
+from django.core.exceptions import ImproperlyConfigured
+from django.db import connections, transaction
+from django.http import HttpRequest, HttpResponse, StreamingHttpResponse
+from django.http.response import HttpResponseBase
+
+from ._base import STOP_TIMEOUT, store_of
+from ._core.runtime import run_blocking
+from ._http import problems
+from ._http.attempt import Attempt
+from ._http.blocking import Input, ResponsePump, head_of
+from ._http.engine import Admitted, Engine
+from ._http.envelopes import Marks, content_length
+from ._http.options import Options
+from ._http.protected import ProtectedRequest
+from ._http.recorder import Opening, Recorder
+from ._http.shadow import Shadow
+from .client import Client
+from .execution import EXECUTION, bound
+from .model import Envelope, Headers
+
+__all__ = ["IdempotencyMiddleware", "to_response"]
+
+_ON_EXCEPTION = "holdfast.on_exception"
+
+
+class IdempotencyMiddleware:
+    """Executes a request with an idempotency key once, and replays its response to every retry.
+
+    List it after the authentication middleware. `options` replaces `settings.HOLDFAST`.
+    """
+
+    def __init__(
+        self, get_response: Callable[[HttpRequest], HttpResponseBase], options: dict[str, Any] | None = None
+    ) -> None:
+        given: dict[str, Any] = dict(getattr(settings, "HOLDFAST", {}) if options is None else options)
+        client = given.pop("client", None)
+        if not isinstance(client, Client):
+            raise ImproperlyConfigured('the idempotency middleware needs HOLDFAST = {"client": Client(...)}')
+        tenant, endpoint = given.pop("tenant", client.tenant), given.pop("endpoint", None)
+        self._get_response = get_response
+        self._engine = Engine[HttpRequest](store_of(client), tenant, endpoint, cast(Options, given))
+        atexit.register(self.settle)
+
+    def __call__(self, request: HttpRequest) -> HttpResponseBase:
+        if self._engine.ignores(request.method or ""):
+            return self._get_response(request)
+        admitted = run_blocking(self._engine.classify(request, head_of(request.META, request.path.encode())))
+        if admitted is None:
+            return self._get_response(request)
+        if isinstance(admitted, Envelope):
+            return to_response(admitted)
+        if admitted.endpoint.rules.stage == "observe":
+            return self._observe(admitted, request)
+        with contextlib.closing(ProtectedRequest(admitted, on_evict=lambda: None)) as protected:
+            body = _replace_body(request, admitted, None)
+            if body is None:
+                protected.refusal = problems.BODY_CONSUMED
+            else:
+                body.fill(protected)
+            decision = run_blocking(protected.reserve(is_caller_gone=lambda: False))
+            if isinstance(decision, Attempt):
+                return self._execute(decision, request)
+            if isinstance(decision, Marks):
+                response = self._get_response(request)
+                return _with_headers(response, decision.apply(list(response.items()), "unprotected"))
+            assert decision is not None
+            return to_response(decision)
+
+    def process_exception(self, request: HttpRequest, exception: Exception) -> None:
+        """Django turns the exception into a response. If that is a 5xx, the outcome is unknown, and the key lapses."""
+        if on_exception := request.META.get(_ON_EXCEPTION):
+            on_exception()
+
+    def settle(self, timeout: float = STOP_TIMEOUT) -> bool:
+        """Waits for executions in flight and their reports. It is called when the interpreter exits."""
+        return run_blocking(self._engine.shared.settle(timeout))
+
+    def _execute(self, attempt: Attempt, request: HttpRequest) -> HttpResponseBase:
+        recorder = Recorder(attempt)
+        request.META[_ON_EXCEPTION] = lambda: setattr(attempt, "has_raised", True)
+        with contextlib.ExitStack() as cleanup, bound(EXECUTION, attempt.execution):
+            cleanup.callback(lambda: run_blocking(recorder.close()))
+            # With ATOMIC_REQUESTS the view's transaction has committed when this returns.
+            response = self._get_response(request)
+            open_aliases = [c.alias for c in connections.all(initialized_only=True) if c.in_atomic_block]
+            if open_aliases and attempt.disposition(response.status_code) == "stored":
+                cleanup.pop_all()
+                return _record_on_commit(attempt, recorder, response, open_aliases)
+            if isinstance(response, StreamingHttpResponse) and not getattr(response, "is_async", False):
+                return _record_stream(recorder, response, cleanup)
+            return _send(_record(recorder, response.status_code, list(response.items()), _content(response)), response)
+
+    def _observe(self, admitted: Admitted, request: HttpRequest) -> HttpResponseBase:
+        shadow, status = Shadow(admitted), None
+        try:
+            _replace_body(request, admitted, shadow.receive)
+            response = self._get_response(request)
+            status = response.status_code
+            return response
+        finally:
+            shadow.finish(status)
+
+
+def to_response(envelope: Envelope) -> HttpResponse:
+    """Converts the response of a saga."""
+    response = HttpResponse(envelope.body, status=envelope.status)
+    _with_headers(response, envelope.headers)
+    return response
+
+
+def _replace_body(
+    request: HttpRequest, admitted: Admitted, on_data: Callable[[bytes, bool], object] | None
+) -> Input | None:
+    """Puts a stream in front of the body; `None` if it was consumed.
+
+    Django has no public way to read a part of a body and keep all of it for the view.
+    """
+    private = vars(request)
+    if "_body" in private:
+        if on_data:
+            on_data(private["_body"], True)
+        return Input(io.BytesIO(private["_body"]).read, len(private["_body"]))
+    if private.get("_read_started"):
+        return None
+    stream, length = private["_stream"], content_length(admitted.head.headers)
+    private["_stream"] = io.BufferedReader(body := Input(stream.read, length, on_data))
+    return body
+
+
+def _content(response: HttpResponseBase) -> bytes | None:
+    return response.content if isinstance(response, HttpResponse) else None
+
+
+def _record(recorder: Recorder, status: int, headers: Headers, content: bytes | None) -> Opening:
+    """Records a response that is in memory, or the outcome of a stream that cannot be buffered."""
+    opening = run_blocking(recorder.start(status, headers))
+    ending = run_blocking(recorder.interrupt() if content is None else recorder.write(content, is_last=True))
+    opening = opening or ending
+    assert opening is not None
+    return opening
+
+
+def _record_stream(
+    recorder: Recorder, response: StreamingHttpResponse, cleanup: contextlib.ExitStack
+) -> HttpResponseBase:
+    chunks = iter(cast(Any, response).streaming_content)
+    pump = ResponsePump(recorder, chunks, contextvars.copy_context(), connections.close_all)
+    cleanup.callback(pump.close)
+    opening = run_blocking(recorder.start(response.status_code, list(response.items()))) or pump.open(may_block=True)
+    cast(Any, response).streaming_content = itertools.chain([opening.response.body], pump.rest())
+    # First, because the application's iterator cannot be closed while it runs.
+    vars(response)["_resource_closers"].insert(0, cleanup.pop_all().close)
+    return _send(opening, response)
+
+
+def _record_on_commit(
+    attempt: Attempt, recorder: Recorder, response: HttpResponseBase, aliases: list[str]
+) -> HttpResponseBase:
+    """Outer middleware has a transaction open. After its rollback nothing is recorded, and the key lapses."""
+    status, headers, content = response.status_code, list(response.items()), _content(response)
+    attempt.stop_extending()
+
+    def on_commit() -> None:
+        if aliases:
+            transaction.on_commit(on_commit, using=aliases.pop())
+            return
+        try:
+            _record(recorder, status, headers, content)
+        finally:
+            run_blocking(recorder.close())
+
+    on_commit()
+    return _with_headers(response, attempt.marks.apply(headers, "unrecorded"))
+
+
+def _send(opening: Opening, response: HttpResponseBase) -> HttpResponseBase:
+    if not opening.is_replay:
+        return _with_headers(response, opening.response.headers)
+    replay = to_response(opening.response)
+    vars(replay)["_resource_closers"] += vars(response)["_resource_closers"]
+    return replay
+
+
+def _with_headers(response: HttpResponseBase, headers: Headers) -> HttpResponseBase:
+    for name, _ in list(response.items()):
+        del response[name]
+    for name, value in headers:
+        # Django has one value for each name.
+        response[name] = f"{response[name]}, {value}" if response.has_header(name) else value
+    return response

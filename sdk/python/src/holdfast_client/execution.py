@@ -1,0 +1,134 @@
+"""The execution of a protected request or job, as the application sees it."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Generator, Mapping
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from typing import TypeVar
+
+from ._core.grant import GrantState
+from .keys import child_key, quote_key
+from .model import Checkpoint, Disposition, FencingToken
+
+__all__ = ["Execution", "Step", "current_execution", "current_step"]
+
+T = TypeVar("T")
+
+TRACING_HEADERS = ("correlation-id", "traceparent", "tracestate")
+EXECUTION: ContextVar[Execution | None] = ContextVar("holdfast_execution", default=None)
+STEP: ContextVar[Step | None] = ContextVar("holdfast_step", default=None)
+
+
+def current_execution() -> Execution | None:
+    """Returns the execution of the running request or job; `None` if it is executed unprotected."""
+    return EXECUTION.get()
+
+
+def current_step() -> Step | None:
+    """Returns the running step of a saga, or that of an enclosing `Execution.step`."""
+    return STEP.get()
+
+
+@contextlib.contextmanager
+def bound(variable: ContextVar[T], value: T) -> Generator[None]:
+    token = variable.set(value)
+    try:
+        yield
+    finally:
+        variable.reset(token)
+
+
+@dataclass(frozen=True, slots=True)
+class Step:
+    """One call of another service. `key` is its idempotency key, the same in every attempt."""
+
+    name: str
+    key: str
+    fencing: FencingToken | None
+    tracing: Mapping[str, str] = field(repr=False)
+
+    @property
+    def headers(self) -> dict[str, str]:
+        """The headers to send: key, fencing token, and the caller's correlation id and trace."""
+        fencing = {"holdfast-fencing-token": str(self.fencing)} if self.fencing else {}
+        return {"idempotency-key": quote_key(self.key), **fencing, **self.tracing}
+
+
+class GrantFacts:
+    """What `Grant`, `AsyncGrant` and `Execution` state about a grant.
+
+    Attributes:
+        token: Names the grant in every call to the store.
+        fencing: For the target of the effect, which refuses a token below one that it has seen for the key.
+        attempt: The number of this attempt, from 1.
+        possible_duplicate: An earlier attempt may have been executed: look for its effect first.
+        previous_checkpoint: The last checkpoint of earlier attempts.
+        lease: The whole lease, in seconds.
+    """
+
+    def __init__(self, state: GrantState) -> None:
+        self._state = state
+        self.tenant = state.tenant
+        self.key = state.key
+        self.token = state.granted.token
+        self.fencing = state.granted.fencing
+        self.attempt = state.granted.attempt
+        self.possible_duplicate = state.granted.possible_duplicate
+        self.previous_checkpoint = state.granted.checkpoint
+        self.lease = state.granted.lease
+
+    def remaining(self) -> float:
+        """Returns the seconds until the grant has to be started; once started, finished or extended."""
+        return self._state.remaining()
+
+    def child(self, step: str) -> str:
+        """Returns the key for the call of another service in one step."""
+        return child_key(self.key, step)
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} attempt={self.attempt} fencing={self.fencing}>"
+
+
+class Execution(GrantFacts):
+    """A started grant whose lease is extended, and whose outcome is recorded, for the application.
+
+    Attributes:
+        disposition: Set it if the application knows more than the status of its response shows: `stored`, `released`
+            (nothing was executed) or `lapses` (the outcome is unknown).
+        grace: With `lapses`: for how many seconds work that was requested elsewhere may continue. No retry runs before.
+    """
+
+    def __init__(self, state: GrantState, tracing: Mapping[str, str]) -> None:
+        super().__init__(state)
+        self._tracing = tracing
+        self._bridge = state.runtime.bridge()
+        self.disposition: Disposition | None = None
+        self.grace = 0.0
+
+    def checkpoint(self, checkpoint: Checkpoint) -> bool:
+        """Stores a checkpoint for the next attempt. False: the grant is stale, so stop. Raises `StoreError`."""
+        return self._bridge.call_from_thread(lambda: self._state.checkpoint(checkpoint))
+
+    async def acheckpoint(self, checkpoint: Checkpoint) -> bool:
+        """`checkpoint` for `async def`."""
+        return await self._bridge.call_from_task(lambda: self._state.checkpoint(checkpoint))
+
+    def propagate(self, step: str) -> dict[str, str]:
+        """Returns the headers for the call of another service in one step."""
+        return self._step(step).headers
+
+    @contextlib.contextmanager
+    def step(self, name: str) -> Generator[Step]:
+        """Names the call in the `with` block: the httpx transport and the requests adapter send the step's headers.
+
+        Inside another step, the key is a child of that step's key.
+        """
+        step = self._step(name)
+        with bound(STEP, step):
+            yield step
+
+    def _step(self, name: str) -> Step:
+        outer = STEP.get()
+        return Step(name, child_key(outer.key if outer else self.key, name), self.fencing, self._tracing)

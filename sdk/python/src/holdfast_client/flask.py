@@ -1,0 +1,46 @@
+"""The WSGI middleware for Flask."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+import flask
+
+from ._http.options import Options
+from .client import Client
+from .model import Envelope
+from .wsgi import IdempotencyMiddleware, report_exception
+
+if TYPE_CHECKING:
+    from _typeshed.wsgi import WSGIEnvironment
+    from typing_extensions import Unpack
+
+__all__ = ["protect", "to_response"]
+
+
+def protect(
+    app: flask.Flask,
+    client: Client,
+    *,
+    tenant: str | Callable[[WSGIEnvironment], str | None] | None = None,
+    endpoint: str | Callable[[WSGIEnvironment], str] | None = None,
+    **options: Unpack[Options],
+) -> IdempotencyMiddleware:
+    """Wraps `app.wsgi_app` in `wsgi.IdempotencyMiddleware`, and reports unhandled exceptions of views to it.
+
+    Replays do not reach Flask, so `before_request` does not authenticate them: do that in `tenant`.
+    """
+    middleware = IdempotencyMiddleware(app.wsgi_app, client, tenant=tenant, endpoint=endpoint, **options)
+    app.wsgi_app = middleware
+    flask.got_request_exception.connect(_on_exception, app)
+    return middleware
+
+
+def to_response(envelope: Envelope) -> flask.Response:
+    """Converts the response of a saga."""
+    return flask.Response(envelope.body, envelope.status, list(envelope.headers))
+
+
+def _on_exception(_app: flask.Flask, **_: object) -> None:
+    report_exception(flask.request.environ)

@@ -1,0 +1,277 @@
+"""Values that the store takes and returns. Durations are seconds, points in time are Unix milliseconds."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Any, Literal, NamedTuple, TypeAlias
+
+Headers: TypeAlias = Sequence[tuple[str, str]]
+"""Header lines in order. One character of a value is one byte (ISO 8859-1)."""
+
+KeyState: TypeAlias = Literal["absent", "held", "lapsed", "outcome_unknown", "released", "completed"]
+Disposition: TypeAlias = Literal["stored", "released", "lapses"]
+"""What happens to a key after its execution."""
+
+_JSON = (("content-type", "application/json"),)
+
+
+def compact_json(value: object) -> bytes:
+    """Encodes a value as UTF-8 JSON without white space. Raises `TypeError` or `ValueError` if it is not JSON."""
+    return json.dumps(value, separators=(",", ":"), ensure_ascii=False, allow_nan=False).encode()
+
+
+@dataclass(frozen=True, slots=True)
+class Request:
+    """What a key is used for. The store computes its fingerprint. `partial`: the body is only the beginning."""
+
+    method: str
+    path: str
+    headers: Headers = field(default=(), repr=False)
+    body: bytes = field(default=b"", repr=False)
+    partial: bool = False
+
+    @classmethod
+    def json(cls, value: object) -> Request:
+        """Describes a job as a POST of JSON, which the store compares by its meaning."""
+        return cls("POST", "/", _JSON, compact_json(value))
+
+
+@dataclass(frozen=True, slots=True)
+class Digest:
+    """A fingerprint that the caller computed: 1 to 64 bytes."""
+
+    value: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class Envelope:
+    """A response, as every retry gets it."""
+
+    status: int
+    body: bytes = b""
+    headers: Headers = ()
+
+    @classmethod
+    def json(cls, status: int, value: object) -> Envelope:
+        """Creates a response of type `application/json`."""
+        return cls(status, compact_json(value), _JSON)
+
+    def parse_json(self) -> Any:
+        """Returns the value of a JSON body."""
+        return json.loads(self.body)
+
+
+@dataclass(frozen=True, slots=True)
+class Checkpoint:
+    """A named recovery point: up to 8 KiB for the next attempt."""
+
+    name: str
+    data: bytes = b""
+
+
+class FencingToken(NamedTuple):
+    """Grows with every grant of a key. Tokens compare in that order; `str` returns `<epoch>.<sequence>`."""
+
+    epoch: int
+    sequence: int
+
+    @classmethod
+    def parse(cls, text: str) -> FencingToken:
+        """Reads the header `Holdfast-Fencing-Token`. Raises `ValueError`."""
+        epoch, _, sequence = text.partition(".")
+        if not all(part.isascii() and part.isdigit() and int(part) < 2**64 for part in (epoch, sequence)):
+            raise ValueError(f"{text!r} is not a fencing token: expected <epoch>.<sequence>")
+        return cls(int(epoch), int(sequence))
+
+    def __str__(self) -> str:
+        return f"{self.epoch}.{self.sequence}"
+
+
+@dataclass(frozen=True, slots=True)
+class Replay:
+    """The request was executed before: return the stored response."""
+
+    envelope: Envelope
+    completed_at_unix_ms: int
+    expires_at_unix_ms: int
+    fencing: FencingToken
+
+
+@dataclass(frozen=True, slots=True)
+class Mismatch:
+    """The key was used for another request."""
+
+
+@dataclass(frozen=True, slots=True)
+class InProgress:
+    """Another attempt is running."""
+
+    retry_after: float
+
+
+@dataclass(frozen=True, slots=True)
+class OutcomeUnknown:
+    """The lease of an attempt expired, and the policy holds the key: reconcile, then claim it."""
+
+    attempt: int
+    checkpoint: Checkpoint | None
+
+
+@dataclass(frozen=True, slots=True)
+class InDoubt:
+    """A failed region may have granted the key."""
+
+    retry_after: float
+
+
+@dataclass(frozen=True, slots=True)
+class Superseded:
+    """The key is of a later epoch than `epoch`, which this region knows: retry in another region."""
+
+    epoch: int
+
+
+@dataclass(frozen=True, slots=True)
+class Expired:
+    """The key is older than the retention."""
+
+
+@dataclass(frozen=True, slots=True)
+class Limited:
+    """A limit refuses new grants. It allows `quota` keys in `window` seconds, if it counts keys."""
+
+    limit: str
+    retry_after: float
+    quota: int | None = None
+    window: int | None = None
+
+
+NotGranted: TypeAlias = Mismatch | InProgress | OutcomeUnknown | InDoubt | Superseded | Expired | Limited
+"""The outcomes of `reserve` without a grant or a response."""
+
+
+@dataclass(frozen=True, slots=True)
+class NotClaimable:
+    """The key is in a state that `claim` does not take."""
+
+    state: KeyState
+
+
+@dataclass(frozen=True, slots=True)
+class Completed:
+    """A completion is recorded. `late`: another response was recorded first, and retries get that one."""
+
+    recorded: Literal["answer", "repeated", "late"]
+    expires_at_unix_ms: int
+
+
+@dataclass(frozen=True, slots=True)
+class Result:
+    """What `run` returns. `status` has the meaning of the header `Idempotency-Status`."""
+
+    envelope: Envelope
+    status: Literal["executed", "replayed", "released", "unknown"]
+
+
+@dataclass(frozen=True, slots=True)
+class HistoryEvent:
+    """An event in the history of a key."""
+
+    at_unix_ms: int
+    kind: str
+    fencing: FencingToken
+    detail: str
+
+
+@dataclass(frozen=True, slots=True)
+class Record:
+    """What the store has of a key."""
+
+    key: str
+    state: KeyState
+    endpoint: str
+    fingerprint: bytes
+    fencing: FencingToken | None
+    attempt: int
+    checkpoint: Checkpoint | None
+    envelope: Envelope | None
+    completed_at_unix_ms: int | None
+    expires_at_unix_ms: int | None
+    history: Sequence[HistoryEvent]
+
+
+@dataclass(frozen=True, slots=True)
+class KeySummary:
+    """A key in a list, or after a change."""
+
+    key: str
+    state: KeyState
+    endpoint: str
+    fencing: FencingToken | None
+    attempt: int
+    changed_at_unix_ms: int
+    checkpoint_name: str | None
+    expires_at_unix_ms: int | None
+
+
+@dataclass(frozen=True, slots=True)
+class Changes:
+    """Changes of a tenant's keys, each at least once. Pass `position` to the next `watch`."""
+
+    events: Sequence[KeySummary]
+    position: str
+
+
+@dataclass(frozen=True, slots=True)
+class Conflict:
+    """A key was executed twice. `ran` has the responses of the execution that lost, `answer` what retries get."""
+
+    id: str
+    tenant: str
+    key: str
+    endpoint: str
+    found_at_unix_ms: int
+    fencing: FencingToken | None
+    ran: Sequence[Envelope]
+    answer: Envelope | None
+    worker: str | None
+
+
+@dataclass(frozen=True, slots=True)
+class Contract:
+    """The store's policy for an endpoint. `policy` is `None` for the defaults, `statuses` for the default ones."""
+
+    policy: str | None
+    revision: int
+    severity: Literal["critical", "high", "medium", "low"]
+    stage: Literal["off", "observe", "optional", "required", "strict"]
+    consistency: str
+    fail: Literal["open", "closed"]
+    on_lapse: Literal["regrant", "hold"]
+    lease: float
+    retention: float
+    statuses: frozenset[int] | None
+    headers: frozenset[str]
+    max_body_bytes: int
+    fingerprint_headers: frozenset[str]
+
+
+@dataclass(frozen=True, slots=True)
+class Recovery:
+    """What `recover` did with a key. `skipped`: it could not be claimed, for example because a retry has it."""
+
+    key: str
+    status: Literal["completed", "suspended", "skipped", "failed"]
+    envelope: Envelope | None = None
+    error: Exception | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Compensation:
+    """What `compensate` did with a conflict. `skipped`: another worker has it."""
+
+    conflict: Conflict
+    status: Literal["compensated", "not_needed", "skipped", "failed"]
+    error: Exception | None = None

@@ -1,0 +1,56 @@
+"""An adapter for requests that makes calls of other services safe to retry."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Collection
+from typing import Any, cast
+from urllib.parse import urlsplit
+
+import requests
+from requests.adapters import BaseAdapter, HTTPAdapter
+
+from ._core.retry import RetryPolicy
+from ._http.outgoing import Outgoing
+from ._io.clock import now
+
+__all__ = ["IdempotentAdapter"]
+
+
+class IdempotentAdapter(BaseAdapter):
+    """Gives each operation one idempotency key, and retries with it. A body that is a stream is sent only once.
+
+    `adapter` sends the requests. The other arguments are those of `holdfast_client.httpx.IdempotentTransport`.
+    """
+
+    def __init__(
+        self,
+        adapter: BaseAdapter | None = None,
+        *,
+        retry: RetryPolicy | None = None,
+        methods: Collection[str] = ("POST", "PATCH"),
+        max_retry_after: float = 60.0,
+    ) -> None:
+        super().__init__()
+        self._adapter = adapter or HTTPAdapter()
+        self._outgoing = Outgoing(retry, methods, max_retry_after, now)
+
+    def send(self, request: requests.PreparedRequest, *args: Any, **kwargs: Any) -> requests.Response:
+        url = urlsplit(request.url or "")
+        origin = f"{url.scheme}://{url.netloc.rpartition('@')[2]}"
+        operation = self._outgoing.begin(request.method or "", origin, url.path, cast(Any, request.headers))
+        while operation and isinstance(request.body, bytes | str | None):
+            try:
+                response = self._adapter.send(request, *args, **kwargs)
+                pause = operation.after_response(response.status_code, response.headers, time.time())
+                if pause is None:
+                    return response
+                response.close()
+            except (requests.ConnectionError, requests.Timeout):
+                if (pause := operation.after_error()) is None:
+                    raise
+            time.sleep(pause)
+        return self._adapter.send(request, *args, **kwargs)
+
+    def close(self) -> None:
+        self._adapter.close()

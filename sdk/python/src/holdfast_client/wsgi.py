@@ -1,0 +1,205 @@
+"""Middleware for WSGI applications. For Flask use `holdfast_client.flask`, for Django `holdfast_client.django`."""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import contextvars
+import http.client
+import io
+import itertools
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from typing import TYPE_CHECKING, Any
+
+from ._base import STOP_TIMEOUT, store_of
+from ._core.runtime import run_blocking
+from ._http.attempt import Attempt
+from ._http.blocking import Input, ResponsePump, head_of
+from ._http.engine import Admitted, Engine
+from ._http.envelopes import Marks, content_length
+from ._http.options import Options
+from ._http.protected import ProtectedRequest
+from ._http.recorder import Recorder
+from ._http.shadow import Shadow
+from .client import Client
+from .execution import EXECUTION
+from .model import Envelope
+
+if TYPE_CHECKING:
+    from _typeshed.wsgi import StartResponse, WSGIApplication, WSGIEnvironment
+    from typing_extensions import Unpack
+
+__all__ = ["IdempotencyMiddleware", "report_exception"]
+
+_ON_EXCEPTION = "holdfast.on_exception"
+
+
+def report_exception(environ: WSGIEnvironment) -> None:
+    """For frameworks that turn an unhandled exception into a 500: its outcome is unknown, so the key lapses."""
+    if on_exception := environ.get(_ON_EXCEPTION):
+        on_exception()
+
+
+class IdempotencyMiddleware:
+    """Executes a request with an idempotency key once, and replays its response to every retry.
+
+    Args:
+        app: The application.
+        client: The client of the store.
+        tenant: The tenant, or a function that returns that of the authenticated caller. Default: that of the client.
+        endpoint: The name of the endpoint, or a function that returns it. Default: method and path.
+    """
+
+    def __init__(
+        self,
+        app: WSGIApplication,
+        client: Client,
+        *,
+        tenant: str | Callable[[WSGIEnvironment], str | None] | None = None,
+        endpoint: str | Callable[[WSGIEnvironment], str] | None = None,
+        **options: Unpack[Options],
+    ) -> None:
+        if not isinstance(client, Client):  # pyright: ignore[reportUnnecessaryIsInstance]
+            raise TypeError(f"WSGI middleware needs a Client, and got {type(client).__name__}")
+        self.app = app
+        self._engine = Engine(store_of(client), client.tenant if tenant is None else tenant, endpoint, options)
+        atexit.register(self.settle)
+
+    def __call__(self, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
+        if self._engine.ignores(environ["REQUEST_METHOD"]):
+            return self.app(environ, start_response)
+        path = (environ.get("SCRIPT_NAME", "") + environ.get("PATH_INFO", "")).encode("latin-1", "replace")
+        admitted = run_blocking(self._engine.classify(environ, head_of(environ, path)))
+        if admitted is None:
+            return self.app(environ, start_response)
+        if isinstance(admitted, Envelope):
+            return _respond(admitted, start_response)
+        with contextlib.ExitStack() as cleanup:
+            serve = self._observe if admitted.endpoint.rules.stage == "observe" else self._protect
+            return _Body(serve(admitted, environ, start_response, cleanup), cleanup.pop_all())
+
+    def settle(self, timeout: float = STOP_TIMEOUT) -> bool:
+        """Waits for executions in flight and their reports. It is called when the interpreter exits."""
+        return run_blocking(self._engine.shared.settle(timeout))
+
+    def _protect(
+        self, admitted: Admitted, environ: WSGIEnvironment, start: StartResponse, cleanup: contextlib.ExitStack
+    ) -> Iterable[bytes]:
+        request = ProtectedRequest(admitted, on_evict=lambda: None)
+        cleanup.callback(request.close)
+        body = Input(environ["wsgi.input"].read, _length(admitted, environ))
+        body.fill(request)
+        environ["wsgi.input"] = io.BufferedReader(body)
+        # WSGI has no way to see that a caller is gone.
+        decision = run_blocking(request.reserve(is_caller_gone=lambda: False))
+        if isinstance(decision, Attempt):
+            return self._execute(decision, environ, start, cleanup)
+        if isinstance(decision, Marks):
+
+            def start_marked(status: str, headers: list[tuple[str, str]], exc_info: Any = None, /) -> Any:
+                return start(status, list(decision.apply(headers, "unprotected")), exc_info)
+
+            return _closed_by(cleanup, self.app(environ, start_marked))
+        assert decision is not None
+        return _respond(decision, start)
+
+    def _execute(
+        self, attempt: Attempt, environ: WSGIEnvironment, start: StartResponse, cleanup: contextlib.ExitStack
+    ) -> Iterable[bytes]:
+        recorder, held, context = Recorder(attempt), _HeldResponse(), contextvars.copy_context()
+        cleanup.callback(lambda: run_blocking(recorder.close()))
+        environ[_ON_EXCEPTION] = lambda: setattr(attempt, "has_raised", True)
+        context.run(EXECUTION.set, attempt.execution)
+        result = context.run(self.app, environ, held.start)
+        if close := getattr(result, "close", None):
+            cleanup.callback(context.run, close)
+        chunks = context.run(held.chunks, result)
+        pump = ResponsePump(recorder, chunks, context)
+        cleanup.callback(pump.close)
+        status = int(held.status[:3])
+        attempt.has_raised |= held.has_raised
+        may_block = not isinstance(result, list | tuple) and status not in (204, 304)
+        opening = run_blocking(recorder.start(status, held.headers)) or pump.open(may_block=may_block)
+        if opening.is_replay:
+            return _respond(opening.response, start)
+        start(held.status, list(opening.response.headers))
+        return itertools.chain([opening.response.body], pump.rest())
+
+    def _observe(
+        self, admitted: Admitted, environ: WSGIEnvironment, start: StartResponse, cleanup: contextlib.ExitStack
+    ) -> Iterable[bytes]:
+        shadow = Shadow(admitted)
+        cleanup.callback(shadow.finish, None)
+        environ[_ON_EXCEPTION] = lambda: shadow.finish(None)
+        environ["wsgi.input"] = io.BufferedReader(
+            Input(environ["wsgi.input"].read, _length(admitted, environ), shadow.receive)
+        )
+
+        def start_observed(status: str, headers: list[tuple[str, str]], exc_info: Any = None, /) -> Any:
+            shadow.finish(int(status[:3]))
+            return start(status, headers, exc_info)
+
+        return _closed_by(cleanup, self.app(environ, start_observed))
+
+
+class _HeldResponse:
+    """Takes the head of a response in place of the server, and chunks that are written instead of returned."""
+
+    def __init__(self) -> None:
+        self.status = ""
+        self.headers: list[tuple[str, str]] = []
+        self.has_raised = False
+        self._is_final = False
+        self._queue: deque[bytes] = deque()
+
+    def start(self, status: str, headers: list[tuple[str, str]], exc_info: Any = None, /) -> Callable[[bytes], object]:
+        if exc_info and self._is_final:
+            raise exc_info[1]
+        self.status, self.headers, self.has_raised = status, headers, exc_info is not None
+        return self._queue.append
+
+    def chunks(self, result: Iterable[bytes]) -> Iterator[bytes]:
+        """Returns when the head is known: a generator sets it only before its first chunk."""
+        iterator = iter(result)
+        while not self.status and (chunk := next(iterator, None)) is not None:
+            self._queue.append(chunk)
+        if not self.status:
+            raise RuntimeError("the application ended without calling start_response")
+        self._is_final = True
+        return self._drain(iterator)
+
+    def _drain(self, iterator: Iterator[bytes]) -> Iterator[bytes]:
+        for chunk in itertools.chain([b""], iterator, [b""]):
+            self._queue.append(chunk)
+            while self._queue:
+                if queued := self._queue.popleft():
+                    yield queued
+
+
+class _Body:
+    """A response body. The server calls `close`, also if it never iterates."""
+
+    def __init__(self, chunks: Iterable[bytes], cleanup: contextlib.ExitStack) -> None:
+        self._chunks = chunks
+        self.close = cleanup.close
+
+    def __iter__(self) -> Iterator[bytes]:
+        return iter(self._chunks)
+
+
+def _closed_by(cleanup: contextlib.ExitStack, result: Iterable[bytes]) -> Iterable[bytes]:
+    if close := getattr(result, "close", None):
+        cleanup.callback(close)
+    return result
+
+
+def _length(admitted: Admitted, environ: WSGIEnvironment) -> int | None:
+    length = content_length(admitted.head.headers)
+    # Without a length, an input may be read only if the server ends it.
+    return 0 if length is None and not environ.get("wsgi.input_terminated") else length
+
+
+def _respond(response: Envelope, start: StartResponse) -> Iterable[bytes]:
+    start(f"{response.status} {http.client.responses.get(response.status, 'Unknown')}", list(response.headers))
+    return [response.body]
