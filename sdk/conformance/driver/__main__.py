@@ -1,0 +1,175 @@
+"""The command line of the driver. `check` runs it with its environment."""
+
+import argparse
+import asyncio
+import contextlib
+import dataclasses
+import json
+import os
+import secrets
+import shutil
+import signal
+import sys
+import tempfile
+import time
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from pathlib import Path
+
+from . import planted, scenario, table
+from .bug import Bug
+from .clients import Clients
+from .soak import kills, latency, sagas
+from .soak.fleet import Setup
+from .store import single_node
+from .suite import Failure, Suite
+from .targets import TARGETS, Target
+from .values import Object, Violation
+
+#: Targets at a time. Most of a run is waiting for leases.
+_CONCURRENT_TARGETS = 3
+#: The server in which bugs are planted. It has to call the store over HTTP/JSON, and all rules have to apply to it.
+_PLANTED = "express5"
+
+
+@dataclasses.dataclass(frozen=True)
+class _Soak:
+    run: Callable[[Setup, int], Awaitable[Object]]
+    size: int
+    #: Each planted bug, with the size of its run and a part of the message that has to report it.
+    bugs: list[tuple[Bug, int, str]]
+
+
+_SOAKS = {
+    "kills": _Soak(kills.run, 200, [(planted.LOSES_THE_DUPLICATE_FLAG, 8, "an unmarked second effect")]),
+    "sagas": _Soak(sagas.run, 500, [(bug, 40, "list of effects") for bug in planted.SAGA_BUGS]),
+    "latency": _Soak(latency.run, 1000, [(Bug("pauses before each call", call_delay_s=0.003), 50, "are added by")]),
+}
+
+
+def _arguments() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(prog="check", description="Runs the conformance suite; see README.md.")
+    commands = parser.add_subparsers(dest="command", required=True)
+    commands.add_parser("test", help="run all scenarios and planted bugs, and compare the table in the docs")
+    run = commands.add_parser("run", help="run the scenarios against targets")
+    run.add_argument("targets", nargs="+", choices=TARGETS)
+    plant = commands.add_parser("plant", help="show how each planted bug is found")
+    for command in (run, plant):
+        command.add_argument("--only", nargs="+", default=[""], metavar="RULE", help="rules that begin with this")
+    soak = commands.add_parser("soak", help="run the long tests, each after its planted bugs")
+    soak.add_argument("--only", nargs="+", choices=_SOAKS, default=list(_SOAKS))
+    soak.add_argument("--targets", nargs="+", choices=TARGETS, default=list(TARGETS))
+    soak.add_argument("--seed", type=int, default=int(os.environ.get("SEED") or secrets.randbelow(1_000_000)))
+    soak.add_argument("--size", type=int, help="number of kills, sagas or requests")
+    return parser.parse_args()
+
+
+@contextlib.asynccontextmanager
+async def _suite(folder: Path, prefixes: list[str]) -> AsyncGenerator[Suite]:
+    scenarios = [each for each in scenario.load() if each.rule.startswith(tuple(prefixes))]
+    if not scenarios:
+        raise SystemExit(f"conformance: no rule begins with {prefixes}: docs/reference/conformance.md lists them")
+    suite = Suite(scenarios, folder, single_node(folder, "refusing", "--auth", "require"), Clients(folder))
+    try:
+        await suite.refusing.start()
+        yield suite
+    finally:
+        suite.refusing.kill()
+        await suite.clients.close()
+
+
+async def _reported(name: str, running: Awaitable[tuple[int, list[Failure]]], slots: asyncio.Semaphore) -> set[str]:
+    """Prints the result of a run, and returns the rules that failed."""
+    async with slots:
+        began = time.monotonic()
+        count, failures = await running
+    print(f"{name}: {count - len(failures)} of {count} in {time.monotonic() - began:.0f} s")
+    for failure in failures:
+        print(f"  FAILED {failure.rule}: {failure.message}")
+    return {failure.rule for failure in failures}
+
+
+async def _run(folder: Path, names: list[str], prefixes: list[str]) -> bool:
+    slots = asyncio.Semaphore(_CONCURRENT_TARGETS)
+    async with _suite(folder, prefixes) as suite:
+        return not any(await asyncio.gather(*(_reported(n, suite.check(TARGETS[n]), slots) for n in set(names))))
+
+
+async def _plant(folder: Path, prefixes: list[str]) -> bool:
+    async with _suite(folder, prefixes) as suite:
+        return not await _reported("planted bugs", suite.plant(TARGETS[_PLANTED], verbose=True), asyncio.Semaphore())
+
+
+async def _test(folder: Path) -> bool:
+    slots = asyncio.Semaphore(_CONCURRENT_TARGETS)
+    async with _suite(folder, [""]) as suite:
+        runs = {"planted bugs": suite.plant(TARGETS[_PLANTED], verbose=False)}
+        runs |= {name: suite.check(target) for name, target in TARGETS.items()}
+        missed, *failed = await asyncio.gather(*(_reported(name, run, slots) for name, run in runs.items()))
+    page = table.page_with(table.render(suite.scenarios, dict(zip(TARGETS, failed, strict=True))))
+    if os.environ.get("REWRITE"):
+        table.PAGE.write_text(page)
+    if missed or any(failed):
+        return False
+    if page != table.PAGE.read_text():
+        print("FAILED: the table in docs/reference/conformance.md differs: run REWRITE=1 sdk/conformance/check test")
+        return False
+    return True
+
+
+async def _soak(folder: Path, arguments: argparse.Namespace) -> bool:
+    passed = True
+    for name in arguments.only:
+        soak = _SOAKS[name]
+        targets: list[Target] = [TARGETS[each] for each in arguments.targets if (name, each) != ("sagas", "gateway")]
+        for bug, size, message in soak.bugs:
+            setup = Setup([TARGETS[_PLANTED], TARGETS["hono"]], folder, seed=1, bug=bug)
+            found = (await _outcome(soak, setup, size)).get("FAILED", "")
+            print(f"{name}, with a middleware that {bug.does}: {found if message in found else 'FAILED to find it'}")
+            passed &= message in found
+        print(f"{name}: to repeat it, run sdk/conformance/check soak --only {name} --seed {arguments.seed}")
+        figures = await _outcome(soak, Setup(targets, folder, arguments.seed), arguments.size or soak.size)
+        print("\n".join(f"  {figure}: {value}" for figure, value in figures.items()))
+        passed &= "FAILED" not in figures
+        if out := os.environ.get("HOLDFAST_SOAK_OUT"):
+            Path(out, f"conformance-{name}.json").write_text(json.dumps({"seed": arguments.seed, **figures}, indent=1))
+    return passed
+
+
+async def _outcome(soak: _Soak, setup: Setup, size: int) -> Object:
+    began = time.monotonic()
+    try:
+        return {**await soak.run(setup, size), "seconds": round(time.monotonic() - began)}
+    except Violation as violation:
+        return {"FAILED": str(violation)}
+
+
+async def _main(folder: Path, arguments: argparse.Namespace) -> bool:
+    match arguments.command:
+        case "run":
+            return await _run(folder, arguments.targets, arguments.only)
+        case "plant":
+            return await _plant(folder, arguments.only)
+        case "soak":
+            return await _soak(folder, arguments)
+        case _:
+            return await _test(folder)
+
+
+def main() -> int:
+    """Returns the exit status. The logs of a failed run are kept; the data of its stores is not."""
+    arguments = _arguments()
+    # Leaves through the handlers that kill the child processes.
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    folder = Path(tempfile.mkdtemp(prefix="holdfast-conformance-"))
+    passed = False
+    try:
+        passed = asyncio.run(_main(folder, arguments))
+    finally:
+        for removed in [folder] if passed else list(folder.rglob("*.data")):
+            shutil.rmtree(removed, ignore_errors=True)
+        if not passed:
+            print(f"the logs are in {folder}")
+    return 0 if passed else 1
+
+
+sys.exit(main())

@@ -1,0 +1,92 @@
+"""One target with its own store, and the faults that scenarios cause in them."""
+
+import asyncio
+import signal
+from pathlib import Path
+
+from .bug import NO_BUG, Bug
+from .clients import Clients
+from .ledger import Ledger
+from .link import Link
+from .store import Node, Store, single_node
+from .targets import MOUNTS, Server, Target
+from .wire import HOST
+
+
+class Bench:
+    """The processes that the scenarios of one target run against."""
+
+    def __init__(self, target: Target, folder: Path, refusing: Node, clients: Clients, plants_bugs: bool) -> None:
+        """`refusing` is a node that requires an access token, which no server has."""
+        #: The planted bug of each tenant.
+        self.bugs: dict[str, Bug] = {}
+        self.clients = clients
+        self.ledger = Ledger()
+        self._link = Link((lambda tenant: self.bugs.get(tenant, NO_BUG)) if plants_bugs else None)
+        self._refusing = refusing
+        # Clients call the address that a node advertises.
+        self.store = Store([single_node(folder, "store", "--advertise", f"{HOST}:{self._link.port}")])
+        self.server = Server(target, folder, self.ledger, [self._link.port], MOUNTS)
+
+    async def start(self) -> None:
+        """Starts the store, then the server."""
+        await self.ledger.start()
+        await self.store.start()
+        await self.cause("store-up")
+        await self.server.start()
+
+    def kill(self) -> None:
+        """Ends all processes."""
+        self.server.kill()
+        self.store.kill()
+        self._link.cut()
+
+    async def cause(self, fault: str) -> None:
+        """Causes a fault, or ends one."""
+        match fault:
+            case "store-up":
+                await self._link.connect(self.store.nodes[0].port)
+            case "store-down":
+                self._link.cut()
+            case "store-delayed":
+                self._link.delay()
+            case "store-refuses":
+                await self._link.connect(self._refusing.port)
+            case "pause" | "resume":
+                for process in self.server.processes.values():
+                    process.signal_group(signal.SIGSTOP if fault == "pause" else signal.SIGCONT)
+            case "stop":
+                for process in self.server.processes.values():
+                    process.terminate()
+            case "kill":
+                self.server.kill()
+            case _:
+                raise ValueError(f"unknown fault {fault!r}: README.md lists them")
+
+
+class FaultBarrier:
+    """Causes a fault when all running cases have reached it, because it affects all of them."""
+
+    def __init__(self, bench: Bench, cases: int) -> None:
+        self._bench = bench
+        self._running = cases
+        self._waiting: list[tuple[str, asyncio.Event]] = []
+
+    async def reach(self, fault: str) -> None:
+        """Returns when the fault has been caused."""
+        caused = asyncio.Event()
+        self._waiting.append((fault, caused))
+        await self._cause_if_all_wait()
+        await caused.wait()
+
+    async def leave(self) -> None:
+        """Stops waiting for a case that has ended."""
+        self._running -= 1
+        await self._cause_if_all_wait()
+
+    async def _cause_if_all_wait(self) -> None:
+        if self._waiting and len(self._waiting) == self._running:
+            waiting, self._waiting = self._waiting, []
+            await self._bench.cause(waiting[0][0])
+            for _, caused in waiting:
+                caused.set()

@@ -1,0 +1,48 @@
+"""The driver's HTTP server, to which handlers and saga steps report their effects."""
+
+import asyncio
+from typing import Protocol
+
+from . import wire
+from .processes import free_port
+from .values import Object
+
+
+class Observer(Protocol):
+    """Records the effects of one case, and scripts the answers."""
+
+    async def observe(self, report: Object) -> Object:
+        """Returns the answer to the report of a handler or step."""
+        ...
+
+
+class Ledger:
+    """Passes each report to the observer of its case."""
+
+    def __init__(self) -> None:
+        self.port = free_port()
+        self.observers: dict[str, Observer] = {}
+        self._gates: list[asyncio.Event] = []
+
+    async def start(self) -> None:
+        """Starts to listen, until the event loop ends."""
+        await wire.serve(self._handle, self.port)
+
+    def path_of(self, gate: asyncio.Event) -> str:
+        """Returns a path whose GET is answered once the event is set."""
+        self._gates.append(gate)
+        return f"/wait/{len(self._gates) - 1}"
+
+    async def wait(self, path: str) -> None:
+        """Waits for the event of a path."""
+        await self._gates[int(path.removeprefix("/wait/"))].wait()
+
+    async def report(self, report: Object) -> Object:
+        """Returns the answer to a report."""
+        observer = self.observers.get(report.get("case") or "")
+        return await observer.observe(report) if observer else {"status": 500, "headers": [], "throw": True}
+
+    async def _handle(self, request: wire.Request, writer: asyncio.StreamWriter) -> None:
+        answer = await (self.wait(request.target) if request.method == "GET" else self.report(request.json()))
+        if not writer.is_closing():
+            writer.write(wire.json_response(answer or {}).encode())

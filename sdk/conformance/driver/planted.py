@@ -1,0 +1,285 @@
+"""One planted bug for each rule. The scenario of a rule has to fail with it, in its first variant."""
+
+import base64
+import json
+import secrets
+from collections.abc import Callable
+
+from .bug import Bug
+from .values import Object
+from .wire import Request, Response
+
+#: What the store answers to calls that succeed.
+_SUCCESS: dict[str, Object] = {
+    "extend": {"outcome": "extended", "lease_ms": 2000},
+    "release": {"outcome": "released"},
+    "checkpoint": {"outcome": "checkpointed"},
+    "complete": {"outcome": "completed", "recorded": "answer", "expires_at_unix_ms": 4_000_000_000_000},
+}
+
+
+def _request(does: str, **members: object) -> Bug:
+    """The server gets each request with these members."""
+    return Bug(does, request=lambda request: vars(request).update(members))
+
+
+def _header(does: str, name: str, change: Callable[[str], str | None]) -> Bug:
+    """The server gets a header of each request changed."""
+    return Bug(does, request=lambda request: request.set_header(name, change(request.header(name) or "")))
+
+
+def _mount(does: str, name: str) -> Bug:
+    """Requests go to a mount with other options."""
+
+    def change(request: Request) -> None:
+        request.target = f"/{name}/{request.target.split('/', 2)[2]}"
+
+    return Bug(does, request=change)
+
+
+def _answered(does: str, name: str, value: str | None, when: str | None = None) -> Bug:
+    """The caller gets a header of each response changed, or of those with the `Idempotency-Status` `when`."""
+
+    def change(response: Response) -> None:
+        if when in (None, response.header("idempotency-status")):
+            response.set_header(name, value)
+
+    return Bug(does, response=change)
+
+
+def _skipped(does: str, skipped: str) -> Bug:
+    """A call is not sent to the store, and seems to succeed."""
+    return Bug(does, call=lambda name, _: (name, _SUCCESS[name]) if name == skipped else None)
+
+
+def _call(does: str, changed: str, change: Callable[[Object], object]) -> Bug:
+    """The store gets a call changed."""
+
+    def call(name: str, body: Object) -> None:
+        if name == changed:
+            change(body)
+
+    return Bug(does, call=call)
+
+
+def _reply(does: str, changed: str, change: Callable[[Object], object]) -> Bug:
+    """The server gets the store's answer to a call changed."""
+
+    def reply(name: str, body: Object) -> None:
+        if name == changed:
+            change(body)
+
+    return Bug(does, reply=reply)
+
+
+def _contract(does: str, **members: object) -> Bug:
+    """The server applies other rules than the policy's."""
+    return _reply(does, "contract", lambda contract: contract.update(members))
+
+
+def _outcome(does: str, actual: str, **instead: object) -> Bug:
+    """The server takes one outcome of Reserve for another."""
+    return _reply(does, "reserve", lambda reply: reply.get("outcome") == actual and reply.update(instead))
+
+
+def _stored(does: str, change: Callable[[Object], object]) -> Bug:
+    """The store gets another envelope."""
+    return _call(does, "complete", lambda call: change(call["envelope"]))
+
+
+def _saga_state(checkpoint: Object | None, change: Callable[[Object], object]) -> None:
+    if checkpoint:
+        state = json.loads(base64.b64decode(checkpoint["data_base64"]))
+        change(state)
+        checkpoint["data_base64"] = base64.b64encode(json.dumps(state).encode()).decode()
+
+
+def _saga_writes(does: str, change: Callable[[Object], object]) -> Bug:
+    """The store gets another state of the saga."""
+    return _call(does, "checkpoint", lambda call: _saga_state(call["checkpoint"], change))
+
+
+def _released_instead(name: str, call: Object) -> tuple[str, None] | None:
+    if name != "complete":
+        return None
+    del call["envelope"]
+    call.pop("retention_ms", None)
+    return "release", None
+
+
+def _forgets(does: str) -> Bug:
+    """The key is released in place of storing the outcome."""
+
+    def reply(name: str, body: Object) -> None:
+        if name == "release":
+            body.update(_SUCCESS["complete"])
+
+    return Bug(does, call=_released_instead, reply=reply)
+
+
+def _as_text(envelope: Object) -> None:
+    text = base64.b64decode(envelope["body_base64"]).decode(errors="replace")
+    envelope["body_base64"] = base64.b64encode(text.encode()).decode()
+
+
+def _without_header(name: str) -> Callable[[Object], None]:
+    return lambda message: message.update(headers=[line for line in message["headers"] if line[0] != name])
+
+
+def _cut_short(request: Request) -> None:
+    request.body, request.sent_bytes = request.body[: request.sent_bytes], None
+
+
+def _first_key_only(request: Request) -> None:
+    request.set_header("idempotency-key", (request.header("idempotency-key") or "").split(",")[0])
+
+
+def _as_own_saga(name: str, reply: Object) -> None:
+    for listed in reply.get("keys", []):
+        listed["checkpoint_name"] = "saga:order"
+
+
+def _ignores_catch(request: Request) -> None:
+    request.body = json.dumps({**request.json(), "steps": request.json()["steps"][::2]}).encode()
+
+
+def _undoes_the_first(report: Object) -> None:
+    if report["action"] == "undo":
+        report["step"] = "a"
+
+
+def _never_stale(name: str, reply: Object) -> None:
+    if reply.get("outcome") == "stale_token" and name == "checkpoint":
+        reply.update(_SUCCESS[name])
+
+
+_GRANT: Object = {
+    "outcome": "granted",
+    "token": "0" * 32,
+    "attempt": 1,
+    "possible_duplicate": False,
+    "repeated": False,
+    "fencing": {"epoch": 9, "sequence": 9},
+    "fencing_token": "9.9",
+    "start_within_ms": 30_000,
+    "finish_within_ms": 30_000,
+    "lease_ms": 30_000,
+}
+
+LOSES_THE_DUPLICATE_FLAG = _outcome("does not pass possible_duplicate on", "granted", possible_duplicate=False)
+_RANDOM_STEP_KEYS = Bug("makes a new key for each call of a step", report=lambda r: r.update(key=secrets.token_hex(8)))
+_SKIPS_AN_UNDO = _saga_writes(
+    "counts an undo before it ran", lambda state: "refused" in state and state.update(undone=state.get("undone", 0) + 1)
+)
+#: Bugs that only show when a saga is interrupted.
+SAGA_BUGS = (_RANDOM_STEP_KEYS, _SKIPS_AN_UNDO)
+_DROPS_THE_ENCODING = _stored("does not store Content-Encoding", _without_header("content-encoding"))
+_MANGLES_BYTES = _stored("stores bodies as UTF-8 text", _as_text)
+_NEVER_WAITS = _call("does not wait for a running attempt", "reserve", lambda call: call.update(wait_ms=0))
+
+BUGS: dict[str, Bug] = {
+    "replay": _forgets("releases the key after a success"),
+    "other-methods": _request("protects every method", method="POST"),
+    "chosen-methods": _mount("ignores methods", "plain"),
+    "key-spelling": _header("keeps the quotes of a key", "idempotency-key", lambda key: key.replace('"', "'")),
+    "key-invalid": _header("cuts a key to 255 characters", "idempotency-key", lambda key: key[:255]),
+    "key-twice": Bug("takes the first of two keys", request=_first_key_only),
+    "key-comma": Bug("splits a key at its comma", request=_first_key_only),
+    "key-reused": _call("does not compare the query", "reserve", lambda call: call["request"].update(path="/")),
+    "same-request": _call("compares JSON as bytes", "reserve", lambda call: call["request"].update(headers=[])),
+    "selection": _call("omits a selected header", "reserve", lambda c: _without_header("x-account")(c["request"])),
+    "request-bodies": _call("compares no body", "reserve", lambda call: call["request"].update(body_base64="")),
+    "long-request": _mount("ignores the limit of requests", "plain"),
+    "broken-request": Bug("executes the part of a body that arrived", request=_cut_short),
+    "slow-request": _mount("ignores the time limit of requests", "plain"),
+    "memory": _mount("ignores the memory limit", "plain"),
+    "eviction": _mount("lets a slow request keep its memory", "plain"),
+    "body-consumed": _request("compares an empty body behind a parser", target="/plain/default", body=b""),
+    "wait": _NEVER_WAITS,
+    "in-progress": _mount("ignores in_flight", "impatient"),
+    "lease-extended": _skipped("does not extend the lease", "extend"),
+    "work-limit": _reply(
+        "answers a late attempt with its own response", "complete", lambda r: r.update(recorded="answer")
+    ),
+    "hang-up": _skipped("records nothing once the caller has gone", "complete"),
+    "handler-throws": LOSES_THE_DUPLICATE_FLAG,
+    "checkpoint": _reply("loses the earlier checkpoint", "reserve", lambda reply: reply.pop("checkpoint", None)),
+    "propagation": _header("does not pass the trace on", "traceparent", lambda _: None),
+    "fate": _forgets("goes by the status alone"),
+    "shared-keys": _answered("replays headers that are never stored", "x-request-id", "old"),
+    "added-headers": _reply(
+        "takes milliseconds for seconds", "complete", lambda r: r.update(expires_at_unix_ms=10**12)
+    ),
+    "stored-statuses": _contract("stores only 2xx", statuses=list(range(200, 300))),
+    "released-statuses": _contract("stores every 4xx", statuses=list(range(200, 500))),
+    "failure-released": _contract("stores 5xx", statuses=[201, 500, 503]),
+    "failure-lapses": _contract("releases after a 5xx under hold", on_lapse="regrant"),
+    "failure-option": _mount("ignores on_failure", "plain"),
+    "chosen-statuses": _reply("ignores the policy's statuses", "contract", lambda reply: reply.pop("statuses", None)),
+    "stored-headers": _stored("does not store Location", _without_header("location")),
+    "unstored-headers": _stored("stores unnamed headers", lambda stored: stored["headers"].append(["x-charge", "7"])),
+    "chosen-headers": _contract("ignores the policy's headers", headers=["content-type", "location"]),
+    "response-bodies": _MANGLES_BYTES,
+    "long-response": _stored("stores no digest", _without_header("holdfast-body-sha256")),
+    "response-memory": _mount("does not count responses", "plain"),
+    "streams": _forgets("does not record a stream"),
+    "silence": _mount("ignores the chosen silence", "plain"),
+    "broken-response": Bug("ends a broken body as if it were whole", response=lambda r: vars(r).update(complete=True)),
+    "compression-inside": _DROPS_THE_ENCODING,
+    "compression-outside": _mount("stores what the outer compression wrote", "inside"),
+    "stage-off": _contract("protects in the stage off", stage="optional"),
+    "stage-observe": _contract("observes nothing", stage="off"),
+    "stage-optional": _contract("requires a key in the stage optional", stage="required"),
+    "stage-required": _contract("lets a request without a key pass", stage="optional"),
+    "policy-change": _contract("never renews a contract", stage="observe"),
+    "options-first": _call("ignores the chosen lease", "reserve", lambda call: call.pop("lease_ms", None)),
+    "endpoint-name": _mount("ignores the chosen endpoint name", "override"),
+    "tenants": _header("has one tenant for all callers", "conformance-tenant", lambda _: None),
+    "tenant-missing": _header("falls back to a default tenant", "conformance-tenant", lambda _: None),
+    "pages": _answered("has a fixed Link", "link", '</errors/key-missing>; rel="describedby"'),
+    "limits": _outcome("takes a limit for a running attempt", "limited", outcome="in_progress"),
+    "key-expired": _outcome("executes an expired key", "expired", **_GRANT),
+    "profile-ietf": _mount("ignores the profile ietf", "plain"),
+    "profile-stripe": _mount("ignores the profile stripe", "plain"),
+    "profile-oasis": _answered("accepts a request that was released", "repeatability-result", "accepted", "released"),
+    "oasis-refusals": _contract("does not check the age of a request", retention_ms=10**10),
+    "fail-closed": _contract("always fails open", fail="open"),
+    "fail-open": _contract("always fails closed", fail="closed"),
+    "contract-unknown": Bug(
+        "fails open without a contract", response=lambda response: vars(response).update(status=201)
+    ),
+    "unrecorded": _skipped("gives up on an outcome after one failure", "complete"),
+    "credentials-refused": Bug("takes refused credentials for an outage", faults={"store-refuses": "store-down"}),
+    "hang-up-early": _skipped("keeps the key of a caller that has gone", "release"),
+    "observe-never-waits": _contract("waits for the store in the stage observe", stage="optional"),
+    "paused": _outcome(
+        "does not time its grants", "granted", start_within_ms=60_000, finish_within_ms=60_000, lease_ms=60_000
+    ),
+    "stop": Bug("exits at once after SIGTERM", faults={"stop": "kill"}),
+    "saga-steps": _RANDOM_STEP_KEYS,
+    "saga-checkpoints": _saga_writes("records a step only after it ran", lambda state: state["steps"].pop()),
+    "saga-suspended": _skipped("keeps the checkpoint in memory", "checkpoint"),
+    "saga-refused": _forgets("releases the key after a refusal with 409"),
+    "saga-function-refuses": Bug("undoes the first step in place of each", report=_undoes_the_first),
+    "saga-undo-repeated": _saga_writes("does not record finished undos", lambda state: state.pop("undone", None)),
+    "saga-undo-refused": _forgets("releases the key after compensation-failed"),
+    "saga-caught": Bug("goes on after a step whose error was caught", request=_ignores_catch),
+    "saga-size": Bug("loses the result that does not fit", report=lambda report: report.update(result=None)),
+    "saga-resumed": _reply("starts again from the request", "reserve", lambda reply: reply.pop("checkpoint", None)),
+    "saga-mismatch": _reply(
+        "ignores the version", "reserve", lambda r: _saga_state(r.get("checkpoint"), lambda s: s.update(v=1))
+    ),
+    "saga-stale": Bug("ignores a stale token", reply=_never_stale),
+    "saga-recovered": _reply("recovers nothing", "keys", lambda reply: reply.update(keys=[])),
+    "saga-of-others": Bug("claims every unfinished key", reply=_as_own_saga),
+    "client-retries": _contract("stores 5xx", statuses=[201, 503]),
+    "client-hangs-up": _forgets("releases the key of a caller that has gone"),
+    "client-gzip-inside": _DROPS_THE_ENCODING,
+    "client-gzip-outside": _stored(
+        "stores the outer Content-Encoding", lambda e: e["headers"].append(["content-encoding", "gzip"])
+    ),
+    "client-chunks": _MANGLES_BYTES,
+    "client-empty": _forgets("stores no empty response"),
+    "client-stripe-error": _mount("has no member error", "ietf"),
+    "client-storm": _NEVER_WAITS,
+}

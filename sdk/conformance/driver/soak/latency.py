@@ -1,0 +1,49 @@
+"""Measures what the middleware adds to a request, the store included."""
+
+import asyncio
+import contextlib
+import dataclasses
+import statistics
+import time
+
+from .. import wire
+from ..scenario import build_request
+from ..values import Object, require
+from .fleet import Fleet, Setup
+
+#: The most that the median of protected requests may be above that of bare ones.
+LIMIT_MS = 4.0
+
+
+async def run(setup: Setup, requests: int) -> Object:
+    """Returns the figures of each target. Raises a `Violation` with all of them if one is above the limit."""
+    figures: Object = {}
+    above: list[str] = []
+    for target in setup.targets:
+        fleet = Fleet(dataclasses.replace(setup, targets=[target]), replicated=False)
+        async with fleet.running():
+            bare_ms, protected_ms = await _medians(fleet.servers[0].port, requests)
+        added_ms = protected_ms - bare_ms
+        figures[target.name] = f"bare {bare_ms:.2f} ms, protected {protected_ms:.2f} ms, added {added_ms:.2f} ms"
+        above += [target.name] if added_ms > LIMIT_MS else []
+    listed = "".join(f"\n  {name}: {figure}" for name, figure in figures.items())
+    require(not above, f"over {LIMIT_MS} ms are added by {', '.join(above)}{listed}")
+    return figures
+
+
+async def _medians(port: int, requests: int) -> tuple[float, float]:
+    """Sends bare and protected requests in turn over one connection. Half as many go first, to warm up."""
+    times_ms: dict[str, list[float]] = {"/bare": [], "/plain/bare": []}
+    reader, writer = await asyncio.open_connection(wire.HOST, port)
+    with contextlib.closing(writer):
+        for number in range(requests * 3 // 2):
+            for path, times in times_ms.items():
+                request, response = build_request({"path": path}, f"key-{number}").encode(), wire.Response()
+                began = time.perf_counter()
+                writer.write(request)
+                await wire.read_response(reader, response)
+                times.append((time.perf_counter() - began) * 1000)
+                seen = (response.status, response.header("idempotency-status"))
+                require(seen == (201, None if path == "/bare" else "executed"), f"{path} was answered with {seen}")
+    bare, protected = (statistics.median(times[-requests:]) for times in times_ms.values())
+    return bare, protected

@@ -1,0 +1,109 @@
+"""The store of a run: one node, or a region of three."""
+
+import asyncio
+import base64
+import json
+from pathlib import Path
+from urllib.parse import quote
+
+from .processes import START_LIMIT_S, SUITE, Process, eventually, free_port, output_of, required_path
+from .values import Object
+from .wire import HOST, JSON, Request, send
+
+REGION = "test"
+#: The tenant of requests that name none.
+TENANT = "conformance"
+
+
+class Node:
+    """A `holdfast server` with its data in `folder`."""
+
+    def __init__(self, folder: Path, name: str, port: int, flags: list[str]) -> None:
+        self.port = port
+        self._health_port = free_port()
+        own = ["--data-dir", str(folder / f"{name}.data"), "--health-listen", f"{HOST}:{self._health_port}"]
+        self.process = Process([required_path("HOLDFAST_BIN"), "server", *own, *flags], folder / f"{name}.log")
+
+    async def start(self) -> None:
+        """Starts the node, and waits until it is ready."""
+
+        async def is_ready() -> bool:
+            return (await send(self._health_port, Request("GET", "/readyz"))).status == 200
+
+        self.process.start()
+        await self.process.wait_until(is_ready)
+
+    def kill(self) -> None:
+        """Ends the node with SIGKILL."""
+        self.process.kill()
+
+
+def single_node(folder: Path, name: str, *flags: str) -> Node:
+    """Returns a node that is a cluster of its own."""
+    port = free_port()
+    cluster = ["--region", REGION, "--partitions", "2", "--tenants", "any", "--listen", f"{HOST}:{port}"]
+    return Node(folder, name, port, [*cluster, *flags])
+
+
+def three_nodes(folder: Path) -> list[Node]:
+    """Returns the nodes of a region."""
+    ports = {number: free_port() for number in (1, 2, 3)}
+    text = f'cluster_id = "conformance"\nregion = "{REGION}"\npartitions = 4\ntenants = "any"\n'
+    for number, port in ports.items():
+        text += f'[[node]]\nid = {number}\napi = "{HOST}:{port}"\npeer = "{HOST}:{free_port()}"\n'
+    file = folder / "region.toml"
+    file.write_text(text)
+    return [
+        Node(folder, f"node-{number}", port, ["--region-file", str(file), "--node-id", str(number)])
+        for number, port in ports.items()
+    ]
+
+
+class Store:
+    """Nodes with the suite's policies. The driver calls the first one directly."""
+
+    def __init__(self, nodes: list[Node]) -> None:
+        self.nodes = nodes
+        self._applying = asyncio.Lock()
+
+    async def start(self) -> None:
+        """Starts the nodes, and waits until all of them have the policies."""
+
+        async def has_policies() -> bool:
+            request = Request("GET", f"/v1/contract?tenant={TENANT}&endpoint={quote('POST /plain/required')}")
+            return all([b'"required"' in (await send(node.port, request)).body for node in self.nodes])
+
+        await asyncio.gather(*(node.start() for node in self.nodes))
+        await self.apply()
+        if not await eventually(has_policies, START_LIMIT_S):
+            raise RuntimeError("the nodes do not serve the contracts of policies.toml")
+
+    def kill(self) -> None:
+        """Ends all nodes."""
+        for node in self.nodes:
+            node.kill()
+
+    async def apply(self, *more_files: str) -> None:
+        """Applies policies.toml, together with these files of the suite."""
+        files = [SUITE / name for name in ("policies.toml", *more_files)]
+        flags = ["--address", f"http://{HOST}:{self.nodes[0].port}", "--actor", "driver", "--reason", "conformance"]
+        async with self._applying:
+            await output_of(required_path("HOLDFAST_BIN"), "ctl", "policy", "apply", "--shorten", *flags, *files)
+
+    async def call(self, name: str, body: Object) -> Object:
+        """Calls the HTTP API. Raises `RuntimeError` unless the answer is 200."""
+        request = Request("POST", f"/v1/{name}", headers=list(JSON), body=json.dumps(body).encode())
+        response = await send(self.nodes[0].port, request)
+        if response.status != 200:
+            raise RuntimeError(f"the store answered {name} with {response.status}: {response.body!r}")
+        return response.json()
+
+    async def record(self, tenant: str, key: str) -> Object:
+        """Returns the record of a key, with the data of its checkpoint as `text`; empty if the call fails."""
+        response = await send(self.nodes[0].port, Request("GET", f"/v1/keys/{tenant}/{quote(key, safe='')}"))
+        if response.status == 404:
+            return {"state": "absent"}
+        record: Object = response.json() if response.status == 200 and response.complete else {}
+        if checkpoint := record.get("checkpoint"):
+            checkpoint["text"] = base64.b64decode(checkpoint["data_base64"]).decode()
+        return record

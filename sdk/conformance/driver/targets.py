@@ -1,0 +1,113 @@
+"""The servers under test, and how they are started."""
+
+import asyncio
+import json
+from dataclasses import dataclass
+from pathlib import Path
+
+from . import gateway, wire
+from .ledger import Ledger
+from .processes import SUITE, Process, free_port, required_path
+from .store import TENANT
+from .values import Object
+
+MOUNTS: dict[str, Object] = json.loads((SUITE / "mounts.json").read_text())
+
+
+@dataclass(frozen=True)
+class Target:
+    """An implementation of the middleware in a real server."""
+
+    name: str
+    language: str
+    #: Number of processes that serve requests.
+    workers: int = 1
+
+    def command(self, config: Path) -> list[str | Path]:
+        """Returns the command that starts the server with this configuration."""
+        if self.name == "gateway":
+            return [required_path("HOLDFAST_BIN"), "gateway", "--config", config]
+        if self.language == "Rust":
+            return [required_path("HOLDFAST_EXAMPLES") / "conformance", config]
+        if self.language == "TypeScript":
+            return ["node", "sdk/typescript/conformance/server.mjs", self.name, config]
+        return [required_path("HOLDFAST_SDK_PYTHON"), "sdk/python/conformance/serve.py", self.name, config]
+
+
+TARGETS = {
+    target.name: target
+    for target in [
+        *(Target(name, "Rust") for name in ("tower", "gateway")),
+        *(Target(name, "TypeScript") for name in ("express4", "express5", "fastify", "hono")),
+        *(Target(name, "Python") for name in ("fastapi", "starlette")),
+        *(Target(name, "Python", workers=4) for name in ("flask", "django")),
+    ]
+}
+
+
+class Server:
+    """A running target. A gateway has further processes for mounts whose options are settings of a whole gateway."""
+
+    def __init__(
+        self,
+        target: Target,
+        folder: Path,
+        ledger: Ledger,
+        node_ports: list[int],
+        mounts: dict[str, Object],
+        recover_every_ms: int | None = None,
+    ) -> None:
+        self.target = target
+        self.port = free_port()
+        self.processes: dict[int, Process] = {}
+        self._ports = dict.fromkeys(mounts, self.port)
+        self._upstream: asyncio.Task[asyncio.Server] | None = None
+        nodes = [f"{wire.HOST}:{port}" for port in node_ports]
+        if target.name == "gateway":
+            configs = self._gateways(ledger, nodes, mounts)
+        else:
+            config: Object = {"port": self.port, "nodes": nodes, "driver": f"http://{wire.HOST}:{ledger.port}"}
+            config |= {"tenant": TENANT, "workers": target.workers, "recover_every_ms": recover_every_ms}
+            configs = {self.port: json.dumps({**config, "mounts": mounts})}
+        for port, text in configs.items():
+            file = folder / f"{target.name}-{port}.config"
+            file.write_text(text)
+            self.processes[port] = Process(target.command(file), file.with_suffix(".log"))
+
+    def port_of(self, path: str) -> int:
+        """Returns the port that serves a path."""
+        return self._ports.get(path.split("/")[1], self.port)
+
+    def has_process(self, pid: int) -> bool:
+        """Returns true if a running process belongs to the server."""
+        return any(process.has_process(pid) for process in self.processes.values())
+
+    async def start(self) -> None:
+        """Starts the server, also after `kill`, and waits until it is ready."""
+        for process in self.processes.values():
+            process.start()
+        for port, process in self.processes.items():
+            await process.wait_until(lambda port=port: self._is_ready(port))
+
+    def kill(self) -> None:
+        """Ends all its processes with SIGKILL."""
+        for process in self.processes.values():
+            process.kill()
+
+    async def _is_ready(self, port: int) -> bool:
+        if (await wire.send(port, wire.Request("GET", "/ready"))).status != 200:
+            return False
+        if self.target.name != "gateway" or port != self.port:
+            return True
+        # A gateway serves before it has the policies.
+        return (await wire.send(port, wire.Request("POST", "/plain/required"))).status == 400
+
+    def _gateways(self, ledger: Ledger, nodes: list[str], mounts: dict[str, Object]) -> dict[int, str]:
+        upstream_port = free_port()
+        self._upstream = asyncio.create_task(wire.serve(gateway.Upstream(ledger, mounts).handle, upstream_port))
+        groups: dict[int, dict[str, Object]] = {}
+        for name, options in mounts.items():
+            if options.keys() & gateway.PROCESS_OPTIONS.keys():
+                self._ports[name] = free_port()
+            groups.setdefault(self._ports[name], {})[name] = options
+        return {port: gateway.settings(port, nodes, upstream_port, group) for port, group in groups.items()}
