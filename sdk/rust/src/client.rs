@@ -28,7 +28,8 @@
 //! # }
 //! ```
 //!
-//! Reading order: `types` (requests and outcomes), `call` (one call with its resends), `grant`; below them
+//! Reading order: `types` (requests and outcomes), `call` (one call with its resends), `grant`, the queries
+//! (`key_queries`, `contract`, `conflicts`); below them `lease_keepalive`,
 //! `cluster_view` (the cached topology), `node`, `session`, `access_token`; and the pure `retry` and `routing`.
 
 mod access_token;
@@ -36,8 +37,13 @@ mod builder;
 mod call;
 pub(crate) mod clock;
 mod cluster_view;
+mod conflicts;
+mod contract;
 mod error;
 mod grant;
+mod key_queries;
+#[cfg(any(feature = "saga", feature = "tower"))]
+pub(crate) mod lease_keepalive;
 mod node;
 mod renamed;
 mod retry;
@@ -67,8 +73,11 @@ use crate::proto::v1::session_call::Call;
 
 pub use self::access_token::{AccessToken, AccessTokenError, BearerAuth};
 pub use self::builder::Builder;
+pub use self::conflicts::{Compensated, Compensation, Conflict, ConflictCursor, ConflictPage};
+pub use self::contract::Contract;
 pub use self::error::{Certainty, Error, codes};
 pub use self::grant::{Grant, GrantExpired};
+pub use self::key_queries::{KeyEvents, KeyPage, KeySummary, ListKeys};
 #[expect(deprecated, reason = "programs written for version 0.1 use them")]
 pub use self::renamed::{Asked, Begun, NoFencingToken, TooLate};
 pub use self::types::{
@@ -287,7 +296,7 @@ impl Client {
         }
     }
 
-    /// Claims a key whose outcome is unknown.
+    /// Claims a key that has lapsed, or whose outcome is unknown.
     ///
     /// # Errors
     /// If there is no outcome. A retry is always safe.
@@ -370,6 +379,17 @@ impl Client {
         }
     }
 
+    /// Returns whether all nodes compare partial requests, and requests with keys that were granted for digests. Nodes
+    /// of version 0.1 do neither. Calls a node only if the client has no topology yet.
+    #[cfg(feature = "tower")]
+    pub(crate) async fn compares_all_requests(&self) -> Result<bool, Error> {
+        let known = self.0.view().compares_all_requests;
+        match known {
+            Some(compares) => Ok(compares),
+            None => Ok(self.topology().await?.partial_requests),
+        }
+    }
+
     fn partition(&self, tenant: &str, key: &str) -> Option<u16> {
         self.0.view().partition(tenant, key)
     }
@@ -385,9 +405,7 @@ impl Client {
         if until.allows_start(Moment::now()) {
             return Ok(grant);
         }
-        let message = "the grant arrived after its start deadline and was dropped: retry with the same key";
-        let late = SendError::connection_error(codes::GRANT_LATE, Certainty::Indefinite, message.to_owned());
-        Err(late.into_error(Certainty::Indefinite))
+        Err(Error::grant_late())
     }
 
     /// Runs a call to its end even if the caller drops the future. The result is then dropped, which releases a grant

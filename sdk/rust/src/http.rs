@@ -37,7 +37,9 @@ pub use self::refusal::{Facts, Limit, ProblemContext, ProblemResponse, Quota, Re
 pub use self::renamed::{
     About, Answer, Arrived, Compared, Fate, KeyLine, Mark, fate, grpc_fate, open, store, store_outcome,
 };
-pub use self::request_digest::{ComparedBody, described_headers, request_digest};
+pub use self::request_digest::{
+    ComparedBody, described_headers, described_headers_without_credentials, request_digest,
+};
 pub use self::response_headers::{FENCING_TOKEN, ResponseHeaders, Status};
 #[expect(deprecated, reason = "programs written for version 0.1 use them")]
 pub use self::rules::{DEFAULT_HEADERS, DEFAULT_SKIPPED};
@@ -46,6 +48,10 @@ pub use self::rules::{
     UNSTORED_STATUSES, is_never_stored,
 };
 pub use self::stored_response::{Response, Stored, Unavailable, decode_envelope, encode_outcome, encode_response};
+
+/// Error codes of protected services that are no [`Refusal`]: those of sagas, and one that only the middleware of other
+/// languages returns.
+pub const SERVICE_CODES: &[&str] = &["saga-suspended", "saga-refused", "compensation-failed", "body-consumed"];
 
 /// Maximum length of an endpoint name, in bytes.
 const MAX_ENDPOINT_BYTES: usize = 256;

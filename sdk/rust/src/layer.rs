@@ -19,24 +19,25 @@
 //! # }
 //! ```
 //!
-//! Reading order: `service` (classifies and buffers a request), `protected_request` (from the store's outcome to the
-//! end of the execution), `completion` (stores and returns the response) with `late_response`, `completion_retry` and
-//! `lease_keepalive`; below them `body`, `buffering`, `memory_budget` and `tasks`. `shadow` implements
+//! Reading order: `service` (classifies and buffers a request), `comparison` (what the store gets of it),
+//! `protected_request` (from the store's outcome to the end of the execution), `completion` (stores and returns the
+//! response) with `late_response` and `completion_retry`;
+//! below them `body`, `buffering`, `memory_budget` and `tasks`. `shadow` implements
 //! [`Stage::Observe`](crate::http::Stage). Responses are encoded by [`crate::http`].
 //!
 //! Not included: retries of the application (one grant is one execution), and reading policies from the store: pass
-//! their rules to [`Builder::rules_of`].
+//! the rules of [`Client::contract`] to [`Builder::rules_of`].
 
 mod body;
 mod buffering;
 mod builder;
+mod comparison;
 mod completion;
 mod completion_retry;
 mod events;
 mod execution;
 mod in_flight;
 mod late_response;
-mod lease_keepalive;
 mod memory_budget;
 mod protected_request;
 mod renamed;
@@ -57,6 +58,7 @@ use http_body::Body;
 use tower_layer::Layer;
 use tower_service::Service;
 
+use self::comparison::Comparison;
 use self::events::EventCallback;
 use self::in_flight::InFlightExecutions;
 use self::memory_budget::MemoryBudget;
@@ -83,7 +85,7 @@ struct Shared {
     tenant: FromHead<Option<String>>,
     endpoint: FromHead<String>,
     rules: RulesOf,
-    compare_in_store: bool,
+    comparison: Comparison,
     methods: Vec<Method>,
     pages: String,
     /// The challenge of a 401, if it is not the default.

@@ -5,6 +5,7 @@
 //! * [`fingerprint`]: the digest that decides whether two requests are the same.
 //! * [`http`]: idempotency in HTTP and gRPC.
 //! * `layer` (feature `tower`): protects the requests of an axum, tonic or other tower service.
+//! * `saga` (feature `saga`): operations of several steps, which are undone when one is refused.
 //! * `tls` (feature `tls`): connections to `https://` addresses.
 //!
 //! `keys`, `fingerprint` and `http` are pure: no clock, randomness or I/O. Storage and the decision who may execute
@@ -20,6 +21,8 @@ pub mod keys;
 #[cfg(feature = "tower")]
 pub mod layer;
 pub mod proto;
+#[cfg(feature = "saga")]
+pub mod saga;
 mod text_file;
 #[cfg(feature = "tls")]
 pub mod tls;

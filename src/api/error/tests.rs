@@ -171,6 +171,7 @@ fn the_index_and_the_directory_have_every_page_and_no_other() {
         .collect();
     // Errors of the layer are not returned by a node, but their pages are in the same directory.
     let codes = Code::ALL.iter().map(|code| code.facts().code).chain(holdfast_client::http::Refusal::CODES);
+    let codes = codes.chain(holdfast_client::http::SERVICE_CODES.iter().copied());
     assert_eq!(found, codes.map(|code| format!("{code}.md")).chain(["README.md".to_owned()]).collect());
 }
 

@@ -13,7 +13,7 @@ static PAGES: &[(&str, &str)] = pages! {
     "key-missing" "tenant-missing" "request-unreadable" "request-timeout" "repeatability-unsupported" "key-reused"
     "in-progress" "outcome-unknown" "in-doubt" "superseded" "store-refused" "key-expired" "rate-limited" "quota-exceeded"
     "replay-unavailable" "route-unknown" "request-refused" "tunnel-refused" "upstream-unreachable" "upstream-timeout"
-    "upstream-broken" "gateway-overloaded"
+    "upstream-broken" "gateway-overloaded" "saga-suspended" "saga-refused" "compensation-failed" "body-consumed"
 };
 
 /// Returns the page of a code.
@@ -23,14 +23,17 @@ pub(super) fn find(code: &str) -> Option<&'static str> {
 
 #[cfg(test)]
 mod tests {
+    use holdfast_client::http::{Refusal, SERVICE_CODES};
+
     use super::*;
     use crate::api::error::Code;
 
     #[test]
     fn every_code_of_a_protected_service_has_one_page() {
-        for code in holdfast_client::http::Refusal::CODES {
+        let codes = [&Refusal::CODES[..], SERVICE_CODES].concat();
+        for code in &codes {
             assert_eq!(Code::parse(code).is_none(), find(code).is_some(), "{code}");
         }
-        assert!(PAGES.iter().all(|(code, _)| holdfast_client::http::Refusal::CODES.contains(code)));
+        assert!(PAGES.iter().all(|(code, _)| codes.contains(code)));
     }
 }

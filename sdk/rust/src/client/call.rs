@@ -9,6 +9,7 @@ use rand::Rng as _;
 use super::clock::Moment;
 use super::cluster_view::{ClusterView, Picked};
 use super::error::{Certainty, Error, SendError, codes};
+use super::node::GrpcChannel;
 use super::retry::Backoff;
 use super::{Client, Inner};
 use crate::proto::v1;
@@ -17,8 +18,8 @@ use crate::proto::v1::session_call::Call;
 
 /// A response, and when the send that it belongs to began.
 #[derive(Debug)]
-pub(super) struct CallResponse {
-    pub(super) response: Answer,
+pub(super) struct CallResponse<T = Answer> {
+    pub(super) response: T,
     pub(super) sent: Moment,
     /// `Definite` if every send before it is known to have changed nothing.
     pub(super) earlier: Certainty,
@@ -33,6 +34,22 @@ pub(super) struct CallOptions {
     pub(super) wait: Duration,
 }
 
+/// The nodes that may answer a call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Reach {
+    AnyRegion,
+    /// For cursors and positions, which mean nothing in another region.
+    OwnRegion,
+}
+
+/// One send of a call.
+struct Dispatch {
+    picked: Picked,
+    /// What is left of the call's wait.
+    wait_left: Duration,
+    limit: Duration,
+}
+
 /// What to do after a failed send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum RetryDecision {
@@ -44,7 +61,51 @@ enum RetryDecision {
 
 impl Client {
     /// Sends a call until it has a response, fails permanently, or may not be resent.
-    pub(super) async fn call(&self, mut call: Call, sending: CallOptions) -> Result<CallResponse, Error> {
+    pub(super) async fn call(&self, call: Call, sending: CallOptions) -> Result<CallResponse, Error> {
+        let send = |Dispatch { picked, wait_left, limit }| {
+            let call = self.0.prepare(call.clone(), sending.partition, wait_left, picked.far);
+            async move {
+                let answer = picked.node.call(call, limit).await?;
+                self.0.update_view(&answer, picked.far);
+                Ok(answer)
+            }
+        };
+        self.send_with_resends(sending, Reach::AnyRegion, send).await
+    }
+
+    /// Like [`Client::call`], for a method that sessions do not carry. `method` gets what is left of `wait`.
+    pub(super) async fn request<T, F>(
+        &self,
+        reach: Reach,
+        wait: Duration,
+        method: impl Fn(GrpcChannel, Duration) -> F,
+    ) -> Result<T, Error>
+    where
+        F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
+    {
+        let method = &method;
+        let send = |Dispatch { picked, wait_left, limit }| async move {
+            picked.node.request(limit, |channel| method(channel, wait_left)).await
+        };
+        Ok(Box::pin(self.send_with_resends(CallOptions { partition: None, wait }, reach, send)).await?.response)
+    }
+
+    /// Requests the topology with the resends of a call, and updates the view.
+    pub(super) async fn topology(&self) -> Result<v1::TopologyResponse, Error> {
+        let send = |Dispatch { picked, limit, .. }| async move {
+            let topology = picked.node.topology(limit).await?;
+            self.0.view().apply_topology(topology.clone(), picked.far, &self.0.settings);
+            Ok(topology)
+        };
+        Ok(Box::pin(self.send_with_resends(CallOptions::default(), Reach::AnyRegion, send)).await?.response)
+    }
+
+    async fn send_with_resends<T, F: Future<Output = Result<T, SendError>>>(
+        &self,
+        sending: CallOptions,
+        reach: Reach,
+        send: impl Fn(Dispatch) -> F,
+    ) -> Result<CallResponse<T>, Error> {
         let CallOptions { partition, wait } = sending;
         let settings = &self.0.settings;
         let started = Moment::now();
@@ -56,16 +117,15 @@ impl Client {
         loop {
             let sent = Moment::now();
             let wait_left = wait_until.since(sent);
-            let Some(picked) = self.0.pick(&mut call, partition, wait_left, &tried, sent) else {
+            let Some(picked) = self.0.pick(partition, reach, &tried, sent) else {
                 let message = "no node address is configured".to_owned();
                 return Err(SendError::permanent(codes::UNREACHABLE, Certainty::Definite, message).into_error(earlier));
             };
             let limit = deadline.since(sent).min(settings.attempt_timeout.saturating_add(wait_left));
             let token_generation = settings.auth.generation();
-            let mut failed = match picked.node.call(call.clone(), limit).await {
+            let mut failed = match send(Dispatch { picked: picked.clone(), wait_left, limit }).await {
                 Ok(answer) => {
                     self.0.view().trust(picked.serial);
-                    self.0.update_view(&answer, picked.far);
                     return Ok(CallResponse { response: answer, sent, earlier });
                 }
                 Err(failed) => failed,
@@ -108,28 +168,25 @@ impl Inner {
         }
     }
 
-    /// Picks the node of a send, and updates the fields of `call` that differ between sends.
-    fn pick(
-        &self,
-        call: &mut Call,
-        partition: Option<u16>,
-        wait_left: Duration,
-        tried: &[u32],
-        now: Moment,
-    ) -> Option<Picked> {
+    /// Picks the node of a send.
+    fn pick(&self, partition: Option<u16>, reach: Reach, tried: &[u32], now: Moment) -> Option<Picked> {
         let mut view = self.view();
         if tried.is_empty() {
             view.budget.record_send();
         }
-        let picked = view.pick(partition, tried, now)?;
-        if let Call::Reserve(reserve) = call {
+        view.pick(partition, reach, tried, now)
+    }
+
+    /// Sets the fields of a call that differ between its sends.
+    fn prepare(&self, mut call: Call, partition: Option<u16>, wait_left: Duration, far: bool) -> Call {
+        if let Call::Reserve(reserve) = &mut call {
             // Rounded up, so that a wait of less than a millisecond is not sent as none.
             let wait_ms = u32::try_from(wait_left.as_micros().div_ceil(1_000)).unwrap_or(u32::MAX);
             reserve.wait_ms = (wait_ms > 0).then_some(wait_ms);
             // Positions of one region's log mean nothing in another's.
-            reserve.seen = partition.filter(|_| !picked.far).and_then(|partition| view.position(partition));
+            reserve.seen = partition.filter(|_| !far).and_then(|partition| self.view().position(partition));
         }
-        Some(picked)
+        call
     }
 
     fn update_view(&self, answer: &Answer, far: bool) {

@@ -10,6 +10,7 @@ use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 
 use super::Settings;
+use super::call::Reach;
 use super::clock::Moment;
 use super::node::Node;
 use super::retry::RetryBudget;
@@ -29,6 +30,8 @@ const MAX_SUSPICION: Duration = Duration::from_secs(30);
 #[derive(Debug)]
 pub(super) struct ClusterView {
     partitions: Option<NonZeroU16>,
+    /// Whether all nodes compare partial requests, and requests with digests; `None` until a node has responded.
+    pub(super) compares_all_requests: Option<bool>,
     members: Vec<Member>,
     /// The leader of each partition; 0 if unknown.
     leaders: Vec<u64>,
@@ -68,6 +71,7 @@ impl ClusterView {
     pub(super) fn new(nodes: Vec<Node>, fallback: Vec<Node>, budget: RetryBudget) -> Self {
         let mut view = Self {
             partitions: None,
+            compares_all_requests: None,
             members: Vec::new(),
             leaders: Vec::new(),
             positions: Vec::new(),
@@ -122,11 +126,12 @@ impl ClusterView {
     }
 
     /// Picks the node of the next send of a call that was sent to `tried` before.
-    pub(super) fn pick(&mut self, partition: Option<u16>, tried: &[u32], now: Moment) -> Option<Picked> {
+    pub(super) fn pick(&mut self, partition: Option<u16>, reach: Reach, tried: &[u32], now: Moment) -> Option<Picked> {
         let leader = partition.and_then(|partition| self.leaders.get(usize::from(partition)).copied());
         let random = self.random.random();
-        let candidates: Vec<Candidate> = self.members.iter().map(|member| member.candidate(tried)).collect();
-        let member = self.members.get(choose(&candidates, leader.filter(|id| *id != 0), now, random)?)?;
+        let members = || self.members.iter().filter(|member| !member.far || reach == Reach::AnyRegion);
+        let candidates: Vec<Candidate> = members().map(|member| member.candidate(tried)).collect();
+        let member = members().nth(choose(&candidates, leader.filter(|id| *id != 0), now, random)?)?;
         Some(member.picked())
     }
 
@@ -191,7 +196,8 @@ impl ClusterView {
     /// Replaces nodes and leaders by those of a topology response. Nodes that the application configured stay. Of
     /// another region (`far`) only the number of partitions is taken.
     pub(super) fn apply_topology(&mut self, topology: v1::TopologyResponse, far: bool, settings: &Settings) {
-        let v1::TopologyResponse { partitions, nodes, leaders, .. } = topology;
+        let v1::TopologyResponse { partitions, nodes, leaders, partial_requests } = topology;
+        self.compares_all_requests = Some(partial_requests);
         let Some(partitions) = u16::try_from(partitions).ok().and_then(NonZeroU16::new) else { return };
         if self.partitions != Some(partitions) {
             self.partitions = Some(partitions);

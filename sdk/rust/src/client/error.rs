@@ -11,7 +11,7 @@ use crate::proto::v1;
 /// `ErrorInfo.domain` in failures that a node reports.
 const DOMAIN: &str = "holdfast";
 
-/// Codes of errors that arise in the client, and of refused credentials. All codes of nodes are in
+/// Codes of errors that arise in the client, and of those that programs handle. All codes of nodes are in
 /// docs/reference/errors.
 pub mod codes {
     /// No node could be reached. Nothing was sent.
@@ -32,6 +32,9 @@ pub mod codes {
     pub const UNAUTHENTICATED: &str = "unauthenticated";
     /// The role or the tenants of the caller do not permit the call. Not retryable.
     pub const FORBIDDEN: &str = "forbidden";
+
+    /// A node no longer has all events after the position of a watch: take a new position, list the keys, and watch.
+    pub const POSITION_GONE: &str = "position-gone";
 
     /// Whether a code is [`UNAUTHENTICATED`] or [`FORBIDDEN`]: the store works, and only other credentials help.
     #[must_use]
@@ -83,6 +86,19 @@ impl Error {
     #[must_use]
     pub fn retry_after(&self) -> Option<Duration> {
         self.retry_after
+    }
+
+    /// The error of a grant that can no longer be started.
+    pub(crate) fn grant_late() -> Self {
+        let message = "the grant arrived after its start deadline and was dropped: retry with the same key";
+        let late = SendError::connection_error(codes::GRANT_LATE, Certainty::Indefinite, message.to_owned());
+        late.into_error(Certainty::Indefinite)
+    }
+
+    /// The error of a call that cannot be encoded, with the code that a node has for invalid fields.
+    #[cfg(feature = "saga")]
+    pub(crate) fn invalid_input(message: String) -> Self {
+        SendError::permanent("input-invalid", Certainty::Definite, message).into_error(Certainty::Definite)
     }
 }
 

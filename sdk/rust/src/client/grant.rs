@@ -5,15 +5,21 @@ use std::sync::atomic::{AtomicU8, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use http::{HeaderMap, HeaderValue};
+
 use super::call::CallOptions;
 use super::clock::Moment;
 use super::error::{Error, SendError};
 use super::types::{Checkpoint, Completed, Envelope, FencingToken, Held, KeyState, Recorded, from_millis, millis};
 use super::{Client, OnDrop};
+use crate::http::FENCING_TOKEN;
 use crate::keys::{IdempotencyKey, child_of_granted};
 use crate::proto::v1;
 use crate::proto::v1::session_answer::Answer;
 use crate::proto::v1::session_call::Call;
+
+/// Headers for tracing that are passed on to other services.
+const TRACING_HEADERS: [&str; 3] = ["correlation-id", "traceparent", "tracestate"];
 
 /// The permission to execute one request once.
 ///
@@ -124,6 +130,24 @@ impl Grant {
     #[must_use]
     pub fn child(&self, step: &str) -> IdempotencyKey {
         child_of_granted(&self.id.key, step)
+    }
+
+    /// Adds the headers for a downstream call of one step: `Idempotency-Key` with the step's child key as a quoted
+    /// string, and `Holdfast-Fencing-Token`. Also copies `Correlation-Id`, `traceparent` and `tracestate` from
+    /// `caller`, unless `headers` has them already.
+    pub fn propagate(&self, step: &str, caller: &HeaderMap, headers: &mut HeaderMap) {
+        // Child keys and tokens contain only characters that are valid in a header value and a quoted string.
+        if let Ok(key) = HeaderValue::try_from(format!("\"{}\"", self.child(step))) {
+            headers.insert("idempotency-key", key);
+        }
+        if let Ok(token) = HeaderValue::try_from(self.fencing.to_string()) {
+            headers.insert(FENCING_TOKEN, token);
+        }
+        for name in TRACING_HEADERS {
+            if let (Some(value), false) = (caller.get(name), headers.contains_key(name)) {
+                headers.insert(name, value.clone());
+            }
+        }
     }
 
     /// The number of this attempt, from 1.
@@ -277,7 +301,7 @@ impl Grant {
 
     /// Takes one resend from the client's retry budget, for a call that failed and is made again. `false` if none is
     /// left.
-    #[cfg(feature = "tower")]
+    #[cfg(any(feature = "saga", feature = "tower"))]
     pub(crate) fn try_resend(&self) -> bool {
         self.client.0.view().budget.try_resend(Moment::now())
     }

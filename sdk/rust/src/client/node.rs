@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use tonic::service::interceptor::InterceptedService;
 use tonic::transport::{Channel, Endpoint};
 
 use super::clock::Moment;
@@ -17,7 +18,7 @@ use crate::proto::v1::session_answer::Answer;
 use crate::proto::v1::session_call::Call;
 
 /// Maximum bytes of a response: a record with its envelope, in a session frame.
-const MAX_MESSAGE_BYTES: usize = 8 * 1024 * 1024;
+pub(super) const MAX_MESSAGE_BYTES: usize = 8 * 1024 * 1024;
 /// HTTP/2 window of a stream in bytes: the largest body arrives without a round trip.
 const STREAM_WINDOW_BYTES: u32 = 2 * 1024 * 1024;
 /// HTTP/2 window of a connection in bytes.
@@ -27,6 +28,9 @@ const PING_PERIOD: Duration = Duration::from_secs(10);
 const PING_TIMEOUT: Duration = Duration::from_secs(5);
 /// Unary calls that may wait for one connection.
 const BUFFERED_CALLS: usize = 1_024;
+
+/// A connection that adds the access token to each request.
+pub(super) type GrpcChannel = InterceptedService<Channel, BearerAuth>;
 
 /// One node of the store.
 #[derive(Debug)]
@@ -60,6 +64,7 @@ struct RefusedSession {
 
 #[derive(Debug)]
 struct Connection {
+    channel: GrpcChannel,
     client: GrpcClient,
     /// `None` with [`Transport::Unary`].
     session: Option<Session>,
@@ -125,6 +130,21 @@ impl Node {
         response
     }
 
+    /// Calls a method that sessions do not carry, within `limit`.
+    pub(super) async fn request<T, F>(
+        &self,
+        limit: Duration,
+        method: impl FnOnce(GrpcChannel) -> F,
+    ) -> Result<T, SendError>
+    where
+        F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
+    {
+        let (connection, limit) = self.connection(self.next_slot()?, limit).await?;
+        let response =
+            async { method(connection.channel.clone()).await.map_err(|status| SendError::from_status(&status)) };
+        Ok(with_timeout(limit, response).await?.into_inner())
+    }
+
     /// Requests the nodes of the region and the leaders of its partitions, within `limit`.
     pub(super) async fn topology(&self, limit: Duration) -> Result<v1::TopologyResponse, SendError> {
         let (connection, limit) = self.connection(self.next_slot()?, limit).await?;
@@ -176,8 +196,8 @@ impl Node {
             return Err(refusal.error.clone());
         }
         let channel = self.open_channel().await.map_err(|error| connect_error(&self.address, &error))?;
-        let client = ReservationsClient::with_interceptor(channel, self.auth.clone())
-            .max_decoding_message_size(MAX_MESSAGE_BYTES);
+        let channel = InterceptedService::new(channel, self.auth.clone());
+        let client = ReservationsClient::new(channel.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES);
         let session = match self.transport {
             Transport::Unary => None,
             Transport::Session => Some(Session::open(client.clone()).await.inspect_err(|error| {
@@ -186,7 +206,7 @@ impl Node {
                 }
             })?),
         };
-        let connection = Arc::new(Connection { client, session, token_generation });
+        let connection = Arc::new(Connection { channel, client, session, token_generation });
         *line.open.lock().unwrap_or_else(PoisonError::into_inner) = Some(Arc::clone(&connection));
         Ok(connection)
     }

@@ -88,6 +88,30 @@ impl Reserve {
         self
     }
 
+    /// Marks the body of [`Reserve::request`] as the beginning of a longer one. Such a request never equals one that
+    /// was sent whole. Call it after `request`; it does not affect a digest. Nodes of version 0.1 ignore it.
+    pub fn partial(mut self) -> Self {
+        if let Some(v1::Fingerprint { kind: Some(v1::fingerprint::Kind::Request(request)) }) =
+            &mut self.request.fingerprint
+        {
+            request.partial = true;
+        }
+        self
+    }
+
+    /// Describes a job by its input, as JSON, unless the caller has set a fingerprint.
+    #[cfg(feature = "saga")]
+    pub(crate) fn or_job(mut self, input: &str) -> Self {
+        if self.request.fingerprint.is_some() {
+            return self;
+        }
+        if self.request.endpoint.is_empty() {
+            self = self.endpoint("default");
+        }
+        let json = ("content-type".to_owned(), Bytes::from_static(b"application/json"));
+        self.request("POST", "/", [json], input.to_owned())
+    }
+
     /// The endpoint whose policy applies, such as `POST /v1/charges`.
     pub fn endpoint(mut self, endpoint: impl Into<String>) -> Self {
         self.request.endpoint = endpoint.into();
@@ -333,6 +357,19 @@ pub enum KeyState {
 }
 
 impl KeyState {
+    pub(super) fn into_message(self) -> i32 {
+        match self {
+            Self::Absent => v1::KeyState::Absent.into(),
+            Self::Held => v1::KeyState::Held.into(),
+            Self::Lapsed => v1::KeyState::Lapsed.into(),
+            Self::OutcomeUnknown => v1::KeyState::OutcomeUnknown.into(),
+            Self::Released => v1::KeyState::Released.into(),
+            Self::Completed => v1::KeyState::Completed.into(),
+            // No state has this number, so a node refuses it. Zero would mean every state.
+            Self::Unknown => -1,
+        }
+    }
+
     pub(super) fn from_message(state: i32) -> Self {
         match v1::KeyState::try_from(state) {
             Ok(v1::KeyState::Absent) => Self::Absent,
@@ -346,7 +383,8 @@ impl KeyState {
     }
 }
 
-/// A request to take over a key whose outcome is unknown. Sent with [`Client::claim`](super::Client::claim).
+/// A request to take over a key that has lapsed, or whose outcome is unknown. Sent with
+/// [`Client::claim`](super::Client::claim).
 #[derive(Clone, Debug)]
 #[must_use = "a request does nothing until it is sent"]
 pub struct Claim {
@@ -365,6 +403,12 @@ impl Claim {
         self.request.lease_ms = Some(millis(lease));
         self
     }
+
+    /// Also claims the key if it was released with a checkpoint, like that of a suspended saga.
+    pub fn include_released(mut self) -> Self {
+        self.request.include_released = true;
+        self
+    }
 }
 
 /// The outcome of a claim.
@@ -373,7 +417,7 @@ impl Claim {
 pub enum ClaimOutcome {
     /// The caller holds the key now.
     Claimed(Box<Claimed>),
-    /// The state of the key is not "outcome unknown".
+    /// The key is in no state that the claim takes.
     NotClaimable(KeyState),
     /// A limit refuses new grants.
     Limited {

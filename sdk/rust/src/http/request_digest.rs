@@ -16,6 +16,9 @@ pub enum ComparedBody<'a> {
     First(&'a [u8]),
 }
 
+/// Request headers that authenticate the caller.
+const CREDENTIALS: [&str; 3] = ["authorization", "proxy-authorization", "cookie"];
+
 /// Limits of a node for the headers of a request: number of lines, bytes of a name, and total bytes of names and
 /// values.
 const MAX_LINES: usize = 128;
@@ -29,7 +32,17 @@ const MAX_BYTES: usize = 32 * 1024;
 /// Credentials are included, because a policy may select them.
 #[must_use]
 pub fn described_headers(headers: &HeaderMap) -> Option<Vec<(String, Bytes)>> {
-    let counts = |name: &str| !is_never_stored(name);
+    describe(headers, &[])
+}
+
+/// Like [`described_headers`], without `Authorization`, `Proxy-Authorization` and `Cookie`.
+#[must_use]
+pub fn described_headers_without_credentials(headers: &HeaderMap) -> Option<Vec<(String, Bytes)>> {
+    describe(headers, &CREDENTIALS)
+}
+
+fn describe(headers: &HeaderMap, omitted: &[&str]) -> Option<Vec<(String, Bytes)>> {
+    let counts = |name: &str| !is_never_stored(name) && !omitted.contains(&name);
     let lines = headers.iter().filter(|(name, _)| counts(name.as_str()));
     let described: Vec<(String, Bytes)> =
         lines.map(|(name, value)| (name.as_str().to_owned(), Bytes::copy_from_slice(value.as_bytes()))).collect();

@@ -6,6 +6,7 @@ use std::time::Duration;
 use http::request::Parts;
 use http::{HeaderValue, Method};
 
+use super::comparison::Comparison;
 use super::events::RequestEvent;
 use super::in_flight::InFlightExecutions;
 use super::memory_budget::{self, MemoryBudget};
@@ -33,7 +34,7 @@ impl Builder {
             tenant: Arc::new(|_| Some("default".to_owned())),
             endpoint: Arc::new(|parts| endpoint_name(parts.method.as_str(), parts.uri.path())),
             rules: Arc::new(move |_| Arc::clone(&rules)),
-            compare_in_store: false,
+            comparison: Comparison::Automatic,
             methods: vec![Method::POST, Method::PATCH],
             pages: "/errors/".to_owned(),
             challenge: None,
@@ -89,11 +90,18 @@ impl Builder {
         self
     }
 
-    /// Makes the store compare requests, by the selection of its policy for the endpoint: the layer sends it headers
-    /// and body instead of a digest by [`Rules::selection`]. Retries then still match after a change of that policy. A
-    /// request that is longer than the buffered part is compared by the layer in any case. Default: off.
+    /// Makes the store compare requests by its policy for the endpoint, as by default, but also with the headers
+    /// `Authorization` and `Cookie`, which a policy may select, also if the rules have their own selection, and also on
+    /// nodes of version 0.1. A request that is longer than the buffered part is treated as by default.
     pub fn compare_in_store(mut self) -> Self {
-        self.0.compare_in_store = true;
+        self.0.comparison = Comparison::InStore;
+        self
+    }
+
+    /// Makes the layer compare requests by a digest of [`Rules::selection`], so that the store gets neither their
+    /// headers nor their bodies. The fingerprint settings of the store's policy then have no effect.
+    pub fn compare_locally(mut self) -> Self {
+        self.0.comparison = Comparison::Local;
         self
     }
 

@@ -15,12 +15,13 @@ use tonic::Code;
 use super::Verdict;
 use super::body::{BodyObserver, LayerBody, RequestProgress};
 use super::buffering::{self, BufferLimits};
+use super::comparison::ReserveInput;
 use super::completion_retry::{CompletionResult, CompletionRetry};
 use super::late_response::LateResponse;
-use super::lease_keepalive::{extend_to, with_keepalive};
-use super::protected_request::{CallerResult, ReserveInput};
+use super::protected_request::CallerResult;
 use super::service::Endpoint;
 use crate::client::clock::Moment;
+use crate::client::lease_keepalive::{extend_to, with_keepalive};
 use crate::client::{Envelope, Grant, Held};
 use crate::http::{
     Disposition, Grace, ResponseHeaders, Status, TriedBefore, Unavailable, disposition, encode_outcome,

@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use super::completion::ExecutedRequest;
-use super::lease_keepalive::with_keepalive;
 use crate::client::clock::Moment;
+use crate::client::lease_keepalive::with_keepalive;
 use crate::client::{self, Completed, Envelope, Error, Outcome, Replay, codes};
 use crate::http::{Unavailable, encode_outcome};
 
@@ -102,7 +102,7 @@ impl<'a> CompletionRetry<'a> {
     /// Returns the response that was recorded first.
     async fn recorded_response(&self) -> Result<Option<Replay>, Option<Error>> {
         let ExecutedRequest { endpoint, question, .. } = self.executed;
-        let outcome = endpoint.shared.client.reserve(question.reserve(endpoint, Duration::ZERO)).await.map_err(Some)?;
+        let outcome = question.reserve(endpoint, Duration::ZERO).await.map_err(Some)?.outcome;
         Ok(match outcome {
             Outcome::Replay(replay) => Some(replay),
             // This grant is not executed.

@@ -3,14 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use http::{HeaderMap, HeaderValue};
+use http::HeaderMap;
 
 use crate::client::{Checkpoint, Error, FencingToken, Grant, Held};
-use crate::http::FENCING_TOKEN;
 use crate::keys::IdempotencyKey;
-
-/// Headers for tracing that are passed on to other services.
-const TRACING_HEADERS: [&str; 3] = ["correlation-id", "traceparent", "tracestate"];
 
 /// The execution of a protected request, stored in the extensions of that request. A request without it is executed
 /// unprotected.
@@ -26,7 +22,7 @@ const TRACING_HEADERS: [&str; 3] = ["correlation-id", "traceparent", "tracestate
 /// ```
 #[derive(Clone, Debug)]
 pub struct Execution {
-    pub(super) grant: Arc<Grant>,
+    pub(crate) grant: Arc<Grant>,
 }
 
 impl Execution {
@@ -53,18 +49,7 @@ impl Execution {
     /// `caller`, the headers of the executed request, unless `headers` has them already, for example from a tracing
     /// library.
     pub fn propagate(&self, step: &str, caller: &HeaderMap, headers: &mut HeaderMap) {
-        // Child keys and tokens contain only characters that are valid in a header value and a quoted string.
-        if let Ok(key) = HeaderValue::try_from(format!("\"{}\"", self.child(step))) {
-            headers.insert("idempotency-key", key);
-        }
-        if let Ok(token) = HeaderValue::try_from(self.fencing().to_string()) {
-            headers.insert(FENCING_TOKEN, token);
-        }
-        for name in TRACING_HEADERS {
-            if let (Some(value), false) = (caller.get(name), headers.contains_key(name)) {
-                headers.insert(name, value.clone());
-            }
-        }
+        self.grant.propagate(step, caller, headers);
     }
 
     /// Returns the fencing token. The target of a side effect refuses a token that is smaller than one it has seen for

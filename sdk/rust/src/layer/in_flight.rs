@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 
-use super::lease_keepalive::extend_to;
 use crate::client::Grant;
 use crate::client::clock::Moment;
+use crate::client::lease_keepalive::extend_to;
 
 /// Time limit for extending all leases together, so that a stop takes hardly longer than its configured limit.
 const EXTEND_TIMEOUT: Duration = Duration::from_secs(2);

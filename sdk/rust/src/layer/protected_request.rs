@@ -6,7 +6,7 @@ use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::{Buf, Bytes};
+use bytes::Buf;
 use futures_util::FutureExt as _;
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, header};
 use http_body::Body;
@@ -14,47 +14,21 @@ use tokio::sync::oneshot;
 use tower_service::Service;
 
 use super::body::{LayerBody, RequestProgress};
+use super::comparison::{NOT_COMPARABLE, ReserveInput};
 use super::completion::ExecutedRequest;
 use super::in_flight::RunningExecution;
-use super::lease_keepalive::with_keepalive;
-use super::memory_budget::MemoryShare;
 use super::service::{Endpoint, OVERLOAD_RETRY_MS};
 use super::{Execution, Verdict};
 use crate::client::clock::Moment;
-use crate::client::{Certainty, Error, Grant, Outcome, Replay, Reserve, ReserveResponse, codes};
-use crate::http::{
-    FailMode, KeyHeader, Refusal, ResponseHeaders, Status, Stored, Unavailable, decode_envelope, described_headers,
-};
+use crate::client::lease_keepalive::with_keepalive;
+use crate::client::{Certainty, Error, Grant, Outcome, Replay, ReserveResponse, codes};
+use crate::http::{FailMode, Refusal, ResponseHeaders, Status, Stored, Unavailable, decode_envelope};
 
 /// The result for the caller: the response, the service's error, or the panic of the application.
 pub(super) type CallerResult<R, E> = Result<Result<Response<LayerBody<R>>, E>, Box<dyn Any + Send>>;
 
 /// Minimum time before a retry after a failure of the store.
 const MIN_RETRY_AFTER: Duration = Duration::from_secs(1);
-
-/// The store's code for a key whose fingerprint cannot be compared with the one that was sent.
-const NOT_COMPARABLE: &str = "request-not-comparable";
-
-/// The data of a Reserve call.
-#[derive(Debug)]
-pub(super) struct ReserveInput {
-    pub(super) tenant: String,
-    pub(super) key: KeyHeader,
-    pub(super) compared: FingerprintInput,
-    /// The client's product name, if it sent one.
-    pub(super) client: String,
-    /// The memory share of the compared body, freed when the request has ended.
-    pub(super) _taken: Option<MemoryShare>,
-}
-
-/// What the request is compared by.
-#[derive(Clone, Debug)]
-pub(super) enum FingerprintInput {
-    /// A digest, and the body if all of it was digested.
-    Digest { digest: [u8; 32], body: Option<Bytes> },
-    /// The request itself; the store computes the fingerprint.
-    InStore { method: String, path: String, headers: Vec<(String, Bytes)>, body: Bytes },
-}
 
 /// A buffered request, ready to be reserved and executed.
 pub(super) struct ProtectedRequest<S, B: Body> {
@@ -66,25 +40,6 @@ pub(super) struct ProtectedRequest<S, B: Body> {
     pub(super) passed: Arc<RequestProgress>,
 }
 
-impl ReserveInput {
-    /// Builds the Reserve call.
-    pub(super) fn reserve(&self, endpoint: &Endpoint, wait: Duration) -> Reserve {
-        let reserve =
-            Reserve::new(self.tenant.as_str(), self.key.key.as_str()).endpoint(endpoint.name.as_str()).wait(wait);
-        let reserve = reserve.on_behalf_of(self.client.as_str());
-        let reserve = match &self.compared {
-            FingerprintInput::Digest { digest, .. } => reserve.digest(digest.to_vec()),
-            FingerprintInput::InStore { method, path, headers, body } => {
-                reserve.request(method, path, headers.iter().cloned(), body.clone())
-            }
-        };
-        match endpoint.rules.lease() {
-            Some(lease) => reserve.lease(lease),
-            None => reserve,
-        }
-    }
-}
-
 impl<S, B, R> ProtectedRequest<S, B>
 where
     S: Service<Request<LayerBody<B>>, Response = Response<R>>,
@@ -93,11 +48,12 @@ where
     R: Body<Data: Buf> + 'static,
 {
     /// Reserves the key, executes the request if it is granted, records the outcome, and answers the caller.
-    pub(super) async fn run(mut self, answer: oneshot::Sender<CallerResult<R, S::Error>>) {
-        let ReserveResponse { outcome, epoch, .. } = match self.reserve().await {
-            Ok(response) => response,
-            Err(error) => return self.handle_store_error(&error, answer).await,
-        };
+    pub(super) async fn run(self, answer: oneshot::Sender<CallerResult<R, S::Error>>) {
+        let ReserveResponse { outcome, epoch, .. } =
+            match self.input.reserve(&self.endpoint, self.endpoint.rules.wait()).await {
+                Ok(response) => response,
+                Err(error) => return self.handle_store_error(&error, answer).await,
+            };
         let epoch = epoch.map(|epoch| epoch.to_string());
         let refusal = match outcome {
             Outcome::Granted(grant) => return self.execute(grant, epoch, answer).await,
@@ -119,36 +75,6 @@ where
         };
         self.endpoint.report(Verdict::Refused(refusal.code()), None);
         let _gone = answer.send(Ok(Ok(self.endpoint.refusal_response(&refusal, epoch.as_deref()))));
-    }
-
-    /// Reserves the key. If it was granted for a fingerprint that the store computed, for example of a request through
-    /// a gateway, and the digest cannot be compared with it, the call is repeated with the request itself.
-    async fn reserve(&mut self) -> Result<ReserveResponse, Error> {
-        let wait = self.endpoint.rules.wait();
-        let response = self.endpoint.shared.client.reserve_with_details(self.input.reserve(&self.endpoint, wait)).await;
-        match response {
-            Err(error) if error.code() == NOT_COMPARABLE => match self.described_request() {
-                Some(described) => {
-                    self.input.compared = described;
-                    self.endpoint.shared.client.reserve_with_details(self.input.reserve(&self.endpoint, wait)).await
-                }
-                None => Err(error),
-            },
-            response => response,
-        }
-    }
-
-    /// Returns the request itself, if all of it was digested.
-    fn described_request(&self) -> Option<FingerprintInput> {
-        let FingerprintInput::Digest { body: Some(body), .. } = &self.input.compared else { return None };
-        let headers = described_headers(self.request.headers())?;
-        let path = self.request.uri().path_and_query().map_or("", |target| target.as_str()).to_owned();
-        Some(FingerprintInput::InStore {
-            method: self.request.method().as_str().to_owned(),
-            path,
-            headers,
-            body: body.clone(),
-        })
     }
 
     /// Handles a failed Reserve call: executes the request unprotected, or refuses it.

@@ -1,9 +1,9 @@
-//! Classifies a request: passes it, refuses it, or compares it and starts the task that executes it.
+//! Classifies a request: passes it, refuses it, or buffers it and starts the task that executes it.
 
 use std::pin::pin;
 use std::sync::Arc;
 
-use bytes::{Buf, Bytes};
+use bytes::Buf;
 use futures_util::future::{Either, select};
 use http::header::WWW_AUTHENTICATE;
 use http::request::Parts;
@@ -13,18 +13,16 @@ use tokio::sync::oneshot;
 use tower_service::Service;
 
 use super::body::{BodyObserver, LayerBody, RequestProgress};
+use super::comparison::{ComparedLength, ComparedRequest, ReserveInput};
 use super::memory_budget::{EvictionSignal, MemoryShare};
-use super::protected_request::{FingerprintInput as By, ProtectedRequest, ReserveInput};
+use super::protected_request::ProtectedRequest;
 use super::{Shared, Verdict, buffering, shadow};
 use crate::client::Error;
 use crate::client::clock::wall_unix_ms;
 use crate::http::{
-    Admission, ComparedBody, KeyHeader, ProblemContext, Refusal, RequestHead, Rules, Stage, Unavailable, admit,
-    described_headers, grpc, product, request_digest,
+    Admission, KeyHeader, ProblemContext, Refusal, RequestHead, Rules, Stage, Unavailable, admit, grpc, product,
 };
 
-/// Bodies larger than this are digested on a blocking thread. At about 100 MB/s, this size takes half a millisecond.
-const INLINE_BYTES: usize = 64 * 1024;
 /// When to retry a request that this process had no capacity for, in milliseconds.
 pub(super) const OVERLOAD_RETRY_MS: u64 = 1_000;
 
@@ -186,10 +184,10 @@ where
     }
 }
 
-/// A request that was buffered and compared.
+/// A request that was buffered.
 struct PreparedRequest<B: Body> {
     request: Request<LayerBody<B>>,
-    compared: By,
+    compared: ComparedRequest,
     /// Its share of the memory budget.
     memory: MemoryShare,
     /// Why its response cannot be replayed, if so.
@@ -197,7 +195,7 @@ struct PreparedRequest<B: Body> {
     passed: Arc<RequestProgress>,
 }
 
-/// Buffers the compared part of a request, and compares it.
+/// Buffers the compared part of a request.
 async fn prepare<B>(endpoint: &Endpoint, parts: Parts, body: B) -> Result<PreparedRequest<B>, Refusal>
 where
     B: Body<Data: Buf> + Send + 'static,
@@ -236,7 +234,7 @@ where
         }
         buffering::BufferedRequest::Broken => return Err(Refusal::RequestUnreadable),
     };
-    let (parts, compared) = compare(endpoint, parts, compared, length).await?;
+    let compared = ComparedRequest::new(&parts, compared, length);
     Ok(PreparedRequest { request: Request::from_parts(parts, body), compared, memory: taken, unavailable, passed })
 }
 
@@ -246,47 +244,4 @@ async fn unless_evicted<T>(gives_way: EvictionSignal, reading: impl Future<Outpu
         Either::Left((read, _)) => Some(read),
         Either::Right(_) => None,
     }
-}
-
-/// Whether a whole body is compared, or its first part.
-#[derive(Clone, Copy)]
-pub(super) enum ComparedLength {
-    Whole,
-    First,
-}
-
-/// Computes what the request is compared by.
-pub(super) async fn compare(
-    endpoint: &Endpoint,
-    parts: Parts,
-    body: Bytes,
-    length: ComparedLength,
-) -> Result<(Parts, By), Refusal> {
-    let target = parts.uri.path_and_query().map_or("", |target| target.as_str());
-    if endpoint.shared.compare_in_store
-        && matches!(length, ComparedLength::Whole)
-        && let Some(headers) = described_headers(&parts.headers)
-    {
-        let (method, path) = (parts.method.as_str().to_owned(), target.to_owned());
-        return Ok((parts, By::InStore { method, path, headers, body }));
-    }
-    let (name, rules) = (endpoint.name.clone(), Arc::clone(&endpoint.rules));
-    let is_small = body.len() <= INLINE_BYTES;
-    let compare = move || {
-        let target = parts.uri.path_and_query().map_or("", |target| target.as_str());
-        let compared = match length {
-            ComparedLength::Whole => ComparedBody::Whole(&body),
-            ComparedLength::First => ComparedBody::First(&body),
-        };
-        let digest = request_digest((&parts.method, target), &name, &parts.headers, compared, rules.selection());
-        let body = matches!(length, ComparedLength::Whole).then_some(body);
-        (parts, By::Digest { digest, body })
-    };
-    if is_small {
-        return Ok(compare());
-    }
-    tokio::task::spawn_blocking(compare).await.map_err(|_| Refusal::StoreUnavailable {
-        detail: "the request could not be compared".to_owned(),
-        retry_after_ms: OVERLOAD_RETRY_MS,
-    })
 }

@@ -14,10 +14,11 @@ use tower_service::Service;
 
 use super::Verdict;
 use super::body::{BodyCopy, BodyObserver, LayerBody};
-use super::lease_keepalive::{extend_to, with_keepalive};
-use super::protected_request::{ReserveInput, refusal_of};
-use super::service::{ComparedLength, Endpoint, compare};
+use super::comparison::{ComparedLength, ComparedRequest, ReserveInput};
+use super::protected_request::refusal_of;
+use super::service::Endpoint;
 use crate::client::clock::Moment;
+use crate::client::lease_keepalive::{extend_to, with_keepalive};
 use crate::client::{Envelope, Grant, Outcome};
 use crate::http::{
     Disposition, Grace, KeyHeader, Refusal, Status, TriedBefore, Unavailable, disposition, encode_outcome, grpc,
@@ -118,14 +119,11 @@ async fn shadow_verdict(
     let first = if endpoint.is_grpc { grpc::first_message(&body).unwrap_or(body.len()) } else { body.len() };
     let length = if cut && !endpoint.is_grpc { ComparedLength::First } else { ComparedLength::Whole };
     let client = product(&parts.headers);
-    let (_, compared) = match compare(endpoint, parts, body.slice(..first), length).await {
-        Ok(compared) => compared,
-        Err(refusal) => return refused(&refusal),
-    };
+    let compared = ComparedRequest::new(&parts, body.slice(..first), length);
     let Some(key) = shadow_key(&key) else { return Verdict::Unseen };
     let question = ReserveInput { tenant, key, compared, client, _taken: None };
-    let outcome = match endpoint.shared.client.reserve(question.reserve(endpoint, Duration::ZERO)).await {
-        Ok(outcome) => outcome,
+    let outcome = match question.reserve(endpoint, Duration::ZERO).await {
+        Ok(response) => response.outcome,
         Err(error) => return refused(&refusal_of(&error)),
     };
     match outcome {

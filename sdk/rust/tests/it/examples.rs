@@ -37,6 +37,13 @@ mod order_axum;
 #[allow(dead_code, reason = "the tests do not call `main`")]
 #[path = "../../examples/recover.rs"]
 mod recover;
+#[allow(
+    dead_code,
+    clippy::duplicate_mod,
+    reason = "the tests do not call `main`, and several examples share the module `serving`"
+)]
+#[path = "../../examples/saga_axum.rs"]
+mod saga_axum;
 
 #[derive(Debug, Default)]
 struct Provider(BTreeMap<String, u32>);
@@ -167,6 +174,33 @@ async fn a_chain_of_services_executes_each_step_once_and_compensates() -> anyhow
     let paid = effects(&services.payments);
     ensure!(paid == "charge 5 (c-1), charge 7 (), refund 7 ()", "{paid}");
     ensure!(effects(&services.warehouse) == "ship lamp (c-1)", "{}", effects(&services.warehouse));
+    Ok(())
+}
+
+#[tokio::test]
+async fn an_order_that_cannot_be_shipped_is_refunded() -> anyhow::Result<()> {
+    let (region, nodes) = Region::start(1)?;
+    region.store_checkpoints(usize::MAX);
+    let services = saga_axum::Services::default();
+    let router = saga_axum::router(
+        saga_axum::layer(client(&nodes).await?),
+        saga_axum::saga(services.clone())?,
+        services.clone(),
+    );
+    let listener = TcpListener::bind("127.0.0.1:0").await?;
+    let address = listener.local_addr()?;
+    let mut serving = JoinSet::new();
+    serving.spawn(async move { axum::serve(listener, router).await });
+
+    for _ in 0..2 {
+        let (head, body) =
+            post(address, "/v1/orders", "idempotency-key: a\r\n", r#"{"item":"lamp","cents":5}"#).await?;
+        ensure!(head.starts_with("HTTP/1.1 201") && body == r#"{"charge":0}"#, "{head} {body}");
+        let (head, body) =
+            post(address, "/v1/orders", "idempotency-key: b\r\n", r#"{"item":"moon","cents":7}"#).await?;
+        ensure!(head.starts_with("HTTP/1.1 422") && body.ends_with(r#""step":"ship"}"#), "{head} {body}");
+    }
+    assert_eq!(services.effects(), ["charge 5", "ship lamp", "charge 7", "refund of charge 2"]);
     Ok(())
 }
 

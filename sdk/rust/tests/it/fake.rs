@@ -1,6 +1,9 @@
 //! A simulated region: nodes on threads of their own share one set of keys in memory. Each can have a fault, and all
 //! calls are recorded.
 
+mod decisions;
+mod queries;
+
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -8,7 +11,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, stream};
-use holdfast_client::keys::IdempotencyKey;
 use holdfast_client::proto::v1;
 use holdfast_client::proto::v1::reservations_server::{Reservations, ReservationsServer};
 use holdfast_client::proto::v1::session_answer::Answer;
@@ -85,6 +87,9 @@ struct World {
     doubts: bool,
     /// Fixed outcomes of Reserve calls, by key.
     forced_outcomes: BTreeMap<String, v1::reserve_response::Outcome>,
+    /// How many more checkpoints are stored. Later ones get a stale token.
+    checkpoints_left: usize,
+    queries: queries::Data,
 }
 
 #[derive(Debug, Default)]
@@ -94,7 +99,8 @@ struct Key {
     held: bool,
     envelope: Option<v1::Envelope>,
     /// The fingerprint of the request; `None` matches every request.
-    fingerprint: Option<v1::Fingerprint>,
+    fingerprint: Option<Bytes>,
+    checkpoint: Option<v1::CheckpointData>,
 }
 
 /// A simulated region.
@@ -137,7 +143,8 @@ impl Region {
             };
             let address = incoming.local_addr()?;
             let server = Server { region: region.clone(), node, token: String::new() };
-            let serving = tonic::transport::Server::builder().add_service(ReservationsServer::new(server));
+            let routes = queries::routes(&server).add_service(ReservationsServer::new(server));
+            let serving = tonic::transport::Server::builder().add_routes(routes);
             drop(runtime.spawn(serving.serve_with_incoming(incoming)));
             nodes.push(Node { address, runtime: Some(runtime) });
         }
@@ -179,6 +186,27 @@ impl Region {
 
     pub(crate) fn leader(&self, node: u64) {
         self.world().topology.leaders = vec![node];
+    }
+
+    /// Makes the topology that of nodes of version 0.1.
+    pub(crate) fn downgrade(&self) {
+        self.world().topology.partial_requests = false;
+    }
+
+    /// Stores this many checkpoints. Later ones get a stale token.
+    pub(crate) fn store_checkpoints(&self, count: usize) {
+        self.world().checkpoints_left = count;
+    }
+
+    /// Returns the data of a key's checkpoint.
+    pub(crate) fn checkpoint(&self, key: &str) -> Option<String> {
+        Some(String::from_utf8_lossy(&self.world().keys.get(key)?.checkpoint.as_ref()?.data).into_owned())
+    }
+
+    /// Adds a key that an earlier attempt has left with a checkpoint.
+    pub(crate) fn suspend(&self, key: &str, name: &str, data: &str) {
+        let checkpoint = Some(v1::CheckpointData { name: name.to_owned(), data: data.to_owned().into() });
+        self.world().keys.insert(key.to_owned(), Key { sequence: 1, checkpoint, ..Key::default() });
     }
 
     pub(crate) fn position(&self, position: u64) {
@@ -262,117 +290,6 @@ impl Region {
     pub(crate) fn hold(&self, key: &str) {
         let held = Key { nonce: b"another".to_vec(), sequence: 1, held: true, ..Key::default() };
         self.world().keys.insert(key.to_owned(), held);
-    }
-}
-
-impl World {
-    fn epoch(&self) -> Option<v1::Epoch> {
-        let leader = self.topology.leaders.first().copied().unwrap_or_default();
-        Some(v1::Epoch { home: "eu".to_owned(), partition: 0, epoch: 3, position: self.position, leader })
-    }
-
-    /// Executes a call.
-    fn apply(&mut self, call: Call) -> Answer {
-        let epoch = self.epoch();
-        match call {
-            Call::Reserve(request) => {
-                Answer::Reserve(v1::ReserveResponse { outcome: Some(self.reserve(&request)), epoch })
-            }
-            Call::Complete(request) => {
-                let mut recorded = v1::Recorded::Answer;
-                if let Some(key) = self.keys.get_mut(&request.key) {
-                    key.held = false;
-                    match &key.envelope {
-                        None => key.envelope = request.envelope,
-                        Some(first) if Some(first) == request.envelope.as_ref() => recorded = v1::Recorded::Repeated,
-                        Some(_) => recorded = v1::Recorded::Late,
-                    }
-                }
-                let completed = v1::Completed { recorded: recorded.into(), expires_at_unix_ms: EXPIRES_UNIX_MS };
-                let outcome = Some(v1::complete_response::Outcome::Completed(completed));
-                Answer::Complete(v1::CompleteResponse { outcome, epoch })
-            }
-            Call::Release(request) => {
-                if let Some(key) = self.keys.get_mut(&request.key) {
-                    // A released key is new: the next request may be a different one.
-                    (key.held, key.fingerprint) = (false, None);
-                }
-                let outcome = Some(v1::release_response::Outcome::Released(v1::Released {}));
-                Answer::Release(v1::ReleaseResponse { outcome, epoch })
-            }
-            Call::Extend(request) => {
-                let extended = v1::Extended { lease_ms: request.lease_ms };
-                let outcome = Some(v1::extend_response::Outcome::Extended(extended));
-                Answer::Extend(v1::ExtendResponse { outcome, epoch })
-            }
-            Call::Checkpoint(_) => {
-                let stale = v1::StaleToken { state: v1::KeyState::Released.into() };
-                let outcome = Some(v1::checkpoint_response::Outcome::StaleToken(stale));
-                Answer::Checkpoint(v1::CheckpointResponse { outcome, epoch })
-            }
-            Call::Lookup(_) => Answer::Lookup(v1::LookupResponse { record: None, epoch }),
-            Call::Claim(request) if self.keys.get(&request.key).is_some_and(|key| key.envelope.is_some()) => {
-                let not = v1::NotClaimable { state: v1::KeyState::Completed.into() };
-                let outcome = Some(v1::claim_response::Outcome::NotClaimable(not));
-                Answer::Claim(v1::ClaimResponse { outcome, epoch })
-            }
-            Call::Claim(request) => {
-                let grant = Some(self.grant(1, 2, false));
-                let fingerprint = request.worker.into_bytes().into();
-                let claimed = v1::Claimed { grant, endpoint: "e".to_owned(), fingerprint_version: 0, fingerprint };
-                let outcome = Some(v1::claim_response::Outcome::Claimed(claimed));
-                Answer::Claim(v1::ClaimResponse { outcome, epoch })
-            }
-            Call::Resolve(_) => Answer::Resolve(v1::ResolveResponse { outcome: None, epoch }),
-        }
-    }
-
-    fn grant(&self, sequence: u64, attempt: u32, repeated: bool) -> v1::Granted {
-        v1::Granted {
-            token: format!("3.{sequence}.x"),
-            fencing: Some(v1::FencingToken { epoch: 3, sequence }),
-            start_within_ms: self.start_within_ms,
-            finish_within_ms: self.finish_within_ms.unwrap_or(self.lease_ms),
-            lease_ms: self.lease_ms,
-            attempt,
-            checkpoint: None,
-            possible_duplicate: false,
-            repeated,
-        }
-    }
-
-    fn reserve(&mut self, request: &v1::ReserveRequest) -> v1::reserve_response::Outcome {
-        use v1::reserve_response::Outcome;
-        if let Some(said) = self.forced_outcomes.get(&request.key) {
-            return said.clone();
-        }
-        if self.doubts && IdempotencyKey::parse(&request.key).is_ok_and(|key| key.mint_epoch() < 3) {
-            return Outcome::InDoubt(v1::InDoubt { retry_after_ms: 500 });
-        }
-        let before = self.keys.get(&request.key);
-        let compared = before.and_then(|key| key.fingerprint.as_ref());
-        if compared.is_some_and(|compared| Some(compared) != request.fingerprint.as_ref()) {
-            return Outcome::Mismatch(v1::Mismatch {});
-        }
-        if let Some(envelope) = before.and_then(|key| key.envelope.clone()) {
-            let expires_at_unix_ms = EXPIRES_UNIX_MS;
-            return Outcome::Replay(v1::Replay {
-                envelope: Some(envelope),
-                expires_at_unix_ms,
-                ..v1::Replay::default()
-            });
-        }
-        if let Some(held) = before.filter(|key| key.held) {
-            return match held.nonce == request.nonce {
-                true => Outcome::Granted(self.grant(held.sequence, 1, true)),
-                false => Outcome::InProgress(v1::InProgress { retry_after_ms: 40 }),
-            };
-        }
-        let sequence = before.map_or(1, |key| key.sequence + 1);
-        let fingerprint = request.fingerprint.clone();
-        let key = Key { nonce: request.nonce.to_vec(), sequence, held: true, envelope: None, fingerprint };
-        self.keys.insert(request.key.clone(), key);
-        Outcome::Granted(self.grant(sequence, 1, false))
     }
 }
 

@@ -2,9 +2,11 @@
 
 mod access;
 mod bodies;
+mod comparison;
 mod executions;
 mod grpc;
 mod responses;
+mod sagas;
 mod stages;
 
 use std::convert::Infallible;

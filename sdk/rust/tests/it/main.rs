@@ -11,7 +11,9 @@ mod fingerprint;
 mod fingerprint_v2;
 mod keys;
 mod layer;
+mod queries;
 mod renamed;
+mod saga;
 mod tls;
 
 fn hex(bytes: &[u8]) -> String {

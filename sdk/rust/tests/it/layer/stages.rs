@@ -236,40 +236,6 @@ async fn a_request_that_the_store_compares_is_sent_to_it_whole() -> anyhow::Resu
 }
 
 #[tokio::test]
-async fn the_request_itself_is_sent_if_its_digest_cannot_be_compared() -> anyhow::Result<()> {
-    let bench = Bench::with(rules(Stage::Optional).with_max_request_bytes(7), |builder| builder).await?;
-    bench.region.fault(1, Fault::ComparesRequestsOnly);
-    let runs = count();
-    ensure!(bench.send(counting(&runs, 201), post("k", r#"{"a":1}"#)).await?.status == 201 && ran(&runs) == 1);
-    let kinds: Vec<_> = sent_fingerprints(&bench).collect();
-    let [v1::fingerprint::Kind::Digest(_), v1::fingerprint::Kind::Request(sent)] = &kinds[..] else {
-        anyhow::bail!("{kinds:?}")
-    };
-    ensure!((sent.method.as_str(), &sent.body[..]) == ("POST", br#"{"a":1}"#), "{sent:?}");
-
-    // Of a longer request only the first part is available.
-    let longer = bench.send(counting(&runs, 201), post("long", r#"{"a":12}"#)).await?;
-    ensure!((longer.status, longer.code()) == (409, "request-not-comparable".to_owned()), "{}", longer.head());
-    ensure!(longer.header("stripe-should-retry") == Some("false") && ran(&runs) == 1);
-    Ok(())
-}
-
-#[tokio::test]
-async fn a_request_above_the_limits_of_a_node_is_compared_by_a_digest() -> anyhow::Result<()> {
-    let many = || {
-        let request = Request::post("/").header("idempotency-key", "k");
-        (0..200).fold(request, |request, number| request.header(format!("x-{number}"), "v"))
-    };
-    let requests = [Request::post("/").header("idempotency-key", "k").body(full("longer"))?, many().body(full(""))?];
-    for request in requests {
-        let bench = Bench::with(rules(Stage::Optional).with_max_request_bytes(3), Builder::compare_in_store).await?;
-        ensure!(bench.send(counting(&count(), 201), request).await?.status == 201);
-        ensure!(matches!(first_fingerprint(&bench), Some(v1::fingerprint::Kind::Digest(_))));
-    }
-    Ok(())
-}
-
-#[tokio::test]
 async fn the_result_is_an_extension_of_the_response() -> anyhow::Result<()> {
     let bench = Bench::new(rules(Stage::Required)).await?;
     let runs = count();

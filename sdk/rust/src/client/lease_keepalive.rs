@@ -5,17 +5,18 @@ use std::time::Duration;
 
 use futures_util::future::{Either, select};
 
-use crate::client::clock::Moment;
-use crate::client::{Grant, Held};
+use super::clock::Moment;
+use super::{Grant, Held};
 
 /// Minimum pause between two tries to extend a lease.
 const MIN_PAUSE: Duration = Duration::from_millis(5);
 /// Maximum lease of the store.
+#[cfg(feature = "tower")]
 const MAX_LEASE: Duration = Duration::from_secs(3_600);
 
 /// Runs `work` and extends the lease until it is done, but no longer than `until`. Work that exceeds this limit loses
 /// its key, like that of a failed process.
-pub(super) async fn with_keepalive<T>(grant: &Grant, until: Moment, work: impl Future<Output = T>) -> T {
+pub(crate) async fn with_keepalive<T>(grant: &Grant, until: Moment, work: impl Future<Output = T>) -> T {
     match select(pin!(work), pin!(keep_alive(grant, until))).await {
         Either::Left((done, _)) => done,
         Either::Right((never, _)) => match never {},
@@ -24,7 +25,8 @@ pub(super) async fn with_keepalive<T>(grant: &Grant, until: Moment, work: impl F
 
 /// Extends a lease to this duration from now with a single call, so that it holds even if the process ends afterwards.
 /// Retries until the lease has expired or the grant is stale.
-pub(super) async fn extend_to(grant: &Grant, lease: Duration) {
+#[cfg(feature = "tower")]
+pub(crate) async fn extend_to(grant: &Grant, lease: Duration) {
     while !grant.remaining().is_zero() && grant.remaining() < lease {
         match grant.extend(lease.min(MAX_LEASE)).await {
             Ok(Held::Done | Held::Stale(_)) => return,

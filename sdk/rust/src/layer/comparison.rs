@@ -1,0 +1,147 @@
+//! Reserves the key of a request, with what the request is compared by: the request itself, of which the store computes
+//! the fingerprint by its policy, or a digest that the layer computes.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::request::Parts;
+use http::{HeaderMap, Method, Uri};
+
+use super::memory_budget::MemoryShare;
+use super::service::Endpoint;
+use crate::client::{Error, Reserve, ReserveResponse};
+use crate::http::{ComparedBody, KeyHeader, described_headers, described_headers_without_credentials, request_digest};
+
+/// The store's code for a key whose fingerprint cannot be compared with the one that was sent.
+pub(super) const NOT_COMPARABLE: &str = "request-not-comparable";
+
+/// Bodies larger than this are digested on a blocking thread. At about 100 MB/s, this size takes half a millisecond.
+const INLINE_BYTES: usize = 64 * 1024;
+
+/// Where the builder wants requests to be compared.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Comparison {
+    /// In the store, without credentials, unless the rules have their own selection or a node is of version 0.1.
+    Automatic,
+    /// In the store, with credentials. The beginning of a longer request as under `Automatic`.
+    InStore,
+    /// In the layer.
+    Local,
+}
+
+/// Whether a whole body is compared, or its first part.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ComparedLength {
+    Whole,
+    First,
+}
+
+/// The parts of a request that it may be compared by.
+#[derive(Clone, Debug)]
+pub(super) struct ComparedRequest {
+    method: Method,
+    uri: Uri,
+    headers: HeaderMap,
+    body: Bytes,
+    length: ComparedLength,
+}
+
+/// The data of a Reserve call.
+#[derive(Debug)]
+pub(super) struct ReserveInput {
+    pub(super) tenant: String,
+    pub(super) key: KeyHeader,
+    pub(super) compared: ComparedRequest,
+    /// The client's product name, if it sent one.
+    pub(super) client: String,
+    /// The memory share of the compared body, freed when the request has ended.
+    pub(super) _taken: Option<MemoryShare>,
+}
+
+impl ReserveInput {
+    /// Reserves the key. If it was granted for a fingerprint that the store computed, for example of a request through
+    /// a gateway, and a digest cannot be compared with that, the call is repeated with the request itself.
+    pub(super) async fn reserve(&self, endpoint: &Endpoint, wait: Duration) -> Result<ReserveResponse, Error> {
+        let client = &endpoint.shared.client;
+        let described = || self.compared.describe(self.call(endpoint, wait), endpoint.shared.comparison);
+        if self.is_for_the_store(endpoint).await?
+            && let Some(reserve) = described()
+        {
+            return client.reserve_with_details(reserve).await;
+        }
+        let digest = self.compared.digest(endpoint).await;
+        match client.reserve_with_details(self.call(endpoint, wait).digest(digest.to_vec())).await {
+            Err(error) if error.code() == NOT_COMPARABLE => {
+                let is_understood =
+                    self.compared.length == ComparedLength::Whole || client.compares_all_requests().await?;
+                client.reserve_with_details(described().filter(|_| is_understood).ok_or(error)?).await
+            }
+            response => response,
+        }
+    }
+
+    /// Returns whether the store should compute the fingerprint.
+    async fn is_for_the_store(&self, endpoint: &Endpoint) -> Result<bool, Error> {
+        match endpoint.shared.comparison {
+            Comparison::Local => Ok(false),
+            Comparison::InStore if self.compared.length == ComparedLength::Whole => Ok(true),
+            Comparison::InStore | Comparison::Automatic if endpoint.rules.has_own_selection() => Ok(false),
+            // A node of version 0.1 would take the beginning of a request for all of it, and would answer the retry of
+            // a key that was granted for a digest with a mismatch.
+            Comparison::InStore | Comparison::Automatic => endpoint.shared.client.compares_all_requests().await,
+        }
+    }
+
+    /// Builds the call without its fingerprint.
+    fn call(&self, endpoint: &Endpoint, wait: Duration) -> Reserve {
+        let reserve = Reserve::new(self.tenant.as_str(), self.key.key.as_str()).endpoint(endpoint.name.as_str());
+        let reserve = reserve.wait(wait).on_behalf_of(self.client.as_str());
+        match endpoint.rules.lease() {
+            Some(lease) => reserve.lease(lease),
+            None => reserve,
+        }
+    }
+}
+
+impl ComparedRequest {
+    pub(super) fn new(parts: &Parts, body: Bytes, length: ComparedLength) -> Self {
+        Self { method: parts.method.clone(), uri: parts.uri.clone(), headers: parts.headers.clone(), body, length }
+    }
+
+    fn target(&self) -> &str {
+        self.uri.path_and_query().map_or("", |target| target.as_str())
+    }
+
+    /// Adds the request itself to a call. `None` if the store may not get it, or its headers exceed a node's limits.
+    fn describe(&self, reserve: Reserve, comparison: Comparison) -> Option<Reserve> {
+        let headers = match comparison {
+            Comparison::Automatic => described_headers_without_credentials(&self.headers)?,
+            Comparison::InStore => described_headers(&self.headers)?,
+            Comparison::Local => return None,
+        };
+        let reserve = reserve.request(self.method.as_str(), self.target(), headers, self.body.clone());
+        Some(match self.length {
+            ComparedLength::Whole => reserve,
+            ComparedLength::First => reserve.partial(),
+        })
+    }
+
+    async fn digest(&self, endpoint: &Endpoint) -> [u8; 32] {
+        if self.body.len() > INLINE_BYTES {
+            let (request, endpoint) = (self.clone(), endpoint.clone());
+            // The task fails only while the runtime shuts down.
+            if let Ok(digest) = tokio::task::spawn_blocking(move || request.digest_inline(&endpoint)).await {
+                return digest;
+            }
+        }
+        self.digest_inline(endpoint)
+    }
+
+    fn digest_inline(&self, endpoint: &Endpoint) -> [u8; 32] {
+        let body = match self.length {
+            ComparedLength::Whole => ComparedBody::Whole(&self.body),
+            ComparedLength::First => ComparedBody::First(&self.body),
+        };
+        request_digest((&self.method, self.target()), &endpoint.name, &self.headers, body, endpoint.rules.selection())
+    }
+}
