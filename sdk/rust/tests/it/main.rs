@@ -15,6 +15,7 @@ mod queries;
 mod renamed;
 mod saga;
 mod tls;
+mod vectors;
 
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()

@@ -1,0 +1,127 @@
+//! Vectors of what becomes of a response: whether it is stored, and in which envelope.
+
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use bytes::Bytes;
+use holdfast_client::client::Envelope;
+use holdfast_client::http::{
+    Disposition, NEVER_STORED, Profile, Response, STORED_HEADERS, Stored, Unavailable, decode_envelope, disposition,
+    encode_outcome, encode_response,
+};
+use http::StatusCode;
+use serde_json::{Value, json};
+use sha2::{Digest as _, Sha256};
+
+use super::{check, header_map, lines, listed, rules};
+use crate::hex;
+
+#[test]
+fn statuses() -> anyhow::Result<()> {
+    let variants = [
+        json!({ "severity": "critical" }),
+        json!({ "severity": "high" }),
+        json!({ "severity": "medium" }),
+        json!({ "severity": "low" }),
+        json!({ "severity": "high", "on_lapse": "hold" }),
+        json!({ "severity": "critical", "on_lapse": "regrant" }),
+        json!({ "severity": "high", "on_failure": "lapse" }),
+        json!({ "severity": "critical", "on_failure": "release" }),
+        json!({ "severity": "high", "statuses": [200, 201, 409, 503] }),
+        json!({ "severity": "critical", "statuses": [404] }),
+    ];
+    let mut cases = Vec::new();
+    for profile in Profile::ALL {
+        for mut written in variants.clone() {
+            written["profile"] = json!(profile.as_str());
+            let [stored, released, lapses] = [Disposition::Stored, Disposition::Released, Disposition::Lapses]
+                .map(|wanted| ranges(&written, wanted));
+            cases.push(json!({ "rules": written, "stored": stored, "released": released, "lapses": lapses }));
+        }
+    }
+    let about = "What becomes of the key after a response with each status from 100 to 599, as inclusive ranges.";
+    check("statuses.json", about, &json!({ "cases": cases }))
+}
+
+/// Returns the ranges of the statuses that have this disposition.
+fn ranges(written: &Value, wanted: Disposition) -> Vec<(u16, u16)> {
+    let (rules, mut ranges) = (rules(written), Vec::new());
+    for status in (100..600).filter(|code| disposition(status(*code), &rules) == wanted) {
+        match ranges.last_mut() {
+            Some((_, last)) if *last + 1 == status => *last = status,
+            _ => ranges.push((status, status)),
+        }
+    }
+    ranges
+}
+
+#[test]
+fn envelopes() -> anyhow::Result<()> {
+    let mut outcomes = Vec::new();
+    let mut stored = vec![
+        Envelope::new(201, "paid").header("content-type", "text/plain").header("link", "<a>").header("link", "<b>"),
+        Envelope::new(204, ""),
+        Envelope::new(200, "").header("set-cookie", "a=1").header("idempotency-status", "x").header("x-own", "1"),
+        Envelope::new(200, "").header("holdfast-replay-unavailable", "later"),
+        Envelope::new(200, "").header("a b", ""),
+        Envelope::new(200, "").header("a", "1\r\nb: 2"),
+        Envelope::new(99, ""),
+    ];
+    for why in [Unavailable::SizeExceeded, Unavailable::Streaming] {
+        for sha256 in [None, Some(<[u8; 32]>::from(Sha256::digest("paid")))] {
+            let encoded = encode_outcome(StatusCode::ACCEPTED, why, sha256);
+            let sha256 = sha256.map(|sha256| hex(&sha256));
+            outcomes.push(
+                json!({ "status": 202, "reason": why.as_str(), "sha256": sha256, "envelope": envelope(&encoded) }),
+            );
+            stored.push(encoded);
+        }
+    }
+    let decoded: Vec<Value> = stored.iter().map(decoded).collect();
+    let about = "The envelope that is stored for a response or for its outcome alone, and what a stored envelope \
+                 replays. Results have their headers sorted by name; the order of those with one name counts.";
+    check("envelopes.json", about, &json!({ "responses": responses(), "outcomes": outcomes, "decoded": decoded }))
+}
+
+fn responses() -> Vec<Value> {
+    let own = ["x-charge", "idempotency-status", "holdfast-replay-unavailable", "repeatability-result"];
+    let every: Vec<_> = STORED_HEADERS.iter().chain(&NEVER_STORED).chain(&own).map(|name| (*name, "1")).collect();
+    let repeated = [("link", "</b>"), ("content-disposition", "attachment; filename=caf\u{e9}"), ("link", "</a>")];
+    let (default, named) = (json!({ "severity": "high" }), json!({ "severity": "high", "headers": ["x-charge"] }));
+    let cases = [
+        (&default, 201, &every[..], &br#"{"charge":7}"#[..]),
+        (&named, 201, &every[..], &[0x1f, 0x8b, 0, 0xff]),
+        (&default, 422, &repeated, "ä".as_bytes()),
+        (&default, 204, &[], &[]),
+    ];
+    let case = |(written, code, headers, body): (&Value, u16, &[(&str, &str)], &[u8])| {
+        let given = json!({ "status": code, "headers": headers, "body_base64": BASE64_STANDARD.encode(body) });
+        let (headers, body) = (header_map(headers), Bytes::copy_from_slice(body));
+        let response = Response { status: status(code), headers, body, trailers: None };
+        let stored = encode_response(&response, &rules(written));
+        json!({ "rules": written, "response": given, "envelope": envelope(&stored) })
+    };
+    cases.into_iter().map(case).collect()
+}
+
+fn decoded(stored: &Envelope) -> Value {
+    let (name, value) = match decode_envelope(stored.clone()) {
+        Some(Stored::Whole(response)) => {
+            let Response { status, headers, body, .. } = *response;
+            let body = BASE64_STANDARD.encode(body);
+            ("response", json!({ "status": status.as_u16(), "headers": lines(&headers), "body_base64": body }))
+        }
+        Some(Stored::Outcome { status, why, sha256 }) => {
+            ("outcome", json!({ "status": status.as_u16(), "reason": why.as_str(), "sha256": sha256 }))
+        }
+        None => ("invalid", json!(true)),
+    };
+    json!({ "envelope": envelope(stored), name: value })
+}
+
+fn envelope(Envelope { status, headers, body }: &Envelope) -> Value {
+    json!({ "status": status, "headers": listed(headers), "body_base64": BASE64_STANDARD.encode(body) })
+}
+
+fn status(code: u16) -> StatusCode {
+    StatusCode::from_u16(code).expect("valid status")
+}
