@@ -1,0 +1,62 @@
+// The server under test for Express 4 and 5.
+
+import { once } from "node:events";
+import { buffer } from "node:stream/consumers";
+import { pipeline } from "node:stream/promises";
+import compression from "compression";
+import { executionOf, idempotency, send } from "holdfast-client/express";
+
+export async function listen({ target, client, config, script }) {
+  const { default: express } = await import(target === "express4" ? "express4" : "express");
+  // Express 4 does not look at the promise of a handler.
+  const handle = (handler) => (req, res, next) => handler(req, res).catch(next);
+  const bare = [express.raw({ type: () => true }), (_req, res) => res.status(201).json({ ok: true })];
+  const scripted = handle(async (req, res) => {
+    const { status, headers, body } = await script.effect({
+      name: req.get("conformance-case"),
+      method: req.method,
+      target: req.originalUrl,
+      body: await buffer(req),
+      execution: executionOf(req),
+    });
+    res.statusCode = status;
+    for (const [name, value] of headers) res.appendHeader(name, value);
+    if (Buffer.isBuffer(body)) return res.end(body);
+    res.flushHeaders();
+    await pipeline(body, res);
+  });
+
+  const app = express().disable("x-powered-by");
+  app.get("/ready", (_req, res) => res.end());
+  app.post("/bare", bare);
+  app.post(
+    "/recover",
+    handle(async (req, res) => res.json(await script.recover(script.tenant(req.get("conformance-tenant"))))),
+  );
+  const middlewares = Object.entries(config.mounts).map(([name, mount]) => {
+    const middleware = idempotency(
+      client,
+      script.options(mount, (req, header) => req.get(header)),
+    );
+    const router = express.Router();
+    if (mount.compress === "outside") router.use(compression());
+    if (mount.body_parser) router.use(express.json());
+    router.use(middleware);
+    if (mount.compress === "inside") router.use(compression());
+    router.post("/bare", bare);
+    router.post(
+      "/saga",
+      express.json({ limit: "1mb" }),
+      handle(async (req, res) => send(res, await script.order.run(executionOf(req), req.body))),
+    );
+    app.use(`/${name}`, router.use(scripted));
+    return middleware;
+  });
+
+  const server = app.listen(config.port, "127.0.0.1");
+  await once(server, "listening");
+  return async () => {
+    server.close();
+    await Promise.all(middlewares.map((middleware) => middleware.settle()));
+  };
+}

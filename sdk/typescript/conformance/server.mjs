@@ -1,0 +1,33 @@
+// A server under test of sdk/conformance: `node server.mjs TARGET CONFIG`. Its README describes the routes.
+
+import { readFileSync } from "node:fs";
+import { setTimeout as sleep } from "node:timers/promises";
+import { Client } from "holdfast-client";
+import { Script } from "./script.mjs";
+
+const [target, configFile] = process.argv.slice(2);
+const frameworks = {
+  express4: "./express.mjs",
+  express5: "./express.mjs",
+  fastify: "./fastify.mjs",
+  hono: "./hono.mjs",
+};
+if (!frameworks[target] || !configFile) {
+  console.error(`usage: server.mjs ${Object.keys(frameworks).join("|")} CONFIG`);
+  process.exit(2);
+}
+const config = JSON.parse(readFileSync(configFile, "utf8"));
+const client = new Client({ nodes: config.nodes });
+const script = new Script(client, config);
+const { listen } = await import(frameworks[target]);
+const stop = await listen({ target, client, config, script });
+
+process.once("SIGTERM", async () => {
+  await stop();
+  process.exit(0);
+});
+
+while (config.recover_every_ms) {
+  await script.recover(config.tenant).catch((error) => console.error(`recover: ${error}`));
+  await sleep(config.recover_every_ms);
+}

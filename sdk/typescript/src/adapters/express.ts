@@ -1,0 +1,79 @@
+// The middleware for Express 4 and 5. It uses nothing of Express but `originalUrl` and `app.use`.
+
+import type { IncomingMessage, ServerResponse } from "node:http";
+import type { StoreClient } from "../client/store-client.js";
+import { toEnvelope } from "../http/stored-response.js";
+import { Middleware } from "../middleware/middleware.js";
+import type { MiddlewareOptions, Settling } from "../middleware/options.js";
+import { isConsumed, NodeExchange, tapIncoming } from "./node-exchange.js";
+import { sendWhole } from "./node-response.js";
+
+export { type Execution, executionOf } from "../execution.js";
+
+type Next = (error?: unknown) => void;
+
+/** The middleware, with the means to wait for it at a stop. */
+export type ExpressMiddleware<Request> = ((req: Request, res: ServerResponse, next: Next) => void) & Settling;
+
+interface App {
+  parent?: App;
+  use(handler: unknown): void;
+}
+
+const exchanges = new WeakMap<IncomingMessage, NodeExchange<IncomingMessage>>();
+const watchedApps = new WeakSet<App>();
+
+/**
+ * Executes a request with an idempotency key once, and gives every retry the first response. Mount it behind
+ * authentication and before body parsers. Of several on one request, the first one applies.
+ *
+ * @example app.use(idempotency(client), express.json());
+ */
+export function idempotency<Request extends IncomingMessage = IncomingMessage>(
+  client: StoreClient,
+  options: MiddlewareOptions<Request> = {},
+): ExpressMiddleware<Request> {
+  const middleware = new Middleware(client, options);
+  const handler = (req: Request, res: ServerResponse, next: Next) => {
+    if (middleware.ignores(req.method ?? "") || exchanges.get(req)?.isExecuted) return next();
+    const { originalUrl = req.url ?? "", app } = req as { originalUrl?: string; app?: App };
+    if (app) watchErrors(app);
+    const exchange = new NodeExchange({
+      request: req,
+      req,
+      res,
+      target: originalUrl,
+      rightOrder: "write app.use(idempotency(client)) before app.use(express.json()) and other body parsers",
+      isBodyConsumed: () => isConsumed(req),
+      tapBody: (sink) => tapIncoming(req, sink),
+      earlierHeaders: () => res.getHeaders(),
+      next,
+    });
+    exchanges.set(req, exchange);
+    middleware.handle(exchange).catch(next);
+  };
+  return Object.assign(handler, { settle: (limitMs?: number) => middleware.settle(limitMs) });
+}
+
+/**
+ * An error handler that lets the key of a failed request lapse, and passes the error on. Mount it before your own error
+ * handlers: without it their 500 counts like any other 5xx. Errors that no handler answers are noticed without it.
+ */
+export function noteError(error: unknown, req: IncomingMessage, _res: ServerResponse, next: Next): void {
+  const held = exchanges.get(req)?.fail();
+  if (held) void held.then(() => next(error));
+  else next(error);
+}
+
+/** Sends a `Response`, such as that of a saga. */
+export async function send(res: ServerResponse, response: Response): Promise<void> {
+  sendWhole(res, await toEnvelope(response));
+}
+
+/** Express shows errors only to handlers behind the route, so one is appended when the first request arrives. */
+function watchErrors(app: App): void {
+  if (watchedApps.has(app)) return;
+  watchedApps.add(app);
+  if (app.parent) watchErrors(app.parent);
+  else app.use(noteError);
+}

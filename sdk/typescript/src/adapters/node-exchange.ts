@@ -1,0 +1,182 @@
+// A request and its response as Node.js has them, for Express and Fastify.
+
+import type { IncomingMessage, OutgoingHttpHeaders, ServerResponse } from "node:http";
+import type { Readable } from "node:stream";
+import type { HeaderLines } from "../client/types.js";
+import { attachExecution, type Execution, runInScope } from "../execution.js";
+import type { WholeResponse } from "../http/stored-response.js";
+import type { Exchange, HeldResponse, Sink, TapEnd } from "../middleware/exchange.js";
+import { deferred } from "../platform/timers.js";
+import { ResponseCapture, sendWhole } from "./node-response.js";
+
+/** What differs between frameworks. */
+export interface NodeFramework<Request> {
+  request: Request;
+  req: IncomingMessage;
+  res: ServerResponse;
+  target: string;
+  rightOrder: string;
+  isBodyConsumed(): boolean;
+  tapBody(sink: Sink): Promise<TapEnd>;
+  /** The response headers that earlier middleware has set. */
+  earlierHeaders(): OutgoingHttpHeaders;
+  /** Calls the rest of the application. */
+  next(): void;
+  /** Called before a response is sent in place of the application's. */
+  takeOver?(): void;
+}
+
+export class NodeExchange<Request extends object> implements Exchange<Request> {
+  readonly request: Request;
+  readonly method: string;
+  readonly target: string;
+  readonly headers: HeaderLines = [];
+  readonly rightOrder: string;
+  readonly #framework: NodeFramework<Request>;
+  readonly #gone = deferred();
+  #isClosed = false;
+  #capture: ResponseCapture | undefined;
+
+  constructor(framework: NodeFramework<Request>) {
+    const { req, res } = framework;
+    this.#framework = framework;
+    this.request = framework.request;
+    this.method = req.method ?? "";
+    // A target may be an absolute URL (RFC 9112 section 3.2.2), and is routed by its path then.
+    this.target = framework.target.replace(/^https?:\/\/[^/?]*\/?/i, "/");
+    this.rightOrder = framework.rightOrder;
+    // Adapters for serverless platforms fill in `headers` only.
+    const raw = req.rawHeaders?.length ? req.rawHeaders : Object.entries(req.headers).flat();
+    for (let at = 0; at < raw.length; at += 2) {
+      const name = String(raw[at]).toLowerCase();
+      if (!name.startsWith(":")) this.headers.push([name, String(raw[at + 1])]);
+    }
+    const close = () => {
+      this.#isClosed = true;
+      this.#gone.resolve();
+    };
+    if (res.destroyed) close();
+    res.once("finish", this.#gone.resolve).once("close", close);
+  }
+
+  /** Whether the application was called under the middleware. */
+  get isExecuted(): boolean {
+    return this.#capture !== undefined;
+  }
+
+  isBodyConsumed(): boolean {
+    return this.#framework.isBodyConsumed();
+  }
+
+  isCallerGone(): boolean {
+    return this.#isClosed || this.#framework.req.socket?.destroyed === true;
+  }
+
+  tapBody(sink: Sink): Promise<TapEnd> {
+    return this.#framework.tapBody(sink);
+  }
+
+  pass(): void {
+    this.#framework.next();
+  }
+
+  execute(execution: Execution | undefined): Promise<HeldResponse | undefined> {
+    const { req, res } = this.#framework;
+    const capture = new ResponseCapture(
+      res,
+      this.#framework.earlierHeaders(),
+      this.#gone.promise,
+      execution !== undefined,
+    );
+    this.#capture = capture;
+    if (execution) void capture.released.promise.then(keepReadable(req));
+    attachExecution(execution, this.request, req);
+    runInScope(execution && { execution }, () => this.#framework.next());
+    return capture.begun.promise;
+  }
+
+  respond(response: WholeResponse): Promise<void> {
+    const { req, res } = this.#framework;
+    try {
+      if (this.#capture) this.#capture.replaceWith(response);
+      else if (!res.headersSent) {
+        this.#framework.takeOver?.();
+        if (response.status === 408 && req.httpVersionMajor === 1) res.setHeader("connection", "close");
+        sendWhole(res, response);
+        // The rest of the body stands before the next request of the connection.
+        req.resume();
+      }
+    } catch (error) {
+      res.destroy(error as Error);
+    }
+    return this.#gone.promise;
+  }
+
+  /** Records an exception of the application. Resolves when the framework may go on to handle it. */
+  fail(): Promise<void> | undefined {
+    const capture = this.#capture;
+    if (capture?.status === 0) capture.isFromError = true;
+    if (!capture || capture.status === 0) return undefined;
+    // The framework would destroy the connection, with what is held back for it.
+    capture.breakOff();
+    return capture.released.promise.then(() => new Promise((resolve) => setImmediate(resolve)));
+  }
+}
+
+export function isConsumed(req: Readable): boolean {
+  return req.readableDidRead || req.readableEnded || req.readableFlowing === true || req.readableEncoding !== null;
+}
+
+/**
+ * Shows the body of a request to `sink` as the HTTP parser pushes it, and leaves it in the stream. Reading it and
+ * putting it back would end the stream of an empty body, which body parsers then refuse.
+ */
+export function tapIncoming(req: IncomingMessage, sink: Sink): Promise<TapEnd> {
+  return new Promise((resolve) => {
+    if (req.destroyed) return resolve("broken");
+    const buffered: Buffer | null = req.readableLength > 0 ? req.read() : null;
+    if (buffered) req.unshift(buffered);
+    if (buffered && !sink(buffered)) return resolve("stopped");
+    // A request that an adapter has made is complete from the start, and pushes its body at the first read.
+    if (req.complete && (buffered || !(Number(req.headers["content-length"]) > 0))) return resolve("ended");
+    const push = req.push;
+    const finish = (end: TapEnd) => {
+      req.push = push;
+      req.off("close", broken);
+      resolve(end);
+    };
+    const broken = () => finish("broken");
+    req.on("close", broken).push = (chunk, encoding) => {
+      if (chunk === null) finish("ended");
+      else if (!sink(typeof chunk === "string" ? Buffer.from(chunk, encoding) : chunk)) finish("stopped");
+      // The sink, not the size of the stream's buffer, decides how much is read ahead.
+      return push.call(req, chunk, encoding) || req.push !== push;
+    };
+    req._read(0);
+  });
+}
+
+/**
+ * Keeps a request that has arrived completely readable after its caller has hung up. Node.js would discard its body,
+ * and the 400 of a body parser would become the stored response. Returns the function that ends this.
+ */
+function keepReadable(req: IncomingMessage): () => void {
+  const { destroy, socket } = req;
+  let hangUp: Error | undefined;
+  // `on-finished` asks the socket, and the parsers of Express 5 skip a request that it calls finished.
+  const pinSocket = () =>
+    req.complete && Object.defineProperty(socket, "readable", { configurable: true, value: true });
+  if (req.httpVersionMajor === 1) socket?.once?.("end", pinSocket);
+  req.destroy = (error) => {
+    if (!req.complete || (error as NodeJS.ErrnoException | undefined)?.code !== "ECONNRESET")
+      return destroy.call(req, error);
+    hangUp = error;
+    pinSocket();
+    return req;
+  };
+  return () => {
+    req.destroy = destroy;
+    if (req.httpVersionMajor === 1) socket?.off?.("end", pinSocket);
+    if (hangUp) req.destroy(hangUp);
+  };
+}

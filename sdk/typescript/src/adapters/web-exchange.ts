@@ -1,0 +1,222 @@
+// A `Request` and its `Response`, for Hono and other handlers of that form.
+
+import type { HeaderLines } from "../client/types.js";
+import { attachExecution, type Execution, runInScope } from "../execution.js";
+import { type Marks, withMarks } from "../http/headers.js";
+import { toResponse, type WholeResponse } from "../http/stored-response.js";
+import type { Exchange, HeldResponse, Sink, TapEnd } from "../middleware/exchange.js";
+import { concat } from "../platform/bytes.js";
+import { deferred, sleep } from "../platform/timers.js";
+
+/** What differs between frameworks. */
+export interface WebFramework<Subject> {
+  request: Subject;
+  raw: Request;
+  rightOrder: string;
+  /** Calls the rest of the application. `earlier` are the response headers that were set before the middleware. */
+  next(): Promise<{ response: Response; isFromError?: boolean; earlier?: Headers }>;
+}
+
+/** Some versions of Node.js cancel the body of a request when its clone is collected, so the clone lives as long. */
+const clones = new WeakMap<Request, Request>();
+
+export class WebExchange<Subject extends object> implements Exchange<Subject> {
+  readonly request: Subject;
+  readonly method: string;
+  readonly target: string;
+  readonly headers: HeaderLines;
+  readonly rightOrder: string;
+  /** The response for the caller, or the exception of the application. `isOwn`: it is not the application's. */
+  readonly result = deferred<{ response: Response; isOwn?: boolean } | Promise<never>>();
+  readonly #framework: WebFramework<Subject>;
+  #held: HeldWebResponse | undefined;
+
+  constructor(framework: WebFramework<Subject>) {
+    const { raw } = framework;
+    this.#framework = framework;
+    this.request = framework.request;
+    this.method = raw.method;
+    this.target = raw.url.replace(/^[a-z]+:\/\/[^/]*|#.*$/gi, "");
+    this.headers = [...raw.headers];
+    this.rightOrder = framework.rightOrder;
+    // Some servers make the signal at its first use, and abort only one that exists.
+    this.isCallerGone();
+  }
+
+  isBodyConsumed(): boolean {
+    const { raw } = this.#framework;
+    return raw.bodyUsed || raw.body?.locked === true;
+  }
+
+  isCallerGone(): boolean {
+    return this.#framework.raw.signal.aborted;
+  }
+
+  async tapBody(sink: Sink): Promise<TapEnd> {
+    const { raw } = this.#framework;
+    if (!raw.body) return "ended";
+    const clone = raw.clone();
+    clones.set(raw, clone);
+    const reader = (clone.body as ReadableStream<Uint8Array>).getReader();
+    try {
+      for (let read = await reader.read(); !read.done; read = await reader.read()) {
+        if (sink(read.value)) continue;
+        // The promise waits for the other copy of the body.
+        reader.cancel().catch(() => {});
+        return "stopped";
+      }
+      return "ended";
+    } catch {
+      return "broken";
+    }
+  }
+
+  pass(): void {
+    this.#framework.next().then(this.result.resolve, (error) => this.fail(error));
+  }
+
+  async execute(execution: Execution | undefined): Promise<HeldResponse | undefined> {
+    attachExecution(execution, this.request, this.#framework.raw);
+    try {
+      const {
+        response,
+        isFromError = false,
+        earlier,
+      } = await runInScope(execution && { execution }, () => this.#framework.next());
+      const send = (marked: Response) => this.result.resolve({ response: marked });
+      this.#held = new HeldWebResponse(response, { isFromError, earlier, send, signal: this.#framework.raw.signal });
+      return this.#held;
+    } catch (error) {
+      this.fail(error);
+      return undefined;
+    }
+  }
+
+  async respond(response: WholeResponse): Promise<void> {
+    this.#held?.cancel();
+    try {
+      this.result.resolve({ response: toResponse(response, response.body), isOwn: true });
+    } catch (error) {
+      this.fail(error);
+    }
+  }
+
+  fail(error: unknown): void {
+    const failure = Promise.reject(error);
+    // The caller may have a response already.
+    failure.catch(() => {});
+    this.result.resolve(failure);
+  }
+}
+
+interface Surroundings {
+  isFromError: boolean;
+  earlier: Headers | undefined;
+  signal: AbortSignal;
+  send(response: Response): void;
+}
+
+class HeldWebResponse implements HeldResponse {
+  readonly status: number;
+  readonly headers: HeaderLines;
+  readonly isFromError: boolean;
+  readonly #response: Response;
+  readonly #surroundings: Surroundings;
+  #reader: ReadableStreamDefaultReader<Uint8Array> | undefined;
+  /** What the tap has read, and its read that is still open. */
+  #chunks: Uint8Array[] = [];
+  #reading: Promise<ReadableStreamReadResult<Uint8Array>> | undefined;
+  #isWhole = false;
+  #isForwarded = false;
+
+  constructor(response: Response, surroundings: Surroundings) {
+    this.status = response.status;
+    this.headers = [...response.headers].filter(([name, value]) => surroundings.earlier?.get(name) !== value);
+    this.isFromError = surroundings.isFromError;
+    this.#response = response;
+    this.#surroundings = surroundings;
+  }
+
+  trailers(): HeaderLines {
+    return [];
+  }
+
+  async tapBody(sink: Sink): Promise<TapEnd> {
+    try {
+      for (;;) {
+        this.#reading = this.#read();
+        const { done, value } = await this.#reading;
+        if (this.#isForwarded) return "stopped";
+        this.#isWhole = done;
+        if (done) return "ended";
+        this.#reading = undefined;
+        this.#chunks.push(value);
+        if (!sink(value)) return "stopped";
+      }
+    } catch {
+      return "broken";
+    }
+  }
+
+  async forward(marks: Marks, observer?: (chunk: Uint8Array) => void): Promise<boolean> {
+    const response = this.#response;
+    const { send } = this.#surroundings;
+    this.#isForwarded = true;
+    // An upgrade cannot be copied, and an observed response need not be.
+    if (this.status < 200 || Object.keys(marks).length === 0) {
+      send(response);
+      return false;
+    }
+    const head = { status: this.status, headers: withMarks([...response.headers], marks) };
+    if (this.#isWhole || !response.body) {
+      send(toResponse(head, concat(this.#chunks)));
+      return true;
+    }
+    const ended = deferred<boolean>();
+    send(toResponse(head, this.#stream(observer, ended.resolve)));
+    return ended.promise;
+  }
+
+  cancel(reason?: unknown): void {
+    this.#isForwarded = true;
+    (this.#reader ?? this.#response.body)?.cancel(reason).catch(() => {});
+  }
+
+  async #read(): Promise<ReadableStreamReadResult<Uint8Array>> {
+    this.#reader ??= this.#response.body?.getReader();
+    return this.#reader?.read() ?? { done: true, value: undefined };
+  }
+
+  /** The body from its beginning. A server need not read or cancel a body whose caller has gone, so this does. */
+  #stream(
+    observer: ((chunk: Uint8Array) => void) | undefined,
+    end: (isWhole: boolean) => void,
+  ): ReadableStream<Uint8Array> {
+    const cancel = (reason?: unknown) => {
+      end(false);
+      this.cancel(reason);
+    };
+    const { signal } = this.#surroundings;
+    if (signal.aborted) cancel();
+    else signal.addEventListener("abort", () => cancel(), { once: true });
+    const pull = async (controller: ReadableStreamDefaultController<Uint8Array>) => {
+      try {
+        let chunk = this.#chunks.length > 0 ? concat(this.#chunks.splice(0)) : undefined;
+        if (!chunk) {
+          const reading = this.#reading ?? this.#read();
+          this.#reading = undefined;
+          chunk = (await reading).value;
+        }
+        if (chunk) observer?.(chunk);
+        else end(true);
+        return chunk ? controller.enqueue(chunk) : controller.close();
+      } catch (error) {
+        end(false);
+        // The server writes what it has read before it gets the error, so the caller has the partial body.
+        await sleep(0);
+        throw error;
+      }
+    };
+    return new ReadableStream({ pull, cancel }, { highWaterMark: 0 });
+  }
+}

@@ -1,0 +1,225 @@
+// Sends one call, with resends, until it has a response or may not be sent again. Every send carries the same message
+// and nonce, so the store counts them as one attempt. No timer runs between calls: calls renew topology and token.
+
+import { IS_NODE } from "../platform/builtins.js";
+import { now } from "../platform/clock.js";
+import { sleep, within } from "../platform/timers.js";
+import { backoffMs, RetryBudget } from "../retry.js";
+import { AccessToken } from "./access-token.js";
+import { ClusterView, isTopology, type Member } from "./cluster-view.js";
+import { failureOfResponse, HoldfastError, type SendFailure, UNKNOWN_ANSWER } from "./errors.js";
+import { NodeTransport } from "./node-transport.js";
+import { type ClientOptions, type Settings, settingsOf } from "./options.js";
+import { fetchTransport, type Transport } from "./transport.js";
+import type { HomeEpoch } from "./types.js";
+import { type Message, parseEpoch } from "./wire.js";
+
+/** How often the topology is fetched, and how soon again when responses show that it has changed. */
+const TOPOLOGY_PERIOD_MS = 30_000;
+const TOPOLOGY_PAUSE_MS = 500;
+/** Sends in flight or waiting for a connection. */
+const MAX_SENDS = 16_384;
+
+export interface Call {
+  /** Builds one send from the wait that is left and the position seen. A send without a body is a GET. */
+  request(waitMs: number, seen: number | undefined): { path: string; body?: object };
+  /** The key that the call is routed by. */
+  route?: { tenant: string; key: string };
+  /** How long the store may hold the call back. */
+  waitMs?: number;
+  /** Its cursors and positions are those of one region, so it never goes to another. */
+  isRegional?: boolean;
+  headers?: Record<string, string>;
+  signal?: AbortSignal | undefined;
+}
+
+interface Received {
+  status: number;
+  message: Message;
+  header(name: string): string | undefined;
+}
+
+export interface Answer extends Received {
+  /** When the send that was answered began. */
+  sentAt: number;
+  /** Every send before it is known to have changed nothing. */
+  isFirstEffect: boolean;
+  epoch: HomeEpoch | undefined;
+}
+
+export class Caller {
+  readonly settings: Settings;
+  readonly view: ClusterView;
+  readonly token: AccessToken;
+  readonly budget: RetryBudget;
+  readonly #transport: Transport;
+  #sends = 0;
+  #isClosed = false;
+  #refreshing: Promise<SendFailure | undefined> | undefined;
+  #refreshedAt = Number.NEGATIVE_INFINITY;
+  #isStale = true;
+
+  constructor(options: ClientOptions) {
+    this.settings = settingsOf(options);
+    this.view = new ClusterView(this.settings);
+    this.token = new AccessToken(options.token, options.tokenFile);
+    this.budget = new RetryBudget(this.settings.retryBudget, now());
+    this.#transport =
+      !options.fetch && (IS_NODE || options.tls)
+        ? new NodeTransport(this.settings)
+        : fetchTransport(options.fetch ?? ((...args) => fetch(...args)));
+  }
+
+  /** @throws {HoldfastError} Or the reason of the call's signal. */
+  async call(call: Call): Promise<Answer> {
+    const { route, signal } = call;
+    const waitUntil = now() + (call.waitMs ?? 0);
+    const deadline = waitUntil + this.settings.deadlineMs;
+    await this.#upkeep();
+    const partition = route && this.view.partition(route.tenant, route.key);
+    const tried = new Set<Member>();
+    let [resends, isFirstEffect, hasChangedToken] = [0, true, false];
+    this.budget.recordSend();
+    for (;;) {
+      signal?.throwIfAborted();
+      const sentAt = now();
+      const node = this.view.pick(partition, tried, sentAt, Math.random(), call.isRegional);
+      const waitMs = Math.max(0, Math.ceil(waitUntil - sentAt));
+      const limitMs = Math.min(deadline - sentAt, this.settings.attemptTimeoutMs + waitMs);
+      const authorization = this.token.header;
+      const result = await this.#send(
+        node,
+        call,
+        waitMs,
+        node.far ? undefined : this.view.position(partition),
+        limitMs,
+      );
+      if ("status" in result) return { ...result, sentAt, isFirstEffect, epoch: this.#observe(result, node) };
+      signal?.throwIfAborted();
+      isFirstEffect &&= result.definite;
+      if (result.code === "unauthenticated" && !hasChangedToken) {
+        await within(deadline - now(), this.token.reload());
+        hasChangedToken = this.token.header !== authorization;
+        if (hasChangedToken) continue;
+        if (this.token.fileProblem) result.message += ` (the previous token was sent: ${this.token.fileProblem})`;
+      }
+      tried.add(node);
+      const pauseMs = this.#pauseAfter(result, node, { partition, tried, resends: resends++, deadline, call });
+      if (pauseMs === undefined) throw new HoldfastError({ ...result, definite: isFirstEffect });
+      if (pauseMs > 0) await sleep(pauseMs, signal);
+    }
+  }
+
+  /** Requests the topology from each node in order, until one responds. Returns the failure if none does. */
+  refresh(): Promise<SendFailure | undefined> {
+    this.#refreshing ??= this.#fetchTopology().finally(() => {
+      this.#refreshedAt = now();
+      this.#refreshing = undefined;
+    });
+    return this.#refreshing;
+  }
+
+  close(): void {
+    this.#isClosed = true;
+    this.#transport.close();
+  }
+
+  async #upkeep(): Promise<void> {
+    const { attemptTimeoutMs, deadlineMs } = this.settings;
+    const limitMs = Math.min(attemptTimeoutMs, deadlineMs / 4);
+    if (this.token.isDue) await within(limitMs, this.token.reload());
+    if (now() - this.#refreshedAt >= (this.#isStale ? TOPOLOGY_PAUSE_MS : TOPOLOGY_PERIOD_MS)) void this.refresh();
+    if (this.#refreshing && this.view.lacksPartitions) await within(limitMs, this.#refreshing);
+  }
+
+  async #fetchTopology(): Promise<SendFailure | undefined> {
+    let last: SendFailure | undefined;
+    for (const node of this.view.members(now())) {
+      const call = { request: () => ({ path: "/v1/topology" }) };
+      const result = await this.#send(node, call, 0, undefined, this.settings.attemptTimeoutMs);
+      if ("status" in result && isTopology(result.message)) {
+        this.view.trust(node);
+        this.view.applyTopology(result.message, node);
+        this.#isStale = false;
+        return undefined;
+      }
+      const failure: SendFailure = "status" in result ? UNKNOWN_ANSWER : result;
+      if (failure.unresponsive) this.view.suspect(node, now());
+      // A refusal says more than that another node is down.
+      if (last?.code !== "unauthenticated" && last?.code !== "forbidden") last = failure;
+    }
+    return last;
+  }
+
+  async #send(
+    node: Member,
+    call: Call,
+    waitMs: number,
+    seen: number | undefined,
+    limitMs: number,
+  ): Promise<Received | SendFailure> {
+    if (this.#isClosed) return { code: "client-closed", message: "the client was closed", definite: true };
+    if (this.#sends >= MAX_SENDS) {
+      const message = `${MAX_SENDS} calls are waiting for the store: make fewer at a time`;
+      return { code: "client-overloaded", message, definite: true, retryAfterMs: 10 };
+    }
+    const { path, body } = call.request(waitMs, seen);
+    const headers = { ...call.headers };
+    if (body) headers["content-type"] = "application/json";
+    if (this.token.header) headers.authorization = this.token.header;
+    const request = { origin: node.origin, path, headers, body: body && JSON.stringify(body), limitMs };
+    this.#sends++;
+    const sending = this.#transport.send({ ...request, mayWait: waitMs > 0, signal: call.signal });
+    const response = await sending.finally(() => this.#sends--);
+    if (!("status" in response)) return response;
+    const { status, header, text } = response;
+    const message = status === 304 ? {} : parseObject(text);
+    if (message && (status === 200 || status === 304)) return { status, header, message };
+    return failureOfResponse(status, message, header);
+  }
+
+  #observe({ header }: Received, node: Member): HomeEpoch | undefined {
+    this.view.trust(node);
+    const epoch = parseEpoch(header("holdfast-epoch"));
+    if (!epoch) return undefined;
+    const position = Number(header("holdfast-position"));
+    this.view.observe(epoch, Number.isSafeInteger(position) ? position : 0, node);
+    // A node names the leader unless it leads itself.
+    if (!node.far && !this.view.setLeader(epoch.partition, header("holdfast-leader") ?? node.origin))
+      this.#isStale = true;
+    return epoch;
+  }
+
+  /** Records a failure. Returns the pause before the resend, or `undefined` if there is none. */
+  #pauseAfter(failure: SendFailure, node: Member, progress: Progress): number | undefined {
+    const { partition, tried, resends, deadline, call } = progress;
+    const at = now();
+    // A leader that another region names leads that region's group only.
+    const leader = node.far ? undefined : failure.leader;
+    if (failure.unresponsive) this.view.suspect(node, at);
+    const isLeaderUnknown = partition !== undefined && leader !== undefined && !this.view.setLeader(partition, leader);
+    if (failure.unresponsive || isLeaderUnknown) this.#isStale = true;
+    if (failure.retryAfterMs === undefined || resends + 1 >= this.settings.attempts) return undefined;
+    const hasOtherNode =
+      (failure.unresponsive || leader !== undefined) && this.view.hasUntried(tried, at, call.isRegional);
+    const pauseMs = hasOtherNode ? 0 : failure.retryAfterMs + backoffMs(this.settings.backoff, resends, Math.random());
+    return at + pauseMs < deadline && this.budget.tryResend(at) ? pauseMs : undefined;
+  }
+}
+
+interface Progress {
+  call: Call;
+  partition: number | undefined;
+  tried: ReadonlySet<Member>;
+  resends: number;
+  deadline: number;
+}
+
+function parseObject(text: string): Message | undefined {
+  try {
+    const value: unknown = JSON.parse(text);
+    return typeof value === "object" && value !== null ? (value as Message) : undefined;
+  } catch {
+    return undefined;
+  }
+}

@@ -1,0 +1,148 @@
+// The client: the calls of the store, and the procedures that are built from them for jobs and workers.
+
+import type { Execution } from "../execution.js";
+import { fromUtf8, utf8 } from "../platform/bytes.js";
+import type { Saga } from "../saga/saga.js";
+import { HoldfastError } from "./errors.js";
+import { execute, JSON_HEADERS, NoResultError, type RunOptions, runJob, type SagaRan } from "./job.js";
+import { StoreClient } from "./store-client.js";
+import type { Conflict } from "./types.js";
+
+/** The result of a job. */
+export interface Ran<Value> {
+  /** `unrecorded`: it was executed now, but the store did not confirm that within five minutes. */
+  status: "executed" | "replayed" | "unrecorded";
+  value: Value;
+}
+
+/** What became of a key in {@link Client.recover}. `skipped`: another worker or a retry took it first. */
+export interface Recovery {
+  key: string;
+  saga: string;
+  status: "completed" | "refused" | "compensation-failed" | "suspended" | "skipped" | "failed";
+  error?: unknown;
+}
+
+/** What became of a conflict in {@link Client.compensate}. `skipped`: another worker has it. */
+export interface Compensation {
+  conflict: Conflict;
+  status: "compensated" | "not-needed" | "skipped" | "failed";
+  error?: unknown;
+}
+
+/**
+ * A client of one region, which fails over to other regions. Make one for each process.
+ *
+ * @example const client = new Client({ nodes: ["127.0.0.1:7400"] });
+ */
+export class Client extends StoreClient {
+  /**
+   * Executes `effect` once for a key, for jobs and queues: reserves, starts, extends the lease, and stores the result.
+   * If the effect throws `NotNow`, the key is released; after any other exception it lapses. Both are thrown on.
+   *
+   * @param request A JSON value that describes the job. The same key with another one is a `mismatch`.
+   * @param effect Returns a JSON value. Every call gets it after a round trip through JSON.
+   * @throws {NoResultError | HoldfastError} The effect was not called.
+   */
+  async run<Value>(
+    key: string,
+    request: unknown,
+    effect: (execution: Execution) => Value | Promise<Value>,
+    options: RunOptions = {},
+  ): Promise<Ran<Value>> {
+    const { status, response } = await runJob(this, key, request, options, async (execution) => {
+      const body = utf8(JSON.stringify(await effect(execution)) ?? "null");
+      return { status: "completed", response: { status: 200, headers: JSON_HEADERS, body } };
+    });
+    try {
+      return { status: status as Ran<Value>["status"], value: JSON.parse(fromUtf8(response.body)) };
+    } catch {
+      throw new NoResultError({ outcome: "replay_unavailable" });
+    }
+  }
+
+  /**
+   * Runs or continues a saga under a key, for jobs and queues.
+   *
+   * @throws {NoResultError | HoldfastError} No step was called.
+   */
+  runSaga<Input>(key: string, saga: Saga<Input>, input: Input, options: RunOptions = {}): Promise<SagaRan> {
+    return runJob(this, key, input, options, (execution) => saga.attempt(execution, input));
+  }
+
+  /**
+   * Continues the sagas of a tenant whose process died or that are suspended: one pass, one key after the other. Call it
+   * periodically. It needs the role `worker`, and rejects only if the keys cannot be listed.
+   */
+  async recover(tenant: string, sagas: readonly Saga<never>[], worker: string): Promise<Recovery[]> {
+    const recoveries: Recovery[] = [];
+    for await (const { key, checkpointName } of this.list(tenant, { state: "unfinished" })) {
+      const saga = sagas.find(({ name }) => checkpointName === `saga:${name}`);
+      if (!saga) continue;
+      try {
+        recoveries.push({ key, saga: saga.name, status: await this.#recoverKey(tenant, key, saga, worker) });
+      } catch (error) {
+        this.log("a saga was not recovered", { saga: saga.name, error });
+        recoveries.push({ key, saga: saga.name, status: "failed", error });
+      }
+    }
+    return recoveries;
+  }
+
+  /**
+   * Takes the conflicts of a tenant, undoes and closes them: one pass. It needs the role `worker`.
+   *
+   * @param worker A name that stays the same over restarts: a conflict stays with the worker that took it.
+   * @param undo Undoes an execution too many, with `conflict.id` as the idempotency key. Returns true if it did, and
+   * false if nothing had to be undone. After an exception the conflict stays open for the next pass.
+   */
+  async compensate(
+    tenant: string | undefined,
+    worker: string,
+    undo: (conflict: Conflict) => boolean | Promise<boolean>,
+  ): Promise<Compensation[]> {
+    const compensations: Compensation[] = [];
+    for await (const conflict of this.conflicts(tenant)) {
+      try {
+        compensations.push({ conflict, status: await this.#compensateOne(conflict, worker, undo) });
+      } catch (error) {
+        this.log("a conflict was not compensated", { conflict: conflict.id, error });
+        compensations.push({ conflict, status: "failed", error });
+      }
+    }
+    return compensations;
+  }
+
+  async #recoverKey(tenant: string, key: string, saga: Saga<never>, worker: string): Promise<Recovery["status"]> {
+    const claim = await this.claim({ tenant, key, worker, includeReleased: true });
+    if (claim.outcome === "limited") throw new NoResultError(claim);
+    if (claim.outcome !== "claimed") return "skipped";
+    // The list may be older than the record. Without its checkpoint a saga has no input.
+    if (claim.grant.previousCheckpoint?.name !== `saga:${saga.name}`) {
+      await claim.grant.release();
+      return "skipped";
+    }
+    let ended: Recovery["status"] = "failed";
+    const { status } = await execute(this, claim.grant, {}, async (execution) => {
+      const end = await saga.attempt(execution, null as never);
+      ended = end.status;
+      return end;
+    });
+    return status === "unrecorded" ? "failed" : ended;
+  }
+
+  async #compensateOne(conflict: Conflict, worker: string, undo: (conflict: Conflict) => unknown) {
+    if (conflict.worker && conflict.worker !== worker) return "skipped";
+    try {
+      await this.takeConflict(conflict.id, worker);
+    } catch (error) {
+      if (error instanceof HoldfastError && error.code === "change-refused") return "skipped";
+      throw error;
+    }
+    const compensated = await undo(conflict);
+    if (typeof compensated !== "boolean") throw new TypeError("undo must return true or false");
+    const reason = compensated ? "undone by the worker" : "the worker found nothing to undo";
+    await this.closeConflict(conflict.id, worker, { compensated, reason });
+    return compensated ? "compensated" : "not-needed";
+  }
+}

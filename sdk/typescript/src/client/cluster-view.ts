@@ -1,0 +1,161 @@
+// The client's view of its cluster: nodes, leaders, log positions, epochs. All of it is a hint, except the positions:
+// they only grow, and prevent a response that is older than an earlier one. Time and randomness are passed in.
+
+import { partitionOf } from "../keys.js";
+import { originOf, type Settings } from "./options.js";
+import type { HomeEpoch } from "./types.js";
+
+/** Limits of what responses can make the client store. */
+const MAX_NODES = 64;
+const MAX_HOMES = 1024;
+const MAX_PARTITIONS = 65_535;
+/** How long a node that failed is used only if no other is left. It doubles with each further failure. */
+const MIN_SUSPICION_MS = 1000;
+const MAX_SUSPICION_MS = 30_000;
+/** Nodes of its own region that a call tries before one of another: the whole region may be down. */
+const MAX_LOCAL_TRIES = 2;
+
+export interface Member {
+  readonly origin: string;
+  /** It is in another region, which has its own logs and leaders. */
+  readonly far: boolean;
+  /** The application named it, so it is never removed. */
+  readonly configured: boolean;
+  suspectUntil: number;
+  suspicionMs: number;
+}
+
+export interface Topology {
+  partitions: number;
+  nodes: { node_id: number; address: string }[];
+  leaders: (number | null)[];
+}
+
+export class ClusterView {
+  readonly #settings: Pick<Settings, "scheme" | "discover">;
+  #members: Member[];
+  #partitions: number | undefined;
+  readonly #leaders = new Map<number, string | undefined>();
+  readonly #positions = new Map<number, number>();
+  readonly #epochs = new Map<string, Map<number, bigint>>();
+
+  constructor(settings: Pick<Settings, "scheme" | "discover" | "nodes" | "elsewhere">) {
+    this.#settings = settings;
+    this.#members = [
+      ...settings.nodes.map((origin) => member(origin, { far: false, configured: true })),
+      ...settings.elsewhere.map((origin) => member(origin, { far: true, configured: true })),
+    ];
+  }
+
+  /** Whether a response has named a position that cannot be sent, because keys cannot be mapped to partitions yet. */
+  get lacksPartitions(): boolean {
+    return this.#partitions === undefined && this.#positions.size > 0;
+  }
+
+  /** All nodes: those of this region first, suspects last in each. */
+  members(nowMs: number): Member[] {
+    const rank = ({ far, suspectUntil }: Member) => (far ? 2 : 0) + (nowMs < suspectUntil ? 1 : 0);
+    return [...this.#members].sort((one, other) => rank(one) - rank(other));
+  }
+
+  partition(tenant: string, key: string): number | undefined {
+    return this.#partitions === undefined ? undefined : partitionOf(tenant, key, this.#partitions);
+  }
+
+  /** The highest log position seen of a partition. */
+  position(partition: number | undefined): number | undefined {
+    return partition === undefined ? undefined : this.#positions.get(partition);
+  }
+
+  /** The highest epoch seen of a home in a partition; 0 if none. */
+  epoch(home: string, partition: number | undefined): bigint {
+    return partition === undefined ? 0n : (this.#epochs.get(home)?.get(partition) ?? 0n);
+  }
+
+  /**
+   * Picks the node of a send by these criteria, in this order; equal ones at random. The call was not sent to it; it
+   * has not failed recently; it is in this region, or in another one after two failures here; it leads the partition.
+   */
+  pick(
+    partition: number | undefined,
+    tried: ReadonlySet<Member>,
+    nowMs: number,
+    random: number,
+    isRegional = false,
+  ): Member {
+    const leader = partition === undefined ? undefined : this.#leaders.get(partition);
+    const leavesRegion = [...tried].filter(({ far }) => !far).length >= MAX_LOCAL_TRIES;
+    const rank = (node: Member) =>
+      (isRegional && node.far ? 16 : 0) +
+      (tried.has(node) ? 8 : 0) +
+      (nowMs < node.suspectUntil ? 4 : 0) +
+      (node.far !== leavesRegion ? 2 : 0) +
+      (node.origin !== leader ? 1 : 0);
+    const best = Math.min(...this.#members.map(rank));
+    const equals = this.#members.filter((node) => rank(node) === best);
+    return equals[Math.floor(random * equals.length)] as Member;
+  }
+
+  hasUntried(tried: ReadonlySet<Member>, nowMs: number, isRegional = false): boolean {
+    return this.#members.some((node) => !tried.has(node) && nowMs >= node.suspectUntil && !(isRegional && node.far));
+  }
+
+  /** Records that a node does not respond. Many calls that fail at once count as one failure. */
+  suspect(node: Member, nowMs: number): void {
+    if (nowMs < node.suspectUntil) return;
+    node.suspicionMs = Math.min(Math.max(2 * node.suspicionMs, MIN_SUSPICION_MS), MAX_SUSPICION_MS);
+    node.suspectUntil = nowMs + node.suspicionMs;
+  }
+
+  trust(node: Member): void {
+    node.suspectUntil = 0;
+    node.suspicionMs = 0;
+  }
+
+  /** Records the leader of a partition. Returns false if only a new topology can make it a member. */
+  setLeader(partition: number, address: string): boolean {
+    const leader = originOf(address, this.#settings.scheme);
+    this.#leaders.set(partition, leader);
+    return !this.#settings.discover || this.#members.some(({ origin }) => origin === leader);
+  }
+
+  /** Records what came with an outcome. The position of another region's log means nothing here. */
+  observe({ home, partition, epoch }: HomeEpoch, position: number, from: Member): void {
+    if (partition >= (this.#partitions ?? MAX_PARTITIONS)) return;
+    if (!from.far && position > (this.#positions.get(partition) ?? 0)) this.#positions.set(partition, position);
+    if (!this.#epochs.has(home) && this.#epochs.size < MAX_HOMES) this.#epochs.set(home, new Map());
+    if (epoch > this.epoch(home, partition)) this.#epochs.get(home)?.set(partition, epoch);
+  }
+
+  /** Replaces discovered nodes and leaders. Of another region only the number of partitions is taken. */
+  applyTopology({ partitions, nodes, leaders }: Topology, from: Member): void {
+    if (this.#partitions !== undefined && this.#partitions !== partitions) {
+      this.#positions.clear();
+      this.#epochs.clear();
+    }
+    this.#partitions = partitions;
+    if (from.far) return;
+    const origins = new Map<number | null, string>();
+    for (const { node_id, address } of nodes.slice(0, MAX_NODES)) {
+      const origin = originOf(address, this.#settings.scheme);
+      if (origin) origins.set(node_id, origin);
+    }
+    for (const [partition, id] of leaders.slice(0, partitions).entries()) this.#leaders.set(partition, origins.get(id));
+    if (!this.#settings.discover) return;
+    const named = new Set(origins.values());
+    this.#members = this.#members.filter(({ configured, origin }) => configured || named.has(origin));
+    for (const { origin } of this.#members) named.delete(origin);
+    for (const origin of named) this.#members.push(member(origin, { far: false, configured: false }));
+  }
+}
+
+export function isTopology(body: unknown): body is Topology {
+  const { partitions = 0, nodes, leaders } = (body ?? {}) as Partial<Topology>;
+  const isCount = Number.isInteger(partitions) && partitions >= 1 && partitions <= MAX_PARTITIONS;
+  const hasNodes = Array.isArray(nodes) && nodes.every((node) => typeof node?.address === "string");
+  return isCount && hasNodes && Array.isArray(leaders);
+}
+
+function member(origin: string, kind: Pick<Member, "far" | "configured">): Member {
+  return { origin, ...kind, suspectUntil: 0, suspicionMs: 0 };
+}

@@ -1,0 +1,79 @@
+// Errors of calls, and whether a failed call may have changed anything.
+
+import { brand } from "../platform/brand.js";
+
+/** The facts of a failure. */
+export interface Failure {
+  code: string;
+  message: string;
+  definite: boolean;
+  retryAfterMs?: number | undefined;
+  cause?: unknown;
+}
+
+/** A call has no outcome, after all permitted resends. */
+export class HoldfastError extends Error {
+  override readonly name = "HoldfastError";
+  /**
+   * The stable code: that of a node, or `unreachable`, `connection-lost`, `deadline-passed`, `status-foreign`,
+   * `grant-late`, `answer-unknown`, `client-overloaded` or `client-closed`.
+   */
+  readonly code: string;
+  /** Nothing was changed, and nothing will be. If it is false, keep the key: another key is another operation. */
+  readonly definite: boolean;
+  /** When a retry may succeed; `undefined` if it cannot. */
+  readonly retryAfterMs: number | undefined;
+
+  constructor({ code, message, definite, retryAfterMs, cause }: Failure) {
+    super(`${code}: ${message}`, cause === undefined ? undefined : { cause });
+    this.code = code;
+    this.definite = definite;
+    this.retryAfterMs = retryAfterMs;
+  }
+}
+brand(HoldfastError, "HoldfastError");
+
+/** The failure of one send. */
+export interface SendFailure extends Failure {
+  /** The node is unreachable or does not respond. */
+  unresponsive?: boolean;
+  /** The address of the partition's leader, if the failure names one. */
+  leader?: string | undefined;
+}
+
+/** A failure of the connection, not of the call: another node may take it at once. */
+export function connectionFailure(code: string, definite: boolean, message: string, cause?: unknown): SendFailure {
+  return { code, message, definite, retryAfterMs: 0, unresponsive: true, cause };
+}
+
+export const UNKNOWN_ANSWER: Failure = {
+  code: "answer-unknown",
+  message: "the response has an outcome that this client version does not know: update it",
+  definite: false,
+};
+
+/** Whether the store works, and only other credentials help. */
+export function isAccessDenied(error: HoldfastError): boolean {
+  return error.code === "unauthenticated" || error.code === "forbidden";
+}
+
+/** Statuses with which a proxy refuses a request without forwarding it. */
+const REFUSED_OUTRIGHT = [400, 401, 403, 404, 405, 413, 415, 501];
+
+/** Interprets a response that is no outcome. Only a problem of a node can say that a call was not executed. */
+export function failureOfResponse(
+  status: number,
+  body: unknown,
+  header: (name: string) => string | undefined,
+): SendFailure {
+  const { code, detail, definite, retryable, retry_after_ms } = (body ?? {}) as Record<string, unknown>;
+  if (typeof code === "string" && typeof definite === "boolean") {
+    const retryAfterMs =
+      typeof retry_after_ms === "number" ? retry_after_ms : Number(header("retry-after")) * 1000 || 0;
+    const failure: SendFailure = { code, message: String(detail), definite, leader: header("holdfast-leader") };
+    return retryable === true ? { ...failure, retryAfterMs } : failure;
+  }
+  const message = `status ${status} is not from a node of the store: check the address, and proxies on the way`;
+  if (REFUSED_OUTRIGHT.includes(status)) return { code: "status-foreign", message, definite: true };
+  return connectionFailure("status-foreign", false, message);
+}

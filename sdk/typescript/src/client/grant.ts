@@ -1,0 +1,128 @@
+// A grant as the application holds it: when it may be started, and the calls that end it.
+
+import { childKey } from "../keys.js";
+import { base64, toBytes } from "../platform/bytes.js";
+import { now } from "../platform/clock.js";
+import type { Answer, Caller } from "./caller.js";
+import { HoldfastError } from "./errors.js";
+import type { Checkpoint, Completed, EnvelopeInit, FencingToken, Held } from "./types.js";
+import * as wire from "./wire.js";
+
+/**
+ * The permission to execute one request once. Call {@link start}, execute the effect, then call {@link complete}; if
+ * nothing was executed, call {@link release}. A grant that gets neither lapses, and the key's policy decides.
+ */
+export class Grant {
+  readonly tenant: string;
+  readonly key: string;
+  /** For the target of the effect, which refuses a lower one. */
+  readonly fencing: FencingToken;
+  /** The number of this attempt, from 1. */
+  readonly attempt: number;
+  /** An earlier attempt may have executed: reconcile before you execute. */
+  readonly possibleDuplicate: boolean;
+  /** The store returned this grant before, and that response was lost. */
+  readonly repeated: boolean;
+  /** The checkpoint that an earlier attempt stored. */
+  readonly previousCheckpoint: Checkpoint | undefined;
+  /** The lease in full; {@link remainingMs} is what is left of it. */
+  readonly leaseMs: number;
+  readonly #caller: Caller;
+  readonly #token: string;
+  readonly #startBy: number;
+  #finishBy: number;
+  #isStarted = false;
+
+  /** @internal The times count from before the send; the store counts from its receipt, which is later. */
+  constructor(caller: Caller, { tenant, key }: { tenant: string; key: string }, { message, sentAt }: Answer) {
+    this.tenant = tenant;
+    this.key = key;
+    this.fencing = wire.fencing(message);
+    this.attempt = wire.number(message.attempt);
+    this.possibleDuplicate = wire.flag(message.possible_duplicate);
+    this.repeated = wire.flag(message.repeated);
+    this.previousCheckpoint = wire.optional(message.checkpoint, wire.checkpoint);
+    this.leaseMs = wire.number(message.lease_ms);
+    this.#caller = caller;
+    this.#token = wire.text(message.token);
+    this.#finishBy = sentAt + wire.number(message.finish_within_ms);
+    this.#startBy = Math.min(sentAt + wire.number(message.start_within_ms), this.#finishBy);
+  }
+
+  /** Names the grant in every call. Another process needs it to complete the grant. */
+  get token(): string {
+    return this.#token;
+  }
+
+  /** How long the grant may still be started, or once it is started, how long its lease still runs. */
+  get remainingMs(): number {
+    return Math.max(0, (this.#isStarted ? this.#finishBy : this.#startBy) - now());
+  }
+
+  /** The key for a downstream call in one step of this execution. */
+  child(step: string): string {
+    return childKey(this.key, step);
+  }
+
+  /**
+   * Marks the grant as started. Call it directly before the effect, without an `await` in between.
+   *
+   * @throws {HoldfastError} `grant-late` if the time to start is over. Nothing may be executed then.
+   */
+  start(): void {
+    if (!this.tryStart()) throw lateGrant();
+  }
+
+  /** Like {@link start}, but returns false if the time to start is over. */
+  tryStart(): boolean {
+    this.#isStarted ||= this.remainingMs > 0;
+    return this.#isStarted;
+  }
+
+  /**
+   * Stores the response of the effect. It is safe to repeat until it succeeds, also after the lease has expired.
+   *
+   * @param options.retentionMs How long the response is kept. Default: as the policy says.
+   */
+  async complete(response: EnvelopeInit, options: { retentionMs?: number | undefined } = {}): Promise<Completed> {
+    this.#isStarted = true;
+    const members = { envelope: wire.envelopeMessage(response), retention_ms: options.retentionMs };
+    const { message } = await this.#call("/v1/complete", members);
+    const recorded = wire.oneOf(message.recorded, "answer", "repeated", "late");
+    return { recorded, expiresAt: wire.date(message.expires_at_unix_ms) };
+  }
+
+  /** Gives the grant back: **nothing was executed**, and the next attempt may execute. */
+  async release(): Promise<Held> {
+    return wire.held((await this.#call("/v1/release", {})).message, "released");
+  }
+
+  /** Restarts the lease, counted from before the request is sent. After an error, assume that it was not extended. */
+  async extend(leaseMs: number = this.leaseMs): Promise<Held> {
+    const { message, sentAt } = await this.#call("/v1/extend", { lease_ms: Math.ceil(leaseMs) });
+    const result = wire.held(message, "extended");
+    this.#finishBy = result.held ? sentAt + wire.number(message.lease_ms) : 0;
+    return result;
+  }
+
+  /** Stores a checkpoint, for the next attempt or a worker that claims the key. A text is stored as its UTF-8. */
+  async checkpoint(name: string, data?: string | Uint8Array): Promise<Held> {
+    const checkpoint = { name, data_base64: base64(toBytes(data)) };
+    return wire.held((await this.#call("/v1/checkpoint", { checkpoint })).message, "checkpointed");
+  }
+
+  /** @internal Takes one resend from the client's retry budget, for a call that is made again. */
+  tryResend(): boolean {
+    return this.#caller.budget.tryResend(now());
+  }
+
+  #call(path: string, members: object): Promise<Answer> {
+    const route = { tenant: this.tenant, key: this.key };
+    return this.#caller.call({ route, request: () => ({ path, body: { ...route, token: this.#token, ...members } }) });
+  }
+}
+
+export function lateGrant(): HoldfastError {
+  const message = "the start deadline of the grant has passed: reserve the same key again";
+  return new HoldfastError({ code: "grant-late", message, definite: false, retryAfterMs: 0 });
+}

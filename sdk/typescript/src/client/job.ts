@@ -1,0 +1,122 @@
+// Runs work under a key without a middleware: reserves, starts, extends the lease, and stores the response.
+
+import { Execution, runInScope } from "../execution.js";
+import { isNeverStored } from "../http/headers.js";
+import { decodeEnvelope, encodeOutcome } from "../http/stored-response.js";
+import { brand } from "../platform/brand.js";
+import { hex } from "../platform/bytes.js";
+import { sha256 } from "../platform/sha256.js";
+import type { SagaEnd } from "../saga/attempt.js";
+import { NotNow } from "../saga/signals.js";
+import { type Grant, lateGrant } from "./grant.js";
+import { completePersistently, isEnvelopeRefused, Keepalive, WORK_LIMIT_MS } from "./lease.js";
+import type { StoreClient } from "./store-client.js";
+import type { Completed, Denial, Envelope, HeaderLines } from "./types.js";
+
+export const JSON_HEADERS: HeaderLines = [["content-type", "application/json"]];
+const JOB_WAIT_MS = 10_000;
+
+/** Options of a job. */
+export interface RunOptions {
+  /** Default: `default`. */
+  tenant?: string | undefined;
+  /** The name that selects the policy. Default: `default`. */
+  endpoint?: string | undefined;
+  /** Default: that of the policy. */
+  leaseMs?: number | undefined;
+  /** How long the result is kept. Default: as the policy says. */
+  retentionMs?: number | undefined;
+  /** How long to wait while another attempt is in flight, up to 60,000. Default: 10,000. */
+  waitMs?: number | undefined;
+  /** How long the lease is extended while the effect runs. Default: 300,000. */
+  workLimitMs?: number | undefined;
+  /** Stops the wait for the grant. An effect that has begun is not stopped. */
+  signal?: AbortSignal | undefined;
+}
+
+/** The result of a saga that runs as a job. After `suspended`, run it again with the same key. */
+export interface SagaRan {
+  status: "executed" | "replayed" | "unrecorded" | "suspended";
+  response: Envelope;
+}
+
+/** A job has no result, and was not executed by this call. */
+export class NoResultError extends Error {
+  override readonly name = "NoResultError";
+
+  /** @param reason `replay_unavailable`: it was executed earlier, and its result is not stored as JSON. */
+  constructor(readonly reason: Denial | { outcome: "replay_unavailable" }) {
+    super(`the job was not executed now, and has no result: ${reason.outcome}`);
+  }
+}
+brand(NoResultError, "NoResultError");
+
+type Work = (execution: Execution) => Promise<SagaEnd>;
+
+export async function runJob(
+  client: StoreClient,
+  key: string,
+  input: unknown,
+  options: RunOptions,
+  work: Work,
+): Promise<SagaRan> {
+  const { tenant = "default", endpoint = "default", leaseMs, waitMs = JOB_WAIT_MS, signal } = options;
+  const request = { method: "POST", path: "/", headers: JSON_HEADERS, body: JSON.stringify(input) ?? "null" };
+  const outcome = await client.reserve({ tenant, key, endpoint, request, leaseMs, waitMs, signal });
+  if (outcome.outcome === "granted") return execute(client, outcome.grant, options, work);
+  if (outcome.outcome !== "replay") throw new NoResultError(outcome);
+  return replayed(outcome.envelope);
+}
+
+/** Runs `work` with the lease kept alive. Stores its response, or releases the key if it is suspended. */
+export async function execute(client: StoreClient, grant: Grant, options: RunOptions, work: Work): Promise<SagaRan> {
+  // If a release fails, the lease expires.
+  const release = () => grant.release().catch(() => {});
+  if (!grant.tryStart()) {
+    await release();
+    throw lateGrant();
+  }
+  const execution = new Execution(grant, client.log);
+  const keepalive = new Keepalive(grant, options.workLimitMs ?? WORK_LIMIT_MS);
+  try {
+    const { status, response } = await runInScope({ execution }, () => work(execution));
+    const complete = (envelope: Envelope) => completePersistently(grant, keepalive, envelope, options.retentionMs);
+    if (status !== "suspended") return await store(client, grant, response, complete);
+    await release();
+    return { status, response };
+  } catch (error) {
+    if (error instanceof NotNow) await release();
+    throw error;
+  } finally {
+    execution.hasEnded = true;
+    keepalive.stop();
+  }
+}
+
+async function store(
+  client: StoreClient,
+  grant: Grant,
+  response: Envelope,
+  complete: (envelope: Envelope) => Promise<Completed>,
+): Promise<SagaRan> {
+  try {
+    const headers = response.headers.filter(([name]) => !isNeverStored(name));
+    const { recorded } = await complete({ ...response, headers }).catch((error) => {
+      if (!isEnvelopeRefused(error)) throw error;
+      return complete(encodeOutcome(response.status, "size-exceeded", hex(sha256(response.body))));
+    });
+    if (recorded !== "late") return { status: "executed", response };
+    // Another attempt was recorded first: this caller gets its result, like all others.
+    const first = (await client.lookup(grant.tenant, grant.key))?.envelope;
+    return first ? replayed(first) : { status: "unrecorded", response };
+  } catch (error) {
+    client.log("the result of a job was not recorded", { error });
+    return { status: "unrecorded", response };
+  }
+}
+
+function replayed(envelope: Envelope): SagaRan {
+  const stored = decodeEnvelope(envelope);
+  if ("code" in stored) throw new NoResultError({ outcome: "replay_unavailable" });
+  return { status: "replayed", response: { status: stored.status, headers: stored.headers, body: stored.body } };
+}

@@ -1,0 +1,101 @@
+// The transport of Node.js. Unlike `fetch` it knows whether a request has left the process, and takes certificates.
+
+import type { Agent, ClientRequestArgs } from "node:http";
+import type { Socket } from "node:net";
+import { requiredBuiltin } from "../platform/builtins.js";
+import { after } from "../platform/timers.js";
+import { connectionFailure, type SendFailure } from "./errors.js";
+import type { Settings } from "./options.js";
+import { tlsConnector } from "./tls.js";
+import { MAX_RESPONSE_BYTES, type Transport, type WireRequest, type WireResponse } from "./transport.js";
+
+/** An idle connection is closed before a node would close it, so that no call meets a closing one. */
+const IDLE_MS = 5000;
+/** Alerts of a node that refuses the client's certificate. In TLS 1.3 they arrive after the client's handshake. */
+const CERTIFICATE_REFUSED = /^ERR_SSL_.*ALERT_(.*CERTIFICATE.*|UNKNOWN_CA|ACCESS_DENIED|DECRYPT_ERROR)$/;
+
+export class NodeTransport implements Transport {
+  readonly #http = requiredBuiltin("node:http", "tls");
+  readonly #connected = new WeakSet<object>();
+  readonly #prompt: Agent;
+  readonly #waiting: Agent;
+
+  constructor({ tls, connections, connectTimeoutMs }: Settings) {
+    const net = requiredBuiltin("node:net", "tls");
+    const connect = tls ? tlsConnector(tls) : (host: string, port: number) => net.connect({ host, port });
+    const createConnection = ({ host, port }: ClientRequestArgs): Socket => {
+      const socket = connect(String(host), Number(port)).setNoDelay(true);
+      const cancel = after(connectTimeoutMs, () =>
+        socket.destroy(new Error(`no connection in ${connectTimeoutMs} ms`)),
+      );
+      socket.once("close", cancel).once(tls ? "secureConnect" : "connect", () => {
+        cancel();
+        this.#connected.add(socket);
+      });
+      return socket;
+    };
+    const options = { keepAlive: true, maxSockets: connections, maxFreeSockets: connections, timeout: IDLE_MS };
+    this.#prompt = Object.assign(new this.#http.Agent(options), { createConnection });
+    this.#waiting = Object.assign(new this.#http.Agent(options), { createConnection });
+  }
+
+  send({ origin, path, headers, body, limitMs, mayWait, signal }: WireRequest): Promise<WireResponse | SendFailure> {
+    const { hostname, host, port, protocol } = new URL(origin);
+    return new Promise((resolve) => {
+      const request = this.#http.request({
+        agent: mayWait ? this.#waiting : this.#prompt,
+        host: hostname.replace(/^\[|\]$/g, ""),
+        port: port || (protocol === "https:" ? 443 : 80),
+        method: body === undefined ? "GET" : "POST",
+        path,
+        headers: { host, ...headers },
+      });
+      const wasSent = () => request.socket !== null && this.#connected.has(request.socket);
+      const finish = (result: WireResponse | SendFailure) => {
+        cancelTimer();
+        signal?.removeEventListener("abort", expire);
+        resolve(result);
+      };
+      const fail = (error: NodeJS.ErrnoException) => {
+        finish(failureOf(origin, error, wasSent()));
+        request.destroy();
+      };
+      const expire = () => {
+        const message = `${origin} did not respond in ${Math.ceil(limitMs)} ms`;
+        finish(connectionFailure("deadline-passed", !wasSent(), message));
+        request.destroy();
+      };
+      const cancelTimer = after(limitMs, expire);
+      signal?.addEventListener("abort", expire);
+      request.on("error", fail).on("response", (response) => {
+        const chunks: Buffer[] = [];
+        let bytes = 0;
+        response.on("error", fail).on("data", (chunk: Buffer) => {
+          chunks.push(chunk);
+          bytes += chunk.length;
+          if (bytes > MAX_RESPONSE_BYTES)
+            fail(new RangeError(`the response has more than ${MAX_RESPONSE_BYTES} bytes`));
+        });
+        response.on("end", () => {
+          const header = (name: string) => response.headers[name]?.toString();
+          finish({ status: response.statusCode ?? 0, header, text: Buffer.concat(chunks).toString() });
+        });
+      });
+      request.end(body);
+    });
+  }
+
+  close(): void {
+    this.#prompt.destroy();
+    this.#waiting.destroy();
+  }
+}
+
+function failureOf(origin: string, error: NodeJS.ErrnoException, wasSent: boolean): SendFailure {
+  const message = `${origin}: ${error.message.trim() || error.code}`;
+  if (CERTIFICATE_REFUSED.test(error.code ?? "")) {
+    const refusal = `the node refuses the client certificate, or there is none (${message})`;
+    return connectionFailure("unauthenticated", true, refusal, error);
+  }
+  return connectionFailure(wasSent ? "connection-lost" : "unreachable", !wasSent, message, error);
+}

@@ -1,0 +1,224 @@
+// The calls of the store's API, one method each. `Client` adds what is built from several calls.
+
+import { formatTag, mintTag, parseKey, type TaggedKey } from "../keys.js";
+import { guardedLog, type Log } from "../log.js";
+import { hex, randomBytes } from "../platform/bytes.js";
+import { abortable } from "../platform/timers.js";
+import { type Answer, type Call, Caller } from "./caller.js";
+import { HoldfastError } from "./errors.js";
+import { Grant, lateGrant } from "./grant.js";
+import type { ClientOptions } from "./options.js";
+import type * as types from "./types.js";
+import * as wire from "./wire.js";
+
+const NONCE_BYTES = 16;
+const WATCH_WAIT_MS = 30_000;
+
+/** The outcome of a reservation, with the epoch in which it was decided. */
+export type Outcome = ({ outcome: "granted"; grant: Grant } | types.Replay | types.Denial) & {
+  epoch: types.HomeEpoch | undefined;
+};
+
+/** The outcome of a claim. */
+export type ClaimOutcome =
+  | { outcome: "claimed"; grant: Grant; endpoint: string /** In hex. */; fingerprint: string }
+  | { outcome: "not_claimable"; state: types.KeyState }
+  | types.Limited;
+
+/** The result of {@link StoreClient.begin}. The key belongs to the operation, whatever happened. */
+export type Begun = { key: string } & (Outcome | { outcome: "failed"; error: HoldfastError });
+
+type WithoutKey<T> = T extends unknown ? Omit<T, "key"> : never;
+
+/** The calls of the store. Each of them rejects with a {@link HoldfastError} if it has no outcome. */
+export class StoreClient {
+  /** @internal */
+  readonly log: Log;
+  readonly #caller: Caller;
+  readonly #clientVersion: string | undefined;
+  /** Releases of grants that never reached the application. */
+  readonly #background = new Set<Promise<unknown>>();
+
+  /** Contacts no node yet, so a program may start before its store. Throws if an option or a file is invalid. */
+  constructor(options: ClientOptions) {
+    this.#caller = new Caller(options);
+    this.#clientVersion = options.clientVersion;
+    this.log = guardedLog(options.log);
+  }
+
+  /** Waits for the first node that responds, and rejects if none does. Calls work without it. */
+  async connect(): Promise<this> {
+    const failure = await this.#caller.refresh();
+    if (failure) throw new HoldfastError(failure);
+    return this;
+  }
+
+  /** Reserves a key: the outcome says whether the request may be executed. A retry with the same key is safe. */
+  async reserve(reserve: types.Reserve): Promise<Outcome> {
+    return (await this.#reserve(reserve)).outcome;
+  }
+
+  /**
+   * Mints a tagged key for a new operation and reserves it. If it is in doubt although every send was refused, it was
+   * never granted, and a key of the home's new epoch replaces it. Only for keys that no other caller knows.
+   */
+  async begin(home: string, reserve: WithoutKey<types.Reserve>): Promise<Begun> {
+    let tag = parseKey(this.mintKey(reserve.tenant, home)) as TaggedKey;
+    for (;;) {
+      const key = formatTag(tag);
+      try {
+        const { outcome, isFirstEffect } = await this.#reserve({ ...reserve, key });
+        const mintEpoch = outcome.epoch?.epoch ?? 0n;
+        if (outcome.outcome !== "in_doubt" || !isFirstEffect || mintEpoch <= tag.mintEpoch) return { key, ...outcome };
+        tag = { ...tag, mintEpoch };
+      } catch (error) {
+        if (!(error instanceof HoldfastError)) throw error;
+        return { key, outcome: "failed", error };
+      }
+    }
+  }
+
+  /** Mints a tagged key with the newest epoch that this client has seen, so that it counts as new after a failover. */
+  mintKey(tenant: string, home: string): string {
+    const { view } = this.#caller;
+    const tag = mintTag(home, Date.now(), randomBytes(10));
+    return formatTag({ ...tag, mintEpoch: view.epoch(home, view.partition(tenant, formatTag(tag))) });
+  }
+
+  /** Claims a key that has lapsed or whose outcome is unknown, with its checkpoint. Needs the role `worker`. */
+  async claim({ tenant, key, worker, leaseMs, includeReleased, signal }: types.Claim): Promise<ClaimOutcome> {
+    const body = { tenant, key, worker, nonce: nonce(), lease_ms: leaseMs, include_released: includeReleased };
+    const call = { route: { tenant, key }, request: () => ({ path: "/v1/claim", body }) };
+    const { answer, grant } = await this.#callForGrant(call, "claimed", signal);
+    const { outcome, state, endpoint, fingerprint } = answer.message;
+    if (grant) return { outcome: "claimed", grant, endpoint: wire.text(endpoint), fingerprint: wire.text(fingerprint) };
+    return outcome === "not_claimable" ? { outcome, state: wire.state(state) } : wire.limited(answer.message);
+  }
+
+  /** Returns the record of a key, or `undefined` if there is none. */
+  async lookup(tenant: string, key: string): Promise<types.KeyRecord | undefined> {
+    const path = `/v1/keys/${encodeURIComponent(tenant)}/${encodeURIComponent(key)}`;
+    try {
+      return wire.record((await this.#caller.call({ route: { tenant, key }, request: () => ({ path }) })).message);
+    } catch (error) {
+      if (error instanceof HoldfastError && error.code === "key-unknown") return undefined;
+      throw error;
+    }
+  }
+
+  /** Lists the keys of a tenant, without their responses. Pages are fetched as the iteration needs them. */
+  list(tenant: string, options: types.ListOptions = {}): AsyncGenerator<types.KeySummary, void> {
+    const { state, endpoint, pageSize: limit, signal } = options;
+    const path = `/v1/keys/${encodeURIComponent(tenant)}`;
+    return this.#pages(path, { state, endpoint, limit }, ({ keys }) => wire.list(keys, wire.summary), signal);
+  }
+
+  /**
+   * Follows what becomes of a tenant's keys, until the signal aborts or the loop is left. Without `after`, the first
+   * batch comes at once and has no events. The error `position-gone` means: begin a new watch, then list the keys.
+   */
+  async *watch(tenant: string, options: types.WatchOptions = {}): AsyncGenerator<types.WatchBatch, never> {
+    const { waitMs = WATCH_WAIT_MS, signal } = options;
+    for (let { after } = options; ; ) {
+      const request = (wait_ms: number) => ({ path: wire.withQuery("/v1/watch", { tenant, after, wait_ms }) });
+      const wait = after === undefined ? 0 : waitMs;
+      const { message } = await this.#caller.call({ request, waitMs: wait, isRegional: true, signal });
+      after = wire.text(message.position);
+      yield { events: wire.list(message.events, wire.summary), position: after };
+    }
+  }
+
+  /** Returns the resolved policy of an endpoint: `known` itself, if that is still current. */
+  async contract(tenant: string, endpoint: string, known?: types.Contract): Promise<types.Contract> {
+    const { status, message, header } = await this.#caller.call({
+      request: () => ({ path: wire.withQuery("/v1/contract", { tenant, endpoint }) }),
+      headers: known?.etag ? { "if-none-match": known.etag } : {},
+    });
+    return status === 304 && known ? known : wire.contract(message, header("etag"));
+  }
+
+  /** Lists the open conflicts, of one tenant or of all. This and the next two need the role `worker`. */
+  conflicts(tenant?: string): AsyncGenerator<types.Conflict, void> {
+    return this.#pages("/v1/conflicts", { tenant }, ({ conflicts }) => wire.list(conflicts, wire.conflict));
+  }
+
+  /** Takes a conflict, also from the worker `insteadOf`. Rejects with `change-refused` if another one has it. */
+  async takeConflict(id: string, worker: string, options: { insteadOf?: string | undefined } = {}): Promise<void> {
+    const body = { id, worker, instead_of: options.insteadOf };
+    await this.#caller.call({ request: () => ({ path: "/v1/conflicts/take", body }) });
+  }
+
+  /** Closes a conflict, as compensated or as one that needs no compensation. */
+  async closeConflict(id: string, worker: string, verdict: { compensated: boolean; reason: string }): Promise<void> {
+    const body = { id, worker, compensated: verdict.compensated, reason: verdict.reason };
+    await this.#caller.call({ request: () => ({ path: "/v1/conflicts/close", body }) });
+  }
+
+  /** Replaces the access token for all later calls. Throws a `TypeError` if the text is not a token. */
+  replaceToken(token: string): void {
+    this.#caller.token.replace(token);
+  }
+
+  /** Waits for releases in the background, and closes the connections. Later calls fail with `client-closed`. */
+  async close(): Promise<void> {
+    while (this.#background.size > 0) await Promise.all(this.#background);
+    this.#caller.close();
+  }
+
+  async #reserve(reserve: types.Reserve): Promise<{ outcome: Outcome; isFirstEffect: boolean }> {
+    const { tenant, key, endpoint, digest, request: described, leaseMs, waitMs = 0, signal } = reserve;
+    const members = {
+      tenant,
+      key,
+      endpoint,
+      fingerprint: digest && hex(digest),
+      request: described && wire.requestMessage(described),
+      nonce: nonce(),
+      lease_ms: leaseMs,
+      client_version: reserve.clientVersion || this.#clientVersion,
+    };
+    const request: Call["request"] = (wait_ms, seen) => ({ path: "/v1/reserve", body: { ...members, wait_ms, seen } });
+    const { answer, grant } = await this.#callForGrant({ route: { tenant, key }, request, waitMs }, "granted", signal);
+    const outcome = grant ? ({ outcome: "granted", grant } as const) : wire.replayOrDenial(answer.message);
+    return { outcome: { ...outcome, epoch: answer.epoch }, isFirstEffect: answer.isFirstEffect };
+  }
+
+  /** A grant that comes too late, or after the abort, never reaches the application, so it is safe to release it. */
+  async #callForGrant(call: Call & Required<Pick<Call, "route">>, granted: string, signal: AbortSignal | undefined) {
+    signal?.throwIfAborted();
+    const calling = this.#caller.call(call).then((answer: Answer) => {
+      const grant = answer.message.outcome === granted ? new Grant(this.#caller, call.route, answer) : undefined;
+      return { answer, grant };
+    });
+    try {
+      const result = await abortable(calling, signal);
+      if (result.grant?.remainingMs === 0) throw lateGrant();
+      return result;
+    } catch (error) {
+      // If the release fails, the grant lapses.
+      const releasing = calling.then(({ grant }) => grant?.release()).catch(() => {});
+      this.#background.add(releasing);
+      void releasing.then(() => this.#background.delete(releasing));
+      throw error;
+    }
+  }
+
+  async *#pages<T>(
+    path: string,
+    parameters: Record<string, string | number | undefined>,
+    read: (page: wire.Message) => T[],
+    signal?: AbortSignal,
+  ): AsyncGenerator<T, void> {
+    let after: string | undefined;
+    do {
+      const request = () => ({ path: wire.withQuery(path, { ...parameters, after }) });
+      const { message } = await this.#caller.call({ request, isRegional: true, signal });
+      yield* read(message);
+      after = wire.optional(message.next, wire.text);
+    } while (after !== undefined);
+  }
+}
+
+function nonce(): string {
+  return hex(randomBytes(NONCE_BYTES));
+}

@@ -1,0 +1,80 @@
+// One HTTP exchange with one node, and its implementation over `fetch`.
+
+import { concat, fromUtf8 } from "../platform/bytes.js";
+import { after } from "../platform/timers.js";
+import { connectionFailure, type SendFailure } from "./errors.js";
+
+/** Bytes of a response: a page of conflicts with their envelopes is the largest. */
+export const MAX_RESPONSE_BYTES = 64 * 1024 * 1024;
+
+export interface WireRequest {
+  origin: string;
+  path: string;
+  headers: Record<string, string>;
+  /** JSON. Without it the method is GET. */
+  body: string | undefined;
+  limitMs: number;
+  /** The node may hold the call back, so it must not occupy a connection that completions need. */
+  mayWait: boolean;
+  signal: AbortSignal | undefined;
+}
+
+export interface WireResponse {
+  status: number;
+  header(name: string): string | undefined;
+  text: string;
+}
+
+export interface Transport {
+  /** Never rejects, and ends within the limit of the request or when its signal aborts. */
+  send(request: WireRequest): Promise<WireResponse | SendFailure>;
+  close(): void;
+}
+
+/** Codes of `fetch` in Node.js and Bun for a connection that was never opened, or a certificate that is not trusted. */
+const NOT_CONNECTED =
+  /^(ECONNREFUSED|ENOTFOUND|EAI_AGAIN|UND_ERR_CONNECT_TIMEOUT|ConnectionRefused)$|CERT|UNABLE_TO_VERIFY/;
+
+/** Sends with `fetch`. Where its error does not say whether the request left, the failure is indefinite. */
+export function fetchTransport(fetcher: typeof fetch): Transport {
+  return {
+    async send({ origin, path, headers, body, limitMs, signal }) {
+      const controller = new AbortController();
+      const abort = () => controller.abort();
+      const cancelTimer = after(limitMs, abort);
+      signal?.addEventListener("abort", abort);
+      try {
+        const method = body === undefined ? "GET" : "POST";
+        const init = { method, headers, body: body ?? null, redirect: "manual", signal: controller.signal } as const;
+        const response = await fetcher(origin + path, init);
+        const header = (name: string) => response.headers.get(name) ?? undefined;
+        return { status: response.status, header, text: await limitedText(response) };
+      } catch (error) {
+        if (controller.signal.aborted) {
+          return connectionFailure("deadline-passed", false, `${origin} did not respond in ${Math.ceil(limitMs)} ms`);
+        }
+        const { code, cause } = (error ?? {}) as { code?: unknown; cause?: { code?: unknown } };
+        const isUnsent = NOT_CONNECTED.test(String(cause?.code ?? code));
+        return connectionFailure(isUnsent ? "unreachable" : "connection-lost", isUnsent, `${origin}: ${error}`, error);
+      } finally {
+        cancelTimer();
+        signal?.removeEventListener("abort", abort);
+      }
+    },
+    close() {},
+  };
+}
+
+async function limitedText({ body }: Response): Promise<string> {
+  if (!body) return "";
+  const reader = body.getReader();
+  const chunks: Uint8Array[] = [];
+  for (let bytes = 0; bytes <= MAX_RESPONSE_BYTES; ) {
+    const { done, value } = await reader.read();
+    if (done) return fromUtf8(concat(chunks));
+    chunks.push(value);
+    bytes += value.length;
+  }
+  await reader.cancel();
+  throw new RangeError(`the response has more than ${MAX_RESPONSE_BYTES} bytes`);
+}

@@ -1,0 +1,111 @@
+// What the protocol reads from requests and adds to responses. Names of header lines are in lower case throughout.
+
+import type { HeaderLines } from "../client/types.js";
+import { hex } from "../platform/bytes.js";
+import { sha256 } from "../platform/sha256.js";
+
+/** Headers that belong to one connection, moment, caller or trace. */
+const NEVER_STORED = new Set(
+  `b3 connection content-length date keep-alive proxy-authenticate proxy-authorization proxy-connection server
+  server-timing set-cookie set-cookie2 te traceparent tracestate trailer transfer-encoding uber-trace-id upgrade
+  www-authenticate x-amzn-trace-id x-b3-flags x-b3-parentspanid x-b3-sampled x-b3-spanid x-b3-traceid
+  x-cloud-trace-context x-correlation-id x-request-id`.split(/\s+/),
+);
+const OWN_PREFIX = /^(holdfast|idempotency|idempotent|repeatability)-/;
+const CREDENTIALS = ["authorization", "proxy-authorization", "cookie"];
+/** Limits of a node for the headers of a request: lines, bytes of a name, bytes of all names and values. */
+const MAX_LINES = 128;
+const MAX_NAME_BYTES = 256;
+const MAX_BYTES = 32 * 1024;
+
+/** The value of `Idempotency-Status`. */
+export type ResponseStatus = "executed" | "replayed" | "released" | "unknown" | "unrecorded" | "unprotected";
+
+/** Why the body of a response is not stored. */
+export type Unavailable = "size-exceeded" | "streaming";
+
+/** Headers to set on a response, in place of those that it has; `undefined` removes one. */
+export type Marks = Record<string, string | undefined>;
+
+export function isNeverStored(name: string): boolean {
+  return NEVER_STORED.has(name) || OWN_PREFIX.test(name);
+}
+
+/** Whether a text is a token of RFC 9110, as the name of a header is. */
+export function isHeaderName(name: string): boolean {
+  return /^[!#$%&'*+.^_`|~0-9A-Za-z-]+$/.test(name);
+}
+
+export function valuesOf(headers: HeaderLines, name: string): string[] {
+  return headers.filter(([other]) => other === name).map(([, value]) => value);
+}
+
+export function keyHeaderOf(profile: string): string {
+  return profile === "oasis" ? "repeatability-request-id" : "idempotency-key";
+}
+
+/**
+ * The default name of an endpoint: method and path. A name that is too long or not printable ASCII is cut, and a digest
+ * of the whole name makes it unique. Pass a route, such as `/orders/:id`, to name all of its paths alike.
+ */
+export function endpointName(method: string, path: string): string {
+  const name = `${method} ${path}`;
+  if (/^[ -~]{0,256}$/.test(name)) return name;
+  return `${name.replace(/[^ -~]/gu, "?").slice(0, 180)}#${hex(sha256(name))}`;
+}
+
+/** The first product of `User-Agent`, such as `acme-pay/2.3.1`; empty if there is none. */
+export function productOf(headers: HeaderLines): string {
+  const [agent = ""] = valuesOf(headers, "user-agent");
+  return /^[\t -~]*$/.test(agent) ? (/[!-~]{1,64}/.exec(agent)?.[0] ?? "") : "";
+}
+
+/**
+ * The headers that the store may compare; `undefined` if they exceed the limits of a node.
+ *
+ * @param compared The headers that the policy compares. Credentials are sent only if it names them, or is unknown.
+ */
+export function describedHeaders(
+  headers: HeaderLines,
+  compared: readonly string[] | undefined,
+): HeaderLines | undefined {
+  const isWithheld = (name: string) => CREDENTIALS.includes(name) && compared?.includes(name) === false;
+  const lines = headers.filter(([name]) => !isNeverStored(name) && !isWithheld(name));
+  const bytes = lines.reduce((sum, [name, value]) => sum + name.length + value.length, 0);
+  const fits =
+    lines.length <= MAX_LINES && bytes <= MAX_BYTES && lines.every(([name]) => name.length <= MAX_NAME_BYTES);
+  return fits ? lines : undefined;
+}
+
+/** What a response of the application says about its key. */
+export interface MarkFacts {
+  status: ResponseStatus;
+  profile: string;
+  /** The value of the key's header, as it was sent. */
+  keyLine: string;
+  /** Set if the key is completed. */
+  expiresAt?: Date | undefined;
+  epoch?: string | undefined;
+  unavailable?: Unavailable | undefined;
+}
+
+/** The headers that are added to a response of the application. They replace its own ones of the same names. */
+export function marksOf({ status, profile, keyLine, ...facts }: MarkFacts): Marks {
+  const { expiresAt, epoch, unavailable }: Partial<MarkFacts> = status === "unprotected" ? {} : facts;
+  // `accepted` promises one execution, which holds only once the store has the outcome.
+  const isRecorded = (status === "executed" || status === "replayed") && expiresAt !== undefined;
+  return {
+    ...(status === "unprotected" ? {} : { [keyHeaderOf(profile)]: keyLine }),
+    "idempotency-status": status,
+    "idempotency-expires": expiresAt?.toISOString().replace(/\.\d+Z$/, "Z"),
+    "idempotent-replayed": status === "replayed" ? "true" : undefined,
+    "idempotency-replay-unavailable": unavailable,
+    "holdfast-epoch": epoch,
+    "repeatability-result": profile === "oasis" && isRecorded ? "accepted" : undefined,
+  };
+}
+
+export function withMarks(headers: HeaderLines, marks: Marks): HeaderLines {
+  const added = Object.entries(marks).filter((line): line is [string, string] => line[1] !== undefined);
+  return [...headers.filter(([name]) => !Object.hasOwn(marks, name)), ...added];
+}

@@ -1,0 +1,14 @@
+/** Receives what an operator should look at. The message is constant; fields never have a body, a key or a secret. */
+export type Log = (message: string, fields: Record<string, unknown>) => void;
+
+/** Wraps the application's log, so that its exceptions cannot change the outcome of a request. */
+export function guardedLog(log: Log | undefined): Log {
+  return (message, fields) => {
+    try {
+      if (log) return log(message, fields);
+    } catch {
+      // The console gets the message instead.
+    }
+    console.error(`holdfast: ${message}`, fields);
+  };
+}

@@ -1,0 +1,139 @@
+// Finishes an execution: stores its response or outcome, releases the key or lets the lease expire, and answers the
+// caller.
+
+import type { Grant } from "../client/grant.js";
+import { completePersistently, isEnvelopeRefused, type Keepalive } from "../client/lease.js";
+import type { Envelope, Replay, Reserve } from "../client/types.js";
+import type { Execution } from "../execution.js";
+import type { Unavailable } from "../http/headers.js";
+import { dispositionOf } from "../http/rules.js";
+import { encodeOutcome, encodeResponse, toEnvelope, type WholeResponse } from "../http/stored-response.js";
+import { hex } from "../platform/bytes.js";
+import { now } from "../platform/clock.js";
+import { createSha256, sha256 } from "../platform/sha256.js";
+import { within } from "../platform/timers.js";
+import { bufferResponse } from "./buffering.js";
+import type { HeldResponse } from "./exchange.js";
+import type { RequestContext } from "./request-context.js";
+
+/** What became of the report of an outcome. */
+type Recorded =
+  | { status: "executed"; expiresAt: Date; unavailable: Unavailable | undefined }
+  | { status: "replayed"; replay: Replay }
+  | { status: "unrecorded"; error?: unknown };
+
+export class Completion {
+  readonly #context: RequestContext;
+  readonly #reserve: Reserve;
+  readonly #grant: Grant;
+  readonly #keepalive: Keepalive;
+
+  constructor(context: RequestContext, reserve: Reserve, grant: Grant, keepalive: Keepalive) {
+    this.#context = context;
+    this.#reserve = reserve;
+    this.#grant = grant;
+    this.#keepalive = keepalive;
+  }
+
+  /** Resolves when the outcome is recorded, or will not be. The caller may have its response long before. */
+  async finish(response: HeldResponse | undefined, execution: Execution): Promise<void> {
+    // After an exception it is unknown what was executed. One that became a 4xx is the refusal of a request.
+    if (!response || (response.isFromError && response.status >= 500 && !execution.chosen)) {
+      this.#context.report("died");
+      void response?.forward(this.#context.marks({ status: "unknown" }));
+      return;
+    }
+    const disposition = execution.chosen?.disposition ?? dispositionOf(response.status, this.#context.rules);
+    if (disposition === "stored") await this.#store(response);
+    else if (disposition === "lapses") await this.#lapse(response, execution);
+    else void response.forward(this.#context.marks({ status: await this.#release() }));
+  }
+
+  async #store(response: HeldResponse): Promise<void> {
+    const { exchange, rules, shared } = this.#context;
+    const share = { bytes: 0 };
+    const limits = { budget: shared.responses, share, maxBytes: rules.maxResponseBytes, limitMs: shared.silenceMs };
+    const body = await bufferResponse(response, limits, () => exchange.isCallerGone());
+    const free = () => shared.responses.free(share);
+    const { status, headers } = response;
+    if (body === "size-exceeded") {
+      const hash = createSha256();
+      const marks = this.#context.marks({ status: "executed", unavailable: body });
+      const sending = response.forward(marks, (chunk) => hash.update(chunk)).finally(free);
+      // The request was executed, even if its caller reads the response for longer than the lease is extended.
+      const isWhole = await within(this.#keepalive.until - now(), sending);
+      return this.#reportRecord(
+        await this.#record(encodeOutcome(status, body, isWhole ? hex(hash.digest()) : undefined), body),
+      );
+    }
+    // A stream may never end, so its outcome is recorded before it begins.
+    const [envelope, unavailable] =
+      body === "streaming"
+        ? [encodeOutcome(status, body), body]
+        : this.#encode({ status, headers, body, trailers: response.trailers() });
+    const recording = this.#record(envelope, unavailable);
+    const recorded = await within(shared.recordLimitMs, recording);
+    // If another execution was recorded first, this caller gets that response, like all others.
+    if (recorded?.status === "replayed" && !this.#context.replay(recorded.replay)) return free();
+    const facts = recorded?.status === "executed" ? recorded : ({ status: "unrecorded", unavailable } as const);
+    void response.forward(this.#context.marks(facts)).finally(free);
+    const last = recorded ?? (await recording);
+    this.#context.report(facts.status, "error" in last ? last.error : undefined);
+  }
+
+  /** Releases before the response leaves, so that an immediate retry is granted. */
+  async #release(): Promise<"released" | "unknown"> {
+    this.#keepalive.stop();
+    const result = await within(this.#context.shared.recordLimitMs, this.#grant.release()).catch(() => undefined);
+    const status = result?.held ? "released" : "unknown";
+    this.#context.report(status);
+    return status;
+  }
+
+  /** The lease is extended for the grace period before the response leaves, so that a retry finds the key held. */
+  async #lapse(response: HeldResponse, execution: Execution): Promise<void> {
+    const { rules, shared } = this.#context;
+    const { graceMs = 0, late } = execution.chosen ?? {};
+    const graceEnd = now() + graceMs;
+    this.#context.report("unknown");
+    const holding = this.#keepalive.stopAndHold(graceMs);
+    if (graceMs > 0) await within(shared.recordLimitMs, holding);
+    void response.forward(this.#context.marks({ status: "unknown" }));
+    await holding;
+    const reading = late?.then((arrived) => arrived && toEnvelope(arrived)).catch(() => undefined);
+    const arrived = reading && (await within(graceEnd - now(), reading));
+    if (!arrived) return;
+    const disposition = dispositionOf(arrived.status, rules);
+    if (disposition === "released") await this.#release();
+    if (disposition === "stored") this.#reportRecord(await this.#record(...this.#encode(arrived)));
+  }
+
+  /** Of a request that was compared in part no response is replayed: another request may have the same beginning. */
+  #encode(response: WholeResponse): [Envelope, Unavailable | undefined] {
+    const { rules } = this.#context;
+    const isReplayable = response.body.length <= rules.maxResponseBytes && !this.#reserve.request?.partial;
+    if (isReplayable) return [encodeResponse(response, rules), undefined];
+    return [encodeOutcome(response.status, "size-exceeded", hex(sha256(response.body))), "size-exceeded"];
+  }
+
+  async #record(envelope: Envelope, unavailable: Unavailable | undefined): Promise<Recorded> {
+    try {
+      const { retentionMs } = this.#context.rules;
+      const { recorded, expiresAt } = await completePersistently(this.#grant, this.#keepalive, envelope, retentionMs);
+      if (recorded !== "late") return { status: "executed", expiresAt, unavailable };
+      const first = await this.#context.shared.client.reserve({ ...this.#reserve, waitMs: 0 });
+      if (first.outcome === "replay") return { status: "replayed", replay: first };
+      if (first.outcome === "granted") await first.grant.release();
+      return { status: "unrecorded" };
+    } catch (error) {
+      if (unavailable || !isEnvelopeRefused(error)) return { status: "unrecorded", error };
+      // The outcome alone always fits.
+      return this.#record(encodeOutcome(envelope.status, "size-exceeded"), "size-exceeded");
+    }
+  }
+
+  #reportRecord(recorded: Recorded): void {
+    if (recorded.status === "unrecorded") this.#context.report("unrecorded", recorded.error);
+    else this.#context.report("executed");
+  }
+}

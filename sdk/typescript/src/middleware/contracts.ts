@@ -1,0 +1,58 @@
+// The contracts of endpoints, cached. Only the first request of an endpoint waits for the store.
+
+import type { StoreClient } from "../client/store-client.js";
+import type { Contract } from "../client/types.js";
+import { now } from "../platform/clock.js";
+import { within } from "../platform/timers.js";
+
+const RENEW_MS = 5000;
+/** Pause between two tries while there is no contract at all. */
+const RETRY_MS = 1000;
+/** How long requests wait for the first fetch, before the defaults apply. */
+const FIRST_WAIT_MS = 3000;
+/** Callers choose paths, so the number of endpoints has no limit of its own. */
+const MAX_ENTRIES = 4096;
+
+interface Entry {
+  contract?: Contract;
+  dueAt: number;
+  /** Set while requests wait for the first fetch. */
+  first?: Promise<void> | undefined;
+}
+
+export class ContractCache {
+  readonly #client: Pick<StoreClient, "contract">;
+  /** The least recently used first. */
+  readonly #entries = new Map<string, Entry>();
+
+  constructor(client: Pick<StoreClient, "contract">) {
+    this.#client = client;
+  }
+
+  /** The last contract that was fetched; `undefined` if none ever was. Never rejects. */
+  async get(tenant: string, endpoint: string): Promise<Contract | undefined> {
+    const name = JSON.stringify([tenant, endpoint]);
+    const known = this.#entries.get(name);
+    const entry = known ?? { dueAt: 0 };
+    this.#entries.delete(name);
+    this.#entries.set(name, entry);
+    if (this.#entries.size > MAX_ENTRIES) this.#entries.delete(this.#entries.keys().next().value as string);
+    if (now() >= entry.dueAt) {
+      const fetching = this.#fetch(entry, tenant, endpoint);
+      if (!known) entry.first = within(FIRST_WAIT_MS, fetching);
+    }
+    await entry.first;
+    entry.first = undefined;
+    return entry.contract;
+  }
+
+  async #fetch(entry: Entry, tenant: string, endpoint: string): Promise<void> {
+    entry.dueAt = Number.POSITIVE_INFINITY;
+    try {
+      entry.contract = await this.#client.contract(tenant, endpoint, entry.contract);
+    } catch {
+      // The last contract stays. The reservation that follows reports the store's error.
+    }
+    entry.dueAt = now() + (entry.contract ? RENEW_MS : RETRY_MS);
+  }
+}

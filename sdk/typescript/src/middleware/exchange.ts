@@ -1,0 +1,53 @@
+// What the core needs of a framework. An adapter implements it and decides nothing.
+
+import type { HeaderLines } from "../client/types.js";
+import type { Execution } from "../execution.js";
+import type { Marks } from "../http/headers.js";
+import type { WholeResponse } from "../http/stored-response.js";
+
+/** Gets the chunks of a body from its beginning, and returns false when it wants no more. */
+export type Sink = (chunk: Uint8Array) => boolean;
+
+/** Why a sink gets no more chunks. */
+export type TapEnd = "ended" | "stopped" | "broken";
+
+/** One request, until its response. The core calls either `pass`, or `respond`, or `execute`. */
+export interface Exchange<Request> {
+  /** The framework's request, for the callbacks of the application. */
+  readonly request: Request;
+  readonly method: string;
+  /** The path with its query. */
+  readonly target: string;
+  readonly headers: HeaderLines;
+  /** Where the middleware belongs, for the log. */
+  readonly rightOrder: string;
+  /** Whether something has read the body before. */
+  isBodyConsumed(): boolean;
+  isCallerGone(): boolean;
+  /** Shows the body to `sink` without consuming it: the application reads all of it, afterwards or at the same time. */
+  tapBody(sink: Sink): Promise<TapEnd>;
+  /** Calls the application, and leaves the response to it. */
+  pass(): void;
+  /** Calls the application at once, and holds its response back. `undefined` if it failed without one. */
+  execute(execution: Execution | undefined): Promise<HeldResponse | undefined>;
+  /** Sends a response in place of the application's. Resolves when it has left, or the caller has. */
+  respond(response: WholeResponse): Promise<void>;
+}
+
+/** A response of the application that the caller does not have yet. */
+export interface HeldResponse {
+  readonly status: number;
+  /** Without those that were set before the middleware: they are set again for a replay. */
+  readonly headers: HeaderLines;
+  /** The application threw, and the framework made this response of the error. */
+  readonly isFromError: boolean;
+  /** The trailers, once the body has ended. */
+  trailers(): HeaderLines;
+  /** Shows the body to `sink` without consuming it. */
+  tapBody(sink: Sink): Promise<TapEnd>;
+  /**
+   * Sends it with `marks`, the rest of its body as it comes, and shows the whole body to `observer`. Resolves when it
+   * has left, or the caller has: with true if the observer saw the body to its end.
+   */
+  forward(marks: Marks, observer?: (chunk: Uint8Array) => void): Promise<boolean>;
+}

@@ -1,0 +1,69 @@
+// Options of the middleware, the same for every framework.
+
+import type { ResponseStatus } from "../http/headers.js";
+import type { Refusal } from "../http/refusals.js";
+import type { RuleOptions, Rules } from "../http/rules.js";
+
+/**
+ * The result of a request: its `Idempotency-Status`, the code of its refusal, or one of these. `no-key`: executed
+ * without a key. `died`: the application threw. `caller-gone`: not executed, because the caller had left. `unseen`: not
+ * observed.
+ */
+export type Verdict = ResponseStatus | Refusal["code"] | "no-key" | "died" | "caller-gone" | "unseen";
+
+/** The result of a request; at the stage `observe`, the one that protection would have had. */
+export interface RequestEvent {
+  endpoint: string;
+  stage: Rules["stage"];
+  verdict: Verdict;
+  /** The store's error, if there was one. */
+  error: unknown;
+}
+
+/** Options of the middleware. `Request` is the request of the framework. */
+export interface MiddlewareOptions<Request> {
+  /**
+   * The tenant of all keys, or of a request. Derive it from the authenticated caller: clients that can choose it can
+   * read each other's responses. A request without one gets 401. Default: `default`.
+   */
+  tenant?: string | ((request: Request) => string | undefined | Promise<string | undefined>) | undefined;
+  /** The name that selects the policy. Requests are compared by it. Default: method and path, without the query. */
+  endpoint?: string | ((request: Request) => string) | undefined;
+  /** Overrides of the store's contract, for all endpoints or for each request. */
+  rules?:
+    | RuleOptions
+    | ((subject: { tenant: string | undefined; endpoint: string; request: Request }) => RuleOptions)
+    | undefined;
+  /** The protected methods. Default: POST and PATCH. */
+  methods?: readonly string[] | undefined;
+  /** The URL prefix of the error pages, for `type` and `Link`. Default: `/errors/`. */
+  pages?: string | undefined;
+  /** `WWW-Authenticate` for a request without a tenant. Default: `Bearer realm="api"`. */
+  challenge?: string | undefined;
+  /** Gets the result of each request, for metrics. Without it, errors of the store go to the client's log. */
+  onVerdict?: ((event: RequestEvent) => void) | undefined;
+  /** Limit for receiving the compared part of a request. Default: 30,000. */
+  requestLimitMs?: number | undefined;
+  /** How long a response of unknown length may be silent before it is passed on as a stream. Default: 1,000. */
+  silenceMs?: number | undefined;
+  /** How long a caller waits until its response is stored. Default: 5,000. */
+  recordLimitMs?: number | undefined;
+  /** Memory for all buffered requests; responses have as much. Default: 256 MiB. */
+  maxBufferedBytes?: number | undefined;
+  /** Protected requests at a time. Default: 16,384. */
+  maxProtected?: number | undefined;
+  /** Observed requests at a time. Default: 1,024. */
+  maxObserved?: number | undefined;
+}
+
+/** What every middleware has, besides being one. */
+export interface Settling {
+  /**
+   * Waits until all executions have ended and are recorded, also those whose callers have gone. Call it when the server
+   * has stopped accepting requests.
+   *
+   * @param limitMs Default: 10,000. The keys of executions that outlast it are held for `workAfterStopMs`.
+   * @returns How many were still running.
+   */
+  settle(limitMs?: number): Promise<number>;
+}

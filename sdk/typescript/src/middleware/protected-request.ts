@@ -1,0 +1,82 @@
+// Reserves the key of a protected request, and executes it if it is granted. A caller that hangs up changes nothing once
+// the grant is started.
+
+import { HoldfastError } from "../client/errors.js";
+import type { Grant } from "../client/grant.js";
+import { Keepalive } from "../client/lease.js";
+import type { Outcome } from "../client/store-client.js";
+import type { Reserve } from "../client/types.js";
+import { Execution } from "../execution.js";
+import { refusalOfDenial, refusalOfError } from "../http/refusals.js";
+import { within } from "../platform/timers.js";
+import { Completion } from "./completion.js";
+import type { RequestContext } from "./request-context.js";
+
+export class ProtectedRequest {
+  readonly #context: RequestContext;
+  readonly #reserve: Reserve;
+  #keepalive: Keepalive | undefined;
+  #isAbandoned = false;
+
+  constructor(context: RequestContext, reserve: Reserve) {
+    this.#context = context;
+    this.#reserve = reserve;
+  }
+
+  /** Resolves when the outcome is recorded, or will not be. The caller may have its response long before. */
+  async run(): Promise<void> {
+    const context = this.#context;
+    let outcome: Outcome;
+    try {
+      outcome = await context.shared.client.reserve(this.#reserve);
+    } catch (error) {
+      if (!(error instanceof HoldfastError)) throw error;
+      return this.#withoutStore(error);
+    }
+    context.setEpoch(outcome.epoch);
+    if (outcome.outcome === "granted") return this.#execute(outcome.grant);
+    const refusal = outcome.outcome === "replay" ? context.replay(outcome) : refusalOfDenial(outcome);
+    if (refusal) context.refuse(refusal);
+  }
+
+  /** The process is about to end: nothing more begins, and the key is held while begun work may continue elsewhere. */
+  async abandon(): Promise<void> {
+    this.#isAbandoned = true;
+    await this.#keepalive?.stopAndHold(this.#context.rules.workAfterStopMs);
+  }
+
+  async #withoutStore(error: HoldfastError): Promise<void> {
+    const context = this.#context;
+    const refusal = refusalOfError(error);
+    // A store that rejects the call is not unavailable: failing open would execute every retry. A late grant was
+    // released as unstarted.
+    const mayRun = refusal.code === "store-unavailable" && error.code !== "grant-late" && !this.#isAbandoned;
+    if (!mayRun || context.rules.fail === "closed") return context.refuse(refusal, error);
+    if (context.exchange.isCallerGone()) return context.refuse(refusal, error, "caller-gone");
+    const response = await context.exchange.execute(undefined);
+    context.report("unprotected", error);
+    void response?.forward(context.marks({ status: "unprotected" }));
+  }
+
+  async #execute(grant: Grant): Promise<void> {
+    const { exchange, rules, shared } = this.#context;
+    const execution = new Execution(grant, shared.client.log, exchange.headers, shared.pages);
+    const isCallerGone = exchange.isCallerGone();
+    if (isCallerGone || this.#isAbandoned || !grant.tryStart()) {
+      // Nothing was executed. If the release fails, the lease expires.
+      await within(shared.recordLimitMs, grant.release()).catch(() => {});
+      const detail = "the grant arrived after its start deadline";
+      const refusal = { code: "store-unavailable", detail, retryAfterMs: 0 } as const;
+      return this.#context.refuse(refusal, undefined, isCallerGone ? "caller-gone" : refusal.code);
+    }
+    const keepalive = new Keepalive(grant, rules.workLimitMs);
+    this.#keepalive = keepalive;
+    try {
+      const response = await exchange.execute(execution);
+      await new Completion(this.#context, this.#reserve, grant, keepalive).finish(response, execution);
+    } finally {
+      execution.hasEnded = true;
+      keepalive.stop();
+    }
+  }
+}

@@ -1,0 +1,81 @@
+// One request with its endpoint and rules: what every stage of its processing needs.
+
+import type { StoreClient } from "../client/store-client.js";
+import type { HomeEpoch, Replay, Reserve } from "../client/types.js";
+import { describedHeaders, type MarkFacts, type Marks, marksOf, productOf, withMarks } from "../http/headers.js";
+import { OVERLOADED, problemResponse, type Refusal } from "../http/refusals.js";
+import type { Rules } from "../http/rules.js";
+import { decodeEnvelope } from "../http/stored-response.js";
+import type { ComparedBody, MemoryBudget } from "./buffering.js";
+import type { Exchange } from "./exchange.js";
+import type { RequestEvent, Verdict } from "./options.js";
+
+/** What all requests of a middleware share. */
+export interface Shared {
+  client: StoreClient;
+  pages: string;
+  challenge: string | undefined;
+  requestLimitMs: number;
+  silenceMs: number;
+  recordLimitMs: number;
+  requests: MemoryBudget;
+  responses: MemoryBudget;
+  report(event: RequestEvent): void;
+}
+
+export class RequestContext {
+  /** `<home>/<partition>=<epoch>`, once the store has returned it. */
+  epoch: string | undefined;
+  /** The value of the key's header as it was sent, once it is read. */
+  keyLine = "";
+
+  constructor(
+    readonly shared: Shared,
+    readonly exchange: Exchange<unknown>,
+    readonly endpoint: string,
+    readonly rules: Rules,
+  ) {}
+
+  setEpoch(epoch: HomeEpoch | undefined): void {
+    this.epoch = epoch && `${epoch.home}/${epoch.partition}=${epoch.epoch}`;
+  }
+
+  report(verdict: Verdict, error?: unknown): void {
+    this.shared.report({ endpoint: this.endpoint, stage: this.rules.stage, verdict, error });
+  }
+
+  /** The Reserve call. Of headers that exceed the limits of a node, only the compared ones are sent. */
+  reserveCall(tenant: string, key: string, compared: ComparedBody): Reserve {
+    const { method, target: path, headers: all } = this.exchange;
+    const { comparedHeaders, leaseMs, waitMs } = this.rules;
+    const headers =
+      describedHeaders(all, comparedHeaders) ??
+      all.filter(([name]) => (comparedHeaders ?? ["content-type"]).includes(name));
+    const request = { method, path, headers, ...compared };
+    return { tenant, key, endpoint: this.endpoint, request, leaseMs, waitMs, clientVersion: productOf(all) };
+  }
+
+  marks(facts: Pick<MarkFacts, "status" | "expiresAt" | "unavailable">): Marks {
+    return marksOf({ ...facts, profile: this.rules.profile, keyLine: this.keyLine, epoch: this.epoch });
+  }
+
+  refuse(refusal: Refusal, error?: unknown, verdict: Verdict = refusal.code): void {
+    const { pages, challenge } = this.shared;
+    this.report(verdict, error);
+    void this.exchange.respond(problemResponse(refusal, { rules: this.rules, pages, challenge, epoch: this.epoch }));
+  }
+
+  /** Sends a stored response. Returns the refusal instead, if it cannot be sent. */
+  replay({ envelope, expiresAt }: Replay): Refusal | undefined {
+    const stored = decodeEnvelope(envelope);
+    if ("code" in stored) return stored;
+    const [{ responses }, share] = [this.shared, { bytes: 0 }];
+    if (!responses.take(share, stored.body.length)) return OVERLOADED;
+    const marks = this.marks({ status: "replayed", expiresAt });
+    this.report("replayed");
+    void this.exchange
+      .respond({ ...stored, headers: withMarks(stored.headers, marks) })
+      .then(() => responses.free(share));
+    return undefined;
+  }
+}

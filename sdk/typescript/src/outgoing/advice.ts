@@ -1,0 +1,46 @@
+// What a response says about sending its request again.
+
+type Head = Pick<Response, "status" | "headers">;
+
+const TRANSIENT_STATUSES = [408, 425, 429, 500, 502, 503, 504];
+
+/** How long to wait at least before a resend; `undefined` if the response invites none. */
+export function retryDelayMs(response: Head, nowUnixMs: number): number | undefined {
+  if (!invitesRetry(response)) return undefined;
+  const value = response.headers.get("retry-after")?.trim() ?? "";
+  if (/^\d+$/.test(value)) return Number(value) * 1000;
+  return value.endsWith(" GMT") ? Math.max(0, Date.parse(value) - nowUnixMs) || 0 : 0;
+}
+
+/**
+ * Whether a response ends its operation, so that its key can be forgotten. It does not while it invites a retry or
+ * leaves open whether the operation was executed: a 5xx that is not stored, or the problem `outcome-unknown`. The body
+ * stays unread.
+ */
+export async function isFinal(response: Response): Promise<boolean> {
+  const { status, headers } = response;
+  if (isStored(response)) return true;
+  if (status >= 500 || invitesRetry(response) || headers.get("idempotency-status") === "unknown") return false;
+  // These refuse the caller before the key is looked at, so they say nothing about an earlier send.
+  if (status === 401 || status === 403 || status === 407) return false;
+  if (status !== 409 && status !== 423) return true;
+  const problem = await response
+    .clone()
+    .json()
+    .catch(() => undefined);
+  return problem?.code !== "outcome-unknown" && problem?.code !== "in-progress";
+}
+
+function invitesRetry(response: Head): boolean {
+  const { status, headers } = response;
+  const advice = headers.get("stripe-should-retry");
+  if (advice === "true" || advice === "false") return advice === "true";
+  if (isStored(response)) return false;
+  // A 409 or 423 of the application is an answer; that of a key in progress says when to come back.
+  return status === 409 || status === 423 ? headers.has("retry-after") : TRANSIENT_STATUSES.includes(status);
+}
+
+/** Every resend gets the same response. */
+function isStored({ headers }: Head): boolean {
+  return headers.get("idempotent-replayed") === "true" || headers.get("idempotency-status") === "executed";
+}

@@ -1,0 +1,156 @@
+// A `fetch` whose calls are safe to retry: one key for an operation, kept for all of its sends.
+
+import { currentScope, type Scope } from "../execution.js";
+import { childKey, parseKey, quoteKey, uuidV7 } from "../keys.js";
+import { randomBytes } from "../platform/bytes.js";
+import { now } from "../platform/clock.js";
+import { after, sleep } from "../platform/timers.js";
+import { backoffMs, checkAtLeast, RetryBudget, type RetryOptions, retrySettings } from "../retry.js";
+import { retryDelayMs } from "./advice.js";
+
+export { isFinal } from "./advice.js";
+
+/** Hosts that have a budget. The one that was used least recently loses it. */
+const MAX_HOSTS = 1024;
+/** Methods that are safe to repeat without a key (RFC 9110 section 9.2.2). */
+const IDEMPOTENT_METHODS = ["GET", "HEAD", "OPTIONS", "PUT", "DELETE"];
+const KEY_HEADER = "idempotency-key";
+
+/** Options of {@link createFetch}. The retry budget applies to each host. */
+export interface FetchOptions extends RetryOptions {
+  /** Sends the requests. Default: the global `fetch`. */
+  fetch?: typeof fetch | undefined;
+  /** The methods that get a key. Default: POST and PATCH. */
+  methods?: readonly string[] | undefined;
+  /** A response with a longer `Retry-After` is returned instead of waited for. Default: 60,000. */
+  maxRetryAfterMs?: number | undefined;
+  /** Limit of one send, until the head of its response. Default: none. */
+  attemptTimeoutMs?: number | undefined;
+}
+
+/** The options of `fetch`, and two that choose the key. */
+export interface IdempotentInit extends RequestInit {
+  /** The key of the operation. Pass one that you have stored, if the operation must survive this process. */
+  key?: string | undefined;
+  /** Within an execution: the name that the key is derived from. Default: method and URL, without the query. */
+  step?: string | undefined;
+}
+
+export type IdempotentFetch = (input: string | URL | Request, init?: IdempotentInit) => Promise<Response>;
+
+/** No send got a response, so the operation may have been executed. Like the errors of `fetch` it is a `TypeError`. */
+export class NoResponseError extends TypeError {
+  override readonly name = "NoResponseError";
+  /** The value of `Idempotency-Key`, if one was sent: a later retry has to send it too. */
+  readonly key: string | undefined;
+
+  constructor(sends: number, key: string | undefined, cause: unknown) {
+    super(`no response after ${sends} of the request's sends: retry with the same key`, { cause });
+    this.key = key;
+  }
+}
+
+/** Makes the key of a new operation: a UUID of version 7. */
+export function newKey(): string {
+  return uuidV7(Date.now(), randomBytes(10));
+}
+
+/**
+ * Returns a `fetch` that adds an `Idempotency-Key`, and repeats a request after a network error or a response that
+ * invites it. Within an execution or a saga step, the child key, the fencing token and the trace go along.
+ *
+ * Use it only for services that honour the key: any other executes each send.
+ */
+export function createFetch(options: FetchOptions = {}): IdempotentFetch {
+  const { attempts, backoff, retryBudget } = retrySettings(options);
+  const { maxRetryAfterMs = 60_000, attemptTimeoutMs, fetch: fetcher = (...args) => fetch(...args) } = options;
+  checkAtLeast(0, { maxRetryAfterMs, attemptTimeoutMs: attemptTimeoutMs ?? 0 });
+  const methods = (options.methods ?? ["POST", "PATCH"]).map((method) => method.toUpperCase());
+  const budgets = new Map<string, RetryBudget>();
+  const budgetOf = (host: string) => {
+    const budget = budgets.get(host) ?? new RetryBudget(retryBudget, now());
+    budgets.delete(host);
+    budgets.set(host, budget);
+    if (budgets.size > MAX_HOSTS) budgets.delete(budgets.keys().next().value as string);
+    return budget;
+  };
+
+  return async (input, { key, step, ...given } = {}) => {
+    const request = new Request(input, given);
+    const [url, method, headers] = [new URL(request.url), request.method.toUpperCase(), new Headers(request.headers)];
+    const wantsKey = key !== undefined || step !== undefined || methods.includes(method);
+    addHeaders(headers, wantsKey && { key, step, target: `${method} ${url.origin}${url.pathname}` }, currentScope());
+    const body = await repeatableBody(request, given.body);
+    const isRepeatable = body !== undefined && (headers.has(KEY_HEADER) || IDEMPOTENT_METHODS.includes(method));
+    const signal = given.signal ?? (typeof input === "object" && "signal" in input ? input.signal : undefined);
+    const init: RequestInit = { ...given, headers, body: body === undefined ? request.body : body };
+    const budget = budgetOf(url.host);
+    budget.recordSend();
+    for (let sends = 1; ; sends++) {
+      const result = await sendOnce(
+        (limited) => fetcher(input, { ...init, signal: limited }),
+        signal,
+        attemptTimeoutMs,
+      );
+      const delayMs = "error" in result ? 0 : retryDelayMs(result, Date.now());
+      const mayRetry = isRepeatable && sends < attempts && delayMs !== undefined && delayMs <= maxRetryAfterMs;
+      if (!mayRetry || !budget.tryResend(now())) {
+        if ("error" in result) throw new NoResponseError(sends, headers.get(KEY_HEADER) ?? undefined, result.error);
+        return result;
+      }
+      if ("body" in result) result.body?.cancel().catch(() => {});
+      await sleep(delayMs + backoffMs(backoff, sends - 1, Math.random()), signal);
+    }
+  };
+}
+
+interface Naming {
+  key: string | undefined;
+  step: string | undefined;
+  target: string;
+}
+
+/** Adds what the caller has not set itself. */
+function addHeaders(headers: Headers, naming: Naming | false, scope: Scope | undefined): void {
+  const added: Record<string, string> = { ...scope?.execution.trace };
+  if (naming && naming.key !== undefined) {
+    parseKey(naming.key);
+    headers.set(KEY_HEADER, naming.key.startsWith('"') ? quoteKey(naming.key) : naming.key);
+  }
+  if (naming && scope) {
+    const { execution, stepKey } = scope;
+    const own = naming.step === undefined ? stepKey : undefined;
+    added[KEY_HEADER] = quoteKey(own ?? childKey(stepKey ?? execution.key, naming.step ?? naming.target));
+    added["holdfast-fencing-token"] = `${execution.fencing}`;
+  } else if (naming) added[KEY_HEADER] = newKey();
+  for (const [name, value] of Object.entries(added)) if (!headers.has(name)) headers.set(name, value);
+}
+
+/** The body in a form that gives the same bytes in every send, such as a form with one boundary. A stream has none. */
+async function repeatableBody(request: Request, given: RequestInit["body"]): Promise<RequestInit["body"]> {
+  if (typeof given === "string" || given instanceof Blob) return given;
+  if (given && ("getReader" in given || Symbol.asyncIterator in given)) return undefined;
+  if (request.method === "GET" || request.method === "HEAD") return null;
+  const bytes = await request.arrayBuffer();
+  return bytes.byteLength > 0 ? new Blob([bytes]) : null;
+}
+
+/** Returns the response or the network error. An abort by the caller is thrown. */
+async function sendOnce(
+  send: (signal: AbortSignal | null) => Promise<Response>,
+  signal: AbortSignal | undefined,
+  limitMs: number | undefined,
+): Promise<Response | { error: unknown }> {
+  const timeout = new AbortController();
+  const expire = () => timeout.abort(new DOMException(`no response in ${limitMs} ms`, "TimeoutError"));
+  const cancelTimer = limitMs === undefined ? undefined : after(limitMs, expire);
+  try {
+    if (limitMs === undefined) return await send(signal ?? null);
+    return await send(signal ? AbortSignal.any([signal, timeout.signal]) : timeout.signal);
+  } catch (error) {
+    signal?.throwIfAborted();
+    return { error };
+  } finally {
+    cancelTimer?.();
+  }
+}
