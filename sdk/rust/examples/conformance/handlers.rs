@@ -124,7 +124,8 @@ async fn follow_script(driver: Driver, request: Request) -> anyhow::Result<Respo
         });
     }
     for (name, value) in script.headers {
-        response = response.header(name, value);
+        // A value has one character for each byte.
+        response = response.header(name, value.chars().map(u8::try_from).collect::<Result<Vec<_>, _>>()?);
     }
     Ok(response.body(match script.body_base64 {
         Some(body) => BASE64_STANDARD.decode(body)?.into(),
