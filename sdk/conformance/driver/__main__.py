@@ -28,7 +28,7 @@ from .values import Object, Violation
 #: Targets at a time. Most of a run is waiting for leases.
 _CONCURRENT_TARGETS = 3
 #: The server in which bugs are planted. It has to call the store over HTTP/JSON, and all rules have to apply to it.
-_PLANTED = "express5"
+_PLANTED = "starlette"
 
 
 @dataclasses.dataclass(frozen=True)
@@ -91,7 +91,9 @@ async def _reported(name: str, running: Awaitable[tuple[int, list[Failure]]], sl
 async def _run(folder: Path, names: list[str], prefixes: list[str]) -> bool:
     slots = asyncio.Semaphore(_CONCURRENT_TARGETS)
     async with _suite(folder, prefixes) as suite:
-        return not any(await asyncio.gather(*(_reported(n, suite.check(TARGETS[n]), slots) for n in set(names))))
+        return not any(
+            await asyncio.gather(*(_reported(n, suite.check(TARGETS[n]), slots) for n in dict.fromkeys(names)))
+        )
 
 
 async def _plant(folder: Path, prefixes: list[str]) -> bool:
@@ -102,9 +104,9 @@ async def _plant(folder: Path, prefixes: list[str]) -> bool:
 async def _test(folder: Path) -> bool:
     slots = asyncio.Semaphore(_CONCURRENT_TARGETS)
     async with _suite(folder, [""]) as suite:
-        runs = {"planted bugs": suite.plant(TARGETS[_PLANTED], verbose=False)}
-        runs |= {name: suite.check(target) for name, target in TARGETS.items()}
-        missed, *failed = await asyncio.gather(*(_reported(name, run, slots) for name, run in runs.items()))
+        planting = _reported("planted bugs", suite.plant(TARGETS[_PLANTED], verbose=False), asyncio.Semaphore())
+        checks = [_reported(name, suite.check(target), slots) for name, target in TARGETS.items()]
+        missed, *failed = await asyncio.gather(planting, *checks)
     page = table.page_with(table.render(suite.scenarios, dict(zip(TARGETS, failed, strict=True))))
     if os.environ.get("REWRITE"):
         table.PAGE.write_text(page)
@@ -122,7 +124,7 @@ async def _soak(folder: Path, arguments: argparse.Namespace) -> bool:
         soak = _SOAKS[name]
         targets: list[Target] = [TARGETS[each] for each in arguments.targets if (name, each) != ("sagas", "gateway")]
         for bug, size, message in soak.bugs:
-            setup = Setup([TARGETS[_PLANTED], TARGETS["hono"]], folder, seed=1, bug=bug)
+            setup = Setup([TARGETS[_PLANTED]] * 2, folder, seed=1, bug=bug)
             found = (await _outcome(soak, setup, size)).get("FAILED", "")
             print(f"{name}, with a middleware that {bug.does}: {found if message in found else 'FAILED to find it'}")
             passed &= message in found

@@ -1,7 +1,6 @@
 """One target with its own store, and the faults that scenarios cause in them."""
 
 import asyncio
-import signal
 from pathlib import Path
 
 from .bug import NO_BUG, Bug
@@ -52,9 +51,11 @@ class Bench:
                 self._link.delay()
             case "store-refuses":
                 await self._link.connect(self._refusing.port)
-            case "pause" | "resume":
+            case "pause":
+                await asyncio.gather(*(process.pause() for process in self.server.processes.values()))
+            case "resume":
                 for process in self.server.processes.values():
-                    process.signal_group(signal.SIGSTOP if fault == "pause" else signal.SIGCONT)
+                    process.resume()
             case "stop":
                 for process in self.server.processes.values():
                     process.terminate()

@@ -183,7 +183,8 @@ class Case:
         key = {"tenant": self._tenant, "key": self._id}
         described = {"method": request.method, "path": request.target, "headers": wire.JSON}
         described_request = {**described, "body_base64": base64.b64encode(request.body).decode()}
-        reserve = {**key, "endpoint": f"{request.method} {request.target}", "request": described_request}
+        endpoint = f"{request.method} {request.target.partition('?')[0]}"
+        reserve = {**key, "endpoint": endpoint, "request": described_request}
         grant = await self._bench.store.call("reserve", reserve)
         require_match({"outcome": "granted"}, grant, "the driver's own reserve")
         held = {**key, "token": grant["token"]}

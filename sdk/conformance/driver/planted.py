@@ -16,6 +16,7 @@ _SUCCESS: dict[str, Object] = {
     "checkpoint": {"outcome": "checkpointed"},
     "complete": {"outcome": "completed", "recorded": "answer", "expires_at_unix_ms": 4_000_000_000_000},
 }
+_ENDLESS: Object = {"start_within_ms": 60_000, "finish_within_ms": 60_000, "lease_ms": 60_000}
 
 
 def _request(does: str, **members: object) -> Bug:
@@ -151,6 +152,8 @@ def _undoes_the_first(report: Object) -> None:
 def _never_stale(name: str, reply: Object) -> None:
     if reply.get("outcome") == "stale_token" and name == "checkpoint":
         reply.update(_SUCCESS[name])
+    if reply.get("outcome") == "granted":
+        reply.update(_ENDLESS)
 
 
 _GRANT: Object = {
@@ -161,9 +164,7 @@ _GRANT: Object = {
     "repeated": False,
     "fencing": {"epoch": 9, "sequence": 9},
     "fencing_token": "9.9",
-    "start_within_ms": 30_000,
-    "finish_within_ms": 30_000,
-    "lease_ms": 30_000,
+    **_ENDLESS,
 }
 
 LOSES_THE_DUPLICATE_FLAG = _outcome("does not pass possible_duplicate on", "granted", possible_duplicate=False)
@@ -188,6 +189,7 @@ BUGS: dict[str, Bug] = {
     "key-reused": _call("does not compare the query", "reserve", lambda call: call["request"].update(path="/")),
     "same-request": _call("compares JSON as bytes", "reserve", lambda call: call["request"].update(headers=[])),
     "selection": _call("omits a selected header", "reserve", lambda c: _without_header("x-account")(c["request"])),
+    "long-headers": _call("sends all headers", "reserve", lambda c: c["request"]["headers"].extend([["x", "y"]] * 999)),
     "request-bodies": _call("compares no body", "reserve", lambda call: call["request"].update(body_base64="")),
     "long-request": _mount("ignores the limit of requests", "plain"),
     "broken-request": Bug("executes the part of a body that arrived", request=_cut_short),
@@ -222,6 +224,7 @@ BUGS: dict[str, Bug] = {
     "response-bodies": _MANGLES_BYTES,
     "long-response": _stored("stores no digest", _without_header("holdfast-body-sha256")),
     "response-memory": _mount("does not count responses", "plain"),
+    "response-refused": _stored("cuts a response to fit", lambda stored: stored.update(body_base64="")),
     "streams": _forgets("does not record a stream"),
     "silence": _mount("ignores the chosen silence", "plain"),
     "broken-response": Bug("ends a broken body as if it were whole", response=lambda r: vars(r).update(complete=True)),
@@ -245,16 +248,12 @@ BUGS: dict[str, Bug] = {
     "oasis-refusals": _contract("does not check the age of a request", retention_ms=10**10),
     "fail-closed": _contract("always fails open", fail="open"),
     "fail-open": _contract("always fails closed", fail="closed"),
-    "contract-unknown": Bug(
-        "fails open without a contract", response=lambda response: vars(response).update(status=201)
-    ),
+    "contract-unknown": _request("takes the contract of another endpoint", target="/plain/medium"),
     "unrecorded": _skipped("gives up on an outcome after one failure", "complete"),
     "credentials-refused": Bug("takes refused credentials for an outage", faults={"store-refuses": "store-down"}),
     "hang-up-early": _skipped("keeps the key of a caller that has gone", "release"),
     "observe-never-waits": _contract("waits for the store in the stage observe", stage="optional"),
-    "paused": _outcome(
-        "does not time its grants", "granted", start_within_ms=60_000, finish_within_ms=60_000, lease_ms=60_000
-    ),
+    "paused": _outcome("does not time its grants", "granted", **_ENDLESS),
     "stop": Bug("exits at once after SIGTERM", faults={"stop": "kill"}),
     "saga-steps": _RANDOM_STEP_KEYS,
     "saga-checkpoints": _saga_writes("records a step only after it ran", lambda state: state["steps"].pop()),
@@ -269,7 +268,7 @@ BUGS: dict[str, Bug] = {
     "saga-mismatch": _reply(
         "ignores the version", "reserve", lambda r: _saga_state(r.get("checkpoint"), lambda s: s.update(v=1))
     ),
-    "saga-stale": Bug("ignores a stale token", reply=_never_stale),
+    "saga-stale": Bug("ignores its lease and a stale token", reply=_never_stale),
     "saga-recovered": _reply("recovers nothing", "keys", lambda reply: reply.update(keys=[])),
     "saga-of-others": Bug("claims every unfinished key", reply=_as_own_saga),
     "client-retries": _contract("stores 5xx", statuses=[201, 503]),

@@ -116,15 +116,37 @@ class Process:
         if self._child:
             self._child.terminate()
 
-    def signal_group(self, number: signal.Signals) -> None:
-        """Sends a signal to all processes of the group."""
+    async def pause(self) -> None:
+        """Sends SIGSTOP to the group, and waits until each thread has stopped: the others run until one takes it."""
+
+        async def has_stopped() -> bool:
+            pids = [int(name) for name in os.listdir("/proc") if name.isdigit() and self.has_process(int(name))]
+            return all(state in "TZ" for pid in pids for state in _thread_states(pid))
+
+        self._signal_group(signal.SIGSTOP)
+        if not await eventually(has_stopped, START_LIMIT_S):
+            raise RuntimeError(f"{self.log.stem} does not stop after SIGSTOP")
+
+    def resume(self) -> None:
+        """Sends SIGCONT to the group."""
+        self._signal_group(signal.SIGCONT)
+
+    def kill(self) -> None:
+        """Ends all processes of the group with SIGKILL."""
+        self._signal_group(signal.SIGKILL)
+        if self._child:
+            self._child.wait()
+            self._child = None
+
+    def _signal_group(self, number: signal.Signals) -> None:
         if self._child:
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(self._child.pid, number)
 
-    def kill(self) -> None:
-        """Ends all processes of the group with SIGKILL."""
-        self.signal_group(signal.SIGKILL)
-        if self._child:
-            self._child.wait()
-            self._child = None
+
+def _thread_states(pid: int) -> list[str]:
+    states: list[str] = []
+    for stat in Path(f"/proc/{pid}/task").glob("*/stat"):
+        with contextlib.suppress(OSError):
+            states.append(stat.read_text().rpartition(")")[2].split()[0])
+    return states
