@@ -43,15 +43,15 @@ def required_path(variable: str) -> Path:
     return Path(path).absolute()
 
 
-async def eventually(holds: Callable[[], Awaitable[object]], limit_s: float, max_pause_s: float = 0.2) -> bool:
+async def eventually(holds: Callable[[], Awaitable[object]], limit_s: float) -> bool:
     """Polls a condition that raises no event. Returns false if it does not hold in time."""
     deadline = time.monotonic() + limit_s
-    pause_s = max_pause_s / 10
+    pause_s = 0.02
     while not await holds():
         if time.monotonic() > deadline:
             return False
         await asyncio.sleep(pause_s)
-        pause_s = min(pause_s * 1.5, max_pause_s)
+        pause_s = min(pause_s * 1.5, 0.2)
     return True
 
 

@@ -14,10 +14,12 @@ from ..targets import Server
 from ..values import Object, require, require_match
 from .fleet import OPERATION_LIMIT_S, Fleet, Setup, all_or_first_failure
 
-_SAGAS_PER_SERVER = 10
+_CALLERS_PER_SERVER = 10
 _RECOVER_EVERY_MS = 1_000
 #: How long a server collects sagas that have reached their place of death, so that one kill ends many.
 _COLLECTING_S = 0.7
+#: Servers that are down at a time.
+_MAX_DOWN = 3
 
 
 @dataclass
@@ -74,15 +76,16 @@ class _Killer:
         self._wanted.set()
         await self._killed.wait()
 
-    async def run(self) -> None:
+    async def run(self, down: asyncio.Semaphore) -> None:
         while await self._wanted.wait():
             await asyncio.sleep(_COLLECTING_S)
-            self.server.kill()
-            self.kills += 1
-            self._wanted.clear()
-            self._killed.set()
-            self._killed = asyncio.Event()
-            await self.server.start()
+            async with down:
+                self.server.kill()
+                self.kills += 1
+                self._wanted.clear()
+                self._killed.set()
+                self._killed = asyncio.Event()
+                await self.server.start()
 
 
 class _Saga:
@@ -92,12 +95,14 @@ class _Saga:
         self.key, self.plan = key, plan
         #: The calls that took effect, by their key.
         self.effects: dict[str, str] = {}
+        self.has_begun = False
         self.killed_in: list[str] = []
         self.languages: set[str] = set()
         self._killers, self._bug = killers, bug
 
     async def observe(self, report: Object) -> Object:
         self._bug.report(report)
+        self.has_begun = True
         call, result = f"{report['action']} {report['step']}", _result(self.key, report["step"])
         # The process may have been killed since it sent the report.
         killer = next((each for each in self._killers if each.server.has_process(report["pid"])), None)
@@ -127,13 +132,16 @@ async def run(setup: Setup, count: int) -> Object:
 
     async def caller() -> None:
         for saga in waiting:
-            await _run_saga(fleet, saga, dice)
+            await _call(fleet, saga, dice)
 
     async with fleet.running():
-        killing = [asyncio.create_task(killer.run()) for killer in killers]
-        callers = [asyncio.create_task(caller()) for _ in range(_SAGAS_PER_SERVER * len(killers))]
+        down = asyncio.Semaphore(_MAX_DOWN)
+        killing = [asyncio.create_task(killer.run(down)) for killer in killers]
+        callers = [asyncio.create_task(caller()) for _ in range(_CALLERS_PER_SERVER * len(killers))]
         try:
             await all_or_first_failure(*callers)
+            for saga in sagas:
+                await _check_record(fleet, saga)
         finally:
             # A killer ends by itself only if its server does not start again.
             for task in [task for task in killing if not task.cancel()]:
@@ -154,28 +162,37 @@ async def run(setup: Setup, count: int) -> Object:
     }
 
 
-async def _run_saga(fleet: Fleet, saga: _Saga, dice: random.Random) -> None:
+async def _call(fleet: Fleet, saga: _Saga, dice: random.Random) -> None:
+    """Sends the saga's request until it has a final response, or only until a step has begun."""
     fleet.ledger.observers[saga.key] = saga
     steps = [{"name": step, "undo": True} for step in saga.plan.steps]
     request = build_request({"path": "/plain/saga", "json": {"case": saga.key, "steps": steps}}, saga.key)
-    record: Object = {}
 
     async def has_begun() -> bool:
         await fleet.attempt(request, dice)
-        return bool(saga.languages)
+        return saga.has_begun
+
+    if saga.plan.caller_returns:
+        response = await fleet.call(request, dice)
+        saga.plan.check(saga.key, list(saga.effects.values()), response.status, response.json() or {})
+    else:
+        require(await eventually(has_begun, OPERATION_LIMIT_S), f"{saga.key} has not begun in {OPERATION_LIMIT_S} s")
+
+
+async def _check_record(fleet: Fleet, saga: _Saga) -> None:
+    record: Object = {}
 
     async def has_ended() -> bool:
         record.update(await fleet.store.record(TENANT, saga.key))
         return record.get("state") == "completed"
 
-    if saga.plan.caller_returns:
-        response = await fleet.call(request, dice)
-        status, body = response.status, response.json()
-    else:
-        has_run = await eventually(has_begun, OPERATION_LIMIT_S) and await eventually(has_ended, OPERATION_LIMIT_S, 1)
-        require(has_run, f"{saga.key} is still {record.get('state')} after {OPERATION_LIMIT_S} s")
-        status, body = record["envelope"]["status"], json.loads(base64.b64decode(record["envelope"]["body_base64"]))
-    saga.plan.check(saga.key, list(saga.effects.values()), status, body or {})
+    is_over = await eventually(has_ended, OPERATION_LIMIT_S)
+    require(
+        is_over, f"{saga.key} has not ended in {OPERATION_LIMIT_S} s: it died in {saga.killed_in}, and has {record}"
+    )
+    stored = record["envelope"]
+    body = json.loads(base64.b64decode(stored["body_base64"]))
+    saga.plan.check(saga.key, list(saga.effects.values()), stored["status"], body)
 
 
 def _result(key: str, step: str) -> Object:
