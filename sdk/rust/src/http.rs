@@ -37,6 +37,8 @@ pub use self::refusal::{Facts, Limit, ProblemContext, ProblemResponse, Quota, Re
 pub use self::renamed::{
     About, Answer, Arrived, Compared, Fate, KeyLine, Mark, fate, grpc_fate, open, store, store_outcome,
 };
+#[cfg(feature = "tower")]
+pub(crate) use self::request_digest::describe;
 pub use self::request_digest::{
     ComparedBody, described_headers, described_headers_without_credentials, request_digest,
 };

@@ -29,8 +29,8 @@ pub struct Contract {
     pub retention: Duration,
     /// The request headers that the fingerprint covers, in lower case.
     pub fingerprint_headers: Vec<String>,
-    /// Rules that agree with the policy: stage, fail mode, `on_lapse`, and what is stored. They leave lease and
-    /// retention to the store.
+    /// Rules that agree with the policy: stage, fail mode, `on_lapse`, the compared headers, and what is stored. They
+    /// leave lease and retention to the store.
     pub rules: Rules,
 }
 
@@ -97,6 +97,7 @@ fn rules(severity: Severity, message: &v1::Contract) -> Option<Rules> {
         .with_on_lapse(on_lapse)
         .with_window(Duration::from_millis(message.retention_ms))
         .with_max_response_bytes(usize::try_from(message.max_body_bytes).unwrap_or(usize::MAX))
+        .with_fingerprint_headers(&message.fingerprint_headers)
         .with_headers(&message.headers)
         .ok()?;
     Some(match &message.statuses {

@@ -32,17 +32,18 @@ const MAX_BYTES: usize = 32 * 1024;
 /// Credentials are included, because a policy may select them.
 #[must_use]
 pub fn described_headers(headers: &HeaderMap) -> Option<Vec<(String, Bytes)>> {
-    describe(headers, &[])
+    describe(headers, |_| true)
 }
 
 /// Like [`described_headers`], without `Authorization`, `Proxy-Authorization` and `Cookie`.
 #[must_use]
 pub fn described_headers_without_credentials(headers: &HeaderMap) -> Option<Vec<(String, Bytes)>> {
-    describe(headers, &CREDENTIALS)
+    describe(headers, |_| false)
 }
 
-fn describe(headers: &HeaderMap, omitted: &[&str]) -> Option<Vec<(String, Bytes)>> {
-    let counts = |name: &str| !is_never_stored(name) && !omitted.contains(&name);
+/// Like [`described_headers`], with only those credentials for whose name `is_sent` returns true.
+pub(crate) fn describe(headers: &HeaderMap, is_sent: impl Fn(&str) -> bool) -> Option<Vec<(String, Bytes)>> {
+    let counts = |name: &str| !is_never_stored(name) && (!CREDENTIALS.contains(&name) || is_sent(name));
     let lines = headers.iter().filter(|(name, _)| counts(name.as_str()));
     let described: Vec<(String, Bytes)> =
         lines.map(|(name, value)| (name.as_str().to_owned(), Bytes::copy_from_slice(value.as_bytes()))).collect();

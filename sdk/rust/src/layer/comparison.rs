@@ -10,7 +10,7 @@ use http::{HeaderMap, Method, Uri};
 use super::memory_budget::MemoryShare;
 use super::service::Endpoint;
 use crate::client::{Error, Reserve, ReserveResponse};
-use crate::http::{ComparedBody, KeyHeader, described_headers, described_headers_without_credentials, request_digest};
+use crate::http::{ComparedBody, KeyHeader, describe, described_headers, request_digest};
 
 /// The store's code for a key whose fingerprint cannot be compared with the one that was sent.
 pub(super) const NOT_COMPARABLE: &str = "request-not-comparable";
@@ -21,7 +21,8 @@ const INLINE_BYTES: usize = 64 * 1024;
 /// Where the builder wants requests to be compared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Comparison {
-    /// In the store, without credentials, unless the rules have their own selection or a node is of version 0.1.
+    /// In the store, with only the credentials that the rules name. In the layer if the rules have their own selection,
+    /// or a node is of version 0.1.
     Automatic,
     /// In the store, with credentials. The beginning of a longer request as under `Automatic`.
     InStore,
@@ -63,7 +64,7 @@ impl ReserveInput {
     /// a gateway, and a digest cannot be compared with that, the call is repeated with the request itself.
     pub(super) async fn reserve(&self, endpoint: &Endpoint, wait: Duration) -> Result<ReserveResponse, Error> {
         let client = &endpoint.shared.client;
-        let described = || self.compared.describe(self.call(endpoint, wait), endpoint.shared.comparison);
+        let described = || self.compared.describe(self.call(endpoint, wait), endpoint);
         if self.is_for_the_store(endpoint).await?
             && let Some(reserve) = described()
         {
@@ -113,9 +114,9 @@ impl ComparedRequest {
     }
 
     /// Adds the request itself to a call. `None` if the store may not get it, or its headers exceed a node's limits.
-    fn describe(&self, reserve: Reserve, comparison: Comparison) -> Option<Reserve> {
-        let headers = match comparison {
-            Comparison::Automatic => described_headers_without_credentials(&self.headers)?,
+    fn describe(&self, reserve: Reserve, endpoint: &Endpoint) -> Option<Reserve> {
+        let headers = match endpoint.shared.comparison {
+            Comparison::Automatic => describe(&self.headers, |name| endpoint.rules.compares_header(name))?,
             Comparison::InStore => described_headers(&self.headers)?,
             Comparison::Local => return None,
         };

@@ -76,12 +76,14 @@ async fn a_contract_becomes_rules() -> anyhow::Result<()> {
         retention_ms: 5_000,
         headers: vec!["x-charge".to_owned()],
         max_body_bytes: 100,
+        fingerprint_headers: vec!["cookie".to_owned()],
         ..v1::Contract::default()
     };
     region.queries(|data| data.contract = message);
     let expected = Rules::of(Severity::Low).with_stage(Stage::Required).with_fail(FailMode::Closed);
     let expected = expected.with_on_lapse(OnLapse::Hold).with_window(Duration::from_secs(5));
-    let expected = expected.with_max_response_bytes(100).with_headers(["x-charge"])?;
+    let expected =
+        expected.with_fingerprint_headers(["cookie"]).with_max_response_bytes(100).with_headers(["x-charge"])?;
     let contract = client.contract("shop", "POST /a").await?;
     assert_eq!((contract.policy.as_deref(), contract.rules), (Some("shop POST /a"), expected.clone()));
 

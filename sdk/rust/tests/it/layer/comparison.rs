@@ -64,7 +64,9 @@ fn own_selection() -> Rules {
 #[tokio::test]
 async fn the_store_compares_by_default_and_gets_credentials_only_on_request() -> anyhow::Result<()> {
     let with_credentials = "whole(x-account authorization cookie)";
-    let cases: [(Rules, Setting, String); 5] = [
+    let naming_cookie = Rules::default().with_fingerprint_headers(["Cookie"]);
+    let cases: [(Rules, Setting, String); 6] = [
+        (naming_cookie, |builder| builder, "whole(x-account cookie), partial(x-account cookie)".to_owned()),
         (Rules::default(), |builder| builder, "whole(x-account), partial(x-account)".to_owned()),
         (own_selection(), |builder| builder, "digest, digest".to_owned()),
         (Rules::default(), Builder::compare_locally, "digest, digest".to_owned()),
