@@ -55,8 +55,5 @@ export async function listen({ target, client, config, script }) {
 
   const server = app.listen(config.port, "127.0.0.1");
   await once(server, "listening");
-  return async () => {
-    server.close();
-    await Promise.all(middlewares.map((middleware) => middleware.settle()));
-  };
+  return { server, middlewares };
 }

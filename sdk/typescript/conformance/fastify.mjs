@@ -59,8 +59,5 @@ export async function listen({ client, config, script }) {
   });
 
   await app.listen({ port: config.port, host: "127.0.0.1" });
-  return async () => {
-    void app.close();
-    await Promise.all(middlewares.map((middleware) => middleware.settle()));
-  };
+  return { server: app.server, middlewares };
 }

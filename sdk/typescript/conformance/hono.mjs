@@ -45,8 +45,5 @@ export async function listen({ client, config, script }) {
 
   const server = serve({ fetch: app.fetch, port: config.port, hostname: "127.0.0.1" });
   await once(server, "listening");
-  return async () => {
-    server.close();
-    await Promise.all(middlewares.map((middleware) => middleware.settle()));
-  };
+  return { server, middlewares };
 }

@@ -1,5 +1,6 @@
 // A server under test of sdk/conformance: `node server.mjs TARGET CONFIG`. Its README describes the routes.
 
+import { once } from "node:events";
 import { readFileSync } from "node:fs";
 import { setTimeout as sleep } from "node:timers/promises";
 import { Client } from "holdfast-client";
@@ -20,10 +21,14 @@ const config = JSON.parse(readFileSync(configFile, "utf8"));
 const client = new Client({ nodes: config.nodes });
 const script = new Script(client, config);
 const { listen } = await import(frameworks[target]);
-const stop = await listen({ target, client, config, script });
+const { server, middlewares } = await listen({ target, client, config, script });
 
 process.once("SIGTERM", async () => {
-  await stop();
+  const closed = once(server.close(), "close");
+  setInterval(() => server.closeIdleConnections(), 20);
+  const left = await Promise.all(middlewares.map((middleware) => middleware.settle()));
+  // The last responses are recorded, and may still be on their way.
+  if (left.every((count) => count === 0)) await closed;
   process.exit(0);
 });
 

@@ -44,6 +44,7 @@ export function idempotency<Request extends IncomingMessage = IncomingMessage>(
       res,
       target: originalUrl,
       rightOrder: "write app.use(idempotency(client)) before app.use(express.json()) and other body parsers",
+      log: client.log,
       isBodyConsumed: () => isConsumed(req),
       tapBody: (sink) => tapIncoming(req, sink),
       earlierHeaders: () => res.getHeaders(),

@@ -2,7 +2,7 @@
 
 import { IncomingMessage, type OutgoingHttpHeaders } from "node:http";
 import { finished, PassThrough, type Readable } from "node:stream";
-import type { FastifyInstance, FastifyRequest } from "fastify";
+import type { FastifyInstance, FastifyPluginAsync, FastifyRequest, RawServerBase } from "fastify";
 import type { StoreClient } from "../client/store-client.js";
 import { MAX_BODY_BYTES } from "../http/rules.js";
 import type { Sink, TapEnd } from "../middleware/exchange.js";
@@ -12,8 +12,8 @@ import { isConsumed, NodeExchange, tapIncoming } from "./node-exchange.js";
 
 export { type Execution, executionOf } from "../execution.js";
 
-/** The plugin. `app.close()` waits for its executions by itself. */
-export type FastifyMiddleware = ((app: FastifyInstance) => Promise<void>) & Settling;
+/** The plugin, for a server of any kind. `app.close()` calls `settle` when the connections have ended. */
+export type FastifyMiddleware = FastifyPluginAsync<Record<never, never>, RawServerBase> & Settling;
 
 const exchanges = new WeakMap<FastifyRequest, NodeExchange<FastifyRequest>>();
 
@@ -35,6 +35,7 @@ export function idempotency(client: StoreClient, options: MiddlewareOptions<Fast
         res: reply.raw,
         target: request.originalUrl,
         rightOrder: "register idempotency(client) before hooks that read the body, and read none in onRequest",
+        log: client.log,
         isBodyConsumed: () => isConsumed(payload),
         tapBody(sink) {
           // Parsers of multipart bodies read `request.raw`, so that stream has to stay whole.
@@ -61,7 +62,7 @@ export function idempotency(client: StoreClient, options: MiddlewareOptions<Fast
     });
     app.addHook("onClose", async () => void (await middleware.settle()));
   };
-  return Object.assign(plugin, {
+  return Object.assign(plugin as unknown as FastifyPluginAsync<Record<never, never>, RawServerBase>, {
     // What `fastify-plugin` sets: the hooks apply to the scope of the caller.
     [Symbol.for("skip-override")]: true,
     [Symbol.for("plugin-meta")]: { name: "holdfast-client", fastify: "5.x" },

@@ -5,6 +5,7 @@ import type { Readable } from "node:stream";
 import type { HeaderLines } from "../client/types.js";
 import { attachExecution, type Execution, runInScope } from "../execution.js";
 import type { WholeResponse } from "../http/stored-response.js";
+import type { Log } from "../log.js";
 import type { Exchange, HeldResponse, Sink, TapEnd } from "../middleware/exchange.js";
 import { deferred } from "../platform/timers.js";
 import { ResponseCapture, sendWhole } from "./node-response.js";
@@ -16,6 +17,7 @@ export interface NodeFramework<Request> {
   res: ServerResponse;
   target: string;
   rightOrder: string;
+  log: Log;
   isBodyConsumed(): boolean;
   tapBody(sink: Sink): Promise<TapEnd>;
   /** The response headers that earlier middleware has set. */
@@ -91,7 +93,13 @@ export class NodeExchange<Request extends object> implements Exchange<Request> {
     this.#capture = capture;
     if (execution) void capture.released.promise.then(keepReadable(req));
     attachExecution(execution, this.request, req);
-    runInScope(execution && { execution }, () => this.#framework.next());
+    try {
+      runInScope(execution && { execution }, () => this.#framework.next());
+    } catch (error) {
+      // Frameworks catch the exceptions of handlers; a plain server does not.
+      this.#framework.log("the handler threw", { error });
+      res.destroy();
+    }
     return capture.begun.promise;
   }
 

@@ -7,7 +7,7 @@ import { sleep, within } from "../platform/timers.js";
 import { backoffMs, RetryBudget } from "../retry.js";
 import { AccessToken } from "./access-token.js";
 import { ClusterView, isTopology, type Member } from "./cluster-view.js";
-import { failureOfResponse, HoldfastError, type SendFailure, UNKNOWN_ANSWER } from "./errors.js";
+import { connectionFailure, failureOfResponse, HoldfastError, type SendFailure, UNKNOWN_ANSWER } from "./errors.js";
 import { NodeTransport } from "./node-transport.js";
 import { type ClientOptions, type Settings, settingsOf } from "./options.js";
 import { fetchTransport, type Transport } from "./transport.js";
@@ -175,6 +175,9 @@ export class Caller {
     const { status, header, text } = response;
     const message = status === 304 ? {} : parseObject(text);
     if (message && (status === 200 || status === 304)) return { status, header, message };
+    if (status === 400 && text.startsWith("this port requires TLS")) {
+      return connectionFailure("unreachable", true, `${node.origin} requires TLS: write https://HOST:PORT`);
+    }
     return failureOfResponse(status, message, header);
   }
 

@@ -3,6 +3,7 @@
 import type { Execution } from "../execution.js";
 import { fromUtf8, utf8 } from "../platform/bytes.js";
 import type { Saga } from "../saga/saga.js";
+import { NotNow } from "../saga/signals.js";
 import { HoldfastError } from "./errors.js";
 import { execute, JSON_HEADERS, NoResultError, type RunOptions, runJob, type SagaRan } from "./job.js";
 import { StoreClient } from "./store-client.js";
@@ -52,6 +53,8 @@ export class Client extends StoreClient {
   ): Promise<Ran<Value>> {
     const { status, response } = await runJob(this, key, request, options, async (execution) => {
       const body = utf8(JSON.stringify(await effect(execution)) ?? "null");
+      if (execution.chosen?.disposition === "released") throw new NotNow();
+      if (execution.chosen?.disposition === "lapses") throw new Error("the effect has let its key lapse");
       return { status: "completed", response: { status: 200, headers: JSON_HEADERS, body } };
     });
     try {

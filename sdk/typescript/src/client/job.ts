@@ -2,6 +2,7 @@
 
 import { Execution, runInScope } from "../execution.js";
 import { isNeverStored } from "../http/headers.js";
+import { MAX_BODY_BYTES } from "../http/rules.js";
 import { decodeEnvelope, encodeOutcome } from "../http/stored-response.js";
 import { brand } from "../platform/brand.js";
 import { hex } from "../platform/bytes.js";
@@ -101,9 +102,11 @@ async function store(
 ): Promise<SagaRan> {
   try {
     const headers = response.headers.filter(([name]) => !isNeverStored(name));
-    const { recorded } = await complete({ ...response, headers }).catch((error) => {
+    const outcome = () => encodeOutcome(response.status, "size-exceeded", hex(sha256(response.body)));
+    const envelope = response.body.length > MAX_BODY_BYTES ? outcome() : { ...response, headers };
+    const { recorded } = await complete(envelope).catch((error) => {
       if (!isEnvelopeRefused(error)) throw error;
-      return complete(encodeOutcome(response.status, "size-exceeded", hex(sha256(response.body))));
+      return complete(outcome());
     });
     if (recorded !== "late") return { status: "executed", response };
     // Another attempt was recorded first: this caller gets its result, like all others.

@@ -25,6 +25,8 @@ export class NodeTransport implements Transport {
     const connect = tls ? tlsConnector(tls) : (host: string, port: number) => net.connect({ host, port });
     const createConnection = ({ host, port }: ClientRequestArgs): Socket => {
       const socket = connect(String(host), Number(port)).setNoDelay(true);
+      // A node may refuse a request that is still being written. The error then comes after the call has ended.
+      socket.on("error", () => {});
       const cancel = after(connectTimeoutMs, () =>
         socket.destroy(new Error(`no connection in ${connectTimeoutMs} ms`)),
       );

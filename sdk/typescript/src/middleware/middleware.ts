@@ -7,7 +7,7 @@ import { endpointName } from "../http/headers.js";
 import { DEFAULT_PAGES, OVERLOADED, type Refusal } from "../http/refusals.js";
 import { checkRuleOptions, resolveRules } from "../http/rules.js";
 import { now } from "../platform/clock.js";
-import { within } from "../platform/timers.js";
+import { untilGivenUp, within } from "../platform/timers.js";
 import { checkAtLeast } from "../retry.js";
 import { bufferRequest, MemoryBudget } from "./buffering.js";
 import { ContractCache } from "./contracts.js";
@@ -138,7 +138,7 @@ export class Middleware<Request> implements Settling {
       const request = new ProtectedRequest(context, context.reserveCall(tenant, key, compared));
       const running = request.run().catch((error) => this.#logDefect(error));
       // A handler that never responds has lost its key long before this limit, and must not keep its place for ever.
-      const ended = within(rules.waitMs + rules.workLimitMs + 2 * COMPLETION_LIMIT_MS, running);
+      const ended = untilGivenUp(rules.waitMs + rules.workLimitMs + 2 * COMPLETION_LIMIT_MS, running);
       this.#protected.set(
         request,
         ended.finally(() => this.#protected.delete(request)),

@@ -130,9 +130,10 @@ function addHeaders(headers: Headers, naming: Naming | false, scope: Scope | und
 async function repeatableBody(request: Request, given: RequestInit["body"]): Promise<RequestInit["body"]> {
   if (typeof given === "string" || given instanceof Blob) return given;
   if (given && ("getReader" in given || Symbol.asyncIterator in given)) return undefined;
-  if (request.method === "GET" || request.method === "HEAD") return null;
+  // Some browsers have no `Request.body`, so an empty body is recognized by its length.
+  if (request.body === null || request.method === "GET" || request.method === "HEAD") return null;
   const bytes = await request.arrayBuffer();
-  return bytes.byteLength > 0 ? new Blob([bytes]) : null;
+  return bytes.byteLength > 0 || request.body ? new Blob([bytes]) : null;
 }
 
 /** Returns the response or the network error. An abort by the caller is thrown. */

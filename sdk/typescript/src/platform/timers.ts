@@ -25,6 +25,15 @@ export function within<T>(ms: number, work: Promise<T>): Promise<T | undefined> 
   });
 }
 
+/** Resolves when `work` does, or after `ms`. Unlike with {@link within}, the limit keeps no process alive. */
+export function untilGivenUp(ms: number, work: Promise<unknown>): Promise<void> {
+  return new Promise((resolve) => {
+    const timer = setTimeout(resolve, Math.min(ms, MAX_DELAY_MS));
+    timer.unref?.();
+    void work.then(() => resolve(clearTimeout(timer)));
+  });
+}
+
 /** The result of `work`, or the reason of `signal` as an exception. The work continues either way. */
 export function abortable<T>(work: Promise<T>, signal?: AbortSignal | null): Promise<T> {
   if (!signal) return work;

@@ -1,0 +1,47 @@
+import { createFetch, isFinal } from "holdfast-client/fetch";
+import { beginAction, endAction, pendingAction } from "./pending-action.js";
+
+/** Less than the endpoint's retention: after that the store has forgotten the key, and would execute it as new. */
+const MAX_AGE_MS = 24 * 3_600_000;
+
+const send = createFetch();
+const { form } = document.querySelector("button");
+const show = (text) => document.querySelector("output").replaceChildren(text);
+
+async function pay(action) {
+  if (Date.now() - action.createdAt > MAX_AGE_MS) {
+    show("An earlier payment was not confirmed. Check your orders before you pay again.");
+    return endAction("checkout", action);
+  }
+  form.amount.value = JSON.parse(action.body).amount;
+  form.amount.disabled = true;
+  show("Paying…");
+  try {
+    const headers = { "content-type": "application/json" };
+    const response = await send("/v1/charges", { method: "POST", key: action.key, headers, body: action.body });
+    if (!(await isFinal(response))) throw new Error(`status ${response.status}`);
+    const result = await response.json();
+    show(response.ok ? `Paid ${result.amount}: charge ${result.id}` : `Not paid: ${result.detail}`);
+  } catch {
+    return show("The payment is not confirmed yet. Press Pay to continue it: you are charged once.");
+  }
+  await endAction("checkout", action);
+  form.amount.disabled = false;
+}
+
+/** A click during a payment belongs to that payment. */
+async function whileBusy(work) {
+  form.pay.disabled = true;
+  await work().catch(() => show("This browser cannot store the payment, so it is not sent."));
+  form.pay.disabled = false;
+}
+
+form.addEventListener("submit", (event) => {
+  event.preventDefault();
+  whileBusy(async () => pay(await beginAction("checkout", JSON.stringify({ amount: form.amount.valueAsNumber }))));
+});
+
+whileBusy(async () => {
+  const action = await pendingAction("checkout");
+  if (action) await pay(action);
+});

@@ -1,0 +1,119 @@
+// The `fetch` wrapper, against scripted services.
+
+import assert from "node:assert/strict";
+import type { IncomingMessage, ServerResponse } from "node:http";
+import { text } from "node:stream/consumers";
+import { test } from "node:test";
+import { createFetch, type FetchOptions, isFinal, NoResponseError } from "../src/index.js";
+import { retryDelayMs } from "../src/outgoing/advice.js";
+import { serve } from "./support.js";
+
+const POST = { method: "POST", body: "100" };
+const quick = (options: FetchOptions = {}) => createFetch({ backoff: { baseMs: 1, capMs: 1 }, ...options });
+
+async function service(answer: (res: ServerResponse, nth: number) => unknown) {
+  const sends: { req: IncomingMessage; key: unknown; body: string; at: number }[] = [];
+  const address = await serve(async (req, res) => {
+    const send = { req, key: req.headers["idempotency-key"], body: await text(req), at: performance.now() };
+    answer(res, sends.push(send) - 1);
+  });
+  return { url: `http://${address}/`, sends };
+}
+
+test("an operation keeps its key and its bytes, and the next one has another key", async () => {
+  const form = new FormData();
+  form.set("file", new Blob(["content"]));
+  for (const body of ["text", form, new URLSearchParams("a=1"), Buffer.from("bytes"), "request", null]) {
+    const { url, sends } = await service((res, nth) =>
+      nth === 0 ? res.destroy() : res.writeHead(nth === 1 ? 503 : 201).end(),
+    );
+    const send = quick();
+    const init = { method: "POST", body };
+    const response = await (body === "request" ? send(new Request(url, init)) : send(url, init));
+    await send(url, POST);
+    const shown = sends.map(({ key, body, req }) => `${key} ${req.headers["content-type"]} ${body}`);
+    assert.deepEqual([response.status, shown[1], shown[2]], [201, shown[0], shown[0]]);
+    assert.equal(sends[0]?.body === "", body === null);
+    assert.notEqual(sends[3]?.key, sends[0]?.key);
+  }
+});
+
+test("a response decides whether it is repeated, and whether it is final", async () => {
+  const cases: [number, Record<string, string>, sends: number, isFinal: boolean][] = [
+    [201, {}, 1, true],
+    [422, {}, 1, true],
+    [401, {}, 1, false],
+    [409, {}, 1, true],
+    [409, { "retry-after": "0" }, 4, false],
+    [409, { "stripe-should-retry": "true" }, 4, false],
+    [429, {}, 4, false],
+    [500, {}, 4, false],
+    [500, { "idempotent-replayed": "true" }, 1, true],
+    [500, { "idempotency-status": "executed" }, 1, true],
+    [503, { "stripe-should-retry": "false" }, 1, false],
+    [503, { "retry-after": "61" }, 1, false],
+  ];
+  for (const [status, headers, ...expected] of cases) {
+    const { url, sends } = await service((res) => res.writeHead(status, headers).end("body"));
+    const response = await quick()(url, POST);
+    assert.deepEqual([sends.length, await isFinal(response)], expected, `${status} ${JSON.stringify(headers)}`);
+    assert.equal(await response.text(), "body");
+  }
+  assert.equal(await isFinal(Response.json({ code: "outcome-unknown" }, { status: 409 })), false);
+});
+
+test("Retry-After is obeyed, in seconds and as a date", async () => {
+  const { url, sends } = await service((res, nth) => res.writeHead(nth ? 201 : 429, { "retry-after": "1" }).end());
+  await quick()(url, POST);
+  assert.ok((sends[1]?.at ?? 0) - (sends[0]?.at ?? 0) >= 995);
+  const delay = (value: string) => retryDelayMs({ status: 503, headers: new Headers({ "retry-after": value }) }, 1000);
+  assert.deepEqual(
+    [new Date(8000).toUTCString(), new Date(0).toUTCString(), "-1", "soon GMT"].map(delay),
+    [7000, 0, 0, 0],
+  );
+});
+
+test("each host has its own budget", async () => {
+  const send = quick({ retryBudget: { share: 0.001, perSecond: 0 } });
+  for (const _ of ["one host", "another"]) {
+    const { url, sends } = await service((res) => res.writeHead(503).end());
+    for (let calls = 0; calls < 6; calls++) await send(url, POST);
+    assert.equal(sends.length, 6 + 10);
+  }
+});
+
+test("what is not safe to repeat is sent once", async () => {
+  const { url, sends } = await service((res) => res.writeHead(503).end());
+  await quick()(url, { method: "POST", body: new Blob(["stream"]).stream(), duplex: "half" } as RequestInit);
+  await quick({ methods: ["PATCH"] })(url, POST);
+  await quick()(url);
+  assert.deepEqual(
+    sends.map(({ key, body }) => `${key !== undefined} ${body}`),
+    ["true stream", "false 100", ...Array(4).fill("false ")],
+  );
+});
+
+test("the caller's key is used, and the error of a lost call has it", async () => {
+  const { url, sends } = await service((res) => res.destroy());
+  await assert.rejects(
+    quick()(url, { ...POST, key: "mine" }),
+    (error) => error instanceof NoResponseError && error.key === "mine",
+  );
+  await assert.rejects(quick({ attempts: 1 })(url, { ...POST, headers: { "Idempotency-Key": "header" } }), TypeError);
+  await assert.rejects(quick()(url, { ...POST, key: "a b" }), { name: "KeyError" });
+  assert.deepEqual(
+    sends.map(({ key }) => key),
+    [...Array(4).fill("mine"), "header"],
+  );
+});
+
+test("a send that is too slow is repeated, and an abort ends the pause", async () => {
+  const slow = await service((res, nth) => nth > 0 && res.end("done"));
+  assert.equal(await (await quick({ attemptTimeoutMs: 500, attempts: 50 })(slow.url, POST)).text(), "done");
+  const controller = new AbortController();
+  const later = async () => {
+    setImmediate(() => controller.abort(new Error("stop")));
+    return new Response(null, { status: 503, headers: { "retry-after": "59" } });
+  };
+  await assert.rejects(quick({ fetch: later })(slow.url, { ...POST, signal: controller.signal }), /stop/);
+});
