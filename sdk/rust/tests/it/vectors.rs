@@ -1,6 +1,8 @@
 //! Writes the vectors of the conformance suite from this crate's code, for the SDKs of other languages. With
 //! `REWRITE=1` a test writes its file; otherwise it compares it.
 
+#![expect(clippy::indexing_slicing, reason = "the cases are JSON values, whose members are read and set by name")]
+
 mod envelopes;
 mod headers;
 mod problems;
