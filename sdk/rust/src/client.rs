@@ -379,11 +379,13 @@ impl Client {
         }
     }
 
-    /// Returns whether all nodes compare partial requests, and requests with keys that were granted for digests. Nodes
-    /// of version 0.1 do neither. Calls a node only if the client has no topology yet.
-    #[cfg(feature = "tower")]
-    pub(crate) async fn compares_all_requests(&self) -> Result<bool, Error> {
-        let known = self.0.view().compares_all_requests;
+    /// Returns whether all nodes understand [`Reserve::partial`], and compare a request with a key that was granted for
+    /// a digest. Nodes of version 0.1 do neither. Calls a node only if the client has no topology yet.
+    ///
+    /// # Errors
+    /// If no node responds.
+    pub async fn supports_partial_requests(&self) -> Result<bool, Error> {
+        let known = self.0.view().supports_partial_requests;
         match known {
             Some(compares) => Ok(compares),
             None => Ok(self.topology().await?.partial_requests),

@@ -31,7 +31,7 @@ const MAX_SUSPICION: Duration = Duration::from_secs(30);
 pub(super) struct ClusterView {
     partitions: Option<NonZeroU16>,
     /// Whether all nodes compare partial requests, and requests with digests; `None` until a node has responded.
-    pub(super) compares_all_requests: Option<bool>,
+    pub(super) supports_partial_requests: Option<bool>,
     members: Vec<Member>,
     /// The leader of each partition; 0 if unknown.
     leaders: Vec<u64>,
@@ -71,7 +71,7 @@ impl ClusterView {
     pub(super) fn new(nodes: Vec<Node>, fallback: Vec<Node>, budget: RetryBudget) -> Self {
         let mut view = Self {
             partitions: None,
-            compares_all_requests: None,
+            supports_partial_requests: None,
             members: Vec::new(),
             leaders: Vec::new(),
             positions: Vec::new(),
@@ -197,7 +197,7 @@ impl ClusterView {
     /// another region (`far`) only the number of partitions is taken.
     pub(super) fn apply_topology(&mut self, topology: v1::TopologyResponse, far: bool, settings: &Settings) {
         let v1::TopologyResponse { partitions, nodes, leaders, partial_requests } = topology;
-        self.compares_all_requests = Some(partial_requests);
+        self.supports_partial_requests = Some(partial_requests);
         let Some(partitions) = u16::try_from(partitions).ok().and_then(NonZeroU16::new) else { return };
         if self.partitions != Some(partitions) {
             self.partitions = Some(partitions);

@@ -74,7 +74,7 @@ impl ReserveInput {
         match client.reserve_with_details(self.call(endpoint, wait).digest(digest.to_vec())).await {
             Err(error) if error.code() == NOT_COMPARABLE => {
                 let is_understood =
-                    self.compared.length == ComparedLength::Whole || client.compares_all_requests().await?;
+                    self.compared.length == ComparedLength::Whole || client.supports_partial_requests().await?;
                 client.reserve_with_details(described().filter(|_| is_understood).ok_or(error)?).await
             }
             response => response,
@@ -89,7 +89,7 @@ impl ReserveInput {
             Comparison::InStore | Comparison::Automatic if endpoint.rules.has_own_selection() => Ok(false),
             // A node of version 0.1 would take the beginning of a request for all of it, and would answer the retry of
             // a key that was granted for a digest with a mismatch.
-            Comparison::InStore | Comparison::Automatic => endpoint.shared.client.compares_all_requests().await,
+            Comparison::InStore | Comparison::Automatic => endpoint.shared.client.supports_partial_requests().await,
         }
     }
 
