@@ -29,6 +29,7 @@ from .values import Object, Violation
 _CONCURRENT_TARGETS = 3
 #: The server in which bugs are planted. It has to call the store over HTTP/JSON, and all rules have to apply to it.
 _PLANTED = "starlette"
+_ONE_OF_EACH_LANGUAGE = ("tower", "hono", "starlette")
 
 
 @dataclasses.dataclass(frozen=True)
@@ -49,7 +50,7 @@ _SOAKS = {
 def _arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="check", description="Runs the conformance suite; see README.md.")
     commands = parser.add_subparsers(dest="command", required=True)
-    commands.add_parser("test", help="run all scenarios and planted bugs, and compare the table in the docs")
+    commands.add_parser("test", help="run all scenarios, planted bugs and a few kills; compare the table in the docs")
     run = commands.add_parser("run", help="run the scenarios against targets")
     run.add_argument("targets", nargs="+", choices=TARGETS)
     plant = commands.add_parser("plant", help="show how each planted bug is found")
@@ -107,10 +108,13 @@ async def _test(folder: Path) -> bool:
         planting = _reported("planted bugs", suite.plant(TARGETS[_PLANTED], verbose=False), asyncio.Semaphore())
         checks = [_reported(name, suite.check(target), slots) for name, target in TARGETS.items()]
         missed, *failed = await asyncio.gather(planting, *checks)
+    few = Setup([TARGETS[name] for name in _ONE_OF_EACH_LANGUAGE], folder, seed=1)
+    short = await asyncio.gather(_outcome(_SOAKS["kills"], few, 8), _outcome(_SOAKS["sagas"], few, 30))
+    print(f"kills: {short[0]}\nsagas: {short[1]}")
     page = table.page_with(table.render(suite.scenarios, dict(zip(TARGETS, failed, strict=True))))
     if os.environ.get("REWRITE"):
         table.PAGE.write_text(page)
-    if missed or any(failed):
+    if missed or any(failed) or any("FAILED" in figures for figures in short):
         return False
     if page != table.PAGE.read_text():
         print("FAILED: the table in docs/reference/conformance.md differs: run REWRITE=1 sdk/conformance/check test")
@@ -133,6 +137,7 @@ async def _soak(folder: Path, arguments: argparse.Namespace) -> bool:
         print("\n".join(f"  {figure}: {value}" for figure, value in figures.items()))
         passed &= "FAILED" not in figures
         if out := os.environ.get("HOLDFAST_SOAK_OUT"):
+            Path(out).mkdir(parents=True, exist_ok=True)
             Path(out, f"conformance-{name}.json").write_text(json.dumps({"seed": arguments.seed, **figures}, indent=1))
     return passed
 

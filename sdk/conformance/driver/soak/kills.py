@@ -5,6 +5,7 @@ import base64
 import itertools
 import json
 import random
+from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from ..scenario import build_request
@@ -14,12 +15,14 @@ from ..values import Object, fencing_order, require
 from ..wire import Request
 from .fleet import Fleet, Setup, all_or_first_failure
 
-_CALLERS_PER_SERVER = 3
-_MAX_WORK_S = 0.6
-_MAX_PAUSE_S = 0.8
+_CALLERS_PER_SERVER = 2
+_MAX_WORK_S = 1.6
+_MAX_PAUSE_S = 0.5
 #: Processes that are down at a time. Two of them may be nodes, which stops the region.
 _MAX_DOWN = 3
 _SHARE_OF_NODES = 0.25
+#: Further kills of a short run, while none has interrupted an execution.
+_SPARE_KILLS = 30
 
 
 @dataclass
@@ -76,8 +79,14 @@ async def run(setup: Setup, kills: int) -> Object:
             await asyncio.gather(*(_call(fleet, operation, request, dice) for _ in range(dice.choice((1, 1, 2)))))
             await _call(fleet, operation, request, dice)
 
+    def repeated() -> int:
+        return sum(len(operation.executions) > 1 for operation in operations)
+
+    def is_enough() -> bool:
+        return len(killed) >= (kills if repeated() else kills + _SPARE_KILLS)
+
     async def killer() -> None:
-        await _kill_at_random(fleet, kills, killed, random.Random(setup.seed))
+        await _kill_at_random(fleet, is_enough, killed, random.Random(setup.seed))
         over.set()
 
     async with fleet.running():
@@ -85,13 +94,12 @@ async def run(setup: Setup, kills: int) -> Object:
         await all_or_first_failure(*(asyncio.create_task(work) for work in (killer(), *callers)))
     for operation in operations:
         operation.check()
-    repeated = sum(len(operation.executions) > 1 for operation in operations)
-    require(repeated, "no kill interrupted an execution, so the run shows nothing")
+    require(repeated(), "no kill interrupted an execution, so the run shows nothing")
     return {
         "kills of services": sum(isinstance(victim, Server) for victim in killed),
         "kills of nodes": sum(isinstance(victim, Node) for victim in killed),
         "keys": len(operations),
-        "keys executed again, marked as possible duplicates": repeated,
+        "keys executed again, marked as possible duplicates": repeated(),
         "keys held with an unknown outcome": sum(operation.is_unknown for operation in operations),
     }
 
@@ -106,11 +114,13 @@ async def _call(fleet: Fleet, operation: Operation, request: Request, dice: rand
         operation.stored_bodies.add(response.body)
 
 
-async def _kill_at_random(fleet: Fleet, kills: int, killed: list[Node | Server], dice: random.Random) -> None:
+async def _kill_at_random(
+    fleet: Fleet, is_enough: Callable[[], bool], killed: list[Node | Server], dice: random.Random
+) -> None:
     nodes = fleet.store.nodes if len(fleet.store.nodes) > 1 else []
     down: dict[Node | Server, asyncio.Task[None]] = {}
     try:
-        while len(killed) < kills:
+        while not is_enough():
             await asyncio.sleep(0.2 + dice.random() * _MAX_PAUSE_S)
             victim = dice.choice(nodes) if nodes and dice.random() < _SHARE_OF_NODES else dice.choice(fleet.servers)
             while victim in down or len(down) == _MAX_DOWN or sum(node in down for node in nodes) == 2:
