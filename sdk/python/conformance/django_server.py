@@ -25,27 +25,25 @@ class Mounts:
     def __init__(self, get_response: Handler) -> None:
         self._service: Service = settings.SERVICE
         self._get_response = get_response
-        self._protection: dict[str, IdempotencyMiddleware] = {}
-        self._chains = {name: self._chain(name, mount) for name, mount in self._service.config["mounts"].items()}
+        self._chains = {name: self._chain(mount) for name, mount in self._service.config["mounts"].items()}
 
     def __call__(self, request: HttpRequest) -> HttpResponseBase:
         name = request.path.split("/")[1]
+        if request.headers.get("transfer-encoding") == "chunked":
+            # Under WSGI, Django treats a body without a length as empty, with or without the middleware.
+            vars(request)["_stream"] = request.META["wsgi.input"]
         if self._service.config["mounts"].get(name, {}).get("body_parser"):
             request.read()
         return self._chains.get(name, self._get_response)(request)
 
-    def process_exception(self, request: HttpRequest, exception: Exception) -> None:
-        if protection := self._protection.get(request.path.split("/")[1]):
-            protection.process_exception(request, exception)
-
-    def _chain(self, name: str, mount: Json) -> Handler:
+    def _chain(self, mount: Json) -> Handler:
         def tenant(request: HttpRequest) -> str | None:
             return self._service.tenant(request.META)
 
         gzip: Any = GZipMiddleware
         inner = gzip(self._get_response) if mount.get("compress") == "inside" else self._get_response
         options = {"client": self._service.client, "tenant": tenant, "endpoint": mount.get("endpoint")}
-        protection = self._protection[name] = IdempotencyMiddleware(inner, {**options, **scripted.options(mount)})
+        protection = IdempotencyMiddleware(inner, {**options, **scripted.options(mount)})
         return gzip(protection) if mount.get("compress") == "outside" else protection
 
 

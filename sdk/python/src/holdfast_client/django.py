@@ -16,6 +16,7 @@ from typing import Any, cast
 
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
+from django.core.signals import got_request_exception
 from django.db import connections, transaction
 from django.http import HttpRequest, HttpResponse, StreamingHttpResponse
 from django.http.response import HttpResponseBase
@@ -57,6 +58,7 @@ class IdempotencyMiddleware:
         self._get_response = get_response
         self._engine = Engine[HttpRequest](store_of(client), tenant, endpoint, cast(Options, given))
         atexit.register(self.settle)
+        got_request_exception.connect(_on_exception)
 
     def __call__(self, request: HttpRequest) -> HttpResponseBase:
         if self._engine.ignores(request.method or ""):
@@ -83,11 +85,6 @@ class IdempotencyMiddleware:
             assert decision is not None
             return to_response(decision)
 
-    def process_exception(self, request: HttpRequest, exception: Exception) -> None:
-        """Django turns the exception into a response. If that is a 5xx, the outcome is unknown, and the key lapses."""
-        if on_exception := request.META.get(_ON_EXCEPTION):
-            on_exception()
-
     def settle(self, timeout: float = STOP_TIMEOUT) -> bool:
         """Waits for executions in flight and their reports. It is called when the interpreter exits."""
         return run_blocking(self._engine.shared.settle(timeout))
@@ -109,6 +106,7 @@ class IdempotencyMiddleware:
 
     def _observe(self, admitted: Admitted, request: HttpRequest) -> HttpResponseBase:
         shadow, status = Shadow(admitted), None
+        request.META[_ON_EXCEPTION] = lambda: shadow.finish(None)
         try:
             _replace_body(request, admitted, shadow.receive)
             response = self._get_response(request)
@@ -123,6 +121,12 @@ def to_response(envelope: Envelope) -> HttpResponse:
     response = HttpResponse(envelope.body, status=envelope.status)
     _with_headers(response, envelope.headers)
     return response
+
+
+def _on_exception(request: HttpRequest | None = None, **_: object) -> None:
+    """Django turns an unhandled exception into a 500. Its outcome is unknown, so the key lapses."""
+    if request and (on_exception := request.META.get(_ON_EXCEPTION)):
+        on_exception()
 
 
 def _replace_body(

@@ -64,11 +64,12 @@ class NotNow(Exception):
 
 
 class Refused(Exception):
-    """Raise it if a saga cannot succeed. Its completed steps are undone, and every retry gets `detail` and `status`."""
+    """Raise it if a saga cannot succeed. Its completed steps are undone, and every retry gets `detail` and `status`.
+
+    A status outside 400 to 599 becomes 422.
+    """
 
     def __init__(self, detail: str, status: int = 422) -> None:
-        if not 400 <= status <= 599:
-            raise ValueError(f"{status} is not the status of a refusal: use 400 to 599")
         super().__init__(detail, status)
         self.detail = detail
-        self.status = status
+        self.status = status if 400 <= status <= 599 else 422

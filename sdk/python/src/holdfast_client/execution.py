@@ -107,6 +107,11 @@ class Execution(GrantFacts):
         self.disposition: Disposition | None = None
         self.grace = 0.0
 
+    @property
+    def is_finished(self) -> bool:
+        """The key is completed or released. What still runs, such as a background task, is outside the execution."""
+        return self._state.is_finished
+
     def checkpoint(self, checkpoint: Checkpoint) -> bool:
         """Stores a checkpoint for the next attempt. False: the grant is stale, so stop. Raises `StoreError`."""
         return self._bridge.call_from_thread(lambda: self._state.checkpoint(checkpoint))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal, NamedTuple, TypeAlias
 
@@ -52,6 +52,12 @@ class Envelope:
     status: int
     body: bytes = b""
     headers: Headers = ()
+
+    def __post_init__(self) -> None:
+        # A mistake shows here, and not when the store is called after the effect.
+        if isinstance(self.body, str) or isinstance(self.headers, Mapping):
+            raise TypeError("an envelope takes its body as bytes, and its headers as a list of (name, value)")
+        object.__setattr__(self, "headers", tuple((name, value) for name, value in self.headers))
 
     @classmethod
     def json(cls, status: int, value: object) -> Envelope:

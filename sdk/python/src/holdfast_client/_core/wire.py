@@ -67,6 +67,8 @@ def failure(reply: Reply) -> StoreError:
         return StoreError(code, str(problem["detail"]), definite, int(delay_ms) / 1000 if retryable else None)
     except MALFORMED:
         message = f"status {reply.status} is not from a node: check the address, and proxies on the way"
+    if reply.status == 400 and reply.body.startswith(b"this port requires TLS"):
+        return NodeError("unreachable", "the node requires TLS: use https://, or set tls", True)
     if reply.status in _REFUSED_OUTRIGHT:
         return StoreError("status-foreign", message, True)
     return NodeError("status-foreign", message, False)

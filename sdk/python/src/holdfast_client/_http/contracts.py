@@ -14,6 +14,8 @@ from ..model import Contract
 _MAX_ENTRIES = 4096
 _RENEW_AFTER = 5.0
 _RETRY_UNKNOWN_AFTER = 1.0
+# The first request after a longer pause waits for the renewal, so that it does not run under outdated rules.
+_MAX_IDLE = 25.0
 # A request waits for the first fetch, and for its Reserve afterwards.
 _FETCH_LIMIT = 3.0
 
@@ -21,7 +23,7 @@ _FETCH_LIMIT = 3.0
 @dataclass(slots=True)
 class _Entry:
     fetched: Signal | None
-    """Set when the first fetch has ended, and then removed."""
+    """Present while requests wait for a fetch."""
     renew_at: float
     known: tuple[Contract, str | None] | None = None
 
@@ -45,6 +47,8 @@ class Contracts:
             self._entries.move_to_end(name)
             entry = self._entries[name]
             is_due = now >= entry.renew_at
+            if now >= entry.renew_at + _MAX_IDLE:
+                entry.fetched = entry.fetched or runtime.signal()
             if is_due:
                 entry.renew_at = now + _FETCH_LIMIT + _RENEW_AFTER
         if is_due:

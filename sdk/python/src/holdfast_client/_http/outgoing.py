@@ -34,7 +34,7 @@ class Outgoing:
             return None
         if step := current_step():
             added = step.headers
-        elif execution := current_execution():
+        elif (execution := current_execution()) and not execution.is_finished:
             added = execution.propagate(f"{method.upper()} {origin}{path}")
         else:
             added = {"idempotency-key": f'"{uuid.uuid4()}"'}

@@ -82,6 +82,7 @@ class TaskRuntime:
         def on_done(task: asyncio.Task[T]) -> None:
             if not task.cancelled() and task.exception() is None:
                 abandon(task.result())
+            _log_failure(task)
 
         task = _keep(self._state().awaited, asyncio.create_task(work()))
         try:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import inspect
 import json
+import re
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Any, ParamSpec, TypeAlias, TypeVar
@@ -33,7 +35,12 @@ def as_async(function: Callable[P, T]) -> Callable[P, Awaitable[T]]:
     """Wraps a blocking function for the core. The result never suspends."""
 
     async def call(*args: P.args, **kwargs: P.kwargs) -> T:
-        return function(*args, **kwargs)
+        result = function(*args, **kwargs)
+        if inspect.iscoroutine(result):
+            # Ignored, it would count as an effect that was executed or undone.
+            result.close()
+            raise TypeError("a blocking call got an async function: use AsyncClient and AsyncSaga")
+        return result
 
     return call
 
@@ -204,7 +211,7 @@ class SagaAttempt:
         return self._journal.refused is not None and len(self._completed) >= len(self._journal.completed())
 
     def _check_name(self, name: str) -> None:
-        if not 0 < len(name.encode()) <= _MAX_STEP_NAME_BYTES or not name.isprintable() or name.startswith("undo:"):
+        if not 0 < len(name.encode()) <= _MAX_STEP_NAME_BYTES or re.search(r"^undo:|[\x00-\x1f\x7f-\x9f]", name):
             raise ValueError(f"{name!r} is not a step name: use 1 to 128 printable bytes, without the prefix undo:")
         if any(completed.name == name for completed in self._completed):
             raise ValueError(f"the step {name!r} has run already: add a number to its name")

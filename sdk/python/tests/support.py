@@ -1,0 +1,162 @@
+"""Processes, servers and waits that the tests share. Everything listens on free ports of the loopback address."""
+
+import asyncio
+import contextlib
+import http.client
+import inspect
+import os
+import re
+import signal
+import socket
+import subprocess
+import threading
+import time
+import uuid
+from collections.abc import Callable, Generator, Mapping
+from dataclasses import dataclass
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+from typing import Any, TypeVar
+
+from holdfast_client import AsyncGrant, Client, Grant, Request
+
+T = TypeVar("T")
+
+PACKAGE = Path(__file__).parents[1]
+LIMIT = 60.0
+REQUEST = Request.json({"cents": 1999})
+
+
+def new_name() -> str:
+    return uuid.uuid4().hex
+
+
+def free_port() -> int:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        return listener.getsockname()[1]
+
+
+def eventually(find: Callable[[], T | None]) -> T:
+    """Returns the first result that is true."""
+    deadline = time.monotonic() + LIMIT
+    while not (found := find()):
+        assert time.monotonic() < deadline, "the condition was not met in time"
+        time.sleep(0.01)
+    return found
+
+
+def state_of(client: Client, key: str) -> str:
+    record = client.lookup(key)
+    return record.state if record else "absent"
+
+
+def granted(outcome: object) -> Grant:
+    assert isinstance(getattr(outcome, "wrapped", outcome), Grant | AsyncGrant), outcome
+    result: Any = outcome
+    return result
+
+
+@contextlib.contextmanager
+def background(command: list[str], log: Path, **options: Any) -> Generator[subprocess.Popen[Any]]:
+    with log.open("wb") as output:
+        process = subprocess.Popen(command, stdout=output, stderr=output, start_new_session=True, **options)
+    try:
+        yield process
+    finally:
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(process.pid, signal.SIGKILL)
+        process.wait()
+
+
+@contextlib.contextmanager
+def holdfast(folder: Path, *arguments: str) -> Generator[str]:
+    """Runs `holdfast` until it serves, and returns the first address that it prints."""
+    log = folder / "holdfast.log"
+    with background(
+        [os.environ["HOLDFAST_BIN"], *arguments], log, env={**os.environ, "TMPDIR": str(folder)}
+    ) as process:
+        eventually(lambda: "Ctrl-C" in log.read_text() or process.poll() is not None)
+        assert process.poll() is None, log.read_text()
+        yield re.findall(r"127\.0\.0\.1:\d+", log.read_text())[0]
+
+
+def dev(folder: Path, *flags: str) -> contextlib.AbstractContextManager[str]:
+    ports = ("--listen", "127.0.0.1:0", "--health-listen", "127.0.0.1:0")
+    return holdfast(folder, "dev", *ports, "--data-dir", str(folder / "data"), *flags)
+
+
+@dataclass(frozen=True)
+class Received:
+    method: str
+    target: str
+    headers: Mapping[str, str]
+    body: bytes
+
+
+Response = tuple[int, Mapping[str, str], bytes]
+
+
+@contextlib.contextmanager
+def server(respond: Callable[[Received], Response | None]) -> Generator[str]:
+    """An HTTP server. It closes the connection without a response if `respond` returns `None`."""
+
+    class Handler(BaseHTTPRequestHandler):
+        def handle_any(self) -> None:
+            body = self.rfile.read(int(self.headers.get("content-length", 0)))
+            headers = {name.lower(): value for name, value in self.headers.items()}
+            if response := respond(Received(self.command, self.path, headers, body)):
+                self.send_response(response[0])
+                for name, value in {**response[1], "content-length": str(len(response[2]))}.items():
+                    self.send_header(name, value)
+                with contextlib.suppress(ConnectionError):
+                    self.end_headers()
+                    self.wfile.write(response[2])
+
+        do_GET = do_POST = do_PUT = handle_any
+
+        def log_message(self, format: str, *args: object) -> None:
+            pass
+
+    with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as listener:
+        threading.Thread(target=listener.serve_forever, args=(0.01,), daemon=True).start()
+        try:
+            yield f"127.0.0.1:{listener.server_port}"
+        finally:
+            listener.shutdown()
+
+
+def forward(store: str, received: Received) -> Response | None:
+    """Passes a request on to the store. Its topology is withheld, so that the client does not bypass the proxy."""
+    if received.target == "/v1/topology":
+        return 404, {}, b""
+    with contextlib.closing(http.client.HTTPConnection(store, timeout=LIMIT)) as connection:
+        connection.request(received.method, received.target, received.body, dict(received.headers))
+        response = connection.getresponse()
+        return response.status, {name.lower(): value for name, value in response.getheaders()}, response.read()
+
+
+class Blocking:
+    """Calls an asynchronous client on a loop in another thread, so that one test covers both clients."""
+
+    def __init__(self, wrapped: object, loop: asyncio.AbstractEventLoop) -> None:
+        self.wrapped = wrapped
+        self._loop = loop
+
+    def __getattr__(self, name: str) -> Any:
+        member = getattr(self.wrapped, "aclose" if name == "close" else name)
+
+        async def call(args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+            result = member(*(_in_thread(arg) if inspect.isfunction(arg) else arg for arg in args), **kwargs)
+            if inspect.isasyncgen(result):
+                return [item async for item in result]
+            result = await result if inspect.isawaitable(result) else result
+            return Blocking(result, self._loop) if isinstance(result, AsyncGrant) else result
+
+        def blocking(*args: Any, **kwargs: Any) -> Any:
+            return asyncio.run_coroutine_threadsafe(call(args, kwargs), self._loop).result(LIMIT)
+
+        return blocking if callable(member) else member
+
+
+def _in_thread(function: Callable[[Any], Any]) -> Callable[[Any], Any]:
+    return lambda argument: asyncio.to_thread(function, argument)

@@ -1,0 +1,155 @@
+"""The httpx transports and the requests adapter, against a scripted server."""
+
+import asyncio
+import contextlib
+import contextvars
+import time
+from collections.abc import Callable, Generator, Iterator
+from typing import Any
+
+import httpx
+import pytest
+import requests
+import support
+from support import REQUEST, Received, Response
+
+from holdfast_client import Client, Envelope, Execution, RetryPolicy, child_key
+from holdfast_client._http.outgoing import Outgoing, retry_after
+from holdfast_client.httpx import AsyncIdempotentTransport, IdempotentTransport
+from holdfast_client.requests import IdempotentAdapter
+
+Call = Callable[..., int]
+QUICK = RetryPolicy(backoff=0.001)
+OK: Response = (201, {}, b"")
+
+
+@pytest.fixture(params=["httpx", "async httpx", "requests"])
+def call(request: pytest.FixtureRequest) -> Iterator[Call]:
+    """Sends a request, follows redirects, and returns the status."""
+    plain = httpx.Client(transport=IdempotentTransport(httpx.HTTPTransport(verify=False), retry=QUICK))
+    session = requests.Session()
+    session.trust_env = False
+    session.mount("http://", IdempotentAdapter(retry=QUICK))
+
+    async def send(method: str, url: str, **options: Any) -> httpx.Response:
+        transport = AsyncIdempotentTransport(httpx.AsyncHTTPTransport(verify=False), retry=QUICK)
+        async with httpx.AsyncClient(transport=transport) as client:
+            return await client.request(method, url, follow_redirects=True, **options)
+
+    def call(url: str, method: str = "POST", **options: Any) -> int:
+        if request.param == "requests":
+            return session.request(method, url, json={"a": 1}, **options).status_code
+        if request.param == "httpx":
+            return plain.request(method, url, json={"a": 1}, follow_redirects=True, **options).status_code
+        return asyncio.run(send(method, url, json={"a": 1}, **options)).status_code
+
+    with plain, session:
+        yield call
+
+
+@contextlib.contextmanager
+def service(*responses: Response | None) -> Generator[tuple[str, list[Received]]]:
+    """The last response is repeated."""
+    received: list[Received] = []
+
+    def respond(request: Received) -> Response | None:
+        received.append(request)
+        return responses[min(len(received), len(responses)) - 1]
+
+    with support.server(respond) as address:
+        yield f"http://{address}", received
+
+
+def keys(received: list[Received]) -> list[str]:
+    return [request.headers.get("idempotency-key", "").strip('"') for request in received]
+
+
+def test_one_key_for_an_operation_with_its_retries_and_redirects(call: Call) -> None:
+    with service(None, (503, {}, b"later"), (307, {"location": "/moved"}, b""), OK) as (url, received):
+        assert [call(url), call(url)] == [201, 201]
+    assert len(set(keys(received)[:4])) == 1
+    assert keys(received)[4] not in ("", keys(received)[0])
+    assert len({request.body for request in received}) == 1
+
+
+@pytest.mark.parametrize(
+    ("status", "headers", "sends"),
+    [
+        (503, {}, 4),
+        (429, {"retry-after": "0"}, 4),
+        (409, {"stripe-should-retry": "true"}, 4),
+        (409, {}, 1),
+        (400, {}, 1),
+        (500, {"stripe-should-retry": "false"}, 1),
+        (500, {"idempotent-replayed": "true"}, 1),
+        (503, {"retry-after": "3600"}, 1),
+    ],
+)
+def test_what_is_retried(call: Call, status: int, headers: dict[str, str], sends: int) -> None:
+    with service((status, headers, b"")) as (url, received):
+        assert (call(url), len(received)) == (status, sends)
+
+
+def test_the_last_error_is_raised(call: Call) -> None:
+    with service(None) as (url, received), pytest.raises((httpx.TransportError, requests.ConnectionError)):
+        call(url)
+    assert len(received) == 4
+
+
+def test_other_methods_are_retried_only_with_a_key_of_the_caller(call: Call) -> None:
+    with service((503, {}, b"")) as (url, received):
+        call(url, "PUT")
+        call(url, "PUT", headers={"Idempotency-Key": "mine"})
+    assert keys(received) == ["", *["mine"] * 4]
+
+
+def test_calls_of_an_execution_have_child_keys_and_the_fencing_token(call: Call, client: Client) -> None:
+    with service(OK) as (url, received):
+
+        def effect(execution: Execution) -> Envelope:
+            call(f"{url}/charges?at={time.time()}")
+            with execution.step("ship"):
+                call(url)
+                with execution.step("label"):
+                    call(url)
+            return Envelope(200, str(execution.fencing).encode())
+
+        fencing = client.run("k", REQUEST, effect).envelope.body.decode()
+    ship = child_key("k", "ship")
+    assert keys(received) == [child_key("k", f"POST {url}/charges"), ship, child_key(ship, "label")]
+    assert {request.headers["holdfast-fencing-token"] for request in received} == {fencing}
+
+
+def test_work_that_outlives_its_execution_gets_keys_of_its_own(call: Call, client: Client) -> None:
+    contexts: list[contextvars.Context] = []
+    client.run("k", REQUEST, lambda _: contexts.append(contextvars.copy_context()) or Envelope(204))
+    with service(OK) as (url, received):
+        contexts[0].run(call, url)
+        contexts[0].run(call, url)
+    assert len(set(keys(received))) == 2
+
+
+def test_a_stream_is_sent_once() -> None:
+    sent: list[httpx.Request] = []
+
+    def fail(request: httpx.Request) -> httpx.Response:
+        sent.append(request)
+        return httpx.Response(503)
+
+    with httpx.Client(transport=IdempotentTransport(httpx.MockTransport(fail), retry=QUICK)) as client:
+        client.post("http://service.invalid", content=iter([b"part"]))
+    assert ["idempotency-key" in request.headers for request in sent] == [True]
+
+
+def test_each_host_has_a_budget_and_retry_after_is_a_minimum() -> None:
+    outgoing = Outgoing(None, ["POST"], 60, lambda: 0.0)
+
+    def pause(origin: str) -> float | None:
+        operation = outgoing.begin("POST", origin, "/", {})
+        return operation and operation.after_response(503, {"retry-after": "2"}, 0)
+
+    pauses = [pause("http://a") for _ in range(200)]
+    assert 135 <= sum(found is not None for found in pauses) <= 140
+    assert all(2 <= found < 2.1 for found in pauses if found is not None)
+    assert pause("http://b") is not None
+    assert retry_after("Sun, 06 Nov 1994 08:49:37 GMT", 784111770) == 7

@@ -1,0 +1,77 @@
+"""What the conformance suite cannot show of the WSGI middleware: the corners of PEP 3333, and Flask's contexts."""
+
+from collections.abc import Iterator
+from typing import Any
+from unittest.mock import Mock
+from wsgiref.validate import validator
+
+import flask
+import pytest
+import werkzeug.test
+from support import state_of
+
+from holdfast_client import Client, Rules, current_execution
+from holdfast_client.flask import protect
+from holdfast_client.wsgi import IdempotencyMiddleware
+
+TEXT = [("Content-Type", "text/plain")]
+
+
+def post(app: Any, **options: Any) -> werkzeug.test.TestResponse:
+    return werkzeug.test.Client(app).post("/", headers={"idempotency-key": "k"}, buffered=True, **options)
+
+
+def generator(environ: Any, start: Any) -> Iterator[bytes]:
+    start("201 Created", TEXT)
+    yield b""
+    yield environ["wsgi.input"].readline()
+    yield environ["wsgi.input"].read(100)
+
+
+def writer(environ: Any, start: Any) -> list[bytes]:
+    start("201 Created", TEXT)(environ["wsgi.input"].read(2))
+    return [environ["wsgi.input"].read(100)]
+
+
+@pytest.mark.parametrize("app", [generator, writer])
+def test_both_sides_keep_to_the_specification(client: Client, app: Any) -> None:
+    protected = validator(IdempotencyMiddleware(validator(app), client))
+    responses = [post(protected, data=b"one\ntwo") for _ in range(2)]
+    assert [(r.status, r.data, r.headers["idempotency-status"]) for r in responses] == [
+        ("201 Created", b"one\ntwo", "executed"),
+        ("201 Created", b"one\ntwo", "replayed"),
+    ]
+
+
+def test_a_stream_keeps_the_request_and_the_execution(client: Client) -> None:
+    def chunks() -> Iterator[str]:
+        yield flask.request.get_data(as_text=True)
+        yield getattr(current_execution(), "key", "none")
+
+    app, teardowns = flask.Flask(__name__), list[object]()
+    app.post("/")(lambda: flask.Response(flask.stream_with_context(chunks())))
+    app.teardown_request(teardowns.append)
+    protect(app, client)
+    assert [post(app, data="body ").text for _ in range(2)] == ["body k"] * 2
+    assert set(teardowns) == {None}
+    assert current_execution() is None
+
+
+def test_a_long_response_that_is_never_read_is_recorded_and_frees_its_slot(client: Client) -> None:
+    app = IdempotencyMiddleware(generator, client, rules=Rules(max_response_bytes=1), max_protected=1)
+    environ = werkzeug.test.create_environ(method="POST", headers={"idempotency-key": "k"}, data=b"one\ntwo")
+    body: Any = app(environ, Mock())
+    assert state_of(client, "k") == "held"
+    body.close()
+    assert b'"reason":"size-exceeded"' in post(app, data=b"one\ntwo").data
+    assert app.settle(0)
+
+
+def test_an_exception_reaches_the_server_and_the_key_lapses(client: Client) -> None:
+    def broken(*_: Any) -> list[bytes]:
+        raise ZeroDivisionError
+
+    app = IdempotencyMiddleware(broken, client)
+    with pytest.raises(ZeroDivisionError):
+        post(app)
+    assert (state_of(client, "k"), app.settle(0)) == ("held", True)
