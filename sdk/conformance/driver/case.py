@@ -178,13 +178,16 @@ class Case:
 
     async def _seed(self, written: Object) -> None:
         """Acts as an earlier attempt of another implementation, directly at the store."""
-        known_members(written, ("checkpoint", "then", "envelope"))
+        known_members(written, ("fingerprint", "checkpoint", "then", "envelope"))
         request = build_request(self._fill(self._defaults), self._id)
         key = {"tenant": self._tenant, "key": self._id}
         described = {"method": request.method, "path": request.target, "headers": wire.JSON}
-        described_request = {**described, "body_base64": base64.b64encode(request.body).decode()}
+        body = {"body_base64": base64.b64encode(request.body).decode()}
+        compared = (
+            {"fingerprint": written["fingerprint"]} if "fingerprint" in written else {"request": described | body}
+        )
         endpoint = f"{request.method} {request.target.partition('?')[0]}"
-        reserve = {**key, "endpoint": endpoint, "request": described_request}
+        reserve = {**key, "endpoint": endpoint, **compared}
         grant = await self._bench.store.call("reserve", reserve)
         require_match({"outcome": "granted"}, grant, "the driver's own reserve")
         held = {**key, "token": grant["token"]}

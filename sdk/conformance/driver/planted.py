@@ -208,6 +208,7 @@ BUGS: dict[str, Bug] = {
     "checkpoint": _reply("loses the earlier checkpoint", "reserve", lambda reply: reply.pop("checkpoint", None)),
     "propagation": _header("does not pass the trace on", "traceparent", lambda _: None),
     "fate": _forgets("goes by the status alone"),
+    "not-comparable": _reply("takes the refusal for a misconfiguration", "reserve", lambda r: r.update(code="other")),
     "shared-keys": _answered("replays headers that are never stored", "x-request-id", "old"),
     "added-headers": _reply(
         "takes milliseconds for seconds", "complete", lambda r: r.update(expires_at_unix_ms=10**12)
