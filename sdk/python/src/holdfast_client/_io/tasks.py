@@ -6,13 +6,12 @@ import asyncio
 import contextlib
 import threading
 from collections.abc import Callable, Coroutine
-from typing import Any, TypeVar
-
-import httpx
+from typing import Any, TypeVar, cast
 
 from .._core.runtime import Bridge, Cancel, PerProcess, Reply, Send, Signal, Work, log
 from . import clock
-from .connections import LIMITS, Network, Pool, ReplyReader, send_failure
+from .connections import Network, Pool, Route, send_failure
+from .http1 import ProtocolError, ResponseParser, encode_request
 
 T = TypeVar("T")
 
@@ -23,7 +22,7 @@ class _LoopState:
     """Connections and tasks belong to one event loop. Test clients use one loop after the other."""
 
     def __init__(self, network: Network) -> None:
-        self.pool = Pool(network, lambda tls: httpx.AsyncHTTPTransport(verify=tls, limits=LIMITS))
+        self.pool = Pool[_Connection](network.max_connections)
         self.awaited: set[asyncio.Task[Any]] = set()
         self.upkeep: set[asyncio.Task[Any]] = set()
 
@@ -39,21 +38,15 @@ class TaskRuntime:
         return clock.now()
 
     async def send(self, send: Send) -> Reply:
-        pool, deadline = self._state().pool, clock.now() + send.timeout
-        request = self._network.request(send, deadline)
-        taken, reply = pool.take(send), None
+        pool, route, deadline = self._state().pool, self._network.route(send.node), clock.now() + send.timeout
+        connection, parser = pool.begin(send, route), ResponseParser()
         try:
-            response = await taken[2].handle_async_request(request)
-            reader = ReplyReader(response, deadline)
-            async for chunk in response.aiter_raw():
-                reader.add(chunk)
-            reply = reader.reply()
-            return reply
-        except (httpx.TransportError, OSError) as error:
-            raise send_failure(send, error) from error
+            connection = connection or await _connect(route, min(send.timeout, self._network.connect_timeout))
+            return await connection.exchange(encode_request(send), parser, deadline - clock.now())
+        except (OSError, UnicodeError, asyncio.TimeoutError) as error:
+            raise send_failure(send, error, was_connected=connection is not None) from error
         finally:
-            if surplus := pool.give_back(taken, is_reusable=reply is not None):
-                await surplus.aclose()
+            pool.end(route, connection, is_reusable=parser.is_reusable)
 
     async def sleep(self, seconds: float) -> None:
         await asyncio.sleep(seconds)
@@ -100,8 +93,9 @@ class TaskRuntime:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
-        for connection in state.pool.close():
-            await connection.aclose()
+        state.pool.close()
+        # The sockets are closed in the next iteration of the loop.
+        await asyncio.sleep(0)
 
     def _state(self) -> _LoopState:
         states, loop = self._states.get(), asyncio.get_running_loop()
@@ -110,6 +104,66 @@ class TaskRuntime:
                 states.pop(closed, None)
             states[loop] = _LoopState(self._network)
         return states[loop]
+
+
+class _Connection(asyncio.Protocol):
+    def __init__(self) -> None:
+        self._transport: asyncio.Transport
+        self._pending: tuple[ResponseParser, asyncio.Future[Reply]] | None = None
+        self._failure: Exception | None = None
+
+    async def exchange(self, request: bytes, parser: ResponseParser, timeout: float) -> Reply:
+        if self._failure:
+            raise self._failure
+        loop = asyncio.get_running_loop()
+        reply: asyncio.Future[Reply] = loop.create_future()
+        self._pending, timer = (parser, reply), loop.call_later(timeout, self._fail, TimeoutError())
+        try:
+            self._transport.write(request)
+            return await reply
+        finally:
+            self._pending = None
+            timer.cancel()
+
+    def is_ready(self) -> bool:
+        return self._failure is None and not self._transport.is_closing()
+
+    def close(self) -> None:
+        self._fail(ConnectionAbortedError())
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast(asyncio.Transport, transport)
+
+    def data_received(self, data: bytes) -> None:
+        if self._pending is None or self._pending[1].done():
+            return self._fail(ProtocolError("the node sent bytes without a request"))
+        try:
+            if reply := self._pending[0].feed(data):
+                self._pending[1].set_result(reply)
+        except ProtocolError as error:
+            self._fail(error)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        # Set first, so that nothing aborts the transport, which has ended.
+        self._failure = self._failure or (exc if isinstance(exc, OSError) else ProtocolError("there is no response"))
+        if exc is None and self._pending:
+            self.data_received(b"")
+        self._fail(self._failure)
+
+    def _fail(self, error: Exception) -> None:
+        if self._pending and not self._pending[1].done():
+            self._pending[1].set_exception(error)
+        if self._failure is None:
+            self._failure = error
+            self._transport.abort()
+
+
+async def _connect(route: Route, timeout: float) -> _Connection:
+    host, port, context, name = route
+    connecting = asyncio.get_running_loop().create_connection(
+        _Connection, host, port, ssl=context, server_hostname=name
+    )
+    return (await asyncio.wait_for(connecting, timeout))[1]
 
 
 class _Bridge:

@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import math
+import socket
+import ssl
 import threading
 import time
 from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
-import httpx
-
 from .._core.runtime import Bridge, Cancel, PerProcess, Reply, Send, Signal, Work, log, run_blocking
 from . import clock
-from .connections import LIMITS, Network, Pool, ReplyReader, send_failure
+from .connections import Network, Pool, Route, send_failure
+from .http1 import ResponseParser, encode_request
 
 T = TypeVar("T")
 
@@ -25,28 +27,22 @@ class ThreadRuntime:
 
     def __init__(self, network: Network) -> None:
         self._network = network
-        self._pool = PerProcess(lambda: Pool(network, lambda tls: httpx.HTTPTransport(verify=tls, limits=LIMITS)))
+        self._pool = PerProcess(lambda: Pool[_Connection](network.max_connections))
         self._background = PerProcess(_Background)
 
     def now(self) -> float:
         return clock.now()
 
     async def send(self, send: Send) -> Reply:
-        pool, deadline = self._pool.get(), clock.now() + send.timeout
-        request = self._network.request(send, deadline)
-        taken, reply = pool.take(send), None
+        pool, route, deadline = self._pool.get(), self._network.route(send.node), clock.now() + send.timeout
+        connection, parser = pool.begin(send, route), ResponseParser()
         try:
-            response = taken[2].handle_request(request)
-            reader = ReplyReader(response, deadline)
-            for chunk in response.iter_raw():
-                reader.add(chunk)
-            reply = reader.reply()
-            return reply
-        except (httpx.TransportError, OSError) as error:
-            raise send_failure(send, error) from error
+            connection = connection or _Connection(route, min(deadline, clock.now() + self._network.connect_timeout))
+            return connection.exchange(encode_request(send), parser, deadline)
+        except (OSError, UnicodeError) as error:
+            raise send_failure(send, error, was_connected=connection is not None) from error
         finally:
-            if surplus := pool.give_back(taken, is_reusable=reply is not None):
-                surplus.close()
+            pool.end(route, connection, is_reusable=parser.is_reusable)
 
     async def sleep(self, seconds: float) -> None:
         time.sleep(seconds)  # noqa: ASYNC251 - this runtime blocks on purpose
@@ -70,8 +66,41 @@ class ThreadRuntime:
         return _Bridge()
 
     def close(self) -> None:
-        for connection in self._pool.get().close():
-            connection.close()
+        self._pool.get().close()
+
+
+class _Connection:
+    def __init__(self, route: Route, deadline: float) -> None:
+        self._socket = socket.create_connection((route.host, route.port), _left(deadline))
+        try:
+            self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            if route.context:
+                self._socket.settimeout(_left(deadline))
+                self._socket = route.context.wrap_socket(self._socket, server_hostname=route.server_name)
+        except BaseException:
+            self.close()
+            raise
+
+    def exchange(self, request: bytes, parser: ResponseParser, deadline: float) -> Reply:
+        self._socket.settimeout(_left(deadline))
+        # A server that closes early may have sent its reason: a response, or a TLS alert.
+        with contextlib.suppress(ConnectionError, ssl.SSLEOFError):
+            self._socket.sendall(request)
+        while True:
+            self._socket.settimeout(_left(deadline))
+            if reply := parser.feed(self._socket.recv(64 * 1024)):
+                return reply
+
+    def is_ready(self) -> bool:
+        try:
+            self._socket.settimeout(0)
+            self._socket.recv(1)
+        except OSError as error:
+            return isinstance(error, BlockingIOError | ssl.SSLWantReadError)
+        return False
+
+    def close(self) -> None:
+        self._socket.close()
 
 
 class _Bridge:
@@ -161,3 +190,9 @@ def _start(target: Callable[[], None]) -> bool:
         # The system has no more threads, or the interpreter is shutting down.
         return False
     return True
+
+
+def _left(deadline: float) -> float:
+    if (left := deadline - clock.now()) <= 0:
+        raise TimeoutError
+    return left
