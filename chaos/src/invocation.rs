@@ -109,6 +109,7 @@ pub async fn invoke(client: &Client, sent: OperationRequest<'_>) -> Result<Opera
         }
         Call::Claim { nonce, lease_ms } => client
             .claim(api::ClaimRequest {
+                include_released: false,
                 tenant,
                 key,
                 worker: "recovery".to_owned(),

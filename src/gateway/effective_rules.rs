@@ -95,6 +95,7 @@ mod tests {
     use holdfast_client::http::{FailMode, InFlight, OnFailure, OnLapse, Profile, Stage};
 
     use super::*;
+    use crate::policy::document::Document;
     use crate::policy::set::{PolicySet, Source};
 
     /// Returns the rules for a policy with these lines, and a route that `change` modifies.

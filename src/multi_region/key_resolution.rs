@@ -12,7 +12,7 @@ use crate::multi_region::merge;
 use crate::multi_region::regional_epoch::{as_regional_attempt, import_of_removed_key, missing_import};
 use crate::multi_region::state::{EarlierEpochs, Home};
 use crate::reservation::command::{KeyContext, KeyFacts};
-use crate::reservation::import::{Import, import};
+use crate::reservation::import::{self, Import};
 use crate::reservation::record::{Attempt, Phase, Record, StoredAnswer};
 use crate::time::LogTime;
 
@@ -160,7 +160,7 @@ pub fn listed_record(
     let context = KeyContext { open_epoch, next_position: 0, now: merged.changed_at, key, horizon_ms: None };
     let lacks_checkpoint = own.as_ref().is_none_or(|own| own.checkpoint.is_none());
     let missing = missing_import(own.as_ref(), merged, lacks_checkpoint, |_| true);
-    match missing.and_then(|missing| import(own.as_ref(), &missing, &context)).or(own) {
+    match missing.and_then(|missing| import::import(own.as_ref(), &missing, &context)).or(own) {
         Some(record) if !record.state().is_free() => Some(record),
         free => {
             let checkpoint = merged.checkpoint_update.as_ref().and_then(|update| update.checkpoint.clone());

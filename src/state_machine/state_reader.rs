@@ -154,3 +154,59 @@ fn replace_usages(store: &GroupStore, usages: &PartitionUsage, batch: &mut Group
     }
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::codec::keys::KeyedRows;
+    use crate::codec::{self, pb};
+    use crate::ids::{FencingToken, FingerprintMethod, GroupId, IdempotencyKey, PartitionCount, TenantId};
+    use crate::policy::Severity;
+    use crate::reservation::record::{Attempt, Phase};
+    use crate::store::{Store, StoreSettings};
+
+    fn key(name: &str) -> RecordKey {
+        RecordKey { tenant: TenantId::parse("acme").unwrap(), key: IdempotencyKey::parse(name).unwrap() }
+    }
+
+    fn record(phase: Phase) -> Record {
+        let token = FencingToken { epoch: Epoch::FIRST, sequence: 1 };
+        let fingerprint = FingerprintMethod::OPAQUE.fingerprint([1].into());
+        let attempt = Attempt { token, number: 1, fingerprint, nonce: None, flagged: false, phase };
+        Record::with_attempts(EndpointName::parse("pay").unwrap(), Severity::High.terms(), vec![attempt])
+    }
+
+    #[test]
+    fn the_index_is_built_again_after_a_program_that_did_not_maintain_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let settings = StoreSettings { block_cache_bytes: 1 << 20, write_buffer_bytes: 4 << 20 };
+        let identity = pb::Identity { cluster_id: "c".to_owned(), partitions: 1, ..pb::Identity::default() };
+        let (store, _) = Store::open(dir.path(), &settings, PartitionCount::new(1).unwrap(), identity).unwrap();
+        let group = store.group(GroupId(0));
+        let indexed = || {
+            let rows = group.tenant_rows(KeyedRows::Unfinished, (&key("a").tenant, ""), 9).unwrap();
+            rows.into_iter().map(|(key, _)| key).collect::<Vec<_>>()
+        };
+        let mut batch = GroupBatch::default();
+        let (lapsed, released) = (record(Phase::Lapsed), record(Phase::Released));
+        batch.put_record(&key("kept"), None, &lapsed);
+        batch.put_record(&key("stale"), None, &lapsed);
+        // With itself as its predecessor, a record is written without a change of the index.
+        batch.put_record(&key("stale"), Some(&released), &released);
+        batch.put_record(&key("lacking"), Some(&lapsed), &lapsed);
+        let unmarked = pb::GroupState { usage_counted: true, ..pb::GroupState::default() };
+        batch.put_state(|bytes| codec::encode_message_to(&unmarked, bytes));
+        group.write(batch).unwrap();
+        assert_eq!(indexed(), [key("kept"), key("stale")]);
+
+        StateReader::open(group.clone()).unwrap();
+        assert_eq!(indexed(), [key("kept"), key("lacking")]);
+        assert!(group.state().unwrap().unwrap().unfinished_indexed, "so the next start does not build it again");
+
+        let mut batch = GroupBatch::default();
+        batch.remove_record(&key("kept"), &lapsed);
+        batch.put_record(&key("lacking"), Some(&lapsed), &released);
+        group.write(batch).unwrap();
+        assert_eq!(indexed(), []);
+    }
+}

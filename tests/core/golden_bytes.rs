@@ -120,6 +120,8 @@ fn batches() {
     frozen("batch-v1-late", &late, &batch::encode(&late), decode);
     let restored = samples::restored();
     frozen("batch-v1-restored", &restored, &batch::encode(&restored), decode);
+    let claims = samples::claims_batch();
+    frozen("batch-v1-claims", &claims, &batch::encode(&claims), decode);
     // An empty batch at time 0 has no fields, so it needs no file.
     let minimal = batch::Batch { clock_unix_ms: 0, operations: Vec::new() };
     assert_eq!(decode(&batch::encode(&minimal)).ok(), Some(minimal));
@@ -328,6 +330,7 @@ fn every_file_is_read() {
         "log-manifest-v1.hex",
         "log-segment-v1.hex",
         "batch-v1-bounds.hex",
+        "batch-v1-claims.hex",
         "batch-v1-control-2.hex",
         "batch-v1-control-3.hex",
         "batch-v1-control.hex",

@@ -6,7 +6,7 @@ use holdfast::codec;
 use holdfast::ids::{Digest, FencingToken, Fingerprint, Nonce};
 use holdfast::limits;
 use holdfast::reservation::KeyDecision;
-use holdfast::reservation::command::{CommandKind, Doubt, KeyCommand, KeyContext, KeyVerdict};
+use holdfast::reservation::command::{ClaimScope, CommandKind, Doubt, KeyCommand, KeyContext, KeyVerdict};
 use holdfast::reservation::record::{Checkpoint, EventKind, OnLapse, Phase, Record, RecordState, StoredAnswer};
 use holdfast::reservation::reply::{CompletionResult, Grant, KeyReply};
 use holdfast::reservation::sweep::SweepDecision;
@@ -152,14 +152,18 @@ impl HistoryChecker {
                 life.granted(grant, reserve.nonce.clone(), reserve.terms.on_lapse)?;
                 newer(&mut self.newest, key, grant.token)
             }
-            (CommandKind::Claim { nonce, .. }, KeyReply::Claimed(grant)) => {
+            (CommandKind::Claim { scope, nonce, .. }, KeyReply::Claimed(grant)) => {
                 hold(life.answer.is_none(), "an answered key is never claimed")?;
                 life.check_checkpoint(grant)?;
                 if grant.repeated {
                     return life.repeated(grant, nonce.as_ref());
                 }
-                hold(life.outcome_unknown, "only an unknown outcome is claimed")?;
-                life.granted(grant, nonce.clone(), OnLapse::Hold)?;
+                let is_lapsed = *scope >= ClaimScope::Lapsed && !life.unclear.is_empty();
+                let is_begun = *scope == ClaimScope::Unfinished && life.checkpoint.is_some();
+                hold(life.outcome_unknown || is_lapsed || is_begun, "only a key in the scope of a claim is claimed")?;
+                hold(grant.possible_duplicate, "a claim is flagged")?;
+                let on_lapse = decision.record.as_ref().map_or(OnLapse::Hold, |record| record.terms.on_lapse);
+                life.granted(grant, nonce.clone(), on_lapse)?;
                 newer(&mut self.newest, key, grant.token)
             }
             (kind, reply) => life.ended(kind, reply, decision),

@@ -18,7 +18,7 @@ use holdfast::ids::{
     CertificateName, CredentialName, Digest, EndpointName, Epoch, FencingToken, Fingerprint, HomeId, IdempotencyKey,
     Nonce, PartitionId, PolicyName, RecordKey, RegionName, TenantId,
 };
-use holdfast::reservation::command::{CommandKind, Complete, Doubt, KeyCommand, KeyVerdict, Reserve};
+use holdfast::reservation::command::{ClaimScope, CommandKind, Complete, Doubt, KeyCommand, KeyVerdict, Reserve};
 use holdfast::reservation::record::{
     Attempt, Checkpoint, EventKind, GrantTerms, HistoryEvent, OnLapse, Phase, Record, StoredAnswer,
 };
@@ -210,6 +210,12 @@ fn resolve(verdict: KeyVerdict, envelope: &'static [u8]) -> LogOperation {
     on_key(kind, envelope)
 }
 
+/// Claims with the scopes that version 11 of a cluster adds.
+pub(crate) fn claims_batch() -> Batch {
+    let claim = |scope| on_key(CommandKind::Claim { scope, nonce: None, lease_ms: None, worker: "w".into() }, b"");
+    Batch { clock_unix_ms: AT, operations: vec![claim(ClaimScope::Lapsed), claim(ClaimScope::Unfinished)] }
+}
+
 /// Every operation, and every command with its optional fields set and not.
 pub(crate) fn full_batch() -> Batch {
     Batch {
@@ -224,8 +230,24 @@ pub(crate) fn full_batch() -> Batch {
             on_key(CommandKind::Release { token: token(10) }, b""),
             on_key(CommandKind::Extend { token: token(10), lease_ms: 5_000 }, b""),
             on_key(CommandKind::Checkpoint { token: token(10), checkpoint: point() }, b""),
-            on_key(CommandKind::Claim { nonce: Some(nonce(0x02)), lease_ms: Some(50), worker: "worker-1".into() }, b""),
-            on_key(CommandKind::Claim { nonce: None, lease_ms: None, worker: "".into() }, b""),
+            on_key(
+                CommandKind::Claim {
+                    scope: ClaimScope::OutcomeUnknown,
+                    nonce: Some(nonce(0x02)),
+                    lease_ms: Some(50),
+                    worker: "worker-1".into(),
+                },
+                b"",
+            ),
+            on_key(
+                CommandKind::Claim {
+                    scope: ClaimScope::OutcomeUnknown,
+                    nonce: None,
+                    lease_ms: None,
+                    worker: "".into(),
+                },
+                b"",
+            ),
             resolve(KeyVerdict::Executed(digest(0xe2)), b"\x01verdict"),
             resolve(KeyVerdict::NotExecuted, b""),
             on_key(CommandKind::Lapse { token: token(10), lease_revision: 4 }, b""),
@@ -322,6 +344,7 @@ pub(crate) fn group_state() -> pb::GroupState {
         accepted_clock_unix_ms: AT + 3_600_001,
         next_audit: 0,
         usage_counted: false,
+        unfinished_indexed: false,
         spanning: Vec::new(),
     }
 }

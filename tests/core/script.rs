@@ -29,7 +29,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use holdfast::ids::{EndpointName, Epoch, FencingToken};
-use holdfast::reservation::command::{Complete, Doubt, KeyFacts, KeyVerdict, Reserve};
+use holdfast::reservation::command::{ClaimScope, Complete, Doubt, KeyFacts, KeyVerdict, Reserve};
 use holdfast::reservation::record::{Checkpoint, GrantTerms, OnLapse};
 use holdfast::reservation::sweep::SweepDecision;
 use holdfast::reservation::{CommandKind, KeyCommand};
@@ -276,6 +276,12 @@ impl Arguments {
                 },
             },
             "claim" => CommandKind::Claim {
+                scope: match self.text("scope").as_deref() {
+                    None => ClaimScope::OutcomeUnknown,
+                    Some("lapsed") => ClaimScope::Lapsed,
+                    Some("unfinished") => ClaimScope::Unfinished,
+                    Some(other) => panic!("{}: there is no scope {other}", self.place),
+                },
                 nonce: self.nonce(),
                 lease_ms: self.small("lease"),
                 worker: self.text("worker").unwrap_or_else(|| "w".to_owned()).into(),

@@ -4,12 +4,15 @@
 use std::collections::BTreeMap;
 
 use holdfast::ids::{Epoch, FencingToken, Fingerprint};
-use holdfast::reservation::command::{Complete, Doubt, KeyFacts, KeyVerdict, Reserve};
+use holdfast::reservation::command::{ClaimScope, Complete, Doubt, KeyFacts, KeyVerdict, Reserve};
 use holdfast::reservation::record::{Checkpoint, GrantTerms, OnLapse};
 use holdfast::reservation::{CommandKind, KeyCommand};
 use proptest::prelude::*;
 
 use crate::world::{OPAQUE, World, endpoint, envelope, fingerprint, nonce};
+
+pub(crate) const CLAIM_SCOPES: [ClaimScope; 3] =
+    [ClaimScope::OutcomeUnknown, ClaimScope::Lapsed, ClaimScope::Unfinished];
 
 /// The keys: two opaque ones, a tagged one of the first epoch, and one of the second.
 pub(crate) const KEYS: [(&str, KeyFacts); 4] = [
@@ -46,7 +49,7 @@ pub(crate) enum Ask {
     Release { token: Named },
     Extend { token: Named, lease_ms: u32 },
     Checkpoint { token: Named, name: u8 },
-    Claim { nonce: Option<u8>, lease_ms: Option<u32> },
+    Claim { scope: ClaimScope, nonce: Option<u8>, lease_ms: Option<u32> },
     Resolve { token: Named, executed: Option<u8> },
     Lapse { token: Named, older_by: u32 },
     Void { token: Named },
@@ -99,8 +102,8 @@ fn ask() -> impl Strategy<Value = Ask> {
         2 => named().prop_map(|token| Ask::Release { token }),
         2 => (named(), lease()).prop_map(|(token, lease_ms)| Ask::Extend { token, lease_ms }),
         2 => (named(), small()).prop_map(|(token, name)| Ask::Checkpoint { token, name }),
-        3 => (prop::option::of(small()), prop::option::of(lease()))
-            .prop_map(|(nonce, lease_ms)| Ask::Claim { nonce, lease_ms }),
+        3 => (prop::sample::select(&CLAIM_SCOPES[..]), prop::option::of(small()), prop::option::of(lease()))
+            .prop_map(|(scope, nonce, lease_ms)| Ask::Claim { scope, nonce, lease_ms }),
         2 => (named(), prop::option::of(0_u8..6)).prop_map(|(token, executed)| Ask::Resolve { token, executed }),
         6 => (named(), prop_oneof![6 => Just(0_u32), 1 => Just(1_u32)])
             .prop_map(|(token, older_by)| Ask::Lapse { token, older_by }),
@@ -170,7 +173,8 @@ pub(crate) fn command(world: &World, issued: &Issued, key: &str, behind: bool, a
             token: token(*named),
             checkpoint: Checkpoint { name: format!("step {name}").into(), data: [*name].into() },
         },
-        Ask::Claim { nonce: name, lease_ms } => CommandKind::Claim {
+        Ask::Claim { scope, nonce: name, lease_ms } => CommandKind::Claim {
+            scope: *scope,
             nonce: name.map(|name| nonce(&format!("nonce {name}"))),
             lease_ms: *lease_ms,
             worker: "worker".into(),

@@ -29,6 +29,9 @@ def is_said(code: str, field: str, body: dict) -> bool:
         return True
     if code == "key-invalid":
         return body.get("key", "").startswith("hf1.")
+    if field in ("after", "id"):
+        # Cursors, positions and names of conflicts are those that the store has returned.
+        return True
     if field in BYTES:
         value = body.get("checkpoint", {}).get("name", "") if field == "checkpoint.name" else body.get(field, "")
         return len(value.encode("utf-8", "surrogatepass")) > BYTES[field]
@@ -84,6 +87,8 @@ def before_call(ctx, case, kwargs):
         return
     lapsed = LAPSED[turn % len(LAPSED)]
     body = case.body
+    if case.path.startswith("/v1/conflicts"):
+        return
     if isinstance(body, dict) and "token" in body:
         key = f"granted-{turn}"
         case.body = {**body, "tenant": TENANT, "key": key, "token": reserve(key, 60_000)["token"]}

@@ -161,6 +161,12 @@ async fn run_tutorial(path: &str, heading: &str, renamed: &[(&str, String)], lea
             ensure!(!token.is_empty() && shown.is_empty(), "{command}");
             continue;
         }
+        if let Some((name, value)) = run.strip_prefix("export ").and_then(|rest| rest.split_once("=$(")) {
+            // The command runs once, not again before each later one.
+            let output = Command::new("sh").args(["-c", value.trim_end_matches(')')]).output()?;
+            prelude += &format!("export {name}='{}'\n", String::from_utf8(output.stdout)?.trim_end());
+            continue;
+        }
         if command.starts_with("export ") || command.starts_with("umask ") {
             prelude += &format!("{run}\n");
         }
@@ -209,17 +215,27 @@ async fn the_gateway_commands_of_the_guide_work() -> anyhow::Result<()> {
     run_tutorial("docs/guides/gateway.md", "## Five minutes", &gateway_tour()?, 5).await
 }
 
-#[tokio::test]
-async fn the_store_commands_of_the_readme_work() -> anyhow::Result<()> {
-    let _machine = harness::half_machine().await?;
+/// Replacements for a tutorial with one node: a free port, and the path of the binary.
+fn store_tour() -> anyhow::Result<[(&'static str, String); 4]> {
     let (port, binary) = (free_port()?, crate::binary());
-    let renamed = [
+    Ok([
         ("make dev", format!("{binary} dev --listen 127.0.0.1:{port}")),
         ("localhost:7400", format!("127.0.0.1:{port}")),
         ("127.0.0.1:7400", format!("127.0.0.1:{port}")),
         ("cargo run --release --quiet -- ctl", format!("{binary} ctl --address http://127.0.0.1:{port}")),
-    ];
-    run_tutorial("README.md", "### Inside a service", &renamed, 7).await
+    ])
+}
+
+#[tokio::test]
+async fn the_store_commands_of_the_readme_work() -> anyhow::Result<()> {
+    let _machine = harness::half_machine().await?;
+    run_tutorial("README.md", "### Inside a service", &store_tour()?, 7).await
+}
+
+#[tokio::test]
+async fn the_commands_that_recover_a_key_work() -> anyhow::Result<()> {
+    let _machine = harness::half_machine().await?;
+    run_tutorial("docs/guides/recovery.md", "## Five minutes", &store_tour()?, 6).await
 }
 
 #[tokio::test]

@@ -225,6 +225,7 @@ pub(crate) async fn claim(client: &Client, key: &str, nonce: u64) -> anyhow::Res
         worker: "recovery-1".to_owned(),
         nonce: nonce.to_be_bytes().to_vec().into(),
         lease_ms: Some(LONG_MS),
+        include_released: false,
     };
     match client.claim(request).await {
         Ok(api::ClaimResponse { outcome: Some(outcome), .. }) => Ok(outcome),

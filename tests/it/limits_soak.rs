@@ -1,4 +1,4 @@
-//! Long runs on retention and on the isolation between tenants. `make soak` runs them, and
+//! Long runs on retention, lists, and the isolation between tenants. `make soak` runs them, and
 //! docs/reference/performance.md has the figures.
 
 use std::net::SocketAddr;
@@ -8,12 +8,13 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use holdfast_client::proto::v1 as api;
+use holdfast_client::proto::v1::queries_client::QueriesClient;
 use holdfast_client::proto::v1::reserve_response::Outcome;
 use serde_json::Value;
 use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
 
-use crate::client::Client;
+use crate::client::{self, Client};
 use crate::clock;
 use crate::harness::{self, TestFolder, report};
 use crate::key_calls::ReserveCall;
@@ -29,6 +30,8 @@ const RETENTION_S: u32 = 420;
 const LIVE_RATE: u32 = 500;
 /// Duration of a measurement.
 const LOOK: Duration = Duration::from_secs(20);
+/// How long `holdfast bench` runs before it measures.
+const WARM_UP: Duration = Duration::from_secs(2);
 /// The number of clients that overload the node, the pause between their requests, and the duration: a measurement with
 /// some time before and after.
 const STORMING: u32 = 64;
@@ -144,6 +147,70 @@ async fn soak_millions_go_while_a_tenant_works_on() -> anyhow::Result<()> {
     let most = (p99(&before)?.min(p99(&after)?) * 10).max(50_000);
     ensure!(worst <= most, "a p99 of {worst} us while they went, over {most}:\n{figures}");
     Ok(())
+}
+
+/// Lists all keys of a tenant again and again, and watches the outcomes of another one, until `end`. Returns how many
+/// keys and events it has received.
+async fn list_and_watch(
+    address: SocketAddr,
+    listed: &str,
+    watched: &str,
+    end: Duration,
+) -> anyhow::Result<(usize, usize)> {
+    let queries = QueriesClient::new(client::channel(address)?);
+    let list = async {
+        let (mut queries, mut after, mut keys) = (queries.clone(), String::new(), 0);
+        while clock::now() < end {
+            let request =
+                api::ListKeysRequest { tenant: listed.into(), after, limit: Some(1_000), ..Default::default() };
+            let page = queries.list_keys(request).await?.into_inner();
+            (after, keys) = (page.next, keys + page.keys.len());
+        }
+        anyhow::Ok(keys)
+    };
+    let watch = async {
+        let (mut queries, mut after, mut events) = (queries.clone(), String::new(), 0);
+        while clock::now() < end {
+            let request = api::WatchKeysRequest { tenant: watched.into(), after, wait_ms: Some(500) };
+            let answer = queries.watch_keys(request).await?.into_inner();
+            (after, events) = (answer.position, events + answer.events.len());
+        }
+        anyhow::Ok(events)
+    };
+    tokio::try_join!(list, watch)
+}
+
+/// A million keys are listed, and the outcomes of a working tenant are watched. Rounds with and without that alternate,
+/// because the p99 of one machine varies by more than the effect.
+#[tokio::test(flavor = "multi_thread")]
+async fn soak_lists_and_watches_leave_the_latency_of_others() -> anyhow::Result<()> {
+    let Some(out) = out() else { return Ok(()) };
+    let place = TestFolder::new()?;
+    let node = place.start().run().await?;
+    let load =
+        "--tenant old --session --concurrency 256 --body-bytes 256 --replay-share 0 --warmup 0s --cycles 1000000";
+    Bench::start(node.address(), &load.split(' ').collect::<Vec<_>>()).end().await?;
+    // Compactions of the loaded keys end during this measurement.
+    live(node.address(), "live").end().await?;
+    let (mut figures, mut quiet, mut busy, mut listed) = (String::new(), Vec::new(), Vec::new(), 0);
+    for _ in 0..5 {
+        let alone = live(node.address(), "live").end().await?;
+        let beside = live(node.address(), "live");
+        let (keys, events) = list_and_watch(node.address(), "old", "live", clock::now() + LOOK + WARM_UP).await?;
+        let beside = beside.end().await?;
+        ensure!(events >= (LIVE_RATE * 20) as usize, "only {events} events");
+        figures +=
+            &format!("{}\n{}\n", line("alone", &alone)?, line(&format!("{keys} keys, {events} events"), &beside)?);
+        quiet.push(p99(&alone)?);
+        busy.push(p99(&beside)?);
+        listed += keys;
+    }
+    let [quiet, busy] = [quiet, busy].map(|mut rounds| *rounds.select_nth_unstable(2).1);
+    figures += &format!("median p99 of Reserve: {quiet} us alone, {busy} us beside lists and watches\n");
+    std::fs::write(out.join("lists.txt"), &figures)?;
+    report(&figures);
+    ensure!(listed >= 1_000_000 && busy <= quiet * 2, "{figures}");
+    node.stop().await
 }
 
 /// How the overloading clients time their requests.

@@ -6,7 +6,7 @@
 //!
 //! Suggested reading order:
 //!
-//! * One key at a time: `key_lifecycle`, `unknown_outcomes`, `keys`, `leases`.
+//! * One key at a time: `key_lifecycle`, `unknown_outcomes`, `keys`, `leases`. Many keys: `queries`.
 //! * Crashes, power cuts, disk faults and corruption: `crash`, `power`, `faults`, `corruption`. Recovery from what is
 //!   left: `restore`.
 //! * Input and load: `api…` (also hostile input), `overload`, `policies` with tenants, `quotas`.
@@ -38,6 +38,7 @@ mod chaos;
 mod cluster_faults;
 mod cluster_life;
 mod cluster_probes;
+mod cluster_queries;
 mod cluster_refused;
 mod cluster_soak;
 mod cluster_tls;
@@ -70,6 +71,7 @@ mod network_cuts;
 mod overload;
 mod policies;
 mod power;
+mod queries;
 mod quotas;
 mod region_loss;
 mod regions;

@@ -51,6 +51,7 @@ pub(crate) fn described(key: &str, nonce: u64, amount: u32, sent_at: u32) -> api
     let body = format!("{{\"amount\":{amount},\"sent_at\":{sent_at}}}");
     let json = api::Header { name: "content-type".to_owned(), value: "application/json".into() };
     let request = api::Request {
+        partial: false,
         method: "POST".to_owned(),
         path: "/v1/charges".to_owned(),
         headers: vec![json],

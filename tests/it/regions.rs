@@ -352,7 +352,9 @@ async fn a_double_execution_is_found_and_resolved() -> anyhow::Result<()> {
         let id = cluster.conflicts(3).await?.pop().context("it is open")?.id;
         crate::access::cluster::take_conflict_with_tokens(cluster, 2, &id, "ada").await?;
         ensure!(cluster.ctl(3, &["conflict", "take", &id, "--actor", "bob"]).await.is_err(), "taken by ada");
-        cluster.ctl(3, &["conflict", "close", &id, "--compensated", "--actor", "ada", "--reason", "refunded"]).await?;
+        let close = |actor| ["conflict", "close", &id, "--compensated", "--actor", actor, "--reason", "refunded"];
+        ensure!(cluster.ctl(3, &close("bob")).await.is_err(), "taken by ada");
+        crate::cluster_queries::close_conflict_over_http(cluster.addresses(3)?.api, &id, "ada").await?;
         cluster.ctl(3, &["conflicts"]).await?;
         let mut client = AdminClient::new(client::channel(cluster.addresses(3)?.api)?);
         let events = client.watch_conflicts(api::WatchConflictsRequest::default()).await?.into_inner().events;
@@ -384,7 +386,7 @@ async fn a_region_that_starts_without_the_others_can_be_inspected() -> anyhow::R
 }
 
 /// Moves home `eu` to a region.
-async fn move_to(cluster: &mut Cluster, region: &str) -> anyhow::Result<()> {
+pub(crate) async fn move_to(cluster: &mut Cluster, region: &str) -> anyhow::Result<()> {
     let words = ["home", "move", "eu", "--to", region, "--actor", "me", "--reason", "a test"];
     cluster.ctl(3, &words).await.map(|_| ())
 }

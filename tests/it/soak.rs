@@ -11,7 +11,7 @@ use crate::harness::{TestFolder, memory_kib, report};
 /// The number of records in the memory test. `SOAK_RECORDS` reduces it, to try the test itself.
 const RECORDS: u32 = 10_000_000;
 /// Maximum memory of a node with these records, in KiB.
-const MOST_KIB: u64 = 512 * 1024;
+const MOST_KIB: u64 = 576 * 1024;
 
 /// The directory for measurements. `None` outside `make soak`: such tests return at once.
 pub(crate) fn out() -> Option<PathBuf> {

@@ -238,10 +238,8 @@ impl Search<'_> {
         let (Some(last), None) = (state.last, state.answer) else { return refused() };
         match last.phase {
             Phase::Held { .. } if last.nonce == nonce => repeated(state, last, answer),
-            Phase::Lapsed if self.of_key.on_lapse == OnLapse::Hold => {
-                granted(state, op, &Attempt { nonce, request: last.request, lease_ms }, answer)
-            }
-            Phase::Held { .. } | Phase::Lapsed | Phase::Released => refused(),
+            Phase::Lapsed => granted(state, op, &Attempt { nonce, request: last.request, lease_ms }, answer),
+            Phase::Held { .. } | Phase::Released => refused(),
         }
     }
 

@@ -20,6 +20,7 @@ fn digest(length: usize) -> Option<v1::Fingerprint> {
 
 fn request() -> v1::Request {
     v1::Request {
+        partial: false,
         method: "POST".to_owned(),
         path: "/v1/charges?trace=1".to_owned(),
         headers: vec![header("Content-Type", b"application/json; charset=utf-8")],
@@ -347,6 +348,7 @@ fn a_checkpoint_is_small_and_named() {
 fn a_claim_names_its_worker() {
     let with = |worker: &str| {
         let message = v1::ClaimRequest {
+            include_released: false,
             tenant: "a".to_owned(),
             key: "k".to_owned(),
             worker: worker.to_owned(),

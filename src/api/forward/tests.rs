@@ -108,7 +108,7 @@ async fn every_other_outcome_is_returned() {
     assert!(matches!(served(&node, &second).await.outcome, Some(Outcome::InProgress(_))));
     let received = clock::monotonic();
     let claim =
-        ClaimCall { key: key("a"), worker: "w".into(), nonce: None, include_released: true, lease_ms: None, received };
+        ClaimCall { key: key("a"), worker: "w".into(), nonce: None, include_released: false, lease_ms: None, received };
     let held = i32::from(v1::KeyState::Held);
     let not_claimable = claim_response::Outcome::NotClaimable(v1::NotClaimable { state: held });
     assert_eq!(served(&node, &claim).await.outcome, Some(not_claimable));

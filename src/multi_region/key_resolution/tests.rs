@@ -6,7 +6,6 @@ use crate::multi_region::attempt::{CheckpointUpdate, CommitPosition, ReplicatedP
 use crate::multi_region::regional_epoch::tests::{HELD, merged, replicated};
 use crate::multi_region::state::UnsettledEpoch;
 use crate::reservation::command::{KeyContext, KeyFacts};
-use crate::reservation::import;
 use crate::reservation::record::{Checkpoint, RecordState};
 use crate::reservation::{CommandKind, KeyCommand, decide};
 

@@ -2,7 +2,9 @@
 
 use holdfast::ids::{Digest, EndpointName, FencingToken, Fingerprint, Nonce};
 use holdfast::limits;
-use holdfast::reservation::command::{CommandKind, Complete, Doubt, KeyCommand, KeyContext, KeyVerdict, Reserve};
+use holdfast::reservation::command::{
+    ClaimScope, CommandKind, Complete, Doubt, KeyCommand, KeyContext, KeyVerdict, Reserve,
+};
 use holdfast::reservation::record::RecordState;
 use holdfast::reservation::reply::{CompletionResult, Grant, KeyReply, Limit};
 
@@ -54,7 +56,7 @@ impl FactLog {
                 let same = running.as_ref().is_some_and(|(_, _, _, revision)| revision == lease_revision);
                 if runs(*token) && same { KeyReply::Lapsed } else { KeyReply::Ignored }
             }
-            CommandKind::Claim { nonce, lease_ms, .. } => self.claim(nonce.as_ref(), *lease_ms, context),
+            CommandKind::Claim { scope, nonce, lease_ms, .. } => self.claim(*scope, nonce.as_ref(), *lease_ms, context),
             CommandKind::Resolve { token, verdict, .. } => {
                 let unclear = matches!(self.state(), RecordState::OutcomeUnknown | RecordState::Lapsed);
                 match (unclear && self.last_token() == Some(*token), verdict) {
@@ -119,7 +121,7 @@ impl FactLog {
         first.unwrap_or_else(|| KeyReply::Granted(Box::new(fresh())))
     }
 
-    fn claim(&self, nonce: Option<&Nonce>, lease_ms: Option<u32>, context: &KeyContext) -> KeyReply {
+    fn claim(&self, scope: ClaimScope, nonce: Option<&Nonce>, lease_ms: Option<u32>, context: &KeyContext) -> KeyReply {
         if let Some(running) = self.runner()
             && nonce.is_some()
             && running.1.nonce.as_ref() == nonce
@@ -128,15 +130,24 @@ impl FactLog {
             return KeyReply::Claimed(Box::new(grant));
         }
         let unknown = self.may_have_run();
-        let (RecordState::OutcomeUnknown, Some((_, last, _)), Some(terms)) =
-            (self.state(), unknown.last(), self.terms())
-        else {
+        let ran = unknown.last().map(|(_, last, _)| last.request.clone());
+        let request = match self.state() {
+            RecordState::OutcomeUnknown => ran,
+            RecordState::Lapsed if scope != ClaimScope::OutcomeUnknown => ran,
+            RecordState::Released if scope == ClaimScope::Unfinished => self.checkpoint().map(|(_, request)| request),
+            RecordState::Absent
+            | RecordState::Held
+            | RecordState::Lapsed
+            | RecordState::Released
+            | RecordState::Completed => None,
+        };
+        let (Some(request), Some(terms)) = (request, self.terms()) else {
             return KeyReply::NotClaimable(self.state());
         };
         if unknown.len() >= limits::MAX_ATTEMPTS {
             return KeyReply::Limited(Limit::Attempts);
         }
-        let given = self.next(last.request.clone(), nonce.cloned(), lease_ms.unwrap_or(terms.lease_ms), true);
+        let given = self.next(request, nonce.cloned(), lease_ms.unwrap_or(terms.lease_ms), true);
         let endpoint = self.endpoint().expect("a key that can be claimed was granted");
         KeyReply::Claimed(Box::new(self.grant_reply(&given, context, endpoint, terms.policy_revision)))
     }

@@ -14,7 +14,7 @@ use crate::multi_region::invariants::{self, AMPLE, TIGHT};
 use crate::multi_region::round_trip::checked_core;
 use crate::multi_region::system::{self, Without, properties as laws};
 use crate::properties::{self, Check};
-use crate::steps::{Ask, KEYS, Known, Named, Step};
+use crate::steps::{Ask, CLAIM_SCOPES, KEYS, Known, Named, Step};
 use crate::world::CORE;
 
 /// Checks a history of a few keys in one partition of a region: the invariants hold, and the reference implementation
@@ -85,7 +85,11 @@ fn step_of_partition(letter: u8, line: &mut Numbers<'_>) -> Option<Step> {
         b'b' => Ask::Release { token: named(line) },
         b'e' => Ask::Extend { token: named(line), lease_ms: line.of([50, 1_000]) },
         b'p' => Ask::Checkpoint { token: named(line), name: line.below(3) },
-        b'w' => Ask::Claim { nonce: line.perhaps(3), lease_ms: line.of([None, Some(50), Some(1_000)]) },
+        b'w' => Ask::Claim {
+            nonce: line.perhaps(3),
+            lease_ms: line.of([None, Some(50), Some(1_000)]),
+            scope: line.of(CLAIM_SCOPES),
+        },
         b'v' => Ask::Resolve { token: named(line), executed: line.perhaps(6) },
         b'l' => Ask::Lapse { token: named(line), older_by: line.of([0, 1]) },
         b'u' => Ask::Void { token: named(line) },

@@ -59,6 +59,11 @@ impl Method {
             }
             Self::Http(target) => {
                 let target = target.replace("{tenant}", tenant).replace("{key}", "k").replace("{code}", "forbidden");
+                let target = match target.as_str() {
+                    "GET /v1/watch" | "GET /v1/conflicts" => format!("{target}?tenant={tenant}"),
+                    "GET /v1/contract" => format!("{target}?tenant={tenant}&endpoint=e"),
+                    _ => target,
+                };
                 Ok(send(address, &target, &body(&target, tenant), token).await?.code())
             }
         }
@@ -100,6 +105,8 @@ fn body(target: &str, tenant: &str) -> Value {
         "resolve" => {
             json!({ "fencing": { "epoch": 1, "sequence": 1 }, "verdict": "not_executed", "actor": "a", "reason": "r" })
         }
+        "conflicts/take" => return json!({ "id": "", "worker": "w" }),
+        "conflicts/close" => return json!({ "id": "", "compensated": true, "worker": "w", "reason": "r" }),
         _ => return json!({}),
     };
     if let Some(members) = body.as_object_mut() {

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use anyhow::{Context as _, ensure};
 use bytes::Bytes;
 use holdfast_client::client as sdk;
+use holdfast_client::http::Rules;
 use holdfast_client::layer::{IdempotencyLayer, LayerBody};
 use http_body_util::Full;
 use tower::{Layer as _, ServiceExt as _};
@@ -187,7 +188,12 @@ async fn the_layer_and_the_gateway_share_keys() -> anyhow::Result<()> {
         ensure!(apply(node.address(), 0, POLICY).await? == 1);
         let gateway = before(&place, &node, &upstream).await?;
         let client = sdk::Client::builder().nodes([node.address().to_string()]).connect_lazy()?;
-        let service = Service { layer: IdempotencyLayer::builder(client).tenant(TENANT).build(), runs: Arc::default() };
+        // With a selection of its own the layer sends digests, as that of 0.1.0 does.
+        let rules = Rules::default().with_selection(Rules::default().selection().clone());
+        let service = Service {
+            layer: IdempotencyLayer::builder(client).tenant(TENANT).rules(rules).build(),
+            runs: Arc::default(),
+        };
         let sent = async |key: &str, body: &str| charge(&gateway, key, "/v1/charges", &[JSON], body.as_bytes()).await;
 
         ensure!(service.charge("layer", r#"{"amount":1}"#).await? == "executed");

@@ -89,7 +89,9 @@ pub(super) async fn exchange(
         Operation::Claim(nonce) => {
             let (tenant, key, worker) = (TENANT.to_owned(), key.to_owned(), "recovery".to_owned());
             let (nonce, lease_ms) = (nonce.0.to_be_bytes().to_vec().into(), Some(lease_ms));
-            let answer = client.claim(api::ClaimRequest { tenant, key, worker, nonce, lease_ms }).await?;
+            let answer = client
+                .claim(api::ClaimRequest { tenant, key, worker, nonce, lease_ms, include_released: false })
+                .await?;
             let result = match answer.outcome {
                 Some(api::claim_response::Outcome::Claimed(claimed)) => {
                     granted(claimed.grant.unwrap_or_default(), sent)

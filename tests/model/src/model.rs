@@ -102,7 +102,13 @@ impl Config {
             let (command, waiter) = reserve::propose(leader, nonce, flagged, epoch, reserve::named(own, &view));
             (command, waiter)
         };
-        let proposed = match reserve::reserve(own, &view, region, nonce, self) {
+        let mut outcome = reserve::reserve(own, &view, region, nonce, self);
+        // A worker claims a key that has had a grant, where a client's retry would get the next one.
+        let is_worker = self.recovers && process == 0 && state.left.claims > 0;
+        if is_worker && matches!(outcome, Outcome::Propose { .. }) && !reserve::named(own, &view).is_empty() {
+            outcome = Outcome::Unknown;
+        }
+        let proposed = match outcome {
             Outcome::Replay(envelope) => {
                 holder.done = true;
                 holder.live = false;

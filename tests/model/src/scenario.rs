@@ -24,6 +24,8 @@ pub(crate) struct Config {
     /// The key epoch.
     pub(crate) mint: u8,
     pub(crate) hold: bool,
+    /// The first process claims a key whose grants have lapsed or were released, whatever `hold` says.
+    pub(crate) recovers: bool,
     pub(crate) fail_open: bool,
     /// A region that sees no home lease holder grants the key as `local`, as for endpoints that fail open.
     pub(crate) alone: bool,
@@ -93,6 +95,7 @@ const BASE: Config = Config {
     completes: 0,
     mint: 1,
     hold: true,
+    recovers: false,
     fail_open: false,
     alone: false,
     global_from: 0,
@@ -203,6 +206,10 @@ scenarios! {
     Lapse = "lapse", Config { hold: false, regions: 1, takeovers: false, processes: 3, completes: 1, slow: ENTRIES, budget: Budget { lapses: 1, releases: 2, ..NONE }, ..BASE };
     /// Lapse and claim under `hold`.
     Claim = "claim", Config { regions: 1, takeovers: false, completes: 1, slow: ENTRIES, budget: Budget { lapses: 1, releases: 1, claims: 1, ..NONE }, ..BASE };
+    /// A worker claims a lapsed or released key under `regrant`, while clients retry.
+    Recover = "recover", Config { hold: false, recovers: true, regions: 1, takeovers: false, processes: 3, completes: 1, slow: ENTRIES, budget: Budget { lapses: 1, releases: 1, claims: 1, ..NONE }, ..BASE };
+    /// The same across a failover.
+    RecoverLater = "recover-later", Config { hold: false, recovers: true, completes: 1, budget: Budget { lapses: 1, releases: 1, claims: 1, ..NONE }, ..MANUAL };
     /// A record whose retention ends.
     Expiry = "expiry", Config { hold: false, fail_open: true, completes: 1, asks: 2, budget: Budget { sweeps: 1, ..NONE }, ..MANUAL };
     /// The same in one region, with a retry after the removal.

@@ -83,6 +83,8 @@ scenarios_hold! {
     home_minted: HomeMinted;
     lapse: Lapse;
     claim: Claim;
+    recover: Recover;
+    recover_later: RecoverLater;
     expiry: Expiry;
     retention: Retention;
     restore: Restore;

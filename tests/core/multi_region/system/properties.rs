@@ -2,6 +2,7 @@
 //! search detects each rule that is switched off.
 
 use holdfast::multi_region::conflicts::{Conflict, Subject};
+use holdfast::reservation::command::ClaimScope;
 use proptest::test_runner::{Config, RngAlgorithm, TestCaseError, TestError, TestRng, TestRunner};
 
 use super::*;
@@ -105,7 +106,8 @@ impl System {
                 return true;
             }
         }
-        let claim = CommandKind::Claim { nonce: None, lease_ms: None, worker: "w".into() };
+        let claim =
+            CommandKind::Claim { scope: ClaimScope::OutcomeUnknown, nonce: None, lease_ms: None, worker: "w".into() };
         matches!(self.decide(of, &claim), Some(KeyReply::Claimed(_)))
     }
 }
