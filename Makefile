@@ -16,8 +16,13 @@ QUICK = --release --locked --workspace --target-dir '$(QUICK_DIR)' --config .con
 # benches/compare is a workspace of its own.
 COMPARE_MANIFEST = --manifest-path benches/compare/Cargo.toml
 COMPARE = --release --locked $(COMPARE_MANIFEST) --target-dir '$(or $(CARGO_TARGET_DIR),target)'
+# The packages for other languages and the conformance suite. Each has a script `check`, which installs its own dependencies.
+SDKS ?= typescript python conformance
+export HOLDFAST_SDK_CACHE ?= $(abspath $(or $(CARGO_TARGET_DIR),target))/sdk
+# What they are tested against, from a target folder.
+sdk_programs = HOLDFAST_BIN='$(abspath $(1))/release/holdfast' HOLDFAST_EXAMPLES='$(abspath $(1))/release/examples'
 
-.PHONY: help setup setup-build dev run test soak chaos sim fuzz bench compare lint fmt
+.PHONY: help setup setup-build dev run test test-sdk soak soak-sdk chaos sim fuzz bench compare lint fmt
 
 help: ## Lists the targets.
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-8s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -39,12 +44,24 @@ test: ## Runs every test but the long ones, on an unoptimised build. ARGS filter
 	$(CARGO) nextest run $(QUICK) $(ARGS)
 	$(if $(ARGS),,$(CARGO) test $(QUICK) --doc --quiet)
 	$(if $(ARGS),,$(CARGO) test $(COMPARE) --quiet)
+	$(if $(ARGS),,$(MAKE) test-sdk)
+
+test-sdk: ## Tests the TypeScript and Python packages, and runs the conformance suite. SDKS=python selects one of the three.
+	@scripts/setup build test
+	$(CARGO) build $(QUICK) --bins --examples
+	for sdk in $(SDKS); do $(call sdk_programs,$(QUICK_DIR)) sdk/$$sdk/check test || exit; done
 
 soak: ## Runs the long tests (minutes to hours each). ARGS filter by name.
 	@scripts/setup build test
 	@mkdir -p '$(SOAK_OUT)'
 	@echo 'soak: figures and logs go to $(SOAK_OUT)'
 	HOLDFAST_SOAK_OUT='$(SOAK_OUT)' $(CARGO) nextest run --release --locked --workspace --profile soak --no-tests=warn $(ARGS)
+
+soak-sdk: ## Kills services, store nodes and sagas at random, and measures every middleware.
+	@scripts/setup build test
+	@mkdir -p '$(SOAK_OUT)'
+	$(CARGO) build --release --locked --workspace --bins --examples
+	HOLDFAST_SOAK_OUT='$(SOAK_OUT)' $(call sdk_programs,$(or $(CARGO_TARGET_DIR),target)) sdk/conformance/check soak $(ARGS)
 
 chaos: ## Breaks three regions of real processes for 10 minutes under load, and judges. ARGS are its flags: --help lists them.
 	@scripts/setup build test
@@ -68,13 +85,14 @@ compare: ## Measures Holdfast beside Redis, PostgreSQL and etcd, which it instal
 	$(CARGO) build --release --locked --bin holdfast
 	$(CARGO) run $(COMPARE) -- --holdfast '$(or $(CARGO_TARGET_DIR),target)/release/holdfast' $(ARGS)
 
-lint: ## Checks formatting, lints and docs; any warning fails.
-	@scripts/setup build lint
+lint: ## Checks formatting, lints, types and docs, in all languages; any warning fails.
+	@scripts/setup build test lint
 	$(CARGO) fmt --all --check
 	$(CARGO) fmt $(COMPARE_MANIFEST) --check
 	$(CARGO) clippy --release --locked --workspace --all-targets -- -D warnings
 	$(CARGO) clippy $(COMPARE) --all-targets -- -D warnings
 	RUSTDOCFLAGS='-D warnings' $(CARGO) doc --release --locked --workspace --no-deps
+	for sdk in $(SDKS); do sdk/$$sdk/check lint || exit; done
 
 fmt: ## Formats the sources.
 	$(CARGO) fmt --all
