@@ -41,7 +41,7 @@ def programs(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return programs
 
 
-@pytest.mark.parametrize("page", [page.name for page in sorted(GUIDES.iterdir()) if "```" in page.read_text()])
+@pytest.mark.parametrize("page", [page.name for page in sorted(GUIDES.iterdir()) if "```console" in page.read_text()])
 def test_guide(page: str, programs: Path, wheel: Path, tmp_path: Path) -> None:
     store_port, service_port = free_port(), free_port()
     ports = {"7400": str(store_port), "8000": str(service_port)}
@@ -50,7 +50,7 @@ def test_guide(page: str, programs: Path, wheel: Path, tmp_path: Path) -> None:
         **os.environ,
         "PATH": f"{programs}:{os.environ['PATH']}",
         "PIP_NO_INDEX": "1",
-        "PIP_FIND_LINKS": str(wheel.parent),
+        "HOLDFAST_WHEEL": str(wheel),
         "PIP_DISABLE_PIP_VERSION_CHECK": "1",
         "STORE_PORT": str(store_port),
         "HOME": str(tmp_path),
