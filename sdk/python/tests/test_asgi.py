@@ -7,6 +7,7 @@ from typing import Any
 import httpx
 import pytest
 from fastapi import BackgroundTasks, FastAPI, HTTPException, Request, Response
+from simulation import execution_of
 from starlette.responses import StreamingResponse
 from support import LIMIT, state_of
 
@@ -34,12 +35,23 @@ class Service:
 
 @pytest.mark.parametrize(("error", "status"), [(ValueError(), "unknown"), (HTTPException(503), "released")])
 def test_only_an_unhandled_exception_lapses(store: str, client: hf.Client, error: Exception, status: str) -> None:
+    executions: list[Any] = []
+
     def fail() -> None:
+        executions.append(hf.current_execution())
         raise error
 
     service = Service(store, client)
     service.api.post("/")(fail)
     assert asyncio.run(service.post()).headers["idempotency-status"] == status
+    assert executions[0].is_finished
+
+
+def test_a_call_within_the_process_is_outside_the_step_of_its_caller(store: str, client: hf.Client) -> None:
+    service = Service(store, client)
+    service.api.post("/")(lambda: Response(str(hf.current_step())))
+    with execution_of("outer", None, lambda _: True).step("call"):
+        assert asyncio.run(service.post()).text == "None"
 
 
 def test_a_def_handler_runs_a_blocking_saga(store: str, client: hf.Client) -> None:

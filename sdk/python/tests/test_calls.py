@@ -89,6 +89,14 @@ def test_a_call_leaves_its_region_after_two_nodes_and_takes_no_position_along() 
     assert simulation.sent("seen") == [9, 9, None, 9]
 
 
+def test_pages_stay_in_their_region_and_pause_between_sends() -> None:
+    simulation = Simulation(in_turn(DOWN), "a", "x")
+    for page in (simulation.store.key_page("shop", None, None, None), simulation.store.conflict_page("shop", None)):
+        with pytest.raises(StoreError):
+            run_blocking(page)
+    assert (simulation.nodes(), len(simulation.pauses)) == ("a" * 8, 6)
+
+
 def test_positions_never_go_backwards() -> None:
     simulation = Simulation(in_turn(*(reply({"outcome": "mismatch"}, epoch="eu/0=1", position=n) for n in "586")))
     for _ in range(4):
@@ -173,6 +181,14 @@ def test_a_completion_is_retried_for_five_minutes_under_a_live_lease(outage: int
         with pytest.raises(StoreError):
             run_blocking(completion.run())
         assert 1300 <= simulation.time <= 1306
+
+
+def test_the_outcome_alone_is_stored_if_a_node_refuses_the_size_of_the_request() -> None:
+    done = reply({"outcome": "completed", "recorded": "answer", "expires_at_unix_ms": 1})
+    simulation = Simulation(in_turn(GRANTED, problem("body-too-large"), done))
+    state = simulation.started()
+    completion = Completion(simulation.store, state, KeepAlive(state, 1), Envelope(201), None)
+    assert run_blocking(completion.run()) == Recorded(1, "size-exceeded")
 
 
 def test_a_contract_is_renewed_with_its_tag_and_kept_while_the_store_is_away() -> None:

@@ -131,6 +131,15 @@ def test_an_effect_that_raises(either: Client, error: Exception, state: str) -> 
     assert state_of(either, "k") == state
 
 
+@pytest.mark.parametrize(("body", "header"), [(1_200_000, 0), (3_000_000, 0), (0, 1_000_000)])
+def test_a_result_that_is_too_large_is_not_executed_again(either: Client, body: int, header: int) -> None:
+    large = Envelope(201, bytes(body), [("link", "a" * header)])
+    assert either.run("k", REQUEST, lambda _: large) == hf.Result(large, "executed")
+    with pytest.raises(hf.NotExecutedError) as raised:
+        either.run("k", REQUEST, lambda _: PAID)
+    assert raised.value.outcome == hf.ReplayUnavailable(201)
+
+
 def test_a_lost_response_returns_the_same_grant(make_client: MakeClient, store: str) -> None:
     reserves: list[Received] = []
 

@@ -18,9 +18,10 @@ from django.db import connection, transaction
 from django.http import HttpRequest, HttpResponse
 from django.test import Client as Browser
 from django.urls import path
+from simulation import execution_of
 from support import Received, Response, state_of
 
-from holdfast_client import Checkpoint, Client, current_execution
+from holdfast_client import Checkpoint, Client, current_execution, current_step
 
 
 def charge(request: HttpRequest) -> HttpResponse:
@@ -39,7 +40,11 @@ async def note(request: HttpRequest) -> HttpResponse:
     return HttpResponse(request.body)
 
 
-urlpatterns: list[Any] = [path("charge", charge), path("note", note)]
+def step(_: HttpRequest) -> HttpResponse:
+    return HttpResponse(str(current_step()))
+
+
+urlpatterns: list[Any] = [path("charge", charge), path("note", note), path("step", step)]
 
 
 @pytest.fixture(scope="module")
@@ -105,6 +110,12 @@ def test_an_outer_transaction_decides(
         assert (response["idempotency-status"], committed) == ("unrecorded", [])
         transaction.set_rollback(rolls_back)
     assert (committed, state_of(client, "k")) == (counts, state)
+
+
+def test_a_call_within_the_process_is_outside_the_step_of_its_caller(committed: list[int]) -> None:
+    with execution_of("outer", None, lambda _: True).step("call"):
+        response: Any = Browser().post("/step", headers={"idempotency-key": "k"})
+    assert response.content == b"None"
 
 
 def test_an_async_view_under_asgi(committed: list[int]) -> None:

@@ -3,17 +3,20 @@
 import asyncio
 import contextlib
 import contextvars
+import socket
 import time
 from collections.abc import Callable, Generator, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import httpx
 import pytest
 import requests
 import support
+from simulation import Simulation, grant, in_turn, reply
 from support import REQUEST, Received, Response
 
-from holdfast_client import Client, Envelope, Execution, RetryPolicy, child_key
+from holdfast_client import Client, Envelope, Execution, RetryPolicy, child_key, current_step
 from holdfast_client._http.outgoing import Outgoing, retry_after
 from holdfast_client.httpx import AsyncIdempotentTransport, IdempotentTransport
 from holdfast_client.requests import IdempotentAdapter
@@ -90,10 +93,23 @@ def test_what_is_retried(call: Call, status: int, headers: dict[str, str], sends
         assert (call(url), len(received)) == (status, sends)
 
 
-def test_the_last_error_is_raised(call: Call) -> None:
+def test_an_error_is_raised_after_the_last_send(call: Call) -> None:
     with service(None) as (url, received), pytest.raises((httpx.TransportError, requests.ConnectionError)):
         call(url)
     assert len(received) == 4
+
+
+def test_a_refused_connection_does_not_hide_a_send_with_an_unknown_outcome(call: Call) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as listener, ThreadPoolExecutor(1) as threads:
+        listener.settimeout(support.LIMIT)
+        calling = threads.submit(call, f"http://127.0.0.1:{listener.getsockname()[1]}")
+        with listener.accept()[0] as connection:
+            listener.close()
+            connection.recv(1)
+        error = calling.exception()
+    assert isinstance(error, httpx.TransportError | requests.ConnectionError)
+    assert not isinstance(error, httpx.ConnectError)
+    assert "refused" not in str(error)
 
 
 def test_other_methods_are_retried_only_with_a_key_of_the_caller(call: Call) -> None:
@@ -120,13 +136,33 @@ def test_calls_of_an_execution_have_child_keys_and_the_fencing_token(call: Call,
     assert {request.headers["holdfast-fencing-token"] for request in received} == {fencing}
 
 
-def test_work_that_outlives_its_execution_gets_keys_of_its_own(call: Call, client: Client) -> None:
+def test_a_call_without_a_key_has_the_fencing_token_and_the_trace(call: Call) -> None:
+    execution = Execution(Simulation(in_turn(reply(grant()))).started(), {"correlation-id": "c"})
+    with service(OK) as (url, received), execution.step("ship"):
+        call(url, "PUT")
+    names = ("idempotency-key", "holdfast-fencing-token", "correlation-id")
+    assert [received[0].headers.get(name) for name in names] == [None, "1.7", "c"]
+
+
+@pytest.mark.parametrize("lapses", [False, True])
+def test_work_that_outlives_its_execution_gets_keys_of_its_own(call: Call, client: Client, lapses: bool) -> None:
     contexts: list[contextvars.Context] = []
-    client.run("k", REQUEST, lambda _: contexts.append(contextvars.copy_context()) or Envelope(204))
+
+    def effect(execution: Execution) -> Envelope:
+        contexts.append(contextvars.copy_context())
+        with execution.step("ship") as step:
+            contexts.append(contextvars.copy_context())
+        assert contexts[1].run(current_step) is step
+        if lapses:
+            raise ZeroDivisionError
+        return Envelope(204)
+
+    with contextlib.suppress(ZeroDivisionError):
+        client.run("k", REQUEST, effect)
     with service(OK) as (url, received):
-        contexts[0].run(call, url)
-        contexts[0].run(call, url)
-    assert len(set(keys(received))) == 2
+        for context in contexts * 2:
+            context.run(call, url)
+    assert len(set(keys(received))) == 4
 
 
 def test_a_stream_is_sent_once() -> None:

@@ -6,8 +6,9 @@ import os
 from typing import Any
 
 import pytest
+import support
 from simulation import execution_of
-from support import LIMIT, REQUEST, eventually, state_of
+from support import LIMIT, REQUEST, Received, Response, eventually, state_of
 
 from holdfast_client import AsyncClient, AsyncSaga, AsyncSteps, Client, Envelope, NotNow, Refused, Saga, Step, Steps
 
@@ -51,6 +52,19 @@ def test_recover_continues_only_its_sagas_and_survives_a_failure(client: Client)
     assert sorted(found.status for found in client.recover([shop.saga], "ada")) == ["completed", "suspended"]
     assert [found.envelope for found in client.recover([shop.saga], "ada")] == [Envelope(201, b"7", [])]
     assert [state_of(client, key) for key in ("a", "b", "foreign")] == ["completed", "completed", "released"]
+
+
+def test_a_result_that_the_store_refuses_is_returned_as_unrecorded(client: Client, store: str) -> None:
+    def refuse_completions(received: Received) -> Response | None:
+        return (403, {}, b"") if received.target == "/v1/complete" else support.forward(store, received)
+
+    shop = Shop(NotNow())
+    client.run_saga("suspended", shop.saga, 7)
+    with support.server(refuse_completions) as proxy, Client(proxy, tenant=client.tenant) as refused:
+        result = refused.run_saga("k", shop.saga, 5)
+        [recovery] = eventually(lambda: refused.recover([shop.saga], "ada"))
+    assert (result.status, result.envelope.body) == ("unrecorded", b"5")
+    assert (recovery.status, getattr(recovery.error, "code", None)) == ("failed", "status-foreign")
 
 
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")

@@ -8,9 +8,10 @@ from wsgiref.validate import validator
 import flask
 import pytest
 import werkzeug.test
+from simulation import execution_of
 from support import state_of
 
-from holdfast_client import Client, Rules, current_execution
+from holdfast_client import Client, Rules, current_execution, current_step
 from holdfast_client.flask import protect
 from holdfast_client.wsgi import IdempotencyMiddleware
 
@@ -68,10 +69,22 @@ def test_a_long_response_that_is_never_read_is_recorded_and_frees_its_slot(clien
 
 
 def test_an_exception_reaches_the_server_and_the_key_lapses(client: Client) -> None:
+    executions: list[Any] = []
+
     def broken(*_: Any) -> list[bytes]:
+        executions.append(current_execution())
         raise ZeroDivisionError
 
     app = IdempotencyMiddleware(broken, client)
     with pytest.raises(ZeroDivisionError):
         post(app)
     assert (state_of(client, "k"), app.settle(0)) == ("held", True)
+    assert executions[0].is_finished
+
+
+def test_a_call_within_the_process_is_outside_the_step_of_its_caller(client: Client) -> None:
+    app = flask.Flask(__name__)
+    app.post("/")(lambda: str(current_step()))
+    protect(app, client)
+    with execution_of("outer", None, lambda _: True).step("call"):
+        assert post(app).text == "None"

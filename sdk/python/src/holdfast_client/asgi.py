@@ -21,7 +21,7 @@ from ._http.protected import ProtectedRequest
 from ._http.recorder import Opening, Recorder
 from ._http.shadow import Shadow
 from .async_client import AsyncClient
-from .execution import EXECUTION, bound
+from .execution import EXECUTION, STEP, bound
 from .model import Envelope, Headers
 
 if TYPE_CHECKING:
@@ -113,7 +113,7 @@ class IdempotencyMiddleware:
         try:
             if extensions := scope.get("extensions"):
                 scope["extensions"] = {name: extensions[name] for name in extensions if name not in _HIDDEN_EXTENSIONS}
-            with bound(EXECUTION, attempt.execution):
+            with bound(EXECUTION, attempt.execution), bound(STEP, None):
                 await self.app(scope, incoming.receive, outgoing.send)
         finally:
             await outgoing.close()

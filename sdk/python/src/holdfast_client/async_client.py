@@ -82,7 +82,7 @@ class AsyncClient(BaseClient[TaskRuntime]):
         raises `NotNow`, the key is released. After any other exception the lease expires, and the policy decides.
 
         Raises:
-            NotExecutedError: The key was neither granted nor completed.
+            NotExecutedError: The key was not granted, and has no stored response.
             GrantExpiredError: The process was paused between the grant and its start. Nothing was executed.
         """
         reservation = Reservation(self._tenant(tenant), key, request, endpoint, lease, wait)

@@ -33,7 +33,7 @@ from ._http.protected import ProtectedRequest
 from ._http.recorder import Opening, Recorder
 from ._http.shadow import Shadow
 from .client import Client
-from .execution import EXECUTION, bound
+from .execution import EXECUTION, STEP, bound
 from .model import Envelope, Headers
 
 __all__ = ["IdempotencyMiddleware", "to_response"]
@@ -92,7 +92,7 @@ class IdempotencyMiddleware:
     def _execute(self, attempt: Attempt, request: HttpRequest) -> HttpResponseBase:
         recorder = Recorder(attempt)
         request.META[_ON_EXCEPTION] = lambda: setattr(attempt, "has_raised", True)
-        with contextlib.ExitStack() as cleanup, bound(EXECUTION, attempt.execution):
+        with contextlib.ExitStack() as cleanup, bound(EXECUTION, attempt.execution), bound(STEP, None):
             cleanup.callback(lambda: run_blocking(recorder.close()))
             # With ATOMIC_REQUESTS the view's transaction has committed when this returns.
             response = self._get_response(request)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from .model import NotGranted
+from .model import NotGranted, ReplayUnavailable
 
 __all__ = ["GrantExpiredError", "HoldfastError", "NotExecutedError", "NotNow", "Refused", "StoreError"]
 
@@ -47,12 +47,12 @@ class GrantExpiredError(HoldfastError):
 class NotExecutedError(HoldfastError):
     """`Client.run` neither executed its effect nor found a stored response. `outcome` is the reason."""
 
-    def __init__(self, outcome: NotGranted) -> None:
+    def __init__(self, outcome: NotGranted | ReplayUnavailable) -> None:
         super().__init__(outcome)
         self.outcome = outcome
 
     def __str__(self) -> str:
-        return f"the effect was not executed: {self.outcome}"
+        return f"the effect was not executed by this call: {self.outcome}"
 
 
 class NotNow(Exception):

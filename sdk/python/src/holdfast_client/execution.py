@@ -18,7 +18,7 @@ T = TypeVar("T")
 
 TRACING_HEADERS = ("correlation-id", "traceparent", "tracestate")
 EXECUTION: ContextVar[Execution | None] = ContextVar("holdfast_execution", default=None)
-STEP: ContextVar[Step | None] = ContextVar("holdfast_step", default=None)
+STEP: ContextVar[_StepScope | None] = ContextVar("holdfast_step", default=None)
 
 
 def current_execution() -> Execution | None:
@@ -28,7 +28,8 @@ def current_execution() -> Execution | None:
 
 def current_step() -> Step | None:
     """Returns the running step of a saga, or that of an enclosing `Execution.step`."""
-    return STEP.get()
+    scope = STEP.get()
+    return scope.step if scope and scope.is_running() else None
 
 
 @contextlib.contextmanager
@@ -54,6 +55,28 @@ class Step:
         """The headers to send: key, fencing token, and the caller's correlation id and trace."""
         fencing = {"holdfast-fencing-token": str(self.fencing)} if self.fencing else {}
         return {"idempotency-key": quote_key(self.key), **fencing, **self.tracing}
+
+
+@dataclass(slots=True)
+class _StepScope:
+    """Tasks that are created in a step keep it after its block, so that their keys do not depend on timing."""
+
+    step: Step
+    execution: Execution | None
+    is_in_block: bool = True
+
+    def is_running(self) -> bool:
+        return self.is_in_block or (self.execution is not None and not self.execution.is_finished)
+
+
+@contextlib.contextmanager
+def in_step(step: Step, execution: Execution | None) -> Generator[None]:
+    scope = _StepScope(step, execution)
+    try:
+        with bound(STEP, scope):
+            yield
+    finally:
+        scope.is_in_block = False
 
 
 class GrantFacts:
@@ -109,7 +132,7 @@ class Execution(GrantFacts):
 
     @property
     def is_finished(self) -> bool:
-        """The key is completed or released. What still runs, such as a background task, is outside the execution."""
+        """The execution has ended, with any outcome. What still runs, such as a background task, is outside of it."""
         return self._state.is_finished
 
     def checkpoint(self, checkpoint: Checkpoint) -> bool:
@@ -131,9 +154,9 @@ class Execution(GrantFacts):
         Inside another step, the key is a child of that step's key.
         """
         step = self._step(name)
-        with bound(STEP, step):
+        with in_step(step, self):
             yield step
 
     def _step(self, name: str) -> Step:
         outer = STEP.get()
-        return Step(name, child_key(outer.key if outer else self.key, name), self.fencing, self._tracing)
+        return Step(name, child_key(outer.step.key if outer else self.key, name), self.fencing, self._tracing)

@@ -15,6 +15,7 @@ from ._io.clock import now
 __all__ = ["AsyncIdempotentTransport", "IdempotentTransport"]
 
 _TEMPORARY = (httpx.TimeoutException, httpx.NetworkError, httpx.RemoteProtocolError)
+_UNSENT = (httpx.ConnectError, httpx.ConnectTimeout, httpx.PoolTimeout)
 
 
 class IdempotentTransport(httpx.BaseTransport):
@@ -47,9 +48,8 @@ class IdempotentTransport(httpx.BaseTransport):
                 if pause is None:
                     return response
                 response.close()
-            except _TEMPORARY:
-                if (pause := operation.after_error()) is None:
-                    raise
+            except _TEMPORARY as error:
+                pause = operation.after_error(error, is_unsent=isinstance(error, _UNSENT))
             time.sleep(pause)
         return self._transport.handle_request(request)
 
@@ -80,9 +80,8 @@ class AsyncIdempotentTransport(httpx.AsyncBaseTransport):
                 if pause is None:
                     return response
                 await response.aclose()
-            except _TEMPORARY:
-                if (pause := operation.after_error()) is None:
-                    raise
+            except _TEMPORARY as error:
+                pause = operation.after_error(error, is_unsent=isinstance(error, _UNSENT))
             await asyncio.sleep(pause)
         return await self._transport.handle_async_request(request)
 

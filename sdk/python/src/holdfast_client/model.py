@@ -174,11 +174,22 @@ class Completed:
 
 
 @dataclass(frozen=True, slots=True)
+class ReplayUnavailable:
+    """The key was executed earlier, and its response is not stored, for example because it was too large."""
+
+    status: int
+
+
+@dataclass(frozen=True, slots=True)
 class Result:
-    """What `run` returns. `status` has the meaning of the header `Idempotency-Status`."""
+    """What `run` returns. `status` has the meaning of the header `Idempotency-Status`.
+
+    `unrecorded`: the effect was executed, and the store did not confirm its result. `error` is the store's failure.
+    """
 
     envelope: Envelope
-    status: Literal["executed", "replayed", "released", "unknown"]
+    status: Literal["executed", "replayed", "released", "unknown", "unrecorded"]
+    error: Exception | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,6 +9,7 @@ from urllib.parse import urlsplit
 
 import requests
 from requests.adapters import BaseAdapter, HTTPAdapter
+from urllib3.exceptions import ConnectTimeoutError, NewConnectionError
 
 from ._core.retry import RetryPolicy
 from ._http.outgoing import Outgoing
@@ -46,11 +47,16 @@ class IdempotentAdapter(BaseAdapter):
                 if pause is None:
                     return response
                 response.close()
-            except (requests.ConnectionError, requests.Timeout):
-                if (pause := operation.after_error()) is None:
-                    raise
+            except (requests.ConnectionError, requests.Timeout) as error:
+                pause = operation.after_error(error, is_unsent=_is_unsent(error))
             time.sleep(pause)
         return self._adapter.send(request, *args, **kwargs)
 
     def close(self) -> None:
         self._adapter.close()
+
+
+def _is_unsent(error: requests.RequestException) -> bool:
+    # A refused connection and a broken one are both a `ConnectionError`. Only the error of urllib3 differs.
+    reason = getattr(error.args[0], "reason", None) if error.args else None
+    return isinstance(error, requests.ConnectTimeout) or isinstance(reason, NewConnectionError | ConnectTimeoutError)

@@ -23,7 +23,7 @@ from ._http.protected import ProtectedRequest
 from ._http.recorder import Recorder
 from ._http.shadow import Shadow
 from .client import Client
-from .execution import EXECUTION
+from .execution import EXECUTION, STEP
 from .model import Envelope
 
 if TYPE_CHECKING:
@@ -111,6 +111,7 @@ class IdempotencyMiddleware:
         cleanup.callback(lambda: run_blocking(recorder.close()))
         environ[_ON_EXCEPTION] = lambda: setattr(attempt, "has_raised", True)
         context.run(EXECUTION.set, attempt.execution)
+        context.run(STEP.set, None)
         result = context.run(self.app, environ, held.start)
         if close := getattr(result, "close", None):
             cleanup.callback(context.run, close)

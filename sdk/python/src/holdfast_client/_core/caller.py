@@ -49,7 +49,8 @@ class Call:
     is_of_grant: bool = False
     """Calls of a grant are not limited, so that waiting reserves cannot block the completion that they wait for."""
     is_watch: bool = False
-    """A watch stays in its region, because no other knows its position."""
+    is_regional: bool = False
+    """Lists and watches stay in their region, because no other knows their cursors and positions."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,7 +93,7 @@ class Caller:
         while True:
             sent_at = runtime.now()
             partition = view.partition(*call.key) if call.key else None
-            node = view.pick(partition, tried, sent_at, may_leave_region=not call.is_watch)
+            node = view.pick(partition, tried, sent_at, may_leave_region=not call.is_regional)
             wait = max(call.wait - (sent_at - started), 0.0)
             send = self._prepare(call, node, partition, wait, min(deadline - sent_at, settings.attempt_timeout + wait))
             leader = None
@@ -118,7 +119,7 @@ class Caller:
                 view.suspect(node, runtime.now())
             if leader and partition is not None:
                 view.set_leader(partition, leader)
-            pause = self._pause(failed, tried, deadline, names_leader=leader is not None)
+            pause = self._pause(call, failed, tried, deadline, names_leader=leader is not None)
             if pause is None:
                 raise StoreError(failed.code, message, definite, failed.retry_after) from failed.__cause__
             if pause > 0:
@@ -173,12 +174,15 @@ class Caller:
         headers.append(("content-type", "application/json"))
         return Send(node.url, call.target, headers, body.encode(), timeout, not call.is_of_grant)
 
-    def _pause(self, failed: StoreError, tried: Sequence[Node], deadline: float, *, names_leader: bool) -> float | None:
+    def _pause(
+        self, call: Call, failed: StoreError, tried: Sequence[Node], deadline: float, *, names_leader: bool
+    ) -> float | None:
         """Returns the pause before the next send; `None` if there is none."""
         retry, now = self.settings.retry, self.runtime.now()
         if failed.retry_after is None or len(tried) >= retry.attempts:
             return None
-        tries_another = (names_leader or isinstance(failed, NodeError)) and self.view.has_untried_node(tried, now)
+        has_another = self.view.has_untried_node(tried, now, may_leave_region=not call.is_regional)
+        tries_another = (names_leader or isinstance(failed, NodeError)) and has_another
         pause = 0.0 if tries_another else failed.retry_after + retry.pause(len(tried) - 1)
         return pause if now + pause < deadline and self.try_resend() else None
 

@@ -14,6 +14,7 @@ _RETRY_LIMIT = 300.0
 _PAUSE = 0.25
 # While the retry budget is used up, so that many pending outcomes do not overload a failing store.
 _LONG_PAUSE = 5.0
+_ENVELOPE_REFUSALS = ("envelope-too-large", "envelope-invalid", "body-too-large")
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,7 +62,7 @@ class Completion:
         try:
             completed = await self._grant.complete(self._envelope, self._retention, deadline)
         except StoreError as error:
-            if error.code not in ("envelope-too-large", "envelope-invalid") or self._unavailable:
+            if error.code not in _ENVELOPE_REFUSALS or self._unavailable:
                 raise
             # The limits of a node may be lower than those of the rules. The outcome alone always fits.
             self._unavailable = "size-exceeded"

@@ -6,10 +6,11 @@ from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import replace
 from typing import TypeAlias
 
-from .._http.rules import is_never_stored
+from .._http.envelopes import decode_envelope, encode_outcome
+from .._http.rules import MAX_BODY_BYTES, is_never_stored
 from ..errors import GrantExpiredError, HoldfastError, NotExecutedError, NotNow, StoreError
-from ..execution import EXECUTION, STEP, Execution, Step, bound
-from ..model import Compensation, Conflict, Envelope, Recovery, Replay, Result
+from ..execution import EXECUTION, STEP, Execution, Step, bound, in_step
+from ..model import Compensation, Conflict, Envelope, Recovery, Replay, ReplayUnavailable, Result
 from .completion import Completion
 from .grant import GrantState, KeepAlive
 from .runtime import log
@@ -25,7 +26,9 @@ async def run(
 ) -> Result:
     outcome = (await store.reserve(reservation)).outcome
     if isinstance(outcome, Replay):
-        return Result(outcome.envelope, "replayed")
+        if isinstance(stored := decode_envelope(outcome.envelope), Envelope):
+            return Result(stored, "replayed")
+        raise NotExecutedError(ReplayUnavailable(outcome.envelope.status))
     if not isinstance(outcome, GrantState):
         raise NotExecutedError(outcome)
     return await _execute(store, outcome, effect, retention, work_limit)
@@ -83,11 +86,30 @@ async def _execute(
         if isinstance(error, Exception):
             await _leave_unrecorded(grant, keep_alive, execution)
         raise
+    finally:
+        grant.is_finished = True
     if execution.disposition in ("released", "lapses"):
         return Result(envelope, "released" if await _leave_unrecorded(grant, keep_alive, execution) else "unknown")
-    completion = Completion(store, grant, keep_alive, envelope, retention)
-    recorded = await store.runtime.detach(completion.run, lambda _: None)
-    return Result(recorded.envelope, "replayed") if isinstance(recorded, Replay) else Result(envelope, "executed")
+    return await _record(store, grant, keep_alive, envelope, retention)
+
+
+async def _record(
+    store: Store, grant: GrantState, keep_alive: KeepAlive, envelope: Envelope, retention: float | None
+) -> Result:
+    """Raises no `StoreError`: the effect was executed, and a definite one would state the opposite."""
+    # A node may close the connection of an oversized request before its refusal is read.
+    unavailable = "size-exceeded" if len(envelope.body) > MAX_BODY_BYTES else None
+    sent = encode_outcome(envelope.status, unavailable, None) if unavailable else envelope
+    completion = Completion(store, grant, keep_alive, sent, retention, unavailable)
+    try:
+        recorded = await store.runtime.detach(completion.run, lambda _: None)
+    except StoreError as error:
+        log.error("the result of a job was not recorded: %s", error)
+        return Result(envelope, "unrecorded", error)
+    if not isinstance(recorded, Replay):
+        return Result(envelope, "executed")
+    first = decode_envelope(recorded.envelope)
+    return Result(first, "replayed") if isinstance(first, Envelope) else Result(envelope, "unrecorded")
 
 
 async def _leave_unrecorded(grant: GrantState, keep_alive: KeepAlive, execution: Execution) -> bool:
@@ -128,6 +150,8 @@ async def _recover_key(
     except HoldfastError as error:
         log.warning("a saga was not recovered: %s", error)
         return Recovery(key, "failed", error=error)
+    if result.status == "unrecorded":
+        return Recovery(key, "failed", result.envelope, result.error)
     return Recovery(key, "completed" if result.status in ("executed", "replayed") else "suspended", result.envelope)
 
 
@@ -142,7 +166,7 @@ async def _compensate_one(
         if error.code != "change-refused":
             raise
         return Compensation(conflict, "skipped")
-    with bound(STEP, Step("compensate", conflict.id, None, {})):
+    with in_step(Step("compensate", conflict.id, None, {}), None):
         compensated = _decided(await undo(conflict))
     reason = "the effect was undone" if compensated else "there was no effect to undo"
     await store.close_conflict(conflict.id, worker, reason, compensated=compensated)

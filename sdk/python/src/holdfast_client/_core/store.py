@@ -117,10 +117,11 @@ class Store:
         self, tenant: str, state: str | None, endpoint: str | None, after: str | None, limit: int | None = None
     ) -> tuple[list[model.KeySummary], str | None]:
         target = _target(f"/v1/keys/{_segment(tenant)}", state=state, endpoint=endpoint, after=after, limit=limit)
-        return (await self.caller.call(Call(target), wire.key_page)).value
+        return (await self.caller.call(Call(target, is_regional=True), wire.key_page)).value
 
     async def watch(self, tenant: str, after: str | None, wait: float) -> model.Changes:
-        call = Call(_target("/v1/watch", tenant=tenant, after=after), wait=0 if after is None else wait, is_watch=True)
+        target = _target("/v1/watch", tenant=tenant, after=after)
+        call = Call(target, wait=0 if after is None else wait, is_watch=True, is_regional=True)
         return (await self.caller.call(call, wire.changes)).value
 
     async def contract(
@@ -139,7 +140,7 @@ class Store:
         return answer.value, answer.reply.headers.get("etag", call.etag)
 
     async def conflict_page(self, tenant: str | None, after: str | None) -> tuple[list[model.Conflict], str | None]:
-        call = Call(_target("/v1/conflicts", tenant=tenant, after=after))
+        call = Call(_target("/v1/conflicts", tenant=tenant, after=after), is_regional=True)
         return (await self.caller.call(call, wire.conflict_page)).value
 
     async def take_conflict(self, conflict_id: str, worker: str, instead_of: str | None) -> None:

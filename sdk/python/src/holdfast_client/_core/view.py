@@ -93,8 +93,9 @@ class View:
         best = min(ranks.values())
         return RANDOM.choice([node for node, rank in ranks.items() if rank == best])
 
-    def has_untried_node(self, tried: Sequence[Node], now: float) -> bool:
-        return any(node not in tried and now >= node.suspect_until for node in self._nodes)
+    def has_untried_node(self, tried: Sequence[Node], now: float, *, may_leave_region: bool) -> bool:
+        nodes = (node for node in self._nodes if may_leave_region or not node.is_far)
+        return any(node not in tried and now >= node.suspect_until for node in nodes)
 
     def suspect(self, node: Node, now: float) -> None:
         with self._lock:

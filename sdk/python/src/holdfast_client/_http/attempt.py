@@ -51,6 +51,7 @@ class Attempt:
 
     def die(self) -> None:
         """The application failed without a response. The lease expires, and the policy decides."""
+        self._grant.is_finished = True
         self.stop_extending()
         self.endpoint.report("died")
 
@@ -60,6 +61,7 @@ class Attempt:
 
     async def leave_unrecorded(self, status: int, headers: Headers) -> Headers:
         """Releases the key or lets it lapse before the caller is answered, so that a retry finds it that way."""
+        self._grant.is_finished = True
         self.stop_extending()
         limit, result = self._shared.record_limit, "unknown"
         if self.disposition(status) == "lapses":
@@ -76,6 +78,7 @@ class Attempt:
         try:
             result = await self._complete_in_time(completion)
         finally:
+            self._grant.is_finished = True
             self._shared.running.discard(self._keep_alive)
         if isinstance(result, Recorded):
             self.endpoint.report("executed")

@@ -30,8 +30,7 @@ class Outgoing:
 
     def begin(self, method: str, origin: str, path: str, headers: MutableMapping[str, str]) -> Operation | None:
         """Adds the headers of an operation that are missing. `None` for a call without a key, which is sent once."""
-        if method.upper() not in self._methods and "idempotency-key" not in headers:
-            return None
+        has_key = method.upper() in self._methods or "idempotency-key" in headers
         if step := current_step():
             added = step.headers
         elif (execution := current_execution()) and not execution.is_finished:
@@ -39,7 +38,10 @@ class Outgoing:
         else:
             added = {"idempotency-key": f'"{uuid.uuid4()}"'}
         for name, value in added.items():
-            headers.setdefault(name, value)
+            if has_key or name != "idempotency-key":
+                headers.setdefault(name, value)
+        if not has_key:
+            return None
         self._use_budget(origin, RetryBudget.record_call)
         return Operation(self, origin)
 
@@ -58,15 +60,21 @@ class Outgoing:
 
 
 class Operation:
-    """The sends of one key. Both methods return the pause before the next one; `None` if there is none."""
+    """The sends of one key. Both methods return the pause before the next one, if there is one."""
 
     def __init__(self, outgoing: Outgoing, origin: str) -> None:
         self._outgoing = outgoing
         self._origin = origin
         self._resends = 0
+        self._indefinite: Exception | None = None
 
-    def after_error(self) -> float | None:
-        return self._pause(0.0)
+    def after_error(self, error: Exception, *, is_unsent: bool) -> float:
+        """After the last send it raises the first error with an unknown outcome, which a later one must not hide."""
+        if self._indefinite is None and not is_unsent:
+            self._indefinite = error
+        if (pause := self._pause(0.0)) is None:
+            raise self._indefinite or error
+        return pause
 
     def after_response(self, status: int, headers: Mapping[str, str], unix_time: float) -> float | None:
         advice = headers.get("stripe-should-retry", "").lower()

@@ -13,6 +13,7 @@ T = TypeVar("T")
 Stage: TypeAlias = Literal["off", "observe", "optional", "required", "strict"]
 Profile: TypeAlias = Literal["default", "ietf", "stripe", "oasis"]
 
+MAX_BODY_BYTES = 1024 * 1024
 HEADER_NAME = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+")
 _STORED_HEADERS = """access-control-allow-credentials access-control-allow-origin access-control-expose-headers
     cache-control content-disposition content-encoding content-language content-type etag last-modified link location
@@ -43,8 +44,8 @@ _BOUNDS = {
     "retention": (1, 400 * _DAY),
     "wait": (0, 60),
     "work_limit": (0, 400 * _DAY),
-    "max_request_bytes": (0, 1024 * 1024),
-    "max_response_bytes": (0, 1024 * 1024),
+    "max_request_bytes": (0, MAX_BODY_BYTES),
+    "max_response_bytes": (0, MAX_BODY_BYTES),
 }
 
 UNKNOWN_CONTRACT = Contract(
