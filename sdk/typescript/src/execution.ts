@@ -118,9 +118,12 @@ export function attachExecution(execution: Execution | undefined, ...requests: o
 
 /** @internal What outgoing calls derive their keys from. */
 export interface Scope {
-  execution: Execution;
-  /** The key of the saga step that is running. */
+  /** The undo of a conflict has none. */
+  execution?: Execution;
+  /** The key of the saga step or the undo that is running. */
   stepKey?: string;
+  /** Ends a scope without an execution. */
+  hasEnded?: boolean;
 }
 
 /** @internal */
@@ -135,5 +138,5 @@ export function runInScope<T>(scope: Scope | undefined, work: () => T): T {
 /** @internal */
 export function currentScope(): Scope | undefined {
   const scope = (globalThis as { [STORAGE]?: AsyncLocalStorage<Scope> })[STORAGE]?.getStore();
-  return scope?.execution.hasEnded ? undefined : scope;
+  return (scope?.execution ?? scope)?.hasEnded ? undefined : scope;
 }

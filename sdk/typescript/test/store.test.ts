@@ -230,6 +230,24 @@ test("recover continues suspended and lapsed sagas, and leaves other keys", asyn
   assert.equal(await stateOf("other", tenant), "released");
 });
 
+/** A `fetch` that sends nothing, and notes one header of each call. */
+function noting(name: string) {
+  const seen: (string | null)[] = [];
+  const send = createFetch({
+    fetch: async (_, init) => new Response(`${seen.push(new Headers(init?.headers).get(name))}`),
+  });
+  return { seen, send: (method: string) => send("http://service.invalid/", { method }) };
+}
+
+test("a call without a key has the fencing token of its execution", async () => {
+  const [tokens, keys] = [noting("holdfast-fencing-token"), noting("idempotency-key")];
+  const { value } = await client.run("keyless", null, async ({ fencing }) => {
+    for (const method of ["PUT", "DELETE"]) for (const { send } of [tokens, keys]) await send(method);
+    return `${fencing}`;
+  });
+  assert.deepEqual([...tokens.seen, ...keys.seen], [value, value, null, null]);
+});
+
 test("a key that two regions granted is compensated once", async () => {
   const { match } = await start(
     storeBinary(),
@@ -267,10 +285,19 @@ test("a key that two regions granted is compensated once", async () => {
     "like 0",
     "like 1",
   ]);
-  const pass = async (worker: string, undo: () => boolean) =>
+  const pass = async (worker: string, undo: () => boolean | Promise<boolean>) =>
     (await eu.compensate("eu", worker, undo)).map(({ status }) => status).join();
   assert.equal(await pass("one", () => assert.fail("the undo fails")), "failed");
   assert.equal(await pass("other", () => true), "skipped");
-  assert.equal(await pass("one", () => true), "compensated");
+  const [{ seen, send }, ended, later] = [noting("idempotency-key"), deferred(), deferred<unknown>()];
+  const undo = async () => {
+    later.resolve(ended.promise.then(() => send("POST")));
+    return (await send("POST")).ok;
+  };
+  assert.equal(await pass("one", undo), "compensated");
+  ended.resolve();
+  await later.promise;
+  assert.equal(seen[0], `"${conflict.id}"`);
+  assert.match(`${seen[1]}`, /^[0-9a-f-]{36}$/);
   await eventually(async () => (await all(eu.conflicts())).length === 0);
 });

@@ -1,6 +1,6 @@
 // The client: the calls of the store, and the procedures that are built from them for jobs and workers.
 
-import type { Execution } from "../execution.js";
+import { type Execution, runInScope } from "../execution.js";
 import { fromUtf8, utf8 } from "../platform/bytes.js";
 import type { Saga } from "../saga/saga.js";
 import { NotNow } from "../saga/signals.js";
@@ -142,7 +142,10 @@ export class Client extends StoreClient {
       if (error instanceof HoldfastError && error.code === "change-refused") return "skipped";
       throw error;
     }
-    const compensated = await undo(conflict);
+    const scope = { stepKey: conflict.id, hasEnded: false };
+    const compensated = await runInScope(scope, async () => undo(conflict)).finally(() => {
+      scope.hasEnded = true;
+    });
     if (typeof compensated !== "boolean") throw new TypeError("undo must return true or false");
     const reason = compensated ? "undone by the worker" : "the worker found nothing to undo";
     await this.closeConflict(conflict.id, worker, { compensated, reason });

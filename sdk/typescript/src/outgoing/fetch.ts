@@ -112,16 +112,17 @@ interface Naming {
 
 /** Adds what the caller has not set itself. */
 function addHeaders(headers: Headers, naming: Naming | false, scope: Scope | undefined): void {
-  const added: Record<string, string> = { ...scope?.execution.trace };
+  const { execution, stepKey } = scope ?? {};
+  const added: Record<string, string> = { ...execution?.trace };
+  if (execution) added["holdfast-fencing-token"] = `${execution.fencing}`;
   if (naming && naming.key !== undefined) {
     parseKey(naming.key);
     headers.set(KEY_HEADER, naming.key.startsWith('"') ? quoteKey(naming.key) : naming.key);
   }
-  if (naming && scope) {
-    const { execution, stepKey } = scope;
+  const parent = stepKey ?? execution?.key;
+  if (naming && parent !== undefined) {
     const own = naming.step === undefined ? stepKey : undefined;
-    added[KEY_HEADER] = quoteKey(own ?? childKey(stepKey ?? execution.key, naming.step ?? naming.target));
-    added["holdfast-fencing-token"] = `${execution.fencing}`;
+    added[KEY_HEADER] = quoteKey(own ?? childKey(parent, naming.step ?? naming.target));
   } else if (naming) added[KEY_HEADER] = newKey();
   for (const [name, value] of Object.entries(added)) if (!headers.has(name)) headers.set(name, value);
 }
