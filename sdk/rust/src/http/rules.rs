@@ -229,7 +229,7 @@ pub struct Rules {
     work_after_stop: Option<Duration>,
     selection: Selection,
     has_own_selection: bool,
-    fingerprint_headers: BTreeSet<String>,
+    fingerprint_headers: Option<BTreeSet<String>>,
     statuses: Option<BTreeSet<u16>>,
     headers: BTreeSet<String>,
     max_request_bytes: usize,
@@ -269,7 +269,7 @@ impl Rules {
             // Includes the target, because requests of one endpoint name may differ only in it.
             selection: Selection::new(&["content-type", ":path"], Members::All).unwrap_or_default(),
             has_own_selection: false,
-            fingerprint_headers: BTreeSet::new(),
+            fingerprint_headers: None,
             statuses: None,
             headers: STORED_HEADERS.iter().map(|name| (*name).to_owned()).collect(),
             max_request_bytes: DEFAULT_BODY_BYTES,
@@ -364,10 +364,11 @@ impl Rules {
     }
 
     /// Declares the request headers that the fingerprint of the store's policy covers. The layer sends the store
-    /// `Authorization` and `Cookie` if they are among them. Default: none.
+    /// `Authorization` and `Cookie` only if they are among them. Default: unknown, so it sends both.
     #[must_use]
     pub fn with_fingerprint_headers<S: AsRef<str>>(self, names: impl IntoIterator<Item = S>) -> Self {
-        Self { fingerprint_headers: names.into_iter().map(|name| name.as_ref().to_ascii_lowercase()).collect(), ..self }
+        let names = names.into_iter().map(|name| name.as_ref().to_ascii_lowercase());
+        Self { fingerprint_headers: Some(names.collect()), ..self }
     }
 
     /// Sets the statuses that are stored. Default: 200 to 499 without [`UNSTORED_STATUSES`], and 402 and 500 to 599 if
@@ -502,10 +503,10 @@ impl Rules {
         self.has_own_selection
     }
 
-    /// Returns true if the store's policy is declared to compare this request header.
+    /// Returns true unless the store's policy is declared not to compare this request header.
     #[cfg(feature = "tower")]
-    pub(crate) fn compares_header(&self, name: &str) -> bool {
-        self.fingerprint_headers.contains(name)
+    pub(crate) fn may_compare_header(&self, name: &str) -> bool {
+        self.fingerprint_headers.as_ref().is_none_or(|names| names.contains(name))
     }
 
     /// Returns true if a response with this status is stored.

@@ -21,7 +21,7 @@ const INLINE_BYTES: usize = 64 * 1024;
 /// Where the builder wants requests to be compared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Comparison {
-    /// In the store, with only the credentials that the rules name. In the layer if the rules have their own selection,
+    /// In the store, with the credentials that its policy may compare. In the layer if the rules have their own selection,
     /// or a node is of version 0.1.
     Automatic,
     /// In the store, with credentials. The beginning of a longer request as under `Automatic`.
@@ -116,7 +116,7 @@ impl ComparedRequest {
     /// Adds the request itself to a call. `None` if the store may not get it, or its headers exceed a node's limits.
     fn describe(&self, reserve: Reserve, endpoint: &Endpoint) -> Option<Reserve> {
         let headers = match endpoint.shared.comparison {
-            Comparison::Automatic => describe(&self.headers, |name| endpoint.rules.compares_header(name))?,
+            Comparison::Automatic => describe(&self.headers, |name| endpoint.rules.may_compare_header(name))?,
             Comparison::InStore => described_headers(&self.headers)?,
             Comparison::Local => return None,
         };

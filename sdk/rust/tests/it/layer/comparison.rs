@@ -62,12 +62,14 @@ fn own_selection() -> Rules {
 }
 
 #[tokio::test]
-async fn the_store_compares_by_default_and_gets_credentials_only_on_request() -> anyhow::Result<()> {
+async fn the_store_compares_by_default_and_gets_the_credentials_that_it_may_compare() -> anyhow::Result<()> {
     let with_credentials = "whole(x-account authorization cookie)";
     let naming_cookie = Rules::default().with_fingerprint_headers(["Cookie"]);
-    let cases: [(Rules, Setting, String); 6] = [
+    let naming_none = Rules::default().with_fingerprint_headers(["content-type"]);
+    let cases: [(Rules, Setting, String); 7] = [
         (naming_cookie, |builder| builder, "whole(x-account cookie), partial(x-account cookie)".to_owned()),
-        (Rules::default(), |builder| builder, "whole(x-account), partial(x-account)".to_owned()),
+        (naming_none, |builder| builder, "whole(x-account), partial(x-account)".to_owned()),
+        (Rules::default(), |builder| builder, format!("{with_credentials}, partial(x-account authorization cookie)")),
         (own_selection(), |builder| builder, "digest, digest".to_owned()),
         (Rules::default(), Builder::compare_locally, "digest, digest".to_owned()),
         (
@@ -100,8 +102,12 @@ async fn nodes_of_version_0_1_get_what_the_layer_of_that_version_sent() -> anyho
 #[tokio::test]
 async fn the_request_follows_a_digest_that_cannot_be_compared_unless_it_may_not() -> anyhow::Result<()> {
     let cases: [(Setting, bool, &str); 3] = [
-        (|builder| builder, false, "digest, whole(x-account), digest, partial(x-account)"),
-        (|builder| builder, true, "digest, whole(x-account), digest"),
+        (
+            |builder| builder,
+            false,
+            "digest, whole(x-account authorization cookie), digest, partial(x-account authorization cookie)",
+        ),
+        (|builder| builder, true, "digest, whole(x-account authorization cookie), digest"),
         (Builder::compare_locally, false, "digest, digest"),
     ];
     for (setting, has_old_nodes, expected) in cases {
