@@ -17,7 +17,7 @@ use super::error::{ApiError, Code};
 use super::grpc::GrpcResult;
 use crate::ids::{IdempotencyKey, PartitionCount, PartitionId, TenantId};
 use crate::region::key_lists::KeyScan;
-use crate::region::key_watches::WatchError;
+use crate::region::key_watches::{WatchError, WatchPosition};
 use crate::reservation::record::RecordState;
 use crate::reservation::summary::{KeyFilter, KeySummary};
 use crate::router::Router;
@@ -76,7 +76,14 @@ impl QueryService {
             return Ok(v1::WatchKeysResponse { events: Vec::new(), position: region.watch_position().to_string() });
         }
         let not_a_position = |_| invalid("after", "after is not a position: send that of the last response".to_owned());
-        let mut position = request.after.parse().map_err(not_a_position)?;
+        let mut position: WatchPosition = request.after.parse().map_err(not_a_position)?;
+        // Either this node is behind, or the position is from a cluster that had the same name before.
+        let (own, deadline) = (region.watch_position(), default_deadline());
+        for (partition, index) in position.ahead_of(&own).collect::<Vec<_>>() {
+            if self.router.catch_up_partition(partition, deadline).await? < index {
+                return Err(ApiError::PositionGone);
+            }
+        }
         let events = match region.watch_keys(&tenant, &mut position, until, || *self.shutdown.borrow()).await {
             Ok(events) => events,
             Err(WatchError::Gone) => return Err(ApiError::PositionGone),

@@ -16,7 +16,7 @@ use crate::cluster_config::fingerprint_selection::BUILT_IN;
 use crate::ids::{Fingerprint, FingerprintMethod};
 use crate::platform;
 use crate::region::calls::ReserveCall;
-use crate::region::failure::{CallError, Cause, Failure};
+use crate::region::failure::{CallError, Cause, Failure, InvalidInput};
 use crate::router::{self, Router};
 
 /// Size from which the fingerprint of a body is computed on another thread, in bytes: at about 100 MB/s this takes half
@@ -71,6 +71,9 @@ async fn reserve_with_request(
     request: &v1::Request,
     until: Monotonic,
 ) -> Result<v1::ReserveResponse, ApiError> {
+    if request.partial {
+        Box::pin(require_partial_requests(router, until)).await?;
+    }
     let new = router.region().fingerprint_method(&call.key.tenant, &call.endpoint);
     let mut method = new;
     for _ in 0..MAX_METHODS {
@@ -88,6 +91,18 @@ async fn reserve_with_request(
         }
     }
     Err(grant_replaced())
+}
+
+/// Refuses a `partial` request while a node may ignore that mark: its retry there would be a mismatch.
+async fn require_partial_requests(router: &Router, until: Monotonic) -> Result<(), ApiError> {
+    let active = || router.region().cluster_config().version;
+    if !active().has_partial_requests() {
+        router.catch_up_config(until).await?;
+    }
+    match active() {
+        version if version.has_partial_requests() => Ok(()),
+        version => Err(Failure::from(InvalidInput::NeedsUpgrade { version, lacks: "partial requests" }).into()),
+    }
 }
 
 /// Serves a Reserve whose key was granted with a digest of the caller. Compares that digest with those that clients

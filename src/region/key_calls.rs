@@ -10,7 +10,7 @@ use crate::clock::{self, Monotonic};
 use crate::codec;
 use crate::codec::token::Claims;
 use crate::ids::{EndpointName, FencingToken, PartitionId, RecordKey, TenantId};
-use crate::multi_region::attempt::GrantName;
+use crate::multi_region::attempt::{GrantName, GrantScope};
 use crate::multi_region::state::EarlierEpochs;
 use crate::policy::Consistency;
 use crate::region::Region;
@@ -241,7 +241,7 @@ impl Region {
             (true, true) => Ok(ClaimScope::Unfinished),
             (true, false) => Ok(ClaimScope::Lapsed),
             // After a crash the version may be an earlier one than before.
-            (false, _) if !self.is_config_recovered() => {
+            (false, true) if !self.is_config_recovered() => {
                 Err(Cause::NotApplied("the version of the cluster".to_owned()).definite())
             }
             (false, true) => Err(InvalidInput::NeedsUpgrade { version, lacks: "claims of released keys" }.into()),
@@ -254,6 +254,8 @@ impl Region {
     /// # Errors
     /// If there is no outcome. The failure says whether it is definite.
     pub async fn claim(&self, call: &ClaimCall, until: Monotonic) -> Result<Located<ClaimOutcome>, Failure> {
+        // Before the call is forwarded: a leader of an older program would ignore `include_released`.
+        let scope = self.claim_scope(call)?;
         let mut served = self.lead_key_call(&call.key, until).await?;
         if let Err(refused) = self.admit_grant(&served, &call.key.tenant) {
             if !served.wait_for_lease(until).await {
@@ -268,7 +270,12 @@ impl Region {
             ));
         }
         self.resolve_key_consistency(&mut served, &call.key)?;
-        let (scope, worker) = (self.claim_scope(call)?, call.worker.as_str().into());
+        // The completion of a `local` key in another region is not imported, so the regional record does not show it.
+        if known.answer_record.is_some() && served.scope == GrantScope::Local {
+            let outcome = ClaimOutcome::NotClaimable(RecordState::Completed);
+            return Ok(Located { outcome, location: served.location() });
+        }
+        let worker = call.worker.as_str().into();
         let kind = CommandKind::Claim { scope, nonce: call.nonce.clone(), lease_ms: call.lease_ms, worker };
         let led_at = clock::monotonic();
         #[expect(clippy::wildcard_enum_match_arm, reason = "every other reply is an error")]

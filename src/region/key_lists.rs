@@ -5,6 +5,9 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
 
 use crate::clock::{self, Monotonic};
 use crate::codec;
@@ -22,6 +25,9 @@ use crate::reservation::record::RecordState;
 use crate::reservation::summary::{KeyFilter, KeySummary};
 use crate::telemetry::metrics::Overload;
 use crate::time::LogTime;
+
+/// The longest pause after a scan, so that one that waited for a slow disk does not stop lists for long.
+const MAX_PAUSE: Duration = Duration::from_millis(250);
 
 /// Requests the next keys of a tenant in one partition.
 #[derive(Clone, Debug)]
@@ -84,9 +90,6 @@ impl Region {
     }
 }
 
-/// A scan that waited for a slow disk does not stop lists for long.
-const MAX_PAUSE: std::time::Duration = std::time::Duration::from_millis(250);
-
 /// The index that has every key that a filter selects, if there is one.
 fn index_for(filter: &KeyFilter) -> Option<KeyedRows> {
     match filter.state {
@@ -130,7 +133,7 @@ impl Partition {
                 rows.entry(key.key.as_str().to_owned()).or_insert((key, None, None)).2 = Some(value);
             }
         }
-        let candidate = |(key, own, merged): (RecordKey, Option<bytes::Bytes>, Option<bytes::Bytes>)| {
+        let candidate = |(key, own, merged): (RecordKey, Option<Bytes>, Option<Bytes>)| {
             let own = self.read(match index {
                 Some(_) => self.group.record(&key),
                 None => own.map(|bytes| codec::record::decode(&bytes)).transpose().map_err(Into::into),

@@ -5,7 +5,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use crate::clock::{self, Monotonic};
-use crate::ids::TenantId;
+use crate::ids::{PartitionId, TenantId};
 use crate::limits;
 use crate::region::Region;
 use crate::region::failure::{Cause, Failure, RETRY, overloaded};
@@ -23,6 +23,15 @@ pub struct WatchPosition {
     logs: u64,
     /// The last entry of each partition that the caller has the events of.
     indexes: Vec<u64>,
+}
+
+impl WatchPosition {
+    /// The partitions in which this position is later than another one in the same logs, with its index there.
+    pub fn ahead_of<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = (PartitionId, u64)> + 'a {
+        let pairs = (0..).map(PartitionId).zip(self.indexes.iter().zip(&other.indexes));
+        let ahead = pairs.filter(|(_, (own, others))| self.logs == other.logs && own > others);
+        ahead.map(|(partition, (own, _))| (partition, *own))
+    }
 }
 
 impl fmt::Display for WatchPosition {

@@ -147,7 +147,10 @@ impl Router {
     }
 
     /// The same for one partition.
-    pub(super) async fn catch_up_partition(&self, partition: PartitionId, until: Monotonic) -> Result<u64, CallError> {
+    ///
+    /// # Errors
+    /// As for [`Self::catch_up`].
+    pub async fn catch_up_partition(&self, partition: PartitionId, until: Monotonic) -> Result<u64, CallError> {
         let position = self.route(&PositionCall(partition), until).await?;
         let applied = self.region().wait_applied(partition, position, until).await;
         applied.map_err(|failure| self.call_error(partition, failure, None))?;

@@ -7,10 +7,10 @@ use crate::ids::PartitionId;
 use crate::limits;
 use crate::region::failure::CallError;
 use crate::region::key_lists::KeyScan;
-use crate::reservation::summary::{KeyFilter, KeySummary};
+use crate::reservation::summary::KeySummary;
 
-/// Keys that one scan checks if a filter may skip some: about 2 ms.
-const FILTERED_SCAN_KEYS: usize = 1_000;
+/// Keys that one scan checks at most: about 2 ms.
+const MAX_SCAN_KEYS: usize = 1_000;
 
 /// A page of keys.
 #[derive(Debug)]
@@ -38,7 +38,9 @@ impl Router {
                 self.catch_up_partition(scan.partition, until).await?;
                 (is_caught_up, partitions_left) = (true, partitions_left - 1);
             }
-            let wanted = if scan.filter == KeyFilter::default() { limit - keys.len() } else { FILTERED_SCAN_KEYS };
+            // Scans grow with the keys that the filter has skipped, so that few are read in vain past a full page.
+            let skipped = limits::MAX_LIST_RECORDS - records_left - keys.len();
+            let wanted = (limit - keys.len()).max(skipped).min(MAX_SCAN_KEYS);
             let scanned = self.region().scan_keys(&scan, wanted.min(records_left), until).await;
             let scanned = scanned.map_err(|failure| CallError { failure, leader: None })?;
             records_left -= scanned.checked;

@@ -8,10 +8,10 @@ use serde_json::{Value, json};
 
 use crate::client::Client;
 use crate::cluster::{self, ClusterConfig};
-use crate::key_calls::{AGREEMENT_TIMEOUT, ReserveCall, TENANT, checkpoint, complete, release};
+use crate::key_calls::{AGREEMENT_TIMEOUT, ReserveCall, TENANT, checkpoint, complete, fencing, release};
 use crate::queries::{all_pages, claim, listed, make, text, watch};
 use crate::regions::{REGIONS, tagged, until_granted, until_replicated};
-use crate::{harness, http, payload};
+use crate::{harness, http, payload, policies};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_node_continues_a_watch_and_lists_what_was_acknowledged() -> anyhow::Result<()> {
@@ -79,6 +79,38 @@ async fn a_worker_finds_and_claims_what_another_region_left_unfinished() -> anyh
         let all = listed(eu, "limit=2").await?;
         let states = [&lapsed, &suspended, &finished].map(|key| all.get(key).map_or("", String::as_str));
         ensure!(states == ["held", "held", "completed"], "{states:?}");
+        Ok(())
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_local_key_that_another_region_completed_is_not_claimed() -> anyhow::Result<()> {
+    cluster::with_cluster(ClusterConfig::default().one_node_each(REGIONS), async |cluster| {
+        until_granted(cluster, 1, "eu").await?;
+        let (eu, us) = (cluster.addresses(1)?.api, cluster.addresses(2)?.api);
+        policies::apply(eu, 0, "[policy.all]\nendpoints = [\"*\"]\nseverity = \"low\"\n").await?;
+        let (in_eu, in_us) = (Client::grpc(eu)?, Client::grpc(us)?);
+        // Grants of epoch 0 show that a region has switched the endpoint to `local`.
+        let is_local = async |client: &Client, key: &str| {
+            let granted = ReserveCall::new(key, 1).lease_ms(1_000).granted(client).await;
+            granted.is_ok_and(|grant| fencing(&grant).0 == 0)
+        };
+        let key = harness::until("both regions grant by themselves", AGREEMENT_TIMEOUT, async || {
+            let key = tagged("eu", 1)?;
+            Ok((is_local(&in_us, &tagged("eu", 1)?).await && is_local(&in_eu, &key).await).then_some(key))
+        });
+        let key = key.await?;
+        let has_state = async |address, state: &str| {
+            Ok(listed(address, "").await?.get(&key).is_some_and(|listed| listed == state).then_some(()))
+        };
+        harness::until("the lapse is replicated", AGREEMENT_TIMEOUT, async || has_state(us, "lapsed").await).await?;
+        let grant = ReserveCall::new(&key, 2).granted(&in_us).await?;
+        complete(&in_us, &key, &grant, &payload::envelope(1, 10)).await?;
+        harness::until("the completion is replicated", AGREEMENT_TIMEOUT, async || has_state(eu, "completed").await)
+            .await?;
+        let refused = claim(eu, &key, true).await?;
+        ensure!(refused == json!({ "outcome": "not_claimable", "state": "completed" }), "{refused}");
         Ok(())
     })
     .await

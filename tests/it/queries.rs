@@ -191,6 +191,9 @@ async fn a_watch_returns_outcomes_in_order_until_the_node_loses_them() -> anyhow
         ensure!(http::get(address, &format!("/v1/watch?tenant={TENANT}&{query}")).await?.code() == code, "{query}");
     }
 
+    let beyond_the_log = http::get(address, &format!("/v1/watch?tenant={TENANT}&wait_ms=0&after={position}00")).await?;
+    ensure!(beyond_the_log.code() == "position-gone");
+
     // More calls than may wait: the first refusal shows that all others wait.
     let mut waiting = tokio::task::JoinSet::new();
     for _ in 0..=256 {
@@ -260,6 +263,11 @@ async fn lapsed_and_suspended_keys_are_claimed_from_version_11_on() -> anyhow::R
     ensure!(claim(address, "lapsed/1", false).await? == json!({ "outcome": "not_claimable", "state": "lapsed" }));
     let refused = claim(address, "suspended/1", true).await?;
     ensure!(text(&refused, "code") == "change-refused" && text(&refused, "detail").contains("upgrade finish"));
+
+    let request = json!({ "method": "POST", "path": "/upload", "partial": true });
+    let partial =
+        http::post(address, "/v1/reserve", &json!({ "tenant": TENANT, "key": "k", "request": request })).await?;
+    ensure!(partial.code() == "change-refused", "a node of 0.1.0 would compute another fingerprint");
 
     let mut finish = Command::new(crate::binary());
     finish.args(["ctl", "--address", &address.to_string(), "upgrade", "finish", "--actor", "ada", "--reason", "done"]);

@@ -76,7 +76,8 @@ pub(super) struct FingerprintedRequest {
     #[schema(value_type = Base64)]
     #[serde(default)]
     body_base64: String,
-    /// `body_base64` is only the beginning of the body. Such a request never equals one that was sent whole.
+    /// `body_base64` is only the beginning of the body. Such a request never equals one that was sent whole. Needs
+    /// version 11 of the cluster.
     #[serde(default)]
     partial: bool,
 }
