@@ -457,7 +457,11 @@ impl LeaderCall<'_> {
             KeyReply::Mismatch => ReserveOutcome::Mismatch,
             KeyReply::OtherMethod(method) => return Err(Failure::OtherMethod(method)),
             KeyReply::InProgress => ReserveOutcome::InProgress { retry_after: self.retry_after(&call.key) },
-            KeyReply::OutcomeUnknown { attempt, checkpoint } => ReserveOutcome::OutcomeUnknown { attempt, checkpoint },
+            KeyReply::OutcomeUnknown { attempt, checkpoint } => {
+                // Under `global` the next region takes a grant that it lacks for void, and would grant the key (R12).
+                Box::pin(self.wait_until_replicated(times.until)).await?;
+                ReserveOutcome::OutcomeUnknown { attempt, checkpoint }
+            }
             KeyReply::InDoubt => ReserveOutcome::InDoubt { retry_after: RETRY },
             KeyReply::Superseded { epoch } => ReserveOutcome::Superseded { epoch },
             KeyReply::Expired => ReserveOutcome::Expired,

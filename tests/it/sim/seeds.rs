@@ -203,6 +203,13 @@ fn random_faults_break_no_promise() -> anyhow::Result<()> {
     Ok(())
 }
 
+/// A region that is cut off commits a grant of a `global` key, cannot return it, and lets it lapse.
+#[test]
+fn an_unknown_outcome_that_the_next_region_lacks_is_not_reported() -> anyhow::Result<()> {
+    warm_up()?;
+    simulate_seed(1_798_229_407, Trace::default()).map(drop)
+}
+
 #[test]
 fn a_seed_repeats_its_run() -> anyhow::Result<()> {
     warm_up()?;
