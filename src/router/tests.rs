@@ -462,7 +462,7 @@ async fn the_time_before_a_call_was_forwarded_is_added_to_the_durations_of_its_g
         key: key("a"),
         worker: "w".into(),
         nonce: None,
-        include_released: true,
+        include_released: false,
         lease_ms: None,
         received: reserve.received,
     };

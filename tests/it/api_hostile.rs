@@ -252,7 +252,7 @@ async fn heads(address: SocketAddr) -> anyhow::Result<()> {
 
     let unknown =
         ["/", "/v1", "/v1/reserv", "/v1/reserve/", "/v1//reserve", "/V1/reserve", "/../v1/reserve", "/errors/x"];
-    let unknown = unknown.into_iter().chain(["/v1/keys/a", "/v1/keys/a/b/c", "/%2e%2e/etc/passwd", "/errors/../../x"]);
+    let unknown = unknown.into_iter().chain(["/v1/keys", "/v1/keys/a/b/c", "/%2e%2e/etc/passwd", "/errors/../../x"]);
     for path in unknown {
         let answer = send(address, &format!("GET {path}"), &[], b"").await?;
         is_problem(address, path, &answer, 404, "path-unknown").await?;
