@@ -1,5 +1,8 @@
 # Alerts that page an operator (`page`), or that can wait until working hours (`ticket`). docs/reference/metrics.md has the
-# meaning of each metric, the runbooks in docs/operations the steps.
+# meaning of each metric.
+#
+# The host in `runbook_url` is a placeholder for the address at which your copy of the repository can be read:
+#   sed 's|https://holdfast.example/|https://git.example.com/ops/holdfast/blob/main/|' alerts.yml > /etc/prometheus/holdfast-alerts.yml
 #
 # The rules are right for one Prometheus that scrapes all regions, and for one in each region. Partitions have the same numbers in every
 # region and every cluster, so what is asked of one partition's group is grouped by region, which holdfast_node_info has.
@@ -16,6 +19,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} does not answer"
           description: "A region goes on as long as a majority of its nodes runs. Start the node again: docs/operations/killed-node.md."
+          runbook_url: https://holdfast.example/docs/operations/unreachable-node.md
 
       - alert: HoldfastNoLeader
         # A partition that some node knows, and that none leads.
@@ -29,6 +33,7 @@ groups:
         annotations:
           summary: "partition {{ $labels.partition }} has no leader in region {{ $labels.region }}"
           description: "Its keys get no outcome. Look for nodes that are down or cannot reach each other: `holdfast ctl status`."
+          runbook_url: https://holdfast.example/docs/operations/unreachable-node.md
 
       - alert: HoldfastPartitionStopped
         expr: holdfast_partition_serving == 0
@@ -37,6 +42,7 @@ groups:
         annotations:
           summary: "partition {{ $labels.partition }} has stopped on {{ $labels.instance }}"
           description: "It stays stopped until the node is started again. `holdfast ctl status` says why; see docs/operations."
+          runbook_url: https://holdfast.example/docs/operations/stopped-partition.md
 
       - alert: HoldfastLeaderCutOff
         # It leads in name only: a majority last acknowledged it longer ago than an election takes.
@@ -47,6 +53,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} leads partition {{ $labels.partition }} without a majority"
           description: "The node does not reach the others. Check the network between the nodes' peer ports."
+          runbook_url: https://holdfast.example/docs/operations/unreachable-node.md
 
       - alert: HoldfastLeaderChangesOften
         expr: >-
@@ -59,6 +66,7 @@ groups:
         annotations:
           summary: "partition {{ $labels.partition }} changes its leader again and again in region {{ $labels.region }}"
           description: "Look for a slow disk (holdfast_log_sync_duration_seconds), a busy machine or a bad network."
+          runbook_url: https://holdfast.example/docs/operations/slow-node.md
 
       - alert: HoldfastPeerUnreachable
         expr: holdfast_peer_reachable == 0
@@ -68,6 +76,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} receives nothing from node {{ $labels.peer }}"
           description: "Check that the node runs, and the network between the nodes' peer ports."
+          runbook_url: https://holdfast.example/docs/operations/unreachable-node.md
 
       - alert: HoldfastReplicationLag
         expr: holdfast_raft_replication_lag_entries > 10000
@@ -77,6 +86,7 @@ groups:
         annotations:
           summary: "node {{ $labels.peer }} lacks {{ $value }} entries of partition {{ $labels.partition }}"
           description: "Until it has caught up it does not count towards a majority in practice. Look at its disk and its network."
+          runbook_url: https://holdfast.example/docs/operations/slow-node.md
 
       - alert: HoldfastDiskLow
         expr: holdfast_free_disk_bytes < 2 * holdfast_min_free_disk_bytes
@@ -86,6 +96,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has {{ $value | humanize1024 }}B of disk left"
           description: "Under half of that it makes no new grants: docs/operations/full-disk.md."
+          runbook_url: https://holdfast.example/docs/operations/full-disk.md
 
       - alert: HoldfastOverloaded
         expr: sum by (instance, limit) (rate(holdfast_overloads_total[5m])) > 1
@@ -95,6 +106,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} refuses calls: {{ $labels.limit }} are as many as may be"
           description: "What it refuses was definitely not done. If that goes on: docs/reference/errors/overloaded.md."
+          runbook_url: https://holdfast.example/docs/operations/slow-node.md
 
       - alert: HoldfastIndefiniteFailures
         expr: sum by (instance) (rate(holdfast_failures_total{definite="no"}[5m])) > 0.1
@@ -104,6 +116,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} leaves callers without an outcome"
           description: "They keep their keys and retry: docs/reference/errors/outcome-indefinite.md. Look at the disk and the other nodes."
+          runbook_url: https://holdfast.example/docs/operations/slow-node.md
 
       - alert: HoldfastClockHeld
         expr: >-
@@ -116,6 +129,7 @@ groups:
         annotations:
           summary: "log time of partition {{ $labels.partition }} is held in region {{ $labels.region }}"
           description: "A clock is over an hour ahead, so nothing expires: docs/operations/held-clock.md."
+          runbook_url: https://holdfast.example/docs/operations/held-clock.md
 
       - alert: HoldfastLabelsLimited
         expr: rate(holdfast_label_sets_limited_total[15m]) > 0
@@ -125,6 +139,7 @@ groups:
         annotations:
           summary: "{{ $labels.metric }} of {{ $labels.instance }} has no room for more label sets"
           description: "A client may send endpoints or versions that are different each time: docs/reference/metrics.md, Labels."
+          runbook_url: https://holdfast.example/docs/operations/label-limit.md
 
       - alert: HoldfastHomeWithoutLease
         # Of several regions: none may grant the home's keys. Every node of every region knows when the last lease ran out, and the one that
@@ -139,6 +154,7 @@ groups:
         annotations:
           summary: "home {{ $labels.home }} has no new keys in partition {{ $labels.partition }}"
           description: "No region holds its lease. Under manual failover an operator says who takes over: docs/operations/lost-region.md."
+          runbook_url: https://holdfast.example/docs/operations/no-home-lease.md
 
       - alert: HoldfastKeysInDoubt
         expr: max by (home, partition) (holdfast_epochs_in_doubt) > 0
@@ -148,6 +164,7 @@ groups:
         annotations:
           summary: "keys of home {{ $labels.home }} are held back in partition {{ $labels.partition }}"
           description: "A region that is away may have granted them. Bring it back, or give it up: docs/operations/lost-region.md."
+          runbook_url: https://holdfast.example/docs/operations/lost-region.md
 
       - alert: HoldfastRegionsBehind
         expr: max by (home, partition) (holdfast_unshipped_age_seconds) > 5
@@ -157,6 +174,7 @@ groups:
         annotations:
           summary: "other regions lack changes of home {{ $labels.home }} that are {{ $value }} s old"
           description: "So much would be in doubt if its region were lost now; at the bound it grants no new keys. Look at the lines between regions: docs/guides/regions.md, Sizes."
+          runbook_url: https://holdfast.example/docs/operations/regions-behind.md
 
       - alert: HoldfastConflictsOpen
         expr: max by (partition) (holdfast_open_conflicts) > 0
@@ -166,6 +184,7 @@ groups:
         annotations:
           summary: "{{ $value }} executions of partition {{ $labels.partition }} have to be made up for"
           description: "They ran beside the answer of their key: docs/operations/conflicts.md."
+          runbook_url: https://holdfast.example/docs/operations/conflicts.md
 
       # Lower the threshold if certificates are issued for less than a month.
       - alert: HoldfastCertificateExpires
@@ -176,6 +195,7 @@ groups:
         annotations:
           summary: "a certificate in {{ $labels.setting }} of {{ $labels.instance }} expires in {{ $value }} days"
           description: "New connections fail after that. Replace the file; no restart is needed: docs/reference/tls.md."
+          runbook_url: https://holdfast.example/docs/operations/certificates.md#a-certificate-expires
 
       - alert: HoldfastTlsFilesInvalid
         expr: holdfast_tls_reload_failing == 1
@@ -185,3 +205,19 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot use the TLS files of {{ $labels.port }}"
           description: "The previous ones stay in use, but the node would not start again. Its log has the reason."
+          runbook_url: https://holdfast.example/docs/operations/certificates.md#the-files-cannot-be-used
+
+      # For hourly backups. `for` gives a new cluster, whose age is +Inf, the time for its first one. Multi-region clusters lack the metric.
+      - alert: HoldfastBackupOld
+        expr: >-
+          min by (cluster_id, region) (
+            holdfast_backup_age_seconds * on (job, instance) group_left (cluster_id, region) holdfast_node_info
+          ) > 2 * 3600
+        for: 90m
+        labels:
+          severity: ticket
+        annotations:
+          summary: >-
+            cluster {{ $labels.cluster_id }} has no good backup{{ if lt $value 1e12 }} newer than {{ $value | humanizeDuration }}{{ end }}
+          description: "A restore would lack everything since the last one. Read the output of the backup job."
+          runbook_url: https://holdfast.example/docs/operations/old-backup.md

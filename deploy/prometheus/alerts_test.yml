@@ -45,6 +45,7 @@ tests:
             exp_annotations:
               summary: partition 0 has no leader in region eu
               description: "Its keys get no outcome. Look for nodes that are down or cannot reach each other: `holdfast ctl status`."
+              runbook_url: https://holdfast.example/docs/operations/unreachable-node.md
       - alertname: HoldfastLeaderChangesOften
         eval_time: 18m
         exp_alerts:
@@ -52,6 +53,7 @@ tests:
             exp_annotations:
               summary: partition 0 changes its leader again and again in region eu
               description: Look for a slow disk (holdfast_log_sync_duration_seconds), a busy machine or a bad network.
+              runbook_url: https://holdfast.example/docs/operations/slow-node.md
       - alertname: HoldfastClockHeld
         eval_time: 5m
         exp_alerts:
@@ -59,6 +61,7 @@ tests:
             exp_annotations:
               summary: log time of partition 0 is held in region us
               description: "A clock is over an hour ahead, so nothing expires: docs/operations/held-clock.md."
+              runbook_url: https://holdfast.example/docs/operations/held-clock.md
 
   - name: one Prometheus in region us, while region eu holds the lease of its home
     interval: 15s
@@ -83,6 +86,7 @@ tests:
             exp_annotations:
               summary: home eu has no new keys in partition 0
               description: "No region holds its lease. Under manual failover an operator says who takes over: docs/operations/lost-region.md."
+              runbook_url: https://holdfast.example/docs/operations/no-home-lease.md
 
   - name: one Prometheus for all regions, and a node that is cut off from the others
     interval: 15s
@@ -117,6 +121,7 @@ tests:
             exp_annotations:
               summary: a certificate in tls_cert of eu-1 expires in 13 days
               description: "New connections fail after that. Replace the file; no restart is needed: docs/reference/tls.md."
+              runbook_url: https://holdfast.example/docs/operations/certificates.md#a-certificate-expires
       - alertname: HoldfastTlsFilesInvalid
         eval_time: 28m
         exp_alerts:
@@ -124,6 +129,48 @@ tests:
             exp_annotations:
               summary: eu-1 cannot use the TLS files of listen
               description: "The previous ones stay in use, but the node would not start again. Its log has the reason."
+              runbook_url: https://holdfast.example/docs/operations/certificates.md#the-files-cannot-be-used
       - alertname: HoldfastCertificateExpires
         eval_time: 35m
         exp_alerts: []
+
+  - name: backups that one node makes and that then fail, and a cluster that never made one
+    interval: 1m
+    input_series:
+      - series: holdfast_node_info{job="holdfast", instance="pay-1", cluster_id="pay", region="eu", node_id="1", version="1"}
+        values: 1x250
+      - series: holdfast_backup_age_seconds{job="holdfast", instance="pay-1"}
+        values: 0+60x229 0+60x20
+      - series: holdfast_node_info{job="holdfast", instance="pay-2", cluster_id="pay", region="eu", node_id="2", version="1"}
+        values: 1x250
+      - series: holdfast_backup_age_seconds{job="holdfast", instance="pay-2"}
+        values: Inf+0x250
+      - series: holdfast_node_info{job="holdfast", instance="new-1", cluster_id="new", region="eu", node_id="1", version="1"}
+        values: 1x250
+      - series: holdfast_backup_age_seconds{job="holdfast", instance="new-1"}
+        values: Inf+0x250
+    alert_rule_test:
+      - alertname: HoldfastBackupOld
+        eval_time: 80m
+        exp_alerts: []
+      - alertname: HoldfastBackupOld
+        eval_time: 220m
+        exp_alerts:
+          - exp_labels: { severity: ticket, cluster_id: new, region: eu }
+            exp_annotations:
+              summary: cluster new has no good backup
+              description: A restore would lack everything since the last one. Read the output of the backup job.
+              runbook_url: https://holdfast.example/docs/operations/old-backup.md
+          - exp_labels: { severity: ticket, cluster_id: pay, region: eu }
+            exp_annotations:
+              summary: cluster pay has no good backup newer than 3h 40m 0s
+              description: A restore would lack everything since the last one. Read the output of the backup job.
+              runbook_url: https://holdfast.example/docs/operations/old-backup.md
+      - alertname: HoldfastBackupOld
+        eval_time: 235m
+        exp_alerts:
+          - exp_labels: { severity: ticket, cluster_id: new, region: eu }
+            exp_annotations:
+              summary: cluster new has no good backup
+              description: A restore would lack everything since the last one. Read the output of the backup job.
+              runbook_url: https://holdfast.example/docs/operations/old-backup.md
