@@ -1,0 +1,36 @@
+"""Fixtures that all tests of deployment share."""
+
+import os
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from support.network import Network
+from support.processes import Processes
+
+
+@pytest.fixture(scope="session")
+def holdfast() -> Path:
+    """The program under test."""
+    return Path(os.environ["HOLDFAST_BIN"])
+
+
+@pytest.fixture(scope="session")
+def soak_out() -> Path:
+    """The folder for the figures of tests marked `soak`."""
+    return Path(os.environ["HOLDFAST_SOAK_OUT"])
+
+
+@pytest.fixture
+def processes(tmp_path: Path) -> Iterator[Processes]:
+    """Starts processes that end with the test. The report of a failed test has the ends of their logs."""
+    with Processes(tmp_path / "logs") as started:
+        yield started
+
+
+@pytest.fixture
+def network() -> Iterator[Network]:
+    """An isolated network that is removed after the test. Needs root and `ip`."""
+    with Network() as created:
+        yield created
