@@ -168,6 +168,7 @@ def test_file_starts_under_podman_and_survives_a_lost_region(holdfast: Path, net
             check_payments_and_metrics(gateway, Prometheus("http://127.0.0.1:9090"))
             assert call("GET", "http://127.0.0.1:3000/dashboards/holdfast/region.json").status == 200
             assert all(call("GET", f"http://127.0.0.1:{port}/healthz").status == 200 for port in (7510, 7520, 7530))
+            run([*PODMAN, "healthcheck", "run", f"{project}_eu_1"])
             first = paid(gateway, "order-7").body
 
             # The steps of docs/guides/deploy/laptop.md.
