@@ -1,0 +1,98 @@
+{{/* Names, numbers and addresses. */}}
+
+{{- define "holdfast.name" -}}
+{{ if contains "holdfast" .Release.Name }}{{ .Release.Name }}{{ else }}{{ .Release.Name }}-holdfast{{ end }}
+{{- end }}
+
+{{/* The nodes of this release, as YAML: count, firstNodeId, host. */}}
+{{- define "holdfast.own" -}}
+{{- $own := .Values }}
+{{- range .Values.cluster.regions }}{{ if eq .name $.Values.region }}{{ $own = . }}{{ end }}{{ end }}
+{{- $name := include "holdfast.name" . -}}
+count: {{ if $own.witness }}1{{ else }}{{ .Values.nodes }}{{ end }}
+firstNodeId: {{ $own.firstNodeId }}
+host: {{ $own.host | default (printf "%s-{n}.%s-nodes.%s.svc" $name $name .Release.Namespace) | quote }}
+{{- end }}
+
+{{/* The addresses of this release's nodes, as a JSON list. Takes (list $ PORT). */}}
+{{- define "holdfast.addresses" -}}
+{{- $own := include "holdfast.own" (first .) | fromYaml }}
+{{- $addresses := list }}
+{{- range $index := until (int $own.count) }}
+{{- $host := replace "{n}" (add $own.firstNodeId $index | toString) $own.host }}
+{{- $addresses = append $addresses (printf "%s:%d" $host (last $)) }}
+{{- end }}
+{{- toJson $addresses }}
+{{- end }}
+
+{{/* What a release cannot change. */}}
+{{- define "holdfast.shape" -}}
+{{- $own := include "holdfast.own" . | fromYaml -}}
+cluster.id={{ .Values.cluster.id }} region={{ .Values.region }} nodes={{ $own.count }} firstNodeId={{ $own.firstNodeId }}
+{{- end }}
+
+{{- define "holdfast.nodeName" -}}
+{{ .Values.tls.nodeName | default (printf "node.%s.holdfast.internal" .Values.cluster.id) }}
+{{- end }}
+
+{{- define "holdfast.regionFile" -}}
+{{- $regions := .Values.cluster.regions }}
+{{- if not $regions }}{{ $regions = list (set (include "holdfast.own" . | fromYaml) "name" .Values.region) }}{{ end -}}
+cluster_id = {{ quote .Values.cluster.id }}
+partitions = {{ .Values.cluster.partitions }}
+tenants = {{ quote .Values.cluster.tenants }}
+{{- range $region := $regions }}
+{{- range $index := until (ternary 1 (int $.Values.nodes) (default false $region.witness)) }}
+{{- $id := add $region.firstNodeId $index }}
+{{- $host := replace "{n}" (toString $id) $region.host }}
+
+[[node]]
+id = {{ $id }}
+region = {{ quote $region.name }}
+api = "{{ $host }}:7400"
+peer = "{{ $host }}:7401"
+{{- if $region.witness }}
+role = "witness"
+{{- end }}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{/* The settings whose change restarts the nodes. */}}
+{{- define "holdfast.nodeSettings" -}}
+# A directory of the node's own, which it closes to other users. The root of the volume belongs to root.
+data_dir = "/var/lib/holdfast/data"
+listen = "{{ .Values.pod.listen }}:7400"
+peer_listen = "{{ .Values.pod.listen }}:7401"
+health_listen = "{{ .Values.pod.listen }}:7402"
+{{- if .Values.tls.secretName }}
+tls_cert = "/etc/holdfast/tls/tls.crt"
+tls_key = "/etc/holdfast/tls/tls.key"
+peer_tls_cert = "/etc/holdfast/tls/tls.crt"
+peer_tls_key = "/etc/holdfast/tls/tls.key"
+peer_tls_client_ca = "/etc/holdfast/tls/ca.crt"
+peer_names = [{{ include "holdfast.nodeName" . | quote }}]
+{{- end }}
+insecure = {{ .Values.insecure }}
+{{- $defaults := dict "on_lost_disk" "rejoin" "auth" (ternary "off" "require" .Values.insecure) }}
+{{- range $name, $value := mergeOverwrite $defaults .Values.settings }}
+{{ $name }} = {{ toJson $value }}
+{{- end }}
+{{- end }}
+
+{{- define "holdfast.gatewaySettings" -}}
+listen = "{{ .Values.pod.listen }}:8080"
+admin_listen = "{{ .Values.pod.listen }}:9464"
+nodes = {{ include "holdfast.addresses" (list . 7400) }}
+{{- if .Values.tls.secretName }}
+store_tls = { ca = "/etc/holdfast/ca/ca.crt", server_name = {{ include "holdfast.nodeName" . | quote }} }
+{{- end }}
+{{- if .Values.gateway.tokenSecret }}
+token_file = "/etc/holdfast/token/token"
+{{- end }}
+{{- if .Values.gateway.tlsSecret }}
+tls_cert = "/etc/holdfast/tls/tls.crt"
+tls_key = "/etc/holdfast/tls/tls.key"
+{{- end }}
+{{ trim .Values.gateway.config }}
+{{- end }}

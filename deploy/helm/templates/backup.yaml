@@ -1,0 +1,64 @@
+{{- if .Values.backup.enabled -}}
+apiVersion: batch/v1
+kind: CronJob
+metadata:
+  {{- include "holdfast.metadata" (list . "-backup" "backup") | nindent 2 }}
+spec:
+  schedule: {{ quote .Values.backup.schedule }}
+  timeZone: Etc/UTC
+  concurrencyPolicy: Forbid
+  successfulJobsHistoryLimit: 1
+  failedJobsHistoryLimit: 3
+  jobTemplate:
+    spec:
+      backoffLimit: 3
+      # A job that hangs would keep all later ones from starting. Three hours copy 500 GB.
+      activeDeadlineSeconds: 10800
+      template:
+        metadata:
+          labels:
+            {{- include "holdfast.podLabels" (list . "backup") | nindent 12 }}
+          {{- with .Values.pod.annotations }}
+          annotations:
+            {{- toYaml . | nindent 12 }}
+          {{- end }}
+        spec:
+          {{- include "holdfast.pod" . | nindent 10 }}
+          restartPolicy: Never
+          containers:
+            - name: backup
+              {{- include "holdfast.container" . | nindent 14 }}
+              args:
+                - ctl
+                - backup
+                - --to=/var/backups/holdfast
+                - --keep={{ .Values.backup.keep }}
+                - --address=http{{ if .Values.tls.secretName }}s{{ end }}://{{ include "holdfast.name" . }}.{{ .Release.Namespace }}.svc:7400
+                {{- if .Values.tls.secretName }}
+                - --tls-ca=/etc/holdfast/ca/ca.crt
+                - --tls-server-name={{ include "holdfast.nodeName" . }}
+                {{- end }}
+                {{- if .Values.backup.tokenSecret }}
+                - --token-file=/etc/holdfast/token/token
+                {{- end }}
+              resources:
+                {{- toYaml .Values.backup.resources | nindent 16 }}
+              volumeMounts:
+                - { name: backups, mountPath: /var/backups/holdfast }
+                {{- if .Values.tls.secretName }}
+                - { name: ca, mountPath: /etc/holdfast/ca, readOnly: true }
+                {{- end }}
+                {{- if .Values.backup.tokenSecret }}
+                - { name: token, mountPath: /etc/holdfast/token, readOnly: true }
+                {{- end }}
+          volumes:
+            - name: backups
+              persistentVolumeClaim:
+                claimName: {{ quote .Values.backup.claimName }}
+            {{- with .Values.tls.secretName }}
+            {{- include "holdfast.secretVolume" (list "ca" . "ca.crt") | nindent 12 }}
+            {{- end }}
+            {{- with .Values.backup.tokenSecret }}
+            {{- include "holdfast.secretVolume" (list "token" . "token") | nindent 12 }}
+            {{- end }}
+{{- end }}

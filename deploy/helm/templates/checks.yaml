@@ -1,0 +1,101 @@
+{{- /* Refuses values that the schema cannot judge, or that need an explanation. Renders nothing. */}}
+{{- $values := .Values }}
+{{- $regions := $values.cluster.regions }}
+{{- $name := include "holdfast.name" . }}
+
+{{- if gt (len $name) 44 }}
+{{- fail (printf "the name %s has over 44 characters, too many for the names of its jobs: choose a shorter release name" $name) }}
+{{- end }}
+{{- if not $values.image.repository }}
+{{- fail "set image.repository: no image is published, so build one with `make image` and push it to your registry" }}
+{{- end }}
+{{- if not (and $values.cluster.id $values.region) }}
+{{- fail "set cluster.id and region, such as payments and eu: they cannot be changed later" }}
+{{- end }}
+{{- if not (or $values.tls.secretName $values.insecure) }}
+{{- fail "set tls.secretName to a Secret with tls.crt, tls.key and ca.crt, or set insecure=true for a trial" }}
+{{- end }}
+{{- range $setting, $mode := pick $values.settings "auth" "tls" "peer_tls" }}
+{{- if and (ne $mode "require") (not $values.insecure) }}
+{{- fail (printf "settings.%s=%s admits callers that are not authenticated: omit it, or set insecure=true" $setting $mode) }}
+{{- end }}
+{{- end }}
+
+{{- if and $values.join (or $values.cluster.create $regions) }}
+{{- fail "a release with join adds nodes to a running cluster: omit cluster.create and cluster.regions" }}
+{{- end }}
+{{- if and $values.join (eq (int $values.firstNodeId) 1) }}
+{{- fail "a release with join needs numbers that no node ever had: set firstNodeId" }}
+{{- end }}
+{{- if and (not $values.join) (eq (mod $values.nodes 2) 0) }}
+{{- fail (printf "nodes=%v tolerates no more failures than one node fewer: set an odd number" $values.nodes) }}
+{{- end }}
+
+{{- if $regions }}
+{{- $names := list }}
+{{- $ids := list }}
+{{- $witnesses := 0 }}
+{{- range $region := $regions }}
+{{- $names = append $names $region.name }}
+{{- if $region.witness }}{{ $witnesses = add1 $witnesses }}{{ end }}
+{{- range until (ternary 1 (int $values.nodes) (default false $region.witness)) }}
+{{- $ids = append $ids (add $region.firstNodeId .) }}
+{{- end }}
+{{- end }}
+{{- if not (has $values.region $names) }}
+{{- fail (printf "region=%s, and cluster.regions has %s: set one of these" $values.region (join ", " $names)) }}
+{{- end }}
+{{- if or (ne (len $ids) (len (uniq $ids))) (ne (len $names) (len (uniq $names))) }}
+{{- fail (printf "cluster.regions has the names %v and the node numbers %v: none may occur twice" $names $ids) }}
+{{- end }}
+{{- if or (lt (len $regions) 3) (gt $witnesses 1) (and $witnesses (gt (len $regions) 3)) }}
+{{- fail "cluster.regions needs three regions or more, or two and a witness; omit it for one region" }}
+{{- end }}
+{{- if gt (len $ids) 9 }}
+{{- fail (printf "a cluster is created with at most 9 nodes, and cluster.regions has %d: add the others later, with join" (len $ids)) }}
+{{- end }}
+{{- if and $values.networkPolicy.enabled (not $values.networkPolicy.peers) }}
+{{- fail "the NetworkPolicy would keep the other regions out: set networkPolicy.peers" }}
+{{- end }}
+{{- end }}
+
+{{- if and $values.podMonitor.enabled $values.networkPolicy.enabled (not $values.networkPolicy.monitoring) }}
+{{- fail "the NetworkPolicy would keep Prometheus out: set networkPolicy.monitoring" }}
+{{- end }}
+
+{{- with $values.gateway }}
+{{- if .enabled }}
+{{- if not .config }}
+{{- fail "set gateway.config to TOML with at least one [[route]]" }}
+{{- end }}
+{{- if not (or .tokenSecret $values.insecure) }}
+{{- fail "set gateway.tokenSecret to a Secret with a token of the role service" }}
+{{- end }}
+{{- if not (or .tlsSecret .insecure $values.insecure) }}
+{{- fail "set gateway.tlsSecret to a Secret with tls.crt and tls.key, or gateway.insecure=true if an ingress or a mesh provides TLS" }}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{- with $values.backup }}
+{{- if .enabled }}
+{{- if $regions }}
+{{- fail "a cluster of several regions cannot be restored from a backup, and its regions protect each other: set backup.enabled=false" }}
+{{- end }}
+{{- if not .claimName }}
+{{- fail "set backup.claimName to a PersistentVolumeClaim for the backups" }}
+{{- end }}
+{{- if not (or .tokenSecret $values.insecure) }}
+{{- fail "set backup.tokenSecret to a Secret with a token of the role operator" }}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{- /* `lookup` finds nothing in `helm template`. The API server then refuses the change: see volumeClaimTemplates. */}}
+{{- with lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
+{{- $installed := dig "metadata" "annotations" "holdfast/shape" "" (first .spec.volumeClaimTemplates) }}
+{{- $wanted := include "holdfast.shape" $ }}
+{{- if ne $installed $wanted }}
+{{- fail (printf "the release has %s, and cannot change to %s: add nodes as another release with join, and remove them with `holdfast ctl members` (docs/guides/deploy/kubernetes.md)" $installed $wanted) }}
+{{- end }}
+{{- end }}

@@ -1,0 +1,115 @@
+# One release is one region. docs/guides/deploy/kubernetes.md has the procedures.
+
+image:
+  # Required. No image is published: build one with `make image`, and push it to your registry.
+  repository: ""
+  # Default: the version of the chart's program. Append @sha256:… to pin a digest.
+  tag: ""
+  # Names of Secrets.
+  pullSecrets: []
+
+# The same in all releases of a cluster. `id`, `partitions`, `tenants` and `regions` cannot be changed later.
+cluster:
+  # Required. 1-63 of a-z 0-9 and -.
+  id: ""
+  # Whether nodes with empty volumes may create the cluster. Pass it to the first install only, and keep it out of your values file:
+  # while it is true, the loss of all volumes starts an empty cluster, which grants every key again.
+  create: false
+  partitions: 16
+  # Which tenants may have keys: `registered` or `any`.
+  tenants: registered
+  # For a cluster that is created with several regions: all of them, each as {name, firstNodeId, host}, and `witness: true` for a
+  # witness. The entry that `region` names replaces `firstNodeId` and `host` below.
+  regions: []
+
+# The next five describe the nodes of this release. `region`, `nodes` and `firstNodeId` cannot be changed later.
+# Required. 1-32 of a-z 0-9 and -.
+region: ""
+nodes: 3
+# The nodes have consecutive numbers from this one on. No other node of the cluster may have them, or ever have had them.
+firstNodeId: 1
+# The name at which nodes and clients reach a pod, with {n} for its number. Default: that of the headless service.
+host: ""
+# For a release that adds nodes to a running cluster: addresses of some of its nodes, as HOST:7401.
+join: []
+
+tls:
+  # Required. A Secret with tls.crt, tls.key and ca.crt, as cert-manager writes it. A renewal needs no restart.
+  secretName: ""
+  # The DNS name that the certificates of all nodes have, and no other. Default: node.<cluster.id>.holdfast.internal
+  nodeName: ""
+# Runs without access tokens, and without TLS unless tls.secretName is set. For trials.
+insecure: false
+
+# Further settings of the nodes, by their names in docs/reference/configuration.md, such as {log_format: json}.
+settings: {}
+
+# The volume of each node. Kubernetes refuses a change; the guide says how to enlarge volumes.
+storage:
+  size: 32Gi
+  # Default: that of the Kubernetes cluster.
+  className: ""
+
+# `holdfast ctl plan capacity` computes what a workload needs. A CPU limit would delay heartbeats.
+resources:
+  requests: { cpu: "1", memory: 2Gi }
+  limits: { memory: 2Gi }
+
+# Labels of machines. The nodes are spread over at least three values of each, and stay pending where there are fewer.
+spreadOver: [topology.kubernetes.io/zone, kubernetes.io/hostname]
+
+# Who may connect, as entries of `from` in a NetworkPolicy. Pods of the same cluster.id in this namespace need no entry.
+networkPolicy:
+  enabled: true
+  # To the API of the nodes (7400) and to the gateway (8080). Default: all pods of this namespace.
+  clients:
+    - podSelector: {}
+  # Nodes of other regions, to 7400 and 7401.
+  peers: []
+  # To the metrics (7402, 9464), which have no authentication.
+  monitoring: []
+
+# Needs the Prometheus Operator. The jobs are named as the alerts and dashboards expect.
+podMonitor:
+  enabled: false
+  labels: {}
+
+gateway:
+  enabled: false
+  replicas: 2
+  # A Secret whose key `token` has a token of the role `service`.
+  tokenSecret: ""
+  # A Secret with tls.crt and tls.key, for clients of the gateway.
+  tlsSecret: ""
+  # Serves clients without TLS, for an ingress or a mesh that provides it.
+  insecure: false
+  # TOML with the routes and further settings of docs/reference/gateway.md. The chart sets the addresses, TLS and the token.
+  config: ""
+  resources:
+    requests: { cpu: 250m, memory: 1Gi }
+    limits: { memory: 1Gi }
+
+# For a cluster of one region.
+backup:
+  enabled: false
+  schedule: "17 * * * *"
+  keep: 24
+  # A PersistentVolumeClaim of your own, with room for `keep` + 1 backups.
+  claimName: ""
+  # A Secret whose key `token` has a token of the role `operator`.
+  tokenSecret: ""
+  resources:
+    requests: { cpu: 100m, memory: 256Mi }
+    limits: { memory: 256Mi }
+
+# For all pods.
+pod:
+  labels: {}
+  annotations: {}
+  nodeSelector: {}
+  tolerations: []
+  priorityClassName: ""
+  # Set all three to null where the platform assigns them, as OpenShift does.
+  securityContext: { runAsUser: 65532, runAsGroup: 65532, fsGroup: 65532 }
+  # "[::]" for pods with IPv6 addresses.
+  listen: 0.0.0.0

@@ -1,0 +1,374 @@
+"""Runs what the chart renders, by the procedures of docs/guides/deploy/kubernetes.md."""
+
+import json
+import re
+import ssl
+import textwrap
+import threading
+from collections.abc import Generator, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from http.server import BaseHTTPRequestHandler, HTTPServer
+from pathlib import Path
+
+import pytest
+import yaml
+
+from support import REPOSITORY
+from support.chart import Object, find, render
+from support.containers import PodmanRuntime, ProcessRuntime
+from support.kubelet import Kubelet
+from support.needs import need_program
+from support.network import Network
+from support.podman import built_image
+from support.processes import Processes, run
+from support.web import Response, call
+
+GUIDE = REPOSITORY / "docs/guides/deploy/kubernetes.md"
+VALUES: Object = {
+    "image": {"repository": "holdfast"},
+    "cluster": {"id": "payments", "partitions": 2},
+    "region": "eu",
+    "tls": {"secretName": "holdfast-tls"},
+    "settings": {"linger_ms": 300},
+}
+CREATE: Object = {"cluster": {"create": True}}
+BACKUP: Object = {"backup": {"enabled": True, "keep": 2, "claimName": "holdfast-backups", "tokenSecret": "operator"}}
+
+
+class Cluster:
+    """An operator and a client of the nodes that a kubelet runs."""
+
+    def __init__(self, kubelet: Kubelet, directory: Path) -> None:
+        self.kubelet = kubelet
+        self._token = ""
+        need_program("helm")
+        need_program("openssl")
+        commands = re.findall(r"^openssl (?:.*\\\n)*.*", GUIDE.read_text(), re.M)
+        run(["sh", "-ec", "\n".join(commands)], cwd=directory)
+        files = {name: (directory / name).read_text() for name in ["tls.crt", "tls.key", "ca.crt"]}
+        kubelet.add_secret("holdfast-tls", files)
+        self._tls = ssl.create_default_context(cadata=files["ca.crt"])
+        self._tls.check_hostname = False
+
+    def create(self, *values: Object) -> None:
+        """Installs one region, and stores a completed key."""
+        self.kubelet.apply(render(VALUES, *values, CREATE))
+        self.kubelet.wait_until_ready()
+        self.kubelet.apply(render(VALUES, *values))
+        assert self.kubelet.outdated() == []
+        self.prepare("holdfast-1")
+
+    def prepare(self, pod: str) -> None:
+        self.kubelet.wait("leaders", lambda: self.responds(pod, "status"))
+        self.ctl(pod, "tenant", "create", "shop", "--actor=ada", "--reason=test")
+        self._token = self.ctl(pod, "token", "create", "shop", "--role=service", "--tenant=shop", "--actor=ada")
+        self.kubelet.add_secret("service", {"token": self._token})
+        operator = self.ctl(pod, "token", "create", "backup", "--role=operator", "--actor=ada")
+        self.kubelet.add_secret("operator", {"token": operator})
+        self.kubelet.wait("the first key", lambda: self.store(pod, "first"))
+
+    def ctl(self, pod: str, *arguments: str) -> str:
+        return self.kubelet.execute(pod, "holdfast", "ctl", *arguments).stdout
+
+    def responds(self, pod: str, *arguments: str) -> bool:
+        return self.kubelet.execute(pod, "holdfast", "ctl", *arguments, check=False).returncode == 0
+
+    def roles(self, pod: str) -> dict[int, str]:
+        done = self.kubelet.execute(pod, "holdfast", "ctl", "members", "--output=json", check=False)
+        return {each["node_id"]: each["role"] for each in json.loads(done.stdout or "{}").get("members", [])}
+
+    def wait_for_voters(self, pod: str, *voters: int) -> None:
+        self.kubelet.wait(f"the voters {voters}", lambda: self.roles(pod) == dict.fromkeys(voters, "voter"))
+
+    def post(self, pod: str, port: int, path: str, body: object, headers: Mapping[str, str]) -> Response:
+        url = f"https://{self.kubelet.pods[pod].host.address}:{port}{path}"
+        with self.kubelet.network.hub.entered():
+            return call("POST", url, body, headers, self._tls)
+
+    def api(self, pod: str, method: str, key: str, **fields: object) -> Object:
+        headers = {"Authorization": f"Bearer {self._token.strip()}"}
+        return self.post(pod, 7400, f"/v1/{method}", {"tenant": "shop", "key": key, **fields}, headers).json()
+
+    def reserve(self, pod: str, key: str) -> Object:
+        return self.api(pod, "reserve", key, fingerprint="aa")
+
+    def store(self, pod: str, key: str) -> bool:
+        """Reserves and completes a new key."""
+        grant = self.reserve(pod, key)
+        if grant.get("outcome") != "granted":
+            return False
+        reply = self.api(pod, "complete", key, token=grant["token"], envelope={"status": 201})
+        return reply.get("outcome") == "completed"
+
+    def assert_replays(self, pod: str, *keys: str) -> None:
+        for key in keys:
+            self.kubelet.wait(f"a decision on {key}", lambda key=key: "outcome" in self.reserve(pod, key))
+            assert self.reserve(pod, key)["outcome"] == "replay"
+
+    def back_up(self, *values: Object) -> None:
+        job = find(render(VALUES, BACKUP, *values), "CronJob", "holdfast-backup")
+        process = self.kubelet.run_job("backup", job, job["spec"]["jobTemplate"]["spec"]["template"])
+        assert process.child.returncode == 0, process.log()
+
+
+@pytest.fixture
+def cluster(network: Network, processes: Processes, tmp_path: Path, holdfast: Path) -> Cluster:
+    for program in ["unshare", "setpriv"]:
+        need_program(program)
+    return Cluster(Kubelet(network, processes, tmp_path, ProcessRuntime(holdfast, tmp_path / "roots")), tmp_path)
+
+
+@contextmanager
+def upstream(network: Network) -> Generator[list[str]]:
+    """A service on port 9000 of the hub. Yields the paths that it has executed."""
+    executed: list[str] = []
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_POST(self) -> None:
+            self.rfile.read(int(self.headers["Content-Length"]))
+            executed.append(self.path)
+            self.send_response(201)
+            self.send_header("Content-Length", "1")
+            self.end_headers()
+            self.wfile.write(str(len(executed)).encode())
+
+    with network.hub.entered():
+        server = HTTPServer((network.hub.address, 9000), Handler)
+        threading.Thread(target=server.serve_forever).start()
+    with server:
+        try:
+            yield executed
+        finally:
+            server.shutdown()
+
+
+def check_gateway_and_backups(cluster: Cluster) -> None:
+    kubelet = cluster.kubelet
+    config = f'tenant = "shop"\n[[route]]\npath = "/charges"\nupstream = ["http://{kubelet.network.hub.address}:9000"]'
+    gateway = {"enabled": True, "tokenSecret": "service", "tlsSecret": "holdfast-tls", "config": config}
+    with upstream(kubelet.network) as executed:
+        kubelet.apply(render(VALUES, {"gateway": gateway}))
+        kubelet.wait_until_ready()
+        for pod in ["holdfast-gateway-0", "holdfast-gateway-1"]:
+            response = cluster.post(pod, 8080, "/charges", {"amount": 5}, {"Idempotency-Key": "charge-1"})
+            assert (response.status, response.text) == (201, "1")
+        assert executed == ["/charges"]
+
+    made: list[Path] = []
+    for _ in range(3):
+        cluster.back_up()
+        (new,) = set(kubelet.claim("holdfast-backups").glob("*.tar")) - set(made)
+        made.append(new)
+    assert [file.exists() for file in made] == [False, True, True]
+    assert (made[-1].stat().st_uid, made[-1].stat().st_mode & 0o777) == (65532, 0o600)
+    assert [pod.restarts for pod in kubelet.pods.values()] == [0] * 5
+
+
+def test_founding_gateway_and_backups(cluster: Cluster) -> None:
+    cluster.create()
+    cluster.wait_for_voters("holdfast-1", 1, 2, 3)
+    assert cluster.post("holdfast-2", 7400, "/v1/reserve", {}, {}).status == 401
+    check_gateway_and_backups(cluster)
+
+
+def test_a_rolling_update_keeps_serving(cluster: Cluster) -> None:
+    kubelet = cluster.kubelet
+    cluster.create()
+    addresses = {pod.host.address for pod in kubelet.pods.values()}
+    updated = render(VALUES, {"settings": {"log_format": "json", "block_cache_bytes": 1 << 26}})
+    kubelet.apply(updated)
+    assert kubelet.outdated() == ["holdfast-3", "holdfast-2", "holdfast-1"]
+    stored = ["first"]
+    for name in kubelet.outdated():
+        # A write now needs the pod that has just become ready.
+        kubelet.delete(name)
+        assert cluster.store(next(iter(kubelet.pods)), f"without-{name}")
+        stored.append(f"without-{name}")
+        kubelet.apply(updated)
+        kubelet.wait_until_ready()
+    assert addresses.isdisjoint(pod.host.address for pod in kubelet.pods.values())
+    for name, pod in kubelet.pods.items():
+        assert (pod.restarts, pod.process.log()[0]) == (0, "{")
+        cluster.assert_replays(name, *stored)
+
+
+def test_a_node_is_ready_after_a_lost_volume_when_it_votes(cluster: Cluster) -> None:
+    kubelet = cluster.kubelet
+    cluster.create()
+    kubelet.replace("holdfast-1", lose_volume=True)
+    kubelet.wait_until_ready()
+    assert cluster.roles("holdfast-2") == {2: "voter", 3: "voter", 1001: "voter"}
+
+    # A new pod often finds no other in its first seconds.
+    kubelet.set_dns(False)
+    kubelet.replace("holdfast-1", lose_volume=True)
+    kubelet.wait("a failed call", lambda: "holdfast-2.holdfast-nodes" in kubelet.pods["holdfast-1"].process.log())
+    kubelet.set_dns(True)
+    kubelet.wait_until_ready()
+    assert cluster.roles("holdfast-2") == {2: "voter", 3: "voter", 2001: "voter"}
+
+    kubelet.replace("holdfast-1")
+    kubelet.wait_until_ready()
+    kubelet.delete("holdfast-3")
+    assert cluster.store("holdfast-1", "second")
+    cluster.assert_replays("holdfast-1", "first")
+
+
+def test_the_loss_of_all_volumes_creates_no_cluster(cluster: Cluster) -> None:
+    kubelet = cluster.kubelet
+    cluster.create({"nodes": 1})
+    kubelet.replace("holdfast-1")
+    kubelet.wait_until_ready()
+    cluster.assert_replays("holdfast-1", "first")
+    kubelet.replace("holdfast-1", lose_volume=True)
+    pod = kubelet.pods["holdfast-1"]
+    kubelet.wait("a failed call", lambda: "holdfast-1.holdfast-nodes" in pod.process.log())
+    assert (kubelet.probe(pod, "readinessProbe"), kubelet.probe(pod, "livenessProbe")) == (503, 200)
+
+
+def test_an_insecure_trial_needs_no_secret(cluster: Cluster) -> None:
+    cluster.kubelet.apply(render(VALUES, CREATE, {"nodes": 1, "insecure": True, "tls": {"secretName": ""}}))
+    cluster.kubelet.wait_until_ready()
+    cluster.wait_for_voters("holdfast-1", 1)
+    cluster.back_up({"insecure": True, "tls": {"secretName": ""}, "backup": {"tokenSecret": ""}})
+
+
+def test_the_stand_in_notices_unreadable_secrets(cluster: Cluster) -> None:
+    cluster.kubelet.apply(render(VALUES, CREATE, {"nodes": 1, "pod": {"securityContext": {"fsGroup": None}}}))
+    with pytest.raises(AssertionError, match=r"(?s)crash loop.*Permission denied"):
+        cluster.kubelet.wait_until_ready()
+
+
+def test_the_image_runs_as_the_chart_says(
+    network: Network, processes: Processes, tmp_path: Path, holdfast: Path
+) -> None:
+    with built_image(holdfast) as image:
+        cluster = Cluster(Kubelet(network, processes, tmp_path, PodmanRuntime(image)), tmp_path)
+        cluster.create({"nodes": 1})
+        cluster.back_up()
+        cluster.kubelet.replace("holdfast-1")
+        cluster.kubelet.wait_until_ready()
+        cluster.assert_replays("holdfast-1", "first")
+        cluster.kubelet.delete("holdfast-1")
+
+
+@pytest.mark.soak
+def test_a_region_in_containers(network: Network, processes: Processes, tmp_path: Path, holdfast: Path) -> None:
+    with built_image(holdfast) as image:
+        cluster = Cluster(Kubelet(network, processes, tmp_path, PodmanRuntime(image)), tmp_path)
+        cluster.create()
+        check_gateway_and_backups(cluster)
+
+
+@pytest.mark.soak
+def test_an_update_with_default_settings_fails_no_call(cluster: Cluster) -> None:
+    kubelet = cluster.kubelet
+    defaults = {"cluster": {"partitions": 16}, "settings": {"linger_ms": 5000}}
+    cluster.create(defaults)
+    done = threading.Event()
+
+    def store_keys() -> list[str]:
+        keys: list[str] = []
+        while not done.wait(0.2):
+            ready = [pod.name for pod in list(kubelet.pods.values()) if pod.ready]
+            keys.append(f"key-{len(keys)}")
+            assert cluster.store(ready[len(keys) % len(ready)], keys[-1])
+        return keys
+
+    with ThreadPoolExecutor() as threads:
+        client = threads.submit(store_keys)
+        try:
+            kubelet.apply(render(VALUES, defaults, {"image": {"tag": "next"}}))
+            kubelet.roll()
+        finally:
+            done.set()
+    assert len(client.result()) > 10
+    cluster.assert_replays("holdfast-1", *client.result())
+
+
+@pytest.mark.soak
+def test_another_release_adds_nodes(cluster: Cluster) -> None:
+    kubelet = cluster.kubelet
+    cluster.create()
+    added = {"nodes": 2, "firstNodeId": 4, "join": ["holdfast-nodes.holdfast.svc:7401"]}
+    kubelet.apply(render(VALUES, added, release="holdfast-b"))
+    kubelet.wait_until_ready()
+    for node in ["4", "5"]:
+        kubelet.wait("the promotion", lambda node=node: cluster.responds("holdfast-1", "members", "promote", node))
+    cluster.wait_for_voters("holdfast-1", 1, 2, 3, 4, 5)
+    kubelet.replace("holdfast-b-5", lose_volume=True)
+    cluster.wait_for_voters("holdfast-1", 1, 2, 3, 4, 1005)
+    for pod, node in [("holdfast-b-5", "1005"), ("holdfast-b-4", "4")]:
+        kubelet.delete(pod)
+        cluster.ctl("holdfast-1", "members", "remove", node)
+    cluster.wait_for_voters("holdfast-1", 1, 2, 3)
+    cluster.assert_replays("holdfast-1", "first")
+
+
+@pytest.mark.soak
+def test_a_backup_is_restored_and_moved_to_three_nodes(cluster: Cluster, holdfast: Path) -> None:
+    kubelet = cluster.kubelet
+    cluster.create()
+    # The Service leads to the first ready pod: make that one a node with a new number.
+    kubelet.replace("holdfast-2", lose_volume=True)
+    cluster.wait_for_voters("holdfast-1", 1, 3, 1002)
+    for name in ["holdfast-1", "holdfast-3"]:
+        kubelet.wait_until_ready()
+        kubelet.replace(name)
+    kubelet.wait_until_ready()
+    cluster.back_up()
+    (backup,) = kubelet.claim("holdfast-backups").glob("*.tar")
+    assert "from node 1002 " in run([holdfast, "restore", "--check", backup]).stdout
+    for name in list(kubelet.pods):
+        kubelet.delete(name, lose_volume=True)
+
+    (text,) = re.findall(r"```yaml\n( +apiVersion: v1\n +kind: Pod\n.*?)```", GUIDE.read_text(), re.S)
+    pod = yaml.safe_load(textwrap.dedent(text).replace("holdfast-TIME.tar", backup.name))
+    process = kubelet.run_job("restore", pod, pod)
+    assert process.child.returncode == 0, process.log()
+    kubelet.apply(render(VALUES, {"nodes": 1, "firstNodeId": 2}))
+    kubelet.wait_until_ready()
+    cluster.assert_replays("holdfast-2", "first")
+
+    kubelet.apply(
+        render(VALUES, {"firstNodeId": 4, "join": ["holdfast-nodes.holdfast.svc:7401"]}, release="holdfast-b")
+    )
+    kubelet.wait_until_ready()
+    for change in [["promote", "4"], ["promote", "5"], ["replace", "1002", "--with=6"]]:
+        kubelet.wait(str(change), lambda change=change: cluster.responds("holdfast-b-4", "members", *change))
+    kubelet.delete("holdfast-2", lose_volume=True)
+    cluster.wait_for_voters("holdfast-b-4", 4, 5, 6)
+    cluster.assert_replays("holdfast-b-4", "first")
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("nodes", [1, 3])
+def test_three_regions_and_a_fourth(cluster: Cluster, nodes: int) -> None:
+    kubelet = cluster.kubelet
+    first_ids = {"eu": 1, "us": 11, "ap": 21}
+    regions = [
+        {"name": name, "firstNodeId": first, "host": f"holdfast-{name}-{{n}}.holdfast-{name}-nodes.{name}.svc"}
+        for name, first in first_ids.items()
+    ]
+    shared = {"nodes": nodes, "cluster": {"regions": regions}, "networkPolicy": {"enabled": False}}
+    for create in [CREATE, {}]:
+        for name in first_ids:
+            kubelet.apply(render(VALUES, shared, create, {"region": name}, release=f"holdfast-{name}", namespace=name))
+        kubelet.wait_until_ready()
+    cluster.prepare("holdfast-eu-1")
+    kubelet.replace("holdfast-us-11")
+    kubelet.wait_until_ready()
+    cluster.assert_replays("holdfast-us-11", "first")
+    if nodes > 1:
+        kubelet.replace("holdfast-ap-21", lose_volume=True)
+        cluster.wait_for_voters("holdfast-ap-22", 22, 23, 1021)
+        kubelet.wait_until_ready()
+    cluster.assert_replays("holdfast-ap-21", "first")
+
+    numbers = ",".join(str(31 + index) for index in range(nodes))
+    cluster.ctl("holdfast-eu-1", "region", "add", "sa", f"--nodes={numbers}", "--actor=ada", "--reason=test")
+    added = {"region": "sa", "nodes": nodes, "firstNodeId": 31, "join": ["holdfast-eu-nodes.eu.svc:7401"]}
+    kubelet.apply(render(VALUES, added, release="holdfast-sa", namespace="sa"))
+    kubelet.wait_until_ready()
+    cluster.assert_replays("holdfast-sa-31", "first")
