@@ -259,6 +259,7 @@ def test_a_region_in_containers(network: Network, processes: Processes, tmp_path
         cluster = Cluster(Kubelet(network, processes, tmp_path, PodmanRuntime(image)), tmp_path)
         cluster.create()
         check_gateway_and_backups(cluster)
+        cluster.kubelet.delete("holdfast-gateway-0")
 
 
 @pytest.mark.soak
@@ -299,8 +300,9 @@ def test_another_release_adds_nodes(cluster: Cluster) -> None:
     cluster.wait_for_voters("holdfast-1", 1, 2, 3, 4, 5)
     kubelet.replace("holdfast-b-5", lose_volume=True)
     cluster.wait_for_voters("holdfast-1", 1, 2, 3, 4, 1005)
-    for pod, node in [("holdfast-b-5", "1005"), ("holdfast-b-4", "4")]:
+    for pod in ["holdfast-b-5", "holdfast-b-4"]:
         kubelet.delete(pod)
+    for node in ["1005", "4"]:
         cluster.ctl("holdfast-1", "members", "remove", node)
     cluster.wait_for_voters("holdfast-1", 1, 2, 3)
     cluster.assert_replays("holdfast-1", "first")

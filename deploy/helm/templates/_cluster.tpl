@@ -28,7 +28,7 @@ host: {{ $own.host | default (printf "%s-{n}.%s-nodes.%s.svc" $name $name .Relea
 {{/* What a release cannot change. */}}
 {{- define "holdfast.shape" -}}
 {{- $own := include "holdfast.own" . | fromYaml -}}
-cluster.id={{ .Values.cluster.id }} region={{ .Values.region }} nodes={{ $own.count }} firstNodeId={{ $own.firstNodeId }}
+cluster.id={{ .Values.cluster.id }} partitions={{ .Values.cluster.partitions }} tenants={{ .Values.cluster.tenants }} region={{ .Values.region }} nodes={{ $own.count }} firstNodeId={{ $own.firstNodeId }}
 {{- end }}
 
 {{- define "holdfast.nodeName" -}}

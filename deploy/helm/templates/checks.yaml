@@ -96,6 +96,6 @@
 {{- $installed := dig "metadata" "annotations" "holdfast/shape" "" (first .spec.volumeClaimTemplates) }}
 {{- $wanted := include "holdfast.shape" $ }}
 {{- if ne $installed $wanted }}
-{{- fail (printf "the release has %s, and cannot change to %s: add nodes as another release with join, and remove them with `holdfast ctl members` (docs/guides/deploy/kubernetes.md)" $installed $wanted) }}
+{{- fail (printf "the release has %s, and cannot change to %s: keep these values. Nodes are added as another release, with join (docs/guides/deploy/kubernetes.md)" $installed $wanted) }}
 {{- end }}
 {{- end }}
