@@ -1,0 +1,100 @@
+"""Debian machines: copies of a debootstrap folder, in which systemd-nspawn runs commands or boots systemd."""
+
+import secrets
+import subprocess
+from collections.abc import Generator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+from support.needs import need_program, need_root
+from support.network import Host
+from support.processes import Command, Processes, run
+from support.waiting import wait_until
+
+_NSPAWN = ["systemd-nspawn", "--quiet", "--register=no", "--keep-unit", "--resolv-conf=off", "--link-journal=no"]
+_CLEAN_SHELL = ["env", "-i", "PATH=/usr/sbin:/usr/bin:/sbin:/bin", "DEBIAN_FRONTEND=noninteractive", "bash"]
+
+
+@dataclass(frozen=True)
+class Machine:
+    root: Path
+    prefix: Command
+
+    def run(self, script: str, check: bool = True) -> subprocess.CompletedProcess[str]:
+        """Runs a script as root in /srv. The first command that fails ends it."""
+        shell = [*_CLEAN_SHELL, "-euo", "pipefail", "-c", f"cd /srv\n{script}"]
+        return run([*self.prefix, *shell], check=check, seconds=600)
+
+    def write(self, path: str, text: str) -> None:
+        """Writes a file that all users can read. `path` is relative to the root."""
+        run(["install", "-D", "--mode=644", "/dev/stdin", self.root / path], stdin=text + "\n")
+
+    def show(self, unit: str, name: str) -> str:
+        """Returns a property of a unit."""
+        return self.run(f"systemctl show --value --property={name} {unit}").stdout.strip()
+
+
+def bootstrap(root: Path) -> None:
+    """Installs the release of this machine, so that its libraries fit the program."""
+    need_root()
+    need_program("systemd-nspawn")
+    release = run(["sh", "-c", ". /etc/os-release; echo $VERSION_CODENAME"]).stdout.strip()
+    packages = "--include=systemd,dbus,procps,curl"
+    run([need_program("debootstrap"), "--variant=minbase", packages, release, root], seconds=1800)
+    # The machines have no network: apt must not try to fetch recommended packages.
+    run(["find", root / "var/lib/apt/lists", root / "var/cache/apt", "-type", "f", "-delete"])
+
+
+@contextmanager
+def unbooted(template: Path, root: Path) -> Generator[Machine]:
+    """A machine in which systemd does not run, like an image that is being built."""
+    with _copy(template, root), _control_group() as confined:
+        yield Machine(root, [*confined, *_NSPAWN, "--private-network", "--pipe", "--as-pid2", f"--directory={root}"])
+
+
+@contextmanager
+def booted(template: Path, root: Path, host: Host, processes: Processes) -> Generator[Machine]:
+    """A machine in which systemd runs. At the end it prints its journal, and is shut down."""
+    with _copy(template, root), _control_group() as confined:
+        network = f"--network-namespace-path=/run/netns/{host.namespace}"
+        nspawn = processes.start(root.name, [*confined, *_NSPAWN, network, "--boot", f"--directory={root}"])
+        try:
+            machine = wait_until(f"{root.name} to boot", lambda: _running_machine(root, nspawn.child.pid))
+            try:
+                yield machine
+            finally:
+                print(machine.run("journalctl --lines=60 --unit='holdfast*'", check=False).stdout)  # noqa: T201
+        finally:
+            nspawn.stop(seconds=180)
+
+
+def _running_machine(root: Path, nspawn: int) -> Machine | None:
+    for child in run(["pgrep", "--parent", str(nspawn), "--exact", "systemd"], check=False).stdout.split():
+        machine = Machine(root, ["nsenter", "--target", child, "--mount", "--uts", "--ipc", "--net", "--pid"])
+        if machine.run("systemctl is-system-running", check=False).stdout.strip() in ("running", "degraded"):
+            return machine
+    return None
+
+
+@contextmanager
+def _copy(template: Path, root: Path) -> Generator[None]:
+    run(["cp", "--archive", template, root])
+    try:
+        yield
+    finally:
+        run(["rm", "-rf", "--one-file-system", root])
+
+
+@contextmanager
+def _control_group() -> Generator[Command]:
+    """Yields what precedes a command to run it in a new control group: each systemd needs a tree of its own."""
+    top = Path("/sys/fs/cgroup")
+    name = f"holdfast-test-{secrets.token_hex(4)}"
+    groups = [tree / name for tree in (top, top / "systemd", top / "unified") if (tree / "cgroup.procs").exists()]
+    for group in groups:
+        group.mkdir()
+    try:
+        yield ["sh", "-ec", "".join(f"echo $$ > {group}/cgroup.procs; " for group in groups) + 'exec "$@"', "sh"]
+    finally:
+        run(["find", *groups, "-depth", "-type", "d", "-delete"], check=False)

@@ -1,0 +1,228 @@
+"""The Debian package on Debian machines, and the guide for three machines, command by command."""
+
+import re
+import shutil
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from support import REPOSITORY
+from support.machines import Machine, booted, bootstrap, unbooted
+from support.needs import need_program
+from support.network import Host, Network
+from support.processes import Processes, run
+from support.waiting import wait_until
+from support.web import call
+
+pytestmark = pytest.mark.soak
+
+GUIDE = REPOSITORY / "docs/guides/deploy/three-machines.md"
+UNITS = "holdfast.service holdfast-gateway.service holdfast-backup.service holdfast-backup.timer"
+READY = "curl -fs --retry 120 --retry-delay 1 --retry-all-errors http://127.0.0.1:7402/readyz"
+SINGLE_NODE = 'region = "eu"\ndata_dir = "/var/lib/holdfast"\npartitions = 2\nlinger_ms = 0'
+# A service that returns another response each time it executes a request.
+SERVICE = """
+from http.server import *; from time import time_ns
+class Charges(BaseHTTPRequestHandler):
+    def do_POST(self):
+        self.send_response(201); self.end_headers(); self.wfile.write(b"%d" % time_ns())
+HTTPServer(("127.0.0.1", 9000), Charges).serve_forever()
+"""
+
+
+@pytest.fixture(scope="module")
+def packages(holdfast: Path, tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Path]:
+    """A package, and one that was built later."""
+    need_program("cargo-deb")
+    command = [REPOSITORY / "scripts/deb", holdfast, tmp_path_factory.mktemp("packages")]
+    now = int(time.time())
+    old, new = (run(command, env={"SOURCE_DATE_EPOCH": str(at)}, seconds=900).stdout.strip() for at in (now - 60, now))
+    return Path(old), Path(new)
+
+
+@pytest.fixture(scope="module")
+def debian(packages: tuple[Path, Path], tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
+    """A debootstrap folder with both packages in /opt."""
+    root = tmp_path_factory.mktemp("debian") / "root"
+    bootstrap(root)
+    for package, name in zip(packages, ["old.deb", "new.deb"], strict=True):
+        shutil.copy(package, root / "opt" / name)
+    yield root
+    run(["rm", "-rf", "--one-file-system", root])
+
+
+@pytest.fixture
+def machine(debian: Path, network: Network, processes: Processes, tmp_path: Path) -> Iterator[Machine]:
+    with booted(debian, tmp_path / "machine", network.add_host(), processes) as started:
+        yield started
+
+
+def test_lintian_has_no_warning(packages: tuple[Path, Path]) -> None:
+    run([need_program("lintian"), "--fail-on=error,warning", packages[1]], seconds=900)
+
+
+def test_settings_and_data_outlast_an_upgrade_and_a_purge(debian: Path, tmp_path: Path) -> None:
+    with unbooted(debian, tmp_path / "machine") as machine:
+        assert "nothing runs until it is configured" in machine.run("dpkg -i /opt/old.deb").stdout
+        assert machine.run(f"systemd-analyze verify --man=no {UNITS} 2>&1").stdout == ""
+        assert machine.run("find /etc/systemd -name 'holdfast*'").stdout == ""
+        assert machine.run("stat -c '%U %a' /var/{lib,backups}/holdfast").stdout == "holdfast 700\n" * 2
+        machine.run("dpkg --purge holdfast")
+        assert machine.run("find /etc /usr /var -xdev -name 'holdfast*'").stdout == ""
+
+        machine.run("dpkg -i /opt/old.deb; mkdir /etc/holdfast; systemctl enable holdfast holdfast-backup.timer")
+        files = "/etc/holdfast/node.toml /var/lib/holdfast/data /var/backups/holdfast/backup"
+        machine.run(f"echo mine | tee {files}")
+        assert "nothing was restarted" in machine.run("dpkg -i /opt/new.deb").stdout
+        machine.run(
+            "systemctl is-enabled holdfast; dpkg -r holdfast; dpkg -i /opt/new.deb; systemctl is-enabled holdfast"
+        )
+
+        assert "/var/lib/holdfast was not removed" in machine.run("dpkg --purge holdfast").stdout
+        assert machine.run(f"cat {files}; stat -c %U /var/lib/holdfast").stdout == "mine\n" * 3 + "holdfast\n"
+        assert machine.run("find /etc/systemd /usr -name 'holdfast*'").stdout == ""
+
+
+def test_a_node_restarts_after_a_crash_but_not_after_an_exit_code(machine: Machine) -> None:
+    machine.run("dpkg -i /opt/old.deb")
+    for unit in ["holdfast", "holdfast-gateway"]:
+        assert "Assertion failed" in machine.run(f"systemctl start {unit}", check=False).stderr
+
+    def fails_once(settings: str, code: str) -> None:
+        machine.write("etc/holdfast/node.toml", settings)
+        machine.run("systemctl start holdfast")
+        wait_until("the failure", lambda: machine.show("holdfast", "ActiveState") == "failed")
+        assert (machine.show("holdfast", "ExecMainStatus"), machine.show("holdfast", "NRestarts")) == (code, "0")
+
+    fails_once("misspelt = 1", "2")
+    # The user may write there, but the unit may not.
+    fails_once('region = "eu"\ndata_dir = "/var/backups/holdfast"', "1")
+
+    machine.write("etc/holdfast/node.toml", SINGLE_NODE)
+    machine.run(f"systemctl start holdfast; {READY}")
+    machine.run("systemctl kill --signal=KILL holdfast")
+    wait_until("the restart", lambda: machine.show("holdfast", "NRestarts") == "1")
+    machine.run(READY)
+
+
+def test_the_timer_makes_backups_that_can_be_restored(machine: Machine) -> None:
+    machine.run("dpkg -i /opt/old.deb")
+    make_refused_system_calls_fatal(machine)
+    machine.write("etc/holdfast/node.toml", SINGLE_NODE)
+    machine.write("etc/hosts", "127.0.0.1 store.test")
+    machine.write("etc/holdfast/backup.env", "HOLDFAST_ADDRESS=http://store.test:7400\nKEEP=2")
+    often = "[Timer]\nOnCalendar=*:*:0/3\nRandomizedDelaySec=0\nAccuracySec=1ms"
+    machine.write("etc/systemd/system/holdfast-backup.timer.d/often.conf", often)
+    machine.run(f"systemctl daemon-reload; systemctl start holdfast; {READY}")
+    machine.run("holdfast ctl tenant create shop --reason test; holdfast ctl snapshot")
+
+    machine.run("systemctl start holdfast-backup.timer")
+    backups = machine.root / "var/backups/holdfast"
+    first = wait_until("a backup", lambda: min(backups.glob("holdfast-*.tar"), default=None))
+    wait_until("the first backup to be removed", lambda: not first.exists())
+    machine.run("systemctl stop holdfast-backup.timer; systemctl start holdfast-backup")
+    kept = sorted(backups.iterdir())
+    assert len(kept) == 2
+    assert metric(machine, "holdfast_backup_age_seconds") < 120
+
+    machine.run("systemctl stop holdfast; find /var/lib/holdfast -mindepth 1 -delete")
+    assert machine.run("systemctl start holdfast-backup", check=False).returncode != 0
+    assert sorted(backups.iterdir()) == kept
+    restore = f"holdfast restore --from /var/backups/holdfast/{kept[1].name} --data-dir /var/lib/holdfast --reason test"
+    machine.run(f"runuser -u holdfast -- {restore}; systemctl start holdfast; {READY}")
+    assert "shop" in machine.run("holdfast ctl tenant list").stdout
+
+
+def test_a_refused_system_call_would_be_noticed(machine: Machine) -> None:
+    machine.run("dpkg -i /opt/old.deb")
+    make_refused_system_calls_fatal(machine)
+    machine.write("etc/holdfast/node.toml", SINGLE_NODE)
+    machine.write("etc/systemd/system/holdfast.service.d/planted.conf", "[Service]\nSystemCallFilter=~fdatasync")
+    machine.run("systemctl daemon-reload; systemctl start holdfast")
+    wait_until("the node to be killed", lambda: "status=31/SYS" in machine.run("journalctl --unit=holdfast").stdout)
+
+
+def test_a_gateway_that_was_installed_by_hand_is_left_alone(machine: Machine) -> None:
+    shutil.copy(REPOSITORY / "deploy/gateway/holdfast-gateway.service", machine.root / "etc/systemd/system")
+    machine.run("""
+        dpkg -x /opt/old.deb .; cp usr/bin/holdfast /usr/local/bin; mkdir /etc/holdfast
+        cp usr/share/holdfast/gateway.toml /etc/holdfast; systemctl enable --now holdfast-gateway""")
+    machine.run(READY.replace("7402/readyz", "9464/metrics"))
+    pid = machine.show("holdfast-gateway", "MainPID")
+    assert "holdfast-gateway.service stays in use" in machine.run("dpkg -i /opt/new.deb").stdout
+    machine.run("dpkg --purge holdfast; systemctl is-enabled holdfast-gateway; systemctl reload holdfast-gateway")
+    assert machine.show("holdfast-gateway", "MainPID") == pid
+
+
+def test_the_guide_for_three_machines(
+    debian: Path, packages: tuple[Path, Path], network: Network, processes: Processes, tmp_path: Path
+) -> None:
+    blocks: list[str] = re.findall(r"```sh\n(.*?)```", GUIDE.read_text(), re.DOTALL)
+    certificates, region_file, install, members, tokens, gateway, backups, upgrade = blocks
+    shutil.copy(packages[0], tmp_path / "holdfast.deb")
+    run(["bash", "-ec", certificates + region_file], cwd=tmp_path)
+
+    with ExitStack() as stack:
+        hosts = [network.add_host() for _ in range(3)]
+        machines: list[Machine] = []
+        for n, host in enumerate(hosts, 1):
+            run([*host.prefix, "ip", "address", "add", f"10.0.0.{n}/24", "dev", "eth0"])
+            machine = stack.enter_context(booted(debian, tmp_path / f"machine-{n}", host, processes))
+            machines.append(machine)
+            shutil.copytree(tmp_path / f"node-{n}", machine.root / "srv", dirs_exist_ok=True)
+            make_refused_system_calls_fatal(machine)
+            machine.run(f"n={n}\n{install}")
+
+        first = machines[0]
+        processes.start("service", [*hosts[0].prefix, "python3", "-c", SERVICE])
+        printed = first.run(members + tokens + gateway).stdout
+        assert printed.count(" voter ") == 6
+        assert '"outcome":"granted"' in printed
+        response = charge(hosts[0])
+        first.run("systemctl reload holdfast-gateway")
+        for machine in machines:
+            machine.run(backups)
+            assert metric(machine, "process_start_time_seconds") > 0
+        for unit in ["holdfast", "holdfast-gateway"]:
+            status = first.run(f"cat /proc/{first.show(unit, 'MainPID')}/status").stdout
+            assert {"Seccomp:\t2", "NoNewPrivs:\t1", f"CapBnd:\t{0:016}"} <= set(status.splitlines())
+
+        pids = [first.show(unit, "MainPID") for unit in ["holdfast", "holdfast-gateway"]]
+        first.run("dpkg -i /opt/new.deb")
+        assert [first.show(unit, "MainPID") for unit in ["holdfast", "holdfast-gateway"]] == pids
+        for machine in machines:
+            assert machine.show("holdfast", "NRestarts") == machine.show("holdfast-gateway", "NRestarts") == "0"
+            machine.run(f"cp /opt/new.deb holdfast.deb\n{upgrade}")
+            assert charge(hosts[0]) == response
+
+        first.run("apt-get remove -y holdfast")
+        assert first.run("pgrep --exact holdfast", check=False).stdout == ""
+        assert "/var/lib/holdfast was not removed" in first.run("apt-get purge -y holdfast").stdout
+        first.run(f"dpkg -i /opt/new.deb; systemctl start holdfast holdfast-gateway; {READY}")
+        assert charge(hosts[0]) == response
+        for machine in machines:
+            assert "Failed with result" not in machine.run("journalctl --unit='holdfast*'").stdout
+
+
+def make_refused_system_calls_fatal(machine: Machine) -> None:
+    """The units answer them with EPERM, which the program could ignore unnoticed."""
+    for unit in ["holdfast", "holdfast-gateway", "holdfast-backup"]:
+        machine.write(f"etc/systemd/system/{unit}.service.d/fatal.conf", "[Service]\nSystemCallErrorNumber=kill")
+
+
+def charge(host: Host) -> bytes:
+    """Returns the response of the service to one request, always with the same key, through the gateway."""
+
+    def attempt() -> bytes | None:
+        response = call("POST", "http://127.0.0.1:8080/v1/charges", headers={"Idempotency-Key": "order-7"})
+        return response.body if response.status == 201 else None
+
+    with host.entered():
+        return wait_until("a response through the gateway", attempt)
+
+
+def metric(machine: Machine, name: str) -> float:
+    return float(machine.run(f"curl -fs http://127.0.0.1:7402/metrics | sed -n 's/^{name} //p'").stdout)
