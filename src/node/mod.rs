@@ -156,7 +156,7 @@ impl Node {
     pub async fn start(settings: NodeSettings, health: &NodeHealth) -> Result<Self, NodeError> {
         let found = store::read_identity(&settings.data_dir)?;
         let configured = settings.node_id;
-        let settings = rejoin::returning_settings(&settings, found.as_ref()).await.unwrap_or(settings);
+        let settings = rejoin::returning_settings(&settings, found.as_ref(), health).await.unwrap_or(settings);
         let StartingNode { listener, address, identity, store, cluster, peer_service, stop_peers, founders } =
             StartingNode::begin(&settings, configured, health).await?;
         let (admin_socket, socket_file) = bind_admin_socket(&settings)?.unzip();

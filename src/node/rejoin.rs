@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::api::health_port::NodeHealth;
 use crate::codec::pb;
 use crate::node::hello;
 use crate::node::settings::{ClusterSource, JoinSettings, NodeSettings, OnLostDisk};
@@ -15,7 +16,7 @@ use crate::raft::{Group, Membership, NodeId};
 use crate::router::cluster::Cluster;
 use crate::telemetry::LogThrottle;
 
-/// How often the node asks to take the vote of the old one. It is refused until the node has caught up.
+/// How often the node asks for a member, and to take the vote of the old one. That is refused until it has caught up.
 const RETRY_PERIOD: Duration = Duration::from_secs(1);
 /// How often the log says why it was refused.
 const NOTICE_PERIOD: Duration = Duration::from_secs(30);
@@ -25,7 +26,11 @@ const NUMBER_STEP: u64 = 1_000;
 
 /// The settings with which this node returns to its region, if it lost its data directory, now or before. `found` is the
 /// identity of the directory.
-pub(super) async fn returning_settings(settings: &NodeSettings, found: Option<&pb::Identity>) -> Option<NodeSettings> {
+pub(super) async fn returning_settings(
+    settings: &NodeSettings,
+    found: Option<&pb::Identity>,
+    health: &NodeHealth,
+) -> Option<NodeSettings> {
     let addresses = member_addresses(&settings.cluster_source, settings.node_id);
     if let Some(found) = found {
         let is_replacement = found.configured_node_id == settings.node_id;
@@ -33,20 +38,33 @@ pub(super) async fn returning_settings(settings: &NodeSettings, found: Option<&p
     }
     let own = own_address(settings).filter(|_| settings.on_lost_disk == OnLostDisk::Rejoin)?;
     let stranger = Peers::with_tls(Node::default(), Facts::default(), settings.peer_tls.clone());
-    for address in &addresses {
-        // Without any reply, the cluster may not exist yet.
-        let Ok(reply) = hello::ask(stranger.client_for_address(address)).await else { continue };
-        if let Some(lost) = lost_member(&reply, settings, &own) {
-            let node_id = next_number(settings.node_id, lost, &reply);
-            tracing::warn!(
-                lost,
-                node_id,
-                "the data directory of this node was lost: it joins its region as a new node"
-            );
-            return Some(with_number(settings, node_id, addresses));
+    // Without any reply to a founder, the cluster may not exist yet. A node that joins knows that it exists, and must not
+    // go on under its configured number before a member has said that this is its first start.
+    let mut is_unknown = matches!(settings.cluster_source, ClusterSource::Join(_));
+    let mut notices = LogThrottle::new(NOTICE_PERIOD);
+    loop {
+        for address in &addresses {
+            let Ok(reply) = hello::ask(stranger.client_for_address(address)).await else { continue };
+            is_unknown &= !reply.made;
+            if let Some(lost) = lost_member(&reply, settings, &own) {
+                let node_id = next_number(settings.node_id, lost, &reply);
+                tracing::warn!(
+                    lost,
+                    node_id,
+                    "the data directory of this node was lost: it joins its region as a new node"
+                );
+                return Some(with_number(settings, node_id, addresses));
+            }
         }
+        if !is_unknown {
+            return None;
+        }
+        health.set_busy_with(Some("starting: waiting for a member of the cluster"));
+        if notices.count().is_some() {
+            tracing::warn!(join = addresses.join(","), "no member of the cluster responds: waiting");
+        }
+        tokio::time::sleep(RETRY_PERIOD).await;
     }
-    None
 }
 
 fn with_number(settings: &NodeSettings, node_id: NodeId, addresses: Vec<String>) -> NodeSettings {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::ids::{PartitionId, RegionName};
 use crate::limits;
-use crate::raft::Group;
+use crate::raft::{Group, Membership, NodeId};
 use crate::region::Region;
 use crate::region::failure::LeaderNode;
 use crate::region::partition::Partition;
@@ -33,15 +33,20 @@ impl Region {
     /// Why this node is not ready for calls. `None` once it is a member of every group and has applied again what it had
     /// applied before it started. It then stays ready without a majority, since it replays completed keys. A stopped
     /// group is no reason: other nodes serve its keys.
+    ///
+    /// A node that replaces a lost one at the same address is ready once that has no vote any more. Until then the region
+    /// lacks a voter, and a rolling restart must not go on.
     #[must_use]
     pub fn readiness_problem(&self) -> Option<String> {
         self.all_groups().filter(|group| group.stop_reason().is_none()).find_map(|group| {
-            let id = group.id();
-            match group.members().nodes.contains_key(&self.node_id()) {
-                false => Some(format!("group {id}: this node is not a member yet")),
-                true if group.is_recovered() => None,
-                true => Some(format!("group {id}: applying what was applied before the start")),
+            let (id, members) = (group.id(), group.members());
+            if !members.nodes.contains_key(&self.node_id()) {
+                return Some(format!("group {id}: this node is not a member yet"));
             }
+            if let Some(lost) = replaced_voter(&members, self.node_id()) {
+                return Some(format!("group {id}: node {lost}, which this node replaces, still has its vote"));
+            }
+            (!group.is_recovered()).then(|| format!("group {id}: applying what was applied before the start"))
         })
     }
 
@@ -113,5 +118,31 @@ impl Region {
     #[must_use]
     pub fn node_id(&self) -> u64 {
         self.settings.group.node_id
+    }
+}
+
+/// Another voter with the peer address of this node.
+fn replaced_voter(members: &Membership, me: NodeId) -> Option<NodeId> {
+    let peer_of = |node_id: &NodeId| members.nodes.get(node_id).map(|at| &at.peer).filter(|peer| !peer.is_empty());
+    let own = peer_of(&me)?;
+    members.voters.iter().copied().find(|voter| *voter != me && peer_of(voter) == Some(own))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::raft::Address;
+
+    #[test]
+    fn a_replacement_waits_until_the_lost_node_has_no_vote() {
+        let address = |number| Address { peer: format!("10.0.0.{}", number % 1_000), ..Address::default() };
+        let group = |voters: &[NodeId], learners: &[NodeId]| Membership {
+            voters: voters.iter().copied().collect(),
+            nodes: voters.iter().chain(learners).map(|number| (*number, address(*number))).collect(),
+            changing: false,
+        };
+        assert_eq!(replaced_voter(&group(&[1, 2, 3], &[1_003]), 1_003), Some(3));
+        assert_eq!(replaced_voter(&group(&[1, 2, 1_003], &[3]), 1_003), None);
+        assert_eq!(replaced_voter(&group(&[1, 2, 3], &[4]), 4), None, "a permanent learner");
     }
 }
