@@ -1,11 +1,18 @@
 //! Generates the types of persisted data and of the messages between nodes, without `protoc`. Records whether the crate
-//! is optimised.
+//! is optimised, and gives RocksDB its fast checksums.
 
+use std::env;
+use std::error::Error;
 use std::path::PathBuf;
 
-fn main() -> Result<(), Box<dyn std::error::Error>> {
-    println!("cargo:rustc-env=HOLDFAST_OPT_LEVEL={}", std::env::var("OPT_LEVEL")?);
-    let root = PathBuf::from(std::env::var("CARGO_MANIFEST_DIR")?).join("proto");
+fn main() -> Result<(), Box<dyn Error>> {
+    println!("cargo:rustc-env=HOLDFAST_OPT_LEVEL={}", env::var("OPT_LEVEL")?);
+    generate_messages()?;
+    compile_fast_checksums()
+}
+
+fn generate_messages() -> Result<(), Box<dyn Error>> {
+    let root = PathBuf::from(env::var("CARGO_MANIFEST_DIR")?).join("proto");
     let log = "log/v1/log.proto";
     let peer = "internal/v1/peer.proto";
     for file in [log, "log/v1/common.proto", "log/v1/home.proto", peer, "holdfast/v1/reservations.proto"] {
@@ -17,5 +24,31 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .extern_path(".holdfast.log.v1", "crate::codec::pb")
         .extern_path(".holdfast.v1", "holdfast_client::proto::v1")
         .compile_fds(protox::compile([peer], [&root])?)?;
+    Ok(())
+}
+
+/// RocksDB uses the CRC32C instructions of x86 only if it is compiled with them. `.cargo/config.toml` enables them, but
+/// `cargo install --git` ignores that file, and `RUSTFLAGS` overrides it. Then the one file that needs them is compiled
+/// again. The linker sees this copy first, and never loads the other one from RocksDB's archive.
+fn compile_fast_checksums() -> Result<(), Box<dyn Error>> {
+    println!("cargo:rerun-if-env-changed=ROCKSDB_LIB_DIR");
+    let features = env::var("CARGO_CFG_TARGET_FEATURE").unwrap_or_default();
+    let has_instructions = ["sse4.2", "pclmulqdq"].iter().all(|wanted| features.split(',').any(|has| has == *wanted));
+    let is_prebuilt = env::var_os("ROCKSDB_LIB_DIR").is_some();
+    if env::var("CARGO_CFG_TARGET_ARCH")? != "x86_64" || has_instructions || is_prebuilt {
+        return Ok(());
+    }
+    let rocksdb = PathBuf::from(env::var("DEP_ROCKSDB_CARGO_MANIFEST_DIR")?).join("rocksdb");
+    cc::Build::new()
+        .cpp(true)
+        .std("c++20")
+        .includes([rocksdb.join("include"), rocksdb.clone()])
+        .define("NDEBUG", None)
+        .define("ROCKSDB_PLATFORM_POSIX", None)
+        .flags(["-include", "cstdint", "-msse4.2", "-mpclmul"])
+        .warnings(false)
+        .file(rocksdb.join("util/crc32c.cc"))
+        .link_lib_modifier("+whole-archive")
+        .try_compile("rocksdb_fast_crc32c")?;
     Ok(())
 }
