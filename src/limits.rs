@@ -498,3 +498,10 @@ pub const SHUTDOWN_MARGIN_MS: u64 = 30_000;
 pub const DEFAULT_DRAIN_MS: u64 = 10_000;
 /// Free bytes on the data disk below which no new grant is made, by default: completions still need space.
 pub const DEFAULT_MIN_FREE_DISK_BYTES: u64 = 256 * 1024 * 1024;
+
+/// Finished spans that wait for the collector, about 4 MiB. Further ones are dropped.
+pub const MAX_QUEUED_SPANS: usize = 8_192;
+/// Spans in one request to the collector: far below the 4 MiB that collectors accept by default.
+pub const MAX_SPANS_PER_EXPORT: usize = 512;
+/// Spans of one partition that wait until other regions have their change. Further changes get none.
+pub const MAX_REPLICATION_SPANS: usize = 256;

@@ -25,10 +25,12 @@ mod remote_region;
 #[cfg(test)]
 mod tests;
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use holdfast_client::proto::v1;
+use holdfast_client::trace::{self, TraceContext};
 use tokio::sync::Semaphore;
 
 use self::call::{Call, Subject};
@@ -46,6 +48,7 @@ use crate::raft::NodeId;
 use crate::region::Region;
 use crate::region::failure::{CallError, Cause, Certainty, Failure};
 use crate::telemetry::metrics;
+use crate::telemetry::traces::{self, Span, SpanKind};
 
 /// When a caller should retry after a failure that may pass.
 const RETRY_AFTER: Duration = Duration::from_millis(500);
@@ -110,17 +113,17 @@ impl Router {
     /// If there is no outcome. The failure says whether that is definite, and which node leads.
     pub async fn call<C: Call<Answer: KeyResponse>>(&self, call: &C, until: Monotonic) -> Result<C::Answer, CallError> {
         let begun = clock::monotonic();
-        let admitted = match call.subject() {
-            Subject::Key(key) if !self.region.knows_tenant(&key.tenant) => {
-                Box::pin(self.require_tenant(&key.tenant, until)).await
+        let (span, context) = Span::entry(C::Answer::METHOD.as_str(), TraceContext::current());
+        let answering = pin!(async {
+            if let Subject::Key(key) = call.subject()
+                && !self.region.knows_tenant(&key.tenant)
+            {
+                Box::pin(self.require_tenant(&key.tenant, until)).await?;
             }
-            Subject::Key(_) | Subject::Partition(_) => Ok(()),
-        };
-        let answered = match admitted {
-            Ok(()) => self.route(call, until).await,
-            Err(failed) => Err(failed),
-        };
-        call_metrics::count_call(&self.region, call, begun, &answered);
+            self.route(call, until).await
+        });
+        let answered = trace::scope(context.filter(|context| context.is_sampled), answering).await;
+        call_metrics::count_call(&self.region, call, begun, span, &answered);
         answered
     }
 
@@ -270,10 +273,24 @@ impl Router {
         until: Monotonic,
     ) -> Result<C::Answer, NextHop> {
         let begun = clock::monotonic();
-        let answer = self.streams.forward(node_id, call.to_message(), call.approximate_bytes(), until).await;
-        call_metrics::count_sent(begun, &answer);
+        let answer = self.send(call, node_id, until).await;
         let answer = answer.map_err(|why| hop_after_error(why, node_id, C::REPEATABLE))?;
         read_answer(call, node_id, answer, begun)
+    }
+
+    /// Sends a call to a node of any region, and counts it.
+    async fn send<C: Call>(&self, call: &C, node_id: NodeId, until: Monotonic) -> Result<ForwardAnswer, ForwardError> {
+        let begun = clock::monotonic();
+        let span = Span::child("forward", SpanKind::Client).map(|span| span.with("holdfast.peer", node_id.to_string()));
+        let mut message = call.to_message();
+        if let Some(call) = &mut message.call
+            && let Some(context) = traces::context_below(span.as_ref())
+        {
+            call.traceparent = context.to_string();
+        }
+        let answer = self.streams.forward(node_id, message, call.approximate_bytes(), until).await;
+        call_metrics::count_sent(begun, span, &answer);
+        answer
     }
 }
 
@@ -283,8 +300,10 @@ impl Router {
 /// If there is no outcome. The failure says whether that is definite.
 pub async fn serve_forwarded<C: Call>(region: &Region, call: &C, until: Monotonic) -> Result<C::Answer, CallError> {
     let begun = clock::monotonic();
-    let served = call.serve(region, until).await;
-    call_metrics::count_received(begun, &served);
+    let span = Span::child("serve", SpanKind::Server);
+    let serving = pin!(call.serve(region, until));
+    let served = trace::scope(traces::context_below(span.as_ref()), serving).await;
+    call_metrics::count_received(begun, span, &served);
     served.map_err(|failure| with_leader_hint(region, call.subject().partition(region), failure, None))
 }
 

@@ -236,6 +236,14 @@ impl Admin for Services {
     async fn backup(&self, request: Request<v1::BackupRequest>) -> GrpcResult<Self::BackupStream> {
         Ok(Response::new(backup::start(self, request.get_ref()).await?))
     }
+
+    async fn confirm_backup(
+        &self,
+        request: Request<v1::ConfirmBackupRequest>,
+    ) -> GrpcResult<v1::ConfirmBackupResponse> {
+        self.router.region().confirm_backup(request.get_ref().created_unix_ms).await.map_err(ApiError::from)?;
+        Ok(Response::new(v1::ConfirmBackupResponse {}))
+    }
 }
 
 fn partition(number: Option<u32>) -> Result<Option<PartitionId>, ApiError> {

@@ -1,12 +1,14 @@
 //! Parses, serves and answers one call of a stream that carries many. Used by client sessions, and by the streams on
 //! which other nodes forward calls.
 
+use std::pin::pin;
 use std::time::Duration;
 
 use holdfast_client::fingerprint::FINGERPRINT_VERSION;
 use holdfast_client::proto::v1;
 use holdfast_client::proto::v1::session_answer::Answer;
 use holdfast_client::proto::v1::session_call::Call as Message;
+use holdfast_client::trace::{self, TraceContext};
 
 use super::decode;
 use super::error::{ApiError, Code};
@@ -68,7 +70,7 @@ pub(super) async fn run_session_call(
     call: v1::SessionCall,
     received: Monotonic,
 ) -> v1::SessionAnswer {
-    let v1::SessionCall { id, timeout_ms, call } = call;
+    let v1::SessionCall { id, timeout_ms, traceparent, call } = call;
     let options = CallOptions {
         received,
         timeout: timeout(timeout_ms),
@@ -77,7 +79,8 @@ pub(super) async fn run_session_call(
         is_region_unreachable: false,
         only_compares: false,
     };
-    let answer = serve(CallTarget::AnyNode(&services.router), call, options).await;
+    let serving = pin!(serve(CallTarget::AnyNode(&services.router), call, options));
+    let answer = trace::scope(TraceContext::parse(&traceparent), serving).await;
     let answer = answer.unwrap_or_else(|error| {
         error.report();
         Answer::Failure(error.to_failure())
@@ -88,7 +91,7 @@ pub(super) async fn run_session_call(
 /// Answers a call that another node has forwarded. This node does not forward it again.
 pub(super) async fn run_forwarded_call(region: &Region, call: ForwardCall, received: Monotonic) -> ForwardAnswer {
     let ForwardCall { call, fingerprint_version, fingerprint_selection, operate, unreached, only_compares } = call;
-    let v1::SessionCall { id, timeout_ms, call } = call.unwrap_or_default();
+    let v1::SessionCall { id, timeout_ms, traceparent, call } = call.unwrap_or_default();
     let options = CallOptions {
         received,
         timeout: timeout(timeout_ms),
@@ -99,7 +102,10 @@ pub(super) async fn run_forwarded_call(region: &Region, call: ForwardCall, recei
         only_compares,
     };
     let served = match operate {
-        None => serve(CallTarget::ThisNode(region), call, options).await.map(|answer| (Some(answer), None)),
+        None => {
+            let serving = pin!(serve(CallTarget::ThisNode(region), call, options));
+            trace::scope(TraceContext::parse(&traceparent), serving).await.map(|answer| (Some(answer), None))
+        }
         Some(operate) => {
             serve_operation(region, operate, options).await.map(|done| (None, Some(Operated { what: Some(done) })))
         }

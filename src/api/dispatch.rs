@@ -12,6 +12,7 @@ use std::task::{Context, Poll, ready};
 use axum::routing::RouterIntoService;
 use futures_util::future;
 use holdfast_client::proto::v1::reservations_server::ReservationsServer;
+use holdfast_client::trace::{self, TraceContext};
 use http::{HeaderMap, HeaderName, Request, Response, header};
 use http_body_util::Either;
 use hyper::body::Incoming;
@@ -25,7 +26,6 @@ use super::grpc::Services;
 use super::http::refuse;
 use super::request_body::{BufferedBytes, MessageCounter, RequestBody};
 use super::session::Sessions;
-use crate::telemetry::traceparent;
 
 /// Prefix of the paths of the reservations service.
 const RESERVATIONS: &str = "/holdfast.v1.Reservations/";
@@ -80,22 +80,21 @@ impl Dispatch {
             return ResponseFuture::Grpc(self.sessions.open(request.map(body), messages.clone()));
         }
         let request = request.map(|incoming| RequestBody::new(incoming, buffered.clone()));
-        let traceparent = request.headers().get(traceparent::TRACEPARENT).and_then(|value| value.to_str().ok());
-        let span = traceparent.and_then(traceparent::span);
+        let context = TraceContext::from_headers(request.headers());
         if request.uri().path().starts_with(RESERVATIONS) && is_grpc(request.headers()) {
             let answer = self.reservations.clone().call(request);
-            return ResponseFuture::Grpc(match span {
-                None => answer,
-                Some(span) => Box::pin(answer.instrument(span)),
-            });
+            return ResponseFuture::Grpc(in_trace(context, answer));
         }
         let mut routes = self.routes.clone();
-        let answer = async move { routes.call(request).await };
-        ResponseFuture::Http(match span {
-            None => Box::pin(answer),
-            Some(span) => Box::pin(answer.instrument(span)),
-        })
+        ResponseFuture::Http(in_trace(context, Box::pin(async move { routes.call(request).await })))
     }
+}
+
+/// Serves a request in the trace of its caller. Every line that is logged meanwhile has the trace id.
+fn in_trace<T: 'static>(context: Option<TraceContext>, answer: BoxFuture<T, Infallible>) -> BoxFuture<T, Infallible> {
+    let Some(TraceContext { trace_id, .. }) = context else { return answer };
+    let log = tracing::error_span!("call", trace_id = format!("{trace_id:032x}"));
+    Box::pin(trace::scope(context, answer).instrument(log))
 }
 
 impl hyper::service::Service<Request<Incoming>> for ConnectionService {

@@ -7,9 +7,10 @@
 //! `identity` is the last file of the data directory: without it no node starts from a directory that was unpacked
 //! partly, whichever program did it.
 //!
-//! [`ArchiveWriter`] makes an archive, [`check`] and [`unpack`] read one. Deliberately absent: how the files of a running
-//! node are copied (`store`), and how a region restarts from them (`node::restore`).
+//! [`ArchiveWriter`] makes an archive, [`check`] and [`unpack`] read one, [`BackupFolder`] keeps the newest. Deliberately
+//! absent: how the files of a running node are copied (`store`), and how a region restarts from them (`node::restore`).
 
+mod folder;
 mod reader;
 #[cfg(test)]
 mod tests;
@@ -23,6 +24,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use tar::{EntryType, Header};
 
+pub use self::folder::BackupFolder;
 pub use self::reader::{check, unpack};
 pub use self::writer::ArchiveWriter;
 

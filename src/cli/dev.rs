@@ -16,6 +16,7 @@ use crate::cli::node_process::serve;
 use crate::cli::output;
 use crate::cli::settings::resolve::{self, ResolvedSettings};
 use crate::cli::settings::{DEFAULT_LISTEN, Settings};
+use crate::cli::trace_flags::TraceFlags;
 use crate::cluster_config::state::AllowedTenants;
 use crate::limits;
 use crate::node::ADMIN_SOCKET;
@@ -73,6 +74,9 @@ pub(crate) struct Dev {
     /// Filter of the log on stderr: a level, or levels by module
     #[arg(long, value_name = "FILTER", default_value = "warn,openraft=error")]
     log: String,
+
+    #[command(flatten)]
+    traces: TraceFlags,
 }
 
 /// Runs the node until it ends.
@@ -100,7 +104,8 @@ pub(crate) fn run(dev: Dev) -> Result<Exit, CommandError> {
         linger_ms: Some(0),
         ..Settings::default()
     };
-    let resolved = data.resolve(settings)?;
+    let mut resolved = data.resolve(settings)?;
+    resolved.process.traces = dev.traces.settings()?;
     telemetry::init(resolved.log, resolved.log_format).map_err(anyhow::Error::new)?;
     serve(resolved.node, resolved.process, |node| {
         Ok(output::emit(&welcome(node.local_addr(), &data, dev.tls, dev.auth))?)

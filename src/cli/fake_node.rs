@@ -501,6 +501,10 @@ impl Admin for FakeAdmin {
         Err(Status::unimplemented("no test needs it"))
     }
 
+    async fn confirm_backup(&self, _: Request<v1::ConfirmBackupRequest>) -> RpcResult<v1::ConfirmBackupResponse> {
+        Err(Status::unimplemented("no test needs it"))
+    }
+
     async fn regions(&self, _: Request<v1::RegionsRequest>) -> RpcResult<v1::RegionsResponse> {
         let region = |name: &str, state: v1::RegionState, nodes: [u64; 2], acts| v1::RegionStatus {
             name: name.to_owned(),

@@ -8,14 +8,16 @@ use holdfast_client::fingerprint::FINGERPRINT_VERSION;
 use crate::api::health_port::NodeHealth;
 use crate::cli::dev::DevData;
 use crate::cli::exit::{CommandError, Exit};
-use crate::cli::node_process::{Signals, node_start_error, run_server};
+use crate::cli::node_process::{Signals, node_start_error, run_server, start_traces};
 use crate::cli::output;
 use crate::cli::settings::Settings;
+use crate::cli::trace_flags::TraceFlags;
 use crate::gateway::dry_run::{self, ValidatedSettings};
 use crate::gateway::{self, GatewayConfig, GatewayError, Overrides};
 use crate::node::Node;
 use crate::node::settings::NodeSettings;
 use crate::policy::Severity;
+use crate::telemetry::traces::{Source, TraceSettings};
 use crate::telemetry::{self, LogFormat};
 
 /// Flags of `holdfast gateway`.
@@ -83,11 +85,15 @@ pub(crate) struct Gateway {
         default_value = "warn,openraft=error,holdfast::gateway=info,holdfast::cli=info"
     )]
     log: String,
+
+    #[command(flatten)]
+    traces: TraceFlags,
 }
 
 /// Runs the gateway until it ends.
 pub(crate) fn run(flags: Gateway) -> Result<Exit, CommandError> {
     let log = flags.log.parse().map_err(CommandError::usage)?;
+    let traces = flags.traces.settings()?;
     if flags.check {
         return check(&flags);
     }
@@ -108,7 +114,7 @@ pub(crate) fn run(flags: Gateway) -> Result<Exit, CommandError> {
         DevData::open(flags.data_dir, settings).map(|(data, resolved)| (data, resolved.node))
     });
     let (data, node) = embedded.transpose()?.unzip();
-    run_server(serve(start, node, data.as_ref()))
+    run_server(serve(start, node, data.as_ref(), traces))
 }
 
 fn overrides(flags: &Gateway) -> Overrides {
@@ -149,8 +155,10 @@ async fn serve(
     mut start: GatewayConfig,
     embedded: Option<NodeSettings>,
     data: Option<&DevData>,
+    traces: Option<TraceSettings>,
 ) -> Result<Exit, CommandError> {
     let mut signals = Signals::new()?;
+    let exporter = start_traces(traces, Source::Gateway);
     let starting = async {
         let node = match embedded {
             Some(settings) => Some(Node::start(settings, &NodeHealth::default()).await.map_err(node_start_error)?),
@@ -178,6 +186,9 @@ async fn serve(
     let ending = async {
         gateway.shutdown().await;
         stop_store(node).await;
+        if let Some(exporter) = exporter {
+            exporter.shutdown().await;
+        }
     };
     signals.shut_down(ending).await;
     match stopped {

@@ -24,6 +24,7 @@ mod reference_docs;
 mod restore;
 mod server;
 mod settings;
+mod trace_flags;
 
 use std::ffi::OsString;
 use std::path::Path;

@@ -16,6 +16,7 @@ use crate::node::settings::NodeSettings;
 use crate::node::{Node, NodeError};
 use crate::platform;
 use crate::store::StoreError;
+use crate::telemetry::traces::{Exporter, Source, TraceSettings};
 
 /// How long a shutdown may take besides lingering and draining.
 const SHUTDOWN_MARGIN: Duration = Duration::from_millis(limits::SHUTDOWN_MARGIN_MS);
@@ -63,8 +64,10 @@ async fn run(
         tracing::warn!(effect, "insecure is set");
     }
     let shutdown_limit = process.linger + settings.drain + SHUTDOWN_MARGIN;
+    let node_id = settings.node_id;
     let Some(node) = signals.unless_signaled(Node::start(settings, &health)).await else { return Ok(Exit::Ok) };
     let node = node.map_err(node_start_error)?;
+    let exporter = start_traces(process.traces, Source::Node { region: node.region().as_str(), node_id });
     announce(&node)?;
     let stopped = signals.unless_signaled(node.stopped()).await;
     if let Some(why) = &stopped {
@@ -75,12 +78,20 @@ async fn run(
         // A node that has stopped serves no client, so it does not linger.
         let _stopped = timeout(process.linger, node.stopped()).await;
         node.shutdown().await;
+        if let Some(exporter) = exporter {
+            exporter.shutdown().await;
+        }
     };
     signals.shut_down(end_within(shutdown_limit, ending)).await;
     match stopped {
         None => Ok(Exit::Ok),
         Some(why) => Err(anyhow::anyhow!("the node stopped permanently: {why}").into()),
     }
+}
+
+/// Starts to export traces, if they have a collector. A server also runs if that fails.
+pub(crate) fn start_traces(settings: Option<TraceSettings>, source: Source<'_>) -> Option<Exporter> {
+    Exporter::start(settings?, source).inspect_err(|error| tracing::warn!(%error, "serving without traces")).ok()
 }
 
 /// Starts the health port. Without it, the node starts only if the address is the default one.

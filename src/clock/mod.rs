@@ -78,8 +78,13 @@ pub async fn wait_until<T>(notify: &Notify, deadline: Monotonic, mut find: impl 
 ///
 /// Read through libc, so that a test can give one of several processes another clock.
 #[must_use]
-#[expect(clippy::disallowed_methods, clippy::disallowed_types, reason = "the only place that reads the wall clock")]
 pub fn wall_unix_ms() -> u64 {
-    let since_epoch = std::time::SystemTime::now().duration_since(std::time::SystemTime::UNIX_EPOCH);
-    u64::try_from(since_epoch.unwrap_or_default().as_millis()).unwrap_or(u64::MAX)
+    u64::try_from(wall_since_epoch().as_millis()).unwrap_or(u64::MAX)
+}
+
+/// The wall clock with its full precision.
+#[must_use]
+#[expect(clippy::disallowed_methods, clippy::disallowed_types, reason = "the only place that reads the wall clock")]
+pub fn wall_since_epoch() -> Duration {
+    std::time::SystemTime::now().duration_since(std::time::SystemTime::UNIX_EPOCH).unwrap_or_default()
 }

@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use holdfast_client::http::{Disposition, Refusal, grpc, product};
 use holdfast_client::layer::{IdempotencyLayer, Verdict};
+use holdfast_client::trace::{TRACEPARENT, TraceContext};
 use http::{HeaderMap, Method, Request, Response, Version};
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
@@ -22,6 +23,7 @@ use super::recent_failures::{KeyDigest, RecentFailures};
 use super::tunnel::{self, Tunnels};
 use crate::clock::{Monotonic, monotonic};
 use crate::telemetry::metrics;
+use crate::telemetry::traces::Span;
 
 /// State that all requests share.
 pub(super) struct GatewayState {
@@ -70,7 +72,7 @@ async fn handle(handler: Handler, mut request: Request<Incoming>) -> Response<An
     header_filter::remove_reserved(request.headers_mut());
     header_filter::join_cookies(request.headers_mut());
     let script = CrossOriginRequest::from_request(&request);
-    let watched = RequestObserver::new(&shared, &context, request.headers());
+    let watched = RequestObserver::new(&shared, &context, request.headers_mut());
     let upstreams = context.route.client(&shared.proxy.upstreams);
     let is_websocket = header_filter::is_websocket_handshake(request.method(), request.headers());
     if is_websocket && request.version() == Version::HTTP_11 {
@@ -114,19 +116,26 @@ fn route_request(
     Ok(RequestContext { config: Arc::clone(view), route: Arc::clone(route), endpoint, hop })
 }
 
-/// Counts a request in the metrics when it is answered, or when its caller disconnects.
+/// Counts a request in the metrics and ends its span, when it is answered or when its caller disconnects.
 struct RequestObserver {
     state: Arc<GatewayState>,
     context: Arc<RequestContext>,
     started: Monotonic,
     client_version: String,
     key_digest: Option<KeyDigest>,
+    span: Option<Span>,
     is_answered: bool,
 }
 
 impl RequestObserver {
-    fn new(shared: &Arc<GatewayState>, context: &Arc<RequestContext>, headers: &HeaderMap) -> Self {
+    /// Also puts the gateway's span into `traceparent`, so that the store and the service continue below it.
+    fn new(shared: &Arc<GatewayState>, context: &Arc<RequestContext>, headers: &mut HeaderMap) -> Self {
         metrics::add_gateway_in_flight(1);
+        let caller = TraceContext::from_headers(headers);
+        let (span, own) = Span::entry("request", caller);
+        if let Some(own) = own.filter(|_| own != caller).and_then(|own| own.to_string().parse().ok()) {
+            headers.insert(TRACEPARENT, own);
+        }
         let key = KEY_HEADERS.iter().find_map(|name| headers.get(*name));
         Self {
             state: Arc::clone(shared),
@@ -134,6 +143,7 @@ impl RequestObserver {
             started: monotonic(),
             client_version: product(headers),
             key_digest: key.map(|key| KeyDigest::of(&context.config.settings.tenant, key.as_bytes())),
+            span,
             is_answered: false,
         }
     }
@@ -143,7 +153,7 @@ impl RequestObserver {
         let failure = response.extensions().get::<GatewayErrorCode>().map(|failure| failure.0);
         let verdict = response.extensions().get::<Verdict>();
         let name = failure.or_else(|| verdict.map(|verdict| verdict.as_str())).unwrap_or("passed");
-        self.count(name);
+        self.count(name, failure.is_some() && response.status().is_server_error());
         let Some(gone) = &self.key_digest else { return response };
         let mut recent = self.state.recent_failures.lock().unwrap_or_else(PoisonError::into_inner);
         match (failure, name) {
@@ -155,9 +165,13 @@ impl RequestObserver {
         response
     }
 
-    fn count(&self, verdict: &str) {
-        let route = &self.context.route.name;
-        metrics::count_gateway_request(route, &self.client_version, verdict, monotonic().since(self.started));
+    fn count(&mut self, verdict: &'static str, is_error: bool) {
+        let RequestContext { config, route, endpoint, hop: _ } = &*self.context;
+        metrics::count_gateway_request(&route.name, &self.client_version, verdict, monotonic().since(self.started));
+        if let Some(span) = self.span.take() {
+            let span = span.with("holdfast.tenant", config.settings.tenant.clone());
+            span.with("holdfast.endpoint", endpoint.clone()).end(verdict, is_error);
+        }
     }
 }
 
@@ -167,7 +181,7 @@ impl Drop for RequestObserver {
         if self.is_answered {
             return;
         }
-        self.count("caller-gone");
+        self.count("caller-gone", false);
         if let Some(gone) = &self.key_digest {
             self.state.recent_failures.lock().unwrap_or_else(PoisonError::into_inner).insert(gone);
         }

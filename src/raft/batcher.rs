@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
+use holdfast_client::trace::TraceContext;
 use openraft::Raft;
 use openraft::errors::{ClientWriteError, RaftError};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
@@ -23,6 +24,7 @@ use crate::raft::proposal_scope::after_scope;
 use crate::raft::types::{LoggedBatch, NodeId, Types};
 use crate::state_machine::OperationReply;
 use crate::telemetry::metrics::{self, Overload};
+use crate::telemetry::traces::{Span, SpanKind};
 
 /// The result of a proposal.
 type Outcome = Result<OperationReply, ProposeError>;
@@ -34,6 +36,8 @@ struct QueuedOperation {
     reply: oneshot::Sender<Outcome>,
     /// Its share of the bytes that may be queued or in flight. Released with the reply.
     room: OwnedSemaphorePermit,
+    /// The span of the commit, if the call is recorded.
+    trace: Option<TraceContext>,
 }
 
 /// Accepts operations for a group. Cheap to clone.
@@ -72,11 +76,22 @@ impl Batcher {
         let share = u32::try_from(weight).unwrap_or(u32::MAX);
         let room = Arc::clone(&self.room).try_acquire_many_owned(share).map_err(|_| overloaded(Overload::Bytes))?;
         let (reply, outcome) = oneshot::channel();
-        self.queue.try_send(QueuedOperation { operation, weight, reply, room }).map_err(|error| match error {
-            mpsc::error::TrySendError::Full(_) => overloaded(Overload::Operations),
-            mpsc::error::TrySendError::Closed(_) => ProposeError::Definite("the partition is shutting down".to_owned()),
-        })?;
-        outcome.await.unwrap_or_else(|_| Err(ProposeError::Indefinite("the partition stopped".to_owned())))
+        let span = Span::child("commit", SpanKind::Internal);
+        let trace = span.as_ref().and_then(Span::context);
+        self.queue.try_send(QueuedOperation { operation, weight, reply, room, trace }).map_err(
+            |error| match error {
+                mpsc::error::TrySendError::Full(_) => overloaded(Overload::Operations),
+                mpsc::error::TrySendError::Closed(_) => {
+                    ProposeError::Definite("the partition is shutting down".to_owned())
+                }
+            },
+        )?;
+        let outcome =
+            outcome.await.unwrap_or_else(|_| Err(ProposeError::Indefinite("the partition stopped".to_owned())));
+        if let Some(span) = span {
+            span.end_step(outcome.is_ok());
+        }
+        outcome
     }
 }
 
@@ -166,12 +181,15 @@ fn refuse_queued(
 async fn write(raft: &Raft<Types, EntryApplier>, peers: &Peers, gathered: Vec<QueuedOperation>) {
     let mut operations = Vec::with_capacity(gathered.len());
     let mut replies = Vec::with_capacity(gathered.len());
-    for QueuedOperation { operation, reply, room, .. } in gathered {
+    let mut traces = Vec::new();
+    for QueuedOperation { operation, reply, room, trace, .. } in gathered {
+        traces.extend(trace);
         operations.push(operation);
         replies.push((reply, room));
     }
     let voters: Vec<u64> = raft.voter_ids().collect();
-    let batch = LoggedBatch::new(Batch { clock_unix_ms: peers.bounded_clock_unix_ms(&voters), operations });
+    let batch = Batch { clock_unix_ms: peers.bounded_clock_unix_ms(&voters), operations };
+    let batch = LoggedBatch { traces, ..LoggedBatch::new(batch) };
     let limit = Duration::from_millis(limits::PROPOSE_TIMEOUT_MS);
     let begun = clock::monotonic();
     let failed = match tokio::time::timeout(limit, raft.client_write(batch)).await {

@@ -10,6 +10,7 @@ use std::ops::{Bound, Range, RangeBounds};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
+use openraft::EntryPayload;
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use tokio::sync::{Notify, oneshot};
 
@@ -23,6 +24,7 @@ use crate::raft::types::{
     entry_id_from, entry_id_to,
 };
 use crate::store::{LogStore, StoreError};
+use crate::telemetry::traces::{Span, SpanKind};
 
 /// Maximum bytes of entries that one limited read returns: a message to a follower must stay below the transport's
 /// limit.
@@ -421,7 +423,13 @@ impl RaftLogStorage<Types> for GroupLog {
         I: IntoIterator<Item = LogEntry> + Send,
         I::IntoIter: Send,
     {
+        let mut spans = Vec::new();
         let write = |mut entry: LogEntry| {
+            if let EntryPayload::Normal(batch) = &mut entry.payload {
+                spans.extend(
+                    batch.traces.drain(..).filter_map(|commit| Span::below(commit, "sync", SpanKind::Internal)),
+                );
+            }
             let written = encode_and_keep(&mut entry);
             CachedEntry { id: entry.log_id, decoded: Some(entry), written }
         };
@@ -441,6 +449,10 @@ impl RaftLogStorage<Types> for GroupLog {
             }
             self.durable_callback(tail.end(), tail.version)
         };
+        let durable = Box::new(move |is_durable| {
+            spans.into_iter().for_each(|span| span.end_step(is_durable));
+            durable(is_durable);
+        });
         self.log.send(self.group, LogWrite::Entries { entries: writes, flushed, durable }).await
     }
 

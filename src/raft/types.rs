@@ -5,6 +5,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use holdfast_client::trace::TraceContext;
 use openraft::impls::leader_id_adv::LeaderId;
 use openraft::vote::RaftLeaderId as _;
 use openraft::{EntryPayload, LogId, Membership, StoredMembership};
@@ -89,11 +90,13 @@ pub(crate) struct LoggedBatch {
     pub(crate) encoded: Option<Bytes>,
     /// When this process created it, received it, or read it from disk.
     pub(crate) received_at: Monotonic,
+    /// The commits of recorded calls, until the leader appends the entry. They are not encoded.
+    pub(crate) traces: Vec<TraceContext>,
 }
 
 impl LoggedBatch {
     pub(crate) fn new(batch: Batch) -> Self {
-        Self { batch: Arc::new(batch), encoded: None, received_at: clock::monotonic() }
+        Self { batch: Arc::new(batch), encoded: None, received_at: clock::monotonic(), traces: Vec::new() }
     }
 }
 
@@ -175,7 +178,12 @@ pub(crate) fn decode_entry(bytes: impl Into<Bytes>) -> Result<LogEntry, CodecErr
         pb::entry::Payload::Blank(_) => EntryPayload::Blank,
         pb::entry::Payload::Batch(encoded) => {
             let batch = Arc::new(batch::decode(encoded)?);
-            EntryPayload::Normal(LoggedBatch { batch, encoded: Some(written), received_at: clock::monotonic() })
+            EntryPayload::Normal(LoggedBatch {
+                batch,
+                encoded: Some(written),
+                received_at: clock::monotonic(),
+                traces: Vec::new(),
+            })
         }
         pb::entry::Payload::Membership(members) => EntryPayload::Membership(members_from(members)?),
     };

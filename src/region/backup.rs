@@ -60,6 +60,16 @@ impl Region {
         copied.map_err(|panicked| unexpected_reply(&panicked))?.map_err(|error| storage_failure(&error))
     }
 
+    /// Records that the backup which began at this time is stored and verified.
+    ///
+    /// # Errors
+    /// When the disk fails.
+    pub async fn confirm_backup(&self, created_unix_ms: u64) -> Result<(), Failure> {
+        let (store, created_unix_ms) = (Arc::clone(&self.store), created_unix_ms.min(clock::wall_unix_ms()));
+        let written = platform::run_blocking(move || store.set_last_backup(created_unix_ms)).await;
+        written.map_err(|panicked| unexpected_reply(&panicked))?.map_err(|error| storage_failure(&error))
+    }
+
     /// Fails if the data disk is nearly full.
     ///
     /// # Errors

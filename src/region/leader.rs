@@ -5,6 +5,7 @@ pub(super) mod grant_leases;
 pub(super) mod home_leases;
 pub(super) mod key_watchers;
 pub(super) mod replication_lag;
+pub(super) mod replication_spans;
 pub(super) mod switchovers;
 
 use std::future::Future;
@@ -22,6 +23,7 @@ use crate::region::leader::grant_leases::GrantLeases;
 use crate::region::leader::home_leases::HomeLeases;
 use crate::region::leader::key_watchers::KeyWatchers;
 use crate::region::leader::replication_lag::{ReplicationLag, ReplicationLags};
+use crate::region::leader::replication_spans::ReplicationSpans;
 use crate::region::leader::switchovers::Switchovers;
 use crate::state_machine::{ApplyHooks, ChangedKey};
 
@@ -37,6 +39,8 @@ pub(super) struct PartitionLeader {
     pub(super) home_leases: HomeLeases,
     /// What other regions lack, by home.
     pub(super) lags: ReplicationLags,
+    /// The spans of recorded calls that end when other regions have their change.
+    pub(super) replication_spans: ReplicationSpans,
     /// Planned switchovers of homes, and the calls that they wait for.
     pub(super) switchovers: Switchovers,
 }

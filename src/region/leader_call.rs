@@ -30,6 +30,7 @@ use crate::reservation::import::Import;
 use crate::reservation::{KeyReply, Record};
 use crate::state_machine::OperationReply;
 use crate::telemetry::metrics::Overload;
+use crate::telemetry::traces::{self, Span, SpanKind};
 
 /// A call on one key, on the leader of its partition.
 pub(super) struct LeaderCall<'a> {
@@ -136,7 +137,13 @@ impl<'a> LeaderCall<'a> {
     ) -> Result<KeyReply, Failure> {
         let command = KeyCommand { epoch: self.scope.epoch(), kind };
         let operation = KeyOperation { key: key.clone(), home: self.home.clone(), command, envelope };
-        match self.partition.propose(LogOperation::Key(Box::new(operation))).await? {
+        let written_before = if traces::is_recording() { Some(self.last_written()) } else { None };
+        let reply = self.partition.propose(LogOperation::Key(Box::new(operation))).await?;
+        if let Some(written) = written_before.and_then(|before| Some(self.last_written()).filter(|now| *now > before)) {
+            let begin = || Span::child("replicate", SpanKind::Producer);
+            self.leader.replication_spans.add(&self.home, self.scope.epoch(), written, begin);
+        }
+        match reply {
             OperationReply::Key(reply) => Ok(reply),
             other @ (OperationReply::Config(_)
             | OperationReply::Global(_)
@@ -144,6 +151,19 @@ impl<'a> LeaderCall<'a> {
             | OperationReply::Swept { .. }
             | OperationReply::Done) => Err(unexpected_reply(&other)),
         }
+    }
+
+    /// The last position in the call's stream to other regions. 0 if there is none.
+    fn last_written(&self) -> u64 {
+        if self.partition.shared_view(&self.home).is_none() {
+            return 0;
+        }
+        let own = self.partition.group.regional_home(&self.home);
+        let written = match self.scope {
+            GrantScope::Local => own.local.as_ref(),
+            GrantScope::Epoch(epoch) => own.streams.get(&epoch),
+        };
+        written.map_or(0, |written| written.next.saturating_sub(1))
     }
 
     /// Reads the global state of a key. If the regional record lacks something, imports it and returns `None`: the

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::sync::atomic::Ordering;
 
+use crate::clock;
 use crate::cluster_config::command::TenantLimits;
 use crate::cluster_config::regions::Failover;
 use crate::cluster_config::usage::Usage;
@@ -49,6 +50,11 @@ impl Region {
         page.metric(&t::NODE_INFO).value(&labels, 1);
         page.single_sample(&t::FREE_DISK_BYTES, self.free_disk_bytes.load(Ordering::Relaxed));
         page.single_sample(&t::MIN_FREE_DISK_BYTES, self.settings.min_free_disk_bytes);
+        let mut samples = page.metric(&t::BACKUP_AGE);
+        if self.is_restorable() {
+            let age = self.store.last_backup().map(|created| clock::wall_unix_ms().saturating_sub(created) / 1_000);
+            samples.value(&[], age.map_or_else(|| "+Inf".to_owned(), |seconds| seconds.to_string()));
+        }
     }
 
     fn write_tenants(&self, page: &mut Page) {

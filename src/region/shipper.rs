@@ -128,7 +128,7 @@ impl HomeController {
                 match self.next_batch(streams, &mut truncated_at, sent.as_ref()).await {
                     Ok(Some((batch, is_all))) => {
                         sent = Some((batch.command.stream.clone(), batch.last()));
-                        in_flight.push_back(self.send_batch(batch));
+                        in_flight.push_back(self.send_traced(batch));
                         if is_all {
                             last = now;
                         }
@@ -272,6 +272,14 @@ impl HomeController {
         let MergedStream { watermark, chain, .. } = known;
         let command = Ship { stream: id, first: watermark.saturating_add(1), chain, mutations };
         Ok(ShipBatch { command, envelopes })
+    }
+
+    /// Sends a batch of the outbox, and ends the spans of its mutations.
+    async fn send_traced(&self, batch: ShipBatch) -> Result<(), ProposeError> {
+        let (epoch, last) = (batch.command.stream.epoch, batch.last());
+        self.send_batch(batch).await?;
+        self.leader.replication_spans.end_up_to(&self.home, epoch, last);
+        Ok(())
     }
 
     pub(super) async fn send_batch(&self, ShipBatch { command, envelopes }: ShipBatch) -> Result<(), ProposeError> {

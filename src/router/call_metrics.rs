@@ -1,9 +1,10 @@
-//! Metrics of calls. A call is counted on the node that its client uses; the node that leads the partition counts it
+//! Metrics and spans of calls. A call is counted on the node that its client uses; the node that leads the partition counts it
 //! only as forwarded.
 
+use holdfast_client::keys::OBSERVED_PREFIX;
 use holdfast_client::proto::v1::session_answer::Answer;
 
-use super::call::Call;
+use super::call::{Call, Subject};
 use super::forward_stream::ForwardError;
 use super::key_response::KeyResponse;
 use crate::clock::{self, Monotonic};
@@ -11,12 +12,14 @@ use crate::peer_proto::v1::ForwardAnswer;
 use crate::region::Region;
 use crate::region::failure::{CallError, Certainty, Failure};
 use crate::telemetry::metrics::{self, Direction, Forwarded, Outcome, ReserveLabels};
+use crate::telemetry::traces::Span;
 
-/// Counts a client's call by its result.
+/// Counts a client's call by its result, and ends its span.
 pub(super) fn count_call<C: Call<Answer: KeyResponse>>(
     region: &Region,
     call: &C,
     begun: Monotonic,
+    span: Option<Span>,
     answered: &Result<C::Answer, CallError>,
 ) {
     let outcome = match answered {
@@ -34,12 +37,27 @@ pub(super) fn count_call<C: Call<Answer: KeyResponse>>(
         let (tenant, endpoint, client_version) = (&call.key.tenant, &call.endpoint, call.client_version.as_str());
         let severity = region.severity_of(tenant, endpoint).as_str();
         let tenant = if region.knows_tenant(tenant) { tenant.as_str() } else { metrics::OTHER };
-        metrics::count_reserve(ReserveLabels { tenant, endpoint, severity, client_version }, outcome);
+        let (labels, key) = (ReserveLabels { tenant, endpoint, severity, client_version }, call.key.key.as_str());
+        metrics::count_reserve(labels, outcome);
+        if let Some(retry) = answered.as_ref().ok().and_then(KeyResponse::retry)
+            && !key.starts_with(OBSERVED_PREFIX)
+        {
+            metrics::count_retry(labels, key, retry);
+        }
+    }
+    if let Some(mut span) = span {
+        if let Subject::Key(key) = call.subject() {
+            span = span.with("holdfast.tenant", key.tenant.as_str().to_owned());
+        }
+        if let Some(call) = reserve {
+            span = span.with("holdfast.endpoint", call.endpoint.as_str().to_owned());
+        }
+        span.end(outcome.as_str(), answered.is_err());
     }
 }
 
-/// Counts a call that this node forwarded.
-pub(super) fn count_sent(begun: Monotonic, answered: &Result<ForwardAnswer, ForwardError>) {
+/// Counts a call that this node forwarded, and ends its span.
+pub(super) fn count_sent(begun: Monotonic, span: Option<Span>, answered: &Result<ForwardAnswer, ForwardError>) {
     let outcome = match answered {
         Err(ForwardError::NotSent | ForwardError::Full) => Forwarded::Definite,
         Err(ForwardError::Lost) => Forwarded::Indefinite,
@@ -50,11 +68,11 @@ pub(super) fn count_sent(begun: Monotonic, answered: &Result<ForwardAnswer, Forw
             Some(_) => Forwarded::Answered,
         },
     };
-    metrics::count_forwarded(Direction::Sent, outcome, clock::monotonic().since(begun));
+    count_forwarded(Direction::Sent, begun, span, outcome);
 }
 
-/// Counts a call that another node forwarded to this one.
-pub(super) fn count_received<T>(begun: Monotonic, served: &Result<T, Failure>) {
+/// Counts a call that another node forwarded to this one, and ends its span.
+pub(super) fn count_received<T>(begun: Monotonic, span: Option<Span>, served: &Result<T, Failure>) {
     let outcome = match served {
         Ok(_) => Forwarded::Answered,
         Err(Failure::NotLeader { .. } | Failure::OtherRegion { .. }) => Forwarded::NotLeader,
@@ -63,7 +81,14 @@ pub(super) fn count_received<T>(begun: Monotonic, served: &Result<T, Failure>) {
             Certainty::Indefinite => Forwarded::Indefinite,
         },
     };
-    metrics::count_forwarded(Direction::Received, outcome, clock::monotonic().since(begun));
+    count_forwarded(Direction::Received, begun, span, outcome);
+}
+
+fn count_forwarded(direction: Direction, begun: Monotonic, span: Option<Span>, outcome: Forwarded) {
+    metrics::count_forwarded(direction, outcome, clock::monotonic().since(begun));
+    if let Some(span) = span {
+        span.end(outcome.as_str(), matches!(outcome, Forwarded::Definite | Forwarded::Indefinite));
+    }
 }
 
 fn certainty(failure: &Failure) -> Certainty {

@@ -3,7 +3,7 @@
 use holdfast_client::proto::v1;
 use holdfast_client::proto::v1::session_answer::Answer;
 
-use crate::telemetry::metrics::{Method, Outcome};
+use crate::telemetry::metrics::{Method, Outcome, Retry};
 
 /// The response of a call on a key, as its client receives it.
 pub trait KeyResponse: Send {
@@ -13,6 +13,11 @@ pub trait KeyResponse: Send {
     /// The outcome under which the response is counted. `None` if the outcome is incomplete: a part is missing, or has a
     /// value that only a later version knows.
     fn outcome(&self) -> Option<Outcome>;
+
+    /// What the response means for a retry. `None` unless the key had been granted before, and not released.
+    fn retry(&self) -> Option<Retry> {
+        None
+    }
 }
 
 impl KeyResponse for v1::ReserveResponse {
@@ -35,6 +40,22 @@ impl KeyResponse for v1::ReserveResponse {
             Reserved::Expired(_) => Outcome::Expired,
             Reserved::Limited(_) => Outcome::Limited,
         })
+    }
+
+    fn retry(&self) -> Option<Retry> {
+        use v1::reserve_response::Outcome as Reserved;
+        match self.outcome.as_ref()? {
+            Reserved::Replay(_) => Some(Retry::Replayed),
+            Reserved::InProgress(_) => Some(Retry::InProgress),
+            Reserved::OutcomeUnknown(_) => Some(Retry::Unknown),
+            // A first attempt has the flag if another region may have granted the key, which is not known to be a retry.
+            Reserved::Granted(grant) => (grant.possible_duplicate && grant.attempt > 1).then_some(Retry::Flagged),
+            Reserved::Mismatch(_)
+            | Reserved::InDoubt(_)
+            | Reserved::Superseded(_)
+            | Reserved::Expired(_)
+            | Reserved::Limited(_) => None,
+        }
     }
 }
 

@@ -9,7 +9,7 @@ use holdfast_client::proto::v1::session_answer::Answer;
 
 use super::call::Call;
 use super::key_response::epoch_mut;
-use super::{NextHop, Router, call_metrics, hop_after_error, read_answer};
+use super::{NextHop, Router, hop_after_error, read_answer};
 use crate::clock::{self, Monotonic};
 use crate::ids::{PartitionId, RegionName};
 use crate::peer_proto::v1::ForwardAnswer;
@@ -90,8 +90,7 @@ impl Router {
         while let Some(node_id) = next {
             left.retain(|other| *other != node_id);
             let begun = clock::monotonic();
-            let answer = self.streams.forward(node_id, call.to_message(), call.approximate_bytes(), until).await;
-            call_metrics::count_sent(begun, &answer);
+            let answer = self.send(call, node_id, until).await;
             is_silent &= answer.is_err();
             let tried = answer
                 .map_err(|why| hop_after_error(why, node_id, C::REPEATABLE))

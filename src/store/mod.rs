@@ -17,6 +17,7 @@ mod global_rows;
 mod group;
 mod identity;
 mod key_ranges;
+mod last_backup;
 mod live_copy;
 mod log;
 mod options;

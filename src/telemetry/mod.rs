@@ -1,12 +1,9 @@
-//! Logs on stderr, and [`metrics`]. Every log message is a constant with fields. Keys, bodies and secrets are never
-//! fields.
-//!
-//! If a call has a `traceparent`, every line that is logged while it is handled has its trace id ([`traceparent`]).
-//! Deliberately absent: spans that are exported to a collector.
+//! Logs on stderr, [`metrics`] and [`traces`]. Every log message is a constant with fields. Keys, bodies and secrets are
+//! never fields.
 
 mod log_throttle;
 pub mod metrics;
-pub mod traceparent;
+pub mod traces;
 
 use std::fmt;
 use std::io::IsTerminal as _;

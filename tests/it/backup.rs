@@ -1,8 +1,10 @@
 //! Backups of running nodes: they have every response that was acknowledged before, and leave nothing behind.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::Write as _;
 use std::net::SocketAddr;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -20,6 +22,7 @@ use crate::client::{self, Client};
 use crate::clock;
 use crate::cluster::{self, ClusterConfig, SERVING_DEADLINE};
 use crate::harness::{self, NodeCommand, TestFolder};
+use crate::metrics::Scraped;
 use crate::restore::restore;
 use crate::rng::SeededRng;
 
@@ -204,6 +207,40 @@ async fn a_backup_that_breaks_off_leaves_no_copy_behind() -> anyhow::Result<()> 
     ensure!(!is_complete && messages.contains("the node is shutting down"), "{messages}");
     ensure!(!copy.exists(), "a node that stops in order deletes it");
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_folder_keeps_the_newest_backups_and_the_node_shows_their_age() -> anyhow::Result<()> {
+    let _machine = harness::half_machine().await?;
+    let place = TestFolder::new()?;
+    let mut node = place.start().run().await?;
+    let age = async |address| anyhow::Ok(Scraped::of(address).await?.value("holdfast_backup_age_seconds"));
+    ensure!(age(node.address()).await? == f64::INFINITY);
+    let (folder, stdout) = (place.root().join("backups"), place.root().join("stdout"));
+    let files = || {
+        anyhow::Ok(std::fs::read_dir(&folder)?.map(|file| Ok(file?.path())).collect::<anyhow::Result<BTreeSet<_>>>()?)
+    };
+    let flags = ["--to", folder.to_str().context("a path is text")?, "--keep", "2"];
+    let begin = clock::now();
+    for expected in [1, 2, 2] {
+        let (is_complete, messages) = end(start(node.address(), &stdout, &flags)?).await?;
+        ensure!(is_complete && messages.is_empty() && files()?.len() == expected, "{messages} {:?}", files()?);
+    }
+    let kept = files()?;
+    for file in &kept {
+        ensure!(check(file).await?.0 && file.metadata()?.permissions().mode() & 0o777 == 0o600, "{file:?}");
+    }
+
+    acknowledged_keys::fill(&Client::grpc(node.address())?, 0..100, &[100_000]).await?;
+    let slow = start(node.address(), &stdout, &[&flags[..], &["--max-speed", "1000000"]].concat())?;
+    harness::until("the unfinished file", SERVING_DEADLINE, async || Ok((files()? != kept).then_some(()))).await?;
+    node.kill()?;
+    ensure!(!end(slow).await?.0 && files()? == kept, "a failed backup changes the folder: {:?}", files()?);
+
+    let node = place.start().run().await?;
+    let shown = age(node.address()).await?;
+    ensure!(shown <= (clock::now() - begin).as_secs_f64() + 1.0, "after a restart the age is {shown}");
+    node.stop().await
 }
 
 /// Every node is a follower of some partitions. It first catches up with their leaders, or refuses.

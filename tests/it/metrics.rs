@@ -180,6 +180,43 @@ async fn process_metrics_are_as_documented_and_right() -> anyhow::Result<()> {
 }
 
 #[tokio::test]
+async fn process_retries_count_as_prevented_duplicates_and_once_for_each_key() -> anyhow::Result<()> {
+    use api::reserve_response::Outcome;
+    let _place = harness::half_machine().await?;
+    // The leases of a critical key end in an unknown outcome, the others in a flagged grant.
+    for (is_critical, result) in [(true, "unknown"), (false, "flagged")] {
+        let place = TestFolder::new()?;
+        let node = if is_critical { place.start().critical() } else { place.start() }.run().await?;
+        let client = Client::grpc(node.address())?;
+        live(&client, "replayed-three-times", 100).await?;
+        live(&client, "observed.executed-anyway", 200).await?;
+        let released = ReserveCall::new("released", 1).granted(&client).await?;
+        let _done = key_calls::release(&client, "released", &released.token).await;
+        ReserveCall::new("released", 2).granted(&client).await?;
+        ReserveCall::new("lapses", 1).lease_ms(50).granted(&client).await?;
+        harness::until("the lease ends", SERVING_DEADLINE, async || {
+            let outcome = ReserveCall::new("lapses", 2).outcome(&client).await?;
+            Ok((!matches!(outcome, Outcome::InProgress(_))).then_some(()))
+        })
+        .await?;
+
+        let page = Scraped::of(node.address()).await?;
+        let labels = format!("tenant=\"{TENANT}\",endpoint=\"{}\",client_version=\"it/1\"", payload::ENDPOINT);
+        let keys = |result| page.value(&format!("holdfast_retried_keys_total{{{labels},result=\"{result}\"}}"));
+        let counts = (keys("replayed"), keys(result), page.sum("holdfast_retried_keys_total"));
+        ensure!(counts == (1.0, 1.0, 2.0), "{counts:?}");
+        let refused: f64 = ["replay", "in_progress", "outcome_unknown"]
+            .iter()
+            .map(|outcome| page.value(&calls("reserve", outcome)))
+            .sum();
+        let prevented = page.value(&format!("holdfast_duplicates_prevented_total{{{labels}}}"));
+        ensure!(prevented == refused - 4.0, "{prevented} of {refused}, of which four are of the observed key");
+        node.stop().await?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
 async fn process_clients_cannot_make_metrics_without_end() -> anyhow::Result<()> {
     let _place = harness::half_machine().await?;
     let place = TestFolder::new()?;

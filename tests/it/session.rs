@@ -93,7 +93,7 @@ impl RawSession {
 }
 
 fn call(id: u64, call: Call) -> api::SessionCall {
-    api::SessionCall { id, timeout_ms: 0, call: Some(call) }
+    api::SessionCall { id, call: Some(call), ..Default::default() }
 }
 
 fn reserve(id: u64, key: &str, wait_ms: u32) -> api::SessionCall {
@@ -193,7 +193,7 @@ async fn what_is_wrong_with_one_call_is_its_own_failure() -> anyhow::Result<()> 
     ensure!(id == 1 && matches!(answer, Answer::Lookup(_)), "{answer:?}");
 
     // A kind of call that this version does not know.
-    talk.send([api::SessionCall { id: 2, timeout_ms: 0, call: None }]).await?;
+    talk.send([api::SessionCall { id: 2, ..Default::default() }]).await?;
     let (id, answer) = talk.answer().await?;
     ensure!(id == 2 && failure(&answer)?.code == "input-invalid" && failure(&answer)?.definite);
 

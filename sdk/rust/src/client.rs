@@ -70,6 +70,7 @@ use crate::keys::{IdempotencyKey, KeyError, KeyKind, TaggedKey};
 use crate::proto::v1;
 use crate::proto::v1::session_answer::Answer;
 use crate::proto::v1::session_call::Call;
+use crate::trace::{self, TraceContext};
 
 pub use self::access_token::{AccessToken, AccessTokenError, BearerAuth};
 pub use self::builder::Builder;
@@ -452,7 +453,7 @@ impl Client {
         if tasks.len() >= MAX_BACKGROUND_CALLS {
             return false;
         }
-        tasks.spawn_on(task, &self.0.runtime);
+        tasks.spawn_on(trace::scope(TraceContext::current(), task), &self.0.runtime);
         true
     }
 }

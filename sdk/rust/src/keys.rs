@@ -37,6 +37,9 @@ pub const MAX_KEY_BYTES: usize = 255;
 /// Maximum length of a home's name in bytes. It keeps tagged keys under 100 bytes.
 pub const MAX_HOME_BYTES: usize = 32;
 
+/// Prefix of the keys that stand for requests in the stage `observe`, which are executed whatever the store answers.
+pub const OBSERVED_PREFIX: &str = "observed.";
+
 /// Prefix of every tagged key. No opaque key may have it.
 pub const TAG_PREFIX: &str = "hf1.";
 

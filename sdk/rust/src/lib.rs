@@ -7,6 +7,7 @@
 //! * `layer` (feature `tower`): protects the requests of an axum, tonic or other tower service.
 //! * `saga` (feature `saga`): operations of several steps, which are undone when one is refused.
 //! * `tls` (feature `tls`): connections to `https://` addresses.
+//! * [`trace`]: the place of a call in a distributed trace.
 //!
 //! `keys`, `fingerprint` and `http` are pure: no clock, randomness or I/O. Storage and the decision who may execute
 //! belong to the server.
@@ -26,3 +27,4 @@ pub mod saga;
 mod text_file;
 #[cfg(feature = "tls")]
 pub mod tls;
+pub mod trace;

@@ -72,6 +72,7 @@ const TABLE: &[(&str, Rule)] = &[
     ("/holdfast.v1.Admin/NoteDrill", Needs(Operate)),
     ("/holdfast.v1.Admin/FinishUpgrade", Needs(Operate)),
     ("/holdfast.v1.Admin/Backup", Needs(Operate)),
+    ("/holdfast.v1.Admin/ConfirmBackup", Needs(Operate)),
     ("/holdfast.v1.Credentials/CreateCredential", Needs(Operate)),
     ("/holdfast.v1.Credentials/RevokeCredential", Needs(Operate)),
     ("/holdfast.v1.Credentials/ListCredentials", Needs(View)),

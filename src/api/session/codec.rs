@@ -136,6 +136,7 @@ mod tests {
             id: 7,
             timeout_ms: 9,
             call: Some(v1::session_call::Call::Lookup(v1::LookupRequest::default())),
+            ..v1::SessionCall::default()
         };
         let request = v1::SessionRequest { calls: vec![call.clone(), v1::SessionCall::default()] };
         let calls = Calls::decode(request.encode_to_vec().as_slice()).expect("the calls decode").calls;

@@ -1,13 +1,18 @@
-//! `holdfast ctl backup`: writes a copy of a running node's data to stdout.
+//! `holdfast ctl backup`: writes a copy of a running node's data to stdout, or into a folder of backups.
 
+use std::fs::File;
 use std::io::{self, IsTerminal as _};
+use std::num::NonZeroUsize;
+use std::os::fd::AsFd as _;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, anyhow};
 use holdfast_client::proto::v1;
 use tokio::io::AsyncWriteExt as _;
-use tonic::Response;
+use tonic::{Response, Streaming};
 
 use super::{CHANGE_TIMEOUT, with_node};
+use crate::backup::{self, BackupFolder};
 use crate::cli::client::{CommonArgs, NodeConnection};
 use crate::cli::exit::{CommandError, Exit};
 use crate::cli::{output, parse};
@@ -16,6 +21,7 @@ use crate::cli::{output, parse};
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
+  holdfast ctl backup --to /var/backups/holdfast --keep 24
   (umask 077; holdfast ctl backup > holdfast.tar)
   holdfast restore --check holdfast.tar
   holdfast ctl backup --max-speed 200MiB | ssh backup@10.0.0.9 'umask 077; cat > holdfast.tar'
@@ -23,45 +29,96 @@ Examples:
 The file has every stored response, and the keys that sign tokens, unencrypted. docs/operations/restore.md describes \
 where to keep it, and how to restore it. Multi-region clusters are refused.")]
 pub(super) struct Backup {
+    /// Folder for the backups of one cluster, in place of stdout. The new file is verified, and the node's metric
+    /// holdfast_backup_age_seconds shows its age
+    #[arg(long, value_name = "DIR")]
+    to: Option<PathBuf>,
+
+    /// Number of backups that stay in that folder. Older ones are removed once the new one is verified
+    #[arg(long, value_name = "COUNT", default_value = "24", requires = "to")]
+    keep: NonZeroUsize,
+
     /// Maximum speed in bytes per second, such as 200MiB
     #[arg(long, value_name = "SIZE", default_value = "50000000", value_parser = parse::size)]
     max_speed: u64,
 }
 
-/// Writes the backup to stdout, which must not be a terminal.
+/// Makes the backup.
 pub(super) fn run(common: &CommonArgs, backup: &Backup) -> Result<Exit, CommandError> {
-    if io::stdout().is_terminal() {
-        let redirect = "a backup is a tar file: redirect it, as in `(umask 077; holdfast ctl backup > holdfast.tar)`";
+    if backup.to.is_none() && io::stdout().is_terminal() {
+        let redirect = "a backup is a tar file: set --to DIR, or redirect it, as in \
+            `(umask 077; holdfast ctl backup > holdfast.tar)`";
         return Err(CommandError::usage(anyhow!(redirect)));
     }
     let request = v1::BackupRequest { max_bytes_per_second: Some(backup.max_speed) };
     // The time limit ends with the first response: until then the node flushes its memory.
     with_node(common, CHANGE_TIMEOUT, async move |node| {
-        let mut chunks = node.response(node.admin().backup(request).await)?;
-        let bytes = write(&node, &mut chunks).await.map_err(|CommandError { exit, error }| {
-            let error = error.context("the backup is incomplete, delete what was written");
-            CommandError { exit, error }
-        })?;
-        output::emit_stderr(&format!(
-            "holdfast: the backup is complete, with {}; verify the file with `holdfast restore --check FILE`",
-            output::bytes(bytes)
-        ));
-        Ok(Exit::Ok)
+        let chunks = node.response(node.admin().backup(request).await)?;
+        match &backup.to {
+            Some(folder) => to_folder(&node, chunks, folder, backup.keep.get()).await,
+            None => to_stdout(&node, chunks).await,
+        }
     })
 }
 
-async fn write(node: &NodeConnection, chunks: &mut tonic::Streaming<v1::BackupChunk>) -> Result<u64, CommandError> {
+async fn to_stdout(node: &NodeConnection, chunks: Streaming<v1::BackupChunk>) -> Result<Exit, CommandError> {
+    let stdout = io::stdout().as_fd().try_clone_to_owned().context("cannot write to stdout")?;
+    let bytes = write(node, chunks, stdout.into(), "stdout").await.map_err(|CommandError { exit, error }| {
+        CommandError { exit, error: error.context("the backup is incomplete, delete what was written") }
+    })?;
+    output::emit_stderr(&format!(
+        "holdfast: the backup is complete, with {}; verify the file with `holdfast restore --check FILE`",
+        output::bytes(bytes)
+    ));
+    Ok(Exit::Ok)
+}
+
+async fn to_folder(
+    node: &NodeConnection,
+    chunks: Streaming<v1::BackupChunk>,
+    path: &Path,
+    keep: usize,
+) -> Result<Exit, CommandError> {
+    let name = path.display().to_string();
+    let cannot_write = || format!("cannot write to {name}");
+    let folder = BackupFolder::lock(path).with_context(cannot_write)?;
+    let bytes = write(node, chunks, folder.create().with_context(cannot_write)?, &name).await?;
+    let written = File::open(folder.partial()).with_context(cannot_write)?;
+    // The connection stays alive meanwhile: behind a load balancer, a new one could reach another node.
+    let checked = tokio::task::spawn_blocking(move || backup::check(written)).await.context("cannot verify")?;
+    let created_unix_ms = checked.context("the new backup is damaged, and was removed")?.created_unix_ms;
+    let (file, removed) = folder.finish(created_unix_ms, keep).with_context(cannot_write)?;
+    let size = output::bytes(bytes);
+    output::emit(&format!(
+        "{} is complete and verified, with {size}; older backups removed: {removed}\n",
+        file.display()
+    ))?;
+    let confirmed = node.response(node.admin().confirm_backup(v1::ConfirmBackupRequest { created_unix_ms }).await);
+    if let Err(CommandError { error, .. }) = confirmed {
+        output::emit_stderr(&format!("holdfast: warning: the node's metric does not count this backup: {error:#}"));
+    }
+    Ok(Exit::Ok)
+}
+
+/// Writes and syncs the archive. Returns its size in bytes. `name` stands for the file in messages.
+async fn write(
+    node: &NodeConnection,
+    mut chunks: Streaming<v1::BackupChunk>,
+    file: File,
+    name: &str,
+) -> Result<u64, CommandError> {
+    let cannot_write = || format!("cannot write to {name}");
     // Does not block the connection while the reader of a pipe is slow.
-    let mut out = tokio::io::stdout();
+    let mut out = tokio::fs::File::from_std(file);
     let mut bytes = 0_u64;
     while let Some(chunk) = node.response(chunks.message().await.map(Response::new))? {
-        out.write_all(&chunk.data).await.context("cannot write to stdout")?;
+        out.write_all(&chunk.data).await.with_context(cannot_write)?;
         bytes = bytes.saturating_add(u64::try_from(chunk.data.len()).unwrap_or_default());
     }
-    out.flush().await.context("cannot write to stdout")?;
-    match rustix::fs::fsync(io::stdout()) {
+    out.flush().await.with_context(cannot_write)?;
+    match out.sync_all().await {
         // Not a file.
-        Ok(()) | Err(rustix::io::Errno::INVAL) => Ok(bytes),
-        Err(error) => Err(anyhow!("cannot write to stdout: {error}").into()),
+        Err(error) if error.kind() == io::ErrorKind::InvalidInput => Ok(bytes),
+        synced => Ok(synced.map(|()| bytes).with_context(cannot_write)?),
     }
 }

@@ -20,9 +20,10 @@ use std::path::PathBuf;
 use crate::cluster_config::version::ClusterVersion;
 use crate::limits;
 use crate::telemetry::LogFormat;
+use crate::telemetry::traces::SampleRatio;
 
 /// The settings of a node from one source: the flags and the environment, or the file. `None`: not set there.
-#[derive(Clone, Debug, Default, PartialEq, Eq, clap::Args, serde::Deserialize, serde::Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, clap::Args, serde::Deserialize, serde::Serialize)]
 #[serde(deny_unknown_fields, default)]
 pub(crate) struct Settings {
     /// Data directory. Created if it does not exist; only one process at a time can use it
@@ -206,6 +207,14 @@ pub(crate) struct Settings {
     /// Format of log lines: text or json
     #[arg(long, env = "HOLDFAST_LOG_FORMAT", hide_env_values = true, value_name = "FORMAT")]
     pub(crate) log_format: Option<String>,
+
+    /// Collector that traces are sent to with OTLP over gRPC, such as `http://collector:4317`
+    #[arg(long, env = "HOLDFAST_OTLP_ENDPOINT", hide_env_values = true, value_name = "URL")]
+    pub(crate) otlp_endpoint: Option<String>,
+
+    /// Share of the calls without a `traceparent` that are traced, from 0 to 1. With that header, the caller decides
+    #[arg(long, env = "HOLDFAST_OTLP_RATIO", hide_env_values = true, value_name = "SHARE")]
+    pub(crate) otlp_ratio: Option<f64>,
 }
 
 /// Maximum bytes of a settings file or a region file: a hundred times what all settings need. A larger file is most
@@ -244,6 +253,7 @@ impl Settings {
             // openraft logs every message to which an unreachable peer does not respond; the node logs it once.
             log: Some("info,openraft=error".to_owned()),
             log_format: Some(LogFormat::default().to_string()),
+            otlp_ratio: Some(SampleRatio::DEFAULT),
             ..Self::default()
         }
     }
@@ -291,6 +301,8 @@ impl Settings {
             write_buffer_bytes: self.write_buffer_bytes.or(other.write_buffer_bytes),
             log: self.log.or(other.log),
             log_format: self.log_format.or(other.log_format),
+            otlp_endpoint: self.otlp_endpoint.or(other.otlp_endpoint),
+            otlp_ratio: self.otlp_ratio.or(other.otlp_ratio),
         }
     }
 

@@ -55,6 +55,7 @@ fn without_default(name: &str) -> &'static str {
         "homes" => "the region",
         "tenants" => "that of the data directory; `registered` in a new one",
         "fingerprint_version" => "that of the cluster: 2 from [version 11](../operations/upgrade.md) on, 1 before",
+        "otlp_endpoint" => "none: no [traces](../guides/traces.md)",
         "advertise" => "`listen`",
         "peer_advertise" => "`peer_listen`",
         "tls" | "peer_tls" => "`require` if one of its files is set, else `off`: see [TLS](tls.md)",

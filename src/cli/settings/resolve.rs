@@ -12,6 +12,7 @@ use crate::cli::settings::{Settings, cluster_source};
 use crate::cluster_config::version::ClusterVersion;
 use crate::ids::{HomeId, PartitionCount, RegionName};
 use crate::node::settings::NodeSettings;
+use crate::telemetry::traces::TraceSettings;
 use crate::telemetry::{LogFilter, LogFormat};
 
 /// Maximum number of homes. Each is a permanent name in keys, and there are as many as sites.
@@ -43,6 +44,8 @@ pub(crate) struct ProcessSettings {
     pub(crate) insecure_warning: Option<String>,
     /// How long clients are served after SIGTERM.
     pub(crate) linger: Duration,
+    /// Where traces go, if anywhere.
+    pub(crate) traces: Option<TraceSettings>,
 }
 
 /// A setting is invalid, or two settings contradict each other.
@@ -122,12 +125,33 @@ pub(crate) fn resolve(settings: Settings) -> Result<ResolvedSettings, SettingsEr
     };
     let health_metrics = required("health_metrics", settings.health_metrics)?;
     let linger = Duration::from_millis(bounded("linger_ms", settings.linger_ms)?);
+    let traces = trace_settings(settings.otlp_endpoint, settings.otlp_ratio)?;
     Ok(ResolvedSettings {
         node,
-        process: ProcessSettings { health_listen, requires_health_port, health_metrics, insecure_warning, linger },
+        process: ProcessSettings {
+            health_listen,
+            requires_health_port,
+            health_metrics,
+            insecure_warning,
+            linger,
+            traces,
+        },
         log: parsed("log", settings.log)?,
         log_format: parsed("log_format", settings.log_format)?,
     })
+}
+
+/// Validates `otlp_endpoint` and `otlp_ratio`. An empty endpoint is none.
+///
+/// # Errors
+/// If one of them is invalid.
+pub(crate) fn trace_settings(
+    endpoint: Option<String>,
+    ratio: Option<f64>,
+) -> Result<Option<TraceSettings>, SettingsError> {
+    let ratio = parsed("otlp_ratio", ratio.map(|ratio| ratio.to_string()))?;
+    let Some(endpoint) = endpoint.filter(|endpoint| !endpoint.is_empty()) else { return Ok(None) };
+    Ok(Some(TraceSettings { collector: parsed("otlp_endpoint", Some(endpoint))?, ratio }))
 }
 
 pub(super) fn required<T>(name: &'static str, value: Option<T>) -> Result<T, SettingsError> {

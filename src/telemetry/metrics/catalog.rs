@@ -123,6 +123,10 @@ table! {
             "Failures that this node returned to its clients, by code. definite is no if the call may have been executed all the same.";
         RESERVES = Counter, "holdfast_reserves_total" ["tenant" "endpoint" "severity" "client_version" "outcome"]
             "Reserve calls of clients that this node answered, by tenant, endpoint and client version. The number of label sets is limited: further ones are counted as (other). An outcome is shown after its first call.";
+        DUPLICATES_PREVENTED = Counter, "holdfast_duplicates_prevented_total" ["tenant" "endpoint" "client_version"]
+            "Effects that did not run again: Reserve calls that got replay, in_progress or outcome_unknown, because their key had been granted before. Requests in the stage observe are not counted. The number of label sets is limited.";
+        RETRIED_KEYS = Counter, "holdfast_retried_keys_total" ["tenant" "endpoint" "client_version" "result"]
+            "Keys that were retried, by result: replayed (the first response), flagged (granted again as a possible duplicate) or unknown. in_progress is no result yet, and a released key has no first response. A node counts each result of a key once, as long as it remembers the key: about 250,000 retried keys. The number of label sets is limited.";
         OVERLOADS = Counter, "holdfast_overloads_total" ["limit"]
             "Refusals because a queue or another resource of the node was full, by the limit that was reached.";
         LIMITED = Counter, "holdfast_limited_total" ["tenant" "limit"]
@@ -255,6 +259,8 @@ table! {
             "Free bytes on the data disk.";
         MIN_FREE_DISK_BYTES = Gauge, "holdfast_min_free_disk_bytes" []
             "Free bytes on the data disk below which no new grant is made.";
+        BACKUP_AGE = Gauge, "holdfast_backup_age_seconds" []
+            "Age of the last backup of this node that holdfast ctl backup --to has stored and verified; +Inf if there is none. That of the cluster is the minimum over its nodes. Not shown in a multi-region cluster, which has no backups.";
     }
     "Security" {
         PLAINTEXT_OPEN = Gauge, "holdfast_plaintext_connections" ["port"]
@@ -275,6 +281,8 @@ table! {
             "Always 1. The labels name the program's version and the node.";
         BUILD_INFO = Gauge, "holdfast_build_info" ["version" "commit"]
             "Always 1. The labels name the program's version and the git commit that it was built from.";
+        SPANS = Counter, "holdfast_spans_total" ["outcome"]
+            "Spans that the collector took (exported), or that were dropped because it was slow or failed. Shown if otlp_endpoint is set, also by a gateway.";
         PROCESS_CPU = Counter, "process_cpu_seconds_total" []
             "CPU time of all threads, in user and system mode.";
         PROCESS_RSS = Gauge, "process_resident_memory_bytes" []

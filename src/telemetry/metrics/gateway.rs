@@ -9,7 +9,7 @@ use super::catalog::{LATENCIES, Metric, Section};
 use super::exposition::Page;
 use super::instruments::{Counter, Histogram};
 use super::label_sets::{LABEL_SET_LIMITS, LabelSets};
-use super::{process, security};
+use super::{process, security, spans};
 
 super::catalog::table! {
     "Requests" {
@@ -172,6 +172,7 @@ pub fn write_gateway(page: &mut Page, gauges: &GatewayGauges) {
         samples.value(&[], revision);
     }
     security::write_tls(page);
+    spans::write(page);
     process::write(page);
 }
 

@@ -16,7 +16,9 @@ mod process;
 mod recorders;
 #[cfg(test)]
 mod reference_docs;
+mod retries;
 mod security;
+mod spans;
 
 pub use exposition::{CONTENT_TYPE, Page, Samples};
 pub use gateway::{
@@ -32,6 +34,8 @@ pub use recorders::{
     count_modified_replays, count_overload, count_read_confirmation, count_record_changes, count_reserve,
     count_snapshot, count_snapshot_bytes, leader_changes, write,
 };
+pub use retries::{Retry, count_retry};
 pub use security::{
     PlaintextConnection, count_access_refusal, count_tls_refusal, set_certificate_expiry, set_tls_reload_failing,
 };
+pub use spans::count_spans;

@@ -8,8 +8,9 @@ use std::time::Duration;
 use super::exposition::Page;
 use super::instruments::{Counter, Histogram};
 use super::label_sets::{LABEL_SET_LIMITS, LabelSets};
+use super::retries::{self, RETRIES};
 use super::security::{self, ACCESS_REFUSALS};
-use super::{catalog, process};
+use super::{catalog, process, spans};
 use crate::ids::{EndpointName, PartitionId, TenantId};
 use crate::limits;
 
@@ -445,7 +446,9 @@ pub fn write(page: &mut Page) {
         page.metric(metric).histogram(&[], histogram);
     }
     page.single_sample(&catalog::APPLIED_OPERATIONS, APPLIED_OPERATIONS.get());
+    retries::write(page);
     security::write(page);
+    spans::write(page);
     process::write(page);
 }
 
@@ -506,6 +509,7 @@ fn write_sets(page: &mut Page) {
     CLIENT_ALARMS.for_each(|[tenant, endpoint], [_, modified]| samples.value(&[tenant, endpoint], modified.get()));
     let metrics = [
         (RESERVES.name(), RESERVES.len(), RESERVES.overflows()),
+        (RETRIES.name(), RETRIES.len(), RETRIES.overflows()),
         (RECORDS.name(), RECORDS.len(), RECORDS.overflows()),
         (LIMITED.name(), LIMITED.len(), LIMITED.overflows()),
         (CLIENT_ALARMS.name(), CLIENT_ALARMS.len(), CLIENT_ALARMS.overflows()),

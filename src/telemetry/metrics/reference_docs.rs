@@ -35,6 +35,19 @@ sum(rate(holdfast_calls_total{method=\"reserve\", outcome=\"replay\"}[5m]))
   / sum(rate(holdfast_calls_total{method=\"reserve\", outcome!~\"failed_.*\"}[5m]))
 ```
 
+Duplicates prevented in a day, by endpoint:
+
+```promql
+sum by (endpoint) (increase(holdfast_duplicates_prevented_total[1d]))
+```
+
+Retry success after a timeout: of the keys that were retried, the share that got the first response:
+
+```promql
+sum by (endpoint, client_version) (rate(holdfast_retried_keys_total{result=\"replayed\"}[1h]))
+  / sum by (endpoint, client_version) (rate(holdfast_retried_keys_total[1h]))
+```
+
 Mismatch rate by tenant: the share of Reserve calls whose key was used for another request:
 
 ```promql

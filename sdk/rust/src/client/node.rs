@@ -16,6 +16,7 @@ use crate::proto::v1;
 use crate::proto::v1::reservations_client::ReservationsClient;
 use crate::proto::v1::session_answer::Answer;
 use crate::proto::v1::session_call::Call;
+use crate::trace::{TRACEPARENT, TraceContext};
 
 /// Maximum bytes of a response: a record with its envelope, in a session frame.
 pub(super) const MAX_MESSAGE_BYTES: usize = 8 * 1024 * 1024;
@@ -238,18 +239,35 @@ impl ConnectionSlot {
 
 async fn unary_call(mut client: GrpcClient, call: Call) -> Result<Answer, SendError> {
     let response = match call {
-        Call::Reserve(request) => client.reserve(request).await.map(|answer| Answer::Reserve(answer.into_inner())),
-        Call::Complete(request) => client.complete(request).await.map(|answer| Answer::Complete(answer.into_inner())),
-        Call::Release(request) => client.release(request).await.map(|answer| Answer::Release(answer.into_inner())),
-        Call::Extend(request) => client.extend(request).await.map(|answer| Answer::Extend(answer.into_inner())),
-        Call::Checkpoint(request) => {
-            client.checkpoint(request).await.map(|answer| Answer::Checkpoint(answer.into_inner()))
+        Call::Reserve(request) => {
+            client.reserve(traced(request)).await.map(|answer| Answer::Reserve(answer.into_inner()))
         }
-        Call::Lookup(request) => client.lookup(request).await.map(|answer| Answer::Lookup(answer.into_inner())),
-        Call::Claim(request) => client.claim(request).await.map(|answer| Answer::Claim(answer.into_inner())),
-        Call::Resolve(request) => client.resolve(request).await.map(|answer| Answer::Resolve(answer.into_inner())),
+        Call::Complete(request) => {
+            client.complete(traced(request)).await.map(|answer| Answer::Complete(answer.into_inner()))
+        }
+        Call::Release(request) => {
+            client.release(traced(request)).await.map(|answer| Answer::Release(answer.into_inner()))
+        }
+        Call::Extend(request) => client.extend(traced(request)).await.map(|answer| Answer::Extend(answer.into_inner())),
+        Call::Checkpoint(request) => {
+            client.checkpoint(traced(request)).await.map(|answer| Answer::Checkpoint(answer.into_inner()))
+        }
+        Call::Lookup(request) => client.lookup(traced(request)).await.map(|answer| Answer::Lookup(answer.into_inner())),
+        Call::Claim(request) => client.claim(traced(request)).await.map(|answer| Answer::Claim(answer.into_inner())),
+        Call::Resolve(request) => {
+            client.resolve(traced(request)).await.map(|answer| Answer::Resolve(answer.into_inner()))
+        }
     };
     response.map_err(|status| SendError::from_status(&status))
+}
+
+/// A request with the trace context of this task.
+fn traced<T>(message: T) -> tonic::Request<T> {
+    let mut request = tonic::Request::new(message);
+    if let Some(traceparent) = TraceContext::current().and_then(|context| context.to_string().parse().ok()) {
+        request.metadata_mut().insert(TRACEPARENT, traceparent);
+    }
+    request
 }
 
 /// Waits for the response to a call that was sent.

@@ -23,6 +23,7 @@ use crate::proto::v1;
 use crate::proto::v1::reservations_client::ReservationsClient;
 use crate::proto::v1::session_answer::Answer;
 use crate::proto::v1::session_call::Call;
+use crate::trace::TraceContext;
 
 /// Maximum number of calls that wait to be sent on one session. More are refused: the node is slower than its callers.
 const MAX_QUEUED: usize = 16_384;
@@ -126,6 +127,7 @@ impl Session {
         timeout_ms: u32,
     ) -> Result<(PendingCall<'_>, oneshot::Receiver<CallResult>), SendError> {
         let (sender, answer) = oneshot::channel();
+        let traceparent = TraceContext::current().map(|context| context.to_string()).unwrap_or_default();
         let mut inside = self.0.shared.state();
         if inside.ended {
             return Err(connection_lost(Certainty::Definite, "the session ended before the call was sent"));
@@ -139,7 +141,7 @@ impl Session {
         inside.next_id = id.wrapping_add(1);
         let waits = matches!(&call, Call::Reserve(reserve) if reserve.wait_ms.is_some());
         let queue = if waits { &mut inside.waiting_reserves } else { &mut inside.queue };
-        queue.push_back(v1::SessionCall { id, timeout_ms, call: Some(call) });
+        queue.push_back(v1::SessionCall { id, timeout_ms, traceparent, call: Some(call) });
         inside.slots.insert(id, Slot::Queued(sender));
         let waker = if inside.in_flight < inside.max_in_flight { inside.send_waker.take() } else { None };
         drop(inside);

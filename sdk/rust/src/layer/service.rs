@@ -22,6 +22,7 @@ use crate::client::clock::wall_unix_ms;
 use crate::http::{
     Admission, KeyHeader, ProblemContext, Refusal, RequestHead, Rules, Stage, Unavailable, admit, grpc, product,
 };
+use crate::trace::{self, TraceContext};
 
 /// When to retry a request that this process had no capacity for, in milliseconds.
 pub(super) const OVERLOAD_RETRY_MS: u64 = 1_000;
@@ -164,7 +165,7 @@ where
     let Some(tenant) = endpoint.tenant.clone() else {
         return Ok(endpoint.refuse(&Refusal::TenantMissing));
     };
-    let client = product(&parts.headers);
+    let (client, trace) = (product(&parts.headers), trace_context(&parts));
     let prepared = match prepare(&endpoint, parts, body).await {
         Ok(prepared) => prepared,
         Err(refusal) => return Ok(endpoint.refuse(&refusal)),
@@ -173,7 +174,7 @@ where
     let question = ReserveInput { tenant, key, compared, client, _taken: Some(taken) };
     let job = ProtectedRequest { endpoint: endpoint.clone(), input: question, inner, request, unavailable, passed };
     let (answer, answered) = oneshot::channel();
-    if !endpoint.shared.tasks.spawn(job.run(answer)) {
+    if !endpoint.shared.tasks.spawn(trace::scope(trace, job.run(answer))) {
         return Ok(endpoint.refuse(&Refusal::GatewayOverloaded { retry_after_ms: OVERLOAD_RETRY_MS }));
     }
     match answered.await {
@@ -182,6 +183,11 @@ where
         Ok(Err(panic)) => std::panic::resume_unwind(panic),
         Err(_) => std::panic::resume_unwind(Box::new("the task that ran the request ended without a response")),
     }
+}
+
+/// The parent of a request's calls to the store: the span that the application has set, else that of its caller.
+pub(super) fn trace_context(parts: &Parts) -> Option<TraceContext> {
+    TraceContext::current().or_else(|| TraceContext::from_headers(&parts.headers))
 }
 
 /// A request that was buffered.

@@ -16,7 +16,7 @@ use super::Verdict;
 use super::body::{BodyCopy, BodyObserver, LayerBody};
 use super::comparison::{ComparedLength, ComparedRequest, ReserveInput};
 use super::protected_request::refusal_of;
-use super::service::Endpoint;
+use super::service::{Endpoint, trace_context};
 use crate::client::clock::Moment;
 use crate::client::lease_keepalive::{extend_to, with_keepalive};
 use crate::client::{Envelope, Grant, Outcome};
@@ -24,10 +24,8 @@ use crate::http::{
     Disposition, Grace, KeyHeader, Refusal, Status, TriedBefore, Unavailable, disposition, encode_outcome, grpc,
     grpc_disposition, hex, product,
 };
-use crate::keys::IdempotencyKey;
-
-/// Prefix of the keys of observed requests.
-const KEY_PREFIX: &str = "observed.";
+use crate::keys::{IdempotencyKey, OBSERVED_PREFIX};
+use crate::trace;
 
 /// Receives the disposition when the response has begun.
 type DispositionReceiver = oneshot::Receiver<ShadowDisposition>;
@@ -65,7 +63,7 @@ where
                 let verdict = shadow_verdict(&background, key, head, copied, disposition).await;
                 background.report(verdict, None);
             };
-            if endpoint.shared.observed_tasks.spawn(watching) {
+            if endpoint.shared.observed_tasks.spawn(trace::scope(trace_context(&parts), watching)) {
                 body = body.observed_by(watch);
             } else {
                 endpoint.report(Verdict::Unseen, None);
@@ -170,6 +168,6 @@ async fn follow_grant(grant: &Grant, work_limit: Duration, disposition: Disposit
 /// by chance.
 fn shadow_key(key: &KeyHeader) -> Option<KeyHeader> {
     let digest = hex(&Sha256::digest(key.key.as_str()));
-    let shadow = IdempotencyKey::parse(&format!("{KEY_PREFIX}{digest}")).ok()?;
+    let shadow = IdempotencyKey::parse(&format!("{OBSERVED_PREFIX}{digest}")).ok()?;
     Some(KeyHeader { key: shadow, line: key.line.clone() })
 }

@@ -1,0 +1,127 @@
+//! A folder of backups, of which the newest are kept. A file gets its name only when it is verified, and older ones are
+//! removed after that, so a run that fails or is killed leaves the earlier backups as they were.
+
+use std::fs::{self, File, TryLockError};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::path::{Path, PathBuf};
+
+use chrono::{DateTime, NaiveDateTime};
+
+/// The name of a backup, with the time at which it began.
+const NAME: &str = "holdfast-%Y%m%dT%H%M%S%.3fZ.tar";
+/// The backup that is being written. The next run replaces one that a killed run has left.
+const PARTIAL: &str = "holdfast.partial";
+
+/// A folder that this process has locked. Dropping it removes an unfinished backup.
+#[derive(Debug)]
+pub struct BackupFolder {
+    path: PathBuf,
+    lock: File,
+}
+
+impl BackupFolder {
+    /// Opens the folder, and creates it if it does not exist.
+    ///
+    /// # Errors
+    /// If the disk fails, or another backup is being written there.
+    pub fn lock(path: &Path) -> io::Result<Self> {
+        fs::DirBuilder::new().recursive(true).mode(0o700).create(path)?;
+        let lock = File::open(path)?;
+        match lock.try_lock() {
+            Err(TryLockError::WouldBlock) => Err(io::Error::other("another backup is being written there")),
+            // Some network file systems cannot lock a folder. Two runs at once then fail their verification.
+            Ok(()) | Err(TryLockError::Error(_)) => Ok(Self { path: path.to_owned(), lock }),
+        }
+    }
+
+    /// The path of the unfinished backup.
+    #[must_use]
+    pub fn partial(&self) -> PathBuf {
+        self.path.join(PARTIAL)
+    }
+
+    /// Creates the unfinished backup, for its owner only.
+    ///
+    /// # Errors
+    /// If the disk fails.
+    pub fn create(&self) -> io::Result<File> {
+        // Usually there is none. If it cannot be removed, creating it fails.
+        let _ = fs::remove_file(self.partial());
+        File::options().write(true).create_new(true).mode(0o600).open(self.partial())
+    }
+
+    /// Gives the unfinished backup its name, and removes the oldest others, so that `keep` are left. Files with other
+    /// names stay. Returns the path, and the number of removed files.
+    ///
+    /// # Errors
+    /// If the disk fails.
+    pub fn finish(self, created_unix_ms: u64, keep: usize) -> io::Result<(PathBuf, usize)> {
+        let created = i64::try_from(created_unix_ms).ok().and_then(DateTime::from_timestamp_millis);
+        let name = created.unwrap_or_default().format(NAME).to_string();
+        fs::rename(self.partial(), self.path.join(&name))?;
+        self.lock.sync_all()?;
+        let mut others = Vec::new();
+        for entry in fs::read_dir(&self.path)? {
+            let other = entry?.file_name().into_string().unwrap_or_default();
+            // The new one is kept also if the clock was set back.
+            if other != name && NaiveDateTime::parse_from_str(&other, NAME).is_ok() {
+                others.push(other);
+            }
+        }
+        others.sort_unstable();
+        others.truncate(others.len().saturating_sub(keep.saturating_sub(1)));
+        others.iter().try_for_each(|old| fs::remove_file(self.path.join(old)))?;
+        Ok((self.path.join(name), others.len()))
+    }
+}
+
+impl Drop for BackupFolder {
+    fn drop(&mut self) {
+        // There is none after `finish`.
+        let _ = fs::remove_file(self.partial());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn names(path: &Path) -> Vec<String> {
+        let mut names: Vec<_> =
+            fs::read_dir(path).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
+        names.sort();
+        names
+    }
+
+    fn back_up(path: &Path, hour: u64, keep: usize) -> usize {
+        let folder = BackupFolder::lock(path).unwrap();
+        folder.create().unwrap();
+        folder.finish(hour * 3_600_000, keep).unwrap().1
+    }
+
+    #[test]
+    fn the_newest_backups_and_all_other_files_stay() {
+        let place = tempfile::tempdir().unwrap();
+        fs::write(place.path().join("holdfast-before-upgrade.tar"), "").unwrap();
+        let removed: Vec<usize> = [5, 6, 7, 1].into_iter().map(|hour| back_up(place.path(), hour, 2)).collect();
+        assert_eq!(removed, [0, 0, 1, 1]);
+        let kept =
+            ["holdfast-19700101T010000.000Z.tar", "holdfast-19700101T070000.000Z.tar", "holdfast-before-upgrade.tar"];
+        assert_eq!(names(place.path()), kept);
+    }
+
+    #[test]
+    fn a_run_that_fails_changes_nothing_and_only_one_runs() {
+        let place = tempfile::tempdir().unwrap();
+        back_up(place.path(), 1, 1);
+        let before = names(place.path());
+        fs::write(place.path().join(PARTIAL), "of a killed run").unwrap();
+        let folder = BackupFolder::lock(place.path()).unwrap();
+        assert_eq!(folder.create().unwrap().metadata().unwrap().len(), 0);
+        assert!(BackupFolder::lock(place.path()).is_err_and(|error| error.to_string().contains("another backup")));
+        assert!(folder.partial().exists());
+        drop(folder);
+        assert_eq!(names(place.path()), before);
+    }
+}
