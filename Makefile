@@ -9,23 +9,25 @@ ARGS ?=
 SOAK_OUT ?= $(or $(CARGO_TARGET_DIR),$(CURDIR)/target)/soak
 
 .DEFAULT_GOAL := help
+# The folder of the optimised build.
+OPTIMISED = $(or $(CARGO_TARGET_DIR),target)
 # The build for tests and for work on the sources: the project's own crates are not optimised. It has a target folder of its own, so that
 # `make dev`, `make bench` and deploy/region/start never take its binary.
-QUICK_DIR ?= $(or $(CARGO_TARGET_DIR),target)/quick
+QUICK_DIR ?= $(OPTIMISED)/quick
 QUICK = --release --locked --workspace --target-dir '$(QUICK_DIR)' --config .config/quick.toml
 # benches/compare is a workspace of its own.
 COMPARE_MANIFEST = --manifest-path benches/compare/Cargo.toml
-COMPARE = --release --locked $(COMPARE_MANIFEST) --target-dir '$(or $(CARGO_TARGET_DIR),target)'
+COMPARE = --release --locked $(COMPARE_MANIFEST) --target-dir '$(OPTIMISED)'
 # The packages for other languages and the conformance suite. Each has a script `check`, which installs its own dependencies.
 SDKS ?= typescript python conformance
-export HOLDFAST_SDK_CACHE ?= $(abspath $(or $(CARGO_TARGET_DIR),target))/sdk
+export HOLDFAST_SDK_CACHE ?= $(abspath $(OPTIMISED))/sdk
 # What they are tested against, from a target folder.
 sdk_programs = HOLDFAST_BIN='$(abspath $(1))/release/holdfast' HOLDFAST_EXAMPLES='$(abspath $(1))/release/examples'
 
-.PHONY: help setup setup-build dev run test test-sdk soak soak-sdk chaos sim fuzz bench compare lint fmt
+.PHONY: help setup setup-build dev run image deb manifests test test-sdk test-deploy soak soak-sdk soak-deploy chaos sim fuzz bench compare lint fmt
 
 help: ## Lists the targets.
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-8s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-11s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 setup: ## Installs what building, testing and linting need: libclang, a C++ compiler, strace, faketime, python3-venv, hey, wrk, chromium, promtool, cargo-nextest.
 	@scripts/setup build test lint
@@ -39,34 +41,59 @@ dev: setup-build ## Starts one node without configuration. ARGS are those of `ho
 run: setup-build ## Builds without optimisation and runs `holdfast` with ARGS, such as `make run ARGS='ctl --help'`.
 	$(CARGO) run --bin holdfast $(filter-out --workspace,$(QUICK)) -- $(ARGS)
 
+image: ## Builds the container image, with podman.
+	@scripts/setup build image
+	$(CARGO) build --release --locked --bin holdfast
+	scripts/image '$(OPTIMISED)/release/holdfast' $(ARGS)
+
+deb: ## Builds the Debian package.
+	@scripts/setup build deb
+	$(CARGO) build --release --locked --bin holdfast
+	scripts/deb '$(OPTIMISED)/release/holdfast' $(ARGS)
+
+manifests: ## Renders deploy/kubernetes from the chart.
+	deploy/kubernetes/render
+
 test: ## Runs every test but the long ones, on an unoptimised build. ARGS filter by name.
 	@scripts/setup build test
 	$(CARGO) nextest run $(QUICK) $(ARGS)
 	$(if $(ARGS),,$(CARGO) test $(QUICK) --doc --quiet)
 	$(if $(ARGS),,$(CARGO) test $(COMPARE) --quiet)
-	$(if $(ARGS),,$(MAKE) test-sdk)
+	$(if $(ARGS),,$(MAKE) test-sdk test-deploy)
 
 test-sdk: ## Tests the TypeScript and Python packages, and runs the conformance suite. SDKS=python selects one of the three.
 	@scripts/setup build test
 	$(CARGO) build $(QUICK) --bins --examples
 	for sdk in $(SDKS); do $(call sdk_programs,$(QUICK_DIR)) sdk/$$sdk/check test || exit; done
 
+test-deploy: ## Tests the image, the chart, the compose file, dashboards and traces. ARGS are pytest's.
+	@scripts/setup build test image
+	$(CARGO) build $(QUICK) --bins
+	$(call sdk_programs,$(QUICK_DIR)) tests/deploy/check test $(ARGS)
+
 soak: ## Runs the long tests (minutes to hours each). ARGS filter by name.
 	@scripts/setup build test
 	@mkdir -p '$(SOAK_OUT)'
 	@echo 'soak: figures and logs go to $(SOAK_OUT)'
 	HOLDFAST_SOAK_OUT='$(SOAK_OUT)' $(CARGO) nextest run --release --locked --workspace --profile soak --no-tests=warn $(ARGS)
+	$(if $(ARGS),,$(MAKE) soak-deploy)
+
+soak-deploy: ## Tests the Debian package in a new system and `cargo install` (an hour), and measures traces. ARGS are pytest's.
+	@scripts/setup build test image deb soak
+	@mkdir -p '$(SOAK_OUT)'
+	$(CARGO) build --release --locked --bin holdfast
+	HOLDFAST_SOAK_OUT='$(SOAK_OUT)' $(call sdk_programs,$(OPTIMISED)) tests/deploy/check soak $(ARGS)
 
 soak-sdk: ## Kills services, store nodes and sagas at random, and measures every middleware.
 	@scripts/setup build test
 	@mkdir -p '$(SOAK_OUT)'
 	$(CARGO) build --release --locked --workspace --bins --examples
-	HOLDFAST_SOAK_OUT='$(SOAK_OUT)' $(call sdk_programs,$(or $(CARGO_TARGET_DIR),target)) sdk/conformance/check soak $(ARGS)
+	HOLDFAST_SOAK_OUT='$(SOAK_OUT)' $(call sdk_programs,$(OPTIMISED)) sdk/conformance/check soak $(ARGS)
 
 chaos: ## Breaks three regions of real processes for 10 minutes under load, and judges. ARGS are its flags: --help lists them.
 	@scripts/setup build test
 	$(CARGO) build --release --locked --workspace --bins
-	$(or $(CARGO_TARGET_DIR),target)/release/holdfast-chaos --out '$(or $(CARGO_TARGET_DIR),$(CURDIR)/target)/chaos' $(ARGS)
+	$(OPTIMISED)/release/holdfast-chaos --out '$(or $(CARGO_TARGET_DIR),$(CURDIR)/target)/chaos' $(ARGS)
 
 sim: ## Simulates random faults, from SEED= on if it is given, until a promise breaks or MINUTES=10 are over.
 	@scripts/setup build test
@@ -83,7 +110,7 @@ bench: setup-build ## Measures: the micro benchmarks, then a whole node with `ho
 compare: ## Measures Holdfast beside Redis, PostgreSQL and etcd, which it installs. ARGS are its flags: --help lists them.
 	@scripts/setup build compare
 	$(CARGO) build --release --locked --bin holdfast
-	$(CARGO) run $(COMPARE) -- --holdfast '$(or $(CARGO_TARGET_DIR),target)/release/holdfast' $(ARGS)
+	$(CARGO) run $(COMPARE) -- --holdfast '$(OPTIMISED)/release/holdfast' $(ARGS)
 
 lint: ## Checks formatting, lints, types and docs, in all languages; any warning fails.
 	@scripts/setup build test lint
@@ -93,6 +120,7 @@ lint: ## Checks formatting, lints, types and docs, in all languages; any warning
 	$(CARGO) clippy $(COMPARE) --all-targets -- -D warnings
 	RUSTDOCFLAGS='-D warnings' $(CARGO) doc --release --locked --workspace --no-deps
 	for sdk in $(SDKS); do sdk/$$sdk/check lint || exit; done
+	tests/deploy/check lint
 
 fmt: ## Formats the sources.
 	$(CARGO) fmt --all
