@@ -198,7 +198,8 @@ def test_a_node_is_ready_after_a_lost_volume_when_it_votes(cluster: Cluster) -> 
     cluster.create()
     kubelet.replace("holdfast-1", lose_volume=True)
     kubelet.wait_until_ready()
-    assert cluster.roles("holdfast-2") == {2: "voter", 3: "voter", 1001: "voter"}
+    assert cluster.roles("holdfast-1")[1001] == "voter"
+    cluster.wait_for_voters("holdfast-2", 2, 3, 1001)
 
     # A new pod often finds no other in its first seconds.
     kubelet.set_dns(False)
@@ -206,7 +207,8 @@ def test_a_node_is_ready_after_a_lost_volume_when_it_votes(cluster: Cluster) -> 
     kubelet.wait("a failed call", lambda: "holdfast-2.holdfast-nodes" in kubelet.pods["holdfast-1"].process.log())
     kubelet.set_dns(True)
     kubelet.wait_until_ready()
-    assert cluster.roles("holdfast-2") == {2: "voter", 3: "voter", 2001: "voter"}
+    assert cluster.roles("holdfast-1")[2001] == "voter"
+    cluster.wait_for_voters("holdfast-2", 2, 3, 2001)
 
     kubelet.replace("holdfast-1")
     kubelet.wait_until_ready()
