@@ -42,10 +42,15 @@ pub(super) async fn returning_settings(
     // go on under its configured number before a member has said that this is its first start.
     let mut is_unknown = matches!(settings.cluster_source, ClusterSource::Join(_));
     let mut notices = LogThrottle::new(NOTICE_PERIOD);
+    // The operator may correct the files while this node waits.
+    let mut reloader = tokio::task::JoinSet::new();
+    reloader.spawn(settings.peer_tls.clone().reload_forever());
     loop {
-        for address in &addresses {
-            let Ok(reply) = hello::ask(stranger.client_for_address(address)).await else { continue };
-            is_unknown &= !reply.made;
+        let mut failures = Vec::new();
+        for address in addresses.iter().filter(|address| **address != own) {
+            let asked = hello::ask(stranger.client_for_address(address)).await;
+            let Ok(reply) = asked.map_err(|why| failures.push(format!("{address}: {why}"))) else { continue };
+            is_unknown &= !reply.made || is_known_to_other_region(&reply, settings.node_id, &own);
             if let Some(lost) = lost_member(&reply, settings, &own) {
                 let node_id = next_number(settings.node_id, lost, &reply);
                 tracing::warn!(
@@ -61,7 +66,7 @@ pub(super) async fn returning_settings(
         }
         health.set_busy_with(Some("starting: waiting for a member of the cluster"));
         if notices.count().is_some() {
-            tracing::warn!(join = addresses.join(","), "no member of the cluster responds: waiting");
+            tracing::warn!(failures = failures.join("; "), "no member of this node's region responds: waiting");
         }
         tokio::time::sleep(RETRY_PERIOD).await;
     }
@@ -113,6 +118,13 @@ fn lost_member(reply: &HelloReply, settings: &NodeSettings, own: &str) -> Option
     let is_this = |member: &&Node| member.peer == own && is_number_of(settings.node_id, member.node_id);
     let known = reply.members.iter().filter(is_this).map(|member| member.node_id).max();
     known.filter(|_| reply.made && is_own_region)
+}
+
+/// Whether the reply is from another region, and has this node as a member. Only its own region can take it back.
+fn is_known_to_other_region(reply: &HelloReply, configured: NodeId, own: &str) -> bool {
+    let region = reply.facts.as_ref().map(|facts| &facts.region);
+    let is_this = |member: &&Node| member.peer == own && is_number_of(configured, member.node_id);
+    reply.global_members.iter().filter(is_this).any(|member| Some(&member.region) != region)
 }
 
 fn number_step(configured: NodeId) -> NodeId {
@@ -203,6 +215,19 @@ mod tests {
         let learner = group(&[1, 2, 2_003], &[1_003]);
         assert_eq!(earlier_number(&[done.clone(), learner], 3, &me), Some((1_003, false)));
         assert_eq!(earlier_number(&[done], 3, &me), None);
+    }
+
+    #[test]
+    fn another_region_does_not_take_a_returning_node_for_a_new_one() {
+        let lost = Node { node_id: 1_004, peer: "10.0.0.4".to_owned(), region: "us".to_owned(), ..Node::default() };
+        let from = |region: &str| HelloReply {
+            facts: Some(Facts { region: region.to_owned(), ..Facts::default() }),
+            global_members: vec![lost.clone()],
+            ..HelloReply::default()
+        };
+        assert!(is_known_to_other_region(&from("eu"), 4, "10.0.0.4"));
+        assert!(!is_known_to_other_region(&from("eu"), 5, "10.0.0.5"), "it founds a new region");
+        assert!(!is_known_to_other_region(&from("us"), 4, "10.0.0.4"));
     }
 
     #[test]
