@@ -221,3 +221,40 @@ groups:
             cluster {{ $labels.cluster_id }} has no good backup{{ if lt $value 1e12 }} newer than {{ $value | humanizeDuration }}{{ end }}
           description: "A restore would lack everything since the last one. Read the output of the backup job."
           runbook_url: https://holdfast.example/docs/operations/old-backup.md
+
+      - alert: HoldfastOutcomesUnknown
+        # A new series begins above 0, which `increase` does not see.
+        expr: >-
+          sum by (tenant, endpoint) (
+            increase(holdfast_reserves_total{outcome="outcome_unknown"}[10m]) > 0
+            or holdfast_reserves_total{outcome="outcome_unknown"} unless holdfast_reserves_total offset 10m
+          )
+        for: 1m
+        labels:
+          severity: page
+        annotations:
+          summary: "retries on {{ $labels.endpoint }} of {{ $labels.tenant }} are refused, because an outcome is unknown"
+          description: "The request may have run. Find out, and resolve its key."
+          runbook_url: https://holdfast.example/docs/operations/unknown-outcomes.md
+
+      - alert: HoldfastKeysReused
+        expr: sum by (tenant, endpoint) (increase(holdfast_modified_replay_alarms_total[15m])) > 0
+        labels:
+          severity: ticket
+        annotations:
+          summary: "a client of {{ $labels.tenant }} reuses keys on {{ $labels.endpoint }}"
+          description: "It sends known keys with other requests, which get 409 and do not run."
+          runbook_url: https://holdfast.example/docs/operations/reused-keys.md
+
+      - alert: HoldfastQuotaNear
+        expr: >-
+          max by (tenant) (
+            holdfast_tenant_keys / holdfast_tenant_max_keys >= 0.9 or holdfast_tenant_bytes / holdfast_tenant_max_bytes >= 0.9
+          )
+        for: 5m
+        labels:
+          severity: ticket
+        annotations:
+          summary: "tenant {{ $labels.tenant }} uses {{ $value | humanizePercentage }} of its quota"
+          description: "At 100% its new keys are refused."
+          runbook_url: https://holdfast.example/docs/operations/quota.md

@@ -174,3 +174,43 @@ tests:
               summary: cluster new has no good backup
               description: A restore would lack everything since the last one. Read the output of the backup job.
               runbook_url: https://holdfast.example/docs/operations/old-backup.md
+
+  - name: a first unknown outcome, a client that reuses keys, and a tenant that fills its quota
+    interval: 1m
+    input_series:
+      - series: holdfast_reserves_total{job="holdfast", instance="pay-1", tenant="shop", endpoint="charge", outcome="outcome_unknown"}
+        values: _x20 1x40
+      - series: holdfast_modified_replay_alarms_total{job="holdfast", instance="pay-1", tenant="shop", endpoint="charge"}
+        values: 0x20 1x40
+      - series: holdfast_tenant_keys{job="holdfast", instance="pay-1", tenant="shop"}
+        values: 89x15 95x10 50x35
+      - series: holdfast_tenant_max_keys{job="holdfast", instance="pay-1", tenant="shop"}
+        values: 100x60
+    alert_rule_test:
+      - alertname: HoldfastOutcomesUnknown
+        eval_time: 23m
+        exp_alerts:
+          - exp_labels: { severity: page, tenant: shop, endpoint: charge }
+            exp_annotations:
+              summary: retries on charge of shop are refused, because an outcome is unknown
+              description: The request may have run. Find out, and resolve its key.
+              runbook_url: https://holdfast.example/docs/operations/unknown-outcomes.md
+      - alertname: HoldfastKeysReused
+        eval_time: 23m
+        exp_alerts:
+          - exp_labels: { severity: ticket, tenant: shop, endpoint: charge }
+            exp_annotations:
+              summary: a client of shop reuses keys on charge
+              description: It sends known keys with other requests, which get 409 and do not run.
+              runbook_url: https://holdfast.example/docs/operations/reused-keys.md
+      - alertname: HoldfastQuotaNear
+        eval_time: 23m
+        exp_alerts:
+          - exp_labels: { severity: ticket, tenant: shop }
+            exp_annotations:
+              summary: tenant shop uses 95% of its quota
+              description: At 100% its new keys are refused.
+              runbook_url: https://holdfast.example/docs/operations/quota.md
+      - { alertname: HoldfastQuotaNear, eval_time: 15m, exp_alerts: [] }
+      - { alertname: HoldfastOutcomesUnknown, eval_time: 45m, exp_alerts: [] }
+      - { alertname: HoldfastKeysReused, eval_time: 45m, exp_alerts: [] }
