@@ -15,12 +15,20 @@ fn generate_messages() -> Result<(), Box<dyn Error>> {
     let root = PathBuf::from(env::var("CARGO_MANIFEST_DIR")?).join("proto");
     let log = "log/v1/log.proto";
     let peer = "internal/v1/peer.proto";
-    for file in [log, "log/v1/common.proto", "log/v1/home.proto", peer, "holdfast/v1/reservations.proto"] {
+    for file in [
+        log,
+        "log/v1/common.proto",
+        "log/v1/home.proto",
+        peer,
+        "holdfast/v1/admin.proto",
+        "holdfast/v1/reservations.proto",
+    ] {
         println!("cargo:rerun-if-changed={}", root.join(file).display());
     }
     prost_build::Config::new().bytes(["."]).compile_fds(protox::compile([log], [&root])?)?;
     tonic_prost_build::configure()
         .bytes(".")
+        .btree_map(".")
         .extern_path(".holdfast.log.v1", "crate::codec::pb")
         .extern_path(".holdfast.v1", "holdfast_client::proto::v1")
         .compile_fds(protox::compile([peer], [&root])?)?;

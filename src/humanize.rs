@@ -1,4 +1,4 @@
-//! Formats counts and sizes for people.
+//! Formats counts, sizes and commands for people.
 
 /// A count of bytes: exact below 10 KiB, else with one decimal.
 #[must_use]
@@ -26,6 +26,15 @@ pub fn count(number: u64) -> String {
         text.push(digit);
     }
     text
+}
+
+/// A text as one word of a shell's command, in quotes if it needs them.
+#[must_use]
+pub fn shell_word(text: &str) -> String {
+    if !text.is_empty() && text.chars().all(|character| character.is_alphanumeric() || "/._-".contains(character)) {
+        return text.to_owned();
+    }
+    format!("'{}'", text.replace('\'', r"'\''"))
 }
 
 #[cfg(test)]

@@ -270,6 +270,25 @@ pub const SNAPSHOT_INSTALL_MS: u64 = 120_000;
 pub const SNAPSHOT_FREE_DISK_BYTES: u64 = DEFAULT_MIN_FREE_DISK_BYTES;
 /// How long a snapshot that an operator requests may take, in milliseconds: it flushes the memory of one group.
 pub const SNAPSHOT_TIMEOUT_MS: u64 = 60_000;
+/// Pages of the console that a node makes at a time. Further requests get 503.
+pub const MAX_CONSOLE_PAGES: usize = 16;
+/// Rows of a list in the console, and keys that one form resolves.
+pub const CONSOLE_ROWS: usize = 100;
+/// Bytes of a form of the console: 100 keys of the greatest length, escaped, and a response that is typed by hand.
+pub const MAX_CONSOLE_FORM_BYTES: usize = 256 * 1024;
+/// Duration of a session of the console: one incident, not a shift.
+pub const CONSOLE_SESSION_MS: u64 = 3_600_000;
+/// Sessions of the console on one node. A further login ends the oldest.
+pub const MAX_CONSOLE_SESSIONS: usize = 256;
+/// Client versions of endpoints that the console lists, the busiest first: at most half a MiB.
+pub const MAX_CONSOLE_CLIENTS: usize = 1_000;
+/// Unknown outcomes that the console lists, the oldest first: at most 1 MiB.
+pub const MAX_BACKLOG_KEYS: usize = 1_000;
+/// Unfinished keys that the console reads to find them: about a second of work.
+pub const MAX_BACKLOG_SCAN_KEYS: usize = 100_000;
+/// Open conflicts that the console counts.
+pub const MAX_COUNTED_CONFLICTS: usize = 1_000;
+
 /// Backups that a node makes at a time: each keeps the tables that are replaced meanwhile.
 pub const MAX_BACKUPS: usize = 1;
 /// How often the files are copied again for a backup because the log was purged meanwhile: copying takes a fraction of a

@@ -9,6 +9,7 @@ mod identity;
 mod methods;
 mod signature;
 
+use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -23,7 +24,7 @@ pub(super) use self::signature::signed;
 use super::AuthMode;
 use super::error::ApiError;
 use crate::clock::{self, Monotonic};
-use crate::cluster_config::access::AccessRefusal;
+use crate::cluster_config::access::{AccessRefusal, Permission};
 use crate::region::failure::Cause;
 use crate::router::Router;
 use crate::telemetry::LogThrottle;
@@ -73,10 +74,20 @@ impl Gate {
             Some(Rule::OnKey(_)) if !self.is_enforced => None,
             Some(Rule::Needs(permission) | Rule::OnKey(permission)) => Some(permission),
         };
+        self.identify(identity, origin.address(), permission).await
+    }
+
+    /// Returns the caller with an identity, if it has the permission.
+    async fn identify(
+        self: Arc<Self>,
+        identity: Identity,
+        address: Option<SocketAddr>,
+        permission: Option<Permission>,
+    ) -> Result<Caller, ApiError> {
         if permission.is_some() && self.is_enforced && self.may_be_outdated_for(&identity) && !self.catch_up().await {
             return Err(Cause::NotApplied("the latest credentials".to_owned()).definite().into());
         }
-        let caller = Caller::new(self, identity, origin.address());
+        let caller = Caller::new(self, identity, address);
         if let Some(permission) = permission {
             caller.check(Attempt::new(permission))?;
         }

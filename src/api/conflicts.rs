@@ -15,7 +15,9 @@ use crate::cluster_config::access::Permission;
 use crate::ids::{PartitionId, TenantId};
 use crate::limits;
 use crate::multi_region::conflicts::{ConflictEvent, LedgerEntry, TaskId, TaskState, TaskVerdict};
+use crate::region::Region;
 use crate::region::conflicts::ConflictDetails;
+use crate::region::failure::Failure;
 use crate::router::Router;
 use crate::router::proto_convert::{envelope, fencing};
 use crate::time::LogTime;
@@ -39,7 +41,7 @@ fn format_conflict_id(partition: PartitionId, id: TaskId) -> String {
     format!("{partition}-{id}")
 }
 
-fn parse_conflict_id(text: &str) -> Result<(PartitionId, TaskId), ApiError> {
+pub(super) fn parse_conflict_id(text: &str) -> Result<(PartitionId, TaskId), ApiError> {
     let parsed = text.split_once('-').and_then(|(partition, id)| {
         let digits = |at: usize| u8::from_str_radix(id.get(at..at.checked_add(2)?)?, 16).ok();
         let bytes: Option<Vec<u8>> = (0..id.len()).step_by(2).map(digits).collect();
@@ -97,6 +99,26 @@ pub(super) async fn list(
         }
         tokio::task::yield_now().await;
     }
+}
+
+/// The oldest open conflicts of all partitions, without their responses. `after` is empty, or from [`cursor_after`].
+pub(super) fn oldest(region: &Region, after: &str, limit: usize) -> Result<Vec<v1::Conflict>, Failure> {
+    let after = after.split_once('.').and_then(|(found_at, id)| {
+        Some((LogTime::from_unix_ms(found_at.parse().ok()?), parse_conflict_id(id).ok()?.1))
+    });
+    let message =
+        |(partition, id, task)| Ok(conflict_message(partition, region.conflict_summary(partition, id, task)?));
+    region.oldest_conflicts(after, limit)?.into_iter().map(message).collect()
+}
+
+/// Where [`oldest`] continues after a conflict.
+pub(super) fn cursor_after(conflict: &v1::Conflict) -> String {
+    format!("{}.{}", conflict.found_at_unix_ms, conflict.id)
+}
+
+/// A conflict with its responses, if it is open.
+pub(super) fn find_open(region: &Region, id: (PartitionId, TaskId)) -> Result<Option<v1::Conflict>, Failure> {
+    Ok(region.open_conflict(id)?.map(|conflict| conflict_message(id.0, conflict)))
 }
 
 /// What the caller may see of a conflict.

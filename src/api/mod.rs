@@ -2,7 +2,8 @@
 //!
 //! [`serve`] owns the connections. `access` checks the caller, and `dispatch` sends the request to `grpc`, `session` or
 //! `http`. `decode` converts its message into a call. The router returns the gRPC response of the call, `http` converts
-//! it into JSON, and [`error`] converts failures. [`health_port`] is a server of its own, for probes.
+//! it into JSON, and [`error`] converts failures. `console` serves pages for operators. [`health_port`] is a server of its
+//! own, for probes.
 //!
 //! Deliberately absent: compression (a small message could expand to a large one), and all decisions on keys.
 
@@ -12,6 +13,7 @@ mod backup;
 mod call_runner;
 mod config;
 mod conflicts;
+mod console;
 mod credentials;
 mod decode;
 mod dispatch;
@@ -30,6 +32,7 @@ mod reserve_call;
 mod session;
 mod upgrade;
 
+pub use self::console::{ConsoleMode, ConsoleSettings};
 #[doc(hidden)]
 pub use self::http::fuzz::refusals;
 pub use self::peer_service::serve as serve_peers;
@@ -140,13 +143,15 @@ pub async fn serve(
     listeners: ApiListeners,
     router: Router,
     cluster: Arc<Cluster>,
-    settings: ApiSettings,
+    (settings, console): (ApiSettings, ConsoleSettings),
     mut shutdown: watch::Receiver<bool>,
 ) {
     let services = Services::new(router.clone(), cluster, settings.max_envelope_body_bytes);
     let (reporter, health) = health_reporter();
     let queries = QueryService { router: router.clone(), shutdown: shutdown.clone() };
+    let mut background = JoinSet::new();
     let mut routes = http::routes(queries.clone(), settings.max_envelope_body_bytes)
+        .merge(console::start(services.clone(), console, &mut background))
         .route_service("/holdfast.v1.Queries/{*method}", QueriesServer::new(queries))
         .route_service("/holdfast.v1.Admin/{*method}", services.admin())
         .route_service("/holdfast.v1.Credentials/{*method}", services.credentials())
@@ -162,8 +167,7 @@ pub async fn serve(
     let gate = Gate::new(router.clone(), settings.auth);
     let service = |origin| ConnectionService { dispatch: Arc::clone(&dispatch), gate: gate.clone(), origin };
 
-    let mut watcher = JoinSet::new();
-    watcher.spawn(report_health(reporter.clone(), router));
+    background.spawn(report_health(reporter.clone(), router));
     let ApiListeners { clients, tls, admin_socket } = listeners;
     let mut admin_shutdown = shutdown.clone();
     let accept_admins = async {
@@ -181,7 +185,7 @@ pub async fn serve(
     let bounds = ConnectionLimits::for_clients(settings.max_connections);
     let accept_clients = server::accept(clients, tls, |remote| service(remote.into()), bounds, &mut shutdown);
     let (mut connections, mut admin_connections) = tokio::join!(accept_clients, accept_admins);
-    watcher.shutdown().await;
+    background.shutdown().await;
     stop_health(reporter).await;
     tokio::join!(
         server::drain(&mut connections, settings.drain),

@@ -13,6 +13,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 use tonic::{Request, Response, Status, Streaming};
 
+use super::console::report::own_report;
 use super::forward;
 use crate::ids::GroupId;
 use crate::limits;
@@ -117,6 +118,12 @@ impl v1::peer_server::Peer for PeerService {
 
     async fn hello(&self, _request: Request<v1::HelloRequest>) -> Result<Response<v1::HelloReply>, Status> {
         Ok(Response::new(self.cluster.hello()))
+    }
+
+    async fn report(&self, request: Request<v1::ReportRequest>) -> Result<Response<v1::NodeReport>, Status> {
+        self.check(&request)?;
+        let report = own_report(&self.cluster, request.get_ref().with_clients).await;
+        report.map(Response::new).ok_or_else(|| Status::aborted("this node is starting"))
     }
 
     async fn append(

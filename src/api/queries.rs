@@ -193,7 +193,7 @@ fn summary_message(summary: KeySummary) -> v1::KeySummary {
 }
 
 /// A value of an enum, as policy files spell it.
-fn as_in_policies(value: impl Serialize) -> String {
+pub(super) fn as_in_policies(value: impl Serialize) -> String {
     serde_json::to_value(value).ok().and_then(|value| value.as_str().map(str::to_owned)).unwrap_or_default()
 }
 

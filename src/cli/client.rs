@@ -12,6 +12,7 @@ use anyhow::anyhow;
 use holdfast_client::client::{BearerAuth, codes};
 use holdfast_client::proto::v1::admin_client::AdminClient;
 use holdfast_client::proto::v1::credentials_client::CredentialsClient;
+use holdfast_client::proto::v1::queries_client::QueriesClient;
 use holdfast_client::proto::v1::reservations_client::ReservationsClient;
 use holdfast_client::tls::GrpcConnector;
 use hyper_util::rt::TokioIo;
@@ -173,6 +174,12 @@ impl NodeConnection {
     /// The API for keys. Accepts the largest record.
     pub(crate) fn reservations(&self) -> ReservationsClient<InterceptedService<Channel, BearerAuth>> {
         ReservationsClient::with_interceptor(self.channel.clone(), self.credentials.auth.clone())
+            .max_decoding_message_size(limits::MAX_GRPC_MESSAGE_BYTES)
+    }
+
+    /// A client of the queries on keys.
+    pub(crate) fn queries(&self) -> QueriesClient<InterceptedService<Channel, BearerAuth>> {
+        QueriesClient::with_interceptor(self.channel.clone(), self.credentials.auth.clone())
             .max_decoding_message_size(limits::MAX_GRPC_MESSAGE_BYTES)
     }
 

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use anyhow::Context as _;
 use holdfast_client::fingerprint::FINGERPRINT_VERSION;
 
-use crate::api::AuthMode;
+use crate::api::{AuthMode, ConsoleMode};
 use crate::cli::exit::{CommandError, Exit};
 use crate::cli::node_process::serve;
 use crate::cli::output;
@@ -18,6 +18,7 @@ use crate::cli::settings::resolve::{self, ResolvedSettings};
 use crate::cli::settings::{DEFAULT_LISTEN, Settings};
 use crate::cli::trace_flags::TraceFlags;
 use crate::cluster_config::state::AllowedTenants;
+use crate::humanize;
 use crate::limits;
 use crate::node::ADMIN_SOCKET;
 use crate::policy::Severity;
@@ -50,6 +51,10 @@ pub(crate) struct Dev {
     /// Require a role of every caller. The first token is created through the socket in the data directory
     #[arg(long)]
     auth: bool,
+
+    /// What the console at `/console/` permits: off, read or act. Without it: act, unless `--insecure` is set
+    #[arg(long, value_name = "MODE")]
+    console: Option<String>,
 
     /// Allow `--listen` to be reachable from other machines without both `--tls` and `--auth`
     #[arg(long)]
@@ -96,6 +101,7 @@ pub(crate) fn run(dev: Dev) -> Result<Exit, CommandError> {
         tls_client_ca: tls_file("ca.pem"),
         auth: dev.auth.then(|| AuthMode::Require.to_string()),
         insecure: Some(dev.insecure),
+        console: dev.console.or_else(|| (!dev.insecure).then(|| ConsoleMode::Act.to_string())),
         severity: Some(dev.severity.to_string()),
         fingerprint_version: Some(dev.fingerprint_version),
         initial_version: dev.initial_version,
@@ -107,13 +113,14 @@ pub(crate) fn run(dev: Dev) -> Result<Exit, CommandError> {
     let mut resolved = data.resolve(settings)?;
     resolved.process.traces = dev.traces.settings()?;
     telemetry::init(resolved.log, resolved.log_format).map_err(anyhow::Error::new)?;
+    let has_console = resolved.node.console != ConsoleMode::Off;
     serve(resolved.node, resolved.process, |node| {
-        Ok(output::emit(&welcome(node.local_addr(), &data, dev.tls, dev.auth))?)
+        Ok(output::emit(&welcome(node.local_addr(), &data, dev.tls, dev.auth, has_console))?)
     })
 }
 
 /// The text that is printed after the start.
-fn welcome(address: SocketAddr, data: &DevData, has_tls: bool, has_auth: bool) -> String {
+fn welcome(address: SocketAddr, data: &DevData, has_tls: bool, has_auth: bool, has_console: bool) -> String {
     let file = |name| shell_word(&data.path.join(name));
     let url = format!("{}://{}", if has_tls { "https" } else { "http" }, reachable_address(address));
     let (mut steps, mut curl_flags) = (String::new(), String::new());
@@ -125,6 +132,7 @@ fn welcome(address: SocketAddr, data: &DevData, has_tls: bool, has_auth: bool) -
         );
         curl_flags += &format!(" --cacert {ca} --cert {cert} --key {key}");
     }
+    let console = if has_console { format!("The console is at {url}/console/\n") } else { String::new() };
     let mut curl = curl_line(&url, &curl_flags);
     if has_auth {
         let (socket, token) = (file(ADMIN_SOCKET), file("demo.token"));
@@ -144,7 +152,7 @@ holdfast {version} serves gRPC and HTTP/JSON on {address}
 
   {curl}
 
-Press Ctrl-C to stop.
+{console}Press Ctrl-C to stop.
 ",
         version = env!("CARGO_PKG_VERSION"),
     )
@@ -161,11 +169,7 @@ fn reachable_address(address: SocketAddr) -> String {
 
 /// A path for a shell in any directory, in quotes if it needs them.
 fn shell_word(path: &Path) -> String {
-    let text = std::path::absolute(path).as_deref().unwrap_or(path).display().to_string();
-    if text.chars().all(|character| character.is_alphanumeric() || "/._-".contains(character)) {
-        return text;
-    }
-    format!("'{}'", text.replace('\'', r"'\''"))
+    humanize::shell_word(&std::path::absolute(path).as_deref().unwrap_or(path).display().to_string())
 }
 
 /// A command for the shell that reserves a key.
@@ -262,12 +266,12 @@ mod tests {
     #[test]
     fn the_curl_line_is_valid_json_at_a_reachable_address() -> anyhow::Result<()> {
         let data = DevData { path: "/d".into(), temporary: None };
-        let line = welcome("0.0.0.0:7400".parse()?, &data, false, false);
+        let line = welcome("0.0.0.0:7400".parse()?, &data, false, false, false);
         assert!(line.contains("http://127.0.0.1:7400/v1/reserve"), "{line}");
         let body = line.split("-d '").nth(1).and_then(|rest| rest.split('\'').next()).unwrap_or_default();
         let body: serde_json::Value = serde_json::from_str(body)?;
         assert_eq!(body["fingerprint"].as_str().map(str::len), Some(32));
-        assert!(welcome("[::1]:7400".parse()?, &data, false, false).contains("http://[::1]:7400/"));
+        assert!(welcome("[::1]:7400".parse()?, &data, false, false, false).contains("http://[::1]:7400/"));
         Ok(())
     }
 

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use holdfast_client::fingerprint::FINGERPRINT_VERSION;
 
+use crate::api::ConsoleMode;
 use crate::api::health_port::NodeHealth;
 use crate::cli::dev::DevData;
 use crate::cli::exit::{CommandError, Exit};
@@ -107,6 +108,7 @@ pub(crate) fn run(flags: Gateway) -> Result<Exit, CommandError> {
         let settings = Settings {
             // Only this process uses the store.
             listen: Some(SocketAddr::from(([127, 0, 0, 1], 0))),
+            console: Some(ConsoleMode::Off.to_string()),
             severity: Some(flags.severity.to_string()),
             fingerprint_version: Some(flags.fingerprint_version),
             ..Settings::default()

@@ -64,10 +64,10 @@ async fn run(
         tracing::warn!(effect, "insecure is set");
     }
     let shutdown_limit = process.linger + settings.drain + SHUTDOWN_MARGIN;
-    let node_id = settings.node_id;
     let Some(node) = signals.unless_signaled(Node::start(settings, &health)).await else { return Ok(Exit::Ok) };
     let node = node.map_err(node_start_error)?;
-    let exporter = start_traces(process.traces, Source::Node { region: node.region().as_str(), node_id });
+    let exporter =
+        start_traces(process.traces, Source::Node { region: node.region().as_str(), node_id: node.node_id() });
     announce(&node)?;
     let stopped = signals.unless_signaled(node.stopped()).await;
     if let Some(why) = &stopped {

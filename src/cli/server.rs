@@ -50,9 +50,9 @@ pub(crate) fn run(server: Server) -> Result<Exit, CommandError> {
         return Ok(Exit::Ok);
     }
     telemetry::init(log, log_format).map_err(anyhow::Error::new)?;
-    let (node_id, tls, peer_tls, auth) = (node.node_id, node.tls.mode(), node.peer_tls.mode(), node.auth);
+    let (tls, peer_tls, auth) = (node.tls.mode(), node.peer_tls.mode(), node.auth);
     serve(node, process, |node| {
-        let (address, region) = (node.local_addr(), node.region());
+        let (address, region, node_id) = (node.local_addr(), node.region(), node.node_id());
         let (version, commit) = (env!("CARGO_PKG_VERSION"), telemetry::commit());
         tracing::info!(%address, %region, node_id, version, commit, %tls, %peer_tls, %auth, "serving");
         Ok(())

@@ -48,6 +48,14 @@ pub enum AuditAction {
     CreateCredential,
     /// A credential was revoked.
     RevokeCredential,
+    /// An operator took a conflict in the console.
+    TakeConflict,
+    /// An operator closed a conflict in the console.
+    CloseConflict,
+    /// An operator handed the leaders of a region to one node in the console.
+    TransferLeaders,
+    /// The console showed stored responses or the data of a checkpoint.
+    ShowResponse,
 }
 
 /// An audit entry.
@@ -69,7 +77,7 @@ pub struct AuditEntry {
 
 impl AuditAction {
     /// All actions.
-    pub const ALL: [Self; 21] = [
+    pub const ALL: [Self; 25] = [
         Self::SetPolicies,
         Self::CreateTenant,
         Self::SetTenantLimits,
@@ -91,6 +99,10 @@ impl AuditAction {
         Self::Drill,
         Self::CreateCredential,
         Self::RevokeCredential,
+        Self::TakeConflict,
+        Self::CloseConflict,
+        Self::TransferLeaders,
+        Self::ShowResponse,
     ];
 
     /// The name under which the action is stored and shown.
@@ -118,6 +130,10 @@ impl AuditAction {
             Self::Drill => "drill",
             Self::CreateCredential => "create-credential",
             Self::RevokeCredential => "revoke-credential",
+            Self::TakeConflict => "take-conflict",
+            Self::CloseConflict => "close-conflict",
+            Self::TransferLeaders => "transfer-leaders",
+            Self::ShowResponse => "show-response",
         }
     }
 

@@ -93,6 +93,11 @@ impl PartitionUsage {
         self.tenants.get(tenant).map(|usage| usage.endpoints.clone()).unwrap_or_default()
     }
 
+    /// The tenants that have keys.
+    pub fn tenants(&self) -> impl Iterator<Item = &TenantId> {
+        self.tenants.keys()
+    }
+
     /// The usage of all endpoints, by tenant and endpoint.
     pub fn all(&self) -> impl Iterator<Item = (&TenantId, &EndpointName, Usage)> {
         self.tenants

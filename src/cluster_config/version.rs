@@ -7,7 +7,7 @@
 //! | version | since | adds |
 //! |---|---|---|
 //! | 10 | 0.1.0 | |
-//! | 11 | unreleased | fingerprints of version 2, unless the settings name another; credentials; log segments; claims of lapsed and released keys |
+//! | 11 | unreleased | fingerprints of version 2, unless the settings name another; credentials; log segments; claims of lapsed and released keys; audit entries of the console |
 
 use std::fmt;
 
@@ -42,6 +42,12 @@ impl ClusterVersion {
     /// Whether a Claim may take keys whose outcome is not unknown.
     #[must_use]
     pub const fn has_claim_scopes(self) -> bool {
+        self.0 >= 11
+    }
+
+    /// Whether the audit log may have the actions that only the console records.
+    #[must_use]
+    pub const fn has_console_audit(self) -> bool {
         self.0 >= 11
     }
 

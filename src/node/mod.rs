@@ -39,7 +39,7 @@ use tokio::time::timeout;
 pub use self::admin_socket::ADMIN_SOCKET;
 use self::admin_socket::SocketFile;
 use crate::api::health_port::NodeHealth;
-use crate::api::{self, ApiListeners, ApiSettings, AuthMode};
+use crate::api::{self, ApiListeners, ApiSettings, AuthMode, ConsoleSettings};
 use crate::cluster_config::state::AllowedTenants;
 use crate::cluster_config::version::ClusterVersion;
 use crate::codec::pb;
@@ -206,7 +206,12 @@ impl Node {
         let mut api = JoinSet::new();
         let router = Router::new(Arc::clone(&region), Arc::clone(cluster.peers()));
         let listeners = ApiListeners { clients: listener, tls: settings.tls, admin_socket };
-        let serve = api::serve(listeners, router, Arc::clone(&cluster), api_settings, stop);
+        let console = ConsoleSettings {
+            mode: settings.console,
+            hosts: settings.console_hosts,
+            generate_secret: identity::secret,
+        };
+        let serve = api::serve(listeners, router, Arc::clone(&cluster), (api_settings, console), stop);
         api.spawn(async move {
             serve.await;
             drop(socket_file);
@@ -236,6 +241,12 @@ impl Node {
     #[must_use]
     pub fn local_addr(&self) -> SocketAddr {
         self.address
+    }
+
+    /// Its number. After a lost disk, that is not the configured one.
+    #[must_use]
+    pub fn node_id(&self) -> u64 {
+        self.region.node_id()
     }
 
     /// The name of its region.

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
-use crate::api::AuthMode;
+use crate::api::{AuthMode, ConsoleMode};
 use crate::cluster_config::state::AllowedTenants;
 use crate::cluster_config::version::ClusterVersion;
 use crate::ids::{HomeId, PartitionCount, RegionName};
@@ -32,6 +32,10 @@ pub struct NodeSettings {
     pub peer_tls: PortTls,
     /// Whether callers need a role.
     pub auth: AuthMode,
+    /// What the console permits.
+    pub console: ConsoleMode,
+    /// Host names under which browsers reach the console.
+    pub console_hosts: Vec<String>,
     /// The node number, unique in the cluster and never reused.
     pub node_id: u64,
     /// How the node gets its cluster.

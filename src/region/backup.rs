@@ -70,6 +70,18 @@ impl Region {
         written.map_err(|panicked| unexpected_reply(&panicked))?.map_err(|error| storage_failure(&error))
     }
 
+    /// When the last confirmed backup of this node began, if the cluster has backups. Blocks.
+    #[must_use]
+    pub fn last_backup(&self) -> Option<u64> {
+        self.store.last_backup().filter(|_| self.is_restorable())
+    }
+
+    /// Free bytes on the data disk below which no grant is made.
+    #[must_use]
+    pub const fn min_free_disk_bytes(&self) -> u64 {
+        self.settings.min_free_disk_bytes
+    }
+
     /// Fails if the data disk is nearly full.
     ///
     /// # Errors

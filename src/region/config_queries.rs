@@ -1,6 +1,6 @@
 //! Queries on the cluster configuration, as this node has applied it: the policy of an endpoint, tenants, usage, audit.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,8 +14,10 @@ use crate::cluster_config::state::{AllowedTenants, Revision};
 use crate::cluster_config::usage::Usage;
 use crate::cluster_config::{self, ClusterConfig};
 use crate::ids::{EndpointName, FingerprintMethod, HomeId, PartitionId, PolicyName, RecordKey, TenantId};
+use crate::limits;
 use crate::policy::Severity;
 use crate::policy::contract::Contract;
+use crate::raft::Group;
 use crate::region::Region;
 use crate::region::failure::{Cause, Failure, InvalidInput, unexpected_reply};
 use crate::region::policy_cache::EffectivePolicy;
@@ -172,18 +174,44 @@ impl Region {
     /// # Errors
     /// When stored data cannot be read.
     pub fn audit(&self, partition: PartitionId, from: u64, limit: usize) -> Result<Option<Vec<AuditEntry>>, Failure> {
-        let group = match self.partitions.get(usize::from(partition.0)) {
-            Some(partition) => &partition.group,
-            None if usize::from(partition.0) > self.partitions.len() => return Ok(None),
-            None => match self.global.as_ref().and_then(|global| global.replica(PartitionId(0))) {
-                Some(first) => first.group(),
-                None => return Ok(Some(Vec::new())),
-            },
+        let Some(group) = self.audit_group(partition) else {
+            return Ok((usize::from(partition.0) == self.partitions.len()).then(Vec::new));
         };
         group.store().audit(from, limit).map(Some).map_err(|error| {
             group.stop_serving(&error.to_string());
             unexpected_reply(&error)
         })
+    }
+
+    /// The number that the next entry of a partition's audit log gets. Partitions are numbered as for [`Self::audit`].
+    #[must_use]
+    pub fn next_audit_number(&self, partition: PartitionId) -> u64 {
+        self.audit_group(partition).map_or(0, |group| group.state().next_audit)
+    }
+
+    fn audit_group(&self, partition: PartitionId) -> Option<&Group> {
+        match usize::from(partition.0) == self.partitions.len() {
+            true => Some(self.global.as_ref()?.replica(PartitionId(0))?.group()),
+            false => self.group(partition),
+        }
+    }
+
+    /// Storage used by each registered tenant, and by the first of the others that have keys.
+    #[must_use]
+    pub fn tenant_usages(&self) -> BTreeMap<TenantId, Usage> {
+        let mut names: BTreeSet<TenantId> = self.cluster_config().tenants.keys().cloned().collect();
+        for partition in self.partitions.iter().filter(|_| !self.registered_only()) {
+            let room = (2 * limits::MAX_TENANTS).saturating_sub(names.len());
+            partition.group.usages(|usages| names.extend(usages.tenants().take(room).cloned()));
+        }
+        names.into_iter().map(|name| (name.clone(), self.total_usage(&name))).collect()
+    }
+
+    /// Storage used by the keys of one endpoint in all partitions.
+    #[must_use]
+    pub fn endpoint_usage(&self, tenant: &TenantId, endpoint: &EndpointName) -> Usage {
+        let each = self.partitions.iter().map(|partition| partition.group.usages(|usages| usages.of(tenant, endpoint)));
+        each.fold(Usage::default(), Usage::plus)
     }
 
     /// Storage used by a tenant's keys in all partitions, by endpoint, as applied by this node.

@@ -12,7 +12,7 @@ use crate::cluster_config::Signature;
 use crate::ids::{Digest, EndpointName, PartitionId, RecordKey, TenantId};
 use crate::multi_region::GlobalCommand;
 use crate::multi_region::command::AcknowledgeTasks;
-use crate::multi_region::conflicts::{LedgerEntry, Subject, Task, TaskId, TaskVerdict};
+use crate::multi_region::conflicts::{LedgerEntry, Subject, Task, TaskId, TaskState, TaskVerdict};
 use crate::region::Region;
 use crate::region::calls::Envelope;
 use crate::region::failure::{Failure, from_propose_error, unexpected_reply};
@@ -69,6 +69,48 @@ impl Region {
             }
             Ok(found)
         };
+        read().map_err(|error| unexpected_reply(&error))
+    }
+
+    /// The tasks of the oldest open conflicts of all partitions, after the given one.
+    ///
+    /// # Errors
+    /// If the store cannot be read.
+    pub fn oldest_conflicts(
+        &self,
+        after: Option<(LogTime, TaskId)>,
+        limit: usize,
+    ) -> Result<Vec<(PartitionId, TaskId, Task)>, Failure> {
+        let mut oldest = Vec::new();
+        for replica in self.global().into_iter().flat_map(|global| global.replicas()) {
+            let open = replica.open_tasks(after, limit).map_err(|error| unexpected_reply(&error))?;
+            oldest.extend(open.into_iter().map(|(id, task)| (replica.group().partition(), id, task)));
+            oldest.sort_by_key(|(_, id, task)| (task.found_at, *id));
+            oldest.truncate(limit);
+        }
+        Ok(oldest)
+    }
+
+    /// The conflict of a task, without its responses.
+    ///
+    /// # Errors
+    /// If the store cannot be read.
+    pub fn conflict_summary(&self, partition: PartitionId, id: TaskId, task: Task) -> Result<ConflictDetails, Failure> {
+        let record = self.global_replica(partition).map(|replica| replica.record(&task.key)).transpose();
+        let record = record.map_err(|error| unexpected_reply(&error))?.flatten();
+        let endpoint = record.and_then(|record| record.endpoint().cloned());
+        Ok(ConflictDetails { id, task, endpoint, other_responses: Vec::new(), answer: None })
+    }
+
+    /// A conflict, unless it is closed or withdrawn.
+    ///
+    /// # Errors
+    /// If the store cannot be read.
+    pub fn open_conflict(&self, (partition, id): (PartitionId, TaskId)) -> Result<Option<ConflictDetails>, Failure> {
+        let Some(replica) = self.global_replica(partition) else { return Ok(None) };
+        let is_open = |task: &Task| matches!(task.state, TaskState::Open | TaskState::Acknowledged { .. });
+        let read =
+            || replica.task(id)?.filter(is_open).map(|task| self.conflict_details(replica, id, task)).transpose();
         read().map_err(|error| unexpected_reply(&error))
     }
 

@@ -234,7 +234,7 @@ pub(super) fn storage_failure(error: &StoreError) -> Failure {
 }
 
 /// The state machine returned a reply of the wrong kind, which is a bug. Logs it.
-pub(super) fn unexpected_reply(reply: &impl std::fmt::Debug) -> Failure {
+pub(crate) fn unexpected_reply(reply: &impl std::fmt::Debug) -> Failure {
     tracing::error!(?reply, "a command got a reply of the wrong kind");
     Cause::other("the store's reply does not fit the request: please report this", LONGEST_RETRY).indefinite()
 }

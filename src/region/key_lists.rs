@@ -17,6 +17,7 @@ use crate::limits;
 use crate::multi_region::key_resolution::listed_record;
 use crate::multi_region::merge::MergedRecord;
 use crate::platform;
+use crate::raft::Group;
 use crate::region::Region;
 use crate::region::failure::{Failure, overloaded, unexpected_reply};
 use crate::region::partition::Partition;
@@ -87,6 +88,26 @@ impl Region {
             scanned
         });
         scanned.await.map_err(|panicked| unexpected_reply(&panicked))?
+    }
+
+    /// The first tenant after the given one that may have unfinished keys in a partition.
+    ///
+    /// # Errors
+    /// If the store cannot be read.
+    pub async fn next_unfinished_tenant(
+        &self,
+        partition: PartitionId,
+        after: Option<TenantId>,
+    ) -> Result<Option<TenantId>, Failure> {
+        let partition = self.partition_by_id(partition)?.clone();
+        partition.check_running()?;
+        let found = platform::run_blocking(move || {
+            let next = |group: &Group| group.store().next_tenant(KeyedRows::Unfinished, after.as_ref());
+            let merged =
+                partition.global_view.as_ref().map(|view| view.read(next(view.replica.group()))).transpose()?;
+            Ok(partition.read(next(&partition.group))?.into_iter().chain(merged.flatten()).min())
+        });
+        found.await.map_err(|panicked| unexpected_reply(&panicked))?
     }
 }
 

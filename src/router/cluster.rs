@@ -6,9 +6,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
 
 use tokio::sync::Mutex;
 
+use crate::clock::{self, Monotonic};
 use crate::cluster_config::regions::RegionState;
 use crate::cluster_config::version::ClusterVersion;
 use crate::codec::cluster_config::region_to;
@@ -29,6 +31,7 @@ use crate::telemetry;
 pub struct Cluster {
     peers: Arc<Peers>,
     has_raft_state: bool,
+    started: Monotonic,
     /// Weak, since a stopping node waits until its groups are dropped.
     region: OnceLock<Weak<Region>>,
     is_stopping: AtomicBool,
@@ -144,6 +147,7 @@ impl Cluster {
         Arc::new(Self {
             peers,
             has_raft_state: made,
+            started: clock::monotonic(),
             region,
             is_stopping: stopping,
             recorded_version,
@@ -155,6 +159,12 @@ impl Cluster {
     pub fn set_region(&self, region: &Arc<Region>) {
         // Called once, by the node that created this value.
         let _ = self.region.set(Arc::downgrade(region));
+    }
+
+    /// The time since this node began to start.
+    #[must_use]
+    pub fn uptime(&self) -> Duration {
+        clock::monotonic().since(self.started)
     }
 
     /// The connections to other nodes.

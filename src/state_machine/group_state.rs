@@ -36,7 +36,7 @@ pub struct GroupState {
     /// changes of the cluster configuration.
     pub founders: Arc<[pb::NodeAddress]>,
     /// The number of the next entry in the audit log.
-    pub(super) next_audit: u64,
+    pub next_audit: u64,
     /// The cluster configuration, which partition 0 stores in rows of its own.
     pub cluster_config: Arc<ClusterConfig>,
     /// The homes of a global group, each in a row of its own.

@@ -24,6 +24,16 @@ impl GroupStore {
         })
     }
 
+    /// The first tenant after the given one that has such a row.
+    ///
+    /// # Errors
+    /// If the disk fails or stored data is damaged.
+    pub fn next_tenant(&self, kind: KeyedRows, after: Option<&TenantId>) -> Result<Option<TenantId>, StoreError> {
+        let (first, end) = kind.all();
+        let start = after.map_or(first, |tenant| kind.of_tenant(tenant, "").1);
+        Ok(self.rows((start, end), 1, |key, _| Ok(require_parsed(kind.parse(key), "a record")?.tenant))?.pop())
+    }
+
     /// Adds the changes to `batch` that replace the index of unfinished keys with one that is built from all records.
     ///
     /// # Errors

@@ -16,6 +16,7 @@ use super::identity::Identity;
 use super::{Attempt, Gate, KeyRequest};
 use crate::api::error::ApiError;
 use crate::cluster_config::access::{AccessRefusal, Permission};
+use crate::cluster_config::credentials::Proof;
 use crate::ids::CredentialName;
 use crate::telemetry::metrics;
 use crate::{clock, limits};
@@ -48,6 +49,14 @@ impl Caller {
     /// The caller of the request that has these extensions.
     pub(in crate::api) fn of(extensions: &Extensions) -> Self {
         extensions.get().cloned().unwrap_or(Self(None))
+    }
+
+    /// The same sender with an access token that it has entered, if that has the permission.
+    pub(in crate::api) async fn with_token(&self, token: &str, permission: Permission) -> Result<Self, ApiError> {
+        let Some(caller) = &self.0 else { return Ok(self.clone()) };
+        let identity =
+            Proof::from_token(token.trim()).map_or(Identity::Missing(AccessRefusal::UnknownToken), Identity::Token);
+        Arc::clone(&caller.gate).identify(identity, caller.address, Some(permission)).await
     }
 
     /// The caller's name, unless `auth` is off.

@@ -103,6 +103,10 @@ const TABLE: &[(&str, Rule)] = &[
     ("/openapi.json", Public),
     ("/errors", Public),
     ("/errors/{code}", Public),
+    // The console checks its viewers itself, because they may have a session in place of a token.
+    ("/console", Public),
+    ("/console/", Public),
+    ("/console/{*page}", Public),
 ];
 
 /// A request on a key of a tenant.

@@ -8,6 +8,7 @@ mod conflicts;
 mod groups;
 mod homes;
 mod key;
+mod key_list;
 mod members;
 mod plan;
 mod policy;
@@ -82,7 +83,7 @@ enum CtlCommand {
 enum NodeCommand {
     /// Show the state of a node and its partitions; exits with 1 unless all of them serve and new keys are granted
     Status,
-    /// Show a key, or resolve one whose outcome is unknown
+    /// Show or list keys, or resolve one whose outcome is unknown
     #[command(subcommand)]
     Key(KeySubcommand),
     /// Show the nodes of the region, or promote, remove or replace one
@@ -130,6 +131,8 @@ enum KeySubcommand {
     Show(key::KeyArgs),
     /// Show the history of a key, oldest event first; exits with 4 if there is no record
     History(key::KeyArgs),
+    /// List the keys of a tenant, by partition and key
+    List(key_list::List),
     /// Record the outcome of a key whose outcome is unknown: it was executed, with this response, or it was not
     Resolve(resolve::Resolve),
 }
@@ -174,6 +177,7 @@ fn run_on_node(common: &CommonArgs, question: NodeCommand) -> Result<Exit, Comma
         NodeCommand::Snapshot(snapshot) => groups::snapshot(&node, output, snapshot).await,
         NodeCommand::Key(KeySubcommand::Show(name)) => key::show(&node, output, name).await,
         NodeCommand::Key(KeySubcommand::History(name)) => key::history(&node, output, name).await,
+        NodeCommand::Key(KeySubcommand::List(list)) => key_list::run(&node, output, list).await,
         NodeCommand::Key(KeySubcommand::Resolve(resolve)) => resolve::run(&node, output, resolve).await,
         NodeCommand::RotateClusterKey(rotate) => cluster::rotate(&node, output, rotate).await,
         NodeCommand::Token(token) => token::run(&node, output, token).await,

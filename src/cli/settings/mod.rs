@@ -107,6 +107,16 @@ pub(crate) struct Settings {
     #[arg(long, env = "HOLDFAST_AUTH", hide_env_values = true, value_name = "MODE")]
     pub(crate) auth: Option<String>,
 
+    /// What the console at `/console/` on `listen` permits: `off`, `read` or `act`. With `auth = "require"`, the role of
+    /// the caller has to permit it too
+    #[arg(long, env = "HOLDFAST_CONSOLE", hide_env_values = true, value_name = "MODE")]
+    pub(crate) console: Option<String>,
+
+    /// Host names under which browsers reach the console, besides addresses and `localhost`. In the environment and as a
+    /// flag, separated by commas
+    #[arg(long, env = "HOLDFAST_CONSOLE_HOSTS", hide_env_values = true, value_name = "NAMES", value_delimiter = ',')]
+    pub(crate) console_hosts: Option<Vec<String>>,
+
     /// Whether `health_listen` serves `/metrics`, which has the names of tenants and endpoints
     #[arg(long, env = "HOLDFAST_HEALTH_METRICS", hide_env_values = true, value_name = "BOOL")]
     #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
@@ -280,6 +290,8 @@ impl Settings {
             peer_tls_client_ca: self.peer_tls_client_ca.or(other.peer_tls_client_ca),
             peer_names: self.peer_names.or(other.peer_names),
             auth: self.auth.or(other.auth),
+            console: self.console.or(other.console),
+            console_hosts: self.console_hosts.or(other.console_hosts),
             health_metrics: self.health_metrics.or(other.health_metrics),
             insecure: self.insecure.or(other.insecure),
             region: self.region.or(other.region),

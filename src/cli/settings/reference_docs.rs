@@ -56,10 +56,13 @@ fn without_default(name: &str) -> &'static str {
         "tenants" => "that of the data directory; `registered` in a new one",
         "fingerprint_version" => "that of the cluster: 2 from [version 11](../operations/upgrade.md) on, 1 before",
         "otlp_endpoint" => "none: no [traces](../guides/traces.md)",
+        "console" => {
+            "`act` with `auth = \"require\"`, else `read` on loopback, else `off`: see [the console](../guides/console.md)"
+        }
         "advertise" => "`listen`",
         "peer_advertise" => "`peer_listen`",
         "tls" | "peer_tls" => "`require` if one of its files is set, else `off`: see [TLS](tls.md)",
-        "peer_listen" | "region_file" | "join" | "peer_names" => "none",
+        "peer_listen" | "region_file" | "join" | "peer_names" | "console_hosts" => "none",
         file if file.contains("tls_") => "none",
         _ => "none: must be set",
     }

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use crate::api::AuthMode;
+use crate::api::{AuthMode, ConsoleMode};
 use crate::cli::settings::Settings;
 use crate::cli::settings::resolve::{SettingsError, parsed, required};
 use crate::tls::{PortTls, TlsFiles, TlsMode, TrustedCallers};
@@ -59,6 +59,30 @@ pub(super) fn resolve(
     }
     let warning = if exposed.is_empty() { "no port needs it: remove it".to_owned() } else { exposed.join("; ") };
     Ok(Security { tls, peer_tls, auth, insecure_warning: is_insecure.then_some(warning) })
+}
+
+/// What the console permits, and its host names. Without the setting it is open to other machines only if callers
+/// authenticate.
+pub(super) fn console(
+    settings: &Settings,
+    listen: SocketAddr,
+    auth: AuthMode,
+) -> Result<(ConsoleMode, Vec<String>), SettingsError> {
+    let mode = match &settings.console {
+        Some(_) => parsed("console", settings.console.clone())?,
+        None if auth == AuthMode::Require => ConsoleMode::Act,
+        None if listen.ip().is_loopback() => ConsoleMode::Read,
+        None => ConsoleMode::Off,
+    };
+    let hosts = settings.console_hosts.iter().flatten().map(|name| name.trim().to_owned());
+    let hosts: Vec<String> = hosts.filter(|name| !name.is_empty()).collect();
+    let is_name = |name: &str| name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte));
+    match hosts.iter().find(|name| !is_name(name)) {
+        Some(name) => {
+            Err(SettingsError::value("console_hosts", name, "write a host name without scheme, port or wildcard"))
+        }
+        None => Ok((mode, hosts)),
+    }
 }
 
 fn client_tls(settings: &Settings) -> Result<PortTls, SettingsError> {

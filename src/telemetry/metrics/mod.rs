@@ -13,6 +13,7 @@ pub mod gateway;
 mod instruments;
 mod label_sets;
 mod process;
+pub mod readings;
 mod recorders;
 #[cfg(test)]
 mod reference_docs;

@@ -37,7 +37,7 @@ macro_rules! label {
             }
 
             /// Index in [`Self::ALL`].
-            const fn at(self) -> usize {
+            pub(super) const fn at(self) -> usize {
                 self as usize
             }
         }
@@ -250,11 +250,11 @@ const PARTITIONS: usize = *limits::PARTITIONS.end() as usize;
 
 type CounterRow<const N: usize> = [Counter; N];
 
-static CALLS: [CounterRow<{ Outcome::COUNT }>; Method::COUNT] =
+pub(super) static CALLS: [CounterRow<{ Outcome::COUNT }>; Method::COUNT] =
     [const { [const { Counter::new() }; Outcome::COUNT] }; Method::COUNT];
-static DURATIONS: [Histogram; Method::COUNT] = [const { Histogram::new(catalog::LATENCIES) }; Method::COUNT];
+pub(super) static DURATIONS: [Histogram; Method::COUNT] = [const { Histogram::new(catalog::LATENCIES) }; Method::COUNT];
 static WAITING_DURATION: Histogram = Histogram::new(catalog::LATENCIES);
-static OVERLOADS: CounterRow<{ Overload::COUNT }> = [const { Counter::new() }; Overload::COUNT];
+pub(super) static OVERLOADS: CounterRow<{ Overload::COUNT }> = [const { Counter::new() }; Overload::COUNT];
 static FORWARDED: [CounterRow<{ Forwarded::COUNT }>; Direction::COUNT] =
     [const { [const { Counter::new() }; Forwarded::COUNT] }; Direction::COUNT];
 static FORWARD_DURATION: Histogram = Histogram::new(catalog::LATENCIES);
@@ -273,7 +273,7 @@ static SNAPSHOT_DURATION: [Histogram; Direction::COUNT] =
     [const { Histogram::new(catalog::TRANSFER_DURATIONS) }; Direction::COUNT];
 
 /// Tenant, endpoint, severity, client version.
-static RESERVES: LazyLock<LabelSets<4, { Outcome::COUNT }>> =
+pub(super) static RESERVES: LazyLock<LabelSets<4, { Outcome::COUNT }>> =
     LazyLock::new(|| LabelSets::new(&catalog::RESERVES, [true, true, false, true], LABEL_SET_LIMITS));
 /// Tenant, endpoint. The last counter counts bytes.
 static RECORDS: LazyLock<LabelSets<2, { Change::COUNT + 1 }>> =

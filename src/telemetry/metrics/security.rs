@@ -75,6 +75,14 @@ pub fn count_access_refusal(tenant: &str, client_version: &str, code: &'static s
     ]);
 }
 
+/// The seconds until the first certificate in use expires, and whether the TLS files of a port cannot be used.
+#[must_use]
+pub fn tls_state() -> (Option<i64>, bool) {
+    let first = EXPIRIES.lock().unwrap_or_else(PoisonError::into_inner).values().min().copied();
+    let is_failing = PORTS.lock().unwrap_or_else(PoisonError::into_inner).values().any(|port| port.is_reload_failing);
+    (first.map(|unix_s| unix_s.saturating_sub((clock::wall_unix_ms() / 1_000).cast_signed())), is_failing)
+}
+
 pub(super) fn write(page: &mut Page) {
     write_tls(page);
     ACCESS_REFUSALS.write(page);

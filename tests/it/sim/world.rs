@@ -393,6 +393,9 @@ fn settings(plan: &RegionFile, spot: &Founder, data_dir: PathBuf, severity: Seve
         ClusterSource::Join(JoinSettings { addresses, region: Some(region.to_string()), ..JoinSettings::default() })
     };
     Ok(NodeSettings {
+        // Its reports have the counters of the process, which differ between two runs of a seed.
+        console: holdfast::api::ConsoleMode::Off,
+        console_hosts: Vec::new(),
         data_dir,
         listen: spot.api.parse()?,
         peer_listen: Some(spot.peer.parse()?),

@@ -6,6 +6,7 @@ use crate::cli::output;
 use crate::ids::{EndpointName, PolicyName, TenantId};
 use crate::policy::Severity;
 use crate::policy::diff::Change;
+use crate::policy::document::value_text;
 use crate::policy::lint::{Finding, Level};
 use crate::policy::pattern::Target;
 use crate::policy::set::{PolicyError, PolicyMatch, Rule, ValueSource};
@@ -62,17 +63,6 @@ pub(super) fn lint_json(refusals: &[PolicyError], findings: &[Finding]) -> Value
         })
     });
     json!({ "findings": refused.chain(found).collect::<Vec<_>>() })
-}
-
-/// Formats a value for people.
-fn value_text(value: &Value) -> String {
-    match value {
-        Value::Null => "none".to_owned(),
-        Value::String(text) => text.clone(),
-        Value::Array(items) if items.is_empty() => "none".to_owned(),
-        Value::Array(items) => items.iter().map(value_text).collect::<Vec<_>>().join(", "),
-        Value::Bool(_) | Value::Number(_) | Value::Object(_) => value.to_string(),
-    }
 }
 
 fn rule_text(rule: &Rule<'_>) -> String {

@@ -1,0 +1,153 @@
+//! Resolves keys whose outcome is unknown. Each is a call of its own, with the grant that the operator saw, so each has its
+//! own result and its own audit entry.
+
+use futures_util::future::join_all;
+use holdfast_client::proto::v1;
+use holdfast_client::proto::v1::resolve_request::Verdict;
+use holdfast_client::proto::v1::resolve_response::Outcome;
+use http::StatusCode;
+use maud::{Markup, html};
+
+use super::{Done, Form, Signer, choice, invalid};
+use crate::api::config::default_deadline;
+use crate::api::console::layout::Refusal;
+use crate::api::console::visit::Visit;
+use crate::api::console::widgets::Column::Text;
+use crate::api::console::widgets::{Level, badge, counted, fencing, key_link, key_state, name, notice, table, user};
+use crate::api::decode;
+use crate::api::error::ApiError;
+use crate::humanize::shell_word;
+use crate::limits;
+
+/// A key that the operator has selected.
+struct Selected<'a> {
+    tenant: &'a str,
+    key: &'a str,
+    fencing: v1::FencingToken,
+}
+
+fn selection<'a>(visit: &'a Visit<'_>) -> Result<Vec<Selected<'a>>, Refusal> {
+    let parse = |value: &'a str| {
+        let [token, tenant, key] = value.splitn(3, ' ').collect::<Vec<_>>().try_into().ok()?;
+        let (epoch, sequence) = token.split_once('.')?;
+        Some(Selected {
+            tenant,
+            key,
+            fencing: v1::FencingToken { epoch: epoch.parse().ok()?, sequence: sequence.parse().ok()? },
+        })
+    };
+    let keys: Option<Vec<_>> = visit.params.all("key").take(limits::CONSOLE_ROWS + 1).map(parse).collect();
+    keys.filter(|keys| (1..=limits::CONSOLE_ROWS).contains(&keys.len()))
+        .ok_or_else(|| invalid(format!("Select 1 to {} keys on the page To do.", limits::CONSOLE_ROWS)))
+}
+
+pub(super) fn form(visit: &Visit<'_>) -> Result<Form, Refusal> {
+    let (keys, params) = (selection(visit)?, &visit.params);
+    let rows = keys
+        .iter()
+        .map(|one| [key_link(one.tenant, one.key), name(one.tenant), html! { code { (fencing(Some(one.fencing))) } }]);
+    let explanation = html! {
+        p {
+            "Check with the target of the side effect first, such as the bank. If you record that a request did not run "
+            "although it did, its retry runs it a second time. A key that has changed since you looked is left as it is."
+        }
+        (table([Text("Key"), Text("Tenant"), Text("Grant")], rows, ""))
+    };
+    let or = |name, default| Some(params.get(name)).filter(|value| !value.is_empty()).unwrap_or(default);
+    let fields = html! {
+        fieldset {
+            legend { "What happened?" }
+            (choice(visit, "verdict", "not-executed", html! { strong { "It did not run." } " The next retry will run." }))
+            (choice(visit, "verdict", "executed", html! {
+                strong { "It ran." } " Every retry will get the response below" @if keys.len() > 1 { ", the same for all of these keys" } "."
+            }))
+            div.if-executed {
+                label for="status" { "Status" }
+                input #status name="status" type="number" min="100" max="599" value=(or("status", "200"));
+                label for="content_type" { "Content type" }
+                input #content_type name="content_type" value=(or("content_type", "application/json")) spellcheck="false";
+                label for="body" { "Body" }
+                textarea #body name="body" rows="4" spellcheck="false" { (params.get("body")) }
+            }
+        }
+    };
+    let subject = match keys.as_slice() {
+        [one] => format!("{} {} --fencing {}", shell_word(one.tenant), shell_word(one.key), fencing(Some(one.fencing))),
+        _ => "TENANT KEY".to_owned(),
+    };
+    Ok(Form {
+        title: format!("Resolve {}", counted(keys.len(), "key")),
+        explanation,
+        subject: &["key"],
+        fields,
+        confirmation: Some("resolve"),
+        button: "Resolve",
+        command: format!("holdfast ctl key resolve {subject} --not-executed|--executed-status STATUS --reason TEXT"),
+        ..Form::default()
+    })
+}
+
+fn verdict(visit: &Visit<'_>) -> Result<Verdict, Refusal> {
+    let params = &visit.params;
+    match params.get("verdict") {
+        "not-executed" => Ok(Verdict::NotExecuted(v1::NotExecuted {})),
+        "executed" => {
+            let status = params.get("status").parse().map_err(|_| invalid("Enter a status from 100 to 599."))?;
+            let content_type = Some(params.get("content_type").trim()).filter(|text| !text.is_empty());
+            let header = |text: &str| v1::Header { name: "content-type".to_owned(), value: text.to_owned().into() };
+            // Browsers send every line end of a text area as CR LF.
+            let body = params.get("body").replace("\r\n", "\n").into();
+            Ok(Verdict::Executed(v1::Envelope {
+                status,
+                headers: content_type.map(header).into_iter().collect(),
+                body,
+            }))
+        }
+        _ => Err(invalid("Choose whether it ran.")),
+    }
+}
+
+pub(super) async fn run(visit: &Visit<'_>, signer: Signer) -> Result<Done, Refusal> {
+    let (keys, verdict, services) = (selection(visit)?, verdict(visit)?, &visit.console.services);
+    let decoded = keys.iter().map(|one| {
+        let v1::Signature { actor, reason } = signer.signature.clone();
+        let (tenant, key, verdict) = (one.tenant.to_owned(), one.key.to_owned(), Some(verdict.clone()));
+        let request = v1::ResolveRequest { tenant, key, fencing: Some(one.fencing), verdict, actor, reason };
+        decode::resolve(request, services.max_envelope_body_bytes)
+    });
+    let calls = decoded.collect::<Result<Vec<_>, _>>()?;
+    let answers = join_all(calls.iter().map(|call| services.router.call(call, default_deadline()))).await;
+    let (mut statuses, mut rows) = (Vec::new(), Vec::new());
+    for (one, answer) in keys.iter().zip(answers) {
+        let (status, result) = result(answer.map_err(ApiError::from));
+        if status == StatusCode::OK {
+            visit.console.backlog.remove(one.tenant, one.key);
+        }
+        statuses.push(status);
+        rows.push([key_link(one.tenant, one.key), name(one.tenant), result]);
+    }
+    let resolved = statuses.iter().filter(|status| **status == StatusCode::OK).count();
+    let summary = match resolved == keys.len() {
+        true => notice(Level::Good, format!("Resolved {}.", counted(resolved, "key"))),
+        false => notice(Level::Urgent, format!("Resolved {resolved} of {}.", counted(keys.len(), "key"))),
+    };
+    let body = html! { (summary) (table([Text("Key"), Text("Tenant"), Text("Result")], rows, "")) };
+    Ok(Done { status: statuses.into_iter().max().unwrap_or_default(), body })
+}
+
+fn result(answer: Result<v1::ResolveResponse, ApiError>) -> (StatusCode, Markup) {
+    let now = |state| {
+        let (word, meaning) = key_state(state);
+        html! { div { "It is now " (word) " " (meaning) } }
+    };
+    match answer.and_then(|response| response.outcome.ok_or(ApiError::ResponseIncomplete)).map_err(Refusal::from) {
+        Ok(Outcome::Resolved(resolved)) => {
+            (StatusCode::OK, html! { (badge(Level::Good, "resolved")) (now(resolved.state())) })
+        }
+        Ok(Outcome::StaleToken(stale)) => {
+            let text = html! { (badge(Level::Warning, "not changed")) " It was resolved, completed or granted again since you looked." };
+            (StatusCode::CONFLICT, html! { (text) (now(stale.state())) })
+        }
+        Err(refusal) => (refusal.status, html! { (badge(Level::Urgent, "failed")) " " (user(&refusal.text)) }),
+    }
+}

@@ -1,0 +1,110 @@
+//! The keys whose outcome is unknown, of all tenants. Their index is ordered by name, so one task reads all of it again and
+//! again, and keeps the oldest. It shares the pace of lists, which leaves the processors to calls.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::watch;
+
+use super::history::SAMPLE_MS;
+use crate::api::config::default_deadline;
+use crate::ids::{PartitionId, TenantId};
+use crate::region::Region;
+use crate::region::failure::Failure;
+use crate::region::key_lists::KeyScan;
+use crate::reservation::record::RecordState;
+use crate::reservation::summary::{KeyFilter, KeySummary};
+use crate::{clock, limits};
+
+/// Keys that one scan checks.
+const SCAN_KEYS: usize = 250;
+/// A scan counts as at least this many keys, so that a pass over very many tenants ends too.
+const LEAST_SCAN_KEYS: usize = 10;
+/// The pause after a pass is at least this many times as long as the pass.
+const PAUSE_FACTOR: u32 = 4;
+
+/// The result of one pass.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Backlog {
+    /// When it began. 0 before the first one has ended.
+    pub(super) at_unix_ms: u64,
+    /// The number of keys that it found.
+    pub(super) total: usize,
+    /// Whether it has read everything. Otherwise there may be more keys, also older ones.
+    pub(super) is_complete: bool,
+    /// The oldest keys, oldest first.
+    pub(super) oldest: Vec<(TenantId, KeySummary)>,
+}
+
+/// Keeps the result of the last pass.
+#[derive(Default)]
+pub(super) struct BacklogScanner {
+    latest: watch::Sender<Arc<Backlog>>,
+}
+
+impl BacklogScanner {
+    pub(super) fn latest(&self) -> Arc<Backlog> {
+        Arc::clone(&self.latest.borrow())
+    }
+
+    /// Removes a key that was resolved, so that it does not stay until the next pass.
+    pub(super) fn remove(&self, tenant: &str, key: &str) {
+        self.latest.send_modify(|backlog| {
+            let found = backlog.oldest.iter().position(|(of, summary)| of.as_str() == tenant && summary.key == key);
+            if let Some(at) = found {
+                let backlog = Arc::make_mut(backlog);
+                backlog.oldest.remove(at);
+                backlog.total -= 1;
+            }
+        });
+    }
+
+    /// Makes passes for as long as it is polled.
+    pub(super) async fn run(&self, region: &Arc<Region>) {
+        loop {
+            let begun = clock::monotonic();
+            let mut backlog = Backlog { at_unix_ms: clock::wall_unix_ms(), is_complete: true, ..Backlog::default() };
+            let mut keys_left = limits::MAX_BACKLOG_SCAN_KEYS;
+            for partition in region.partition_count().all() {
+                let scanned = backlog.scan(region, partition, &mut keys_left).await;
+                backlog.is_complete &= scanned.unwrap_or(false);
+            }
+            backlog.keep_oldest();
+            self.latest.send_replace(Arc::new(backlog));
+            let pause = clock::monotonic().since(begun).saturating_mul(PAUSE_FACTOR);
+            tokio::time::sleep(pause.max(Duration::from_millis(SAMPLE_MS))).await;
+        }
+    }
+}
+
+impl Backlog {
+    /// Adds the keys of a partition. Returns whether it has read all of them.
+    async fn scan(&mut self, region: &Region, partition: PartitionId, keys_left: &mut usize) -> Result<bool, Failure> {
+        let mut last_tenant = None;
+        while let Some(tenant) = region.next_unfinished_tenant(partition, last_tenant).await? {
+            let filter = KeyFilter { state: Some(RecordState::OutcomeUnknown), ..KeyFilter::default() };
+            let mut scan = KeyScan { tenant, filter, partition, after: String::new() };
+            loop {
+                if *keys_left == 0 {
+                    return Ok(false);
+                }
+                let scanned = region.scan_keys(&scan, SCAN_KEYS, default_deadline()).await?;
+                *keys_left = keys_left.saturating_sub(scanned.checked.max(LEAST_SCAN_KEYS));
+                self.total += scanned.keys.len();
+                self.oldest.extend(scanned.keys.into_iter().map(|summary| (scan.tenant.clone(), summary)));
+                if self.oldest.len() > limits::MAX_BACKLOG_KEYS + SCAN_KEYS {
+                    self.keep_oldest();
+                }
+                let Some(last) = scanned.last else { break };
+                scan.after = last;
+            }
+            last_tenant = Some(scan.tenant);
+        }
+        Ok(true)
+    }
+
+    fn keep_oldest(&mut self) {
+        self.oldest.sort_by_key(|(_, summary)| summary.changed_at);
+        self.oldest.truncate(limits::MAX_BACKLOG_KEYS);
+    }
+}

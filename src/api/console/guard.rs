@@ -1,0 +1,110 @@
+//! Keeps other sites away from the console: they may not read its pages under a name of their own (DNS rebinding), send
+//! its forms, or frame it.
+
+use std::net::{Ipv4Addr, Ipv6Addr};
+
+use http::request::Parts;
+use http::uri::{Authority, PathAndQuery};
+use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
+
+use super::ROOT;
+use super::layout::Refusal;
+use crate::ids::Digest;
+
+const SECURITY_HEADERS: [(HeaderName, &str); 6] = [
+    (
+        header::CONTENT_SECURITY_POLICY,
+        "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
+         form-action 'self'; base-uri 'none'; frame-ancestors 'none'",
+    ),
+    (header::X_FRAME_OPTIONS, "DENY"),
+    // Other sites get no referrer. With `no-referrer`, browsers would send `Origin: null` with the console's own forms.
+    (header::REFERRER_POLICY, "same-origin"),
+    (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
+    (HeaderName::from_static("cross-origin-resource-policy"), "same-origin"),
+    (header::CACHE_CONTROL, "no-store"),
+];
+
+/// Adds those that a response does not have.
+pub(super) fn add_security_headers(headers: &mut HeaderMap) {
+    for (name, value) in SECURITY_HEADERS {
+        headers.entry(name).or_insert(HeaderValue::from_static(value));
+    }
+}
+
+/// The path and query of a request.
+pub(super) fn target(head: &Parts) -> &str {
+    head.uri.path_and_query().map_or(ROOT, PathAndQuery::as_str)
+}
+
+/// Returns the host and port that a request names, if the host is an address, `localhost` or one of `names`.
+pub(super) fn check_host<'a>(head: &'a Parts, names: &[String]) -> Result<&'a str, Refusal> {
+    let in_header = || head.headers.get(header::HOST)?.to_str().ok();
+    let host = head.uri.authority().map(Authority::as_str).or_else(in_header);
+    host.filter(|host| is_own_host(host, names)).ok_or_else(|| {
+        let text = "The console does not answer under this host name. Use an address or localhost, or add the name to \
+            the setting console_hosts.";
+        Refusal::new(StatusCode::FORBIDDEN, text)
+    })
+}
+
+fn is_own_host(host_and_port: &str, names: &[String]) -> bool {
+    let Ok(authority) = host_and_port.parse::<Authority>() else { return false };
+    let host = authority.host();
+    let in_brackets = host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
+    let is_address = host.parse::<Ipv4Addr>().is_ok() || in_brackets.is_some_and(|ip| ip.parse::<Ipv6Addr>().is_ok());
+    let mut known = names.iter().map(String::as_str).chain(["localhost"]);
+    !host_and_port.contains('@') && (is_address || known.any(|name| name.eq_ignore_ascii_case(host)))
+}
+
+/// Refuses a form that another site has sent. Either scheme is accepted, because a proxy may end TLS.
+pub(super) fn check_origin(headers: &HeaderMap, host: &str) -> Result<(), Refusal> {
+    let origin = headers.get(header::ORIGIN).and_then(|origin| origin.to_str().ok()?.split_once("://"));
+    match origin {
+        Some(("http" | "https", sender)) if sender.eq_ignore_ascii_case(host) => Ok(()),
+        Some(_) | None => Err(Refusal::new(
+            StatusCode::FORBIDDEN,
+            "Nothing was done: the form does not come from this console. A proxy before it has to keep the header Host.",
+        )),
+    }
+}
+
+/// Refuses a form without the token of the visitor's pages.
+pub(super) fn check_form_token(sent: &str, expected: &str) -> Result<(), Refusal> {
+    // The time to compare two digests says nothing about the token.
+    if Digest::of(sent.as_bytes()) == Digest::of(expected.as_bytes()) {
+        return Ok(());
+    }
+    let text = "Nothing was done: the form is from before a restart or another login. Load the page again.";
+    Err(Refusal::new(StatusCode::FORBIDDEN, text))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_host_is_an_address_or_a_known_name() {
+        let names = ["store.example".to_owned()];
+        for own in ["localhost:7400", "LOCALHOST", "10.0.0.1:7400", "[::1]:7400", "Store.example:443"] {
+            assert!(is_own_host(own, &names), "{own}");
+        }
+        for other in ["", "other.example", "localhost.other.example", "10.0.0.1.other.example", "a@localhost", "[x]"] {
+            assert!(!is_own_host(other, &names), "{other}");
+        }
+    }
+
+    #[test]
+    fn a_form_comes_from_the_same_host_and_port() {
+        let is_accepted = |origin: Option<&'static str>| {
+            let headers = origin.map(|origin| (header::ORIGIN, HeaderValue::from_static(origin))).into_iter().collect();
+            check_origin(&headers, "localhost:7400").is_ok()
+        };
+        assert!(is_accepted(Some("http://localhost:7400")) && is_accepted(Some("https://localhost:7400")));
+        for other in
+            [None, Some("null"), Some("http://localhost:7401"), Some("http://localhost"), Some("x://localhost:7400")]
+        {
+            assert!(!is_accepted(other), "{other:?}");
+        }
+    }
+}

@@ -1,0 +1,175 @@
+//! Endpoints: the contract of each, what its clients get, and what it stores.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use maud::{Markup, html};
+
+use crate::api::console::chart::{Line, chart};
+use crate::api::console::findings::MANY_MISMATCHES;
+use crate::api::console::history::{Client, DAY_PERIODS, add_counts};
+use crate::api::console::layout::{Page, Refusal};
+use crate::api::console::visit::{Visit, link};
+use crate::api::console::widgets::Column::{Number, Text};
+use crate::api::console::widgets::{Level, badge, cell, count, duration, endpoint_link, facts, listed, name, table};
+use crate::api::decode;
+use crate::api::error::ApiError;
+use crate::api::queries::as_in_policies;
+use crate::humanize::{self, shell_word};
+use crate::ids::{EndpointName, TenantId};
+use crate::peer_proto::v1::ClientCounts;
+use crate::policy::contract::Contract;
+use crate::policy::{FailMode, Stage};
+use crate::reservation::record::OnLapse;
+
+const COUNTED_SINCE: &str = "Reserve calls since the start of the nodes that answer. A reused key came with another \
+    request, and got 409. Refused calls met a limit, an unknown outcome, a key in doubt or a failure.";
+
+pub(super) async fn page(visit: &Visit<'_>) -> Result<Page, Refusal> {
+    match (visit.params.get("tenant"), visit.params.get("endpoint")) {
+        (tenant, "") => list(visit, tenant).await,
+        (tenant, endpoint) => Ok(details(visit, &decode::tenant(tenant)?, &decode::endpoint(endpoint)?)?),
+    }
+}
+
+/// The endpoints that were called. For one tenant, also those that only have stored keys.
+async fn list(visit: &Visit<'_>, only_tenant: &str) -> Result<Page, Refusal> {
+    let mut endpoints: BTreeMap<(String, String), (ClientCounts, Vec<&Client>)> = BTreeMap::new();
+    if !only_tenant.is_empty() {
+        let tenant = decode::tenant(only_tenant)?;
+        let stored = visit.read(move |region| Ok(region.usage(&tenant))).await?;
+        endpoints.extend(
+            stored.into_keys().map(|endpoint| ((only_tenant.to_owned(), endpoint.to_string()), Default::default())),
+        );
+    }
+    for client in
+        visit.sample.clients.iter().filter(|client| only_tenant.is_empty() || client.counts.tenant == only_tenant)
+    {
+        let (sum, misusing) =
+            endpoints.entry((client.counts.tenant.clone(), client.counts.endpoint.clone())).or_default();
+        add_counts(sum, &client.counts);
+        misusing.extend((client.recent_mismatches >= MANY_MISMATCHES).then_some(client));
+    }
+    let mut endpoints: Vec<_> = endpoints.into_iter().collect();
+    endpoints.sort_by_key(|(_, (sum, misusing))| (misusing.is_empty(), Reverse(sum.calls)));
+    let (endpoints, pager) = visit.window("from", &endpoints);
+    let rows = endpoints.iter().map(|((tenant, endpoint), (sum, misusing))| {
+        // `(other)` stands for the names beyond the limit of label sets.
+        let parsed = TenantId::parse(tenant).ok().zip(EndpointName::parse(endpoint).ok()).filter(|_| endpoint != crate::telemetry::metrics::OTHER);
+        let contract = parsed.as_ref().and_then(|(tenant, endpoint)| visit.region.contract(tenant, endpoint).ok());
+        let stored = parsed.as_ref().map(|(tenant, endpoint)| visit.region.endpoint_usage(tenant, endpoint));
+        [
+            html! {
+                @if parsed.is_some() { (endpoint_link(tenant, endpoint)) } @else { (name(endpoint)) }
+                div.hint { (name(tenant)) }
+                @for client in misusing { div { (badge(Level::Warning, html! { (version(client)) " reuses keys" })) } }
+            },
+            html! {
+                @if let Some((contract, policy, _)) = &contract {
+                    (contract.severity) ", " (as_in_policies(contract.stage))
+                    div.hint { @if let Some(policy) = policy { "policy " (name(policy.as_str())) } @else { "no policy" } }
+                }
+            },
+            count(sum.calls),
+            count(sum.replays),
+            count(sum.mismatches),
+            count(sum.refusals),
+            html! { @if let Some(stored) = stored { (humanize::count(stored.keys)) div.hint { (humanize::bytes(stored.bytes)) } } },
+        ]
+    });
+    let columns = [
+        Text("Endpoint"),
+        Text("Promise"),
+        Number("Calls"),
+        Number("Replays"),
+        Number("Reused keys"),
+        Number("Refused"),
+        Number("Stored keys"),
+    ];
+    let body = html! {
+        @if !only_tenant.is_empty() { p { "Of tenant " (name(only_tenant)) ". " a href=(link("endpoints", &[])) { "Show all" } } }
+        (table(columns, rows, "No endpoint was called since the nodes started."))
+        (pager)
+        p.hint { (COUNTED_SINCE) }
+    };
+    let command = format!("holdfast ctl tenant show {}", if only_tenant.is_empty() { "TENANT" } else { only_tenant });
+    let question = "What is each endpoint promised, and how do its clients behave?";
+    Ok(Page { body, ..Page::of_section("endpoints", question, command, visit.sample.at_unix_ms) })
+}
+
+fn version(client: &Client) -> Markup {
+    let version = &client.counts.client_version;
+    if version.is_empty() { cell("A client without a version") } else { name(version) }
+}
+
+fn details(visit: &Visit<'_>, tenant: &TenantId, endpoint: &EndpointName) -> Result<Page, ApiError> {
+    let (contract, policy, revision) = visit.region.contract(tenant, endpoint)?;
+    let is_own =
+        |client: &&Client| client.counts.tenant == tenant.as_str() && client.counts.endpoint == endpoint.as_str();
+    let clients: Vec<&Client> = visit.sample.clients.iter().filter(is_own).collect();
+    let (clients, pager) = visit.window("from", &clients);
+    let rows = clients.iter().map(|client| {
+        let is_misusing = client.recent_mismatches >= MANY_MISMATCHES;
+        let name = html! { (version(client)) @if is_misusing { " " (badge(Level::Warning, "reuses keys")) } };
+        let ClientCounts { calls, replays, mismatches, refusals, .. } = client.counts;
+        [name, count(calls), count(replays), count(mismatches), count(refusals)]
+    });
+    let columns =
+        [Text("Client version"), Number("Calls"), Number("Replays"), Number("Reused keys"), Number("Refused")];
+    let stored = visit.region.endpoint_usage(tenant, endpoint);
+    let calls = visit.console.sampler.history().calls_of(tenant.as_str(), endpoint.as_str());
+    let source = html! {
+        @if let Some(policy) = policy { a href=(link("policies", &[])) { (name(policy.as_str())) } ", revision " (revision) }
+        @else { "none: the defaults of its severity apply" }
+    };
+    let stored = html! { (humanize::count(stored.keys)) " keys, " (humanize::bytes(stored.bytes)) };
+    let body = html! {
+        (facts([("Tenant", name(tenant.as_str())), ("Policy", source), ("Stored now", stored)].into_iter().chain(promise(&contract))))
+        h2 { "Clients" }
+        (table(columns, rows, "It was not called since the nodes started."))
+        (pager)
+        p.hint { (COUNTED_SINCE) }
+        @if !calls.is_empty() {
+            h2 { "Calls in five minutes" }
+            @let slots = calls.len().clamp(13, DAY_PERIODS);
+            @let line = Line { name: "Calls in five minutes", values: calls.iter().map(|calls| calls.map(|calls| calls as f64)).collect() };
+            (chart(&[line], slots, &format!("{} ago", duration((slots as u64 - 1) * 300_000)), |calls| humanize::count(calls as u64)))
+        }
+    };
+    let command = format!("holdfast ctl policy explain {} --tenant {tenant}", shell_word(endpoint.as_str()));
+    let page = Page::of_section("endpoints", "What is this endpoint promised?", command, visit.sample.at_unix_ms);
+    Ok(Page { title: endpoint.to_string(), body, ..page })
+}
+
+/// A contract in words.
+fn promise(contract: &Contract) -> [(&'static str, Markup); 8] {
+    let field = |value: String, meaning: &str| html! { code { (value) } " " (meaning) };
+    let stage = match contract.stage {
+        Stage::Off => "Requests are not protected.",
+        Stage::Observe => "Requests are counted, not protected.",
+        Stage::Optional => "Requests with a key are protected.",
+        Stage::Required | Stage::Strict => "Requests without a key are refused.",
+    };
+    let on_lapse = match contract.on_lapse {
+        OnLapse::Hold => "Retries are refused until the outcome is known.",
+        OnLapse::Regrant => "A retry runs, flagged as a possible duplicate.",
+    };
+    let fail = match contract.fail {
+        FailMode::Closed => "Requests are refused.",
+        FailMode::Open => "Requests run, and may run twice.",
+    };
+    let stores = html! {
+        "Bodies up to " (humanize::bytes(contract.max_body_bytes)) ", for " (duration(contract.retention_ms))
+        @if let Some(statuses) = contract.own_statuses() { ", with status " (listed(statuses)) }
+    };
+    [
+        ("Severity", cell(contract.severity.as_str())),
+        ("Stage", field(as_in_policies(contract.stage), stage)),
+        ("Consistency", field(as_in_policies(contract.consistency), "")),
+        ("Lease", cell(duration(contract.lease_ms.into()))),
+        ("After the lease", field(as_in_policies(contract.on_lapse), on_lapse)),
+        ("In doubt, or without the store", field(as_in_policies(contract.fail), fail)),
+        ("Stored responses", stores),
+        ("Stored headers", name(&listed(&contract.headers))),
+    ]
+}

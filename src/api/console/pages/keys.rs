@@ -1,0 +1,98 @@
+//! Keys: the state, the grants and the history of one key. Its response and its checkpoint's data stay hidden.
+
+use holdfast_client::proto::v1;
+use maud::{Markup, html};
+
+use super::selection_value;
+use crate::api::console::layout::{Page, Refusal};
+use crate::api::console::sampler::PEER_TIMEOUT;
+use crate::api::console::visit::{Visit, link};
+use crate::api::console::widgets::Column::Text;
+use crate::api::console::widgets::{
+    cell, counted, duration, endpoint_link, facts, fencing, key_state, name, table, time, user,
+};
+use crate::api::decode;
+use crate::api::error::ApiError;
+use crate::clock;
+use crate::humanize::{self, shell_word};
+
+pub(super) async fn page(visit: &Visit<'_>) -> Page {
+    let (tenant, key) = (visit.params.get("tenant").trim(), visit.params.get("key").trim());
+    let controls = html! {
+        form.search action="/console/keys" {
+            label { "Tenant" input name="tenant" value=(tenant) required spellcheck="false" autocapitalize="off"; }
+            label.wide { "Idempotency key" input name="key" value=(key) required spellcheck="false" autocapitalize="off"; }
+            button.primary { "Look up" }
+        }
+    };
+    let word = |text: &str, placeholder: &str| if text.is_empty() { placeholder.to_owned() } else { shell_word(text) };
+    let command = format!("holdfast ctl key show {} {}", word(tenant, "TENANT"), word(key, "KEY"));
+    let page = Page { controls, ..Page::of_section("keys", "What became of this key?", command, visit.now_unix_ms) };
+    if key.is_empty() {
+        return Page { read_at: None, ..page };
+    }
+    match lookup(visit, tenant, key).await.map_err(Refusal::from) {
+        Ok(found) => Page { body: record(visit, (tenant, key), &found), ..page },
+        Err(refusal) => Page { status: refusal.status, body: refusal.notice(), ..page },
+    }
+}
+
+/// Asks the leader of a key for its record.
+pub(in crate::api::console) async fn lookup(
+    visit: &Visit<'_>,
+    tenant: &str,
+    key: &str,
+) -> Result<v1::LookupResponse, ApiError> {
+    let call = decode::lookup(&v1::LookupRequest { tenant: tenant.to_owned(), key: key.to_owned() })?;
+    Ok(visit.console.services.router.call(&call, clock::monotonic().plus(PEER_TIMEOUT)).await?)
+}
+
+fn record(visit: &Visit<'_>, (tenant, key): (&str, &str), found: &v1::LookupResponse) -> Markup {
+    let (state, meaning) = key_state(found.record.as_ref().map_or(v1::KeyState::Absent, v1::Record::state));
+    let verdict = html! { p.verdict { (state) " " (meaning) } };
+    let Some(record) = &found.record else { return verdict };
+    let moment = |unix_ms| html! { @if unix_ms > 0 { (time(unix_ms)) } };
+    let size = |bytes: usize| humanize::bytes(bytes as u64);
+    let pairs = [
+        ("Endpoint", endpoint_link(tenant, &record.endpoint)),
+        (
+            "Last grant",
+            html! { "attempt " (record.attempt) ", fencing token " code { (fencing(record.fencing)) } ", lease " (duration(record.lease_ms.into())) },
+        ),
+        (
+            "Home",
+            html! { @if let Some(at) = &found.epoch { (at.home) ", partition " (at.partition) ", epoch " (at.epoch) } },
+        ),
+        (
+            "Checkpoint",
+            html! { @if let Some(step) = &record.checkpoint { (name(&step.name)) ", " (size(step.data.len())) } },
+        ),
+        (
+            "Stored response",
+            html! { @if let Some(response) = &record.envelope { "status " (response.status) ", " (size(response.body.len())) } },
+        ),
+        ("Completed", moment(record.completed_at_unix_ms)),
+        ("Expires", moment(record.expires_at_unix_ms)),
+    ];
+    let events = record.history.iter().map(|event| {
+        [time(event.at_unix_ms), cell(&event.kind), html! { code { (fencing(event.fencing)) } }, user(&event.detail)]
+    });
+    let is_open = [v1::KeyState::OutcomeUnknown, v1::KeyState::Lapsed].contains(&record.state());
+    html! {
+        (verdict)
+        @if visit.may_act() {
+            p.buttons {
+                @if is_open {
+                    a.button.primary href=(link("resolve", &[("key", &selection_value(&fencing(record.fencing), tenant, key))])) { "Resolve" }
+                }
+                @if record.envelope.is_some() || record.checkpoint.is_some() {
+                    a.button href=(link("show-response", &[("tenant", tenant), ("key", key)])) { "Show stored data" }
+                }
+            }
+        }
+        (facts(pairs))
+        h2 { "History" }
+        @if record.history_dropped > 0 { p.hint { "Without " (counted(record.history_dropped, "earlier event")) "." } }
+        (table([Text("Time"), Text("Event"), Text("Grant"), Text("Detail")], events, "Another region has its history."))
+    }
+}

@@ -1,0 +1,42 @@
+//! The pages that only show. Each answers one question.
+
+mod audit;
+mod endpoints;
+mod keys;
+mod nodes;
+mod now;
+mod policies;
+mod regions;
+mod runbooks;
+mod tenants;
+mod todo;
+
+use http::StatusCode;
+
+pub(super) use self::keys::lookup;
+pub(super) use self::policies::PolicyCache;
+pub(super) use self::regions::acting_regions;
+#[cfg(test)]
+pub(super) use self::runbooks::text as runbook_text;
+pub(super) use self::todo::selection_value;
+use super::layout::{Page, Refusal};
+use super::visit::Visit;
+
+/// The page at a path below the root.
+pub(super) async fn respond(visit: &Visit<'_>, path: &str) -> Result<Page, Refusal> {
+    match path {
+        "" => Ok(now::page(visit)),
+        "todo" => todo::page(visit).await,
+        "nodes" => Ok(nodes::page(visit)),
+        "regions" => Ok(regions::page(visit)),
+        "endpoints" => endpoints::page(visit).await,
+        "keys" => Ok(keys::page(visit).await),
+        "tenants" => tenants::page(visit).await,
+        "policies" => policies::page(visit).await,
+        "audit" => audit::page(visit).await,
+        _ => {
+            let runbook = path.strip_prefix("runbooks/").and_then(runbooks::page);
+            runbook.ok_or_else(|| Refusal::new(StatusCode::NOT_FOUND, "There is no such page."))
+        }
+    }
+}

@@ -1,0 +1,50 @@
+//! Tenants: what each stores, the one that is nearest to a quota first.
+
+use maud::{Markup, html};
+
+use crate::api::console::findings::NEAR_QUOTA;
+use crate::api::console::layout::{Page, Refusal};
+use crate::api::console::sampler::quota_share;
+use crate::api::console::visit::{Visit, link};
+use crate::api::console::widgets::Column::{Number, Optional, Text};
+use crate::api::console::widgets::{Level, badge, name, table};
+use crate::humanize;
+
+pub(super) async fn page(visit: &Visit<'_>) -> Result<Page, Refusal> {
+    let config = visit.region.cluster_config();
+    let usages = visit.read(|region| Ok(region.tenant_usages())).await?;
+    let mut tenants: Vec<_> = (usages.iter().map(|(name, usage)| (name, *usage, config.tenants.get(name))))
+        .map(|(name, usage, tenant)| (name, usage, tenant, tenant.and_then(|tenant| quota_share(usage, tenant))))
+        .collect();
+    tenants.sort_by(|a, b| b.3.unwrap_or(-1.0).total_cmp(&a.3.unwrap_or(-1.0)).then(b.1.bytes.cmp(&a.1.bytes)));
+    let (tenants, pager) = visit.window("from", &tenants);
+    let rows = tenants.iter().map(|(id, usage, tenant, share)| {
+        let limits = tenant.map(|tenant| tenant.limits).unwrap_or_default();
+        let of = |used, most: Option<u64>, format: fn(u64) -> String| html! { (format(used)) @if let Some(most) = most { div.hint { "of " (format(most)) } } };
+        [
+            html! {
+                a href=(link("endpoints", &[("tenant", id.as_str())])) { (name(id.as_str())) }
+                @if tenant.is_some_and(|tenant| tenant.closed) { " " span.tag { "closed" } }
+            },
+            quota(*share),
+            of(usage.keys, limits.max_keys, humanize::count),
+            of(usage.bytes, limits.max_bytes, humanize::bytes),
+            html! { @if let Some(rate) = limits.keys_per_second { (humanize::count(rate)) " keys a second" } },
+        ]
+    });
+    let columns = [Text("Tenant"), Text("Quota"), Number("Keys"), Number("Size"), Optional("Rate limit")];
+    let body = html! { (table(columns, rows, "There is no tenant yet.")) (pager) };
+    let command = "holdfast ctl tenant list".to_owned();
+    Ok(Page { body, ..Page::of_section("tenants", "Which tenant is near a quota?", command, visit.now_unix_ms) })
+}
+
+fn quota(share: Option<f64>) -> Markup {
+    let Some(share) = share else { return html! { span.hint { "none" } } };
+    let (level, word) = match share {
+        1.0.. => (Level::Urgent, "full"),
+        NEAR_QUOTA.. => (Level::Warning, "near"),
+        _ => (Level::Good, "has room"),
+    };
+    let percent = (share * 100.0).floor();
+    html! { span.quota { progress class=(level.class()) max="100" value=(percent) aria-label="Share of the quota" {} span { (percent) " %" } (badge(level, word)) } }
+}

@@ -1,0 +1,113 @@
+//! To do: unknown outcomes and open conflicts, oldest first.
+
+use holdfast_client::proto::v1;
+use maud::{Markup, html};
+
+use crate::api::conflicts;
+use crate::api::console::backlog::Backlog;
+use crate::api::console::layout::{Page, Refusal};
+use crate::api::console::visit::{Visit, link};
+use crate::api::console::widgets::Column::{Optional, Text};
+use crate::api::console::widgets::{
+    Level, badge, cell, duration, endpoint_link, key_link, name, notice, runbook_link, table, time, user,
+};
+use crate::{humanize, limits};
+
+pub(super) async fn page(visit: &Visit<'_>) -> Result<Page, Refusal> {
+    let backlog = visit.console.backlog.latest();
+    let mut command = "holdfast ctl key list TENANT --state outcome_unknown".to_owned();
+    let mut body = unknown_outcomes(visit, &backlog);
+    if !visit.region.is_single_region() {
+        command.push_str("; holdfast ctl conflicts");
+        body.0.push_str(&open_conflicts(visit).await?.0);
+    }
+    let read_at = if backlog.at_unix_ms == 0 { visit.now_unix_ms } else { backlog.at_unix_ms };
+    Ok(Page { body, ..Page::of_section("todo", "Which requests wait for a decision?", command, read_at) })
+}
+
+/// How a form names a key, with the grant that the operator saw. None of the parts has a space.
+pub(in crate::api::console) fn selection_value(fencing: &str, tenant: &str, key: &str) -> String {
+    format!("{fencing} {tenant} {key}")
+}
+
+/// A moment, and how long ago it was, in steps that do not change the page at every refresh.
+fn since(visit: &Visit<'_>, unix_ms: u64) -> Markup {
+    let age_ms = visit.now_unix_ms.saturating_sub(unix_ms);
+    html! { @if age_ms < 120_000 { "just now" } @else { (duration(age_ms)) " ago" } div.hint { (time(unix_ms)) } }
+}
+
+fn unknown_outcomes(visit: &Visit<'_>, backlog: &Backlog) -> Markup {
+    let (keys, pager) = visit.window("from", &backlog.oldest);
+    let rows = keys.iter().map(|(tenant, summary)| {
+        let (tenant, key) = (tenant.as_str(), summary.key.as_str());
+        let value = selection_value(&summary.token.to_string(), tenant, key);
+        [
+            html! { @if visit.may_act() { input type="checkbox" name="key" value=(value) aria-label={ "Select " (key) }; } },
+            html! { (key_link(tenant, key)) div.hint { (name(tenant)) } },
+            endpoint_link(tenant, &summary.endpoint),
+            since(visit, summary.changed_at.unix_ms()),
+            html! { @if let Some(step) = &summary.checkpoint_name { (name(step)) } },
+            html! { @if visit.may_act() { a href=(link("resolve", &[("key", &value)])) aria-label={ "Resolve " (key) } { "Resolve" } } },
+        ]
+    });
+    let columns = [
+        Optional("Select"),
+        Text("Key"),
+        Text("Endpoint"),
+        Text("Unknown since"),
+        Optional("Checkpoint"),
+        Optional("Action"),
+    ];
+    let if_empty = if backlog.is_complete { "No outcome is unknown." } else { "" };
+    html! {
+        h2 { "Unknown outcomes" @if backlog.total > 0 { " " (badge(Level::Urgent, humanize::count(backlog.total as u64))) } }
+        p.hint {
+            "The service did not report whether these requests ran. Their retries are refused until they are resolved. "
+            (runbook_link("unknown-outcomes", "Runbook"))
+        }
+        @if !backlog.is_complete { (notice(Level::Warning, "This node has not read all keys. There may be more, also older ones.")) }
+        form method="post" action="/console/resolve" {
+            input type="hidden" name="token" value=(visit.viewer.form_token);
+            (table(columns, rows, if_empty))
+            @if visit.may_act() && !keys.is_empty() {
+                p.buttons { button.primary { "Resolve the selected keys" } button.select-all type="button" { "Select all" } }
+            }
+        }
+        (pager)
+        @if backlog.total > backlog.oldest.len() {
+            p.hint { "The oldest " (humanize::count(backlog.oldest.len() as u64)) " are listed. Others follow as these are resolved." }
+        }
+    }
+}
+
+async fn open_conflicts(visit: &Visit<'_>) -> Result<Markup, Refusal> {
+    let after = visit.params.get("after").to_owned();
+    let mut open = visit.read(move |region| conflicts::oldest(region, &after, limits::CONSOLE_ROWS + 1)).await?;
+    let has_more = open.len() > limits::CONSOLE_ROWS;
+    open.truncate(limits::CONSOLE_ROWS);
+    let rows = open.iter().map(|conflict| {
+        let v1::Conflict { id, tenant, key, endpoint, worker, .. } = conflict;
+        let action = |path, text| html! { a href=(link(path, &[("id", id)])) aria-label={ (text) " the conflict of " (key) } { (text) } };
+        [
+            html! { (key_link(tenant, key)) div.hint { (name(tenant)) } },
+            html! { @if !endpoint.is_empty() { (endpoint_link(tenant, endpoint)) } },
+            since(visit, conflict.found_at_unix_ms),
+            if worker.is_empty() { cell("not taken") } else { user(worker) },
+            html! { @if visit.may_act() { span.links { (action("take-conflict", "Take")) (action("close-conflict", "Close")) } } },
+        ]
+    });
+    let columns = [Text("Key"), Text("Endpoint"), Text("Found"), Text("Taken by"), Optional("Action")];
+    let total = visit.sample.conflicts.unwrap_or_default();
+    Ok(html! {
+        h2 {
+            "Conflicts"
+            @if total > 0 { " " (badge(Level::Warning, html! { (humanize::count(total as u64)) @if total >= limits::MAX_COUNTED_CONFLICTS { " or more" } })) }
+        }
+        p.hint { "These requests ran twice, or may have. The second effect has to be undone. " (runbook_link("conflicts", "Runbook")) }
+        (table(columns, rows, "No conflict is open."))
+        p.pager {
+            @if !visit.params.get("after").is_empty() { a href=(visit.link_with("after", "")) { "Oldest conflicts" } }
+            @if let Some(last) = open.last().filter(|_| has_more) { a href=(visit.link_with("after", &conflicts::cursor_after(last))) { "Later conflicts" } }
+        }
+    })
+}

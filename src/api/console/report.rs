@@ -1,0 +1,80 @@
+//! What a node reports of itself to the consoles of all nodes. The figures are those of its metrics and its status.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crate::api::encode;
+use crate::peer_proto::v1::{ClientCounts, HomeReport, NodeReport, Totals};
+use crate::region::Region;
+use crate::router::cluster::Cluster;
+use crate::telemetry::metrics::{Outcome, readings};
+use crate::{clock, platform};
+
+/// A leader that no majority has acknowledged for this long is cut off: the threshold of the alert.
+const CUT_OFF_AFTER: Duration = Duration::from_secs(5);
+
+/// The report of this node. `None` until its groups have started.
+pub(in crate::api) async fn own_report(cluster: &Cluster, with_clients: bool) -> Option<NodeReport> {
+    let (region, uptime) = (cluster.region()?, cluster.uptime());
+    let members = cluster.region_nodes().into_iter().map(|node| node.node_id);
+    let unreachable_peers = members.filter(|node_id| !cluster.peers().is_reachable(*node_id)).collect();
+    let report = platform::run_blocking(move || read(&region, with_clients)).await.ok()?;
+    Some(NodeReport { uptime_ms: millis(uptime), unreachable_peers, ..report })
+}
+
+fn read(region: &Region, with_clients: bool) -> NodeReport {
+    let (mut behind, mut cut_off_partitions) = (BTreeMap::new(), 0);
+    for gauges in region.groups().map(crate::raft::Group::gauges) {
+        for (peer, entries) in gauges.lag {
+            behind.entry(peer).and_modify(|most: &mut u64| *most = entries.max(*most)).or_insert(entries);
+        }
+        cut_off_partitions += u32::from(gauges.quorum_ack_age.is_some_and(|age| age > CUT_OFF_AFTER));
+    }
+    let homes = region.home_statuses().into_iter().map(|status| HomeReport {
+        home: status.name.to_string(),
+        partition: status.partition.0.into(),
+        lease_over_ms: millis(status.lease_expired_for),
+        unshipped: status.replication_lag.map(|(changes, _)| changes),
+        unshipped_ms: status.replication_lag.map_or(0, |(_, age)| millis(age)),
+    });
+    let readings::Totals { calls, duplicates_prevented, overloads, indefinite, reserve_durations } = readings::totals();
+    let (certificate_remaining_s, tls_files_invalid) = readings::tls_state();
+    NodeReport {
+        status: Some(encode::status(region.status())),
+        min_free_disk_bytes: region.min_free_disk_bytes(),
+        behind: behind.into_iter().collect(),
+        cut_off_partitions,
+        homes: homes.collect(),
+        backup_age_ms: region.last_backup().map(|created| clock::wall_unix_ms().saturating_sub(created)),
+        certificate_remaining_s,
+        tls_files_invalid,
+        totals: Some(Totals { calls, duplicates_prevented, overloads, indefinite, reserve_durations }),
+        clients: if with_clients { client_counts() } else { Vec::new() },
+        ..NodeReport::default()
+    }
+}
+
+fn client_counts() -> Vec<ClientCounts> {
+    let mut clients = Vec::new();
+    readings::for_each_client(|[tenant, endpoint, client_version], count| {
+        let (granted, replays) = (count(Outcome::Granted) + count(Outcome::GrantedAgain), count(Outcome::Replay));
+        let (mismatches, in_progress) = (count(Outcome::Mismatch), count(Outcome::InProgress));
+        let refusals = [Outcome::Unknown, Outcome::InDoubt, Outcome::Superseded, Outcome::Expired, Outcome::Limited];
+        let failures = [Outcome::FailedDefinite, Outcome::FailedIndefinite];
+        let refusals: u64 = refusals.into_iter().chain(failures).map(count).sum();
+        clients.push(ClientCounts {
+            tenant: tenant.to_owned(),
+            endpoint: endpoint.to_owned(),
+            client_version: client_version.to_owned(),
+            calls: granted + replays + mismatches + in_progress + refusals,
+            replays,
+            mismatches,
+            refusals,
+        });
+    });
+    clients
+}
+
+fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}

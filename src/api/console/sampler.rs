@@ -1,0 +1,202 @@
+//! Asks all nodes for their reports every five seconds, side by side. There is one sampler on a node, however many
+//! browsers look at it.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use holdfast_client::proto::v1;
+use tokio::sync::watch;
+use tokio::time::{MissedTickBehavior, timeout};
+
+use super::history::{Client, History, SAMPLE_MS};
+use super::report::own_report;
+use crate::api::encode;
+use crate::api::grpc::Services;
+use crate::cluster_config::usage::Usage;
+use crate::peer_proto::v1::{Node, NodeReport, ReportRequest};
+use crate::region::Region;
+use crate::router::cluster::Cluster;
+use crate::{clock, limits, platform};
+
+/// How long another node may take for its report.
+pub(super) const PEER_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The state of the cluster at one moment.
+#[derive(Debug, Default)]
+pub(super) struct Sample {
+    pub(super) at_unix_ms: u64,
+    /// The nodes of all regions, by number.
+    pub(super) nodes: Vec<SampledNode>,
+    /// The busiest clients, summed over the nodes that answered.
+    pub(super) clients: Arc<[Client]>,
+    /// The homes, as this node has applied them.
+    pub(super) homes: Vec<v1::HomeStatus>,
+    /// Open conflicts, counted up to a limit. `None` if they cannot be read.
+    pub(super) conflicts: Option<usize>,
+    /// The tenants that are nearest to a quota, with the share of it that they use.
+    pub(super) quota_shares: Vec<(String, f64)>,
+    /// Refusals for overload, and indefinite failures, in the last minute.
+    pub(super) overloads: u64,
+    pub(super) indefinite: u64,
+}
+
+/// One node in a sample.
+#[derive(Debug)]
+pub(super) struct SampledNode {
+    pub(super) node: Node,
+    pub(super) contact: Contact,
+}
+
+/// What came of asking a node.
+#[derive(Debug)]
+pub(super) enum Contact {
+    Reported(Box<NodeReport>),
+    /// It runs, but has sent no report: it is starting or slow, or its program is older than the console.
+    NoReport,
+    /// Nothing is received from it.
+    Down,
+}
+
+impl SampledNode {
+    pub(super) fn report(&self) -> Option<&NodeReport> {
+        match &self.contact {
+            Contact::Reported(report) => Some(report),
+            Contact::NoReport | Contact::Down => None,
+        }
+    }
+
+    pub(super) fn status(&self) -> Option<&v1::StatusResponse> {
+        self.report()?.status.as_ref()
+    }
+
+    /// Its groups. None without a report.
+    pub(super) fn groups(&self) -> impl Iterator<Item = &v1::GroupStatus> {
+        self.status().into_iter().flat_map(|status| &status.groups)
+    }
+
+    pub(super) const fn is_down(&self) -> bool {
+        matches!(self.contact, Contact::Down)
+    }
+}
+
+impl Sample {
+    /// The nodes by region.
+    pub(super) fn regions(&self) -> BTreeMap<&str, Vec<&SampledNode>> {
+        let mut regions: BTreeMap<&str, Vec<_>> = BTreeMap::new();
+        self.nodes.iter().for_each(|sampled| regions.entry(&sampled.node.region).or_default().push(sampled));
+        regions
+    }
+
+    /// The reports, each with the number of its node.
+    pub(super) fn reports(&self) -> impl Iterator<Item = (u64, &NodeReport)> {
+        self.nodes.iter().filter_map(|sampled| Some((sampled.node.node_id, sampled.report()?)))
+    }
+
+    /// The most entries that a node lacks of a leader's log. `None` if no leader reports on it.
+    pub(super) fn behind(&self, node_id: u64) -> Option<u64> {
+        self.reports().filter_map(|(_, report)| report.behind.get(&node_id).copied()).max()
+    }
+}
+
+/// Keeps the latest sample, and the history.
+#[derive(Default)]
+pub(super) struct Sampler {
+    latest: watch::Sender<Option<Arc<Sample>>>,
+    history: Mutex<History>,
+    /// Whether a page was made since the last sample. Otherwise the counts of clients, which are most of a report, are
+    /// only asked for when the history needs them.
+    is_watched: AtomicBool,
+}
+
+impl Sampler {
+    /// The latest sample. Waits for the first one.
+    pub(super) async fn latest(&self) -> Arc<Sample> {
+        self.is_watched.store(true, Ordering::Relaxed);
+        let mut samples = self.latest.subscribe();
+        samples.wait_for(Option::is_some).await.ok().and_then(|sample| sample.clone()).unwrap_or_default()
+    }
+
+    pub(super) fn history(&self) -> MutexGuard<'_, History> {
+        self.history.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Takes samples for as long as it is polled.
+    pub(super) async fn run(&self, services: &Services) {
+        let mut ticks = tokio::time::interval(Duration::from_millis(SAMPLE_MS));
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            ticks.tick().await;
+            let sample = self.sample(services).await;
+            self.latest.send_replace(Some(Arc::new(sample)));
+        }
+    }
+
+    async fn sample(&self, services: &Services) -> Sample {
+        let (cluster, at_unix_ms) = (&services.cluster, clock::wall_unix_ms());
+        let members = cluster.global_nodes().into_iter().chain(cluster.region_nodes());
+        let mut members: BTreeMap<u64, Node> = members.map(|node| (node.node_id, node)).collect();
+        members.insert(cluster.peers().me().node_id, cluster.peers().me().clone());
+        let region = Arc::clone(services.router.region());
+        // Nodes of a cluster that began with one region do not name it.
+        members
+            .values_mut()
+            .filter(|node| node.region.is_empty())
+            .for_each(|node| node.region = region.name().to_string());
+        let with_clients = self.is_watched.swap(false, Ordering::Relaxed) || self.history().needs_clients();
+        let asked = members.into_values().map(async |node| {
+            let contact = ask(cluster, node.node_id, with_clients).await;
+            SampledNode { node, contact }
+        });
+        let mut nodes = join_all(asked).await;
+        let local = platform::run_blocking(move || read_local(&region)).await.unwrap_or_default();
+        let mut history = self.history();
+        history.add(&mut nodes, with_clients);
+        let (overloads, indefinite) = history.failures_of_last_minute();
+        Sample { at_unix_ms, nodes, clients: history.clients(), overloads, indefinite, ..local }
+    }
+}
+
+async fn ask(cluster: &Cluster, node_id: u64, with_clients: bool) -> Contact {
+    let peers = cluster.peers();
+    let reported = |report| Contact::Reported(Box::new(report));
+    if node_id == peers.me().node_id {
+        return own_report(cluster, with_clients).await.map_or(Contact::NoReport, reported);
+    }
+    let Some(mut client) = peers.bulk_client(node_id) else { return Contact::NoReport };
+    match timeout(PEER_TIMEOUT, client.report(ReportRequest { with_clients })).await {
+        Ok(Ok(report)) => reported(report.into_inner()),
+        // The node itself has answered.
+        Ok(Err(status)) if [tonic::Code::Unimplemented, tonic::Code::Aborted].contains(&status.code()) => {
+            Contact::NoReport
+        }
+        Ok(Err(_)) | Err(_) if peers.is_reachable(node_id) => Contact::NoReport,
+        Ok(Err(_)) | Err(_) => Contact::Down,
+    }
+}
+
+/// The part of a sample that this node has applied itself.
+fn read_local(region: &Region) -> Sample {
+    let config = region.cluster_config();
+    let limited =
+        config.tenants.iter().filter(|(_, tenant)| tenant.limits.max_keys.or(tenant.limits.max_bytes).is_some());
+    let share = |usage: Usage, tenant| quota_share(usage, tenant).unwrap_or_default();
+    let mut quota_shares: Vec<_> =
+        limited.map(|(name, tenant)| (name.to_string(), share(region.total_usage(name), tenant))).collect();
+    quota_shares.sort_by(|a, b| b.1.total_cmp(&a.1));
+    quota_shares.truncate(limits::CONSOLE_ROWS);
+    Sample {
+        homes: region.home_statuses().into_iter().map(encode::home).collect(),
+        conflicts: region.oldest_conflicts(None, limits::MAX_COUNTED_CONFLICTS).ok().map(|open| open.len()),
+        quota_shares,
+        ..Sample::default()
+    }
+}
+
+/// The share of its nearest quota that a tenant uses. `None` if it has no quota.
+pub(super) fn quota_share(usage: Usage, tenant: &crate::cluster_config::state::Tenant) -> Option<f64> {
+    let quotas = [(usage.keys, tenant.limits.max_keys), (usage.bytes, tenant.limits.max_bytes)];
+    quotas.into_iter().filter_map(|(used, most)| Some(used as f64 / most?.max(1) as f64)).reduce(f64::max)
+}
