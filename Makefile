@@ -22,12 +22,12 @@ COMPARE = --release --locked $(COMPARE_MANIFEST) --target-dir '$(OPTIMISED)'
 SDKS ?= typescript python conformance
 export HOLDFAST_SDK_CACHE ?= $(abspath $(OPTIMISED))/sdk
 # What they are tested against, from a target folder.
-sdk_programs = HOLDFAST_BIN='$(abspath $(1))/release/holdfast' HOLDFAST_EXAMPLES='$(abspath $(1))/release/examples'
+programs = HOLDFAST_BIN='$(abspath $(1))/release/holdfast' HOLDFAST_EXAMPLES='$(abspath $(1))/release/examples'
 
-.PHONY: help setup setup-build dev run image deb manifests test test-sdk test-deploy soak soak-sdk soak-deploy chaos sim fuzz bench compare lint fmt
+.PHONY: help setup setup-build dev run image deb manifests test test-sdk test-deploy test-console soak soak-sdk soak-deploy soak-console screenshots chaos sim fuzz bench compare lint fmt
 
 help: ## Lists the targets.
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-11s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 setup: ## Installs what building, testing and linting need: libclang, a C++ compiler, strace, faketime, python3-venv, hey, wrk, chromium, promtool, cargo-nextest.
 	@scripts/setup build test lint
@@ -59,36 +59,52 @@ test: ## Runs every test but the long ones, on an unoptimised build. ARGS filter
 	$(CARGO) nextest run $(QUICK) $(ARGS)
 	$(if $(ARGS),,$(CARGO) test $(QUICK) --doc --quiet)
 	$(if $(ARGS),,$(CARGO) test $(COMPARE) --quiet)
-	$(if $(ARGS),,$(MAKE) test-sdk test-deploy)
+	$(if $(ARGS),,$(MAKE) test-sdk test-deploy test-console)
 
 test-sdk: ## Tests the TypeScript and Python packages, and runs the conformance suite. SDKS=python selects one of the three.
 	@scripts/setup build test
 	$(CARGO) build $(QUICK) --bins --examples
-	for sdk in $(SDKS); do $(call sdk_programs,$(QUICK_DIR)) sdk/$$sdk/check test || exit; done
+	for sdk in $(SDKS); do $(call programs,$(QUICK_DIR)) sdk/$$sdk/check test || exit; done
 
 test-deploy: ## Tests the image, the chart, the compose file, dashboards and traces. ARGS are pytest's.
 	@scripts/setup build test image
 	$(CARGO) build $(QUICK) --bins
-	$(call sdk_programs,$(QUICK_DIR)) tests/deploy/check test $(ARGS)
+	$(call programs,$(QUICK_DIR)) tests/deploy/check test $(ARGS)
+
+test-console: ## Tests the console, in a browser and over HTTP. ARGS name test files.
+	@scripts/setup build test
+	$(CARGO) build $(QUICK) --bins
+	$(call programs,$(QUICK_DIR)) tests/console/check test $(ARGS)
+
+screenshots: ## Takes the pictures of docs/guides/console.md.
+	@scripts/setup build test
+	$(CARGO) build --release --locked --bin holdfast
+	$(call programs,$(OPTIMISED)) tests/console/check screenshots
 
 soak: ## Runs the long tests (minutes to hours each). ARGS filter by name.
 	@scripts/setup build test
 	@mkdir -p '$(SOAK_OUT)'
 	@echo 'soak: figures and logs go to $(SOAK_OUT)'
 	HOLDFAST_SOAK_OUT='$(SOAK_OUT)' $(CARGO) nextest run --release --locked --workspace --profile soak --no-tests=warn $(ARGS)
-	$(if $(ARGS),,$(MAKE) soak-deploy)
+	$(if $(ARGS),,$(MAKE) soak-console soak-deploy)
 
 soak-deploy: ## Tests the Debian package in a new system and `cargo install` (an hour), and measures traces. ARGS are pytest's.
 	@scripts/setup build test image deb soak
 	@mkdir -p '$(SOAK_OUT)'
 	$(CARGO) build --release --locked --bin holdfast
-	HOLDFAST_SOAK_OUT='$(SOAK_OUT)' $(call sdk_programs,$(OPTIMISED)) tests/deploy/check soak $(ARGS)
+	HOLDFAST_SOAK_OUT='$(SOAK_OUT)' $(call programs,$(OPTIMISED)) tests/deploy/check soak $(ARGS)
 
 soak-sdk: ## Kills services, store nodes and sagas at random, and measures every middleware.
 	@scripts/setup build test
 	@mkdir -p '$(SOAK_OUT)'
 	$(CARGO) build --release --locked --workspace --bins --examples
-	HOLDFAST_SOAK_OUT='$(SOAK_OUT)' $(call sdk_programs,$(OPTIMISED)) sdk/conformance/check soak $(ARGS)
+	HOLDFAST_SOAK_OUT='$(SOAK_OUT)' $(call programs,$(OPTIMISED)) sdk/conformance/check soak $(ARGS)
+
+soak-console: ## Shows every page in every state, loses nodes and regions, and measures the console's cost.
+	@scripts/setup build test
+	@mkdir -p '$(SOAK_OUT)'
+	$(CARGO) build --release --locked --bin holdfast
+	HOLDFAST_SOAK_OUT='$(SOAK_OUT)' $(call programs,$(OPTIMISED)) tests/console/check soak $(ARGS)
 
 chaos: ## Breaks three regions of real processes for 10 minutes under load, and judges. ARGS are its flags: --help lists them.
 	@scripts/setup build test
@@ -121,6 +137,7 @@ lint: ## Checks formatting, lints, types and docs, in all languages; any warning
 	RUSTDOCFLAGS='-D warnings' $(CARGO) doc --release --locked --workspace --no-deps
 	for sdk in $(SDKS); do sdk/$$sdk/check lint || exit; done
 	tests/deploy/check lint
+	tests/console/check lint
 
 fmt: ## Formats the sources.
 	$(CARGO) fmt --all
