@@ -41,6 +41,8 @@ export class Node {
   /** Everything that the process has written. */
   log = "";
   child: ChildProcess | undefined;
+  /** Further variables for the next start. */
+  env: Record<string, string> = {};
   readonly url: string;
 
   constructor(
@@ -59,7 +61,7 @@ export class Node {
   /** Starts the process, or starts it again, and waits until it is ready. */
   async start(...flags: string[]): Promise<this> {
     const places = ["--listen", this.address, "--health-listen", this.health, "--data-dir", this.data];
-    const child = spawn(storeBinary(), [...this.args, ...places, ...flags], { stdio: ["ignore", "pipe", "pipe"] });
+    const child = spawn(storeBinary(), [...this.args, ...places, ...flags], { env: { ...process.env, ...this.env } });
     this.child = child;
     for (const stream of [child.stdout, child.stderr]) {
       stream.on("data", (chunk) => {
@@ -109,15 +111,16 @@ export interface ClusterShape {
   regions?: string[];
   nodesPerRegion?: number;
   partitions?: number;
+  tenants?: "any" | "registered";
   /** Flags of `holdfast server`. */
   flags?: string[];
 }
 
-/** Starts a cluster in which any tenant may have keys. The nodes are numbered from 1, region by region. */
+/** Starts a cluster, by default open to any tenant. The nodes are numbered from 1, region by region. */
 export async function startCluster(shape: ClusterShape = {}): Promise<[Node, ...Node[]]> {
   const { regions = ["eu", "us", "ap"], nodesPerRegion = 1, partitions = 2, flags = ["--console", "act"] } = shape;
   const file = join(temporaryFolder(), "region.toml");
-  let text = `cluster_id = "shop"\npartitions = ${partitions}\ntenants = "any"\n`;
+  let text = `cluster_id = "shop"\npartitions = ${partitions}\ntenants = "${shape.tenants ?? "any"}"\n`;
   const nodes: Node[] = [];
   for (const region of regions.flatMap((name) => Array<string>(nodesPerRegion).fill(name))) {
     const id = nodes.length + 1;
