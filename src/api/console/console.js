@@ -1,6 +1,5 @@
 // @ts-check
 // Keeps the changing part of a page up to date, and adds local times. Every page works without this script.
-"use strict";
 
 const PERIOD_KEY = "holdfast-refresh";
 const TIMEOUT_MS = 4000;
@@ -48,7 +47,10 @@ function replaceContent(live, html) {
   live.innerHTML = html;
   addLocalTimes(live);
   for (const box of live.querySelectorAll("input")) box.checked = ticked.has(identity(box));
-  const successor = controls().filter(isLikeActive)[rank];
+  if (rank < 0) return;
+  // If the control is gone, the keyboard continues in this part, and not at the top of the page.
+  const successor = controls().filter(isLikeActive)[rank] ?? live;
+  if (successor === live) live.tabIndex = -1;
   if (successor instanceof HTMLElement) successor.focus({ preventScroll: true });
 }
 
@@ -63,7 +65,7 @@ function keepUpToDate(live, age, period, stale) {
   // By the browser's clock, which may differ from the node's.
   let readAt = Date.now() - Number(age.dataset.ms);
   let askedAt = Date.now();
-  let isAsking = false;
+  const node = age.previousElementSibling?.textContent?.split(",")[0] ?? "This node";
 
   /** @param {string} problem */
   function report(problem) {
@@ -93,7 +95,7 @@ function keepUpToDate(live, age, period, stale) {
     const response = await fetch(location.href, { headers, cache: "no-store", signal: AbortSignal.timeout(TIMEOUT_MS) });
     if (response.status === 401) return location.reload();
     const ageMs = response.headers.get("Holdfast-Age");
-    if (ageMs === null) return report(`This node answers with status ${response.status}.`);
+    if (ageMs === null) return report(`${node} answers with status ${response.status}.`);
     if (response.status !== 304) {
       const html = await response.text();
       // The operator is selecting text, perhaps to copy it. The age shows that the page waits.
@@ -109,15 +111,20 @@ function keepUpToDate(live, age, period, stale) {
   async function tick() {
     showAge();
     const periodMs = Number(period.value) * 1000;
-    if (isAsking || document.hidden || periodMs === 0 || Date.now() - askedAt < periodMs - 100) return;
-    [isAsking, askedAt] = [true, Date.now()];
-    await refresh().catch(() => report("This node does not answer."));
-    isAsking = false;
+    if (live.ariaBusy || document.hidden || periodMs === 0 || Date.now() - askedAt < periodMs - 100) return;
+    askedAt = Date.now();
+    live.ariaBusy = "true";
+    await refresh().catch(() => report(`${node} does not answer.`));
+    live.ariaBusy = null;
     showAge();
   }
 
-  period.value = sessionStorage.getItem(PERIOD_KEY) ?? period.value;
-  period.addEventListener("change", () => sessionStorage.setItem(PERIOD_KEY, period.value));
+  try {
+    period.value = sessionStorage.getItem(PERIOD_KEY) ?? period.value;
+    period.addEventListener("change", () => sessionStorage.setItem(PERIOD_KEY, period.value));
+  } catch {
+    // The browser blocks storage, so the choice holds for this page only.
+  }
   period.parentElement?.removeAttribute("hidden");
   document.addEventListener("visibilitychange", tick);
   setInterval(tick, 1000);
