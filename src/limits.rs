@@ -284,8 +284,6 @@ pub const MAX_CONSOLE_SESSIONS: usize = 256;
 pub const MAX_CONSOLE_CLIENTS: usize = 1_000;
 /// Unknown outcomes that the console lists, the oldest first: at most 1 MiB.
 pub const MAX_BACKLOG_KEYS: usize = 1_000;
-/// Unfinished keys that the console reads to find them: about a second of work.
-pub const MAX_BACKLOG_SCAN_KEYS: usize = 100_000;
 /// Open conflicts that the console counts.
 pub const MAX_COUNTED_CONFLICTS: usize = 1_000;
 

@@ -8,16 +8,19 @@ use std::path::{Path, PathBuf};
 
 use chrono::{DateTime, NaiveDateTime};
 
+use crate::clock;
+
 /// The name of a backup, with the time at which it began.
 const NAME: &str = "holdfast-%Y%m%dT%H%M%S%.3fZ.tar";
-/// The backup that is being written. The next run replaces one that a killed run has left.
-const PARTIAL: &str = "holdfast.partial";
+/// The beginning of the name of a backup that is being written. The next run removes one that a killed run has left.
+const PARTIAL: &str = "holdfast.partial-";
 
 /// A folder that this process has locked. Dropping it removes an unfinished backup.
 #[derive(Debug)]
 pub struct BackupFolder {
     path: PathBuf,
     lock: File,
+    partial: PathBuf,
 }
 
 impl BackupFolder {
@@ -30,15 +33,18 @@ impl BackupFolder {
         let lock = File::open(path)?;
         match lock.try_lock() {
             Err(TryLockError::WouldBlock) => Err(io::Error::other("another backup is being written there")),
-            // Some network file systems cannot lock a folder. Two runs at once then fail their verification.
-            Ok(()) | Err(TryLockError::Error(_)) => Ok(Self { path: path.to_owned(), lock }),
+            // Some network file systems cannot lock a folder. Of two runs at once, the first then loses its file.
+            Ok(()) | Err(TryLockError::Error(_)) => {
+                let partial = path.join(format!("{PARTIAL}{}", clock::wall_since_epoch().as_nanos()));
+                Ok(Self { path: path.to_owned(), lock, partial })
+            }
         }
     }
 
     /// The path of the unfinished backup.
     #[must_use]
-    pub fn partial(&self) -> PathBuf {
-        self.path.join(PARTIAL)
+    pub fn partial(&self) -> &Path {
+        &self.partial
     }
 
     /// Creates the unfinished backup, for its owner only.
@@ -46,8 +52,9 @@ impl BackupFolder {
     /// # Errors
     /// If the disk fails.
     pub fn create(&self) -> io::Result<File> {
-        // Usually there is none. If it cannot be removed, creating it fails.
-        let _ = fs::remove_file(self.partial());
+        for name in self.names()?.iter().filter(|name| name.starts_with(PARTIAL)) {
+            fs::remove_file(self.path.join(name))?;
+        }
         File::options().write(true).create_new(true).mode(0o600).open(self.partial())
     }
 
@@ -61,18 +68,17 @@ impl BackupFolder {
         let name = created.unwrap_or_default().format(NAME).to_string();
         fs::rename(self.partial(), self.path.join(&name))?;
         self.lock.sync_all()?;
-        let mut others = Vec::new();
-        for entry in fs::read_dir(&self.path)? {
-            let other = entry?.file_name().into_string().unwrap_or_default();
-            // The new one is kept also if the clock was set back.
-            if other != name && NaiveDateTime::parse_from_str(&other, NAME).is_ok() {
-                others.push(other);
-            }
-        }
+        let mut others = self.names()?;
+        // The new one is kept also if the clock was set back.
+        others.retain(|other| *other != name && NaiveDateTime::parse_from_str(other, NAME).is_ok());
         others.sort_unstable();
         others.truncate(others.len().saturating_sub(keep.saturating_sub(1)));
         others.iter().try_for_each(|old| fs::remove_file(self.path.join(old)))?;
         Ok((self.path.join(name), others.len()))
+    }
+
+    fn names(&self) -> io::Result<Vec<String>> {
+        fs::read_dir(&self.path)?.map(|entry| Ok(entry?.file_name().into_string().unwrap_or_default())).collect()
     }
 }
 

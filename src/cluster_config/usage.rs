@@ -93,9 +93,9 @@ impl PartitionUsage {
         self.tenants.get(tenant).map(|usage| usage.endpoints.clone()).unwrap_or_default()
     }
 
-    /// The tenants that have keys.
-    pub fn tenants(&self) -> impl Iterator<Item = &TenantId> {
-        self.tenants.keys()
+    /// The usage of each tenant that has keys.
+    pub fn tenants(&self) -> impl Iterator<Item = (&TenantId, Usage)> {
+        self.tenants.iter().map(|(tenant, usage)| (tenant, usage.total))
     }
 
     /// The usage of all endpoints, by tenant and endpoint.

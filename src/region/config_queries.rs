@@ -1,6 +1,6 @@
 //! Queries on the cluster configuration, as this node has applied it: the policy of an endpoint, tenants, usage, audit.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -199,12 +199,20 @@ impl Region {
     /// Storage used by each registered tenant, and by the first of the others that have keys.
     #[must_use]
     pub fn tenant_usages(&self) -> BTreeMap<TenantId, Usage> {
-        let mut names: BTreeSet<TenantId> = self.cluster_config().tenants.keys().cloned().collect();
-        for partition in self.partitions.iter().filter(|_| !self.registered_only()) {
-            let room = (2 * limits::MAX_TENANTS).saturating_sub(names.len());
-            partition.group.usages(|usages| names.extend(usages.tenants().take(room).cloned()));
+        let config = self.cluster_config();
+        let mut sums: BTreeMap<_, _> = config.tenants.keys().map(|name| (name.clone(), Usage::default())).collect();
+        for partition in &self.partitions {
+            partition.group.usages(|usages| {
+                for (name, usage) in usages.tenants() {
+                    if let Some(sum) = sums.get_mut(name) {
+                        *sum = sum.plus(usage);
+                    } else if sums.len() < 2 * limits::MAX_TENANTS {
+                        sums.insert(name.clone(), usage);
+                    }
+                }
+            });
         }
-        names.into_iter().map(|name| (name.clone(), self.total_usage(&name))).collect()
+        sums
     }
 
     /// Storage used by the keys of one endpoint in all partitions.

@@ -91,6 +91,17 @@ impl Region {
         Ok(oldest)
     }
 
+    /// The number of open conflicts in all partitions, up to `limit`.
+    ///
+    /// # Errors
+    /// If the store cannot be read.
+    pub fn count_open_conflicts(&self, limit: usize) -> Result<usize, Failure> {
+        let mut replicas = self.global().into_iter().flat_map(|global| global.replicas());
+        let counted = replicas
+            .try_fold(0, |count, replica| replica.open_tasks(None, limit - count).map(|open| count + open.len()));
+        counted.map_err(|error| unexpected_reply(&error))
+    }
+
     /// The conflict of a task, without its responses.
     ///
     /// # Errors

@@ -101,6 +101,10 @@ impl Peer for FakeLeader {
     type InstallSnapshotStream = Answers<wire::SnapshotProgress>;
     type ForwardStream = Answers<wire::ForwardReply>;
 
+    async fn report(&self, _: Request<wire::ReportRequest>) -> Result<Response<wire::NodeReport>, Status> {
+        Err(Status::unimplemented("no test needs it"))
+    }
+
     async fn hello(&self, _: Request<wire::HelloRequest>) -> Result<Response<wire::HelloReply>, Status> {
         none()
     }

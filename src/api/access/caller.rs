@@ -59,6 +59,13 @@ impl Caller {
         Arc::clone(&caller.gate).identify(identity, caller.address, Some(permission)).await
     }
 
+    /// Whether this node may lack the revocation of the caller's credential, because it is recovering from a crash.
+    pub(in crate::api) fn may_be_revoked(&self) -> bool {
+        self.0
+            .as_ref()
+            .is_some_and(|caller| caller.gate.is_enforced && caller.gate.may_be_outdated_for(&caller.identity))
+    }
+
     /// The caller's name, unless `auth` is off.
     pub(in crate::api) fn name(&self) -> Option<&str> {
         Some(self.0.as_ref()?.name.as_ref().map_or(UNAUTHENTICATED, CredentialName::as_str))

@@ -18,8 +18,6 @@ use crate::{clock, limits};
 
 /// Keys that one scan checks.
 const SCAN_KEYS: usize = 250;
-/// A scan counts as at least this many keys, so that a pass over very many tenants ends too.
-const LEAST_SCAN_KEYS: usize = 10;
 /// The pause after a pass is at least this many times as long as the pass.
 const PAUSE_FACTOR: u32 = 4;
 
@@ -64,10 +62,8 @@ impl BacklogScanner {
         loop {
             let begun = clock::monotonic();
             let mut backlog = Backlog { at_unix_ms: clock::wall_unix_ms(), is_complete: true, ..Backlog::default() };
-            let mut keys_left = limits::MAX_BACKLOG_SCAN_KEYS;
             for partition in region.partition_count().all() {
-                let scanned = backlog.scan(region, partition, &mut keys_left).await;
-                backlog.is_complete &= scanned.unwrap_or(false);
+                backlog.is_complete &= backlog.scan(region, partition).await.is_ok();
             }
             backlog.keep_oldest();
             self.latest.send_replace(Arc::new(backlog));
@@ -78,18 +74,14 @@ impl BacklogScanner {
 }
 
 impl Backlog {
-    /// Adds the keys of a partition. Returns whether it has read all of them.
-    async fn scan(&mut self, region: &Region, partition: PartitionId, keys_left: &mut usize) -> Result<bool, Failure> {
+    /// Adds the keys of a partition.
+    async fn scan(&mut self, region: &Region, partition: PartitionId) -> Result<(), Failure> {
         let mut last_tenant = None;
         while let Some(tenant) = region.next_unfinished_tenant(partition, last_tenant).await? {
             let filter = KeyFilter { state: Some(RecordState::OutcomeUnknown), ..KeyFilter::default() };
             let mut scan = KeyScan { tenant, filter, partition, after: String::new() };
             loop {
-                if *keys_left == 0 {
-                    return Ok(false);
-                }
                 let scanned = region.scan_keys(&scan, SCAN_KEYS, default_deadline()).await?;
-                *keys_left = keys_left.saturating_sub(scanned.checked.max(LEAST_SCAN_KEYS));
                 self.total += scanned.keys.len();
                 self.oldest.extend(scanned.keys.into_iter().map(|summary| (scan.tenant.clone(), summary)));
                 if self.oldest.len() > limits::MAX_BACKLOG_KEYS + SCAN_KEYS {
@@ -100,11 +92,16 @@ impl Backlog {
             }
             last_tenant = Some(scan.tenant);
         }
-        Ok(true)
+        Ok(())
     }
 
     fn keep_oldest(&mut self) {
-        self.oldest.sort_by_key(|(_, summary)| summary.changed_at);
+        self.oldest.sort_by(|a, b| place(a).cmp(&place(b)));
         self.oldest.truncate(limits::MAX_BACKLOG_KEYS);
     }
+}
+
+/// The order of the keys: oldest first.
+pub(super) fn place((tenant, summary): &(TenantId, KeySummary)) -> (u64, &str, &str) {
+    (summary.changed_at.unix_ms(), tenant.as_str(), &summary.key)
 }

@@ -7,7 +7,8 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::backlog::Backlog;
-use super::sampler::{Sample, SampledNode};
+use super::history::MANY_MISMATCHES;
+use super::sampler::{Sample, SampledNode, has_majority};
 use super::visit::link;
 use super::widgets::{Level, counted, duration, listed};
 use crate::{humanize, limits};
@@ -18,8 +19,8 @@ const MAX_OVERLOADS_PER_MINUTE: u64 = 60;
 const MAX_INDEFINITE_PER_MINUTE: u64 = 6;
 const MAX_BACKUP_AGE_MS: u64 = 2 * 3_600_000;
 const LEAST_CERTIFICATE_S: i64 = 14 * 86_400;
-/// Mismatches of one client in five to ten minutes.
-pub(super) const MANY_MISMATCHES: u64 = 20;
+/// A cluster without any backup is reported once a node has run for this long.
+const FIRST_BACKUP_MS: u64 = 90 * 60_000;
 /// The share of a quota from which a tenant is near it.
 pub(super) const NEAR_QUOTA: f64 = 0.9;
 /// Findings of one kind that are shown. Their page has the others.
@@ -43,6 +44,7 @@ macro_rules! kinds {
 }
 
 kinds! {
+    ISOLATED = Urgent "HoldfastNodeDown" "unreachable-node";
     REGION_DOWN = Urgent "HoldfastNodeDown" "lost-region";
     MAJORITY_DOWN = Urgent "HoldfastNodeDown" "lost-majority";
     PARTITION_STOPPED = Urgent "HoldfastPartitionStopped" "stopped-partition";
@@ -94,60 +96,67 @@ impl Findings {
 pub(super) fn findings(sample: &Sample, backlog: &Backlog) -> Vec<Finding> {
     let mut found = Findings::default();
     let regions = sample.regions();
-    for (region, nodes) in &regions {
-        of_region(&mut found, region, nodes);
+    let running = sample.nodes.iter().filter(|node| !node.is_down()).count();
+    let serving = regions.values().filter(|nodes| has_majority(nodes)).count();
+    if running == 1 && sample.nodes.len() > 2 && serving < regions.len() {
+        // It cannot tell their failure from its own, so it says nothing about them.
+        let advice = "Either all others are down, or this node is cut off while they serve. Open the console of another \
+            node before you act.";
+        found.add(&ISOLATED, &link("nodes", &[]), "This node reaches no other node".to_owned(), advice);
+    } else {
+        regions.iter().for_each(|(region, nodes)| of_region(&mut found, region, nodes, 2 * serving > regions.len()));
+        of_homes(&mut found, sample);
     }
     sample.nodes.iter().for_each(|node| of_node(&mut found, sample, node));
-    of_homes(&mut found, sample);
     of_keys(&mut found, sample, backlog);
     of_calls(&mut found, sample);
     found.0.sort_by_key(|finding| KINDS.iter().position(|kind| kind == finding.kind));
     found.0
 }
 
-fn of_region(found: &mut Findings, region: &str, nodes: &[&SampledNode]) {
+fn of_region(found: &mut Findings, region: &str, nodes: &[&SampledNode], can_fail_over: bool) {
     let page = link("nodes", &[]);
     let down: Vec<u64> = nodes.iter().filter(|node| node.is_down()).map(|node| node.node.node_id).collect();
-    let is_learner = |node: &&&SampledNode| node.groups().next().is_some_and(|group| group.role == "learner");
-    let voters = nodes.len() - nodes.iter().filter(is_learner).count();
-    let led: BTreeSet<u32> = nodes
-        .iter()
-        .flat_map(|node| node.groups())
-        .filter(|group| group.role == "leader")
-        .map(|group| group.partition)
-        .collect();
     if down.len() == nodes.len() {
-        let advice = "Its homes move to other regions, unless failover is manual. Completed requests are still replayed. \
-            Bring it back if you can.";
+        let advice = match can_fail_over {
+            true => {
+                "Its homes move to other regions, unless failover is manual. Completed requests are still replayed. \
+                Bring it back if you can."
+            }
+            false => {
+                "Too few regions answer for a home to move. They may be running and cut off from this one: open \
+                their consoles before you act."
+            }
+        };
         return found.add(&REGION_DOWN, &link("regions", &[]), format!("Region {region} does not answer"), advice);
     }
-    if 2 * down.len() >= voters {
-        let summary = format!("Region {region} has lost its majority; no answer from node {}", listed(&down));
-        let advice = "The region grants no new request. Completed ones are still replayed. Start these nodes again.";
-        found.add(&MAJORITY_DOWN, &page, summary, advice);
-    } else {
+    if has_majority(nodes) {
         for node_id in &down {
-            let advice = "No request is at risk: the region has its majority, and other nodes lead. Start it before \
-                another one fails.";
+            let advice = "This puts no request at risk: the region has its majority, and other nodes lead. Start it \
+                before another one fails.";
             found.add(&NODE_DOWN, &page, format!("Node {node_id} in {region} does not answer"), advice);
         }
+    } else {
+        let summary = format!("No majority in region {region}: no answer from node {}", listed(&down));
+        let advice = "Unless they run and are only cut off from here, the region grants no new request. Completed ones are \
+            still replayed. Start these nodes again.";
+        found.add(&MAJORITY_DOWN, &page, summary, advice);
     }
     // A node without a report may lead the others.
     let is_known = nodes.iter().all(|node| node.is_down() || node.report().is_some());
-    let follows_running_node = |partition| {
-        let groups = nodes.iter().flat_map(|node| node.groups()).filter(|group| group.partition == partition);
-        groups.map(|group| group.leader_node_id).any(|leader| leader > 0 && !down.contains(&leader))
-    };
+    let groups = nodes.iter().flat_map(|node| node.groups());
+    let led = groups.filter(|group| group.leader_node_id > 0 && !down.contains(&group.leader_node_id));
+    let led: BTreeSet<u32> = led.map(|group| group.partition).collect();
     let partitions = nodes.iter().find_map(|node| node.status()).map_or(0, |status| status.partitions);
-    let leaderless =
-        (0..partitions).filter(|partition| !led.contains(partition) && !follows_running_node(*partition)).count();
+    let leaderless = (0..partitions).filter(|partition| !led.contains(partition)).count();
     if is_known && leaderless > 0 {
         let summary = format!("No leader for {} of {partitions} in {region}", counted(leaderless, "partition"));
         found.add(
             &NO_LEADER,
             &page,
             summary,
-            "New requests with these keys fail, and none runs twice. An election takes seconds if a majority runs.",
+            "New requests with these keys are refused, or run unprotected where an endpoint fails open. An election takes \
+            seconds if a majority runs.",
         );
     }
 }
@@ -228,8 +237,8 @@ fn of_homes(found: &mut Findings, sample: &Sample) {
     let without_lease: BTreeSet<&str> =
         lease_over_ms.iter().filter(|(_, over)| **over > 0).map(|((home, _), _)| *home).collect();
     for home in without_lease {
-        let advice = "Its new requests fail, and none runs twice. Another region takes over within seconds; under manual \
-            failover, move the home.";
+        let advice = "Its new requests are refused, unless their endpoint is local or fails open. Another region takes over \
+            if most regions run; under manual failover, move the home.";
         found.add(&NO_HOME_LEASE, &page, format!("No region grants the keys of home {home}"), advice);
     }
     let ended = sample.homes.iter().flat_map(|status| status.ended.iter().map(move |ended| (status, ended)));
@@ -238,12 +247,12 @@ fn of_homes(found: &mut Findings, sample: &Sample) {
         .map(|(status, ended)| (&status.home, &ended.region))
         .collect();
     for (home, region) in in_doubt {
-        let advice = "They may have run there. Their retries are refused, so none runs twice. Bring the region back, or \
-            declare it lost.";
+        let advice = "They may have run there. Their retries are refused, unless their endpoint fails open. Bring the region \
+            back: declaring it lost lets them run again.";
         found.add(
             &KEYS_IN_DOUBT,
             &page,
-            format!("Keys of home {home} that {region} may have granted are held back"),
+            format!("Keys of home {home} that {region} may have granted are in doubt"),
             advice,
         );
     }
@@ -316,13 +325,13 @@ fn of_calls(found: &mut Findings, sample: &Sample) {
         found.add(&OVERLOADED, &page, summary, "They were refused and did not run. Reduce the load, or add capacity.");
     }
     let newest_backup = sample.reports().filter_map(|(_, report)| report.backup_age_ms).min();
-    if let Some(age_ms) = newest_backup.filter(|age_ms| *age_ms > MAX_BACKUP_AGE_MS) {
-        let summary = format!("The last good backup is {} old", duration(age_ms));
-        found.add(
-            &BACKUP_OLD,
-            &page,
-            summary,
-            "A restore would lack everything since. Read the output of the backup job.",
-        );
-    }
+    let is_due = sample.is_restorable
+        && sample.nodes.iter().all(|node| node.report().is_some())
+        && sample.reports().any(|(_, report)| report.uptime_ms > FIRST_BACKUP_MS);
+    let summary = match newest_backup {
+        Some(age_ms) if age_ms > MAX_BACKUP_AGE_MS => format!("The last good backup is {} old", duration(age_ms)),
+        None if is_due => "No backup was made with holdfast ctl backup --to".to_owned(),
+        Some(_) | None => return,
+    };
+    found.add(&BACKUP_OLD, &page, summary, "A restore would lack everything since the last one. Check the backup job.");
 }

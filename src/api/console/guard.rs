@@ -3,6 +3,7 @@
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
+use axum::response::Response;
 use http::request::Parts;
 use http::uri::{Authority, PathAndQuery};
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
@@ -26,10 +27,11 @@ const SECURITY_HEADERS: [(HeaderName, &str); 6] = [
 ];
 
 /// Adds those that a response does not have.
-pub(super) fn add_security_headers(headers: &mut HeaderMap) {
+pub(super) async fn add_security_headers(mut response: Response) -> Response {
     for (name, value) in SECURITY_HEADERS {
-        headers.entry(name).or_insert(HeaderValue::from_static(value));
+        response.headers_mut().entry(name).or_insert(HeaderValue::from_static(value));
     }
+    response
 }
 
 /// The path and query of a request.

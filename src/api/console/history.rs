@@ -19,11 +19,14 @@ const HOUR: usize = 60 * MINUTE;
 const PERIOD: usize = 5 * MINUTE;
 /// Periods in a day.
 pub(super) const DAY_PERIODS: usize = 24 * HOUR / PERIOD;
+/// Mismatches of one client in five to ten minutes, from which it counts as reusing keys.
+pub(super) const MANY_MISMATCHES: u64 = 20;
 /// Endpoints that are kept of each period.
 const BUSIEST_ENDPOINTS: usize = 100;
 /// The counters of a node that is first seen with less than this uptime count from 0.
 const JUST_STARTED_MS: u64 = 2 * SAMPLE_MS;
-const BUCKETS: usize = LATENCIES.bounds().len() + 1;
+/// Those of [`LATENCIES`], and the one of all longer durations.
+const BUCKETS: usize = 18;
 
 /// The calls of all nodes between two samples.
 #[derive(Clone, Copy, Debug, Default)]
@@ -73,7 +76,7 @@ pub(super) struct History {
 impl History {
     /// Whether the next reports need the counts of clients.
     pub(super) fn needs_clients(&self) -> bool {
-        (self.samples + 1).is_multiple_of(PERIOD)
+        (self.samples + 1).is_multiple_of(MINUTE)
             || self.samples < MINUTE
             || self.baselines.values().any(|baseline| baseline.clients.is_none())
     }
@@ -136,7 +139,7 @@ impl History {
         let recent = |client| self.mismatches.iter().filter_map(|period| period.get(&client)).sum();
         let mut clients: Vec<Client> =
             clients.into_iter().map(|(client, counts)| Client { counts, recent_mismatches: recent(client) }).collect();
-        clients.sort_by_key(|client| Reverse(client.counts.calls));
+        clients.sort_by_key(|client| Reverse((client.recent_mismatches >= MANY_MISMATCHES, client.counts.calls)));
         clients.truncate(limits::MAX_CONSOLE_CLIENTS);
         self.clients = clients.into();
     }
@@ -150,7 +153,7 @@ impl History {
         self.mismatches = [HashMap::new(), running];
     }
 
-    /// The busiest clients, the busiest first.
+    /// The clients that reuse keys, then the busiest.
     pub(super) fn clients(&self) -> Arc<[Client]> {
         Arc::clone(&self.clients)
     }
@@ -293,7 +296,7 @@ mod tests {
     fn a_day_and_an_hour_are_kept_and_no_more() {
         let mut history = History::default();
         for sample in 0..(25 * HOUR as u64) {
-            let with_clients = history.needs_clients();
+            let with_clients = sample == 0 || (history.samples + 1).is_multiple_of(PERIOD);
             history.add(&mut node(sample * 5, sample, if with_clients { 150 } else { 0 }), with_clients);
         }
         assert_eq!((history.points.len(), history.periods.len()), (HOUR, DAY_PERIODS));
@@ -308,6 +311,7 @@ mod tests {
 
     #[test]
     fn quantiles_are_interpolated_in_their_bucket() {
+        assert_eq!(BUCKETS, LATENCIES.bounds().len() + 1);
         let mut point = Point::default();
         assert_eq!(quantile_ms(&[point], 0.5), None);
         // Between 1 and 2 ms, and above the last bound.

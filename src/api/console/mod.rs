@@ -25,14 +25,18 @@ mod visit;
 mod widgets;
 
 use std::fmt;
+use std::panic::AssertUnwindSafe;
 use std::str::FromStr;
 use std::sync::Arc;
 
 use axum::extract::{Request, State};
+use axum::middleware::map_response;
 use axum::response::{IntoResponse as _, Redirect, Response};
 use axum::routing::any;
+use futures_util::future::BoxFuture;
+use futures_util::{FutureExt as _, StreamExt as _, stream};
 use http::{Method, StatusCode, header};
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::task::JoinSet;
 
 use self::actions::Action;
@@ -106,7 +110,10 @@ struct Console {
     sampler: Sampler,
     backlog: BacklogScanner,
     policies: PolicyCache,
-    page_permits: Semaphore,
+    page_permits: Arc<Semaphore>,
+    /// Pages are made by one task, to their end. So they take one processor at most, and a browser that goes away neither
+    /// frees a permit nor parts an action from its audit entry.
+    pages: mpsc::Sender<BoxFuture<'static, ()>>,
 }
 
 /// Returns the routes of the console, and starts its sampler in `tasks`.
@@ -120,6 +127,8 @@ pub(super) fn start(services: Services, settings: ConsoleSettings, tasks: &mut J
     let handler = match sessions {
         None => any(async || (StatusCode::NOT_FOUND, OFF)),
         Some(sessions) => {
+            let (pages, mut queued) = mpsc::channel(limits::MAX_CONSOLE_PAGES);
+            tasks.spawn(stream::poll_fn(move |context| queued.poll_recv(context)).for_each_concurrent(None, make_page));
             let console = Arc::new(Console {
                 services,
                 settings,
@@ -127,7 +136,8 @@ pub(super) fn start(services: Services, settings: ConsoleSettings, tasks: &mut J
                 sampler: Sampler::default(),
                 backlog: BacklogScanner::default(),
                 policies: PolicyCache::default(),
-                page_permits: Semaphore::new(limits::MAX_CONSOLE_PAGES),
+                page_permits: Arc::new(Semaphore::new(limits::MAX_CONSOLE_PAGES)),
+                pages,
             });
             let shared = Arc::clone(&console);
             tasks.spawn(async move {
@@ -140,17 +150,23 @@ pub(super) fn start(services: Services, settings: ConsoleSettings, tasks: &mut J
         .route("/console", any(async || Redirect::permanent(ROOT)))
         .route(ROOT, handler.clone())
         .route("/console/{*page}", handler)
+        .layer(map_response(guard::add_security_headers))
+}
+
+/// A page that panics fails alone.
+async fn make_page(page: BoxFuture<'static, ()>) {
+    if AssertUnwindSafe(page).catch_unwind().await.is_err() {
+        tracing::error!("a page of the console panicked");
+    }
 }
 
 const OFF: &str = "The console of this node is off. The setting `console` turns it on: docs/guides/console.md\n";
 
 async fn handle(State(console): State<Arc<Console>>, caller: Caller, request: Request) -> Response {
-    let mut response = respond(&console, caller, request).await.unwrap_or_else(Refusal::into_response);
-    guard::add_security_headers(response.headers_mut());
-    response
+    respond(console, caller, request).await.unwrap_or_else(Refusal::into_response)
 }
 
-async fn respond(console: &Console, caller: Caller, request: Request) -> Result<Response, Refusal> {
+async fn respond(console: Arc<Console>, caller: Caller, request: Request) -> Result<Response, Refusal> {
     let (head, body) = request.into_parts();
     let host = guard::check_host(&head, &console.settings.hosts)?;
     let path = head.uri.path().strip_prefix(ROOT).unwrap_or_default();
@@ -176,12 +192,21 @@ async fn respond(console: &Console, caller: Caller, request: Request) -> Result<
             return Ok(console.sessions.log_out(&head.headers));
         }
     }
-    let _permit = console.page_permits.try_acquire().map_err(|_| Refusal::busy())?;
-    let visit = Visit::new(console, viewer, params).await;
-    let page = match Action::at(path) {
-        Some(action) => action.respond(&visit, is_post).await,
-        None if is_post => Err(Refusal::new(StatusCode::NOT_FOUND, "There is no such action.")),
-        None => pages::respond(&visit, path).await,
+    let permit = Arc::clone(&console.page_permits).try_acquire_owned().map_err(|_| Refusal::busy())?;
+    let (path, pages, (made, response)) = (path.to_owned(), console.pages.clone(), oneshot::channel());
+    let page = async move {
+        let visit = Visit::new(&console, viewer, params).await;
+        let page = match Action::at(&path) {
+            Some(action) => action.respond(&visit, is_post).await,
+            None if is_post => Err(Refusal::new(StatusCode::NOT_FOUND, "There is no such action.")),
+            None => pages::respond(&visit, &path).await,
+        };
+        let response = page.unwrap_or_else(Refusal::into_page).respond(&visit, &head.headers);
+        drop(permit);
+        // The browser may be gone.
+        let _ = made.send(response);
     };
-    Ok(page.unwrap_or_else(Refusal::into_page).respond(&visit, &head.headers))
+    pages.try_send(Box::pin(page)).map_err(|_| Refusal::busy())?;
+    let broken = "The node is shutting down, or has failed. If this was an action, it may have been done.";
+    response.await.map_err(|_| Refusal::new(StatusCode::SERVICE_UNAVAILABLE, broken))
 }

@@ -44,6 +44,8 @@ fn read(region: &Region, with_clients: bool) -> NodeReport {
         min_free_disk_bytes: region.min_free_disk_bytes(),
         behind: behind.into_iter().collect(),
         cut_off_partitions,
+        voters: region.groups().take(1).flat_map(|group| group.members().voters).collect(),
+        clock_unix_ms: clock::wall_unix_ms(),
         homes: homes.collect(),
         backup_age_ms: region.last_backup().map(|created| clock::wall_unix_ms().saturating_sub(created)),
         certificate_remaining_s,

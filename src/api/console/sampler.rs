@@ -15,7 +15,9 @@ use super::history::{Client, History, SAMPLE_MS};
 use super::report::own_report;
 use crate::api::encode;
 use crate::api::grpc::Services;
+use crate::cluster_config::state::Tenant;
 use crate::cluster_config::usage::Usage;
+use crate::ids::TenantId;
 use crate::peer_proto::v1::{Node, NodeReport, ReportRequest};
 use crate::region::Region;
 use crate::router::cluster::Cluster;
@@ -32,6 +34,10 @@ pub(super) struct Sample {
     pub(super) nodes: Vec<SampledNode>,
     /// The busiest clients, summed over the nodes that answered.
     pub(super) clients: Arc<[Client]>,
+    /// When their counts were read: up to a minute earlier, if no page was made meanwhile.
+    pub(super) clients_at_unix_ms: u64,
+    /// Whether the cluster is of the kind that has backups.
+    pub(super) is_restorable: bool,
     /// The homes, as this node has applied them.
     pub(super) homes: Vec<v1::HomeStatus>,
     /// Open conflicts, counted up to a limit. `None` if they cannot be read.
@@ -101,13 +107,21 @@ impl Sample {
     }
 }
 
+/// Whether most voters of a region run. Without any report, all of its nodes count as voters.
+pub(super) fn has_majority(nodes: &[&SampledNode]) -> bool {
+    let reported = nodes.iter().find_map(|node| node.report()).map(|report| &report.voters);
+    let is_voter = |node: &&&SampledNode| reported.is_none_or(|voters| voters.contains(&node.node.node_id));
+    let voters = || nodes.iter().filter(is_voter);
+    2 * voters().filter(|node| !node.is_down()).count() > voters().count()
+}
+
 /// Keeps the latest sample, and the history.
 #[derive(Default)]
 pub(super) struct Sampler {
     latest: watch::Sender<Option<Arc<Sample>>>,
     history: Mutex<History>,
     /// Whether a page was made since the last sample. Otherwise the counts of clients, which are most of a report, are
-    /// only asked for when the history needs them.
+    /// asked for once a minute.
     is_watched: AtomicBool,
 }
 
@@ -155,7 +169,9 @@ impl Sampler {
         let mut history = self.history();
         history.add(&mut nodes, with_clients);
         let (overloads, indefinite) = history.failures_of_last_minute();
-        Sample { at_unix_ms, nodes, clients: history.clients(), overloads, indefinite, ..local }
+        let before = self.latest.borrow().as_ref().filter(|_| !with_clients).map(|last| last.clients_at_unix_ms);
+        let (clients, clients_at_unix_ms) = (history.clients(), before.unwrap_or(at_unix_ms));
+        Sample { at_unix_ms, nodes, clients, clients_at_unix_ms, overloads, indefinite, ..local }
     }
 }
 
@@ -165,7 +181,7 @@ async fn ask(cluster: &Cluster, node_id: u64, with_clients: bool) -> Contact {
     if node_id == peers.me().node_id {
         return own_report(cluster, with_clients).await.map_or(Contact::NoReport, reported);
     }
-    let Some(mut client) = peers.bulk_client(node_id) else { return Contact::NoReport };
+    let Some(mut client) = peers.client(node_id) else { return Contact::NoReport };
     match timeout(PEER_TIMEOUT, client.report(ReportRequest { with_clients })).await {
         Ok(Ok(report)) => reported(report.into_inner()),
         // The node itself has answered.
@@ -180,23 +196,23 @@ async fn ask(cluster: &Cluster, node_id: u64, with_clients: bool) -> Contact {
 /// The part of a sample that this node has applied itself.
 fn read_local(region: &Region) -> Sample {
     let config = region.cluster_config();
-    let limited =
-        config.tenants.iter().filter(|(_, tenant)| tenant.limits.max_keys.or(tenant.limits.max_bytes).is_some());
-    let share = |usage: Usage, tenant| quota_share(usage, tenant).unwrap_or_default();
-    let mut quota_shares: Vec<_> =
-        limited.map(|(name, tenant)| (name.to_string(), share(region.total_usage(name), tenant))).collect();
+    let has_quotas = config.tenants.values().any(|tenant| quota_share(Usage::default(), tenant).is_some());
+    let usages = if has_quotas { region.tenant_usages() } else { BTreeMap::new() };
+    let share = |(name, usage)| Some((TenantId::to_string(&name), quota_share(usage, config.tenants.get(&name)?)?));
+    let mut quota_shares: Vec<_> = usages.into_iter().filter_map(share).collect();
     quota_shares.sort_by(|a, b| b.1.total_cmp(&a.1));
     quota_shares.truncate(limits::CONSOLE_ROWS);
     Sample {
         homes: region.home_statuses().into_iter().map(encode::home).collect(),
-        conflicts: region.oldest_conflicts(None, limits::MAX_COUNTED_CONFLICTS).ok().map(|open| open.len()),
+        conflicts: region.count_open_conflicts(limits::MAX_COUNTED_CONFLICTS).ok(),
+        is_restorable: region.is_restorable(),
         quota_shares,
         ..Sample::default()
     }
 }
 
 /// The share of its nearest quota that a tenant uses. `None` if it has no quota.
-pub(super) fn quota_share(usage: Usage, tenant: &crate::cluster_config::state::Tenant) -> Option<f64> {
+pub(super) fn quota_share(usage: Usage, tenant: &Tenant) -> Option<f64> {
     let quotas = [(usage.keys, tenant.limits.max_keys), (usage.bytes, tenant.limits.max_bytes)];
     quotas.into_iter().filter_map(|(used, most)| Some(used as f64 / most?.max(1) as f64)).reduce(f64::max)
 }

@@ -74,7 +74,8 @@ impl Sessions {
             return Some(Viewer { caller, form_token: self.form_token(&digest.0), has_session: true });
         }
         let form_token = self.form_token(caller.name().unwrap_or_default().as_bytes());
-        may_read(&caller).then_some(Viewer { caller, form_token, has_session: false })
+        // A login reads the newest credentials.
+        (may_read(&caller) && !caller.may_be_revoked()).then_some(Viewer { caller, form_token, has_session: false })
     }
 
     /// Begins a session for the token in the form, and leads on to the page that was requested.

@@ -134,6 +134,10 @@ impl Peer for Service {
     type InstallSnapshotStream = Answers<SnapshotProgress>;
     type ForwardStream = Answers<v1::ForwardReply>;
 
+    async fn report(&self, _: Request<v1::ReportRequest>) -> Result<Response<v1::NodeReport>, Status> {
+        Err(Status::unimplemented("no test needs it"))
+    }
+
     async fn hello(&self, _: Request<HelloRequest>) -> Result<Response<v1::HelloReply>, Status> {
         Ok(Response::new(v1::HelloReply::default()))
     }

@@ -93,6 +93,10 @@ impl v1::peer_server::Peer for Service {
         reply.map(Response::new).map_err(|refused| Status::unavailable(refused.to_string()))
     }
 
+    async fn report(&self, _: Request<v1::ReportRequest>) -> Result<Response<v1::NodeReport>, Status> {
+        Err(Status::unimplemented("no test needs it"))
+    }
+
     async fn hello(&self, request: Request<v1::HelloRequest>) -> Result<Response<v1::HelloReply>, Status> {
         self.check(&request).map(|_| Response::new(v1::HelloReply::default()))
     }

@@ -1,7 +1,7 @@
 //! The values of counters, for the console. They are the same that the page of metrics shows.
 
 use super::instruments::Counter;
-use super::recorders::{CALLS, DURATIONS, OVERLOADS, RESERVES};
+use super::recorders::{CALLS, DURATIONS, OVERLOADS, RESERVES, WAITING_DURATION};
 use super::retries::RETRIES;
 pub use super::security::tls_state;
 use super::{Method, Outcome};
@@ -17,7 +17,7 @@ pub struct Totals {
     pub overloads: u64,
     /// Calls that ended without an outcome, and may have been executed.
     pub indefinite: u64,
-    /// Reserve calls that do not wait, in the buckets of [`LATENCIES`](super::catalog::LATENCIES).
+    /// Reserve calls, also those that may wait, as all of a gateway do. In the buckets of [`LATENCIES`](super::catalog::LATENCIES).
     pub reserve_durations: Vec<u64>,
 }
 
@@ -27,16 +27,13 @@ pub fn totals() -> Totals {
     let mut duplicates_prevented = 0;
     RETRIES.for_each(|_, [prevented, ..]| duplicates_prevented += prevented.get());
     let indefinite = CALLS.iter().filter_map(|row| row.get(Outcome::FailedIndefinite.at()));
+    let at_once = DURATIONS.get(Method::Reserve.at()).into_iter().flat_map(|durations| durations.counts());
     Totals {
         calls: CALLS.iter().flatten().map(Counter::get).sum(),
         duplicates_prevented,
         overloads: OVERLOADS.iter().map(Counter::get).sum(),
         indefinite: indefinite.map(Counter::get).sum(),
-        reserve_durations: DURATIONS
-            .get(Method::Reserve.at())
-            .into_iter()
-            .flat_map(|durations| durations.counts())
-            .collect(),
+        reserve_durations: at_once.zip(WAITING_DURATION.counts()).map(|(at_once, waiting)| at_once + waiting).collect(),
     }
 }
 

@@ -253,7 +253,7 @@ type CounterRow<const N: usize> = [Counter; N];
 pub(super) static CALLS: [CounterRow<{ Outcome::COUNT }>; Method::COUNT] =
     [const { [const { Counter::new() }; Outcome::COUNT] }; Method::COUNT];
 pub(super) static DURATIONS: [Histogram; Method::COUNT] = [const { Histogram::new(catalog::LATENCIES) }; Method::COUNT];
-static WAITING_DURATION: Histogram = Histogram::new(catalog::LATENCIES);
+pub(super) static WAITING_DURATION: Histogram = Histogram::new(catalog::LATENCIES);
 pub(super) static OVERLOADS: CounterRow<{ Overload::COUNT }> = [const { Counter::new() }; Overload::COUNT];
 static FORWARDED: [CounterRow<{ Forwarded::COUNT }>; Direction::COUNT] =
     [const { [const { Counter::new() }; Forwarded::COUNT] }; Direction::COUNT];

@@ -61,7 +61,7 @@ Client versions with the most mismatches:
 topk(10, sum by (tenant, client_version) (rate(holdfast_reserves_total{outcome=\"mismatch\"}[1h])))
 ```
 
-The 99th percentile of a Reserve that does not wait, measured on the node:
+The 99th percentile of a Reserve that does not wait, measured on the node. Gateways and middleware wait by default: for them, select `waits=\"yes\"`.
 
 ```promql
 histogram_quantile(0.99, sum by (le) (rate(holdfast_call_duration_seconds_bucket{method=\"reserve\", waits=\"no\"}[5m])))

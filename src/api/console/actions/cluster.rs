@@ -14,6 +14,9 @@ use crate::api::console::widgets::{cell, counted, duration, facts, listed, runbo
 use crate::api::error::ApiError;
 use crate::cluster_config::audit::AuditAction;
 
+/// Clocks that differ by more do not show the same time.
+const MAX_CLOCK_DIFFERENCE_MS: u64 = 60_000;
+
 pub(super) fn move_form(visit: &Visit<'_>) -> Result<Form, Refusal> {
     let home = visit.params.get("home");
     let partitions: Vec<_> =
@@ -93,11 +96,12 @@ pub(super) fn clock_form(visit: &Visit<'_>) -> Result<Form, Refusal> {
     let Some(log_time) = held.iter().map(|group| group.log_time.unix_ms()).min() else {
         return Err(Refusal::new(StatusCode::CONFLICT, "Nothing was done: log time is not held in this region now."));
     };
+    check_clocks(visit)?;
     let jump_ms = visit.now_unix_ms.saturating_sub(log_time);
     let explanation = html! {
         (facts([
             ("Log time", time(log_time)),
-            ("Clock of this node", time(visit.now_unix_ms)),
+            ("Clock of the nodes", time(visit.now_unix_ms)),
             ("Held in", cell(counted(held.len(), "partition"))),
         ]))
         p {
@@ -115,6 +119,24 @@ pub(super) fn clock_form(visit: &Visit<'_>) -> Result<Form, Refusal> {
         command: "holdfast ctl clock accept --reason TEXT".to_owned(),
         ..Form::default()
     })
+}
+
+/// Each partition follows the clock of its own leader, so the form is true only if all nodes have the same time.
+fn check_clocks(visit: &Visit<'_>) -> Result<(), Refusal> {
+    let sample = &visit.sample;
+    for node in sample.nodes.iter().filter(|node| node.node.region == visit.region.name().as_str() && !node.is_down()) {
+        let problem = match node.report().map(|report| report.clock_unix_ms.abs_diff(sample.at_unix_ms)) {
+            Some(0..=MAX_CLOCK_DIFFERENCE_MS) => continue,
+            Some(difference_ms) => format!("differs from that of this node by {}", duration(difference_ms)),
+            None => "is not known".to_owned(),
+        };
+        let text = format!(
+            "Nothing was done: the clock of node {} {problem}. Correct the wrong clocks first.",
+            node.node.node_id
+        );
+        return Err(Refusal::new(StatusCode::CONFLICT, text));
+    }
+    Ok(())
 }
 
 pub(super) async fn accept_clock(visit: &Visit<'_>, signer: Signer) -> Result<Done, Refusal> {

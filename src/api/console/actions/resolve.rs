@@ -48,8 +48,9 @@ pub(super) fn form(visit: &Visit<'_>) -> Result<Form, Refusal> {
         .map(|one| [key_link(one.tenant, one.key), name(one.tenant), html! { code { (fencing(Some(one.fencing))) } }]);
     let explanation = html! {
         p {
-            "Check with the target of the side effect first, such as the bank. If you record that a request did not run "
-            "although it did, its retry runs it a second time. A key that has changed since you looked is left as it is."
+            "Check with the target of the side effect first, such as the bank, and make sure that the attempt has stopped. "
+            "If you record that a request did not run although it did, or still does, its retry runs it a second time. "
+            "A key that has changed since you looked is left as it is."
         }
         (table([Text("Key"), Text("Tenant"), Text("Grant")], rows, ""))
     };
@@ -57,7 +58,7 @@ pub(super) fn form(visit: &Visit<'_>) -> Result<Form, Refusal> {
     let fields = html! {
         fieldset {
             legend { "What happened?" }
-            (choice(visit, "verdict", "not-executed", html! { strong { "It did not run." } " The next retry will run." }))
+            (choice(visit, "verdict", "not-executed", html! { strong { "It did not run." } " The next retry will run it from the start: a checkpoint is removed." }))
             (choice(visit, "verdict", "executed", html! {
                 strong { "It ran." } " Every retry will get the response below" @if keys.len() > 1 { ", the same for all of these keys" } "."
             }))

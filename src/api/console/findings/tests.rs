@@ -20,7 +20,8 @@ fn healthy() -> Sample {
         let report = NodeReport {
             status: Some(status),
             min_free_disk_bytes: 100,
-            uptime_ms: 60_000,
+            uptime_ms: FIRST_BACKUP_MS + 1,
+            voters: (leader_node_id..leader_node_id + 3).collect(),
             homes,
             ..NodeReport::default()
         };
@@ -57,8 +58,24 @@ fn each_fault_has_its_finding() {
         (|sample| stop(sample, &[1]), &[NO_LEADER, NODE_DOWN]),
         (|sample| stop(sample, &[2, 3]), &[MAJORITY_DOWN]),
         (|sample| stop(sample, &[4, 5, 6]), &[REGION_DOWN]),
+        (|sample| stop(sample, &[2, 3, 4, 5, 6]), &[ISOLATED]),
+        (
+            |sample| {
+                report(sample, 1).voters = vec![1];
+                stop(sample, &[2, 3]);
+            },
+            &[NODE_DOWN, NODE_DOWN],
+        ),
+        (
+            |sample| {
+                (1..=3).for_each(|node| report(sample, node).voters = vec![1, 2]);
+                stop(sample, &[2]);
+            },
+            &[MAJORITY_DOWN],
+        ),
+        (|sample| sample.is_restorable = true, &[BACKUP_OLD]),
         (|sample| sample.nodes[0].contact = Contact::NoReport, &[]),
-        (|sample| group(sample, 1).role = "follower".to_owned(), &[]),
+        (|sample| (1..=3).for_each(|node| group(sample, node).leader_node_id = 0), &[NO_LEADER]),
         (|sample| group(sample, 2).state = "stopped".to_owned(), &[PARTITION_STOPPED]),
         (|sample| group(sample, 1).clock_held = true, &[CLOCK_HELD]),
         (|sample| report(sample, 2).min_free_disk_bytes = 101, &[DISK_LOW]),

@@ -6,8 +6,7 @@ use std::collections::BTreeMap;
 use maud::{Markup, html};
 
 use crate::api::console::chart::{Line, chart};
-use crate::api::console::findings::MANY_MISMATCHES;
-use crate::api::console::history::{Client, DAY_PERIODS, add_counts};
+use crate::api::console::history::{Client, DAY_PERIODS, MANY_MISMATCHES, add_counts};
 use crate::api::console::layout::{Page, Refusal};
 use crate::api::console::visit::{Visit, link};
 use crate::api::console::widgets::Column::{Number, Text};
@@ -88,13 +87,13 @@ async fn list(visit: &Visit<'_>, only_tenant: &str) -> Result<Page, Refusal> {
     ];
     let body = html! {
         @if !only_tenant.is_empty() { p { "Of tenant " (name(only_tenant)) ". " a href=(link("endpoints", &[])) { "Show all" } } }
-        (table(columns, rows, "No endpoint was called since the nodes started."))
+        (table(columns, rows, "No node has reported a call."))
         (pager)
         p.hint { (COUNTED_SINCE) }
     };
-    let command = format!("holdfast ctl tenant show {}", if only_tenant.is_empty() { "TENANT" } else { only_tenant });
+    let command = "holdfast ctl policy explain ENDPOINT --tenant TENANT".to_owned();
     let question = "What is each endpoint promised, and how do its clients behave?";
-    Ok(Page { body, ..Page::of_section("endpoints", question, command, visit.sample.at_unix_ms) })
+    Ok(Page { body, ..Page::of_section("endpoints", question, command, visit.sample.clients_at_unix_ms) })
 }
 
 fn version(client: &Client) -> Markup {
@@ -126,7 +125,7 @@ fn details(visit: &Visit<'_>, tenant: &TenantId, endpoint: &EndpointName) -> Res
     let body = html! {
         (facts([("Tenant", name(tenant.as_str())), ("Policy", source), ("Stored now", stored)].into_iter().chain(promise(&contract))))
         h2 { "Clients" }
-        (table(columns, rows, "It was not called since the nodes started."))
+        (table(columns, rows, "No calls are listed: there were none, or it is not among the 1,000 busiest."))
         (pager)
         p.hint { (COUNTED_SINCE) }
         @if !calls.is_empty() {
@@ -137,7 +136,8 @@ fn details(visit: &Visit<'_>, tenant: &TenantId, endpoint: &EndpointName) -> Res
         }
     };
     let command = format!("holdfast ctl policy explain {} --tenant {tenant}", shell_word(endpoint.as_str()));
-    let page = Page::of_section("endpoints", "What is this endpoint promised?", command, visit.sample.at_unix_ms);
+    let page =
+        Page::of_section("endpoints", "What is this endpoint promised?", command, visit.sample.clients_at_unix_ms);
     Ok(Page { title: endpoint.to_string(), body, ..page })
 }
 

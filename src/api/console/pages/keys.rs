@@ -49,7 +49,14 @@ pub(in crate::api::console) async fn lookup(
 
 fn record(visit: &Visit<'_>, (tenant, key): (&str, &str), found: &v1::LookupResponse) -> Markup {
     let (state, meaning) = key_state(found.record.as_ref().map_or(v1::KeyState::Absent, v1::Record::state));
-    let verdict = html! { p.verdict { (state) " " (meaning) } };
+    let verdict = html! {
+        p.verdict {
+            (state) " " (meaning)
+            @if found.record.as_ref().is_some_and(|record| record.checkpoint.is_some() && record.envelope.is_none()) {
+                " Steps up to its checkpoint may have run."
+            }
+        }
+    };
     let Some(record) = &found.record else { return verdict };
     let moment = |unix_ms| html! { @if unix_ms > 0 { (time(unix_ms)) } };
     let size = |bytes: usize| humanize::bytes(bytes as u64);

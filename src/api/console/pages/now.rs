@@ -19,13 +19,16 @@ pub(super) fn page(visit: &Visit<'_>) -> Page {
     let silent = sample.nodes.iter().filter(|node| !node.is_down() && node.report().is_none());
     let mut unknown: Vec<String> = silent.map(|node| format!("the state of node {}", node.node.node_id)).collect();
     unknown.extend((!backlog.is_complete).then(|| "all unknown outcomes".to_owned()));
+    let is_old = backlog.is_complete && sample.at_unix_ms.saturating_sub(backlog.at_unix_ms) > 60_000;
+    unknown.extend(is_old.then(|| "the unknown outcomes of the last minute".to_owned()));
     unknown.extend(sample.conflicts.is_none().then(|| "the conflicts".to_owned()));
     let urgent = found.iter().filter(|finding| finding.kind.level == Level::Urgent).count();
     let needs = |count| format!("{} {}", counted(count, "finding"), if count == 1 { "needs" } else { "need" });
     let (level, headline) = match (urgent, found.len(), unknown.is_empty()) {
         (0, 0, true) => (Level::Good, "All is well. Nothing needs you.".to_owned()),
         (0, 0, false) => (Level::Neutral, "Nothing is known to be wrong.".to_owned()),
-        (0, count, _) => (Level::Warning, format!("Nothing is urgent. {} attention.", needs(count))),
+        (0, count, false) => (Level::Warning, format!("Nothing urgent is known. {} attention.", needs(count))),
+        (0, count, true) => (Level::Warning, format!("Nothing is urgent. {} attention.", needs(count))),
         (count, ..) => (Level::Urgent, format!("{} you now. Begin with the first.", needs(count))),
     };
     let body = html! {

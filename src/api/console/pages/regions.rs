@@ -6,7 +6,7 @@ use holdfast_client::proto::v1;
 use maud::{Markup, html};
 
 use crate::api::console::layout::Page;
-use crate::api::console::sampler::Sample;
+use crate::api::console::sampler::{Sample, has_majority};
 use crate::api::console::visit::{Visit, link};
 use crate::api::console::widgets::Column::{Number, Optional, Text};
 use crate::api::console::widgets::{Level, badge, cell, counted, duration, listed, runbook_link, table, time};
@@ -58,7 +58,7 @@ fn region_row(sample: &Sample, region: &v1::RegionStatus) -> [Markup; 5] {
     let state = match region.state() {
         _ if nodes.is_empty() => badge(Level::Neutral, "is being added"),
         _ if running == 0 => badge(Level::Urgent, "no answer"),
-        _ if 2 * running <= nodes.len() => badge(Level::Urgent, "no majority"),
+        _ if !has_majority(&nodes) => badge(Level::Urgent, "no majority"),
         v1::RegionState::Drains => badge(Level::Neutral, "drains"),
         v1::RegionState::Serves | v1::RegionState::Removed | v1::RegionState::Unspecified => {
             badge(Level::Good, if region.witness { "witness" } else { "serves" })
@@ -99,7 +99,8 @@ fn home_row(visit: &Visit<'_>, home: &str, partitions: &[&v1::HomeStatus]) -> [M
         @for ((region, is_lost), until) in &ended {
             div {
                 @if *is_lost { (badge(Level::Warning, "granted with a flag")) } @else { (badge(Level::Urgent, "held back")) }
-                " Those that " (region) " may have granted before " (time(*until)) ". " (runbook_link("lost-region", "Runbook"))
+                " Those that " (region) " may have granted before " (time(*until))
+                @if *is_lost { ". " } @else { ", unless their endpoint fails open. " } (runbook_link("lost-region", "Runbook"))
             }
         }
     };

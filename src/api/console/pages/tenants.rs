@@ -25,6 +25,7 @@ pub(super) async fn page(visit: &Visit<'_>) -> Result<Page, Refusal> {
             html! {
                 a href=(link("endpoints", &[("tenant", id.as_str())])) { (name(id.as_str())) }
                 @if tenant.is_some_and(|tenant| tenant.closed) { " " span.tag { "closed" } }
+                @if tenant.is_none() { " " span.tag { "not registered" } }
             },
             quota(*share),
             of(usage.keys, limits.max_keys, humanize::count),

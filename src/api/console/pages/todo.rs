@@ -4,13 +4,15 @@ use holdfast_client::proto::v1;
 use maud::{Markup, html};
 
 use crate::api::conflicts;
-use crate::api::console::backlog::Backlog;
+use crate::api::console::backlog::{Backlog, place};
 use crate::api::console::layout::{Page, Refusal};
 use crate::api::console::visit::{Visit, link};
 use crate::api::console::widgets::Column::{Optional, Text};
 use crate::api::console::widgets::{
     Level, badge, cell, duration, endpoint_link, key_link, name, notice, runbook_link, table, time, user,
 };
+use crate::ids::TenantId;
+use crate::reservation::summary::KeySummary;
 use crate::{humanize, limits};
 
 pub(super) async fn page(visit: &Visit<'_>) -> Result<Page, Refusal> {
@@ -36,8 +38,26 @@ fn since(visit: &Visit<'_>, unix_ms: u64) -> Markup {
     html! { @if age_ms < 120_000 { "just now" } @else { (duration(age_ms)) " ago" } div.hint { (time(unix_ms)) } }
 }
 
+/// The keys from the cursor on, and the links to the others. The cursor is a key, because the list shrinks while it is read.
+fn window<'a>(visit: &Visit<'_>, backlog: &'a Backlog) -> (&'a [(TenantId, KeySummary)], Markup) {
+    let all = &backlog.oldest;
+    let parts = <[&str; 3]>::try_from(visit.params.get("from").splitn(3, ' ').collect::<Vec<_>>()).ok();
+    let from = parts.and_then(|[unix_ms, tenant, key]| Some((unix_ms.parse().ok()?, tenant, key)));
+    let start = all.partition_point(|key| Some(place(key)) < from);
+    let end = all.len().min(start + limits::CONSOLE_ROWS);
+    let links = html! {
+        p.pager {
+            @if from.is_some() { a href=(visit.link_with("from", "")) { "Oldest" } }
+            @if let Some((unix_ms, tenant, key)) = all.get(end).map(place) {
+                a href=(visit.link_with("from", &format!("{unix_ms} {tenant} {key}"))) { "Next" }
+            }
+        }
+    };
+    (all.get(start..end).unwrap_or_default(), links)
+}
+
 fn unknown_outcomes(visit: &Visit<'_>, backlog: &Backlog) -> Markup {
-    let (keys, pager) = visit.window("from", &backlog.oldest);
+    let (keys, pager) = window(visit, backlog);
     let rows = keys.iter().map(|(tenant, summary)| {
         let (tenant, key) = (tenant.as_str(), summary.key.as_str());
         let value = selection_value(&summary.token.to_string(), tenant, key);
@@ -58,7 +78,11 @@ fn unknown_outcomes(visit: &Visit<'_>, backlog: &Backlog) -> Markup {
         Optional("Checkpoint"),
         Optional("Action"),
     ];
-    let if_empty = if backlog.is_complete { "No outcome is unknown." } else { "" };
+    let if_empty = match backlog.total {
+        0 if backlog.is_complete => "No outcome is unknown.",
+        0 => "",
+        _ => "No later key is listed.",
+    };
     html! {
         h2 { "Unknown outcomes" @if backlog.total > 0 { " " (badge(Level::Urgent, humanize::count(backlog.total as u64))) } }
         p.hint {
