@@ -104,7 +104,12 @@ pub(super) fn findings(sample: &Sample, backlog: &Backlog) -> Vec<Finding> {
             node before you act.";
         found.add(&ISOLATED, &link("nodes", &[]), "This node reaches no other node".to_owned(), advice);
     } else {
-        regions.iter().for_each(|(region, nodes)| of_region(&mut found, region, nodes, 2 * serving > regions.len()));
+        for (region, nodes) in &regions {
+            match nodes.iter().all(|node| node.is_down()) {
+                true => of_lost_region(&mut found, sample, region, 2 * serving > regions.len()),
+                false => of_region(&mut found, region, nodes),
+            }
+        }
         of_homes(&mut found, sample);
     }
     sample.nodes.iter().for_each(|node| of_node(&mut found, sample, node));
@@ -114,22 +119,26 @@ pub(super) fn findings(sample: &Sample, backlog: &Backlog) -> Vec<Finding> {
     found.0
 }
 
-fn of_region(found: &mut Findings, region: &str, nodes: &[&SampledNode], can_fail_over: bool) {
+fn of_lost_region(found: &mut Findings, sample: &Sample, region: &str, can_fail_over: bool) {
+    let advice = match (can_fail_over, sample.homes.iter().any(|status| status.acting == region)) {
+        (true, true) => {
+            "Its homes move to other regions, unless failover is manual. Completed requests are still replayed. Bring it \
+            back if you can."
+        }
+        (true, false) => {
+            "Other regions act for all homes. Completed requests are still replayed. Bring it back if you can."
+        }
+        (false, _) => {
+            "Too few regions answer for a home to move. They may be running and cut off from this one: open their \
+            consoles before you act."
+        }
+    };
+    found.add(&REGION_DOWN, &link("regions", &[]), format!("Region {region} does not answer"), advice);
+}
+
+fn of_region(found: &mut Findings, region: &str, nodes: &[&SampledNode]) {
     let page = link("nodes", &[]);
     let down: Vec<u64> = nodes.iter().filter(|node| node.is_down()).map(|node| node.node.node_id).collect();
-    if down.len() == nodes.len() {
-        let advice = match can_fail_over {
-            true => {
-                "Its homes move to other regions, unless failover is manual. Completed requests are still replayed. \
-                Bring it back if you can."
-            }
-            false => {
-                "Too few regions answer for a home to move. They may be running and cut off from this one: open \
-                their consoles before you act."
-            }
-        };
-        return found.add(&REGION_DOWN, &link("regions", &[]), format!("Region {region} does not answer"), advice);
-    }
     if has_majority(nodes) {
         for node_id in &down {
             let advice = "This puts no request at risk: the region has its majority, and other nodes lead. Start it \
@@ -247,14 +256,10 @@ fn of_homes(found: &mut Findings, sample: &Sample) {
         .map(|(status, ended)| (&status.home, &ended.region))
         .collect();
     for (home, region) in in_doubt {
-        let advice = "They may have run there. Their retries are refused, unless their endpoint fails open. Bring the region \
-            back: declaring it lost lets them run again.";
-        found.add(
-            &KEYS_IN_DOUBT,
-            &page,
-            format!("Keys of home {home} that {region} may have granted are in doubt"),
-            advice,
-        );
+        let summary = format!("Keys of home {home} are in doubt: region {region} may have granted them");
+        let advice = "Their requests are refused, also new ones with untagged keys, unless the endpoint fails open. Bring \
+            the region back: declaring it lost lets them run again.";
+        found.add(&KEYS_IN_DOUBT, &page, summary, advice);
     }
     for (home, age_ms) in unshipped_ms.into_iter().filter(|(_, age_ms)| *age_ms > MAX_UNSHIPPED_MS) {
         let summary = format!("Other regions lack {} of changes of home {home}", duration(age_ms));
@@ -272,13 +277,14 @@ fn of_keys(found: &mut Findings, sample: &Sample, backlog: &Backlog) {
     if let Some((_, oldest)) = backlog.oldest.first() {
         let (least, keys) = (if backlog.is_complete { "" } else { "At least " }, counted(backlog.total, "request"));
         let summary = format!("{least}{keys} with an unknown outcome, the oldest on {}", oldest.endpoint);
-        let advice = "Each may or may not have run. Its retries are refused, so its caller waits. Find out what ran, and \
-            resolve it.";
+        let advice = "Each may or may not have run. Its retries are refused, so it does not run twice, and its caller waits. \
+            Find out what ran, and resolve it.";
         found.add(&OUTCOMES_UNKNOWN, &todo, summary, advice);
     }
     if let Some(open) = sample.conflicts.filter(|open| *open > 0) {
         let least = if open >= limits::MAX_COUNTED_CONFLICTS { "At least " } else { "" };
-        let summary = format!("{least}{} ran twice, or may have", counted(open, "request"));
+        let on = sample.oldest_conflict_endpoint.as_ref().map(|endpoint| format!(", the oldest on {endpoint}"));
+        let summary = format!("{least}{} ran twice, or may have{}", counted(open, "request"), on.unwrap_or_default());
         found.add(
             &CONFLICTS,
             &todo,
@@ -298,13 +304,16 @@ fn of_keys(found: &mut Findings, sample: &Sample, backlog: &Backlog) {
             has to fix it.";
         found.add(&KEYS_REUSED, &page, summary, advice);
     }
-    for (tenant, share) in sample.quota_shares.iter().filter(|(_, share)| *share >= NEAR_QUOTA) {
-        let summary = format!("Tenant {tenant} uses {:.0} % of its quota", (share * 100.0).floor());
+    let mut near: Vec<_> = sample.quota_shares().into_iter().filter(|(_, (share, _))| *share >= NEAR_QUOTA).collect();
+    near.sort_by(|(_, a), (_, b)| b.0.total_cmp(&a.0));
+    for (tenant, (share, region)) in near {
+        let summary =
+            format!("Tenant {tenant} uses {}\u{a0}% of its quota in region {region}", (share * 100.0).floor());
         found.add(
             &QUOTA_NEAR,
             &link("tenants", &[]),
             summary,
-            "At 100 % its new requests are refused. Raise the quota, or find what grows.",
+            "At 100\u{a0}% its new requests are refused. Raise the quota, or find what grows.",
         );
     }
 }

@@ -90,6 +90,8 @@ impl Page {
                 }
             }
         };
+        let cluster_id = &visit.console.services.cluster.peers().facts().cluster_id;
+        let is_generated = uuid::Uuid::try_parse(cluster_id).is_ok();
         let main = html! {
             div.title {
                 div {
@@ -97,7 +99,7 @@ impl Page {
                     @if !self.question.is_empty() { p.question { (self.question) } }
                 }
                 div.source {
-                    p { "Node " (region.node_id()) " in " (region.name()) ", cluster " (visit.console.services.cluster.peers().facts().cluster_id) }
+                    p { "Node " (region.node_id()) " in " (region.name()) @if !is_generated { ", cluster " (cluster_id) } }
                     @if let (Some(read_at), Some(age_ms)) = (self.read_at, age_ms) {
                         p #age data-ms=(age_ms) { "Figures of " (time(read_at)) }
                         label #refresh hidden {

@@ -4,11 +4,13 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::api::encode;
+use crate::cluster_config::state::Tenant;
+use crate::cluster_config::usage::Usage;
 use crate::peer_proto::v1::{ClientCounts, HomeReport, NodeReport, Totals};
 use crate::region::Region;
 use crate::router::cluster::Cluster;
 use crate::telemetry::metrics::{Outcome, readings};
-use crate::{clock, platform};
+use crate::{clock, limits, platform};
 
 /// A leader that no majority has acknowledged for this long is cut off: the threshold of the alert.
 const CUT_OFF_AFTER: Duration = Duration::from_secs(5);
@@ -47,6 +49,7 @@ fn read(region: &Region, with_clients: bool) -> NodeReport {
         voters: region.groups().take(1).flat_map(|group| group.members().voters).collect(),
         clock_unix_ms: clock::wall_unix_ms(),
         homes: homes.collect(),
+        quota_shares: quota_shares(region).into_iter().collect(),
         backup_age_ms: region.last_backup().map(|created| clock::wall_unix_ms().saturating_sub(created)),
         certificate_remaining_s,
         tls_files_invalid,
@@ -54,6 +57,27 @@ fn read(region: &Region, with_clients: bool) -> NodeReport {
         clients: if with_clients { client_counts() } else { Vec::new() },
         ..NodeReport::default()
     }
+}
+
+/// The tenants that are nearest to a quota, with the share of it that they use.
+fn quota_shares(region: &Region) -> Vec<(String, f64)> {
+    let config = region.cluster_config();
+    if config.tenants.values().all(|tenant| quota_share(Usage::default(), tenant).is_none()) {
+        return Vec::new();
+    }
+    let usages = region.tenant_usages().into_iter();
+    let mut shares: Vec<_> = usages
+        .filter_map(|(name, usage)| Some((name.to_string(), quota_share(usage, config.tenants.get(&name)?)?)))
+        .collect();
+    shares.sort_by(|a, b| b.1.total_cmp(&a.1));
+    shares.truncate(limits::CONSOLE_ROWS);
+    shares
+}
+
+/// The share of its nearest quota that a tenant uses. `None` if it has no quota.
+pub(super) fn quota_share(usage: Usage, tenant: &Tenant) -> Option<f64> {
+    let quotas = [(usage.keys, tenant.limits.max_keys), (usage.bytes, tenant.limits.max_bytes)];
+    quotas.into_iter().filter_map(|(used, most)| Some(used as f64 / most?.max(1) as f64)).reduce(f64::max)
 }
 
 fn client_counts() -> Vec<ClientCounts> {

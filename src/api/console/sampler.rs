@@ -13,11 +13,8 @@ use tokio::time::{MissedTickBehavior, timeout};
 
 use super::history::{Client, History, SAMPLE_MS};
 use super::report::own_report;
-use crate::api::encode;
 use crate::api::grpc::Services;
-use crate::cluster_config::state::Tenant;
-use crate::cluster_config::usage::Usage;
-use crate::ids::TenantId;
+use crate::api::{conflicts, encode};
 use crate::peer_proto::v1::{Node, NodeReport, ReportRequest};
 use crate::region::Region;
 use crate::router::cluster::Cluster;
@@ -42,8 +39,7 @@ pub(super) struct Sample {
     pub(super) homes: Vec<v1::HomeStatus>,
     /// Open conflicts, counted up to a limit. `None` if they cannot be read.
     pub(super) conflicts: Option<usize>,
-    /// The tenants that are nearest to a quota, with the share of it that they use.
-    pub(super) quota_shares: Vec<(String, f64)>,
+    pub(super) oldest_conflict_endpoint: Option<String>,
     /// Refusals for overload, and indefinite failures, in the last minute.
     pub(super) overloads: u64,
     pub(super) indefinite: u64,
@@ -99,6 +95,19 @@ impl Sample {
     /// The reports, each with the number of its node.
     pub(super) fn reports(&self) -> impl Iterator<Item = (u64, &NodeReport)> {
         self.nodes.iter().filter_map(|sampled| Some((sampled.node.node_id, sampled.report()?)))
+    }
+
+    /// The tenants that are nearest to a quota. Each has the highest share that it uses in a region, and that region.
+    pub(super) fn quota_shares(&self) -> BTreeMap<&str, (f64, &str)> {
+        let mut highest = BTreeMap::new();
+        for sampled in &self.nodes {
+            for (tenant, share) in sampled.report().into_iter().flat_map(|report| &report.quota_shares) {
+                if highest.get(tenant.as_str()).is_none_or(|(before, _)| share > before) {
+                    highest.insert(tenant.as_str(), (*share, sampled.node.region.as_str()));
+                }
+            }
+        }
+        highest
     }
 
     /// The most entries that a node lacks of a leader's log. `None` if no leader reports on it.
@@ -195,24 +204,12 @@ async fn ask(cluster: &Cluster, node_id: u64, with_clients: bool) -> Contact {
 
 /// The part of a sample that this node has applied itself.
 fn read_local(region: &Region) -> Sample {
-    let config = region.cluster_config();
-    let has_quotas = config.tenants.values().any(|tenant| quota_share(Usage::default(), tenant).is_some());
-    let usages = if has_quotas { region.tenant_usages() } else { BTreeMap::new() };
-    let share = |(name, usage)| Some((TenantId::to_string(&name), quota_share(usage, config.tenants.get(&name)?)?));
-    let mut quota_shares: Vec<_> = usages.into_iter().filter_map(share).collect();
-    quota_shares.sort_by(|a, b| b.1.total_cmp(&a.1));
-    quota_shares.truncate(limits::CONSOLE_ROWS);
+    let oldest = conflicts::oldest(region, "", 1).unwrap_or_default().pop();
     Sample {
+        oldest_conflict_endpoint: oldest.map(|conflict| conflict.endpoint).filter(|endpoint| !endpoint.is_empty()),
         homes: region.home_statuses().into_iter().map(encode::home).collect(),
         conflicts: region.count_open_conflicts(limits::MAX_COUNTED_CONFLICTS).ok(),
         is_restorable: region.is_restorable(),
-        quota_shares,
         ..Sample::default()
     }
-}
-
-/// The share of its nearest quota that a tenant uses. `None` if it has no quota.
-pub(super) fn quota_share(usage: Usage, tenant: &Tenant) -> Option<f64> {
-    let quotas = [(usage.keys, tenant.limits.max_keys), (usage.bytes, tenant.limits.max_bytes)];
-    quotas.into_iter().filter_map(|(used, most)| Some(used as f64 / most?.max(1) as f64)).reduce(f64::max)
 }

@@ -16,7 +16,7 @@ use sha2::Sha256;
 
 use super::layout::{self, Refusal};
 use super::visit::Params;
-use super::widgets::{Level, notice};
+use super::widgets::{Level, notice, sentence};
 use super::{ConsoleSettings, ROOT};
 use crate::api::access::Caller;
 use crate::clock::{self, Monotonic};
@@ -134,7 +134,7 @@ impl Sessions {
 /// The form that asks for an access token. `next` is the page to show afterwards.
 pub(super) fn login_page(next: &str, error: Option<&str>) -> Response {
     let body = html! {
-        @if let Some(error) = error { (notice(Level::Urgent, html! { "The token was refused: " (error) "." })) }
+        @if let Some(error) = error { (notice(Level::Urgent, format!("The token was refused. {}", sentence(&error.replace('`', ""))))) }
         form.fields method="post" action="/console/login" {
             input type="hidden" name="next" value=(next);
             label for="access_token" { "Access token" }

@@ -44,7 +44,7 @@ pub(super) fn notice(level: Level, text: impl Render) -> Markup {
 
 /// Text of a user. Its direction does not affect what surrounds it.
 pub(super) fn user(text: &str) -> Markup {
-    html! { bdi { (text) } }
+    html! { @if !text.is_empty() { bdi { (text) } } }
 }
 
 /// A name that a client has chosen, such as a key or an endpoint.

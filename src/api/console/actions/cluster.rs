@@ -9,6 +9,7 @@ use super::{Done, Form, Signer, audited, choice, invalid};
 use crate::api::config;
 use crate::api::console::layout::Refusal;
 use crate::api::console::pages::acting_regions;
+use crate::api::console::sampler::has_majority;
 use crate::api::console::visit::Visit;
 use crate::api::console::widgets::{cell, counted, duration, facts, listed, runbook_link, time};
 use crate::api::error::ApiError;
@@ -31,7 +32,18 @@ pub(super) fn move_form(visit: &Visit<'_>) -> Result<Form, Refusal> {
             "once the home lease has expired. " (runbook_link("move-a-home", "Runbook"))
         }
     };
-    let fields = html! { fieldset { legend { "Move it to" } @for region in order { (choice(visit, "region", region.as_str(), region.as_str())) } } };
+    let nodes = visit.sample.regions();
+    let remark = |region: &str| match nodes.get(region) {
+        Some(nodes) if !has_majority(nodes) => " (does not serve)",
+        Some(_) | None if region == acting => " (acts now)",
+        Some(_) | None => "",
+    };
+    let fields = html! {
+        fieldset {
+            legend { "Move it to" }
+            @for region in order { (choice(visit, "region", region.as_str(), html! { (region) (remark(region.as_str())) })) }
+        }
+    };
     Ok(Form {
         title: format!("Move home {home}"),
         explanation,

@@ -82,7 +82,7 @@ pub(super) async fn close_form(visit: &Visit<'_>) -> Result<Form, Refusal> {
         fields,
         confirmation: Some("close"),
         button: "Close it",
-        command: format!("holdfast ctl conflict close {} --compensated|--not-needed --reason TEXT", conflict.id),
+        command: format!("holdfast ctl conflict close {} (--compensated | --not-needed) --reason TEXT", conflict.id),
         ..form(&conflict, consequence)
     })
 }

@@ -12,7 +12,7 @@ use super::{Done, Form, Signer, choice, invalid};
 use crate::api::config::default_deadline;
 use crate::api::console::layout::Refusal;
 use crate::api::console::visit::Visit;
-use crate::api::console::widgets::Column::Text;
+use crate::api::console::widgets::Column::{Optional, Text};
 use crate::api::console::widgets::{Level, badge, counted, fencing, key_link, key_state, name, notice, table, user};
 use crate::api::decode;
 use crate::api::error::ApiError;
@@ -43,16 +43,25 @@ fn selection<'a>(visit: &'a Visit<'_>) -> Result<Vec<Selected<'a>>, Refusal> {
 
 pub(super) fn form(visit: &Visit<'_>) -> Result<Form, Refusal> {
     let (keys, params) = (selection(visit)?, &visit.params);
-    let rows = keys
-        .iter()
-        .map(|one| [key_link(one.tenant, one.key), name(one.tenant), html! { code { (fencing(Some(one.fencing))) } }]);
+    let backlog = visit.console.backlog.latest();
+    let rows = keys.iter().map(|one| {
+        let listed = backlog.oldest.iter().find(|(tenant, summary)| tenant.as_str() == one.tenant && summary.key == one.key);
+        let summary = listed.map(|(_, summary)| summary);
+        [
+            key_link(one.tenant, one.key),
+            name(one.tenant),
+            html! { @if let Some(summary) = summary { (name(&summary.endpoint)) } },
+            html! { @if let Some(step) = summary.and_then(|summary| summary.checkpoint_name.as_ref()) { (name(step)) } },
+            html! { code { (fencing(Some(one.fencing))) } },
+        ]
+    });
     let explanation = html! {
         p {
             "Check with the target of the side effect first, such as the bank, and make sure that the attempt has stopped. "
             "If you record that a request did not run although it did, or still does, its retry runs it a second time. "
             "A key that has changed since you looked is left as it is."
         }
-        (table([Text("Key"), Text("Tenant"), Text("Grant")], rows, ""))
+        (table([Text("Key"), Text("Tenant"), Optional("Endpoint"), Optional("Checkpoint"), Text("Grant")], rows, ""))
     };
     let or = |name, default| Some(params.get(name)).filter(|value| !value.is_empty()).unwrap_or(default);
     let fields = html! {
@@ -83,7 +92,9 @@ pub(super) fn form(visit: &Visit<'_>) -> Result<Form, Refusal> {
         fields,
         confirmation: Some("resolve"),
         button: "Resolve",
-        command: format!("holdfast ctl key resolve {subject} --not-executed|--executed-status STATUS --reason TEXT"),
+        command: format!(
+            "holdfast ctl key resolve {subject} (--not-executed | --executed-status STATUS) --reason TEXT"
+        ),
         ..Form::default()
     })
 }

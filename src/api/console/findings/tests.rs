@@ -91,7 +91,15 @@ fn each_fault_has_its_finding() {
         (|sample| ended(sample, false), &[KEYS_IN_DOUBT]),
         (|sample| ended(sample, true), &[]),
         (|sample| sample.conflicts = Some(1), &[CONFLICTS]),
-        (|sample| sample.quota_shares = vec![("a".to_owned(), 0.9), ("b".to_owned(), 0.89)], &[QUOTA_NEAR]),
+        (|sample| report(sample, 1).quota_shares.extend([("a".to_owned(), 0.89)]), &[]),
+        (
+            |sample| {
+                [(1, 0.1), (4, 0.9), (5, 0.9)]
+                    .into_iter()
+                    .for_each(|(node, share)| report(sample, node).quota_shares.extend([("a".to_owned(), share)]))
+            },
+            &[QUOTA_NEAR],
+        ),
         (
             |sample| sample.clients = [Client { counts: ClientCounts::default(), recent_mismatches: 20 }].into(),
             &[KEYS_REUSED],

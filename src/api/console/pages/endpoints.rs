@@ -18,7 +18,7 @@ use crate::humanize::{self, shell_word};
 use crate::ids::{EndpointName, TenantId};
 use crate::peer_proto::v1::ClientCounts;
 use crate::policy::contract::Contract;
-use crate::policy::{FailMode, Stage};
+use crate::policy::{Consistency, FailMode, Stage};
 use crate::reservation::record::OnLapse;
 
 const COUNTED_SINCE: &str = "Reserve calls since the start of the nodes that answer. A reused key came with another \
@@ -65,7 +65,12 @@ async fn list(visit: &Visit<'_>, only_tenant: &str) -> Result<Page, Refusal> {
             },
             html! {
                 @if let Some((contract, policy, _)) = &contract {
-                    (contract.severity) ", " (as_in_policies(contract.stage))
+                    (contract.severity) ", "
+                    @match contract.stage {
+                        Stage::Off | Stage::Observe => "not protected",
+                        Stage::Optional => "key optional",
+                        Stage::Required | Stage::Strict => "key required",
+                    }
                     div.hint { @if let Some(policy) = policy { "policy " (name(policy.as_str())) } @else { "no policy" } }
                 }
             },
@@ -90,6 +95,7 @@ async fn list(visit: &Visit<'_>, only_tenant: &str) -> Result<Page, Refusal> {
         (table(columns, rows, "No node has reported a call."))
         (pager)
         p.hint { (COUNTED_SINCE) }
+        (super::stored_here(visit))
     };
     let command = "holdfast ctl policy explain ENDPOINT --tenant TENANT".to_owned();
     let question = "What is each endpoint promised, and how do its clients behave?";
@@ -123,11 +129,14 @@ fn details(visit: &Visit<'_>, tenant: &TenantId, endpoint: &EndpointName) -> Res
     };
     let stored = html! { (humanize::count(stored.keys)) " keys, " (humanize::bytes(stored.bytes)) };
     let body = html! {
-        (facts([("Tenant", name(tenant.as_str())), ("Policy", source), ("Stored now", stored)].into_iter().chain(promise(&contract))))
+        (facts([("Tenant", name(tenant.as_str())), ("Policy", source), ("Stored now", stored)]))
+        (super::stored_here(visit))
         h2 { "Clients" }
         (table(columns, rows, "No calls are listed: there were none, or it is not among the 1,000 busiest."))
         (pager)
         p.hint { (COUNTED_SINCE) }
+        h2 { "Promise" }
+        (facts(promise(&contract)))
         @if !calls.is_empty() {
             h2 { "Calls in five minutes" }
             @let slots = calls.len().clamp(13, DAY_PERIODS);
@@ -143,12 +152,19 @@ fn details(visit: &Visit<'_>, tenant: &TenantId, endpoint: &EndpointName) -> Res
 
 /// A contract in words.
 fn promise(contract: &Contract) -> [(&'static str, Markup); 8] {
-    let field = |value: String, meaning: &str| html! { code { (value) } " " (meaning) };
+    let field = |value: String, meaning: &str| html! { code { (value) } ": " (meaning) };
     let stage = match contract.stage {
         Stage::Off => "Requests are not protected.",
         Stage::Observe => "Requests are counted, not protected.",
         Stage::Optional => "Requests with a key are protected.",
         Stage::Required | Stage::Strict => "Requests without a key are refused.",
+    };
+    let consistency = match contract.consistency {
+        Consistency::Local if contract.on_lapse == OnLapse::Regrant => {
+            "Each region grants on its own, so a request may run twice."
+        }
+        Consistency::Local | Consistency::Home => "One region at a time grants a key.",
+        Consistency::Global => "One region at a time grants a key, and most regions have it before the response.",
     };
     let on_lapse = match contract.on_lapse {
         OnLapse::Hold => "Retries are refused until the outcome is known.",
@@ -165,7 +181,7 @@ fn promise(contract: &Contract) -> [(&'static str, Markup); 8] {
     [
         ("Severity", cell(contract.severity.as_str())),
         ("Stage", field(as_in_policies(contract.stage), stage)),
-        ("Consistency", field(as_in_policies(contract.consistency), "")),
+        ("Consistency", field(as_in_policies(contract.consistency), consistency)),
         ("Lease", cell(duration(contract.lease_ms.into()))),
         ("After the lease", field(as_in_policies(contract.on_lapse), on_lapse)),
         ("In doubt, or without the store", field(as_in_policies(contract.fail), fail)),

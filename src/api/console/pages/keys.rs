@@ -7,9 +7,9 @@ use super::selection_value;
 use crate::api::console::layout::{Page, Refusal};
 use crate::api::console::sampler::PEER_TIMEOUT;
 use crate::api::console::visit::{Visit, link};
-use crate::api::console::widgets::Column::Text;
+use crate::api::console::widgets::Column::{Optional, Text};
 use crate::api::console::widgets::{
-    cell, counted, duration, endpoint_link, facts, fencing, key_state, name, table, time, user,
+    cell, counted, duration, endpoint_link, facts, fencing, key_state, name, runbook_link, table, time, user,
 };
 use crate::api::decode;
 use crate::api::error::ApiError;
@@ -31,10 +31,22 @@ pub(super) async fn page(visit: &Visit<'_>) -> Page {
     if key.is_empty() {
         return Page { read_at: None, ..page };
     }
-    match lookup(visit, tenant, key).await.map_err(Refusal::from) {
-        Ok(found) => Page { body: record(visit, (tenant, key), &found), ..page },
-        Err(refusal) => Page { status: refusal.status, body: refusal.notice(), ..page },
-    }
+    let refusal = match lookup(visit, tenant, key).await {
+        Ok(found) => return Page { body: record(visit, (tenant, key), &found), ..page },
+        Err(error) => Refusal::from(error),
+    };
+    let has_doubt =
+        visit.sample.homes.iter().flat_map(|status| &status.ended).any(|ended| !ended.lost && !ended.global);
+    let body = html! {
+        (refusal.notice())
+        @if has_doubt && refusal.status.is_server_error() {
+            p {
+                "A key that is in doubt can be shown and resolved when its region is back or declared lost. "
+                (runbook_link("lost-region", "Runbook"))
+            }
+        }
+    };
+    Page { status: refusal.status, body, ..page }
 }
 
 /// Asks the leader of a key for its record.
@@ -100,6 +112,6 @@ fn record(visit: &Visit<'_>, (tenant, key): (&str, &str), found: &v1::LookupResp
         (facts(pairs))
         h2 { "History" }
         @if record.history_dropped > 0 { p.hint { "Without " (counted(record.history_dropped, "earlier event")) "." } }
-        (table([Text("Time"), Text("Event"), Text("Grant"), Text("Detail")], events, "Another region has its history."))
+        (table([Text("Time"), Text("Event"), Text("Grant"), Optional("Detail")], events, "Another region has its history."))
     }
 }

@@ -40,3 +40,12 @@ pub(super) async fn respond(visit: &Visit<'_>, path: &str) -> Result<Page, Refus
         }
     }
 }
+
+/// Says whose stored keys a page counts, in a cluster of several regions.
+fn stored_here(visit: &Visit<'_>) -> maud::Markup {
+    maud::html! {
+        @if !visit.region.is_single_region() {
+            p.hint { "Stored keys and their size are those of region " (visit.region.name()) ". Each region counts the keys that it has granted." }
+        }
+    }
+}

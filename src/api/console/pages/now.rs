@@ -29,7 +29,11 @@ pub(super) fn page(visit: &Visit<'_>) -> Page {
         (0, 0, false) => (Level::Neutral, "Nothing is known to be wrong.".to_owned()),
         (0, count, false) => (Level::Warning, format!("Nothing urgent is known. {} attention.", needs(count))),
         (0, count, true) => (Level::Warning, format!("Nothing is urgent. {} attention.", needs(count))),
-        (count, ..) => (Level::Urgent, format!("{} you now. Begin with the first.", needs(count))),
+        (count, all, _) => {
+            let order = if count > 1 { " Begin with the first." } else { "" };
+            let others = if all > count { format!(" {} more can wait.", all - count) } else { String::new() };
+            (Level::Urgent, format!("{} you now.{order}{others}", needs(count)))
+        }
     };
     let body = html! {
         div.headline { (notice(level, headline)) }
@@ -71,7 +75,7 @@ fn calls(points: &[Point]) -> Markup {
     let prevented = |points: &[Point]| points.iter().map(|point| point.duplicates_prevented).sum::<u64>();
     let per_minute = |points: &[Point]| Some((prevented(points) * MINUTE as u64) as f64 / points.len() as f64);
     let millis = |value: f64| format!("{} ms", number(value));
-    let quantile = |quantile| quantile_ms(points, quantile).map_or("none".to_owned(), millis);
+    let quantiles = quantile_ms(points, 0.5).zip(quantile_ms(points, 0.99));
     html! {
         div.tiles {
             section {
@@ -86,7 +90,10 @@ fn calls(points: &[Point]) -> Markup {
             }
             section {
                 h2 { "Duration of Reserve" }
-                p.figure { strong { (quantile(0.5)) } " p50 " strong { (quantile(0.99)) } " p99" }
+                p.figure {
+                    @if let Some((p50, p99)) = quantiles { strong { (millis(p50)) } " p50 " strong { (millis(p99)) } " p99" }
+                    @else { strong { "–" } " no calls" }
+                }
                 (chart(&[line("p50", &|group| quantile_ms(group, 0.5)), line("p99", &|group| quantile_ms(group, 0.99))], slots, &since, millis))
             }
         }

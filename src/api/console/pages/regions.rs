@@ -76,6 +76,7 @@ fn region_row(sample: &Sample, region: &v1::RegionStatus) -> [Markup; 5] {
         Some((sum + changes, if status.global { oldest } else { oldest.max(*age_ms) }))
     });
     let at_risk = match lag {
+        _ if running == 0 && !nodes.is_empty() => cell("see the homes below"),
         _ if acts.iter().all(|status| status.global) => cell("nothing"),
         None => badge(Level::Warning, "not known"),
         Some((0, _)) => cell("nothing"),
@@ -99,8 +100,8 @@ fn home_row(visit: &Visit<'_>, home: &str, partitions: &[&v1::HomeStatus]) -> [M
         @for ((region, is_lost), until) in &ended {
             div {
                 @if *is_lost { (badge(Level::Warning, "granted with a flag")) } @else { (badge(Level::Urgent, "held back")) }
-                " Those that " (region) " may have granted before " (time(*until))
-                @if *is_lost { ". " } @else { ", unless their endpoint fails open. " } (runbook_link("lost-region", "Runbook"))
+                " Keys that region " (region) " may have granted before " (time(*until))
+                ", and all new untagged keys" @if *is_lost { ". " } @else { ", unless their endpoint fails open. " } (runbook_link("lost-region", "Runbook"))
             }
         }
     };

@@ -4,7 +4,7 @@ use maud::{Markup, html};
 
 use crate::api::console::findings::NEAR_QUOTA;
 use crate::api::console::layout::{Page, Refusal};
-use crate::api::console::sampler::quota_share;
+use crate::api::console::report::quota_share;
 use crate::api::console::visit::{Visit, link};
 use crate::api::console::widgets::Column::{Number, Optional, Text};
 use crate::api::console::widgets::{Level, badge, name, table};
@@ -13,10 +13,20 @@ use crate::humanize;
 pub(super) async fn page(visit: &Visit<'_>) -> Result<Page, Refusal> {
     let config = visit.region.cluster_config();
     let usages = visit.read(|region| Ok(region.tenant_usages())).await?;
+    let (own, reported) = (visit.region.name().as_str(), visit.sample.quota_shares());
+    // The highest share, with its region if that is another one.
+    let highest = |name: &str, here: f64| match reported.get(name) {
+        Some((share, region)) if *region != own && *share > here => (*share, Some(*region)),
+        Some(_) | None => (here, None),
+    };
     let mut tenants: Vec<_> = (usages.iter().map(|(name, usage)| (name, *usage, config.tenants.get(name))))
-        .map(|(name, usage, tenant)| (name, usage, tenant, tenant.and_then(|tenant| quota_share(usage, tenant))))
+        .map(|(name, usage, tenant)| {
+            let here = tenant.and_then(|tenant| quota_share(usage, tenant));
+            (name, usage, tenant, here.map(|here| highest(name.as_str(), here)))
+        })
         .collect();
-    tenants.sort_by(|a, b| b.3.unwrap_or(-1.0).total_cmp(&a.3.unwrap_or(-1.0)).then(b.1.bytes.cmp(&a.1.bytes)));
+    let rank = |share: Option<(f64, _)>| share.map_or(-1.0, |(share, _)| share);
+    tenants.sort_by(|a, b| rank(b.3).total_cmp(&rank(a.3)).then(b.1.bytes.cmp(&a.1.bytes)));
     let (tenants, pager) = visit.window("from", &tenants);
     let rows = tenants.iter().map(|(id, usage, tenant, share)| {
         let limits = tenant.map(|tenant| tenant.limits).unwrap_or_default();
@@ -34,18 +44,21 @@ pub(super) async fn page(visit: &Visit<'_>) -> Result<Page, Refusal> {
         ]
     });
     let columns = [Text("Tenant"), Text("Quota"), Number("Keys"), Number("Size"), Optional("Rate limit")];
-    let body = html! { (table(columns, rows, "There is no tenant yet.")) (pager) };
+    let body = html! { (table(columns, rows, "There is no tenant yet.")) (pager) (super::stored_here(visit)) };
     let command = "holdfast ctl tenant list".to_owned();
     Ok(Page { body, ..Page::of_section("tenants", "Which tenant is near a quota?", command, visit.now_unix_ms) })
 }
 
-fn quota(share: Option<f64>) -> Markup {
-    let Some(share) = share else { return html! { span.hint { "none" } } };
+fn quota(share: Option<(f64, Option<&str>)>) -> Markup {
+    let Some((share, other_region)) = share else { return html! { span.hint { "none" } } };
     let (level, word) = match share {
         1.0.. => (Level::Urgent, "full"),
         NEAR_QUOTA.. => (Level::Warning, "near"),
         _ => (Level::Good, "has room"),
     };
     let percent = (share * 100.0).floor();
-    html! { span.quota { progress class=(level.class()) max="100" value=(percent) aria-label="Share of the quota" {} span { (percent) " %" } (badge(level, word)) } }
+    html! {
+        span.quota { progress class=(level.class()) max="100" value=(percent) aria-label="Share of the quota" {} span { (percent) " %" } (badge(level, word)) }
+        @if let Some(region) = other_region { div.hint { "in region " (region) } }
+    }
 }

@@ -85,9 +85,11 @@ fn unknown_outcomes(visit: &Visit<'_>, backlog: &Backlog) -> Markup {
     };
     html! {
         h2 { "Unknown outcomes" @if backlog.total > 0 { " " (badge(Level::Urgent, humanize::count(backlog.total as u64))) } }
-        p.hint {
-            "The service did not report whether these requests ran. Their retries are refused until they are resolved. "
-            (runbook_link("unknown-outcomes", "Runbook"))
+        @if backlog.total > 0 {
+            p.hint {
+                "The service did not report whether these requests ran. Their retries are refused until they are resolved. "
+                (runbook_link("unknown-outcomes", "Runbook"))
+            }
         }
         @if !backlog.is_complete { (notice(Level::Warning, "This node has not read all keys. There may be more, also older ones.")) }
         form method="post" action="/console/resolve" {
@@ -127,7 +129,9 @@ async fn open_conflicts(visit: &Visit<'_>) -> Result<Markup, Refusal> {
             "Conflicts"
             @if total > 0 { " " (badge(Level::Warning, html! { (humanize::count(total as u64)) @if total >= limits::MAX_COUNTED_CONFLICTS { " or more" } })) }
         }
-        p.hint { "These requests ran twice, or may have. The second effect has to be undone. " (runbook_link("conflicts", "Runbook")) }
+        @if !open.is_empty() {
+            p.hint { "These requests ran twice, or may have. The second effect has to be undone. " (runbook_link("conflicts", "Runbook")) }
+        }
         (table(columns, rows, "No conflict is open."))
         p.pager {
             @if !visit.params.get("after").is_empty() { a href=(visit.link_with("after", "")) { "Oldest conflicts" } }
