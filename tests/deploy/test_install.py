@@ -1,4 +1,4 @@
-"""`cargo install` outside the checkout, where `.cargo/config.toml` does not apply. It compiles everything, RocksDB too."""
+"""`cargo install` outside the checkout, where `.cargo/config.toml` does not apply. It compiles RocksDB too."""
 
 from pathlib import Path
 
@@ -20,7 +20,7 @@ def test_the_installed_program_answers_and_has_fast_checksums(
     run(["git", "clone", "--quiet", REPOSITORY, clone])
     origin = ["--git", clone.as_uri(), "holdfast"] if source == "git" else ["--path", str(clone)]
     folders = ["--root", tmp_path / "root", "--target-dir", soak_out / "install"]
-    # --path would find the flags in the clone. RUSTFLAGS overrides them, as on many machines; both then share one build.
+    # --path would find the flags in the clone. RUSTFLAGS overrides them, as on many machines, so both share a build.
     run(["cargo", "install", "--locked", *origin, *folders], env={"RUSTFLAGS": ""}, cwd=tmp_path, seconds=3 * 3600)
 
     address, data = f"127.0.0.1:{free_port()}", tmp_path / "data"
