@@ -19,7 +19,13 @@ let browser: Promise<Browser> | undefined;
 const errors = new WeakMap<Page, string[]>();
 
 function launch(): Promise<Browser> {
-  const args = ["--disable-gpu", "--disable-quic", "--disable-background-networking", "--disable-component-update"];
+  const args = [
+    "--disable-gpu",
+    "--disable-lcd-text",
+    "--disable-quic",
+    "--disable-background-networking",
+    "--disable-component-update",
+  ];
   const launched = chromium.launch({
     executablePath: executablePath ?? assert.fail("chromium is not on the PATH"),
     args,
@@ -51,7 +57,7 @@ export function takeErrors(page: Page): string[] {
 }
 
 /** Returns what axe-core finds against WCAG 2.2 AA and its own best practices. */
-export async function axeViolations(page: Page): Promise<string[]> {
+async function axeViolations(page: Page): Promise<string[]> {
   // Code that the browser's protocol evaluates is not subject to the page's policy, which so stays in force.
   if (await page.evaluate(() => typeof axe === "undefined")) await page.evaluate(AXE);
   return page.evaluate(async (runOnly) => {
@@ -61,7 +67,7 @@ export async function axeViolations(page: Page): Promise<string[]> {
 }
 
 /** Returns the elements that are wider than the window, or whose content is wider than they are. */
-export function overflows(page: Page): Promise<string[]> {
+function overflows(page: Page): Promise<string[]> {
   return page.evaluate(() => {
     const { clientWidth, scrollWidth } = document.documentElement;
     const found = [...document.querySelectorAll("body *:not(input, textarea, svg *)")]
@@ -74,4 +80,28 @@ export function overflows(page: Page): Promise<string[]> {
       ? [`overflow: the page is ${scrollWidth} px wide`, ...found.slice(-2)]
       : found.slice(-2);
   });
+}
+
+/** The width of a window, and its colour scheme. */
+export type Screen = readonly [number, "light" | "dark"];
+
+/** Changes the screen of a page without loading it again. */
+export async function show(page: Page, [width, colorScheme]: Screen): Promise<void> {
+  await page.setViewportSize({ width, height: 800 });
+  await page.emulateMedia({ colorScheme });
+}
+
+/** Returns what is wrong with a page: by axe-core on these screens, in its layout on all widths, and in its script. */
+export async function faults(page: Page, screens: readonly Screen[]): Promise<string[]> {
+  const found: string[] = [];
+  for (const screen of screens) {
+    await show(page, screen);
+    found.push(...(await axeViolations(page)).map((fault) => `${screen}: ${fault}`));
+  }
+  // At 900 px a table is narrowest, before its rows become cards.
+  for (const width of [320, 900, 1280]) {
+    await show(page, [width, "light"]);
+    found.push(...(await overflows(page)).map((fault) => `${width}: ${fault}`));
+  }
+  return [...found, ...takeErrors(page)];
 }

@@ -1,7 +1,11 @@
 // Every page and form of the console, and how a browser gets there.
 
 import assert from "node:assert/strict";
+import { readdirSync } from "node:fs";
+import { basename, join } from "node:path";
 import type { Page } from "playwright-core";
+import { faults, newPage, type Screen } from "./browser.js";
+import { REPOSITORY } from "./harness.js";
 import type { Node } from "./nodes.js";
 import type { Request, Shop } from "./scenes.js";
 
@@ -90,4 +94,29 @@ export function loginViews(node: Node): Views {
       await page.getByText("refused").waitFor();
     }),
   };
+}
+
+/** All runbooks, or those with these names. */
+export function runbooks(node: Node, ...names: string[]): Views {
+  const all = readdirSync(join(REPOSITORY, "docs/operations")).map((file) => basename(file, ".md"));
+  return Object.fromEntries((names.length ? names : all).map((name) => [name, at(node, `runbooks/${name}`)]));
+}
+
+/** Fails with the faults of all views that have some. `then` sees each view afterwards. */
+export async function assertFaultless(
+  views: Views,
+  screens: readonly Screen[],
+  then?: (page: Page, name: string) => Promise<void>,
+): Promise<void> {
+  const page = await newPage();
+  // A refresh would replace elements while they are examined.
+  await page.addInitScript(() => sessionStorage.setItem("holdfast-refresh", "0"));
+  const found: string[] = [];
+  for (const [name, view] of Object.entries(views)) {
+    await view(page);
+    found.push(...(await faults(page, screens)).map((fault) => `${name}, ${fault}`));
+    await then?.(page, name);
+  }
+  await page.close();
+  assert.deepEqual(found, []);
 }
