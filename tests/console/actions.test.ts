@@ -1,0 +1,244 @@
+// The actions of a single node: resolves keys, shows stored data, accepts a clock.
+
+import assert from "node:assert/strict";
+import { execFileSync } from "node:child_process";
+import { before, test } from "node:test";
+import { eventually, findProgram, type Json, needs } from "./support/harness.js";
+import { type Node, startNode } from "./support/nodes.js";
+import {
+  auditOf,
+  CHARGES,
+  complete,
+  expectAudit,
+  formOfKey,
+  grant,
+  leaveUnknown,
+  names,
+  passes,
+  recordOf,
+  reserve,
+  TENANT,
+} from "./support/records.js";
+import { type Fields, PAGES, type Reply, SIGNED, Visitor } from "./support/visitor.js";
+
+const NOT_RUN = { verdict: "not-executed", confirm: "resolve" };
+const RAN = { verdict: "executed", status: "201", content_type: "text/plain", body: "paid", confirm: "resolve" };
+const [BATCH, RACED] = [names("batch", 101), names("raced", 10)];
+const SECRETS = { body: "card 4242 4242", checkpoint: "charge ch_1042" };
+
+let node: Node;
+let visitor: Visitor;
+
+before(async () => {
+  node = await startNode("--severity", "critical");
+  visitor = new Visitor(node.url);
+  await leaveUnknown(node, BATCH);
+  await leaveUnknown(node, [
+    ...RACED,
+    "not-run",
+    "ran",
+    "unsigned",
+    "completed-late",
+    "granted-again",
+    "mixed-1",
+    "mixed-2",
+  ]);
+});
+
+async function resolveForm(key: string): Promise<Reply> {
+  return visitor.page(await formOfKey(visitor, key, "Resolve"));
+}
+
+/** The audit entries of a key, as name and reason. */
+async function decisionsOn(...keys: string[]): Promise<string[][]> {
+  const entries = await auditOf(node, "resolve-key");
+  const on = (key: string) => entries.filter(({ target }) => target === `key ${TENANT}/${key}`);
+  return keys.map((key) => on(key).map(({ actor, reason }) => `${actor}: ${reason}`));
+}
+
+/** Stores a response under the key `paid`, and a checkpoint under `paying`. */
+async function storeSecrets(on: Node): Promise<void> {
+  await complete(on, "paid", await grant(on, "paid"), SECRETS.body);
+  const checkpoint = { name: "card-charged", data_base64: btoa(SECRETS.checkpoint) };
+  const token = await grant(on, "paying", { lease_ms: 2_000 });
+  await on.call("checkpoint", { tenant: TENANT, key: "paying", token, checkpoint });
+}
+
+function secretsIn({ html }: Reply): string[] {
+  return Object.values(SECRETS).filter((secret) => html.includes(secret) || html.includes(btoa(secret)));
+}
+
+test("a key that did not run is granted to the next retry", async () => {
+  const signed = { name: "Ада <b>", reason: 'לא רץ & "checked"' };
+  (await visitor.submit(await resolveForm("not-run"), { ...NOT_RUN, ...signed })).expect(200, /Resolved 1 key/);
+  assert.equal((await reserve(node, "not-run")).outcome, "granted");
+  assert.deepEqual(await decisionsOn("not-run"), [[`${signed.name}: ${signed.reason}`]]);
+  const [row] = (await visitor.page("audit")).rows("Reason");
+  assert.deepEqual([row?.By, row?.Action, row?.Reason], [signed.name, "resolve-key", signed.reason]);
+});
+
+test("a key that ran replays the response that was typed", async () => {
+  (await visitor.submit(await resolveForm("ran"), { ...RAN, body: "paid\r\nin full" })).expect(200, /Resolved 1 key/);
+  const envelope = { status: 201, headers: [["content-type", "text/plain"]], body_base64: btoa("paid\nin full") };
+  assert.deepEqual((await reserve(node, "ran")).envelope, envelope);
+  assert.deepEqual(await decisionsOn("ran"), [["ada: ticket 812"]]);
+});
+
+test("a form without a name, a reason, a verdict or the typed word changes nothing", async () => {
+  const [form, record] = [await resolveForm("unsigned"), await recordOf(node, "unsigned")];
+  const gaps: Fields[] = [
+    { name: [] },
+    { name: " " },
+    { name: "a".repeat(1_000) },
+    { reason: [] },
+    { reason: " " },
+    { confirm: [] },
+    { confirm: "yes" },
+    { verdict: [] },
+    { status: "" },
+    { status: "99" },
+    { key: "no selection" },
+  ];
+  for (const gap of gaps)
+    assert.equal((await visitor.submit(form, { ...RAN, ...gap })).status, 400, JSON.stringify(gap));
+  assert.deepEqual(await recordOf(node, "unsigned"), record);
+  assert.deepEqual(await decisionsOn("unsigned"), [[]]);
+  // The form that comes back with a refusal can be sent.
+  (await visitor.submit(await visitor.submit(form, { ...RAN, confirm: "" }), RAN)).expect(200);
+});
+
+test("100 keys are resolved at once, each with its own entry and result; 101 are refused", async () => {
+  const pages = await eventually(async () => {
+    const all = await visitor.walk("todo", "Next");
+    return all.flatMap((page) => page.rows("Unknown since")).length > BATCH.length ? all : undefined;
+  });
+  const token = pages[0]?.inputs("hidden").token ?? [];
+  const selected = pages.flatMap((page) => page.inputs("checkbox").key ?? []).filter((key) => key.includes("batch"));
+  assert.equal(selected.length, 101);
+  (await visitor.post("resolve", { token, key: selected })).expect(400, /1 to 100 keys/);
+  const form = (await visitor.post("resolve", { token, key: selected.slice(0, 100) })).expect(200, /Resolve 100 keys/);
+  (await visitor.submit(form, { ...NOT_RUN, key: selected })).expect(400, /1 to 100 keys/);
+  assert.deepEqual((await decisionsOn(...BATCH)).flat(), []);
+
+  const keys = selected.map((value) => value.split(" ")[2] ?? "");
+  const results = (await visitor.submit(form, NOT_RUN)).expect(200, /Resolved 100 keys/).rows("Result");
+  assert.deepEqual(
+    results.map((row) => row.Key),
+    keys.slice(0, 100),
+  );
+  for (const row of results) assert.match(row.Result ?? "", /^resolved.*released/);
+  assert.deepEqual(await decisionsOn(...keys), [...Array(100).fill(["ada: ticket 812"]), []]);
+  const released = (await node.ctl("key", "list", TENANT, "--state", "released")).keys.map(({ key }: Json) => key);
+  assert.deepEqual(released.sort(), keys.slice(0, 100).sort());
+  await passes(async () => {
+    const left = (await visitor.page("todo")).rows("Unknown since").filter((row) => row.Key?.startsWith("batch"));
+    assert.deepEqual(
+      left.map((row) => row.Key),
+      [`${keys[100]} ${TENANT}`],
+    );
+  });
+});
+
+test("a key that has changed since its form was shown gets 409, with what holds now", async () => {
+  const [late, again] = [await resolveForm("completed-late"), await resolveForm("granted-again")];
+  await node.ctl("key", "resolve", TENANT, "completed-late", "--executed-status", "200", "--reason", "by ctl");
+  (await visitor.submit(late, NOT_RUN)).expect(409, /not changed.*It is now completed/);
+  assert.equal((await reserve(node, "completed-late")).outcome, "replay");
+
+  // Its state is the same again, but that of another attempt.
+  await node.ctl("key", "resolve", TENANT, "granted-again", "--not-executed", "--reason", "by ctl");
+  await leaveUnknown(node, ["granted-again"]);
+  (await visitor.submit(again, NOT_RUN)).expect(409, /not changed.*It is now outcome unknown/);
+  assert.doesNotMatch(`${await decisionsOn("completed-late", "granted-again")}`, /ada/);
+});
+
+test("of several keys, only the one that has changed is left", async () => {
+  const [first, second] = [await resolveForm("mixed-1"), await resolveForm("mixed-2")];
+  const key = [first, second].flatMap((form) => form.inputs("hidden").key ?? []);
+  (await visitor.submit(first, { ...RAN, name: "grace" })).expect(200);
+  const results = (await visitor.submit(second, { ...NOT_RUN, key })).expect(409, /Resolved 1 of 2/).rows("Result");
+  assert.deepEqual(
+    results.map((row) => /^(not changed|resolved)/.exec(row.Result ?? "")?.[0]),
+    ["not changed", "resolved"],
+  );
+  assert.deepEqual(await decisionsOn("mixed-1", "mixed-2"), [["grace: ticket 812"], ["ada: ticket 812"]]);
+});
+
+test("two operators resolve one key at once: one does, the other gets 409", async () => {
+  const verdicts = [
+    [RAN, NOT_RUN],
+    [NOT_RUN, RAN],
+    [RAN, RAN],
+    [NOT_RUN, NOT_RUN],
+  ];
+  for (const [round, key] of RACED.entries()) {
+    const form = await resolveForm(key);
+    const sent = ["ada", "grace"].map((name, at) => ({ ...NOT_RUN, ...verdicts[round % verdicts.length]?.[at], name }));
+    const statuses = (await Promise.all(sent.map((fields) => visitor.submit(form, fields)))).map(
+      ({ status }) => status,
+    );
+    assert.deepEqual(statuses.toSorted(), [200, 409], sent.map(({ verdict }) => verdict).join(" and "));
+    const winner = sent[statuses.indexOf(200)];
+    assert.equal((await recordOf(node, key)).state, winner?.verdict === "executed" ? "completed" : "released");
+    assert.deepEqual(await decisionsOn(key), [[`${winner?.name}: ticket 812`]]);
+  }
+});
+
+test("no page has stored data; a signed request shows it, and is in the audit", async () => {
+  await storeSecrets(node);
+  await passes(async () => assert.match((await visitor.page("todo")).text, /card-charged/));
+  const forms = await Promise.all(["paid", "paying"].map((key) => formOfKey(visitor, key, "Show stored data")));
+  const details = ["paid", "paying"].map((key) => `keys?tenant=${TENANT}&key=${key}`);
+  details.push(`endpoints?tenant=${TENANT}&endpoint=${CHARGES}`, await formOfKey(visitor, "paying", "Resolve"));
+  for (const path of [...PAGES, ...details, ...forms]) assert.deepEqual(secretsIn(await visitor.page(path)), [], path);
+
+  for (const [at, secret] of Object.values(SECRETS).entries()) {
+    const form = await visitor.page(forms[at] ?? "");
+    assert.deepEqual(secretsIn(await visitor.page("show-response", { ...form.inputs("hidden"), ...SIGNED })), []);
+    for (const gap of [{ name: "" }, { reason: "" }])
+      assert.deepEqual(secretsIn((await visitor.submit(form, gap)).expect(400)), []);
+    assert.deepEqual(secretsIn((await visitor.submit(form)).expect(200)), [secret]);
+  }
+  await expectAudit(node, "show-response", [
+    `ada: ticket 812: key ${TENANT}/paid`,
+    `ada: ticket 812: key ${TENANT}/paying`,
+  ]);
+});
+
+test("stored data stays hidden at cluster version 10, whose audit log cannot record the request", async () => {
+  const old = await startNode("--initial-version", "10");
+  const atOld = new Visitor(old.url);
+  await storeSecrets(old);
+  const form = await atOld.page("show-response", { tenant: TENANT, key: "paid" });
+  assert.deepEqual(secretsIn((await atOld.submit(form)).expect(409, /holdfast ctl upgrade/)), []);
+  assert.deepEqual(await auditOf(old), []);
+  await old.ctl("upgrade", "finish", "--reason", "all nodes are new");
+  await passes(async () => assert.deepEqual(secretsIn(await atOld.submit(form)), [SECRETS.body]));
+  await old.stop();
+});
+
+test("a clock that is accepted moves log time", needs(findProgram("faketime"), "faketime"), async () => {
+  const late = await startNode();
+  const atLate = new Visitor(late.url);
+  const held = async () => (await late.ctl("status")).groups.map((group: Json) => group.clock_held);
+  const alerts = async () => (await atLate.page("")).findings.map(({ alert, runbook }) => `${alert} ${runbook}`);
+  (await atLate.get("accept-clock")).expect(409, /not held/);
+  await late.stop("SIGTERM");
+  // The command faketime stays as the parent and does not forward signals, so only its library is used.
+  const library = execFileSync("faketime", ["-m", "-f", "+0", "printenv", "LD_PRELOAD"], { encoding: "utf8" });
+  late.env = { LD_PRELOAD: library.trim(), FAKETIME: "+150m", FAKETIME_DONT_FAKE_MONOTONIC: "1" };
+  await late.start();
+  await passes(async () => assert.deepEqual(await alerts(), ["HoldfastClockHeld held-clock"]));
+
+  const form = await atLate.page((await atLate.page("nodes")).links("Accept the clock")[0] ?? "");
+  form.expect(200, /jump ahead by 2 h/);
+  for (const gap of [{ name: "" }, { reason: "" }, { confirm: "" }])
+    (await atLate.submit(form, { confirm: "accept", ...gap })).expect(400);
+  assert.deepEqual(await held(), [true, true, true, true]);
+  (await atLate.submit(form, { confirm: "accept" })).expect(200);
+  assert.deepEqual(await held(), [false, false, false, false]);
+  for (const group of (await late.ctl("status")).groups) assert.ok(group.log_time_unix_ms > Date.now() + 7_200_000);
+  (await atLate.submit(form, { confirm: "accept", name: "grace" })).expect(409, /not held/);
+  const signatures = (await auditOf(late, "accept-clock")).map(({ actor, reason }) => `${actor}: ${reason}`);
+  assert.deepEqual([...new Set(signatures)], ["ada: ticket 812"]);
+});
