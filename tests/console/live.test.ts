@@ -7,7 +7,7 @@ import { faults, NEEDS_CHROMIUM, newPage, takeErrors } from "./support/browser.j
 import { eventually } from "./support/harness.js";
 import { type Node, startNode } from "./support/nodes.js";
 import { abandon, untilShown } from "./support/scenes.js";
-import { at } from "./support/views.js";
+import { at, logIn } from "./support/views.js";
 
 /** What `watch` adds to a page: the number of requests that the script has sent. */
 declare let requests: number;
@@ -128,7 +128,7 @@ describe("the script", NEEDS_CHROMIUM, () => {
     const expected = {
       UTC: "",
       "Asia/Kolkata": " (17:30:00 local)",
-      "Pacific/Kiritimati": " (02/03/2026, 02:00:00 local)",
+      "Pacific/Kiritimati": " (2026-03-02 02:00:00 local)",
     };
     for (const [timezoneId, local] of Object.entries(expected)) {
       const page = await newPage({ timezoneId });
@@ -143,6 +143,18 @@ describe("the script", NEEDS_CHROMIUM, () => {
       assert.equal((await page.locator("#live time").first().innerText()).split(" UTC")[1], local);
       await page.close();
     }
+  });
+
+  test("leads to the login when the session has ended", async () => {
+    const [guarded, page] = [await startNode("--auth"), await newPage()];
+    const { token } = await guarded.ctl("token", "create", "ada", "--role", "viewer", "--actor", "ada");
+    await page.clock.install();
+    await at(guarded, "nodes", {}, 401)(page);
+    await logIn(page, token);
+    await page.getByRole("heading", { name: "Nodes" }).waitFor();
+    await guarded.ctl("token", "revoke", "ada", "--actor", "ada", "--reason", "ticket 812");
+    await page.clock.fastForward(5000);
+    await page.getByRole("heading", { name: "Log in" }).waitFor();
   });
 
   test("names a node that hangs or has stopped, with the age of its figures, and recovers", async () => {

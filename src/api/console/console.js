@@ -9,10 +9,11 @@ function addLocalTimes(root) {
   for (const time of root.querySelectorAll("time")) {
     const at = new Date(time.dateTime);
     if (at.getTimezoneOffset() === 0) continue;
-    const isSameDay = at.getDate() === at.getUTCDate();
+    // In the format of the time in UTC, and with the date only where that differs.
+    const [date, clock] = new Date(at.getTime() - at.getTimezoneOffset() * 60_000).toISOString().split(/[T.]/);
     const local = document.createElement("span");
     local.className = "local";
-    local.textContent = `(${at.toLocaleString(undefined, { dateStyle: isSameDay ? undefined : "short", timeStyle: "medium" })} local)`;
+    local.textContent = `(${at.getDate() === at.getUTCDate() ? "" : `${date} `}${clock} local)`;
     time.append(" ", local);
   }
 }

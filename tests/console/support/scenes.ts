@@ -160,8 +160,8 @@ export async function busyShop(): Promise<Shop> {
   const [eu, us, ap] = (await startCluster({ partitions: 4, tenants: "registered" })) as [Node, Node, Node];
   await applyPolicies(eu, policies("optional", "5d"), "ada", "first policies, ticket 790");
   const tenants = {
-    acme: ["eu", 5_000_000],
-    globex: ["us", 2_000_000],
+    acme: ["eu", 20_000],
+    globex: ["us", 10_000],
     "acme-sandbox": ["eu", 50],
     drill: ["eu", 1000],
   };
@@ -192,7 +192,8 @@ export async function busyShop(): Promise<Shop> {
   await eu.ctl("key", "resolve", "acme", keyOf(905), ...verdict);
   for (let order = 0; order < 47; order++) {
     await placeOrder(eu, order, CALLERS[order % CALLERS.length] ?? CALLERS[0]);
-    await placeOrder(eu, 100 + order, ["acme-sandbox", "POST /v1/orders", "checkout-web/5.3.0-rc1"]);
+    const trial = { ...charge, tenant: "acme-sandbox", key: keyOf(order), client_version: "checkout-web/5.3.0-rc1" };
+    await complete(eu, trial, await grant(eu, trial));
   }
   assert.equal((await drill).code, 0, (await drill).stdout + (await drill).stderr);
   await untilShown(eu, "", "OutcomesUnknown", "ConflictsOpen", "KeysReused", "QuotaNear");

@@ -83,16 +83,26 @@ export function shopForms({ eu, unknown, completed, conflict }: Shop): Views {
   };
 }
 
-/** The login of a node that requires a role, and its refusal. */
+/** Sends the login form, which the page has to show. */
+export async function logIn(page: Page, token: string): Promise<void> {
+  await page.getByLabel("Access token").fill(token);
+  await Promise.all([page.waitForEvent("load"), page.keyboard.press("Enter")]);
+}
+
+/** The login of a node that requires a role, its refusal, and what a viewer with the longest name sees afterwards. */
 export function loginViews(node: Node): Views {
   const login = at(node, "", {}, 401);
   return {
     login,
-    "login-refused": after(login, async (page) => {
-      await page.getByLabel("Access token").fill("not a token");
-      await page.keyboard.press("Enter");
-      await page.getByText("refused").waitFor();
+    "login-refused": after(login, (page) => logIn(page, "not a token")),
+    "logged-in": after(login, async (page) => {
+      await logIn(
+        page,
+        (await node.ctl("token", "create", "W".repeat(64), "--role", "viewer", "--actor", "ada")).token,
+      );
+      await page.getByRole("button", { name: "Log out" }).waitFor();
     }),
+    forbidden: at(node, "resolve", {}, 403),
   };
 }
 
