@@ -54,9 +54,9 @@ fn path(values: &[Option<f64>], slots: usize, top: f64) -> String {
     for (at, value) in values.iter().enumerate() {
         if let Some(value) = value {
             let (x, y) = (WIDTH - (values.len() - 1 - at) as f64 * step, HEIGHT - value / top * HEIGHT);
-            // A line of length 0 shows a value between two gaps as a dot.
+            // Each run begins with a short stroke, so that a value between two gaps is visible.
             let _infallible =
-                if is_drawing { write!(path, "L{x:.1} {y:.1}") } else { write!(path, "M{x:.1} {y:.1}h0") };
+                if is_drawing { write!(path, "L{x:.1} {y:.1}") } else { write!(path, "M{:.1} {y:.1}h8", x - 8.0) };
         }
         is_drawing = value.is_some();
     }
@@ -71,6 +71,6 @@ mod tests {
     fn a_line_ends_at_the_right_edge_and_has_gaps() {
         assert_eq!([0.0, 0.3, 1.0, 17.0, 501.0].map(round_up), [1.0, 0.5, 1.0, 20.0, 1_000.0]);
         let values = [Some(0.0), Some(5.0), None, Some(10.0)];
-        assert_eq!(path(&values, 7, 10.0), "M300.0 100.0h0L400.0 50.0M600.0 0.0h0");
+        assert_eq!(path(&values, 7, 10.0), "M292.0 100.0h8L400.0 50.0M592.0 0.0h8");
     }
 }

@@ -29,6 +29,8 @@ const MAX_OF_A_KIND: usize = 5;
 /// A kind of finding.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Kind {
+    /// Distinguishes kinds that share an alert and a runbook.
+    name: &'static str,
     pub(super) alert: &'static str,
     pub(super) level: Level,
     /// The file in `docs/operations`, without its extension.
@@ -37,7 +39,7 @@ pub(super) struct Kind {
 
 macro_rules! kinds {
     ($($name:ident = $level:ident $alert:literal $runbook:literal;)*) => {
-        $(const $name: Kind = Kind { alert: $alert, level: Level::$level, runbook: $runbook };)*
+        $(const $name: Kind = Kind { name: stringify!($name), alert: $alert, level: Level::$level, runbook: $runbook };)*
         /// Worst first. A cause stands before its symptoms.
         const KINDS: &[Kind] = &[$($name),*];
     };
@@ -141,8 +143,8 @@ fn of_region(found: &mut Findings, region: &str, nodes: &[&SampledNode]) {
     let down: Vec<u64> = nodes.iter().filter(|node| node.is_down()).map(|node| node.node.node_id).collect();
     if has_majority(nodes) {
         for node_id in &down {
-            let advice = "This puts no request at risk: the region has its majority, and other nodes lead. Start it \
-                before another one fails.";
+            let advice = "No record is at risk: the region has its majority, and other nodes take over what it led. \
+                Start it before another one fails.";
             found.add(&NODE_DOWN, &page, format!("Node {node_id} in {region} does not answer"), advice);
         }
     } else {

@@ -1,6 +1,7 @@
 //! Keys: the state, the grants and the history of one key. Its response and its checkpoint's data stay hidden.
 
 use holdfast_client::proto::v1;
+use http::StatusCode;
 use maud::{Markup, html};
 
 use super::selection_value;
@@ -33,7 +34,7 @@ pub(super) async fn page(visit: &Visit<'_>) -> Page {
     }
     let refusal = match lookup(visit, tenant, key).await {
         Ok(found) => return Page { body: record(visit, (tenant, key), &found), ..page },
-        Err(error) => Refusal::from(error),
+        Err(refusal) => refusal,
     };
     let has_doubt =
         visit.sample.homes.iter().flat_map(|status| &status.ended).any(|ended| !ended.lost && !ended.global);
@@ -54,9 +55,16 @@ pub(in crate::api::console) async fn lookup(
     visit: &Visit<'_>,
     tenant: &str,
     key: &str,
-) -> Result<v1::LookupResponse, ApiError> {
+) -> Result<v1::LookupResponse, Refusal> {
     let call = decode::lookup(&v1::LookupRequest { tenant: tenant.to_owned(), key: key.to_owned() })?;
-    Ok(visit.console.services.router.call(&call, clock::monotonic().plus(PEER_TIMEOUT)).await?)
+    // The deadline does not bound the wait for a leader that is stopped. A read can be dropped at any point.
+    let asked = visit.console.services.router.call(&call, clock::monotonic().plus(PEER_TIMEOUT));
+    match tokio::time::timeout(PEER_TIMEOUT, asked).await {
+        Ok(answer) => Ok(answer.map_err(ApiError::from)?),
+        Err(_) => {
+            Err(Refusal::new(StatusCode::GATEWAY_TIMEOUT, "The leader of this key did not answer within a second."))
+        }
+    }
 }
 
 fn record(visit: &Visit<'_>, (tenant, key): (&str, &str), found: &v1::LookupResponse) -> Markup {
