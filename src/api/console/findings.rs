@@ -276,17 +276,19 @@ fn of_homes(found: &mut Findings, sample: &Sample) {
 
 fn of_keys(found: &mut Findings, sample: &Sample, backlog: &Backlog) {
     let todo = link("todo", &[]);
+    let on = |count: usize, endpoint: &str| format!(", {}on {endpoint}", if count > 1 { "the oldest " } else { "" });
     if let Some((_, oldest)) = backlog.oldest.first() {
         let (least, keys) = (if backlog.is_complete { "" } else { "At least " }, counted(backlog.total, "request"));
-        let summary = format!("{least}{keys} with an unknown outcome, the oldest on {}", oldest.endpoint);
+        let summary = format!("{least}{keys} with an unknown outcome{}", on(backlog.total, &oldest.endpoint));
         let advice = "Each may or may not have run. Its retries are refused, so it does not run twice, and its caller waits. \
             Find out what ran, and resolve it.";
         found.add(&OUTCOMES_UNKNOWN, &todo, summary, advice);
     }
     if let Some(open) = sample.conflicts.filter(|open| *open > 0) {
         let least = if open >= limits::MAX_COUNTED_CONFLICTS { "At least " } else { "" };
-        let on = sample.oldest_conflict_endpoint.as_ref().map(|endpoint| format!(", the oldest on {endpoint}"));
-        let summary = format!("{least}{} ran twice, or may have{}", counted(open, "request"), on.unwrap_or_default());
+        let place = sample.oldest_conflict_endpoint.as_ref().map(|endpoint| on(open, endpoint));
+        let summary =
+            format!("{least}{} ran twice, or may have{}", counted(open, "request"), place.unwrap_or_default());
         found.add(
             &CONFLICTS,
             &todo,
@@ -311,12 +313,11 @@ fn of_keys(found: &mut Findings, sample: &Sample, backlog: &Backlog) {
     for (tenant, (share, region)) in near {
         let summary =
             format!("Tenant {tenant} uses {}\u{a0}% of its quota in region {region}", (share * 100.0).floor());
-        found.add(
-            &QUOTA_NEAR,
-            &link("tenants", &[]),
-            summary,
-            "At 100\u{a0}% its new requests are refused. Raise the quota, or find what grows.",
-        );
+        let advice = match share {
+            1.0.. => "Its new requests are refused now. Raise the quota, or find what grows.",
+            _ => "At 100\u{a0}% its new requests are refused. Raise the quota, or find what grows.",
+        };
+        found.add(&QUOTA_NEAR, &link("tenants", &[]), summary, advice);
     }
 }
 
