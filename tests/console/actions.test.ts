@@ -32,6 +32,7 @@ let visitor: Visitor;
 before(async () => {
   node = await startNode("--severity", "critical");
   visitor = new Visitor(node.url);
+  await storeSecrets(node);
   await leaveUnknown(node, BATCH);
   await leaveUnknown(node, [
     ...RACED,
@@ -60,7 +61,7 @@ async function decisionsOn(...keys: string[]): Promise<string[][]> {
 async function storeSecrets(on: Node): Promise<void> {
   await complete(on, "paid", await grant(on, "paid"), SECRETS.body);
   const checkpoint = { name: "card-charged", data_base64: btoa(SECRETS.checkpoint) };
-  const token = await grant(on, "paying", { lease_ms: 2_000 });
+  const token = await grant(on, "paying", { lease_ms: 3_000 });
   await on.call("checkpoint", { tenant: TENANT, key: "paying", token, checkpoint });
 }
 
@@ -185,7 +186,6 @@ test("two operators resolve one key at once: one does, the other gets 409", asyn
 });
 
 test("no page has stored data; a signed request shows it, and is in the audit", async () => {
-  await storeSecrets(node);
   await passes(async () => assert.match((await visitor.page("todo")).text, /card-charged/));
   const forms = await Promise.all(["paid", "paying"].map((key) => formOfKey(visitor, key, "Show stored data")));
   const details = ["paid", "paying"].map((key) => `keys?tenant=${TENANT}&key=${key}`);
@@ -207,13 +207,13 @@ test("no page has stored data; a signed request shows it, and is in the audit", 
 
 test("stored data stays hidden at cluster version 10, whose audit log cannot record the request", async () => {
   const old = await startNode("--initial-version", "10");
-  const atOld = new Visitor(old.url);
+  const reader = new Visitor(old.url);
   await storeSecrets(old);
-  const form = await atOld.page("show-response", { tenant: TENANT, key: "paid" });
-  assert.deepEqual(secretsIn((await atOld.submit(form)).expect(409, /holdfast ctl upgrade/)), []);
+  const form = await reader.page("show-response", { tenant: TENANT, key: "paid" });
+  assert.deepEqual(secretsIn((await reader.submit(form)).expect(409, /holdfast ctl upgrade/)), []);
   assert.deepEqual(await auditOf(old), []);
   await old.ctl("upgrade", "finish", "--reason", "all nodes are new");
-  await passes(async () => assert.deepEqual(secretsIn(await atOld.submit(form)), [SECRETS.body]));
+  await passes(async () => assert.deepEqual(secretsIn(await reader.submit(form)), [SECRETS.body]));
   await old.stop();
 });
 

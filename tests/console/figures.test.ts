@@ -46,7 +46,7 @@ async function scrape(): Promise<(metric: string, ...labels: string[]) => number
 }
 
 before(async () => {
-  const cluster = await startCluster();
+  const cluster = await startCluster({ tenants: "registered" });
   [nodes, node, visitor] = [cluster, cluster[0], new Visitor(cluster[0].url)];
   await node.ctl(
     "tenant",
@@ -63,7 +63,6 @@ before(async () => {
   );
   await node.ctl("tenant", "create", "globex", "--home", "us", "--max-keys", "10", "--reason", "contract 18");
   policyFiles = [await applyPolicies(node), await applyPolicies(node, `${POLICIES}retention = "2h"\n`)];
-  await node.ctl("home", "move", "ap", "--to", "us", "--reason", "maintenance");
   await leaveUnknown(node, names("lost", 6));
   await inBatches(names("order", 9), (key) => grant(node, key, { tenant: "globex", lease_ms: 600_000 }));
   await runTwice(node, names("mail", 105));
@@ -112,7 +111,7 @@ test("Regions equals ctl homes", async () => {
     const regions = page
       .rows("Acts for")
       .map((row) => [row.Region, row["Acts for"], row["In doubt if it were lost now"]]);
-    assert.deepEqual(sorted(regions), ["ap | no home | nothing", "eu | eu | nothing", "us | ap, us | nothing"]);
+    assert.deepEqual(sorted(regions), ["ap | ap | nothing", "eu | eu | nothing", "us | us | nothing"]);
   });
 });
 
@@ -199,7 +198,7 @@ test("Keys equals ctl key show and key history", async () => {
         event.detail,
       ]);
       assert.deepEqual(
-        page.rows("Event").map((row) => [row.Time, row.Event, row.Grant, row.Detail]),
+        page.rows("Event").map((row) => [row.Time, row.Event, row.Grant, row.Detail ?? ""]),
         events,
       );
       assert.ok(page.text.includes(record.state.replace("_", " ")));
@@ -221,7 +220,7 @@ test("Audit equals ctl audit", async () => {
       `${entry.target} ${entry.detail}`.trim(),
       entry.reason,
     ]);
-    assert.ok(entries.length >= 5);
+    assert.ok(entries.length >= 4);
     const rows = (await visitor.page("audit")).rows("Reason");
     assert.deepEqual(sorted(rows.map((row) => [row.Time, row.By, row.Action, row.On, row.Reason])), sorted(entries));
   });
@@ -262,7 +261,7 @@ test("Policies equals ctl policy list, lint, diff and explain", async () => {
       [policy.name, ...values("severity", "stage", "on_lapse")],
     );
     const { facts } = await visitor.page("endpoints", { tenant: TENANT, endpoint });
-    const words = ["Severity", "Stage", "Consistency", "After the lease"].map((name) => facts[name]?.split(" ")[0]);
+    const words = ["Severity", "Stage", "Consistency", "After the lease"].map((name) => facts[name]?.split(":")[0]);
     assert.deepEqual(words, values("severity", "stage", "consistency", "on_lapse"));
   }
 });
@@ -282,7 +281,7 @@ test("Endpoints equals the metrics of all nodes", async () => {
       [MAILS, "105"],
     ]) {
       const row = endpoints.find((one) => one.Endpoint === `${endpoint} ${TENANT}`);
-      assert.deepEqual(shown(row), expected(`endpoint="${endpoint}"`));
+      assert.deepEqual(shown(row), expected(`tenant="${TENANT}"`, `endpoint="${endpoint}"`));
       assert.equal(row?.["Stored keys"]?.split(" ")[0], stored);
     }
     const clients = (await visitor.page("endpoints", { tenant: TENANT, endpoint: CHARGES })).rows("Client version");

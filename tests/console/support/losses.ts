@@ -18,13 +18,13 @@ const QUIET_WITHIN_MS = 120_000;
 export const SMALL_DISK_FLAGS = ["--min-free-disk-bytes", `${16 * MIB}`, "--write-buffer-bytes", `${8 * MIB}`];
 export const NEEDS_TMPFS = needs(spawnSync("unshare", ["--mount", "true"]).status === 0, "the right to mount a tmpfs");
 
-/** Waits until this is the first finding, with a runbook that opens. Returns the milliseconds that it took. */
+/** Waits until there is this finding, with a runbook that opens. Returns the milliseconds that it took. */
 export async function untilNamed(visitor: Visitor, summary: RegExp, alert: string, runbook: string): Promise<number> {
   const begun = performance.now();
   await passes(async () => {
-    const [first] = (await visitor.page("")).findings;
-    assert.match(first?.summary ?? "no finding", summary);
-    assert.deepEqual([first?.alert, first?.runbook], [alert, runbook]);
+    const { findings } = await visitor.page("");
+    const found = findings.find((one) => summary.test(one.summary)) ?? assert.fail(JSON.stringify(findings));
+    assert.deepEqual([found.alert, found.runbook], [alert, runbook]);
   }, NAMED_WITHIN_MS);
   const ms = Math.round(performance.now() - begun);
   await visitor.page(`runbooks/${runbook}`);

@@ -47,7 +47,7 @@ export async function inBatches<T, R>(items: T[], work: (item: T) => Promise<R>,
 }
 
 /** Waits until the assertions of `check` hold. */
-export async function passes(check: () => unknown, limitMs = 30_000): Promise<void> {
+export async function passes(check: () => unknown, limitMs = 20_000): Promise<void> {
   await eventually(async () => {
     await check();
     return true;
