@@ -116,7 +116,8 @@ test("a home is moved", async () => {
   assert.ok((await visitor.submit(form, { region: "nowhere" })).status >= 400);
   assert.deepEqual([await acting(), await auditOf(node, "move-home")], [["us", "us"], []]);
   (await visitor.submit(form, { region: "ap" })).expect(200, /moving to ap/);
-  await passes(async () => assert.deepEqual(await acting(), ["ap", "ap"]));
+  // In a cluster that has just started, a move takes up to 20 s.
+  await passes(async () => assert.deepEqual(await acting(), ["ap", "ap"]), 90_000);
   assert.equal((await visitor.submit(form, { region: "eu", name: "grace" })).expect(409).facts["Acting region"], "ap");
   const signatures = (await auditOf(node, "move-home")).map(({ actor, reason }) => `${actor}: ${reason}`);
   assert.deepEqual([...new Set(signatures)], ["ada: ticket 812"]);
