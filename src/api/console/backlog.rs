@@ -1,10 +1,8 @@
 //! The keys whose outcome is unknown, of all tenants. Their index is ordered by name, so one task reads all of it again and
 //! again, and keeps the oldest. It shares the pace of lists, which leaves the processors to calls.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
-
-use tokio::sync::watch;
 
 use super::history::SAMPLE_MS;
 use crate::api::config::default_deadline;
@@ -37,36 +35,52 @@ pub(super) struct Backlog {
 /// Keeps the result of the last pass.
 #[derive(Default)]
 pub(super) struct BacklogScanner {
-    latest: watch::Sender<Arc<Backlog>>,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    latest: Arc<Backlog>,
+    /// The listed keys that were resolved since the running pass began, which may have read them before that.
+    resolved: Vec<(String, String)>,
 }
 
 impl BacklogScanner {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     pub(super) fn latest(&self) -> Arc<Backlog> {
-        Arc::clone(&self.latest.borrow())
+        Arc::clone(&self.state().latest)
     }
 
     /// Removes a key that was resolved, so that it does not stay until the next pass.
     pub(super) fn remove(&self, tenant: &str, key: &str) {
-        self.latest.send_modify(|backlog| {
-            let found = backlog.oldest.iter().position(|(of, summary)| of.as_str() == tenant && summary.key == key);
-            if let Some(at) = found {
-                let backlog = Arc::make_mut(backlog);
-                backlog.oldest.remove(at);
-                backlog.total -= 1;
-            }
-        });
+        let mut state = self.state();
+        if Arc::make_mut(&mut state.latest).remove(tenant, key) {
+            state.resolved.push((tenant.to_owned(), key.to_owned()));
+        }
+    }
+
+    fn end_pass(&self, mut backlog: Backlog) {
+        backlog.keep_oldest();
+        let mut state = self.state();
+        for (tenant, key) in &state.resolved {
+            backlog.remove(tenant, key);
+        }
+        state.latest = Arc::new(backlog);
     }
 
     /// Makes passes for as long as it is polled.
     pub(super) async fn run(&self, region: &Arc<Region>) {
         loop {
             let begun = clock::monotonic();
+            self.state().resolved.clear();
             let mut backlog = Backlog { at_unix_ms: clock::wall_unix_ms(), is_complete: true, ..Backlog::default() };
             for partition in region.partition_count().all() {
                 backlog.is_complete &= backlog.scan(region, partition).await.is_ok();
             }
-            backlog.keep_oldest();
-            self.latest.send_replace(Arc::new(backlog));
+            self.end_pass(backlog);
             let pause = clock::monotonic().since(begun).saturating_mul(PAUSE_FACTOR);
             tokio::time::sleep(pause.max(Duration::from_millis(SAMPLE_MS))).await;
         }
@@ -95,6 +109,14 @@ impl Backlog {
         Ok(())
     }
 
+    /// Removes a key, and returns whether it was listed.
+    fn remove(&mut self, tenant: &str, key: &str) -> bool {
+        let listed = self.oldest.len();
+        self.oldest.retain(|(of, summary)| of.as_str() != tenant || summary.key != key);
+        self.total -= listed - self.oldest.len();
+        self.oldest.len() < listed
+    }
+
     fn keep_oldest(&mut self) {
         self.oldest.sort_by(|a, b| place(a).cmp(&place(b)));
         self.oldest.truncate(limits::MAX_BACKLOG_KEYS);
@@ -104,4 +126,35 @@ impl Backlog {
 /// The order of the keys: oldest first.
 pub(super) fn place((tenant, summary): &(TenantId, KeySummary)) -> (u64, &str, &str) {
     (summary.changed_at.unix_ms(), tenant.as_str(), &summary.key)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ids::{Epoch, FencingToken};
+    use crate::time::LogTime;
+
+    #[test]
+    fn a_key_that_is_resolved_during_a_pass_does_not_return() {
+        let unknown = |key: &str| {
+            let summary = KeySummary {
+                key: key.to_owned(),
+                state: RecordState::OutcomeUnknown,
+                endpoint: String::new(),
+                token: FencingToken { epoch: Epoch(1), sequence: 1 },
+                attempt: 1,
+                changed_at: LogTime::from_unix_ms(1),
+                checkpoint_name: None,
+                expires_at: None,
+            };
+            (TenantId::parse("acme").unwrap(), summary)
+        };
+        let pass = Backlog { total: 2, oldest: vec![unknown("a"), unknown("b")], ..Backlog::default() };
+        let scanner = BacklogScanner::default();
+        scanner.end_pass(pass.clone());
+        scanner.remove("acme", "a");
+        scanner.end_pass(pass);
+        let latest = scanner.latest();
+        assert_eq!((latest.total, latest.oldest.as_slice()), (1, [unknown("b")].as_slice()));
+    }
 }

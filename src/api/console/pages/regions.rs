@@ -32,7 +32,8 @@ pub(super) fn page(visit: &Visit<'_>) -> Page {
         @if !homes.is_empty() {
             p.hint {
                 "Failover is " strong { @if registered.manual_failover { "manual" } @else { "automatic" } } ". "
-                "Changes reach the other regions after a moment. Until then, the loss of their region would put them in doubt."
+                "Changes reach the other regions after a moment. Until then, the loss of their region would put them in doubt. "
+                "New untagged keys are in doubt after every loss, unless their home is global."
             }
             h2 { "Homes" }
             (table(home_columns, homes.iter().map(|(home, partitions)| home_row(visit, home, partitions)), ""))
