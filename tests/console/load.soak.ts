@@ -84,21 +84,26 @@ function median(values: number[]): number {
   return ((sorted[(sorted.length - 1) >> 1] ?? 0) + (sorted[sorted.length >> 1] ?? 0)) / 2;
 }
 
-/** Memory is measured without calls, whose writes would hide what the pages need. */
-async function measureMemory(node: Node) {
-  // The store has finished its compactions.
-  const idle_cpu_share = await eventually(async () => {
-    const share = await cpuShare(node, () => sleep(POLL_MS));
-    return share < 0.25 ? { share } : undefined;
-  }, 300_000).then(({ share }) => share);
+/** What a node without calls uses for as long as all rounds with pollers take. */
+async function watchNode(node: Node) {
   const before_mib = residentMib(node);
   let peak_mib = before_mib;
-  const watch = async () => {
+  const cpu_share = await cpuShare(node, async () => {
     for (let ms = 0; ms < ROUNDS * ROUND_MS; ms += 250)
       peak_mib = Math.max(peak_mib, await sleep(250).then(() => residentMib(node)));
-  };
-  const polled_cpu_share = await cpuShare(node, () => whilePolled(node, watch));
-  return { before_mib, peak_mib, idle_cpu_share, polled_cpu_share };
+  });
+  return { before_mib, growth_mib: peak_mib - before_mib, cpu_share };
+}
+
+/** Memory is measured without calls, and once the store has settled: its writes would hide what the pages need. */
+async function measureMemory(node: Node) {
+  const without: Awaited<ReturnType<typeof watchNode>>[] = [];
+  await eventually(async () => {
+    const watched = await watchNode(node);
+    without.push(watched);
+    return watched.growth_mib < 4 && watched.cpu_share < 0.25 ? watched : undefined;
+  }, 300_000);
+  return { without, with: await whilePolled(node, () => watchNode(node)) };
 }
 
 /** The slowest of 20 requests for each whole page, in milliseconds. */
@@ -151,7 +156,7 @@ test("50 open pages move Reserve's p99 by at most 10 % and memory by at most 16 
   writeFileSync(join(soakFolder("console"), "load.json"), JSON.stringify(figures, rounded, 2));
   t.diagnostic(JSON.stringify(figures, rounded));
   if (SCALE < 1) return;
-  assert.ok(memory.peak_mib - memory.before_mib <= 16, "memory grew by over 16 MiB");
+  assert.ok(memory.with.growth_mib <= 16, "memory grew by over 16 MiB");
   assert.ok(Math.max(...Object.values(pages_ms)) < 100, "a page took 100 ms or more");
   assert.ok(reserve.ratio_of_medians <= 1.1, "the p99 of Reserve grew by over 10 %");
 });

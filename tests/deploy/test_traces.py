@@ -6,6 +6,7 @@ import signal
 import socket
 import statistics
 import sys
+import tempfile
 import threading
 import time
 import uuid
@@ -192,21 +193,28 @@ def test_an_invalid_setting_is_refused(holdfast: Path) -> None:
         assert flags[1] in done.stderr
 
 
+@pytest.fixture
+def memory_folder() -> Iterator[Path]:
+    """A folder without a disk, whose syncs vary by more than a trace costs."""
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as folder:
+        yield Path(folder)
+
+
 @pytest.mark.soak
 def test_p99_stays_when_the_collector_stops(
-    holdfast: Path, processes: Processes, collector: Collector, tmp_path: Path, soak_out: Path
+    memory_folder: Path, holdfast: Path, processes: Processes, collector: Collector, soak_out: Path
 ) -> None:
     """Every call is traced. The rounds alternate, so that a change of the machine's load affects all cases alike."""
-    _, untraced = start_dev(holdfast, processes, tmp_path / "untraced")
+    _, untraced = start_dev(holdfast, processes, memory_folder / "untraced")
     _, traced = start_dev(
-        holdfast, processes, tmp_path / "traced", "--otlp-endpoint", collector.url, "--otlp-ratio", "1"
+        holdfast, processes, memory_folder / "traced", "--otlp-endpoint", collector.url, "--otlp-ratio", "1"
     )
     p99_us: dict[str, list[float]] = {"off": [], "running": [], "stopped": []}
     for _ in range(5):
         for case, rounds in p99_us.items():
             collector.process.child.send_signal(signal.SIGSTOP if case == "stopped" else signal.SIGCONT)
             address = untraced if case == "off" else traced
-            command = [holdfast, "bench", "--address", address, "--rate", "500", "--duration", "8s", "--output", "json"]
+            command = [holdfast, "bench", "--address", address, "--rate", "500", "--duration", "6s", "--output", "json"]
             rounds.append(json.loads(run(command).stdout)["operations"]["reserve"]["p99_us"])
     (soak_out / "traces-p99.json").write_text(json.dumps(p99_us, indent=2))
     assert spans_total(traced, "dropped") > 0
