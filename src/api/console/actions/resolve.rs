@@ -129,37 +129,75 @@ pub(super) async fn run(visit: &Visit<'_>, signer: Signer) -> Result<Done, Refus
     });
     let calls = decoded.collect::<Result<Vec<_>, _>>()?;
     let answers = join_all(calls.iter().map(|call| services.router.call(call, default_deadline()))).await;
-    let (mut statuses, mut rows) = (Vec::new(), Vec::new());
-    for (one, answer) in keys.iter().zip(answers) {
-        let (status, result) = result(answer.map_err(ApiError::from));
-        if status == StatusCode::OK {
+    let results: Vec<_> = answers.into_iter().map(|answer| KeyResult::of(answer.map_err(ApiError::from))).collect();
+    let mut rows = Vec::new();
+    for (one, result) in keys.iter().zip(&results) {
+        if result.status == StatusCode::OK {
             visit.console.backlog.remove(one.tenant, one.key);
         }
-        statuses.push(status);
-        rows.push([key_link(one.tenant, one.key), name(one.tenant), result]);
+        rows.push([key_link(one.tenant, one.key), name(one.tenant), result.text.clone()]);
     }
-    let resolved = statuses.iter().filter(|status| **status == StatusCode::OK).count();
-    let summary = match resolved == keys.len() {
-        true => notice(Level::Good, format!("Resolved {}.", counted(resolved, "key"))),
-        false => notice(Level::Urgent, format!("Resolved {resolved} of {}.", counted(keys.len(), "key"))),
-    };
-    let body = html! { (summary) (table([Text("Key"), Text("Tenant"), Text("Result")], rows, "")) };
-    Ok(Done { status: statuses.into_iter().max().unwrap_or_default(), body })
+    let body = html! { (summary(&results)) (table([Text("Key"), Text("Tenant"), Text("Result")], rows, "")) };
+    Ok(Done { status: results.iter().map(|result| result.status).max().unwrap_or_default(), body })
 }
 
-fn result(answer: Result<v1::ResolveResponse, ApiError>) -> (StatusCode, Markup) {
-    let now = |state| {
-        let (word, meaning) = key_state(state);
-        html! { div { "It is now " (word) " " (meaning) } }
-    };
-    match answer.and_then(|response| response.outcome.ok_or(ApiError::ResponseIncomplete)).map_err(Refusal::from) {
-        Ok(Outcome::Resolved(resolved)) => {
-            (StatusCode::OK, html! { (badge(Level::Good, "resolved")) (now(resolved.state())) })
-        }
-        Ok(Outcome::StaleToken(stale)) => {
-            let text = html! { (badge(Level::Warning, "not changed")) " It was resolved, completed or granted again since you looked." };
-            (StatusCode::CONFLICT, html! { (text) (now(stale.state())) })
-        }
-        Err(refusal) => (refusal.status, html! { (badge(Level::Urgent, "failed")) " " (user(&refusal.text)) }),
+/// What became of the call for one key.
+struct KeyResult {
+    status: StatusCode,
+    /// The call got no outcome, so the key may be resolved all the same.
+    is_unknown: bool,
+    text: Markup,
+}
+
+impl KeyResult {
+    fn of(answer: Result<v1::ResolveResponse, ApiError>) -> Self {
+        let now = |state| {
+            let (word, meaning) = key_state(state);
+            html! { div { "It is now " (word) " " (meaning) } }
+        };
+        let outcome = answer.and_then(|response| response.outcome.ok_or(ApiError::ResponseIncomplete));
+        let is_unknown = outcome.as_ref().is_err_and(|error| !error.to_problem().definite);
+        let (status, text) = match outcome.map_err(Refusal::from) {
+            Ok(Outcome::Resolved(resolved)) => {
+                (StatusCode::OK, html! { (badge(Level::Good, "resolved")) (now(resolved.state())) })
+            }
+            Ok(Outcome::StaleToken(stale)) => {
+                let text = html! { (badge(Level::Warning, "not changed")) " It was resolved, completed or granted again since you looked." };
+                (StatusCode::CONFLICT, html! { (text) (now(stale.state())) })
+            }
+            Err(refusal) => {
+                let word = if is_unknown { "may be resolved" } else { "failed" };
+                (refusal.status, html! { (badge(Level::Urgent, word)) " " (user(&refusal.text)) })
+            }
+        };
+        Self { status, is_unknown, text }
+    }
+}
+
+fn summary(results: &[KeyResult]) -> Markup {
+    let resolved = results.iter().filter(|result| result.status == StatusCode::OK).count();
+    let (unknown, all) = (results.iter().filter(|result| result.is_unknown).count(), counted(results.len(), "key"));
+    match unknown {
+        0 if resolved == results.len() => notice(Level::Good, format!("Resolved {all}.")),
+        0 => notice(Level::Urgent, format!("Resolved {resolved} of {all}.")),
+        _ => notice(Level::Urgent, format!("Resolved at least {resolved} of {all}: {unknown} more may be resolved.")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::region::failure::{Cause, Failure};
+
+    #[test]
+    fn a_call_without_an_outcome_is_not_shown_as_failed() {
+        let shown = |failure: Failure| {
+            let result = KeyResult::of(Err(failure.into()));
+            format!("{} {}", result.text.0, summary(std::slice::from_ref(&result)).0)
+        };
+        let unknown = shown(Cause::NotReplicated.indefinite());
+        assert!(!unknown.contains("failed") && unknown.contains("at least 0 of 1 key: 1 more may"), "{unknown}");
+        let refused = shown(Cause::NotReplicated.definite());
+        assert!(refused.contains("failed") && refused.contains("Resolved 0 of 1 key."), "{refused}");
     }
 }
