@@ -70,10 +70,11 @@ impl Region {
         written.map_err(|panicked| unexpected_reply(&panicked))?.map_err(|error| storage_failure(&error))
     }
 
-    /// When the last confirmed backup of this node began, if the cluster has backups. Blocks.
+    /// The age of the last confirmed backup of this node, if the cluster has backups. Blocks.
     #[must_use]
-    pub fn last_backup(&self) -> Option<u64> {
-        self.store.last_backup().filter(|_| self.is_restorable())
+    pub fn backup_age_ms(&self) -> Option<u64> {
+        let created = self.store.last_backup().filter(|_| self.is_restorable())?;
+        Some(clock::wall_unix_ms().saturating_sub(created))
     }
 
     /// Free bytes on the data disk below which no grant is made.

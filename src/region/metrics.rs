@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::sync::atomic::Ordering;
 
-use crate::clock;
 use crate::cluster_config::command::TenantLimits;
 use crate::cluster_config::regions::Failover;
 use crate::cluster_config::usage::Usage;
@@ -52,8 +51,7 @@ impl Region {
         page.single_sample(&t::MIN_FREE_DISK_BYTES, self.settings.min_free_disk_bytes);
         let mut samples = page.metric(&t::BACKUP_AGE);
         if self.is_restorable() {
-            let age = self.store.last_backup().map(|created| clock::wall_unix_ms().saturating_sub(created) / 1_000);
-            samples.value(&[], age.map_or_else(|| "+Inf".to_owned(), |seconds| seconds.to_string()));
+            samples.value(&[], self.backup_age_ms().map_or_else(|| "+Inf".to_owned(), |ms| (ms / 1_000).to_string()));
         }
     }
 

@@ -50,7 +50,7 @@ fn read(region: &Region, with_clients: bool) -> NodeReport {
         clock_unix_ms: clock::wall_unix_ms(),
         homes: homes.collect(),
         quota_shares: quota_shares(region).into_iter().collect(),
-        backup_age_ms: region.last_backup().map(|created| clock::wall_unix_ms().saturating_sub(created)),
+        backup_age_ms: region.backup_age_ms(),
         certificate_remaining_s,
         tls_files_invalid,
         totals: Some(Totals { calls, duplicates_prevented, overloads, indefinite, reserve_durations }),
