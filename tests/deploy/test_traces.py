@@ -6,11 +6,11 @@ import signal
 import socket
 import statistics
 import sys
-import tempfile
 import threading
 import time
 import uuid
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
@@ -37,6 +37,10 @@ class Collector:
 
 @pytest.fixture
 def collector(processes: Processes) -> Collector:
+    return start_collector(processes)
+
+
+def start_collector(processes: Processes) -> Collector:
     port = free_port()
     process = processes.start(
         "collector", [sys.executable, "-m", "support.collector", str(port)], cwd=Path(__file__).parent
@@ -193,29 +197,27 @@ def test_an_invalid_setting_is_refused(holdfast: Path) -> None:
         assert flags[1] in done.stderr
 
 
-@pytest.fixture
-def memory_folder() -> Iterator[Path]:
-    """A folder without a disk, whose syncs vary by more than a trace costs."""
-    with tempfile.TemporaryDirectory(dir="/dev/shm") as folder:
-        yield Path(folder)
-
-
 @pytest.mark.soak
 def test_p99_stays_when_the_collector_stops(
-    memory_folder: Path, holdfast: Path, processes: Processes, collector: Collector, soak_out: Path
+    holdfast: Path, processes: Processes, tmp_path: Path, soak_out: Path
 ) -> None:
-    """Every call is traced. The rounds alternate, so that a change of the machine's load affects all cases alike."""
-    _, untraced = start_dev(holdfast, processes, memory_folder / "untraced")
-    _, traced = start_dev(
-        holdfast, processes, memory_folder / "traced", "--otlp-endpoint", collector.url, "--otlp-ratio", "1"
-    )
-    p99_us: dict[str, list[float]] = {"off": [], "running": [], "stopped": []}
-    for _ in range(5):
-        for case, rounds in p99_us.items():
-            collector.process.child.send_signal(signal.SIGSTOP if case == "stopped" else signal.SIGCONT)
-            address = untraced if case == "off" else traced
-            command = [holdfast, "bench", "--address", address, "--rate", "500", "--duration", "6s", "--output", "json"]
-            rounds.append(json.loads(run(command).stdout)["operations"]["reserve"]["p99_us"])
+    """Every call is traced. The cases run at the same time, so that a stall of the machine affects all of them."""
+    running, stopped = start_collector(processes), start_collector(processes)
+    flags = {
+        "off": [],
+        "running": ["--otlp-endpoint", running.url, "--otlp-ratio", "1"],
+        "stopped": ["--otlp-endpoint", stopped.url, "--otlp-ratio", "1"],
+    }
+    addresses = {case: start_dev(holdfast, processes, tmp_path / case, *flags[case])[1] for case in flags}
+    stopped.process.child.send_signal(signal.SIGSTOP)
+
+    def measure(address: str) -> float:
+        command = [holdfast, "bench", "--address", address, "--rate", "300", "--duration", "6s", "--output", "json"]
+        return json.loads(run(command).stdout)["operations"]["reserve"]["p99_us"]
+
+    with ThreadPoolExecutor() as pool:
+        p99_us = [dict(zip(addresses, pool.map(measure, addresses.values()), strict=True)) for _ in range(9)]
+    stopped.process.child.send_signal(signal.SIGCONT)
     (soak_out / "traces-p99.json").write_text(json.dumps(p99_us, indent=2))
-    assert spans_total(traced, "dropped") > 0
-    assert statistics.median(p99_us["stopped"]) <= 1.25 * statistics.median(p99_us["running"]), p99_us
+    assert spans_total(addresses["stopped"], "dropped") > 0
+    assert statistics.median(one["stopped"] / one["running"] for one in p99_us) <= 1.25, p99_us
