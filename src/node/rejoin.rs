@@ -66,9 +66,20 @@ pub(super) async fn returning_settings(
         }
         health.set_busy_with(Some("starting: waiting for a member of the cluster"));
         if notices.count().is_some() {
-            tracing::warn!(failures = failures.join("; "), "no member of this node's region responds: waiting");
+            log_wait(&addresses, &own, &failures);
         }
         tokio::time::sleep(RETRY_PERIOD).await;
+    }
+}
+
+fn log_wait(addresses: &[String], own: &str, failures: &[String]) {
+    if addresses.iter().all(|address| address == own) {
+        tracing::warn!(
+            join = own,
+            "the data directory is empty, and there is no other member to join: restore a backup, or create a cluster"
+        );
+    } else {
+        tracing::warn!(failures = failures.join("; "), "no member of this node's region responds: waiting");
     }
 }
 

@@ -225,7 +225,7 @@ def test_the_loss_of_all_volumes_creates_no_cluster(cluster: Cluster) -> None:
     cluster.assert_replays("holdfast-1", "first")
     kubelet.replace("holdfast-1", lose_volume=True)
     pod = kubelet.pods["holdfast-1"]
-    kubelet.wait("a failed call", lambda: "holdfast-1.holdfast-nodes" in pod.process.log())
+    kubelet.wait("the advice", lambda: "no other member to join: restore a backup" in pod.process.log())
     assert (kubelet.probe(pod, "readinessProbe"), kubelet.probe(pod, "livenessProbe")) == (503, 200)
 
 
