@@ -111,6 +111,6 @@ fn home_row(visit: &Visit<'_>, home: &str, partitions: &[&v1::HomeStatus]) -> [M
         cell(acting_regions(partitions.iter().map(|status| &status.acting))),
         html! { (lowest) @if highest > lowest { " to " (highest) } },
         in_doubt,
-        html! { @if visit.may_act() { a href=(link("move-home", &[("home", home)])) { "Move " (home) } } },
+        html! { @if visit.may_act() { a.word href=(link("move-home", &[("home", home)])) { "Move " (home) } } },
     ]
 }
