@@ -24,7 +24,7 @@ export HOLDFAST_SDK_CACHE ?= $(abspath $(OPTIMISED))/sdk
 # What they are tested against, from a target folder.
 programs = HOLDFAST_BIN='$(abspath $(1))/release/holdfast' HOLDFAST_EXAMPLES='$(abspath $(1))/release/examples'
 
-.PHONY: help setup setup-build dev run image deb manifests test test-sdk test-deploy test-console soak soak-sdk soak-deploy soak-console screenshots chaos sim fuzz bench compare lint fmt
+.PHONY: help setup setup-build dev run image deb manifests test test-sdk test-deploy test-console test-governance soak soak-sdk soak-deploy soak-console soak-governance screenshots chaos sim fuzz bench compare lint fmt
 
 help: ## Lists the targets.
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -59,7 +59,7 @@ test: ## Runs every test but the long ones, on an unoptimised build. ARGS filter
 	$(CARGO) nextest run $(QUICK) $(ARGS)
 	$(if $(ARGS),,$(CARGO) test $(QUICK) --doc --quiet)
 	$(if $(ARGS),,$(CARGO) test $(COMPARE) --quiet)
-	$(if $(ARGS),,$(MAKE) test-sdk test-deploy test-console)
+	$(if $(ARGS),,$(MAKE) test-sdk test-deploy test-console test-governance)
 
 test-sdk: ## Tests the TypeScript and Python packages, and runs the conformance suite. SDKS=python selects one of the three.
 	@scripts/setup build test
@@ -76,6 +76,11 @@ test-console: ## Tests the console, in a browser and over HTTP. ARGS name test f
 	$(CARGO) build $(QUICK) --bins
 	$(call programs,$(QUICK_DIR)) tests/console/check test $(ARGS)
 
+test-governance: ## Tests inventory, reports, reconciliation and incidents with other projects' programs. ARGS are pytest's.
+	@scripts/setup build test
+	$(CARGO) build $(QUICK) --bins --examples
+	$(call programs,$(QUICK_DIR)) tests/governance/check test $(ARGS)
+
 screenshots: ## Takes the pictures of docs/guides/console.md.
 	@scripts/setup build test
 	$(CARGO) build --release --locked --bin holdfast
@@ -86,7 +91,7 @@ soak: ## Runs the long tests (minutes to hours each). ARGS filter by name.
 	@mkdir -p '$(SOAK_OUT)'
 	@echo 'soak: figures and logs go to $(SOAK_OUT)'
 	HOLDFAST_SOAK_OUT='$(SOAK_OUT)' $(CARGO) nextest run --release --locked --workspace --profile soak --no-tests=warn $(ARGS)
-	$(if $(ARGS),,$(MAKE) soak-console soak-deploy)
+	$(if $(ARGS),,$(MAKE) soak-console soak-governance soak-deploy)
 
 soak-deploy: ## Tests the Debian package in a new system and `cargo install` (an hour), and measures traces. ARGS are pytest's.
 	@scripts/setup build test image deb soak
@@ -105,6 +110,12 @@ soak-console: ## Shows every page in every state, loses nodes and regions, and m
 	@mkdir -p '$(SOAK_OUT)'
 	$(CARGO) build --release --locked --bin holdfast
 	HOLDFAST_SOAK_OUT='$(SOAK_OUT)' $(call programs,$(OPTIMISED)) tests/console/check soak $(ARGS)
+
+soak-governance: ## Reconciles ten million effects, measures the cost of reports, and opens them in LibreOffice. ARGS are pytest's.
+	@scripts/setup build test soak
+	@mkdir -p '$(SOAK_OUT)'
+	$(CARGO) build --release --locked --bin holdfast
+	HOLDFAST_SOAK_OUT='$(SOAK_OUT)' $(call programs,$(OPTIMISED)) tests/governance/check soak $(ARGS)
 
 chaos: ## Breaks three regions of real processes for 10 minutes under load, and judges. ARGS are its flags: --help lists them.
 	@scripts/setup build test
@@ -138,6 +149,7 @@ lint: ## Checks formatting, lints, types and docs, in all languages; any warning
 	for sdk in $(SDKS); do sdk/$$sdk/check lint || exit; done
 	tests/deploy/check lint
 	tests/console/check lint
+	tests/governance/check lint
 
 fmt: ## Formats the sources.
 	$(CARGO) fmt --all

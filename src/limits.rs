@@ -522,3 +522,6 @@ pub const MAX_QUEUED_SPANS: usize = 8_192;
 pub const MAX_SPANS_PER_EXPORT: usize = 512;
 /// Spans of one partition that wait until other regions have their change. Further changes get none.
 pub const MAX_REPLICATION_SPANS: usize = 256;
+
+/// Verdicts in the traffic of an endpoint. The layer has fewer.
+pub const MAX_TRAFFIC_VERDICTS: usize = 32;

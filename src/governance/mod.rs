@@ -1,0 +1,25 @@
+//! What the endpoints promise, measured. Pure: each report is a function from [`Evidence`] to a [`Document`].
+//!
+//! | module | contents |
+//! |---|---|
+//! | [`evidence`] | what a node knows: traffic, policies, usage, conflicts, drills and reviews |
+//! | [`inventory`], [`draft`] | the endpoints that change something; a policy file for those that have none |
+//! | [`checklist`], [`maturity`] | six rows for each endpoint; the levels L1 to L4 |
+//! | [`quarter`] | the quarterly report |
+//! | [`cadence`] | which reviews are due |
+//! | [`document`], [`render`] | the tables of a report; text, Markdown, JSON and CSV |
+//!
+//! What is not measured has not passed.
+
+pub mod cadence;
+pub mod checklist;
+pub mod document;
+pub mod draft;
+pub mod evidence;
+pub mod inventory;
+pub mod maturity;
+pub mod quarter;
+pub mod render;
+
+pub use document::Document;
+pub use evidence::Evidence;
