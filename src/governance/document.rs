@@ -79,6 +79,15 @@ pub enum Outcome {
     Pass,
 }
 
+impl Table {
+    /// Whether the column with this index has numbers, which are aligned to the right.
+    #[must_use]
+    pub fn has_numbers_in(&self, column: usize) -> bool {
+        let mut cells = self.rows.iter().filter_map(|row| row.get(column));
+        cells.any(|cell| matches!(cell, Cell::Count(_) | Cell::Bytes(_) | Cell::Percent(_) | Cell::Duration(_)))
+    }
+}
+
 impl Column {
     /// A column with this id and title.
     #[must_use]

@@ -76,7 +76,7 @@ pub(crate) const FOREIGN: &[(&str, &[&str])] = &[
     ("quorum_set", &["raft"]),
     ("axum", &["api", "gateway"]),
     ("maud", &["api"]),
-    ("pulldown_cmark", &["api"]),
+    ("pulldown_cmark", &["api", "governance"]),
     ("hyper", &["api", "gateway", "server", "cli"]),
     ("hyper_util", &["api", "gateway", "server", "cli"]),
     (
