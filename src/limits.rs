@@ -286,6 +286,25 @@ pub const MAX_CONSOLE_CLIENTS: usize = 1_000;
 pub const MAX_BACKLOG_KEYS: usize = 1_000;
 /// Open conflicts that the console counts.
 pub const MAX_COUNTED_CONFLICTS: usize = 1_000;
+/// Reports of `holdfast governance` that a node computes or sends at a time: each takes a processor, and its text
+/// stays in memory until it is sent.
+pub const MAX_RUNNING_REPORTS: usize = 2;
+/// Time in which a client has to read a report. After that another one may run in its place.
+pub const REPORT_SEND_MS: u64 = 60_000;
+/// Bytes of a report in one message, far below gRPC's usual 4 MiB.
+pub const REPORT_CHUNK_BYTES: usize = 256 * 1024;
+/// Days of traffic in a report: at most those that are kept.
+pub const REPORT_DAYS: RangeInclusive<u32> = 1..=400;
+/// Days of traffic in a report by default: what happened since the last monthly review.
+pub const DEFAULT_REPORT_DAYS: u32 = 30;
+/// Endpoints from OpenAPI documents and access logs in one report: as many as the traffic may have.
+pub const MAX_LISTED_ENDPOINTS: usize = 10_000;
+/// Bytes of a request for a report: all listed endpoints with the longest names, plus the other fields.
+pub const MAX_REPORT_REQUEST_BYTES: usize = MAX_LISTED_ENDPOINTS * (MAX_ENDPOINT_BYTES + 32) + 4_096;
+/// Endpoints whose stored keys a report reads. Each adds rows to it, and clients choose their names.
+pub const MAX_STORED_ENDPOINTS: usize = 20_000;
+/// Open conflicts that a report reads, each with its record. With more, their age is not measured.
+pub const MAX_REPORTED_CONFLICTS: usize = 10_000;
 
 /// Backups that a node makes at a time: each keeps the tables that are replaced meanwhile.
 pub const MAX_BACKUPS: usize = 1;

@@ -15,6 +15,7 @@ use super::grpc::{GrpcResult, Services};
 use super::regions;
 use super::upgrade;
 use crate::cluster_config::audit::AuditAction;
+use crate::governance::exercises::drill_target;
 use crate::ids::PartitionId;
 use crate::router::cluster::ChangeError;
 use crate::router::membership_changes::Member;
@@ -186,7 +187,7 @@ impl Admin for Services {
     async fn note_drill(&self, request: Request<v1::NoteDrillRequest>) -> GrpcResult<v1::NoteDrillResponse> {
         let v1::NoteDrillRequest { signature, tenant, verdict } = signed(request);
         let (signature, tenant) = (config::required_signature(signature)?, decode::tenant(&tenant)?);
-        let target = format!("tenant {tenant}, {}", decode::verdict(verdict)?);
+        let target = drill_target(tenant.as_str(), &decode::verdict(verdict)?);
         config::write_audit_entry(self, signature, AuditAction::Drill, target).await?;
         Ok(Response::new(v1::NoteDrillResponse {}))
     }

@@ -20,6 +20,7 @@ mod dispatch;
 mod encode;
 pub mod error;
 mod forward;
+mod governance;
 mod grpc;
 pub mod health_port;
 mod http;
@@ -155,6 +156,7 @@ pub async fn serve(
         .route_service("/holdfast.v1.Queries/{*method}", QueriesServer::new(queries))
         .route_service("/holdfast.v1.Admin/{*method}", services.admin())
         .route_service("/holdfast.v1.Credentials/{*method}", services.credentials())
+        .route_service("/holdfast.v1.Governance/{*method}", services.governance())
         .route_service("/grpc.health.v1.Health/{*method}", health);
     match reflection() {
         Ok(reflection) => {

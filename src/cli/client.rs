@@ -12,6 +12,7 @@ use anyhow::anyhow;
 use holdfast_client::client::{BearerAuth, codes};
 use holdfast_client::proto::v1::admin_client::AdminClient;
 use holdfast_client::proto::v1::credentials_client::CredentialsClient;
+use holdfast_client::proto::v1::governance_client::GovernanceClient;
 use holdfast_client::proto::v1::queries_client::QueriesClient;
 use holdfast_client::proto::v1::reservations_client::ReservationsClient;
 use holdfast_client::tls::GrpcConnector;
@@ -169,6 +170,11 @@ impl NodeConnection {
     /// The API for tokens and roles.
     pub(crate) fn credentials_api(&self) -> CredentialsClient<InterceptedService<Channel, BearerAuth>> {
         CredentialsClient::with_interceptor(self.channel.clone(), self.credentials.auth.clone())
+    }
+
+    /// The API for reports and reviews.
+    pub(crate) fn governance(&self) -> GovernanceClient<InterceptedService<Channel, BearerAuth>> {
+        GovernanceClient::with_interceptor(self.channel.clone(), self.credentials.auth.clone())
     }
 
     /// The API for keys. Accepts the largest record.

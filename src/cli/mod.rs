@@ -15,6 +15,7 @@ mod fake_node;
 mod gateway;
 #[cfg(test)]
 pub(crate) mod golden_files;
+mod governance;
 mod mock_bank;
 mod node_process;
 mod output;
@@ -58,6 +59,8 @@ enum Command {
     Gateway(Box<gateway::Gateway>),
     /// Inspect and operate a running cluster; check policy files; plan capacity
     Ctl(ctl::Ctl),
+    /// Report what every endpoint promises, measured from its traffic; sign reviews
+    Governance(governance::Governance),
     /// Restore a single-region cluster from one data directory: a backup, or the only one that is left
     Restore(restore::Restore),
     /// Run three regions on this machine, kill one under load, and verify that every payment is made exactly once
@@ -110,6 +113,7 @@ pub fn main(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
         Command::Server(server) => server::run(*server),
         Command::Gateway(gateway) => gateway::run(*gateway),
         Command::Ctl(ctl) => ctl::run(ctl),
+        Command::Governance(governance) => governance::run(governance),
         Command::Restore(restore) => restore::run(restore),
         Command::Demo(demo) => demo::run(demo),
         Command::Drill(drill) => drill::run(drill),

@@ -56,6 +56,8 @@ pub enum AuditAction {
     TransferLeaders,
     /// The console showed stored responses or the data of a checkpoint.
     ShowResponse,
+    /// An operator recorded that a review, a failover or the rehearsal of an incident was held.
+    SignReview,
 }
 
 /// An audit entry.
@@ -77,7 +79,7 @@ pub struct AuditEntry {
 
 impl AuditAction {
     /// All actions.
-    pub const ALL: [Self; 25] = [
+    pub const ALL: [Self; 26] = [
         Self::SetPolicies,
         Self::CreateTenant,
         Self::SetTenantLimits,
@@ -103,6 +105,7 @@ impl AuditAction {
         Self::CloseConflict,
         Self::TransferLeaders,
         Self::ShowResponse,
+        Self::SignReview,
     ];
 
     /// The name under which the action is stored and shown.
@@ -134,6 +137,7 @@ impl AuditAction {
             Self::CloseConflict => "close-conflict",
             Self::TransferLeaders => "transfer-leaders",
             Self::ShowResponse => "show-response",
+            Self::SignReview => "sign-review",
         }
     }
 

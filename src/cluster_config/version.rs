@@ -7,7 +7,7 @@
 //! | version | since | adds |
 //! |---|---|---|
 //! | 10 | 0.1.0 | |
-//! | 11 | unreleased | fingerprints of version 2, unless the settings name another; credentials; log segments; claims of lapsed and released keys; audit entries of the console |
+//! | 11 | unreleased | fingerprints of version 2, unless the settings name another; credentials; log segments; signed reviews; claims of lapsed and released keys; audit entries of the console |
 
 use std::fmt;
 
@@ -48,6 +48,12 @@ impl ClusterVersion {
     /// Whether the audit log may have the actions that only the console records.
     #[must_use]
     pub const fn has_console_audit(self) -> bool {
+        self.0 >= 11
+    }
+
+    /// Whether the audit log may have signed reviews.
+    #[must_use]
+    pub const fn has_reviews(self) -> bool {
         self.0 >= 11
     }
 

@@ -6,7 +6,7 @@
 //! | [`inventory`], [`draft`] | the endpoints that change something; a policy file for those that have none |
 //! | [`checklist`], [`maturity`] | six rows for each endpoint; the levels L1 to L4 |
 //! | [`quarter`] | the quarterly report |
-//! | [`cadence`] | which reviews are due |
+//! | [`exercises`], [`cadence`] | drills and reviews in the audit log; which reviews are due |
 //! | [`document`], [`render`] | the tables of a report; text, Markdown, JSON and CSV |
 //!
 //! What is not measured has not passed.
@@ -16,6 +16,7 @@ pub mod checklist;
 pub mod document;
 pub mod draft;
 pub mod evidence;
+pub mod exercises;
 pub mod inventory;
 pub mod maturity;
 pub mod quarter;

@@ -17,6 +17,7 @@ use crate::ids::{EndpointName, FingerprintMethod, HomeId, PartitionId, PolicyNam
 use crate::limits;
 use crate::policy::Severity;
 use crate::policy::contract::Contract;
+use crate::policy::set::PolicySet;
 use crate::raft::Group;
 use crate::region::Region;
 use crate::region::failure::{Cause, Failure, InvalidInput, unexpected_reply};
@@ -46,12 +47,22 @@ impl Region {
         endpoint: &EndpointName,
         then: impl FnOnce(EffectivePolicy<'_>, &ClusterConfig) -> T,
     ) -> Result<T, Failure> {
+        let config = self.recovered_config()?;
+        let parsed = self.policies.current(&config)?;
+        Ok(then(self.policies.effective(&parsed, tenant, endpoint), &config))
+    }
+
+    /// A copy of the active policies, with this node's default severity.
+    pub(super) fn policy_set(&self) -> Result<PolicySet, Failure> {
+        let parsed = self.policies.current(&*self.recovered_config()?)?;
+        Ok(parsed.policies.clone().with_default_severity(self.unnamed_severity()))
+    }
+
+    fn recovered_config(&self) -> Result<Arc<ClusterConfig>, Failure> {
         if !self.homes.is_recovered() {
             return Err(not_applied("all policies from before its start"));
         }
-        let config = self.cluster_config();
-        let parsed = self.policies.current(&config)?;
-        Ok(then(self.policies.effective(&parsed, tenant, endpoint), &config))
+        Ok(self.cluster_config())
     }
 
     /// The contract of an endpoint, with the name of its policy, if it has one, and the revision of the policies.

@@ -38,6 +38,7 @@ impl Region {
         self.write_roles(page, &groups);
         self.write_tenants(page);
         self.write_homes(page);
+        self.write_reviews(page);
         write_raft(page, &groups);
         write_store(page, &groups);
     }

@@ -16,6 +16,7 @@ mod config_owner;
 mod config_queries;
 pub mod conflicts;
 mod consistency;
+mod evidence;
 mod expansion;
 pub mod failure;
 mod fair_share;
@@ -74,6 +75,7 @@ use crate::region::admission::Admission;
 use crate::region::calls::KeyLocation;
 use crate::region::client_anomalies::AnomalyDetector;
 use crate::region::config_client::ConfigClient;
+use crate::region::evidence::ReportState;
 use crate::region::failure::{Failure, InvalidInput, config_being_copied, from_propose_error, unexpected_reply};
 use crate::region::fair_share::FairSemaphore;
 use crate::region::global_view::GlobalView;
@@ -145,6 +147,7 @@ pub struct Region {
     /// When the node may read for a list of keys again. Locked while it does.
     next_list_read: Arc<Mutex<Monotonic>>,
     watch_permits: Semaphore,
+    reports: ReportState,
     partitions: Vec<Partition>,
     tokens: TokenSigner,
     store: Arc<Store>,
@@ -213,6 +216,7 @@ impl Region {
             sweep_permit: Arc::new(Semaphore::new(1)),
             next_list_read: Arc::new(Mutex::new(clock::monotonic())),
             watch_permits: Semaphore::new(limits::MAX_WATCHES),
+            reports: ReportState::default(),
             partitions,
             tokens: TokenSigner::default(),
             store,

@@ -31,7 +31,7 @@ pub(super) struct PolicyCache {
 #[derive(Default)]
 pub(super) struct ParsedPolicies {
     revision: u32,
-    policies: PolicySet,
+    pub(super) policies: PolicySet,
     /// Number of the fingerprint selection of each policy.
     selections: BTreeMap<PolicyName, u32>,
     /// Why this node cannot parse the policies: a node of a newer version validated them.

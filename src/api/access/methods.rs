@@ -76,6 +76,8 @@ const TABLE: &[(&str, Rule)] = &[
     ("/holdfast.v1.Credentials/CreateCredential", Needs(Operate)),
     ("/holdfast.v1.Credentials/RevokeCredential", Needs(Operate)),
     ("/holdfast.v1.Credentials/ListCredentials", Needs(View)),
+    ("/holdfast.v1.Governance/GetReport", Needs(View)),
+    ("/holdfast.v1.Governance/SignReview", Needs(Operate)),
     ("/grpc.health.v1.Health/Check", Public),
     ("/grpc.health.v1.Health/Watch", Public),
     ("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo", Public),

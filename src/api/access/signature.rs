@@ -33,5 +33,5 @@ signed_requests! {
     AcceptClockRequest AddRegionRequest ApplyPoliciesRequest ChangeMembersRequest ChangeTenantRequest
     CreateCredentialRequest CreateTenantRequest DeclareLostRequest DrainRegionRequest FinishUpgradeRequest
     MoveHomeRequest NoteDrillRequest RemoveRegionRequest RevokeCredentialRequest RotateClusterKeyRequest
-    SetBoundsRequest SetFailoverRequest SetHomeConsistencyRequest
+    SetBoundsRequest SetFailoverRequest SetHomeConsistencyRequest SignReviewRequest
 }

@@ -10,7 +10,7 @@ use crate::files;
 
 /// Flags of changes to the cluster, which need a reason.
 #[derive(Debug, clap::Args)]
-pub(super) struct SignatureArgs {
+pub(in crate::cli) struct SignatureArgs {
     #[command(flatten)]
     who: ActorArgs,
 
@@ -50,7 +50,7 @@ impl SignatureArgs {
     ///
     /// # Errors
     /// When the actor is unknown.
-    pub(super) fn signature(self) -> Result<v1::Signature, CommandError> {
+    pub(in crate::cli) fn signature(self) -> Result<v1::Signature, CommandError> {
         Ok(v1::Signature { actor: self.who.required()?, reason: self.reason })
     }
 }

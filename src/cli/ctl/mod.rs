@@ -195,7 +195,7 @@ fn run_on_node(common: &CommonArgs, question: NodeCommand) -> Result<Exit, Comma
 }
 
 /// Connects to the node and runs `ask`.
-fn with_node(
+pub(in crate::cli) fn with_node(
     common: &CommonArgs,
     timeout: Duration,
     ask: impl AsyncFnOnce(NodeConnection) -> Result<Exit, CommandError>,

@@ -22,10 +22,9 @@ use super::report::{StepFailure, StepResult};
 use crate::cli::client::{AccessArgs, Address, NodeConnection, RESPONSE_TIMEOUT};
 use crate::cli::mock_bank::{Bank, OrderNumber};
 use crate::clock;
+use crate::governance::exercises::DRILL_ENDPOINT;
 use crate::ids::TenantId;
 
-/// The endpoint of the keys.
-const ENDPOINT: &str = "POST /drill";
 /// The client name in requests, for metrics.
 const CLIENT: &str = concat!("holdfast-drill/", env!("CARGO_PKG_VERSION"));
 /// The amount of an order.
@@ -143,7 +142,7 @@ impl Deployment {
         let request = v1::ReserveRequest {
             tenant: self.tenant.to_string(),
             key: payment.key.clone(),
-            endpoint: ENDPOINT.to_owned(),
+            endpoint: DRILL_ENDPOINT.to_owned(),
             fingerprint: Some(v1::Fingerprint { kind: Some(v1::fingerprint::Kind::Digest(digest)) }),
             nonce: random::<16>().to_vec().into(),
             client_version: CLIENT.to_owned(),
@@ -153,8 +152,8 @@ impl Deployment {
         match node.response(node.reservations().reserve(request).await)?.outcome {
             // Epoch 0 means a `local` grant. Each region makes those independently, so two of them may charge.
             Some(Outcome::Granted(grant)) if fencing(&grant).epoch == 0 => Err(StepFailure::misconfigured(format!(
-                "{ENDPOINT} is `local`, which guarantees nothing between regions: give it a policy of its own, see \
-                 docs/operations/drills.md"
+                "{DRILL_ENDPOINT} is `local`, which guarantees nothing between regions: give it a policy of its own, \
+                 see docs/operations/drills.md"
             ))),
             Some(Outcome::Granted(grant)) => {
                 let start_within = Duration::from_millis(grant.start_within_ms.into());
@@ -289,7 +288,7 @@ async fn check_tenant(node: &NodeConnection, tenant: &TenantId) -> StepResult {
         )));
     }
     let endpoints = ask(tenant.as_str()).await?.tenants.into_iter().flat_map(|known| known.endpoints);
-    match endpoints.map(|usage| usage.endpoint).find(|endpoint| endpoint != ENDPOINT) {
+    match endpoints.map(|usage| usage.endpoint).find(|endpoint| endpoint != DRILL_ENDPOINT) {
         None => Ok(()),
         Some(other) => Err(StepFailure::misconfigured(format!(
             "tenant {tenant} has keys of {other:?}, so it is in use: give the drill a tenant of its own"

@@ -169,7 +169,7 @@ async fn run_drill(flags: &Drill, signature: &v1::Signature) -> Result<DrillRepo
     };
     output::emit(&if is_json { report.document() } else { report.summary() })?;
     if let Some(store) = &store {
-        record_result(flags, signature, store, report.verdict()).await;
+        record_result(flags, signature, store, report.audited_verdict()).await;
     }
     Ok(report)
 }

@@ -11,6 +11,7 @@ use serde_json::json;
 use super::steps::Step;
 use crate::cli::exit::{CommandError, Exit};
 use crate::cli::output;
+use crate::governance::exercises::WITH_FAILOVER;
 
 /// Version of the JSON document. It increases when a field changes its meaning or is removed.
 const DOCUMENT_VERSION: u32 = 1;
@@ -120,11 +121,17 @@ impl DrillReport {
     }
 
     /// The result and its steps in one line.
-    pub(super) fn verdict(&self) -> String {
+    fn verdict(&self) -> String {
         match self.result() {
             (result, steps) if steps.is_empty() => result.to_owned(),
             (result, steps) => format!("{result}: {}", steps.join(", ")),
         }
+    }
+
+    /// The verdict for the audit log, where governance has to tell a failover that passed from one that was skipped.
+    pub(super) fn audited_verdict(&self) -> String {
+        let has_failed_over = self.steps_with("passed").contains(&Step::Failover.name());
+        self.verdict() + if has_failed_over { WITH_FAILOVER } else { "" }
     }
 
     /// The last line of the text.
@@ -228,6 +235,19 @@ mod tests {
         for (verdicts, exit, verdict) in cases {
             let report = report(verdicts);
             assert_eq!((report.exit(), report.verdict().as_str()), (exit, verdict));
+        }
+    }
+
+    #[test]
+    fn the_audit_log_shows_a_failover_only_if_it_has_passed() {
+        for (failover, verdict) in [
+            (Ok(()), "passed, with failover"),
+            (Err(StepFailure::Skipped("not requested")), "passed"),
+            (Err(StepFailure::unavailable("away")), "not-judged: failover"),
+            (Err(StepFailure::violated("a", "b")), "failed: failover"),
+        ] {
+            let verdicts = (1..Step::ALL.len()).map(|_| Ok(())).chain([failover]).collect();
+            assert_eq!(report(verdicts).audited_verdict(), verdict);
         }
     }
 

@@ -262,6 +262,10 @@ table! {
         BACKUP_AGE = Gauge, "holdfast_backup_age_seconds" []
             "Age of the last backup of this node that holdfast ctl backup --to has stored and verified; +Inf if there is none. That of the cluster is the minimum over its nodes. Not shown in a multi-region cluster, which has no backups.";
     }
+    "Governance" {
+        REVIEW_DUE = Gauge, "holdfast_review_due_seconds" ["review"]
+            "Time until a review is due, as holdfast governance due shows it; negative once it is overdue. review is policy, trend or failover. Not shown while the audit log is empty, or before version 11 of the cluster.";
+    }
     "Security" {
         PLAINTEXT_OPEN = Gauge, "holdfast_plaintext_connections" ["port"]
             "Open incoming connections without TLS. port is listen or peer_listen. The mode require is safe once this is 0 on every node and holdfast_plaintext_accepted_total no longer grows.";

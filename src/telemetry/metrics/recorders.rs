@@ -135,6 +135,8 @@ label! {
         Watches = "watches",
         /// Time for reading lists of keys.
         Lists = "lists",
+        /// Reports of `holdfast governance` that run at a time.
+        Reports = "reports",
     }
 }
 
