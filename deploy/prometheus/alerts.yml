@@ -258,3 +258,17 @@ groups:
           summary: "tenant {{ $labels.tenant }} uses {{ $value | humanizePercentage }} of its quota"
           description: "At 100% its new keys are refused."
           runbook_url: https://holdfast.example/docs/operations/quota.md
+
+      # The maximum, because a node that is behind, or in a region that was added later, may lack the last review.
+      - alert: HoldfastReviewOverdue
+        expr: >-
+          -max by (cluster_id, review) (
+            holdfast_review_due_seconds * on (job, instance) group_left (cluster_id) holdfast_node_info
+          ) > 0
+        for: 1h
+        labels:
+          severity: ticket
+        annotations:
+          summary: "the {{ $labels.review }} review of cluster {{ $labels.cluster_id }} is overdue by {{ $value | humanizeDuration }}"
+          description: "Calls are not affected. Hold the review, and sign it with `holdfast governance done`."
+          runbook_url: https://holdfast.example/docs/operations/overdue-review.md

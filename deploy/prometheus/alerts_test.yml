@@ -214,3 +214,28 @@ tests:
       - { alertname: HoldfastQuotaNear, eval_time: 15m, exp_alerts: [] }
       - { alertname: HoldfastOutcomesUnknown, eval_time: 45m, exp_alerts: [] }
       - { alertname: HoldfastKeysReused, eval_time: 45m, exp_alerts: [] }
+
+  - name: a review that becomes overdue and is then signed, which one node does not learn
+    interval: 1m
+    input_series:
+      - series: holdfast_node_info{job="holdfast", instance="pay-1", cluster_id="pay", region="eu", node_id="1", version="1"}
+        values: 1x120
+      - series: holdfast_review_due_seconds{job="holdfast", instance="pay-1", review="policy"}
+        values: 600-60x99 2678400-60x20
+      - series: holdfast_review_due_seconds{job="holdfast", instance="pay-1", review="trend"}
+        values: 86400-60x120
+      - series: holdfast_node_info{job="holdfast", instance="pay-2", cluster_id="pay", region="us", node_id="2", version="1"}
+        values: 1x120
+      - series: holdfast_review_due_seconds{job="holdfast", instance="pay-2", review="policy"}
+        values: 600-60x120
+    alert_rule_test:
+      - { alertname: HoldfastReviewOverdue, eval_time: 65m, exp_alerts: [] }
+      - alertname: HoldfastReviewOverdue
+        eval_time: 90m
+        exp_alerts:
+          - exp_labels: { severity: ticket, cluster_id: pay, review: policy }
+            exp_annotations:
+              summary: the policy review of cluster pay is overdue by 1h 20m 0s
+              description: Calls are not affected. Hold the review, and sign it with `holdfast governance done`.
+              runbook_url: https://holdfast.example/docs/operations/overdue-review.md
+      - { alertname: HoldfastReviewOverdue, eval_time: 105m, exp_alerts: [] }

@@ -20,7 +20,7 @@ from support.web import call
 pytestmark = pytest.mark.soak
 
 GUIDE = REPOSITORY / "docs/guides/deploy/three-machines.md"
-UNITS = "holdfast.service holdfast-gateway.service holdfast-backup.service holdfast-backup.timer"
+UNITS = "holdfast.service holdfast-gateway.service holdfast-{backup,governance}.{service,timer}"
 READY = "curl -fs --retry 120 --retry-delay 1 --retry-all-errors http://127.0.0.1:7402/readyz"
 SINGLE_NODE = 'region = "eu"\ndata_dir = "/var/lib/holdfast"\npartitions = 2\nlinger_ms = 0'
 # A service that returns another response each time it executes a request.
@@ -136,6 +136,20 @@ def test_the_timer_makes_backups_that_can_be_restored(machine: Machine) -> None:
     assert "shop" in machine.run("holdfast ctl tenant list").stdout
 
 
+def test_the_timer_shows_the_due_reviews(machine: Machine) -> None:
+    machine.run("dpkg -i /opt/old.deb")
+    make_refused_system_calls_fatal(machine)
+    machine.write("etc/holdfast/node.toml", SINGLE_NODE)
+    machine.write("etc/holdfast/governance.env", "HOLDFAST_ADDRESS=http://127.0.0.1:7400")
+    often = "[Timer]\nOnCalendar=*:*:0/3\nRandomizedDelaySec=0\nAccuracySec=1ms"
+    machine.write("etc/systemd/system/holdfast-governance.timer.d/often.conf", often)
+    machine.run(f"systemctl daemon-reload; systemctl start holdfast; {READY}")
+
+    machine.run("systemctl start holdfast-governance.timer")
+    wait_until("a check", lambda: "No review is overdue" in machine.run("journalctl -u holdfast-governance").stdout)
+    machine.run("systemctl stop holdfast-governance.timer; systemctl start holdfast-governance")
+
+
 def test_a_refused_system_call_would_be_noticed(machine: Machine) -> None:
     machine.run("dpkg -i /opt/old.deb")
     make_refused_system_calls_fatal(machine)
@@ -209,7 +223,7 @@ def test_the_guide_for_three_machines(
 
 def make_refused_system_calls_fatal(machine: Machine) -> None:
     """The units answer them with EPERM, which the program could ignore unnoticed."""
-    for unit in ["holdfast", "holdfast-gateway", "holdfast-backup"]:
+    for unit in ["holdfast", "holdfast-gateway", "holdfast-backup", "holdfast-governance"]:
         machine.write(f"etc/systemd/system/{unit}.service.d/fatal.conf", "[Service]\nSystemCallErrorNumber=kill")
 
 
