@@ -12,9 +12,8 @@ const HEAD: &str = "\
 /// Adds a command, followed by its subcommands.
 fn section(command: &mut clap::Command, path: &str, page: &mut String) {
     // The flags for TLS and tokens are the same in all commands of `ctl` and `governance`, and are listed once.
-    let is_repeated = |flag: &clap::Arg| {
-        path.split(' ').count() > 2 && flag.is_global_set() && flag.get_help_heading().is_some()
-    };
+    let is_repeated =
+        |flag: &clap::Arg| path.split(' ').count() > 2 && flag.is_global_set() && flag.get_help_heading().is_some();
     let mut shown = command.clone().mut_args(|flag| if is_repeated(&flag) { flag.hide(true) } else { flag });
     let help = shown.render_long_help().to_string();
     let help: Vec<&str> = help.lines().map(str::trim_end).collect();

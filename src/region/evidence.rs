@@ -7,9 +7,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use crate::governance::cadence;
 use crate::governance::evidence::{Evidence, Scope, Stored};
 use crate::governance::exercises::{DRILL_ENDPOINT, ExerciseLog};
-use crate::governance::cadence;
 use crate::ids::TenantId;
 use crate::raft::Group;
 use crate::region::Region;

@@ -96,7 +96,9 @@ impl Query {
         let (evidence, is_complete) = region.evidence(self.scope, self.days)?;
         let omission = (!is_complete).then(|| {
             let most = humanize::count(limits::MAX_STORED_ENDPOINTS as u64);
-            format!("More than {most} endpoints have stored keys, and those of the last tenants are omitted: use --tenant.")
+            format!(
+                "More than {most} endpoints have stored keys, and those of the last tenants are omitted: use --tenant."
+            )
         });
         Ok((Evidence { listed: self.listed, ..evidence }, omission))
     }

@@ -1,0 +1,156 @@
+"""Due reviews: signatures, drills, the metric, and who may do what."""
+
+import json
+import re
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from nodes import SIGNED, Node, start_node
+from support.needs import need_program
+from support.processes import Processes, run
+from support.waiting import wait_until
+from support.web import call, free_port
+
+DAY = 86_400
+
+
+def reviews(node: Node) -> dict[str, Any]:
+    return {row["review"]: row for row in node.report("due")["tables"]["reviews"]["rows"]}
+
+
+def results(node: Node) -> list[str]:
+    """The results of policy, trend and failover."""
+    return [row["result"] for row in reviews(node).values()]
+
+
+def days_left(node: Node) -> dict[str, int]:
+    page = call("GET", f"http://{node.address}/metrics").text
+    samples: list[tuple[str, str]] = re.findall(r'^holdfast_review_due_seconds\{review="(\w+)"} (\S+)$', page, re.M)
+    return {review: round(int(seconds) / DAY) for review, seconds in samples}
+
+
+def test_a_new_cluster_has_nothing_due_and_no_level(node: Node) -> None:
+    assert "No review is overdue." in node.run("governance", "due").stdout
+    assert [(row["result"], row["due_at"]) for row in reviews(node).values()] == [("not measured", None)] * 3
+    assert days_left(node) == {}
+    assert node.report("maturity")["tables"]["level"]["rows"][0]["level"] == "not measured"
+
+
+def test_a_signature_is_audited_and_counts_unless_it_says_failed(node: Node) -> None:
+    node.run("governance", "done", "policy", *SIGNED)
+    signed = node.run("governance", "done", "failover", "--failed", "--output", "json", *SIGNED)
+    node.run("governance", "done", "incident", *SIGNED)
+    assert json.loads(signed.stdout) == {"review": "failover", "failed": True}
+    audit = node.run("ctl", "audit", "--action", "sign-review").stdout
+    assert re.findall(r"tester: sign-review (.+): a test", audit) == ["policy", "failover, failed", "incident"]
+    assert results(node) == ["pass", "not measured", "not measured"]
+    assert reviews(node)["policy"]["actor"] == "tester"
+    assert days_left(node) == {"policy": 31, "trend": 92, "failover": 180}
+
+
+def test_a_review_is_overdue_after_its_period(holdfast: Path, processes: Processes, tmp_path: Path) -> None:
+    library = run([need_program("faketime"), "-m", "-f", "+0", "printenv", "LD_PRELOAD"]).stdout.strip()
+    earlier = tmp_path / "holdfast-40-days-ago"
+    clock = f"LD_PRELOAD='{library}' FAKETIME=-40d FAKETIME_DONT_FAKE_MONOTONIC=1"
+    earlier.write_text(f"#!/bin/sh\nexec env {clock} '{holdfast}' \"$@\"\n")
+    earlier.chmod(0o755)
+    node = replace(start_node(earlier, processes, tmp_path / "data"), program=holdfast)
+    for review in ["policy", "trend"]:
+        node.run("governance", "done", review, *SIGNED)
+    node.process.stop()
+
+    node = start_node(holdfast, processes, tmp_path / "data")
+    due = node.run("governance", "due", check=False)
+    assert (due.returncode, "Overdue: policy." in due.stdout) == (1, True), due
+    assert results(node) == ["fail", "pass", "not measured"]
+    assert days_left(node) == {"policy": -9, "trend": 52, "failover": 140}
+
+    node.run("ctl", "clock", "accept")
+    node.run("governance", "done", "policy", *SIGNED)
+    node.run("governance", "due")
+    assert days_left(node) == {"policy": 31, "trend": 52, "failover": 140}
+
+
+def test_a_viewer_reads_and_an_operator_signs(holdfast: Path, processes: Processes, tmp_path: Path) -> None:
+    node = start_node(holdfast, processes, tmp_path / "data", "--auth")
+    socket = ["--address", f"unix:{tmp_path / 'data/admin.sock'}"]
+
+    def refusals(*credentials: str | Path) -> list[str]:
+        commands = [["due"], ["done", "policy", *SIGNED]]
+        errors = [node.run("governance", *words, *credentials, check=False).stderr for words in commands]
+        return [re.sub(r"(?s).* answers ([\w-]+):.*", r"\1", error) for error in errors]
+
+    assert refusals() == ["unauthenticated"] * 2
+    assert refusals(*socket) == ["", ""]
+    for role, tenants, expected in [
+        ("service", ["--tenant", "acme"], ["forbidden"] * 2),
+        ("viewer", [], ["", "forbidden"]),
+        ("operator", [], ["", ""]),
+    ]:
+        created = node.run("ctl", "token", "create", f"a-{role}", "--role", role, *tenants, *socket, *SIGNED)
+        (tmp_path / role).write_text(created.stdout)
+        assert refusals("--token-file", tmp_path / role) == expected
+    assert "a-operator for tester" in node.run("governance", "due", *socket).stdout
+
+
+def test_signing_waits_for_the_end_of_an_upgrade(holdfast: Path, processes: Processes, tmp_path: Path) -> None:
+    node = start_node(holdfast, processes, tmp_path / "data", "--initial-version", "10")
+    node.run("ctl", "tenant", "create", "acme", *SIGNED)
+    assert "holdfast ctl upgrade" in node.run("governance", "done", "policy", *SIGNED, check=False).stderr
+    assert (results(node), days_left(node)) == (["not measured"] * 3, {})
+    node.run("ctl", "upgrade", "finish", *SIGNED)
+    node.run("governance", "done", "policy", *SIGNED)
+    assert days_left(node)["policy"] == 31
+
+
+def test_a_wrong_command_says_what_to_write(node: Node) -> None:
+    for words, advice in [
+        (["done", "budget", *SIGNED], "policy, trend, failover, incident"),
+        (["done", "policy"], "--reason"),
+        (["done", "policy", "--reason", " "], "not only white space"),
+        (["inventory", "--days", "401"], "1 to 400"),
+        (["report", "--quarter", "2026-4"], "like 2026Q4"),
+        (["due", "--output", "xml"], "text, markdown, json, csv"),
+        (["due", "--table", "review"], "reviews"),
+    ]:
+        done = node.run("governance", *words, check=False)
+        assert (done.returncode, done.stdout, advice in done.stderr) == (2, "", True), done
+
+
+@pytest.fixture
+def regions(holdfast: Path, processes: Processes, tmp_path: Path) -> list[Node]:
+    """The nodes of the regions eu, us and ap, each acting for its home."""
+    addresses = {region: f"127.0.0.1:{free_port()}" for region in ["eu", "us", "ap"]}
+    file = tmp_path / "regions.toml"
+    file.write_text(
+        'cluster_id = "cadence"\npartitions = 1\ntenants = "any"\n'
+        + "".join(
+            f'[[node]]\nid = {number}\nregion = "{region}"\napi = "{address}"\npeer = "127.0.0.1:{free_port()}"\n'
+            for number, (region, address) in enumerate(addresses.items(), 1)
+        )
+    )
+    nodes: list[Node] = []
+    for number, (region, address) in enumerate(addresses.items(), 1):
+        flags = ["--node-id", str(number), "--data-dir", tmp_path / region]
+        health = ["--health-listen", f"127.0.0.1:{free_port()}"]
+        process = processes.start(region, [holdfast, "server", "--region-file", file, *flags, *health])
+        nodes.append(Node(holdfast, address, process))
+    wait_until("all regions", lambda: all(node.run("ctl", "status", check=False).returncode == 0 for node in nodes))
+    return nodes
+
+
+def test_a_drill_counts_in_every_region_if_its_failover_passed(regions: list[Node]) -> None:
+    eu = regions[0]
+    assert eu.run("drill", "--failover", "mars", "--to", "us", *SIGNED, check=False).returncode == 2
+    assert results(eu)[2] == "not measured"
+
+    eu.run("drill", "--failover", "eu", "--to", "us", *SIGNED)
+    audit = eu.run("ctl", "audit", "--action", "drill").stdout
+    assert re.findall(r"tenant drill, (.+): a test", audit) == ["not-judged: failover", "passed, with failover"]
+    for node in regions:
+        assert results(node)[2] == "pass"
+        assert days_left(node)["failover"] == 180
+    assert "/drill" not in eu.run("governance", "inventory").stdout
