@@ -113,6 +113,11 @@ export function childKey(parent: string, step: string): string {
   return formatTag(mintTag(tag.home, unixMs, digest));
 }
 
+/** Whether a key has a form that {@link childKey} returns. */
+export function isChildKey(key: string): boolean {
+  return /^child\.[0-9a-f]{64}$/.test(key) || tagOf(key)?.mintEpoch === 0n;
+}
+
 /** The partition of a tenant's key. The mint epoch of a tagged key takes no part. */
 export function partitionOf(tenant: string, key: string, partitions: number): number {
   const tag = tagOf(key);

@@ -7,6 +7,7 @@ import { attachExecution, type Execution, runInScope } from "../execution.js";
 import type { WholeResponse } from "../http/stored-response.js";
 import type { Log } from "../log.js";
 import type { Exchange, HeldResponse, Sink, TapEnd } from "../middleware/exchange.js";
+import { toBytes } from "../platform/bytes.js";
 import { deferred } from "../platform/timers.js";
 import { ResponseCapture, sendWhole } from "./node-response.js";
 
@@ -76,6 +77,18 @@ export class NodeExchange<Request extends object> implements Exchange<Request> {
 
   tapBody(sink: Sink): Promise<TapEnd> {
     return this.#framework.tapBody(sink);
+  }
+
+  watchBody(onChunk: (chunk: Uint8Array) => void, onEnd: () => void): void {
+    const { req, res } = this.#framework;
+    const { "content-length": length, "transfer-encoding": coding } = req.headers;
+    const isEmpty = length === undefined ? req.httpVersionMajor === 1 && coding === undefined : length === "0";
+    if (isEmpty) onEnd();
+    if (isEmpty || isConsumed(req)) return;
+    watchEvents(req, onChunk, () => {
+      // After the response Node.js discards the rest of a body, and HTTP/2 ends that of a caller who has gone.
+      if (!res.writableEnded && !req.aborted) onEnd();
+    });
   }
 
   pass(): void {
@@ -162,6 +175,20 @@ export function tapIncoming(req: IncomingMessage, sink: Sink): Promise<TapEnd> {
     };
     req._read(0);
   });
+}
+
+/** Every way to read a stream emits `data`. A listener would make the stream flow, so `emit` is wrapped instead. */
+function watchEvents(req: Readable, onChunk: (chunk: Uint8Array) => void, onEnd: () => void): void {
+  const emit = req.emit;
+  let hasEnded = false;
+  req.emit = (event: string | symbol, ...args: unknown[]) => {
+    if (event === "data" && !hasEnded) onChunk(toBytes(args[0] as string | Uint8Array));
+    if (event === "end" && !hasEnded) {
+      hasEnded = true;
+      onEnd();
+    }
+    return emit.call(req, event, ...args);
+  };
 }
 
 /**

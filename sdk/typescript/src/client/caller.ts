@@ -29,6 +29,8 @@ export interface Call {
   waitMs?: number;
   /** Its cursors and positions are those of one region, so it never goes to another. */
   isRegional?: boolean;
+  /** The shorter deadline of a call that no request waits for. Its failures do not turn other calls from a node. */
+  backgroundLimitMs?: number;
   headers?: Record<string, string>;
   signal?: AbortSignal | undefined;
 }
@@ -74,8 +76,9 @@ export class Caller {
   async call(call: Call): Promise<Answer> {
     const { route, signal } = call;
     const waitUntil = now() + (call.waitMs ?? 0);
-    const deadline = waitUntil + this.settings.deadlineMs;
-    await this.#upkeep();
+    const deadlineMs = Math.min(this.settings.deadlineMs, call.backgroundLimitMs ?? Number.POSITIVE_INFINITY);
+    const deadline = waitUntil + deadlineMs;
+    await this.#upkeep(deadlineMs);
     const partition = route && this.view.partition(route.tenant, route.key);
     const tried = new Set<Member>();
     let [resends, isFirstEffect, hasChangedToken] = [0, true, false];
@@ -124,9 +127,8 @@ export class Caller {
     this.#transport.close();
   }
 
-  async #upkeep(): Promise<void> {
-    const { attemptTimeoutMs, deadlineMs } = this.settings;
-    const limitMs = Math.min(attemptTimeoutMs, deadlineMs / 4);
+  async #upkeep(deadlineMs: number): Promise<void> {
+    const limitMs = Math.min(this.settings.attemptTimeoutMs, deadlineMs / 4);
     if (this.token.isDue) await within(limitMs, this.token.reload());
     if (now() - this.#refreshedAt >= (this.#isStale ? TOPOLOGY_PAUSE_MS : TOPOLOGY_PERIOD_MS)) void this.refresh();
     if (this.#refreshing && this.view.lacksPartitions) await within(limitMs, this.#refreshing);
@@ -199,7 +201,7 @@ export class Caller {
     const at = now();
     // A leader that another region names leads that region's group only.
     const leader = node.far ? undefined : failure.leader;
-    if (failure.unresponsive) this.view.suspect(node, at);
+    if (failure.unresponsive && call.backgroundLimitMs === undefined) this.view.suspect(node, at);
     const isLeaderUnknown = partition !== undefined && leader !== undefined && !this.view.setLeader(partition, leader);
     if (failure.unresponsive || isLeaderUnknown) this.#isStale = true;
     if (failure.retryAfterMs === undefined || resends + 1 >= this.settings.attempts) return undefined;

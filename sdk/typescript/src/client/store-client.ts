@@ -4,6 +4,7 @@ import { formatTag, mintTag, parseKey, type TaggedKey } from "../keys.js";
 import { guardedLog, type Log } from "../log.js";
 import { hex, randomBytes } from "../platform/bytes.js";
 import { abortable } from "../platform/timers.js";
+import { TrafficReporter } from "../traffic/reporter.js";
 import { type Answer, type Call, Caller } from "./caller.js";
 import { HoldfastError } from "./errors.js";
 import { Grant, lateGrant } from "./grant.js";
@@ -38,6 +39,7 @@ export class StoreClient {
   readonly #clientVersion: string | undefined;
   /** Releases of grants that never reached the application. */
   readonly #background = new Set<Promise<unknown>>();
+  readonly #reporters = new Map<number, TrafficReporter>();
 
   /** Contacts no node yet, so a program may start before its store. Throws if an option or a file is invalid. */
   constructor(options: ClientOptions) {
@@ -159,9 +161,20 @@ export class StoreClient {
     this.#caller.token.replace(token);
   }
 
-  /** Waits for releases in the background, and closes the connections. Later calls fail with `client-closed`. */
+  /** @internal The reporter that all middleware of this client with this period shares. */
+  trafficReporter(periodMs: number): TrafficReporter {
+    const reporter = this.#reporters.get(periodMs) ?? new TrafficReporter(this.#caller, this.log, periodMs);
+    this.#reporters.set(periodMs, reporter);
+    return reporter;
+  }
+
+  /**
+   * Waits for releases in the background and for the last traffic report, and closes the connections. Later calls fail
+   * with `client-closed`.
+   */
   async close(): Promise<void> {
     while (this.#background.size > 0) await Promise.all(this.#background);
+    await Promise.all([...this.#reporters.values()].map((reporter) => reporter.stop()));
     this.#caller.close();
   }
 

@@ -26,6 +26,11 @@ export interface Exchange<Request> {
   isCallerGone(): boolean;
   /** Shows the body to `sink` without consuming it: the application reads all of it, afterwards or at the same time. */
   tapBody(sink: Sink): Promise<TapEnd>;
+  /**
+   * Shows the body to `onChunk` as the application reads it, and calls `onEnd` if that was all of it. Nothing is read
+   * ahead or buffered. Absent where that is not possible.
+   */
+  watchBody?(onChunk: (chunk: Uint8Array) => void, onEnd: () => void): void;
   /** Calls the application, and leaves the response to it. */
   pass(): void;
   /** Calls the application at once, and holds its response back. `undefined` if it failed without one. */

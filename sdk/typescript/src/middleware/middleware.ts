@@ -9,12 +9,14 @@ import { checkRuleOptions, resolveRules } from "../http/rules.js";
 import { now } from "../platform/clock.js";
 import { untilGivenUp, within } from "../platform/timers.js";
 import { checkAtLeast } from "../retry.js";
+import type { TrafficReporter } from "../traffic/reporter.js";
 import { bufferRequest, MemoryBudget } from "./buffering.js";
 import { ContractCache } from "./contracts.js";
 import type { Exchange } from "./exchange.js";
 import type { MiddlewareOptions, RequestEvent, Settling } from "./options.js";
 import { ProtectedRequest } from "./protected-request.js";
 import { RequestContext, type Shared } from "./request-context.js";
+import { RequestCount } from "./request-count.js";
 import { observe } from "./shadow.js";
 
 const STOP_LIMIT_MS = 10_000;
@@ -22,13 +24,22 @@ const STOP_LIMIT_MS = 10_000;
 const ABANDON_LIMIT_MS = 2000;
 /** An outage fails every request, and is logged once in this time. */
 const ERROR_LOG_PAUSE_MS = 10_000;
+/** The periods of traffic reports that the store accepts. */
+const MIN_REPORT_PERIOD_MS = 100;
+const MAX_REPORT_PERIOD_MS = 60_000;
+/** They are counted even if they are not protected. */
+const CHANGING_METHODS = ["POST", "PUT", "PATCH", "DELETE"];
 
-export class Middleware<Request> implements Settling {
+/** A request that passes several middlewares is counted by the first one. */
+const counted = new WeakSet<object>();
+
+export class Middleware<Request extends object> implements Settling {
   readonly #options: MiddlewareOptions<Request>;
   readonly #shared: Shared;
   readonly #methods: readonly string[];
   readonly #limits: { maxProtected: number; maxObserved: number };
   readonly #contracts: ContractCache;
+  readonly #reporter: TrafficReporter | undefined;
   readonly #protected = new Map<ProtectedRequest, Promise<unknown>>();
   #observed = 0;
   #errorLoggedAt = Number.NEGATIVE_INFINITY;
@@ -49,6 +60,7 @@ export class Middleware<Request> implements Settling {
     if (typeof options.rules === "object") checkRuleOptions(options.rules);
     if (/[^ -~]/.test(pages + (challenge ?? ""))) throw new TypeError("pages and challenge must be printable ASCII");
     this.#options = options;
+    this.#reporter = reporterOf(client, options);
     this.#methods = (options.methods ?? ["POST", "PATCH"]).map((method) => method.toUpperCase());
     this.#contracts = new ContractCache(client);
     const budgets = { requests: new MemoryBudget(maxBufferedBytes), responses: new MemoryBudget(maxBufferedBytes) };
@@ -65,13 +77,36 @@ export class Middleware<Request> implements Settling {
    * application was called, with the exception of one of its callbacks.
    */
   async handle(exchange: Exchange<Request>): Promise<void> {
-    const { method, headers } = exchange;
-    const isMethodProtected = this.#methods.includes(method);
+    const isMethodProtected = this.#methods.includes(exchange.method);
     const { tenant, context } = await this.#contextOf(exchange, isMethodProtected);
-    const { rules } = context;
+    let reporting: Promise<void> | undefined;
+    const isCounted = isMethodProtected || CHANGING_METHODS.includes(exchange.method);
+    if (this.#reporter && isCounted && !counted.has(exchange.request)) {
+      counted.add(exchange.request);
+      reporting = this.#reporter.wake();
+      context.count = new RequestCount(this.#reporter, exchange, tenant ?? "", context.endpoint, context.rules);
+    }
+    await this.#serve(context, tenant, isMethodProtected);
+    await reporting;
+  }
+
+  async settle(limitMs: number = STOP_LIMIT_MS): Promise<number> {
+    const until = now() + limitMs;
+    while (this.#protected.size > 0 && now() < until)
+      await within(until - now(), Promise.all(this.#protected.values()));
+    const left = [...this.#protected.keys()];
+    await within(ABANDON_LIMIT_MS, Promise.all(left.map((request) => request.abandon())));
+    await this.#reporter?.stop();
+    return left.length;
+  }
+
+  async #serve(context: RequestContext, tenant: string | undefined, isMethodProtected: boolean): Promise<void> {
+    const { exchange, rules } = context;
+    const { method, headers } = exchange;
     const admitted = admit({ method, headers, isMethodProtected, nowUnixMs: Date.now() }, rules);
     if (!admitted) {
       if (isMethodProtected && rules.stage !== "off") context.report("no-key");
+      else context.count?.addVerdict("passed");
       return exchange.pass();
     }
     if ("code" in admitted) return this.#turnDown(context, admitted);
@@ -84,15 +119,6 @@ export class Middleware<Request> implements Settling {
     await (rules.stage === "observe"
       ? this.#observe(context, tenant, admitted)
       : this.#protect(context, tenant, admitted));
-  }
-
-  async settle(limitMs: number = STOP_LIMIT_MS): Promise<number> {
-    const until = now() + limitMs;
-    while (this.#protected.size > 0 && now() < until)
-      await within(until - now(), Promise.all(this.#protected.values()));
-    const left = [...this.#protected.keys()];
-    await within(ABANDON_LIMIT_MS, Promise.all(left.map((request) => request.abandon())));
-    return left.length;
   }
 
   async #contextOf(exchange: Exchange<Request>, isMethodProtected: boolean) {
@@ -166,4 +192,12 @@ export class Middleware<Request> implements Settling {
   #logDefect(error: unknown): void {
     this.#shared.client.log("the idempotency middleware failed", { error });
   }
+}
+
+function reporterOf(client: StoreClient, options: MiddlewareOptions<never>): TrafficReporter | undefined {
+  const { reportTraffic = true, reportPeriodMs: periodMs = MAX_REPORT_PERIOD_MS } = options;
+  if (!(periodMs >= MIN_REPORT_PERIOD_MS && periodMs <= MAX_REPORT_PERIOD_MS)) {
+    throw new RangeError(`reportPeriodMs is ${periodMs}: pass ${MIN_REPORT_PERIOD_MS} to ${MAX_REPORT_PERIOD_MS}`);
+  }
+  return reportTraffic ? client.trafficReporter(Math.round(periodMs)) : undefined;
 }

@@ -54,13 +54,17 @@ export interface MiddlewareOptions<Request> {
   maxProtected?: number | undefined;
   /** Observed requests at a time. Default: 1,024. */
   maxObserved?: number | undefined;
+  /** Whether the counts of requests are reported to the store, for `holdfast governance`. Default: true. */
+  reportTraffic?: boolean | undefined;
+  /** How often they are reported: 100 to 60,000. Default: 60,000. */
+  reportPeriodMs?: number | undefined;
 }
 
 /** What every middleware has, besides being one. */
 export interface Settling {
   /**
-   * Waits until all executions have ended and are recorded, also those whose callers have gone. Call it when the server
-   * has stopped accepting requests.
+   * Waits until all executions have ended and are recorded, also those whose callers have gone, and sends the last
+   * traffic report. Call it when the server has stopped accepting requests.
    *
    * @param limitMs Default: 10,000. The keys of executions that outlast it are held for `workAfterStopMs`.
    * @returns How many were still running.

@@ -9,6 +9,7 @@ import { decodeEnvelope } from "../http/stored-response.js";
 import type { ComparedBody, MemoryBudget } from "./buffering.js";
 import type { Exchange } from "./exchange.js";
 import type { RequestEvent, Verdict } from "./options.js";
+import type { RequestCount } from "./request-count.js";
 
 /** What all requests of a middleware share. */
 export interface Shared {
@@ -28,6 +29,8 @@ export class RequestContext {
   epoch: string | undefined;
   /** The value of the key's header as it was sent, once it is read. */
   keyLine = "";
+  /** Absent if the request is not counted for the traffic reports. */
+  count: RequestCount | undefined;
 
   constructor(
     readonly shared: Shared,
@@ -40,7 +43,8 @@ export class RequestContext {
     this.epoch = epoch && `${epoch.home}/${epoch.partition}=${epoch.epoch}`;
   }
 
-  report(verdict: Verdict, error?: unknown): void {
+  report(verdict: Verdict, error?: unknown, replay?: Replay): void {
+    this.count?.addVerdict(verdict, replay?.completedAt);
     this.shared.report({ endpoint: this.endpoint, stage: this.rules.stage, verdict, error });
   }
 
@@ -66,13 +70,14 @@ export class RequestContext {
   }
 
   /** Sends a stored response. Returns the refusal instead, if it cannot be sent. */
-  replay({ envelope, expiresAt }: Replay): Refusal | undefined {
+  replay(replay: Replay): Refusal | undefined {
+    const { envelope, expiresAt } = replay;
     const stored = decodeEnvelope(envelope);
     if ("code" in stored) return stored;
     const [{ responses }, share] = [this.shared, { bytes: 0 }];
     if (!responses.take(share, stored.body.length)) return OVERLOADED;
     const marks = this.marks({ status: "replayed", expiresAt });
-    this.report("replayed");
+    this.report("replayed", undefined, replay);
     void this.exchange
       .respond({ ...stored, headers: withMarks(stored.headers, marks) })
       .then(() => responses.free(share));

@@ -30,7 +30,8 @@ export async function observe(context: RequestContext, tenant: string, key: stri
     const reserve = context.reserveCall(tenant, `observed.${hex(sha256(key))}`, compared);
     const outcome = await shared.client.reserve({ ...reserve, waitMs: 0 });
     if (outcome.outcome === "granted") context.report(await follow(outcome.grant, rules, responding));
-    else context.report(outcome.outcome === "replay" ? "replayed" : refusalOfDenial(outcome).code);
+    else if (outcome.outcome === "replay") context.report("replayed", undefined, outcome);
+    else context.report(refusalOfDenial(outcome).code);
   } catch (error) {
     if (!(error instanceof HoldfastError)) throw error;
     context.report(refusalOfError(error).code, error);

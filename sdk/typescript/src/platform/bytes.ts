@@ -16,6 +16,13 @@ export function fromUtf8(bytes: Uint8Array): string {
   return decoder.decode(bytes);
 }
 
+/** The longest beginning of a text that has at most `maxBytes` in UTF-8. Lone surrogates become U+FFFD. */
+export function cutToBytes(text: string, maxBytes: number): string {
+  if (text.length <= maxBytes && /^[ -~]*$/.test(text)) return text;
+  const bytes = new Uint8Array(maxBytes);
+  return fromUtf8(bytes.subarray(0, encoder.encodeInto(text, bytes).written));
+}
+
 export function toBytes(data: string | Uint8Array | undefined): Uint8Array {
   return typeof data === "string" ? utf8(data) : (data ?? EMPTY);
 }

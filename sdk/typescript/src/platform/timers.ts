@@ -9,6 +9,13 @@ export function after(ms: number, callback: () => void): () => void {
   return () => clearTimeout(timer);
 }
 
+/** Like {@link after}, but the timer keeps no process alive. */
+export function afterUnlessEnded(ms: number, callback: () => void): () => void {
+  const timer = setTimeout(callback, Math.min(ms, MAX_DELAY_MS));
+  timer.unref?.();
+  return () => clearTimeout(timer);
+}
+
 /** Resolves after `ms`, or rejects with the reason of `signal`. */
 export function sleep(ms: number, signal?: AbortSignal | null): Promise<void> {
   let cancel = () => {};
@@ -28,9 +35,8 @@ export function within<T>(ms: number, work: Promise<T>): Promise<T | undefined> 
 /** Resolves when `work` does, or after `ms`. Unlike with {@link within}, the limit keeps no process alive. */
 export function untilGivenUp(ms: number, work: Promise<unknown>): Promise<void> {
   return new Promise((resolve) => {
-    const timer = setTimeout(resolve, Math.min(ms, MAX_DELAY_MS));
-    timer.unref?.();
-    void work.then(() => resolve(clearTimeout(timer)));
+    const cancel = afterUnlessEnded(ms, resolve);
+    void work.then(() => resolve(cancel()));
   });
 }
 
