@@ -15,10 +15,11 @@ from ._http.admission import Head
 from ._http.attempt import Attempt
 from ._http.blocking import escape_path, escape_target
 from ._http.engine import Admitted, Engine
-from ._http.envelopes import Marks, content_length, header
+from ._http.envelopes import Marks
 from ._http.options import Options
 from ._http.protected import ProtectedRequest
 from ._http.recorder import Opening, Recorder
+from ._http.request_count import RequestCount, is_bodiless
 from ._http.shadow import Shadow
 from .async_client import AsyncClient
 from .execution import EXECUTION, STEP, bound
@@ -70,9 +71,12 @@ class IdempotencyMiddleware:
             return await self.app(scope, lambda: self._settle_at_shutdown(receive), send)
         if scope["type"] != "http" or self._engine.ignores(scope["method"]):
             return await self.app(scope, receive, send)
-        admitted = await self._engine.classify(scope, _head(scope))
+        head = _head(scope)
+        admitted = await self._engine.classify(scope, head)
         if admitted is None:
             return await self.app(scope, receive, send)
+        if isinstance(admitted, RequestCount):
+            return await self.app(scope, _watched(scope, head, receive, admitted.receive), send)
         if isinstance(admitted, Envelope):
             return await _open(send, Opening(admitted, is_complete=True))
         if admitted.endpoint.rules.stage == "observe":
@@ -119,16 +123,7 @@ class IdempotencyMiddleware:
             await outgoing.close()
 
     async def _observe(self, admitted: Admitted, scope: Scope, receive: Receive, send: Send) -> None:
-        shadow, headers = Shadow(admitted), admitted.head.headers
-        is_http1 = scope.get("http_version", "1.1").startswith("1")
-        if is_http1 and not content_length(headers) and header(headers, "transfer-encoding") is None:
-            shadow.receive(b"", is_last=True)
-
-        async def receive_observed() -> Message:
-            message = await receive()
-            if message["type"] == "http.request":
-                shadow.receive(message.get("body", b""), is_last=not message.get("more_body"))
-            return message
+        shadow = Shadow(admitted)
 
         async def send_observed(message: Message) -> None:
             if message["type"] == _START:
@@ -136,7 +131,7 @@ class IdempotencyMiddleware:
             await send(message)
 
         try:
-            await self.app(scope, receive_observed, send_observed)
+            await self.app(scope, _watched(scope, admitted.head, receive, shadow.receive), send_observed)
         finally:
             shadow.finish(None)
 
@@ -253,6 +248,20 @@ async def _open(send: Send, opening: Opening) -> None:
     await send({"type": _START, "status": response.status, "headers": _encode(response.headers)})
     if response.body or opening.is_complete:
         await send({"type": _BODY, "body": response.body, "more_body": not opening.is_complete})
+
+
+def _watched(scope: Scope, head: Head, receive: Receive, on_data: Callable[[bytes, bool], object]) -> Receive:
+    """Shows `on_data` each chunk that the application reads, and whether it is the last one."""
+    if is_bodiless(head.headers, is_http1=scope.get("http_version", "1.1").startswith("1")):
+        on_data(b"", True)
+
+    async def receive_watched() -> Message:
+        message = await receive()
+        if message["type"] == "http.request":
+            on_data(message.get("body", b""), not message.get("more_body"))
+        return message
+
+    return receive_watched
 
 
 def _head(scope: Scope) -> Head:

@@ -218,8 +218,9 @@ class AsyncClient(BaseClient[TaskRuntime]):
         return await self._runtime.settle(timeout)
 
     async def aclose(self) -> None:
-        """Settles, then closes the connections."""
+        """Settles, sends the last traffic report of its middleware, and closes the connections."""
         await self.settle()
+        await self._store.reporters.stop()
         await self._runtime.close()
 
     async def __aenter__(self) -> AsyncClient:

@@ -217,8 +217,9 @@ class Client(BaseClient[ThreadRuntime]):
         return run_blocking(self._runtime.settle(timeout))
 
     def close(self) -> None:
-        """Settles, then closes the connections."""
+        """Settles, sends the last traffic report of its middleware, and closes the connections."""
         self.settle()
+        run_blocking(self._store.reporters.stop())
         self._runtime.close()
 
     def __enter__(self) -> Client:

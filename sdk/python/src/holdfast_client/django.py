@@ -24,13 +24,15 @@ from django.http.response import HttpResponseBase
 from ._base import STOP_TIMEOUT, store_of
 from ._core.runtime import run_blocking
 from ._http import problems
+from ._http.admission import Head
 from ._http.attempt import Attempt
-from ._http.blocking import Input, ResponsePump, head_of
+from ._http.blocking import Input, ResponsePump, head_of, watched
 from ._http.engine import Admitted, Engine
 from ._http.envelopes import Marks, content_length
 from ._http.options import Options
 from ._http.protected import ProtectedRequest
 from ._http.recorder import Opening, Recorder
+from ._http.request_count import RequestCount
 from ._http.shadow import Shadow
 from .client import Client
 from .execution import EXECUTION, STEP, bound
@@ -63,8 +65,11 @@ class IdempotencyMiddleware:
     def __call__(self, request: HttpRequest) -> HttpResponseBase:
         if self._engine.ignores(request.method or ""):
             return self._get_response(request)
-        admitted = run_blocking(self._engine.classify(request, head_of(request.META, request.path.encode())))
-        if admitted is None:
+        head = head_of(request.META, request.path.encode())
+        admitted = run_blocking(self._engine.classify(request, head))
+        if isinstance(admitted, RequestCount):
+            _watch_body(request, head, admitted)
+        if admitted is None or isinstance(admitted, RequestCount):
             return self._get_response(request)
         if isinstance(admitted, Envelope):
             return to_response(admitted)
@@ -146,6 +151,14 @@ def _replace_body(
     stream, length = private["_stream"], content_length(admitted.head.headers)
     private["_stream"] = io.BufferedReader(body := Input(stream.read, length, on_data))
     return body
+
+
+def _watch_body(request: HttpRequest, head: Head, count: RequestCount) -> None:
+    private = vars(request)
+    if "_body" in private:
+        count.receive(private["_body"], is_last=True)
+    elif "_stream" in private and not private.get("_read_started"):
+        private["_stream"] = watched(private["_stream"], request.META, head, count)
 
 
 def _content(response: HttpResponseBase) -> bytes | None:

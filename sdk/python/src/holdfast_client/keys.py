@@ -18,6 +18,7 @@ _TAG_PREFIX = "hf1."
 _MAX_EPOCH = 2**64 - 1
 _MAX_UNIX_MS = 2**48 - 1
 _NOT_VISIBLE = re.compile(rb"[^\x21-\x7e]")
+_CHILD = re.compile(r"child\.[0-9a-f]{64}")
 _HOME = re.compile(r"[a-z0-9]([a-z0-9-]{0,30}[a-z0-9])?")
 _EPOCH = re.compile(r"0|[1-9][0-9]*")
 _UUID_V7 = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-7[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}")
@@ -132,6 +133,12 @@ def child_key(parent: str, step: str) -> str:
     if tagged is None:
         return f"child.{digest.hex()}"
     return str(TaggedKey.mint(tagged.home, 0, tagged.unix_ms, digest[:10]))
+
+
+def is_child_key(key: str) -> bool:
+    """Whether a valid key has a form that `child_key` returns."""
+    tagged = parse_key(key)
+    return tagged.mint_epoch == 0 if tagged else _CHILD.fullmatch(key) is not None
 
 
 def partition(tenant: str, key: str, partitions: int) -> int:

@@ -15,12 +15,13 @@ from typing import TYPE_CHECKING, Any
 from ._base import STOP_TIMEOUT, store_of
 from ._core.runtime import run_blocking
 from ._http.attempt import Attempt
-from ._http.blocking import Input, ResponsePump, head_of
+from ._http.blocking import Input, ResponsePump, head_of, watched
 from ._http.engine import Admitted, Engine
 from ._http.envelopes import Marks, content_length
 from ._http.options import Options
 from ._http.protected import ProtectedRequest
 from ._http.recorder import Recorder
+from ._http.request_count import RequestCount
 from ._http.shadow import Shadow
 from .client import Client
 from .execution import EXECUTION, STEP
@@ -70,8 +71,11 @@ class IdempotencyMiddleware:
         if self._engine.ignores(environ["REQUEST_METHOD"]):
             return self.app(environ, start_response)
         path = (environ.get("SCRIPT_NAME", "") + environ.get("PATH_INFO", "")).encode("latin-1", "replace")
-        admitted = run_blocking(self._engine.classify(environ, head_of(environ, path)))
-        if admitted is None:
+        head = head_of(environ, path)
+        admitted = run_blocking(self._engine.classify(environ, head))
+        if isinstance(admitted, RequestCount):
+            environ["wsgi.input"] = watched(environ["wsgi.input"], environ, head, admitted)
+        if admitted is None or isinstance(admitted, RequestCount):
             return self.app(environ, start_response)
         if isinstance(admitted, Envelope):
             return _respond(admitted, start_response)

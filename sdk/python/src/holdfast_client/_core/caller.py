@@ -51,6 +51,8 @@ class Call:
     is_watch: bool = False
     is_regional: bool = False
     """Lists and watches stay in their region, because no other knows their cursors and positions."""
+    is_background: bool = False
+    """No request waits for it, so its failures do not turn other calls from a node."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,7 +117,7 @@ class Caller:
                 if has_changed_token:
                     continue
             tried.append(node)
-            if isinstance(failed, NodeError):
+            if isinstance(failed, NodeError) and not call.is_background:
                 view.suspect(node, runtime.now())
             if leader and partition is not None:
                 view.set_leader(partition, leader)

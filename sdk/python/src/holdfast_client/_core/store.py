@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from urllib.parse import quote, urlencode
 
 from .. import keys, model
+from .._traffic.reporter import Reporters
 from ..errors import StoreError
 from . import wire
 from .caller import Call, Caller
@@ -45,6 +46,7 @@ class Store:
     def __init__(self, caller: Caller) -> None:
         self.caller = caller
         self.runtime = caller.runtime
+        self.reporters = Reporters(caller)
 
     async def reserve(self, reservation: Reservation) -> Reserved:
         """Reserves a key. If the caller is cancelled, the call goes on, and its grant is released."""

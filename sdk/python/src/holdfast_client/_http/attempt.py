@@ -84,7 +84,7 @@ class Attempt:
             self.endpoint.report("executed")
             return self.marks.apply(headers, "executed", result.expires_at_unix_ms, result.unavailable)
         if isinstance(result, Replay) and isinstance(response := replay(result, self.marks), Envelope):
-            self.endpoint.report("replayed")
+            self.endpoint.report("replayed", replay=result)
             return response
         self.endpoint.report("unrecorded", result if isinstance(result, StoreError) else None)
         return self.marks.apply(headers, "unrecorded", None, unavailable)

@@ -13,8 +13,10 @@ from urllib.parse import quote, urlsplit
 from .._core.runtime import run_blocking
 from . import problems
 from .admission import Head
+from .envelopes import content_length
 from .protected import ProtectedRequest
 from .recorder import Opening, Recorder
+from .request_count import RequestCount, is_bodiless
 
 _READ_BYTES = 64 * 1024
 _CONTENT = ("CONTENT_TYPE", "CONTENT_LENGTH")
@@ -103,6 +105,55 @@ class Input(io.RawIOBase):
             self._left -= len(chunk)
         if self._on_data:
             self._on_data(chunk, self._left == 0 or (self._left is None and not chunk))
+        return chunk
+
+
+def watched(stream: Any, environ: Mapping[str, Any], head: Head, count: RequestCount) -> Any:
+    """Returns what the application reads in place of `stream`. A body of unknown length is not compared."""
+    if is_bodiless(head.headers, is_http1=environ.get("SERVER_PROTOCOL", "").startswith("HTTP/1")):
+        count.receive(b"", is_last=True)
+    length = content_length(head.headers)
+    return _WatchedInput(stream, length, count) if length else stream
+
+
+class _WatchedInput:
+    """Shows `count` what is read from a stream. Unlike `Input`, it neither reads ahead nor ends the stream."""
+
+    def __init__(self, stream: Any, length: int, count: RequestCount) -> None:
+        self._stream = stream
+        self._left = length
+        self._count = count
+
+    def __getattr__(self, name: str) -> Any:
+        # Werkzeug looks for `readinto`, which not every server has.
+        attribute = getattr(self._stream, name)
+        return self._readinto if name == "readinto" else attribute
+
+    def __iter__(self) -> Iterator[bytes]:
+        return self
+
+    def __next__(self) -> bytes:
+        if line := self.readline():
+            return line
+        raise StopIteration
+
+    def read(self, *args: Any, **kwargs: Any) -> bytes:
+        return self._show(self._stream.read(*args, **kwargs))
+
+    def readline(self, *args: Any, **kwargs: Any) -> bytes:
+        return self._show(self._stream.readline(*args, **kwargs))
+
+    def readlines(self, *args: Any, **kwargs: Any) -> list[bytes]:
+        return [self._show(line) for line in self._stream.readlines(*args, **kwargs)]
+
+    def _readinto(self, buffer: Any, /) -> int | None:
+        size = self._stream.readinto(buffer)
+        self._show(bytes(buffer[: size or 0]))
+        return size
+
+    def _show(self, chunk: bytes) -> bytes:
+        self._left -= len(chunk)
+        self._count.receive(chunk, is_last=self._left == 0)
         return chunk
 
 

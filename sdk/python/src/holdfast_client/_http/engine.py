@@ -11,7 +11,7 @@ from .._core.grant import KeepAlive
 from .._core.runtime import PerProcess, log
 from .._core.store import Reservation, Store
 from ..errors import StoreError
-from ..model import Envelope, Request
+from ..model import Envelope, Replay, Request
 from . import problems
 from .admission import SAFE_METHODS, Head, KeyHeader, admit, described_headers, endpoint_name, product
 from .contracts import Contracts
@@ -19,11 +19,16 @@ from .envelopes import with_length
 from .memory import Budget
 from .options import Options, RequestEvent
 from .problems import Refusal
+from .request_count import RequestCount
 from .rules import EffectiveRules, Rules
 
 R = TypeVar("R")
 
 _LAST_EXTENSION_LIMIT = 2.0
+# The periods of traffic reports that the store accepts.
+_MIN_REPORT_PERIOD, _MAX_REPORT_PERIOD = 0.1, 60.0
+# They are counted even if they are not protected.
+_CHANGING_METHODS = ("POST", "PUT", "PATCH", "DELETE")
 
 
 class Slots:
@@ -57,6 +62,8 @@ class Shared:
         self.observed = Slots(options.get("max_observed", 1024))
         self.contracts = Contracts(store)
         self.running: set[KeepAlive] = set()
+        period = options.get("report_period", _MAX_REPORT_PERIOD)
+        self.reporter = store.reporters.get(period) if options.get("report_traffic", True) else None
 
     async def settle(self, timeout: float) -> bool:
         """Waits for executions and their reports. Those that are left keep their keys for their work limit."""
@@ -72,18 +79,23 @@ class Shared:
             # Their work may continue for a while, and a retry must not run at the same time.
             if (now := runtime.now()) < deadline:
                 await keep_alive.stop_after(keep_alive.until - now, deadline - now)
+        if self.reporter:
+            await self.reporter.stop()
         return is_settled and not left
 
 
 class Endpoint:
     """The endpoint of one request, with its rules."""
 
-    def __init__(self, shared: Shared, name: str, rules: EffectiveRules) -> None:
+    def __init__(self, shared: Shared, name: str, rules: EffectiveRules, count: RequestCount | None) -> None:
         self.shared = shared
         self.name = name
         self.rules = rules
+        self._count = count
 
-    def report(self, verdict: str, error: StoreError | None = None) -> None:
+    def report(self, verdict: str, error: StoreError | None = None, replay: Replay | None = None) -> None:
+        if self._count:
+            self._count.add_verdict(verdict, replay)
         if error:
             log.warning("a call to the store failed: endpoint=%r verdict=%s error=%s", self.name, verdict, error)
         if self.shared.on_verdict:
@@ -130,6 +142,9 @@ class Engine(Generic[R]):
     ) -> None:
         if unknown := options.keys() - Options.__optional_keys__:
             raise TypeError(f"unknown options {sorted(unknown)}: known are {sorted(Options.__optional_keys__)}")
+        period = options.get("report_period", _MAX_REPORT_PERIOD)
+        if not _MIN_REPORT_PERIOD <= period <= _MAX_REPORT_PERIOD:
+            raise ValueError(f"report_period is {period}: write {_MIN_REPORT_PERIOD} to {_MAX_REPORT_PERIOD:g}")
         methods = options.get("methods", ("POST", "PATCH"))
         self._methods = frozenset(method.upper() for method in ([methods] if isinstance(methods, str) else methods))
         self._tenant = tenant
@@ -144,8 +159,11 @@ class Engine(Generic[R]):
     def ignores(self, method: str) -> bool:
         return method in SAFE_METHODS and method not in self._methods
 
-    async def classify(self, request: R, head: Head) -> Admitted | Envelope | None:
-        """Returns what is protected or observed, the response to a refused request, or `None` if it passes."""
+    async def classify(self, request: R, head: Head) -> Admitted | Envelope | RequestCount | None:
+        """Returns what is protected or observed, or the response to a refused request. Any other request passes.
+
+        If its body is to be compared with those of earlier requests, its count is returned, otherwise `None`.
+        """
         shared = self.shared
         tenant = self._tenant if isinstance(self._tenant, str) else self._tenant(request)
         if self._endpoint is None:
@@ -154,16 +172,20 @@ class Engine(Generic[R]):
             name = self._endpoint if isinstance(self._endpoint, str) else self._endpoint(request)
         given = self._rules if isinstance(self._rules, Rules) else self._rules(tenant, name)
         is_protected = head.method in self._methods
-        if given.stage == "off" or not (is_protected or given.profile == "oasis"):
-            return None
-        contract = None if tenant is None else await shared.contracts.get(tenant, name)
-        endpoint = Endpoint(shared, name, EffectiveRules(given, contract))
-        key = admit(head, endpoint.rules, self._methods, time.time())
+        needs_contract = given.stage != "off" and (is_protected or given.profile == "oasis")
+        contract = await shared.contracts.get(tenant, name) if needs_contract and tenant is not None else None
+        rules, count = EffectiveRules(given, contract), None
+        if shared.reporter and (is_protected or head.method in _CHANGING_METHODS):
+            count = RequestCount(shared.reporter, head, tenant or "", name, rules)
+        endpoint, passing = Endpoint(shared, name, rules, count), count if count and count.is_comparing else None
+        key = admit(head, rules, self._methods, time.time())
         if key is None:
-            if is_protected and endpoint.rules.stage != "off":
+            if is_protected and rules.stage != "off":
                 endpoint.report("no-key")
-            return None
+            elif count:
+                count.add_verdict("passed")
+            return passing
         if isinstance(key, KeyHeader) and tenant is not None:
             return Admitted(endpoint, tenant, key, head)
         response = endpoint.refuse(key if isinstance(key, Refusal) else problems.TENANT_MISSING)
-        return None if endpoint.rules.stage == "observe" else response
+        return passing if rules.stage == "observe" else response

@@ -48,3 +48,7 @@ class Options(TypedDict, total=False):
     """Protected requests at a time. Default: 16,384."""
     max_observed: int
     """Observed requests at a time. Default: 1,024."""
+    report_traffic: bool
+    """Whether the counts of requests are reported to the store, for `holdfast governance`. Default: true."""
+    report_period: float
+    """How often they are reported: 0.1 to 60. Default: 60."""

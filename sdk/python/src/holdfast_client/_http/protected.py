@@ -83,7 +83,7 @@ class ProtectedRequest:
         response = replay(outcome, marks) if has_room else problems.OVERLOADED
         if isinstance(response, Refusal):
             return endpoint.refuse(response, reserved.epoch)
-        endpoint.report("replayed")
+        endpoint.report("replayed", replay=outcome)
         return response
 
     def close(self) -> None:

@@ -25,6 +25,7 @@ class Shadow:
         self._shared = admitted.endpoint.shared
         self._body = bytearray()
         self._status: int | None = None
+        self._replay: Replay | None = None
         self._finished = self._shared.runtime.signal()
         self._is_finished = False
         self._is_copying = self._shared.observed.take()
@@ -52,7 +53,7 @@ class Shadow:
 
     def _end(self, verdict: str) -> None:
         self._shared.observed.give_back()
-        self._endpoint.report(verdict)
+        self._endpoint.report(verdict, replay=self._replay)
 
     async def _observe(self) -> None:
         verdict = "unseen"
@@ -71,8 +72,11 @@ class Shadow:
         if isinstance(reservation, Refusal):
             return reservation.code
         grant = (await self._shared.store.reserve_in_place(reservation)).outcome
+        if isinstance(grant, Replay):
+            self._replay = grant
+            return "replayed"
         if not isinstance(grant, GrantState):
-            return "replayed" if isinstance(grant, Replay) else problems.of_outcome(grant).code
+            return problems.of_outcome(grant).code
         grant.start()
         rules = self._endpoint.rules
         keep_alive = KeepAlive(grant, rules.given.work_limit)
