@@ -240,47 +240,50 @@ def test_a_forked_process_reports_for_itself_and_both_end_with_a_last_report() -
     assert names == [["POST /child"], ["POST /parent"]]
 
 
-SERVICES = """
-import os
-import django.conf, django.core.wsgi, django.http, django.urls, flask
-import starlette.requests, starlette.responses, starlette.routing, werkzeug
-from holdfast_client import AsyncClient, Client, asgi, wsgi
-from holdfast_client.flask import protect
-
-client = Client(os.environ["STORE"])
-
+SERVICES = {
+    "asgi": """
+from starlette import responses, routing
+from holdfast_client import AsyncClient, asgi
 async def pay(request):
-    return starlette.responses.Response(await request.body())
-routes = starlette.routing.Router([starlette.routing.Route("/pay", pay, methods=["GET", "POST", "DELETE"])])
-asgi_app = asgi.IdempotencyMiddleware(routes, AsyncClient(os.environ["STORE"]), tenant="asgi")
-
+    return responses.Response(await request.body())
+routes = routing.Router([routing.Route("/pay", pay, methods=["GET", "POST", "DELETE"])])
+app = asgi.IdempotencyMiddleware(routes, AsyncClient(STORE), tenant="asgi")
+""",
+    "wsgi": """
+import werkzeug
+from holdfast_client import Client, wsgi
 echo = werkzeug.Request.application(lambda request: werkzeug.Response(request.get_data()))
-wsgi_app = wsgi.IdempotencyMiddleware(echo, client, tenant="wsgi")
-
-flask_app = flask.Flask(__name__)
-flask_app.route("/pay", methods=["GET", "POST", "DELETE"])(lambda: flask.request.get_data())
-protect(flask_app, client, tenant="flask")
-
+app = wsgi.IdempotencyMiddleware(echo, Client(STORE), tenant="wsgi")
+""",
+    "flask": """
+import flask, holdfast_client.flask
+app = flask.Flask(__name__)
+app.route("/pay", methods=["GET", "POST", "DELETE"])(lambda: flask.request.get_data())
+holdfast_client.flask.protect(app, holdfast_client.Client(STORE), tenant="flask")
+""",
+    "django": """
+import django.conf, django.core.wsgi, django.http, django.urls, holdfast_client
 urlpatterns = [django.urls.path("pay", lambda request: django.http.HttpResponse(request.body))]
 django.conf.settings.configure(
     ROOT_URLCONF=__name__,
     ALLOWED_HOSTS=["*"],
     MIDDLEWARE=["holdfast_client.django.IdempotencyMiddleware"],
-    HOLDFAST={"client": client, "tenant": "django"},
+    HOLDFAST={"client": holdfast_client.Client(STORE), "tenant": "django"},
 )
-django_app = django.core.wsgi.get_wsgi_application()
-"""
+app = django.core.wsgi.get_wsgi_application()
+""",
+}
 
 
 @contextlib.contextmanager
 def service(adapter: str, store: str, folder: Path) -> Generator[httpx.Client]:
     """Runs an adapter under its usual server, and stops that in the usual way."""
-    (folder / "services.py").write_text(SERVICES)
-    port, app = support.free_port(), f"services:{adapter}_app"
+    (folder / "shop.py").write_text(f"STORE = {store!r}{SERVICES[adapter]}")
+    port, app = support.free_port(), "shop:app"
     gunicorn = ["gunicorn", "--preload", "--bind", f"127.0.0.1:{port}"]
     command = [sys.executable, "-m", *(["uvicorn", "--port", str(port)] if adapter == "asgi" else gunicorn), app]
     log = folder / "service.log"
-    with support.background(command, log, cwd=folder, env={**os.environ, "STORE": store}) as process:
+    with support.background(command, log, cwd=folder) as process:
         eventually(lambda: f"127.0.0.1:{port}" in log.read_text() or process.poll() is not None)
         assert process.poll() is None, log.read_text()
         with httpx.Client(base_url=f"http://127.0.0.1:{port}", timeout=support.LIMIT) as caller:
@@ -289,7 +292,7 @@ def service(adapter: str, store: str, folder: Path) -> Generator[httpx.Client]:
         process.wait(support.LIMIT)
 
 
-@pytest.mark.parametrize("adapter", ["asgi", "wsgi", "flask", "django"])
+@pytest.mark.parametrize("adapter", SERVICES)
 def test_the_inventory_of_a_real_node_has_the_requests(adapter: str, store: str, tmp_path: Path) -> None:
     reports: list[Any] = []
 
