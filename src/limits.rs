@@ -153,6 +153,17 @@ pub const MAX_AUDIT_PAGE: usize = 1_000;
 /// Bytes of the details in an audit entry, besides actor, reason and action.
 pub const MAX_AUDIT_DETAIL_BYTES: usize = 1_024;
 
+/// Bytes of an OpenAPI document, decompressed: GitHub's has 70 MB with all references resolved. It is read as a stream.
+pub const MAX_OPENAPI_BYTES: usize = 256 * 1024 * 1024;
+/// Paths of an OpenAPI document, which are kept in memory: those of the largest public APIs have about 10,000.
+pub const MAX_OPENAPI_PATHS: usize = 100_000;
+/// References that are followed from one path of an OpenAPI document: more are a circle.
+pub const MAX_OPENAPI_REFERENCES: usize = 16;
+/// Bytes that are read of a line of an access log: a request line of 8 KiB fits, also if every byte is escaped.
+pub const MAX_ACCESS_LOG_LINE_BYTES: usize = 64 * 1024;
+/// Bytes of a draft of policies: half of what all policy files may have, since it is applied with the others.
+pub const MAX_POLICY_DRAFT_BYTES: usize = MAX_POLICY_FILE_BYTES / 2;
+
 /// Bytes of a capacity plan's file: a few hundred bytes for each of the most endpoints.
 pub const MAX_PLAN_FILE_BYTES: u64 = 256 * 1024;
 /// Endpoints of a capacity plan.

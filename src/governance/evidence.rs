@@ -3,8 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::ids::{EndpointName, TenantId};
+use crate::policy::normalize_pattern;
 use crate::policy::set::PolicySet;
-use crate::traffic::{EndpointId, TrafficSummary};
+use crate::traffic::{EndpointId, OTHER, TrafficSummary};
 
 /// The facts behind a report.
 #[derive(Debug)]
@@ -19,7 +20,7 @@ pub struct Evidence {
     pub traffic: TrafficSummary,
     /// What the answering region stores for each endpoint. It includes services that call the store without middleware.
     pub stored: BTreeMap<EndpointId, Stored>,
-    /// Endpoints from OpenAPI documents and access logs. These name no tenant.
+    /// Endpoints from OpenAPI documents and access logs. These name no tenant. [`OTHER`]: those beyond the limit.
     pub listed: BTreeMap<EndpointName, Listed>,
     /// For each endpoint with open conflicts between regions, when the oldest was found. `None` if they could not all
     /// be read.
@@ -93,21 +94,46 @@ impl Scope {
     /// Whether it selects an endpoint.
     #[must_use]
     pub fn contains(&self, id: &EndpointId) -> bool {
-        (self.tenant.is_none() || self.tenant == id.tenant)
-            && self.endpoint.as_ref().is_none_or(|name| *name == id.endpoint)
+        self.has_tenant_of(id) && self.endpoint.as_ref().is_none_or(|name| *name == id.endpoint)
+    }
+
+    /// Whether it selects the tenant of an endpoint.
+    #[must_use]
+    pub fn has_tenant_of(&self, id: &EndpointId) -> bool {
+        self.tenant.is_none() || self.tenant == id.tenant
+    }
+}
+
+impl Listed {
+    /// Adds what another file says, or the same one about another spelling.
+    pub const fn add(&mut self, more: Self) {
+        self.in_openapi |= more.in_openapi;
+        self.logged_requests = self.logged_requests.saturating_add(more.logged_requests);
     }
 }
 
 impl Evidence {
     /// The endpoints in scope that were reported, have stored keys or are listed.
+    ///
+    /// A listed name adds no endpoint if it only spells the parameters of a known one differently, as in `{id}` and
+    /// `{chargeId}`. Among listed spellings, that of an OpenAPI document is kept. Listed endpoints get the tenant of
+    /// the scope.
     #[must_use]
     pub fn endpoints(&self) -> BTreeSet<EndpointId> {
         let known = self.traffic.endpoints.keys().chain(self.stored.keys());
-        let mut endpoints: BTreeSet<EndpointId> = known.filter(|id| self.scope.contains(id)).cloned().collect();
-        let names: BTreeSet<EndpointName> = endpoints.iter().map(|id| id.endpoint.clone()).collect();
-        let listed = self.listed.keys().filter(|name| !names.contains(*name));
-        let listed = listed.map(|name| EndpointId { tenant: self.scope.tenant.clone(), endpoint: name.clone() });
-        endpoints.extend(listed.filter(|id| self.scope.contains(id)));
+        let mut endpoints: BTreeSet<EndpointId> = known.filter(|id| self.scope.has_tenant_of(id)).cloned().collect();
+        if !self.listed.is_empty() {
+            let mut forms: BTreeSet<String> =
+                endpoints.iter().map(|id| normalize_pattern(id.endpoint.as_str())).collect();
+            let mut listed: Vec<_> = self.listed.iter().filter(|(name, _)| name.as_str() != OTHER).collect();
+            listed.sort_by_key(|(_, listed)| !listed.in_openapi);
+            for (name, _) in listed {
+                if forms.insert(normalize_pattern(name.as_str())) {
+                    endpoints.insert(EndpointId { tenant: self.scope.tenant.clone(), endpoint: name.clone() });
+                }
+            }
+        }
+        endpoints.retain(|id| self.scope.contains(id));
         endpoints
     }
 }

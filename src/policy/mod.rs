@@ -27,4 +27,5 @@ mod unmatchable;
 
 pub use holdfast_client::http::{FailMode, Stage};
 
+pub use normalization::normalize_pattern;
 pub use severity::{Consistency, Severity};
