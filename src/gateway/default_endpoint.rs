@@ -15,7 +15,8 @@ const MIN_AFTER_PREFIX: usize = 8;
 const ULID_LENGTH: usize = 26;
 
 /// Returns the endpoint name for a method and a path.
-pub(super) fn endpoint_for(method: &str, path: &str) -> String {
+#[must_use]
+pub fn endpoint_for(method: &str, path: &str) -> String {
     let segments: Vec<&str> = path.split('/').map(|segment| if is_id(segment) { ID } else { segment }).collect();
     endpoint_name(method, &segments.join("/"))
 }

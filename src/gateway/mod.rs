@@ -64,6 +64,7 @@ use crate::server::{self, ConnectionLimits};
 use crate::telemetry::{LogThrottle, metrics};
 use crate::tls::{PortTls, TlsMode};
 
+pub use self::default_endpoint::endpoint_for;
 pub use self::header_filter::Forwarded;
 
 /// Maximum number of connections to the admin listener.

@@ -1,11 +1,19 @@
 //! `holdfast governance`: prints the reports that a node computes, and signs reviews.
 
+mod access_log;
+mod listed;
+mod openapi;
+mod templates;
+
+use std::io::Write as _;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
 use holdfast_client::proto::v1;
 use serde_json::json;
 
+use self::listed::ListedFiles;
 use crate::cli::client::{AccessArgs, Address, CommonArgs, NodeConnection, RESPONSE_TIMEOUT};
 use crate::cli::ctl::actor_args::SignatureArgs;
 use crate::cli::ctl::with_node;
@@ -51,8 +59,10 @@ enum GovernanceCommand {
 Examples:
   holdfast governance inventory --days 7
   holdfast governance inventory --tenant acme --table clients
-  holdfast governance inventory --output csv > endpoints.csv")]
-    Inventory(RecentReport),
+  holdfast governance inventory --output csv > endpoints.csv
+  holdfast governance inventory --openapi api.yaml --access-log access.log access.log.1.gz
+  holdfast governance inventory --write-policies draft.toml")]
+    Inventory(Inventory),
     /// Check six requirements of each endpoint; exits with 1 if one fails
     #[command(after_help = "\
 Each row is pass, fail, not measured or exempt. Only fail changes the exit code.
@@ -87,6 +97,16 @@ Examples:
   holdfast governance done policy --reason 'refunds are required now, ticket 812'
   holdfast governance done incident --failed --reason 'the export of the bank lacks the keys'")]
     Done(Done),
+}
+
+#[derive(Debug, clap::Args)]
+struct Inventory {
+    #[command(flatten)]
+    report: RecentReport,
+
+    /// Instead of printing the inventory, draft policies for the endpoints without one, in this new file
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["output", "table"])]
+    write_policies: Option<PathBuf>,
 }
 
 /// Flags of a report on the last days.
@@ -125,6 +145,9 @@ struct ScopeArgs {
     /// Only the endpoint with exactly this name, such as 'POST /v1/charges'
     #[arg(long, value_name = "ENDPOINT", allow_hyphen_values = true, value_parser = EndpointName::parse)]
     endpoint: Option<EndpointName>,
+
+    #[command(flatten)]
+    files: ListedFiles,
 }
 
 #[derive(Debug, clap::Args)]
@@ -167,11 +190,17 @@ pub(crate) fn run(governance: Governance) -> Result<Exit, CommandError> {
     let Governance { address, credentials, command } = governance;
     let common = CommonArgs { address, output: Output::default(), credentials };
     let request = match command {
-        GovernanceCommand::Inventory(report) => report.request("inventory"),
-        GovernanceCommand::Check(report) => report.request("check"),
-        GovernanceCommand::Maturity(report) => report.request("maturity"),
+        GovernanceCommand::Inventory(Inventory { report, write_policies: None }) => report.request("inventory")?,
+        GovernanceCommand::Inventory(Inventory { report, write_policies: Some(path) }) => {
+            let request = v1::GetReportRequest { format: String::new(), ..report.request("policies")? };
+            return with_node(&common, REPORT_TIMEOUT, async move |node| {
+                fetch(&node, request).await?.save_draft(&path)
+            });
+        }
+        GovernanceCommand::Check(report) => report.request("check")?,
+        GovernanceCommand::Maturity(report) => report.request("maturity")?,
         GovernanceCommand::Report(QuarterlyReport { scope, quarter, format }) => {
-            v1::GetReportRequest { quarter: quarter.unwrap_or_default(), ..scope.narrow(format.request("report")) }
+            v1::GetReportRequest { quarter: quarter.unwrap_or_default(), ..scope.apply(format.request("report"))? }
         }
         GovernanceCommand::Due(format) => format.request("due"),
         GovernanceCommand::Done(done) => {
@@ -213,19 +242,34 @@ impl Report {
         output::emit(&self.text)?;
         Ok(if self.has_failed { Exit::Failed } else { Exit::Ok })
     }
+
+    /// Writes a draft of policies into a new file. An existing one may have been edited, and is never replaced.
+    fn save_draft(&self, path: &Path) -> Result<Exit, CommandError> {
+        let name = path.display();
+        let mut file = std::fs::File::create_new(path)
+            .with_context(|| {
+                format!("--write-policies needs a new file in an existing folder, and cannot create {name}")
+            })
+            .map_err(CommandError::usage)?;
+        file.write_all(self.text.as_bytes()).with_context(|| format!("cannot write {name}: remove it"))?;
+        let policies = self.text.lines().filter(|line| line.starts_with("[policy.")).count();
+        output::emit(&format!("{name}: policies drafted: {policies}. Its comments say how to apply them.\n"))?;
+        Ok(Exit::Ok)
+    }
 }
 
 impl RecentReport {
-    fn request(&self, kind: &str) -> v1::GetReportRequest {
-        v1::GetReportRequest { days: Some(self.days), ..self.scope.narrow(self.format.request(kind)) }
+    fn request(&self, kind: &str) -> Result<v1::GetReportRequest, CommandError> {
+        Ok(v1::GetReportRequest { days: Some(self.days), ..self.scope.apply(self.format.request(kind))? })
     }
 }
 
 impl ScopeArgs {
-    fn narrow(&self, request: v1::GetReportRequest) -> v1::GetReportRequest {
+    /// Sets which endpoints a request is about, which includes reading the files.
+    fn apply(&self, request: v1::GetReportRequest) -> Result<v1::GetReportRequest, CommandError> {
         let tenant = self.tenant.as_ref().map(ToString::to_string).unwrap_or_default();
         let endpoint = self.endpoint.as_ref().map(ToString::to_string).unwrap_or_default();
-        v1::GetReportRequest { tenant, endpoint, ..request }
+        Ok(v1::GetReportRequest { tenant, endpoint, listed: self.files.read()?, ..request })
     }
 }
 
