@@ -81,6 +81,13 @@ pub const MAX_ENVELOPES_PER_TOKEN: usize = 4;
 /// Events in a record's history. The oldest are removed first.
 pub const MAX_HISTORY: usize = 32;
 
+/// Keys in the file of an incident. Each takes a page, and a person reads all of them.
+pub const MAX_INCIDENT_KEYS: usize = 20;
+/// How far from an event of its keys the audit entries of an incident may be, in milliseconds: the changes of that day.
+pub const INCIDENT_AUDIT_WINDOW_MS: u64 = 86_400_000;
+/// Audit entries in the file of an incident: a day of hourly drills on each side, and as many other entries.
+pub const MAX_INCIDENT_AUDIT_ENTRIES: usize = 100;
+
 /// Lease of a grant, in milliseconds: a scheduling delay could end one under 50 ms, and after a crash one over an hour
 /// would hold its key too long.
 pub const LEASE_MS: RangeInclusive<u32> = 50..=3_600_000;

@@ -16,6 +16,7 @@ mod gateway;
 #[cfg(test)]
 pub(crate) mod golden_files;
 mod governance;
+mod incident;
 mod mock_bank;
 mod node_process;
 mod output;
@@ -67,6 +68,8 @@ enum Command {
     Demo(demo::Demo),
     /// Verify the guarantees of a running deployment with test payments
     Drill(drill::Drill),
+    /// Write what the store knows of some keys into a Markdown file, with a regression test
+    Incident(incident::Incident),
     /// Generate load on a running node, measure it, and check every response
     Bench(bench::Bench),
 }
@@ -117,6 +120,7 @@ pub fn main(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
         Command::Restore(restore) => restore::run(restore),
         Command::Demo(demo) => demo::run(demo),
         Command::Drill(drill) => drill::run(drill),
+        Command::Incident(incident) => incident::run(incident),
         Command::Bench(bench) => bench::run(bench),
     };
     match ended {
@@ -170,12 +174,15 @@ mod tests {
             "holdfast ctl tenant close -acme --reason x",
             "holdfast ctl policy explain x --tenant -acme",
             "holdfast ctl policy show --policy -charges",
+            "holdfast incident -acme order-1 --file a.md -- -Xc3SfkOaKI",
         ] {
             assert!(parse(line).is_ok(), "{line}: {:?}", parse(line).err());
         }
         let takes_name = |argument: &&clap::Arg| {
             let names = argument.get_value_names().unwrap_or_default();
-            names.iter().any(|name| matches!(name.as_str(), "TENANT" | "KEY" | "TOKEN"))
+            // A list that takes hyphens would also take the flags after it.
+            let is_list = argument.is_positional() && matches!(argument.get_action(), clap::ArgAction::Append);
+            !is_list && names.iter().any(|name| matches!(name.as_str(), "TENANT" | "KEY" | "TOKEN"))
         };
         let found: Vec<(String, bool)> = commands("holdfast", &command())
             .iter()

@@ -122,7 +122,7 @@ fn json_line(entry: &v1::AuditEntry, region: &str) -> String {
 }
 
 /// Merges the entries of all partitions by time, with one page of each in memory.
-struct MergedEntries<'a> {
+pub(in crate::cli) struct MergedEntries<'a> {
     node: &'a NodeConnection,
     /// The region of the node, and its number of partitions.
     region: (String, u32),
@@ -141,7 +141,7 @@ struct PartitionEntries {
 
 impl<'a> MergedEntries<'a> {
     /// Starts in each partition after the sequence that was exported last.
-    async fn start(node: &'a NodeConnection, after: &LastSequences) -> Result<Self, CommandError> {
+    pub(in crate::cli) async fn start(node: &'a NodeConnection, after: &LastSequences) -> Result<Self, CommandError> {
         let v1::StatusResponse { region, partitions, .. } =
             node.response(node.admin().status(v1::StatusRequest {}).await)?;
         let mut merge = Self { node, region: (region, partitions), partitions: Vec::new(), missing: Vec::new() };
@@ -185,7 +185,7 @@ impl<'a> MergedEntries<'a> {
     }
 
     /// Returns the oldest remaining entry. Within a partition, times never decrease.
-    async fn next(&mut self) -> Result<Option<v1::AuditEntry>, CommandError> {
+    pub(in crate::cli) async fn next(&mut self) -> Result<Option<v1::AuditEntry>, CommandError> {
         let at = |tail: &PartitionEntries| tail.page.front().map(|entry| (entry.at_unix_ms, entry.partition));
         let oldest = self.partitions.iter().enumerate().filter_map(|(index, tail)| Some((at(tail)?, index))).min();
         let Some((_, index)) = oldest else { return Ok(None) };

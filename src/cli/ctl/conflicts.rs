@@ -45,6 +45,13 @@ pub(super) enum ConflictCommand {
 
 /// Prints the open conflicts. Exits with 1 if there are any.
 pub(super) async fn list(node: &NodeConnection, output: Output) -> Result<Exit, CommandError> {
+    let all = fetch(node).await?;
+    output.print(&text(&all), &json!({ "conflicts": all.iter().map(document).collect::<Vec<_>>() }))?;
+    Ok(if all.is_empty() { Exit::Ok } else { Exit::Failed })
+}
+
+/// Returns the open conflicts, oldest first.
+pub(in crate::cli) async fn fetch(node: &NodeConnection) -> Result<Vec<v1::Conflict>, CommandError> {
     let partitions = node.response(node.reservations().topology(v1::TopologyRequest {}).await)?.partitions;
     let mut all = Vec::new();
     for partition in 0..partitions {
@@ -66,8 +73,7 @@ pub(super) async fn list(node: &NodeConnection, output: Output) -> Result<Exit, 
         }
     }
     all.sort_by_key(|conflict| conflict.found_at_unix_ms);
-    output.print(&text(&all), &json!({ "conflicts": all.iter().map(document).collect::<Vec<_>>() }))?;
-    Ok(if all.is_empty() { Exit::Ok } else { Exit::Failed })
+    Ok(all)
 }
 
 /// Takes the compensation task of a conflict, or closes it.

@@ -1,18 +1,18 @@
 //! `holdfast ctl`: commands for operators, which query or change a running node, or check files.
 
 pub(in crate::cli) mod actor_args;
-mod audit;
+pub(in crate::cli) mod audit;
 mod backup;
 mod cluster;
-mod conflicts;
+pub(in crate::cli) mod conflicts;
 mod groups;
 mod homes;
 mod key;
 mod key_list;
 mod members;
 mod plan;
-mod policy;
-mod record_format;
+pub(in crate::cli) mod policy;
+pub(in crate::cli) mod record_format;
 mod regions;
 mod resolve;
 mod status;

@@ -1,10 +1,10 @@
 //! `holdfast ctl policy`: checks and explains policy files, and manages the policies of a cluster.
 
 mod apply;
-mod fetched_policies;
+pub(in crate::cli) mod fetched_policies;
 mod files;
 mod format;
-mod revisions;
+pub(in crate::cli) mod revisions;
 
 use std::path::PathBuf;
 

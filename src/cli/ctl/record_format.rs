@@ -11,7 +11,7 @@ use crate::cli::output;
 const SHOWN_BODY_BYTES: usize = 512;
 
 /// The name of a state, as in the API.
-pub(super) fn state(state: i32) -> &'static str {
+pub(in crate::cli) fn state(state: i32) -> &'static str {
     match v1::KeyState::try_from(state) {
         Ok(v1::KeyState::Absent) => "absent",
         Ok(v1::KeyState::Held) => "held",
@@ -24,7 +24,7 @@ pub(super) fn state(state: i32) -> &'static str {
 }
 
 /// Formats a fencing token as it is typed.
-pub(super) fn fencing(token: Option<&v1::FencingToken>) -> String {
+pub(in crate::cli) fn fencing(token: Option<&v1::FencingToken>) -> String {
     token.map_or_else(|| "none".to_owned(), |token| format!("{}.{}", token.epoch, token.sequence))
 }
 

@@ -180,8 +180,8 @@ struct Done {
 }
 
 /// A report as the node has rendered it.
-struct Report {
-    text: String,
+pub(super) struct Report {
+    pub(super) text: String,
     has_failed: bool,
 }
 
@@ -212,7 +212,7 @@ pub(crate) fn run(governance: Governance) -> Result<Exit, CommandError> {
 
 /// Reads a whole report. Nothing is printed before that, so a slow reader of stdout does not occupy the node, and a
 /// failure leaves no partial file.
-async fn fetch(node: &NodeConnection, request: v1::GetReportRequest) -> Result<Report, CommandError> {
+pub(super) async fn fetch(node: &NodeConnection, request: v1::GetReportRequest) -> Result<Report, CommandError> {
     let read = async {
         let mut chunks = node.response(node.governance().get_report(request).await)?;
         let (mut bytes, mut has_failed) = (Vec::new(), false);

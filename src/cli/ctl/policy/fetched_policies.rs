@@ -13,13 +13,13 @@ use crate::policy::set::PolicySet;
 
 /// The policies of a revision, as a node returned them.
 #[derive(Debug)]
-pub(super) struct FetchedPolicies {
+pub(in crate::cli) struct FetchedPolicies {
     /// Who applied them, when and why. Number 0: none were applied yet.
-    pub(super) revision: v1::Revision,
+    pub(in crate::cli) revision: v1::Revision,
     /// The files as applied.
     pub(super) sources: Vec<v1::PolicySource>,
     /// The parsed policies.
-    pub(super) set: PolicySet,
+    pub(in crate::cli) set: PolicySet,
     /// The severity of endpoints that no policy matches.
     pub(super) default_severity: Severity,
 }
@@ -29,7 +29,7 @@ impl FetchedPolicies {
     ///
     /// # Errors
     /// When the node cannot be reached, has no such revision, or has policies that this version cannot parse.
-    pub(super) async fn fetch(node: &NodeConnection, revision: Option<u32>) -> Result<Self, CommandError> {
+    pub(in crate::cli) async fn fetch(node: &NodeConnection, revision: Option<u32>) -> Result<Self, CommandError> {
         Self::parse(node.response(node.admin().get_policies(v1::GetPoliciesRequest { revision }).await)?)
     }
 

@@ -28,6 +28,12 @@ pub(in crate::cli::ctl) struct Show {
 
 /// Prints the revisions that are kept.
 pub(super) async fn list(node: &NodeConnection, output: Output) -> Result<Exit, CommandError> {
+    let revisions = fetch(node).await?;
+    output.print(&list_text(&revisions), &list_json(&revisions))
+}
+
+/// Returns the revisions that are kept, newest first.
+pub(in crate::cli) async fn fetch(node: &NodeConnection) -> Result<Vec<v1::Revision>, CommandError> {
     let (mut revisions, mut before) = (Vec::<v1::Revision>::new(), None);
     loop {
         let request = v1::ListRevisionsRequest { before };
@@ -37,10 +43,9 @@ pub(super) async fn list(node: &NodeConnection, output: Output) -> Result<Exit, 
         revisions.extend(page);
         // A page without revisions is the last one, even if `more` is set.
         if !more || before.is_none() {
-            break;
+            return Ok(revisions);
         }
     }
-    output.print(&list_text(&revisions), &list_json(&revisions))
 }
 
 /// Prints the policies of a revision.
