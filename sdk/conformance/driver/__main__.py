@@ -15,7 +15,7 @@ import time
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from pathlib import Path
 
-from . import planted, scenario, table
+from . import incident, planted, scenario, table
 from .bug import Bug
 from .clients import Clients
 from .soak import kills, latency, sagas
@@ -54,14 +54,25 @@ def _arguments() -> argparse.Namespace:
     run = commands.add_parser("run", help="run the scenarios against targets")
     run.add_argument("targets", nargs="+", choices=TARGETS)
     plant = commands.add_parser("plant", help="show how each planted bug is found")
-    for command in (run, plant):
+    repeat = commands.add_parser("incident", help="run the scenarios in a file of `holdfast incident`")
+    repeat.add_argument("file", type=Path)
+    repeat.add_argument("target", choices=TARGETS)
+    repeat.add_argument(
+        "--policies", nargs="+", type=Path, default=[], metavar="FILE", help="in place of the policy then"
+    )
+    repeat.add_argument("--on-failure", choices=("release", "lapse"), help="this option of the middleware or route")
+    repeat.add_argument("--bug", choices=planted.BUGS, metavar="RULE", help=f"plant the bug of a rule in {_PLANTED}")
+    for command in (run, plant, repeat):
         command.add_argument("--only", nargs="+", default=[""], metavar="RULE", help="rules that begin with this")
     soak = commands.add_parser("soak", help="run the long tests, each after its planted bugs")
     soak.add_argument("--only", nargs="+", choices=_SOAKS, default=list(_SOAKS))
     soak.add_argument("--targets", nargs="+", choices=TARGETS, default=list(TARGETS))
     soak.add_argument("--seed", type=int, default=int(os.environ.get("SEED") or secrets.randbelow(1_000_000)))
     soak.add_argument("--size", type=int, help="number of kills, sagas or requests")
-    return parser.parse_args()
+    arguments = parser.parse_args()
+    if arguments.command == "incident" and arguments.bug and arguments.target != _PLANTED:
+        repeat.error(f"--bug needs the target {_PLANTED}")
+    return arguments
 
 
 @contextlib.asynccontextmanager
@@ -100,6 +111,13 @@ async def _run(folder: Path, names: list[str], prefixes: list[str]) -> bool:
 async def _plant(folder: Path, prefixes: list[str]) -> bool:
     async with _suite(folder, prefixes) as suite:
         return not await _reported("planted bugs", suite.plant(TARGETS[_PLANTED], verbose=True), asyncio.Semaphore())
+
+
+async def _incident(folder: Path, arguments: argparse.Namespace) -> bool:
+    scenarios = incident.read(arguments.file, arguments.only)
+    options = {"on_failure": arguments.on_failure} if arguments.on_failure else {}
+    setup = incident.Setup(TARGETS[arguments.target], arguments.policies, options, planted.BUGS.get(arguments.bug))
+    return not await _reported(arguments.target, incident.run(scenarios, setup, folder), asyncio.Semaphore())
 
 
 async def _test(folder: Path) -> bool:
@@ -156,6 +174,8 @@ async def _main(folder: Path, arguments: argparse.Namespace) -> bool:
             return await _run(folder, arguments.targets, arguments.only)
         case "plant":
             return await _plant(folder, arguments.only)
+        case "incident":
+            return await _incident(folder, arguments)
         case "soak":
             return await _soak(folder, arguments)
         case _:
@@ -174,8 +194,10 @@ def main() -> int:
     finally:
         for removed in [folder] if passed else list(folder.rglob("*.data")):
             shutil.rmtree(removed, ignore_errors=True)
-        if not passed:
+        if not passed and any(folder.iterdir()):
             print(f"the logs are in {folder}")
+        elif not passed:
+            folder.rmdir()
     return 0 if passed else 1
 
 

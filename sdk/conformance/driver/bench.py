@@ -9,13 +9,22 @@ from .ledger import Ledger
 from .link import Link
 from .store import Node, Store, single_node
 from .targets import MOUNTS, Server, Target
+from .values import Object
 from .wire import HOST
 
 
 class Bench:
     """The processes that the scenarios of one target run against."""
 
-    def __init__(self, target: Target, folder: Path, refusing: Node, clients: Clients, plants_bugs: bool) -> None:
+    def __init__(
+        self,
+        target: Target,
+        folder: Path,
+        refusing: Node,
+        clients: Clients,
+        plants_bugs: bool,
+        mounts: dict[str, Object] = MOUNTS,
+    ) -> None:
         """`refusing` is a node that requires an access token, which no server has."""
         #: The planted bug of each tenant.
         self.bugs: dict[str, Bug] = {}
@@ -25,12 +34,12 @@ class Bench:
         self._refusing = refusing
         # Clients call the address that a node advertises.
         self.store = Store([single_node(folder, "store", "--advertise", f"{HOST}:{self._link.port}")])
-        self.server = Server(target, folder, self.ledger, [self._link.port], MOUNTS)
+        self.server = Server(target, folder, self.ledger, [self._link.port], mounts)
 
-    async def start(self) -> None:
+    async def start(self, *more_policies: Path) -> None:
         """Starts the store, then the server."""
         await self.ledger.start()
-        await self.store.start()
+        await self.store.start(*more_policies)
         await self.cause("store-up")
         await self.server.start()
 

@@ -11,7 +11,7 @@ from .processes import SUITE
 from .values import Object, known_members
 from .wire import Request
 
-_SCENARIO = ("rule", "says", "except", "each", "request", "handler", "saga", "steps", "effects")
+_SCENARIO = ("rule", "says", "except", "each", "request", "handler", "saga", "steps", "effects", "incident")
 _REQUEST = ("method", "path", "key", "tenant", "headers", "body", "json", "chunked", "sent_bytes")
 _ANSWER = ("status", "headers", "body", "chunks", "break", "checkpoint", "throw", "fate")
 
@@ -36,15 +36,19 @@ class Scenario:
 
 def load() -> list[Scenario]:
     """Reads all scenarios, in the order of their files."""
+    return [each for file in sorted((SUITE / "scenarios").glob("*.json")) for each in parse(file.read_text())]
+
+
+def parse(text: str) -> list[Scenario]:
+    """Returns the scenarios in the text of a file."""
     scenarios: list[Scenario] = []
-    for file in sorted((SUITE / "scenarios").glob("*.json")):
-        group = known_members(json.loads(file.read_text()), ("group", "except", "scenarios"))
-        for written in group["scenarios"]:
-            known_members(written, _SCENARIO)
-            reasons: dict[str, str] = group.get("except", {}) | written.get("except", {})
-            exceptions = {target: why for targets, why in reasons.items() for target in targets.split()}
-            variants = _variants(written.get("each", [{}]))
-            scenarios.append(Scenario(group["group"], written["rule"], written["says"], exceptions, variants, written))
+    group = known_members(json.loads(text), ("group", "except", "scenarios"))
+    for written in group["scenarios"]:
+        known_members(written, _SCENARIO)
+        reasons: dict[str, str] = group.get("except", {}) | written.get("except", {})
+        exceptions = {target: why for targets, why in reasons.items() for target in targets.split()}
+        variants = _variants(written.get("each", [{}]))
+        scenarios.append(Scenario(group["group"], written["rule"], written["says"], exceptions, variants, written))
     return scenarios
 
 

@@ -66,15 +66,15 @@ class Store:
         self.nodes = nodes
         self._applying = asyncio.Lock()
 
-    async def start(self) -> None:
-        """Starts the nodes, and waits until all of them have the policies."""
+    async def start(self, *more_files: Path) -> None:
+        """Starts the nodes, and waits until all of them have the policies, with those of `more_files`."""
 
         async def has_policies() -> bool:
             request = Request("GET", f"/v1/contract?tenant={TENANT}&endpoint={quote('POST /plain/required')}")
             return all([b'"required"' in (await send(node.port, request)).body for node in self.nodes])
 
         await asyncio.gather(*(node.start() for node in self.nodes))
-        await self.apply()
+        await self.apply(*more_files)
         if not await eventually(has_policies, START_LIMIT_S):
             raise RuntimeError("the nodes do not serve the contracts of policies.toml")
 
@@ -83,8 +83,8 @@ class Store:
         for node in self.nodes:
             node.kill()
 
-    async def apply(self, *more_files: str) -> None:
-        """Applies policies.toml, together with these files of the suite."""
+    async def apply(self, *more_files: str | Path) -> None:
+        """Applies policies.toml, together with these files. Relative paths begin at the suite."""
         files = [SUITE / name for name in ("policies.toml", *more_files)]
         flags = ["--address", f"http://{HOST}:{self.nodes[0].port}", "--actor", "driver", "--reason", "conformance"]
         async with self._applying:

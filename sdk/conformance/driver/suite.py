@@ -40,8 +40,8 @@ class Suite:
         bench = self._bench(target, target.name, plants_bugs=False)
         applicable = [scenario for scenario in self.scenarios if target.name not in scenario.exceptions]
         cases = [Case(scenario, variables, bench) for scenario in applicable for variables in scenario.variants]
-        results = await _run(bench, cases)
-        return len(cases), [_failure(case, message) for case, message in results if message]
+        results = await run_cases(bench, cases)
+        return len(cases), [failure_of(case, message) for case, message in results if message]
 
     async def plant(self, target: Target, verbose: bool) -> tuple[int, list[Failure]]:
         """Returns the number of planted bugs, and those that the scenario of their rule does not find.
@@ -55,11 +55,11 @@ class Suite:
             for planted in (bug, NO_BUG) if bug.changes_store_traffic() else (bug,):
                 cases.append(Case(scenario, scenario.variants[0], bench, planted))
         failures: list[Failure] = []
-        for case, message in await _run(bench, cases):
+        for case, message in await run_cases(bench, cases):
             if case.bug is NO_BUG and message:
-                failures.append(_failure(case, f"fails without a bug: {message}"))
+                failures.append(failure_of(case, f"fails without a bug: {message}"))
             elif case.bug is not NO_BUG and not message:
-                failures.append(_failure(case, f"passes although the middleware {case.bug.does}"))
+                failures.append(failure_of(case, f"passes although the middleware {case.bug.does}"))
             elif message and verbose:
                 print(f"  {case.scenario.rule}: {case.bug.does}: {message[:160]}")
         return len(self.scenarios), failures
@@ -70,7 +70,7 @@ class Suite:
         return Bench(target, folder, self.refusing, self.clients, plants_bugs)
 
 
-async def _run(bench: Bench, cases: list[Case]) -> list[tuple[Case, str | None]]:
+async def run_cases(bench: Bench, cases: list[Case], *more_policies: Path) -> list[tuple[Case, str | None]]:
     """Runs the cases without faults, then those with the same faults together; a stop of the server comes last."""
     phases: dict[tuple[str, ...], list[Case]] = {}
     # Scenarios with many variants are the short ones.
@@ -78,7 +78,7 @@ async def _run(bench: Bench, cases: list[Case]) -> list[tuple[Case, str | None]]
         phases.setdefault(case.scenario.faults(), []).append(case)
     results: list[tuple[Case, str | None]] = []
     try:
-        await bench.start()
+        await bench.start(*more_policies)
         for faults in sorted(phases, key=lambda faults: ("stop" in faults, faults)):
             phase = phases[faults]
             barrier = FaultBarrier(bench, len(phase))
@@ -96,5 +96,6 @@ async def _run_case(case: Case, barrier: FaultBarrier, slots: asyncio.Semaphore)
         return case, await case.run(barrier)
 
 
-def _failure(case: Case, message: str) -> Failure:
+def failure_of(case: Case, message: str) -> Failure:
+    """Returns the failure of a case, which names its variables."""
     return Failure(case.scenario.rule, f"{json.dumps(case.variables)[:100]} {message}" if case.variables else message)
