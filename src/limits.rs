@@ -113,6 +113,8 @@ pub const MAX_ENDPOINTS_PER_POLICY: usize = 256;
 pub const MAX_TENANTS_PER_POLICY: usize = 256;
 /// Pairs of tenant and endpoint in all policies together: parsing compares each pair with every other.
 pub const MAX_POLICY_TARGETS: usize = 4_096;
+/// Months until an exemption from the checklist ends, so that each is reviewed once a year.
+pub const MAX_EXEMPTION_MONTHS: u32 = 12;
 /// Statuses and status classes in one list of a policy.
 pub const MAX_POLICY_STATUSES: usize = 64;
 /// New keys per second that a policy may allow: a cluster grants fewer than the maximum.
@@ -559,6 +561,11 @@ pub const MAX_QUEUED_SPANS: usize = 8_192;
 pub const MAX_SPANS_PER_EXPORT: usize = 512;
 /// Spans of one partition that wait until other regions have their change. Further changes get none.
 pub const MAX_REPLICATION_SPANS: usize = 256;
+
+/// Drills and rehearsals whose findings a quarterly report lists. An hourly drill may fail a thousand times.
+pub const MAX_REPORTED_FINDINGS: usize = 100;
+/// Policy files, or their folders, that a suggested command names. The command is repeated in many rows.
+pub const MAX_SUGGESTED_FILES: usize = 4;
 
 /// Verdicts in the traffic of an endpoint. The layer has fewer.
 pub const MAX_TRAFFIC_VERDICTS: usize = 32;

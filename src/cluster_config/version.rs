@@ -39,6 +39,12 @@ impl ClusterVersion {
         self.0 >= 11
     }
 
+    /// Whether every node parses the fields `callers` and `exempt` of a policy.
+    #[must_use]
+    pub const fn has_governance_fields(self) -> bool {
+        self.0 >= 11
+    }
+
     /// Whether a Claim may take keys whose outcome is not unknown.
     #[must_use]
     pub const fn has_claim_scopes(self) -> bool {

@@ -10,6 +10,7 @@ use holdfast_client::http::is_never_stored;
 
 use crate::limits;
 use crate::policy::document::{Document, FingerprintFields, Limits, ResponseFields};
+use crate::policy::exemption::ChecklistRow;
 use crate::policy::{Consistency, FailMode, Severity, Stage};
 use crate::reservation::record::{GrantTerms, OnLapse};
 use crate::time::Span;
@@ -64,6 +65,9 @@ impl Contract {
         let mut check = Check::default();
         check.text("owner", document.owner.as_deref(), limits::MAX_ACTOR_BYTES);
         check.text("justification", document.justification.as_deref(), limits::MAX_REASON_BYTES);
+        for (row, exemption) in document.exempt.iter().flatten() {
+            check.reason(*row, &exemption.reason);
+        }
         check.limits(&document.limits);
         let lease_bounds = u64::from(*limits::LEASE_MS.start())..=u64::from(*limits::LEASE_MS.end());
         let lease_ms = check.span("lease", document.lease, &lease_bounds).and_then(|ms| u32::try_from(ms).ok());
@@ -138,6 +142,17 @@ impl Check {
         }
         if text.chars().any(char::is_control) {
             self.wrong(field, "has a control character: write one line of text");
+        }
+    }
+
+    fn reason(&mut self, row: ChecklistRow, reason: &str) {
+        let (row, most) = (row.as_str(), limits::MAX_REASON_BYTES);
+        let length = if reason.trim().is_empty() { 0 } else { reason.len() };
+        if !(1..=most).contains(&length) {
+            self.wrong("exempt", format!("the reason for {row} has {length} bytes: write 1 to {most}"));
+        }
+        if reason.chars().any(char::is_control) {
+            self.wrong("exempt", format!("the reason for {row} has a control character: write one line of text"));
         }
     }
 

@@ -11,7 +11,8 @@ use serde_json::Value;
 
 use crate::limits;
 use crate::policy::contract::{Contract, FieldError};
-use crate::policy::{Consistency, FailMode, Severity, Stage};
+use crate::policy::exemption::{ChecklistRow, Exemption};
+use crate::policy::{Callers, Consistency, FailMode, Severity, Stage};
 use crate::reservation::record::OnLapse;
 use crate::time::Span;
 
@@ -70,6 +71,15 @@ pub struct Document {
     /// Why the policy guarantees less than the defaults of its severity
     #[schemars(length(min = 1, max = limits::MAX_REASON_BYTES))]
     pub justification: Option<String>,
+
+    /// Who calls the endpoint. Used only to measure maturity
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub callers: Option<Callers>,
+
+    /// Rows of the checklist that do not have to pass, each with a `reason` and its last day, `until`
+    #[schemars(with = "Option<BTreeMap<String, Exemption>>", extend("propertyNames" = {"enum": ChecklistRow::ALL}))]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub exempt: Option<BTreeMap<ChecklistRow, Exemption>>,
 
     /// Which parts of a request the fingerprint covers
     #[serde(default)]
@@ -169,7 +179,7 @@ pub struct CompletePolicy {
 }
 
 /// The fields of a contract, in display order. `endpoints` and `tenants` are not among them: they select who gets it.
-pub const FIELDS: [&str; 23] = [
+pub const FIELDS: [&str; 25] = [
     "severity",
     "stage",
     "consistency",
@@ -193,10 +203,12 @@ pub const FIELDS: [&str; 23] = [
     "limits.max_bytes",
     "owner",
     "justification",
+    "callers",
+    "exempt",
 ];
 
 impl Document {
-    /// The defaults of a severity. `retry_window`, the limits, the owner and the justification have none.
+    /// The defaults of a severity. `retry_window`, the limits and the fields from `owner` on have none.
     ///
     /// Severities differ in the possible cost of a double execution (docs/reference/policies.md). All other defaults
     /// are the same.
@@ -222,6 +234,8 @@ impl Document {
             retry_window: None,
             owner: None,
             justification: None,
+            callers: None,
+            exempt: None,
             fingerprint: FingerprintFields { headers: texts(&["content-type"]), ..FingerprintFields::default() },
             response: ResponseFields {
                 statuses: texts(&["2xx", "3xx", "4xx"]),
@@ -283,6 +297,8 @@ impl Document {
             retry_window: self.retry_window.or(other.retry_window),
             owner: self.owner.or(other.owner),
             justification: self.justification.or(other.justification),
+            callers: self.callers.or(other.callers),
+            exempt: self.exempt.or(other.exempt),
             fingerprint: FingerprintFields {
                 headers: self.fingerprint.headers.or(other.fingerprint.headers),
                 keep: self.fingerprint.keep.or(other.fingerprint.keep),
@@ -321,7 +337,11 @@ pub fn value_text(value: &Value) -> String {
         Value::String(text) => text.clone(),
         Value::Array(items) if items.is_empty() => "none".to_owned(),
         Value::Array(items) => items.iter().map(value_text).collect::<Vec<_>>().join(", "),
-        Value::Bool(_) | Value::Number(_) | Value::Object(_) => value.to_string(),
+        Value::Object(members) => {
+            let members = members.iter().map(|(name, value)| format!("{name}: {}", value_text(value)));
+            format!("({})", members.collect::<Vec<_>>().join(", "))
+        }
+        Value::Bool(_) | Value::Number(_) => value.to_string(),
     }
 }
 
@@ -374,6 +394,7 @@ mod tests {
             "fail": "closed", "on_lapse": "hold", "lease": "1s", "retention": "2d", "retry_window": "1d", "owner": "o",
             "justification": "j", "fingerprint": { "headers": ["h"], "keep": ["/a"], "leave_out": ["/b"], "keep_query": ["a"],
                 "leave_out_query": ["b"] },
+            "callers": "services", "exempt": { "key": { "reason": "r", "until": "2027-03-31" } },
             "response": { "statuses": ["200"], "skip_statuses": ["201"], "headers": ["x"], "max_body_bytes": 1 },
             "limits": { "keys_per_second": 1, "keys_per_second_per_client": 1, "max_keys": 1, "max_bytes": 1024 },
         }))?;

@@ -185,22 +185,8 @@ pub fn lint(set: &PolicySet) -> Vec<Finding> {
     let mut findings: Vec<Finding> = set.empty_files().map(without_policy).collect();
     findings.extend(PolicySet::ties(&rules).iter().filter_map(tie_finding));
     for (name, policy) in set.policies() {
-        let found = &mut |code: Code, field, text| {
-            findings.push(Finding {
-                code,
-                policy: Some(name.clone()),
-                file: policy.file.clone(),
-                field: Some(field),
-                text,
-            });
-        };
-        let contract = &policy.complete.contract;
-        severity(contract, found);
-        ownership(policy, found);
-        times(contract, found);
-        fingerprint(&policy.document, found);
-        responses(contract, found);
-        limits(contract, found);
+        findings.extend(lint_contract(name, policy));
+        let found = &mut |code, field, text| findings.push(finding(name, policy, code, field, text));
         matching(name, policy, &rules, found);
         endpoints(&policy.document, found);
     }
@@ -208,7 +194,26 @@ pub fn lint(set: &PolicySet) -> Vec<Finding> {
     findings
 }
 
+/// Returns the findings on what one policy guarantees, without those on the endpoints that it selects.
+#[must_use]
+pub fn lint_contract(name: &PolicyName, policy: &Policy) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    let found = &mut |code, field, text| findings.push(finding(name, policy, code, field, text));
+    let contract = &policy.complete.contract;
+    severity(contract, found);
+    ownership(policy, found);
+    times(contract, found);
+    fingerprint(&policy.document, found);
+    responses(contract, found);
+    limits(contract, found);
+    findings
+}
+
 type Reporter<'a> = &'a mut dyn FnMut(Code, &'static str, String);
+
+fn finding(name: &PolicyName, policy: &Policy, code: Code, field: &'static str, text: String) -> Finding {
+    Finding { code, policy: Some(name.clone()), file: policy.file.clone(), field: Some(field), text }
+}
 
 /// Finds contradictions among severity, stage, fail mode, consistency and `on_lapse`.
 fn severity(contract: &Contract, found: Reporter<'_>) {

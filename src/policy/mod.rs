@@ -4,7 +4,8 @@
 //! [`document`] is a policy as written, with the defaults of each severity; [`contract`] is its complete, validated
 //! form. `pattern` selects the endpoints of a policy (`normalization` normalises names, `overlap` computes overlaps),
 //! and [`set`] the policy of an endpoint. `consistency_rules` has the part that regions have to agree on. [`lint`]
-//! finds settings that are valid but unwise, [`diff`] the effect of a change on endpoints.
+//! finds settings that are valid but unwise, [`diff`] the effect of a change on endpoints. [`exemption`] waives rows of
+//! the checklist.
 //!
 //! A cluster stores the text of the files. Each node parses it, with the same result. Reading files and keeping
 //! revisions are left to others.
@@ -13,6 +14,7 @@ pub mod consistency_rules;
 pub mod contract;
 pub mod diff;
 pub mod document;
+pub mod exemption;
 pub mod lint;
 mod normalization;
 mod overlap;
@@ -28,4 +30,4 @@ mod unmatchable;
 pub use holdfast_client::http::{FailMode, Stage};
 
 pub use normalization::normalize_pattern;
-pub use severity::{Consistency, Severity};
+pub use severity::{Callers, Consistency, Severity};

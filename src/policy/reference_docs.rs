@@ -9,6 +9,7 @@ use crate::cli::golden_files;
 use crate::limits;
 use crate::policy::Severity;
 use crate::policy::document::{Document, FIELDS};
+use crate::policy::exemption::ChecklistRow;
 use crate::policy::lint::Code;
 use crate::policy::schema::schema;
 use crate::policy::set::{PolicySet, Source};
@@ -106,6 +107,10 @@ fn values(field: &str, property: &Value, schema: &Value) -> String {
     match (field, property["type"].as_str()) {
         ("lease", _) => to((*limits::LEASE_MS.start()).into(), (*limits::LEASE_MS.end()).into()),
         ("retention" | "retry_window", _) => to(*limits::RETENTION_MS.start(), *limits::RETENTION_MS.end()),
+        ("exempt", _) => {
+            let rows = ChecklistRow::ALL.map(|row| format!("`{}`", row.as_str())).join(", ");
+            format!("[a table](governance.md#exemptions) for each of {rows}")
+        }
         (_, Some("integer")) => format!("{} to {}", property["minimum"], property["maximum"]),
         (_, Some("array")) => {
             format!("{} to {} texts", property["minItems"].as_u64().unwrap_or_default(), property["maxItems"])
@@ -171,6 +176,7 @@ fn page() -> String {
         ("consistency", "Consistency"),
         ("fail", "FailMode"),
         ("on_lapse", "OnLapse"),
+        ("callers", "Callers"),
     ] {
         let _infallible = writeln!(text, "\n### `{title}`\n\n| value | meaning |\n|---|---|");
         for choice in schema["$defs"][name]["oneOf"].as_array().into_iter().flatten() {

@@ -181,9 +181,15 @@ impl PolicySet {
     /// Returns the policy of a tenant's endpoint, if one matches. `None` stands for a tenant that no policy names.
     #[must_use]
     pub fn find(&self, tenant: Option<&TenantId>, endpoint: &EndpointName) -> Option<(&PolicyName, &Policy)> {
+        self.find_rule(tenant, endpoint).map(|rule| (rule.name, rule.policy))
+    }
+
+    /// Like `find`, with the target that selects the policy.
+    #[must_use]
+    pub fn find_rule(&self, tenant: Option<&TenantId>, endpoint: &EndpointName) -> Option<Rule<'_>> {
         let target = |place: usize| self.targets.get(place).map(|(target, _)| target);
-        let (_, name) = self.targets.get(self.index.find(tenant, endpoint, target)?)?;
-        self.policies.get_key_value(name)
+        let (target, name) = self.targets.get(self.index.find(tenant, endpoint, target)?)?;
+        Some(Rule { name, policy: self.policies.get(name)?, target })
     }
 
     /// Returns the guarantees of that policy, or those of endpoints without one.

@@ -1,4 +1,4 @@
-//! The enumerated values of a policy that clients do not know: severity and consistency.
+//! The enumerated values of a policy that clients do not know: severity, consistency and callers.
 
 use std::fmt;
 use std::str::FromStr;
@@ -37,6 +37,16 @@ pub enum Consistency {
     /// As `home`, and the response waits until a majority of the regions has committed it, so that it survives the loss
     /// of a region. Costs a round trip between regions.
     Global,
+}
+
+/// Who calls an endpoint.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize, schemars::JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum Callers {
+    /// Programs that begin an operation and create its key, such as apps and the systems of customers.
+    Clients,
+    /// Other services, as a step of an operation. They have to send child keys.
+    Services,
 }
 
 impl Severity {

@@ -9,14 +9,17 @@ use sha2::{Digest as _, Sha256};
 use super::super::error::ApiError;
 use super::super::grpc::Services;
 use super::{default_deadline, invalid_request, required_signature, unexpected_reply};
+use crate::clock;
 use crate::cluster_config::ConfigReply;
 use crate::cluster_config::command::{ConfigChange, ConfigCommand, PolicySource, PolicySummary};
 use crate::cluster_config::fingerprint_selection::SelectionSpec;
+use crate::cluster_config::version::ClusterVersion;
 use crate::ids::{Digest, PolicyName};
 use crate::limits;
 use crate::platform;
 use crate::policy::Severity;
 use crate::policy::diff::{self, Change};
+use crate::policy::exemption;
 use crate::policy::lint::{Level, lint};
 use crate::policy::set::{self, PolicySet};
 use crate::region::failure::{Cause, InvalidInput};
@@ -35,14 +38,17 @@ pub(in crate::api) async fn apply(
     let signature = required_signature(signature)?;
     let sources: Vec<PolicySource> =
         sources.into_iter().map(|source| PolicySource { name: source.name, text: source.text }).collect();
-    let (sources, policies) = on_blocking_thread(move || {
-        let policies = parse_policies(&sources)?;
-        Ok((sources, policies))
+    let now_unix_ms = clock::wall_unix_ms();
+    let (sources, set, policies) = on_blocking_thread(move || {
+        let set = parse_policies(&sources, now_unix_ms)?;
+        let policies = summaries(&set);
+        Ok((sources, set, policies))
     })
     .await?;
     services.router.catch_up_config(default_deadline()).await?;
     let region = services.router.region();
     let (config, unnamed) = (region.cluster_config(), region.unnamed_severity());
+    check_version(&set, config.version)?;
     let mut sources = sources;
     // If the files were compared with another revision, the proposal is refused for that reason.
     if config.revision() == expected_revision {
@@ -149,7 +155,7 @@ fn describe_weaker_contracts(before: &[PolicySource], now: &[PolicySource], unna
 }
 
 /// Parses and lints the files. Policies that contradict themselves are refused.
-fn parse_policies(sources: &[PolicySource]) -> Result<BTreeMap<PolicyName, PolicySummary>, ApiError> {
+fn parse_policies(sources: &[PolicySource], now_unix_ms: u64) -> Result<PolicySet, ApiError> {
     let bytes: usize = sources.iter().map(|source| source.text.len()).sum();
     if bytes > limits::MAX_POLICY_FILE_BYTES || sources.len() > limits::MAX_POLICIES {
         let text = format!(
@@ -163,19 +169,33 @@ fn parse_policies(sources: &[PolicySource]) -> Result<BTreeMap<PolicyName, Polic
         invalid_request(InvalidInput::Policies(join_lines(&lines, ": `holdfast ctl policy lint` shows all")))
     };
     let set = PolicySet::parse(&borrow_sources(sources))
+        .and_then(|set| exemption::check_ends(set, now_unix_ms))
         .map_err(|refusals| wrong(refusals.iter().map(ToString::to_string).collect()))?;
     let errors: Vec<String> =
         lint(&set).iter().filter(|finding| finding.code.level() == Level::Error).map(ToString::to_string).collect();
-    if !errors.is_empty() {
-        return Err(wrong(errors));
+    if errors.is_empty() { Ok(set) } else { Err(wrong(errors)) }
+}
+
+/// Refuses fields that a node of an older program cannot parse: it would grant no new keys.
+fn check_version(set: &PolicySet, version: ClusterVersion) -> Result<(), ApiError> {
+    let is_newer = |policy: &set::Policy| policy.document.callers.is_some() || policy.document.exempt.is_some();
+    match set.policies().iter().find(|(_, policy)| is_newer(policy)) {
+        Some((name, _)) if !version.has_governance_fields() => Err(ApiError::ChangeRefused(format!(
+            "policy {name} has `callers` or `exempt`, which version {version} of the cluster lacks: run `holdfast ctl \
+             upgrade finish` first"
+        ))),
+        Some(_) | None => Ok(()),
     }
+}
+
+fn summaries(set: &PolicySet) -> BTreeMap<PolicyName, PolicySummary> {
     let summary = |(name, policy): (&PolicyName, &set::Policy)| {
         let document = serde_json::to_vec(&policy.document).unwrap_or_default();
         let digest = Digest(Sha256::digest(document).into());
         let selection = SelectionSpec::of(&policy.complete.document).to_json();
         (name.clone(), PolicySummary { name: name.clone(), digest, selection })
     };
-    Ok(set.policies().iter().map(summary).collect())
+    set.policies().iter().map(summary).collect()
 }
 
 #[cfg(test)]
@@ -184,6 +204,19 @@ mod tests {
 
     fn sources(text: &str) -> Vec<PolicySource> {
         vec![PolicySource { name: "a.toml".to_owned(), text: text.to_owned() }]
+    }
+
+    #[test]
+    fn exemptions_need_a_near_end_and_the_new_version() {
+        let with = |fields: &str| {
+            parse_policies(&sources(&format!("[policy.a]\nendpoints = [\"x\"]\nseverity = \"high\"\n{fields}")), 0)
+        };
+        assert!(with("exempt.key = { reason = \"r\", until = 1971-01-02 }").is_err());
+        assert!(check_version(&with("").unwrap(), ClusterVersion::FIRST).is_ok());
+        for fields in ["exempt.key = { reason = \"r\", until = 1971-01-01 }", "callers = \"clients\""] {
+            assert!(check_version(&with(fields).unwrap(), ClusterVersion::FIRST).is_err(), "{fields}");
+            assert!(check_version(&with(fields).unwrap(), ClusterVersion::NEWEST).is_ok(), "{fields}");
+        }
     }
 
     #[test]

@@ -157,7 +157,7 @@ pub(super) fn run(common: &CommonArgs, policy: PolicyCommand) -> Result<Exit, Co
 }
 
 fn lint(output: Output, files: &[PathBuf]) -> Result<Exit, CommandError> {
-    let (refusals, findings) = match files::parse(&files::read(files)?) {
+    let (refusals, findings) = match files::parse_to_apply(&files::read(files)?) {
         Ok(set) => (Vec::new(), lint::lint(&set)),
         Err(refusals) => (refusals, Vec::new()),
     };

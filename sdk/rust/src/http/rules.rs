@@ -42,6 +42,20 @@ pub enum Stage {
     Strict,
 }
 
+impl Stage {
+    /// Returns the name in policy files.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Off => "off",
+            Self::Observe => "observe",
+            Self::Optional => "optional",
+            Self::Required => "required",
+            Self::Strict => "strict",
+        }
+    }
+}
+
 /// What happens to keys in doubt, and to requests while the store is unreachable. Weakest first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(

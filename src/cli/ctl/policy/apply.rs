@@ -64,7 +64,7 @@ struct ApplyPlan {
 pub(super) fn run(common: &CommonArgs, apply: Apply) -> Result<Exit, CommandError> {
     let Apply { files, who, reason, allowed, dry_run } = apply;
     let sources = files::read(&files)?;
-    let set = match files::parse(&sources) {
+    let set = match files::parse_to_apply(&sources) {
         Ok(set) => set,
         Err(refusals) => return report_file_errors(common.output, &refusals, &[]),
     };

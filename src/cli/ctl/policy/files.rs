@@ -6,7 +6,9 @@ use anyhow::anyhow;
 use holdfast_client::proto::v1;
 
 use crate::cli::exit::CommandError;
+use crate::clock;
 use crate::limits;
+use crate::policy::exemption;
 use crate::policy::set::{PolicyError, PolicySet, Source};
 
 /// Reads the texts of files.
@@ -27,6 +29,11 @@ pub(super) fn parse(sources: &[v1::PolicySource]) -> Result<PolicySet, Vec<Polic
     let sources: Vec<Source<'_>> =
         sources.iter().map(|source| Source { name: &source.name, text: &source.text }).collect();
     PolicySet::parse(&sources)
+}
+
+/// Like [`parse`], and also refuses exemptions that end more than a year from today.
+pub(super) fn parse_to_apply(sources: &[v1::PolicySource]) -> Result<PolicySet, Vec<PolicyError>> {
+    exemption::check_ends(parse(sources)?, clock::wall_unix_ms())
 }
 
 /// Reads and parses files that must all be valid.

@@ -156,11 +156,17 @@ fn toml(name: &PolicyName, document: &Document) -> String {
     format!("[policy.{name}]\n{}", lines.map(line).collect::<String>())
 }
 
-/// JSON strings, numbers and lists are valid TOML, except for one character.
+/// JSON strings and numbers are valid TOML, except for one character.
 fn toml_value(value: &Value) -> String {
-    match value.as_array() {
-        Some(items) => format!("[{}]", items.iter().map(toml_value).collect::<Vec<_>>().join(", ")),
-        None => value.to_string().replace('\u{7f}', "\\u007f"),
+    match value {
+        Value::Array(items) => format!("[{}]", items.iter().map(toml_value).collect::<Vec<_>>().join(", ")),
+        Value::Object(members) => {
+            let members = members.iter().map(|(name, value)| format!("{name} = {}", toml_value(value)));
+            format!("{{ {} }}", members.collect::<Vec<_>>().join(", "))
+        }
+        Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => {
+            value.to_string().replace('\u{7f}', "\\u007f")
+        }
     }
 }
 
@@ -220,7 +226,8 @@ mod tests {
     #[test]
     fn the_output_parses_to_the_same_policies() -> anyhow::Result<()> {
         let odd = "[policy.b]\nendpoints = [\"b\"]\nseverity = \"low\"\nowner = \"a \\\"b\\\"\\\\ é\"\nfingerprint.leave_out = [\"/\\t\\u007f\"]\n\
-                   tenants = [\"acme\"]\nlimits = { max_bytes = 1024 }\nresponse.statuses = [\"2xx\", \"404\"]\n";
+                   tenants = [\"acme\"]\nlimits = { max_bytes = 1024 }\nresponse.statuses = [\"2xx\", \"404\"]\n\
+                   callers = \"services\"\nexempt.key = { reason = \"a \\\"b\\\"\", until = 2027-03-31 }\n";
         let cases: [&[&str]; 5] = [
             &[SAMPLE],
             &[SAMPLE, odd],
