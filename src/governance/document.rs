@@ -80,6 +80,12 @@ pub enum Outcome {
 }
 
 impl Table {
+    /// A table without notes.
+    #[must_use]
+    pub fn new(id: &'static str, title: &str, columns: &'static [Column], rows: Vec<Vec<Cell>>) -> Self {
+        Self { id, title: title.to_owned(), notes: Vec::new(), columns, rows }
+    }
+
     /// Whether the column with this index has numbers, which are aligned to the right.
     #[must_use]
     pub fn has_numbers_in(&self, column: usize) -> bool {

@@ -7,7 +7,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::Evidence;
-use super::inventory::{self, stage_name};
+use super::inventory;
 use crate::humanize::count;
 use crate::ids::EndpointName;
 use crate::limits;
@@ -115,10 +115,10 @@ impl<'a> Draft<'a> {
             lines.push(format!("consistency = {}", serde_json::json!(defaults.consistency)));
         }
         lines.push(if self.protected.iter().any(|endpoint| target.pattern.matches(endpoint)) {
-            let stage = stage_name(defaults.stage);
+            let stage = defaults.stage.as_str();
             format!("stage = \"{stage}\" # As today: callers send keys, and `observe` would end their protection.")
         } else {
-            format!("stage = \"{}\"", stage_name(Stage::Observe))
+            format!("stage = \"{}\"", Stage::Observe.as_str())
         });
         format!("\n{}\n", lines.join("\n"))
     }

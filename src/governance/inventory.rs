@@ -7,7 +7,7 @@ use super::document::{Cell, Column, Table};
 use super::evidence::{Listed, Scope};
 use super::{Document, Evidence};
 use crate::humanize::count;
-use crate::policy::{Stage, normalize_pattern};
+use crate::policy::normalize_pattern;
 use crate::traffic::{Counts, Day, EndpointId, Gap, OTHER};
 
 const TENANT: Column = Column::new("tenant", "tenant");
@@ -66,10 +66,8 @@ pub fn report(evidence: &Evidence) -> Document {
     // What is beyond a limit has no tenant and no name, so it is part of no narrower scope.
     entries.extend(other.filter(|_| evidence.scope == Scope::default()));
 
-    let table =
-        |id, title: &str, columns, rows| Table { id, title: title.to_owned(), notes: Vec::new(), columns, rows };
     let mut endpoints =
-        table("endpoints", "Endpoints", ENDPOINTS, entries.iter().map(|entry| entry.row(evidence)).collect());
+        Table::new("endpoints", "Endpoints", ENDPOINTS, entries.iter().map(|entry| entry.row(evidence)).collect());
     if entries.iter().any(|entry| entry.listed.logged_requests > 0) {
         let note = "Access logs name no tenant: their requests are in the row of the tenant with the most reported ones. \
                     They may be the same requests as the reported ones, and are not added to them.";
@@ -77,9 +75,9 @@ pub fn report(evidence: &Evidence) -> Document {
     }
     let tables = vec![
         endpoints,
-        table("verdicts", "Verdicts", VERDICTS, entries.iter().flat_map(Entry::verdict_rows).collect()),
-        table("clients", "Client versions", CLIENTS, entries.iter().flat_map(Entry::client_rows).collect()),
-        table("gaps", "Reporters that became silent", GAPS, evidence.traffic.gaps.iter().map(gap_row).collect()),
+        Table::new("verdicts", "Verdicts", VERDICTS, entries.iter().flat_map(Entry::verdict_rows).collect()),
+        Table::new("clients", "Client versions", CLIENTS, entries.iter().flat_map(Entry::client_rows).collect()),
+        Table::new("gaps", "Reporters that became silent", GAPS, evidence.traffic.gaps.iter().map(gap_row).collect()),
     ];
     Document {
         kind: "inventory",
@@ -113,11 +111,6 @@ pub(super) fn entries(evidence: &Evidence) -> Vec<Entry<'_>> {
     }
     entries.sort_by_key(|entry| Reverse(entry.activity()));
     entries
-}
-
-/// The name of a stage in policy files.
-pub(super) fn stage_name(stage: Stage) -> String {
-    serde_json::to_value(stage).unwrap_or_default().as_str().unwrap_or_default().to_owned()
 }
 
 impl Entry<'_> {
@@ -195,7 +188,7 @@ fn policy_cells(evidence: &Evidence, id: &EndpointId) -> [Cell; 3] {
     let policy = evidence.policies.find(id.tenant.as_ref(), &id.endpoint);
     let contract = &evidence.policies.complete_policy(policy).contract;
     let name = policy.map_or(Cell::Empty, |(name, _)| Cell::text(name.as_str()));
-    [Cell::text(contract.severity.as_str()), name, Cell::text(stage_name(contract.stage))]
+    [Cell::text(contract.severity.as_str()), name, Cell::text(contract.stage.as_str())]
 }
 
 fn gap_row(gap: &Gap) -> Vec<Cell> {

@@ -1,62 +1,71 @@
-//! The quarterly report.
+//! The quarterly report: four questions, each beside the quarter before, and the checklist for production.
+//!
+//! Both quarters are judged by today's policies, so that they can be compared.
 
+mod comparison;
+mod conflicts;
+mod exercises;
+mod keys;
+mod period;
+mod production;
+mod retention;
+
+use self::comparison::{Answer, Comparison, MIN_TREND_DAYS};
+pub use self::period::Quarter;
+use super::document::{Cell, Column, Table};
+use super::subject::{self, Subject};
 use super::{Document, Evidence};
-use crate::traffic::{Day, TrafficSummary};
+use crate::traffic::TrafficSummary;
 
-/// The quarterly report.
+const QUESTIONS: &[Column] = &[
+    Column::new("question", "question"),
+    Column::new("measure", "measure"),
+    Column::new("percent", "now"),
+    Column::new("before_percent", "before"),
+    Column::new("change_points", "change"),
+    Column::new("trend", "trend"),
+    Column::new("answer", "answer"),
+];
+
+/// The report on a quarter, whose traffic is that of `evidence`. `before` is the traffic of the quarter before it.
 #[must_use]
-pub fn report(evidence: &Evidence, _quarter: Quarter, _before: &TrafficSummary) -> Document {
-    let made_at_unix_ms = evidence.now_unix_ms;
+pub fn report(evidence: &Evidence, quarter: Quarter, before: &TrafficSummary) -> Document {
+    let subjects = Subject::all(evidence);
+    let production = production::table(evidence, &subjects);
+    let comparison = Comparison::new(evidence, subjects, before);
+    let answers = [
+        keys::answer(&comparison),
+        conflicts::answer(&comparison),
+        retention::answer(&comparison),
+        exercises::answer(&evidence.exercises, quarter),
+    ];
+    let row = |answer: &Answer| {
+        let cells =
+            [answer.question, answer.measure].map(Cell::text).into_iter().chain(comparison.cells(answer.shares));
+        cells.chain([Cell::text(&answer.text)]).collect()
+    };
+    let mut tables = vec![Table::new("questions", "Four questions", QUESTIONS, answers.iter().map(row).collect())];
+    tables.extend(answers.into_iter().flat_map(|answer| answer.tables));
+    tables.push(production);
+
+    let mut notes = Vec::new();
+    for (quarter, traffic) in [(quarter, &evidence.traffic), (quarter.previous(), before)] {
+        notes.extend(subject::coverage(traffic).into_iter().map(|note| format!("{quarter}: {note}")));
+    }
+    if !comparison.has_trends {
+        notes.push(format!("Not enough data for trends: each quarter needs reports on {MIN_TREND_DAYS} days."));
+    }
+    notes.push("Policies, severities and stored bytes are today's, for both quarters.".to_owned());
     Document {
         kind: "report",
-        title: String::new(),
-        made_at_unix_ms,
-        notes: Vec::new(),
-        tables: Vec::new(),
+        title: format!(
+            "Report on {} in {quarter}, beside {}",
+            subject::scope_name(&evidence.scope),
+            quarter.previous()
+        ),
+        made_at_unix_ms: evidence.now_unix_ms,
+        notes,
+        tables,
         has_failed: false,
-    }
-}
-
-/// A quarter of a year in UTC, such as `2026Q4`: the number of quarters since 1970.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Quarter(u32);
-
-impl Quarter {
-    /// The quarter of a day.
-    #[must_use]
-    pub fn of(day: Day) -> Self {
-        use chrono::Datelike as _;
-        let date = chrono::DateTime::from_timestamp(i64::from(day.0) * 86_400, 0).unwrap_or_default();
-        Self((date.year_ce().1 - 1970) * 4 + date.month0() / 3)
-    }
-
-    /// The quarter before it.
-    #[must_use]
-    pub const fn previous(self) -> Self {
-        Self(self.0.saturating_sub(1))
-    }
-
-    /// Its days.
-    #[must_use]
-    pub fn days(self) -> std::ops::Range<Day> {
-        self.first_day()..Self(self.0 + 1).first_day()
-    }
-
-    fn first_day(self) -> Day {
-        let date = chrono::NaiveDate::from_ymd_opt(1970 + (self.0 / 4).cast_signed(), self.0 % 4 * 3 + 1, 1);
-        Day(date.map_or(u32::MAX, |date| date.to_epoch_days().unsigned_abs()))
-    }
-}
-
-impl std::str::FromStr for Quarter {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        let numbers =
-            text.split_once(['Q', 'q']).and_then(|(year, n)| Some((year.parse::<u32>().ok()?, n.parse::<u32>().ok()?)));
-        match numbers {
-            Some((year @ 1971..=9999, number @ 1..=4)) => Ok(Self((year - 1970) * 4 + number - 1)),
-            Some(_) | None => Err(format!("{text:?} is no quarter: write it like 2026Q4")),
-        }
     }
 }
