@@ -21,6 +21,7 @@ pub mod peers;
 pub mod platform;
 pub mod policy;
 pub mod raft;
+pub mod reconciliation;
 pub mod region;
 pub mod reservation;
 pub mod router;

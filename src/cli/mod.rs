@@ -21,6 +21,7 @@ mod mock_bank;
 mod node_process;
 mod output;
 mod parse;
+mod reconcile;
 #[cfg(test)]
 mod reference_docs;
 mod restore;
@@ -64,6 +65,8 @@ enum Command {
     Governance(governance::Governance),
     /// Restore a single-region cluster from one data directory: a backup, or the only one that is left
     Restore(restore::Restore),
+    /// Compare what a bank or warehouse did with the store, and complete or release the keys that differ
+    Reconcile(Box<reconcile::Reconcile>),
     /// Run three regions on this machine, kill one under load, and verify that every payment is made exactly once
     Demo(demo::Demo),
     /// Verify the guarantees of a running deployment with test payments
@@ -118,6 +121,7 @@ pub fn main(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
         Command::Ctl(ctl) => ctl::run(ctl),
         Command::Governance(governance) => governance::run(governance),
         Command::Restore(restore) => restore::run(restore),
+        Command::Reconcile(reconcile) => reconcile::run(&reconcile),
         Command::Demo(demo) => demo::run(demo),
         Command::Drill(drill) => drill::run(drill),
         Command::Incident(incident) => incident::run(incident),

@@ -1,0 +1,175 @@
+//! Makes a plan: sorts the effects and the store's keys together, looks up the keys that differ, and writes their lines.
+//!
+//! The file is read before the store is listed, so the list has every grant of an effect that its region knows.
+
+use std::fs::File;
+use std::io::{self, BufWriter, Seek as _, Write as _};
+use std::path::Path;
+
+use anyhow::Context as _;
+use futures_util::future::try_join_all;
+use holdfast_client::keys::OBSERVED_PREFIX;
+use tempfile::NamedTempFile;
+
+use super::lines;
+use super::sorter::{NO_ROOM, Sorted, Sorter};
+use super::store::Store;
+use crate::cli::exit::CommandError;
+use crate::governance::Document;
+use crate::reconciliation::Period;
+use crate::reconciliation::decide::{Case, Coverage, Fact, Scope, Triage};
+use crate::reconciliation::effects::{EffectsFile, FileFacts};
+use crate::reconciliation::lookalikes::Lookalikes;
+use crate::reconciliation::plan::{Action, Binding, Line};
+use crate::reconciliation::record::Found;
+use crate::reconciliation::summary::Planned;
+use crate::time::Span;
+use crate::ids::{EndpointName, TenantId};
+use crate::{clock, limits};
+
+/// What to compare.
+pub(super) struct Comparison<'a> {
+    pub(super) tenant: TenantId,
+    pub(super) endpoint: EndpointName,
+    pub(super) period: Period,
+    pub(super) margin: Option<Span>,
+    pub(super) effects: &'a Path,
+    pub(super) parser: EffectsFile,
+    pub(super) plan: &'a Path,
+}
+
+/// The lines of a plan until all keys are compared.
+struct Draft {
+    /// Lines that ask for a change. They come first in the plan, unless a later key puts them in doubt.
+    changes: Sorter<Line>,
+    /// The rows of all others.
+    looks: BufWriter<File>,
+    lookalikes: Lookalikes,
+    counts: Planned,
+}
+
+/// Writes the plan, and returns the report. The plan appears whole or not at all.
+pub(super) async fn run(store: &Store, comparison: Comparison<'_>) -> Result<Document, CommandError> {
+    let Comparison { tenant, endpoint, period, margin, effects, parser, plan } = comparison;
+    let unwritable = || format!("cannot write {}", plan.display());
+    let folder = plan.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let output = NamedTempFile::new_in(folder).with_context(unwritable).map_err(CommandError::usage)?;
+
+    let mut facts = Sorter::new(limits::SORTED_RUN_BYTES);
+    let file = read_effects(effects, parser, &mut facts)?;
+    let mut draft = Draft::new()?;
+    let mut has_keys = false;
+    let listing = store.list(|key, listed| {
+        // The stage `observe` records requests under keys of its own, which no target sees.
+        if key.starts_with(OBSERVED_PREFIX) {
+            return Ok(());
+        }
+        has_keys = true;
+        facts.push(key, &Fact::Listed(listed))
+    });
+    listing.await?;
+    let conflicts = store.conflicts(|key, id| {
+        draft.counts.conflicts += 1;
+        facts.push(key, &Fact::Conflict(id.to_owned()))
+    });
+    conflicts.await?;
+    draft.counts.has_doubt = store.has_doubt();
+
+    let (now_ms, coverage) = (clock::wall_unix_ms(), Coverage { complete: file.complete, margin });
+    let is_past_retention = period.from_ms.saturating_add(store.retention_ms().await?) < now_ms;
+    let scope = Scope { endpoint: endpoint.clone(), period, coverage, has_keys, is_past_retention };
+    compare(store, &scope, facts.finish()?, &mut draft).await?;
+
+    let binding = Binding { cluster: store.cluster.clone(), tenant, endpoint, coverage };
+    let counts = draft.write(&binding, output.as_file()).with_context(unwritable)?;
+    output.persist(plan).with_context(unwritable)?;
+    Ok(counts.document(&binding, &scope, &file, &plan.display().to_string(), now_ms))
+}
+
+fn read_effects(path: &Path, mut parser: EffectsFile, facts: &mut Sorter<Fact>) -> Result<FileFacts, CommandError> {
+    lines::read(path, |number, line| {
+        if let Some(effect) = parser.push(number, line).map_err(|bad| lines::refuse(path, &bad))? {
+            facts.push(effect.key.as_str(), &Fact::Effect(effect.id, effect.response))?;
+        }
+        Ok(())
+    })?;
+    parser.finish().map_err(|bad| lines::refuse(path, &bad))
+}
+
+async fn compare(store: &Store, scope: &Scope, mut facts: Sorted<Fact>, draft: &mut Draft) -> Result<(), CommandError> {
+    let unchecked = Found::Unanswered("not looked up: too many keys are unknown".to_owned());
+    let (mut batch, mut unlisted) = (Vec::new(), 0);
+    while let Some(case) = next_case(&mut facts)? {
+        match case.triage(scope.period) {
+            Triage::Outside => {}
+            Triage::Matches => draft.counts.matches += 1,
+            Triage::Differs if case.listed.is_none() && unlisted == limits::MAX_DIFFERING_KEYS => {
+                draft.add(case.decide(&unchecked, scope))?;
+            }
+            Triage::Differs => {
+                unlisted += usize::from(case.listed.is_none());
+                batch.push(case);
+            }
+        }
+        if batch.len() == limits::RECONCILE_CALLS || facts.next_key().is_none() {
+            let found = try_join_all(batch.iter().map(|case| store.look_up(&case.key))).await?;
+            batch.drain(..).zip(found).try_for_each(|(case, found)| draft.add(case.decide(&found, scope)))?;
+        }
+    }
+    Ok(())
+}
+
+fn next_case(facts: &mut Sorted<Fact>) -> anyhow::Result<Option<Case>> {
+    let Some((key, first)) = facts.pop()? else { return Ok(None) };
+    let mut case = Case::new(key);
+    case.add(first);
+    while facts.next_key() == Some(case.key.as_str())
+        && let Some((_, fact)) = facts.pop()?
+    {
+        case.add(fact);
+    }
+    Ok(Some(case))
+}
+
+impl Draft {
+    fn new() -> anyhow::Result<Self> {
+        Ok(Self {
+            changes: Sorter::new(limits::SORTED_RUN_BYTES),
+            looks: BufWriter::new(tempfile::tempfile().context(NO_ROOM)?),
+            lookalikes: Lookalikes::default(),
+            counts: Planned::default(),
+        })
+    }
+
+    /// Adds the lines of one key.
+    fn add(&mut self, lines: Vec<Line>) -> anyhow::Result<()> {
+        self.counts.matches += u64::from(lines.is_empty());
+        for line in lines {
+            self.lookalikes.add(&line);
+            if line.action == Action::Look {
+                self.counts.add(&line);
+                self.looks.write_all(line.to_csv().as_bytes()).context(NO_ROOM)?;
+            } else {
+                self.changes.push(&line.key, &line)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn write(self, binding: &Binding, file: &File) -> anyhow::Result<Planned> {
+        let Self { changes, looks, lookalikes, mut counts } = self;
+        let (mut plan, mut changes) = (BufWriter::new(file), changes.finish()?);
+        plan.write_all(binding.head().as_bytes())?;
+        while let Some((_, line)) = changes.pop()? {
+            let line = lookalikes.screen(line);
+            counts.add(&line);
+            plan.write_all(line.to_csv().as_bytes())?;
+        }
+        let mut looks = looks.into_inner().context(NO_ROOM)?;
+        looks.rewind()?;
+        io::copy(&mut looks, &mut plan)?;
+        plan.flush()?;
+        file.sync_all()?;
+        Ok(counts)
+    }
+}

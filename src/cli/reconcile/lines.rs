@@ -1,0 +1,83 @@
+//! Reads the lines of a large text file, however it was saved.
+//!
+//! Unlike in settings, a line that is not UTF-8 is read as Windows-1252: keys are ASCII, so none can be misread.
+
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, Read as _};
+use std::path::Path;
+
+use anyhow::{Context as _, anyhow};
+use encoding_rs::{UTF_16BE, UTF_16LE, WINDOWS_1252};
+use encoding_rs_io::DecodeReaderBytesBuilder;
+
+use crate::cli::exit::CommandError;
+use crate::limits;
+use crate::reconciliation::BadLine;
+
+/// Calls `each` with the number and the text of every line, including its line end.
+///
+/// # Errors
+/// If the file cannot be read or is no text, and those of `each`.
+pub(super) fn read(
+    path: &Path,
+    mut each: impl FnMut(u64, &str) -> Result<(), CommandError>,
+) -> Result<(), CommandError> {
+    let unreadable = || format!("cannot read {}", path.display());
+    let mut reader = open(path).with_context(unreadable).map_err(CommandError::usage)?;
+    let mut bytes = Vec::new();
+    for number in 1.. {
+        bytes.clear();
+        next_line(&mut reader, &mut bytes).with_context(unreadable).map_err(CommandError::usage)?;
+        let bad = |why: String| Err(refuse(path, &BadLine { number, why }));
+        if bytes.is_empty() {
+            break;
+        }
+        if bytes.contains(&0) {
+            return bad("the file is no text, but perhaps a workbook or an archive: save it as CSV".to_owned());
+        }
+        if bytes.len() > limits::MAX_RECONCILED_ROW_BYTES {
+            return bad(format!("it has over {} bytes: write one row a line", limits::MAX_RECONCILED_ROW_BYTES));
+        }
+        match std::str::from_utf8(&bytes) {
+            Ok(text) => each(number, text)?,
+            Err(_) => each(number, &WINDOWS_1252.decode_without_bom_handling(&bytes).0)?,
+        }
+    }
+    Ok(())
+}
+
+/// The error for a bad line of a file.
+pub(super) fn refuse(path: &Path, bad: &BadLine) -> CommandError {
+    CommandError::usage(anyhow!("{}, {bad}", path.display()))
+}
+
+/// Opens a file, and converts UTF-16 to UTF-8. Other bytes pass unchanged.
+fn open(path: &Path) -> io::Result<impl BufRead + use<>> {
+    let (mut file, mut first) = (File::open(path)?, Vec::new());
+    file.by_ref().take(2).read_to_end(&mut first)?;
+    let unmarked = match first.as_slice() {
+        [_, 0] => Some(UTF_16LE),
+        [0, _] => Some(UTF_16BE),
+        _ => None,
+    };
+    let bytes = io::Cursor::new(first).chain(file);
+    Ok(BufReader::new(DecodeReaderBytesBuilder::new().encoding(unmarked).utf8_passthru(true).strip_bom(true).build(bytes)))
+}
+
+/// Reads up to and including LF, CRLF or CR, or until the line is too long.
+fn next_line(reader: &mut impl BufRead, line: &mut Vec<u8>) -> io::Result<()> {
+    while line.len() <= limits::MAX_RECONCILED_ROW_BYTES {
+        let buffer = reader.fill_buf()?;
+        let wanted = match line.last() {
+            Some(b'\n') => 0,
+            Some(b'\r') => usize::from(buffer.first() == Some(&b'\n')),
+            Some(_) | None => buffer.iter().position(|byte| matches!(byte, b'\n' | b'\r')).map_or(buffer.len(), |at| at + 1),
+        };
+        if wanted == 0 {
+            break;
+        }
+        line.extend_from_slice(buffer.get(..wanted).unwrap_or_default());
+        reader.consume(wanted);
+    }
+    Ok(())
+}

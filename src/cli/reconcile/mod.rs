@@ -1,0 +1,188 @@
+//! `holdfast reconcile`: compares a file of effects with the store and writes a plan, or applies one. The decisions are
+//! in [`crate::reconciliation`].
+
+mod apply;
+mod compare;
+mod lines;
+mod sorter;
+mod store;
+
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, anyhow};
+use holdfast_client::proto::v1;
+
+use self::apply::Plan;
+use self::compare::Comparison;
+use self::store::Store;
+use crate::cli::client::{AccessArgs, Address, NodeConnection, RESPONSE_TIMEOUT};
+use crate::cli::ctl::actor_args::ActorArgs;
+use crate::cli::exit::{CommandError, Exit};
+use crate::cli::{output, parse};
+use crate::governance::Document;
+use crate::governance::render::{self, Format};
+use crate::ids::{EndpointName, TenantId};
+use crate::reconciliation::effects::EffectsFile;
+use crate::reconciliation::{Period, plan};
+use crate::time::Span;
+use crate::{clock, limits};
+
+const COMPARE: &str = "Make a plan";
+const APPLY: &str = "Apply a plan";
+
+/// Flags of `holdfast reconcile`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Examples:
+  holdfast reconcile --tenant shop --endpoint 'POST /v1/charges' \\
+      --from 2026-11-24 --to 2026-11-25 --effects bank.csv --plan plan.csv
+  holdfast reconcile --apply plan.csv --actor ada --reason 'incident 41'
+
+A key is released only if the last line of the effects file declares it complete, with --margin, and with \
+--confirm-releases:
+  # complete from=2026-11-01T00:00:00Z to=2026-11-08T00:00:00Z rows=1234
+
+Exits with 1 if the plan has lines, or if lines were skipped or wait for the next run.")]
+pub(crate) struct Reconcile {
+    /// Address of a node: `http://HOST:PORT`, `https://HOST:PORT`, or `unix:PATH` of `admin.sock` in its data directory
+    #[arg(long, env = "HOLDFAST_ADDRESS", hide_env_values = true, value_name = "URL", default_value = Address::DEFAULT)]
+    address: Address,
+
+    /// Format of the report: text, markdown, json or csv
+    #[arg(long, value_name = "FORMAT", default_value = "text")]
+    output: Format,
+
+    /// Print only the table of the report that has keys. Without it, CSV has the counts
+    #[arg(long)]
+    lines: bool,
+
+    /// Tenant of the keys
+    #[arg(long, value_name = "TENANT", allow_hyphen_values = true, value_parser = TenantId::parse)]
+    #[arg(required_unless_present = "apply", help_heading = COMPARE)]
+    tenant: Option<TenantId>,
+
+    /// Exact name of the endpoint, as `holdfast ctl key list` shows it
+    #[arg(long, value_name = "NAME", allow_hyphen_values = true, value_parser = EndpointName::parse)]
+    #[arg(required_unless_present = "apply", help_heading = COMPARE)]
+    endpoint: Option<EndpointName>,
+
+    /// Expect the keys in the file that last changed from this time on: 2026-11-24, 2026-11-24T08:00:00Z, or 2h ago
+    #[arg(long, value_name = "TIME", value_parser = parse::since, required_unless_present = "apply", help_heading = COMPARE)]
+    from: Option<u64>,
+
+    /// End of that period, which is not part of it. Without it: now
+    #[arg(long, value_name = "TIME", value_parser = parse::since, help_heading = COMPARE)]
+    to: Option<u64>,
+
+    /// What the bank or warehouse did: CSV or JSON lines, with a key and the id of an effect in each row
+    #[arg(long, value_name = "FILE", required_unless_present = "apply", help_heading = COMPARE)]
+    effects: Option<PathBuf>,
+
+    /// Column with the idempotency key
+    #[arg(long, value_name = "NAME", default_value = "key", help_heading = COMPARE)]
+    key_column: String,
+
+    /// Column with the id of the effect
+    #[arg(long, value_name = "NAME", default_value = "effect", help_heading = COMPARE)]
+    effect_column: String,
+
+    /// Longest time from the end of an attempt until its effect is booked, such as 3d. Without it, no key is released
+    #[arg(long, value_name = "DURATION", value_parser = plan::margin, help_heading = COMPARE)]
+    margin: Option<Span>,
+
+    /// File to write the plan to. It is replaced
+    #[arg(long, value_name = "FILE", default_value = "reconcile-plan.csv", help_heading = COMPARE)]
+    plan: PathBuf,
+
+    /// Plan whose lines `complete` and `release` are carried out, at most 1,000 in a run
+    #[arg(long, value_name = "PLAN", requires = "reason", help_heading = APPLY)]
+    #[arg(conflicts_with_all = ["tenant", "endpoint", "from", "to", "effects", "key_column", "effect_column", "margin", "plan"])]
+    apply: Option<PathBuf>,
+
+    /// Number of `release` lines in the plan. Without it, they are skipped
+    #[arg(long, value_name = "COUNT", conflicts_with = "effects", help_heading = APPLY)]
+    confirm_releases: Option<u64>,
+
+    /// Reason, recorded in the audit log with each change
+    #[arg(long, value_name = "TEXT", conflicts_with = "effects", help_heading = APPLY)]
+    reason: Option<String>,
+
+    #[command(flatten, next_help_heading = APPLY)]
+    who: ActorArgs,
+
+    #[command(flatten)]
+    credentials: AccessArgs,
+}
+
+/// Runs the command and prints its report.
+pub(crate) fn run(flags: &Reconcile) -> Result<Exit, CommandError> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().context("cannot start")?;
+    match &flags.apply {
+        Some(plan) => runtime.block_on(flags.apply(plan)),
+        None => runtime.block_on(flags.compare()),
+    }
+}
+
+impl Reconcile {
+    async fn compare(&self) -> Result<Exit, CommandError> {
+        let (Some(tenant), Some(endpoint), Some(from_ms), Some(effects)) =
+            (self.tenant.clone(), self.endpoint.clone(), self.from, self.effects.as_deref())
+        else {
+            return Err(CommandError::usage(anyhow!("set --tenant, --endpoint, --from and --effects")));
+        };
+        let now_ms = clock::wall_unix_ms();
+        let period = Period { from_ms, to_ms: self.to.unwrap_or(now_ms) };
+        if period.from_ms >= period.to_ms {
+            return Err(CommandError::usage(anyhow!("the period {period} is empty: --to is the first moment after it")));
+        }
+        if self.key_column.eq_ignore_ascii_case(&self.effect_column) {
+            return Err(CommandError::usage(anyhow!("--key-column and --effect-column are equal: name two columns")));
+        }
+        if self.plan.canonicalize().is_ok_and(|plan| effects.canonicalize().is_ok_and(|effects| effects == plan)) {
+            return Err(CommandError::usage(anyhow!("the plan would replace the effects: set another --plan")));
+        }
+        let store = self.connect(&tenant, &endpoint).await?;
+        let parser = EffectsFile::new(&self.key_column, &self.effect_column, now_ms);
+        let comparison = Comparison { tenant, endpoint, period, margin: self.margin, effects, parser, plan: &self.plan };
+        self.print(&compare::run(&store, comparison).await?)
+    }
+
+    async fn apply(&self, path: &Path) -> Result<Exit, CommandError> {
+        let signature = v1::Signature {
+            actor: signed("--actor", self.who.clone().required()?, limits::MAX_ACTOR_BYTES)?,
+            reason: signed("--reason", self.reason.clone().unwrap_or_default(), limits::MAX_REASON_BYTES)?,
+        };
+        let mut plan = Plan::read(path, self.confirm_releases)?;
+        let store = self.connect(&plan.binding.tenant, &plan.binding.endpoint).await?;
+        if store.cluster != plan.binding.cluster {
+            return Err(CommandError::usage(anyhow!(
+                "the plan was made for the cluster {:?}, and {} belongs to {:?}: set --address",
+                plan.binding.cluster,
+                self.address,
+                store.cluster
+            )));
+        }
+        let ended = plan.apply(&store, &signature).await;
+        let exit = self.print(&plan.progress.document(&plan.binding, clock::wall_unix_ms()))?;
+        ended.map(|()| exit)
+    }
+
+    async fn connect(&self, tenant: &TenantId, endpoint: &EndpointName) -> Result<Store, CommandError> {
+        let node = NodeConnection::open(&self.address, &self.credentials.load()?, RESPONSE_TIMEOUT).await?;
+        Store::open(node, tenant, endpoint).await
+    }
+
+    fn print(&self, document: &Document) -> Result<Exit, CommandError> {
+        let text = render::render(document, self.output, self.lines.then_some("lines"));
+        output::emit(&text.map_err(anyhow::Error::msg)?)?;
+        Ok(if document.has_failed { Exit::Failed } else { Exit::Ok })
+    }
+}
+
+/// Checks a part of the signature as the node will, before a key is sealed that could then not be resolved.
+fn signed(flag: &str, text: String, most: usize) -> Result<String, CommandError> {
+    if text.trim().is_empty() || text.len() > most || text.contains(char::is_control) {
+        return Err(CommandError::usage(anyhow!("{flag} has to be one line of 1 to {most} bytes")));
+    }
+    Ok(text)
+}

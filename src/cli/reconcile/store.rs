@@ -1,0 +1,207 @@
+//! The calls of a reconciliation to a node, for one endpoint of a tenant.
+
+use holdfast_client::proto::v1;
+use tonic::{Code, Status};
+
+use crate::cli::client::{NodeConnection, error_code};
+use crate::cli::exit::CommandError;
+use crate::ids::{EndpointName, IdempotencyKey, TenantId};
+use crate::limits;
+use crate::reconciliation::Period;
+use crate::reconciliation::decide::Listed;
+use crate::reconciliation::effects::Response;
+use crate::reconciliation::record::{Found, Grant, KeyRecord};
+use crate::reconciliation::step::SEAL_FINGERPRINT;
+use crate::reservation::record::RecordState;
+
+/// A node, with what it said about the cluster when the run began.
+pub(super) struct Store {
+    node: NodeConnection,
+    tenant: String,
+    endpoint: String,
+    /// The id of the cluster.
+    pub(super) cluster: String,
+    partitions: u32,
+    /// Empty in a single-region cluster.
+    homes: Vec<v1::HomeStatus>,
+}
+
+/// The outcome of a change: nothing, or the reason why it was certainly not made.
+pub(super) type Change = Result<(), String>;
+
+impl Store {
+    pub(super) async fn open(node: NodeConnection, tenant: &TenantId, endpoint: &EndpointName) -> Result<Self, CommandError> {
+        let v1::StatusResponse { cluster_id: cluster, partitions, .. } =
+            node.response(node.admin().status(v1::StatusRequest {}).await)?;
+        let homes = node.response(node.admin().homes(v1::HomesRequest {}).await)?.homes;
+        Ok(Self { node, tenant: tenant.to_string(), endpoint: endpoint.to_string(), cluster, partitions, homes })
+    }
+
+    /// Whether an ended epoch may have grants that are not replicated.
+    pub(super) fn has_doubt(&self) -> bool {
+        self.homes.iter().flat_map(|home| &home.ended).any(|ended| !ended.global)
+    }
+
+    pub(super) async fn retention_ms(&self) -> Result<u64, CommandError> {
+        let request = v1::GetContractRequest { tenant: self.tenant.clone(), endpoint: self.endpoint.clone() };
+        Ok(self.node.response(self.node.queries().get_contract(request).await)?.retention_ms)
+    }
+
+    /// Calls `each` with every key of the endpoint.
+    pub(super) async fn list(&self, mut each: impl FnMut(&str, Listed) -> anyhow::Result<()>) -> Result<(), CommandError> {
+        let mut request = v1::ListKeysRequest {
+            tenant: self.tenant.clone(),
+            endpoint: self.endpoint.clone(),
+            limit: Some(*limits::LIST_KEYS.end()),
+            ..v1::ListKeysRequest::default()
+        };
+        loop {
+            let page = self.node.response(self.node.queries().list_keys(request.clone()).await)?;
+            for key in &page.keys {
+                let (is_completed, is_released) = (key.state() == v1::KeyState::Completed, key.state() == v1::KeyState::Released);
+                each(&key.key, Listed { is_completed, is_released, changed_ms: key.changed_at_unix_ms })?;
+            }
+            if page.next.is_empty() {
+                return Ok(());
+            }
+            request.after = page.next;
+        }
+    }
+
+    /// Calls `each` with the key and the id of every open conflict of the endpoint.
+    pub(super) async fn conflicts(&self, mut each: impl FnMut(&str, &str) -> anyhow::Result<()>) -> Result<(), CommandError> {
+        for partition in 0..self.partitions {
+            let mut request = v1::ConflictsRequest { partition, after: None };
+            loop {
+                let mut page = self.node.response(self.node.admin().conflicts(request).await)?;
+                let mut own = page.conflicts.iter().filter(|one| one.tenant == self.tenant && one.endpoint == self.endpoint);
+                own.try_for_each(|conflict| each(&conflict.key, &conflict.id))?;
+                let Some(last) = page.conflicts.pop().filter(|_| page.more) else { break };
+                request = v1::ConflictsRequest { partition, after: Some(v1::Conflict { ran: Vec::new(), answer: None, ..last }) };
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads a record in the region that acts for the key.
+    pub(super) async fn look_up(&self, key: &str) -> Result<Found, CommandError> {
+        let request = v1::LookupRequest { tenant: self.tenant.clone(), key: key.to_owned() };
+        let found = match self.node.reservations().lookup(request).await {
+            Err(status) if error_code(&status) == "grant-unknown" => return Ok(Found::Nothing),
+            Err(status) if is_about_key(&status) => return Ok(Found::Unanswered(refusal(&status))),
+            answer => self.node.response(answer)?,
+        };
+        let Some(record) = found.record else { return Ok(Found::Nothing) };
+        let state = match record.state() {
+            v1::KeyState::Absent => return Ok(Found::Nothing),
+            v1::KeyState::Unspecified => return Ok(Found::Unanswered("its state is new to this program".to_owned())),
+            v1::KeyState::Held => RecordState::Held,
+            v1::KeyState::Lapsed => RecordState::Lapsed,
+            v1::KeyState::OutcomeUnknown => RecordState::OutcomeUnknown,
+            v1::KeyState::Released => RecordState::Released,
+            v1::KeyState::Completed => RecordState::Completed,
+        };
+        let v1::FencingToken { epoch, sequence } = record.fencing.unwrap_or_default();
+        Ok(Found::Record(KeyRecord {
+            state,
+            grant: Grant { epoch, sequence },
+            is_seal: record.fingerprint == SEAL_FINGERPRINT,
+            has_failed: record.envelope.as_ref().is_some_and(|envelope| envelope.status >= 400),
+            has_checkpoint: record.checkpoint.is_some(),
+            lifetime: lifetime(&record).filter(|_| found.epoch.is_some_and(|place| self.knows_all_grants(key, &place))),
+            endpoint: record.endpoint,
+        }))
+    }
+
+    /// Reserves a key with the fingerprint of a seal.
+    pub(super) async fn seal(&self, key: &str) -> Result<Change, CommandError> {
+        use v1::reserve_response::Outcome;
+        let request = v1::ReserveRequest {
+            tenant: self.tenant.clone(),
+            key: key.to_owned(),
+            endpoint: self.endpoint.clone(),
+            fingerprint: Some(v1::Fingerprint { kind: Some(v1::fingerprint::Kind::Digest(SEAL_FINGERPRINT.into())) }),
+            client_version: concat!("holdfast-reconcile/", env!("CARGO_PKG_VERSION")).to_owned(),
+            lease_ms: Some(limits::SEAL_LEASE_MS),
+            ..v1::ReserveRequest::default()
+        };
+        let reserved = match self.node.reservations().reserve(request).await {
+            Err(status) if is_about_key(&status) => return Ok(Err(refusal(&status))),
+            answer => self.node.response(answer)?,
+        };
+        Ok(match reserved.outcome {
+            // The last three are answers for a seal of another run.
+            Some(Outcome::Granted(_) | Outcome::InProgress(_) | Outcome::OutcomeUnknown(_) | Outcome::Replay(_)) => Ok(()),
+            Some(Outcome::Mismatch(_)) => Err("the key is bound to a request: reconcile again".to_owned()),
+            Some(Outcome::Expired(_)) => Err("the key has expired, so its retries are refused anyway".to_owned()),
+            Some(Outcome::Limited(limited)) => Err(format!("the limit {} is reached: apply again later", limited.limit)),
+            Some(Outcome::InDoubt(_) | Outcome::Superseded(_)) | None => {
+                Err("the key cannot be granted now: see `holdfast ctl doubt`".to_owned())
+            }
+        })
+    }
+
+    /// Records that a grant was executed with a response, or was not executed.
+    pub(super) async fn resolve(
+        &self,
+        key: &str,
+        Grant { epoch, sequence }: Grant,
+        response: Option<&Response>,
+        signature: &v1::Signature,
+    ) -> Result<Change, CommandError> {
+        use v1::resolve_request::Verdict;
+        let request = v1::ResolveRequest {
+            tenant: self.tenant.clone(),
+            key: key.to_owned(),
+            fencing: Some(v1::FencingToken { epoch, sequence }),
+            verdict: Some(response.map(envelope).map_or(Verdict::NotExecuted(v1::NotExecuted {}), Verdict::Executed)),
+            actor: signature.actor.clone(),
+            reason: signature.reason.clone(),
+        };
+        let resolved = match self.node.reservations().resolve(request).await {
+            Err(status) if is_about_key(&status) => return Ok(Err(refusal(&status))),
+            answer => self.node.response(answer)?,
+        };
+        Ok(match resolved.outcome {
+            Some(v1::resolve_response::Outcome::Resolved(_)) => Ok(()),
+            Some(v1::resolve_response::Outcome::StaleToken(_)) | None => Err("the key has just changed".to_owned()),
+        })
+    }
+
+    /// Whether no unreachable or lost region, and no cluster before a restore, may have granted the key.
+    fn knows_all_grants(&self, key: &str, place: &v1::Epoch) -> bool {
+        let minted = IdempotencyKey::parse(key).map_or(0, |key| key.mint_epoch());
+        match self.homes.iter().find(|home| home.home == place.home && home.partition == place.partition) {
+            Some(home) => home.epoch == place.epoch && home.ended.iter().all(|ended| ended.global || ended.epoch < minted),
+            // The epoch of a single region changes only with a restore.
+            None => minted >= place.epoch,
+        }
+    }
+}
+
+/// Whether a call certainly changed nothing, and calls on other keys may succeed.
+fn is_about_key(status: &Status) -> bool {
+    matches!(status.code(), Code::InvalidArgument | Code::FailedPrecondition)
+        || error_code(status) == "store-unavailable"
+}
+
+fn refusal(status: &Status) -> String {
+    format!("{}: {}", error_code(status), status.message())
+}
+
+/// The time from the first grant to the last event, if the history has every grant. Those of other regions it lacks.
+fn lifetime(record: &v1::Record) -> Option<Period> {
+    let grants = record.history.iter().filter(|event| matches!(event.kind.as_str(), "granted" | "claimed")).count();
+    let is_whole = record.history_dropped == 0 && u32::try_from(grants) == Ok(record.attempt);
+    let (first, last) = (record.history.first()?, record.history.last()?);
+    (is_whole && first.kind == "granted").then_some(Period { from_ms: first.at_unix_ms, to_ms: last.at_unix_ms })
+}
+
+fn envelope(response: &Response) -> v1::Envelope {
+    let header = |value: &'static str| v1::Header { name: "content-type".to_owned(), value: value.into() };
+    v1::Envelope {
+        status: response.status.into(),
+        headers: response.content_type().map(header).into_iter().collect(),
+        body: response.body.clone().into(),
+    }
+}

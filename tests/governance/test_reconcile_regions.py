@@ -1,0 +1,105 @@
+"""`holdfast reconcile` after one of three regions was lost under load."""
+
+import itertools
+import json
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from nodes import SIGNED, Node
+from reconciling import ENDPOINT, Shop
+from support.processes import Processes
+from support.waiting import wait_until
+from support.web import free_port
+
+REGIONS = ["eu", "us", "ap"]
+
+
+def start_regions(holdfast: Path, processes: Processes, folder: Path) -> list[Node]:
+    """Starts three regions of one node each, and waits until each acts for its home."""
+    addresses = [f"127.0.0.1:{free_port()}" for _ in REGIONS]
+    file = folder / "regions.toml"
+    file.write_text(
+        'cluster_id = "reconcile"\npartitions = 2\ntenants = "any"\n'
+        + "".join(
+            f'[[node]]\nid = {at + 1}\nregion = "{name}"\napi = "{addresses[at]}"\npeer = "127.0.0.1:{free_port()}"\n'
+            for at, name in enumerate(REGIONS)
+        )
+    )
+    nodes: list[Node] = []
+    for at, name in enumerate(REGIONS):
+        flags = ["--node-id", str(at + 1), "--data-dir", folder / name, "--health-listen", "127.0.0.1:0"]
+        process = processes.start(name, [holdfast, "server", "--region-file", file, *flags])
+        nodes.append(Node(holdfast, addresses[at], process))
+    for node in nodes:
+        wait_until("acting regions", lambda node=node: acting(node) == {(name, name) for name in REGIONS})
+    return nodes
+
+
+def acting(node: Node) -> set[tuple[str, str]]:
+    """The homes with their acting regions."""
+    listed = node.run("ctl", "homes", "--output", "json", check=False).stdout or '{"homes": []}'
+    return {(home["home"], home["acting"]) for home in json.loads(listed)["homes"]}
+
+
+def pay(shop: Shop, key: str, bank: dict[str, str]) -> bool:
+    """Makes one attempt at a payment, as a service does. Returns whether the store has its response."""
+    answer = shop.try_post("reserve", key, endpoint=ENDPOINT, fingerprint="aa", lease_ms=3_000)
+    if not answer or answer["outcome"] != "granted":
+        return bool(answer) and answer["outcome"] == "replay"
+    if not (answer["possible_duplicate"] and key in bank):
+        assert key not in bank, f"{key} was granted twice without a warning"
+        bank[key] = f"ch_{key}"
+    envelope: dict[str, object] = {"status": 201, "headers": [], "body_base64": ""}
+    return shop.try_post("complete", key, token=answer["token"], envelope=envelope) is not None
+
+
+@pytest.mark.soak
+def test_it_finds_what_was_planted_and_nothing_else(holdfast: Path, processes: Processes, tmp_path: Path) -> None:
+    eu, us, ap = (Shop(node, tmp_path) for node in start_regions(holdfast, processes, tmp_path))
+    bank: dict[str, str] = {}
+    begun: list[str] = []
+    numbers, stop = itertools.count(), threading.Event()
+
+    def load(shop: Shop) -> None:
+        while not stop.is_set():
+            begun.append(key := f"order-{next(numbers)}")
+            pay(shop, key, bank)
+
+    with ThreadPoolExecutor(8) as pool:
+        try:
+            clients = [pool.submit(load, shop) for shop in [us, ap] * 4]
+            wait_until("payments", lambda: len(bank) >= 500)
+            eu.node.process.kill()
+            wait_until("a failover", lambda: {region for _, region in acting(us.node)} == {"us", "ap"})
+        finally:
+            stop.set()
+        for client in clients:
+            client.result()
+
+    # While the keys of the lost region are in doubt, none of them is sealed.
+    us.write_effects([*bank.items(), *((f"lost-{at}", f"ch_{at}") for at in range(20))])
+    assert {action for key, _, action in us.reconcile() if key.startswith("lost-")} == {"complete", "look"}
+
+    # Clients retry until they have a response, also for the keys whose records the region took with it.
+    us.node.run("ctl", "region", "lost", "eu", *SIGNED)
+    for key in begun:
+        wait_until(f"a response for {key}", lambda key=key: pay(us, key, bank))
+    twice, no_effect = begun[:200:10], begun[5:200:10]
+    unrecorded, unknown = [f"crashed-{at}" for at in range(10)], [f"lost-{at}" for at in range(10)]
+    us.abandon(unrecorded)
+    rows = [(key, effect) for key, effect in bank.items() if key not in no_effect]
+    us.write_effects([*rows, *((key, f"ch_planted_{key}") for key in twice + unrecorded + unknown)])
+    for_people = {(key, "ran_twice", "compensate") for key in twice} | {(key, "no_effect", "look") for key in no_effect}
+    missing = {(key, "unrecorded", "complete") for key in unrecorded}
+    missing |= {(key, "unknown_key", "complete") for key in unknown}
+
+    assert len(for_people | missing) == 60
+    assert us.reconcile() == for_people | missing
+    assert ap.reconcile() == for_people | missing
+    assert us.apply()[0] == {"changed": 20, "for_people": 40}
+    assert ap.apply()[0] == {"already_done": 20, "for_people": 40}
+    assert ap.reconcile() == for_people
+    assert not any(ap.reserve(key)["outcome"] == "granted" for key in unrecorded + unknown)
