@@ -173,7 +173,8 @@ impl Case {
         }
         let twice = (self.runs > 1).then(|| {
             let conflict = self.conflict.as_ref().map(|id| format!("; take conflict {id} first, and close it"));
-            let reason = format!("it ran {} times: undo all effects but one{}", self.runs, conflict.unwrap_or_default());
+            let reason =
+                format!("it ran {} times: undo all effects but one{}", self.runs, conflict.unwrap_or_default());
             (Finding::RanTwice, Action::Compensate, reason)
         });
         let recorded = match self.runs {
@@ -208,7 +209,9 @@ impl Case {
             RecordState::Lapsed | RecordState::OutcomeUnknown => {
                 (Action::Complete, "it ran, and no response was recorded".to_owned())
             }
-            RecordState::Released | RecordState::Absent => (Action::Complete, format!("it ran, and is released: {SEAL}")),
+            RecordState::Released | RecordState::Absent => {
+                (Action::Complete, format!("it ran, and is released: {SEAL}"))
+            }
         };
         Some((Finding::Unrecorded, action, reason))
     }

@@ -109,7 +109,8 @@ impl EffectsFile {
     /// If the line may be an effect and cannot be read with certainty.
     pub fn push(&mut self, number: u64, line: &str) -> Result<Option<Effect>, BadLine> {
         let bad = |why| BadLine { number, why };
-        self.is_json |= !self.rows.has_header() && rows::trim(line).starts_with('{');
+        // A damaged first line of JSON must not pass for a title.
+        self.is_json |= !self.rows.has_header() && (rows::trim(line).starts_with('{') || line.contains("\":"));
         if self.is_json {
             return self.push_json(rows::trim(line)).map_err(bad);
         }
@@ -161,9 +162,11 @@ impl EffectsFile {
         let object: Map<String, Value> = serde_json::from_str(line).map_err(|error| {
             format!("no JSON object (column {}): write one whole object on each line", error.column())
         })?;
-        let member = |name: &str| object.get(name).or_else(|| {
-            object.iter().find(|(given, _)| rows::column_name(given) == name).map(|(_, value)| value)
-        });
+        let member = |name: &str| {
+            object
+                .get(name)
+                .or_else(|| object.iter().find(|(given, _)| rows::column_name(given) == name).map(|(_, value)| value))
+        };
         let [key, id, status, body] = self.names.each_ref().map(|name| member(name));
         if let (None, Some(declared)) = (key, member("complete")) {
             let [from, to, count] = ["from", "to", "rows"].map(|name| json_text(declared.get(name)));
@@ -230,7 +233,7 @@ fn declaration(comment: &str) -> Option<&str> {
 
 /// Whether a row is a sum, or a sentence.
 fn is_footer(first: &str, row: &Row) -> bool {
-    let word = first.split([' ', ':']).next().unwrap_or_default();
+    let word = first.split(' ').next().unwrap_or_default().trim_end_matches(':');
     FOOTER_WORDS.iter().any(|known| known.eq_ignore_ascii_case(word)) || (row.cells.len() == 1 && first.contains(' '))
 }
 
@@ -242,9 +245,9 @@ fn identifier<'a>(column: &str, cell: &'a str) -> Result<&'a str, String> {
         return Err(format!("`{column}` is empty: fill it in, or remove the row"));
     }
     let is_number = |part: &str| !part.is_empty() && part.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'.' | b','));
-    let is_rounded = text.split_once('+').is_some_and(|(left, exponent)| {
-        left.strip_suffix(['E', 'e']).is_some_and(is_number) && is_number(exponent)
-    });
+    let is_rounded = text
+        .split_once('+')
+        .is_some_and(|(left, exponent)| left.strip_suffix(['E', 'e']).is_some_and(is_number) && is_number(exponent));
     if is_rounded || matches!(text, "#NAME?" | "#VALUE!" | "#REF!" | "#NUM!" | "#DIV/0!" | "#N/A") {
         let text = excerpt(text);
         return Err(format!("a spreadsheet has changed `{column}` to {text}: use the file as it was exported"));

@@ -17,7 +17,8 @@ const MIN_CUT: usize = 12;
 const MAX_EXACT_DIGITS: usize = 11;
 /// The letters of texts that a spreadsheet reads as a number, a date or a time.
 const VALUE_WORDS: [&str; 18] = [
-    "", "e", "t", "am", "pm", "jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "sept", "oct", "nov", "dec",
+    "", "e", "t", "am", "pm", "jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "sept", "oct", "nov",
+    "dec",
 ];
 
 /// The keys on which file and store disagree.
@@ -64,7 +65,8 @@ impl Lookalikes {
             }
             Finding::RanTwice | Finding::Unrecorded | Finding::UnknownKey => {
                 let next = self.missing.folded.range(folded.clone()..).next();
-                let twin = next.is_some_and(|next| *next == folded || (folded.len() >= MIN_CUT && next.starts_with(&folded)));
+                let twin =
+                    next.is_some_and(|next| *next == folded || (folded.len() >= MIN_CUT && next.starts_with(&folded)));
                 (&self.missing, twin || (self.missing.has_value && is_value(key)))
             }
         };
@@ -79,7 +81,8 @@ impl Lookalikes {
 
 /// Whether a spreadsheet may save a text as something else.
 pub(super) fn is_fragile(text: &str) -> bool {
-    let is_exact = text.len() <= MAX_EXACT_DIGITS && !text.starts_with('0') && text.bytes().all(|byte| byte.is_ascii_digit());
+    let is_exact =
+        text.len() <= MAX_EXACT_DIGITS && !text.starts_with('0') && text.bytes().all(|byte| byte.is_ascii_digit());
     is_value(text) && !is_exact
 }
 

@@ -220,7 +220,8 @@ impl PlanFile {
         Ok(Binding {
             cluster: self.setting("# cluster", |id, _| Ok(id.to_owned()))?,
             tenant: self.setting("# tenant", |name, _| TenantId::parse(name).map_err(|error| error.to_string()))?,
-            endpoint: self.setting("# endpoint", |name, _| EndpointName::parse(name).map_err(|error| error.to_string()))?,
+            endpoint: self
+                .setting("# endpoint", |name, _| EndpointName::parse(name).map_err(|error| error.to_string()))?,
             coverage: Coverage {
                 complete: self.setting("# complete", period)?,
                 margin: self.setting("# margin", |span, _| (!span.is_empty()).then(|| margin(span)).transpose())?,

@@ -154,7 +154,7 @@ impl Rows {
             self.declared_separator = rest.chars().next();
             return Ok(None);
         }
-        let mut widest = Vec::new();
+        let mut readings = Vec::new();
         for separator in self.declared_separator.into_iter().chain(SEPARATORS) {
             let Ok(cells) = split(line, separator) else { continue };
             let names: Vec<String> = cells.iter().map(|cell| column_name(cell)).collect();
@@ -167,11 +167,11 @@ impl Rows {
                 let [first, second] = &self.required;
                 return Err(BadLine { number, why: format!("the header repeats `{first}` or `{second}`: rename one") });
             }
-            if cells.len() > widest.len() {
-                widest = cells;
-            }
+            readings.push(cells);
         }
-        Ok((!widest.is_empty()).then_some(Item::Title(Row { number, cells: widest })))
+        // The separator is not known yet. The one that comes first in the line gives the shortest first cell.
+        let cells = readings.into_iter().min_by_key(|cells| cells.first().map(String::len));
+        Ok(cells.filter(|cells| !cells.is_empty()).map(|cells| Item::Title(Row { number, cells })))
     }
 
     fn no_header(&self) -> BadLine {
@@ -188,11 +188,16 @@ pub(super) fn column_name(text: &str) -> String {
 
 /// Removes white space, and the invisible characters that copying and joining files leave behind.
 pub(super) fn trim(text: &str) -> &str {
-    text.trim_matches(|character: char| character.is_whitespace() || matches!(character, '\u{feff}' | '\u{200b}' | '\u{1a}'))
+    text.trim_matches(|character: char| {
+        character.is_whitespace() || matches!(character, '\u{feff}' | '\u{200b}' | '\u{1a}')
+    })
 }
 
 fn open_quote(number: u64) -> BadLine {
-    BadLine { number, why: "a quote is opened and not closed: close it, or check whether the file is cut off".to_owned() }
+    BadLine {
+        number,
+        why: "a quote is opened and not closed: close it, or check whether the file is cut off".to_owned(),
+    }
 }
 
 fn split(text: &str, separator: char) -> Result<Vec<String>, Malformed> {

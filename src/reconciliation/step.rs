@@ -57,7 +57,9 @@ pub fn next<'a>(line: &'a Line, found: &Found, binding: &Binding) -> Step<'a> {
     match (record.state, completes) {
         (RecordState::Completed, true) | (RecordState::Released | RecordState::Absent, false) => Step::Done,
         (RecordState::Held, _) if is_sealing => Step::Wait,
-        (RecordState::Completed, false) | (RecordState::Held, _) => Step::Skip(format!("the key is {}", found.state_name())),
+        (RecordState::Completed, false) | (RecordState::Held, _) => {
+            Step::Skip(format!("the key is {}", found.state_name()))
+        }
         (RecordState::Released | RecordState::Absent, true) => Step::Seal,
         (RecordState::Lapsed | RecordState::OutcomeUnknown, true) => Step::Resolve(record.grant, response),
         (RecordState::Lapsed | RecordState::OutcomeUnknown, false) => match binding.coverage.check(record) {

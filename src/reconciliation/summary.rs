@@ -66,7 +66,8 @@ impl Planned {
         *self.findings.entry((line.finding, line.action)).or_default() += 1;
         let shown = self.shown.entry(line.action).or_default();
         if shown.len() < limits::MAX_SHOWN_PLAN_LINES {
-            let cells = [line.action.as_str(), &line.key, line.finding.as_str(), &line.state, &line.effects, &line.reason];
+            let cells =
+                [line.action.as_str(), &line.key, line.finding.as_str(), &line.state, &line.effects, &line.reason];
             shown.push(cells.map(text).into());
         }
     }
@@ -74,27 +75,39 @@ impl Planned {
     /// The report. `plan` is the path of the plan.
     #[must_use]
     pub fn document(self, binding: &Binding, scope: &Scope, file: &FileFacts, plan: &str, now_ms: u64) -> Document {
-        let lines_of = |wanted| self.findings.iter().filter(|((_, action), _)| *action == wanted).map(|(_, lines)| lines).sum();
+        let lines_of =
+            |wanted| self.findings.iter().filter(|((_, action), _)| *action == wanted).map(|(_, lines)| lines).sum();
         let (lines, releases): (u64, u64) = (self.findings.values().sum(), lines_of(Action::Release));
         let confirm = if releases > 0 { format!(" --confirm-releases {releases}") } else { String::new() };
         let notes = [
-            Some(format!("Period: {}. Rows with an effect: {}. Lines in the plan: {}.", scope.period, count(file.rows), count(lines))),
+            Some(format!(
+                "Period: {}. Rows with an effect: {}. Lines in the plan: {}.",
+                scope.period,
+                count(file.rows),
+                count(lines)
+            )),
             Some(match file.complete {
                 Some(period) => format!("The file declares itself complete from {period}."),
                 None => "The file declares no complete period, so no key is released.".to_owned(),
             }),
             file.footer.map(|number| format!("From line {number} on, the file was taken for a footer.")),
-            (!scope.has_keys).then(|| "The store has no key of this tenant and endpoint: check their spelling.".to_owned()),
-            scope.is_past_retention.then(|| "The period begins before the retention: records may have expired.".to_owned()),
-            self.has_doubt.then(|| "A region may have granted keys that no other knows: see `holdfast ctl doubt`.".to_owned()),
-            (self.conflicts > 0).then(|| format!("Open conflicts: {}. See `holdfast ctl conflicts`.", count(self.conflicts))),
+            (!scope.has_keys)
+                .then(|| "The store has no key of this tenant and endpoint: check their spelling.".to_owned()),
+            scope
+                .is_past_retention
+                .then(|| "The period begins before the retention: records may have expired.".to_owned()),
+            self.has_doubt
+                .then(|| "A region may have granted keys that no other knows: see `holdfast ctl doubt`.".to_owned()),
+            (self.conflicts > 0)
+                .then(|| format!("Open conflicts: {}. See `holdfast ctl conflicts`.", count(self.conflicts))),
             (releases + lines_of(Action::Complete) > 0).then(|| {
                 format!("Read the plan, then: holdfast reconcile --apply {} --reason TEXT{confirm}", shell_word(plan))
             }),
         ];
         let found = self.findings.iter().map(|((finding, action), keys)| (finding.as_str(), action.as_str(), *keys));
         let counts = std::iter::once(("matches", "", self.matches)).chain(found);
-        let counts = counts.map(|(finding, action, keys)| vec![text(finding), text(action), Cell::Count(keys)]).collect();
+        let counts =
+            counts.map(|(finding, action, keys)| vec![text(finding), text(action), Cell::Count(keys)]).collect();
         let mut shown = table("lines", "Lines", PLANNED, self.shown.into_values().flatten().collect());
         if (shown.rows.len() as u64) < lines {
             shown.notes.push(format!("The first {} of each action. {plan} has all.", limits::MAX_SHOWN_PLAN_LINES));
@@ -148,8 +161,10 @@ impl Progress {
         ];
         let most = count(limits::MAX_RECONCILED_CHANGES as u64);
         let notes = [
-            (self.waiting > 0).then(|| format!("Run the command again for the waiting lines: a run changes at most {most} keys.")),
-            (self.for_people > 0).then(|| "Lines with compensate and look are for people, and are never applied.".to_owned()),
+            (self.waiting > 0)
+                .then(|| format!("Run the command again for the waiting lines: a run changes at most {most} keys.")),
+            (self.for_people > 0)
+                .then(|| "Lines with compensate and look are for people, and are never applied.".to_owned()),
         ];
         let counts = counts.map(|(result, lines)| vec![text(result), Cell::Count(lines)]);
         Document {
@@ -157,7 +172,10 @@ impl Progress {
             title: format!("Plan applied to {} for {}", binding.endpoint, binding.tenant),
             made_at_unix_ms: now_ms,
             notes: notes.into_iter().flatten().collect(),
-            tables: vec![table("results", "Results", RESULTS, counts.into()), table("lines", "Lines", APPLIED, self.shown)],
+            tables: vec![
+                table("results", "Results", RESULTS, counts.into()),
+                table("lines", "Lines", APPLIED, self.shown),
+            ],
             has_failed: self.skipped + self.waiting > 0,
         }
     }

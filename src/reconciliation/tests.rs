@@ -18,8 +18,13 @@ const HOUR: u64 = 3_600_000;
 const DAY: Period = Period { from_ms: 0, to_ms: 24 * HOUR };
 const COVERAGE: Coverage = Coverage { complete: Some(DAY), margin: Some(Span::from_ms(2 * HOUR)) };
 const DECLARATION: &str = "# complete from=1970-01-01T00:00:00Z to=1970-01-02T01:00:00+01:00";
-const STATES: [RecordState; 5] =
-    [RecordState::Held, RecordState::Lapsed, RecordState::OutcomeUnknown, RecordState::Released, RecordState::Completed];
+const STATES: [RecordState; 5] = [
+    RecordState::Held,
+    RecordState::Lapsed,
+    RecordState::OutcomeUnknown,
+    RecordState::Released,
+    RecordState::Completed,
+];
 
 fn effects(text: &str) -> Result<(Vec<(String, String)>, FileFacts), BadLine> {
     let (mut file, mut read) = (EffectsFile::new("key", "effect", 48 * HOUR), Vec::new());
@@ -120,7 +125,8 @@ fn a_later_grant_is_never_resolved_unless_it_is_a_seal() {
     let grant = Grant { epoch: 1, sequence: 11 };
     let resolve = Step::Resolve(grant, complete.response.as_ref());
     for (state, sealing) in STATES.into_iter().zip([Step::Wait, resolve.clone(), resolve, Step::Seal, Step::Done]) {
-        let [retried, sealed] = [false, true].map(|is_seal| Found::Record(KeyRecord { grant, is_seal, ..record(state) }));
+        let [retried, sealed] =
+            [false, true].map(|is_seal| Found::Record(KeyRecord { grant, is_seal, ..record(state) }));
         for (line, found) in [(&release, &retried), (&release, &sealed), (&complete, &retried)] {
             assert!(matches!(step::next(line, found, &binding()), Step::Skip(_)), "{line:?} {found:?}");
         }
@@ -195,6 +201,7 @@ fn a_bad_line_is_named() {
         ("key,effect\n# complete from=1970-01-01 to=1970-01-02 rows=0\n".to_owned(), 2, "no time with an offset"),
         ("key,effect\n# complete from=1970-01-01T00:00:00Z to=2999-01-01T00:00:00Z rows=0\n".to_owned(), 2, "future"),
         ("{\"key\":\"a\",\"effect\":1}\n{\"key\":\"b\",".to_owned(), 2, "no JSON object"),
+        ("[{\"key\":\"a\",\"effect\":1},\n{\"key\":\"b\",\"effect\":2}\n".to_owned(), 1, "no JSON object"),
         ("{\"key\":1234567890123456800,\"effect\":1}\n".to_owned(), 1, "lost digits"),
     ] {
         let bad = effects(&text).unwrap_err();

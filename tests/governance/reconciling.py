@@ -4,10 +4,12 @@ import csv
 import json
 import time
 from collections.abc import Iterable
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
+from urllib.parse import urlencode
 
 from nodes import SIGNED, Node
 from support.waiting import wait_until
@@ -47,14 +49,24 @@ class Shop:
     def abandon(self, keys: Iterable[str]) -> None:
         """Reserves keys, and waits until their leases have expired."""
         waiting = set(keys)
-        for key in waiting:
+
+        def shorten(key: str) -> None:
             self.finish("extend", key, self.reserve(key), lease_ms=50)
+
+        with ThreadPoolExecutor(32) as pool:
+            list(pool.map(shorten, waiting))
         wait_until("expired leases", lambda: not waiting & self.states("held").keys())
 
     def states(self, only: str = "") -> dict[str, str]:
-        wanted = ["--state", only] if only else []
-        listed = self.node.run("ctl", "key", "list", self.tenant, *wanted, "--limit", "100000", "--output", "json")
-        return {key["key"]: key["state"] for key in json.loads(listed.stdout)["keys"]}
+        """The state of every key, or of those in one state."""
+        states: dict[str, str] = {}
+        query = {"limit": "1000"} | ({"state": only} if only else {})
+        while True:
+            page = call("GET", f"http://{self.node.address}/v1/keys/{self.tenant}?{urlencode(query)}").json()
+            states |= {key["key"]: key["state"] for key in page["keys"]}
+            if "next" not in page:
+                return states
+            query["after"] = page["next"]
 
     def replay(self, key: str) -> Any:
         """The stored response of a key."""

@@ -7,7 +7,6 @@ import os
 import subprocess
 import time
 from pathlib import Path
-from urllib.parse import urlencode
 
 import pytest
 
@@ -15,7 +14,6 @@ from nodes import SIGNED, Node, start_node
 from reconciling import MARGIN, Shop
 from support.processes import Processes
 from support.waiting import wait_until
-from support.web import call
 
 
 @pytest.fixture
@@ -196,13 +194,7 @@ def test_ten_million_effects_take_256_mib(shop: Shop, soak_out: Path) -> None:
     rows, stored = 10_000_000, 200_000
     load = ["--session", "--concurrency", "256", "--warmup", "0s", "--body-bytes", "16", "--replay-share", "0"]
     shop.node.run("bench", "--cycles", str(stored), *load)
-    keys: list[str] = []
-    after = ""
-    while after is not None:
-        query = urlencode({"limit": 1_000, "after": after})
-        page = call("GET", f"http://{shop.node.address}/v1/keys/bench?{query}").json()
-        keys += [key["key"] for key in page["keys"]]
-        after = page.get("next")
+    keys = list(Shop(shop.node, shop.folder, "bench").states())
     with shop.effects.open("w") as file:
         file.write("key,effect\n")
         file.writelines(f"{key},ch_{at:020}\n" for at, key in enumerate(keys))

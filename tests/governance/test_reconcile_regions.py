@@ -15,6 +15,7 @@ from support.waiting import wait_until
 from support.web import free_port
 
 REGIONS = ["eu", "us", "ap"]
+MAX_PAYMENTS = 4_000
 
 
 def start_regions(holdfast: Path, processes: Processes, folder: Path) -> list[Node]:
@@ -64,7 +65,7 @@ def test_it_finds_what_was_planted_and_nothing_else(holdfast: Path, processes: P
     numbers, stop = itertools.count(), threading.Event()
 
     def load(shop: Shop) -> None:
-        while not stop.is_set():
+        while not stop.is_set() and len(begun) < MAX_PAYMENTS:
             begun.append(key := f"order-{next(numbers)}")
             pay(shop, key, bank)
 
@@ -73,6 +74,7 @@ def test_it_finds_what_was_planted_and_nothing_else(holdfast: Path, processes: P
             clients = [pool.submit(load, shop) for shop in [us, ap] * 4]
             wait_until("payments", lambda: len(bank) >= 500)
             eu.node.process.kill()
+            assert not any(client.done() for client in clients)
             wait_until("a failover", lambda: {region for _, region in acting(us.node)} == {"us", "ap"})
         finally:
             stop.set()
@@ -85,8 +87,12 @@ def test_it_finds_what_was_planted_and_nothing_else(holdfast: Path, processes: P
 
     # Clients retry until they have a response, also for the keys whose records the region took with it.
     us.node.run("ctl", "region", "lost", "eu", *SIGNED)
-    for key in begun:
-        wait_until(f"a response for {key}", lambda key=key: pay(us, key, bank))
+
+    def retry(key: str) -> None:
+        wait_until(f"a response for {key}", lambda: pay(us, key, bank))
+
+    with ThreadPoolExecutor(32) as pool:
+        list(pool.map(retry, begun))
     twice, no_effect = begun[:200:10], begun[5:200:10]
     unrecorded, unknown = [f"crashed-{at}" for at in range(10)], [f"lost-{at}" for at in range(10)]
     us.abandon(unrecorded)

@@ -42,7 +42,9 @@ impl Plan {
         let (mut parser, mut unchecked) = (PlanFile::default(), Sorter::new(limits::SORTED_RUN_BYTES));
         let (mut progress, mut releases) = (Progress::default(), 0);
         lines::read(path, |number, text| {
-            let Some(entry) = parser.push(number, text).map_err(|bad| lines::refuse(path, &bad))? else { return Ok(()) };
+            let Some(entry) = parser.push(number, text).map_err(|bad| lines::refuse(path, &bad))? else {
+                return Ok(());
+            };
             let (_, line) = &entry;
             match line.action {
                 Action::Compensate | Action::Look => progress.for_people += 1,
@@ -73,8 +75,10 @@ impl Plan {
     /// Carries out lines until none is left, or the limit of changes is reached.
     pub(super) async fn apply(&mut self, store: &Store, signature: &v1::Signature) -> Result<(), CommandError> {
         loop {
-            let room = limits::MAX_RECONCILED_CHANGES.saturating_sub(self.progress.changed).min(limits::RECONCILE_CALLS);
-            let batch = std::iter::from_fn(|| self.changes.pop().transpose()).take(room).collect::<Result<Vec<_>, _>>()?;
+            let room =
+                limits::MAX_RECONCILED_CHANGES.saturating_sub(self.progress.changed).min(limits::RECONCILE_CALLS);
+            let batch =
+                std::iter::from_fn(|| self.changes.pop().transpose()).take(room).collect::<Result<Vec<_>, _>>()?;
             if batch.is_empty() {
                 return Ok(());
             }
@@ -105,7 +109,10 @@ impl Plan {
                     }
                 }
                 Step::Resolve(_, None) if !self.is_confirmed => {
-                    return Ok(Applied::Skipped(format!("a retry would run: set --confirm-releases {}", self.releases)));
+                    return Ok(Applied::Skipped(format!(
+                        "a retry would run: set --confirm-releases {}",
+                        self.releases
+                    )));
                 }
                 Step::Resolve(grant, response) => {
                     let change = store.resolve(&line.key, grant, response, signature).await?;

@@ -16,6 +16,7 @@ use super::sorter::{NO_ROOM, Sorted, Sorter};
 use super::store::Store;
 use crate::cli::exit::CommandError;
 use crate::governance::Document;
+use crate::ids::{EndpointName, TenantId};
 use crate::reconciliation::Period;
 use crate::reconciliation::decide::{Case, Coverage, Fact, Scope, Triage};
 use crate::reconciliation::effects::{EffectsFile, FileFacts};
@@ -24,7 +25,6 @@ use crate::reconciliation::plan::{Action, Binding, Line};
 use crate::reconciliation::record::Found;
 use crate::reconciliation::summary::Planned;
 use crate::time::Span;
-use crate::ids::{EndpointName, TenantId};
 use crate::{clock, limits};
 
 /// What to compare.

@@ -33,7 +33,7 @@ pub(super) fn read(
             break;
         }
         if bytes.contains(&0) {
-            return bad("the file is no text, but perhaps a workbook or an archive: save it as CSV".to_owned());
+            return bad("it has a zero byte, as workbooks and archives do: save it as CSV".to_owned());
         }
         if bytes.len() > limits::MAX_RECONCILED_ROW_BYTES {
             return bad(format!("it has over {} bytes: write one row a line", limits::MAX_RECONCILED_ROW_BYTES));
@@ -61,7 +61,9 @@ fn open(path: &Path) -> io::Result<impl BufRead + use<>> {
         _ => None,
     };
     let bytes = io::Cursor::new(first).chain(file);
-    Ok(BufReader::new(DecodeReaderBytesBuilder::new().encoding(unmarked).utf8_passthru(true).strip_bom(true).build(bytes)))
+    Ok(BufReader::new(
+        DecodeReaderBytesBuilder::new().encoding(unmarked).utf8_passthru(true).strip_bom(true).build(bytes),
+    ))
 }
 
 /// Reads up to and including LF, CRLF or CR, or until the line is too long.
@@ -71,7 +73,9 @@ fn next_line(reader: &mut impl BufRead, line: &mut Vec<u8>) -> io::Result<()> {
         let wanted = match line.last() {
             Some(b'\n') => 0,
             Some(b'\r') => usize::from(buffer.first() == Some(&b'\n')),
-            Some(_) | None => buffer.iter().position(|byte| matches!(byte, b'\n' | b'\r')).map_or(buffer.len(), |at| at + 1),
+            Some(_) | None => {
+                buffer.iter().position(|byte| matches!(byte, b'\n' | b'\r')).map_or(buffer.len(), |at| at + 1)
+            }
         };
         if wanted == 0 {
             break;

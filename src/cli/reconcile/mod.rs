@@ -133,7 +133,9 @@ impl Reconcile {
         let now_ms = clock::wall_unix_ms();
         let period = Period { from_ms, to_ms: self.to.unwrap_or(now_ms) };
         if period.from_ms >= period.to_ms {
-            return Err(CommandError::usage(anyhow!("the period {period} is empty: --to is the first moment after it")));
+            return Err(CommandError::usage(anyhow!(
+                "the period {period} is empty: --to is the first moment after it"
+            )));
         }
         if self.key_column.eq_ignore_ascii_case(&self.effect_column) {
             return Err(CommandError::usage(anyhow!("--key-column and --effect-column are equal: name two columns")));
@@ -143,7 +145,8 @@ impl Reconcile {
         }
         let store = self.connect(&tenant, &endpoint).await?;
         let parser = EffectsFile::new(&self.key_column, &self.effect_column, now_ms);
-        let comparison = Comparison { tenant, endpoint, period, margin: self.margin, effects, parser, plan: &self.plan };
+        let comparison =
+            Comparison { tenant, endpoint, period, margin: self.margin, effects, parser, plan: &self.plan };
         self.print(&compare::run(&store, comparison).await?)
     }
 

@@ -30,7 +30,11 @@ pub(super) struct Store {
 pub(super) type Change = Result<(), String>;
 
 impl Store {
-    pub(super) async fn open(node: NodeConnection, tenant: &TenantId, endpoint: &EndpointName) -> Result<Self, CommandError> {
+    pub(super) async fn open(
+        node: NodeConnection,
+        tenant: &TenantId,
+        endpoint: &EndpointName,
+    ) -> Result<Self, CommandError> {
         let v1::StatusResponse { cluster_id: cluster, partitions, .. } =
             node.response(node.admin().status(v1::StatusRequest {}).await)?;
         let homes = node.response(node.admin().homes(v1::HomesRequest {}).await)?.homes;
@@ -48,7 +52,10 @@ impl Store {
     }
 
     /// Calls `each` with every key of the endpoint.
-    pub(super) async fn list(&self, mut each: impl FnMut(&str, Listed) -> anyhow::Result<()>) -> Result<(), CommandError> {
+    pub(super) async fn list(
+        &self,
+        mut each: impl FnMut(&str, Listed) -> anyhow::Result<()>,
+    ) -> Result<(), CommandError> {
         let mut request = v1::ListKeysRequest {
             tenant: self.tenant.clone(),
             endpoint: self.endpoint.clone(),
@@ -58,7 +65,8 @@ impl Store {
         loop {
             let page = self.node.response(self.node.queries().list_keys(request.clone()).await)?;
             for key in &page.keys {
-                let (is_completed, is_released) = (key.state() == v1::KeyState::Completed, key.state() == v1::KeyState::Released);
+                let (is_completed, is_released) =
+                    (key.state() == v1::KeyState::Completed, key.state() == v1::KeyState::Released);
                 each(&key.key, Listed { is_completed, is_released, changed_ms: key.changed_at_unix_ms })?;
             }
             if page.next.is_empty() {
@@ -69,15 +77,22 @@ impl Store {
     }
 
     /// Calls `each` with the key and the id of every open conflict of the endpoint.
-    pub(super) async fn conflicts(&self, mut each: impl FnMut(&str, &str) -> anyhow::Result<()>) -> Result<(), CommandError> {
+    pub(super) async fn conflicts(
+        &self,
+        mut each: impl FnMut(&str, &str) -> anyhow::Result<()>,
+    ) -> Result<(), CommandError> {
         for partition in 0..self.partitions {
             let mut request = v1::ConflictsRequest { partition, after: None };
             loop {
                 let mut page = self.node.response(self.node.admin().conflicts(request).await)?;
-                let mut own = page.conflicts.iter().filter(|one| one.tenant == self.tenant && one.endpoint == self.endpoint);
+                let mut own =
+                    page.conflicts.iter().filter(|one| one.tenant == self.tenant && one.endpoint == self.endpoint);
                 own.try_for_each(|conflict| each(&conflict.key, &conflict.id))?;
                 let Some(last) = page.conflicts.pop().filter(|_| page.more) else { break };
-                request = v1::ConflictsRequest { partition, after: Some(v1::Conflict { ran: Vec::new(), answer: None, ..last }) };
+                request = v1::ConflictsRequest {
+                    partition,
+                    after: Some(v1::Conflict { ran: Vec::new(), answer: None, ..last }),
+                };
             }
         }
         Ok(())
@@ -131,10 +146,14 @@ impl Store {
         };
         Ok(match reserved.outcome {
             // The last three are answers for a seal of another run.
-            Some(Outcome::Granted(_) | Outcome::InProgress(_) | Outcome::OutcomeUnknown(_) | Outcome::Replay(_)) => Ok(()),
+            Some(Outcome::Granted(_) | Outcome::InProgress(_) | Outcome::OutcomeUnknown(_) | Outcome::Replay(_)) => {
+                Ok(())
+            }
             Some(Outcome::Mismatch(_)) => Err("the key is bound to a request: reconcile again".to_owned()),
             Some(Outcome::Expired(_)) => Err("the key has expired, so its retries are refused anyway".to_owned()),
-            Some(Outcome::Limited(limited)) => Err(format!("the limit {} is reached: apply again later", limited.limit)),
+            Some(Outcome::Limited(limited)) => {
+                Err(format!("the limit {} is reached: apply again later", limited.limit))
+            }
             Some(Outcome::InDoubt(_) | Outcome::Superseded(_)) | None => {
                 Err("the key cannot be granted now: see `holdfast ctl doubt`".to_owned())
             }
@@ -172,7 +191,9 @@ impl Store {
     fn knows_all_grants(&self, key: &str, place: &v1::Epoch) -> bool {
         let minted = IdempotencyKey::parse(key).map_or(0, |key| key.mint_epoch());
         match self.homes.iter().find(|home| home.home == place.home && home.partition == place.partition) {
-            Some(home) => home.epoch == place.epoch && home.ended.iter().all(|ended| ended.global || ended.epoch < minted),
+            Some(home) => {
+                home.epoch == place.epoch && home.ended.iter().all(|ended| ended.global || ended.epoch < minted)
+            }
             // The epoch of a single region changes only with a restore.
             None => minted >= place.epoch,
         }
