@@ -29,7 +29,7 @@
 //! ```
 //!
 //! Reading order: `types` (requests and outcomes), `call` (one call with its resends), `grant`, the queries
-//! (`key_queries`, `contract`, `conflicts`); below them `lease_keepalive`,
+//! (`key_queries`, `contract`, `conflicts`), `traffic`; below them `lease_keepalive`,
 //! `cluster_view` (the cached topology), `node`, `session`, `access_token`; and the pure `retry` and `routing`.
 
 mod access_token;
@@ -49,6 +49,8 @@ mod renamed;
 mod retry;
 mod routing;
 mod session;
+#[cfg(feature = "tower")]
+mod traffic;
 mod types;
 
 use std::sync::{Arc, Mutex, PoisonError, Weak};

@@ -23,7 +23,8 @@
 //! `protected_request` (from the store's outcome to the end of the execution), `completion` (stores and returns the
 //! response) with `late_response` and `completion_retry`;
 //! below them `body`, `buffering`, `memory_budget` and `tasks`. `shadow` implements
-//! [`Stage::Observe`](crate::http::Stage). Responses are encoded by [`crate::http`].
+//! [`Stage::Observe`](crate::http::Stage). `traffic` counts requests and reports the sums.
+//! Responses are encoded by [`crate::http`].
 //!
 //! Not included: retries of the application (one grant is one execution), and reading policies from the store: pass
 //! the rules of [`Client::contract`] to [`Builder::rules_of`].
@@ -44,6 +45,7 @@ mod renamed;
 mod service;
 mod shadow;
 mod tasks;
+mod traffic;
 
 use std::fmt;
 use std::pin::Pin;
@@ -52,6 +54,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Buf;
+use futures_util::future::join;
 use http::request::Parts;
 use http::{HeaderValue, Method, Request, Response};
 use http_body::Body;
@@ -63,6 +66,7 @@ use self::events::EventCallback;
 use self::in_flight::InFlightExecutions;
 use self::memory_budget::MemoryBudget;
 use self::tasks::TaskSet;
+use self::traffic::Reporter;
 use crate::client::Client;
 use crate::http::Rules;
 
@@ -73,6 +77,7 @@ pub use self::execution::Execution;
 pub use self::late_response::LateResponse;
 pub use self::renamed::*;
 pub use self::service::Subject;
+pub use self::traffic::{REPORT_PERIOD, UpstreamRetries};
 
 /// A function that derives a value from the head of a request.
 type FromHead<T> = Arc<dyn Fn(&Parts) -> T + Send + Sync>;
@@ -99,6 +104,8 @@ struct Shared {
     in_flight: InFlightExecutions,
     requests: MemoryBudget,
     responses: MemoryBudget,
+    /// `None` if traffic is not reported.
+    reporter: Option<Arc<Reporter>>,
 }
 
 /// The tower layer. Clones share their state.
@@ -123,9 +130,12 @@ impl IdempotencyLayer {
     /// Waits until all protected requests have ended, including those whose callers have gone, and their outcomes are
     /// recorded, or their retries have ended. For use at the end of a program, after its server has stopped. If the
     /// layer is dropped earlier, running requests are aborted and their leases expire.
+    ///
+    /// Then sends the last [traffic report](Builder::report_traffic), which takes up to two seconds.
     pub async fn settle(&self) {
         self.0.tasks.settle().await;
         self.0.observed_tasks.settle().await;
+        self.finish_reports().await;
     }
 
     /// Like [`IdempotencyLayer::settle`], with a time limit. Aborts the requests that are still running then, and
@@ -137,8 +147,8 @@ impl IdempotencyLayer {
         let (count, left) = (open.len(), self.0.in_flight.running());
         // The tasks are aborted first, because each extends its own lease, by less time.
         open.shutdown().await;
-        in_flight::extend_leases(left).await;
         self.0.observed_tasks.settle_within(Duration::ZERO).await.shutdown().await;
+        join(in_flight::extend_leases(left), self.finish_reports()).await;
         count
     }
 
@@ -146,6 +156,12 @@ impl IdempotencyLayer {
     #[must_use]
     pub fn buffered_bytes(&self) -> usize {
         self.0.requests.used_bytes().saturating_add(self.0.responses.used_bytes())
+    }
+
+    async fn finish_reports(&self) {
+        if let Some(reporter) = &self.0.reporter {
+            reporter.finish().await;
+        }
     }
 }
 

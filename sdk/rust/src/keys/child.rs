@@ -53,6 +53,18 @@ impl IdempotencyKey {
             }
         }
     }
+
+    /// Returns true if [`IdempotencyKey::child`] can return this key. A client that knows no epoch mints tagged keys of
+    /// the same form.
+    #[cfg(feature = "tower")]
+    pub(crate) fn has_child_form(&self) -> bool {
+        let is_digest =
+            |text: &str| text.len() == 64 && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
+        match self.kind() {
+            KeyKind::Opaque => self.as_str().strip_prefix(PREFIX).is_some_and(is_digest),
+            KeyKind::Tagged(tagged) => tagged.mint_epoch() == 0,
+        }
+    }
 }
 
 /// The child of a key that the store has granted. A key that this version cannot parse is treated as opaque.

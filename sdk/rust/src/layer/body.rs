@@ -13,6 +13,7 @@ use sha2::{Digest as _, Sha256};
 use tokio::sync::oneshot;
 use tonic::Code;
 
+use super::traffic::RequestDigest;
 use crate::http::grpc;
 
 /// A body that has passed the layer. Data, trailers and errors are those of the original body.
@@ -30,6 +31,8 @@ pub struct LayerBody<B: Body> {
 pub(super) enum BodyObserver {
     /// Records whether a request continued after its compared part, and whether it has ended.
     Request(Arc<RequestProgress>),
+    /// Compares a request without a key with earlier ones.
+    WithoutKey(Box<RequestDigest>),
     /// Reports how a response ended.
     Response(Box<ResponseDigest>),
     /// Copies a request, up to `most` bytes.
@@ -210,7 +213,7 @@ impl BodyObserver {
     fn buffered(&mut self, data: &Bytes) {
         match self {
             Self::Request(_) => {}
-            Self::Response(_) | Self::Copy { .. } => self.data(data),
+            Self::WithoutKey(_) | Self::Response(_) | Self::Copy { .. } => self.data(data),
         }
     }
 
@@ -219,6 +222,7 @@ impl BodyObserver {
             Self::Request(passed) => {
                 passed.continued.fetch_or(!data.is_empty(), Ordering::AcqRel);
             }
+            Self::WithoutKey(digest) => digest.update(data),
             Self::Response(ending) => ending.hash.update(data),
             Self::Copy { kept, most, copied } => {
                 let room = most.saturating_sub(kept.len()).min(data.len());
@@ -236,6 +240,7 @@ impl BodyObserver {
     fn end(self, trailers: Option<&HeaderMap>) {
         match self {
             Self::Request(passed) => passed.complete.store(true, Ordering::Release),
+            Self::WithoutKey(digest) => digest.compare(),
             Self::Response(ending) => {
                 let ResponseDigest { hash, ended } = *ending;
                 let ended_as = StreamEnd { sha256: hash.finalize().into(), code: trailers.and_then(grpc::status) };

@@ -11,8 +11,9 @@ use super::events::RequestEvent;
 use super::in_flight::InFlightExecutions;
 use super::memory_budget::{self, MemoryBudget};
 use super::tasks::{self, TaskSet};
+use super::traffic::{REPORT_PERIOD, ReportSettings, Reporter};
 use super::{IdempotencyLayer, Shared, Subject};
-use crate::client::Client;
+use crate::client::{Client, Error};
 use crate::http::{Rules, endpoint_name};
 
 /// Default time limit for receiving the body of a request.
@@ -24,12 +25,12 @@ const RECORD_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Builds an [`IdempotencyLayer`].
 #[must_use = "a builder protects nothing"]
-pub struct Builder(Shared);
+pub struct Builder(Shared, ReportSettings);
 
 impl Builder {
     pub(super) fn new(client: Client) -> Self {
         let rules = Arc::new(Rules::default());
-        Self(Shared {
+        let shared = Shared {
             client,
             tenant: Arc::new(|_| Some("default".to_owned())),
             endpoint: Arc::new(|parts| endpoint_name(parts.method.as_str(), parts.uri.path())),
@@ -47,7 +48,9 @@ impl Builder {
             in_flight: InFlightExecutions::default(),
             requests: MemoryBudget::new(memory_budget::DEFAULT_BYTES),
             responses: MemoryBudget::new(memory_budget::DEFAULT_BYTES),
-        })
+            reporter: None,
+        };
+        Self(shared, ReportSettings::default())
     }
 
     /// Sets the tenant of all keys. Default: `default`.
@@ -177,9 +180,30 @@ impl Builder {
         self
     }
 
+    /// Sets whether the layer counts the requests that change something, and reports the sums to the store for
+    /// `holdfast governance`. docs/reference/traffic.md lists what is sent. Default: true.
+    pub fn report_traffic(mut self, is_enabled: bool) -> Self {
+        self.1.is_enabled = is_enabled;
+        self
+    }
+
+    /// Sets how often traffic is reported, clamped to [`REPORT_PERIOD`]. Default: 60 s.
+    pub fn report_period(mut self, period: Duration) -> Self {
+        self.1.period = period.clamp(*REPORT_PERIOD.start(), *REPORT_PERIOD.end());
+        self
+    }
+
+    /// Sets a callback for traffic reports that fail, for logs. It must not block. Requests are not affected.
+    pub fn on_report_error(mut self, callback: impl Fn(&Error) + Send + Sync + 'static) -> Self {
+        self.1.on_error = Box::new(callback);
+        self
+    }
+
     /// Builds the layer.
     #[must_use]
     pub fn build(self) -> IdempotencyLayer {
-        IdempotencyLayer(Arc::new(self.0))
+        let Self(shared, reports) = self;
+        let reporter = reports.is_enabled.then(|| Arc::new(Reporter::new(shared.client.clone(), reports)));
+        IdempotencyLayer(Arc::new(Shared { reporter, ..shared }))
     }
 }

@@ -1,6 +1,7 @@
 //! Reserves the key of a request, with what the request is compared by: the request itself, of which the store computes
 //! the fingerprint by its policy, or a digest that the layer computes.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -53,8 +54,6 @@ pub(super) struct ReserveInput {
     pub(super) tenant: String,
     pub(super) key: KeyHeader,
     pub(super) compared: ComparedRequest,
-    /// The client's product name, if it sent one.
-    pub(super) client: String,
     /// The memory share of the compared body, freed when the request has ended.
     pub(super) _taken: Option<MemoryShare>,
 }
@@ -62,7 +61,7 @@ pub(super) struct ReserveInput {
 impl ReserveInput {
     /// Reserves the key. If it was granted for a fingerprint that the store computed, for example of a request through
     /// a gateway, and a digest cannot be compared with that, the call is repeated with the request itself.
-    pub(super) async fn reserve(&self, endpoint: &Endpoint, wait: Duration) -> Result<ReserveResponse, Error> {
+    pub(super) async fn reserve(&self, endpoint: &Arc<Endpoint>, wait: Duration) -> Result<ReserveResponse, Error> {
         let client = &endpoint.shared.client;
         let described = || self.compared.describe(self.call(endpoint, wait), endpoint);
         if self.is_for_the_store(endpoint).await?
@@ -96,7 +95,7 @@ impl ReserveInput {
     /// Builds the call without its fingerprint.
     fn call(&self, endpoint: &Endpoint, wait: Duration) -> Reserve {
         let reserve = Reserve::new(self.tenant.as_str(), self.key.key.as_str()).endpoint(endpoint.name.as_str());
-        let reserve = reserve.wait(wait).on_behalf_of(self.client.as_str());
+        let reserve = reserve.wait(wait).on_behalf_of(endpoint.client_version.as_str());
         match endpoint.rules.lease() {
             Some(lease) => reserve.lease(lease),
             None => reserve,
@@ -127,9 +126,9 @@ impl ComparedRequest {
         })
     }
 
-    async fn digest(&self, endpoint: &Endpoint) -> [u8; 32] {
+    async fn digest(&self, endpoint: &Arc<Endpoint>) -> [u8; 32] {
         if self.body.len() > INLINE_BYTES {
-            let (request, endpoint) = (self.clone(), endpoint.clone());
+            let (request, endpoint) = (self.clone(), Arc::clone(endpoint));
             // The task fails only while the runtime shuts down.
             if let Ok(digest) = tokio::task::spawn_blocking(move || request.digest_inline(&endpoint)).await {
                 return digest;

@@ -30,7 +30,7 @@ use crate::http::{
 
 /// An execution whose response has begun.
 pub(super) struct ExecutedRequest {
-    pub(super) endpoint: Endpoint,
+    pub(super) endpoint: Arc<Endpoint>,
     pub(super) question: ReserveInput,
     pub(super) grant: Arc<Grant>,
     /// When the layer stops extending the lease.

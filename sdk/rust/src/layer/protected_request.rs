@@ -32,7 +32,7 @@ const MIN_RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// A buffered request, ready to be reserved and executed.
 pub(super) struct ProtectedRequest<S, B: Body> {
-    pub(super) endpoint: Endpoint,
+    pub(super) endpoint: Arc<Endpoint>,
     pub(super) input: ReserveInput,
     pub(super) inner: S,
     pub(super) request: Request<LayerBody<B>>,
@@ -55,6 +55,9 @@ where
                 Err(error) => return self.handle_store_error(&error, answer).await,
             };
         let epoch = epoch.map(|epoch| epoch.to_string());
+        if let Outcome::Replay(replay) = &outcome {
+            self.endpoint.note_replay(replay);
+        }
         let refusal = match outcome {
             Outcome::Granted(grant) => return self.execute(grant, epoch, answer).await,
             Outcome::Replay(replay) => match replay_response(&self.endpoint, &self.input, replay, epoch.as_deref()) {
@@ -93,6 +96,7 @@ where
             let _gone = answer.send(Ok(Ok(self.endpoint.refusal_response(&refusal, None))));
             return;
         }
+        self.endpoint.note(|facts| facts.is_unprotected = true);
         let answered = AssertUnwindSafe(async { self.inner.call(self.request).await }).catch_unwind().await;
         self.endpoint.report(Verdict::Answered(Status::Unprotected), Some(error));
         let mark = ResponseHeaders {
@@ -132,6 +136,8 @@ where
             let _gone = answer.send(Ok(Ok(self.endpoint.refusal_response(&refusal, epoch.as_deref()))));
             return;
         }
+        // An execution that is aborted reports no verdict.
+        self.endpoint.note(|facts| facts.verdict = Some(Verdict::Died));
         let grant = Arc::new(grant);
         let until = Moment::now().plus(self.endpoint.rules.work_limit());
         let shared = Arc::clone(&self.endpoint.shared);

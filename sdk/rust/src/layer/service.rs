@@ -16,6 +16,7 @@ use super::body::{BodyObserver, LayerBody, RequestProgress};
 use super::comparison::{ComparedLength, ComparedRequest, ReserveInput};
 use super::memory_budget::{EvictionSignal, MemoryShare};
 use super::protected_request::ProtectedRequest;
+use super::traffic::CountedRequest;
 use super::{Shared, Verdict, buffering, shadow};
 use crate::client::Error;
 use crate::client::clock::wall_unix_ms;
@@ -55,8 +56,8 @@ pub struct Subject<'a> {
     pub parts: &'a Parts,
 }
 
-/// The endpoint of a request, with its rules.
-#[derive(Clone)]
+/// The endpoint of one request, with its rules. All tasks of the request share it, so it is dropped when the request has
+/// ended.
 pub(super) struct Endpoint {
     pub(super) shared: Arc<Shared>,
     pub(super) tenant: Option<String>,
@@ -64,11 +65,16 @@ pub(super) struct Endpoint {
     pub(super) rules: Arc<Rules>,
     /// Whether the request is a gRPC call.
     pub(super) is_grpc: bool,
+    /// The client's product name; empty if it sent none.
+    pub(super) client_version: String,
+    /// `None` if the request is not part of the traffic reports.
+    pub(super) counted: Option<CountedRequest>,
 }
 
 impl Endpoint {
     /// Reports the result of a request.
     pub(super) fn report(&self, verdict: Verdict, error: Option<&Error>) {
+        self.note(|facts| facts.verdict = Some(verdict));
         if let Some(callback) = &self.shared.on_event {
             callback(&super::RequestEvent { endpoint: &self.name, stage: self.rules.stage(), verdict, error });
         }
@@ -110,23 +116,28 @@ where
     let (parts, body) = request.into_parts();
     let method_is_protected = shared.methods.contains(&parts.method);
     if !method_is_protected && parts.method.is_safe() {
-        return pass_through(&mut inner, parts, body).await;
+        return pass_through(&mut inner, parts, LayerBody::unbuffered(body)).await;
     }
     let (tenant, name) = ((shared.tenant)(&parts), (shared.endpoint)(&parts));
     let rules = (shared.rules)(&Subject { tenant: tenant.as_deref(), endpoint: &name, parts: &parts });
-    let endpoint = Endpoint { shared, tenant, name, rules, is_grpc: grpc::is_grpc(&parts.headers) };
     let arrived = RequestHead {
         method: &parts.method,
         headers: &parts.headers,
         method_is_protected,
         now_unix_ms: wall_unix_ms(),
     };
-    match admit(&arrived, &endpoint.rules) {
+    let admission = admit(&arrived, &rules);
+    let begin = |reporter| CountedRequest::begin(reporter, &parts, method_is_protected, &rules, &admission);
+    let counted = shared.reporter.as_ref().and_then(begin);
+    let (is_grpc, client_version) = (grpc::is_grpc(&parts.headers), product(&parts.headers));
+    let endpoint = Arc::new(Endpoint { shared, tenant, name, rules, is_grpc, client_version, counted });
+    match admission {
         Admission::Pass => {
             let counts = method_is_protected && endpoint.rules.stage() != Stage::Off;
             if counts {
                 endpoint.report(Verdict::NoKey, None);
             }
+            let body = endpoint.unprotected_body(&parts, body);
             let mut response = pass_through(&mut inner, parts, body).await?;
             if counts {
                 response.extensions_mut().insert(Verdict::NoKey);
@@ -140,18 +151,22 @@ where
 }
 
 /// Calls the service without protection.
-async fn pass_through<S, B, R>(inner: &mut S, parts: Parts, body: B) -> Result<Response<LayerBody<R>>, S::Error>
+async fn pass_through<S, B, R>(
+    inner: &mut S,
+    parts: Parts,
+    body: LayerBody<B>,
+) -> Result<Response<LayerBody<R>>, S::Error>
 where
     S: Service<Request<LayerBody<B>>, Response = Response<R>>,
     B: Body,
     R: Body,
 {
-    let response = inner.call(Request::from_parts(parts, LayerBody::unbuffered(body))).await?;
+    let response = inner.call(Request::from_parts(parts, body)).await?;
     Ok(response.map(LayerBody::unbuffered))
 }
 
 async fn protect<S, B, R>(
-    endpoint: Endpoint,
+    endpoint: Arc<Endpoint>,
     key: KeyHeader,
     inner: S,
     parts: Parts,
@@ -165,14 +180,15 @@ where
     let Some(tenant) = endpoint.tenant.clone() else {
         return Ok(endpoint.refuse(&Refusal::TenantMissing));
     };
-    let (client, trace) = (product(&parts.headers), trace_context(&parts));
+    let trace = trace_context(&parts);
     let prepared = match prepare(&endpoint, parts, body).await {
         Ok(prepared) => prepared,
         Err(refusal) => return Ok(endpoint.refuse(&refusal)),
     };
     let PreparedRequest { request, compared, memory: taken, unavailable, passed } = prepared;
-    let question = ReserveInput { tenant, key, compared, client, _taken: Some(taken) };
-    let job = ProtectedRequest { endpoint: endpoint.clone(), input: question, inner, request, unavailable, passed };
+    let question = ReserveInput { tenant, key, compared, _taken: Some(taken) };
+    let job =
+        ProtectedRequest { endpoint: Arc::clone(&endpoint), input: question, inner, request, unavailable, passed };
     let (answer, answered) = oneshot::channel();
     if !endpoint.shared.tasks.spawn(trace::scope(trace, job.run(answer))) {
         return Ok(endpoint.refuse(&Refusal::GatewayOverloaded { retry_after_ms: OVERLOAD_RETRY_MS }));

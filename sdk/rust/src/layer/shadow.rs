@@ -2,6 +2,7 @@
 //! background task determines what protection would have done. It uses a key of its own, so the real key is unused when
 //! the endpoint becomes protected, and nothing is replayed from this stage.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Buf;
@@ -22,7 +23,7 @@ use crate::client::lease_keepalive::{extend_to, with_keepalive};
 use crate::client::{Envelope, Grant, Outcome};
 use crate::http::{
     Disposition, Grace, KeyHeader, Refusal, Status, TriedBefore, Unavailable, disposition, encode_outcome, grpc,
-    grpc_disposition, hex, product,
+    grpc_disposition, hex,
 };
 use crate::keys::{IdempotencyKey, OBSERVED_PREFIX};
 use crate::trace;
@@ -40,7 +41,7 @@ struct ShadowDisposition {
 
 /// Executes a request, and reports what protection would have done.
 pub(super) async fn observe<S, B, R>(
-    endpoint: Endpoint,
+    endpoint: Arc<Endpoint>,
     seen: Result<KeyHeader, Refusal>,
     mut inner: S,
     request: Request<B>,
@@ -51,14 +52,14 @@ where
     R: Body,
 {
     let (parts, body) = request.into_parts();
-    let mut body = LayerBody::unbuffered(body);
+    let mut body = endpoint.unprotected_body(&parts, body);
     let (sender, disposition) = oneshot::channel();
     match seen {
         Err(refusal) => endpoint.report(Verdict::Refused(refusal.code()), None),
         Ok(key) => {
             let (watch, copied) = BodyObserver::copying(endpoint.rules.max_request_bytes());
             let head = copy_head(&parts);
-            let background = endpoint.clone();
+            let background = Arc::clone(&endpoint);
             let watching = async move {
                 let verdict = shadow_verdict(&background, key, head, copied, disposition).await;
                 background.report(verdict, None);
@@ -105,7 +106,7 @@ fn copy_head(parts: &Parts) -> Parts {
 }
 
 async fn shadow_verdict(
-    endpoint: &Endpoint,
+    endpoint: &Arc<Endpoint>,
     key: KeyHeader,
     parts: Parts,
     copied: oneshot::Receiver<BodyCopy>,
@@ -116,17 +117,19 @@ async fn shadow_verdict(
     let Ok(BodyCopy { body, is_truncated: cut }) = copied.await else { return Verdict::Unseen };
     let first = if endpoint.is_grpc { grpc::first_message(&body).unwrap_or(body.len()) } else { body.len() };
     let length = if cut && !endpoint.is_grpc { ComparedLength::First } else { ComparedLength::Whole };
-    let client = product(&parts.headers);
     let compared = ComparedRequest::new(&parts, body.slice(..first), length);
     let Some(key) = shadow_key(&key) else { return Verdict::Unseen };
-    let question = ReserveInput { tenant, key, compared, client, _taken: None };
+    let question = ReserveInput { tenant, key, compared, _taken: None };
     let outcome = match question.reserve(endpoint, Duration::ZERO).await {
         Ok(response) => response.outcome,
         Err(error) => return refused(&refusal_of(&error)),
     };
     match outcome {
         Outcome::Granted(grant) => follow_grant(&grant, endpoint.rules.work_limit(), disposition).await,
-        Outcome::Replay(_) => Verdict::Answered(Status::Replayed),
+        Outcome::Replay(replay) => {
+            endpoint.note_replay(&replay);
+            Verdict::Answered(Status::Replayed)
+        }
         Outcome::Mismatch => refused(&Refusal::KeyReused),
         Outcome::InProgress { .. } => refused(&Refusal::InProgress { retry_after_ms: 0 }),
         Outcome::OutcomeUnknown { attempt, .. } => refused(&Refusal::OutcomeUnknown { attempt }),

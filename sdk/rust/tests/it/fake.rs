@@ -407,6 +407,11 @@ pub(crate) fn token(letter: char) -> String {
     format!("hfat_{}", letter.to_string().repeat(43))
 }
 
+/// The status with which a node refuses a call permanently.
+pub(crate) fn refusal(code: &str) -> Status {
+    status(&failure(code, 0, 0))
+}
+
 fn has_body(call: &Call) -> bool {
     matches!(call, Call::Complete(complete) if complete.envelope.as_ref().is_some_and(|envelope| !envelope.body.is_empty()))
 }

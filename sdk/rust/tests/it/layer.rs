@@ -8,6 +8,7 @@ mod grpc;
 mod responses;
 mod sagas;
 mod stages;
+mod traffic;
 
 use std::convert::Infallible;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -140,6 +141,15 @@ async fn whole(response: Response<LayerBody<Body>>) -> anyhow::Result<ReceivedRe
     let body = collected.to_bytes();
     anyhow::ensure!(exact.is_none_or(|exact| exact == body.len() as u64), "{exact:?} bytes were promised");
     Ok(ReceivedResponse { status: parts.status.as_u16(), headers: parts.headers, body, trailers })
+}
+
+async fn until(what: &str, mut holds: impl FnMut() -> bool) -> anyhow::Result<()> {
+    let watching = async {
+        while !holds() {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    };
+    tokio::time::timeout(PATIENCE, watching).await.with_context(|| what.to_owned())
 }
 
 fn full(body: impl Into<Bytes>) -> Body {

@@ -1,5 +1,5 @@
-//! The methods of the simulated region that sessions do not carry: queries and conflicts. Pages are short, so that
-//! callers have to follow their cursors.
+//! The methods of the simulated region that sessions do not carry: queries, conflicts and traffic reports. Pages
+//! are short, so that callers have to follow their cursors.
 
 use axum::routing::{MethodRouter, post};
 use holdfast_client::proto::v1;
@@ -22,6 +22,9 @@ pub(crate) struct Data {
     pub(crate) lists: Vec<v1::ListKeysRequest>,
     pub(crate) watches: Vec<v1::WatchKeysRequest>,
     pub(crate) closed: Vec<v1::CloseConflictRequest>,
+    /// All reports that arrived, also those that failed.
+    pub(crate) reports: Vec<v1::ReportTrafficRequest>,
+    pub(crate) report_failure: Option<Status>,
 }
 
 impl Region {
@@ -41,7 +44,8 @@ pub(super) fn routes(server: &Server) -> Routes {
         .route("/holdfast.v1.Queries/GetContract", method(server, get_contract))
         .route("/holdfast.v1.Admin/Conflicts", method(server, conflicts))
         .route("/holdfast.v1.Admin/TakeConflict", method(server, take_conflict))
-        .route("/holdfast.v1.Admin/CloseConflict", method(server, close_conflict));
+        .route("/holdfast.v1.Admin/CloseConflict", method(server, close_conflict))
+        .route("/holdfast.v1.Traffic/ReportTraffic", method(server, report_traffic));
     Routes::from(router)
 }
 
@@ -63,6 +67,11 @@ where
     post(move |request: axum::extract::Request| async move {
         tonic::server::Grpc::new(ProstCodec::<A, Q>::default()).unary(service, request).await
     })
+}
+
+fn report_traffic(world: &mut World, report: v1::ReportTrafficRequest) -> Result<v1::ReportTrafficResponse, Status> {
+    world.queries.reports.push(report);
+    world.queries.report_failure.clone().map_or(Ok(v1::ReportTrafficResponse {}), Err)
 }
 
 fn list_keys(world: &mut World, request: v1::ListKeysRequest) -> Result<v1::ListKeysResponse, Status> {

@@ -16,20 +16,11 @@ use holdfast_client::proto::v1::session_call::Call;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 
-use super::{AppRequest, Bench, Body, PATIENCE, answer, count, counting, full, post, ran};
+use super::{AppRequest, Bench, Body, PATIENCE, answer, count, counting, full, post, ran, until};
 use crate::fake::{Fault, Region};
 
 fn rules() -> Rules {
     Rules::of(Severity::High).with_wait(Duration::from_millis(20))
-}
-
-async fn until(what: &str, mut holds: impl FnMut() -> bool) -> anyhow::Result<()> {
-    let watching = async {
-        while !holds() {
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
-    };
-    tokio::time::timeout(PATIENCE, watching).await.with_context(|| what.to_owned())
 }
 
 #[tokio::test]
