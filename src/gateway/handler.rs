@@ -6,7 +6,7 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use holdfast_client::http::{Disposition, Refusal, grpc, product};
-use holdfast_client::layer::{IdempotencyLayer, Verdict};
+use holdfast_client::layer::{IdempotencyLayer, UpstreamRetries, Verdict};
 use holdfast_client::trace::{TRACEPARENT, TraceContext};
 use http::{HeaderMap, Method, Request, Response, Version};
 use http_body_util::BodyExt;
@@ -83,6 +83,7 @@ async fn handle(handler: Handler, mut request: Request<Incoming>) -> Response<An
         return watched.finish(response);
     }
     request.extensions_mut().insert(Arc::clone(&context));
+    request.extensions_mut().insert(UpstreamRetries::default());
     let idle = view.settings.body_idle.duration();
     let request = request.map(|body| ClientBody::new(body, idle));
     let service = shared.layer.layer(shared.proxy.clone());

@@ -73,6 +73,8 @@ const MAX_ADMIN_CONNECTIONS: usize = 64;
 const STORE_DEADLINE: Duration = Duration::from_secs(5);
 /// Shortest time between two log messages about refused credentials.
 const LOG_WINDOW: Duration = Duration::from_secs(10);
+/// Shortest time between two log messages about failed traffic reports.
+const REPORT_LOG_WINDOW: Duration = Duration::from_secs(600);
 
 /// Why a gateway does not start.
 #[derive(Debug, thiserror::Error)]
@@ -251,8 +253,8 @@ impl Gateway {
     }
 
     /// Shuts down gracefully: stops accepting requests and waits for those in flight (up to `drain`), then for
-    /// executions whose callers have gone (up to `settle`, plus 2 s to extend the leases of those that are aborted),
-    /// then closes WebSockets.
+    /// executions whose callers have gone (up to `settle`, plus 2 s to extend the leases of those that are aborted, and
+    /// to send the last traffic report), then closes WebSockets.
     pub async fn shutdown(mut self) {
         // An error means that the servers have already ended.
         let _ = self.stop.send(true);
@@ -296,12 +298,20 @@ fn build_layer(settings: &Settings, credentials: &StoreCredentials) -> Result<Id
     }
     let methods = settings.protect.iter().map(method).collect::<Result<Vec<_>, _>>()?;
     let refusals = Mutex::new(LogThrottle::new(LOG_WINDOW));
+    let failed_reports = Mutex::new(LogThrottle::new(REPORT_LOG_WINDOW));
     let builder: Builder = IdempotencyLayer::builder(client)
         .tenant(settings.tenant.as_str())
         .methods(methods)
         .pages(settings.pages.as_str())
         .compare_in_store()
         .max_buffered_bytes(settings.max_held_bytes)
+        .report_traffic(settings.report_traffic)
+        .report_period(settings.report_period.duration())
+        .on_report_error(move |error| {
+            if let Some(count) = failed_reports.lock().unwrap_or_else(PoisonError::into_inner).count() {
+                tracing::info!(%error, count, "cannot report traffic: requests are not affected");
+            }
+        })
         .on_verdict(move |event| {
             if let Some(error) = event.error.filter(|error| codes::is_access_denied(error.code()))
                 && let Some(count) = refusals.lock().unwrap_or_else(PoisonError::into_inner).count()

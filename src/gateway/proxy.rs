@@ -9,7 +9,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use holdfast_client::http::{Disposition, ProblemContext, Refusal, Rules, TriedBefore, grpc};
-use holdfast_client::layer::{Execution, LateResponse, LayerBody};
+use holdfast_client::layer::{Execution, LateResponse, LayerBody, UpstreamRetries};
 use http::header::{CONTENT_LENGTH, CONTENT_TYPE, HOST, RETRY_AFTER, TRANSFER_ENCODING};
 use http::request::Parts;
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Version};
@@ -65,6 +65,8 @@ struct UpstreamRequest {
     keep_budget: Option<Arc<Semaphore>>,
     /// The execution, if the request is protected.
     execution: Option<Execution>,
+    /// Counts the tries after the first, for the traffic reports.
+    retries: Option<UpstreamRetries>,
 }
 
 /// A request without a response in time.
@@ -115,6 +117,7 @@ impl Proxy {
             Err(refusal) => return refusal_response(&refusal, &settings.pages, is_grpc, Disposition::Released),
         };
         let is_protected = execution.is_some();
+        let retries = parts.extensions.remove();
         parts.version = context.hop.upstream_version;
         // Removes extensions that the HTTP server added.
         parts.extensions = http::Extensions::new();
@@ -124,6 +127,7 @@ impl Proxy {
             body: load,
             keep_budget: route.settings.http2.then(|| Arc::clone(&self.buffer_budget)),
             execution,
+            retries,
         };
         match outgoing.send_with_retries(route.client(&self.upstreams)).await {
             Ok((response, tried_before)) => context.client_response(response, tried_before, place),
@@ -226,6 +230,9 @@ impl UpstreamRequest {
             };
             route.apply_spelling(request.extensions_mut()).await;
             metrics::count_upstream_try(&route.name, tried.len() > 1);
+            if let Some(retries) = self.retries.as_ref().filter(|_| tried.len() > 1) {
+                retries.increment();
+            }
             let mut is_client_failure = false;
             let (failed, answer) = match upstreams.send_try(request, &timer, limit, self.lease_expiry()).await {
                 TryOutcome::Finished(Ok(response)) => {

@@ -59,6 +59,12 @@ pub struct Settings {
     /// How often the policies are fetched from the store
     pub policies_every: Span,
 
+    /// Whether requests that change something are counted, and the sums [reported to the store](traffic.md)
+    pub report_traffic: bool,
+
+    /// How often traffic is reported: 100ms to 1m
+    pub report_period: Span,
+
     /// Base URL of the error pages. With the error code appended, it is the `type` of a problem response
     pub pages: String,
 
@@ -292,6 +298,8 @@ impl Default for Settings {
             tenant: "default".to_owned(),
             protect: vec!["POST".to_owned(), "PATCH".to_owned()],
             policies_every: Span::from_ms(5_000),
+            report_traffic: true,
+            report_period: Span::from_ms(60_000),
             pages: "/errors/".to_owned(),
             forwarded: Forwarded::default(),
             propagate: true,
@@ -363,6 +371,8 @@ impl Settings {
             ("token_file", self.token_file != new.token_file),
             ("tenant", self.tenant != new.tenant),
             ("protect", self.protect != new.protect),
+            ("report_traffic", self.report_traffic != new.report_traffic),
+            ("report_period", self.report_period != new.report_period),
             ("pages", self.pages != new.pages),
             ("max_connections", self.max_connections != new.max_connections),
             ("max_held_bytes", self.max_held_bytes != new.max_held_bytes),

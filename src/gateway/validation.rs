@@ -3,6 +3,8 @@
 
 use std::ops::RangeInclusive;
 
+use holdfast_client::layer::REPORT_PERIOD;
+
 use super::credentials;
 use super::effective_rules::rules;
 use super::load_balancer::LoadBalancer;
@@ -30,7 +32,14 @@ pub(super) fn find_mistakes(settings: &Settings) -> Vec<InvalidSettings> {
         let mistake = move |why| InvalidSettings(format!("route {number} ({}) {why}", route.path));
         checks.into_iter().filter_map(Result::err).map(mistake)
     });
-    protect.into_iter().chain(routes).collect()
+    protect.into_iter().chain(check_report_period(settings.report_period).err()).chain(routes).collect()
+}
+
+fn check_report_period(period: Span) -> Result<(), InvalidSettings> {
+    if REPORT_PERIOD.contains(&period.duration()) {
+        return Ok(());
+    }
+    Err(InvalidSettings(format!("report_period = {period}: write 100ms to 1m, or report_traffic = false")))
 }
 
 /// Checks which requests a route matches, and how they are protected.
@@ -139,6 +148,14 @@ mod tests {
         assert_eq!(wrong("protect = [\"post\"]"), format!("f: protect has the invalid method \"post\": {advice}"));
         let route = wrong_route("methods = [\"\"]");
         assert_eq!(route, format!("f: route 1 (/a) has the invalid method \"\": {advice}"));
+    }
+
+    #[test]
+    fn the_period_of_reports_has_bounds() {
+        let of = |period: &str| wrong(&format!("report_period = \"{period}\""));
+        assert_eq!([of("100ms"), of("1m")], ["", ""]);
+        assert_eq!(of("99ms"), "f: report_period = 99ms: write 100ms to 1m, or report_traffic = false");
+        assert!(of("60001ms").contains("write 100ms to 1m"));
     }
 
     #[test]
