@@ -327,7 +327,7 @@ pub const CONSOLE_ROWS: usize = 100;
 pub const MAX_CONSOLE_FORM_BYTES: usize = 256 * 1024;
 /// Duration of a session of the console: one incident, not a shift.
 pub const CONSOLE_SESSION_MS: u64 = 3_600_000;
-/// Sessions of the console on one node. A further login ends the oldest.
+/// Sessions of the console on one node. A further login ends the oldest of the caller that has the most.
 pub const MAX_CONSOLE_SESSIONS: usize = 256;
 /// Client versions of endpoints that the console lists, the busiest first: at most half a MiB.
 pub const MAX_CONSOLE_CLIENTS: usize = 1_000;

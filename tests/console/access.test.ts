@@ -266,6 +266,13 @@ test("with auth the role decides", async (t) => {
     await other.page("");
   });
 
+  await t.test("the logins of one credential end only its own sessions", async () => {
+    const [other, first] = [await logIn(node, operator), await logIn(node, viewer)];
+    for (let count = 0; count < 256; count++) await logIn(node, viewer);
+    await other.page("");
+    (await first.get("")).expect(401);
+  });
+
   await t.test("a revocation ends the sessions of its token, also if the name is used again", async () => {
     const [visitor, other] = [await logIn(node, operator), await logIn(node, viewer)];
     const form = await visitor.page("transfer-leaders", { node: "1" });

@@ -1,6 +1,7 @@
 //! Who looks at the console. With `auth = "require"`, a form exchanges an access token for a session. The session keeps the
 //! token's digest and is checked against the credentials at each request, so it ends with their revocation.
 
+use std::cmp::Reverse;
 use std::collections::VecDeque;
 use std::io;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -91,7 +92,7 @@ impl Sessions {
         };
         let mut open = self.open();
         if open.len() >= limits::MAX_CONSOLE_SESSIONS {
-            open.pop_front();
+            end_one_session(&mut open);
         }
         open.push_back(Session {
             digest: Digest::of(secret.as_bytes()),
@@ -128,6 +129,15 @@ impl Sessions {
     fn form_token(&self, owner: &[u8]) -> String {
         let mac = Hmac::<Sha256>::new_from_slice(&self.form_key).expect("HMAC takes a key of any length");
         URL_SAFE_NO_PAD.encode(mac.chain_update(owner).finalize().into_bytes())
+    }
+}
+
+/// Ends the oldest session of the caller that has the most, so that one caller's logins end no session of another.
+fn end_one_session(open: &mut VecDeque<Session>) {
+    let sessions_of = |one: &Session| open.iter().filter(|other| other.caller.name() == one.caller.name()).count();
+    let oldest = open.iter().enumerate().min_by_key(|(_, session)| Reverse(sessions_of(session)));
+    if let Some((at, _)) = oldest {
+        open.remove(at);
     }
 }
 
