@@ -27,7 +27,7 @@ programs = HOLDFAST_BIN='$(abspath $(1))/release/holdfast' HOLDFAST_EXAMPLES='$(
 .PHONY: help setup setup-build dev run image deb manifests test test-sdk test-deploy test-console test-governance soak soak-sdk soak-deploy soak-console soak-governance screenshots chaos sim fuzz bench compare lint fmt
 
 help: ## Lists the targets.
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-16s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 setup: ## Installs what building, testing and linting need: libclang, a C++ compiler, strace, faketime, python3-venv, hey, wrk, chromium, promtool, cargo-nextest.
 	@scripts/setup build test lint
