@@ -5,6 +5,8 @@ mod csv;
 mod json;
 mod markdown;
 #[cfg(test)]
+mod reference_docs;
+#[cfg(test)]
 mod tests;
 mod text;
 

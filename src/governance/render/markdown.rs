@@ -17,7 +17,7 @@ pub fn markdown_text(text: &str) -> String {
             '\\' | '`' | '*' | '_' | '[' | ']' | '<' | '>' | '|' | '&' | '~' | '#' | '$' | '@' => true,
             '-' | '+' | '=' => at == 0,
             ':' => after.starts_with("://"),
-            '.' | ')' => before.ends_with("www") || (at < 10 && before.bytes().all(|byte| byte.is_ascii_digit())),
+            '.' | ')' => before.ends_with("www") || is_list_marker(before, after),
             _ => false,
         };
         escaped.extend(is_markup.then_some('\\').into_iter().chain([character]));
@@ -38,6 +38,13 @@ pub(super) fn write(document: &Document, tables: &[Table]) -> String {
         }
     }
     blocks.join("\n\n") + "\n"
+}
+
+/// Whether the first character of `after` ends the number of an item in a list.
+fn is_list_marker(before: &str, after: &str) -> bool {
+    before.len() < 10
+        && before.bytes().all(|byte| byte.is_ascii_digit())
+        && matches!(after.as_bytes(), [_] | [_, b' ', ..])
 }
 
 fn grid(table: &Table) -> String {
