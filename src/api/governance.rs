@@ -33,6 +33,7 @@ impl Governance for Services {
 
     async fn get_report(&self, request: Request<v1::GetReportRequest>) -> GrpcResult<Self::GetReportStream> {
         let request = request.into_inner();
+        self.router.catch_up_config(config::default_deadline()).await.map_err(ApiError::from)?;
         let ((text, has_failed), permit) = compute(self, move |region| rendered(region, &request)).await?;
         Ok(Response::new(send(text, has_failed, permit)))
     }
@@ -54,18 +55,18 @@ impl Governance for Services {
     }
 }
 
-/// Computes a report. The format and the table of the request are left to the caller.
+/// Computes a report from what this node has applied, without a call to another. The format and the table of the
+/// request are left to the caller.
 pub(super) async fn document(services: &Services, request: &v1::GetReportRequest) -> Result<Document, ApiError> {
     let query = Query::parse(request)?;
     Ok(compute(services, move |region| query.document(region)).await?.0)
 }
 
-/// Runs `work` on a blocking thread, once this node has applied all earlier changes of the cluster configuration.
+/// Runs `work` on a blocking thread.
 async fn compute<T: Send + 'static>(
     services: &Services,
     work: impl FnOnce(&Region) -> Result<T, ApiError> + Send + 'static,
 ) -> Result<(T, OwnedSemaphorePermit), ApiError> {
-    services.router.catch_up_config(config::default_deadline()).await?;
     let region = Arc::clone(services.router.region());
     // The work owns the permit, because it goes on if the caller disconnects.
     let permit = region.report_permit()?;

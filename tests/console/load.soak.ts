@@ -22,7 +22,7 @@ const [ROUNDS, ROUND_MS] = SCALE < 1 ? [1, POLL_MS] : [6, 2 * POLL_MS];
 /** Cycles of Reserve and Complete a second. */
 const RATE = SCALE < 1 ? 100 : 2_000;
 const PATHS = [
-  ...PAGES.filter((path) => path !== "keys"),
+  ...PAGES.filter((path) => !["keys", "governance"].includes(path)),
   `keys?tenant=${TENANT}&key=lost-00000`,
   `endpoints?tenant=${TENANT}&endpoint=${CHARGES}`,
 ];

@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 import { NEEDS_CHROMIUM, newPage } from "./support/browser.js";
 import { startCluster } from "./support/nodes.js";
-import { abandon, applyPolicies, reuseKey, runTwice, untilShown } from "./support/scenes.js";
+import { abandon, applyPolicies, reportTraffic, reuseKey, runTwice, untilShown } from "./support/scenes.js";
 import { after, assertFaultless, at, keyView, resolveForm, sign, type View } from "./support/views.js";
 
 /** Without spaces, which keys and client versions cannot have. Each context of HTML is closed first. */
@@ -33,6 +33,9 @@ test("unusual names stay text, and break no layout", NEEDS_CHROMIUM, async () =>
   const [unknown, twice] = [request("unknown"), { ...request("twice"), endpoint: filled(`PUT /${MARKUP}`, 256) }];
   await Promise.all([abandon(node, unknown, step), reuseKey(node, request("reused")), runTwice(node, twice)]);
   await untilShown(node, "", "OutcomesUnknown", "ConflictsOpen", "KeysReused", "QuotaNear");
+  await reportTraffic(node, [
+    { tenant, endpoint, with_key: 9, clients: [{ client_version, requests: 9, conflicts: 1 }] },
+  ]);
   const [{ id }] = (await node.ctl("conflicts")).conflicts;
   await node.ctl("conflict", "take", id, "--actor", actor);
 
@@ -54,6 +57,9 @@ test("unusual names stay text, and break no layout", NEEDS_CHROMIUM, async () =>
     endpoint: [at(node, "endpoints", { tenant, endpoint }), tenant, endpoint, client_version],
     tenants: [at(node, "tenants"), tenant],
     policies: [at(node, "policies"), endpoint, actor, reason],
+    inventory: [at(node, "governance", { report: "inventory" }), tenant, endpoint, client_version],
+    checklist: [at(node, "governance", { report: "check" }), tenant, endpoint],
+    quarter: [at(node, "governance", { report: "report", tenant, endpoint }), tenant, endpoint],
     conflict: [at(node, "close-conflict", { id }), twice.key, actor],
     resolve: [resolveForm(node, unknown), tenant, unknown.key],
     resolved: [resolved, "Resolved 1 key.", unknown.key],

@@ -29,6 +29,7 @@ test("the pictures of the manual are taken", async () => {
   for (const name of ["now", "todo", "nodes", "endpoints", "endpoint", "key", "tenants", "policies", "audit"]) {
     await save(page, name, pages[name]);
   }
+  await save(page, "governance", pages.checklist);
   await save(page, "resolve", resolveForm(shop.eu, shop.unknown));
   await loseRegion(shop);
   await save(page, "regions", pages.regions);

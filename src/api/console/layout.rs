@@ -18,7 +18,7 @@ const LIVE: HeaderName = HeaderName::from_static("holdfast-live");
 const AGE: HeaderName = HeaderName::from_static("holdfast-age");
 
 /// The pages of the navigation, by path and name.
-const SECTIONS: [(&str, &str); 9] = [
+const SECTIONS: [(&str, &str); 10] = [
     ("", "Now"),
     ("todo", "To do"),
     ("nodes", "Nodes"),
@@ -27,6 +27,7 @@ const SECTIONS: [(&str, &str); 9] = [
     ("keys", "Keys"),
     ("tenants", "Tenants"),
     ("policies", "Policies"),
+    ("governance", "Governance"),
     ("audit", "Audit"),
 ];
 
@@ -46,6 +47,15 @@ pub(super) struct Page {
     /// What stands above the changing part, such as a form.
     pub(super) controls: Markup,
     pub(super) body: Markup,
+    /// The file that is sent in place of the page.
+    pub(super) download: Option<Download>,
+}
+
+/// A file that the browser saves.
+pub(super) struct Download {
+    pub(super) file_name: String,
+    pub(super) media_type: &'static str,
+    pub(super) text: String,
 }
 
 impl Page {
@@ -57,6 +67,11 @@ impl Page {
 
     /// The whole page, or its changing part if the script asks for that.
     pub(super) fn respond(self, visit: &Visit<'_>, request: &HeaderMap) -> Response {
+        if let Some(Download { file_name, media_type, text }) = self.download {
+            let disposition = format!("attachment; filename=\"{file_name}\"");
+            return ([(header::CONTENT_TYPE, media_type), (header::CONTENT_DISPOSITION, &disposition)], text)
+                .into_response();
+        }
         let age_ms = self.read_at.map(|read_at| clock::wall_unix_ms().saturating_sub(read_at));
         let tag = format!("\"{}\"", URL_SAFE_NO_PAD.encode(Digest::of(self.body.0.as_bytes()).0));
         let Some(age_ms) = age_ms.filter(|_| request.contains_key(LIVE)) else {

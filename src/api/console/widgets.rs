@@ -150,19 +150,24 @@ pub(super) fn table<const N: usize>(
     rows: impl IntoIterator<Item = [Markup; N]>,
     if_empty: &str,
 ) -> Markup {
-    let rows: Vec<[Markup; N]> = rows.into_iter().collect();
+    grid(&columns, &rows.into_iter().map(Vec::from).collect::<Vec<_>>(), if_empty)
+}
+
+/// As [`table`], for columns whose number is not known to the compiler.
+pub(super) fn grid(columns: &[Column], rows: &[Vec<Markup>], if_empty: &str) -> Markup {
     let is_used = |at: usize| rows.iter().any(|row| row.get(at).is_some_and(|cell| !cell.0.is_empty()));
-    let heads: [_; N] = std::array::from_fn(|at| match columns.get(at)? {
+    let heads = columns.iter().enumerate().map(|(at, column)| match column {
         Column::Text(head) => Some((*head, None)),
         Column::Number(head) => Some((*head, Some("number"))),
         Column::Optional(head) => is_used(at).then_some((*head, None)),
     });
+    let heads: Vec<_> = heads.collect();
     html! {
         @if rows.is_empty() { p.empty { (if_empty) } } @else {
             table {
                 thead { tr { @for (head, class) in heads.iter().flatten() { th scope="col" class=[class] { (head) } } } }
                 tbody {
-                    @for row in &rows {
+                    @for row in rows {
                         tr {
                             @for ((head, class), content) in heads.iter().zip(row).filter_map(|(head, content)| Some(((*head)?, content))) {
                                 td class=[class] data-head=(head) { div { (content) } }

@@ -66,6 +66,15 @@ export async function applyPolicies(node: Node, text: string, actor: string, rea
   await node.ctl("policy", "apply", file, "--shorten", "--actor", actor, "--reason", reason);
 }
 
+/** Sends the only report of a gateway. */
+export async function reportTraffic(node: Node, endpoints: Json[]): Promise<void> {
+  const sender = { reporter: randomBytes(16).toString("hex"), program: "holdfast-gateway/0.1.0" };
+  assert.deepEqual(
+    await node.call("traffic", { ...sender, sequence: 1, period_ms: 60_000, last: true, endpoints }),
+    {},
+  );
+}
+
 /** Waits until a page of the console has all of these texts in its HTML. */
 export async function untilShown(node: Node, path: string, ...texts: string[]): Promise<void> {
   await eventually(async () => {
@@ -144,6 +153,19 @@ export function keepOrdering(node: Node, perSecond: number): void {
   });
 }
 
+/** What a gateway reports of one caller. Old versions of the app send some requests without a key. */
+function trafficOf([tenant, endpoint, client_version]: readonly [string, string, string], at: number): Json {
+  const [executed, replayed] = [9_000 - 700 * at, 130 - 10 * at];
+  const without_key = client_version === "acme-ios/4.1.3" && endpoint.endsWith("orders") ? 212 : 0;
+  const client = { client_version, requests: executed + replayed + without_key, without_key, retries: replayed };
+  return {
+    ...{ tenant, endpoint, with_key: executed + replayed, without_key, unprotected: without_key },
+    verdicts: { executed, replayed, ...(without_key ? { "no-key": without_key } : {}) },
+    clients: [client],
+    replay_ages: [replayed - 4, 3, 1, 0, 0, 0, 0, 0, 0],
+  };
+}
+
 export interface Shop {
   /** The node of each region. */
   eu: Node;
@@ -195,6 +217,7 @@ export async function busyShop(): Promise<Shop> {
     const trial = { ...charge, tenant: "acme-sandbox", key: keyOf(order), client_version: "checkout-web/5.3.0-rc1" };
     await complete(eu, trial, await grant(eu, trial));
   }
+  await reportTraffic(eu, CALLERS.map(trafficOf));
   assert.equal((await drill).code, 0, (await drill).stdout + (await drill).stderr);
   await untilShown(eu, "", "OutcomesUnknown", "ConflictsOpen", "KeysReused", "QuotaNear");
   await untilShown(eu, "todo", keyOf(901), keyOf(903), keyOf(904));

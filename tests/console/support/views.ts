@@ -48,7 +48,7 @@ export function resolveForm(node: Node, request: Request): View {
 
 /** The pages of the navigation that every node has. */
 export function sections(node: Node): Views {
-  const paths = ["todo", "nodes", "endpoints", "keys", "tenants", "policies", "audit"];
+  const paths = ["todo", "nodes", "endpoints", "keys", "tenants", "policies", "governance", "audit"];
   return { now: at(node, ""), ...Object.fromEntries(paths.map((path) => [path, at(node, path)])) };
 }
 
@@ -60,6 +60,10 @@ export function shopPages({ eu, unknown, completed }: Shop): Views {
     endpoint: at(eu, "endpoints", { tenant: "acme", endpoint: "POST /v1/charges" }),
     key: keyView(eu, unknown),
     "key-completed": keyView(eu, completed),
+    inventory: at(eu, "governance", { report: "inventory" }),
+    checklist: at(eu, "governance", { report: "check", tenant: "acme", endpoint: "POST /v1/charges" }),
+    quarter: at(eu, "governance", { report: "report" }),
+    reviews: at(eu, "governance", { report: "due" }),
     drills: at(eu, "audit", { only: "drills" }),
   };
 }

@@ -11,7 +11,18 @@ export type Headers = Record<string, string | undefined>;
 export type Row = Record<string, string>;
 
 /** The pages of the navigation. */
-export const PAGES = ["", "todo", "nodes", "regions", "endpoints", "keys", "tenants", "policies", "audit"];
+export const PAGES = [
+  "",
+  "todo",
+  "nodes",
+  "regions",
+  "endpoints",
+  "keys",
+  "tenants",
+  "policies",
+  "governance",
+  "audit",
+];
 /** What every form of an action asks for. */
 export const SIGNED = { name: "ada", reason: "ticket 812" };
 

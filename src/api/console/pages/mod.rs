@@ -2,6 +2,7 @@
 
 mod audit;
 mod endpoints;
+mod governance;
 mod keys;
 mod nodes;
 mod now;
@@ -33,6 +34,7 @@ pub(super) async fn respond(visit: &Visit<'_>, path: &str) -> Result<Page, Refus
         "keys" => Ok(keys::page(visit).await),
         "tenants" => tenants::page(visit).await,
         "policies" => policies::page(visit).await,
+        "governance" => governance::page(visit).await,
         "audit" => audit::page(visit).await,
         _ => {
             let runbook = path.strip_prefix("runbooks/").and_then(runbooks::page);
