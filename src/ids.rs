@@ -133,6 +133,12 @@ text_id!(
     |b| b.is_ascii_graphic()
 );
 
+text_id!(
+    /// The name of one run of a process that reports traffic: 1-64 of `A-Z a-z 0-9 _ -`.
+    ReporterId, "reporter", limits::MAX_REPORTER_BYTES, "use A-Z a-z 0-9 _ -",
+    |b| b.is_ascii_alphanumeric() || matches!(b, b'_' | b'-')
+);
+
 impl RegionName {
     /// The home that is named after the region.
     #[must_use]

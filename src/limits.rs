@@ -1,6 +1,10 @@
 //! All limits of the store, with unit and reason. They are constants; the bounds of configurable values are here too.
 
+mod traffic;
+
 use std::ops::RangeInclusive;
+
+pub use self::traffic::*;
 
 /// Bytes of a tenant's name. It is the prefix of every record's key.
 pub const MAX_TENANT_BYTES: usize = 64;
@@ -595,6 +599,3 @@ pub const MAX_REPLICATION_SPANS: usize = 256;
 pub const MAX_REPORTED_FINDINGS: usize = 100;
 /// Policy files, or their folders, that a suggested command names. The command is repeated in many rows.
 pub const MAX_SUGGESTED_FILES: usize = 4;
-
-/// Verdicts in the traffic of an endpoint. The layer has fewer.
-pub const MAX_TRAFFIC_VERDICTS: usize = 32;

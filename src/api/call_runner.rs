@@ -16,6 +16,7 @@ use super::grpc::Services;
 use super::reserve_call;
 use crate::clock::Monotonic;
 use crate::codec::cluster_config::{command_from, signature_from};
+use crate::codec::traffic::report_from;
 use crate::global_groups::config_wire::encode_reply;
 use crate::ids::{FingerprintMethod, PartitionId};
 use crate::limits;
@@ -28,7 +29,7 @@ use crate::region::calls::ReserveCall;
 use crate::region::failure::{CallError, Failure};
 use crate::router::admin_calls::{AcceptClockCall, PositionCall, RotateCall};
 use crate::router::call::Call;
-use crate::router::config_calls::{ConfigChangeCall, ConfigPositionCall};
+use crate::router::config_calls::{ConfigChangeCall, ConfigPositionCall, TrafficCall};
 use crate::router::key_response::KeyResponse;
 use crate::router::{self, Router, serve_forwarded};
 
@@ -159,6 +160,11 @@ async fn serve_operation(region: &Region, operate: Operate, options: CallOptions
         Some(operate::What::Control(command)) => {
             let call = ConfigChangeCall(command_from(command).map_err(|_| unsupported_call())?);
             operated::What::Control(encode_reply(serve_forwarded(region, &call, until).await?))
+        }
+        Some(operate::What::Traffic(report)) => {
+            let call = TrafficCall(report_from(report).map_err(|_| unsupported_call())?.into());
+            serve_forwarded(region, &call, until).await?;
+            operated::What::Reported(wire::Empty {})
         }
         Some(operate::What::ControlPosition(ControlPosition {})) => {
             operated::What::Position(serve_forwarded(region, &ConfigPositionCall, until).await?)

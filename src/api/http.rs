@@ -13,6 +13,7 @@ mod requests;
 mod responses;
 mod schemas;
 mod strict_json;
+mod traffic;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -83,6 +84,7 @@ pub(super) fn routes(queries: QueryService, max_envelope_body_bytes: usize) -> a
         .route("/v1/conflicts", get(conflicts::list_conflicts))
         .route("/v1/conflicts/take", post(conflicts::take_conflict))
         .route("/v1/conflicts/close", post(conflicts::close_conflict))
+        .route("/v1/traffic", post(traffic::report_traffic))
         .route("/v1/epochs", get(epochs))
         .route("/v1/topology", get(topology))
         .route("/v1/status", get(status))

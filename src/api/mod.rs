@@ -31,6 +31,7 @@ mod regions;
 mod request_body;
 mod reserve_call;
 mod session;
+mod traffic;
 mod upgrade;
 
 pub use self::console::{ConsoleMode, ConsoleSettings};
@@ -154,6 +155,7 @@ pub async fn serve(
     let mut routes = http::routes(queries.clone(), settings.max_envelope_body_bytes)
         .merge(console::start(services.clone(), console, &mut background))
         .route_service("/holdfast.v1.Queries/{*method}", QueriesServer::new(queries))
+        .route_service("/holdfast.v1.Traffic/{*method}", traffic::server(router.clone()))
         .route_service("/holdfast.v1.Admin/{*method}", services.admin())
         .route_service("/holdfast.v1.Credentials/{*method}", services.credentials())
         .route_service("/holdfast.v1.Governance/{*method}", services.governance())

@@ -24,7 +24,7 @@ pub enum Permission {
     Discover,
     /// Reads the policies.
     ReadPolicies,
-    /// Reserves keys and reads their stored responses.
+    /// Reserves keys, reads their stored responses, and reports traffic.
     UseKeys,
     /// Continues or ends a grant, whose token the caller has.
     FinishGrant,

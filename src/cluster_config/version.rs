@@ -7,7 +7,7 @@
 //! | version | since | adds |
 //! |---|---|---|
 //! | 10 | 0.1.0 | |
-//! | 11 | unreleased | fingerprints of version 2, unless the settings name another; credentials; log segments; signed reviews; claims of lapsed and released keys; audit entries of the console |
+//! | 11 | unreleased | fingerprints of version 2, unless the settings name another; credentials; log segments; signed reviews; claims of lapsed and released keys; audit entries of the console; reports of traffic |
 
 use std::fmt;
 
@@ -60,6 +60,12 @@ impl ClusterVersion {
     /// Whether the audit log may have signed reviews.
     #[must_use]
     pub const fn has_reviews(self) -> bool {
+        self.0 >= 11
+    }
+
+    /// Whether the log may have reports of traffic.
+    #[must_use]
+    pub const fn has_traffic(self) -> bool {
         self.0 >= 11
     }
 

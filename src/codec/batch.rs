@@ -3,6 +3,8 @@
 mod direct;
 mod regional;
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use prost::Message as _;
 
@@ -13,12 +15,14 @@ use crate::codec::record::{
     checkpoint_from, checkpoint_to, digest_from, digest_to, fingerprint_from, fingerprint_to, home_from, nonce_from,
     nonce_to, terms_from, terms_to, token_from, token_to,
 };
+use crate::codec::traffic::{report_from, report_to};
 use crate::codec::{self, CodecError, pb, required, wire};
 use crate::ids::{EndpointName, Epoch, FencingToken, HomeId, IdError, IdempotencyKey, RecordKey, TenantId};
 use crate::multi_region;
 use crate::reservation::command::{ClaimScope, CommandKind, Complete, Doubt, KeyCommand, KeyVerdict, Reserve};
 use crate::reservation::import::Import;
 use crate::time::LogTime;
+use crate::traffic::Report;
 
 const WHAT: &str = "a log entry";
 
@@ -101,8 +105,11 @@ pub enum LogOperation {
     /// Prepares a single-region cluster for a second region: the voters create the global groups, which decide on the
     /// cluster configuration from then on.
     PrepareExpansion,
-    /// Copies rows of the cluster configuration from the regional group of a single-region cluster to the global group.
+    /// Copies rows of the cluster configuration and of traffic from the regional group of a single-region cluster to the
+    /// global group.
     CopyConfig(Vec<(Bytes, Bytes)>),
+    /// Adds a report to the traffic of the current day.
+    Traffic(Arc<Report>),
 }
 
 /// A command on one key, with its response envelope.
@@ -146,7 +153,7 @@ impl LogOperation {
     #[must_use]
     pub fn needs_own_entry(&self) -> bool {
         match self {
-            Self::Sweep { .. } | Self::Global(_) | Self::CopyConfig(_) => true,
+            Self::Sweep { .. } | Self::Global(_) | Self::CopyConfig(_) | Self::Traffic(_) => true,
             Self::Key(_)
             | Self::Tick
             | Self::AcceptClock { .. }
@@ -177,6 +184,7 @@ impl LogOperation {
             Self::Global(operation) => home_to(operation).encoded_len(),
             Self::Import(operation) => import_to(operation).encoded_len(),
             Self::CopyConfig(rows) => rows.iter().map(|(key, value)| key.len() + value.len() + 16).sum(),
+            Self::Traffic(report) => report.weight(),
         }
     }
 }
@@ -282,6 +290,7 @@ pub fn operation_to(operation: &LogOperation) -> pb::Operation {
             LogOperation::Import(operation) => To::Import(import_to(operation)),
             LogOperation::PrepareExpansion => To::Span(pb::Blank {}),
             LogOperation::CopyConfig(rows) => To::Inherit(inherit_to(rows)),
+            LogOperation::Traffic(report) => To::Traffic(report_to(report)),
         }),
     }
 }
@@ -342,6 +351,7 @@ fn operation_with(operation: pb::Operation, names: &mut NameCache) -> Result<Log
             LogOperation::TruncateOutbox { home: home_from(&home, WHAT)?, epoch: Epoch(epoch), up_to }
         }
         From::Import(import) => LogOperation::Import(Box::new(import_from(import)?)),
+        From::Traffic(report) => LogOperation::Traffic(Arc::new(report_from(report)?)),
         From::Span(pb::Blank {}) => LogOperation::PrepareExpansion,
         From::Inherit(inherit) => LogOperation::CopyConfig(
             inherit.rows.into_iter().map(|pb::InheritedRow { key, value }| (key, value)).collect(),

@@ -39,11 +39,12 @@
 //! `pNNNN` is the column family of a partition's regional group, `gNNNN` that of its global group, both in generation
 //! 0. An installed snapshot creates generation N, `pNNNN.gN`. The number of a regional group is that of its partition;
 //! a global group has the highest bit set as well. "Global" stands for all families of global groups, whose own keys
-//! are in [`global`].
+//! are in [`global`]. The keys `c0` to `c3` are in [`traffic`].
 //!
 //! Numbers are big endian, so that keys sort by them. Tenants, keys, endpoints and regions never contain the byte 0.
 
 pub mod global;
+pub mod traffic;
 
 use crate::ids::{
     CredentialName, Digest, EndpointName, Epoch, GroupId, HomeId, IdError, IdempotencyKey, PartitionId, RecordKey,

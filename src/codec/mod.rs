@@ -8,6 +8,7 @@
 //! | [`cluster_config`] | cluster configuration, audit, usage |
 //! | [`multi_region`] | commands and state of the global groups, replication streams |
 //! | [`token`] | the token of a grant |
+//! | [`traffic`] | reports of traffic, and their sums |
 //!
 //! The protobuf messages are in `proto/log/v1`, examples of their bytes in `tests/golden`. Raft's own types and the
 //! state of a group are used as messages, through [`encode_message`] and [`decode_message`].
@@ -21,6 +22,7 @@ pub mod keys;
 pub mod multi_region;
 pub mod record;
 pub mod token;
+pub mod traffic;
 pub(crate) mod wire;
 
 use prost::Message;

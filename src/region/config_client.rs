@@ -15,9 +15,10 @@ use crate::codec::batch::LogOperation;
 use crate::ids::PartitionId;
 use crate::raft::Group;
 use crate::region::config_owner::ConfigOwner;
-use crate::region::failure::{Cause, Failure, from_propose_error, unexpected_reply};
+use crate::region::failure::{Cause, Failure, config_being_copied, from_propose_error, unexpected_reply};
 use crate::region::global_view::GlobalView;
 use crate::region::partition::Partition;
+use crate::traffic::Report;
 
 /// Why a restored cluster gets no second region: this region flags grants of keys that it may have forgotten, and
 /// another one would not.
@@ -94,6 +95,15 @@ impl ConfigClient {
                 Ok(())
             }
         }
+    }
+
+    /// Proposes a report of traffic to the group that decides.
+    pub(super) async fn propose_traffic(&self, report: Arc<Report>, until: Monotonic) -> Result<(), Failure> {
+        let is_regional = self.global_view().is_none();
+        self.propose_internal(LogOperation::Traffic(report), until).await?;
+        // The regional group ignores reports from the handover on. If this one came before, the global group inherits
+        // its number, and ignores it when it is sent again.
+        if is_regional && self.is_handed_over() { Err(config_being_copied().into_indefinite()) } else { Ok(()) }
     }
 
     /// A log position that includes every change made before the call. If this region was ever the only one, it is a

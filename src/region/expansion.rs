@@ -1,10 +1,12 @@
 //! Adds global groups to a single-region cluster that is to get a second region: the region's voters create them, and
-//! they inherit the cluster configuration.
+//! they inherit the cluster configuration and the reported traffic.
 //!
 //! Each home follows on its own, as soon as its group exists. The node decides when each step is due.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
+
+use bytes::Bytes;
 
 use crate::clock::Monotonic;
 use crate::codec::batch::LogOperation;
@@ -14,7 +16,7 @@ use crate::limits;
 use crate::multi_region::Home;
 use crate::raft::{Address, NodeId};
 use crate::region::Region;
-use crate::region::failure::{Failure, from_propose_error};
+use crate::region::failure::{Failure, from_propose_error, storage_failure};
 use crate::region::partition::Partition;
 use crate::store::StoredRow;
 
@@ -86,14 +88,15 @@ impl Region {
         first.propose(LogOperation::PrepareExpansion).await.map(drop)
     }
 
-    /// Copies the cluster configuration into the global group. The regional group does not change it any more. The
-    /// regions come last: they mark the copy as complete.
+    /// Copies traffic and cluster configuration into the global group. The regional group does not change them any more.
+    /// The regions come last: they mark the copy as complete.
     ///
     /// # Errors
     /// If there is no outcome. Another call repeats the copy.
     pub async fn copy_config(&self, until: Monotonic) -> Result<(), Failure> {
         let (Some(first), Some(global)) = (self.first_partition(), &self.global) else { return Ok(()) };
         let _leader = first.wait_for_leader(until).await?;
+        copy_traffic(first, global, until).await?;
         let (rows, regions) = first.read(first.group.store().config_rows())?;
         for rows in split_rows(rows) {
             propose(global, LogOperation::CopyConfig(rows), until).await?;
@@ -133,6 +136,23 @@ fn is_backfilled(home: &Home) -> bool {
     home.renewed_in.is_some() && home.ended.iter().all(|ended| ended.epoch > Epoch::FIRST)
 }
 
+/// Copies the rows of traffic in the order of their keys. They can be millions, so it skips what an earlier call copied.
+async fn copy_traffic(first: &Partition, global: &GlobalGroups, until: Monotonic) -> Result<(), Failure> {
+    let Some(target) = global.replica(PartitionId(0)).map(|replica| replica.group().store()) else { return Ok(()) };
+    let mut after: Option<Bytes> = None;
+    loop {
+        let page = first.read(first.group.store().traffic_rows(after.as_deref(), limits::TRAFFIC_ROWS_PER_COPY))?;
+        let Some(last) = page.last().map(|(key, _)| key.clone()) else { return Ok(()) };
+        if !target.has_row(&last).map_err(|error| storage_failure(&error))? {
+            for rows in split_rows(page) {
+                propose(global, LogOperation::CopyConfig(rows), until).await?;
+            }
+        }
+        after = Some(last);
+        tokio::task::yield_now().await;
+    }
+}
+
 async fn propose(global: &GlobalGroups, operation: LogOperation, until: Monotonic) -> Result<(), Failure> {
     global.propose(PartitionId(0), Some(operation), until).await.map_err(from_propose_error)?;
     Ok(())
@@ -157,8 +177,6 @@ fn split_rows(rows: Vec<StoredRow>) -> Vec<Vec<StoredRow>> {
 
 #[cfg(test)]
 mod tests {
-    use bytes::Bytes;
-
     use super::*;
 
     #[test]

@@ -51,6 +51,7 @@ mod switchover;
 #[cfg(test)]
 mod tests;
 mod token_signer;
+mod traffic;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -2,6 +2,7 @@ mod capacity;
 mod expansion;
 mod restore;
 mod sweeps;
+mod traffic;
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,5 +1,7 @@
-//! Proposals and linearizable reads of the cluster configuration, served by the leader of the first partition.
+//! Proposals and linearizable reads of the cluster configuration, and reports of traffic. The leader of the first
+//! partition serves them.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::admin_calls::operator_message;
@@ -8,6 +10,7 @@ use super::{Router, call_deadline};
 use crate::clock::{self, Monotonic};
 use crate::cluster_config::{ConfigCommand, ConfigReply};
 use crate::codec::cluster_config::command_to;
+use crate::codec::traffic::report_to;
 use crate::global_groups::config_wire::decode_reply;
 use crate::ids::{PartitionId, TenantId};
 use crate::peer_proto::v1::operate::What;
@@ -15,6 +18,7 @@ use crate::peer_proto::v1::operated::What as Done;
 use crate::peer_proto::v1::{ControlPosition, ForwardAnswer, ForwardCall};
 use crate::region::Region;
 use crate::region::failure::{CallError, Failure, InvalidInput};
+use crate::traffic::Report;
 
 /// Proposes a change of the cluster configuration.
 #[derive(Clone, Debug)]
@@ -23,6 +27,10 @@ pub struct ConfigChangeCall(pub ConfigCommand);
 /// Queries the current position of the first partition's log, at which all earlier decisions are applied.
 #[derive(Clone, Copy, Debug)]
 pub struct ConfigPositionCall;
+
+/// Adds a report to the traffic of the current day.
+#[derive(Clone, Debug)]
+pub struct TrafficCall(pub Arc<Report>);
 
 impl Call for ConfigChangeCall {
     type Answer = ConfigReply;
@@ -73,7 +81,40 @@ impl Call for ConfigPositionCall {
     }
 }
 
+impl Call for TrafficCall {
+    type Answer = ();
+    const REPEATABLE: bool = true;
+
+    fn subject(&self) -> Subject<'_> {
+        Subject::Partition(PartitionId(0))
+    }
+
+    async fn serve(&self, region: &Region, until: Monotonic) -> Result<(), Failure> {
+        region.report_traffic(Arc::clone(&self.0), until).await
+    }
+
+    fn to_message(&self) -> ForwardCall {
+        operator_message(What::Traffic(report_to(&self.0)))
+    }
+
+    fn approximate_bytes(&self) -> usize {
+        self.0.weight()
+    }
+
+    fn parse_answer(answer: ForwardAnswer) -> Option<()> {
+        matches!(answer.operated?.what?, Done::Reported(_)).then_some(())
+    }
+}
+
 impl Router {
+    /// Adds a report to the traffic of the current day.
+    ///
+    /// # Errors
+    /// If there is no outcome. The report can be sent again in any case.
+    pub async fn report_traffic(&self, report: Report) -> Result<(), CallError> {
+        self.route(&TrafficCall(Arc::new(report)), call_deadline(clock::monotonic(), None, Duration::ZERO)).await
+    }
+
     /// Proposes a change of the cluster configuration, and waits until this node has applied it. Returns the reply, and
     /// whether the node has applied it in time.
     ///

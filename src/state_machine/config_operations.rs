@@ -1,11 +1,12 @@
-//! Applies changes of the cluster configuration, and writes the audit log.
+//! Applies changes of the cluster configuration and reports of traffic, and writes the audit log.
 
 use std::sync::Arc;
 
 use crate::cluster_config::audit::{AuditAction, AuditEntry};
 use crate::cluster_config::{ConfigCommand, ConfigDecision, ConfigReply, Signature, decide};
 use crate::state_machine::StateMachine;
-use crate::store::StoredRow;
+use crate::store::{StoreError, StoredRow};
+use crate::traffic::{self, Report};
 
 impl StateMachine {
     pub(super) fn apply_config(&mut self, command: &ConfigCommand) -> ConfigReply {
@@ -19,6 +20,14 @@ impl StateMachine {
             self.audit(Some(&command.signature), audited.action, audited.target, audited.detail);
         }
         reply
+    }
+
+    /// Adds a report to the sums. It reads stored rows, so it has a write of its own.
+    pub(super) fn apply_traffic(&mut self, report: &Report) -> Result<(), StoreError> {
+        for write in traffic::decide(&self.store, report, self.state.log_time)? {
+            self.unwritten.batch.put_traffic(&write);
+        }
+        Ok(())
     }
 
     /// Copies rows of a former single-region cluster to the global group.

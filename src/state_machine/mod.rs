@@ -8,7 +8,7 @@
 //! | files | subject |
 //! |---|---|
 //! | `key_operations`, `sweep` | commands on keys, imports; removal of expired records |
-//! | `config_operations`, `global_operations` | cluster configuration and audit; commands of a global group |
+//! | `config_operations`, `global_operations` | cluster configuration, audit and traffic; commands of a global group |
 //! | `group_state`, `regional_home` | the state besides records; a home with its epochs and streams |
 //! | `state_reader` | the applied state, for readers |
 //! | `record_cache`, `usage_delta` | records of recent commands; the usage of keys |
@@ -178,7 +178,7 @@ impl StateMachine {
     ) -> Result<OperationReply, StoreError> {
         match operation {
             // The global group decides on these since the cluster was expanded. `Done` means that nothing was changed.
-            LogOperation::Config(_) | LogOperation::RotateClusterKey { .. } if !self.state.founders.is_empty() => {}
+            LogOperation::Config(_) | LogOperation::RotateClusterKey { .. } | LogOperation::Traffic(_) if !self.state.founders.is_empty() => {}
             LogOperation::Key(operation) => return self.apply_key(operation),
             LogOperation::Sweep { limit, from, settled } => return self.apply_sweep(*limit, *from, settled),
             LogOperation::Tick => {}
@@ -213,6 +213,7 @@ impl StateMachine {
             LogOperation::Import(operation) => self.apply_import(operation)?,
             LogOperation::PrepareExpansion => self.state.set_founders(),
             LogOperation::CopyConfig(rows) => self.copy_config(rows),
+            LogOperation::Traffic(report) => self.apply_traffic(report)?,
         }
         Ok(OperationReply::Done)
     }

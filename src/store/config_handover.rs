@@ -25,6 +25,14 @@ impl GroupStore {
         Ok((rows((first, regions.clone()))?, rows((regions, end))?))
     }
 
+    /// Whether a row with this key is stored.
+    ///
+    /// # Errors
+    /// If the disk fails.
+    pub fn has_row(&self, key: &[u8]) -> Result<bool, StoreError> {
+        Ok(self.read_row(key, |_| ())?.is_some())
+    }
+
     /// The first `limit` records after a key, in the order of keys. `None` starts with the first one.
     ///
     /// # Errors
@@ -49,11 +57,11 @@ impl GroupStore {
 }
 
 impl GroupBatch {
-    /// Writes rows of the cluster configuration. All other rows are skipped.
+    /// Writes rows of the cluster configuration and of traffic. All other rows are skipped.
     pub fn put_config_rows(&mut self, rows: &[StoredRow]) {
-        let (first, end) = keys::config_range();
-        let is_control = |(key, _): &&StoredRow| *key >= first && *key < end;
-        for (key, value) in rows.iter().filter(is_control) {
+        let ranges = [keys::config_range(), keys::traffic::all()];
+        let is_inherited = |(key, _): &&StoredRow| ranges.iter().any(|(first, end)| *key >= *first && *key < *end);
+        for (key, value) in rows.iter().filter(is_inherited) {
             self.put(key, value);
         }
     }

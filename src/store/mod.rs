@@ -25,6 +25,7 @@ mod recent_rows;
 mod rows;
 mod snapshot_dirs;
 mod snapshot_install;
+mod traffic_rows;
 mod wal_check;
 
 use std::collections::BTreeMap;

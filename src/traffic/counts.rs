@@ -72,6 +72,14 @@ impl Counts {
         self.verdict("key-reused")
     }
 
+    /// The value of [`Self::replay_ages`] that begins with these numbers. `None` if they are too many.
+    #[must_use]
+    pub fn pad_replay_ages(first: &[u64]) -> Option<[u64; 9]> {
+        let mut ages = [0; 9];
+        ages.get_mut(..first.len())?.copy_from_slice(first);
+        Some(ages)
+    }
+
     /// Adds other counts. Sums saturate. Verdicts beyond their limit, and client versions beyond `max_clients`, count
     /// as [`OTHER`].
     pub fn add(&mut self, more: &Self, max_clients: usize) {

@@ -1,8 +1,21 @@
 //! The requests that gateways and middleware report, added up by day. Pure: `store` keeps the sums, and `governance`
 //! interprets them.
+//!
+//! | file | subject |
+//! |---|---|
+//! | `counts` | the counts of an endpoint |
+//! | `report` | a report, and its reporter |
+//! | `decide` | what a report changes: sums, limits, expiry |
+//! | `summary` | the sums of a period |
 
 mod counts;
+mod decide;
+mod report;
 mod summary;
+#[cfg(test)]
+mod tests;
 
 pub use counts::{ClientCounts, Counts, OTHER, REPLAY_AGE_BOUNDS_MS};
+pub use decide::{TrafficRows, TrafficState, TrafficWrite, decide};
+pub use report::{Report, Reporter};
 pub use summary::{Day, EndpointId, Gap, TrafficSummary};

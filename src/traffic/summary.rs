@@ -5,6 +5,7 @@ use std::ops::Range;
 
 use super::Counts;
 use crate::ids::{EndpointName, TenantId};
+use crate::limits;
 
 /// A day in UTC, counted from 1970-01-01.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -67,4 +68,16 @@ pub struct TrafficSummary {
     pub other: Counts,
     /// The reporters that became silent on these days, oldest first.
     pub gaps: Vec<Gap>,
+}
+
+impl TrafficSummary {
+    /// Adds the counts of an endpoint. Those of `None`, and of a new endpoint beyond the limit, go to `other`.
+    pub fn add(&mut self, endpoint: Option<EndpointId>, counts: &Counts) {
+        let has_room = self.endpoints.len() < limits::MAX_TRAFFIC_ENDPOINTS as usize;
+        let sum = match endpoint.filter(|id| has_room || self.endpoints.contains_key(id)) {
+            Some(id) => self.endpoints.entry(id).or_default(),
+            None => &mut self.other,
+        };
+        sum.add(counts, limits::MAX_SUMMARY_CLIENT_VERSIONS);
+    }
 }

@@ -320,7 +320,7 @@ fn messages() {
     message("generation-v1", &pb::Generation { number: 7, snapshot });
 }
 
-/// Every file of the directory has a test, here or in [`home`](crate::home).
+/// Every file of the directory has a test, here, in [`golden_traffic`](crate::golden_traffic) or in [`home`](crate::home).
 #[test]
 fn every_file_is_read() {
     let known = [
@@ -343,6 +343,7 @@ fn every_file_is_read() {
         "batch-v1-regions.hex",
         "batch-v1-restored.hex",
         "batch-v1-spanning.hex",
+        "batch-v1-traffic.hex",
         "batch-v1-version.hex",
         "batch-v1.hex",
         "bounds-v1.hex",
@@ -378,6 +379,10 @@ fn every_file_is_read() {
         "tenant-v1.hex",
         "token-v1-minimal.txt",
         "token-v1.txt",
+        "traffic-counts-v1.hex",
+        "traffic-keys-v1.hex",
+        "traffic-reporter-v1.hex",
+        "traffic-state-v1.hex",
         "usage-v1.hex",
         "version-v1.hex",
         "vote-v1.hex",

@@ -39,6 +39,8 @@ const TABLE: &[(&str, Rule)] = &[
     ("/holdfast.v1.Queries/ListKeys", OnKey(v1::ListKeysRequest::PERMISSION)),
     ("/holdfast.v1.Queries/WatchKeys", OnKey(v1::WatchKeysRequest::PERMISSION)),
     ("/holdfast.v1.Queries/GetContract", OnKey(v1::GetContractRequest::PERMISSION)),
+    // Counts of tenants that are not the caller's are stored without a tenant.
+    ("/holdfast.v1.Traffic/ReportTraffic", Needs(UseKeys)),
     ("/holdfast.v1.Admin/GetPolicies", Needs(ReadPolicies)),
     ("/holdfast.v1.Admin/Conflicts", Needs(ListConflicts)),
     ("/holdfast.v1.Admin/WatchConflicts", Needs(ListConflicts)),
@@ -92,6 +94,7 @@ const TABLE: &[(&str, Rule)] = &[
     ("/v1/keys/{tenant}", OnKey(v1::ListKeysRequest::PERMISSION)),
     ("/v1/watch", OnKey(v1::WatchKeysRequest::PERMISSION)),
     ("/v1/contract", OnKey(v1::GetContractRequest::PERMISSION)),
+    ("/v1/traffic", Needs(UseKeys)),
     ("/v1/conflicts", Needs(ListConflicts)),
     ("/v1/conflicts/take", Needs(Recover)),
     ("/v1/conflicts/close", Needs(Recover)),

@@ -4,13 +4,14 @@ use holdfast_client::proto::v1;
 use prost::Message;
 use serde::de::DeserializeOwned;
 
+use super::traffic::TrafficReport;
 use super::{extract, requests};
-use crate::api::decode;
+use crate::api::{decode, traffic};
 use crate::api::error::{ApiError, Code};
 use crate::clock;
 use crate::limits::MAX_ENVELOPE_BODY_BYTES;
 
-/// Parses bytes as the body of each call on a key, as JSON and as a gRPC message. Returns the codes of the errors.
+/// Parses bytes as each call on a key and as a report, in JSON and as a gRPC message. Returns the codes of the errors.
 #[must_use]
 pub fn refusals(bytes: &[u8]) -> Vec<Code> {
     fn json<T: DeserializeOwned, C>(bytes: &[u8], call: impl FnOnce(T) -> Result<C, ApiError>) -> Option<Code> {
@@ -37,6 +38,8 @@ pub fn refusals(bytes: &[u8]) -> Vec<Code> {
         grpc(bytes, |message: v1::LookupRequest| decode::lookup(&message)),
         grpc(bytes, |message: v1::ClaimRequest| decode::claim(message, now)),
         grpc(bytes, |message: v1::ResolveRequest| decode::resolve(message, MAX_ENVELOPE_BODY_BYTES)),
+        json(bytes, |body: TrafficReport| traffic::parse(body.into_message(), |_| true)),
+        grpc(bytes, |message: v1::ReportTrafficRequest| traffic::parse(message, |_| true)),
     ];
     refused.into_iter().flatten().collect()
 }

@@ -21,6 +21,7 @@ use super::schemas;
         (name = "reservations", description = "Calls on keys"),
         (name = "queries", description = "Keys and rules of a tenant"),
         (name = "conflicts", description = "Keys that were executed twice, or may have been"),
+        (name = "traffic", description = "Counts of gateways and middleware"),
         (name = "admin", description = "Operation of one node"),
         (name = "docs", description = "Documentation of the API"),
     ),
@@ -39,6 +40,7 @@ use super::schemas;
         super::conflicts::list_conflicts,
         super::conflicts::take_conflict,
         super::conflicts::close_conflict,
+        super::traffic::report_traffic,
         super::epochs,
         super::topology,
         super::status,
@@ -120,7 +122,7 @@ mod tests {
     fn every_operation_has_a_tag_a_summary_and_a_response() {
         let document = document();
         let paths = document["paths"].as_object().expect("paths");
-        assert_eq!(paths.len(), 24);
+        assert_eq!(paths.len(), 25);
         for (path, operations) in paths {
             for (method, operation) in operations.as_object().expect("operations") {
                 let name = format!("{method} {path}");
@@ -155,6 +157,9 @@ mod tests {
         assert_eq!(of("ReserveRequest", "wait_ms", "maximum"), u64::from(limits::MAX_WAIT_MS));
         assert_eq!(of("CompleteRequest", "retention_ms", "minimum"), *limits::RETENTION_MS.start());
         assert_eq!(of("CompleteRequest", "retention_ms", "maximum"), *limits::RETENTION_MS.end());
+        assert_eq!(of("TrafficReport", "period_ms", "minimum"), u64::from(*limits::REPORT_PERIOD_MS.start()));
+        assert_eq!(of("TrafficReport", "period_ms", "maximum"), u64::from(*limits::REPORT_PERIOD_MS.end()));
+        assert_eq!(of("TrafficReport", "endpoints", "maxItems"), limits::MAX_REPORT_ENDPOINTS as u64);
         for schema in ["FingerprintedRequest", "EnvelopeInput"] {
             assert_eq!(of(schema, "headers", "maxItems"), limits::MAX_HEADERS as u64, "{schema}");
         }

@@ -84,6 +84,7 @@ shape!(
     CheckpointName,
     string_schema("^[^\\u0000-\\u001f\\u007f-\\u009f]+$", 1, limits::MAX_CHECKPOINT_NAME_BYTES).build()
 );
+shape!(Reporter, string_schema("^[A-Za-z0-9_-]+$", limits::MIN_REPORTER_BYTES, limits::MAX_REPORTER_BYTES).build());
 shape!(Actor, string_schema(LINE_PATTERN, 1, limits::MAX_ACTOR_BYTES).build());
 shape!(Reason, string_schema(LINE_PATTERN, 1, limits::MAX_REASON_BYTES).build());
 shape!(RequestHeader, header_schema(true));

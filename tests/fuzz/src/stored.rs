@@ -7,7 +7,7 @@ use bytes::Bytes;
 use holdfast::backup;
 use holdfast::codec::keys::{self, global};
 use holdfast::codec::{
-    CodecError, batch, cluster_config, credentials, decode_message, encode_message, multi_region, pb, record,
+    CodecError, batch, cluster_config, credentials, decode_message, encode_message, multi_region, pb, record, traffic,
 };
 use holdfast::ids::Digest;
 use prost::Message;
@@ -35,6 +35,9 @@ pub fn rows(bytes: &[u8]) {
     });
     again(bytes, cluster_config::decode_audit, |entry| cluster_config::encode_audit(entry).into());
     again(bytes, cluster_config::decode_usage, |usage| cluster_config::encode_usage(*usage).into());
+    again(bytes, traffic::decode_counts, |counts| traffic::encode_counts(counts).into());
+    again(bytes, traffic::decode_reporter, |reporter| traffic::encode_reporter(reporter).into());
+    again(bytes, traffic::decode_state, |state| traffic::encode_state(*state).into());
     again(bytes, multi_region::decode_group, |group| multi_region::encode_group(group).into());
     again(bytes, multi_region::decode_home, |home| multi_region::encode_home(home).into());
     again(bytes, multi_region::decode_stream, |stream| multi_region::encode_stream(stream).into());
@@ -85,6 +88,8 @@ pub fn places(bytes: &[u8]) {
         keys::parse_usage(bytes).map(|(tenant, endpoint)| keys::usage(&tenant, &endpoint)),
         keys::parse_horizon(bytes).map(|(tenant, endpoint)| keys::horizon(&tenant, &endpoint)),
         keys::parse_outbox(bytes).map(|(home, epoch, position)| keys::outbox(&home, epoch, position)),
+        keys::traffic::parse_counts(bytes).map(|(day, endpoint)| keys::traffic::counts(day, endpoint.as_ref())),
+        keys::traffic::parse_expiry(bytes).map(|(day, id)| keys::traffic::expiry(day, &id)),
         global::parse_record(bytes).map(|key| global::record(&key)),
         global::parse_home(bytes).map(|name| global::home(&name)),
         global::parse_stream(bytes).map(|id| global::stream(&id)),

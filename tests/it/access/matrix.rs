@@ -105,6 +105,7 @@ fn body(target: &str, tenant: &str) -> Value {
         "resolve" => {
             json!({ "fencing": { "epoch": 1, "sequence": 1 }, "verdict": "not_executed", "actor": "a", "reason": "r" })
         }
+        "traffic" => return json!({ "reporter": "", "sequence": 1, "period_ms": 100 }),
         "conflicts/take" => return json!({ "id": "", "worker": "w" }),
         "conflicts/close" => return json!({ "id": "", "compensated": true, "worker": "w", "reason": "r" }),
         _ => return json!({}),

@@ -1,0 +1,34 @@
+//! Limits of reported traffic, each with its unit and its reason.
+
+use std::ops::RangeInclusive;
+
+/// Days of reported traffic that are kept: four quarters, and a month to review them.
+pub const TRAFFIC_DAYS: u32 = 400;
+/// Pairs of tenant and endpoint in the traffic of a day, and in a summary. Clients choose these names.
+pub const MAX_TRAFFIC_ENDPOINTS: u32 = 10_000;
+/// Client versions of an endpoint on one day, which keeps its row under the size of a blob.
+pub const MAX_DAILY_CLIENT_VERSIONS: usize = 16;
+/// Client versions of an endpoint in a summary: those of a quarter with a release every other day.
+pub const MAX_SUMMARY_CLIENT_VERSIONS: usize = 64;
+/// Verdicts in the traffic of an endpoint. The layer has fewer.
+pub const MAX_TRAFFIC_VERDICTS: usize = 32;
+/// Endpoints in one report. Keys of partition 0 wait while it is applied.
+pub const MAX_REPORT_ENDPOINTS: usize = 200;
+/// Expired rows of traffic that one report removes: more than it can add.
+pub const TRAFFIC_ROWS_PER_REMOVAL: usize = 256;
+/// Rows of traffic that are read at a time when a cluster gets its second region: usually one log entry.
+pub const TRAFFIC_ROWS_PER_COPY: usize = 1_000;
+/// How often a reporter reports, in milliseconds. A kill loses the counts of at most one period.
+pub const REPORT_PERIOD_MS: RangeInclusive<u32> = 100..=60_000;
+/// Periods after which a silent reporter is a gap. One report that fails and is sent again makes none.
+pub const SILENT_PERIODS: u64 = 3;
+/// Fewest bytes of a reporter's name: enough for random names to differ.
+pub const MIN_REPORTER_BYTES: usize = 16;
+/// Most bytes of a reporter's name.
+pub const MAX_REPORTER_BYTES: usize = 64;
+/// Reporters that are kept: running ones, gaps and finished ones. Each summary reads all of them.
+pub const MAX_REPORTERS: u32 = 20_000;
+/// Expired reporters that a new one removes: more than it adds.
+pub const REPORTERS_PER_REMOVAL: usize = 8;
+/// Days from that of a reporter's last report to its expiry. For at least 24 hours, a copy of the report counts once.
+pub const FINISHED_REPORTER_DAYS: u32 = 2;

@@ -1,0 +1,52 @@
+//! Stores reports of traffic in the group that decides the cluster configuration, and reads their sums.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use crate::clock::{self, Monotonic};
+use crate::platform;
+use crate::region::Region;
+use crate::region::failure::{Cause, Failure, InvalidInput, LONGEST_RETRY, storage_failure, unexpected_reply};
+use crate::traffic::{Day, Report, TrafficSummary};
+
+impl Region {
+    /// Adds a report to the sums of the current day. In a single-region cluster this node has to lead partition 0;
+    /// `until` bounds the wait for that.
+    ///
+    /// # Errors
+    /// If there is no outcome, or the cluster's version is before 11. The report can be sent again in any case.
+    pub async fn report_traffic(&self, report: Arc<Report>, until: Monotonic) -> Result<(), Failure> {
+        self.check_traffic_recovered()?;
+        let version = self.cluster_config().version;
+        if !version.has_traffic() {
+            // Not invalid input: a reporter drops a report that is refused as such.
+            let reason = InvalidInput::NeedsUpgrade { version, lacks: "reports of traffic" }.to_string();
+            return Err(Cause::other(reason, LONGEST_RETRY).definite());
+        }
+        self.check_free_disk()?;
+        self.config_client.propose_traffic(report, until).await
+    }
+
+    /// The reported traffic of some days, as applied by this node.
+    ///
+    /// # Errors
+    /// If this node is recovering from a crash, or stored data cannot be read.
+    pub async fn traffic(&self, days: Range<Day>) -> Result<TrafficSummary, Failure> {
+        self.check_traffic_recovered()?;
+        let group = self.config_client.group();
+        let (store, state) = (group.store().clone(), group.state());
+        // Log time of an idle group is up to a minute behind. While it is held, reports get that time and not the clock's.
+        let clock_unix_ms = if state.clock_held { 0 } else { clock::wall_unix_ms() };
+        let now_unix_ms = state.log_time.unix_ms().max(clock_unix_ms);
+        let summary = platform::run_blocking(move || store.traffic_summary(days, now_unix_ms)).await;
+        summary.map_err(|panicked| unexpected_reply(&panicked))?.map_err(|error| storage_failure(&error))
+    }
+
+    /// After a crash the sums, the version and the tenants may be any earlier ones.
+    fn check_traffic_recovered(&self) -> Result<(), Failure> {
+        match self.is_config_recovered() {
+            true => Ok(()),
+            false => Err(Cause::NotApplied("all traffic from before its start".to_owned()).definite()),
+        }
+    }
+}
