@@ -42,7 +42,11 @@ impl Traffic for TrafficService {
 }
 
 /// Stores a report. Counts of a tenant that may have no keys, or not from this caller, are stored without a tenant.
-pub(super) async fn report(router: &Router, caller: &Caller, request: v1::ReportTrafficRequest) -> Result<(), ApiError> {
+pub(super) async fn report(
+    router: &Router,
+    caller: &Caller,
+    request: v1::ReportTrafficRequest,
+) -> Result<(), ApiError> {
     let is_accepted =
         |tenant: &TenantId| router.region().knows_tenant(tenant) && caller.may(Permission::UseKeys, tenant.as_str());
     let report = parse(request, is_accepted)?;
@@ -69,7 +73,10 @@ pub(super) fn parse(
     }
     if rows.len() > limits::MAX_REPORT_ENDPOINTS {
         let (got, most) = (rows.len(), limits::MAX_REPORT_ENDPOINTS);
-        return Err(invalid("endpoints", format!("the report has {got} endpoints: send at most {most} in each report")));
+        return Err(invalid(
+            "endpoints",
+            format!("the report has {got} endpoints: send at most {most} in each report"),
+        ));
     }
     let mut endpoints: BTreeMap<Option<EndpointId>, Counts> = BTreeMap::new();
     for row in rows {

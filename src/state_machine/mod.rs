@@ -178,7 +178,8 @@ impl StateMachine {
     ) -> Result<OperationReply, StoreError> {
         match operation {
             // The global group decides on these since the cluster was expanded. `Done` means that nothing was changed.
-            LogOperation::Config(_) | LogOperation::RotateClusterKey { .. } | LogOperation::Traffic(_) if !self.state.founders.is_empty() => {}
+            LogOperation::Config(_) | LogOperation::RotateClusterKey { .. } | LogOperation::Traffic(_)
+                if !self.state.founders.is_empty() => {}
             LogOperation::Key(operation) => return self.apply_key(operation),
             LogOperation::Sweep { limit, from, settled } => return self.apply_sweep(*limit, *from, settled),
             LogOperation::Tick => {}

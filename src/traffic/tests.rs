@@ -171,7 +171,7 @@ fn expired_counts_are_removed_in_bounded_steps() {
 #[test]
 fn a_reporter_is_a_gap_while_it_is_silent_without_a_last_report() {
     let mut rows = Rows::default();
-    let mut gap_after = |day, report, silent_ms| {
+    let mut gap_after = |day: u32, report: Report, silent_ms: u64| {
         rows.apply(day, &report);
         rows.reporters[&report.reporter].clone().into_gap(Day(FIRST.0 + day).start_unix_ms() + silent_ms)
     };

@@ -75,7 +75,8 @@ fn rows() {
 #[test]
 fn row_keys() {
     let (day, mut text) = (Day(0x0102_0304), String::new());
-    let mut line = |name: &str, key: &[u8]| writeln!(text, "{name} {}", hex(key).replace('\n', "")).expect("text grows");
+    let mut line =
+        |name: &str, key: &[u8]| writeln!(text, "{name} {}", hex(key).replace('\n', "")).expect("text grows");
     line("state", &keys::STATE);
     for (name, endpoint) in ["other", "without-tenant", "counts"].into_iter().zip(endpoints()) {
         let key = keys::counts(day, endpoint.as_ref());

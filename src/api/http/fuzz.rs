@@ -6,8 +6,8 @@ use serde::de::DeserializeOwned;
 
 use super::traffic::TrafficReport;
 use super::{extract, requests};
-use crate::api::{decode, traffic};
 use crate::api::error::{ApiError, Code};
+use crate::api::{decode, traffic};
 use crate::clock;
 use crate::limits::MAX_ENVELOPE_BODY_BYTES;
 

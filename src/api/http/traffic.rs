@@ -129,8 +129,14 @@ pub(super) async fn report_traffic(
 
 impl TrafficReport {
     pub(super) fn into_message(self) -> v1::ReportTrafficRequest {
-        let Self { reporter, program, sequence: WholeNumber(sequence), period_ms: WholeNumber(period_ms), last, endpoints } =
-            self;
+        let Self {
+            reporter,
+            program,
+            sequence: WholeNumber(sequence),
+            period_ms: WholeNumber(period_ms),
+            last,
+            endpoints,
+        } = self;
         let endpoints = endpoints.into_iter().map(|JsonObject(endpoint)| endpoint.into_message()).collect();
         v1::ReportTrafficRequest { reporter, program, sequence, period_ms, last, endpoints }
     }

@@ -47,7 +47,10 @@ async fn upgrade(node: &Fixture) {
 /// Advances log time to the beginning of a later day, and returns that day.
 async fn skip_days(node: &Fixture, days: u32) -> Day {
     let day = Day(Day::of(first(node).group.state().log_time.unix_ms()).0 + days);
-    first(node).propose(LogOperation::AcceptClock { up_to_unix_ms: day.start_unix_ms(), signature: None }).await.unwrap();
+    first(node)
+        .propose(LogOperation::AcceptClock { up_to_unix_ms: day.start_unix_ms(), signature: None })
+        .await
+        .unwrap();
     day
 }
 
@@ -129,7 +132,8 @@ async fn a_usual_row_has_the_documented_size() {
         let mut any = |most: u64| random.random_range(0..most);
         *counts = Counts { with_key: any(1_000_000), without_key: any(10_000), ..Counts::default() };
         counts.replay_ages[..3].fill_with(|| any(1_000));
-        counts.verdicts = ["executed", "replayed", "no-key", "key-reused"].map(|name| (name.into(), any(1_000_000))).into();
+        counts.verdicts =
+            ["executed", "replayed", "no-key", "key-reused"].map(|name| (name.to_owned(), any(1_000_000))).into();
         for version in ["shop/1.4.2", "shop/1.5.0", "okhttp/4.12.0"] {
             let (requests, without_key, retries, conflicts) = (any(300_000), any(3_000), any(1_000), any(10));
             counts.clients.insert(version.to_owned(), ClientCounts { requests, without_key, retries, conflicts });
@@ -138,7 +142,8 @@ async fn a_usual_row_has_the_documented_size() {
     send(&node, usual).await.unwrap();
     let store = first(&node).group.store();
     store.compact();
-    let stored: usize = store.traffic_rows(None, usize::MAX).unwrap().iter().map(|(key, row)| key.len() + row.len()).sum();
+    let stored: usize =
+        store.traffic_rows(None, usize::MAX).unwrap().iter().map(|(key, row)| key.len() + row.len()).sum();
     let per_row = |bytes: u64| bytes / u64::from(store.traffic_state().unwrap().endpoints);
     let sizes = [stored as u64, store.sizes().unwrap().table_bytes].map(per_row);
     assert!(sizes[0] <= 1 && sizes[1] <= 1, "{sizes:?}");
