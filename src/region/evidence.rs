@@ -16,7 +16,7 @@ use crate::region::Region;
 use crate::region::failure::{Cause, Failure, LONGEST_RETRY, overloaded};
 use crate::store::StoreError;
 use crate::telemetry::metrics::{Overload, Page, catalog};
-use crate::traffic::{Day, EndpointId, TrafficSummary};
+use crate::traffic::{Day, EndpointId};
 use crate::{clock, limits};
 
 /// What a node keeps between reports.
@@ -67,7 +67,7 @@ impl Region {
             now_unix_ms: clock::wall_unix_ms(),
             scope,
             policies,
-            traffic: TrafficSummary { days, ..TrafficSummary::default() },
+            traffic: self.traffic(days)?,
             stored,
             listed: BTreeMap::new(),
             oldest_conflicts_unix_ms: self.oldest_conflict_times()?,

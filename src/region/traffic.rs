@@ -4,9 +4,8 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use crate::clock::{self, Monotonic};
-use crate::platform;
 use crate::region::Region;
-use crate::region::failure::{Cause, Failure, InvalidInput, LONGEST_RETRY, storage_failure, unexpected_reply};
+use crate::region::failure::{Cause, Failure, InvalidInput, LONGEST_RETRY, storage_failure};
 use crate::traffic::{Day, Report, TrafficSummary};
 
 impl Region {
@@ -27,19 +26,18 @@ impl Region {
         self.config_client.propose_traffic(report, until).await
     }
 
-    /// The reported traffic of some days, as applied by this node.
+    /// The reported traffic of some days, as applied by this node. Blocks on the disk.
     ///
     /// # Errors
     /// If this node is recovering from a crash, or stored data cannot be read.
-    pub async fn traffic(&self, days: Range<Day>) -> Result<TrafficSummary, Failure> {
+    pub fn traffic(&self, days: Range<Day>) -> Result<TrafficSummary, Failure> {
         self.check_traffic_recovered()?;
         let group = self.config_client.group();
-        let (store, state) = (group.store().clone(), group.state());
+        let state = group.state();
         // Log time of an idle group is up to a minute behind. While it is held, reports get that time and not the clock's.
         let clock_unix_ms = if state.clock_held { 0 } else { clock::wall_unix_ms() };
         let now_unix_ms = state.log_time.unix_ms().max(clock_unix_ms);
-        let summary = platform::run_blocking(move || store.traffic_summary(days, now_unix_ms)).await;
-        summary.map_err(|panicked| unexpected_reply(&panicked))?.map_err(|error| storage_failure(&error))
+        group.store().traffic_summary(days, now_unix_ms).map_err(|error| storage_failure(&error))
     }
 
     /// After a crash the sums, the version and the tenants may be any earlier ones.

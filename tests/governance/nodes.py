@@ -2,6 +2,7 @@
 
 import json
 import subprocess
+from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -36,10 +37,12 @@ class Node:
         return response.json()
 
 
-def start_node(program: Path, processes: Processes, data: Path, *flags: str | Path) -> Node:
+def start_node(
+    program: Path, processes: Processes, data: Path, *flags: str | Path, env: Mapping[str, str] | None = None
+) -> Node:
     """Starts `holdfast dev`, and waits until it is ready."""
     address, health = f"127.0.0.1:{free_port()}", f"127.0.0.1:{free_port()}"
     listen = ["--listen", address, "--health-listen", health, "--data-dir", data]
-    process = processes.start("node", [program, "dev", *listen, *flags])
+    process = processes.start("node", [program, "dev", *listen, *flags], env)
     wait_until("a ready node", lambda: call("GET", f"http://{health}/readyz").status == 200)
     return Node(program, address, process)

@@ -19,7 +19,7 @@ use crate::netns;
 use crate::node_nemesis::NodeNemesis;
 use crate::regions::{self, REGIONS, until_granted};
 use crate::workload_run::RunningWorkload;
-use crate::{payload, policies};
+use crate::{payload, policies, traffic};
 
 /// Timeout until a region has joined: snapshots, elections, and a check each second.
 const DEADLINE: Duration = Duration::from_secs(90);
@@ -160,6 +160,7 @@ async fn the_first_region_gets_others_and_is_lost() -> anyhow::Result<()> {
     let seed = harness::seed(67)?;
     cluster::with_cluster(ClusterConfig::default().one_node_each(["eu"; 3]), async |cluster| {
         let before = EarlierKeys::make(cluster).await?;
+        traffic::report(cluster.addresses(1)?.api, 1).await?;
         let work = RunningWorkload::start(cluster, OnLapse::Regrant, seed);
         let mut nemesis = NodeNemesis::new(seed);
         let output = region(cluster, 1, &["add", "us", "--nodes", "4"]).await?;
@@ -186,6 +187,7 @@ async fn the_first_region_gets_others_and_is_lost() -> anyhow::Result<()> {
         }
         until_granted(cluster, 4, "eu").await?;
         before.check_at(&Client::grpc(cluster.addresses(4)?.api)?).await?;
+        traffic::until_counted(cluster.addresses(4)?.api, 1).await?;
         for node in 1..=3 {
             cluster.start(node)?;
         }

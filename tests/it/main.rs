@@ -15,7 +15,8 @@
 //! * The gateway: `gateway`, `gateway_crash`, `gateway_figures`, and with programs of other projects `foreign` and
 //!   `foreign_clients`. A `gateway_fixture` has a store, a `gateway_process` and an
 //!   `upstream` that misbehaves.
-//! * A region of three nodes: `cluster_…`. Several regions: `regions`, `region_loss`, `wan`, `growth`, `chaos`.
+//! * A region of three nodes: `cluster_…`. Several regions: `regions`, `region_loss`, `wan`, `growth`, `chaos`,
+//!   `traffic`.
 //!   Whole clusters in one process: `sim`.
 //!
 //! Tests of pure code are in `tests/core` and beside the code. This target belongs to the package `holdfast-chaos`, so
@@ -82,6 +83,7 @@ mod sim;
 mod soak;
 mod tenants;
 mod tls;
+mod traffic;
 mod unknown_outcomes;
 mod upstream;
 mod wan;

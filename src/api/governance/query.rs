@@ -12,7 +12,7 @@ use crate::governance::quarter::{self, Quarter};
 use crate::governance::{Document, Evidence, cadence, checklist, draft, inventory, maturity};
 use crate::ids::EndpointName;
 use crate::region::Region;
-use crate::traffic::{Day, OTHER, TrafficSummary};
+use crate::traffic::{Day, OTHER};
 use crate::{clock, humanize, limits};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -80,10 +80,7 @@ impl Query {
             Kind::Inventory => inventory::report(&evidence),
             Kind::Check => checklist::report(&evidence),
             Kind::Maturity => maturity::report(&evidence),
-            Kind::Quarter(quarter) => {
-                let before = TrafficSummary { days: quarter.previous().days(), ..TrafficSummary::default() };
-                quarter::report(&evidence, quarter, &before)
-            }
+            Kind::Quarter(quarter) => quarter::report(&evidence, quarter, &region.traffic(quarter.previous().days())?),
             Kind::Due => return Ok(cadence::report(&evidence)),
             Kind::Draft => return Err(invalid("kind", "a draft of policies has no tables".to_owned())),
         };

@@ -34,8 +34,8 @@ async fn send(node: &Fixture, report: Report) -> Result<(), Failure> {
     node.region.report_traffic(Arc::new(report), test_deadline()).await
 }
 
-async fn summary(node: &Fixture) -> TrafficSummary {
-    node.region.traffic(ALL_DAYS).await.unwrap()
+fn summary(node: &Fixture) -> TrafficSummary {
+    node.region.traffic(ALL_DAYS).unwrap()
 }
 
 async fn upgrade(node: &Fixture) {
@@ -68,7 +68,7 @@ async fn concurrent_reports_and_their_copies_count_once() {
     upgrade(&node).await;
     let sent = (0..60).map(|number| send(&node, report(&(number / 2).to_string(), 1, 1)));
     futures_util::future::try_join_all(sent).await.unwrap();
-    assert_eq!(summary(&node).await.endpoints[&id(0)].requests(), 30);
+    assert_eq!(summary(&node).endpoints[&id(0)].requests(), 30);
 }
 
 #[tokio::test]
@@ -80,17 +80,17 @@ async fn days_and_gaps_are_read_until_they_expire() {
     send(&node, report("finished", 1, 0)).await.unwrap();
     let later = skip_days(&node, 2).await;
     send(&node, Report { is_last: true, ..report("finished", 2, 1) }).await.unwrap();
-    let read = async |days| {
-        let TrafficSummary { days_with_reports, endpoints, gaps, .. } = node.region.traffic(days).await.unwrap();
+    let read = |days| {
+        let TrafficSummary { days_with_reports, endpoints, gaps, .. } = node.region.traffic(days).unwrap();
         let programs: Vec<_> = gaps.into_iter().map(|gap| gap.program).collect();
         (days_with_reports, endpoints.values().map(Counts::requests).sum::<u64>(), programs.concat())
     };
-    assert_eq!(read(start..later).await, (1, 300, "killed".to_owned()));
-    assert_eq!(read(later.last_days(2)).await, (1, 1, String::new()));
+    assert_eq!(read(start..later), (1, 300, "killed".to_owned()));
+    assert_eq!(read(later.last_days(2)), (1, 1, String::new()));
     skip_days(&node, limits::TRAFFIC_DAYS - 3).await;
-    assert_eq!(read(ALL_DAYS).await, (2, 301, "killed".to_owned()));
+    assert_eq!(read(ALL_DAYS), (2, 301, "killed".to_owned()));
     skip_days(&node, 1).await;
-    assert_eq!(read(ALL_DAYS).await, (1, 1, String::new()));
+    assert_eq!(read(ALL_DAYS), (1, 1, String::new()));
 
     for sequence in [1, 2] {
         send(&node, report("new", sequence, 0)).await.unwrap();
@@ -105,20 +105,20 @@ async fn the_global_group_inherits_sums_and_reporters() {
     let (region, endpoints) = (&node.region, 2 * limits::TRAFFIC_ROWS_PER_COPY + 1);
     upgrade(&node).await;
     send(&node, report("a", 1, endpoints)).await.unwrap();
-    let before = summary(&node).await;
+    let before = summary(&node);
     region.change_config(add_region_command("us", 4), test_deadline()).await.unwrap();
     region.start_expansion(test_deadline()).await.unwrap();
     assert!(send(&node, report("a", 2, 1)).await.is_err(), "a report during the copy is not acknowledged");
     region.global().unwrap().initialize(&region.global_founders()).await.unwrap();
     region.copy_config(test_deadline()).await.unwrap();
     assert!(region.has_global_config());
-    assert_eq!((summary(&node).await, before.endpoints.len()), (before, endpoints));
+    assert_eq!((summary(&node), before.endpoints.len()), (before, endpoints));
 
     for sequence in [1, 2, 2] {
         send(&node, report("a", sequence, 1)).await.unwrap();
     }
     region.copy_config(test_deadline()).await.unwrap();
-    assert_eq!(summary(&node).await.endpoints[&id(0)].requests(), 2, "a late copy changes nothing");
+    assert_eq!(summary(&node).endpoints[&id(0)].requests(), 2, "a late copy changes nothing");
 }
 
 /// The row of docs/adr/0031-traffic.md: four verdicts, three client versions, counts of up to a million.
