@@ -74,6 +74,15 @@ def test_a_review_is_overdue_after_its_period(holdfast: Path, processes: Process
     assert days_left(node) == {"policy": 31, "trend": 52, "failover": 140}
 
 
+def test_a_drill_is_reported_but_is_no_failover_and_adds_no_endpoint(node: Node) -> None:
+    node.run("drill", *SIGNED)
+    assert results(node)[2] == "not measured"
+    assert "passed" in node.run("governance", "report", "--table", "exercises").stdout
+    node.post("/v1/reserve", {"tenant": "acme", "key": "k", "endpoint": "POST /drill", "fingerprint": "aa" * 16})
+    rows = node.report("inventory")["tables"]["endpoints"]["rows"]
+    assert [(row["tenant"], row["endpoint"], row["stored_keys"]) for row in rows] == [("acme", "POST /drill", 1)]
+
+
 def test_a_viewer_reads_and_an_operator_signs(holdfast: Path, processes: Processes, tmp_path: Path) -> None:
     node = start_node(holdfast, processes, tmp_path / "data", "--auth")
     socket = ["--address", f"unix:{tmp_path / 'data/admin.sock'}"]
@@ -142,6 +151,7 @@ def regions(holdfast: Path, processes: Processes, tmp_path: Path) -> list[Node]:
     return nodes
 
 
+@pytest.mark.soak
 def test_a_drill_counts_in_every_region_if_its_failover_passed(regions: list[Node]) -> None:
     eu = regions[0]
     assert eu.run("drill", "--failover", "mars", "--to", "us", *SIGNED, check=False).returncode == 2
@@ -153,4 +163,3 @@ def test_a_drill_counts_in_every_region_if_its_failover_passed(regions: list[Nod
     for node in regions:
         assert results(node)[2] == "pass"
         assert days_left(node)["failover"] == 180
-    assert "/drill" not in eu.run("governance", "inventory").stdout
