@@ -1,10 +1,12 @@
-"""Due reviews: signatures, drills, the metric, and who may do what."""
+"""Due reviews, and the evidence that a node has without traffic: signatures, drills, scrapes, conflicts."""
 
 import json
 import re
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from uuid import uuid4
 
 import pytest
 
@@ -26,6 +28,12 @@ def results(node: Node) -> list[str]:
     return [row["result"] for row in reviews(node).values()]
 
 
+def requirement(node: Node, name: str) -> Any:
+    """A row of the maturity report."""
+    (row,) = (row for row in node.report("maturity")["tables"]["requirements"]["rows"] if row["requirement"] == name)
+    return row
+
+
 def days_left(node: Node) -> dict[str, int]:
     page = call("GET", f"http://{node.address}/metrics").text
     samples: list[tuple[str, str]] = re.findall(r'^holdfast_review_due_seconds\{review="(\w+)"} (\S+)$', page, re.M)
@@ -35,7 +43,9 @@ def days_left(node: Node) -> dict[str, int]:
 def test_a_new_cluster_has_nothing_due_and_no_level(node: Node) -> None:
     assert "No review is overdue." in node.run("governance", "due").stdout
     assert [(row["result"], row["due_at"]) for row in reviews(node).values()] == [("not measured", None)] * 3
+    assert requirement(node, "metrics")["outcome"] == "not measured"
     assert days_left(node) == {}
+    assert requirement(node, "metrics")["outcome"] == "pass"
     assert node.report("maturity")["tables"]["level"]["rows"][0]["level"] == "not measured"
 
 
@@ -74,10 +84,10 @@ def test_a_review_is_overdue_after_its_period(holdfast: Path, processes: Process
     assert days_left(node) == {"policy": 31, "trend": 52, "failover": 140}
 
 
-def test_a_drill_is_reported_but_is_no_failover_and_adds_no_endpoint(node: Node) -> None:
+def test_a_drill_counts_for_maturity_but_is_no_failover_and_adds_no_endpoint(node: Node) -> None:
     node.run("drill", *SIGNED)
     assert results(node)[2] == "not measured"
-    assert "passed" in node.run("governance", "report", "--table", "exercises").stdout
+    assert requirement(node, "drill")["outcome"] == "pass"
     node.post("/v1/reserve", {"tenant": "acme", "key": "k", "endpoint": "POST /drill", "fingerprint": "aa" * 16})
     rows = node.report("inventory")["tables"]["endpoints"]["rows"]
     assert [(row["tenant"], row["endpoint"], row["stored_keys"]) for row in rows] == [("acme", "POST /drill", 1)]
@@ -163,3 +173,28 @@ def test_a_drill_counts_in_every_region_if_its_failover_passed(regions: list[Nod
     for node in regions:
         assert results(node)[2] == "pass"
         assert days_left(node)["failover"] == 180
+
+
+@pytest.mark.soak
+def test_an_open_conflict_is_evidence_on_its_endpoint(regions: list[Node], tmp_path: Path) -> None:
+    policy = tmp_path / "likes.toml"
+    policy.write_text('[policy.likes]\nendpoints = ["POST /likes"]\nseverity = "low"\n')
+    regions[0].run("ctl", "policy", "apply", policy, *SIGNED)
+    for node in regions:
+        node.run("ctl", "policy", "list")
+
+    def like(node: Node, key: str) -> bool:
+        name = {"tenant": "acme", "key": key}
+        grant = node.post("/v1/reserve", name | {"endpoint": "POST /likes", "fingerprint": "aa"})
+        if grant["outcome"] == "granted":
+            node.post("/v1/complete", name | {"token": grant["token"], "envelope": {"status": 201}})
+        return grant["outcome"] == "granted"
+
+    assert like(regions[0], "once")
+    assert "no conflict" in requirement(regions[0], "open_conflicts")["evidence"]
+    # Each region grants the keys of a `local` endpoint on its own.
+    with ThreadPoolExecutor() as pool:
+        wait_until("two grants of a key", lambda: sum(pool.map(like, regions, [str(uuid4())] * 3)) > 1)
+    wait_until("the conflict", lambda: regions[0].run("ctl", "conflicts", check=False).returncode == 1)
+    evidence = requirement(regions[0], "open_conflicts")["evidence"]
+    assert "POST /likes" in evidence and "is open since" in evidence
