@@ -3,7 +3,6 @@
 import json
 import re
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 from uuid import uuid4
@@ -63,11 +62,8 @@ def test_a_signature_is_audited_and_counts_unless_it_says_failed(node: Node) -> 
 
 def test_a_review_is_overdue_after_its_period(holdfast: Path, processes: Processes, tmp_path: Path) -> None:
     library = run([need_program("faketime"), "-m", "-f", "+0", "printenv", "LD_PRELOAD"]).stdout.strip()
-    earlier = tmp_path / "holdfast-40-days-ago"
-    clock = f"LD_PRELOAD='{library}' FAKETIME=-40d FAKETIME_DONT_FAKE_MONOTONIC=1"
-    earlier.write_text(f"#!/bin/sh\nexec env {clock} '{holdfast}' \"$@\"\n")
-    earlier.chmod(0o755)
-    node = replace(start_node(earlier, processes, tmp_path / "data"), program=holdfast)
+    earlier = {"LD_PRELOAD": library, "FAKETIME": "-40d", "FAKETIME_DONT_FAKE_MONOTONIC": "1"}
+    node = start_node(holdfast, processes, tmp_path / "data", env=earlier)
     for review in ["policy", "trend"]:
         node.run("governance", "done", review, *SIGNED)
     node.process.stop()
