@@ -110,5 +110,5 @@ def test_p99_stays_while_reports_arrive_and_a_quarter_is_computed(
         "p99_us": {"with_reports": loaded, "without_reports": without},
     }
     (soak_out / "governance-p99.json").write_text(json.dumps(figures, indent=2))
-    # One round varies by more than 5 %. If the median is within 5 %, ten of twelve exceed that in under 2 % of all runs.
+    # A round varies by over 5 %. If the median is within 5 %, ten of twelve exceed that in 2 % of runs at most.
     assert ratios[2] <= 1.05, figures
