@@ -175,7 +175,7 @@ def test_a_drill_counts_in_every_region_if_its_failover_passed(regions: list[Nod
 def test_an_open_conflict_is_evidence_on_its_endpoint(regions: list[Node], tmp_path: Path) -> None:
     policy = tmp_path / "likes.toml"
     policy.write_text('[policy.likes]\nendpoints = ["POST /likes"]\nseverity = "low"\n')
-    regions[0].run("ctl", "policy", "apply", policy, *SIGNED)
+    regions[0].run("ctl", "policy", "apply", policy, "--shorten", *SIGNED)
     for node in regions:
         node.run("ctl", "policy", "list")
 
