@@ -23,7 +23,7 @@ PERIOD_MS = 60_000
 ROUNDS = 12
 
 
-def report(number: int) -> bytes:
+def report(number: int) -> dict[str, object]:
     """The report with this number, counted over all reporters, which take turns."""
     clients = [{"client_version": f"shop/1.{minor}.0", "requests": 400, "retries": 10} for minor in range(3)]
     verdicts = {"executed": 1_100, "replayed": 30, "no-key": 69, "key-reused": 1}
@@ -32,7 +32,7 @@ def report(number: int) -> bytes:
     names = [f"POST /v1/resource-{first + offset}" for offset in range(ENDPOINTS_PER_REPORT)]
     rows = [{"tenant": "acme", "endpoint": name, **counts} for name in names]
     head = {"reporter": f"reporter-{number % REPORTERS:08}", "sequence": number + 1, "period_ms": PERIOD_MS}
-    return json.dumps({**head, "endpoints": rows}).encode()
+    return {**head, "endpoints": rows}
 
 
 def store_history(holdfast: Path, processes: Processes, data: Path) -> int:

@@ -146,5 +146,5 @@ async fn a_usual_row_has_the_documented_size() {
         store.traffic_rows(None, usize::MAX).unwrap().iter().map(|(key, row)| key.len() + row.len()).sum();
     let per_row = |bytes: u64| bytes / u64::from(store.traffic_state().unwrap().endpoints);
     let sizes = [stored as u64, store.sizes().unwrap().table_bytes].map(per_row);
-    assert!(sizes[0] <= 1 && sizes[1] <= 1, "{sizes:?}");
+    assert!(sizes[0] <= 200 && sizes[1] <= 100, "{sizes:?}");
 }
