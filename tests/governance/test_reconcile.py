@@ -3,8 +3,7 @@
 import base64
 import csv
 import json
-import os
-import subprocess
+import re
 import time
 from pathlib import Path
 
@@ -190,7 +189,7 @@ def test_a_run_changes_at_most_a_thousand_keys(shop: Shop) -> None:
 
 
 @pytest.mark.soak
-def test_ten_million_effects_take_256_mib(shop: Shop, soak_out: Path) -> None:
+def test_ten_million_effects_take_256_mib(shop: Shop, processes: Processes, soak_out: Path) -> None:
     rows, stored = 10_000_000, 200_000
     load = ["--session", "--concurrency", "256", "--warmup", "0s", "--body-bytes", "16", "--replay-share", "0"]
     shop.node.run("bench", "--cycles", str(stored), *load)
@@ -204,10 +203,19 @@ def test_ten_million_effects_take_256_mib(shop: Shop, soak_out: Path) -> None:
     scope = ["--address", shop.node.address, "--tenant", "bench", "--endpoint", "POST /bench", "--from", "30m"]
     files = ["--effects", shop.effects, "--plan", shop.plan, "--output", "json"]
     began = time.monotonic()
-    with subprocess.Popen([shop.node.program, "reconcile", *scope, *files], stdout=subprocess.PIPE) as child:
-        assert child.stdout
-        report = child.stdout.read()
-        peak_kib = os.wait4(child.pid, 0)[2].ru_maxrss
+    comparing = processes.start("reconcile", [shop.node.program, "reconcile", *scope, *files])
+    peak_kib = 0
+
+    def has_ended() -> bool:
+        # The resource usage of a child would include the memory of this process before `exec`.
+        nonlocal peak_kib
+        found = re.search(r"VmHWM:\s*(\d+)", Path(f"/proc/{comparing.child.pid}/status").read_text())
+        peak_kib = int(found[1]) if found else peak_kib
+        return not comparing.running
+
+    wait_until("the plan", has_ended, seconds=1_800)
+    assert comparing.child.returncode == 1
+    findings = json.loads(comparing.log())["tables"]["findings"]["rows"]
     figures = {
         "effects": rows,
         "stored_keys": len(keys),
@@ -217,7 +225,6 @@ def test_ten_million_effects_take_256_mib(shop: Shop, soak_out: Path) -> None:
         "plan_bytes": shop.plan.stat().st_size,
     }
     (soak_out / "reconcile.json").write_text(json.dumps(figures, indent=2))
-    findings = json.loads(report)["tables"]["findings"]["rows"]
     assert findings[0]["keys"] == len(keys) >= stored
     assert sum(row["keys"] for row in findings) == rows
-    assert peak_kib <= 256 * 1024
+    assert 0 < peak_kib <= 256 * 1024

@@ -116,7 +116,9 @@ pub(crate) struct Reconcile {
 
 /// Runs the command and prints its report.
 pub(crate) fn run(flags: &Reconcile) -> Result<Exit, CommandError> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().context("cannot start")?;
+    // This thread reads and sorts for minutes. The worker answers the node's pings meanwhile, which keeps the connection.
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
+    let runtime = runtime.context("cannot start")?;
     match &flags.apply {
         Some(plan) => runtime.block_on(flags.apply(plan)),
         None => runtime.block_on(flags.compare()),
