@@ -6,6 +6,7 @@ use std::iter::Sum;
 use super::Evidence;
 use super::document::{Cell, Outcome};
 use super::remedy::{self, Remedy};
+use super::render::readable;
 use super::subject::{Subject, amount};
 use crate::humanize;
 use crate::time::Span;
@@ -126,12 +127,8 @@ impl Sum for Share {
 }
 
 impl fmt::Display for Share {
-    /// Such as `5 of 1,000 (0.50 %)`. Rounds down, so that a share below a threshold never reads as the threshold.
+    /// Formats a share of requests, such as `5 of 1,000 requests (0.5 %)`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} of {}", humanize::count(self.part), humanize::count(self.whole))?;
-        match (u128::from(self.part) * 10_000).checked_div(self.whole.into()) {
-            Some(hundredths) => write!(f, " ({}.{:02} %)", hundredths / 100, hundredths % 100),
-            None => Ok(()),
-        }
+        write!(f, "{} of {} ({})", humanize::count(self.part), amount(self.whole, "request"), readable(&self.cell()))
     }
 }

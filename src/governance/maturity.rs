@@ -75,10 +75,11 @@ pub fn report(evidence: &Evidence) -> Document {
     });
     let named = [scope.tenant.as_ref().map(|id| id.as_str()), scope.endpoint.as_ref().map(|name| name.as_str())];
     let level = named.map(|name| name.map_or(Cell::Empty, Cell::text)).into_iter().chain(whole.cells()).collect();
+    let unmeasured = "A tenant without a critical endpoint is not measured.".to_owned();
     let alone = "An endpoint by itself has to meet every requirement, whatever its severity.".to_owned();
     let tables = vec![
         whole.requirements(),
-        Table::new("tenants", "Tenants", TENANTS, tenants.collect()),
+        Table { notes: vec![unmeasured], ..Table::new("tenants", "Tenants", TENANTS, tenants.collect()) },
         Table { notes: vec![alone], ..Table::new("endpoints", "Endpoints", ENDPOINTS, endpoints.collect()) },
         Table::new("level", "Level", LEVEL, vec![level]),
         whole.next(),

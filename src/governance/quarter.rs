@@ -20,7 +20,7 @@ use crate::traffic::TrafficSummary;
 const QUESTIONS: &[Column] = &[
     Column::new("question", "question"),
     Column::new("measure", "measure"),
-    Column::new("percent", "now"),
+    Column::new("percent", "share"),
     Column::new("before_percent", "before"),
     Column::new("change_points", "change"),
     Column::new("trend", "trend"),

@@ -49,7 +49,7 @@ impl Facts<'_> {
                 evidence += &format!(": {} had none", Share { part: counts.without_key, whole: counts.requests() });
             }
             if counts.repeated_without_key > 0 {
-                evidence += &format!(", and {} of those repeated one", humanize::count(counts.repeated_without_key));
+                evidence += &format!(", and {} of those were repeats", humanize::count(counts.repeated_without_key));
             }
             return Judgement::fail(evidence, self.edit("set stage = \"required\" once all callers send a key"));
         }
@@ -124,7 +124,7 @@ impl Facts<'_> {
         }
         let stored = Share { part: executed, whole: executed.saturating_add(released) };
         if released > executed {
-            let evidence = format!("only {stored} responses were stored: a retry of the others runs again");
+            let evidence = format!("the response was stored for only {stored}: a retry of the others runs again");
             return Judgement::fail(evidence, self.edit("add the endpoint's final statuses to response.statuses"));
         }
         if executed == 0 && replayed == 0 {
@@ -132,7 +132,7 @@ impl Facts<'_> {
         }
         let statuses = self.subject.fields.response.statuses.as_deref().unwrap_or_default().join(", ");
         let most = humanize::bytes(self.subject.contract.max_body_bytes);
-        Judgement::pass(format!("stores {statuses} up to {most}: {stored} responses, {}", amount(replayed, "replay")))
+        Judgement::pass(format!("stores {statuses} up to {most}, and did for {stored}; {}", amount(replayed, "replay")))
     }
 
     fn conflicts(&self) -> Judgement {
@@ -155,7 +155,7 @@ impl Facts<'_> {
         if reused.whole == 0 {
             return Judgement::not_measured("no request with a key was reported", remedy::report_traffic());
         }
-        Judgement::pass(format!("a key with another payload is refused as key-reused: {reused} requests"))
+        Judgement::pass(format!("a key with another payload is refused as key-reused: {reused}"))
     }
 
     fn owner(&self) -> Judgement {
@@ -163,8 +163,8 @@ impl Facts<'_> {
             return Judgement::fail("it has no owner", self.edit("set owner to the responsible team"));
         };
         match self.subject.counts.requests() {
-            0 => Judgement::not_measured(format!("owner {owner}; no request was reported"), remedy::report_traffic()),
-            requests => Judgement::pass(format!("owner {owner}; {} reported", amount(requests, "request"))),
+            0 => Judgement::not_measured(format!("owner: {owner}; no request was reported"), remedy::report_traffic()),
+            requests => Judgement::pass(format!("owner: {owner}; {} reported", amount(requests, "request"))),
         }
     }
 

@@ -130,10 +130,7 @@ impl<'a> Assessor<'a> {
                 Some(Callers::Services) if children.reaches(KEYED_PERCENT) => Judgement::pass(""),
                 Some(Callers::Services) => {
                     let fix = "derive the key of each call from that of its operation: docs/guides/cross-service.md";
-                    Judgement::fail(
-                        format!("{children} requests had a child key"),
-                        remedy::change_clients(&subject.id, fix),
-                    )
+                    Judgement::fail(format!("{children} had a child key"), remedy::change_clients(&subject.id, fix))
                 }
             };
             Some((subject, result))
@@ -188,7 +185,7 @@ fn runs_under_keys(subject: &Subject<'_>) -> Judgement {
             } else {
                 remedy::change_clients(&subject.id, fix)
             };
-            Judgement::fail(format!("{unprotected} requests ran unprotected"), remedy)
+            Judgement::fail(format!("{unprotected} ran unprotected"), remedy)
         }
     }
 }
@@ -196,7 +193,7 @@ fn runs_under_keys(subject: &Subject<'_>) -> Judgement {
 fn keyed_requests(group: &[Member<'_>], other: &Counts) -> Judgement {
     let keyed: Share =
         counts(group, other).map(|counts| Share { part: counts.with_key, whole: counts.requests() }).sum();
-    let evidence = format!("{keyed} requests had a key");
+    let evidence = format!("{keyed} had a key");
     match keyed {
         Share { whole: 0, .. } => Judgement::unreported(),
         Share { .. } if keyed.reaches(KEYED_PERCENT) => Judgement::pass(evidence),
@@ -207,7 +204,7 @@ fn keyed_requests(group: &[Member<'_>], other: &Counts) -> Judgement {
 fn conflict_rate(group: &[Member<'_>], other: &Counts) -> Judgement {
     let reused: Share =
         counts(group, other).map(|counts| Share { part: counts.conflicts(), whole: compared(counts) }).sum();
-    let evidence = format!("{reused} requests reused a key");
+    let evidence = format!("{reused} reused a key");
     match reused {
         Share { whole: 0, .. } => {
             Judgement::not_measured("no request with a key was reported", remedy::report_traffic())
@@ -269,7 +266,7 @@ fn held(evidence: &Evidence, kinds: &[ExerciseKind], days: u64, remedy: Remedy) 
     let Some(passed) = newest_first.find(|exercise| exercise.has_passed) else {
         return Judgement::fail(format!("none has passed; the last one failed on {}", date(latest)), remedy);
     };
-    let mut text = format!("one last passed on {}", date(passed));
+    let mut text = format!("last passed on {}", date(passed));
     if !latest.has_passed {
         text += &format!("; a later one failed on {}", date(latest));
     }

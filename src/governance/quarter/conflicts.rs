@@ -12,7 +12,7 @@ const ENDPOINTS: &[Column] = &[
     Column::new("tenant", "tenant"),
     Column::new("endpoint", "endpoint"),
     Column::new("conflicts", "conflicts"),
-    Column::new("percent", "now"),
+    Column::new("percent", "share"),
     Column::new("before_percent", "before"),
     Column::new("change_points", "change"),
     Column::new("trend", "trend"),
@@ -21,7 +21,7 @@ const ENDPOINTS: &[Column] = &[
 const CLIENTS: &[Column] = &[
     Column::new("client_version", "client version"),
     Column::new("conflicts", "conflicts"),
-    Column::new("percent", "now"),
+    Column::new("percent", "share"),
     Column::new("before_percent", "before"),
     Column::new("change_points", "change"),
     Column::new("trend", "trend"),
@@ -35,13 +35,10 @@ pub(super) fn answer(comparison: &Comparison<'_>) -> Answer {
     let clients = clients(comparison);
     let text = match clients.first().filter(|(_, worst)| worst.now.part > 0) {
         _ if shares.now.whole == 0 => "Not measured: no request with a key was reported.".to_owned(),
-        None => format!("{} requests reused a key.", shares.now),
-        Some((version, worst)) => format!(
-            "{} requests reused a key, most from {}: {} of its requests.",
-            shares.now,
-            client_name(version),
-            worst.now
-        ),
+        None => format!("{} reused a key.", shares.now),
+        Some((version, worst)) => {
+            format!("{} reused a key. Most came from {}: {}.", shares.now, client_name(version), worst.now)
+        }
     };
 
     let numbers = |shares: Shares| std::iter::once(Cell::Count(shares.now.part)).chain(comparison.cells(shares));

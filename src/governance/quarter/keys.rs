@@ -12,7 +12,7 @@ const COLUMNS: &[Column] = &[
     Column::new("without_key", "without key"),
     Column::new("unprotected", "unprotected"),
     Column::new("repeated_without_key", "repeated"),
-    Column::new("percent", "now"),
+    Column::new("percent", "share"),
     Column::new("before_percent", "before"),
     Column::new("change_points", "change"),
     Column::new("trend", "trend"),
@@ -32,7 +32,7 @@ pub(super) fn answer(comparison: &Comparison<'_>) -> Answer {
         }
         None => "Every request to a critical or high endpoint had a key.".to_owned(),
         Some((subject, worst)) => format!(
-            "Keys were missing at {}, most at {}: {} requests.",
+            "Keys were missing at {}. Worst: {}, in {}.",
             amount(lacking, "critical or high endpoint"),
             subject.label(),
             worst.now

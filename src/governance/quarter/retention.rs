@@ -17,21 +17,21 @@ const MARGIN: u64 = 2;
 const ENDPOINTS: &[Column] = &[
     Column::new("tenant", "tenant"),
     Column::new("endpoint", "endpoint"),
-    Column::new("oldest_replay", "oldest"),
+    Column::new("oldest_replay", "oldest replay"),
     Column::new("before_oldest_replay", "before"),
     Column::new("expired", "expired"),
-    Column::new("retry_window_ms", "window"),
+    Column::new("retry_window_ms", "retry window"),
     Column::new("retention_ms", "retention"),
     Column::new("advice", "advice"),
-    Column::new("proposal_ms", "to"),
+    Column::new("proposal_ms", "proposal"),
     Column::new("stored_bytes", "stored"),
-    Column::new("change_bytes", "change"),
+    Column::new("change_bytes", "cost"),
 ];
 
 const AGES: &[Column] = &[
     Column::new("age", "age"),
     Column::new("replays", "replays"),
-    Column::new("percent", "now"),
+    Column::new("percent", "share"),
     Column::new("before_percent", "before"),
     Column::new("change_points", "change"),
     Column::new("trend", "trend"),
@@ -63,9 +63,7 @@ pub(super) fn answer(comparison: &Comparison<'_>) -> Answer {
     });
 
     let mut endpoints = Table::new("retention", "Does retention fit?", ENDPOINTS, advised.iter().map(row).collect());
-    endpoints
-        .notes
-        .push("Ages are those of replayed keys. Bytes are this region's, scaled to the proposal.".to_owned());
+    endpoints.notes.push("The cost is what the proposal would add to the bytes that this region stores.".to_owned());
     let tables = vec![endpoints, ages(comparison)];
     Answer { question: "retention", measure: "retries after the retention", shares, text: summary(&advised), tables }
 }
