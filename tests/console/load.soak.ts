@@ -86,24 +86,27 @@ function median(values: number[]): number {
 
 /** What a node without calls uses for as long as all rounds with pollers take. */
 async function watchNode(node: Node) {
-  const before_mib = residentMib(node);
-  let peak_mib = before_mib;
+  let peak_mib = 0;
   const cpu_share = await cpuShare(node, async () => {
     for (let ms = 0; ms < ROUNDS * ROUND_MS; ms += 250)
       peak_mib = Math.max(peak_mib, await sleep(250).then(() => residentMib(node)));
   });
-  return { before_mib, growth_mib: peak_mib - before_mib, cpu_share };
+  return { peak_mib, cpu_share };
 }
 
-/** Memory is measured without calls, and once the store has settled: its writes would hide what the pages need. */
+/**
+ * Memory is measured without calls, and once the store has settled: its writes would hide what the pages need. Peaks are
+ * compared, because that of an idle node swings by 10 MiB within seconds.
+ */
 async function measureMemory(node: Node) {
-  const without: Awaited<ReturnType<typeof watchNode>>[] = [];
+  let idle = await watchNode(node);
   await eventually(async () => {
-    const watched = await watchNode(node);
-    without.push(watched);
-    return watched.growth_mib < 4 && watched.cpu_share < 0.25 ? watched : undefined;
+    const before = idle;
+    idle = await watchNode(node);
+    return idle.peak_mib - before.peak_mib < 4 && idle.cpu_share < 0.25;
   }, 300_000);
-  return { without, with: await whilePolled(node, () => watchNode(node)) };
+  const polled = await whilePolled(node, () => watchNode(node));
+  return { without: idle, with: polled, growth_mib: polled.peak_mib - idle.peak_mib };
 }
 
 /** The slowest of 20 requests for each whole page, in milliseconds. */
@@ -156,7 +159,7 @@ test("50 open pages move Reserve's p99 by at most 10 % and memory by at most 16 
   writeFileSync(join(soakFolder("console"), "load.json"), JSON.stringify(figures, rounded, 2));
   t.diagnostic(JSON.stringify(figures, rounded));
   if (SCALE < 1) return;
-  assert.ok(memory.with.growth_mib <= 16, "memory grew by over 16 MiB");
+  assert.ok(memory.growth_mib <= 16, "memory grew by over 16 MiB");
   assert.ok(Math.max(...Object.values(pages_ms)) < 100, "a page took 100 ms or more");
   assert.ok(reserve.ratio_of_medians <= 1.1, "the p99 of Reserve grew by over 10 %");
 });
