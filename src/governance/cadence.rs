@@ -14,13 +14,13 @@ const PERIODS: [(&str, ExerciseKind, u64); 3] = [
 ];
 
 const COLUMNS: &[Column] = &[
-    Column::new("review", "Review"),
-    Column::new("result", "Result"),
-    Column::new("period_ms", "Every"),
-    Column::new("last_held_at", "Last held"),
-    Column::new("actor", "By"),
-    Column::new("due_at", "Due"),
-    Column::new("command", "Sign it with"),
+    Column::new("review", "review"),
+    Column::new("result", "result"),
+    Column::new("period_ms", "every"),
+    Column::new("last_held_at", "last held"),
+    Column::new("actor", "by"),
+    Column::new("due_at", "due"),
+    Column::new("command", "sign it with"),
 ];
 
 /// When a periodic review is due.

@@ -10,16 +10,16 @@ use crate::governance::document::{Cell, Column, Table};
 use crate::humanize::{count, shell_word};
 use crate::limits;
 
-const ACTION: Column = Column::new("action", "Action");
-const KEY: Column = Column::new("key", "Key");
-const FINDING: Column = Column::new("finding", "Finding");
-const RESULT: Column = Column::new("result", "Result");
-const REASON: Column = Column::new("reason", "Reason");
-const FINDINGS: &[Column] = &[FINDING, ACTION, Column::new("keys", "Keys")];
+const ACTION: Column = Column::new("action", "action");
+const KEY: Column = Column::new("key", "key");
+const FINDING: Column = Column::new("finding", "finding");
+const RESULT: Column = Column::new("result", "result");
+const REASON: Column = Column::new("reason", "reason");
+const FINDINGS: &[Column] = &[FINDING, ACTION, Column::new("keys", "keys")];
 const PLANNED: &[Column] =
-    &[ACTION, KEY, FINDING, Column::new("state", "State"), Column::new("effects", "Effects"), REASON];
-const RESULTS: &[Column] = &[RESULT, Column::new("lines", "Lines")];
-const APPLIED: &[Column] = &[Column::new("line", "Line"), ACTION, KEY, RESULT, REASON];
+    &[ACTION, KEY, FINDING, Column::new("state", "state"), Column::new("effects", "effects"), REASON];
+const RESULTS: &[Column] = &[RESULT, Column::new("lines", "lines")];
+const APPLIED: &[Column] = &[Column::new("line", "line"), ACTION, KEY, RESULT, REASON];
 
 /// The counts of a comparison.
 #[derive(Debug, Default)]

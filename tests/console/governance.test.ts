@@ -49,14 +49,14 @@ test("every download equals the output of the command", async () => {
 
 test("a table has 100 rows and a link to the others", async () => {
   const pages = await visitor.walk("governance?report=inventory", "Next");
-  const rows = pages.map((page) => page.rows("With key"));
+  const rows = pages.map((page) => page.rows("with key"));
   assert.deepEqual([rows[0]?.length, rows[1]?.length], [100, 21]);
-  assert.deepEqual([rows[0]?.[0]?.Endpoint, rows[0]?.[0]?.Requests], [CHARGES, "12,345"]);
+  assert.deepEqual([rows[0]?.[0]?.endpoint, rows[0]?.[0]?.requests], [CHARGES, "12,345"]);
 });
 
 test("a tenant narrows the page, its command and its downloads", async () => {
   const page = await visitor.page("governance", { report: "inventory", tenant: TENANT });
-  assert.equal(page.rows("With key").length, 1);
+  assert.equal(page.rows("with key").length, 1);
   assert.match(page.text, new RegExp(`--tenant ${TENANT}$`));
   assert.doesNotMatch(await (await fetch(page.links("Download as JSON")[0] ?? "")).text(), /globex/);
 });

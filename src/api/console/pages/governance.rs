@@ -24,6 +24,11 @@ struct Report {
     filters: &'static [&'static str],
 }
 
+/// A table with more columns needs the whole width of a wide screen.
+const DENSE_COLUMNS: usize = 7;
+/// A text of up to this many ASCII characters without a blank is not broken.
+const WORD_BYTES: usize = 20;
+
 const SCOPE: &[&str] = &["tenant", "endpoint"];
 const REPORTS: [Report; 5] = [
     Report {
@@ -135,7 +140,9 @@ fn section(visit: &Visit<'_>, table: &Table) -> Markup {
     html! {
         h2 { (table.title) }
         div.explanation { @for note in &table.notes { p { (user(note)) } } }
-        div.report { (grid(&columns.collect::<Vec<_>>(), &rows, if table.notes.is_empty() { "None." } else { "" })) }
+        div.report.dense[table.columns.len() > DENSE_COLUMNS] {
+            (grid(&columns.collect::<Vec<_>>(), &rows, if table.notes.is_empty() { "None." } else { "" }))
+        }
         (pager)
         @if !rows.is_empty() { p.links { a href=(csv) aria-label={ "Download as CSV: " (table.title) } { "Download as CSV" } } }
     }
@@ -144,6 +151,9 @@ fn section(visit: &Visit<'_>, table: &Table) -> Markup {
 fn cell(column: &str, cell: &Cell) -> Markup {
     match cell {
         Cell::Text(text) if matches!(column, "tenant" | "endpoint" | "client_version") => name(text),
+        Cell::Text(text) if text.len() <= WORD_BYTES && text.bytes().all(|byte| byte.is_ascii_graphic()) => {
+            html! { (text) }
+        }
         Cell::Text(text) => user(text),
         Cell::Command(command) => html! { code { (command) } },
         Cell::Time(unix_ms) => time(*unix_ms),
