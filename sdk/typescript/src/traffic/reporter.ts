@@ -4,9 +4,9 @@
 import type { Caller } from "../client/caller.js";
 import { HoldfastError } from "../client/errors.js";
 import type { Log } from "../log.js";
-import { IS_NODE } from "../platform/builtins.js";
 import { hex, randomBytes } from "../platform/bytes.js";
 import { now } from "../platform/clock.js";
+import { beforeExit } from "../platform/exit.js";
 import { afterUnlessEnded } from "../platform/timers.js";
 import { TrafficCounts } from "./counts.js";
 import { RecentRequests } from "./recent-requests.js";
@@ -29,10 +29,8 @@ interface Run {
   pending: object[];
   dueAt: number;
   cancelTimer?: () => void;
+  cancelBeforeExit?: () => void;
 }
-
-/** The reporters that have a run. Node.js warns of more than ten listeners, so they share one. */
-const running = new Set<TrafficReporter>();
 
 export class TrafficReporter {
   readonly counts = new TrafficCounts();
@@ -58,8 +56,7 @@ export class TrafficReporter {
     if (!this.#run) {
       this.#run = newRun();
       this.#append(this.#run, []);
-      if (IS_NODE && running.size === 0) process.on("beforeExit", stopAll);
-      if (IS_NODE) running.add(this);
+      this.#run.cancelBeforeExit = beforeExit(() => void this.stop());
       await this.#report(this.#run, { takesCounts: false });
     } else if (now() >= this.#run.dueAt) await this.#report(this.#run, { takesCounts: true });
   }
@@ -70,7 +67,7 @@ export class TrafficReporter {
       const run = this.#run ?? newRun();
       this.#run = undefined;
       run.cancelTimer?.();
-      if (running.delete(this) && running.size === 0) process.off("beforeExit", stopAll);
+      run.cancelBeforeExit?.();
       this.#append(run, this.counts.take(), true);
       this.#stopping = Promise.all([this.#stopping, this.#sendPending(run, now() + SEND_LIMIT_MS)]).then(() => {});
     }
@@ -132,8 +129,4 @@ export class TrafficReporter {
 
 function newRun(): Run {
   return { id: hex(randomBytes(16)), sequence: 0, pending: [], dueAt: 0 };
-}
-
-function stopAll(): void {
-  for (const reporter of running) void reporter.stop();
 }
