@@ -1,9 +1,11 @@
 //! All limits of the store, with unit and reason. They are constants; the bounds of configurable values are here too.
 
+mod inventory;
 mod traffic;
 
 use std::ops::RangeInclusive;
 
+pub use self::inventory::*;
 pub use self::traffic::*;
 
 /// Bytes of a tenant's name. It is the prefix of every record's key.
@@ -165,46 +167,6 @@ pub const MAX_AUDIT_ENTRIES: u64 = 100_000;
 pub const MAX_AUDIT_PAGE: usize = 1_000;
 /// Bytes of the details in an audit entry, besides actor, reason and action.
 pub const MAX_AUDIT_DETAIL_BYTES: usize = 1_024;
-
-/// Bytes of an OpenAPI document, decompressed: GitHub's has 70 MB with all references resolved. It is read as a stream.
-pub const MAX_OPENAPI_BYTES: usize = 256 * 1024 * 1024;
-/// Paths of an OpenAPI document, which are kept in memory: those of the largest public APIs have about 10,000.
-pub const MAX_OPENAPI_PATHS: usize = 100_000;
-/// References that are followed from one path of an OpenAPI document: more are a circle.
-pub const MAX_OPENAPI_REFERENCES: usize = 16;
-/// Bytes that are read of a line of an access log: a request line of 8 KiB fits, also if every byte is escaped.
-pub const MAX_ACCESS_LOG_LINE_BYTES: usize = 64 * 1024;
-/// Bytes of a draft of policies: half of what all policy files may have, since it is applied with the others.
-pub const MAX_POLICY_DRAFT_BYTES: usize = MAX_POLICY_FILE_BYTES / 2;
-
-/// Keys that one run of `holdfast reconcile --apply` changes: a wrong plan is noticed before it has done much.
-pub const MAX_RECONCILED_CHANGES: usize = 1_000;
-/// Bytes of a row in an effects file or a plan: a response whose every character is escaped, and other columns.
-pub const MAX_RECONCILED_ROW_BYTES: usize = 256 * 1024;
-/// Bytes of a response in an effects file or a plan. Spreadsheets cut longer cells.
-pub const MAX_RECONCILED_BODY_BYTES: usize = 32_000;
-/// Bytes of the id of an effect.
-pub const MAX_EFFECT_BYTES: usize = 255;
-/// Effects of one key that its line in a plan names. Further ones are counted.
-pub const MAX_NAMED_EFFECTS: usize = MAX_ATTEMPTS;
-/// Lines up to the header of a CSV file, for titles.
-pub const MAX_TITLE_LINES: u64 = 100;
-/// Keys of an effects file that the store does not list and that are looked up, and keys that are kept in memory to
-/// find changed spellings. With more, it is probably the wrong file.
-pub const MAX_DIFFERING_KEYS: usize = 100_000;
-/// Lines of each action in the report on a plan.
-pub const MAX_SHOWN_PLAN_LINES: usize = 100;
-/// Calls that a reconciliation has in flight. Each may return the largest response.
-pub const RECONCILE_CALLS: usize = 64;
-/// Bytes that a reconciliation sorts in memory before it writes them to a temporary file.
-pub const SORTED_RUN_BYTES: usize = 30 * 1024 * 1024;
-/// Temporary files of one sort: about 100 million effects, and two sorts stay below the usual 1,024 open files.
-pub const MAX_SORTED_RUNS: usize = 400;
-/// Lease of the grant that seals a key, in milliseconds: longer than a round trip between regions, and short, because
-/// the run waits for its end.
-pub const SEAL_LEASE_MS: u32 = 1_000;
-/// Milliseconds by which the clock of a bank or warehouse may be behind log time.
-pub const TARGET_CLOCK_SKEW_MS: u64 = 300_000;
 
 /// Bytes of a capacity plan's file: a few hundred bytes for each of the most endpoints.
 pub const MAX_PLAN_FILE_BYTES: u64 = 256 * 1024;

@@ -20,7 +20,7 @@ const HEADER: &str = "\
 # A draft of policies for the endpoints that have none, the busiest first.
 # Give each its severity and an owner, and remove those that need none.
 #
-# In the stage `observe` requests are counted and not protected. That is less than the default, so `apply` needs --shorten.
+# In the stage `observe` requests are counted and not protected. That is less than the default: `apply` needs --shorten.
 # The files of `apply` replace all policies: name the current files too.
 #   holdfast ctl policy lint FILE...
 #   holdfast ctl policy apply FILE... --shorten --reason TEXT

@@ -69,8 +69,8 @@ pub fn report(evidence: &Evidence) -> Document {
     let mut endpoints =
         Table::new("endpoints", "Endpoints", ENDPOINTS, entries.iter().map(|entry| entry.row(evidence)).collect());
     if entries.iter().any(|entry| entry.listed.logged_requests > 0) {
-        let note = "Access logs name no tenant: their requests are in the row of the tenant with the most reported ones. \
-                    They may be the same requests as the reported ones, and are not added to them.";
+        let note = "Access logs name no tenant: an endpoint's logged requests are in the row of its busiest tenant. \
+                    They may be the same as the reported ones, and are not added to them.";
         endpoints.notes.push(note.to_owned());
     }
     let tables = vec![
@@ -215,8 +215,8 @@ fn notes(evidence: &Evidence, entries: &[Entry<'_>], has_other_endpoints: bool) 
     });
     if has_other_endpoints {
         notes.push(format!(
-            "Some endpoints are not listed, because there were too many or their names were invalid. The whole inventory \
-             counts them as {OTHER}. If names contain identifiers, name the endpoints after their routes."
+            "Some endpoints are not listed, because there were too many or their names were invalid. The whole \
+             inventory counts them as {OTHER}. If names contain identifiers, name the endpoints after their routes."
         ));
     }
     let mut reported = entries.iter().filter_map(|entry| entry.counts);
@@ -225,8 +225,8 @@ fn notes(evidence: &Evidence, entries: &[Entry<'_>], has_other_endpoints: bool) 
     }
     if !traffic.gaps.is_empty() {
         notes.push(format!(
-            "Reporters that became silent without a shutdown: {}. What each counted after its latest report is missing: \
-             at most one minute of counts, unless it could not reach the store.",
+            "Reporters that became silent without a shutdown: {}. What each counted after its latest report is \
+             missing: at most one minute of counts, unless it could not reach the store.",
             count(traffic.gaps.len() as u64)
         ));
     }

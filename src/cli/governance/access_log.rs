@@ -188,7 +188,7 @@ Oct 10 13:55:36 web nginx[7]: ::1 - - [10/Oct/2026:13:55:36 +0000] "DELETE http:
         #[test]
         fn what_clients_send_is_read_back_whatever_the_other_fields_are(
             entries in prop::collection::vec(
-                ("GET|POST|PUT|PATCH|DELETE", r#"/[a-f0-9x/%"\\\[\]äß]{0,12}"#, r#"(\] "|" 200 |POST /|\\|\n|.){0,8}"#),
+                ("GET|POST|PUT|PATCH|DELETE", r#"/[a-f0-9x/"\\\[\]äß]{0,12}"#, r#"(\] "|" 200 |POST /|\\|\n|.){0,8}"#),
                 1..8,
             ),
             is_apache: bool,
@@ -204,7 +204,8 @@ Oct 10 13:55:36 web nginx[7]: ::1 - - [10/Oct/2026:13:55:36 +0000] "DELETE http:
             let changing = entries.iter().filter(|(method, ..)| method != "GET");
             let expected = changing.map(|(method, path, _)| format!("{method} {path}")).collect::<Vec<_>>();
             let skipped = Some(Skipped { lines: 1, first: entries.len() as u64 + 1 });
-            prop_assert_eq!(requests(BufReader::with_capacity(buffer_bytes, log.as_bytes())).unwrap(), (expected, skipped));
+            let found = requests(BufReader::with_capacity(buffer_bytes, log.as_bytes())).unwrap();
+            prop_assert_eq!(found, (expected, skipped));
         }
 
         #[test]

@@ -129,7 +129,7 @@ impl Server {
         }
         let address = url.split_once("//").map_or(url.as_str(), |(_, address)| address);
         let (first, path) = address.split_once('/').unwrap_or((address, ""));
-        // People also write a host without a scheme, or a placeholder for both. Other first segments are relative paths.
+        // People also write a host without a scheme, or a placeholder for both. Anything else is a relative path.
         let is_host = url.contains("//") || first.contains(['.', ':', '{']);
         if is_host { path } else { address }.to_owned()
     }
@@ -306,7 +306,7 @@ components:
             let changing = paths.iter().filter(|(_, method)| *method != "get");
             let expected: Vec<_> = changing.map(|(path, method)| format!("{} {path}", method.to_uppercase())).collect();
             let items: BTreeMap<_, _> = paths.iter().map(|(path, method)| (path, json!({method: {}}))).collect();
-            let yaml: String = paths.iter().map(|(path, method)| format!("  '{path}':\n    {method}: {{}}\n")).collect();
+            let yaml: String = paths.iter().map(|(path, method)| format!(" '{path}':\n  {method}: {{}}\n")).collect();
             prop_assert_eq!(names(&json!({"openapi": "3.0.0", "paths": items}).to_string()), Ok(expected.clone()));
             prop_assert_eq!(names(&format!("openapi: 3.0.0\npaths:\n{yaml}")), Ok(expected));
         }
