@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from nodes import SIGNED, Node
+from nodes import SIGNED, Node, start_node
 from support.processes import Process, Processes, run
 from support.waiting import wait_until
 from support.web import Response, call, free_port
@@ -78,8 +78,8 @@ class Shop:
             Bank.may_answer.set()
             first.result()
 
-    def write_policy(self, on_lapse: str, more: str = "") -> Path:
-        (self.folder / "policies.toml").write_text(POLICY.format(on_lapse=on_lapse) + more)
+    def write_policy(self, on_lapse: str) -> Path:
+        (self.folder / "policies.toml").write_text(POLICY.format(on_lapse=on_lapse))
         return self.folder / "policies.toml"
 
     def shell(self, command: str, **variables: str) -> subprocess.CompletedProcess[str]:
@@ -154,7 +154,7 @@ def test_the_playbook_leads_from_a_complaint_to_the_cause(
         csv.writer(export).writerows([("key", "effect", "customer"), *Bank.booked])
 
     blocks: list[str] = re.findall(r"^```sh\n(.*?)\n```$", PAGE.read_text(), re.DOTALL | re.MULTILINE)
-    commands = (block for block in blocks if not re.match(r"(TENANT|ENDPOINT|KEYS)=", block))
+    commands = (block for block in blocks if not re.match(r"(TENANT|ENDPOINT|KEY)=", block))
     known = {"TENANT": "shop", "CUSTOMER": "cus_42", "FROM": "1d"}
 
     def follow(exit_code: int) -> str:
@@ -165,8 +165,8 @@ def test_the_playbook_leads_from_a_complaint_to_the_cause(
     inventory = follow(0)
     (known["ENDPOINT"],) = set(re.findall(r"POST /\S+", inventory))
     assert "till/2.3.1" in inventory
-    (known["KEYS"],) = {line.split(",")[0] for line in follow(0).splitlines()}
-    assert known["KEYS"] in shop.shell('holdfast ctl key list "$TENANT" --endpoint "$ENDPOINT"', **known).stdout
+    (known["KEY"],) = {line.split(",")[0] for line in follow(0).splitlines()}
+    assert known["KEY"] in shop.shell('holdfast ctl key list "$TENANT" --endpoint "$ENDPOINT"', **known).stdout
 
     assert "scenarios in it: 1" in follow(0)
     incident = (shop.folder / "incident.md").read_text()
@@ -225,6 +225,39 @@ def test_no_scenario_is_invented(shop: Shop, bank: int, processes: Processes) ->
     assert "None: no history shows a cause" in incident
     refused = shop.shell("sdk/conformance/check incident incident.md gateway")
     assert (refused.returncode, "has no scenario" in refused.stderr) == (1, True)
+
+
+def test_the_file_has_the_last_drill_and_both_policies_but_no_other_key(shop: Shop) -> None:
+    shop.node.run("drill", *SIGNED)
+    for key in ("order-7", "unrelated"):
+        reserve = {"tenant": "shop", "key": key, "endpoint": "POST /v1/charges", "fingerprint": "aa", "lease_ms": 1000}
+        shop.node.post("/v1/reserve", reserve)
+    shop.node.run("ctl", "policy", "apply", shop.write_policy("hold"), "--shorten", *SIGNED)
+    for key in ("order-7", "unrelated"):
+        resolve = ["ctl", "key", "resolve", "shop", key, "--not-executed", *SIGNED]
+        wait_until("a resolved key", lambda resolve=resolve: shop.node.run(*resolve, check=False).returncode == 0)
+    shop.node.post(
+        "/v1/reserve", {"tenant": "shop", "key": "order-7", "endpoint": "POST /v1/charges", "fingerprint": "aa"}
+    )
+    assert shop.findings("order-7") == ["resolved", "unfinished"]
+    incident = (shop.folder / "incident.md").read_text()
+    assert re.search(r"The last drill before the first event: \S+, tenant drill, passed", incident), incident
+    assert re.findall(r"lapse \| (\w+) \|", incident) == ["regrant", "hold"]
+    assert "unrelated" not in incident
+
+
+def test_what_a_role_may_not_read_is_unknown(holdfast: Path, processes: Processes, tmp_path: Path) -> None:
+    node = start_node(holdfast, processes, tmp_path / "data", "--auth")
+    create = ["ctl", "--address", f"unix:{tmp_path}/data/admin.sock", "token", "create", "support", "--role", "viewer"]
+    token, file = tmp_path / "token", tmp_path / "incident.md"
+    token.write_text(node.run(*create, *SIGNED).stdout)
+    done = node.run("incident", "shop", "order-7", "--token-file", token, "--file", file, check=False)
+    assert (done.returncode, "could not read records:" in done.stderr) == (1, True), done.stderr
+    incident = file.read_text()
+    assert "answers forbidden" in incident
+    assert "| create-credential |" in incident
+    assert "has no record" not in incident
+    assert token.read_text().strip() not in incident.replace("\\", "")
 
 
 def test_bad_input_is_refused_and_nothing_is_written(node: Node, tmp_path: Path) -> None:
