@@ -47,9 +47,9 @@ fn header_schema(is_request: bool) -> RefOr<Schema> {
     ArrayBuilder::new().prefix_items(pair).items(ArrayItems::False).min_items(Some(2)).build().into()
 }
 
-/// A position or an epoch: any `u64`, which exceeds the format `int64`.
-fn unsigned_schema() -> Object {
-    ObjectBuilder::new().schema_type(Type::Integer).minimum(Some(0_u64)).maximum(Some(u64::MAX)).build()
+/// Any `u64` from `least` on, which exceeds the format `int64`.
+fn unsigned_schema(least: u64) -> Object {
+    ObjectBuilder::new().schema_type(Type::Integer).minimum(Some(least)).maximum(Some(u64::MAX)).build()
 }
 
 /// Declares a named schema. The type has no values: serde reads the field's own type, and this one only documents it.
@@ -89,4 +89,5 @@ shape!(Actor, string_schema(LINE_PATTERN, 1, limits::MAX_ACTOR_BYTES).build());
 shape!(Reason, string_schema(LINE_PATTERN, 1, limits::MAX_REASON_BYTES).build());
 shape!(RequestHeader, header_schema(true));
 shape!(ResponseHeader, header_schema(false));
-shape!(Unsigned, unsigned_schema());
+shape!(Unsigned, unsigned_schema(0));
+shape!(Sequence, unsigned_schema(1));

@@ -9,7 +9,7 @@ use serde::Deserialize;
 use utoipa::ToSchema;
 
 use super::conflicts::Done;
-use super::schemas::{Reporter, Unsigned};
+use super::schemas::{Reporter, Sequence, Unsigned};
 use super::strict_json::{JsonObject, WholeNumber};
 use super::{AppState, extract};
 use crate::api::access::Caller;
@@ -26,7 +26,7 @@ pub(super) struct TrafficReport {
     #[serde(default)]
     program: String,
     /// The number of the report. One whose number is not above the last one of its reporter has no effect.
-    #[schema(value_type = u64, minimum = 1)]
+    #[schema(value_type = Sequence)]
     sequence: WholeNumber<u64>,
     /// How often the reporter reports. One that is silent for three periods is taken for killed.
     #[schema(value_type = u32, minimum = 100, maximum = 60_000)]
