@@ -20,7 +20,7 @@ pub const MAX_RECONCILED_BODY_BYTES: usize = 32_000;
 /// Bytes of the id of an effect.
 pub const MAX_EFFECT_BYTES: usize = 255;
 /// Effects of one key that its line in a plan names. Further ones are counted.
-pub const MAX_NAMED_EFFECTS: usize = MAX_ATTEMPTS;
+pub const MAX_NAMED_EFFECTS: usize = super::MAX_ATTEMPTS;
 /// Lines up to the header of a CSV file, for titles.
 pub const MAX_TITLE_LINES: u64 = 100;
 /// Keys of an effects file that the store does not list and that are looked up, and keys that are kept in memory to
