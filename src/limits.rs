@@ -1,11 +1,13 @@
 //! All limits of the store, with unit and reason. They are constants; the bounds of configurable values are here too.
 
 mod inventory;
+mod reconciliation;
 mod traffic;
 
 use std::ops::RangeInclusive;
 
 pub use self::inventory::*;
+pub use self::reconciliation::*;
 pub use self::traffic::*;
 
 /// Bytes of a tenant's name. It is the prefix of every record's key.

@@ -1,0 +1,30 @@
+//! Limits of `holdfast reconcile`, each with its unit and its reason.
+
+/// Keys that one run of `holdfast reconcile --apply` changes: a wrong plan is noticed before it has done much.
+pub const MAX_RECONCILED_CHANGES: usize = 1_000;
+/// Bytes of a row in an effects file or a plan: a response whose every character is escaped, and other columns.
+pub const MAX_RECONCILED_ROW_BYTES: usize = 256 * 1024;
+/// Bytes of a response in an effects file or a plan. Spreadsheets cut longer cells.
+pub const MAX_RECONCILED_BODY_BYTES: usize = 32_000;
+/// Bytes of the id of an effect.
+pub const MAX_EFFECT_BYTES: usize = 255;
+/// Effects of one key that its line in a plan names. Further ones are counted.
+pub const MAX_NAMED_EFFECTS: usize = super::MAX_ATTEMPTS;
+/// Lines up to the header of a CSV file, for titles.
+pub const MAX_TITLE_LINES: u64 = 100;
+/// Keys of an effects file that the store does not list and that are looked up, and keys that are kept in memory to
+/// find changed spellings. With more, it is probably the wrong file.
+pub const MAX_DIFFERING_KEYS: usize = 100_000;
+/// Lines of each action in the report on a plan.
+pub const MAX_SHOWN_PLAN_LINES: usize = 100;
+/// Calls that a reconciliation has in flight. Each may return the largest response.
+pub const RECONCILE_CALLS: usize = 64;
+/// Bytes that a reconciliation sorts in memory before it writes them to a temporary file.
+pub const SORTED_RUN_BYTES: usize = 30 * 1024 * 1024;
+/// Temporary files of one sort: about 100 million effects, and two sorts stay below the usual 1,024 open files.
+pub const MAX_SORTED_RUNS: usize = 400;
+/// Lease of the grant that seals a key, in milliseconds: longer than a round trip between regions, and short, because
+/// the run waits for its end.
+pub const SEAL_LEASE_MS: u32 = 1_000;
+/// Milliseconds by which the clock of a bank or warehouse may be behind log time.
+pub const TARGET_CLOCK_SKEW_MS: u64 = 300_000;
