@@ -11,11 +11,15 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlencode
 
+import jsonschema
+
 from nodes import SIGNED, Node
+from support import REPOSITORY
 from support.waiting import wait_until
 from support.web import call
 
 ENDPOINT = "POST /v1/charges"
+SCHEMA = json.loads((REPOSITORY / "docs/reference/governance.schema.json").read_text())
 MARGIN = ["--margin", "1ms"]
 
 
@@ -97,9 +101,9 @@ class Shop:
 
     def reconcile(self, *flags: str) -> set[tuple[str, str, str]]:
         """Makes a plan, and returns key, finding and action of its lines."""
-        done = self.node.run(*self.command(*flags), check=False)
+        done = self.node.run(*self.command(*flags, "--output", "json"), check=False)
         assert done.returncode in (0, 1), done.stderr
-        assert not done.stderr
+        jsonschema.validate(json.loads(done.stdout), SCHEMA)
         with self.plan.open(encoding="utf-8-sig", newline="") as file:
             lines = list(csv.DictReader(line for line in file if not line.startswith("# ")))
         assert done.returncode == bool(lines)
@@ -109,6 +113,7 @@ class Shop:
         """Applies the plan. Returns the counts that are not zero, and the reasons of the skipped keys."""
         done = self.node.run("reconcile", "--apply", self.plan, *SIGNED, "--output", "json", *flags, check=False)
         assert done.returncode in (0, 1), done.stderr
+        jsonschema.validate(json.loads(done.stdout), SCHEMA)
         tables = json.loads(done.stdout)["tables"]
         counts = {row["result"]: row["lines"] for row in tables["results"]["rows"] if row["lines"]}
         assert done.returncode == ("skipped" in counts or "waiting" in counts)
