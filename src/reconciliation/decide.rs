@@ -148,6 +148,12 @@ impl Case {
         }
     }
 
+    /// Whether both the file and the store's list have the key.
+    #[must_use]
+    pub const fn is_common(&self) -> bool {
+        self.runs > 0 && self.listed.is_some()
+    }
+
     /// Whether the key has to be looked up.
     #[must_use]
     pub fn triage(&self, period: Period) -> Triage {

@@ -2,11 +2,13 @@
 //! by a bank that cuts references, removes hyphens or writes capitals.
 //!
 //! Such a key is missing under its own name and surplus under another. Releasing the first would run it twice, and
-//! acting on the second would hit the wrong key, so both become `look`.
+//! acting on the second would hit the wrong key, so both become `look`. A target that received other keys altogether,
+//! such as child keys, proves nothing by lacking one: then no key is released.
 
 use std::collections::BTreeSet;
 
 use super::plan::{Action, Finding, Line};
+use crate::ids::IdempotencyKey;
 use crate::limits;
 
 /// Letters and digits that are compared.
@@ -28,6 +30,11 @@ pub struct Lookalikes {
     surplus: Spellings,
     /// Keys without an effect.
     missing: Spellings,
+    /// Whether a key of the file is also in the store.
+    has_common_key: bool,
+    /// Whether a key of the file is not in the store, and whether such a key has the form of a child key.
+    has_unknown_key: bool,
+    has_unknown_child: bool,
 }
 
 #[derive(Debug, Default)]
@@ -40,8 +47,17 @@ struct Spellings {
 }
 
 impl Lookalikes {
+    /// Notes that a key of the file is also in the store.
+    pub const fn add_common_key(&mut self) {
+        self.has_common_key = true;
+    }
+
     /// Notes the key of a line.
     pub fn add(&mut self, line: &Line) {
+        if line.finding == Finding::UnknownKey {
+            self.has_unknown_key = true;
+            self.has_unknown_child |= is_child(&line.key);
+        }
         let (side, is_value) = match line.finding {
             Finding::NoEffect => (&mut self.missing, is_fragile(&line.key)),
             Finding::RanTwice | Finding::Unrecorded | Finding::UnknownKey => (&mut self.surplus, is_value(&line.key)),
@@ -73,9 +89,17 @@ impl Lookalikes {
         let reason = match (resembles, other.is_full) {
             (true, _) => "a key of the file may be a changed spelling of one that it lacks, and this is one of the two",
             (false, true) => "too many keys differ to rule out changed spellings: check the file and the period",
+            (false, false) if line.action == Action::Release && self.has_other_keys_than(key) => {
+                "not released: the target seems to have received other keys than the store, such as child keys"
+            }
             (false, false) => return line,
         };
         Line { action: Action::Look, reason: reason.to_owned(), ..line }
+    }
+
+    /// Whether the effect of a key may stand in the file under a key that was derived from it.
+    fn has_other_keys_than(&self, key: &str) -> bool {
+        (self.has_unknown_key && !self.has_common_key) || (self.has_unknown_child && !is_child(key))
     }
 }
 
@@ -91,6 +115,10 @@ fn is_value(text: &str) -> bool {
     let letters: String = text.chars().filter(|character| character.is_alphabetic()).take(5).collect();
     text.contains(|character: char| character.is_ascii_digit())
         && VALUE_WORDS.iter().any(|word| word.eq_ignore_ascii_case(&letters))
+}
+
+fn is_child(key: &str) -> bool {
+    IdempotencyKey::parse(key).is_ok_and(|key| key.has_child_form())
 }
 
 fn fold(key: &str) -> String {

@@ -140,6 +140,7 @@ fn a_changed_spelling_leads_to_no_change() {
         let mut both = lines(stored, &[], &Found::Record(record(RecordState::Lapsed)), &scope());
         both.extend(lines(saved, &["a"], &Found::Nothing, &scope()));
         let mut lookalikes = Lookalikes::default();
+        lookalikes.add_common_key();
         both.iter().for_each(|line| lookalikes.add(line));
         both.into_iter().map(|line| lookalikes.screen(line).action).collect::<Vec<_>>()
     };

@@ -76,6 +76,15 @@ def test_a_key_is_released_only_with_proof(shop: Shop) -> None:
     assert shop.apply("--confirm-releases", "1")[1] == {"00123": "the file declares no complete period"}
 
 
+def test_a_file_with_other_keys_than_the_store_releases_none(shop: Shop) -> None:
+    shop.complete("paid")
+    shop.abandon(["crashed"])
+    child = "child." + "ab" * 32
+    for keys, action in [(["paid", "lost"], "release"), (["reference-7"], "look"), (["paid", child], "look")]:
+        shop.write_effects([(key, f"ch_{key}") for key in keys], complete=True)
+        assert ("crashed", "no_effect", action) in shop.reconcile(*MARGIN), keys
+
+
 def test_lines_that_no_longer_hold_are_skipped_and_named(shop: Shop) -> None:
     shop.abandon(["claimed", "claimed-and-charged", "settled"])
     shop.write_effects([("claimed-and-charged", "ch_1"), ("retried", "ch_2")], complete=True)

@@ -100,6 +100,9 @@ async fn compare(store: &Store, scope: &Scope, mut facts: Sorted<Fact>, draft: &
     let unchecked = Found::Unanswered("not looked up: too many keys are unknown".to_owned());
     let (mut batch, mut unlisted) = (Vec::new(), 0);
     while let Some(case) = next_case(&mut facts)? {
+        if case.is_common() {
+            draft.lookalikes.add_common_key();
+        }
         match case.triage(scope.period) {
             Triage::Outside => {}
             Triage::Matches => draft.counts.matches += 1,

@@ -56,8 +56,8 @@ impl IdempotencyKey {
 
     /// Returns true if [`IdempotencyKey::child`] can return this key. A client that knows no epoch mints tagged keys of
     /// the same form.
-    #[cfg(feature = "tower")]
-    pub(crate) fn has_child_form(&self) -> bool {
+    #[must_use]
+    pub fn has_child_form(&self) -> bool {
         let is_digest =
             |text: &str| text.len() == 64 && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
         match self.kind() {
