@@ -193,4 +193,5 @@ def test_an_open_conflict_is_evidence_on_its_endpoint(regions: list[Node], tmp_p
         wait_until("two grants of a key", lambda: sum(pool.map(like, regions, [str(uuid4())] * 3)) > 1)
     wait_until("the conflict", lambda: regions[0].run("ctl", "conflicts", check=False).returncode == 1)
     evidence = requirement(regions[0], "open_conflicts")["evidence"]
-    assert "POST /likes" in evidence and "is open since" in evidence
+    assert "POST /likes" in evidence
+    assert "is open since" in evidence
