@@ -109,7 +109,8 @@ pub(super) fn coverage(traffic: &TrafficSummary) -> Vec<String> {
     let mut notes = vec![format!("Traffic from {first} to {last}, with reports on {days} of these days.")];
     if !traffic.gaps.is_empty() {
         notes.push(format!(
-            "Counts are missing: {} stopped without a last report, and lost a minute at most.",
+            "Counts are missing: {} stopped without a last report. Each lost a minute at most, unless it could not \
+             reach the store.",
             amount(traffic.gaps.len() as u64, "reporter")
         ));
     }

@@ -100,7 +100,7 @@ mod tests {
     #[test]
     fn a_node_is_removed_when_all_leaders_report_it() {
         let nodes = BTreeMap::from([1, 2, 3].map(|id| (id, Address::default())));
-        let ours = vec![Membership { voters: [1, 2, 3].into(), nodes, changing: false }; 2];
+        let ours = vec![Membership { voters: [1, 2, 3].into(), nodes, ..Membership::default() }; 2];
         let both = |second: &[NodeId]| BTreeMap::from([(1, leads(0, &[1, 2])), (2, leads(1, second))]);
         assert!(is_removed(3, &ours, &both(&[1, 2])));
         assert!(!is_removed(3, &ours, &both(&[1, 2, 3])), "it is still a member of one group");

@@ -219,7 +219,7 @@ mod tests {
         let group = |voters: &[NodeId], learners: &[NodeId]| Membership {
             voters: voters.iter().copied().collect(),
             nodes: voters.iter().chain(learners).map(|number| (*number, address(*number))).collect(),
-            changing: false,
+            ..Membership::default()
         };
         let (done, left) = (group(&[1, 2, 2_003], &[]), group(&[1, 2, 3], &[1_003, 2_003]));
         assert_eq!(earlier_number(&[done.clone(), left], 3, &me), Some((3, true)), "the vote first");

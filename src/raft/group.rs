@@ -87,6 +87,8 @@ pub struct Leadership {
 pub struct Membership {
     /// The voters. During a membership change, those of both configurations.
     pub voters: BTreeSet<NodeId>,
+    /// Those of them that the change adds. Until it has ended, the group needs a majority without them too.
+    pub joining: BTreeSet<NodeId>,
     /// All members, voters and learners.
     pub nodes: BTreeMap<NodeId, Address>,
     /// Whether a membership change is in progress.

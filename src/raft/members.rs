@@ -43,8 +43,10 @@ pub(super) async fn publish_changes(
                 leads: metrics.state.is_leader(),
             };
             let config = metrics.membership_config.membership();
+            let is_new = |id: &NodeId| config.get_joint_config().first().is_some_and(|old| !old.contains(id));
             let members = Membership {
                 voters: config.voter_ids().collect(),
+                joining: config.voter_ids().filter(is_new).collect(),
                 nodes: config.nodes().map(|(id, node)| (*id, node.clone())).collect(),
                 changing: config.get_joint_config().len() > 1,
             };

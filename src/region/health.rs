@@ -139,7 +139,7 @@ mod tests {
         let group = |voters: &[NodeId], learners: &[NodeId]| Membership {
             voters: voters.iter().copied().collect(),
             nodes: voters.iter().chain(learners).map(|number| (*number, address(*number))).collect(),
-            changing: false,
+            ..Membership::default()
         };
         assert_eq!(replaced_voter(&group(&[1, 2, 3], &[1_003]), 1_003), Some(3));
         assert_eq!(replaced_voter(&group(&[1, 2, 1_003], &[3]), 1_003), None);

@@ -17,7 +17,7 @@ pub struct RegionOverview {
     pub entry: RegionEntry,
     /// Its nodes that are members of the global group of partition 0.
     pub nodes: BTreeSet<u64>,
-    /// Those of them that vote there.
+    /// Those of them that vote in every global group.
     pub voters: BTreeSet<u64>,
     /// How many homes it acts for, each counted once for each partition.
     pub acting_homes: usize,
@@ -58,13 +58,15 @@ impl Region {
     #[must_use]
     pub fn region_overviews(&self) -> Vec<RegionOverview> {
         let members = self.global_members();
+        let replicas = self.global.iter().flat_map(|global| global.replicas());
+        let voters = voters_of_all(replicas.map(|replica| replica.group().members()));
         let homes = self.home_statuses();
         let status = |(name, registered): (RegionName, RegionEntry)| {
             let nodes = members.nodes.iter().filter(|(_, at)| at.region == name.as_str());
             let nodes: BTreeSet<u64> = nodes.map(|(node_id, _)| *node_id).collect();
             let is_to_act = may_act(&registered);
             RegionOverview {
-                voters: nodes.intersection(&members.voters).copied().collect(),
+                voters: nodes.intersection(&voters).copied().collect(),
                 acting_homes: homes.iter().filter(|status| status.home.acting == name).count(),
                 changing_homes: homes.iter().filter(|status| status.home.order.contains(&name) != is_to_act).count(),
                 name,
@@ -73,5 +75,26 @@ impl Region {
             }
         };
         self.regions().into_iter().map(status).collect()
+    }
+}
+
+/// The nodes that have their vote in all groups. A region is safe to rely on only then: the groups get a voter one after
+/// another.
+fn voters_of_all(groups: impl Iterator<Item = Membership>) -> BTreeSet<u64> {
+    groups.map(|members| &members.voters - &members.joining).reduce(|all, voters| &all & &voters).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_is_a_voter_once_every_group_has_added_it() {
+        let done = Membership { voters: [1, 4].into(), ..Membership::default() };
+        let before = Membership { voters: [1].into(), ..Membership::default() };
+        let joint = Membership { joining: [4].into(), changing: true, ..done.clone() };
+        for (last, expected) in [(before, vec![1]), (joint, vec![1]), (done.clone(), vec![1, 4])] {
+            assert_eq!(Vec::from_iter(voters_of_all([done.clone(), last].into_iter())), expected);
+        }
     }
 }
