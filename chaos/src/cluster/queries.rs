@@ -45,7 +45,9 @@ impl Cluster {
             ensure!(health.status == 200, "node {node} is not healthy: {}", String::from_utf8_lossy(&health.body));
             let known = self.topology(*node).await.with_context(|| format!("node {node}"))?.leaders;
             ensure!(known.len() == usize::from(PARTITIONS), "node {node} reports leaders {known:?}");
-            ensure!(known.iter().all(|leader| awake.contains(leader)), "node {node} reports leaders {known:?}");
+            // A node that lost its disk returns under its number plus a multiple of 1,000.
+            let is_awake = |leader: &u64| awake.iter().any(|node| node % 1_000 == leader % 1_000);
+            ensure!(known.iter().all(is_awake), "node {node} reports leaders {known:?}");
             let same = leaders.entry(self.region_of(*node)).or_insert_with(|| known.clone());
             ensure!(*same == known, "node {node} reports leaders {known:?}, another node {same:?}");
         }
