@@ -32,3 +32,5 @@ pub const MAX_REPORTERS: u32 = 20_000;
 pub const REPORTERS_PER_REMOVAL: usize = 8;
 /// Days from that of a reporter's last report to its expiry. For at least 24 hours, a copy of the report counts once.
 pub const FINISHED_REPORTER_DAYS: u32 = 2;
+/// All pauses of one read of traffic, in milliseconds. A larger read goes on without them, so that its report ends in time.
+pub const MAX_TRAFFIC_PAUSES_MS: u64 = 20_000;

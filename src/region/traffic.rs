@@ -2,8 +2,10 @@
 
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 use crate::clock::{self, Monotonic};
+use crate::limits;
 use crate::region::Region;
 use crate::region::failure::{Cause, Failure, InvalidInput, LONGEST_RETRY, storage_failure};
 use crate::traffic::{Day, Report, TrafficSummary};
@@ -26,7 +28,7 @@ impl Region {
         self.config_client.propose_traffic(report, until).await
     }
 
-    /// The reported traffic of some days, as applied by this node. Blocks on the disk.
+    /// The reported traffic of some days, as applied by this node. Blocks on the disk, and pauses between days.
     ///
     /// # Errors
     /// If this node is recovering from a crash, or stored data cannot be read.
@@ -37,7 +39,7 @@ impl Region {
         // Log time of an idle group is up to a minute behind. While it is held, reports get that time and not the clock's.
         let clock_unix_ms = if state.clock_held { 0 } else { clock::wall_unix_ms() };
         let now_unix_ms = state.log_time.unix_ms().max(clock_unix_ms);
-        group.store().traffic_summary(days, now_unix_ms).map_err(|error| storage_failure(&error))
+        group.store().traffic_summary(days, now_unix_ms, pauses()).map_err(|error| storage_failure(&error))
     }
 
     /// After a crash the sums, the version and the tenants may be any earlier ones.
@@ -46,5 +48,17 @@ impl Region {
             true => Ok(()),
             false => Err(Cause::NotApplied("all traffic from before its start".to_owned()).definite()),
         }
+    }
+}
+
+/// Returns a function that pauses after each step of a long read, as lists do, so that calls on keys get the processors.
+fn pauses() -> impl FnMut() {
+    let (mut resumed, mut left) = (clock::monotonic(), Duration::from_millis(limits::MAX_TRAFFIC_PAUSES_MS));
+    move || {
+        let pause = clock::monotonic().since(resumed).saturating_mul(limits::LIST_PAUSE_FACTOR).min(left);
+        left = left.saturating_sub(pause);
+        #[expect(clippy::disallowed_methods, reason = "the read has a blocking thread, and few run at a time")]
+        std::thread::sleep(pause);
+        resumed = clock::monotonic();
     }
 }

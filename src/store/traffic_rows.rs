@@ -13,11 +13,17 @@ use crate::limits;
 use crate::traffic::{Counts, Day, EndpointId, Reporter, TrafficRows, TrafficState, TrafficSummary, TrafficWrite};
 
 impl GroupStore {
-    /// Adds up the traffic of those `days` that are kept at `now_unix_ms`, one row at a time. Blocks on the disk.
+    /// Adds up the traffic of those `days` that are kept at `now_unix_ms`, one row at a time. Blocks on the disk. Calls
+    /// `after_day` after each day, while it holds no lock.
     ///
     /// # Errors
     /// If the disk fails or stored data is damaged.
-    pub fn traffic_summary(&self, days: Range<Day>, now_unix_ms: u64) -> Result<TrafficSummary, StoreError> {
+    pub fn traffic_summary(
+        &self,
+        days: Range<Day>,
+        now_unix_ms: u64,
+        mut after_day: impl FnMut(),
+    ) -> Result<TrafficSummary, StoreError> {
         let kept = Day::of(now_unix_ms).last_days(limits::TRAFFIC_DAYS);
         let read = days.start.max(kept.start)..days.end.min(kept.end);
         let mut summary = TrafficSummary { days, ..TrafficSummary::default() };
@@ -29,6 +35,7 @@ impl GroupStore {
                 Ok(())
             })?;
             summary.days_with_reports += u32::from(!rows.is_empty());
+            after_day();
         }
         self.rows(keys::reporters(), usize::MAX, |_, value| {
             let gap = codec::decode_reporter(value)?.into_gap(now_unix_ms);
