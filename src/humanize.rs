@@ -28,6 +28,12 @@ pub fn count(number: u64) -> String {
     text
 }
 
+/// A count with its noun, such as `1 request` or `1,200 requests`.
+#[must_use]
+pub fn amount(number: u64, noun: &str) -> String {
+    format!("{} {noun}{}", count(number), if number == 1 { "" } else { "s" })
+}
+
 /// A text as one word of a shell's command, in quotes if it needs them.
 #[must_use]
 pub fn shell_word(text: &str) -> String {

@@ -6,7 +6,7 @@ use std::sync::LazyLock;
 use super::Evidence;
 use super::evidence::{Scope, Stored};
 use super::exercises::DRILL_ENDPOINT;
-use crate::humanize;
+pub(super) use crate::humanize::amount;
 use crate::ids::EndpointName;
 use crate::policy::contract::Contract;
 use crate::policy::document::Document;
@@ -129,11 +129,6 @@ pub(super) fn scope_name(scope: &Scope) -> String {
         (None, Some(endpoint)) => endpoint.to_string(),
         (Some(tenant), Some(endpoint)) => format!("{endpoint} of {tenant}"),
     }
-}
-
-/// A number with its noun, such as `1 request` or `1,200 requests`.
-pub(super) fn amount(count: u64, noun: &str) -> String {
-    format!("{} {noun}{}", humanize::count(count), if count == 1 { "" } else { "s" })
 }
 
 /// The endpoints that a policy names without `*`, and that were not seen. They have to be judged: a critical endpoint

@@ -91,8 +91,7 @@ pub(super) fn duration(ms: u64) -> String {
 
 /// A count with its noun, which gets an `s` unless the count is 1.
 pub(super) fn counted(count: impl TryInto<u64>, noun: &str) -> String {
-    let count = count.try_into().unwrap_or(u64::MAX);
-    format!("{} {noun}{}", humanize::count(count), if count == 1 { "" } else { "s" })
+    humanize::amount(count.try_into().unwrap_or(u64::MAX), noun)
 }
 
 /// Items, separated by commas.

@@ -16,9 +16,8 @@ use crate::cli::governance;
 use crate::cluster_config::audit::AuditAction;
 use crate::ids::{EndpointName, IdempotencyKey, PolicyName, TenantId};
 use crate::policy::document::CompletePolicy;
+use crate::traffic::Day;
 use crate::{clock, limits};
-
-const DAY_MS: u64 = 86_400_000;
 
 /// A part of the facts, or why it could not be read.
 pub(super) type Part<T> = Result<T, String>;
@@ -111,8 +110,7 @@ pub(super) async fn read(node: &NodeConnection, tenant: TenantId, names: Vec<Ide
         times.push(read_at_unix_ms);
     }
     let first_ms = times.iter().copied().min().unwrap_or(read_at_unix_ms);
-    let days = (read_at_unix_ms / DAY_MS).saturating_sub(first_ms / DAY_MS) + 1;
-    let days = u32::try_from(days).unwrap_or(u32::MAX).min(*limits::REPORT_DAYS.end());
+    let days = (Day::of(read_at_unix_ms).0.saturating_sub(Day::of(first_ms).0) + 1).min(*limits::REPORT_DAYS.end());
     let mut clients = BTreeMap::new();
     for v1::Record { endpoint, .. } in records() {
         if !clients.contains_key(endpoint) {
