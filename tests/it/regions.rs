@@ -180,7 +180,8 @@ async fn a_home_moves_under_load_and_no_call_is_refused() -> anyhow::Result<()> 
             let moved =
                 cluster.ctl(3, &["home", "move", "eu", "--to", to, "--actor", "me", "--reason", "a test"]).await?;
             harness::report(&format!("home eu went to {to} within {:?}: {moved}", clock::now() - started));
-            let acts = acting(cluster, 1, "eu").await?;
+            // The command has waited for node 3. Other nodes may apply the move later.
+            let acts = acting(cluster, 3, "eu").await?;
             let epoch = number as u64 + 2;
             ensure!(acts == vec![(to.to_owned(), epoch); usize::from(PARTITIONS)], "{acts:?}");
             nemesis.wait_without_fault().await;

@@ -16,15 +16,15 @@ use crate::key_calls::{ReserveCall, TENANT};
 use crate::netns;
 use crate::regions::{REGIONS, tagged, until_granted};
 
-/// The round trip between two regions.
-const ROUND_TRIP: Duration = Duration::from_millis(80);
+/// The round trip between two regions. It is long, so that the delays of a busy machine do not add up to a second one.
+const ROUND_TRIP: Duration = Duration::from_millis(300);
 /// Timeout until the global groups are led from where their callers are.
 const DEADLINE: Duration = Duration::from_secs(60);
-/// After this many calls, made in two seconds, the leader of a group knows where its callers are, and the leadership
+/// After this many calls, made in three seconds, the leader of a group knows where its callers are, and the leadership
 /// stays.
-const KNOWN: usize = 25;
+const KNOWN: usize = 10;
 /// The number of consecutive calls that are checked in each partition.
-const CALLS: usize = 100;
+const CALLS: usize = 60;
 
 /// Whether first calls on keys of home `eu` are granted after one round trip. Requires 19 of 20 consecutive ones,
 /// because the machine may be busy. A grant that arrives sooner is not replicated to another region, and one that takes

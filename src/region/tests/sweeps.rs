@@ -84,11 +84,12 @@ async fn a_sweep_finds_what_may_go_behind_what_has_to_stay() {
     let _turn = node.region.sweep_permit.acquire().await.unwrap();
     let [partition] = node.region.partitions() else { panic!("one partition") };
     add_expiring_records(partition, 3 * SWEEP).await;
+    wait_past_expiry(partition).await;
     let tagged = TaggedKey::mint("us", 1, 1, [7; 10]).unwrap();
     add_expiring(partition, &key(&tagged.to_string())).await;
     // Home `eu` has an unsettled epoch, and an opaque key may belong to it. The last key is of another home.
     let settled = [(eu().home(), Epoch(2))];
-    let now = partition.group.state().log_time.unix_ms() + 1;
-    maintenance::sweep(partition, &settled, now, &Semaphore::new(1)).await;
+    wait_past_expiry(partition).await;
+    maintenance::sweep(partition, &settled, partition.group.state().log_time.unix_ms(), &Semaphore::new(1)).await;
     assert_eq!(record_count(partition), 3 * SWEEP);
 }
