@@ -217,7 +217,7 @@ fn check_with_conflicts(
     let found = checker::check(&history, crowd.on_lapse());
     let (explained, violations): (Vec<_>, Vec<_>) = found.into_iter().partition(explains);
     for one in explained.iter().take(MAX_PRINTED) {
-        harness::report(&format!("{:?} on {}, which is in conflict", one.rule, workload::key_text(one.key)));
+        harness::report(&format!("explained by a conflict: {one}"));
     }
     if !explained.is_empty() {
         kinds.0.insert(IN_CONFLICT, explained.len());

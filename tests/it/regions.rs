@@ -578,3 +578,20 @@ async fn a_retry_after_the_retention_is_executed_in_no_region() -> anyhow::Resul
     })
     .await
 }
+
+/// A home moves from region to region under load: the history is as that of one region.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn soak_a_home_moves_again_and_again() -> anyhow::Result<()> {
+    let seed = harness::seed(63)?;
+    cluster::with_cluster(ClusterConfig::default().one_node_each(REGIONS), async |cluster| {
+        for home in REGIONS {
+            until_granted(cluster, 2, home).await?;
+        }
+        let work = RunningWorkload::start(cluster, OnLapse::Regrant, seed);
+        for to in ["us", "eu", "ap"].into_iter().cycle().take(45) {
+            cluster.ctl(3, &["home", "move", "eu", "--to", to, "--actor", "me", "--reason", "a test"]).await?;
+        }
+        work.check(cluster, seed).await?.require_undisturbed()
+    })
+    .await
+}
