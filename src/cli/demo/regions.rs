@@ -37,16 +37,16 @@ pub(super) struct Site {
     _way: WanProxy,
 }
 
-/// Returns an address that is free. It is not reserved until the node binds it.
-fn free_address() -> std::io::Result<SocketAddr> {
-    TcpListener::bind("127.0.0.1:0")?.local_addr()
-}
-
-/// Starts the regions, and waits until each acts for its home.
-///
-/// # Errors
-/// If a process does not start, or the regions do not act for their homes in time.
-pub(super) async fn start(dir: &Path, round_trip: Duration) -> anyhow::Result<[Site; 3]> {
+/// Chooses the addresses of the regions, starts the proxies between them, and writes the region file.
+fn configure(dir: &Path, round_trip: Duration) -> anyhow::Result<[Site; 3]> {
+    // Each port is held until all are chosen, so that the system returns none twice.
+    let mut held = Vec::new();
+    let mut free_address = || {
+        let listener = TcpListener::bind("127.0.0.1:0")?;
+        let address = listener.local_addr();
+        held.push(listener);
+        address
+    };
     let mut file = "cluster_id = \"demo\"\npartitions = 4\ntenants = \"registered\"\n".to_owned();
     let mut sites = Vec::new();
     for (number, name) in (1..).zip(NAMES) {
@@ -62,14 +62,22 @@ pub(super) async fn start(dir: &Path, round_trip: Duration) -> anyhow::Result<[S
             ("--node-id", number.to_string()),
             ("--data-dir", data.display().to_string()),
             ("--peer-listen", peer.to_string()),
-            ("--health-listen", "127.0.0.1:0".to_owned()),
+            ("--health-listen", free_address()?.to_string()),
         ];
         let arguments = flags.into_iter().flat_map(|(flag, value)| [flag.to_owned(), value]).collect();
         let log = dir.join(format!("{name}.log"));
         sites.push(Site { name, api, arguments, log, process: None, _way: way });
     }
     std::fs::write(dir.join("regions.toml"), file)?;
-    let mut sites: [Site; 3] = sites.try_into().map_err(|_| anyhow!("there are three names"))?;
+    sites.try_into().map_err(|_| anyhow!("there are three names"))
+}
+
+/// Starts the regions, and waits until each acts for its home.
+///
+/// # Errors
+/// If a process does not start, or the regions do not act for their homes in time.
+pub(super) async fn start(dir: &Path, round_trip: Duration) -> anyhow::Result<[Site; 3]> {
+    let mut sites = configure(dir, round_trip)?;
     for site in &mut sites {
         site.start()?;
     }
@@ -169,5 +177,27 @@ impl Drop for Site {
     fn drop(&mut self) {
         // An error cannot be reported here: the process has ended, or the system cannot kill it.
         let _gone = self.kill();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    /// A port that is released at once is returned again in about one of two hundred runs.
+    #[tokio::test]
+    async fn no_two_listeners_have_the_same_port() {
+        let dir = tempfile::tempdir().unwrap();
+        for _ in 0..1_000 {
+            let sites = configure(dir.path(), Duration::ZERO).unwrap();
+            let of_flags = sites.iter().flat_map(|site| &site.arguments).filter_map(|value| value.parse().ok());
+            let others = sites.iter().flat_map(|site| [site.api, site._way.address]);
+            assert_eq!(of_flags.chain(others).collect::<BTreeSet<_>>().len(), 4 * NAMES.len());
+            drop(sites);
+            // The proxies close their ports when their tasks end.
+            tokio::task::yield_now().await;
+        }
     }
 }
