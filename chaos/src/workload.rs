@@ -73,6 +73,8 @@ pub struct Workload {
     unanswered: Mutex<BTreeMap<String, usize>>,
     /// Number of calls that were refused because their key was in doubt.
     in_doubt: AtomicUsize,
+    /// Number of responses that came from an earlier epoch than their caller knew. The history has them as refused.
+    outdated: AtomicUsize,
     epochs: Mutex<LatestEpochs>,
     numbers: AtomicU64,
 }
@@ -108,6 +110,7 @@ impl Workload {
             unexpected_failures: Mutex::default(),
             unanswered: Mutex::default(),
             in_doubt: AtomicUsize::new(0),
+            outdated: AtomicUsize::new(0),
             epochs: Mutex::default(),
             numbers: AtomicU64::new(1),
         })
@@ -146,6 +149,11 @@ impl Workload {
     /// Number of calls that were refused because their key was in doubt.
     pub fn in_doubt(&self) -> usize {
         self.in_doubt.load(Ordering::Relaxed)
+    }
+
+    /// Number of responses that the history has as refused, because they came from an earlier epoch.
+    pub fn outdated(&self) -> usize {
+        self.outdated.load(Ordering::Relaxed)
     }
 
     /// Why calls got no response, with the number of each, the most frequent first.
@@ -472,7 +480,8 @@ impl Worker {
             Err(_) => self.workload.record_no_response(format!("no response within {patience:?}")).into(),
         };
         self.workload.in_doubt.fetch_add(usize::from(is_in_doubt), Ordering::Relaxed);
-        let answer = known.normalize(answer, epoch.as_ref());
+        let (received, answer) = (answer, known.normalize(answer, epoch.as_ref()));
+        self.workload.outdated.fetch_add(usize::from(answer != received), Ordering::Relaxed);
         // Calls that begin after the end of this one know the epoch.
         self.workload.epochs().record(epoch.as_ref());
         let returned_ns = clock::now_ns();

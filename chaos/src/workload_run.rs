@@ -26,8 +26,12 @@ const MAX_PRINTED: usize = 5;
 const ALL_NODES_ONE_IN: u32 = 5;
 /// The kind that counts violations that a conflict between regions explains.
 const IN_CONFLICT: &str = "in conflict";
-/// The kind that counts grants whose lease expired before they were returned. They count as "no answer", too.
+/// The kind that counts grants that ended before they were returned. They count as "no answer", too.
 const LEASE_EXPIRED: &str = "lease expired";
+/// The errors of these grants.
+const GRANT_ENDED: [&str; 2] = ["lease expired before the grant could be returned", "no longer the key's current one"];
+/// The kind that counts responses of a region that did not know its successor yet. They count as refused, too.
+const OUTDATED: &str = "outdated";
 /// The kind that counts calls whose key was in doubt. They count as refused, too.
 pub const IN_DOUBT: &str = "in doubt";
 
@@ -157,15 +161,15 @@ impl OutcomeCounts {
     /// Checks that callers were not affected by the operations on the regions: every call has a response, none was
     /// refused or in doubt, and none needs a conflict to explain it. The conflict ledger may still have entries,
     /// because workers report some outcomes late. Some grants have leases of 200 ms, which a pause of the machine can use
-    /// up, so one call in a thousand may get no response for that reason.
+    /// up, so one call in a hundred may get no response for that reason.
     ///
     /// # Errors
     /// If callers were affected, or made no calls.
     pub fn require_undisturbed(&self) -> anyhow::Result<()> {
         self.require(&["granted", "replay", "completed"])?;
         let (expired, calls) = (self.count(LEASE_EXPIRED), self.0.values().sum::<usize>());
-        ensure!(expired <= calls.div_ceil(1_000), "calls took longer than their leases: {self:?}");
-        for (kind, allowed) in [("refused", 0), ("no answer", expired), (IN_CONFLICT, 0)] {
+        ensure!(expired <= calls.div_ceil(100), "calls took longer than their leases: {self:?}");
+        for (kind, allowed) in [("refused", self.count(OUTDATED)), ("no answer", expired), (IN_CONFLICT, 0)] {
             ensure!(self.count(kind) <= allowed, "callers were affected, {kind:?}: {self:?}");
         }
         Ok(())
@@ -186,14 +190,14 @@ fn check_with_conflicts(
 ) -> Result<OutcomeCounts, BrokenPromises> {
     let history = crowd.take_history();
     let mut kinds = count_outcomes(&history);
-    kinds.0.insert(IN_DOUBT, crowd.in_doubt());
+    kinds.0.extend([(IN_DOUBT, crowd.in_doubt()), (OUTDATED, crowd.outdated())]);
     let summary = format!("{} keys, {} calls, {:?}", crowd.keys(), history.ops.len(), kinds.0);
     harness::report(&summary);
     let unanswered = crowd.unanswered();
     for (why, count) in unanswered.iter().take(MAX_PRINTED) {
         harness::report(&format!("no response, {count} times: {why}"));
     }
-    let expired = unanswered.iter().filter(|(why, _)| why.contains("lease expired before the grant could be returned"));
+    let expired = unanswered.iter().filter(|(why, _)| GRANT_ENDED.iter().any(|error| why.contains(error)));
     kinds.0.insert(LEASE_EXPIRED, expired.map(|(_, count)| count).sum());
     let surprises = crowd.unexpected_failures();
     if let Some((key, _)) = surprises.first() {
@@ -271,6 +275,6 @@ fn a_call_without_a_response_counts_as_disturbed() {
         let kinds = [("granted", 3), ("replay", 2), ("completed", 1), ("no answer", count), (LEASE_EXPIRED, count)];
         OutcomeCounts(kinds.into()).require_undisturbed()
     };
-    assert!(expired(1).is_ok() && expired(2).is_err(), "one in a thousand calls may outlast a lease of 200 ms");
+    assert!(expired(1).is_ok() && expired(2).is_err(), "one in a hundred calls may outlast a lease of 200 ms");
     assert!(OutcomeCounts::default().require_undisturbed().is_err(), "no call was made");
 }

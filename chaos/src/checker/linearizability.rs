@@ -56,7 +56,8 @@ type Claims = Vec<(Token, Request)>;
 ///
 /// Calls that failed as definite are omitted: they changed nothing, and their failure says nothing about the key.
 pub fn check(of_key: &KeyHistory<'_>) -> Vec<(Rule, String)> {
-    let ops: Vec<Op> = of_key.ops.iter().filter(|op| op.answer != OperationOutcome::Refused).copied().collect();
+    let mut ops: Vec<Op> = of_key.ops.iter().filter(|op| op.answer != OperationOutcome::Refused).copied().collect();
+    ops.extend(unreturned_grants(of_key.ops));
     let of_key = &KeyHistory { ops: &ops, ..*of_key };
     let claims = claims(of_key.ops);
     let resends = resends(of_key);
@@ -70,6 +71,16 @@ pub fn check(of_key: &KeyHistory<'_>) -> Vec<(Rule, String)> {
         }
         None => vec![(Rule::TooManyCalls, format!("{} calls", of_key.ops.len()))],
     }
+}
+
+/// A `Reserve` whose grant ends before it is returned, because an earlier holder completes the key, returns that
+/// completion. It held the key meanwhile, as a call without a response may.
+fn unreturned_grants(ops: &[Op]) -> impl Iterator<Item = Op> {
+    let is_replay = |op: &Op| matches!(op.answer, OperationOutcome::Replay(_));
+    let answers = ops.iter().filter(|op| is_replay(op) || matches!(op.answer, OperationOutcome::Completed(_)));
+    let answered_ns = answers.map(|op| op.returned_ns).min().unwrap_or_default();
+    let concurrent = ops.iter().filter(move |op| is_replay(op) && op.invoked_ns <= answered_ns);
+    concurrent.map(|op| Op { answer: OperationOutcome::Unknown, ..*op })
 }
 
 fn claims(ops: &[Op]) -> Claims {

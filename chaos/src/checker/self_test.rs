@@ -123,6 +123,24 @@ fn flagged(sequence: u64) -> OperationOutcome {
 
 const ANSWER: OperationOutcome = OperationOutcome::Completed(Recorded::Answer);
 
+/// A `Reserve` is granted, the lapsed holder completes before that is returned, and the `Reserve` returns the replay.
+#[test]
+fn a_replayed_call_may_have_held_the_key_before_the_completion() {
+    let with = |replayed_from_ms| {
+        let mut history = HistoryBuilder::default();
+        history
+            .call(reserve_short(1), granted(7))
+            .between(300, 301, Call::Extend { token: token(7), lease_ms: SHORT_MS }, OperationOutcome::StaleToken)
+            .between(310, 400, complete(7, 1), ANSWER)
+            .between(replayed_from_ms, 400, reserve(2), OperationOutcome::Replay(envelope(1)))
+            .between(320, 330, reserve(3), OperationOutcome::InProgress);
+        history
+    };
+    with(310).is_accepted(OnLapse::Regrant);
+    with(310).violates(OnLapse::Hold, Rule::NotLinear);
+    with(340).violates(OnLapse::Regrant, Rule::NotLinear);
+}
+
 #[test]
 fn correct_histories_are_accepted() {
     let mut life = HistoryBuilder::default();
