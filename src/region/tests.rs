@@ -134,7 +134,7 @@ async fn a_comparison_grants_a_key_only_while_it_is_bound_to_a_request() {
     node.region.release(&release, test_deadline()).await.unwrap();
     assert!(is_refused("a").await, "the request was not executed");
 
-    let short = ReserveCall { lease_ms: Some(50), ..reserve("b") };
+    let short = ReserveCall { lease_ms: Some(1_000), ..reserve("b") };
     token(&node.region.reserve(&short, test_deadline()).await.unwrap().outcome);
     let next = ReserveCall { wait: Duration::from_secs(20), received: clock::monotonic(), ..compares("b") };
     let outcome = node.region.reserve(&next, test_deadline()).await.unwrap().outcome;

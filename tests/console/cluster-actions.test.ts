@@ -129,6 +129,8 @@ test("leaders are handed to a node of the same region", async () => {
   [node] = await startCluster({ regions: ["eu"], nodesPerRegion: 3 });
   visitor = new Visitor(node.url);
   const leaders = async (): Promise<number[]> => (await node.ctl("status")).groups.map(({ leader }: Json) => leader);
+  // Until the leaders are spread, they change by themselves.
+  await passes(async () => assert.deepEqual(await leaders(), [1, 2]));
   const earlier = await leaders();
   const to = [3, 2, 1].find((id) => !earlier.includes(id));
   const form = await visitor.page("transfer-leaders", { node: `${to}` });

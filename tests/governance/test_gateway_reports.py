@@ -16,7 +16,7 @@ from support.processes import Process, Processes
 from support.waiting import wait_until
 from support.web import call, free_port
 
-PERIOD_MS = 500
+PERIOD_MS = 1_000
 
 
 class Accepts(BaseHTTPRequestHandler):

@@ -30,7 +30,7 @@ endpoints = ["POST /v1/charges"]
 tenants = ["shop"]
 severity = "high"
 stage = "required"
-lease = "1s"
+lease = "5s"
 on_lapse = "{on_lapse}"
 """
 

@@ -187,6 +187,7 @@ async fn a_lost_majority_fails_no_probe() -> anyhow::Result<()> {
         let client = Client::http(api);
         let grant = ReserveCall::new("completed-before", 1).granted(&client).await?;
         key_calls::complete(&client, "completed-before", &grant, &payload::envelope(1, 100)).await?;
+        cluster.until_caught_up().await?;
         cluster.kill(2)?;
         cluster.kill(3)?;
         let end = clock::now() + OUTAGE;

@@ -17,6 +17,8 @@ use crate::payload;
 pub(crate) const TENANT: &str = "acme";
 /// A lease that is longer than any test.
 pub(crate) const LONG_MS: u32 = 60_000;
+/// A lease that a test waits out. It has to outlast the commit of its grant, also on a slow disk.
+pub(crate) const SHORT_MS: u32 = 1_000;
 /// Timeout until a lapse or a sweep is visible.
 pub(crate) const LAPSE_TIMEOUT: Duration = Duration::from_secs(20);
 

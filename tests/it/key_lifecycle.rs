@@ -14,11 +14,10 @@ use crate::clock;
 use crate::harness::{self, TestFolder};
 use crate::http;
 use crate::key_calls::{
-    LAPSE_TIMEOUT, LONG_MS, ReserveCall, checkpoint, complete, extend, fencing, release, replayed_by_both, step,
+    LAPSE_TIMEOUT, LONG_MS, ReserveCall, SHORT_MS, checkpoint, complete, extend, fencing, release, replayed_by_both,
+    step,
 };
 use crate::payload;
-
-const SHORT_MS: u32 = 100;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_key_is_granted_once_completed_once_and_replayed() -> anyhow::Result<()> {

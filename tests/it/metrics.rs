@@ -193,7 +193,7 @@ async fn process_retries_count_as_prevented_duplicates_and_once_for_each_key() -
         let released = ReserveCall::new("released", 1).granted(&client).await?;
         let _done = key_calls::release(&client, "released", &released.token).await;
         ReserveCall::new("released", 2).granted(&client).await?;
-        ReserveCall::new("lapses", 1).lease_ms(50).granted(&client).await?;
+        ReserveCall::new("lapses", 1).lease_ms(key_calls::SHORT_MS).granted(&client).await?;
         harness::until("the lease ends", SERVING_DEADLINE, async || {
             let outcome = ReserveCall::new("lapses", 2).outcome(&client).await?;
             Ok((!matches!(outcome, Outcome::InProgress(_))).then_some(()))
@@ -283,7 +283,7 @@ async fn process_logs_contain_no_secret() -> anyhow::Result<()> {
         secrets.extend(live(client, &key, 0x5ec2_e700_0000_0100 * (number as u64 + 1)).await?);
         // The lease of a critical key expires, and the key is resolved.
         let key = format!("lapsing-key-of-{}", client.name());
-        let grant = ReserveCall::new(&key, 7).lease_ms(50).granted(client).await?;
+        let grant = ReserveCall::new(&key, 7).lease_ms(key_calls::SHORT_MS).granted(client).await?;
         secrets.push(grant.token.clone());
         secrets.push(key.clone());
         ReserveCall::new(&key, 8)

@@ -206,6 +206,7 @@ async fn policies_and_usage_survive_a_restart_and_a_new_leader() -> anyhow::Resu
         let first = cluster.leader(0).await?;
         let change = address(first, cluster)?;
         apply(change, 1, TIGHT).await?;
+        cluster.until_caught_up().await?;
         let at_change = Client::grpc(change)?;
         for number in 0..8 {
             let key = format!("fresh-{number}");

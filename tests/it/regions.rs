@@ -198,6 +198,7 @@ async fn of_two_regions_and_a_witness_any_one_may_be_lost() -> anyhow::Result<()
         for home in ["eu", "us"] {
             until_granted(cluster, 2, home).await?;
         }
+        cluster.until_replicated().await?;
         let names: BTreeSet<_> = acting(cluster, 3, "eu").await?.into_iter().map(|(region, _)| region).collect();
         ensure!(names == BTreeSet::from(["eu".to_owned()]), "{names:?}");
         cluster.kill(3)?;
@@ -336,7 +337,7 @@ async fn a_double_execution_is_found_and_resolved() -> anyhow::Result<()> {
             Ok(key_calls::complete(&eu, &key, &first, &other).await.ok())
         })
         .await?;
-        for node in [1, 3] {
+        for node in [1, 2, 3] {
             let found = harness::until("it is found", DEADLINE, async || {
                 let open = cluster.conflicts(node).await.unwrap_or_default();
                 // The grant may be replicated before its completion, which shows that it was executed.

@@ -8,11 +8,9 @@ use holdfast_client::proto::v1::reserve_response::Outcome;
 use crate::client::{Client, admin};
 use crate::harness::{self, TestFolder};
 use crate::http;
-use crate::key_calls::{ReserveCall, checkpoint, claim, complete, fencing, replayed_by_both, resolve, step};
+use crate::key_calls::{ReserveCall, SHORT_MS, checkpoint, claim, complete, fencing, replayed_by_both, resolve, step};
 use crate::key_lifecycle::history;
 use crate::payload;
-
-const SHORT_MS: u32 = 100;
 
 /// Makes a key whose lease expired after a checkpoint.
 async fn lapsed(client: &Client, key: &str) -> anyhow::Result<(api::Granted, api::OutcomeUnknown)> {

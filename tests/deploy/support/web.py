@@ -1,9 +1,11 @@
 """HTTP calls without proxies, redirects or retries, and free ports."""
 
 import json
+import random
 import socket
 import ssl
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from http.client import HTTPConnection, HTTPException, HTTPMessage, HTTPSConnection
 from typing import Any
@@ -56,10 +58,13 @@ _returned_ports: set[int] = set()
 
 
 def free_port() -> int:
-    """Returns a port that is free on 127.0.0.1, and never the same one twice."""
+    """Returns a port that is free on 127.0.0.1, and never the same one twice.
+
+    It is below the range from which the system chooses, so that no listener on port 0 takes it meanwhile.
+    """
     while True:
-        with socket.create_server(("127.0.0.1", 0)) as listener:
-            port: int = listener.getsockname()[1]
+        port = random.randrange(12_000, 32_000)
         if port not in _returned_ports:
-            _returned_ports.add(port)
-            return port
+            with suppress(OSError), socket.create_server(("127.0.0.1", port)):
+                _returned_ports.add(port)
+                return port

@@ -24,7 +24,7 @@ async fn every_retry_gets_the_late_response() -> anyhow::Result<()> {
     let upstream =
         Upstream::start(move |_, _| Behaviour::AnswerWhen(Arc::clone(&waits), answer("201 Created", &[], "late")))
             .await?;
-    let lines = "upstream_timeout = \"300ms\"\ngrace = \"30s\"\nlease = \"300ms\"\nwait = \"10s\"";
+    let lines = "upstream_timeout = \"300ms\"\ngrace = \"30s\"\nlease = \"2s\"\nwait = \"10s\"";
     let gateway = Gateway::configured(&place, &file(upstream.address, lines), &[]).await?;
     let first = gateway.charge("order-1", "{}").await?;
     ensure!(first.status == 504 && first.header("idempotency-status") == Some("unknown"), "{first:?}");
@@ -46,7 +46,7 @@ async fn a_retry_does_not_run_while_a_slow_upstream_may_still_work() -> anyhow::
     })
     .await?;
     // The default of severity high: a lapsed key is granted again.
-    let lines = "upstream_timeout = \"2s\"\nlease = \"300ms\"\nwait = \"0ms\"";
+    let lines = "upstream_timeout = \"2s\"\nlease = \"1s\"\nwait = \"0ms\"";
     let gateway = Gateway::configured(&place, &file(upstream.address, lines), &[]).await?;
     let first = gateway.charge("order-1", "{}").await?;
     let answered = clock::now();

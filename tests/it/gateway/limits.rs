@@ -126,7 +126,7 @@ async fn a_stop_waits_up_to_its_limit_and_logs_open_executions() -> anyhow::Resu
 /// policy is `regrant`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_execution_that_a_stop_left_is_not_repeated_concurrently() -> anyhow::Result<()> {
-    const LEASE: Duration = Duration::from_millis(300);
+    const LEASE: Duration = Duration::from_secs(1);
     let _machine = harness::half_machine().await?;
     let (place, upstream) = (TestFolder::new()?, Upstream::start(|_, _| Behaviour::Hang).await?);
     let route = format!("lease = \"{}ms\"", LEASE.as_millis());
