@@ -3,8 +3,11 @@
 //! Its last line may declare it complete for a period. That line is last and counts the rows, so a file that was cut
 //! off or filtered declares nothing, or is refused.
 
-use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value};
+use std::fmt;
+
+use serde::de::{MapAccess, Visitor};
+use serde::{Deserialize, Deserializer, Serialize};
+use serde_json::value::RawValue;
 
 use super::rows::{self, Item, Row, Rows};
 use super::{BadLine, Period};
@@ -48,6 +51,8 @@ pub struct FileFacts {
     pub rows: u64,
     /// The period of which it declares to have every effect.
     pub complete: Option<Period>,
+    /// The number of the last line that was taken for a title.
+    pub last_title: Option<u64>,
     /// The number of the line from which on rows were taken for a footer.
     pub footer: Option<u64>,
 }
@@ -64,6 +69,10 @@ pub struct EffectsFile {
     now_ms: u64,
     facts: FileFacts,
 }
+
+/// The members of a JSON object as they were written, also repeated ones, under their column names.
+#[derive(Default)]
+struct Members(Vec<(String, Box<RawValue>)>);
 
 impl Response {
     /// Parses the two cells. `None` if both are empty.
@@ -118,7 +127,11 @@ impl EffectsFile {
             Some(Item::Title(row)) if declaration(row.cell(Some(0))).is_some() => {
                 Err(bad("the declaration stands before the effects: move it to the end of the file".to_owned()))
             }
-            Some(Item::Title(_)) | None => Ok(None),
+            Some(Item::Title(row)) => {
+                self.facts.last_title = Some(row.number);
+                Ok(None)
+            }
+            None => Ok(None),
             Some(Item::Data(row)) => self.push_row(&row),
         }
     }
@@ -138,13 +151,13 @@ impl EffectsFile {
         let first = row.cells.iter().find(|cell| !cell.is_empty()).map_or("", String::as_str);
         let columns = *self.columns.get_or_insert_with(|| self.names.each_ref().map(|name| self.rows.column(name)));
         let cells = columns.map(|column| row.cell(column));
-        let [key, id, ..] = cells;
-        // A first cell such as `# 17` or `Total Ltd` does not make a comment or a footer of a row with an effect.
-        let has_effect = key != first && !key.is_empty() && !id.is_empty();
-        if first.starts_with("# ") && !has_effect {
+        let [key, ..] = cells;
+        // A first cell such as `# 17` or `Total Ltd` does not make a comment or a footer of a row with a key.
+        let has_key = key != first && !key.is_empty();
+        if first.starts_with("# ") && !has_key {
             return self.push_comment(first).map(|()| None).map_err(|why| row.bad(why));
         }
-        if is_footer(first, row) && !has_effect {
+        if is_footer(first, row) && !has_key && !self.rows.has_other_separator(row) {
             self.facts.footer.get_or_insert(row.number);
             return Ok(None);
         }
@@ -159,26 +172,23 @@ impl EffectsFile {
         if line.is_empty() || line.starts_with('#') {
             return self.push_comment(line).map(|()| None);
         }
-        let object: Map<String, Value> = serde_json::from_str(line).map_err(|error| {
+        let object: Members = serde_json::from_str(line).map_err(|error| {
             format!("no JSON object (column {}): write one whole object on each line", error.column())
         })?;
-        let member = |name: &str| {
-            object
-                .get(name)
-                .or_else(|| object.iter().find(|(given, _)| rows::column_name(given) == name).map(|(_, value)| value))
-        };
-        let [key, id, status, body] = self.names.each_ref().map(|name| member(name));
-        if let (None, Some(declared)) = (key, member("complete")) {
-            let [from, to, count] = ["from", "to", "rows"].map(|name| json_text(declared.get(name)));
-            return self.declare(&from, &to, &count).map(|()| None);
+        let [key, id, status, body] = self.names.each_ref().map(|name| object.get(name));
+        let (key, id) = (key?, id?);
+        if let (None, Some(declared)) = (key, object.get("complete")?) {
+            let declared: Members = serde_json::from_str(declared).unwrap_or_default();
+            let [from, to, count] = ["from", "to", "rows"].map(|name| declared.get(name).and_then(json_text));
+            return self.declare(&from?, &to?, &count?).map(|()| None);
         }
-        let is_name = |value: &&Value| {
-            value.is_string() || value.is_null() || value.as_u64().is_some_and(|number| number <= MAX_EXACT_NUMBER)
+        let is_name = |json: &str| {
+            json.starts_with('"') || json == "null" || json.parse().is_ok_and(|number: u64| number <= MAX_EXACT_NUMBER)
         };
-        if let Some(value) = [key, id].into_iter().flatten().find(|value| !is_name(value)) {
-            return Err(format!("{} may have lost digits, or is no name: write a string", excerpt(&value.to_string())));
+        if let Some(json) = [key, id].into_iter().flatten().find(|json| !is_name(json)) {
+            return Err(format!("{} may have lost digits, or is no name: write a string", excerpt(json)));
         }
-        let texts = [key, id, status, body].map(json_text);
+        let texts = [json_text(key)?, json_text(id)?, json_text(status?)?, json_text(body?)?];
         self.effect(texts.each_ref().map(|text| rows::trim(text))).map(Some)
     }
 
@@ -221,6 +231,38 @@ impl EffectsFile {
     }
 }
 
+impl Members {
+    /// The JSON of a member.
+    fn get(&self, name: &str) -> Result<Option<&str>, String> {
+        let mut found = self.0.iter().filter(|(given, _)| given == name).map(|(_, value)| value.get());
+        match (found.next(), found.next()) {
+            (json, None) => Ok(json),
+            (_, Some(_)) => Err(format!("the object repeats `{name}`: write one effect on each line")),
+        }
+    }
+}
+
+impl<'de> Deserialize<'de> for Members {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_map(Self::default())
+    }
+}
+
+impl<'de> Visitor<'de> for Members {
+    type Value = Self;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("an object")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(mut self, mut map: A) -> Result<Self, A::Error> {
+        while let Some((name, value)) = map.next_entry::<String, _>()? {
+            self.0.push((rows::column_name(&name), value));
+        }
+        Ok(self)
+    }
+}
+
 /// The beginning of a text from a file, in quotes and without control characters.
 pub(super) fn excerpt(text: &str) -> String {
     format!("{:?}", text.chars().take(80).collect::<String>())
@@ -255,10 +297,13 @@ fn identifier<'a>(column: &str, cell: &'a str) -> Result<&'a str, String> {
     Ok(text)
 }
 
-fn json_text(value: Option<&Value>) -> String {
-    match value {
-        None | Some(Value::Null) => String::new(),
-        Some(Value::String(text)) => text.clone(),
-        Some(other) => other.to_string(),
+/// The content of a JSON string. Any other value is kept as it was written, so that no number is rounded.
+fn json_text(json: Option<&str>) -> Result<String, String> {
+    match json {
+        None | Some("null") => Ok(String::new()),
+        Some(json) if json.starts_with('"') => {
+            serde_json::from_str(json).map_err(|_| format!("{} is no Unicode text: correct its escapes", excerpt(json)))
+        }
+        Some(json) => Ok(json.to_owned()),
     }
 }

@@ -14,7 +14,7 @@ use crate::limits;
 /// Letters and digits that are compared.
 const MAX_FOLDED: usize = 64;
 /// Letters and digits from which on a key counts as the beginning of a longer one.
-const MIN_CUT: usize = 12;
+const MIN_CUT: usize = 8;
 /// Digits of an integer that a spreadsheet keeps and shows.
 const MAX_EXACT_DIGITS: usize = 11;
 /// The letters of texts that a spreadsheet reads as a number, a date or a time.

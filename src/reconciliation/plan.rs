@@ -17,6 +17,7 @@ use super::{BadLine, Period, lookalikes, rfc3339};
 use crate::ids::{EndpointName, IdempotencyKey, TenantId};
 use crate::time::Span;
 
+const FIRST_ROW: &str = "# holdfast plan";
 const VERSION: &str = "1";
 const COLUMNS: [&str; 9] =
     ["action", "key", "finding", "state", "grant", "effects", RESPONSE_STATUS, RESPONSE_BODY, "reason"];
@@ -123,7 +124,7 @@ impl Binding {
         let times = complete.map(|period| [period.from_ms, period.to_ms].map(rfc3339));
         let [from, to] = times.unwrap_or_default();
         let rows = [
-            csv_row(&["# holdfast plan", VERSION]),
+            csv_row(&[FIRST_ROW, VERSION]),
             csv_row(&["# cluster", &self.cluster]),
             csv_row(&["# tenant", self.tenant.as_str()]),
             csv_row(&["# endpoint", self.endpoint.as_str()]),
@@ -196,6 +197,9 @@ impl PlanFile {
                 self.settings.insert(row.cell(Some(0)).to_owned(), row);
                 Ok(None)
             }
+            Some(Item::Data(row)) if row.cell(Some(0)) == FIRST_ROW => {
+                Err(row.bad("a second plan begins here: apply each plan by itself".to_owned()))
+            }
             Some(Item::Data(row)) if row.cell(Some(0)).starts_with("# ") => Ok(None),
             Some(Item::Data(row)) => {
                 let columns = self.columns.get_or_insert_with(|| COLUMNS.map(|name| self.rows.column(name)));
@@ -211,7 +215,7 @@ impl PlanFile {
     /// # Errors
     /// If the file is no plan, or the rows before its header were changed.
     pub fn finish(self) -> Result<Binding, BadLine> {
-        self.setting("# holdfast plan", |version, _| match version {
+        self.setting(FIRST_ROW, |version, _| match version {
             VERSION => Ok(()),
             other => Err(format!("the plan has version {}, and this program reads {VERSION}", excerpt(other))),
         })?;

@@ -15,6 +15,8 @@ pub struct Row {
     pub number: u64,
     /// Its cells.
     pub cells: Vec<String>,
+    /// The number of its cells in the file, with the empty ones at the end.
+    width: usize,
 }
 
 /// Reads the lines of a file.
@@ -33,6 +35,8 @@ pub struct Rows {
 struct Header {
     separator: char,
     names: Vec<String>,
+    /// As that of a [`Row`].
+    width: usize,
 }
 
 /// Why a text is no row.
@@ -52,6 +56,12 @@ pub enum Item {
 }
 
 impl Row {
+    fn new(number: u64, mut cells: Vec<String>) -> Self {
+        let width = cells.len();
+        while cells.pop_if(|cell| cell.is_empty()).is_some() {}
+        Self { number, cells, width }
+    }
+
     /// The cell in a column. Empty if there is none.
     #[must_use]
     pub fn cell(&self, column: Option<usize>) -> &str {
@@ -85,27 +95,40 @@ impl Rows {
         self.header.as_ref()?.names.iter().position(|known| *known == name)
     }
 
-    /// Refuses a row with more cells than the header, since they may be in the wrong columns.
+    /// Refuses a row whose cells may be in the wrong columns: it has more than the header has names, or the required
+    /// columns are not the first two and its width differs.
     ///
     /// # Errors
     /// For such a row.
     pub fn check_width(&self, row: &Row) -> Result<(), String> {
-        match &self.header {
-            Some(Header { separator, names }) if row.cells.len() > names.len() => Err(format!(
-                "the row has {} cells and the header {}: put cells that contain {separator:?} in quotes",
-                row.cells.len(),
-                names.len()
-            )),
-            Some(_) | None => Ok(()),
-        }
+        let Some(Header { separator, names, width }) = &self.header else { return Ok(()) };
+        let (found, expected) = if row.cells.len() > names.len() {
+            (row.cells.len(), names.len())
+        } else if row.width != *width && !names.iter().take(2).all(|name| self.required.contains(name)) {
+            (row.width, *width)
+        } else {
+            return Ok(());
+        };
+        Err(format!(
+            "the row has {found} cells and the header {expected}: write a cell for each column, in quotes if it \
+             contains {separator:?}"
+        ))
+    }
+
+    /// Whether a row of one cell has a cell for each column if another separator splits it.
+    #[must_use]
+    pub fn has_other_separator(&self, row: &Row) -> bool {
+        let (Some(header), [text]) = (&self.header, row.cells.as_slice()) else { return false };
+        let mut others = SEPARATORS.into_iter().filter(|other| *other != header.separator);
+        others.any(|other| text.split(other).count() >= header.names.len())
     }
 
     /// Takes the next line, with its line end. Returns nothing for a header, a blank row, or a row that continues.
     ///
     /// # Errors
-    /// If quotes are misplaced, or the header is missing or ambiguous.
+    /// If quotes are misplaced, or the header is missing, ambiguous or followed by another.
     pub fn push(&mut self, number: u64, line: &str) -> Result<Option<Item>, BadLine> {
-        let Some(Header { separator, names }) = &self.header else { return self.push_title(number, line) };
+        let Some(Header { separator, names, .. }) = &self.header else { return self.push_title(number, line) };
         let (number, parsed) = match &mut self.open {
             None => (number, split(line, *separator)),
             Some((first, text)) if text.len() + line.len() > limits::MAX_RECONCILED_ROW_BYTES => {
@@ -119,9 +142,16 @@ impl Rows {
         match parsed {
             Ok(cells) => {
                 self.open = None;
+                let row = Row::new(number, cells);
+                let as_names = || row.cells.iter().map(|cell| column_name(cell));
+                if !self.required.iter().all(|wanted| as_names().any(|name| name == *wanted)) {
+                    return Ok((!row.cells.is_empty()).then_some(Item::Data(row)));
+                }
                 // Exports repeat the header on each page.
-                let is_header = cells.iter().map(|cell| column_name(cell)).eq(names.iter().map(String::as_str));
-                Ok((!cells.is_empty() && !is_header).then_some(Item::Data(Row { number, cells })))
+                if as_names().eq(names.iter().map(String::as_str)) {
+                    return Ok(None);
+                }
+                Err(row.bad("another header has other columns: give all rows the same ones".to_owned()))
             }
             Err(Malformed::OpenQuote) => {
                 self.open.get_or_insert_with(|| (number, line.to_owned()));
@@ -157,21 +187,22 @@ impl Rows {
         let mut readings = Vec::new();
         for separator in self.declared_separator.into_iter().chain(SEPARATORS) {
             let Ok(cells) = split(line, separator) else { continue };
-            let names: Vec<String> = cells.iter().map(|cell| column_name(cell)).collect();
+            let row = Row::new(number, cells);
+            let names: Vec<String> = row.cells.iter().map(|cell| column_name(cell)).collect();
             let counts = self.required.each_ref().map(|wanted| names.iter().filter(|name| *name == wanted).count());
             if counts == [1, 1] {
-                self.header = Some(Header { separator, names });
+                self.header = Some(Header { separator, names, width: row.width });
                 return Ok(None);
             }
             if !counts.contains(&0) {
                 let [first, second] = &self.required;
                 return Err(BadLine { number, why: format!("the header repeats `{first}` or `{second}`: rename one") });
             }
-            readings.push(cells);
+            readings.push(row);
         }
         // The separator is not known yet. The one that comes first in the line gives the shortest first cell.
-        let cells = readings.into_iter().min_by_key(|cells| cells.first().map(String::len));
-        Ok(cells.filter(|cells| !cells.is_empty()).map(|cells| Item::Title(Row { number, cells })))
+        let row = readings.into_iter().min_by_key(|row| row.cells.first().map(String::len));
+        Ok(row.filter(|row| !row.cells.is_empty()).map(Item::Title))
     }
 
     fn no_header(&self) -> BadLine {
@@ -214,7 +245,6 @@ fn split(text: &str, separator: char) -> Result<Vec<String>, Malformed> {
         }
         cells.push(trim(quoted.as_deref().unwrap_or(bare)).to_owned());
     }
-    while cells.pop_if(|cell| cell.is_empty()).is_some() {}
     Ok(cells)
 }
 

@@ -90,6 +90,7 @@ impl Planned {
                 Some(period) => format!("The file declares itself complete from {period}."),
                 None => "The file declares no complete period, so no key is released.".to_owned(),
             }),
+            file.last_title.map(|number| format!("Up to line {number}, the file was taken for a title.")),
             file.footer.map(|number| format!("From line {number} on, the file was taken for a footer.")),
             (!scope.has_keys)
                 .then(|| "The store has no key of this tenant and endpoint: check their spelling.".to_owned()),

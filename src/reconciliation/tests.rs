@@ -155,6 +155,7 @@ fn a_changed_spelling_leads_to_no_change() {
         ("order-7", "'order-7"),
         (uuid, "0F8FAD5BD9CB469FA16570867728950E"),
         (uuid, "0f8fad5b-d9cb-46"),
+        ("inv-2026-11-000123", "inv-2026-11-00"),
     ] {
         assert_eq!(screened(stored, saved), [Action::Look; 2], "{stored} {saved}");
     }
@@ -188,6 +189,15 @@ fn a_bad_line_is_named() {
         ("key,effect\n\n,1\n".to_owned(), 3, "`key` is empty"),
         ("key,effect\na b,1\n".to_owned(), 2, "is no key"),
         ("key,effect\na,1,2\n".to_owned(), 2, "3 cells"),
+        ("amount,key,effect,note\n5.00,a,1,\n1,200.00,b,2,\n".to_owned(), 3, "5 cells and the header 4"),
+        ("date,key,effect,amount\nb,2,7\n".to_owned(), 2, "3 cells and the header 4"),
+        ("no,key,effect\n# 17,b,\n".to_owned(), 2, "`effect` is empty"),
+        ("name,key,effect\nAda,a,1\nTotal Ltd,b,\n".to_owned(), 3, "`effect` is empty"),
+        ("key,effect,name\na,1,Ada L\na;9;Ada L\n".to_owned(), 3, "`effect` is empty"),
+        ("name;key;effect\nAda L;a;1\nTotal Ltd,a,9\n".to_owned(), 3, "1 cells and the header 3"),
+        ("key,effect\na,1\neffect,key\n2,b\n".to_owned(), 3, "another header"),
+        ("{\"key\":\"a\",\"effect\":1,\"key\":\"b\",\"effect\":2}\n".to_owned(), 1, "repeats `key`"),
+        ("{\"key\":\"a\",\"effect\":1,\"Effect\":2}\n".to_owned(), 1, "repeats `effect`"),
         ("key,effect,note\na,1,\"x\nb,2,\n".to_owned(), 2, "not closed"),
         (format!("key,effect,note\na,1,\"x\n{}", format!("{long}\n").repeat(9)), 2, "not closed"),
         ("key,effect,note\na,1,\"x\nb,2,\"y\n".to_owned(), 2, "closing quote"),
@@ -211,6 +221,20 @@ fn a_bad_line_is_named() {
 }
 
 #[test]
+fn skipped_titles_and_footers_are_named() {
+    let (read, facts) = effects("a,9\n\nkey,effect,note\na,1\nb,2,,\nPrinted in Kiel\n").unwrap();
+    assert_eq!((read.len(), facts.last_title, facts.footer), (2, Some(1), Some(6)));
+}
+
+#[test]
+fn a_json_response_keeps_its_bytes() {
+    let body = r#"{"id":123456789012345678901234, "amount":10.10}"#;
+    let line = format!(r#"{{"key":"a","effect":7,"response_status":201,"response_body":{body}}}"#);
+    let effect = EffectsFile::new("key", "effect", 0).push(1, &line).unwrap().unwrap();
+    assert_eq!((effect.id.as_str(), effect.response), ("7", Some(Response { status: 201, body: body.to_owned() })));
+}
+
+#[test]
 fn an_edited_plan_is_checked() {
     for (row, expected) in [
         ("free,k,no_effect,,g1.1", "no action"),
@@ -222,6 +246,8 @@ fn an_edited_plan_is_checked() {
         let bad = plan(&format!("{}{row}\n", binding().head())).unwrap_err();
         assert!(bad.number == 8 && bad.why.contains(expected), "{row}: {bad}");
     }
+    let joined = plan(&binding().head().repeat(2)).unwrap_err();
+    assert!(joined.number == 8 && joined.why.contains("second plan"), "{joined}");
     assert!(plan(&binding().head().replace("plan,1", "plan,2")).unwrap_err().why.contains("version \"2\""));
     assert!(plan("action,key\n").unwrap_err().why.contains("`# holdfast plan` is missing"));
 }
