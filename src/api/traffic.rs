@@ -107,6 +107,9 @@ fn counts(row: v1::EndpointTraffic) -> Result<Counts, ApiError> {
         let sum = counts.verdicts.entry(printable(&verdict)).or_default();
         *sum = sum.saturating_add(requests);
     }
+    // A reporter that omits the field must not make its requests look protected.
+    let by_verdict = ["no-key", "passed", "unprotected"].map(|verdict| counts.verdict(verdict));
+    counts.unprotected = counts.unprotected.max(by_verdict.into_iter().fold(0, u64::saturating_add));
     for v1::ClientTraffic { client_version, requests, without_key, retries, conflicts } in row.clients {
         let client = ClientCounts { requests, without_key, retries, conflicts };
         counts.clients.entry(printable(&client_version)).or_default().add(&client);

@@ -5,7 +5,7 @@ mod organisation;
 
 use self::organisation::During::{Both, ThisQuarter};
 use self::organisation::{NOW_UNIX_MS, Organisation, TODAY, column, id};
-use super::evidence::{ExerciseKind, Scope, Stored};
+use super::evidence::{ExerciseKind, Listed, Scope, Stored};
 use super::quarter::{self, Quarter};
 use super::render::{Format, render};
 use super::{checklist, maturity};
@@ -66,6 +66,16 @@ fn a_critical_endpoint_that_no_program_reports_is_not_measured() {
     assert_eq!(level(&organisation), "not measured");
     organisation.send(Both, "payouts/7", "app/4.1", "executed", 1);
     assert_eq!(level(&organisation), "L4");
+}
+
+#[test]
+fn requests_that_only_an_access_log_has_are_not_measured() {
+    let level_with = |name: &str, logged_requests| {
+        let mut evidence = Organisation::healthy().evidence(TODAY.last_days(30));
+        evidence.listed.insert(id(name).endpoint, Listed { in_openapi: true, logged_requests });
+        column(&maturity::report(&evidence), "level", &[], "level").remove("").unwrap()
+    };
+    assert_eq!([level_with("notes", 5_000), level_with("notes", 0), level_with("reviews", 5_000)], ["L1", "L4", "L4"]);
 }
 
 #[test]

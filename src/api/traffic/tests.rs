@@ -48,6 +48,15 @@ fn names_that_are_not_accepted_lose_no_counts() {
 }
 
 #[test]
+fn verdicts_without_a_grant_count_as_unprotected() {
+    let verdicts = ["executed", "no-key", "passed", "unprotected"].map(|verdict| (verdict.to_owned(), 1));
+    for (unprotected, counted) in [(0, 3), (4, 4)] {
+        let row = v1::EndpointTraffic { unprotected, verdicts: verdicts.clone().into(), ..row("", "") };
+        assert_eq!(parse(request(vec![row]), |_| true).unwrap().endpoints[&None].unprotected, counted);
+    }
+}
+
+#[test]
 fn client_versions_are_made_printable() {
     let versions = ["", "a\n1", "aé1", &"x".repeat(100)].map(str::to_owned);
     let report = parse(request(vec![with_clients(versions, row("", ""))]), |_| true).unwrap();

@@ -1,5 +1,7 @@
 //! What each level needs, and whether a group of endpoints has it.
 
+use std::collections::BTreeSet;
+
 use crate::governance::Evidence;
 use crate::governance::checklist::Checker;
 use crate::governance::evidence::{Exercise, ExerciseKind};
@@ -7,6 +9,7 @@ use crate::governance::judgement::{Judgement, Share};
 use crate::governance::remedy::{self, Remedy};
 use crate::governance::subject::{Subject, amount, compared};
 use crate::policy::exemption::Date;
+use crate::policy::normalize_pattern;
 use crate::policy::{Callers, Severity};
 use crate::traffic::{Counts, Day};
 
@@ -39,13 +42,17 @@ pub(super) struct Member<'a> {
 pub(super) struct Assessor<'a> {
     evidence: &'a Evidence,
     checker: Checker<'a>,
+    /// The normalized names of the endpoints that have requests in an access log.
+    logged: BTreeSet<String>,
     /// The requirements of L4, which concern the cluster and so are the same for all groups.
     exercises: [(Requirement, Judgement); 3],
 }
 
 impl<'a> Assessor<'a> {
     pub(super) fn new(evidence: &'a Evidence) -> Self {
-        Self { evidence, checker: Checker::new(evidence), exercises: exercises(evidence) }
+        let logged = evidence.listed.iter().filter(|(_, listed)| listed.logged_requests > 0);
+        let logged = logged.map(|(name, _)| normalize_pattern(name.as_str())).collect();
+        Self { evidence, checker: Checker::new(evidence), logged, exercises: exercises(evidence) }
     }
 
     pub(super) fn member<'b>(&self, subject: &'b Subject<'b>) -> Member<'b> {
@@ -87,7 +94,7 @@ impl<'a> Assessor<'a> {
                 needs(2, "checklist", "critical and high endpoints pass their checklist"),
                 important(&|member| member.checklist.clone()),
             ),
-            (needs(2, "keyed_requests", "99 % of all requests have a key"), keyed_requests(group, other)),
+            (needs(2, "keyed_requests", "99 % of all requests have a key"), self.keyed_requests(group, other)),
             (needs(2, "metrics", "metrics are scraped"), Judgement::of_scraping(self.evidence)),
             (needs(3, "child_keys", "calls between services bear child keys"), self.child_keys(group, is_named)),
             (needs(3, "conflict_rate", "under 1 % of the requests with a key reuse it"), conflict_rate(group, other)),
@@ -115,6 +122,26 @@ impl<'a> Assessor<'a> {
         }
         let remedy = self.checker.edits.edit(subject, "set stage = \"required\" once all callers send a key");
         Judgement::fail(format!("its stage is {}", subject.contract.stage.as_str()), remedy)
+    }
+
+    fn keyed_requests(&self, group: &[Member<'_>], other: &Counts) -> Judgement {
+        let keyed: Share =
+            counts(group, other).map(|counts| Share { part: counts.with_key, whole: counts.requests() }).sum();
+        let evidence = format!("{keyed} had a key");
+        let only_logged = group.iter().map(|member| member.subject).find(|subject| {
+            !subject.is_reported() && self.logged.contains(&normalize_pattern(subject.id.endpoint.as_str()))
+        });
+        match (keyed, only_logged) {
+            (Share { whole: 0, .. }, _) => Judgement::unreported(),
+            _ if !keyed.reaches(KEYED_PERCENT) => {
+                blame(group, |counts| counts.without_key, evidence, "make these clients send a key")
+            }
+            (_, Some(subject)) => {
+                let evidence = format!("{}: its requests are in an access log, and none was reported", subject.label());
+                Judgement::not_measured(evidence, remedy::report_traffic())
+            }
+            (_, None) => Judgement::pass(evidence),
+        }
     }
 
     fn child_keys(&self, group: &[Member<'_>], is_named: bool) -> Judgement {
@@ -187,17 +214,6 @@ fn runs_under_keys(subject: &Subject<'_>) -> Judgement {
             };
             Judgement::fail(format!("{unprotected} ran unprotected"), remedy)
         }
-    }
-}
-
-fn keyed_requests(group: &[Member<'_>], other: &Counts) -> Judgement {
-    let keyed: Share =
-        counts(group, other).map(|counts| Share { part: counts.with_key, whole: counts.requests() }).sum();
-    let evidence = format!("{keyed} had a key");
-    match keyed {
-        Share { whole: 0, .. } => Judgement::unreported(),
-        Share { .. } if keyed.reaches(KEYED_PERCENT) => Judgement::pass(evidence),
-        Share { .. } => blame(group, |counts| counts.without_key, evidence, "make these clients send a key"),
     }
 }
 
