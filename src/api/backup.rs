@@ -129,6 +129,9 @@ async fn send(
             }
         }
     }
+    // The next backup is refused until the files of this one are deleted.
+    let files = archive.0.take();
+    platform::run_blocking(move || drop(files)).await.map_err(|panicked| failed(panicked.to_string()))?;
     tracing::info!(bytes, "a backup is complete");
     Ok(())
 }
@@ -137,6 +140,21 @@ async fn send(
 mod tests {
     use super::*;
     use crate::region::fixture::{Fixture, test_deadline};
+
+    #[tokio::test]
+    async fn the_next_backup_may_begin_when_one_has_ended() {
+        let node = Fixture::sole_voter().await;
+        let cluster = Cluster::new(Arc::clone(&node.peers), true);
+        cluster.set_region(&node.region);
+        for _ in 0..10 {
+            let copy = node.region.copy_data().await.unwrap().unwrap();
+            let path = copy.path().to_owned();
+            let archive = ArchiveWriter::new(&path, manifest(&node.region, Vec::new())).unwrap();
+            let (queue, _chunks) = mpsc::channel(1_000);
+            send(Arc::clone(&cluster), OpenArchive(Some((archive, copy))), u64::MAX, queue).await.unwrap();
+            assert!(!path.exists());
+        }
+    }
 
     #[tokio::test]
     async fn a_client_that_reads_nothing_ends_its_backup() {
