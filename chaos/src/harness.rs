@@ -4,7 +4,7 @@
 //! No function sleeps for a fixed time and assumes that something is done by then: [`until`] polls until a deadline.
 
 use std::fs::File;
-use std::net::SocketAddr;
+use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -53,6 +53,26 @@ pub async fn until<T>(
         }
         tokio::time::sleep(POLL).await;
     }
+}
+
+/// Returns a free address on loopback, another one each time. Its port is below the range from which the system chooses,
+/// so no listener on port 0 takes it before it is used.
+///
+/// # Errors
+/// If no port is free.
+pub fn free_address() -> anyhow::Result<SocketAddr> {
+    const FIRST: u32 = 12_000;
+    const PORTS: u32 = 20_000;
+    static TRIED: AtomicU32 = AtomicU32::new(0);
+    for _ in 0..PORTS {
+        // Processes that run side by side begin at different ports.
+        let offset = std::process::id() % PORTS * 61 + TRIED.fetch_add(1, Ordering::Relaxed);
+        let address = SocketAddr::from(([127, 0, 0, 1], u16::try_from(FIRST + offset % PORTS)?));
+        if TcpListener::bind(address).is_ok() {
+            return Ok(address);
+        }
+    }
+    bail!("no port from {FIRST} on is free")
 }
 
 /// The command that starts a node.

@@ -106,11 +106,7 @@ impl Network {
                 let address = IpAddr::V4(address(bridge.slot, node));
                 Ok(NodeAddresses { api: SocketAddr::new(address, API_PORT), peer: SocketAddr::new(address, PEER_PORT) })
             }
-            Self::Loopback => {
-                // Both ports are bound before either is freed, so they differ.
-                let (api, peer) = (TcpListener::bind("127.0.0.1:0")?, TcpListener::bind("127.0.0.1:0")?);
-                Ok(NodeAddresses { api: api.local_addr()?, peer: peer.local_addr()? })
-            }
+            Self::Loopback => Ok(NodeAddresses { api: harness::free_address()?, peer: harness::free_address()? }),
         }
     }
 

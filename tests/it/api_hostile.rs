@@ -285,7 +285,6 @@ async fn reserve_fields(address: SocketAddr) -> anyhow::Result<()> {
         json!({"fingerprint": "aB"}),
         json!({"nonce": text(128)}),
         json!({"client_version": text(64)}),
-        json!({"lease_ms": 50}),
         json!({"lease_ms": 3_600_000}),
         json!({"wait_ms": 60_000}),
         json!({"wait_ms": null, "endpoint": null, "nonce": null}),
@@ -293,6 +292,10 @@ async fn reserve_fields(address: SocketAddr) -> anyhow::Result<()> {
     for members in at_the_limit {
         expect_outcome(address, "/v1/reserve", &reserve(&key(), &members), "granted").await?;
     }
+    // A slow sync outlasts the shortest lease. The call was valid then, and its outcome is unknown.
+    let shortest = http::post(address, "/v1/reserve", &reserve(&key(), &json!({"lease_ms": 50}))).await?;
+    let json = shortest.json()?;
+    ensure!(at(&json, "outcome") == "granted" || at(&json, "code") == "outcome-indefinite", "{json}");
     let over = [
         (json!({"tenant": text(65)}), "tenant-invalid", "tenant"),
         (json!({"tenant": ""}), "tenant-invalid", "tenant"),

@@ -129,7 +129,7 @@ fn matches_shown(shown: &str, output: &str) -> bool {
 }
 
 fn free_port() -> anyhow::Result<u16> {
-    Ok(std::net::TcpListener::bind(("127.0.0.1", 0))?.local_addr()?.port())
+    Ok(harness::free_address()?.port())
 }
 
 /// Runs a tutorial. `renamed`: texts of the page, and their replacements in this test.

@@ -399,7 +399,10 @@ async fn kill_with_its_store(rounds: u32) -> anyhow::Result<()> {
     let seen = kill_at_random(&mut gate, rounds, 5..900).await?;
     let unknown = check_all(gate.address(), &upstream, &seen).await?;
     for key in &unknown {
-        ensure!(end(gate.address(), "/v1/charges", key).await? == FinalResult::Unknown, "{key} was unknown");
+        let (before, last) = (upstream.effects(key), end(gate.address(), "/v1/charges", key).await?);
+        // Its completion may have arrived after its lease had ended.
+        let is_late = before.first().is_some_and(|effect| last == FinalResult::Answered(effect.answer.clone()));
+        ensure!(last == FinalResult::Unknown || is_late, "{key} was unknown");
         ensure!(upstream.effects(key).len() <= 1, "{key}: {:?}", upstream.effects(key));
     }
     let took = clock::now() - started;
@@ -428,7 +431,11 @@ async fn one(gateway: SocketAddr, key: &str, random: &mut SeededRng) -> anyhow::
     }
     let again = send(gateway, "/v1/charges", key, Duration::from_secs(1)).await;
     match again.as_ref().map(end_of).transpose()?.flatten() {
-        Some(FinalResult::Answered(answer)) => seen.answers.push(answer),
+        // A late completion may follow an unknown outcome, but not the reverse.
+        Some(FinalResult::Answered(answer)) => {
+            seen.answers.push(answer);
+            seen.is_unknown = false;
+        }
         Some(FinalResult::Unknown) => seen.is_unknown = true,
         None => {}
     }

@@ -2,7 +2,7 @@
 //! over restarts.
 
 use std::fs::File;
-use std::net::{SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
@@ -26,11 +26,6 @@ pub(crate) struct GatewayProcess {
     child: Option<Child>,
 }
 
-/// A free address. It is chosen in advance, because the gateway has to keep it over restarts.
-fn free() -> anyhow::Result<SocketAddr> {
-    Ok(TcpListener::bind("127.0.0.1:0")?.local_addr()?)
-}
-
 impl GatewayProcess {
     /// Starts a gateway in front of a store. `routes`: TOML of the routes, without addresses.
     pub(crate) async fn before(store: SocketAddr, place: &Path, routes: &str) -> anyhow::Result<Self> {
@@ -44,7 +39,8 @@ impl GatewayProcess {
     }
 
     async fn configured(place: &Path, text: &str, flags: &[&str]) -> anyhow::Result<Self> {
-        let (address, admin) = (free()?, free()?);
+        // Chosen in advance, because the gateway has to keep them over restarts.
+        let (address, admin) = (harness::free_address()?, harness::free_address()?);
         let file = place.join("gateway.toml");
         let addresses = format!("listen = \"{address}\"\nadmin_listen = \"{admin}\"\ntenant = \"shop\"\n");
         std::fs::write(&file, addresses + text)?;

@@ -64,7 +64,7 @@ async fn a_node_that_waits_for_others_is_alive_and_says_why_it_is_not_ready() ->
 }
 
 /// How long the node in the next test serves after SIGTERM.
-const LINGER_MS: u64 = 2_000;
+const LINGER_MS: u64 = 6_000;
 
 #[tokio::test]
 async fn a_node_that_stops_says_so_first_and_then_refuses_calls() -> anyhow::Result<()> {

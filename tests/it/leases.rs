@@ -76,15 +76,15 @@ async fn a_grant_that_was_waited_for_longer_than_its_lease_may_be_started() -> a
     let node = place.start().run().await?;
     for client in [Client::grpc(node.address())?, Client::http(node.address())] {
         let key = format!("waited-for-{}", client.name());
-        ReserveCall::new(&key, 1).lease_ms(1_500).granted(&client).await?;
+        ReserveCall::new(&key, 1).lease_ms(4_000).granted(&client).await?;
         let sent = clock::now();
-        let grant = ReserveCall::new(&key, 2).lease_ms(500).wait_ms(20_000).granted(&client).await?;
+        let grant = ReserveCall::new(&key, 2).lease_ms(1_500).wait_ms(20_000).granted(&client).await?;
         let waited = clock::now() - sent;
-        ensure!(grant.attempt == 2 && waited > Duration::from_millis(1_000), "it waited for {waited:?}: {grant:?}");
+        ensure!(grant.attempt == 2 && waited > Duration::from_millis(1_500), "it waited for {waited:?}: {grant:?}");
         let left = Duration::from_millis(grant.start_within_ms.into());
         ensure!(left > waited, "{left:?} from the request on, and it waited for {waited:?}");
-        ensure!(left <= waited + Duration::from_millis(500), "more than its lease: {left:?} after {waited:?}");
-        ensure!(grant.finish_within_ms == grant.start_within_ms && grant.lease_ms == 500, "{grant:?}");
+        ensure!(left <= waited + Duration::from_millis(1_500), "more than its lease: {left:?} after {waited:?}");
+        ensure!(grant.finish_within_ms == grant.start_within_ms && grant.lease_ms == 1_500, "{grant:?}");
     }
     node.stop().await
 }

@@ -1,7 +1,6 @@
 //! Restores a region from one data directory: it has all records of that directory, and grants of keys that it does not
 //! know are flagged.
 
-use std::net::TcpListener;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
@@ -207,7 +206,7 @@ async fn a_restore_responds_to_probes() -> anyhow::Result<()> {
     let _machine = harness::half_machine().await?;
     let place = TestFolder::new()?;
     place.start().run().await?.stop().await?;
-    let health = TcpListener::bind("127.0.0.1:0")?.local_addr()?;
+    let health = harness::free_address()?;
     // Slow syncs, so that the restore lasts for some seconds.
     let mut command = Command::new("strace");
     command.args(["-f", "-o", "/dev/null", "-e", "trace=fdatasync,fsync", "-e"]);

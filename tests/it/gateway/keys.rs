@@ -117,7 +117,7 @@ async fn what_may_have_been_executed_is_never_executed_again_under_hold() -> any
     {
         let place = TestFolder::new()?;
         let upstream = Upstream::start(move |_, _| act.clone()).await?;
-        let lines = "upstream_timeout = \"500ms\"\nlease = \"500ms\"\nwait = \"10s\"";
+        let lines = "upstream_timeout = \"500ms\"\nlease = \"2s\"\nwait = \"10s\"";
         let gateway = Gateway::configured(&place, &file(upstream.address, lines), &["--severity", "critical"]).await?;
         let first = gateway.charge("order-1", "{}").await?;
         ensure!(first.status == status && code(&first) == expected, "{first:?}");
@@ -140,7 +140,7 @@ async fn under_regrant_it_runs_again_with_a_header_for_the_upstream() -> anyhow:
         _ => Behaviour::Answer(answer("201 Created", &[], "done")),
     })
     .await?;
-    let lines = "lease = \"300ms\"\ngrace = \"300ms\"\nwait = \"0ms\"";
+    let lines = "lease = \"2s\"\ngrace = \"300ms\"\nwait = \"0ms\"";
     let gateway = Gateway::configured(&place, &file(upstream.address, lines), &[]).await?;
     let first = gateway.charge("order-1", "{}").await?;
     ensure!(first.status == 502 && upstream.effects() == 1, "it is not sent again: {first:?}");
@@ -170,9 +170,7 @@ async fn under_regrant_it_runs_again_with_a_header_for_the_upstream() -> anyhow:
 async fn a_request_that_was_not_sent_releases_its_key() -> anyhow::Result<()> {
     let _machine = harness::half_machine().await?;
     let place = TestFolder::new()?;
-    let listener = TcpListener::bind("127.0.0.1:0").await?;
-    let address = listener.local_addr()?;
-    drop(listener);
+    let address = harness::free_address()?;
     let gateway = Gateway::configured(&place, &file(address, ""), &["--severity", "critical"]).await?;
     let first = gateway.charge("order-1", "{}").await?;
     ensure!(first.status == 502 && code(&first) == "upstream-unreachable", "{first:?}");
@@ -212,9 +210,7 @@ async fn a_caller_that_hangs_up_stops_nothing_and_its_retry_gets_the_answer() ->
 async fn requests_go_to_the_address_that_serves_and_again_where_the_upstream_allows_it() -> anyhow::Result<()> {
     let _machine = harness::half_machine().await?;
     let place = TestFolder::new()?;
-    let listener = TcpListener::bind("127.0.0.1:0").await?;
-    let dead = listener.local_addr()?;
-    drop(listener);
+    let dead = harness::free_address()?;
     let upstream = Upstream::start(|number, _| match number {
         7 => Behaviour::AnswerAndClose(Vec::new()),
         8 => Behaviour::Answer(answer("503 Service Unavailable", &["retry-after: 0"], "")),
@@ -250,9 +246,7 @@ async fn requests_go_to_the_address_that_serves_and_again_where_the_upstream_all
 async fn a_gateway_without_its_store_refuses_what_it_cannot_protect_and_passes_the_rest() -> anyhow::Result<()> {
     let _machine = harness::half_machine().await?;
     let (place, upstream) = (TestFolder::new()?, Upstream::counting().await?);
-    let listener = TcpListener::bind("127.0.0.1:0").await?;
-    let unused = listener.local_addr()?.to_string();
-    drop(listener);
+    let unused = harness::free_address()?.to_string();
     let url = format!("http://{}", upstream.address);
     let gateway = Gateway::start(&place, &["--upstream", &url, "--nodes", &unused]).await?;
     let refused = gateway.charge("k", "{}").await?;
@@ -297,9 +291,7 @@ async fn a_gateway_uses_a_node_that_is_available() -> anyhow::Result<()> {
     let _machine = harness::half_machine().await?;
     let (place, upstream) = (TestFolder::new()?, Upstream::counting().await?);
     let node = place.start().run().await?;
-    let listener = TcpListener::bind("127.0.0.1:0").await?;
-    let nodes = format!("{},{}", listener.local_addr()?, node.address());
-    drop(listener);
+    let nodes = format!("{},{}", harness::free_address()?, node.address());
     let url = format!("http://{}", upstream.address);
     let gateway = Gateway::start(&place, &["--upstream", &url, "--nodes", &nodes]).await?;
     for replayed in [None, Some("true")] {

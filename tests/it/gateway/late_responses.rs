@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::ensure;
-use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 
 use super::process::Gateway;
@@ -71,9 +70,7 @@ async fn a_retry_does_not_run_while_a_slow_upstream_may_still_work() -> anyhow::
 async fn without_a_budget_nothing_is_resent() -> anyhow::Result<()> {
     let _machine = harness::half_machine().await?;
     let place = TestFolder::new()?;
-    let listener = TcpListener::bind("127.0.0.1:0").await?;
-    let dead = listener.local_addr()?;
-    drop(listener);
+    let dead = harness::free_address()?;
     let upstream = Upstream::counting().await?;
     let lines = format!(
         "retry = {{ attempts = 3, budget_ratio = 0.0, budget_per_second = 0.0 }}\n[[route]]\npath = \"/two\"\nendpoint = \

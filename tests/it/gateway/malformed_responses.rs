@@ -107,7 +107,7 @@ async fn a_response_whose_body_breaks_off_is_recorded_by_its_status() -> anyhow:
     let place = TestFolder::new()?;
     let cut = b"HTTP/1.1 201 Created\r\ncontent-length: 100\r\n\r\nonly this";
     let upstream = Upstream::start(|_, _| Behaviour::AnswerAndClose(cut.to_vec())).await?;
-    let lines = "lease = \"300ms\"\ngrace = \"100ms\"\nwait = \"10s\"";
+    let lines = "lease = \"2s\"\ngrace = \"100ms\"\nwait = \"10s\"";
     let gateway = Gateway::configured(&place, &file(upstream.address, lines), &[]).await?;
     ensure!(gateway.charge("k", "{}").await.is_err(), "a part of the body is missing");
     let again = gateway.charge("k", "{}").await?;

@@ -9,7 +9,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use super::{curl, free_address, run, server};
+use super::{curl, run, server};
 use crate::certificates::{Authority, CLIENT_NAME, Identity, NODE_NAME};
 use crate::harness::{self, NodeCommand, TestFolder};
 use crate::metrics::Scraped;
@@ -52,7 +52,7 @@ async fn wrong_callers_are_refused_and_logged_on_both_ports() -> anyhow::Result<
     let folder = TestFolder::new()?;
     let ca = Authority::new(folder.root(), "ours")?;
     let (own, expired, foreign) = (ca.node()?, ca.expired()?, Authority::new(folder.root(), "theirs")?.node()?);
-    let peer = free_address()?;
+    let peer = harness::free_address()?;
     let node = own.on_peer_port(own.on_client_port(server(&folder))).flag("--peer-listen", peer).run_secured().await?;
     for (port, address) in [("port=\"listen\"", node.address()), ("port=\"peer_listen\"", peer)] {
         let cases: [(_, &[&str]); 3] = [
@@ -96,7 +96,7 @@ async fn a_node_joins_a_node_but_no_server_with_another_certificate() -> anyhow:
         let node = joining.clone().flag("--join", other.address()).spawn()?;
         node.until_logged(&["cannot call a node with TLS", name, reason, &other.address().to_string()]).await?;
     }
-    let peer = free_address()?;
+    let peer = harness::free_address()?;
     let _member = own.on_peer_port(server(&folder)).flag("--peer-listen", peer).run().await?;
     joining.flag("--join", peer).run().await?.check_no_panic()
 }

@@ -3,7 +3,7 @@
 mod connections;
 mod settings;
 
-use std::net::{SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::process::Command;
 
 use crate::certificates::Identity;
@@ -12,10 +12,6 @@ use crate::harness::{NodeCommand, TestFolder};
 
 fn server(folder: &TestFolder) -> NodeCommand {
     folder.start().server().flag("--partitions", 1).log("warn,holdfast=info")
-}
-
-fn free_address() -> anyhow::Result<SocketAddr> {
-    Ok(TcpListener::bind("127.0.0.1:0")?.local_addr()?)
 }
 
 /// Returns the exit code of a program, and all of its output.

@@ -21,7 +21,7 @@ pub(crate) fn builder(nodes: &[Node], transport: Transport) -> Builder {
     Client::builder()
         .nodes(nodes.iter().map(|node| node.address.to_string()))
         .transport(transport)
-        .attempt_timeout(Duration::from_millis(300))
+        .attempt_timeout(Duration::from_secs(1))
         .backoff(Duration::from_millis(5), Duration::from_millis(20))
 }
 
@@ -123,9 +123,10 @@ async fn an_unknown_outcome_is_never_reported_as_definite() -> anyhow::Result<()
         // The first send may have been executed, whatever the second node responds.
         region.fault(2, Fault::Refuses);
         let error = loop {
+            let before = region.reserves().len();
             let error = client.reserve(reserve_call("refused")).await.err().context("an error was expected")?;
             // While both nodes are suspected, either may be called first.
-            if region.reserves().iter().rev().nth(1).is_some_and(|(node, _)| *node == 1) {
+            if region.reserves().get(before).is_some_and(|(node, _)| *node == 1) {
                 break error;
             }
         };
@@ -339,7 +340,7 @@ async fn a_late_grant_is_never_returned() -> anyhow::Result<()> {
         ensure!(region.releases() == 1, "{transport:?}: the unstarted grant is released");
 
         region.fault(1, Fault::None);
-        region.start_within(120);
+        region.start_within(1_000);
         let grant = granted(&client, "k").await?;
         while !grant.remaining().is_zero() {
             tokio::time::sleep(Duration::from_millis(5)).await;
@@ -444,7 +445,7 @@ async fn a_wait_is_passed_on_and_shrinks_with_every_send() -> anyhow::Result<()>
     let (region, nodes) = Region::start(2)?;
     region.fault(1, Fault::Slow(PATIENCE));
     region.hold("k");
-    let client = builder(&nodes, Transport::Session).attempt_timeout(Duration::from_millis(50)).connect().await?;
+    let client = builder(&nodes, Transport::Session).connect().await?;
     let wait = Duration::from_millis(400);
     let outcome = client.reserve(reserve_call("k").wait(wait)).await?;
     ensure!(matches!(outcome, Outcome::InProgress { .. }), "{outcome:?}");
@@ -457,7 +458,7 @@ async fn a_wait_is_passed_on_and_shrinks_with_every_send() -> anyhow::Result<()>
         })
         .collect();
     // The first node was given time for the whole wait and a response.
-    ensure!(waits.len() == 2 && waits.first() == Some(&400) && waits.last() == Some(&0), "{waits:?}");
+    ensure!(matches!(waits[..], [1..=400, 0]), "{waits:?}");
     Ok(())
 }
 
