@@ -4,6 +4,7 @@
 //! without an error, which would hide the rows after it.
 
 use super::BadLine;
+use crate::humanize::amount;
 use crate::limits;
 
 const SEPARATORS: [char; 4] = [',', ';', '\t', '|'];
@@ -109,8 +110,9 @@ impl Rows {
         } else {
             return Ok(());
         };
+        let found = amount(found as u64, "cell");
         Err(format!(
-            "the row has {found} cells and the header {expected}: write a cell for each column, in quotes if it \
+            "the row has {found} and the header {expected}: write a cell for each column, in quotes if it \
              contains {separator:?}"
         ))
     }

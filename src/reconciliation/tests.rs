@@ -194,7 +194,7 @@ fn a_bad_line_is_named() {
         ("no,key,effect\n# 17,b,\n".to_owned(), 2, "`effect` is empty"),
         ("name,key,effect\nAda,a,1\nTotal Ltd,b,\n".to_owned(), 3, "`effect` is empty"),
         ("key,effect,name\na,1,Ada L\na;9;Ada L\n".to_owned(), 3, "`effect` is empty"),
-        ("name;key;effect\nAda L;a;1\nTotal Ltd,a,9\n".to_owned(), 3, "1 cells and the header 3"),
+        ("name;key;effect\nAda L;a;1\nTotal Ltd,a,9\n".to_owned(), 3, "1 cell and the header 3"),
         ("key,effect\na,1\neffect,key\n2,b\n".to_owned(), 3, "another header"),
         ("{\"key\":\"a\",\"effect\":1,\"key\":\"b\",\"effect\":2}\n".to_owned(), 1, "repeats `key`"),
         ("{\"key\":\"a\",\"effect\":1,\"Effect\":2}\n".to_owned(), 1, "repeats `effect`"),
