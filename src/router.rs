@@ -214,6 +214,13 @@ impl Router {
         (!others.is_empty()).then_some(others)
     }
 
+    /// Why a group has stopped on this node, if it has. A failed log ends its leadership before the monitor notices.
+    fn own_failure(&self, partition: PartitionId) -> Option<Failure> {
+        let group = self.region.group(partition)?;
+        group.stop_if_failed();
+        Some(Cause::Stopped { partition, reason: group.stop_reason()?.to_owned() }.definite())
+    }
+
     /// Asks one node after another, following the leaders that they name.
     async fn search_leader<C: Call>(
         &self,
@@ -223,8 +230,11 @@ impl Router {
         until: Monotonic,
     ) -> SearchResult<C::Answer> {
         let me = self.region.node_id();
-        let unserved =
-            |last| SearchResult::Finished(Err(self.call_error(partition, no_leader_reached(partition, last), None)));
+        let unserved = |last: Option<NodeId>| {
+            let stopped = self.own_failure(partition).filter(|_| last.is_none());
+            let failure = stopped.unwrap_or_else(|| no_leader_reached(partition, last));
+            SearchResult::Finished(Err(self.call_error(partition, failure, None)))
+        };
         let Some(group) = self.region.group(partition) else { return unserved(None) };
         let mut search = LeaderSearch::new(me, group.leadership(), until, self.other_voters(partition));
         let mut last_tried = None;

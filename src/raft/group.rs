@@ -295,7 +295,11 @@ impl Group {
         if outcome.is_err() {
             self.stop_if_failed();
         }
-        outcome
+        match (outcome, self.stop_reason()) {
+            // openraft says only that it has stopped.
+            (Err(ProposeError::Indefinite(_)), Some(reason)) => Err(ProposeError::Indefinite(reason.to_owned())),
+            (outcome, _) => outcome,
+        }
     }
 
     /// The group's id.
