@@ -12,7 +12,7 @@ use crate::time::LogTime;
 pub struct Report {
     /// The run of the process.
     pub reporter: ReporterId,
-    /// Its program, such as `holdfast-gateway/0.1.0`.
+    /// Its program, such as `holdfast-gateway/0.3.0`.
     pub program: String,
     /// The number of the report, from 1.
     pub sequence: u64,

@@ -47,7 +47,7 @@ pub struct EndpointId {
 /// A reporter that became silent without a last report: what it counted after this one is missing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Gap {
-    /// Its program, such as `holdfast-gateway/0.1.0`.
+    /// Its program, such as `holdfast-gateway/0.3.0`.
     pub program: String,
     /// Log time of its latest report.
     pub last_report_unix_ms: u64,

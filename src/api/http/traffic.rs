@@ -22,7 +22,7 @@ pub(super) struct TrafficReport {
     /// Names one run of one process. Chosen at random.
     #[schema(value_type = Reporter)]
     reporter: String,
-    /// The program that reports, such as `holdfast-gateway/0.1.0`.
+    /// The program that reports, such as `holdfast-gateway/0.3.0`.
     #[serde(default)]
     program: String,
     /// The number of the report. One whose number is not above the last one of its reporter has no effect.

@@ -68,7 +68,7 @@ export async function applyPolicies(node: Node, text: string, actor: string, rea
 
 /** Sends the only report of a gateway. */
 export async function reportTraffic(node: Node, endpoints: Json[]): Promise<void> {
-  const sender = { reporter: randomBytes(16).toString("hex"), program: "holdfast-gateway/0.1.0" };
+  const sender = { reporter: randomBytes(16).toString("hex"), program: "holdfast-gateway/0.3.0" };
   assert.deepEqual(
     await node.call("traffic", { ...sender, sequence: 1, period_ms: 60_000, last: true, endpoints }),
     {},
