@@ -172,5 +172,12 @@ fn links_and_mentions_lead_somewhere() {
 
 #[test]
 fn released_names_are_kept() {
-    report(released::missing(&repository()));
+    let tree = repository();
+    report(released::missing(&tree));
+    if let Ok(version) = std::env::var("RELEASE") {
+        let names: String = released::names(&tree).into_iter().map(|name| name + "\n").collect();
+        let file = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/released/{version}-names.txt"));
+        assert!(!file.exists(), "{} is frozen", file.display());
+        fs::write(file, names).unwrap();
+    }
 }

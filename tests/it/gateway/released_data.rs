@@ -1,9 +1,11 @@
 //! Data directories that released versions wrote: each key is replayed, through the gateway and the tower layer alike.
 //!
-//! `tests/released` has a directory for each released format. Its keys were reserved with the programs of that version:
+//! `tests/released` has a directory of each released version. Its keys were reserved with the programs of that version:
 //! through the gateway (`gateway-…`) and through a service with the layer (`layer-…`), with the requests below.
+//! `RELEASE=<version>` adds the directory that this program writes.
 
-use std::path::Path;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -16,7 +18,7 @@ use http_body_util::{BodyExt as _, Full};
 use tower::{Layer as _, ServiceExt as _};
 
 use super::process::Gateway;
-use super::upstream::Upstream;
+use super::upstream::{Behaviour, Upstream, answer};
 use crate::harness::{self, TestFolder};
 use crate::http::{self, DEADLINE};
 
@@ -33,22 +35,48 @@ const REQUESTS: [(&str, &str, &str, &str); 4] = [
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn keys_of_version_0_1_0_are_replayed() -> anyhow::Result<()> {
-    replay_released_keys(false).await
+    replay_released_keys("0.1.0", false).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn keys_of_version_0_1_0_are_replayed_after_an_upgrade() -> anyhow::Result<()> {
-    replay_released_keys(true).await
+    replay_released_keys("0.1.0", true).await
 }
 
-async fn replay_released_keys(upgrades: bool) -> anyhow::Result<()> {
-    let _machine = harness::half_machine().await?;
-    let (place, upstream) = (TestFolder::new()?, Upstream::counting().await?);
-    let archive = Path::new(crate::REPOSITORY).join("tests/released/0.1.0.tar.gz");
-    std::fs::create_dir_all(place.data())?;
-    let unpacked = Command::new("tar").arg("-xzf").arg(&archive).arg("-C").arg(place.data()).status()?;
-    ensure!(unpacked.success(), "tar cannot unpack {}", archive.display());
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn keys_of_version_0_2_0_are_replayed() -> anyhow::Result<()> {
+    replay_released_keys("0.2.0", false).await
+}
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn keys_of_version_0_2_0_are_replayed_after_an_upgrade() -> anyhow::Result<()> {
+    replay_released_keys("0.2.0", true).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn this_version_writes_a_directory_for_its_release() -> anyhow::Result<()> {
+    let place = TestFolder::new()?;
+    let node = place.start().run().await?;
+    ensure!(send_requests(&place, node.address(), false).await? == 2 * REQUESTS.len(), "each request is executed");
+    node.stop().await?;
+
+    let archive = std::env::var("RELEASE").map_or_else(|_| place.root().join("data.tar.gz"), |name| archive_of(&name));
+    ensure!(!archive.exists(), "{} is frozen", archive.display());
+    let mut tar = Command::new("tar");
+    tar.args(["--sort=name", "--owner=0", "--group=0", "--numeric-owner", "--exclude=LOG*", "-czf"]);
+    ensure!(tar.arg(&archive).arg("-C").arg(place.data()).arg(".").status()?.success(), "{tar:?} failed");
+
+    let place = unpack(&archive)?;
+    let node = place.start().run().await?;
+    ensure!(send_requests(&place, node.address(), true).await? == 0, "nothing is executed again");
+    node.stop().await
+}
+
+async fn replay_released_keys(version: &str, upgrades: bool) -> anyhow::Result<()> {
+    let _machine = harness::half_machine().await?;
+    let place = unpack(&archive_of(version))?;
+    let has_segments = || place.data().join("log/manifest").exists();
+    let had_segments = has_segments();
     let mut node = place.start().run().await?;
     if upgrades {
         let finish = ["upgrade", "finish", "--actor", "ada", "--reason", "a test"];
@@ -60,47 +88,72 @@ async fn replay_released_keys(upgrades: bool) -> anyhow::Result<()> {
         node.kill()?;
         node = place.start().run().await?;
     }
-    ensure!(place.data().join("log/manifest").exists() == upgrades, "only an upgrade migrates the log");
-    let settings = place.root().join("gateway.toml");
+    ensure!(has_segments() == (had_segments || upgrades), "only an upgrade migrates the log");
+    ensure!(send_requests(&place, node.address(), true).await? == 0, "nothing is executed again");
+    node.stop().await
+}
+
+fn archive_of(version: &str) -> PathBuf {
+    Path::new(crate::REPOSITORY).join(format!("tests/released/{version}.tar.gz"))
+}
+
+fn unpack(archive: &Path) -> anyhow::Result<TestFolder> {
+    let place = TestFolder::new()?;
+    std::fs::create_dir_all(place.data())?;
+    let unpacked = Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(place.data()).status()?;
+    ensure!(unpacked.success(), "tar cannot unpack {}", archive.display());
+    Ok(place)
+}
+
+/// Sends each request the way that its key names, or, for `replays`, both ways. Returns the number of executions.
+async fn send_requests(place: &TestFolder, node: SocketAddr, replays: bool) -> anyhow::Result<usize> {
+    let upstream = Upstream::start(|_, request| {
+        let body = format!("charged {}", request.header("idempotency-key").unwrap_or_default());
+        Behaviour::Answer(answer("201 Created", &["content-type: text/plain"], &body))
+    });
+    let (upstream, settings) = (upstream.await?, place.root().join("gateway.toml"));
     let text = format!(
-        "nodes = [\"{}\"]\ntenant = \"{TENANT}\"\n[[route]]\npath = \"/v1/accounts/{{account}}/charges\"\nupstream = \
-         [\"http://{}\"]\n",
-        node.address(),
+        "nodes = [\"{node}\"]\ntenant = \"{TENANT}\"\n[[route]]\npath = \"/v1/accounts/{{account}}/charges\"\n\
+         upstream = [\"http://{}\"]\n",
         upstream.address
     );
     std::fs::write(&settings, text)?;
-    let gateway = Gateway::start(&place, &["--config", &settings.to_string_lossy()]).await?;
-    let client = Client::builder().nodes([node.address().to_string()]).connect_lazy()?;
+    let gateway = Gateway::start(place, &["--config", &settings.to_string_lossy()]).await?;
+    let client = Client::builder().nodes([node.to_string()]).connect_lazy()?;
     let layer = IdempotencyLayer::builder(client).tenant(TENANT).endpoint_of(|_| ENDPOINT.to_owned()).build();
     let runs = Arc::new(AtomicUsize::new(0));
 
     for origin in ["gateway", "layer"] {
         for (name, target, content_type, body) in REQUESTS {
             let (key, stored) = (format!("{origin}-{name}"), format!("charged {origin}-{name}"));
-            let head = format!(
-                "POST {target} HTTP/1.1\r\nhost: shop.example\r\nconnection: close\r\nidempotency-key: {key}\r\n\
-                 content-type: {content_type}\r\ncontent-length: {}\r\n\r\n{body}",
-                body.len()
-            );
-            let replay = http::send_raw(gateway.address, head.as_bytes(), DEADLINE).await?;
-            ensure!(replay.header("idempotent-replayed") == Some("true"), "{key} through the gateway: {replay:?}");
-            ensure!((replay.status, &replay.body[..]) == (201, stored.as_bytes()), "{key}: {replay:?}");
-
-            let runs = Arc::clone(&runs);
-            let service = tower::service_fn(move |_: ::http::Request<LayerBody<Full<Bytes>>>| {
-                runs.fetch_add(1, Ordering::SeqCst);
-                async { Ok::<_, std::convert::Infallible>(::http::Response::new(Full::new(Bytes::new()))) }
-            });
-            let request = ::http::Request::post(target).header("idempotency-key", &key);
-            let request =
-                request.header("content-type", content_type).body(Full::new(Bytes::from_static(body.as_bytes())))?;
-            let response = layer.layer(service).oneshot(request).await?;
-            let verdict = response.extensions().get::<Verdict>().context("no verdict")?.as_str().to_owned();
-            let body = response.into_body().collect().await.map_err(|_| anyhow::anyhow!("no body"))?.to_bytes();
-            ensure!((&*verdict, &body[..]) == ("replayed", stored.as_bytes()), "{key} through the layer: {verdict}");
+            if replays || origin == "gateway" {
+                let head = format!(
+                    "POST {target} HTTP/1.1\r\nhost: shop.example\r\nconnection: close\r\nidempotency-key: {key}\r\n\
+                     content-type: {content_type}\r\ncontent-length: {}\r\n\r\n{body}",
+                    body.len()
+                );
+                let response = http::send_raw(gateway.address, head.as_bytes(), DEADLINE).await?;
+                let is_replayed = response.header("idempotent-replayed") == Some("true");
+                ensure!(is_replayed == replays, "{key} through the gateway: {response:?}");
+                ensure!((response.status, &response.body[..]) == (201, stored.as_bytes()), "{key}: {response:?}");
+            }
+            if replays || origin == "layer" {
+                let (runs, charged) = (Arc::clone(&runs), Bytes::from(stored.clone()));
+                let service = tower::service_fn(move |_: ::http::Request<LayerBody<Full<Bytes>>>| {
+                    runs.fetch_add(1, Ordering::SeqCst);
+                    let mut response = ::http::Response::new(Full::new(charged.clone()));
+                    *response.status_mut() = ::http::StatusCode::CREATED;
+                    async { Ok::<_, std::convert::Infallible>(response) }
+                });
+                let request = ::http::Request::post(target).header("idempotency-key", &key);
+                let request = request.header("content-type", content_type);
+                let response = layer.layer(service).oneshot(request.body(Full::new(Bytes::from(body)))?).await?;
+                let verdict = response.extensions().get::<Verdict>().context("no verdict")?.as_str().to_owned();
+                let body = response.into_body().collect().await.map_err(|_| anyhow::anyhow!("no body"))?.to_bytes();
+                ensure!((verdict == "replayed") == replays && body == stored, "{key} through the layer: {verdict}");
+            }
         }
     }
-    ensure!((upstream.effects(), runs.load(Ordering::SeqCst)) == (0, 0), "nothing was executed again");
     gateway.stop().await?;
-    node.stop().await
+    Ok(upstream.effects() + runs.load(Ordering::SeqCst))
 }
