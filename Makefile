@@ -15,6 +15,8 @@ OPTIMISED = $(or $(CARGO_TARGET_DIR),target)
 # `make dev`, `make bench` and deploy/region/start never take its binary.
 QUICK_DIR ?= $(OPTIMISED)/quick
 QUICK = --release --locked --workspace --target-dir '$(QUICK_DIR)' --config .config/quick.toml
+# The build for long searches for faults: optimised, and with the assertions of the tests. It shares their folder and their dependencies.
+CHECKED = --release --locked --workspace --target-dir '$(QUICK_DIR)' --config .config/assertions.toml
 # benches/compare is a workspace of its own.
 COMPARE_MANIFEST = --manifest-path benches/compare/Cargo.toml
 COMPARE = --release --locked $(COMPARE_MANIFEST) --target-dir '$(OPTIMISED)'
@@ -119,16 +121,16 @@ soak-governance: ## Reconciles ten million effects, measures the cost of reports
 
 chaos: ## Breaks three regions of real processes for 10 minutes under load, and judges. ARGS are its flags: --help lists them.
 	@scripts/setup build test
-	$(CARGO) build --release --locked --workspace --bins
-	$(OPTIMISED)/release/holdfast-chaos --out '$(or $(CARGO_TARGET_DIR),$(CURDIR)/target)/chaos' $(ARGS)
+	$(CARGO) build $(CHECKED) --bins
+	'$(QUICK_DIR)/release/holdfast-chaos' --out '$(or $(CARGO_TARGET_DIR),$(CURDIR)/target)/chaos' $(ARGS)
 
 sim: ## Simulates random faults, from SEED= on if it is given, until a promise breaks or MINUTES=10 are over.
 	@scripts/setup build test
 	@mkdir -p '$(SOAK_OUT)'
-	SEED="$${SEED:-$$(date +%s)}" HOLDFAST_SOAK_OUT='$(SOAK_OUT)' $(CARGO) nextest run --release --locked --workspace --profile soak --no-capture soak_simulation
+	SEED="$${SEED:-$$(date +%s)}" HOLDFAST_SOAK_OUT='$(SOAK_OUT)' $(CARGO) nextest run $(CHECKED) --profile soak --no-capture soak_simulation
 
 fuzz: setup-build ## Looks for bytes and for lives that break an assertion, MINUTES=5 for each target, or for TARGET= alone. ARGS are libFuzzer's.
-	scripts/fuzz $(ARGS)
+	QUICK_DIR='$(QUICK_DIR)' scripts/fuzz $(ARGS)
 
 bench: setup-build ## Measures: the micro benchmarks, then a whole node with `holdfast bench`. ARGS are those of the latter.
 	$(CARGO) bench --locked --workspace

@@ -232,6 +232,12 @@ mod tests {
     }
 
     #[test]
+    #[should_panic(expected = "Long option names must be unique")]
+    fn assertions_of_clap_are_on() {
+        command().args(["one", "other"].map(|id| clap::Arg::new(id).long("twice"))).debug_assert();
+    }
+
+    #[test]
     fn the_command_line_is_sound() {
         command().debug_assert();
     }

@@ -250,6 +250,8 @@ pub(crate) fn run(bench: Bench) -> Result<Exit, CommandError> {
         output::emit_stderr(
             "bench: this binary was built without optimisation: use `make bench` for meaningful figures",
         );
+    } else if cfg!(debug_assertions) {
+        output::emit_stderr("bench: this binary was built with assertions: use `make bench` for meaningful figures");
     }
     let floor = |dir: &PathBuf| fsync_baseline::measure(dir).map_err(CommandError::usage);
     let before = bench.floor_dir.as_ref().map(floor).transpose()?;
