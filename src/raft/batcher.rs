@@ -194,6 +194,8 @@ async fn write(raft: &Raft<Types, EntryApplier>, peers: &Peers, gathered: Vec<Qu
     let begun = clock::monotonic();
     let failed = match tokio::time::timeout(limit, raft.client_write(batch)).await {
         Ok(Ok(response)) => {
+            // Replies find their callers by position alone.
+            debug_assert_eq!(response.data.0.len(), replies.len(), "each operation has one reply");
             metrics::count_batch(replies.len(), clock::monotonic().since(begun));
             for ((reply, room), outcome) in replies.into_iter().zip(response.data.0) {
                 drop(room);

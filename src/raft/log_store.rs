@@ -412,6 +412,8 @@ impl RaftLogStorage<Types> for GroupLog {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
+        // A node that took a vote back could help to elect two leaders in one term.
+        debug_assert!(self.tail().vote.is_none_or(|saved| saved <= *vote), "a vote never goes back");
         let bytes = encode_vote(vote);
         self.write(|done| LogWrite::Vote { bytes, done }).await?;
         self.tail().vote = Some(*vote);
@@ -439,6 +441,8 @@ impl RaftLogStorage<Types> for GroupLog {
             let mut tail = self.tail();
             for cached in entries {
                 let (id, bytes) = (cached.id, cached.written.len());
+                // Entries in memory are found by their offset from the first one.
+                debug_assert!(tail.last == tail.purged || id.index == tail.end(), "the log has no gaps");
                 if tail.last == tail.purged {
                     tail.first = id.index;
                 }
@@ -463,6 +467,7 @@ impl RaftLogStorage<Types> for GroupLog {
             if from >= tail.end() {
                 return Ok(());
             }
+            debug_assert!(from >= tail.applied, "an applied entry is never truncated");
             tail.drop_from(from);
             tail.size.truncate(from);
             tail.durable = tail.durable.min(from);

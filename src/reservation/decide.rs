@@ -6,7 +6,7 @@ use crate::limits;
 use crate::reservation::command::{CommandKind, Doubt, KeyCommand, KeyContext, Reserve};
 use crate::reservation::record::{Attempt, Checkpoint, EventKind, OnLapse, Phase, Record};
 use crate::reservation::reply::{Grant, KeyDecision, KeyReply, Limit};
-use crate::reservation::{complete, settle};
+use crate::reservation::{complete, invariants, settle};
 
 /// Decides a command from the key's record and the entry's context alone, so every replica gets the same result at any
 /// time.
@@ -20,7 +20,7 @@ pub fn decide(record: Option<&Record>, command: &KeyCommand, context: &KeyContex
     if context.open_epoch != Some(command.epoch) || is_succeeded {
         return void_epoch(record, command, context);
     }
-    match &command.kind {
+    let decision = match &command.kind {
         CommandKind::Reserve(reserve) => decide_reserve(record, reserve, context),
         CommandKind::Complete(complete) => complete::complete(record, complete, context),
         CommandKind::Release { token } => settle::release(record, *token, context),
@@ -34,7 +34,9 @@ pub fn decide(record: Option<&Record>, command: &KeyCommand, context: &KeyContex
         }
         CommandKind::Lapse { token, lease_revision } => settle::lapse(record, *token, *lease_revision, context),
         CommandKind::Void { token } => settle::void(record, *token, context),
-    }
+    };
+    invariants::assert_decision(record, &decision, context);
+    decision
 }
 
 /// Changes nothing, because the epoch of the command is not open. A completed key is still replayed.

@@ -12,6 +12,7 @@ use crate::ids::EndpointName;
 use crate::limits;
 use crate::reservation::command::KeyContext;
 use crate::reservation::complete::mark_answered_elsewhere;
+use crate::reservation::invariants;
 use crate::reservation::record::{Attempt, Checkpoint, GrantTerms, Phase, Record};
 use crate::reservation::settle::set_idle_expiry;
 
@@ -84,6 +85,7 @@ pub fn import(record: Option<&Record>, import: &Import, context: &KeyContext) ->
     } else if !next.is_answered() {
         set_idle_expiry(&mut next, context);
     }
+    invariants::assert_change(record, &next);
     Some(next)
 }
 

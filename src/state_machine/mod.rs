@@ -143,6 +143,7 @@ impl StateMachine {
         batch: &Batch,
         received_at: Monotonic,
     ) -> Result<Vec<OperationReply>, StoreError> {
+        let log_time = self.state.log_time;
         self.unwritten.entry_index = position.index;
         self.unwritten.started_at.get_or_insert_with(clock::monotonic);
         self.unwritten.operations = self.unwritten.operations.saturating_add(batch.operations.len());
@@ -158,7 +159,8 @@ impl StateMachine {
         for operation in &batch.operations {
             replies.push(self.apply_operation(operation, received_at)?);
         }
-        self.state.applied = Some(position);
+        debug_assert!(self.state.log_time >= log_time, "log time never goes back");
+        self.set_applied(position);
         Ok(replies)
     }
 
@@ -168,6 +170,16 @@ impl StateMachine {
             self.state.membership =
                 Some(Arc::new(pb::StoredMembership { log_id: Some(position), membership: members }));
         }
+        self.set_applied(position);
+    }
+
+    fn set_applied(&mut self, position: pb::LogId) {
+        // A replica that applied an entry twice would differ from the others for good.
+        debug_assert!(
+            self.state.applied.is_none_or(|last| last.index < position.index && last.term <= position.term),
+            "entries are applied in order, each once: {position:?} after {:?}",
+            self.state.applied
+        );
         self.state.applied = Some(position);
     }
 
@@ -251,6 +263,11 @@ impl StateMachine {
 
     /// Continues from a state that was loaded after a snapshot had replaced the stored one.
     pub fn replace(&mut self, state: GroupState) {
+        debug_assert!(
+            state.applied.map(|id| id.index) >= self.state.applied.map(|id| id.index),
+            "a snapshot never takes the applied index back"
+        );
+        debug_assert!(state.log_time >= self.state.log_time, "a snapshot never takes log time back");
         self.state = state;
         // The cached records belong to the replaced state.
         self.record_cache = RecordCache::default();

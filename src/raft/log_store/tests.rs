@@ -143,7 +143,7 @@ fn state_never_gets_ahead_of_the_log_on_the_disk() {
 fn entries_written_before_a_truncation_or_purge_are_evicted_after_it() {
     let ManualLog { mut thread, mut log, _directory } = manual_log();
     append(&mut log, vec![blank(1, 0), large(1, 1, limits::LOG_TAIL_BYTES + 1_000), blank(1, 2)]);
-    log.mark_applied(2);
+    log.mark_applied(1);
     let mut other = log.clone();
     let mut truncation = pin!(other.truncate_after(Some(id(1, 1))));
     assert!(poll_once(&mut truncation).is_pending());
@@ -152,6 +152,7 @@ fn entries_written_before_a_truncation_or_purge_are_evicted_after_it() {
     assert!(matches!(poll_once(&mut truncation), Poll::Ready(Ok(()))));
     assert_eq!(log.tail().entries.len(), 0);
     append(&mut log, vec![large(2, 2, limits::LOG_TAIL_BYTES + 1_000)]);
+    log.mark_applied(2);
     let mut other = log.clone();
     let mut purge = pin!(other.purge(id(1, 1)));
     assert!(poll_once(&mut purge).is_pending());
@@ -303,11 +304,13 @@ fn a_vote_that_was_saved_is_read() {
 #[test]
 fn a_read_returns_one_version_of_the_log() {
     let ManualLog { mut thread, mut log, _directory } = manual_log();
-    append(&mut log, (0..6).map(|index| large(1, index, limits::LOG_TAIL_BYTES / 2)).collect());
+    append(&mut log, (0..4).map(|index| blank(1, index)).collect());
     thread.write_one();
-    log.mark_applied(5);
-    assert!(log.tail().memory_start() > 3, "some entries are only on the disk, others in memory");
-    assert!(log.tail().memory_start() < 6);
+    // After a restart, entries that may still be truncated are not in memory.
+    let mut log = GroupLog::open(PARTITION, log.log.clone()).unwrap();
+    append(&mut log, (4..6).map(|index| blank(1, index)).collect());
+    thread.write_one();
+    assert_eq!(log.tail().memory_start(), 4, "some entries are only on the disk, others in memory");
     let reader = log.clone();
     // The log is truncated and written again between the reads: the entries from memory do not match those on the disk.
     let mut times = 0;

@@ -88,6 +88,9 @@ impl LeaseTable {
         self.due.insert(due, key.clone());
         self.counts.add(&key.tenant);
         self.held.insert(key, GrantLease { grant: holding, deadline, due, returned, voided: false });
+        // A held key that is never due would never lapse.
+        debug_assert_eq!(self.due.len(), self.held.len(), "each held key is due once");
+        debug_assert_eq!(self.counts.total(), self.held.len(), "each held key counts once for its tenant");
         lease < GrantLeases::CHECK_INTERVAL && self.due.first_key_value().is_some_and(|(first, _)| *first == due)
     }
 
@@ -221,6 +224,9 @@ impl GrantLeases {
             let Some(lease) = table.held.get_mut(&key).filter(|lease| lease.due == popped) else { continue };
             lease.due = again;
             lease.voided |= !lease.returned;
+            // `Void` frees the key without a flag, which is safe only if no client can be executing the grant.
+            debug_assert!(lease.voided != lease.returned, "a grant that was returned is never voided");
+            debug_assert!(lease.deadline <= now, "no lease lapses before its deadline");
             let ActiveGrant { token, lease_revision, .. } = lease.grant;
             let never_returned = lease.voided;
             table.due.insert(again, key.clone());

@@ -132,7 +132,9 @@ impl Switchovers {
     }
 
     pub(crate) fn begin_drain<'a>(&'a self, home: &'a HomeId, to: &RegionName) -> DrainGuard<'a> {
-        self.with_home(home, |home| home.redirect_to = Some(to.clone()));
+        let earlier = self.with_home(home, |home| home.redirect_to.replace(to.clone()));
+        // The first of two guards to be dropped would admit calls during the other drain.
+        debug_assert!(earlier.is_none(), "a home has one drain at a time");
         DrainGuard { switchovers: self, home }
     }
 
