@@ -10,6 +10,7 @@ use holdfast::codec::batch::{self, Batch, KeyOperation, LogOperation};
 use holdfast::codec::token::{self, Claims, ClusterKey};
 use holdfast::codec::{pb, record};
 use holdfast::ids::{HomeId, IdempotencyKey, PartitionId, RecordKey, RegionName, TenantId};
+use holdfast::reservation::record::Homing;
 use holdfast::time::LogTime;
 
 /// Operations in the batch: about what a hundred clients produce for one log entry.
@@ -63,7 +64,14 @@ fn batches(criterion: &mut Criterion) {
             0 => (subject::reserve(), Bytes::new()),
             _ => (subject::complete(), Bytes::from(vec![b'x'; BODY_BYTES])),
         };
-        LogOperation::Key(Box::new(KeyOperation { key: key(), home: home(), command, envelope }))
+        LogOperation::Key(Box::new(KeyOperation {
+            key: key(),
+            home: home(),
+            command,
+            envelope,
+            homing: Homing::Implied,
+            registration: None,
+        }))
     };
     let batch = Batch { clock_unix_ms: 1_760_000_000_000, operations: (0..BATCH_OPERATIONS).map(operation).collect() };
     let bytes = batch::encode(&batch);

@@ -147,6 +147,14 @@ impl RegionName {
     }
 }
 
+impl HomeId {
+    /// The region that the home is named after.
+    #[must_use]
+    pub fn region(&self) -> RegionName {
+        RegionName(Arc::clone(&self.0))
+    }
+}
+
 /// The known name that is most similar to a misspelt one, if at most a third of the characters differ. Ignores case.
 #[must_use]
 pub fn closest_name<'a, S: AsRef<str>>(name: &str, known: &'a [S]) -> Option<&'a str> {

@@ -2,12 +2,14 @@
 
 mod inventory;
 mod reconciliation;
+mod registration;
 mod traffic;
 
 use std::ops::RangeInclusive;
 
 pub use self::inventory::*;
 pub use self::reconciliation::*;
+pub use self::registration::*;
 pub use self::traffic::*;
 
 /// Bytes of a tenant's name. It is the prefix of every record's key.

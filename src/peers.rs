@@ -1,8 +1,10 @@
 //! The other nodes of the cluster: identities and addresses, connections, and the last readings of their clocks. Each
 //! node has one connection for bulk data and one for everything else.
 //!
-//! The messages are in `raft`, `router` and `node`. Membership follows from the groups' logs, which call
+//! The messages are in `raft`, `region`, `router` and `node`. Membership follows from the groups' logs, which call
 //! [`Peers::update_peer`].
+
+pub(crate) mod forward_stream;
 
 use std::collections::HashMap;
 use std::sync::{Arc, PoisonError, RwLock};

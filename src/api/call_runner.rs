@@ -166,6 +166,10 @@ async fn serve_operation(region: &Region, operate: Operate, options: CallOptions
             serve_forwarded(region, &call, until).await?;
             operated::What::Reported(wire::Empty {})
         }
+        Some(operate::What::KeyVote(request)) => {
+            let voted = region.vote(request, until).await;
+            operated::What::Ballot(voted.map_err(|failure| CallError { failure, leader: None })?)
+        }
         Some(operate::What::ControlPosition(ControlPosition {})) => {
             operated::What::Position(serve_forwarded(region, &ConfigPositionCall, until).await?)
         }

@@ -10,7 +10,7 @@ use crate::codec::{pb, record};
 use crate::ids::{Digest, EndpointName, Epoch, Fingerprint, HomeId, Nonce, RecordKey};
 use crate::reservation::command::{CommandKind, Complete, Doubt, KeyCommand, KeyContext, KeyFacts, Reserve};
 use crate::reservation::decide;
-use crate::reservation::record::{GrantTerms, Record};
+use crate::reservation::record::{GrantTerms, Homing, Record};
 use crate::time::LogTime;
 
 /// The request and the response of a key.
@@ -96,7 +96,14 @@ impl KeyFootprint {
         completed.envelope_bytes = envelope.len() as u64;
         let operation = |command, envelope| {
             let (key, home) = (request.key.clone(), request.home.clone());
-            LogOperation::Key(Box::new(KeyOperation { key, home, command, envelope }))
+            LogOperation::Key(Box::new(KeyOperation {
+                homing: Homing::Implied,
+                registration: None,
+                key,
+                home,
+                command,
+                envelope,
+            }))
         };
         let commands = [operation(reserve, Bytes::new()), operation(complete, envelope.clone())];
         Some(Self { key: request.key.clone(), held, completed, digest, envelope, commands })

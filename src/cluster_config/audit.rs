@@ -58,6 +58,8 @@ pub enum AuditAction {
     ShowResponse,
     /// An operator recorded that a review, a failover or the rehearsal of an incident was held.
     SignReview,
+    /// Opaque keys were switched to registration.
+    EnableRegistration,
 }
 
 /// An audit entry.
@@ -79,7 +81,7 @@ pub struct AuditEntry {
 
 impl AuditAction {
     /// All actions.
-    pub const ALL: [Self; 26] = [
+    pub const ALL: [Self; 27] = [
         Self::SetPolicies,
         Self::CreateTenant,
         Self::SetTenantLimits,
@@ -106,6 +108,7 @@ impl AuditAction {
         Self::TransferLeaders,
         Self::ShowResponse,
         Self::SignReview,
+        Self::EnableRegistration,
     ];
 
     /// The name under which the action is stored and shown.
@@ -138,6 +141,7 @@ impl AuditAction {
             Self::TransferLeaders => "transfer-leaders",
             Self::ShowResponse => "show-response",
             Self::SignReview => "sign-review",
+            Self::EnableRegistration => "enable-registration",
         }
     }
 

@@ -163,6 +163,11 @@ pub enum ConfigChange {
     CreateCredential(Credential),
     /// Removes a credential.
     RevokeCredential(CredentialName),
+    /// Switches opaque keys to registration. The proposer has checked that the cluster's version has it.
+    EnableRegistration {
+        /// A tenant with a home. `None`: all tenants without one.
+        tenant: Option<TenantId>,
+    },
     /// Adds an audit entry for a decision that was made by other means.
     Note {
         /// What was done.
@@ -199,6 +204,7 @@ impl ConfigCommand {
             | ConfigChange::ChangeTenant { .. }
             | ConfigChange::SetFailover(_)
             | ConfigChange::SetBounds(_)
+            | ConfigChange::EnableRegistration { .. }
             | ConfigChange::SetVersion(_) => 256,
         };
         kind + self.signature.actor.len() + self.signature.reason.len() + 64

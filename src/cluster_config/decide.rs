@@ -1,6 +1,7 @@
 //! Decides a committed command from the current cluster configuration and the log entry alone.
 
 mod credentials;
+mod registration;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,6 +12,7 @@ use crate::cluster_config::command::{
 };
 use crate::cluster_config::fingerprint_selection::{BUILT_IN, SelectionSpec};
 use crate::cluster_config::regions::{self, Failover, Regions};
+use crate::cluster_config::registration::RegistrationSwitches;
 use crate::cluster_config::replication_limits::ReplicationLimitChanges;
 use crate::cluster_config::state::{ClusterConfig, Revision, RevisionPolicy, Tenant};
 use crate::cluster_config::version::ClusterVersion;
@@ -76,6 +78,8 @@ pub enum ConfigWrite {
     Bounds,
     /// The active version.
     Version,
+    /// The switches to registration.
+    Registration,
 }
 
 /// The contents of an audit entry.
@@ -123,6 +127,7 @@ pub fn decide(state: &ClusterConfig, command: &ConfigCommand, now: LogTime) -> C
         ConfigChange::SetVersion(version) => set_version(state, *version, !command.signature.actor.is_empty()),
         ConfigChange::CreateCredential(credential) => credentials::create(state, credential, now),
         ConfigChange::RevokeCredential(name) => credentials::revoke(state, name),
+        ConfigChange::EnableRegistration { tenant } => registration::enable(state, tenant.as_ref()),
         ConfigChange::Note { action, target } => ConfigDecision {
             audit: Some(AuditRecord { action: *action, target: target.clone(), detail: String::new() }),
             ..ConfigDecision::unchanged(ConfigReply::Noted)
@@ -346,10 +351,16 @@ fn set_version(state: &ClusterConfig, version: ClusterVersion, is_upgrade: bool)
         return ConfigDecision::unchanged(ConfigReply::Done);
     }
     let (target, detail) = (format!("version {version}"), format!("{} -> {version}", state.version));
+    let (mut next, mut writes) = (ClusterConfig { version, ..state.clone() }, vec![ConfigWrite::Version]);
+    // A new cluster registers keys from the start. One that is upgraded keeps its latency until an operator decides.
+    if version.has_registration() && !is_upgrade {
+        next.registration = RegistrationSwitches::enabled([]);
+        writes.push(ConfigWrite::Registration);
+    }
     ConfigDecision {
         reply: ConfigReply::Done,
-        state: Some(ClusterConfig { version, ..state.clone() }),
-        writes: vec![ConfigWrite::Version],
+        state: Some(next),
+        writes,
         audit: is_upgrade.then_some(AuditRecord { action: AuditAction::FinishUpgrade, target, detail }),
     }
 }

@@ -20,6 +20,7 @@ pub mod credentials;
 pub mod decide;
 pub mod fingerprint_selection;
 pub mod regions;
+pub mod registration;
 pub mod replication_limits;
 pub mod state;
 pub mod usage;

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use crate::cluster_config::command::{PolicySource, Signature, TenantLimits};
 use crate::cluster_config::credentials::CredentialSet;
 use crate::cluster_config::regions::{Failover, Regions};
+use crate::cluster_config::registration::RegistrationSwitches;
 use crate::cluster_config::replication_limits::ReplicationLimits;
 use crate::cluster_config::version::ClusterVersion;
 use crate::ids::{Digest, HomeId, PolicyName, TenantId};
@@ -37,7 +38,7 @@ pub struct RevisionPolicy {
 /// A tenant.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Tenant {
-    /// The home of its opaque keys. `None` selects the home by hash of the key. Never changes.
+    /// The home of its opaque keys until they are registered. `None` selects it by hash of the key. Never changes.
     pub home: Option<HomeId>,
     /// When it was created.
     pub created_at: LogTime,
@@ -114,6 +115,8 @@ pub struct ClusterConfig {
     pub replication_limits: ReplicationLimits,
     /// The active version.
     pub version: ClusterVersion,
+    /// Whose opaque keys are registered.
+    pub registration: RegistrationSwitches,
 }
 
 impl ClusterConfig {

@@ -7,7 +7,8 @@
 //! | version | since | adds |
 //! |---|---|---|
 //! | 10 | 0.1.0 | |
-//! | 11 | unreleased | fingerprints of version 2, unless the settings name another; credentials; log segments; signed reviews; claims of lapsed and released keys; audit entries of the console; reports of traffic |
+//! | 11 | 0.2.0 | fingerprints of version 2, unless the settings name another; credentials; log segments; signed reviews; claims of lapsed and released keys; audit entries of the console; reports of traffic |
+//! | 12 | 0.3.0 | registration of opaque keys |
 
 use std::fmt;
 
@@ -19,7 +20,7 @@ impl ClusterVersion {
     /// The version of a cluster whose configuration names none.
     pub const FIRST: Self = Self(10);
     /// The newest version that this program knows.
-    pub const NEWEST: Self = Self(11);
+    pub const NEWEST: Self = Self(12);
 
     /// Whether nodes keep their Raft log in segment files.
     #[must_use]
@@ -73,6 +74,12 @@ impl ClusterVersion {
     #[must_use]
     pub const fn has_credentials(self) -> bool {
         self.0 >= 11
+    }
+
+    /// Whether opaque keys may be registered, and their records name their homes.
+    #[must_use]
+    pub const fn has_registration(self) -> bool {
+        self.0 >= 12
     }
 }
 

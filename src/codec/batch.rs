@@ -15,12 +15,15 @@ use crate::codec::record::{
     checkpoint_from, checkpoint_to, digest_from, digest_to, fingerprint_from, fingerprint_to, home_from, nonce_from,
     nonce_to, terms_from, terms_to, token_from, token_to,
 };
+use crate::codec::registration::{self, homing_from, homing_to};
 use crate::codec::traffic::{report_from, report_to};
 use crate::codec::{self, CodecError, pb, required, wire};
 use crate::ids::{EndpointName, Epoch, FencingToken, HomeId, IdError, IdempotencyKey, RecordKey, TenantId};
 use crate::multi_region;
+use crate::multi_region::vote_table::RegistrationCommand;
 use crate::reservation::command::{ClaimScope, CommandKind, Complete, Doubt, KeyCommand, KeyVerdict, Reserve};
 use crate::reservation::import::Import;
+use crate::reservation::record::Homing;
 use crate::time::LogTime;
 use crate::traffic::Report;
 
@@ -110,6 +113,8 @@ pub enum LogOperation {
     CopyConfig(Vec<(Bytes, Bytes)>),
     /// Adds a report to the traffic of the current day.
     Traffic(Arc<Report>),
+    /// A command that belongs to the registration of opaque keys.
+    Registration(Box<RegistrationCommand>),
 }
 
 /// A command on one key, with its response envelope.
@@ -119,6 +124,10 @@ pub struct KeyOperation {
     pub key: RecordKey,
     /// Its home.
     pub home: HomeId,
+    /// How it has that home.
+    pub homing: Homing,
+    /// The number of the registration that permits a grant of a registered key.
+    pub registration: Option<u64>,
     /// The command.
     pub command: KeyCommand,
     /// The bytes of the stored envelope. Empty if the command has none.
@@ -141,6 +150,8 @@ pub struct ImportOperation {
     pub key: RecordKey,
     /// Its home.
     pub home: HomeId,
+    /// How it has that home.
+    pub homing: Homing,
     /// The epoch in which it was proposed. In any other it is void.
     pub epoch: Epoch,
     /// What is imported.
@@ -154,6 +165,7 @@ impl LogOperation {
     pub fn needs_own_entry(&self) -> bool {
         match self {
             Self::Sweep { .. } | Self::Global(_) | Self::CopyConfig(_) | Self::Traffic(_) => true,
+            Self::Registration(command) => matches!(**command, RegistrationCommand::Discard { .. }),
             Self::Key(_)
             | Self::Tick
             | Self::AcceptClock { .. }
@@ -185,6 +197,7 @@ impl LogOperation {
             Self::Import(operation) => import_to(operation).encoded_len(),
             Self::CopyConfig(rows) => rows.iter().map(|(key, value)| key.len() + value.len() + 16).sum(),
             Self::Traffic(report) => report.weight(),
+            Self::Registration(_) => 512,
         }
     }
 }
@@ -291,6 +304,7 @@ pub fn operation_to(operation: &LogOperation) -> pb::Operation {
             LogOperation::PrepareExpansion => To::Span(pb::Blank {}),
             LogOperation::CopyConfig(rows) => To::Inherit(inherit_to(rows)),
             LogOperation::Traffic(report) => To::Traffic(report_to(report)),
+            LogOperation::Registration(command) => To::Registration(registration::command_to(command)),
         }),
     }
 }
@@ -352,6 +366,7 @@ fn operation_with(operation: pb::Operation, names: &mut NameCache) -> Result<Log
         }
         From::Import(import) => LogOperation::Import(Box::new(import_from(import)?)),
         From::Traffic(report) => LogOperation::Traffic(Arc::new(report_from(report)?)),
+        From::Registration(command) => LogOperation::Registration(Box::new(registration::command_from(command)?)),
         From::Span(pb::Blank {}) => LogOperation::PrepareExpansion,
         From::Inherit(inherit) => LogOperation::CopyConfig(
             inherit.rows.into_iter().map(|pb::InheritedRow { key, value }| (key, value)).collect(),
@@ -375,6 +390,8 @@ fn key_to(operation: &KeyOperation) -> pb::KeyCommand {
         home: text_to(operation.home.as_str()),
         epoch: operation.command.epoch.0,
         kind: Some(kind_to(&operation.command.kind, &operation.envelope)),
+        homing: homing_to(operation.homing).into(),
+        registration: operation.registration.unwrap_or_default(),
     }
 }
 
@@ -481,6 +498,8 @@ fn key_from(message: pb::KeyCommand, names: &mut NameCache) -> Result<KeyOperati
     Ok(KeyOperation {
         key: RecordKey { tenant, key: required(key, WHAT, "key")? },
         home,
+        homing: homing_from(message.homing)?,
+        registration: Some(message.registration).filter(|number| *number > 0),
         command: KeyCommand { epoch: Epoch(message.epoch), kind },
         envelope,
     })

@@ -12,7 +12,7 @@ use crate::cluster_config::state::{Revision, RevisionPolicy, Tenant};
 use crate::cluster_config::usage::Usage;
 use crate::cluster_config::version::ClusterVersion;
 use crate::codec::record::{digest_from, digest_to};
-use crate::codec::{CodecError, credentials, decode_message, encode_message, pb, required};
+use crate::codec::{CodecError, credentials, decode_message, encode_message, pb, registration, required};
 use crate::ids::{HomeId, PolicyName, RegionName, TenantId};
 use crate::time::LogTime;
 
@@ -59,6 +59,9 @@ pub(crate) fn command_to(command: &ConfigCommand) -> pb::ControlCommand {
         ConfigChange::SetVersion(version) => To::SetVersion(pb::ActiveVersion { number: version.0 }),
         ConfigChange::CreateCredential(credential) => To::CreateCredential(credentials::credential_to(credential)),
         ConfigChange::RevokeCredential(name) => To::RevokeCredential(name.to_string()),
+        ConfigChange::EnableRegistration { tenant } => {
+            To::EnableRegistration(pb::EnableRegistration { tenant: tenant.as_ref().map(ToString::to_string) })
+        }
         ConfigChange::Note { action, target } => {
             To::Note(pb::Note { action: action.as_str().to_owned(), target: target.clone() })
         }
@@ -104,6 +107,9 @@ pub(crate) fn command_from(command: pb::ControlCommand) -> Result<ConfigCommand,
         From::SetVersion(version) => ConfigChange::SetVersion(ClusterVersion(version.number)),
         From::CreateCredential(message) => ConfigChange::CreateCredential(credentials::credential_from(message)?),
         From::RevokeCredential(name) => ConfigChange::RevokeCredential(credentials::name_from(&name)?),
+        From::EnableRegistration(enable) => ConfigChange::EnableRegistration {
+            tenant: enable.tenant.as_deref().map(registration::tenant_from).transpose()?,
+        },
         From::Note(note) => ConfigChange::Note { action: action_from(&note.action, COMMAND)?, target: note.target },
     };
     Ok(ConfigCommand { signature: signature_from(command.signature.unwrap_or_default()), kind })

@@ -14,6 +14,7 @@
 //! | `pNNNN` | `30` expiry (8 bytes) tenant `00` key | empty: the record expires after that log time |
 //! | `pNNNN` | `40` tenant `00` key | empty: the key is held |
 //! | `pNNNN` | `41` tenant `00` key | empty: the key is unfinished |
+//! | `pNNNN` | `42` tenant `00` key | [`pb::KeyVotes`](super::pb::KeyVotes) |
 //! | `pNNNN` | `50` tenant `00` endpoint | the horizon, 8 bytes |
 //! | `pNNNN` | `60` tenant `00` endpoint | [`pb::Usage`](super::pb::Usage) |
 //! | `pNNNN` | `70` sequence (8 bytes) | [`pb::AuditEntry`](super::pb::AuditEntry) |
@@ -25,6 +26,7 @@
 //! | `g0000` | `84` | [`pb::Failover`](super::pb::Failover): absent until it is set |
 //! | `g0000` | `85` | [`pb::Bounds`](super::pb::Bounds): absent until they are set |
 //! | `p0000` or `g0000` | `86` | [`pb::ActiveVersion`](super::pb::ActiveVersion): absent until it is raised |
+//! | `p0000` or `g0000` | `87` | [`pb::RegistrationSwitches`](super::pb::RegistrationSwitches): absent until the first |
 //! | `pNNNN` | `b0` home `00` epoch (8 bytes) position (8 bytes) | the chain hash before (32 bytes), [`pb::Mutation`](super::pb::Mutation) |
 //! | global | `00`, `20…`, `30…`, `40…`, `41…`, `50…` | as in `pNNNN`, of merged records |
 //! | global | `01` | [`pb::GlobalGroup`](super::pb::GlobalGroup) |
@@ -67,12 +69,15 @@ pub const FAILOVER: &[u8] = &[0x84];
 pub const BOUNDS: &[u8] = &[0x85];
 /// Key of the active version, in the same family.
 pub const VERSION: &[u8] = &[0x86];
+/// Key of the switches to registration, in the same family.
+pub const REGISTRATION: &[u8] = &[0x87];
 
 const RECORD: u8 = 0x10;
 const ENVELOPE: u8 = 0x20;
 const EXPIRY: u8 = 0x30;
 const HELD: u8 = 0x40;
 const UNFINISHED: u8 = 0x41;
+const VOTES: u8 = 0x42;
 const HORIZON: u8 = 0x50;
 const USAGE: u8 = 0x60;
 const AUDIT: u8 = 0x70;
@@ -81,7 +86,7 @@ const REVISION: u8 = 0x80;
 const SELECTION: u8 = 0x81;
 const TENANT: u8 = 0x82;
 const REGION: u8 = 0x83;
-const LAST_CONTROL: u8 = 0x86;
+const LAST_CONTROL: u8 = 0x87;
 const OUTBOX: u8 = 0xb0;
 
 /// The column family of a group's state in a generation. Each installed snapshot creates a new generation.
@@ -157,6 +162,8 @@ pub enum RecordRow<'a> {
     Held,
     /// The mark of an unfinished key.
     Unfinished,
+    /// The votes on the key, which may have no record.
+    Votes,
     /// An envelope.
     Envelope(&'a Digest),
     /// The record's entry in the index of expiries.
@@ -170,6 +177,7 @@ impl RecordRow<'_> {
             Self::Record => bytes.push(RECORD),
             Self::Held => bytes.push(HELD),
             Self::Unfinished => bytes.push(UNFINISHED),
+            Self::Votes => bytes.push(VOTES),
             Self::Envelope(_) => bytes.push(ENVELOPE),
             Self::Expiry(at) => {
                 bytes.push(EXPIRY);
@@ -326,6 +334,8 @@ pub enum KeyedRows {
     Held,
     /// Marks of unfinished keys.
     Unfinished,
+    /// Votes.
+    Votes,
 }
 
 impl KeyedRows {
@@ -335,6 +345,7 @@ impl KeyedRows {
             Self::MergedRecords => global::RECORD,
             Self::Held => HELD,
             Self::Unfinished => UNFINISHED,
+            Self::Votes => VOTES,
         }
     }
 

@@ -21,6 +21,7 @@ pub mod credentials;
 pub mod keys;
 pub mod multi_region;
 pub mod record;
+pub mod registration;
 pub mod token;
 pub mod traffic;
 pub(crate) mod wire;

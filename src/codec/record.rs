@@ -11,7 +11,7 @@ use crate::ids::{
     TenantId,
 };
 use crate::reservation::record::{
-    Attempt, Checkpoint, EventKind, GrantTerms, HistoryEvent, OnLapse, Phase, Record, StoredAnswer,
+    Attempt, Checkpoint, EventKind, GrantTerms, HistoryEvent, OnLapse, Phase, Record, StoredAnswer, StoredHome,
 };
 use crate::time::LogTime;
 
@@ -46,6 +46,10 @@ pub fn decode(bytes: &[u8]) -> Result<Record, CodecError> {
         checkpoint_epoch: Epoch(message.epoch.max(Epoch::FIRST.0)),
         envelope_bytes: message.envelope_bytes,
         answered_elsewhere: message.answered_elsewhere,
+        home: match message.home.as_str() {
+            "" => None,
+            name => Some(StoredHome { name: home_from(name, WHAT)?, is_registered: message.registered }),
+        },
     };
     check(&record)?;
     Ok(record)

@@ -43,7 +43,8 @@ impl GrantScope {
 pub struct GrantName {
     /// The fencing token, which the target of a side effect compares.
     pub fencing: FencingToken,
-    /// The region that made the grant, for `local` grants only.
+    /// The region that made a `local` grant. In a merged record also the home of a grant that is not of the record's
+    /// home (R21). `None` for all others.
     pub region: Option<RegionName>,
 }
 
@@ -54,7 +55,7 @@ impl GrantName {
         Self { fencing, region: (fencing.epoch == LOCAL_EPOCH).then(|| region.clone()) }
     }
 
-    /// Whether the name is well-formed: it has a region if and only if the grant is `local`.
+    /// Whether the name is well-formed in a stream: it has a region if and only if the grant is `local`.
     #[must_use]
     pub fn is_valid(&self) -> bool {
         (self.fencing.epoch == LOCAL_EPOCH) == self.region.is_some()

@@ -58,8 +58,13 @@ pub fn mutations_from_record(key: &RecordKey, record: &Record, alone: Epoch, reg
     let is_of_then = record.checkpoint_epoch <= alone && !record.attempts.iter().all(is_local);
     let checkpoint = record.checkpoint.clone().filter(|_| is_of_then);
     let placed = checkpoint.map(|checkpoint| CheckpointUpdate { commit: commit.clone(), checkpoint: Some(checkpoint) });
-    let first = KeyChange { key: key.clone(), attempts: standing, checkpoint_update: placed };
-    let one = |attempt| KeyChange { key: key.clone(), attempts: vec![attempt], checkpoint_update: None };
+    let first = KeyChange { key: key.clone(), attempts: standing, checkpoint_update: placed, is_registered: false };
+    let one = |attempt| KeyChange {
+        key: key.clone(),
+        attempts: vec![attempt],
+        checkpoint_update: None,
+        is_registered: false,
+    };
     let has_content = |change: &KeyChange| !change.attempts.is_empty() || change.checkpoint_update.is_some();
     [first].into_iter().chain(late.into_iter().map(one)).filter(has_content).collect()
 }

@@ -6,6 +6,7 @@ use crate::cluster_config::Signature;
 use crate::ids::{Digest, EndpointName, Epoch, HomeId, RecordKey, RegionName, TenantId};
 use crate::multi_region::attempt::{CheckpointUpdate, ReplicatedAttempt};
 use crate::multi_region::conflicts::{TaskId, TaskVerdict};
+use crate::multi_region::electorate::Electorate;
 use crate::multi_region::state::{ConsistencyRevision, StreamId};
 
 /// Brings a home under the global group, in the state that it has in its acting region. All earlier epochs count as
@@ -20,6 +21,8 @@ pub struct Adopt {
     pub epoch: Epoch,
     /// The regions that may act for the home, the preferred one first.
     pub order: Vec<RegionName>,
+    /// Who votes on the registrations of the epoch. `None` if it makes none (R20).
+    pub electorate: Option<Electorate>,
 }
 
 /// Renews the home lease of the acting region (R1).
@@ -76,6 +79,8 @@ pub enum TakeOverCause {
         /// Whether every key of the home is `global` from this epoch on, whatever its endpoint, so that none can be in
         /// doubt (R12). `None` keeps the current value.
         is_global: Option<bool>,
+        /// Who votes on registrations from this epoch on (R20). `None` keeps the current voters.
+        electorate: Option<Electorate>,
     },
 }
 
@@ -122,6 +127,11 @@ pub enum StreamChange {
         /// Key time in milliseconds since the Unix epoch.
         time_ms: u64,
     },
+    /// No registration of the epoch with a lower number grants its key after this (R18).
+    RegistrationsEnded {
+        /// The number.
+        below: u64,
+    },
 }
 
 /// What changed of a key.
@@ -133,6 +143,8 @@ pub struct KeyChange {
     pub attempts: Vec<ReplicatedAttempt>,
     /// The change of the recovery point, if there is one.
     pub checkpoint_update: Option<CheckpointUpdate>,
+    /// Whether the key is registered, so that another home may have granted it too (R21).
+    pub is_registered: bool,
 }
 
 /// Starts a new incarnation of a region whose data went back in time: it was restored from a backup, or its quorum was

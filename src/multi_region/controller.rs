@@ -213,6 +213,7 @@ mod tests {
             incarnation: 0,
             ended_at: LogTime::default(),
             lost: None,
+            voting: None,
         });
         Home {
             epoch: Epoch(epoch),
@@ -226,6 +227,7 @@ mod tests {
             order: ["eu", "us", "ap"].map(region).to_vec(),
             incarnations: BTreeMap::new(),
             global_since: None,
+            voting: None,
         }
     }
 

@@ -11,6 +11,7 @@ use crate::ids::{Epoch, HomeId, RegionName};
 use crate::limits;
 use crate::multi_region::attempt::LOCAL_EPOCH;
 use crate::multi_region::command::{Adopt, RenewLease, ReportRestore, TakeOver, TakeOverCause};
+use crate::multi_region::electorate::{Electorate, Voting};
 use crate::multi_region::reply::{GlobalRefusal, GlobalReply};
 use crate::multi_region::state::{ConsistencyRevision, EpochLoss, Home, LossCause, StreamId, UnsettledEpoch};
 use crate::multi_region::storage::{RowReader, WriteSet};
@@ -39,7 +40,7 @@ pub(super) use require_home;
 /// 4. The home exists in the same epoch with the same acting region: nothing changes.
 /// 5. The home exists in another state: `HomeKnown`.
 pub(super) fn adopt<R: RowReader>(draft: &mut WriteSet<'_, R>, adopt: &Adopt) -> Result<GlobalReply, R::Error> {
-    let Adopt { home: name, acting, epoch, order } = adopt;
+    let Adopt { home: name, acting, epoch, order, electorate } = adopt;
     if *epoch == LOCAL_EPOCH {
         return Ok(GlobalReply::Refused(GlobalRefusal::NoEpoch));
     }
@@ -70,6 +71,7 @@ pub(super) fn adopt<R: RowReader>(draft: &mut WriteSet<'_, R>, adopt: &Adopt) ->
         global_since: None,
         order: order.clone(),
         incarnations: BTreeMap::new(),
+        voting: electorate.clone().map(Voting::from),
     };
     draft.put_home(name, home);
     Ok(GlobalReply::Adopted)
@@ -185,7 +187,7 @@ pub(super) fn take_over<R: RowReader>(draft: &mut WriteSet<'_, R>, take: &TakeOv
             (Some(GlobalRefusal::Unsigned), None)
         }
         TakeOverCause::OperatorConfirmed { renewal, .. } => (renewed_since(&home, *renewal), None),
-        TakeOverCause::Planned { end, contracts, is_global } => {
+        TakeOverCause::Planned { end, contracts, is_global, .. } => {
             (not_drained(draft, take, &home, *end, contracts.as_ref())?, Some((contracts, *is_global)))
         }
     };
@@ -201,6 +203,7 @@ pub(super) fn take_over<R: RowReader>(draft: &mut WriteSet<'_, R>, take: &TakeOv
         draft.put_stream(stream_of(&take.home, epoch, &region, incarnation), None);
     }
     let before = stream_of(&take.home, home.epoch, &home.acting, home.incarnation);
+    let voting = next_voting(&home, &take.cause);
     match planned {
         Some((contracts, is_global)) => {
             draft.put_stream(before, None);
@@ -217,14 +220,30 @@ pub(super) fn take_over<R: RowReader>(draft: &mut WriteSet<'_, R>, take: &TakeOv
             incarnation: home.incarnation,
             ended_at: draft.context.now,
             lost: home.lost,
+            voting: home.voting,
         }),
     }
     home.epoch = take.epoch;
     home.acting = take.region.clone();
     home.incarnation = take.incarnation;
     home.lost = None;
+    home.voting = voting;
     draft.put_home(&take.home, home);
     Ok(GlobalReply::TookOver { epoch: take.epoch })
+}
+
+/// The registrations of the next epoch. Its revision never falls: other regions may have registered keys under the
+/// current one.
+fn next_voting(home: &Home, cause: &TakeOverCause) -> Option<Voting> {
+    let current = home.voting.as_ref().map(|voting| &voting.electorate);
+    let next = match cause {
+        TakeOverCause::Planned { electorate: Some(next), .. } => Some(next),
+        TakeOverCause::Planned { .. }
+        | TakeOverCause::LeaseExpired { .. }
+        | TakeOverCause::OperatorConfirmed { .. } => current,
+    }?;
+    let revision = current.map_or(next.revision, |current| current.revision.max(next.revision));
+    Some(Electorate { revision, ..next.clone() }.into())
 }
 
 /// Whether the current epoch has everything that a resent takeover asks for. An unplanned one asks for nothing else.
@@ -233,10 +252,11 @@ fn has_requested_settings<R: RowReader>(
     take: &TakeOver,
     home: &Home,
 ) -> Result<bool, R::Error> {
-    let TakeOverCause::Planned { contracts, is_global, .. } = &take.cause else { return Ok(true) };
+    let TakeOverCause::Planned { contracts, is_global, electorate, .. } = &take.cause else { return Ok(true) };
     let before = Epoch(take.epoch.0.saturating_sub(1));
     let is_settled = home.ended.iter().all(|ended| ended.epoch != before);
-    if !is_settled || is_global.is_some_and(|is| is != home.global_since.is_some()) {
+    let has_voters = electorate.is_none() || electorate.as_ref() == home.voting.as_ref().map(|of| &of.electorate);
+    if !is_settled || !has_voters || is_global.is_some_and(|is| is != home.global_since.is_some()) {
         return Ok(false);
     }
     match contracts {
@@ -247,8 +267,10 @@ fn has_requested_settings<R: RowReader>(
 
 /// Position of the oldest lost epoch that has a later lost one. The later one hides the same keys, for longer, so the
 /// older one can be dropped to make room for a new epoch. Its unreplicated tail is refused from then on.
+///
+/// Neither may be an epoch with registrations: it hides just the keys that have its votes.
 fn redundant_lost_epoch(home: &Home) -> Option<usize> {
-    let hides = |epoch: Epoch| !home.is_wholly_global(epoch);
+    let hides = |epoch: Epoch| !home.is_wholly_global(epoch) && home.voting_in(epoch).is_none();
     let last_lost = home.ended.iter().rev().find(|ended| ended.lost.is_some() && hides(ended.epoch));
     let last_lost =
         home.lost.as_ref().filter(|_| hides(home.epoch)).map(|_| home.epoch).or(last_lost.map(|one| one.epoch))?;

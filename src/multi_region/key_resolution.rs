@@ -114,16 +114,17 @@ pub fn resolve_local(look: &KeySources<'_>, me: &RegionName) -> Resolution {
     Resolution::UseRegional(if is_warned { EarlierEpochs::Lost } else { EarlierEpochs::Settled })
 }
 
-/// The `local` grants that are missing in this region's record.
+/// The `local` grants that are missing in this region's record, and the grants of other homes (R21).
 fn foreign_local_grants<'a>(
     own: Option<&Record>,
     merged: Option<&'a merge::MergedRecord>,
     me: &'a RegionName,
 ) -> impl Iterator<Item = &'a attempt::ReplicatedAttempt> + use<'a> {
     let has_own = own.is_some();
-    let is_elsewhere = move |region: &RegionName| region != me || !has_own;
+    let is_own =
+        move |name: &GrantName| has_own && name.fencing.epoch == LOCAL_EPOCH && name.region.as_ref() == Some(me);
     let attempts = merged.into_iter().flat_map(|merged| &merged.attempts);
-    attempts.filter(move |attempt| attempt.token.region.as_ref().is_some_and(is_elsewhere))
+    attempts.filter(move |attempt| attempt.token.region.is_some() && !is_own(&attempt.token))
 }
 
 /// Whether one of them may have been executed. This region cannot end it, so it counts as lapsed, and the next grant is

@@ -15,9 +15,10 @@
 use std::cmp::{Ordering, Reverse};
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::ids::{Digest, EndpointName, HomeId};
+use crate::ids::{Digest, EndpointName, Epoch, HomeId};
 use crate::multi_region::attempt::{CheckpointUpdate, Completion, GrantName, ReplicatedAttempt, ReplicatedPhase};
 use crate::multi_region::conflicts::Conflict;
+use crate::multi_region::registration::Origin;
 use crate::multi_region::state::DecisionLimits;
 use crate::reservation::record::{GrantTerms, OnLapse};
 use crate::time::LogTime;
@@ -38,6 +39,8 @@ pub struct MergedRecord {
     pub not_kept: BTreeSet<(GrantName, Option<Digest>)>,
     /// The global log time of the last change.
     pub changed_at: LogTime,
+    /// Whether the key got its home by registration.
+    pub is_registered: bool,
 }
 
 /// The winning grant, and the response that retries get if it completed.
@@ -65,7 +68,35 @@ impl MergedRecord {
             conflicts: Vec::new(),
             not_kept: BTreeSet::new(),
             changed_at,
+            is_registered: false,
         }
+    }
+
+    /// The home of the key, and the epoch of its first grant there. `None` if it has `local` grants only, which bind
+    /// it to no home.
+    #[must_use]
+    pub fn origin(&self) -> Option<Origin> {
+        let first = self.attempts.iter().find(|attempt| attempt.token.region.is_none())?;
+        Some(Origin { home: self.home.clone(), key_epoch: first.token.fencing.epoch })
+    }
+
+    /// Whether the record has grants in epochs of another home than this one (R21).
+    #[must_use]
+    pub fn is_of_other_home(&self, home: &HomeId) -> bool {
+        self.home != *home && self.origin().is_some()
+    }
+
+    /// Whether a grant of another home than the record's may have been executed (R21).
+    #[must_use]
+    pub fn may_have_run_in_other_home(&self) -> bool {
+        let is_foreign = |name: &GrantName| name.region.is_some() && name.fencing.epoch >= Epoch::FIRST;
+        self.attempts.iter().any(|attempt| is_foreign(&attempt.token) && attempt.may_have_run())
+    }
+
+    /// The first epoch whose unreplicated tail may concern the record (R15). `mint` is what the key itself says.
+    #[must_use]
+    pub fn key_epoch(&self, mint: Epoch) -> Epoch {
+        if self.is_registered { self.origin().map_or(Epoch(u64::MAX), |origin| origin.key_epoch) } else { mint }
     }
 
     /// The state of one grant.

@@ -11,14 +11,15 @@
 //! | `failover`, `stream_merge`, [`conflicts`], `compensation`, `retention` | failover, replication, conflicts, compensation, retention |
 //! | [`storage`] | which rows a decision reads, and which it writes |
 //! | [`regional_epoch`], [`outbox`], [`backfill`] | in a region: opens and seals epochs, imports grants, produces mutations |
+//! | [`registration`], [`vote_table`], [`electorate`] | how an opaque key gets its home: ballots, stored votes, majorities |
 //! | [`route`] | where a `Reserve` goes: who may grant the key |
 //! | [`controller`], [`key_resolution`] | the leader's next step for a home, and how it reads a key |
 //!
-//! The rules R1 to R17 are in docs/reference/protocol.md.
+//! The rules R1 to R21 are in docs/reference/protocol.md.
 //!
 //! This module has no clock, randomness, storage or logging. The wait of a failover candidate and the check of a lease
 //! before a response belong to `region/`. The home of a key is not checked against its tenant, which is stored in
-//! another group: a key keeps the home of the stream that first mentioned it.
+//! another group: a key keeps the home of the stream that first granted it.
 
 pub mod attempt;
 pub mod backfill;
@@ -26,17 +27,20 @@ pub mod command;
 mod compensation;
 pub mod conflicts;
 pub mod controller;
+pub mod electorate;
 mod failover;
 pub mod key_resolution;
 pub mod merge;
 pub mod outbox;
 pub mod regional_epoch;
+pub mod registration;
 pub mod reply;
 mod retention;
 pub mod route;
 pub mod state;
 pub mod storage;
 mod stream_merge;
+pub mod vote_table;
 
 pub use command::GlobalCommand;
 pub use merge::MergedRecord;

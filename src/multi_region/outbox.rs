@@ -50,7 +50,7 @@ pub fn mutation_for(
         || before.is_some_and(|before| before.checkpoint_epoch != after.checkpoint_epoch);
     let placed =
         changes_checkpoint.then(|| CheckpointUpdate { commit: commit.clone(), checkpoint: after.checkpoint.clone() });
-    KeyChange { key: key.clone(), attempts, checkpoint_update: placed }
+    KeyChange { key: key.clone(), attempts, checkpoint_update: placed, is_registered: after.is_registered() }
 }
 
 const fn is_held(attempt: &record::Attempt) -> bool {

@@ -282,8 +282,8 @@ fn forget(state: &RegionalHomeState, epoch: Epoch) -> Result<(EpochReply, Region
 ///
 /// For a key without an answer: the grants that may have been executed and that the region does not have. For grants
 /// that the region has: every later phase. Of a completion only that there is one. `trusts` decides whether the merged
-/// state of a grant counts ([`Home::trusts`](super::state::Home::trusts)). `local` grants of other regions are left
-/// out, since this region cannot end them (R17).
+/// state of a grant counts ([`Home::trusts`](super::state::Home::trusts)). `local` grants of other regions and
+/// grants of other homes are omitted, since this region cannot end them (R17, R21).
 ///
 /// `is_newer_checkpoint`: the merged recovery point is newer than the regional one.
 #[must_use]
@@ -295,7 +295,7 @@ pub fn missing_import(
 ) -> Option<Import> {
     let is_known = own.is_some_and(Record::is_answered);
     let answered = merged.answer().is_some();
-    let counts = |attempt: &&ReplicatedAttempt| attempt.token.fencing.epoch >= Epoch::FIRST && trusts(attempt);
+    let counts = |attempt: &&ReplicatedAttempt| attempt.token.region.is_none() && trusts(attempt);
     let attempts = merged.attempts.iter().filter(counts).filter_map(as_regional_attempt);
     let is_newer_checkpoint = is_newer_checkpoint || own.is_none();
     let checkpoint = match &merged.checkpoint_update {

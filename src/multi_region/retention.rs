@@ -65,7 +65,7 @@ fn retain_reason<R: RowReader>(
     if record.home != sweep.home {
         return Ok(Some(RetainReason::OtherHome));
     }
-    if !home.is_settled_since(Epoch(key.key.mint_epoch())) {
+    if !home.is_settled_since(record.key_epoch(Epoch(key.key.mint_epoch()))) {
         return Ok(Some(RetainReason::Unsettled));
     }
     let Some(at) = record.expires_at(key_time_ms(key)) else { return Ok(Some(RetainReason::Unended)) };

@@ -9,6 +9,7 @@ use crate::cluster_config::Signature;
 use crate::ids::{Digest, EndpointName, Epoch, HomeId, RegionName, TenantId};
 use crate::limits;
 use crate::multi_region::attempt::LOCAL_EPOCH;
+use crate::multi_region::electorate::Voting;
 use crate::policy::Consistency;
 use crate::policy::consistency_rules::ConsistencyRules;
 use crate::time::LogTime;
@@ -40,6 +41,8 @@ pub struct Home {
     pub order: Vec<RegionName>,
     /// The incarnations of restored regions. All others have incarnation 0.
     pub incarnations: BTreeMap<RegionName, u64>,
+    /// The registrations of the current epoch. `None` if it makes none (R20).
+    pub voting: Option<Voting>,
 }
 
 /// An ended epoch whose stream is not merged completely.
@@ -55,6 +58,8 @@ pub struct UnsettledEpoch {
     pub ended_at: LogTime,
     /// Set if the epoch is lost.
     pub lost: Option<EpochLoss>,
+    /// Its registrations. `None` if it made none.
+    pub voting: Option<Voting>,
 }
 
 /// When and why an epoch was marked lost.
@@ -108,6 +113,22 @@ impl Home {
     #[must_use]
     pub fn is_settled(&self, epoch: Epoch) -> bool {
         epoch < self.epoch && self.owner(epoch).is_none()
+    }
+
+    /// The registrations of an epoch that is neither settled nor retired.
+    #[must_use]
+    pub fn voting_in(&self, epoch: Epoch) -> Option<&Voting> {
+        let ended = || self.ended.iter().find(|ended| ended.epoch == epoch)?.voting.as_ref();
+        if epoch == self.epoch { self.voting.as_ref() } else { ended() }
+    }
+
+    /// Records that the registrations of an epoch below a number have ended.
+    pub(super) fn end_registrations(&mut self, epoch: Epoch, below: u64) {
+        let ended = self.ended.iter_mut().map(|ended| (ended.epoch, &mut ended.voting));
+        let found = ended.chain([(self.epoch, &mut self.voting)]).find(|(of, _)| *of == epoch);
+        if let Some((_, Some(voting))) = found {
+            voting.ended_below = voting.ended_below.max(below);
+        }
     }
 
     /// The incarnation of a region.
@@ -198,8 +219,8 @@ impl Home {
     }
 }
 
-/// The state of the earlier epochs that may have granted a key.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+/// The state of the earlier epochs that may have granted a key, from the least doubt to the most.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum EarlierEpochs {
     /// All are settled or retired.
     #[default]
@@ -394,7 +415,7 @@ mod tests {
     fn ended(epoch: u64, is_lost: bool) -> UnsettledEpoch {
         let region = RegionName::parse("eu").unwrap();
         let lost = is_lost.then(|| EpochLoss { at: LogTime::default(), cause: LossCause::Restored { incarnation: 1 } });
-        UnsettledEpoch { epoch: Epoch(epoch), region, incarnation: 0, ended_at: LogTime::default(), lost }
+        UnsettledEpoch { epoch: Epoch(epoch), region, incarnation: 0, ended_at: LogTime::default(), lost, voting: None }
     }
 
     /// A home with "eu" acting in epoch 9.
@@ -412,6 +433,7 @@ mod tests {
             global_since: None,
             order: vec![eu],
             incarnations: BTreeMap::new(),
+            voting: None,
         }
     }
 

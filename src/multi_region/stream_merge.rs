@@ -23,10 +23,10 @@ use crate::multi_region::storage::{RowReader, WriteSet};
 ///    `OtherIncarnation`.
 /// 4. Mutations are missing before the batch: `Gap`. It ends below the watermark: `BelowWatermark`. Its chain hash
 ///    differs: `Diverged`.
-/// 5. There are mutations after the seal: `AfterSeal`. One is invalid: `Malformed`. A key belongs to another home:
-///    `OtherHome`.
+/// 5. There are mutations after the seal: `AfterSeal`. One is invalid: `Malformed`. A key that is not
+///    registered belongs to another home: `OtherHome`.
 pub(super) fn ship<R: RowReader>(draft: &mut WriteSet<'_, R>, ship: &Ship) -> Result<GlobalReply, R::Error> {
-    let home = require_home!(draft, &ship.stream.home);
+    let mut home = require_home!(draft, &ship.stream.home);
     if let Some(refused) = exceeded_limit(ship, &draft.context.limits).or_else(|| stream_refusal(&home, &ship.stream)) {
         return Ok(GlobalReply::Refused(refused));
     }
@@ -51,6 +51,10 @@ pub(super) fn ship<R: RowReader>(draft: &mut WriteSet<'_, R>, ship: &Ship) -> Re
             StreamChange::Seal => next.sealed = true,
             StreamChange::Key(change) => merge(draft, &ship.stream, is_tail, change)?,
             StreamChange::Forgotten { tenant, endpoint, time_ms } => draft.raise_horizon(tenant, endpoint, *time_ms)?,
+            StreamChange::RegistrationsEnded { below } => {
+                home.end_registrations(ship.stream.epoch, *below);
+                draft.put_home(&ship.stream.home, home.clone());
+            }
         }
     }
     draft.put_stream(ship.stream.clone(), Some(next));
@@ -178,7 +182,9 @@ fn other_home<R: RowReader>(
     stream: &StreamId,
     change: &KeyChange,
 ) -> Result<Option<GlobalRefusal>, R::Error> {
-    let known = draft.record(&change.key)?.filter(|record| record.home != stream.home);
+    let is_refused =
+        |record: &MergedRecord| record.home != stream.home && !record.is_registered && !change.is_registered;
+    let known = draft.record(&change.key)?.filter(is_refused);
     Ok(known.map(|record| GlobalRefusal::OtherHome { key: change.key.clone(), home: record.home }))
 }
 
@@ -191,15 +197,25 @@ fn merge<R: RowReader>(
     let key = &change.key;
     let before = draft.record(key)?;
     let mut record = before.clone().unwrap_or_else(|| MergedRecord::new(stream.home.clone()));
+    record.is_registered |= change.is_registered;
+    // The first grant in an epoch fixes the home. Another home's is a report from an earlier life of the key, or in
+    // the late tail of a lost epoch. It is kept as evidence, under a name that none of this home can have (R21).
+    let is_other_home = record.is_of_other_home(&stream.home);
+    if !is_other_home && !stream.is_local() {
+        record.home = stream.home.clone();
+    }
     let mut not_kept = Vec::new();
     for attempt in &change.attempts {
         let mut attempt = attempt.clone();
+        if is_other_home {
+            attempt.token.region.get_or_insert_with(|| stream.home.region());
+        }
         if is_tail && is_void(draft, (stream, key), &record, &attempt)? {
             attempt.phase = ReplicatedPhase::Released;
         }
         not_kept.extend(record.merge_attempt(attempt, &draft.context.limits));
     }
-    if let Some(placed) = &change.checkpoint_update {
+    if let Some(placed) = change.checkpoint_update.as_ref().filter(|_| !is_other_home || stream.is_local()) {
         record.merge_checkpoint(placed.clone());
     }
     if before.as_ref() == Some(&record) && not_kept.is_empty() {

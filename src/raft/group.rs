@@ -19,6 +19,7 @@ use crate::ids::{EndpointName, Epoch, GroupId, HomeId, PartitionId, RecordKey, R
 use crate::limits;
 use crate::multi_region::regional_epoch::RegionalHomeState;
 use crate::multi_region::state::EarlierEpochs;
+use crate::multi_region::vote_table::VoteTable;
 use crate::peers::Peers;
 use crate::raft::batcher::Batcher;
 use crate::raft::entry_applier::EntryApplier;
@@ -349,6 +350,11 @@ impl Group {
     /// Reads the applied usage of keys.
     pub fn usages<T>(&self, read: impl FnOnce(&PartitionUsage) -> T) -> T {
         self.applied.usages(read)
+    }
+
+    /// Reads the applied votes of a regional group.
+    pub fn votes<T>(&self, read: impl FnOnce(&VoteTable) -> T) -> T {
+        self.applied.votes(read)
     }
 
     /// The applied homes of a global group.

@@ -144,7 +144,8 @@ mod tests {
         let keeper =
             node.region.home_controllers(node.region.partitions.first().unwrap(), &PartitionLeader::new(1)).remove(0);
         let (epoch, replica) = (Epoch::FIRST, &keeper.global_view.replica);
-        let adopt = GlobalCommand::Adopt(Adopt { home: eu().home(), acting: eu(), epoch, order: vec![eu()] });
+        let adopt =
+            GlobalCommand::Adopt(Adopt { home: eu().home(), acting: eu(), epoch, order: vec![eu()], electorate: None });
         assert_eq!(
             propose_home_command(&keeper.global_view.global, keeper.partition.id(), adopt, test_deadline()).await,
             Ok(None)

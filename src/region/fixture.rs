@@ -28,6 +28,7 @@ use crate::raft::{Address, GroupSettings, LogThread};
 use crate::region::calls::{Envelope, ReserveCall};
 use crate::region::{Region, RegionSettings};
 use crate::reservation::command::{CommandKind, Complete, Doubt, KeyCommand, Reserve};
+use crate::reservation::record::Homing;
 use crate::store::{Store, StoreSettings};
 use crate::time::LogTime;
 
@@ -266,7 +267,14 @@ pub(crate) fn open_operation() -> LogOperation {
 
 fn key_operation(name: &str, kind: CommandKind, envelope: bytes::Bytes) -> LogOperation {
     let command = KeyCommand { epoch: Epoch::FIRST, kind };
-    LogOperation::Key(Box::new(KeyOperation { key: key(name), home: eu().home(), command, envelope }))
+    LogOperation::Key(Box::new(KeyOperation {
+        key: key(name),
+        home: eu().home(),
+        command,
+        envelope,
+        homing: Homing::Implied,
+        registration: None,
+    }))
 }
 
 /// An operation that grants a key.

@@ -14,9 +14,10 @@ use crate::ids::{EndpointName, Epoch, FencingToken, HomeId, PartitionId, RecordK
 use crate::multi_region::attempt::{GrantName, GrantScope, LOCAL_EPOCH};
 use crate::multi_region::key_resolution::{self, KeySources, Resolution};
 use crate::multi_region::regional_epoch::missing_import;
-use crate::multi_region::state::{Home, HomeConsistency, StreamId};
+use crate::multi_region::state::{EarlierEpochs, Home, HomeConsistency, StreamId};
 use crate::multi_region::{controller, merge};
 use crate::region::failure::{Cause, Failure, RETRY, storage_failure};
+use crate::region::remote_voters::RemoteVoters;
 use crate::reservation::Record;
 use crate::reservation::import::Import;
 use crate::reservation::record::StoredAnswer;
@@ -32,6 +33,8 @@ pub(super) struct GlobalView {
     pub(super) single_region_until: Option<Epoch>,
     /// The recorded consistency of endpoints, cached for one epoch of each home.
     pub(super) cached_consistency: Mutex<HashMap<HomeId, CachedConsistency>>,
+    /// The other regions, as they vote on registrations.
+    pub(super) voters: Arc<RemoteVoters>,
 }
 
 /// The recorded consistency of a home's endpoints, as cached.
@@ -56,6 +59,7 @@ impl GlobalView {
         global: &Arc<GlobalGroups>,
         partition: PartitionId,
         (me, alone): (&RegionName, Option<Epoch>),
+        voters: &Arc<RemoteVoters>,
     ) -> Option<Arc<Self>> {
         let replica = global.replica(partition)?.clone();
         Some(Arc::new(Self {
@@ -64,6 +68,7 @@ impl GlobalView {
             own_region: me.clone(),
             single_region_until: alone,
             cached_consistency: Mutex::default(),
+            voters: Arc::clone(voters),
         }))
     }
 
@@ -146,7 +151,7 @@ impl GlobalView {
     /// merged record (R6). An error if the replica shows another acting region or epoch.
     pub(super) fn read_key(
         &self,
-        key: &RecordKey,
+        (key, key_epoch): (&RecordKey, Option<Epoch>),
         (home, epoch): (&HomeId, Epoch),
         own: Option<&Record>,
     ) -> Result<KeyResolution, Failure> {
@@ -155,7 +160,13 @@ impl GlobalView {
             return Err(Cause::EpochChanged { open: Some(epoch) }.definite());
         }
         let merged = self.read(self.replica.record(key))?;
-        let reading = key_resolution::resolve(&self.key_sources(key, &row, own, merged.as_ref()));
+        let reading = match key_resolution::resolve(&self.key_sources((key, key_epoch), &row, own, merged.as_ref())) {
+            // The tokens of another home do not fit into the regional record (R21).
+            Resolution::NeedsImport(_) if merged.as_ref().is_some_and(|merged| merged.is_of_other_home(home)) => {
+                Resolution::UseRegional(EarlierEpochs::Lost)
+            }
+            reading @ (Resolution::NeedsImport(_) | Resolution::Replay(_) | Resolution::UseRegional(_)) => reading,
+        };
         // Own grants that are not replicated yet count as known, since they may be merged before the revalidation:
         // those from the time as a single region, and `local` ones.
         let is_pending = row.is_backfill_pending(self.single_region_until);
@@ -169,7 +180,7 @@ impl GlobalView {
     /// Reads what other regions replicated on a `local` key. Fails if the key was granted in an epoch.
     pub(super) fn read_local_key(
         &self,
-        key: &RecordKey,
+        (key, key_epoch): (&RecordKey, Option<Epoch>),
         home: &HomeId,
         own: Option<&Record>,
     ) -> Result<KeyResolution, Failure> {
@@ -179,22 +190,24 @@ impl GlobalView {
             let reason = "the acting region of the key's home has granted the key meanwhile: retry";
             return Err(Cause::other(reason, RETRY).definite());
         }
-        let reading =
-            key_resolution::resolve_local(&self.key_sources(key, &row, own, merged.as_ref()), &self.own_region);
+        let reading = key_resolution::resolve_local(
+            &self.key_sources((key, key_epoch), &row, own, merged.as_ref()),
+            &self.own_region,
+        );
         let tokens = merged.into_iter().flat_map(|record| record.attempts).map(|attempt| attempt.token).collect();
         Ok(KeyResolution { resolution: reading, tokens })
     }
 
-    /// The input for resolving a key.
-    pub(super) fn key_sources<'a>(
+    /// The input for resolving a key. Without a key epoch, no epoch before the current one can have granted it.
+    fn key_sources<'a>(
         &self,
-        key: &RecordKey,
+        (key, key_epoch): (&RecordKey, Option<Epoch>),
         home: &'a Home,
         own: Option<&'a Record>,
         merged: Option<&'a merge::MergedRecord>,
     ) -> KeySources<'a> {
-        let (mint, key_time_ms) = (Epoch(key.key.mint_epoch()), key.time_ms());
-        KeySources { home, own, merged, key_epoch: mint, key_time_ms, single_region_until: self.single_region_until }
+        let (key_epoch, key_time_ms) = (key_epoch.unwrap_or(home.epoch), key.time_ms());
+        KeySources { home, own, merged, key_epoch, key_time_ms, single_region_until: self.single_region_until }
     }
 
     /// The key's answer in the merged record, and the grant that it belongs to.
@@ -264,6 +277,9 @@ impl GlobalView {
             return Ok(false);
         }
         let merged = self.read(self.replica.record(key)).map_err(Failure::into_indefinite)?;
+        if scope != GrantScope::Local && merged.as_ref().is_some_and(|merged| merged.is_of_other_home(home)) {
+            return Ok(false);
+        }
         Ok(key_resolution::is_grant_valid(merged.as_ref(), known, &GrantName::new(granted, &self.own_region)))
     }
 }

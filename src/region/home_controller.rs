@@ -9,14 +9,15 @@ use std::time::Duration;
 use crate::clock::{self, Monotonic};
 use crate::codec::batch::{GlobalOperation, LogOperation};
 use crate::global_groups::ProposalResult;
-use crate::ids::{Epoch, HomeId, RecordKey, RegionName};
+use crate::ids::{Epoch, HomeId, PartitionId, RecordKey, RegionName};
 use crate::limits;
 use crate::multi_region::GlobalCommand;
 use crate::multi_region::attempt::GrantScope;
 use crate::multi_region::command::{Adopt, RenewLease, StreamChange, Sweep, TakeOver, TakeOverCause};
 use crate::multi_region::controller::{self, ControllerInput, ControllerStep};
+use crate::multi_region::electorate::{Electorate, next_electorate};
 use crate::multi_region::regional_epoch::{self, RegionalHomeState};
-use crate::multi_region::state::{Home, StreamId};
+use crate::multi_region::state::{EarlierEpochs, Home, StreamId};
 use crate::peer_proto::v1::WantRequest;
 use crate::raft::ProposeError;
 use crate::region::failure::Failure;
@@ -24,7 +25,9 @@ use crate::region::global_view::GlobalView;
 use crate::region::leader::PartitionLeader;
 use crate::region::leader_call::LeaderCall;
 use crate::region::partition::Partition;
+use crate::region::placement::Placement;
 use crate::region::policy_cache::PolicyCache;
+use crate::reservation::record::Homing;
 use crate::state_machine::OperationReply;
 use crate::store::StoreError;
 use crate::time::LogTime;
@@ -207,11 +210,7 @@ impl HomeController {
     ) -> Result<(), ProposeError> {
         let home = self.home.clone();
         match step {
-            ControllerStep::Adopt => {
-                let (acting, epoch) = (self.global_view.own_region.clone(), own.open.unwrap_or(Epoch::FIRST));
-                self.propose_global(GlobalCommand::Adopt(Adopt { home, acting, epoch, order: self.order.clone() }))
-                    .await
-            }
+            ControllerStep::Adopt => self.adopt(own).await,
             ControllerStep::LetAct { region, may } => {
                 self.propose_global(GlobalCommand::LetAct { home, region, may }).await
             }
@@ -242,6 +241,28 @@ impl HomeController {
                 None => Ok(()),
             },
         }
+    }
+
+    /// Brings the home under the global group. If it has granted nothing yet, its first epoch registers keys already.
+    async fn adopt(&self, own: &RegionalHomeState) -> Result<(), ProposeError> {
+        // The first cluster key follows the version of a new cluster, which decides whether it registers keys.
+        let first = self.global_view.global.replica(PartitionId(0));
+        if own.open.is_none() && first.is_some_and(|first| first.group().state().cluster_keys.is_empty()) {
+            return Err(ProposeError::Definite("the cluster has no version yet".to_owned()));
+        }
+        let electorate = self.pending_electorate(None).filter(|_| own.open.is_none());
+        let (home, acting, order) = (self.home.clone(), self.global_view.own_region.clone(), self.order.clone());
+        let epoch = own.open.unwrap_or(Epoch::FIRST);
+        self.propose_global(GlobalCommand::Adopt(Adopt { home, acting, epoch, order, electorate })).await
+    }
+
+    /// The electorate for the home's next epoch, if tenants were switched to registration or the regions have changed.
+    pub(super) fn pending_electorate(&self, known: Option<&Home>) -> Option<Electorate> {
+        let members = Some(self.global_view.replica.group().members()).filter(|members| !members.changing)?;
+        let nodes = members.voters.iter().filter_map(|node_id| members.nodes.get(node_id));
+        let voters = nodes.filter_map(|at| RegionName::parse(&at.region).ok()).collect();
+        let revision = self.partition.homes.cluster_config().registration.revision();
+        next_electorate(known.and_then(|known| known.voting.as_ref()), revision, voters)
     }
 
     /// Waits until the global group has merged this region's stream of an epoch up to a position. Returns whether it has.
@@ -335,17 +356,10 @@ impl HomeController {
         let first = due.first().map(|(_, key)| key.clone());
         let mut keys = Vec::new();
         for (_, key) in due {
-            if !known.is_settled_since(Epoch(key.key.mint_epoch())) {
+            let merged = self.global_view.replica.record(&key).map_err(read_error)?;
+            let Some(merged) = merged.filter(|merged| merged.home == self.home) else { continue };
+            if !known.is_settled_since(merged.key_epoch(Epoch(key.key.mint_epoch()))) {
                 round.kept = round.kept.saturating_add(1);
-                continue;
-            }
-            let is_ours = self
-                .global_view
-                .replica
-                .record(&key)
-                .map_err(read_error)?
-                .is_some_and(|record| record.home == self.home);
-            if !is_ours {
                 continue;
             }
             let Some(own) = region.record(&key).map_err(read_error)? else {
@@ -356,7 +370,11 @@ impl HomeController {
             if own.answer.is_none() {
                 // Another region has the answer. Without the import the record here would never expire.
                 let scope = GrantScope::Epoch(known.epoch);
-                let call = LeaderCall::internal(&self.partition, &self.leader, &self.home, scope);
+                let placement = match merged.is_registered {
+                    true => Placement::registered(self.home.clone(), None, EarlierEpochs::Settled),
+                    false => Placement::fixed(self.home.clone(), &key, Homing::Implied),
+                };
+                let call = LeaderCall::internal(&self.partition, &self.leader, placement, scope);
                 let taken = call.import_grants(&key).await;
                 taken.map(drop).or_else(|failure| check_import_failure(&key, failure))?;
             }

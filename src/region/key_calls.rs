@@ -10,6 +10,7 @@ use crate::clock::{self, Monotonic};
 use crate::codec;
 use crate::codec::token::Claims;
 use crate::ids::{EndpointName, FencingToken, PartitionId, RecordKey, TenantId};
+use crate::limits;
 use crate::multi_region::attempt::{GrantName, GrantScope};
 use crate::multi_region::state::EarlierEpochs;
 use crate::policy::Consistency;
@@ -18,16 +19,18 @@ use crate::region::calls::{
     CheckpointCall, ClaimCall, ClaimOutcome, CompleteCall, CompleteOutcome, ExtendCall, GrantCall, GrantOutcome,
     KeyDetails, Located, LookupCall, OperatorVerdict, ReleaseCall, ResolveCall, ResolveOutcome,
 };
-use crate::region::failure::{Cause, Failure, InvalidInput, unexpected_reply};
+use crate::region::failure::{Cause, Failure, InvalidInput, RETRY, overloaded, unexpected_reply};
 use crate::region::leader_call::{LeaderCall, region_unreachable};
 use crate::region::partition::Partition;
+use crate::region::placement::Placement;
 use crate::region::replays::check_reportable;
 use crate::region::revalidation::CallTimes;
 use crate::region::token_signer::VerifyError;
 use crate::reservation::KeyReply;
 use crate::reservation::command::{ClaimScope, CommandKind, Complete, KeyVerdict};
-use crate::reservation::record::{GrantTerms, RecordState};
+use crate::reservation::record::{GrantTerms, Homing, RecordState};
 use crate::reservation::reply::CompletionResult;
+use crate::telemetry::metrics::Overload;
 
 /// Maximum wait for a cluster key that this node has not applied yet.
 const KEY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -50,32 +53,46 @@ impl Region {
 
     /// Serves a call that names only a key. `until` bounds the wait until this node serves the partition.
     pub(super) async fn lead_key_call(&self, key: &RecordKey, until: Monotonic) -> Result<LeaderCall<'_>, Failure> {
-        let (partition, home) = (self.partition(key)?, self.home_of(key, until).await?);
+        let (partition, fixed) = (self.partition(key)?, self.home_of(key, until).await?);
         // A new leader knows all `local` grants only once it serves. A follower uses what it has applied.
         let _follows = partition.wait_for_leader(until).await;
-        let served = partition.lead_call(&home, partition.has_local_grant(key)?, until).await?;
-        self.wait_for_cluster_key(until).await;
-        Ok(served)
+        let mut named = None;
+        for _ in 0..limits::MAX_RESERVE_RETRIES {
+            let placement = partition.place(key, &fixed, named.as_ref())?;
+            let mut served = partition.lead_call(&placement, partition.has_local_grant(key)?, until).await?;
+            named = Box::pin(served.consult(key, until)).await?;
+            if named.is_none() && !partition.is_misplaced(key, &served.home, &served.past) {
+                self.wait_for_cluster_key(until).await;
+                return Ok(served);
+            }
+        }
+        Err(overloaded(Overload::Races))
     }
 
-    /// The same for a call with a token, and the token's claims. Only the region that made a `local` grant knows it and
-    /// can end it.
+    /// The same for a call with a token, and the token's claims. Only the token says which home has granted a
+    /// registered key, and only the region that made a `local` grant knows it and can end it.
     async fn lead_token_call(
         &self,
         key: &RecordKey,
         token: &str,
         until: Monotonic,
     ) -> Result<(LeaderCall<'_>, Claims), Failure> {
-        let (partition, home) = (self.partition(key)?, self.home_of(key, until).await?);
-        if !codec::token::is_local(token) {
-            let served = partition.lead_call(&home, false, until).await?;
+        let (partition, fixed) = (self.partition(key)?, self.home_of(key, until).await?);
+        let is_local = codec::token::is_local(token);
+        if !is_local && (partition.global_view.is_none() || key.time_ms().is_some()) {
+            let served = partition.lead_call(&Placement::fixed(fixed, key, Homing::Implied), false, until).await?;
             return Ok((served, self.verify_token(key, token, until).await?));
         }
         let claims = self.verify_token(key, token, until).await?;
-        if claims.region != self.settings.region {
+        if is_local && claims.region != self.settings.region {
             return Err(Failure::OtherRegion { region: claims.region });
         }
-        Ok((partition.lead_call(&home, true, until).await?, claims))
+        let served = partition.lead_call(&partition.place_token(key, &fixed, &claims.home), is_local, until).await?;
+        let own = served.past.is_registered().then(|| partition.read(partition.group.record(key))).transpose()?;
+        if let Some(own) = own.flatten().filter(|own| served.is_of_other_home(key, own)) {
+            Box::pin(served.discard(key, &own)).await?;
+        }
+        Ok((served, claims))
     }
 
     /// Waits for the cluster key, if this node has none. One that begins to lead right after its start may apply it a
@@ -263,6 +280,9 @@ impl Region {
             }
             self.admit_grant(&served, &call.key.tenant)?;
         }
+        if served.needs_registration() && served.register(&call.key, until).await?.is_some() {
+            return Err(reply_error(&KeyReply::Raced));
+        }
         let known = served.import_grants(&call.key).await?;
         if known.earlier_epochs == EarlierEpochs::Unsettled {
             return Err(region_unreachable(
@@ -357,10 +377,13 @@ impl Region {
     }
 }
 
-/// Converts a reply that is no outcome of the command: either its epoch is not open any more, or the program is wrong.
+/// Converts a reply that is no outcome of the command: its epoch is not open any more, another region registers the key,
+/// or the program is wrong.
 fn reply_error(reply: &KeyReply) -> Failure {
     if let KeyReply::Void { open } = reply {
         Cause::EpochChanged { open: *open }.definite()
+    } else if *reply == KeyReply::Raced {
+        Cause::other("another region registers the key at the same time: retry", RETRY).definite()
     } else {
         unexpected_reply(reply)
     }

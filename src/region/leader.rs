@@ -4,6 +4,7 @@
 pub(super) mod grant_leases;
 pub(super) mod home_leases;
 pub(super) mod key_watchers;
+pub(super) mod registrations;
 pub(super) mod replication_lag;
 pub(super) mod replication_spans;
 pub(super) mod switchovers;
@@ -22,6 +23,7 @@ use crate::region::failure::{Cause, Failure};
 use crate::region::leader::grant_leases::GrantLeases;
 use crate::region::leader::home_leases::HomeLeases;
 use crate::region::leader::key_watchers::KeyWatchers;
+use crate::region::leader::registrations::Registrations;
 use crate::region::leader::replication_lag::{ReplicationLag, ReplicationLags};
 use crate::region::leader::replication_spans::ReplicationSpans;
 use crate::region::leader::switchovers::Switchovers;
@@ -37,6 +39,8 @@ pub(super) struct PartitionLeader {
     pub(super) grant_leases: GrantLeases,
     /// The permissions to grant keys, by home.
     pub(super) home_leases: HomeLeases,
+    /// The registrations that calls work on.
+    pub(super) registrations: Registrations,
     /// What other regions lack, by home.
     pub(super) lags: ReplicationLags,
     /// The spans of recorded calls that end when other regions have their change.

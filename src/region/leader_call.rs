@@ -16,15 +16,18 @@ use crate::limits;
 use crate::multi_region::attempt::{GrantName, GrantScope};
 use crate::multi_region::key_resolution::Resolution;
 use crate::multi_region::state::EarlierEpochs;
+use crate::multi_region::vote_table::RegistrationCommand;
 use crate::policy::Consistency;
 use crate::region::calls::KeyLocation;
 use crate::region::failure::{
-    Cause, Certainty, Failure, from_propose_error, overloaded, storage_failure, unexpected_reply,
+    Cause, Certainty, Failure, RETRY, from_propose_error, overloaded, storage_failure, unexpected_reply,
 };
 use crate::region::global_view::{GlobalView, KeyResolution};
 use crate::region::leader::PartitionLeader;
+use crate::region::leader::registrations::RunningRegistration;
 use crate::region::leader::switchovers::InFlightPermit;
 use crate::region::partition::Partition;
+use crate::region::placement::{KeyPast, Placement};
 use crate::reservation::command::{CommandKind, KeyCommand};
 use crate::reservation::import::Import;
 use crate::reservation::{KeyReply, Record};
@@ -39,6 +42,10 @@ pub(super) struct LeaderCall<'a> {
     pub(super) leader: Arc<PartitionLeader>,
     /// The key's home.
     pub(super) home: HomeId,
+    /// What may have granted the key before.
+    pub(super) past: KeyPast,
+    /// The registration that permits the call one grant of a registered key (R18).
+    pub(super) registration: Option<RunningRegistration>,
     /// The home's epoch in this region, or `local`.
     pub(super) scope: GrantScope,
     /// A response waits until its change is replicated to the global group (R12).
@@ -63,10 +70,11 @@ impl<'a> LeaderCall<'a> {
     pub(super) fn internal(
         partition: &'a Partition,
         leader: &Arc<PartitionLeader>,
-        home: &HomeId,
+        Placement { home, past }: Placement,
         scope: GrantScope,
     ) -> Self {
-        Self { partition, leader: Arc::clone(leader), home: home.clone(), scope, is_global: false, _in_flight: None }
+        let leader = Arc::clone(leader);
+        Self { partition, leader, home, past, registration: None, scope, is_global: false, _in_flight: None }
     }
 
     /// Where the key was served. The response has the home's epoch also for a `local` key, since clients make new keys
@@ -136,7 +144,9 @@ impl<'a> LeaderCall<'a> {
         envelope: Bytes,
     ) -> Result<KeyReply, Failure> {
         let command = KeyCommand { epoch: self.scope.epoch(), kind };
-        let operation = KeyOperation { key: key.clone(), home: self.home.clone(), command, envelope };
+        let (home, homing) = (self.home.clone(), self.past.homing);
+        let registration = self.registration.as_ref().map(|running| running.registration.number);
+        let operation = KeyOperation { key: key.clone(), home, homing, registration, command, envelope };
         let written_before = if traces::is_recording() { Some(self.last_written()) } else { None };
         let reply = self.partition.propose(LogOperation::Key(Box::new(operation))).await?;
         if let Some(written) = written_before.and_then(|before| Some(self.last_written()).filter(|now| *now > before)) {
@@ -184,12 +194,20 @@ impl<'a> LeaderCall<'a> {
             };
             return Ok(Some(KeyView { earlier_epochs: past, ..KeyView::default() }));
         };
+        if let Some(own) = own.filter(|own| self.is_of_other_home(key, own)) {
+            Box::pin(self.discard(key, own)).await?;
+            return Ok(None);
+        }
         let KeyResolution { resolution, tokens } = match self.scope {
-            GrantScope::Local => view.read_local_key(key, &self.home, own)?,
-            GrantScope::Epoch(epoch) => view.read_key(key, (&self.home, epoch), own)?,
+            GrantScope::Local => view.read_local_key((key, self.past.key_epoch), &self.home, own)?,
+            GrantScope::Epoch(epoch) => view.read_key((key, self.past.key_epoch), (&self.home, epoch), own)?,
         };
         Ok(Some(match resolution {
-            Resolution::UseRegional(past) => KeyView { answer_record: None, earlier_epochs: past, tokens },
+            Resolution::UseRegional(past) => {
+                let is_answered = own.is_some_and(Record::is_answered);
+                let earlier_epochs = if is_answered { past } else { past.max(self.past.hidden) };
+                KeyView { answer_record: None, earlier_epochs, tokens }
+            }
             Resolution::Replay(record) => {
                 KeyView { answer_record: Some(*record), earlier_epochs: EarlierEpochs::Settled, tokens }
             }
@@ -200,9 +218,37 @@ impl<'a> LeaderCall<'a> {
         }))
     }
 
+    /// Whether the regional record of a registered key has grants of another home than the call's. One that names no
+    /// home is from before the switch to registration.
+    pub(super) fn is_of_other_home(&self, key: &RecordKey, own: &Record) -> bool {
+        let is_bound = self.past.is_registered() && self.scope != GrantScope::Local && own.first_epoch().is_some();
+        is_bound && self.home_of_record(key, own).is_some_and(|home| home != self.home)
+    }
+
+    fn home_of_record(&self, key: &RecordKey, own: &Record) -> Option<HomeId> {
+        own.home.as_ref().map(|home| home.name.clone()).or_else(|| self.partition.homes.resolve(key).ok().flatten())
+    }
+
+    /// Removes the regional record of another home, which is left from an earlier life of the key (R21). Fails if it is
+    /// that of the present life: the record is then all that keeps this region from granting a held key again.
+    pub(super) async fn discard(&self, key: &RecordKey, own: &Record) -> Result<(), Failure> {
+        let partition = self.partition;
+        let in_use = || Cause::other("the key has a record in another home: retry", RETRY).definite();
+        let found = (&partition.global_view, self.home_of_record(key, own), own.last_token());
+        let (Some(view), Some(home), Some(last)) = found else { return Err(in_use()) };
+        let traces = partition.key_traces(view, key)?.require_complete()?;
+        if traces.knowledge().origin_in(&home).is_some() {
+            return Err(in_use());
+        }
+        let (position, read_at) = (own.position, traces.global.position());
+        let discard = RegistrationCommand::Discard { key: key.clone(), last, position, read_at };
+        let reply = partition.propose(LogOperation::Registration(Box::new(discard))).await.map_err(import_failure)?;
+        if reply == OperationReply::Done { Ok(()) } else { Err(in_use()) }
+    }
+
     async fn import(&self, key: &RecordKey, import: Import) -> Result<(), Failure> {
         let (key, home, epoch) = (key.clone(), self.home.clone(), self.scope.epoch());
-        let import = ImportOperation { key, home, epoch, import };
+        let import = ImportOperation { key, home, homing: self.past.homing, epoch, import };
         self.partition.propose(LogOperation::Import(Box::new(import))).await.map(drop).map_err(import_failure)
     }
 

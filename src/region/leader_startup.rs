@@ -18,6 +18,7 @@ use crate::region::leader::{PartitionLeader, TermGuard, run_while_leading};
 use crate::region::maintenance;
 use crate::region::partition::Partition;
 use crate::region::shipper::StreamKind;
+use crate::region::voter;
 use crate::reservation::Record;
 use crate::store::StoreError;
 use crate::time::LogTime;
@@ -81,6 +82,9 @@ impl Region {
         tasks.spawn(maintenance::lapse_leases(partition.clone(), Arc::clone(&leader)));
         let (accepts_clock_jump, turn) = (self.settings.accept_clock_jump, Arc::clone(&self.sweep_permit));
         tasks.spawn(maintenance::maintain(partition.clone(), accepts_clock_jump, turn));
+        if let Some(view) = &partition.global_view {
+            tasks.spawn(voter::clean_up_votes(partition.clone(), Arc::clone(view), Arc::clone(&leader)));
+        }
         for controller in self.home_controllers(partition, &leader) {
             tasks.spawn(controller.clone().ship(StreamKind::Epochs));
             tasks.spawn(controller.clone().ship_local());

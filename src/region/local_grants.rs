@@ -57,7 +57,7 @@ impl Region {
     #[must_use]
     pub fn local_leader_hint(&self, call: &ReserveCall) -> Option<u64> {
         let partition = self.partition(&call.key).ok()?;
-        let home = self.homes.resolve(&call.key).ok()??;
+        let home = partition.place(&call.key, &self.homes.resolve(&call.key).ok()??, None).ok()?.home;
         let fails_open = || {
             self.with_effective_policy(&call.key.tenant, &call.endpoint, |policy, _| {
                 policy.contract.fail == FailMode::Open

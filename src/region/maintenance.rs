@@ -227,16 +227,16 @@ async fn lapse(partition: &Partition, leader: &Arc<PartitionLeader>, lapsed: Exp
         // The current leader counts the lease again.
         return;
     }
-    let Ok(Some(home)) = partition.homes.resolve(&lapsed.key) else { return };
+    let Ok(Some(placement)) = partition.place_record(&lapsed.key) else { return };
     // A `local` grant ends in the region that made it, whichever region acts for the home.
     let scope = match GrantScope::of(lapsed.token.epoch) {
         GrantScope::Local => GrantScope::Local,
-        GrantScope::Epoch(_) => match partition.group.open_epoch(&home) {
+        GrantScope::Epoch(_) => match partition.group.open_epoch(&placement.home) {
             Some(open) => GrantScope::Epoch(open),
             None => return,
         },
     };
-    let call = LeaderCall::internal(partition, leader, &home, scope);
+    let call = LeaderCall::internal(partition, leader, placement, scope);
     if call.lease_view().is_some() && call.lease_left().is_zero() {
         // Another region may act by now, and may have extended the lease.
         return;

@@ -108,6 +108,10 @@ impl Region {
         if self.global().is_some() {
             samples.value(&[], u8::from(self.cluster_config().failover == Failover::Manual));
         }
+        let mut samples = page.metric(&t::VOTES);
+        if self.global().is_some() {
+            samples.value(&[], self.vote_count());
+        }
         let mut samples = page.metric(&t::OPEN_CONFLICTS);
         for replica in self.global().into_iter().flat_map(|global| global.replicas()) {
             // Read errors are reported by other metrics.

@@ -38,9 +38,12 @@ mod local_grants;
 mod maintenance;
 mod metrics;
 mod partition;
+mod placement;
 mod policy_cache;
 mod rate_limit;
 pub mod region_registry;
+mod registration;
+mod remote_voters;
 mod replays;
 mod reserve;
 mod revalidation;
@@ -52,6 +55,7 @@ mod switchover;
 mod tests;
 mod token_signer;
 mod traffic;
+mod voter;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -85,6 +89,7 @@ use crate::region::leader::LeaderSlot;
 use crate::region::partition::Partition;
 use crate::region::policy_cache::PolicyCache;
 use crate::region::rate_limit::KeyRateLimiter;
+use crate::region::remote_voters::RemoteVoters;
 use crate::region::status::{GroupState, GroupStatus, Role, Status};
 use crate::region::token_signer::TokenSigner;
 use crate::store::{Store, StoreError};
@@ -181,7 +186,7 @@ impl Region {
                 Some(GlobalGroups::start(&group, settings.partitions, &store, log, peers, tasks).await?)
             }
         };
-        let mut partitions = Vec::new();
+        let (mut partitions, voters) = (Vec::new(), Arc::new(RemoteVoters::new(Arc::clone(&peers))));
         for id in settings.partitions.all() {
             let slot: Arc<LeaderSlot> = Arc::default();
             let group = Group::start(
@@ -195,7 +200,7 @@ impl Region {
             )
             .await?;
             let me = (&settings.region, settings.single_region_until());
-            let global_view = global.as_ref().and_then(|global| GlobalView::new(global, id, me));
+            let global_view = global.as_ref().and_then(|global| GlobalView::new(global, id, me, &voters));
             let (wait_permits, homes) = (Arc::clone(&waiting), Arc::clone(&homes));
             partitions.push(Partition { group, slot, wait_permits, homes, global_view });
         }

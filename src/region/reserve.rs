@@ -11,6 +11,7 @@ use crate::clock::{self, Monotonic};
 use crate::ids::{FingerprintMethod, Nonce, RecordKey, TenantId};
 use crate::limits;
 use crate::multi_region::attempt::{GrantName, GrantScope};
+use crate::multi_region::registration::Origin;
 use crate::multi_region::route::LocalReason;
 use crate::multi_region::state::EarlierEpochs;
 use crate::policy::{Consistency, FailMode};
@@ -41,6 +42,8 @@ pub(super) enum Reserved {
     Granted(Box<Grant>, GrantValidity),
     /// Any other outcome.
     Other(ReserveOutcome),
+    /// The key is registered in another home.
+    Elsewhere(Origin),
 }
 
 /// What the leader needs of a `Reserve` beside its call.
@@ -51,6 +54,8 @@ struct ReserveTerms<'a> {
     limits: &'a KeyLimits,
     /// Why the policies cannot be read. Then no new grant is made.
     policy_error: Option<&'a Failure>,
+    /// The deadline of the call.
+    until: Monotonic,
 }
 
 impl Region {
@@ -66,20 +71,26 @@ impl Region {
     }
 
     async fn reserve_key(&self, call: &ReserveCall, until: Monotonic) -> Result<Located<ReserveOutcome>, Failure> {
-        let (partition, home) = (self.partition(&call.key)?, self.home_of(&call.key, until).await?);
+        let (partition, fixed) = (self.partition(&call.key)?, self.home_of(&call.key, until).await?);
         let (policy, limits, policy_error) = self.reserve_policy(call);
-        let mut has_waited = false;
-        loop {
-            let (served, is_flagged) = match partition.route_reserve(call, &home, &policy, until).await? {
+        let (mut has_waited, mut named) = (false, None);
+        for _ in 0..limits::MAX_RESERVE_RETRIES {
+            let placement = partition.place(&call.key, &fixed, named.as_ref())?;
+            let (mut served, is_flagged) = match partition.route_reserve(call, &placement, &policy, until).await? {
                 Routed::Answered(outcome, epoch) => {
-                    return Ok(Located { outcome, location: partition.location(home, epoch) });
+                    return Ok(Located { outcome, location: partition.location(placement.home, epoch) });
+                }
+                Routed::Here { served, .. } if partition.is_misplaced(&call.key, &served.home, &served.past) => {
+                    continue;
                 }
                 Routed::Here { served, is_flagged } => (served, is_flagged),
             };
             self.wait_for_cluster_key(until).await;
             check_key_time(&call.key, partition.group.state().log_time)?;
-            let terms = ReserveTerms { policy, is_flagged, limits: &limits, policy_error: policy_error.as_ref() };
-            match self.reserve_here(call, &served, &terms).await {
+            let terms =
+                ReserveTerms { policy, is_flagged, limits: &limits, policy_error: policy_error.as_ref(), until };
+            match self.reserve_here(call, &mut served, &terms).await {
+                Ok(Reserved::Elsewhere(origin)) => named = Some(origin),
                 Ok(Reserved::Other(outcome)) => return Ok(Located { outcome, location: served.location() }),
                 Ok(Reserved::Granted(grant, left)) => {
                     let granted = self.issue_grant(&call.key, *grant, call.nonce.as_ref(), left, &served)?;
@@ -100,7 +111,9 @@ impl Region {
                 Err(failure @ Failure::Unavailable { certainty: Certainty::Indefinite, .. }) => {
                     let epoch = served.scope.epoch();
                     return match partition.replay_regional(call, epoch, policy.terms) {
-                        Ok(Some(outcome)) if partition.may_answer_from_record(&home, call, &policy) == Ok(true) => {
+                        Ok(Some(outcome))
+                            if partition.may_answer_from_record(&served.home, call, &policy) == Ok(true) =>
+                        {
                             Ok(Located { outcome, location: served.location() })
                         }
                         Ok(_) | Err(_) => Err(failure),
@@ -109,6 +122,7 @@ impl Region {
                 Err(failure) => return Err(failure),
             }
         }
+        Err(overloaded(Overload::Races))
     }
 
     /// Counts the outcome of a call, and passes it to the detection of clients that misuse keys.
@@ -175,7 +189,7 @@ impl Region {
     async fn reserve_here(
         &self,
         call: &ReserveCall,
-        served: &LeaderCall<'_>,
+        served: &mut LeaderCall<'_>,
         terms: &ReserveTerms<'_>,
     ) -> Result<Reserved, Failure> {
         let mut confirmed = None;
@@ -192,7 +206,7 @@ impl Region {
             let left = until.since(clock::monotonic());
             match &reserved {
                 Reserved::Other(ReserveOutcome::InProgress { .. }) if !left.is_zero() => {}
-                Reserved::Other(_) | Reserved::Granted(..) => return Ok(reserved),
+                Reserved::Other(_) | Reserved::Granted(..) | Reserved::Elsewhere(_) => return Ok(reserved),
             }
             if permit.is_none() {
                 permit = served.partition.wait_permits.try_acquire(&call.key.tenant);
@@ -201,6 +215,8 @@ impl Region {
                 metrics::count_overload(Overload::Waiters);
                 return Ok(reserved);
             }
+            // A registration that waited would keep its home's later votes from ending.
+            served.registration = None;
             // After a notification or a timeout alike, the state is read again.
             let _ = tokio::time::timeout(left, notified).await;
             confirmed = None;
@@ -212,11 +228,13 @@ impl Region {
     async fn reserve_now(
         &self,
         call: &ReserveCall,
-        served: &LeaderCall<'_>,
+        served: &mut LeaderCall<'_>,
         terms: &ReserveTerms<'_>,
         confirmed: &mut Option<Monotonic>,
     ) -> Result<Reserved, Failure> {
         let partition = served.partition;
+        // Counts against the limits until the entry is applied, and with the stored records from then on.
+        let mut _pending = None;
         for _ in 0..limits::MAX_RESERVE_RETRIES {
             served.check_term()?;
             let is_recent =
@@ -262,14 +280,23 @@ impl Region {
                         *confirmed = Some(now);
                         continue;
                     }
-                    // Counts against the limits until the entry is applied, and with the stored records from then on.
-                    let _pending = match admitted? {
+                    _pending = match admitted? {
                         AdmissionDecision::Admitted(pending) => pending,
                         AdmissionDecision::Refused { limit, quota, retry_after } => {
                             return Ok(Reserved::Other(ReserveOutcome::Limited { limit, quota, retry_after }));
                         }
                     };
-                    (served.propose(&call.key, command.kind, Bytes::new()).await?, now)
+                    if served.needs_registration() {
+                        if let Some(origin) = Box::pin(served.register(&call.key, terms.until)).await? {
+                            return Ok(Reserved::Elsewhere(origin));
+                        }
+                        // The voters may have raised doubt, and a grant is proposed right after its read (R15).
+                        *confirmed = None;
+                        continue;
+                    }
+                    let reply = served.propose(&call.key, command.kind, Bytes::new()).await;
+                    served.registration = None;
+                    (reply?, now)
                 }
             };
             let times = CallTimes { received: call.received, led_at, until: response_deadline(call) };

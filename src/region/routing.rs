@@ -21,6 +21,7 @@ use crate::region::leader::PartitionLeader;
 use crate::region::leader::switchovers::InFlightPermit;
 use crate::region::leader_call::LeaderCall;
 use crate::region::partition::Partition;
+use crate::region::placement::{KeyPast, Placement};
 use crate::region::replays::GrantPolicy;
 use crate::state_machine::GlobalHomes;
 
@@ -86,7 +87,12 @@ impl<'a, 'h> Applied<'a, 'h> {
     }
 
     /// Follows a route: serves the call here, and says whether a new grant is flagged; or says what to wait for.
-    fn serve(self, route: Route, is_global: bool) -> Result<Result<(LeaderCall<'a>, bool), Wait>, Failure> {
+    fn serve(
+        self,
+        route: Route,
+        past: KeyPast,
+        is_global: bool,
+    ) -> Result<Result<(LeaderCall<'a>, bool), Wait>, Failure> {
         let (scope, is_flagged) = match route {
             Route::GrantHere { scope, is_flagged } => (scope, is_flagged),
             Route::ToRegion(region) => return Err(Failure::OtherRegion { region }),
@@ -110,7 +116,9 @@ impl<'a, 'h> Applied<'a, 'h> {
         // A switchover does not wait for calls on `local` keys.
         let in_flight = self.in_flight.filter(|_| scope != GrantScope::Local);
         let (partition, home) = (self.partition, self.home.clone());
-        Ok(Ok((LeaderCall { partition, leader, home, scope, is_global, _in_flight: in_flight }, is_flagged)))
+        let served =
+            LeaderCall { partition, leader, home, past, registration: None, scope, is_global, _in_flight: in_flight };
+        Ok(Ok((served, is_flagged)))
     }
 }
 
@@ -133,14 +141,14 @@ impl Partition {
     pub(super) async fn route_reserve(
         &self,
         call: &ReserveCall,
-        home: &HomeId,
+        placement: &Placement,
         policy: &GrantPolicy,
         until: Monotonic,
     ) -> Result<Routed<'_>, Failure> {
         loop {
-            match self.decide_reserve(call, home, policy)? {
+            match self.decide_reserve(call, placement, policy)? {
                 Ok(routed) => return Ok(routed),
-                Err(wait) => Box::pin(self.wait(wait, home, until)).await?,
+                Err(wait) => Box::pin(self.wait(wait, &placement.home, until)).await?,
             }
         }
     }
@@ -148,7 +156,7 @@ impl Partition {
     fn decide_reserve<'a>(
         &'a self,
         call: &ReserveCall,
-        home: &HomeId,
+        Placement { home, past }: &Placement,
         policy: &GrantPolicy,
     ) -> Result<Result<Routed<'a>, Wait>, Failure> {
         let facts = reserve_facts(call, policy);
@@ -175,7 +183,7 @@ impl Partition {
                 | Route::WaitForStart
                 | Route::WaitForEpoch
                 | Route::Unassigned) => {
-                    let served = applied.serve(route, is_global)?;
+                    let served = applied.serve(route, *past, is_global)?;
                     return Ok(served.map(|(served, is_flagged)| Routed::Here { served, is_flagged }));
                 }
             };
@@ -195,14 +203,14 @@ impl Partition {
     /// If another node or region serves the key, or none does at the moment. Nothing was done.
     pub(super) async fn lead_call(
         &self,
-        home: &HomeId,
+        Placement { home, past }: &Placement,
         is_local: bool,
         until: Monotonic,
     ) -> Result<LeaderCall<'_>, Failure> {
         loop {
             let applied = Applied::read(self, home);
             let route = route_served(&applied.view(None)?, is_local.then_some(LocalReason::Endpoint));
-            match applied.serve(route, false)? {
+            match applied.serve(route, *past, false)? {
                 Ok((served, _)) => return Ok(served),
                 Err(wait) => Box::pin(self.wait(wait, home, until)).await?,
             }
@@ -256,6 +264,27 @@ impl Partition {
         Ok(shared.shared().and_then(|shared| local_reason(shared, &reserve_facts(call, policy))))
     }
 
+    /// The consistency of a `Reserve`. Any home may have granted a registered key, so an opaque key is `local` only once
+    /// all homes that register keys have recorded that (R14).
+    fn reserve_consistency(
+        &self,
+        name: &HomeId,
+        homes: &GlobalHomes,
+        call: &ReserveCall,
+        policy: Consistency,
+    ) -> Result<Consistency, Failure> {
+        let of = |name| self.consistency(name, (&call.key.tenant, &call.endpoint), policy);
+        let consistency = of(name)?;
+        if consistency == Consistency::Local && call.key.time_ms().is_none() {
+            for (name, _) in homes.iter().filter(|(_, home)| home.voting.is_some()) {
+                if of(name)? != Consistency::Local {
+                    return Ok(Consistency::Home);
+                }
+            }
+        }
+        Ok(consistency)
+    }
+
     /// A home as the regions share it, and as this one sees it. `reserve`: the call, if it is a `Reserve`.
     fn shared_home<'v>(
         &'v self,
@@ -265,7 +294,7 @@ impl Partition {
     ) -> Result<Deployment<SharedHome<'v>>, Failure> {
         let home = homes.get(name);
         let consistency = match reserve {
-            Some((call, policy)) => self.consistency(name, (&call.key.tenant, &call.endpoint), policy.consistency)?,
+            Some((call, policy)) => self.reserve_consistency(name, homes, call, policy.consistency)?,
             None => Consistency::Home,
         };
         Ok(self.deployment(name).map(|view| {

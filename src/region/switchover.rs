@@ -1,6 +1,6 @@
 //! Planned switchover of a home to its preferred region, with no key in doubt (R14): running calls end, the epoch is
-//! sealed, the rest of its stream is replicated, and then the other region acts. A change of consistency, or a shorter
-//! home lease, needs the same steps.
+//! sealed, the rest of its stream is replicated, and then the other region acts. A change of consistency or of the
+//! voters, or a shorter home lease, needs the same steps.
 //!
 //! The preferred region repeats its request, which proves that it runs and has a majority of its nodes. A request
 //! counts for 2 s only. If a switchover fails, the home stays in its epoch. If that is sealed already, this region
@@ -29,7 +29,8 @@ impl HomeController {
     /// What the home's next epoch is to be, if one is due.
     pub(super) fn next_epoch(&self, known: &Home) -> Option<NextEpoch> {
         let lease_ms = self.global_view.replication_limits().home_lease_ms;
-        self.leader.switchovers.next_epoch(&self.home, known, self.pending_consistency(), lease_ms, clock::monotonic())
+        let pending = (self.pending_consistency(), self.pending_electorate(Some(known)));
+        self.leader.switchovers.next_epoch(&self.home, known, pending, lease_ms, clock::monotonic())
     }
 
     /// Ends the home's epoch and begins the next one as requested.
@@ -120,14 +121,15 @@ impl HomeController {
             region: self.global_view.own_region.clone(),
             is_global: None,
             consistency: self.pending_consistency(),
+            electorate: self.pending_electorate(Some(known)),
         };
         self.propose_next_epoch(known, &wish, end).await
     }
 
     /// Proposes the next epoch, after one that ended with no key in doubt.
     async fn propose_next_epoch(&self, known: &Home, wish: &NextEpoch, end: u64) -> Result<(), ProposeError> {
-        let NextEpoch { region, is_global, consistency: contracts } = wish.clone();
-        let cause = TakeOverCause::Planned { end, contracts, is_global };
+        let NextEpoch { region, is_global, consistency: contracts, electorate } = wish.clone();
+        let cause = TakeOverCause::Planned { end, contracts, is_global, electorate };
         let (epoch, incarnation) = (Epoch(known.epoch.0.saturating_add(1)), known.incarnation_of(&region));
         let home = self.home.clone();
         self.propose_global(GlobalCommand::TakeOver(TakeOver { home, epoch, region, incarnation, cause })).await

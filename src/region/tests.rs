@@ -28,6 +28,8 @@ use crate::codec::{self, pb};
 use crate::ids::{EndpointName, Epoch, FencingToken, Fingerprint, Nonce};
 use crate::limits;
 use crate::multi_region::attempt::{GrantScope, LOCAL_EPOCH};
+use crate::region::placement::Placement;
+use crate::reservation::record::Homing;
 use crate::reservation::record::{Record, RecordState};
 use crate::reservation::reply::Grant;
 use crate::telemetry::metrics::{self, Page};
@@ -68,9 +70,14 @@ fn grant_of(fixture: &Fixture, name: &str) -> Grant {
     }
 }
 
+/// The placement of the tests' keys.
+fn in_eu() -> Placement {
+    Placement::fixed(eu().home(), &key("any"), Homing::Implied)
+}
+
 /// A call on the home's keys in a term.
 fn call_in<'a>(fixture: &'a Fixture, leader: &Arc<PartitionLeader>) -> LeaderCall<'a> {
-    LeaderCall::internal(first(fixture), leader, &eu().home(), GrantScope::Epoch(Epoch::FIRST))
+    LeaderCall::internal(first(fixture), leader, in_eu(), GrantScope::Epoch(Epoch::FIRST))
 }
 
 #[tokio::test]

@@ -2,7 +2,7 @@
 
 pub use holdfast_client::http::OnLapse;
 
-use crate::ids::{Digest, EndpointName, Epoch, FencingToken, Fingerprint, Nonce};
+use crate::ids::{Digest, EndpointName, Epoch, FencingToken, Fingerprint, HomeId, Nonce};
 use crate::limits;
 use crate::reservation::command::{ClaimScope, KeyContext};
 use crate::time::LogTime;
@@ -136,6 +136,27 @@ pub struct HistoryEvent {
     pub detail: Box<str>,
 }
 
+/// How a key has its home.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Homing {
+    /// The key, its tenant or its hash imply the home, and the record does not store it.
+    #[default]
+    Implied,
+    /// Likewise, and the record stores it: apply knows neither tenants nor the list of homes.
+    Fixed,
+    /// A majority of the regions has bound the key to it (R18).
+    Registered,
+}
+
+/// The home of an opaque key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StoredHome {
+    /// Its name.
+    pub name: HomeId,
+    /// Whether the key is registered.
+    pub is_registered: bool,
+}
+
 /// Everything that is stored of a key, except its envelopes, which are stored under their digests.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record {
@@ -166,6 +187,8 @@ pub struct Record {
     pub checkpoint_epoch: Epoch,
     /// Bytes of all envelopes of the key. The store maintains it; no decision uses it.
     pub envelope_bytes: u64,
+    /// The home of an opaque key in a multi-region cluster, from version 12 on.
+    pub home: Option<StoredHome>,
 }
 
 /// The state of a key.
@@ -224,6 +247,7 @@ impl Record {
             position: 0,
             checkpoint_epoch: Epoch::FIRST,
             envelope_bytes: 0,
+            home: None,
         }
     }
 
@@ -249,6 +273,32 @@ impl Record {
     #[must_use]
     pub fn last_token(&self) -> Option<FencingToken> {
         self.last().map(|attempt| attempt.token)
+    }
+
+    /// The epoch of the first grant that is not `local`.
+    #[must_use]
+    pub fn first_epoch(&self) -> Option<Epoch> {
+        self.attempts.iter().map(|attempt| attempt.token.epoch).find(|epoch| *epoch >= Epoch::FIRST)
+    }
+
+    /// Whether the key is registered.
+    #[must_use]
+    pub fn is_registered(&self) -> bool {
+        self.home.as_ref().is_some_and(|home| home.is_registered)
+    }
+
+    /// Whether the record has grants in epochs of another home than this one (R21).
+    #[must_use]
+    pub fn is_of_other_home(&self, home: &HomeId) -> bool {
+        self.home.as_ref().is_some_and(|own| own.name != *home) && self.first_epoch().is_some()
+    }
+
+    /// Stores the home that a command of `epoch` names. A `local` command does not replace another.
+    pub fn set_home(&mut self, home: &HomeId, homing: Homing, epoch: Epoch) {
+        if homing != Homing::Implied && (self.home.is_none() || epoch >= Epoch::FIRST) {
+            let is_registered = homing == Homing::Registered || self.is_registered();
+            self.home = Some(StoredHome { name: home.clone(), is_registered });
+        }
     }
 
     /// Whether the key has an answer, of this region or another.

@@ -4,7 +4,7 @@ use holdfast_client::keys::KeyKind;
 
 use crate::ids::{Epoch, HomeId, RecordKey};
 use crate::reservation::command::KeyFacts;
-use crate::reservation::record::Record;
+use crate::reservation::record::{Record, StoredHome};
 use crate::time::LogTime;
 
 /// The decision on a record whose time in the expiry index has passed.
@@ -27,8 +27,10 @@ pub enum SweepDecision {
 /// moved this is epoch 1.
 #[must_use]
 pub fn sweep(record: &Record, key: KeyFacts, settled_since: Epoch, now: LogTime) -> SweepDecision {
+    // No epoch before its first grant has granted a registered key without leaving votes, which outlive the record.
+    let key_epoch = if record.is_registered() { record.first_epoch() } else { Some(key.mint_epoch) };
     match record.expires_at() {
-        Some(expires_at) if expires_at < now && key.mint_epoch >= settled_since => {
+        Some(expires_at) if expires_at < now && key_epoch.is_none_or(|epoch| epoch >= settled_since) => {
             SweepDecision::Remove { raise_horizon_ms: key.time_ms }
         }
         Some(_) | None => SweepDecision::Keep,
@@ -36,12 +38,12 @@ pub fn sweep(record: &Record, key: KeyFacts, settled_since: Epoch, now: LogTime)
 }
 
 /// Returns the epoch from which on the key's home is settled. `settled` has the homes with unsettled epochs. An opaque
-/// key does not name its home, so it gets the latest epoch of any home.
+/// key whose record does not name its home gets the latest epoch of any home.
 #[must_use]
-pub fn settled_since(settled: &[(HomeId, Epoch)], key: &RecordKey) -> Epoch {
+pub fn settled_since(settled: &[(HomeId, Epoch)], key: &RecordKey, stored: Option<&StoredHome>) -> Epoch {
     let may_be_home = |home: &HomeId| match key.key.kind() {
         KeyKind::Tagged(tagged) => home.as_str() == tagged.home(),
-        KeyKind::Opaque => true,
+        KeyKind::Opaque => stored.is_none_or(|stored| stored.name == *home),
     };
     let since = settled.iter().filter(|(home, _)| may_be_home(home)).map(|(_, since)| *since);
     since.max().unwrap_or(Epoch::FIRST)
@@ -64,6 +66,7 @@ mod tests {
             settled_since(
                 &[(region("eu").home(), Epoch(3)), (region("us").home(), Epoch(2))],
                 &RecordKey { tenant, key },
+                None,
             )
         };
         let tagged = |home| IdempotencyKey::from(TaggedKey::mint(home, 1, 1, [7; 10]).unwrap());

@@ -76,7 +76,15 @@ pub enum Subject<'a> {
     Partition(PartitionId),
 }
 
-impl Subject<'_> {
+impl<'a> Subject<'a> {
+    /// The key, if the call has one.
+    pub(super) const fn key(self) -> Option<&'a RecordKey> {
+        match self {
+            Self::Key(key) => Some(key),
+            Self::Partition(_) => None,
+        }
+    }
+
     /// The partition whose leader serves the call. Hashes the key.
     #[must_use]
     pub fn partition(self, region: &Region) -> PartitionId {

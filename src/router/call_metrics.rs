@@ -5,10 +5,10 @@ use holdfast_client::keys::OBSERVED_PREFIX;
 use holdfast_client::proto::v1::session_answer::Answer;
 
 use super::call::{Call, Subject};
-use super::forward_stream::ForwardError;
 use super::key_response::KeyResponse;
 use crate::clock::{self, Monotonic};
 use crate::peer_proto::v1::ForwardAnswer;
+use crate::peers::forward_stream::ForwardError;
 use crate::region::Region;
 use crate::region::failure::{CallError, Certainty, Failure};
 use crate::telemetry::metrics::{self, Direction, Forwarded, Outcome, ReserveLabels};

@@ -404,6 +404,7 @@ mod tests {
             incarnation: 0,
             ended_at: LogTime::default(),
             lost: None,
+            voting: None,
         };
         let home = |acting: &str, order: &[&str], ended| Home {
             epoch: Epoch(3),
@@ -417,6 +418,7 @@ mod tests {
             global_since: None,
             order: order.iter().map(|name| region(name)).collect(),
             incarnations: BTreeMap::new(),
+            voting: None,
         };
         let refusal = |home: Home| {
             check_unused([(&region("eu").home(), &home)].into_iter(), &region("ap")).err().unwrap_or_default()

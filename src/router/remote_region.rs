@@ -2,6 +2,7 @@
 //! call.
 
 use std::collections::HashMap;
+use std::ops::ControlFlow;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
@@ -77,6 +78,8 @@ fn without_location(mut answer: ForwardAnswer) -> ForwardAnswer {
 impl Router {
     /// Asks the nodes of a region, starting with the last known leader. Returns `None`, after a pause, if none of them
     /// served the call. Nothing was done then.
+    ///
+    /// The home of a registered key may have been a guess, so the call follows a region that names a third one.
     pub(super) async fn forward_to_region<C: Call>(
         &self,
         call: &C,
@@ -84,6 +87,29 @@ impl Router {
         region: &RegionName,
         until: Monotonic,
     ) -> Option<Result<C::Answer, CallError>> {
+        let mut asked = vec![self.region.name().clone()];
+        let mut region = region.clone();
+        loop {
+            asked.push(region.clone());
+            let may_follow = |named: &RegionName| {
+                !asked.contains(named) && self.region.may_register_in(call.subject().key(), partition, named)
+            };
+            match self.ask_region(call, partition, &region, may_follow, until).await {
+                ControlFlow::Break(answered) => return answered,
+                ControlFlow::Continue(named) => region = named,
+            }
+        }
+    }
+
+    /// The same for one region. Continues with the region that a node names, if `may_follow` accepts it.
+    async fn ask_region<C: Call>(
+        &self,
+        call: &C,
+        partition: PartitionId,
+        region: &RegionName,
+        may_follow: impl Fn(&RegionName) -> bool,
+        until: Monotonic,
+    ) -> ControlFlow<Option<Result<C::Answer, CallError>>, RegionName> {
         let mut left = self.region.region_members(partition, region);
         let mut next = self.remote_leaders.leader(region, partition).or_else(|| left.first().copied());
         let mut is_silent = !left.is_empty();
@@ -98,9 +124,12 @@ impl Router {
             next = match tried {
                 Ok(answer) => {
                     self.remote_leaders.set(region, partition, Some(LastContact::Leads(node_id)));
-                    return Some(Ok(answer));
+                    return ControlFlow::Break(Some(Ok(answer)));
                 }
-                Err(NextHop::Fail(failure, named)) => return Some(Err(self.call_error(partition, failure, named))),
+                Err(NextHop::Fail(failure, named)) => {
+                    return ControlFlow::Break(Some(Err(self.call_error(partition, failure, named))));
+                }
+                Err(NextHop::Region(named)) if may_follow(&named) => return ControlFlow::Continue(named),
                 // A named node is asked once. If it does not lead either, the remaining nodes are asked.
                 Err(NextHop::Node(Some(hint))) if left.contains(&hint) => Some(hint),
                 Err(NextHop::Node(_) | NextHop::Region(_)) => left.first().copied(),
@@ -112,9 +141,9 @@ impl Router {
             let outlook = self.region.cluster_config().failover.outlook();
             let reason = format!("region {region} serves the key, but none of its nodes responds: {outlook}");
             let failure = Cause::other(reason, super::RETRY_AFTER).definite();
-            return Some(Err(self.call_error(partition, failure, None)));
+            return ControlFlow::Break(Some(Err(self.call_error(partition, failure, None))));
         }
         tokio::time::sleep(pause).await;
-        None
+        ControlFlow::Break(None)
     }
 }

@@ -319,6 +319,7 @@ async fn the_local_leader_is_tried_before_another_region() {
         acting: us.clone(),
         epoch: Epoch::FIRST,
         order: vec![us],
+        electorate: None,
     }))
     .await;
     let held = v1::Record { state: v1::KeyState::Held.into(), endpoint: "default".into(), ..v1::Record::default() };

@@ -35,6 +35,8 @@ pub struct GroupState {
     /// The voters that create the global groups of a former single-region cluster. From then on, this group decides no
     /// changes of the cluster configuration.
     pub founders: Arc<[pb::NodeAddress]>,
+    /// The floor of the votes, as it is stored. Readers take it from the table of votes, which changes first.
+    pub(super) vote_floor: u64,
     /// The number of the next entry in the audit log.
     pub next_audit: u64,
     /// The cluster configuration, which partition 0 stores in rows of its own.
@@ -137,6 +139,7 @@ impl GroupState {
         }
         // Likewise the index of unfinished keys.
         wire::number(to, 11, 1);
+        wire::number(to, 12, self.vote_floor);
     }
 
     /// Reads the stored message, which has neither the cluster configuration nor the homes of a global group.
@@ -151,6 +154,7 @@ impl GroupState {
             cluster_keys: message.cluster_keys.iter().map(cluster_key_from).collect::<Result<_, _>>()?,
             founders: message.spanning.into(),
             next_audit: message.next_audit,
+            vote_floor: message.vote_floor,
             ..Self::default()
         })
     }
@@ -191,6 +195,7 @@ mod tests {
             global_since: None,
             order: vec![eu.clone()],
             incarnations: BTreeMap::new(),
+            voting: None,
         };
         assert_eq!(put(&home, 1), Some(at(1)));
         home.order.push(RegionName::parse("us").unwrap());
@@ -233,6 +238,8 @@ mod tests {
             streams: vec![stream(0, 9, false), stream(3, 8, true), stream(5, 1_000, false)],
             last_epoch: 5,
             alone_epoch: 2,
+            registrations_ended_below: 30,
+            next_registration: 33,
             ..pb::Home::default()
         };
         let restored = pb::Home { name: "us".to_owned(), incarnation: 2, unconfirmed: true, ..pb::Home::default() };
@@ -252,6 +259,7 @@ mod tests {
             usage_counted: true,
             spanning: nodes,
             unfinished_indexed: true,
+            vote_floor: 70,
         }
     }
 

@@ -12,12 +12,13 @@ use crate::reservation::record::RecordState;
 use crate::reservation::{KeyContext, KeyReply, Record, decide, import};
 use crate::state_machine::record_cache::SizedRecord;
 use crate::state_machine::state_reader::key_facts;
+use crate::state_machine::votes::meets_other_home;
 use crate::state_machine::{ChangedKey, OperationReply, StateMachine};
 use crate::store::StoreError;
 
 impl StateMachine {
     pub(super) fn apply_key(&mut self, operation: &KeyOperation) -> Result<OperationReply, StoreError> {
-        let KeyOperation { key, home, command, envelope } = operation;
+        let KeyOperation { key, home, homing, command, envelope, .. } = operation;
         let known = self.record_cache.read(key, &self.store)?;
         let record = known.as_deref().map(|(record, _)| record);
         let (now, facts, is_local) = (self.state.log_time, key_facts(key), command.epoch == LOCAL_EPOCH);
@@ -33,8 +34,15 @@ impl StateMachine {
         let commit = self.state.home(home).next_commit(command.epoch);
         let (open_epoch, next_position) = commit.map_or((None, 0), |(epoch, position)| (Some(epoch), position));
         let context = KeyContext { open_epoch, next_position, now, key: facts, horizon_ms };
+        if record.is_some_and(|record| meets_other_home(operation, record, next_position)) {
+            return Ok(OperationReply::Key(KeyReply::Raced));
+        }
         let decision = decide(record, command, &context);
         if let Some(mut next) = decision.record {
+            if !self.redeem_vote(operation) {
+                return Ok(OperationReply::Key(KeyReply::Raced));
+            }
+            next.set_home(home, *homing, command.epoch);
             let mutation = |position| {
                 let commit = CommitPosition { epoch: command.epoch, position, region: self.region.clone() };
                 StreamChange::Key(Box::new(outbox::mutation_for(key, record, &next, &commit, now)))
@@ -68,13 +76,18 @@ impl StateMachine {
 
     /// Imports grants of the merged record into the regional record. No stream gets a mutation: all regions have them.
     pub(super) fn apply_import(&mut self, operation: &ImportOperation) -> Result<(), StoreError> {
-        let ImportOperation { key, home, epoch, import } = operation;
+        let ImportOperation { key, home, homing, epoch, import } = operation;
         let commit = self.state.home(home).next_commit(*epoch).filter(|(open, _)| open == epoch);
         let Some((_, next_position)) = commit else { return Ok(()) };
         let known = self.record_cache.read(key, &self.store)?;
         let (now, facts) = (self.state.log_time, key_facts(key));
         let context = KeyContext { open_epoch: Some(*epoch), next_position, now, key: facts, horizon_ms: None };
-        if let Some(next) = import::import(known.as_deref().map(|(record, _)| record), import, &context) {
+        let record = known.as_deref().map(|(record, _)| record);
+        if record.is_some_and(|record| record.is_of_other_home(home)) {
+            return Ok(());
+        }
+        if let Some(mut next) = import::import(record, import, &context) {
+            next.set_home(home, *homing, *epoch);
             self.put_record(key, known.as_deref(), next, false);
         }
         Ok(())

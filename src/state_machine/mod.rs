@@ -8,6 +8,7 @@
 //! | files | subject |
 //! |---|---|
 //! | `key_operations`, `sweep` | commands on keys, imports; removal of expired records |
+//! | `votes` | votes on registered keys, and the check of their grants |
 //! | `config_operations`, `global_operations` | cluster configuration, audit and traffic; commands of a global group |
 //! | `group_state`, `regional_home` | the state besides records; a home with its epochs and streams |
 //! | `state_reader` | the applied state, for readers |
@@ -28,6 +29,7 @@ mod regional_home;
 mod state_reader;
 mod sweep;
 mod usage_delta;
+mod votes;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -227,6 +229,7 @@ impl StateMachine {
             LogOperation::PrepareExpansion => self.state.set_founders(),
             LogOperation::CopyConfig(rows) => self.copy_config(rows),
             LogOperation::Traffic(report) => self.apply_traffic(report)?,
+            LogOperation::Registration(command) => return self.apply_registration(command),
         }
         Ok(OperationReply::Done)
     }

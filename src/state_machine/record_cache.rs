@@ -47,6 +47,11 @@ impl RecordCache {
         self.records.insert(key.clone(), CachedRecord { record: Arc::new(record), batch: self.batch });
     }
 
+    /// Forgets a record that the unwritten batch removes. That batch has no other command.
+    pub(super) fn remove(&mut self, key: &RecordKey) {
+        self.records.remove(key);
+    }
+
     /// Called when the batch is written. Removes records without a running grant, and old ones if there are too many.
     pub(super) fn evict_after_write(&mut self) {
         for key in self.to_evict.drain(..) {

@@ -6,6 +6,7 @@
 //! own, beside those of epochs.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use crate::codec::multi_region::{decode_mutation, encode_mutation, encode_outbox};
 use crate::codec::record::{digest_from, digest_to};
@@ -14,6 +15,7 @@ use crate::ids::{Digest, Epoch, HomeId, RecordKey, RegionName};
 use crate::multi_region::attempt::LOCAL_EPOCH;
 use crate::multi_region::command::StreamChange;
 use crate::multi_region::regional_epoch::{EpochCommand, EpochReply, RegionalHomeState, StreamHead, decide};
+use crate::multi_region::registration::Registration;
 use crate::multi_region::state::{EarlierEpochs, StreamId, next_chain_hash};
 use crate::reservation::record::{Attempt, Record};
 use crate::store::{GroupBatch, GroupStore, StoreError};
@@ -35,6 +37,8 @@ pub struct RegionalHome {
     next_position: u64,
     /// The log time until which grants may be missing here, because the region was restored. 0 if it never was.
     pub(super) hides_until: LogTime,
+    /// The numbers of this region's registrations for the home that have begun and not ended.
+    pub registrations: Range<u64>,
 }
 
 /// The mutations of a stream that are still stored for other regions.
@@ -163,6 +167,20 @@ impl RegionalHome {
         head.next = head.next.saturating_add(1);
     }
 
+    /// Records that this region has begun the registration with this number.
+    pub(super) fn count_registration(&mut self, number: u64) {
+        self.registrations.end = self.registrations.end.max(number.saturating_add(1));
+    }
+
+    /// Ends the registrations below a number, and adds that to the stream. Void if their epoch is not open.
+    pub(super) fn end_registrations(&mut self, below: &Registration, batch: &mut GroupBatch) {
+        let Registration { home, epoch, number } = below;
+        if self.epochs.open_position().is_some_and(|(open, _)| open == *epoch) && *number > self.registrations.start {
+            self.registrations = *number..self.registrations.end.max(*number);
+            self.append(home, *epoch, |_| StreamChange::RegistrationsEnded { below: *number }, batch);
+        }
+    }
+
     /// Removes the mutations up to the position `up_to`, which are replicated to all regions.
     pub(super) fn truncate_outbox(&mut self, name: &HomeId, epoch: Epoch, up_to: u64, batch: &mut GroupBatch) {
         if let (Some(head), Some(outbox)) = (self.epochs.stream(epoch), self.outboxes.get_mut(&epoch)) {
@@ -248,6 +266,8 @@ impl RegionalHome {
             last_epoch: epoch_or_0(self.epochs.last),
             alone_epoch: epoch_or_0(self.epochs.single_region_until),
             hides_until_unix_ms: self.hides_until.unix_ms(),
+            registrations_ended_below: self.registrations.start,
+            next_registration: self.registrations.end,
         }
     }
 
@@ -271,7 +291,8 @@ impl RegionalHome {
             single_region_until: epoch(home.alone_epoch),
         };
         let hides_until = LogTime::from_unix_ms(home.hides_until_unix_ms);
-        let read = Self { epochs, outboxes, next_position: home.next_position, hides_until };
+        let registrations = home.registrations_ended_below..home.next_registration;
+        let read = Self { epochs, outboxes, next_position: home.next_position, hides_until, registrations };
         Ok((HomeId::parse(&home.name).map_err(|_| CodecError::Field { what: WHAT, field: "name" })?, read))
     }
 }

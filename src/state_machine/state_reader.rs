@@ -7,6 +7,7 @@ use crate::clock;
 use crate::cluster_config::usage::{PartitionUsage, Usage};
 use crate::ids::{EndpointName, Epoch, RecordKey};
 use crate::limits;
+use crate::multi_region::vote_table::VoteTable;
 use crate::reservation::command::KeyFacts;
 use crate::reservation::{KeyCommand, KeyContext, KeyReply, Record, decide};
 use crate::state_machine::group_state::GroupState;
@@ -19,6 +20,8 @@ pub struct StateReader {
     store: GroupStore,
     state: RwLock<Arc<GroupState>>,
     usages: RwLock<PartitionUsage>,
+    /// Changes as entries are applied, so it may be ahead of the written state.
+    votes: RwLock<VoteTable>,
     /// The expiry time from which the next sweep continues, in milliseconds since the Unix epoch. Sweeps since the
     /// start have removed or kept everything before it, and no new record expires there.
     sweep_position: AtomicU64,
@@ -34,7 +37,7 @@ impl StateReader {
     pub(crate) fn open(store: GroupStore) -> Result<Self, StoreError> {
         let feed = OutcomeFeed::new(limits::OUTCOME_FEED_BYTES / usize::from(store.partition_count().get().get()));
         let (state, usages, sweep_position) = (RwLock::default(), RwLock::default(), AtomicU64::default());
-        let reader = Self { store, state, usages, sweep_position, feed };
+        let reader = Self { store, state, usages, votes: RwLock::default(), sweep_position, feed };
         reader.publish(reader.load()?);
         Ok(reader)
     }
@@ -72,6 +75,8 @@ impl StateReader {
             self.store.write(batch)?;
         }
         self.change_usages(|known| *known = usages);
+        let votes = VoteTable::new(self.store.votes()?, state.vote_floor);
+        self.change_votes(|known| *known = votes);
         self.feed.restart(state.position());
         Ok(state)
     }
@@ -106,6 +111,16 @@ impl StateReader {
     /// Changes the usage of keys.
     pub(super) fn change_usages(&self, change: impl FnOnce(&mut PartitionUsage)) {
         change(&mut self.usages.write().unwrap_or_else(PoisonError::into_inner));
+    }
+
+    /// Reads the region's votes.
+    pub fn votes<T>(&self, read: impl FnOnce(&VoteTable) -> T) -> T {
+        read(&self.votes.read().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// Changes the region's votes.
+    pub(super) fn change_votes<T>(&self, change: impl FnOnce(&mut VoteTable) -> T) -> T {
+        change(&mut self.votes.write().unwrap_or_else(PoisonError::into_inner))
     }
 
     /// Returns the reply that a command would get now, from the applied state alone. `None` if the command would change

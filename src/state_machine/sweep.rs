@@ -39,7 +39,7 @@ impl StateMachine {
             };
             let record = &known.0;
             let SweepDecision::Remove { raise_horizon_ms } =
-                sweep(record, key_facts(&key), settled_since(settled, &key), now)
+                sweep(record, key_facts(&key), settled_since(settled, &key, record.home.as_ref()), now)
             else {
                 continue;
             };
@@ -72,7 +72,7 @@ impl StateMachine {
     }
 
     /// Whether the last mutations of a key are not replicated to all regions yet.
-    fn is_in_outbox(&self, key: &RecordKey, record: &Record) -> Result<bool, StoreError> {
+    pub(super) fn is_in_outbox(&self, key: &RecordKey, record: &Record) -> Result<bool, StoreError> {
         for (name, home) in self.state.homes.iter() {
             if home.has_unreplicated(name, key, record, &self.store)? {
                 return Ok(true);

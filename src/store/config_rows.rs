@@ -7,8 +7,8 @@ use crate::cluster_config::ConfigWrite;
 use crate::cluster_config::command::PolicySource;
 use crate::cluster_config::state::{ClusterConfig, Revision};
 use crate::codec::cluster_config as codec;
-use crate::codec::credentials;
 use crate::codec::keys::{self, RowKind};
+use crate::codec::{credentials, registration};
 
 impl GroupStore {
     /// The cluster configuration.
@@ -44,6 +44,9 @@ impl GroupStore {
         }
         if let Some(bytes) = self.row(keys::VERSION)? {
             state.version = codec::decode_version(bytes)?;
+        }
+        if let Some(bytes) = self.row(keys::REGISTRATION)? {
+            state.registration = registration::decode_switches(bytes)?;
         }
         Ok(state)
     }
@@ -86,6 +89,9 @@ impl GroupBatch {
                     (keys::BOUNDS.to_vec(), Some(codec::encode_replication_limits(state.replication_limits)))
                 }
                 ConfigWrite::Version => (keys::VERSION.to_vec(), Some(codec::encode_version(state.version))),
+                ConfigWrite::Registration => {
+                    (keys::REGISTRATION.to_vec(), Some(registration::encode_switches(&state.registration)))
+                }
             };
             match value {
                 Some(value) => self.put(key, value),

@@ -26,6 +26,7 @@ mod rows;
 mod snapshot_dirs;
 mod snapshot_install;
 mod traffic_rows;
+mod vote_rows;
 mod wal_check;
 
 use std::collections::BTreeMap;

@@ -20,7 +20,7 @@ use holdfast::ids::{
 };
 use holdfast::reservation::command::{ClaimScope, CommandKind, Complete, Doubt, KeyCommand, KeyVerdict, Reserve};
 use holdfast::reservation::record::{
-    Attempt, Checkpoint, EventKind, GrantTerms, HistoryEvent, OnLapse, Phase, Record, StoredAnswer,
+    Attempt, Checkpoint, EventKind, GrantTerms, HistoryEvent, Homing, OnLapse, Phase, Record, StoredAnswer,
 };
 use holdfast::time::LogTime;
 
@@ -120,6 +120,7 @@ pub(crate) fn full_record() -> Record {
         checkpoint_epoch: Epoch::FIRST,
         envelope_bytes: 0,
         answered_elsewhere: false,
+        home: None,
     }
 }
 
@@ -158,6 +159,8 @@ fn on_key(kind: CommandKind, envelope: &'static [u8]) -> LogOperation {
         home: home(),
         command: KeyCommand { epoch: Epoch(3), kind },
         envelope: Bytes::from_static(envelope),
+        homing: Homing::Implied,
+        registration: None,
     }))
 }
 
@@ -346,6 +349,7 @@ pub(crate) fn group_state() -> pb::GroupState {
         usage_counted: false,
         unfinished_indexed: false,
         spanning: Vec::new(),
+        vote_floor: 0,
     }
 }
 

@@ -6,6 +6,7 @@ use prost::Message as _;
 use super::{KeyOperation, LogOperation, operation_to};
 use crate::codec::pb;
 use crate::codec::record::{terms_to, token_to};
+use crate::codec::registration::homing_to;
 use crate::codec::wire::{bytes, fingerprint, message, nested, nonce, number, present};
 use crate::reservation::command::{CommandKind, Doubt};
 
@@ -50,6 +51,8 @@ fn write_key_command(to: &mut Vec<u8>, operation: &KeyOperation, field: u8, writ
         bytes(to, 3, operation.home.as_str().as_bytes());
         number(to, 4, operation.command.epoch.0);
         nested(to, field, write_kind);
+        number(to, 14, homing_to(operation.homing) as u64);
+        number(to, 15, operation.registration.unwrap_or_default());
     });
 }
 

@@ -5,6 +5,7 @@ use crate::codec::record::{
     attempt_from, attempt_to, checkpoint_from, checkpoint_to, endpoint_from, home_from, record_key_from, terms_from,
     terms_to,
 };
+use crate::codec::registration::{homing_from, homing_to};
 use crate::codec::{CodecError, pb, required};
 use crate::ids::{Epoch, HomeId};
 use crate::multi_region::regional_epoch::EpochCommand;
@@ -35,7 +36,7 @@ pub(super) fn epoch_from(message: pb::EpochCommand) -> Result<LogOperation, Code
 }
 
 pub(super) fn import_to(operation: &ImportOperation) -> pb::Import {
-    let ImportOperation { key, home, epoch, import } = operation;
+    let ImportOperation { key, home, homing, epoch, import } = operation;
     pb::Import {
         tenant: key.tenant.as_str().to_owned(),
         key: key.key.as_str().to_owned(),
@@ -47,6 +48,7 @@ pub(super) fn import_to(operation: &ImportOperation) -> pb::Import {
         checkpoint: import.checkpoint.as_ref().map(checkpoint_to),
         last_word: import.is_newer_checkpoint,
         answered: import.answered,
+        homing: homing_to(*homing).into(),
     }
 }
 
@@ -55,6 +57,7 @@ pub(super) fn import_from(message: pb::Import) -> Result<ImportOperation, CodecE
     Ok(ImportOperation {
         key: record_key_from(&message.tenant, &message.key, WHAT)?,
         home: home_from(&message.home, WHAT)?,
+        homing: homing_from(message.homing)?,
         epoch: Epoch(message.epoch),
         import: Import {
             endpoint: endpoint_from(&message.endpoint, WHAT)?,

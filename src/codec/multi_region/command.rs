@@ -5,10 +5,11 @@ use bytes::Bytes;
 use crate::codec::cluster_config::{signature_from, signature_to};
 use crate::codec::multi_region::conflicts::{task_id_from, task_id_to, verdict_from, verdict_to};
 use crate::codec::multi_region::decode_mutation;
-use crate::codec::multi_region::storage::{agreed_from, agreed_to, order_from};
+use crate::codec::multi_region::storage::{agreed_from, agreed_to, electorate_from, electorate_to, order_from};
 use crate::codec::record::{digest_from, digest_to, home_from, record_key_from, region_from};
+use crate::codec::registration::key_to;
 use crate::codec::{CodecError, pb, required};
-use crate::ids::{Epoch, HomeId, RecordKey};
+use crate::ids::{Epoch, HomeId};
 use crate::multi_region::GlobalCommand;
 use crate::multi_region::command::{
     AcknowledgeTasks, Adopt, Mutation, RenewLease, ReportRestore, Ship, Sweep, TakeOver, TakeOverCause,
@@ -28,6 +29,7 @@ pub fn command_to(command: &GlobalCommand) -> pb::HomeCommand {
             acting: adopt.acting.to_string(),
             epoch: adopt.epoch.0,
             order: adopt.order.iter().map(ToString::to_string).collect(),
+            electorate: adopt.electorate.as_ref().map(electorate_to),
         }),
         GlobalCommand::Order { home, order } => {
             let order = order.iter().map(ToString::to_string).collect();
@@ -86,6 +88,7 @@ pub fn command_from(message: pb::HomeCommand) -> Result<GlobalCommand, CodecErro
             acting: region_from(&adopt.acting, WHAT, "acting region")?,
             epoch: Epoch(adopt.epoch),
             order: order_from(&adopt.order, WHAT)?,
+            electorate: adopt.electorate.map(electorate_from).transpose()?,
         }),
         From::Order(order) => {
             GlobalCommand::Order { home: home_from(&order.home, WHAT)?, order: order_from(&order.order, WHAT)? }
@@ -145,9 +148,10 @@ fn take_over_to(take: &TakeOver) -> pb::TakeOver {
             TakeOverCause::OperatorConfirmed { renewal, signature } => {
                 To::Vouched(pb::VouchedFor { renewal: *renewal, signature: Some(signature_to(signature)) })
             }
-            TakeOverCause::Planned { end, contracts, is_global } => {
-                let contracts = contracts.as_ref().map(agreed_to);
-                To::Planned(pb::PlannedSwitch { end: *end, contracts, all_global: *is_global })
+            TakeOverCause::Planned { end, contracts, is_global, electorate } => {
+                let (contracts, electorate) =
+                    (contracts.as_ref().map(agreed_to), electorate.as_ref().map(electorate_to));
+                To::Planned(pb::PlannedSwitch { end: *end, contracts, all_global: *is_global, electorate })
             }
         }),
     }
@@ -163,7 +167,8 @@ fn take_over_from(take: pb::TakeOver) -> Result<TakeOver, CodecError> {
         },
         From::Planned(planned) => {
             let contracts = planned.contracts.map(|agreed| agreed_from(agreed, WHAT)).transpose()?;
-            TakeOverCause::Planned { end: planned.end, contracts, is_global: planned.all_global }
+            let electorate = planned.electorate.map(electorate_from).transpose()?;
+            TakeOverCause::Planned { end: planned.end, contracts, is_global: planned.all_global, electorate }
         }
     };
     Ok(TakeOver {
@@ -221,15 +226,13 @@ fn ship_from(ship: pb::Ship) -> Result<Ship, CodecError> {
 }
 
 fn sweep_to(sweep: &Sweep) -> pb::SweepMerged {
-    let key =
-        |key: &RecordKey| pb::KeyName { tenant: key.tenant.as_str().to_owned(), key: key.key.as_str().to_owned() };
     pb::SweepMerged {
         home: sweep.home.to_string(),
         region: sweep.region.to_string(),
         incarnation: sweep.incarnation,
         epoch: sweep.epoch.0,
         up_to: sweep.up_to,
-        keys: sweep.keys.iter().map(key).collect(),
+        keys: sweep.keys.iter().map(key_to).collect(),
     }
 }
 

@@ -35,7 +35,9 @@ pub fn encode_mutation(change: &StreamChange) -> Bytes {
             key: change.key.key.as_str().to_owned(),
             attempts: change.attempts.iter().map(attempt::attempt_to).collect(),
             placed: change.checkpoint_update.as_ref().map(attempt::checkpoint_update_to),
+            registered: change.is_registered,
         }),
+        StreamChange::RegistrationsEnded { below } => pb::mutation::Change::RegistrationsEndedBelow(*below),
         StreamChange::Seal => pb::mutation::Change::Seal(pb::Blank {}),
         StreamChange::Forgotten { tenant, endpoint, time_ms } => pb::mutation::Change::Forgotten(pb::Forgotten {
             tenant: tenant.as_str().to_owned(),
@@ -62,8 +64,10 @@ pub fn decode_mutation(bytes: Bytes) -> Result<Mutation, CodecError> {
                     .placed
                     .map(|placed| attempt::checkpoint_update_from(placed, MUTATION))
                     .transpose()?,
+                is_registered: change.registered,
             }))
         }
+        pb::mutation::Change::RegistrationsEndedBelow(below) => StreamChange::RegistrationsEnded { below },
         pb::mutation::Change::Seal(_) => StreamChange::Seal,
         pb::mutation::Change::Forgotten(pb::Forgotten { tenant, endpoint, time_unix_ms }) => StreamChange::Forgotten {
             tenant: TenantId::parse(&tenant).map_err(|_| CodecError::Field { what: MUTATION, field: "tenant" })?,

@@ -12,6 +12,7 @@ use crate::codec::record::{digest_from, digest_to, home_from, region_from};
 use crate::codec::{CodecError, decode_message, encode_message, pb, required};
 use crate::ids::{Epoch, RegionName, TenantId};
 use crate::multi_region::attempt::ReplicatedPhase;
+use crate::multi_region::electorate::{Electorate, Voting};
 use crate::multi_region::merge::MergedRecord;
 use crate::multi_region::state::{
     ConsistencyRevision, EpochLoss, GroupRow, Home, HomeConsistency, LossCause, MergedStream, UnsettledEpoch,
@@ -51,6 +52,7 @@ pub fn encode_home(home: &Home) -> Vec<u8> {
         incarnation: ended.incarnation,
         ended_at_unix_ms: ended.ended_at.unix_ms(),
         lost: ended.lost.as_ref().map(lost_to),
+        voting: ended.voting.as_ref().map(voting_to),
     };
     let incarnation = |(region, incarnation): (&RegionName, &u64)| pb::RegionIncarnation {
         region: region.to_string(),
@@ -68,6 +70,7 @@ pub fn encode_home(home: &Home) -> Vec<u8> {
         order: home.order.iter().map(ToString::to_string).collect(),
         incarnations: home.incarnations.iter().map(incarnation).collect(),
         global_since: home.global_since.map(|epoch| epoch.0),
+        voting: home.voting.as_ref().map(voting_to),
     })
 }
 
@@ -84,6 +87,7 @@ pub fn decode_home(bytes: impl Into<Bytes>) -> Result<Home, CodecError> {
             incarnation: ended.incarnation,
             ended_at: LogTime::from_unix_ms(ended.ended_at_unix_ms),
             lost: ended.lost.map(lost_from).transpose()?,
+            voting: ended.voting.map(voting_from).transpose()?,
         })
     };
     let incarnation = |of: pb::RegionIncarnation| Ok((region_from(&of.region, HOME, "region")?, of.incarnation));
@@ -98,6 +102,7 @@ pub fn decode_home(bytes: impl Into<Bytes>) -> Result<Home, CodecError> {
         ended: message.ended.into_iter().map(ended).collect::<Result<_, CodecError>>()?,
         global_since: message.global_since.map(Epoch),
         order: order_from(&message.order, HOME)?,
+        voting: message.voting.map(voting_from).transpose()?,
         incarnations: message.incarnations.into_iter().map(incarnation).collect::<Result<_, CodecError>>()?,
     };
     let epochs = || home.ended.iter().map(|ended| ended.epoch).chain([home.epoch]);
@@ -109,6 +114,25 @@ pub fn decode_home(bytes: impl Into<Bytes>) -> Result<Home, CodecError> {
 
 pub(super) fn order_from(names: &[String], what: &'static str) -> Result<Vec<RegionName>, CodecError> {
     names.iter().map(|name| region_from(name, what, "order")).collect()
+}
+
+pub(super) fn electorate_to(electorate: &Electorate) -> pb::Electorate {
+    let voters = electorate.voters.iter().map(ToString::to_string).collect();
+    pb::Electorate { revision: electorate.revision, voters }
+}
+
+pub(super) fn electorate_from(message: pb::Electorate) -> Result<Electorate, CodecError> {
+    let voters = message.voters.iter().map(|name| region_from(name, HOME, "voters")).collect::<Result<_, _>>()?;
+    Ok(Electorate { revision: message.revision, voters })
+}
+
+fn voting_to(voting: &Voting) -> pb::Voting {
+    pb::Voting { electorate: Some(electorate_to(&voting.electorate)), ended_below: voting.ended_below }
+}
+
+fn voting_from(message: pb::Voting) -> Result<Voting, CodecError> {
+    let electorate = electorate_from(required(message.electorate, HOME, "electorate")?)?;
+    Ok(Voting { electorate, ended_below: message.ended_below })
 }
 
 fn lost_to(lost: &EpochLoss) -> pb::Loss {
@@ -210,6 +234,7 @@ pub fn encode_record(record: &MergedRecord) -> Vec<u8> {
         conflicts: record.conflicts.iter().map(conflict_to).collect(),
         not_kept: record.not_kept.iter().map(|(token, envelope)| outcome_to(token, envelope.as_ref())).collect(),
         changed_at_unix_ms: record.changed_at.unix_ms(),
+        registered: record.is_registered,
     })
 }
 
@@ -229,6 +254,7 @@ pub fn decode_record(bytes: impl Into<Bytes>) -> Result<MergedRecord, CodecError
         conflicts: message.conflicts.into_iter().map(conflict).collect::<Result<_, _>>()?,
         not_kept: message.not_kept.into_iter().map(outcome).collect::<Result<_, _>>()?,
         changed_at: LogTime::from_unix_ms(message.changed_at_unix_ms),
+        is_registered: message.registered,
     };
     check(&record)?;
     Ok(record)

@@ -44,6 +44,10 @@ pub fn encode_to(record: &Record, to: &mut Vec<u8>) {
     number(to, 11, record.answered_elsewhere.into());
     // The first epoch is omitted: it is the only one of most single-region clusters.
     number(to, 12, if record.checkpoint_epoch == Epoch::FIRST { 0 } else { record.checkpoint_epoch.0 });
+    if let Some(home) = &record.home {
+        bytes(to, 13, home.name.as_str().as_bytes());
+        number(to, 14, home.is_registered.into());
+    }
 }
 
 fn write_attempt(to: &mut Vec<u8>, attempt: &Attempt) {

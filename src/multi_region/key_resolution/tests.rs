@@ -18,6 +18,7 @@ fn home(open: &[u64]) -> Home {
         incarnation: 0,
         ended_at: LogTime::default(),
         lost: None,
+        voting: None,
     };
     Home {
         epoch: Epoch(3),
@@ -31,6 +32,7 @@ fn home(open: &[u64]) -> Home {
         global_since: None,
         order: vec![region("eu"), region("us")],
         incarnations: BTreeMap::new(),
+        voting: None,
     }
 }
 

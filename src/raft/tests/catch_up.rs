@@ -82,7 +82,10 @@ fn a_region_that_was_down_for_long_gets_a_snapshot() {
     };
     cluster.kill(3);
     let order = vec![eu.clone(), us];
-    decide(&cluster, GlobalCommand::Adopt(Adopt { home: eu.home(), acting: eu.clone(), epoch: Epoch(1), order }));
+    decide(
+        &cluster,
+        GlobalCommand::Adopt(Adopt { home: eu.home(), acting: eu.clone(), epoch: Epoch(1), order, electorate: None }),
+    );
     for _ in 0..20 {
         let (home, region) = (eu.home(), eu.clone());
         let renew = RenewLease { home, region, incarnation: 0, epoch: Epoch(1), lease_ms: 10_000 };

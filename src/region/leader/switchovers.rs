@@ -8,6 +8,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::clock::Monotonic;
 use crate::ids::{HomeId, RegionName};
+use crate::multi_region::electorate::Electorate;
 use crate::multi_region::state::{ConsistencyRevision, Home};
 
 /// How long a request counts.
@@ -49,6 +50,8 @@ pub(crate) struct NextEpoch {
     pub(crate) is_global: Option<bool>,
     /// The consistency of endpoints from then on. `None`: no change.
     pub(crate) consistency: Option<ConsistencyRevision>,
+    /// Who votes on registrations from then on. `None`: no change.
+    pub(crate) electorate: Option<Electorate>,
 }
 
 /// Held by a running call on a home's key: a switchover waits for it.
@@ -100,14 +103,14 @@ impl Switchovers {
         self.with_home(home, |home| home.requested_global = Some((is_global, now)));
     }
 
-    /// The next epoch that is due, if any: for a recent request that is not fulfilled yet, for a change of consistency,
-    /// or because home leases have become shorter. Until the next epoch, other regions wait for the longest lease of
+    /// The next epoch that is due, if any: for a recent request that is not fulfilled yet, for a change of consistency
+    /// or voters, or because home leases have become shorter. Until the next epoch, other regions wait for the longest lease of
     /// this one.
     pub(crate) fn next_epoch(
         &self,
         home: &HomeId,
         known: &Home,
-        contracts: Option<ConsistencyRevision>,
+        (consistency, electorate): (Option<ConsistencyRevision>, Option<Electorate>),
         lease_ms: u32,
         now: Monotonic,
     ) -> Option<NextEpoch> {
@@ -121,9 +124,13 @@ impl Switchovers {
             let is_global =
                 home.requested_global.filter(|(is, at)| *is != known.global_since.is_some() && is_recent(at));
             let is_shortened = known.renewed_in == Some(known.epoch) && known.lease_ms > lease_ms;
-            let is_due = region.is_some() || is_global.is_some() || contracts.is_some() || is_shortened;
+            let is_due = region.is_some()
+                || is_global.is_some()
+                || consistency.is_some()
+                || electorate.is_some()
+                || is_shortened;
             let region = region.map_or(&known.acting, |(region, _)| region).clone();
-            is_due.then_some(NextEpoch { region, is_global: is_global.map(|(is, _)| is), consistency: contracts })
+            is_due.then_some(NextEpoch { region, is_global: is_global.map(|(is, _)| is), consistency, electorate })
         })
     }
 
@@ -184,6 +191,7 @@ mod tests {
             global_since: is_global.then_some(Epoch(2)),
             order: vec![region(preferred)],
             incarnations: std::collections::BTreeMap::new(),
+            voting: None,
         }
     }
 
@@ -192,7 +200,7 @@ mod tests {
         let (moves, eu) = (Switchovers::default(), region("eu"));
         let at = |ms| Monotonic::at(Duration::from_millis(ms));
         let wish = |known: &Home, ms| {
-            moves.next_epoch(&eu.home(), known, None, 10_000, at(ms)).map(|wish| (wish.region, wish.is_global))
+            moves.next_epoch(&eu.home(), known, (None, None), 10_000, at(ms)).map(|wish| (wish.region, wish.is_global))
         };
         let acting_eu = home("eu", "us", false);
         assert_eq!(wish(&acting_eu, 0), None);
@@ -214,10 +222,10 @@ mod tests {
         let (moves, eu, now) = (Switchovers::default(), region("eu"), Monotonic::at(Duration::from_secs(9)));
         let (known, due) =
             (home("eu", "eu", false), ConsistencyRevision { revision: 3, ..ConsistencyRevision::default() });
-        let same = NextEpoch { region: eu.clone(), is_global: None, consistency: Some(due.clone()) };
-        assert_eq!(moves.next_epoch(&eu.home(), &known, Some(due.clone()), 10_000, now), Some(same.clone()));
-        assert_eq!(moves.next_epoch(&eu.home(), &known, None, 10_000, now), None);
-        let shorter = moves.next_epoch(&eu.home(), &known, None, 9_000, now);
+        let same = NextEpoch { region: eu.clone(), is_global: None, consistency: Some(due.clone()), electorate: None };
+        assert_eq!(moves.next_epoch(&eu.home(), &known, (Some(due.clone()), None), 10_000, now), Some(same.clone()));
+        assert_eq!(moves.next_epoch(&eu.home(), &known, (None, None), 10_000, now), None);
+        let shorter = moves.next_epoch(&eu.home(), &known, (None, None), 9_000, now);
         assert_eq!(
             shorter,
             Some(NextEpoch { consistency: None, ..same.clone() }),
@@ -225,13 +233,13 @@ mod tests {
         );
         let fresh = Home { renewed_in: Some(Epoch(2)), ..known };
         assert_eq!(
-            moves.next_epoch(&eu.home(), &fresh, None, 9_000, now),
+            moves.next_epoch(&eu.home(), &fresh, (None, None), 9_000, now),
             None,
             "no home lease was renewed in this epoch"
         );
         moves.request_home(&eu.home(), region("us"), now);
         assert_eq!(
-            moves.next_epoch(&eu.home(), &home("eu", "us", false), Some(due), 10_000, now),
+            moves.next_epoch(&eu.home(), &home("eu", "us", false), (Some(due), None), 10_000, now),
             Some(NextEpoch { region: region("us"), ..same })
         );
     }

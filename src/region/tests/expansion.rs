@@ -106,10 +106,10 @@ async fn no_call_begins_while_the_first_shared_epoch_is_opened() {
     let node = Fixture::extensible(1).await;
     let (leader, home) = (leader(&node), eu().home());
     let guard = leader.switchovers.begin_drain(&home, &eu());
-    let refused = first(&node).lead_call(&home, false, test_deadline()).await.err();
+    let refused = first(&node).lead_call(&in_eu(), false, test_deadline()).await.err();
     assert_eq!(refused, Some(Failure::OtherRegion { region: eu() }));
     drop(guard);
-    assert!(first(&node).lead_call(&home, false, test_deadline()).await.is_ok());
+    assert!(first(&node).lead_call(&in_eu(), false, test_deadline()).await.is_ok());
 }
 
 /// The response with the grant was lost, and the next epoch begins. A region that has just opened an epoch has no home
@@ -138,7 +138,13 @@ async fn a_resend_while_an_epoch_begins_gets_the_same_grant() {
 }
 
 fn adopt(acting: RegionName) -> GlobalCommand {
-    GlobalCommand::Adopt(Adopt { home: eu().home(), acting, epoch: Epoch::FIRST, order: vec![eu(), us()] })
+    GlobalCommand::Adopt(Adopt {
+        home: eu().home(),
+        acting,
+        epoch: Epoch::FIRST,
+        order: vec![eu(), us()],
+        electorate: None,
+    })
 }
 
 fn take_over(region: RegionName, epoch: u64) -> GlobalCommand {

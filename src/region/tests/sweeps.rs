@@ -18,7 +18,7 @@ const SWEEP: u64 = limits::MAX_RECORDS_PER_SWEEP as u64;
 /// Makes a record that expires at once.
 async fn add_expiring(partition: &Partition, key: &RecordKey) {
     let leader = partition.slot.leader().unwrap();
-    let call = LeaderCall::internal(partition, &leader, &eu().home(), GrantScope::Epoch(Epoch::FIRST));
+    let call = LeaderCall::internal(partition, &leader, in_eu(), GrantScope::Epoch(Epoch::FIRST));
     let propose = async |kind| call.propose(key, kind, Bytes::new()).await.unwrap();
     let reserve = Reserve {
         fingerprint: fingerprint(7),

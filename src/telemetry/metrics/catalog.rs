@@ -137,6 +137,8 @@ table! {
             "Alarms for clients that reused keys for other requests, 20 times or more in a minute. At most one per client and minute, on each node. Each case is counted in holdfast_reserves_total, as mismatch.";
         HELD_KEYS = Gauge, "holdfast_held_keys" ["partition"]
             "Keys that are held now, according to the leader of the partition.";
+        VOTES = Gauge, "holdfast_votes" []
+            "Registered keys on which the region has a vote, as applied by this node. A vote stays for about a second, and for longer while its region is lost. Only in multi-region clusters.";
         TENANT_KEYS = Gauge, "holdfast_tenant_keys" ["tenant"]
             "Keys that a tenant has stored in the region, as applied by this node: every node shows the same. Only for registered tenants, the first 1,000 by name.";
         TENANT_BYTES = Gauge, "holdfast_tenant_bytes" ["tenant"]

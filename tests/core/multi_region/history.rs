@@ -150,7 +150,7 @@ impl History {
             keys: vec![record_key("opaque"), tagged(1, 1_000), tagged(2, 1_500)],
         };
         let order = REGIONS.iter().map(|name| region(name)).collect();
-        let adopt = Adopt { home: home(), acting: region(REGIONS[0]), epoch: Epoch(1), order };
+        let adopt = Adopt { home: home(), acting: region(REGIONS[0]), epoch: Epoch(1), order, electorate: None };
         life.propose(GlobalCommand::Adopt(adopt));
         life.regions[0].open = Some(Epoch(1));
         life
@@ -280,7 +280,8 @@ impl History {
         let Some(changed) = changed else { return };
         let record = self.regions[of].records.entry(key.clone()).or_insert_with(|| MergedRecord::new(home()));
         drop(record.merge_attempt(changed.clone(), &DecisionLimits::STANDARD));
-        let change = KeyChange { key: key.clone(), attempts: vec![changed], checkpoint_update: None };
+        let change =
+            KeyChange { key: key.clone(), attempts: vec![changed], checkpoint_update: None, is_registered: false };
         self.push(stream, StreamChange::Key(Box::new(change)));
     }
 
@@ -344,7 +345,12 @@ impl History {
         let cause = match how {
             0 => TakeOverCause::LeaseExpired { renewal },
             1 => TakeOverCause::OperatorConfirmed { renewal, signature: signature("ops") },
-            _ => TakeOverCause::Planned { end, contracts: Some(agreed(1, &[("pay", consistency)])), is_global: None },
+            _ => TakeOverCause::Planned {
+                end,
+                contracts: Some(agreed(1, &[("pay", consistency)])),
+                is_global: None,
+                electorate: None,
+            },
         };
         GlobalCommand::TakeOver(TakeOver {
             home: home(),

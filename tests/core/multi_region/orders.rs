@@ -47,7 +47,7 @@ fn written(evidence: &[(usize, usize, ReplicatedAttempt)]) -> Written {
         let here = evidence.iter().filter(|(stream, _, _)| *stream == place);
         let keys = here.map(|(_, key, attempt)| {
             let (key, attempts) = (record_key(["a", "b"][*key]), vec![attempt.clone()]);
-            StreamChange::Key(Box::new(KeyChange { key, attempts, checkpoint_update: None }))
+            StreamChange::Key(Box::new(KeyChange { key, attempts, checkpoint_update: None, is_registered: false }))
         });
         let seal = (id.epoch != LOCAL_EPOCH).then_some(StreamChange::Seal);
         let changes: Vec<StreamChange> = keys.chain(seal).collect();
@@ -98,7 +98,13 @@ impl Group {
 fn lived(written: &Written, plan: &[GroupEvent]) -> World {
     let mut group = Group { world: World::default(), written: written.clone() };
     let order = vec![region("eu"), region("us")];
-    group.propose(&GlobalCommand::Adopt(Adopt { home: home(), acting: region("eu"), epoch: Epoch(1), order }));
+    group.propose(&GlobalCommand::Adopt(Adopt {
+        home: home(),
+        acting: region("eu"),
+        epoch: Epoch(1),
+        order,
+        electorate: None,
+    }));
     for happening in plan {
         match happening {
             GroupEvent::Delivery { stream, back, count } => group.deliver(*stream, *back, *count),

@@ -68,6 +68,7 @@ fn home(acting: &RegionName, epoch: u64, is_global: bool) -> Home {
         global_since: is_global.then_some(Epoch(epoch)),
         order: vec![region("eu"), region("us")],
         incarnations: BTreeMap::new(),
+        voting: None,
     }
 }
 

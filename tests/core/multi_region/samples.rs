@@ -25,6 +25,7 @@ use holdfast::policy::Consistency;
 use holdfast::policy::consistency_rules::ConsistencyRules;
 use holdfast::policy::pattern::{Pattern, Target};
 use holdfast::reservation::import::Import;
+use holdfast::reservation::record::Homing;
 use holdfast::reservation::record::OnLapse;
 use holdfast::time::LogTime;
 
@@ -75,8 +76,9 @@ fn placed() -> CheckpointUpdate {
 /// Mutations of a key, with all optional fields and without, and a seal.
 pub(crate) fn changes() -> Vec<StreamChange> {
     let gone = CheckpointUpdate { commit: commit(0, 51), checkpoint: None };
-    let changed =
-        |attempts, placed| StreamChange::Key(Box::new(KeyChange { key: key(), attempts, checkpoint_update: placed }));
+    let changed = |attempts, placed| {
+        StreamChange::Key(Box::new(KeyChange { key: key(), attempts, checkpoint_update: placed, is_registered: false }))
+    };
     vec![changed(attempts(), Some(placed())), changed(Vec::new(), Some(gone)), StreamChange::Seal]
 }
 
@@ -96,7 +98,13 @@ pub(crate) fn commands() -> Vec<GlobalCommand> {
     let stream = StreamId { home: home.clone(), epoch, region: region.clone(), incarnation };
     let keys = vec![key()];
     vec![
-        GlobalCommand::Adopt(Adopt { home: home.clone(), acting: region.clone(), epoch, order: order.clone() }),
+        GlobalCommand::Adopt(Adopt {
+            home: home.clone(),
+            acting: region.clone(),
+            epoch,
+            order: order.clone(),
+            electorate: None,
+        }),
         GlobalCommand::Order { home: home.clone(), order: order.clone() },
         GlobalCommand::RenewLease(RenewLease {
             home: home.clone(),
@@ -107,8 +115,13 @@ pub(crate) fn commands() -> Vec<GlobalCommand> {
         }),
         take_over(TakeOverCause::LeaseExpired { renewal: 812 }),
         take_over(TakeOverCause::OperatorConfirmed { renewal: 812, signature: signature() }),
-        take_over(TakeOverCause::Planned { end: 53, contracts: Some(agreed()), is_global: Some(false) }),
-        take_over(TakeOverCause::Planned { end: 53, contracts: None, is_global: None }),
+        take_over(TakeOverCause::Planned {
+            end: 53,
+            contracts: Some(agreed()),
+            is_global: Some(false),
+            electorate: None,
+        }),
+        take_over(TakeOverCause::Planned { end: 53, contracts: None, is_global: None, electorate: None }),
         GlobalCommand::Ship(Ship { stream, first: 51, chain: Digest([0xc4; 32]), mutations }),
         GlobalCommand::Settle { home: home.clone(), epoch },
         GlobalCommand::DeclareLost { home: home.clone(), epoch, signature: signature() },
@@ -149,7 +162,13 @@ pub(crate) fn batch() -> Batch {
             is_newer_checkpoint: !answered,
             answered,
         };
-        LogOperation::Import(Box::new(ImportOperation { key: key(), home: home(), epoch, import }))
+        LogOperation::Import(Box::new(ImportOperation {
+            key: key(),
+            home: home(),
+            epoch,
+            import,
+            homing: Homing::Implied,
+        }))
     };
     let mut operations: Vec<LogOperation> = commands().into_iter().map(proposed).collect();
     operations.extend(regional.map(|command| LogOperation::Epoch { home: home(), command }));
@@ -168,7 +187,7 @@ pub(crate) fn homes() -> [Home; 2] {
     let restored = || lost(LossCause::Restored { incarnation: 2 });
     let ended = |epoch, lost| {
         let region = region("us-2");
-        UnsettledEpoch { epoch: Epoch(epoch), region, incarnation: 1, ended_at: at(epoch), lost }
+        UnsettledEpoch { epoch: Epoch(epoch), region, incarnation: 1, ended_at: at(epoch), lost, voting: None }
     };
     let adopted = Home {
         epoch: Epoch(1),
@@ -182,6 +201,7 @@ pub(crate) fn homes() -> [Home; 2] {
         global_since: None,
         order: vec![region("eu-1")],
         incarnations: [].into(),
+        voting: None,
     };
     let full = Home {
         epoch: Epoch(9),
@@ -242,7 +262,15 @@ pub(crate) fn records() -> [MergedRecord; 2] {
     let placed = Some(placed());
     let (only, changed_at) = (MergedRecord { checkpoint_update: placed.clone(), ..MergedRecord::new(home()) }, at(5));
     [
-        MergedRecord { home: home(), attempts: attempts(), checkpoint_update: placed, conflicts, not_kept, changed_at },
+        MergedRecord {
+            home: home(),
+            attempts: attempts(),
+            checkpoint_update: placed,
+            conflicts,
+            not_kept,
+            changed_at,
+            is_registered: false,
+        },
         only,
     ]
 }

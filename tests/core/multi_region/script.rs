@@ -161,6 +161,7 @@ impl Run {
                 acting: region(&arguments.needed("acting")),
                 epoch: epoch(arguments),
                 order: regions(arguments),
+                electorate: None,
             }),
             "order" => GlobalCommand::Order { home, order: regions(arguments) },
             "let-act" => GlobalCommand::LetAct { home, region: region(&arguments.needed("region")), may: true },
@@ -289,7 +290,12 @@ impl Run {
                 _ => attempts.push(grant(of, what.unwrap_or(""), &here, self.context.now)),
             }
         }
-        StreamChange::Key(Box::new(KeyChange { key: key.expect("a key"), attempts, checkpoint_update: placed }))
+        StreamChange::Key(Box::new(KeyChange {
+            key: key.expect("a key"),
+            attempts,
+            checkpoint_update: placed,
+            is_registered: false,
+        }))
     }
 }
 
@@ -379,7 +385,7 @@ fn cause(arguments: &mut Arguments) -> TakeOverCause {
             agreed(u32::try_from(arguments.number("revision").unwrap_or(1)).expect("a small number"), &rules)
         });
         let is_global = arguments.text("global").map(|text| text == "yes");
-        return TakeOverCause::Planned { end, contracts, is_global };
+        return TakeOverCause::Planned { end, contracts, is_global, electorate: None };
     }
     let renewal = arguments.number("renewal").unwrap_or(0);
     let signature = signature(arguments);

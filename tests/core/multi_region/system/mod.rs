@@ -219,7 +219,13 @@ impl System {
         let order = REGIONS.iter().map(|name| region(name)).collect();
         world.apply(
             core,
-            &GlobalCommand::Adopt(Adopt { home: home(), acting: region(REGIONS[0]), epoch: Epoch(1), order }),
+            &GlobalCommand::Adopt(Adopt {
+                home: home(),
+                acting: region(REGIONS[0]),
+                epoch: Epoch(1),
+                order,
+                electorate: None,
+            }),
             &CONTEXT,
         );
         world.homes.get_mut(&home()).expect("the home was adopted").global_since = is_global.then_some(Epoch(1));
@@ -568,7 +574,7 @@ impl System {
         let id = StreamId { home: home(), epoch: view.epoch, region: view.acting.clone(), incarnation: 0 };
         let end = self.regions[acting].streams.get(&id).map_or(0, Vec::len) as u64;
         let cause = match planned {
-            true => TakeOverCause::Planned { end, contracts: None, is_global: None },
+            true => TakeOverCause::Planned { end, contracts: None, is_global: None, electorate: None },
             false => TakeOverCause::LeaseExpired { renewal: view.renewal },
         };
         let (name, incarnation) = (region(REGIONS[of]), 0);

@@ -18,7 +18,6 @@ use crate::clock::{self, Monotonic};
 use crate::limits;
 use crate::peer_proto::v1::{ForwardAnswer, ForwardCall, ForwardRequest};
 use crate::peers::{Client, Peers};
-use crate::raft::NodeId;
 
 /// This fraction of a call's remaining time is reserved for the answer's way back. A node that fails at its own
 /// deadline has done nothing, and that definite failure should still arrive.
@@ -26,7 +25,7 @@ const RETURN_SHARE: u32 = 16;
 
 /// Why a call has no answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum ForwardError {
+pub(crate) enum ForwardError {
     /// The call did not leave this node.
     NotSent,
     /// The limit of calls in flight to the node is reached. Nothing was sent.
@@ -36,14 +35,14 @@ pub(super) enum ForwardError {
 }
 
 /// The streams to all peers.
-pub(super) struct PeerStreams {
+pub(crate) struct PeerStreams {
     peers: Arc<Peers>,
     table: Mutex<StreamTable>,
 }
 
 #[derive(Default)]
 struct StreamTable {
-    streams: HashMap<NodeId, PeerStream>,
+    streams: HashMap<u64, PeerStream>,
     tasks: JoinSet<()>,
 }
 
@@ -111,14 +110,14 @@ fn lock(calls: &SharedCalls) -> MutexGuard<'_, StreamCalls> {
 }
 
 impl PeerStreams {
-    pub(super) fn new(peers: Arc<Peers>) -> Self {
+    pub(crate) fn new(peers: Arc<Peers>) -> Self {
         Self { peers, table: Mutex::default() }
     }
 
     /// Forwards a call to a peer and waits for its answer until the deadline.
-    pub(super) async fn forward(
+    pub(crate) async fn forward(
         &self,
-        node_id: NodeId,
+        node_id: u64,
         mut call: ForwardCall,
         bytes: usize,
         until: Monotonic,
@@ -150,7 +149,7 @@ impl PeerStreams {
     }
 
     /// The stream to a peer. Creates a new one if the last one ended.
-    fn stream_to(&self, node_id: NodeId) -> Option<PeerStream> {
+    fn stream_to(&self, node_id: u64) -> Option<PeerStream> {
         let mut table = self.table.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(stream) = table.streams.get(&node_id).filter(|stream| !stream.queue.is_closed()) {
             return Some(stream.clone());
@@ -168,7 +167,7 @@ impl PeerStreams {
 }
 
 /// Runs one stream until it ends.
-async fn run(node_id: NodeId, client: Client, calls: SharedCalls) {
+async fn run(node_id: u64, client: Client, calls: SharedCalls) {
     match exchange(client, &calls).await {
         Ok(()) => tracing::debug!(node_id, "a peer ended the stream of calls"),
         Err(status) => tracing::debug!(node_id, %status, "the stream of calls to a peer broke"),

@@ -1,0 +1,141 @@
+//! Encodes and decodes votes, the commands of a regional log on them, and the switches to registration.
+
+use bytes::Bytes;
+
+use crate::cluster_config::registration::RegistrationSwitches;
+use crate::codec::record::{home_from, record_key_from, token_from, token_to};
+use crate::codec::{CodecError, decode_message, encode_message, pb, required};
+use crate::ids::{Epoch, RecordKey, TenantId};
+use crate::multi_region::registration::{Registration, Vote};
+use crate::multi_region::vote_table::{CastVote, DropVotes, RegistrationCommand};
+use crate::reservation::record::Homing;
+
+const WHAT: &str = "a registration";
+
+/// Encodes the votes on a key.
+#[must_use]
+pub fn encode_votes(votes: &[Vote]) -> Vec<u8> {
+    encode_message(&pb::KeyVotes { votes: votes.iter().map(vote_to).collect() })
+}
+
+/// Decodes the votes on a key.
+///
+/// # Errors
+/// If the bytes are damaged or of a newer version.
+pub fn decode_votes(bytes: Bytes) -> Result<Vec<Vote>, CodecError> {
+    decode_message::<pb::KeyVotes>(WHAT, bytes)?.votes.into_iter().map(vote_from).collect()
+}
+
+/// Encodes the switches to registration, of which there is at least the first.
+#[must_use]
+pub fn encode_switches(switches: &RegistrationSwitches) -> Vec<u8> {
+    let tenants = switches.tenants().into_iter().map(ToString::to_string).collect();
+    encode_message(&pb::RegistrationSwitches { tenants })
+}
+
+/// Decodes the switches to registration.
+///
+/// # Errors
+/// If the bytes are damaged or of a newer version.
+pub fn decode_switches(bytes: Bytes) -> Result<RegistrationSwitches, CodecError> {
+    let pb::RegistrationSwitches { tenants } = decode_message(WHAT, bytes)?;
+    let tenants: Vec<_> = tenants.iter().map(|name| tenant_from(name)).collect::<Result<_, _>>()?;
+    Ok(RegistrationSwitches::enabled(tenants))
+}
+
+pub(super) fn tenant_from(name: &str) -> Result<TenantId, CodecError> {
+    TenantId::parse(name).map_err(|_| CodecError::Field { what: WHAT, field: "tenant" })
+}
+
+pub(super) fn command_to(command: &RegistrationCommand) -> pb::RegistrationCommand {
+    use pb::registration_command::Kind as To;
+    let kind = match command {
+        RegistrationCommand::Vote(CastVote { key, vote, expected, read_at }) => To::Vote(pb::CastVote {
+            key: Some(key_to(key)),
+            vote: Some(vote_to(vote)),
+            expected: expected.iter().map(vote_to).collect(),
+            read_at: *read_at,
+        }),
+        RegistrationCommand::End(below) => To::End(registration_to(below)),
+        RegistrationCommand::DropVotes(DropVotes { below, read_at }) => {
+            To::DropVotes(pb::DropVotes { below: below.iter().map(registration_to).collect(), read_at: *read_at })
+        }
+        RegistrationCommand::Discard { key, last, position, read_at } => To::Discard(pb::DiscardRecord {
+            key: Some(key_to(key)),
+            last: Some(token_to(*last)),
+            position: *position,
+            read_at: *read_at,
+        }),
+    };
+    pb::RegistrationCommand { kind: Some(kind) }
+}
+
+pub(super) fn command_from(message: pb::RegistrationCommand) -> Result<RegistrationCommand, CodecError> {
+    use pb::registration_command::Kind as From;
+    Ok(match required(message.kind, WHAT, "command")? {
+        From::Vote(cast) => RegistrationCommand::Vote(CastVote {
+            key: key_from(cast.key)?,
+            vote: vote_from(required(cast.vote, WHAT, "vote")?)?,
+            expected: cast.expected.into_iter().map(vote_from).collect::<Result<_, _>>()?,
+            read_at: cast.read_at,
+        }),
+        From::End(below) => RegistrationCommand::End(registration_from(below)?),
+        From::DropVotes(drop) => RegistrationCommand::DropVotes(DropVotes {
+            below: drop.below.into_iter().map(registration_from).collect::<Result<_, _>>()?,
+            read_at: drop.read_at,
+        }),
+        From::Discard(discard) => RegistrationCommand::Discard {
+            key: key_from(discard.key)?,
+            last: token_from(discard.last, WHAT)?,
+            position: discard.position,
+            read_at: discard.read_at,
+        },
+    })
+}
+
+pub(super) const fn homing_to(homing: Homing) -> pb::Homing {
+    match homing {
+        Homing::Implied => pb::Homing::Implied,
+        Homing::Fixed => pb::Homing::Fixed,
+        Homing::Registered => pb::Homing::Registered,
+    }
+}
+
+pub(super) fn homing_from(value: i32) -> Result<Homing, CodecError> {
+    match pb::Homing::try_from(value) {
+        Ok(pb::Homing::Implied) => Ok(Homing::Implied),
+        Ok(pb::Homing::Fixed) => Ok(Homing::Fixed),
+        Ok(pb::Homing::Registered) => Ok(Homing::Registered),
+        Err(_) => Err(CodecError::Field { what: WHAT, field: "homing" }),
+    }
+}
+
+pub(crate) fn key_to(key: &RecordKey) -> pb::KeyName {
+    pb::KeyName { tenant: key.tenant.as_str().to_owned(), key: key.key.as_str().to_owned() }
+}
+
+pub(crate) fn key_from(name: Option<pb::KeyName>) -> Result<RecordKey, CodecError> {
+    let name = required(name, WHAT, "key")?;
+    record_key_from(&name.tenant, &name.key, WHAT)
+}
+
+pub(crate) fn registration_to(Registration { home, epoch, number }: &Registration) -> pb::Registration {
+    pb::Registration { home: home.to_string(), epoch: epoch.0, number: *number }
+}
+
+pub(crate) fn registration_from(message: pb::Registration) -> Result<Registration, CodecError> {
+    Ok(Registration { home: home_from(&message.home, WHAT)?, epoch: Epoch(message.epoch), number: message.number })
+}
+
+fn vote_to(vote: &Vote) -> pb::KeyVote {
+    pb::KeyVote {
+        registration: Some(registration_to(&vote.registration)),
+        revocable: vote.is_revocable,
+        first: vote.first,
+    }
+}
+
+fn vote_from(vote: pb::KeyVote) -> Result<Vote, CodecError> {
+    let registration = registration_from(required(vote.registration, WHAT, "registration")?)?;
+    Ok(Vote { registration, first: vote.first, is_revocable: vote.revocable })
+}

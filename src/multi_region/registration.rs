@@ -1,0 +1,217 @@
+//! Registration: a majority of the regions binds an opaque key to a home before each grant (R18, R19).
+//!
+//! A random key does not show when it was made, so after a failover it may be in the lost region's unreplicated tail.
+//! If every grant leaves a vote in a majority before it is returned, any other majority has one of these votes. A key
+//! without one is new, whichever region is lost.
+//!
+//! This file decides what a region knows of a key and how it votes. `vote_table` has the stored votes, `electorate` the
+//! majorities.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::ids::{Epoch, HomeId, RegionName};
+use crate::multi_region::merge::MergedRecord;
+use crate::multi_region::state::Home;
+
+/// The request of an acting region to grant a key once.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Registration {
+    /// The home that the key is to have.
+    pub home: HomeId,
+    /// The epoch of the grant.
+    pub epoch: Epoch,
+    /// Its number, from 1. Numbers grow within the epoch.
+    pub number: u64,
+}
+
+impl Registration {
+    /// Whether both are of one epoch of one home.
+    #[must_use]
+    pub fn is_beside(&self, other: &Self) -> bool {
+        self.epoch == other.epoch && self.home == other.home
+    }
+
+    fn origin(&self) -> Origin {
+        Origin { home: self.home.clone(), key_epoch: self.epoch }
+    }
+}
+
+/// A region's vote for a registration.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Vote {
+    /// The registration.
+    pub registration: Registration,
+    /// The number with which the vote began. It stands for the later registrations of its epoch too.
+    pub first: u64,
+    /// It is the region's own, and has granted nothing. A grant needs this vote, so the region may take it back.
+    pub is_revocable: bool,
+}
+
+/// Where a key may have been granted: what a tagged key says of itself.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Origin {
+    /// The home.
+    pub home: HomeId,
+    /// The first epoch that may have granted the key.
+    pub key_epoch: Epoch,
+}
+
+/// What a region is asked.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct VoteRequest {
+    /// The registration. With the number 0 the requester only asks how the region would vote.
+    pub registration: Registration,
+    /// The requester has a trace of the key in that home. Otherwise it has chosen the home freely.
+    pub is_following: bool,
+}
+
+impl VoteRequest {
+    /// Whether no vote is to be stored, since the requester grants nothing.
+    #[must_use]
+    pub const fn only_asks(&self) -> bool {
+        self.registration.number == 0
+    }
+}
+
+/// What a region that agrees knows of the key.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Agreement {
+    /// The first epoch of the requested home that may have granted it.
+    pub key_epoch: Option<Epoch>,
+    /// Another home may have granted it, in a lost epoch or an earlier life: the grant has to be flagged (R21).
+    pub is_flagged: bool,
+}
+
+/// A region's answer. Refusals are ordered by how likely the key is found where they point.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Ballot {
+    /// The region agrees.
+    Yes(Agreement),
+    /// The key may have been granted in another home, or in a later epoch.
+    Taken(Origin),
+    /// The region registers the key itself, and goes first.
+    Rival(Origin),
+}
+
+/// The number below which all registrations of an epoch have ended, as a replica with these homes shows it. Their
+/// grants are in the merged records then, so their votes are no longer needed.
+#[must_use]
+pub fn ended_below(homes: &BTreeMap<HomeId, Home>, home: &HomeId, epoch: Epoch) -> u64 {
+    match homes.get(home) {
+        Some(home) if home.is_settled(epoch) => u64::MAX,
+        Some(home) => home.voting_in(epoch).map_or(0, |voting| voting.ended_below),
+        None => 0,
+    }
+}
+
+/// What a region has read about a key, in this order. So a vote is either live, or its grant is in the merged record.
+///
+/// The regional record is no part of it: the region's own vote stands for a grant until that is merged.
+#[derive(Clone, Copy, Debug)]
+pub struct KeyKnowledge<'a> {
+    /// Its votes on the key.
+    pub votes: &'a [Vote],
+    /// The homes in its replica of the global group.
+    pub homes: &'a BTreeMap<HomeId, Home>,
+    /// The merged record.
+    pub merged: Option<&'a MergedRecord>,
+}
+
+impl KeyKnowledge<'_> {
+    /// The votes whose registration may still grant the key, or has without the replica showing it.
+    fn live_votes(&self) -> impl Iterator<Item = &Vote> {
+        self.votes.iter().filter(|vote| {
+            let Registration { home, epoch, number } = &vote.registration;
+            *number >= ended_below(self.homes, home, *epoch)
+        })
+    }
+
+    /// Every trace of a grant, with whether it is a vote of a lost epoch: the merged record first, then the votes.
+    fn traces(&self) -> impl Iterator<Item = (Origin, bool)> {
+        let is_lost = |voted: &Registration| {
+            self.homes.get(&voted.home).and_then(|home| home.owner(voted.epoch)).is_some_and(|of| of.lost.is_some())
+        };
+        let votes = self.live_votes().filter(|vote| !vote.is_revocable);
+        let votes = votes.map(move |vote| (vote.registration.origin(), is_lost(&vote.registration)));
+        self.merged.and_then(MergedRecord::origin).map(|origin| (origin, false)).into_iter().chain(votes)
+    }
+
+    /// Where the key was granted, as far as this region knows. A vote may be of a registration that has failed.
+    #[must_use]
+    pub fn origin(&self) -> Option<Origin> {
+        let (first, _) = self.traces().min_by_key(|(_, is_lost)| *is_lost)?;
+        self.origin_in(&first.home)
+    }
+
+    /// The same for one home. `None` if nothing names it.
+    #[must_use]
+    pub fn origin_in(&self, home: &HomeId) -> Option<Origin> {
+        self.traces().map(|(origin, _)| origin).filter(|origin| origin.home == *home).min()
+    }
+
+    /// The vote on a registration, of this region or another. `is_running`: whether this region still works on one of
+    /// its own. The first that applies:
+    ///
+    /// 1. The key may have been granted in another home: `Taken`. The vote of a lost epoch never ends, and may be of a
+    ///    registration that lost against the requested home. So if that home has a trace too, it only flags the grant.
+    /// 2. The home has a later epoch: `Taken`. That epoch may have found the key new, so this one must not grant it.
+    /// 3. This region registers the key for a home whose name sorts first: `Rival`. Otherwise it gives way, so that of
+    ///    registrations that begin together one gets a majority.
+    /// 4. `Yes`.
+    #[must_use]
+    pub fn ballot(&self, request: &VoteRequest, is_running: impl Fn(&Registration) -> bool) -> Ballot {
+        let asked = &request.registration;
+        let known = self.origin_in(&asked.home);
+        let has_trace = request.is_following || known.is_some();
+        let other = self.traces().filter(|(origin, _)| origin.home != asked.home).min_by_key(|(_, is_lost)| *is_lost);
+        let is_flagged = match other {
+            Some((_, true)) if has_trace => true,
+            Some((other, _)) => return Ballot::Taken(other),
+            None => self.merged.is_some_and(MergedRecord::may_have_run_in_other_home),
+        };
+        let voted = self.live_votes().map(|vote| &vote.registration).filter(|voted| voted.home == asked.home);
+        let latest = voted.map(|voted| voted.epoch).chain(self.homes.get(&asked.home).map(|home| home.epoch)).max();
+        if let Some(key_epoch) = latest.filter(|latest| *latest > asked.epoch) {
+            return Ballot::Taken(Origin { home: asked.home.clone(), key_epoch });
+        }
+        let mut own = self.live_votes().filter(|vote| vote.is_revocable).map(|vote| &vote.registration);
+        match own.find(|own| own.home < asked.home && !request.only_asks() && is_running(own)) {
+            Some(own) => Ballot::Rival(own.origin()),
+            None => Ballot::Yes(Agreement { key_epoch: known.map(|known| known.key_epoch), is_flagged }),
+        }
+    }
+}
+
+/// The answers of the regions so far.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Tally {
+    /// The regions that have agreed.
+    pub agreed: BTreeSet<RegionName>,
+    /// What they know of the key, taken together.
+    pub known: Agreement,
+    /// The refusal that says best where the key is.
+    refusal: Option<Ballot>,
+}
+
+impl Tally {
+    /// Counts a region's answer.
+    pub fn count(&mut self, region: &RegionName, ballot: Ballot) {
+        match ballot {
+            Ballot::Yes(Agreement { key_epoch, is_flagged }) => {
+                self.agreed.insert(region.clone());
+                self.known.key_epoch = self.known.key_epoch.into_iter().chain(key_epoch).min();
+                self.known.is_flagged |= is_flagged;
+            }
+            Ballot::Taken(_) | Ballot::Rival(_) => self.refusal = self.refusal.take().into_iter().chain([ballot]).min(),
+        }
+    }
+
+    /// Where the regions that have refused point.
+    #[must_use]
+    pub const fn elsewhere(&self) -> Option<&Origin> {
+        match &self.refusal {
+            Some(Ballot::Taken(origin) | Ballot::Rival(origin)) => Some(origin),
+            Some(Ballot::Yes(_)) | None => None,
+        }
+    }
+}
