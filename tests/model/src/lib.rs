@@ -4,6 +4,8 @@
 //! decisions of a leader, `granting` who may grant the key, `choices` the possible actions, `model` their effects, `heal` the properties, and `world` the
 //! states to explore. A [`Scenario`] bounds the exploration, and [`Rules`] switch parts of rules off. Not modelled:
 //! bytes, wall clocks, Raft itself, and clock drift (a lease ends in one step for all who count it correctly).
+//!
+//! [`registration`] is a second model, of how an untagged key gets its home. `search` runs the checker on both.
 #![expect(clippy::indexing_slicing, reason = "an index out of bounds is a bug in the model, which has to panic")]
 
 mod choices;
@@ -13,12 +15,15 @@ mod heal;
 mod model;
 mod record;
 mod region;
+pub mod registration;
 mod reserve;
 mod rule;
 mod scenario;
+mod search;
 mod state;
 mod world;
 
 pub use granting::{Granting, Known};
 pub use rule::{Rule, Rules};
-pub use scenario::{Broken, Limits, Report, Scenario};
+pub use scenario::{Limits, Scenario};
+pub use search::{Broken, Report};

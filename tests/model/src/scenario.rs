@@ -1,11 +1,8 @@
 //! The scenarios: the part of the protocol that each one explores, and its bounds.
 
-use std::time::Duration;
-
-use stateright::{Checker, HasDiscoveries, Model};
-
 use crate::global::{Global, Scope};
 use crate::rule::Rules;
+use crate::search::{Report, Search};
 use crate::state::Budget;
 use crate::world::World;
 
@@ -239,30 +236,6 @@ impl Limits {
     pub const SMALL: Limits = Limits { regions: 0, epochs: 0, asks: 0, states: 300_000 };
 }
 
-/// A violated property, with the steps that lead to the violation.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Broken {
-    /// The name of the property, from P1 to P7.
-    pub property: &'static str,
-    /// The actions, in order.
-    pub steps: Vec<String>,
-}
-
-/// The result of a check.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Report {
-    /// Number of distinct states.
-    pub states: usize,
-    /// Length of the longest path.
-    pub depth: usize,
-    /// Whether all states within the bounds were explored.
-    pub exhausted: bool,
-    /// The duration of the check.
-    pub took: Duration,
-    /// The violated properties.
-    pub broken: Vec<Broken>,
-}
-
 impl Scenario {
     /// Explores the scenario on one thread until it has seen all states, a property is violated, or a limit is reached.
     #[must_use]
@@ -283,43 +256,6 @@ impl Scenario {
         config.regions = if limits.regions == 0 { config.regions } else { limits.regions };
         config.epochs = if limits.epochs == 0 { config.epochs } else { limits.epochs };
         config.asks = if limits.asks == 0 { config.asks } else { limits.asks };
-        let start = Watch::start();
-        let checker = World::after(config, steps)
-            .checker()
-            .threads(1)
-            .target_state_count(limits.states)
-            .finish_when(HasDiscoveries::AnyFailures)
-            .spawn_bfs()
-            .join();
-        let broken = checker
-            .discoveries()
-            .into_iter()
-            .map(|(property, path)| Broken {
-                property,
-                steps: path.into_actions().iter().map(|action| format!("{action:?}")).collect(),
-            })
-            .collect();
-        Report {
-            states: checker.unique_state_count(),
-            depth: checker.max_depth(),
-            exhausted: checker.state_count() < limits.states,
-            took: start.elapsed(),
-            broken,
-        }
-    }
-}
-
-/// Measures the duration of a check, for its report only.
-#[expect(clippy::disallowed_types, reason = "a check measures its own duration")]
-struct Watch(std::time::Instant);
-
-impl Watch {
-    #[expect(clippy::disallowed_types, clippy::disallowed_methods, reason = "a check measures its own duration")]
-    fn start() -> Watch {
-        Watch(std::time::Instant::now())
-    }
-
-    fn elapsed(&self) -> Duration {
-        self.0.elapsed()
+        Search::BreadthFirst.run(World::after(config, steps), limits.states)
     }
 }

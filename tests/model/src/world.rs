@@ -7,6 +7,7 @@ use crate::heal;
 use crate::model::Action;
 use crate::record::{Phase, Token};
 use crate::scenario::Config;
+use crate::search::is_meant;
 use crate::state::State;
 
 /// The bounds of a check, and its first state.
@@ -53,14 +54,6 @@ impl World {
             }
         }
     }
-}
-
-/// Whether the words of a step are the first ones of an action's text, without the names of fields.
-fn is_meant(step: &str, text: &str) -> bool {
-    let words = text.split([' ', '(']).filter(|word| !word.ends_with(':'));
-    let mut words = words.map(|word| word.trim_matches(|letter: char| !letter.is_alphanumeric()));
-    let mut words = std::iter::from_fn(move || words.find(|word| !word.is_empty()));
-    step.split(' ').all(|wanted| words.next() == Some(wanted))
 }
 
 impl Model for World {

@@ -1,0 +1,16 @@
+//! A model of registration (R18 to R21): one untagged key, several homes, up to four regions.
+//!
+//! `state` has the logs, `voting` the decisions of a leader, `choices` the possible actions, `effects` what they do, and
+//! `properties` what has to hold. There are no leases: a region acts in an epoch for as long as some replica of it
+//! shows that. Nonces, responses and the conflict ledger are left to the model of the failover rules.
+
+mod choices;
+mod effects;
+mod properties;
+mod rule;
+mod scenario;
+mod state;
+mod voting;
+
+pub use rule::Rule;
+pub use scenario::Scenario;
