@@ -64,8 +64,8 @@ pub(super) struct HomeController {
 /// Timers and progress of the controller in the current term.
 #[derive(Clone, Debug, Default)]
 struct ControllerState {
-    /// When the home lease is renewed next.
-    renew_at: Option<Monotonic>,
+    /// The epoch of the last renewal, and when its home lease is renewed next. A new epoch needs a lease at once.
+    renew_at: Option<(Epoch, Monotonic)>,
     /// Progress of the global sweep.
     sweep: SweepCursor,
     /// When this region requests the home next.
@@ -312,8 +312,8 @@ impl HomeController {
 
     /// Renews the home lease. It counts from before the request, and only if the regional group commits an entry first:
     /// a leader without a majority, or with a stalled disk, does not keep the home (R1).
-    async fn renew_lease(&self, known: &Home, renew_at: &mut Option<Monotonic>) -> Result<(), ProposeError> {
-        if renew_at.is_some_and(|at| clock::monotonic() < at) {
+    async fn renew_lease(&self, known: &Home, renew_at: &mut Option<(Epoch, Monotonic)>) -> Result<(), ProposeError> {
+        if renew_at.is_some_and(|(epoch, at)| epoch == known.epoch && clock::monotonic() < at) {
             return Ok(());
         }
         let lease_ms = self.global_view.replication_limits().home_lease_ms;
@@ -329,7 +329,7 @@ impl HomeController {
         self.propose_global(GlobalCommand::RenewLease(renewal)).await?;
         let until = requested.plus(Duration::from_millis(lease_ms.into()));
         self.leader.home_leases.renew(&self.home, known.epoch, until);
-        *renew_at = Some(requested.plus(Duration::from_millis(limits::HOME_RENEWAL_MS)));
+        *renew_at = Some((known.epoch, requested.plus(Duration::from_millis(limits::HOME_RENEWAL_MS))));
         Ok(())
     }
 
