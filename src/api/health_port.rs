@@ -60,7 +60,9 @@ impl NodeHealth {
         let _ = self.region.set(Arc::downgrade(region));
     }
 
-    fn region(&self) -> Option<Arc<Region>> {
+    /// The groups of the node, while they run.
+    #[must_use]
+    pub fn region(&self) -> Option<Arc<Region>> {
         self.region.get()?.upgrade()
     }
 
