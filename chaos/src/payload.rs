@@ -12,6 +12,11 @@ use crate::rng::SeededRng;
 /// The endpoint of test requests, if a test needs no other.
 pub const ENDPOINT: &str = "POST /v1/charges";
 
+/// A random UUID, the key that most clients send.
+pub fn uuid(random: [u8; 16]) -> String {
+    uuid::Builder::from_random_bytes(random).into_uuid().to_string()
+}
+
 /// A body of `bytes` pseudo-random bytes, which cannot be compressed.
 pub fn body(number: u64, bytes: usize) -> Bytes {
     let mut body = vec![0; bytes];

@@ -98,7 +98,7 @@ pub struct Report {
     /// Seconds with faults, and how many of them had no new grant at all.
     stormy_s: usize,
     silent_s: usize,
-    /// The longest time without a new grant for each home, during the faults.
+    /// The longest time without a new grant of a tagged key, for each home, during the faults.
     longest_silence_s: BTreeMap<&'static str, usize>,
     blows: Vec<FaultInterval>,
     /// Faults that did not occur, of the selected ones or of all.
@@ -188,7 +188,11 @@ impl Report {
         writeln!(text, "latency     p50 {} ms, p99 {} ms, p99.9 {} ms", self.p50_ms, self.p99_ms, self.p999_ms)?;
         let silence =
             self.longest_silence_s.iter().map(|(home, s)| format!("{home} {s} s")).collect::<Vec<_>>().join(", ");
-        writeln!(text, "no grants   {} s of {}; longest time for each home: {silence}", self.silent_s, self.stormy_s)?;
+        writeln!(
+            text,
+            "no grants   {} s of {}; longest time for tagged keys: {silence}",
+            self.silent_s, self.stormy_s
+        )?;
         for one in self.broken.iter().take(MAX_PRINTED) {
             writeln!(text, "BROKEN      {one}")?;
         }

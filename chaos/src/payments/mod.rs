@@ -25,11 +25,10 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use self::effect_log::{Arrival, Effect, EffectLog, FinalResponse, Order, OrderKind, OrderLog};
-use self::retry_profiles::{RETRY_PROFILES, RetryProfile};
+use self::retry_profiles::{KeyStyle, RETRY_PROFILES, RetryProfile};
 use self::timeline::{OutcomeKind, Timeline};
-use crate::clock;
-use crate::harness;
 use crate::rng::SeededRng;
+use crate::{clock, harness, payload};
 
 /// The tenant of the orders, and one that must not get their responses.
 pub const TENANT: &str = "market";
@@ -199,13 +198,16 @@ impl PaymentsWorkload {
     /// One caller, until it has a response.
     async fn run_caller(self: Arc<Self>, order: Order, class: OrderKind, home: usize, habit: &'static RetryProfile) {
         let Some((name, client)) = self.regions.get(home) else { return };
-        let minted = if habit.has_opaque_keys {
-            IdempotencyKey::parse(&format!("order-{order}-{:016x}", self.random(|random| random.random::<u64>())))
-        } else if habit.has_wrong_clock {
-            let (off_ms, bytes) = self.random(|random| (random.random_range(CLOCK_OFFSET_MS), random.random()));
-            TaggedKey::mint(name, 0, clock::wall_unix_ms() - DAY_MS + off_ms, bytes).map(IdempotencyKey::from)
-        } else {
-            client.mint_key(TENANT, name)
+        let minted = match habit.keys {
+            KeyStyle::Uuid => IdempotencyKey::parse(&payload::uuid(self.random(|random| random.random()))),
+            KeyStyle::Numbered => {
+                IdempotencyKey::parse(&format!("order-{order}-{:016x}", self.random(|random| random.random::<u64>())))
+            }
+            KeyStyle::Tagged => client.mint_key(TENANT, name),
+            KeyStyle::TaggedByWrongClock => {
+                let (off_ms, bytes) = self.random(|random| (random.random_range(CLOCK_OFFSET_MS), random.random()));
+                TaggedKey::mint(name, 0, clock::wall_unix_ms() - DAY_MS + off_ms, bytes).map(IdempotencyKey::from)
+            }
         };
         let Ok(mut key) = minted else { return };
         locked(&self.effect_log).insert(order, OrderLog::new(class, habit.name, key.as_str()));

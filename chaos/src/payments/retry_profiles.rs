@@ -2,6 +2,19 @@
 
 use std::ops::Range;
 
+/// The keys that a caller makes.
+#[derive(Clone, Copy, Debug)]
+pub enum KeyStyle {
+    /// Random UUIDs.
+    Uuid,
+    /// Opaque keys with the number of the order.
+    Numbered,
+    /// Tagged keys of the newest epoch that its client knows.
+    Tagged,
+    /// Tagged keys without an epoch, by a clock that is wrong by up to a day.
+    TaggedByWrongClock,
+}
+
 /// A kind of caller.
 #[derive(Clone, Debug)]
 pub struct RetryProfile {
@@ -15,10 +28,7 @@ pub struct RetryProfile {
     pub hedges: bool,
     /// The pause before a retry.
     pub pause_ms: Range<u64>,
-    /// Its keys are opaque.
-    pub has_opaque_keys: bool,
-    /// Its clock is wrong by up to a day, and it knows no epoch. Both are part of its keys.
-    pub has_wrong_clock: bool,
+    pub keys: KeyStyle,
     /// It replaces a key that is in doubt by one of a newer epoch, if no region can have granted the first.
     pub renews: bool,
     /// It tries its key for another request and as another tenant, and creates far too many keys.
@@ -32,8 +42,7 @@ const DEFAULT_PROFILE: RetryProfile = RetryProfile {
     copy_interval_ms: 0,
     hedges: false,
     pause_ms: 100..600,
-    has_opaque_keys: false,
-    has_wrong_clock: false,
+    keys: KeyStyle::Uuid,
     renews: false,
     abuses: false,
 };
@@ -45,7 +54,7 @@ pub const RETRY_PROFILES: [RetryProfile; 8] = [
         name: "mobile app",
         timeout_ms: 800,
         pause_ms: 4_000..40_000,
-        has_wrong_clock: true,
+        keys: KeyStyle::TaggedByWrongClock,
         ..DEFAULT_PROFILE
     },
     RetryProfile {
@@ -64,7 +73,7 @@ pub const RETRY_PROFILES: [RetryProfile; 8] = [
         ..DEFAULT_PROFILE
     },
     RetryProfile { name: "HTTP library that resends by itself", copies: 2, copy_interval_ms: 0, ..DEFAULT_PROFILE },
-    RetryProfile { name: "client with the newest keys", renews: true, ..DEFAULT_PROFILE },
-    RetryProfile { name: "old client", has_opaque_keys: true, ..DEFAULT_PROFILE },
+    RetryProfile { name: "client with the newest keys", keys: KeyStyle::Tagged, renews: true, ..DEFAULT_PROFILE },
+    RetryProfile { name: "old client", keys: KeyStyle::Numbered, ..DEFAULT_PROFILE },
     RetryProfile { name: "abuser", abuses: true, ..DEFAULT_PROFILE },
 ];
