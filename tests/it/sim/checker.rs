@@ -60,7 +60,7 @@ pub(super) fn check(case: &RunRecord<'_>) -> Vec<String> {
     let found = found.filter(|violation| !locally_granted.contains(&violation.key) && !case.explains(violation));
     let mut broken: Vec<String> = found.map(|violation| violation.to_string()).collect();
     broken.extend(case.check_effects().into_iter().map(|(law, key, what)| {
-        let text = case.books.keys.get(key.0 as usize).map_or("", String::as_str);
+        let text = case.books.keys.get(key.0 as usize).map_or("", |key| key.text.as_str());
         format!("{law:?} on {key:?}, {text}: {what}")
     }));
     broken

@@ -6,6 +6,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use holdfast::cluster_config::state::AllowedTenants;
 use holdfast::policy::Severity;
 use holdfast_client::proto::v1 as api;
 use rand::Rng as _;
@@ -121,8 +122,8 @@ impl FaultSchedule {
         let is_wide = is_wide && witness.is_none() && regions.first() != regions.last();
         let each = if is_wide { 3 } else { 1 };
         let regions: Vec<_> = regions.into_iter().flat_map(|region| std::iter::repeat_n(region, each)).collect();
-        let founders = regions.len();
-        let setting = Setting { seed, regions, founders, witness, partitions, severity, apart_ms };
+        let tenants = one_of(&mut rare, &[AllowedTenants::Any, AllowedTenants::Registered])?;
+        let setting = Setting { witness, partitions, severity, apart_ms, tenants, ..Setting::new(seed, &regions) };
         let lost = if random.random_bool(0.5) { 0.0 } else { random.random_range(0.0..MAX_LOSS) };
         let mut events = Vec::new();
         let (count, outlasting) = match setting.has_several_regions() {

@@ -3,15 +3,16 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
-use holdfast::policy::Severity;
 use holdfast_client::proto::v1 as api;
+use holdfast_client::proto::v1::admin_client::AdminClient;
 use tokio::time::sleep;
+use tonic::transport::Channel;
 
 use super::fault_schedule::FaultCounts;
 use super::seeds::work;
 use super::trace::Trace;
 use super::warm_up;
-use super::world::{REGION_LATENCY_MS, Setting, World, run};
+use super::world::{Setting, World, run};
 use crate::client::{self, Client};
 use crate::key_calls::{self, ReserveCall};
 use crate::regions::{tagged, until_granted_at};
@@ -25,18 +26,23 @@ const SETTLE_TIME: Duration = Duration::from_secs(3);
 /// How long services work between two changes.
 const QUIET: Duration = Duration::from_secs(3);
 
+/// An operator's client, at the first node that is not retired.
+pub(super) fn operator(world: &World) -> anyhow::Result<AdminClient<Channel>> {
+    client::admin(world.api(world.nodes().next().context("no nodes")?)?)
+}
+
 /// Adds a region of one node to the configuration.
-async fn add(world: &World, region: &str, node: u64) -> anyhow::Result<()> {
+pub(super) async fn add(world: &World, region: &str, node: u64) -> anyhow::Result<()> {
     let (region, signature) = (region.to_owned(), policies::signature());
     let request = api::AddRegionRequest { signature, region, node_ids: vec![node], witness: false };
-    client::admin(world.api(1)?)?.add_region(request).await?;
+    operator(world)?.add_region(request).await?;
     Ok(())
 }
 
 /// Waits until a region votes, and may act for every home.
-async fn until_joined(world: &World, name: &str) -> anyhow::Result<()> {
+pub(super) async fn until_joined(world: &World, name: &str) -> anyhow::Result<()> {
     harness::until(&format!("region {name} is there"), JOINED, async || {
-        let Ok(answer) = client::admin(world.api(1)?)?.regions(api::RegionsRequest {}).await else { return Ok(None) };
+        let Ok(answer) = operator(world)?.regions(api::RegionsRequest {}).await else { return Ok(None) };
         let is_there =
             |region: &api::RegionStatus| region.name == name && !region.voter_ids.is_empty() && region.changing == 0;
         Ok(answer.into_inner().regions.iter().any(is_there).then_some(()))
@@ -77,20 +83,12 @@ fn the_first_region_gets_two_others_and_is_lost() -> anyhow::Result<()> {
     warm_up()?;
     let first = harness::seed(1)?;
     for seed in first..first + u64::from(harness::number("SEEDS", 2)?) {
-        let setting = Setting {
-            seed,
-            regions: vec!["eu", "us", "ap"],
-            founders: 1,
-            witness: None,
-            partitions: 1,
-            severity: Severity::High,
-            apart_ms: REGION_LATENCY_MS,
-        };
+        let setting = Setting { founders: 1, ..Setting::new(seed, &["eu", "us", "ap"]) };
         let ran = run(setting, Trace::of(&format!("growth-{seed}"))?, async |world| {
             work(&world, async || grow_and_lose_the_first(&world).await).await
         });
         let ran =
-            ran.with_context(|| format!("SEED={seed} SEEDS=1 make test ARGS=the_only_region_is_joined repeats it"))?;
+            ran.with_context(|| format!("SEED={seed} SEEDS=1 make test ARGS=the_first_region_gets repeats it"))?;
         harness::report(&format!("seed {seed}: {:?} simulated, {}", ran.simulated, ran.result));
     }
     Ok(())

@@ -2,10 +2,10 @@
 //! not synced. Everything random comes from a seed, so the same seed repeats a run packet by packet.
 //!
 //! Reading order: `environment` (time, randomness, syncs), `disk` (power cuts), `world` (hosts, and the test among
-//! them), `trace` (packets and logs). Then the tests: here with the workload of `chaos/`, in `scenarios` and
-//! `local_grants` one case at a time, in `seeds` with random faults. For those, `fault_schedule` plans the faults,
-//! `services` work through them with the calls of `operations`, and `checker` checks the result. `growth` does the same
-//! while a cluster gets more regions.
+//! them), `trace` (packets and logs). Then the tests: here with the workload of `chaos/`, in `scenarios`,
+//! `local_grants` and `registration` (with the load of `orders`) one case at a time, in `seeds` with random faults. For
+//! those, `fault_schedule` plans the faults, `services` work through them with the calls of `operations`, and `checker`
+//! checks the result. `growth` does the same while a cluster gets more regions.
 
 mod checker;
 mod disk;
@@ -14,6 +14,8 @@ mod fault_schedule;
 mod growth;
 mod local_grants;
 mod operations;
+mod orders;
+mod registration;
 mod scenarios;
 mod seeds;
 mod services;
@@ -22,14 +24,18 @@ mod world;
 
 use std::time::Duration;
 
+use anyhow::Context as _;
+use holdfast::cluster_config::state::AllowedTenants;
 use holdfast::policy::Severity;
 use holdfast_client::proto::v1 as api;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
+use self::services::TENANT_WITH_HOME;
 use self::trace::Trace;
-use self::world::{REGION_LATENCY_MS, Setting, World, run};
+use self::world::{Setting, World, run};
 use crate::history::OnLapse;
+use crate::key_calls::TENANT;
 use crate::workload::Workload;
 use crate::workload_run::{check_history, request_every_key};
 use crate::{client, harness, policies};
@@ -38,15 +44,7 @@ use crate::{client, harness, policies};
 const WORKERS: u64 = 6;
 
 fn region(seed: u64) -> Setting {
-    Setting {
-        seed,
-        regions: vec!["local"; 3],
-        founders: 3,
-        witness: None,
-        partitions: 2,
-        severity: Severity::High,
-        apart_ms: REGION_LATENCY_MS,
-    }
+    Setting { partitions: 2, ..Setting::new(seed, &["local"; 3]) }
 }
 
 /// Runs a workload during `meanwhile`, and checks its history.
@@ -89,6 +87,27 @@ async fn grant_apart(world: &World) -> anyhow::Result<()> {
         Ok(Some(()))
     })
     .await
+}
+
+/// Creates the tenants, if they have to be registered, and waits until the founding nodes know them.
+async fn create_tenants(world: &World) -> anyhow::Result<()> {
+    if world.setting.tenants == AllowedTenants::Any {
+        return Ok(());
+    }
+    let first_home = *world.setting.homes().first().context("no homes")?;
+    for (tenant, home) in [(TENANT, ""), (TENANT_WITH_HOME, first_home)] {
+        let (signature, tenant, home) = (policies::signature(), tenant.to_owned(), home.to_owned());
+        let request = api::CreateTenantRequest { signature, tenant, home, limits: None };
+        for node in world.nodes().take(world.setting.founders) {
+            // The same request may be repeated. The response has the tenant once the node has applied it.
+            harness::until("a node has the tenant", Duration::from_secs(60), async || {
+                let created = client::admin(world.api(node)?)?.create_tenant(request.clone()).await;
+                Ok(created.ok().and_then(|created| created.into_inner().tenant))
+            })
+            .await?;
+        }
+    }
+    Ok(())
 }
 
 /// Runs a workload while two of three nodes lose power.

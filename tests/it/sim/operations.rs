@@ -9,11 +9,26 @@ use crate::call_error::CallError;
 use crate::client::Client;
 use crate::clock;
 use crate::history::{Call, Envelope, Nonce, OperationOutcome, Recorded, Request, Token};
-use crate::key_calls::{self, GrantCallResult, ReserveCall, TENANT};
+use crate::key_calls::{self, ReserveCall};
 use crate::payload;
 
 /// Size of a response's body in bytes.
 const BODY_BYTES: usize = 200;
+
+/// A key with its tenant.
+#[derive(Clone, Debug, Default)]
+pub(super) struct TenantKey {
+    pub(super) tenant: &'static str,
+    pub(super) text: String,
+}
+
+impl TenantKey {
+    /// The request that reserves the key.
+    pub(super) fn reserve_request(&self, nonce: u64, lease_ms: u32) -> api::ReserveRequest {
+        let request = ReserveCall::new(&self.text, nonce).lease_ms(lease_ms).message();
+        api::ReserveRequest { tenant: self.tenant.to_owned(), ..request }
+    }
+}
 
 /// A grant, as a service holds it.
 #[derive(Clone, Debug)]
@@ -75,19 +90,19 @@ impl Operation<'_> {
 /// Makes the call to a node.
 pub(super) async fn exchange(
     client: &Client,
-    key: &str,
+    of: &TenantKey,
     lease_ms: u32,
     op: &Operation<'_>,
 ) -> Result<OperationResult, CallError> {
-    let sent = clock::now();
+    let (sent, tenant, key) = (clock::now(), of.tenant.to_owned(), of.text.clone());
     match *op {
         Operation::Reserve(nonce) => {
-            let answer = client.reserve(ReserveCall::new(key, nonce.0).lease_ms(lease_ms).message()).await?;
+            let answer = client.reserve(of.reserve_request(nonce.0, lease_ms)).await?;
             let result = reserved(answer.outcome, sent)?;
             Ok(OperationResult { epoch: answer.epoch, ..result })
         }
         Operation::Claim(nonce) => {
-            let (tenant, key, worker) = (TENANT.to_owned(), key.to_owned(), "recovery".to_owned());
+            let worker = "recovery".to_owned();
             let (nonce, lease_ms) = (nonce.0.to_be_bytes().to_vec().into(), Some(lease_ms));
             let answer = client
                 .claim(api::ClaimRequest { tenant, key, worker, nonce, lease_ms, include_released: false })
@@ -102,13 +117,18 @@ pub(super) async fn exchange(
             Ok(OperationResult { epoch: answer.epoch, ..result })
         }
         Operation::Release(permit) => {
-            grant_result(key_calls::release(client, key, &permit.text).await, OperationOutcome::Released)
+            let answer = client.release(api::ReleaseRequest { tenant, key, token: permit.text.clone() }).await?;
+            let is_done = matches!(answer.outcome, Some(api::release_response::Outcome::Released(_)));
+            Ok(if is_done { OperationOutcome::Released } else { OperationOutcome::StaleToken }.into())
         }
         Operation::Extend(permit) => {
-            grant_result(key_calls::extend(client, key, &permit.text, lease_ms).await, OperationOutcome::Extended)
+            let answer =
+                client.extend(api::ExtendRequest { tenant, key, token: permit.text.clone(), lease_ms }).await?;
+            let is_done = matches!(answer.outcome, Some(api::extend_response::Outcome::Extended(_)));
+            Ok(if is_done { OperationOutcome::Extended } else { OperationOutcome::StaleToken }.into())
         }
         Operation::Complete(permit, effect) => {
-            let (tenant, key, token) = (TENANT.to_owned(), key.to_owned(), permit.text.clone());
+            let token = permit.text.clone();
             let envelope = Some(payload::envelope(effect, BODY_BYTES));
             let request = api::CompleteRequest { tenant, key, token, envelope, retention_ms: None };
             let answer = client.complete(request).await?;
@@ -147,8 +167,4 @@ fn granted(grant: api::Granted, sent: Duration) -> OperationResult {
     let permit = Some(HeldGrant { token, text: grant.token, start_by, is_flagged });
     let answer = OperationOutcome::Granted { token, repeated: grant.repeated, flagged: is_flagged, checkpoint: None };
     OperationResult { permit, ..answer.into() }
-}
-
-fn grant_result(result: GrantCallResult, done: OperationOutcome) -> Result<OperationResult, CallError> {
-    Ok(result?.map_or(OperationOutcome::StaleToken, |()| done).into())
 }

@@ -16,7 +16,7 @@ use tokio::time::{sleep, timeout};
 
 use super::environment;
 use super::trace::Trace;
-use super::world::{REGION_LATENCY_MS, Setting, World, run};
+use super::world::{Setting, World, run};
 use crate::client::{self, Client};
 use crate::key_calls::{self, AGREEMENT_TIMEOUT, ReserveCall, TENANT};
 use crate::regions::{tagged, until_granted_at};
@@ -42,14 +42,14 @@ impl Regions {
     }
 
     /// The node of the region that acts for a home, according to `node`.
-    async fn acting(&self, node: u64, home: &str) -> anyhow::Result<u64> {
+    pub(super) async fn acting(&self, node: u64, home: &str) -> anyhow::Result<u64> {
         let homes = client::admin(self.world.api(node)?)?.homes(api::HomesRequest {}).await?.into_inner().homes;
         let region = homes.into_iter().find(|status| status.home == home).context("no such home")?.acting;
         self.world.nodes().find(|node| self.world.region(*node) == Some(region.as_str())).context("no such region")
     }
 
     /// Makes a region the preferred one of a home, and waits until it acts.
-    async fn move_home(&self, node: u64, home: &str, to: u64) -> anyhow::Result<()> {
+    pub(super) async fn move_home(&self, node: u64, home: &str, to: u64) -> anyhow::Result<()> {
         let region = self.world.region(to).unwrap_or_default().to_owned();
         let request = api::MoveHomeRequest { signature: policies::signature(), home: home.to_owned(), region };
         client::admin(self.world.api(node)?)?.move_home(request).await?;
@@ -68,7 +68,8 @@ impl Regions {
 
     /// Waits until every region replays this answer to a key.
     pub(super) async fn until_replayed(&self, key: &str, answer: &api::Envelope) -> anyhow::Result<()> {
-        for client in &self.clients {
+        for node in self.world.nodes() {
+            let client = self.at(node)?;
             let is = |outcome| if let Outcome::Replay(replay) = outcome { replay.envelope } else { None };
             let what = format!("{key} is replayed");
             let replay = harness::until(&what, AGREEMENT_TIMEOUT, async || {
@@ -125,12 +126,19 @@ where
     F: AsyncFnOnce(Regions) -> anyhow::Result<()> + Copy + Send + 'static,
 {
     super::warm_up()?;
-    let first = harness::seed(1)?;
-    for seed in first..first + u64::from(harness::number("SEEDS", 2)?) {
-        let (regions, founders) = (regions.to_vec(), regions.len());
-        let setting =
-            Setting { seed, regions, founders, witness, partitions: 1, severity, apart_ms: REGION_LATENCY_MS };
-        let ran = run(setting, Trace::default(), async move |world| {
+    run_scenario_in(&Setting { witness, severity, ..Setting::new(1, regions) }, 2, story)
+}
+
+/// Runs a scenario with a number of seeds, from that of the setting on.
+pub(super) fn run_scenario_in<F>(setting: &Setting, seeds: u32, story: F) -> anyhow::Result<()>
+where
+    F: AsyncFnOnce(Regions) -> anyhow::Result<()> + Copy + Send + 'static,
+{
+    let first = harness::seed(setting.seed)?;
+    for seed in first..first + u64::from(harness::number("SEEDS", seeds)?) {
+        let trace = Trace::of(&format!("scenario-{seed}"))?;
+        let ran = run(Setting { seed, ..setting.clone() }, trace, async move |world| {
+            super::create_tenants(&world).await?;
             let clients = world.nodes().map(|node| Client::grpc(world.api(node)?)).collect::<anyhow::Result<_>>()?;
             let regions = Regions { world, clients };
             regions.until_granted(2, "eu").await?;
@@ -174,7 +182,7 @@ fn a_region_is_lost_before_it_has_replicated_its_grants() -> anyhow::Result<()> 
     })
 }
 
-fn granted(outcome: Outcome) -> Option<api::Granted> {
+pub(super) fn granted(outcome: Outcome) -> Option<api::Granted> {
     if let Outcome::Granted(grant) = outcome { Some(grant) } else { None }
 }
 

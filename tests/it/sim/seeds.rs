@@ -20,7 +20,7 @@ use super::fault_schedule::{FaultCounts, FaultSchedule};
 use super::services::{EffectLog, ServicePool};
 use super::trace::Trace;
 use super::world::{SimulationResult, World, run};
-use super::{environment, grant_apart, region, warm_up};
+use super::{create_tenants, environment, grant_apart, region, warm_up};
 use crate::history::KeyId;
 use crate::{client, clock, harness, payload, soak};
 
@@ -29,7 +29,7 @@ const SEEDS: u32 = 30;
 /// A seed with several regions, two of which are cut off or lost.
 const EVENTFUL: u64 = 6;
 /// Concurrent services.
-const SERVICES: u32 = 4;
+const SERVICES: u32 = 5;
 /// How often the test checks whether the cluster was created.
 const LOOK: Duration = Duration::from_millis(200);
 /// How many times the conflicts are read, once a second: the regions need some time to merge their records.
@@ -107,7 +107,7 @@ async fn ledger(world: &World, books: &EffectLog) -> anyhow::Result<Option<Ledge
     if !world.setting.has_several_regions() {
         return Ok(None);
     }
-    let numbers: BTreeMap<&str, KeyId> = books.keys.iter().map(String::as_str).zip((0..).map(KeyId)).collect();
+    let numbers: BTreeMap<&str, KeyId> = books.keys.iter().map(|key| key.text.as_str()).zip((0..).map(KeyId)).collect();
     let mut ledger = Ledger::new();
     for node in world.nodes() {
         let request = api::ConflictsRequest { partition: 0, after: None };
@@ -128,6 +128,7 @@ pub(super) async fn work(
 ) -> anyhow::Result<Coverage> {
     until_cluster_serves(world).await?;
     grant_apart(world).await?;
+    create_tenants(world).await?;
     let crowd = ServicePool::new(world);
     let mut services = JoinSet::new();
     for number in 0..SERVICES {

@@ -6,25 +6,31 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
+use holdfast::cluster_config::state::AllowedTenants;
 use holdfast::policy::Severity;
 use holdfast_client::keys::{IdempotencyKey, TaggedKey};
 use rand::Rng as _;
+use tokio::task::JoinSet;
 use tokio::time::error::Elapsed;
 use tokio::time::{sleep, timeout};
 
-use super::operations::{HeldGrant, Operation, OperationResult, exchange};
+use super::operations::{HeldGrant, Operation, OperationResult, TenantKey, exchange};
 use super::world::World;
 use crate::call_error::CallError;
 use crate::checker::multi_region::LatestEpochs;
 use crate::client::Client;
-use crate::clock;
 use crate::history::{Envelope, History, KeyId, Nonce, Op, OperationOutcome, Token};
+use crate::key_calls::TENANT;
 use crate::rng::SeededRng;
+use crate::{clock, payload};
 
+/// The tenant whose untagged keys have a fixed home, the first one.
+pub(super) const TENANT_WITH_HOME: &str = "resident";
 /// Timeout of a call.
 const PATIENCE: Duration = Duration::from_secs(3);
 /// Maximum number of times that a call is made.
@@ -34,6 +40,10 @@ const REST_MS: u64 = 900;
 /// Leases of grants, in milliseconds: some pauses are longer than the first, and an operation easily ends within the
 /// second.
 const LEASES_MS: [u32; 2] = [700, 4_000];
+/// An early retry is for one of this many newest keys.
+const RECENT: u32 = 3;
+/// Time from the first request of a key to its late retry, in milliseconds: a little longer than a home lease.
+const LATE_RETRY_MS: Range<u64> = 11_000..15_000;
 /// Deadline for every retry to get a response: a lease, a failover, and replication.
 const ANSWERED: Duration = Duration::from_secs(60);
 
@@ -52,8 +62,8 @@ pub(super) struct Effect {
 #[derive(Default)]
 pub(super) struct EffectLog {
     pub(super) history: History,
-    /// The text of each key, by number.
-    pub(super) keys: Vec<String>,
+    /// The keys, by number.
+    pub(super) keys: Vec<TenantKey>,
     /// In the order of their execution.
     pub(super) effects: Vec<Effect>,
     /// Number of calls whose key was in doubt.
@@ -95,7 +105,14 @@ impl ServicePool {
     pub(super) fn service(self: &Rc<Self>, number: u64) -> Service {
         let mut random = SeededRng::new(self.world.setting.seed ^ ((number + 1) << 32));
         let at = one_of(&mut random, &self.world.nodes().collect::<Vec<_>>());
-        Service { crowd: Rc::clone(self), random, at, clients: BTreeMap::new(), is_steady: false }
+        Service {
+            crowd: Rc::clone(self),
+            random,
+            at,
+            clients: BTreeMap::new(),
+            has_fixed_homes: number % 5 >= 3,
+            is_steady: false,
+        }
     }
 }
 
@@ -114,6 +131,8 @@ pub(super) struct Service {
     /// The node that it uses until there is a reason to change.
     at: u64,
     clients: BTreeMap<u64, Client>,
+    /// Its new keys have fixed homes, so it continues in a region that is cut off. True of two services in five.
+    has_fixed_homes: bool,
     /// It no longer fails, and uses no other node.
     is_steady: bool,
 }
@@ -121,26 +140,55 @@ pub(super) struct Service {
 impl Service {
     /// Works until the services are stopped.
     pub(super) async fn run(mut self) -> anyhow::Result<()> {
+        let mut late_retries = JoinSet::new();
         while !self.crowd.is_over.get() {
             let known = u32::try_from(self.crowd.books.borrow().keys.len())?;
             let key = if known > 0 && self.random.random_bool(0.35) {
                 // A caller without a response retries at any node.
                 self.switch_node();
-                KeyId(self.random.random_range(0..known))
+                // Half of the retries are early: the first request may still run, or not be replicated yet.
+                let oldest = if self.random.random_bool(0.5) { known.saturating_sub(RECENT) } else { 0 };
+                KeyId(self.random.random_range(oldest..known))
             } else {
-                self.new_key()?
+                let key = self.new_key()?;
+                late_retries.spawn_local(self.another().retry_late(key));
+                key
             };
-            self.serve(key).await;
+            if self.random.random_bool(0.1) {
+                // The caller sends its request twice at once, and any node gets the copy.
+                let mut other = self.another();
+                tokio::join!(self.serve(key), other.serve(key));
+            } else {
+                self.serve(key).await;
+            }
             self.rest().await;
         }
+        late_retries.join_all().await;
         Ok(())
+    }
+
+    /// Another process of the service, at any node.
+    fn another(&mut self) -> Self {
+        self.crowd.service(self.random.random::<u32>().into())
+    }
+
+    /// Requests a new key again after the time that a failover takes, unless the services are stopped by then. So the keys
+    /// that were in flight when a region was lost are requested while they are in doubt.
+    async fn retry_late(mut self, key: KeyId) {
+        let due = clock::now() + Duration::from_millis(self.random.random_range(LATE_RETRY_MS));
+        while !self.crowd.is_over.get() {
+            if clock::now() >= due {
+                return self.serve(key).await;
+            }
+            self.rest().await;
+        }
     }
 
     /// Retries a key at every node, until all replay the same response.
     pub(super) async fn retry_until_completed(&mut self, key: KeyId) -> anyhow::Result<()> {
         self.is_steady = true;
         let end = clock::now() + ANSWERED;
-        let text = self.crowd.books.borrow().keys.get(key.0 as usize).cloned().unwrap_or_default();
+        let text = self.crowd.books.borrow().keys.get(key.0 as usize).cloned().unwrap_or_default().text;
         loop {
             let mut answers = BTreeSet::new();
             for node in self.crowd.world.nodes().collect::<Vec<_>>() {
@@ -177,20 +225,24 @@ impl Service {
         }
     }
 
-    /// Creates a new key. Most are tagged, with a home and a time.
+    /// Creates a new key: a random UUID, which the regions register, or one with a fixed home. That is the home of its
+    /// tag, or of its tenant if tenants can have one.
     fn new_key(&mut self) -> anyhow::Result<KeyId> {
         let (homes, books) = (self.crowd.world.setting.homes(), &mut *self.crowd.books.borrow_mut());
         let number = u32::try_from(books.keys.len())?;
         let near = self.crowd.world.region(self.at).filter(|region| homes.contains(region));
         let home = near.or_else(|| homes.first().copied()).context("the cluster has no home")?;
-        let text = if self.random.random_bool(0.2) {
-            format!("order-{number:04}")
-        } else {
-            let epoch = books.epochs.latest(home);
-            let key = TaggedKey::mint(home, epoch, clock::wall_unix_ms(), self.random.random())?;
-            IdempotencyKey::from(key).as_str().to_owned()
+        let (tenant, text) = match self.random.random_range(0..10) {
+            _ if !self.has_fixed_homes => (TENANT, payload::uuid(self.random.random())),
+            0..8 => {
+                let key =
+                    TaggedKey::mint(home, books.epochs.latest(home), clock::wall_unix_ms(), self.random.random())?;
+                (TENANT, IdempotencyKey::from(key).as_str().to_owned())
+            }
+            _ if self.crowd.world.setting.tenants == AllowedTenants::Any => (TENANT, format!("order-{number:04}")),
+            _ => (TENANT_WITH_HOME, format!("order-{number:04}")),
         };
-        books.keys.push(text);
+        books.keys.push(TenantKey { tenant, text });
         Ok(KeyId(number))
     }
 

@@ -4,7 +4,7 @@
 //! own functions.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::net::SocketAddr;
 use std::ops::Range;
@@ -15,9 +15,9 @@ use std::time::Duration;
 use anyhow::{Context as _, anyhow};
 use holdfast::api::AuthMode;
 use holdfast::api::health_port::NodeHealth;
-use holdfast::cluster_config::Signature;
 use holdfast::cluster_config::state::AllowedTenants;
 use holdfast::cluster_config::version::ClusterVersion;
+use holdfast::cluster_config::{ConfigChange, ConfigCommand, ConfigReply, Signature};
 use holdfast::ids::{PartitionCount, RegionName};
 use holdfast::limits::RETENTION_MS;
 use holdfast::node::Node;
@@ -28,7 +28,9 @@ use holdfast::node::settings::{
 use holdfast::policy::Severity;
 use holdfast::tls::PortTls;
 use rand::Rng as _;
+use tokio::runtime::Handle;
 use tokio::sync::{oneshot, watch};
+use tokio::task::JoinSet;
 use turmoil::Sim;
 
 use super::trace::Trace;
@@ -41,6 +43,8 @@ use crate::workload::Target;
 const LONGEST: Duration = Duration::from_secs(3_600);
 /// The host of the test.
 const TEST: &str = "test";
+/// Timeout of a change of the cluster configuration.
+const CONFIG_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The shape of a simulated cluster.
 #[derive(Clone, Debug)]
@@ -56,12 +60,31 @@ pub(crate) struct Setting {
     pub(crate) severity: Severity,
     /// Latency of a message between two regions, in milliseconds.
     pub(crate) apart_ms: Range<u64>,
+    /// The version that the cluster is created with.
+    pub(crate) version: ClusterVersion,
+    /// Only a registered tenant can have a home.
+    pub(crate) tenants: AllowedTenants,
 }
 
 /// Latency between regions of one continent.
 pub(crate) const REGION_LATENCY_MS: Range<u64> = 10..50;
 
 impl Setting {
+    /// A cluster of the newest version that all nodes create, with one partition and endpoints of high severity.
+    pub(crate) fn new(seed: u64, regions: &[&'static str]) -> Self {
+        Self {
+            seed,
+            regions: regions.to_vec(),
+            founders: regions.len(),
+            witness: None,
+            partitions: 1,
+            severity: Severity::High,
+            apart_ms: REGION_LATENCY_MS,
+            version: ClusterVersion::NEWEST,
+            tenants: AllowedTenants::Any,
+        }
+    }
+
     /// Whether there are several regions.
     pub(crate) fn has_several_regions(&self) -> bool {
         self.regions.first() != self.regions.last()
@@ -102,12 +125,21 @@ enum Command {
     Lose(f64),
 }
 
+/// The latest process of a node.
+struct Process {
+    runtime: Handle,
+    health: Rc<NodeHealth>,
+}
+
 /// A running cluster, as the test sees it. Clones share it.
 #[derive(Clone)]
 pub(crate) struct World {
     orders: Orders,
     events: Rc<RefCell<Vec<(u64, String)>>>,
     nodes: Rc<BTreeMap<u64, SocketAddr>>,
+    processes: Rc<RefCell<BTreeMap<u64, Process>>>,
+    /// Nodes that leave the cluster, or have left it.
+    retired: Rc<RefCell<BTreeSet<u64>>>,
     pub(crate) setting: Rc<Setting>,
 }
 
@@ -117,9 +149,30 @@ impl World {
         watch::channel(self.nodes.iter().map(|(node, api)| (*node, *api)).collect()).1
     }
 
-    /// All nodes.
+    /// All nodes, except retired ones.
     pub(crate) fn nodes(&self) -> impl Iterator<Item = u64> {
-        self.nodes.keys().copied()
+        self.nodes.keys().copied().filter(|node| !self.retired.borrow().contains(node))
+    }
+
+    /// Takes a node from the clients, and allows it to stop by itself.
+    pub(crate) fn retire(&self, node: u64) {
+        self.note(format!("node {node} is retired"));
+        self.retired.borrow_mut().insert(node);
+    }
+
+    /// Proposes a change of the cluster configuration inside a running node.
+    pub(crate) async fn configure(&self, node: u64, kind: ConfigChange) -> anyhow::Result<ConfigReply> {
+        self.note(format!("{kind:?}"));
+        let command = ConfigCommand { signature: signature(), kind };
+        let mut proposal = JoinSet::new();
+        if let Some(Process { runtime, health }) = self.processes.borrow().get(&node)
+            && let Some(region) = health.region()
+        {
+            let until = || holdfast::clock::monotonic().plus(CONFIG_TIMEOUT);
+            proposal.spawn_on(async move { region.change_config(command, until()).await }, runtime);
+        }
+        let reply = proposal.join_next().await.with_context(|| format!("node {node} does not run"))??;
+        reply.map_err(|failure| anyhow!("{failure:?}"))
     }
 
     /// A node's region.
@@ -256,25 +309,32 @@ where
         .build();
     let spots = spots(&sim, &setting)?;
     let plan = plan(&spots, &setting)?;
+    let nodes = spots.iter().map(|spot| Ok((spot.node_id, spot.api.parse()?)));
+    let world = World {
+        orders: Rc::default(),
+        events: Rc::default(),
+        nodes: Rc::new(nodes.collect::<anyhow::Result<_>>()?),
+        processes: Rc::default(),
+        retired: Rc::default(),
+        setting: Rc::new(setting),
+    };
+    let setting = &world.setting;
     for spot in &spots {
-        let settings = settings(&plan, spot, place.path().join(host(spot.node_id)), setting.severity)?;
+        let settings = settings(&plan, spot, place.path().join(host(spot.node_id)), setting)?;
         // Two nodes' clocks differ by up to a thousandth, which is what leases allow for.
         let millionths = SeededRng::new(setting.seed ^ (spot.node_id << 32)).random_range(-500..=500);
+        let world = world.clone();
         sim.host(host(spot.node_id), move || {
             environment::drift(millionths);
-            node(settings.clone())
+            node(settings.clone(), world.clone())
         });
         if !plan.founders.contains(spot) {
             sim.crash(host(spot.node_id));
         }
     }
-    let nodes = spots.iter().map(|spot| Ok((spot.node_id, spot.api.parse()?)));
-    let nodes: BTreeMap<u64, SocketAddr> = nodes.collect::<anyhow::Result<_>>()?;
     if setting.has_several_regions() {
-        set_region_latency(&sim, &setting, &mut random);
+        set_region_latency(&sim, setting, &mut random);
     }
-    let world =
-        World { orders: Rc::default(), events: Rc::default(), nodes: Rc::new(nodes), setting: Rc::new(setting) };
     let verdict = Rc::new(Cell::new(None));
     let (result, of_test) = (Rc::clone(&verdict), world.clone());
     sim.client(TEST, async move {
@@ -314,12 +374,15 @@ fn execute_command(sim: &mut Sim<'_>, place: &Path, order: Command, random: &mut
             }
         }
         Command::Restore(node) => {
-            let signature = Signature { actor: "me".into(), reason: "a test".into() };
-            RestoreSource::open(&place.join(host(node)))?.restore(*RETENTION_MS.end(), signature)?;
+            RestoreSource::open(&place.join(host(node)))?.restore(*RETENTION_MS.end(), signature())?;
         }
         Command::Lose(part) => sim.set_fail_rate(part),
     }
     Ok(())
+}
+
+fn signature() -> Signature {
+    Signature { actor: "me".into(), reason: "a test".into() }
 }
 
 /// The folder with the saved disk of a host.
@@ -351,9 +414,14 @@ fn crash(sim: &mut Sim<'_>, place: &Path, nodes: &[u64], random: &mut SeededRng)
     Ok(())
 }
 
-async fn node(settings: NodeSettings) -> turmoil::Result {
-    let node = Node::start(settings, &NodeHealth::default()).await?;
+async fn node(settings: NodeSettings, world: World) -> turmoil::Result {
+    let (number, health) = (settings.node_id, Rc::new(NodeHealth::default()));
+    world.processes.borrow_mut().insert(number, Process { runtime: Handle::current(), health: Rc::clone(&health) });
+    let node = Node::start(settings, &health).await?;
     let why = node.stopped().await;
+    if world.retired.borrow().contains(&number) {
+        return Ok(());
+    }
     Err(format!("node {} stopped: {why}", node.local_addr()).into())
 }
 
@@ -375,13 +443,13 @@ fn plan(spots: &[Founder], setting: &Setting) -> anyhow::Result<RegionFile> {
         partitions: PartitionCount::new(setting.partitions).context("no partitions")?,
         homes: regions.iter().map(RegionName::home).collect(),
         regions: if regions.len() > 1 { regions } else { Vec::new() },
-        tenants: Some(AllowedTenants::Any),
+        tenants: Some(setting.tenants),
     };
     let founders = spots.iter().take(setting.founders).cloned().collect();
     Ok(RegionFile { cluster_id: "sim".to_owned(), cluster_shape: shape, founders })
 }
 
-fn settings(plan: &RegionFile, spot: &Founder, data_dir: PathBuf, severity: Severity) -> anyhow::Result<NodeSettings> {
+fn settings(plan: &RegionFile, spot: &Founder, data_dir: PathBuf, setting: &Setting) -> anyhow::Result<NodeSettings> {
     let region = spot.region.clone();
     let origin = if plan.founders.contains(spot) {
         ClusterSource::RegionFile(RegionFile {
@@ -406,9 +474,9 @@ fn settings(plan: &RegionFile, spot: &Founder, data_dir: PathBuf, severity: Seve
         auth: AuthMode::Off,
         node_id: spot.node_id,
         cluster_source: origin,
-        severity,
+        severity: setting.severity,
         fingerprint_version: None,
-        initial_version: ClusterVersion::NEWEST,
+        initial_version: setting.version,
         on_lost_disk: OnLostDisk::Refuse,
         max_envelope_body_bytes: 1024 * 1024,
         max_connections: 1_000,
