@@ -240,9 +240,14 @@ fn new_orders_succeed_with_the_vote_of_a_witness() -> anyhow::Result<()> {
 #[test]
 fn a_key_is_in_doubt_also_if_only_one_other_region_has_its_vote() -> anyhow::Result<()> {
     warm_up()?;
-    for (voter, unaware) in [(2, 3), (3, 2)] {
+    for (voter, unaware, is_homeless) in [(2, 3, false), (3, 2, false), (3, 2, true)] {
         run(&apart(THREE, ROUND_TRIP)?, async move |regions| {
             let (world, key) = (&regions.world, uuid());
+            if is_homeless {
+                // The successor then registers new keys for the lost region's home, so the voter agrees.
+                regions.move_home(voter, "us", voter).await?;
+                sleep(REPLICATED).await;
+            }
             turmoil::partition(host(1), host(unaware));
             ReserveCall::new(&key, 1).lease_ms(SHORT_LEASE_MS).granted(regions.at(1)?).await?;
             Loss::Killed.begin(world, 1).await;
@@ -254,7 +259,7 @@ fn a_key_is_in_doubt_also_if_only_one_other_region_has_its_vote() -> anyhow::Res
             ensure!(again.possible_duplicate, "node 1 has granted it: {again:?}");
             Ok(())
         })
-        .with_context(|| format!("node {voter} has voted"))?;
+        .with_context(|| format!("node {voter} has voted, and acts for the other home: {is_homeless}"))?;
     }
     Ok(())
 }
