@@ -50,6 +50,8 @@ pub(super) struct Deployment {
 pub(super) struct Payment {
     pub(super) order: OrderNumber,
     pub(super) key: String,
+    /// Whether a correct store may flag the first grant, because it cannot tell that the key is new.
+    pub(super) may_be_flagged: bool,
     /// Part of the request: another amount is a mismatch.
     pub(super) amount: u32,
     /// The lease of a grant.
@@ -121,17 +123,26 @@ impl Deployment {
         self.nodes.iter().cycle().nth(at).ok_or_else(no_address)
     }
 
-    /// Creates a payment with a new key. Its home is `home`, or each home in turn.
-    pub(super) fn payment(&self, home: Option<&str>, lease: Duration) -> Result<Payment, StepFailure> {
+    /// Creates a payment whose key is a random UUID, as most clients send.
+    pub(super) fn payment(&self, lease: Duration) -> Payment {
         let order = self.orders.fetch_add(1, Ordering::Relaxed);
-        let next = || self.epochs.iter().cycle().nth(order as usize).map(|epoch| epoch.home.as_str());
-        let home = home.or_else(next).ok_or_else(|| StepFailure::unavailable("the node did not return its homes"))?;
+        let key = uuid::Builder::from_random_bytes(random()).into_uuid().to_string();
+        // A region that was declared lost, or restored from a backup, may have granted any key of a fixed home.
+        let may_be_flagged = self.epochs.iter().any(|epoch| epoch.epoch > 1);
+        Payment { order, key, may_be_flagged, amount: AMOUNT, lease }
+    }
+
+    /// Creates a payment with a new tagged key. Its home is `home`, or else the first one.
+    pub(super) fn tagged_payment(&self, home: Option<&str>, lease: Duration) -> Result<Payment, StepFailure> {
+        let order = self.orders.fetch_add(1, Ordering::Relaxed);
+        let first = || self.epochs.first().map(|epoch| epoch.home.as_str());
+        let home = home.or_else(first).ok_or_else(|| StepFailure::unavailable("the node did not return its homes"))?;
         let key = TaggedKey::mint(home, 0, clock::wall_unix_ms(), random());
         let key = key.map_err(|error| StepFailure::misconfigured(error.to_string()))?;
         let partition = u32::from(keys::partition(self.tenant.as_str(), &key.into(), self.partitions));
         let epoch = self.epochs.iter().find(|epoch| epoch.home == home && epoch.partition == partition);
         let key = IdempotencyKey::from(key.with_mint_epoch(epoch.map_or(0, |epoch| epoch.epoch)));
-        Ok(Payment { order, key: key.as_str().to_owned(), amount: AMOUNT, lease })
+        Ok(Payment { order, key: key.as_str().to_owned(), may_be_flagged: false, amount: AMOUNT, lease })
     }
 
     /// Reserves a payment at a node.

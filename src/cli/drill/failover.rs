@@ -43,13 +43,13 @@ pub(super) async fn failover(store: &Deployment, home: &str, to: &str, signature
     moved
 }
 
-/// Makes payments for a home until the switchovers are complete.
+/// Makes payments until the switchovers are complete: in turn with a UUID, and with a tagged key of the home.
 async fn run_customer(store: &Deployment, at: usize, home: &str, is_over: &AtomicBool) -> StepResult {
-    for _ in 0..PAYMENTS {
+    for number in 0..PAYMENTS {
         if is_over.load(Ordering::Relaxed) {
             break;
         }
-        let payment = store.payment(Some(home), LEASE)?;
+        let payment = if number % 2 == 0 { store.payment(LEASE) } else { store.tagged_payment(Some(home), LEASE)? };
         let receipt = store.serve(at, &payment).await.map_err(as_violation)?;
         expect_replay(store.reserve(at + 1, &payment).await.map_err(as_violation)?, &receipt)?;
         expect_one_charge(store, &payment)?;

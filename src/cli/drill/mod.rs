@@ -35,7 +35,7 @@ const MIN_PERIOD: Duration = Duration::from_secs(60);
 /// Flags of `holdfast drill`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Takes about five seconds, and leaves five keys in its tenant. If tenants have to be registered, create the tenant first:
+Takes about five seconds, and leaves six keys in its tenant. If tenants have to be registered, create the tenant first:
   holdfast ctl tenant create drill --max-keys 10000 --reason drills
 
 Examples:

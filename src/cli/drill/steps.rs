@@ -1,4 +1,4 @@
-//! The steps of a drill. Each has a payment of its own and returns a result.
+//! The steps of a drill. Each has payments of its own and returns a result.
 
 use std::time::Duration;
 
@@ -63,23 +63,25 @@ impl Step {
 }
 
 /// The service charges a payment, but its response is lost. The caller retries while the first attempt is running, and
-/// after it has completed.
+/// after it has completed. Once with a UUID, and once with a tagged key.
 pub(super) async fn lost_answer(store: &Deployment) -> StepResult {
-    let payment = store.payment(None, LEASE)?;
-    let grant = expect_first_grant(store.reserve(0, &payment).await?)?;
-    let receipt = store.charge(&payment, &grant);
-    let meanwhile = store.reserve(1, &payment).await?;
-    if meanwhile != DrillOutcome::InProgress {
-        return Err(StepFailure::violated("a retry during the first attempt has to wait", meanwhile));
+    for payment in [store.payment(LEASE), store.tagged_payment(None, LEASE)?] {
+        let grant = expect_first_grant(store.reserve(0, &payment).await?, &payment)?;
+        let receipt = store.charge(&payment, &grant);
+        let meanwhile = store.reserve(1, &payment).await?;
+        if meanwhile != DrillOutcome::InProgress {
+            return Err(StepFailure::violated("a retry during the first attempt has to wait", meanwhile));
+        }
+        store.complete(0, &payment, (&grant, &receipt)).await?;
+        expect_replay(store.reserve(1, &payment).await?, &receipt)?;
+        expect_one_charge(store, &payment)?;
     }
-    store.complete(0, &payment, (&grant, &receipt)).await?;
-    expect_replay(store.reserve(1, &payment).await?, &receipt)?;
-    expect_one_charge(store, &payment)
+    Ok(())
 }
 
 /// A retry gets the first response from every node.
 pub(super) async fn replay(store: &Deployment) -> StepResult {
-    let payment = store.payment(None, LEASE)?;
+    let payment = store.payment(LEASE);
     let receipt = store.serve(0, &payment).await?;
     for at in 0..store.nodes() {
         expect_replay(store.reserve(at, &payment).await?, &receipt)?;
@@ -89,7 +91,7 @@ pub(super) async fn replay(store: &Deployment) -> StepResult {
 
 /// A key is used for another payment.
 pub(super) async fn payload(store: &Deployment) -> StepResult {
-    let payment = store.payment(None, LEASE)?;
+    let payment = store.payment(LEASE);
     store.serve(0, &payment).await?;
     let other = Payment { amount: payment.amount + 1, ..payment };
     for at in 0..store.nodes() {
@@ -103,7 +105,7 @@ pub(super) async fn payload(store: &Deployment) -> StepResult {
 
 /// Concurrent requests for one payment, as from a caller who does not wait for answers or a proxy that retries.
 pub(super) async fn at_once(store: &Deployment) -> StepResult {
-    let payment = store.payment(None, LEASE)?;
+    let payment = store.payment(LEASE);
     let receipts = join_all((0..AT_ONCE).map(|at| store.serve(at, &payment))).await;
     // A duplicate charge is reported even if some requests failed.
     if store.bank.booked(payment.order).len() > 1 {
@@ -118,8 +120,8 @@ pub(super) async fn at_once(store: &Deployment) -> StepResult {
 /// A service gets a grant and crashes. No other attempt is granted before its lease has expired. The next grant is
 /// flagged, and its fencing token makes the bank refuse a late charge of the first.
 pub(super) async fn crash(store: &Deployment) -> StepResult {
-    let (payment, begun) = (store.payment(None, SHORT_LEASE)?, clock::monotonic());
-    let crashed = expect_first_grant(store.reserve(0, &payment).await?)?;
+    let (payment, begun) = (store.payment(SHORT_LEASE), clock::monotonic());
+    let crashed = expect_first_grant(store.reserve(0, &payment).await?, &payment)?;
     let next = loop {
         let outcome = store.reserve(1, &payment).await?;
         let waited = clock::monotonic().since(begun);
@@ -148,10 +150,10 @@ pub(super) async fn crash(store: &Deployment) -> StepResult {
 }
 
 /// Expects the first grant of a new key.
-fn expect_first_grant(outcome: DrillOutcome) -> Result<v1::Granted, StepFailure> {
+fn expect_first_grant(outcome: DrillOutcome, payment: &Payment) -> Result<v1::Granted, StepFailure> {
     if let DrillOutcome::Granted(grant) = &outcome
         && grant.attempt == 1
-        && !grant.possible_duplicate
+        && (payment.may_be_flagged || !grant.possible_duplicate)
     {
         return Ok(grant.clone());
     }
