@@ -6,6 +6,7 @@
 mod regions;
 mod shop;
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -13,7 +14,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use tokio::task::JoinSet;
 
-use self::regions::{NAMES, wait_for};
+use self::regions::{NAMES, SHOP, wait_for};
 use self::shop::{CheckResult, Shop};
 use crate::cli::dev::TemporaryDir;
 use crate::cli::exit::{CommandError, Exit};
@@ -35,14 +36,16 @@ const PAYMENT_TIMEOUT: Duration = Duration::from_secs(30);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 /// The home of the region that is killed, by its index in `NAMES`.
 const KILLED_REGION: usize = 0;
+/// The other regions.
+const SURVIVORS: [usize; 2] = [1, 2];
 
 /// Flags of `holdfast demo`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Starts three regions of one node each on this machine, on free ports and with their data in a temporary directory. \
-Customers place orders in all regions. One region is killed under load, another one takes over, and the killed one \
-restarts. Takes about a minute. Exits with 1 if an order was not charged exactly once, or a retry got a different \
-response.")]
+Customers place orders in all regions, three in four with a random UUID as the key, the others with a tagged key. One \
+region is killed under load, another one takes over, and the killed one restarts. Takes about a minute. Exits with 1 if \
+an order was not charged exactly once, or a retry got a different response.")]
 pub(crate) struct Demo {
     /// Duration of a round trip between two regions
     #[arg(long, value_name = "DURATION", default_value = "80ms")]
@@ -89,8 +92,9 @@ async fn run_demo(demo: &Demo, dir: &TemporaryDir) -> anyhow::Result<Exit> {
     if demo.serve {
         let places: Vec<String> = sites.iter().map(|site| format!("  {} on {}\n", site.name, site.api)).collect();
         output::emit(&format!(
-            "Three regions serve gRPC and HTTP/JSON:\n{}Each region has a tenant of the same name, whose keys have \
-             their home there. Create others with `holdfast ctl tenant create`.\nPress Ctrl-C to stop.\n",
+            "Three regions serve gRPC and HTTP/JSON:\n{}The keys of tenant {SHOP} survive the loss of any region. \
+             Each region also has a tenant of the same name, whose keys have their home there. Create others with \
+             `holdfast ctl tenant create`.\nPress Ctrl-C to stop.\n",
             places.concat()
         ))?;
         std::future::pending::<()>().await;
@@ -117,7 +121,7 @@ async fn run_demo(demo: &Demo, dir: &TemporaryDir) -> anyhow::Result<Exit> {
     let homes = other.homes().await?;
     let acting = homes.iter().find(|one| one.home == name).map(|one| &one.acting).context("no such home")?;
     teller.print(&format!(
-        "region {acting} now acts for home {name}: a new order of that home was paid {:.1} s after the loss",
+        "region {acting} now acts for home {name}: a new tagged key of that home was paid {:.1} s after the loss",
         took.as_secs_f64()
     ))?;
     tokio::time::sleep(AFTER_FAILOVER).await;
@@ -125,6 +129,7 @@ async fn run_demo(demo: &Demo, dir: &TemporaryDir) -> anyhow::Result<Exit> {
     let held = shop.in_doubt();
     teller
         .print(&format!("{held} orders are in doubt: region {name} may have charged them, so no other region does"))?;
+    let outage = gone..clock::monotonic();
     killed.start()?;
     teller.print(&format!("region {name} restarts with its data"))?;
     let there = async || Ok(killed.homes().await.ok());
@@ -148,7 +153,7 @@ async fn run_demo(demo: &Demo, dir: &TemporaryDir) -> anyhow::Result<Exit> {
     reporting.abort_all();
     teller.print("requesting every receipt again, in every region")?;
     let checked = shop.check().await?;
-    output::emit(&summary(&shop, &checked, name, took))?;
+    output::emit(&summary(&shop, &checked, name, took, &outage))?;
     let is_good = CheckResult { replays: checked.replays, ..CheckResult::default() } == checked;
     Ok(if is_good { Exit::Ok } else { Exit::Failed })
 }
@@ -176,7 +181,7 @@ async fn progress(shop: Arc<Shop>, begun: Monotonic) {
     }
 }
 
-fn summary(shop: &Shop, checked: &CheckResult, name: &str, took: Duration) -> String {
+fn summary(shop: &Shop, checked: &CheckResult, name: &str, took: Duration, outage: &Range<Monotonic>) -> String {
     let counts = &shop.counts;
     let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
     let (paid, begun) = (shop.paid(), read(&counts.begun));
@@ -188,6 +193,12 @@ fn summary(shop: &Shop, checked: &CheckResult, name: &str, took: Duration) -> St
         0 => "the first response each time, byte for byte".to_owned(),
         some => format!("{some} DIFFERENT RESPONSES"),
     };
+    let median_ms = |is_tagged| {
+        let waits = shop.waits(is_tagged, &SURVIVORS, &(Monotonic::at(Duration::ZERO)..outage.start));
+        waits.get(waits.len() / 2).map_or(0, Duration::as_millis)
+    };
+    let waits = shop.waits(false, &SURVIVORS, outage);
+    let prompt = waits.partition_point(|wait| *wait <= Duration::from_secs(1));
     let rows = [
         ("orders", format!("{begun} placed, {paid} paid: {once}")),
         (
@@ -199,7 +210,12 @@ fn summary(shop: &Shop, checked: &CheckResult, name: &str, took: Duration) -> St
             ),
         ),
         ("final check", format!("{} retries in all regions: {same}", checked.replays)),
-        ("failover", format!("new orders of home {name} paid again after {:.1} s", took.as_secs_f64())),
+        (
+            "time to grant",
+            format!("median {} ms with a UUID, {} ms with a tagged key", median_ms(false), median_ms(true)),
+        ),
+        ("outage", format!("{prompt} of {} new UUIDs in the other regions granted within a second", waits.len())),
+        ("failover", format!("new tagged keys of home {name} paid again after {:.1} s", took.as_secs_f64())),
         ("in doubt", format!("{} orders, held back until region {name} returned", read(&counts.once_in_doubt))),
         ("renewed keys", format!("{}, all of them never granted", read(&counts.renewed))),
         ("flagged grants", format!("{}; the service checked the bank's records first", read(&counts.flagged))),

@@ -2,9 +2,10 @@
 //!
 //! The service does what every service should: it reserves before it charges, starts within the time limit, checks the
 //! bank for a charge of an earlier attempt if the grant is flagged, and completes the key. Customers time out and retry
-//! with the same key, in another region if necessary.
+//! with the same key, in another region if necessary. Most keys are random UUIDs, the others are tagged.
 
 use std::collections::{HashMap, HashSet};
+use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -27,7 +28,7 @@ const CALL_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// The lease of a grant.
 const LEASE: Duration = Duration::from_secs(5);
 /// Duration of a charge, and of a slow one; one in `SLOW_ONE_IN` charges is slow.
-const CHARGE_MS: std::ops::Range<u64> = 20..200;
+const CHARGE_MS: Range<u64> = 20..200;
 const SLOW_CHARGE: Duration = Duration::from_millis(2_500);
 const SLOW_ONE_IN: u32 = 50;
 /// Timeout for replaying one receipt.
@@ -35,7 +36,10 @@ const REPLAY_TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum number of concurrent replays in the final check.
 const MAX_CONCURRENT_REPLAYS: usize = 64;
 /// Range of the random pause before a retry, in milliseconds.
-const PAUSE_MS: std::ops::Range<u64> = 100..400;
+const PAUSE_MS: Range<u64> = 100..400;
+
+/// One order in this many has a tagged key. It shares no factor with the number of regions, so each home gets some.
+const TAGGED_ONE_IN: u64 = 4;
 
 /// The service of one region.
 struct RegionService {
@@ -54,6 +58,8 @@ pub(super) struct Shop {
     customers: Mutex<JoinSet<()>>,
     random: Mutex<StdRng>,
     paid: Mutex<HashMap<OrderNumber, Receipt>>,
+    /// When each order was first granted.
+    granted: Mutex<HashMap<OrderNumber, Monotonic>>,
     in_doubt: Mutex<HashSet<OrderNumber>>,
     pub(super) counts: Counts,
 }
@@ -80,6 +86,7 @@ pub(super) struct Counts {
 /// The receipt that a customer got.
 #[derive(Clone, Debug)]
 struct Receipt {
+    /// The customer's region, and the home of a tagged key.
     home: usize,
     /// When the customer placed the order.
     begun: Monotonic,
@@ -113,6 +120,10 @@ fn spawn(tasks: &Mutex<JoinSet<()>>, task: impl Future<Output = ()> + Send + 'st
 
 fn increment(counter: &AtomicU64) {
     counter.fetch_add(1, Ordering::Relaxed);
+}
+
+fn has_tagged_key(order: OrderNumber) -> bool {
+    order.is_multiple_of(TAGGED_ONE_IN)
 }
 
 fn reserve_request(order: OrderNumber, key: &str) -> Reserve {
@@ -155,6 +166,7 @@ impl Shop {
             customers: Mutex::default(),
             random: Mutex::new(StdRng::from_os_rng()),
             paid: Mutex::default(),
+            granted: Mutex::default(),
             in_doubt: Mutex::default(),
             counts: Counts::default(),
         }))
@@ -183,9 +195,21 @@ impl Shop {
         lock(&self.in_doubt).len()
     }
 
-    /// Whether an order of a home was paid that began after `since`.
+    /// Whether an order with a tagged key of a home was paid that began after `since`.
     pub(super) fn has_paid_since(&self, home: usize, since: Monotonic) -> bool {
-        lock(&self.paid).values().any(|receipt| receipt.home == home && receipt.begun > since)
+        lock(&self.paid).iter().any(|(order, one)| has_tagged_key(*order) && one.home == home && one.begun > since)
+    }
+
+    /// How long the paid orders of a period waited for their first grant, the shortest time first: those with tagged
+    /// keys, or those with UUIDs, of the customers of these regions.
+    pub(super) fn waits(&self, is_tagged: bool, regions: &[usize], period: &Range<Monotonic>) -> Vec<Duration> {
+        let (paid, granted) = (lock(&self.paid), lock(&self.granted));
+        let orders = paid.iter().filter(|(order, one)| {
+            has_tagged_key(**order) == is_tagged && regions.contains(&one.home) && period.contains(&one.begun)
+        });
+        let mut waits: Vec<_> = orders.filter_map(|(order, one)| Some(granted.get(order)?.since(one.begun))).collect();
+        waits.sort_unstable();
+        waits
     }
 
     /// Starts a customer with one order.
@@ -196,7 +220,13 @@ impl Shop {
     /// Runs a customer until the order is paid.
     async fn run_customer(self: Arc<Self>, order: OrderNumber, home: usize) {
         let (Some(branch), Some(name)) = (self.branches.get(home), NAMES.get(home)) else { return };
-        let Ok(mut key) = branch.client.mint_key(SHOP, name) else { return };
+        let key = if has_tagged_key(order) {
+            branch.client.mint_key(SHOP, name)
+        } else {
+            let uuid = uuid::Builder::from_random_bytes(self.random(|random| random.random())).into_uuid();
+            IdempotencyKey::parse(&uuid.to_string())
+        };
+        let Ok(mut key) = key else { return };
         increment(&self.counts.begun);
         let begun = clock::monotonic();
         let (mut region, mut certainty) = (home, Certainty::Definite);
@@ -274,6 +304,7 @@ impl Shop {
 
     async fn charge(self: &Arc<Self>, order: OrderNumber, grant: &Grant) -> ServiceReply {
         let unknown = ServiceReply::Unavailable(Certainty::Indefinite);
+        lock(&self.granted).entry(order).or_insert_with(clock::monotonic);
         if grant.start().is_err() {
             return unknown;
         }
