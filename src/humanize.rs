@@ -43,6 +43,16 @@ pub fn shell_word(text: &str) -> String {
     format!("'{}'", text.replace('\'', r"'\''"))
 }
 
+/// Names in one line: the first ten, and the number of the others.
+#[must_use]
+pub fn first_of(names: &[String]) -> String {
+    let (shown, others) = names.split_at(names.len().min(10));
+    match others.len() {
+        0 => shown.join(", "),
+        others => format!("{} and {} more", shown.join(", "), count(others as u64)),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

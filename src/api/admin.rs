@@ -13,6 +13,7 @@ use super::encode;
 use super::error::{ApiError, Code};
 use super::grpc::{GrpcResult, Services};
 use super::regions;
+use super::registration;
 use super::upgrade;
 use crate::cluster_config::audit::AuditAction;
 use crate::governance::exercises::drill_target;
@@ -130,7 +131,7 @@ impl Admin for Services {
 
     async fn homes(&self, _request: Request<v1::HomesRequest>) -> GrpcResult<v1::HomesResponse> {
         let homes = self.router.region().home_statuses().into_iter().map(encode::home).collect();
-        Ok(Response::new(v1::HomesResponse { homes }))
+        Ok(Response::new(v1::HomesResponse { homes, exposure: registration::exposure(self) }))
     }
 
     async fn streams(&self, _request: Request<v1::StreamsRequest>) -> GrpcResult<v1::StreamsResponse> {
@@ -230,6 +231,13 @@ impl Admin for Services {
     async fn set_bounds(&self, request: Request<v1::SetBoundsRequest>) -> GrpcResult<v1::SetBoundsResponse> {
         regions::set_bounds(self, signed(request)).await?;
         Ok(Response::new(v1::SetBoundsResponse {}))
+    }
+
+    async fn enable_registration(
+        &self,
+        request: Request<v1::EnableRegistrationRequest>,
+    ) -> GrpcResult<v1::EnableRegistrationResponse> {
+        Ok(Response::new(registration::enable(self, signed(request)).await?))
     }
 
     type BackupStream = backup::BackupStream;

@@ -323,7 +323,7 @@ pub(super) async fn tenants(
 fn tenant_message(services: &Services, name: &TenantId, tenant: &Tenant, with_endpoints: bool) -> v1::Tenant {
     let TenantLimits { max_keys, max_bytes, keys_per_second, keys_per_second_per_client } = tenant.limits;
     let region = services.router.region();
-    let total = region.total_usage(name);
+    let (total, switches) = (region.total_usage(name), &region.cluster_config().registration);
     let by_endpoint = if with_endpoints { region.usage(name) } else { BTreeMap::new() };
     v1::Tenant {
         tenant: name.as_str().to_owned(),
@@ -334,6 +334,7 @@ fn tenant_message(services: &Services, name: &TenantId, tenant: &Tenant, with_en
         keys: total.keys,
         bytes: total.bytes,
         endpoints: largest_endpoints(by_endpoint),
+        registered: !region.is_single_region() && switches.since(name, tenant.home.is_some()).is_some(),
     }
 }
 

@@ -28,6 +28,7 @@ mod metrics_page;
 mod peer_service;
 mod queries;
 mod regions;
+mod registration;
 mod request_body;
 mod reserve_call;
 mod session;

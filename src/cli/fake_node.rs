@@ -248,6 +248,7 @@ fn require_signature(signature: Option<&v1::Signature>) -> Result<(), Status> {
 fn example_tenant() -> v1::Tenant {
     let endpoint = v1::EndpointUsage { endpoint: "POST /v1/charges".to_owned(), keys: 12, bytes: 34_567 };
     v1::Tenant {
+        registered: false,
         tenant: "acme".to_owned(),
         home: "eu".to_owned(),
         made_at_unix_ms: 1_790_000_000_000,
@@ -409,7 +410,10 @@ impl Admin for FakeAdmin {
             v1::HomeStatus { lease_left_ms: 8_700, unshipped: 12, unshipped_ms: 85, ..home("us", 0, Vec::new()) };
         let changing = v1::HomeStatus { changing: true, ..home("eu", 0, vec![ended(1, true), ended(2, false)]) };
         let homes = vec![leased, changing];
-        Ok(Response::new(v1::HomesResponse { homes }))
+        let refunds = v1::ExposedEndpoint { tenant: "acme".to_owned(), endpoint: "POST /v1/refunds".to_owned() };
+        let (tenants, critical_endpoints) = (vec!["acme".to_owned()], vec![refunds]);
+        let exposure = Some(v1::Exposure { tenants_without_home: true, tenants, critical_endpoints });
+        Ok(Response::new(v1::HomesResponse { homes, exposure }))
     }
 
     async fn streams(&self, _: Request<v1::StreamsRequest>) -> RpcResult<v1::StreamsResponse> {
@@ -545,6 +549,16 @@ impl Admin for FakeAdmin {
     async fn set_failover(&self, request: Request<v1::SetFailoverRequest>) -> RpcResult<v1::SetFailoverResponse> {
         require_signature(request.get_ref().signature.as_ref())?;
         Ok(Response::new(v1::SetFailoverResponse {}))
+    }
+
+    async fn enable_registration(
+        &self,
+        request: Request<v1::EnableRegistrationRequest>,
+    ) -> RpcResult<v1::EnableRegistrationResponse> {
+        require_signature(request.get_ref().signature.as_ref())?;
+        Ok(Response::new(v1::EnableRegistrationResponse {
+            pending: if request.get_ref().tenant.is_empty() { 0 } else { 2 },
+        }))
     }
 
     async fn set_bounds(&self, request: Request<v1::SetBoundsRequest>) -> RpcResult<v1::SetBoundsResponse> {

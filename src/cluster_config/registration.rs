@@ -47,10 +47,16 @@ impl RegistrationSwitches {
         self.revision >= FIRST_REVISION
     }
 
+    /// The revision from which on the keys of tenants without a home are registered.
+    #[must_use]
+    pub fn without_home_since(&self) -> Option<u32> {
+        self.is_enabled().then_some(FIRST_REVISION)
+    }
+
     /// The revision from which on a tenant's opaque keys are registered. `None` if they have a fixed home.
     #[must_use]
     pub fn since(&self, tenant: &TenantId, has_home: bool) -> Option<u32> {
-        if has_home { self.tenants.get(tenant).copied() } else { self.is_enabled().then_some(FIRST_REVISION) }
+        if has_home { self.tenants.get(tenant).copied() } else { self.without_home_since() }
     }
 
     /// The switched tenants that have a home, in the order of their switches.
@@ -59,5 +65,30 @@ impl RegistrationSwitches {
         let mut tenants: Vec<_> = self.tenants.keys().collect();
         tenants.sort_by_key(|tenant| self.tenants.get(*tenant));
         tenants
+    }
+}
+
+/// Whose new opaque keys would be in doubt if a region were lost now: they have a fixed home that is not `global`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Exposure {
+    /// Whether those of the tenants without a home would.
+    pub without_home: bool,
+    /// The tenants with a home, each with whether its keys would.
+    pub with_home: BTreeMap<TenantId, bool>,
+}
+
+impl Exposure {
+    /// The exposed tenants that have a home.
+    pub fn tenants(&self) -> impl Iterator<Item = &TenantId> {
+        self.with_home.iter().filter(|(_, is_exposed)| **is_exposed).map(|(tenant, _)| tenant)
+    }
+
+    /// Whether a tenant is exposed, or with `None`, any.
+    #[must_use]
+    pub fn includes(&self, tenant: Option<&TenantId>) -> bool {
+        match tenant {
+            Some(tenant) => self.with_home.get(tenant).copied().unwrap_or(self.without_home),
+            None => self.without_home || self.tenants().next().is_some(),
+        }
     }
 }

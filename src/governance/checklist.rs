@@ -66,14 +66,36 @@ pub fn report(evidence: &Evidence) -> Document {
         }
     }
     let rows = Table::new("rows", "Six rows for each endpoint", ROWS, rows);
+    let notes =
+        std::iter::once(summary).chain(exposed(&subjects, evidence)).chain(subject::coverage(&evidence.traffic));
     Document {
         kind: "check",
         title: "Checklist".to_owned(),
         made_at_unix_ms: evidence.now_unix_ms,
-        notes: std::iter::once(summary).chain(subject::coverage(&evidence.traffic)).collect(),
+        notes: notes.collect(),
         tables: vec![rows, exemptions(&subjects, evidence.now_unix_ms)],
         has_failed,
     }
+}
+
+/// The note on critical endpoints whose new keys would be refused if a region were lost now. It fails no row: a fixed
+/// home is a valid choice.
+fn exposed(subjects: &[Subject<'_>], evidence: &Evidence) -> Option<String> {
+    let is_exposed = |subject: &&Subject<'_>| {
+        subject.contract.is_stopped_by_doubt() && evidence.exposure.includes(subject.id.tenant.as_ref())
+    };
+    let name = |Subject { id, .. }: &Subject<'_>| match &id.tenant {
+        Some(tenant) => format!("{} of {tenant}", id.endpoint),
+        None => id.endpoint.to_string(),
+    };
+    let names: Vec<String> = subjects.iter().filter(is_exposed).map(name).collect();
+    (!names.is_empty()).then(|| {
+        format!(
+            "If a region were lost now, these critical endpoints would refuse new untagged keys: {}. \
+             `holdfast ctl registration enable` ends that.",
+            humanize::first_of(&names)
+        )
+    })
 }
 
 impl<'a> Checker<'a> {

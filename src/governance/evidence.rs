@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::cluster_config::registration::Exposure;
 use crate::ids::{EndpointName, TenantId};
 use crate::policy::normalize_pattern;
 use crate::policy::set::PolicySet;
@@ -31,6 +32,8 @@ pub struct Evidence {
     pub exercises: Vec<Exercise>,
     /// The time of the oldest audit entry, from which a review that was never held is counted.
     pub first_audit_unix_ms: Option<u64>,
+    /// Whose new opaque keys would be in doubt if a region were lost.
+    pub exposure: Exposure,
 }
 
 /// Selects endpoints. `None` selects all.

@@ -10,3 +10,5 @@ pub const REGISTRATION_TIMEOUT_MS: u64 = 3_000;
 /// How long a node may take to vote before the next one of its region is asked, in milliseconds: the longest round trip
 /// on earth and a slow sync.
 pub const VOTE_TIMEOUT_MS: u64 = 1_000;
+/// The longest `Retry-After` of a key in doubt, in milliseconds: so long after its region returns, a caller has its answer.
+pub const MAX_DOUBT_RETRY_MS: u64 = 60_000;

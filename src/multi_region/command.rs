@@ -229,6 +229,8 @@ pub enum GlobalCommand {
         epoch: Epoch,
         /// Who declares it, and why.
         signature: Signature,
+        /// The longest retention that was in force, in milliseconds. `None`: the longest that is allowed.
+        retention_ms: Option<u64>,
     },
     /// Drops a lost epoch that is too old to hide a key (R4).
     Retire {

@@ -7,7 +7,6 @@
 use crate::cluster_config::regions::{Failover, Regions, may_act};
 use crate::ids::{Epoch, RegionName};
 use crate::limits;
-use crate::multi_region::failover::LOST_EPOCH_RETENTION_MS;
 use crate::multi_region::regional_epoch::RegionalHomeState;
 use crate::multi_region::state::{Home, MergedStream, UnsettledEpoch};
 use crate::time::LogTime;
@@ -117,8 +116,7 @@ pub fn next(sight: &ControllerInput<'_>, shipped: impl Fn(Epoch) -> Option<Merge
             return Some(ControllerStep::SwitchOver);
         }
     }
-    let hides_nothing =
-        |ended: &&UnsettledEpoch| ended.lost.is_some() && now > ended.ended_at.plus_ms(LOST_EPOCH_RETENTION_MS);
+    let hides_nothing = |ended: &&UnsettledEpoch| ended.hides_until().is_some_and(|until| now > until);
     if let Some(ended) = known.ended.iter().find(hides_nothing).filter(|_| acts) {
         return Some(ControllerStep::Retire(ended.epoch));
     }
@@ -227,6 +225,7 @@ mod tests {
             order: ["eu", "us", "ap"].map(region).to_vec(),
             incarnations: BTreeMap::new(),
             global_since: None,
+            horizon_ms: None,
             voting: None,
         }
     }
@@ -368,8 +367,8 @@ mod tests {
     fn a_lost_epoch_is_retired_once_it_can_hide_no_key() {
         let mut given_up = home("us", 2, &[(1, "eu")]);
         let cause = LossCause::Restored { incarnation: 1 };
-        given_up.ended[0].lost = Some(EpochLoss { at: LogTime::default(), cause });
-        let (acts, hides) = (own(Some(2), &[(2, false)]), LogTime::from_unix_ms(LOST_EPOCH_RETENTION_MS));
+        given_up.ended[0].lost = Some(EpochLoss { at: LogTime::default(), cause, retention_ms: None });
+        let (acts, hides) = (own(Some(2), &[(2, false)]), LogTime::from_unix_ms(401 * 86_400_000));
         assert_eq!(step_at(hides, "us", Some(&given_up), &acts, &[]), None);
         assert_eq!(
             step_at(hides.plus_ms(1), "us", Some(&given_up), &acts, &[]),

@@ -121,3 +121,21 @@ impl<'a> Quorum<'a> {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_epoch_begins_for_a_switch_or_other_voters_once_three_regions_vote() {
+        let voters =
+            |names: &str| names.split(' ').map(|name| RegionName::parse(name).unwrap()).collect::<BTreeSet<_>>();
+        let current = Voting::from(Electorate { revision: 2, voters: voters("ap eu us") });
+        let is_due = |current, revision, names| next_electorate(current, revision, voters(names)).is_some();
+        assert!(is_due(None, 1, "ap eu us"));
+        assert!(!is_due(None, 0, "ap eu us") && !is_due(None, 1, "eu us"));
+        assert!(is_due(Some(&current), 3, "ap eu us") && is_due(Some(&current), 2, "ap eu sa us"));
+        assert!(!is_due(Some(&current), 2, "ap eu us"));
+        assert!(!is_due(Some(&current), 1, "ap eu sa us"), "this node has not applied the last switch");
+    }
+}

@@ -15,11 +15,6 @@ use crate::multi_region::electorate::{Electorate, Voting};
 use crate::multi_region::reply::{GlobalRefusal, GlobalReply};
 use crate::multi_region::state::{ConsistencyRevision, EpochLoss, Home, LossCause, StreamId, UnsettledEpoch};
 use crate::multi_region::storage::{RowReader, WriteSet};
-use crate::time::LogTime;
-
-/// How long after its end a lost epoch may hide a key, in milliseconds: the longest retention, plus the furthest that a
-/// key's time may be ahead (R4, R15).
-pub(super) const LOST_EPOCH_RETENTION_MS: u64 = *limits::RETENTION_MS.end() + limits::MAX_KEY_TIME_AHEAD_MS;
 
 /// Evaluates to the home, or returns the refusal `UnknownHome`.
 macro_rules! require_home {
@@ -69,6 +64,7 @@ pub(super) fn adopt<R: RowReader>(draft: &mut WriteSet<'_, R>, adopt: &Adopt) ->
         lease_ms: 0,
         ended: Vec::new(),
         global_since: None,
+        horizon_ms: None,
         order: order.clone(),
         incarnations: BTreeMap::new(),
         voting: electorate.clone().map(Voting::from),
@@ -353,6 +349,7 @@ pub(super) fn declare_lost<R: RowReader>(
     name: &HomeId,
     epoch: Epoch,
     signature: &Signature,
+    retention_ms: Option<u64>,
 ) -> Result<GlobalReply, R::Error> {
     let mut home = require_home!(draft, name);
     if !is_signed(signature) {
@@ -363,7 +360,7 @@ pub(super) fn declare_lost<R: RowReader>(
     }
     let at = draft.context.now;
     for found in home.ended.iter_mut().filter(|ended| ended.epoch == epoch && ended.lost.is_none()) {
-        found.lost = Some(EpochLoss { at, cause: LossCause::Declared(signature.clone()) });
+        found.lost = Some(EpochLoss { at, cause: LossCause::Declared(signature.clone()), retention_ms });
     }
     draft.put_home(name, home);
     Ok(GlobalReply::Lost)
@@ -380,12 +377,13 @@ pub(super) fn retire<R: RowReader>(
         Ok(found) => found,
         Err(refused) => return Ok(GlobalReply::Refused(refused)),
     };
-    if found.lost.is_none() {
-        return Ok(GlobalReply::Refused(GlobalRefusal::NotLost(epoch)));
-    }
-    let at: LogTime = found.ended_at.plus_ms(LOST_EPOCH_RETENTION_MS);
+    let Some(at) = found.hides_until() else { return Ok(GlobalReply::Refused(GlobalRefusal::NotLost(epoch))) };
     if draft.context.now <= at {
         return Ok(GlobalReply::Refused(GlobalRefusal::NotRetirable { at }));
+    }
+    // No sweep raises a horizon for keys that only the lost region had. Before version 12 a home has no such field.
+    if let Some(lost) = found.lost.as_ref().filter(|lost| lost.retention_ms.is_some()) {
+        home.horizon_ms = home.horizon_ms.max(Some(lost.at.plus_ms(limits::MAX_KEY_TIME_AHEAD_MS).unix_ms()));
     }
     home.ended.remove(place);
     draft.put_stream(stream_of(name, epoch, &found.region, found.incarnation), None);
@@ -418,7 +416,13 @@ pub(super) fn restored<R: RowReader>(
     if *incarnation < known {
         return Ok(GlobalReply::Refused(GlobalRefusal::Incarnation { known, got: *incarnation }));
     }
-    let mark = || Some(EpochLoss { at: draft.context.now, cause: LossCause::Restored { incarnation: *incarnation } });
+    let mark = || {
+        Some(EpochLoss {
+            at: draft.context.now,
+            cause: LossCause::Restored { incarnation: *incarnation },
+            retention_ms: None,
+        })
+    };
     let mut lost = Vec::new();
     for ended in home.ended.iter_mut().filter(|ended| ended.region == *region && ended.lost.is_none()) {
         ended.lost = mark();

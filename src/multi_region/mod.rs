@@ -69,8 +69,8 @@ pub fn decide<R: RowReader>(
         GlobalCommand::TakeOver(take) => failover::take_over(&mut draft, take),
         GlobalCommand::Ship(batch) => stream_merge::ship(&mut draft, batch),
         GlobalCommand::Settle { home, epoch } => failover::settle(&mut draft, home, *epoch),
-        GlobalCommand::DeclareLost { home, epoch, signature } => {
-            failover::declare_lost(&mut draft, home, *epoch, signature)
+        GlobalCommand::DeclareLost { home, epoch, signature, retention_ms } => {
+            failover::declare_lost(&mut draft, home, *epoch, signature, *retention_ms)
         }
         GlobalCommand::Retire { home, epoch } => failover::retire(&mut draft, home, *epoch),
         GlobalCommand::Restored(restored) => failover::restored(&mut draft, restored),

@@ -37,6 +37,8 @@ pub struct Home {
     pub ended: Vec<UnsettledEpoch>,
     /// The epoch since which every key of the home is `global`, whatever its endpoint (R12). `None` if not all are.
     pub global_since: Option<Epoch>,
+    /// The latest time of a key that a retired epoch may have hidden. Such a key is expired, not new (R4).
+    pub horizon_ms: Option<u64>,
     /// The regions that may act, the preferred one first.
     pub order: Vec<RegionName>,
     /// The incarnations of restored regions. All others have incarnation 0.
@@ -62,6 +64,19 @@ pub struct UnsettledEpoch {
     pub voting: Option<Voting>,
 }
 
+impl UnsettledEpoch {
+    /// Until when a lost epoch may hide a key: for the longest retention, and the furthest that a key's time may be
+    /// ahead (R4). A retention that is known counts from the declaration, since callers have waited until then. `None`
+    /// if the epoch is not lost.
+    #[must_use]
+    pub fn hides_until(&self) -> Option<LogTime> {
+        let lost = self.lost.as_ref()?;
+        let longest = self.ended_at.plus_ms(*limits::RETENTION_MS.end());
+        let kept = lost.retention_ms.map_or(longest, |retention_ms| lost.at.plus_ms(retention_ms).min(longest));
+        Some(kept.plus_ms(limits::MAX_KEY_TIME_AHEAD_MS))
+    }
+}
+
 /// When and why an epoch was marked lost.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EpochLoss {
@@ -69,6 +84,8 @@ pub struct EpochLoss {
     pub at: LogTime,
     /// The cause.
     pub cause: LossCause,
+    /// The longest retention that was in force, in milliseconds. `None`: it is not known.
+    pub retention_ms: Option<u64>,
 }
 
 /// Why an epoch is lost.
@@ -414,7 +431,11 @@ mod tests {
 
     fn ended(epoch: u64, is_lost: bool) -> UnsettledEpoch {
         let region = RegionName::parse("eu").unwrap();
-        let lost = is_lost.then(|| EpochLoss { at: LogTime::default(), cause: LossCause::Restored { incarnation: 1 } });
+        let lost = is_lost.then(|| EpochLoss {
+            at: LogTime::default(),
+            cause: LossCause::Restored { incarnation: 1 },
+            retention_ms: None,
+        });
         UnsettledEpoch { epoch: Epoch(epoch), region, incarnation: 0, ended_at: LogTime::default(), lost, voting: None }
     }
 
@@ -431,6 +452,7 @@ mod tests {
             lease_ms: 0,
             ended: vec![ended(3, false), ended(5, true), ended(7, false)],
             global_since: None,
+            horizon_ms: None,
             order: vec![eu],
             incarnations: BTreeMap::new(),
             voting: None,

@@ -57,6 +57,12 @@ pub struct Contract {
 }
 
 impl Contract {
+    /// Whether the endpoint is critical, and refuses keys in doubt.
+    #[must_use]
+    pub fn is_stopped_by_doubt(&self) -> bool {
+        self.severity == Severity::Critical && self.fail == FailMode::Closed
+    }
+
     /// Validates a complete document: one in which every field that has a default is set.
     ///
     /// # Errors

@@ -36,6 +36,7 @@ pub use group::{Group, GroupSettings, Leadership, LogProgress, Membership};
 pub use log_thread::{LogHandle, LogThread};
 pub use proposal_scope::propose_together;
 pub use quorum_recovery::RecoveredGroup;
+pub(crate) use quorum_recovery::longest_retention_of;
 pub use raft_service::PeerMessageError;
 #[doc(hidden)]
 pub use raft_service::count_append_entries;

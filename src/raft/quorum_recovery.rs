@@ -42,7 +42,7 @@ pub struct RecoveredGroup {
 }
 
 /// The longest retention of these policies, in milliseconds, and the name of the policy.
-fn longest_retention_of(files: &[PolicySource]) -> Option<(u64, String)> {
+pub(crate) fn longest_retention_of(files: &[PolicySource]) -> Option<(u64, String)> {
     let files: Vec<set::Source<'_>> =
         files.iter().map(|file| set::Source { name: &file.name, text: &file.text }).collect();
     match PolicySet::parse(&files) {

@@ -10,6 +10,7 @@ use holdfast_client::keys::KeyKind;
 use crate::clock::{self, Monotonic};
 use crate::cluster_config::audit::AuditEntry;
 use crate::cluster_config::fingerprint_selection::{BUILT_IN, SelectionSpec};
+use crate::cluster_config::regions::{RegionEntry, RegionState};
 use crate::cluster_config::state::{AllowedTenants, Revision};
 use crate::cluster_config::usage::Usage;
 use crate::cluster_config::{self, ClusterConfig};
@@ -122,8 +123,11 @@ impl Region {
     pub(super) async fn home_of(&self, key: &RecordKey, until: Monotonic) -> Result<HomeId, Failure> {
         // An opaque key may belong to the home of its tenant.
         let is_certain = |key: &RecordKey| match key.key.kind() {
-            KeyKind::Tagged(_) => true,
-            KeyKind::Opaque => self.homes.all().len() == 1 || self.homes.is_recovered(),
+            // The home of a region that was added is in the configuration.
+            KeyKind::Tagged(tagged) => {
+                self.homes.hashed().iter().any(|home| home.as_str() == tagged.home()) || self.homes.is_recovered()
+            }
+            KeyKind::Opaque => self.homes.hashed().len() == 1 || self.homes.is_recovered(),
         };
         let known = || if is_certain(key) { self.homes.resolve(key).transpose() } else { None };
         let home = match known() {
@@ -155,6 +159,13 @@ impl Region {
             return Err(InvalidInput::Tenant(format!(
                 "there is no home {home}: the homes of this cluster are {known}"
             )));
+        }
+        // A region that left before the cluster registered keys has never begun its home.
+        let is_removed = |entry: &RegionEntry| entry.state == RegionState::Removed;
+        if !self.homes.hashed().contains(home)
+            && self.cluster_config().regions.get(&home.region()).is_some_and(is_removed)
+        {
+            return Err(InvalidInput::Tenant(format!("region {home} was removed: name another home, or none")));
         }
         if self.homes.tenants() == AllowedTenants::Any {
             let text = "the cluster accepts unregistered tenants, whose keys get a home by hash: omit the home";

@@ -107,7 +107,7 @@ impl Region {
         if self.global.is_none() || self.is_single_region() {
             return 0;
         }
-        let all = self.homes.all().len().saturating_mul(self.partitions().len());
+        let all = self.homes.hashed().len().saturating_mul(self.partitions().len());
         let until = until.min(clock::monotonic().plus(FOLLOW_TIMEOUT));
         loop {
             let is_applied = self.cluster_config().revision() >= revision;

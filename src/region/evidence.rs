@@ -74,6 +74,7 @@ impl Region {
             scraped_at_unix_ms,
             exercises,
             first_audit_unix_ms,
+            exposure: self.exposure(),
         };
         Ok((evidence, is_complete))
     }

@@ -119,7 +119,7 @@ impl Region {
         }
         let is_incomplete = |partition: &&Partition| {
             let known = |home: &HomeId| partition.global_view.as_ref().and_then(|view| view.replica.home(home));
-            !self.homes.all().iter().all(|home| known(home).as_ref().is_some_and(is_backfilled))
+            !self.homes.hashed().iter().all(|home| known(home).as_ref().is_some_and(is_backfilled))
         };
         let left = self.partitions.iter().filter(is_incomplete).count();
         (left > 0 || !self.has_global_config()).then(|| {

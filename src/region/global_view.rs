@@ -225,9 +225,15 @@ impl GlobalView {
     }
 
     /// Whether the key's time is at or below the global horizon of its endpoint (R15): all regions have removed such
-    /// keys, and this one may never have had it.
-    pub(super) fn has_passed_horizon(&self, key: &RecordKey, endpoint: &EndpointName) -> Result<bool, Failure> {
-        let horizon_ms = self.read(self.replica.group().store().horizon(&key.tenant, endpoint))?;
+    /// keys, and this one may never have had it. The horizon of its home covers the keys of retired epochs (R4).
+    pub(super) fn has_passed_horizon(
+        &self,
+        key: &RecordKey,
+        home: &HomeId,
+        endpoint: &EndpointName,
+    ) -> Result<bool, Failure> {
+        let of_home = self.replica.group().homes().get(home).and_then(|home| home.horizon_ms);
+        let horizon_ms = self.read(self.replica.group().store().horizon(&key.tenant, endpoint))?.max(of_home);
         Ok(key.time_ms().zip(horizon_ms).is_some_and(|(time_ms, horizon_ms)| time_ms <= horizon_ms))
     }
 

@@ -144,12 +144,12 @@ impl Region {
             );
             return Err(Cause::other(reason, Duration::from_secs(5)).definite());
         }
-        let mut declared = 0_usize;
+        let (mut declared, retention_ms) = (0_usize, self.longest_retention_ms().await?);
         for HomeStatus { name, partition, home, .. } in self.home_statuses() {
             let Some(global) = &self.global else { return Ok(0) };
             for ended in home.ended.iter().filter(|ended| ended.region == *region && ended.lost.is_none()) {
-                let command =
-                    GlobalCommand::DeclareLost { home: name.clone(), epoch: ended.epoch, signature: signature.clone() };
+                let (home, signature) = (name.clone(), signature.clone());
+                let command = GlobalCommand::DeclareLost { home, epoch: ended.epoch, signature, retention_ms };
                 let decided = propose_home_command(global, partition, command, until).await.and_then(require_accepted);
                 decided.map_err(|failure| if declared > 0 { failure.into_indefinite() } else { failure })?;
                 declared = declared.saturating_add(1);

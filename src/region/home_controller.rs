@@ -252,7 +252,10 @@ impl HomeController {
         }
         let electorate = self.pending_electorate(None).filter(|_| own.open.is_none());
         let (home, acting, order) = (self.home.clone(), self.global_view.own_region.clone(), self.order.clone());
-        let epoch = own.open.unwrap_or(Epoch::FIRST);
+        // A region that was once the only one has all grants of the first epoch of every home, so the home of an added
+        // region begins after it.
+        let is_added = !self.partition.homes.hashed().contains(&self.home);
+        let epoch = own.open.unwrap_or(Epoch(Epoch::FIRST.0 + u64::from(is_added)));
         self.propose_global(GlobalCommand::Adopt(Adopt { home, acting, epoch, order, electorate })).await
     }
 

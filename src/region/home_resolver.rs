@@ -1,4 +1,4 @@
-//! Finds the home of a key. It follows from facts that never change.
+//! The homes of the cluster, and the fixed home of a key, which follows from facts that never change.
 
 use std::num::NonZeroU16;
 use std::sync::{Arc, OnceLock};
@@ -6,6 +6,7 @@ use std::sync::{Arc, OnceLock};
 use holdfast_client::keys::{self, KeyKind};
 
 use crate::cluster_config::ClusterConfig;
+use crate::cluster_config::regions::RegionEntry;
 use crate::cluster_config::state::AllowedTenants;
 use crate::ids::{HomeId, RecordKey};
 use crate::region::config_owner::ConfigOwner;
@@ -49,9 +50,19 @@ impl HomeResolver {
         self.tenants
     }
 
-    /// Every home, in order.
-    pub(super) fn all(&self) -> &[HomeId] {
+    /// The homes that the cluster was created with, in order. The hash of an opaque key selects one of them.
+    pub(super) fn hashed(&self) -> &[HomeId] {
         &self.names
+    }
+
+    /// Every home: those that the cluster was created with, then one for each region that was added, if the cluster
+    /// registers keys. A region needs a home to register them for.
+    pub(super) fn all(&self) -> Vec<HomeId> {
+        let config = self.cluster_config();
+        let has_home = |entry: &RegionEntry| !entry.is_witness && !entry.created_on.is_empty();
+        let added = config.regions.iter().filter(|(_, entry)| config.registration.is_enabled() && has_home(entry));
+        let added = added.map(|(region, _)| region.home()).filter(|home| !self.names.contains(home));
+        self.names.iter().cloned().chain(added).collect()
     }
 
     /// The home of a key. A tagged key names it. For an opaque key it is the tenant's home, or follows from the key's
@@ -70,16 +81,18 @@ impl HomeResolver {
         }
     }
 
-    /// Whether the cluster was created with this home.
+    /// Whether the cluster has this home.
     pub(super) fn contains(&self, home: &HomeId) -> bool {
-        self.names.contains(home)
+        self.all().contains(home)
     }
 
     fn home_from_key(&self, key: &RecordKey) -> Result<HomeId, InvalidInput> {
         match key.key.kind() {
             KeyKind::Tagged(tagged) => {
-                self.names.iter().find(|name| name.as_str() == tagged.home()).cloned().ok_or_else(|| {
-                    InvalidInput::UnknownHome { home: tagged.home().to_owned(), known: self.joined_names() }
+                let find = |names: &[HomeId]| names.iter().find(|name| name.as_str() == tagged.home()).cloned();
+                find(&self.names).or_else(|| find(&self.all())).ok_or_else(|| InvalidInput::UnknownHome {
+                    home: tagged.home().to_owned(),
+                    known: self.joined_names(),
                 })
             }
             KeyKind::Opaque if self.names.len() == 1 => Ok(self.first.clone()),
@@ -91,6 +104,6 @@ impl HomeResolver {
     }
 
     pub(super) fn joined_names(&self) -> String {
-        self.names.iter().map(HomeId::as_str).collect::<Vec<_>>().join(", ")
+        self.all().iter().map(HomeId::as_str).collect::<Vec<_>>().join(", ")
     }
 }

@@ -280,6 +280,10 @@ impl Region {
             }
             self.admit_grant(&served, &call.key.tenant)?;
         }
+        if served.needs_registration() && served.partition.merged_answer(&call.key)?.is_some() {
+            let outcome = ClaimOutcome::NotClaimable(RecordState::Completed);
+            return Ok(Located { outcome, location: served.location() });
+        }
         if served.needs_registration() && served.register(&call.key, until).await?.is_some() {
             return Err(reply_error(&KeyReply::Raced));
         }

@@ -1,6 +1,7 @@
 //! Startup of a partition's leader: applies everything that was committed before, opens the first epochs and creates
 //! the cluster key if there are none, and starts all running leases again.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -32,6 +33,9 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(400);
 
 /// When a startup that failed is tried again, if leadership has not changed by then.
 const RETRY: Duration = Duration::from_millis(100);
+
+/// How often a leader checks whether the cluster has a new home.
+const HOMES_POLL: Duration = Duration::from_secs(1);
 
 /// Why a partition is not served yet.
 #[derive(Debug, thiserror::Error)]
@@ -85,26 +89,32 @@ impl Region {
         if let Some(view) = &partition.global_view {
             tasks.spawn(voter::clean_up_votes(partition.clone(), Arc::clone(view), Arc::clone(&leader)));
         }
-        for controller in self.home_controllers(partition, &leader) {
-            tasks.spawn(controller.clone().ship(StreamKind::Epochs));
-            tasks.spawn(controller.clone().ship_local());
-            tasks.spawn(controller.run());
-        }
-        while let Some(ended) = tasks.join_next().await {
-            if let Err(error) = ended
-                && error.is_panic()
-            {
-                std::panic::resume_unwind(error.into_panic());
+        let mut homes = BTreeSet::new();
+        loop {
+            // A region that is added brings a home.
+            for controller in self.home_controllers(partition, &leader) {
+                if homes.insert(controller.home.clone()) {
+                    tasks.spawn(controller.clone().ship(StreamKind::Epochs));
+                    tasks.spawn(controller.clone().ship_local());
+                    tasks.spawn(controller.run());
+                }
+            }
+            match tokio::time::timeout(HOMES_POLL, tasks.join_next()).await {
+                Ok(None) => return,
+                Ok(Some(Err(error))) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
+                Ok(Some(_)) | Err(_) => {}
             }
         }
     }
 
     /// The controllers of the partition's homes, one for each. The region with the home's name is preferred, then the
-    /// others in their configured order.
+    /// others in their configured order. The home of an added region begins with that region alone: the others add
+    /// themselves.
     pub(super) fn home_controllers(&self, partition: &Partition, leader: &Arc<PartitionLeader>) -> Vec<HomeController> {
         let Some(view) = &partition.global_view else { return Vec::new() };
         let controller = |home: &HomeId| {
-            let mut order = self.settings.regions.clone();
+            let is_added = !self.homes.hashed().contains(home);
+            let mut order = if is_added { vec![home.region()] } else { self.settings.regions.clone() };
             order.sort_by_key(|region| region.as_str() != home.as_str());
             let (global_view, policies) = (Arc::clone(view), Arc::clone(&self.policies));
             let (partition, leader, home) = (partition.clone(), Arc::clone(leader), home.clone());
@@ -126,7 +136,7 @@ impl Region {
             return Err(StartupError::NoGlobalGroups);
         }
         // In a multi-region cluster the acting region's controller opens the epoch.
-        for home in self.homes.all().iter().filter(|_| partition.global_view.is_none()) {
+        for home in self.homes.hashed().iter().filter(|_| partition.global_view.is_none()) {
             if partition.group.open_epoch(home).is_none() {
                 let open = LogOperation::Open {
                     home: home.clone(),

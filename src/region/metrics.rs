@@ -99,7 +99,7 @@ impl Region {
         each(&t::UNSHIPPED_AGE, &|status| status.replication_lag.map(|(_, age)| age.as_secs_f64()));
         let mut samples = page.metric(&t::UNSHIPPED_LOCAL_CHANGES);
         for partition in self.partitions.iter().filter(|partition| partition.slot.is_serving()) {
-            for home in self.homes.all() {
+            for home in &self.homes.all() {
                 let unreplicated = partition.unreplicated_local(home);
                 unreplicated.into_iter().for_each(|changes| samples.value(&[home, &partition.id()], changes));
             }

@@ -18,6 +18,7 @@ pub mod conflicts;
 mod consistency;
 mod evidence;
 mod expansion;
+mod exposure;
 pub mod failure;
 mod fair_share;
 #[cfg(test)]
@@ -35,6 +36,7 @@ mod leader;
 mod leader_call;
 mod leader_startup;
 mod local_grants;
+mod lost_epochs;
 mod maintenance;
 mod metrics;
 mod partition;
@@ -296,8 +298,9 @@ impl Region {
     /// The current epoch of every home in every partition.
     #[must_use]
     pub fn epochs(&self) -> Vec<KeyLocation> {
+        let homes = self.homes.all();
         let places = self.partitions.iter().flat_map(|partition| {
-            self.homes.all().iter().filter_map(|home| {
+            homes.iter().filter_map(|home| {
                 let epoch = match partition.shared_view(home) {
                     None => partition.group.open_epoch(home)?,
                     Some(view) => view.epoch(home)?,

@@ -429,7 +429,7 @@ impl LeaderCall<'_> {
         };
         match self.partition.shared_view(&self.home) {
             Some(view) if tokens.is_empty() && record.is_none_or(is_outdated) => {
-                view.has_passed_horizon(&call.key, &call.endpoint)
+                view.has_passed_horizon(&call.key, &self.home, &call.endpoint)
             }
             Some(_) | None => Ok(false),
         }
@@ -489,7 +489,7 @@ impl LeaderCall<'_> {
                 Box::pin(self.wait_until_replicated(times.until)).await?;
                 ReserveOutcome::OutcomeUnknown { attempt, checkpoint }
             }
-            KeyReply::InDoubt => ReserveOutcome::InDoubt { retry_after: RETRY },
+            KeyReply::InDoubt => ReserveOutcome::InDoubt { retry_after: self.doubt_retry_after() },
             KeyReply::Superseded { epoch } => ReserveOutcome::Superseded { epoch },
             KeyReply::Expired => ReserveOutcome::Expired,
             KeyReply::Limited(limit) => ReserveOutcome::Limited { limit, quota: None, retry_after: LONGEST_RETRY },
@@ -508,6 +508,17 @@ impl LeaderCall<'_> {
             | KeyReply::Ignored) => return Err(unexpected_reply(&other)),
         };
         Ok(Some(Reserved::Other(outcome)))
+    }
+
+    /// When to retry a key in doubt. No node knows when the region returns, but the longer it has been away, the longer
+    /// it is likely to stay away: callers wait for a tenth of that time.
+    fn doubt_retry_after(&self) -> Duration {
+        let Some(view) = &self.partition.global_view else { return RETRY };
+        let state = view.replica.group().state();
+        let ended = state.global_homes.get(&self.home).into_iter().flat_map(|home| &home.ended);
+        let since = ended.filter(|ended| ended.lost.is_none()).map(|ended| ended.ended_at).min();
+        let away_ms = since.map_or(0, |since| state.log_time.unix_ms().saturating_sub(since.unix_ms()));
+        Duration::from_millis((away_ms / 10).min(limits::MAX_DOUBT_RETRY_MS)).max(RETRY)
     }
 
     fn retry_after(&self, key: &RecordKey) -> Duration {

@@ -265,7 +265,7 @@ impl Partition {
     }
 
     /// The consistency of a `Reserve`. Any home may have granted a registered key, so an opaque key is `local` only once
-    /// all homes that register keys have recorded that (R14).
+    /// all homes that register keys have recorded that, and none of them is `global` (R14).
     fn reserve_consistency(
         &self,
         name: &HomeId,
@@ -276,8 +276,8 @@ impl Partition {
         let of = |name| self.consistency(name, (&call.key.tenant, &call.endpoint), policy);
         let consistency = of(name)?;
         if consistency == Consistency::Local && call.key.time_ms().is_none() {
-            for (name, _) in homes.iter().filter(|(_, home)| home.voting.is_some()) {
-                if of(name)? != Consistency::Local {
+            for (name, home) in homes.iter().filter(|(_, home)| home.voting.is_some()) {
+                if home.global_since.is_some() || of(name)? != Consistency::Local {
                     return Ok(Consistency::Home);
                 }
             }

@@ -311,7 +311,7 @@ async fn only_a_node_with_every_cluster_key_calls_a_token_invalid() {
     let ahead = super::token_signer::TokenSigner::default();
     ahead.update_keys(&[ClusterKey { id: 9, secret: [1; 32], created_at: LogTime::default() }]);
     let granting = super::token_signer::GrantLocation {
-        home: node.region.homes.all().first().unwrap(),
+        home: node.region.homes.hashed().first().unwrap(),
         region: &node.region.settings.region,
         partition: crate::ids::PartitionId(0),
     };

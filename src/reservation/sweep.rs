@@ -72,6 +72,10 @@ mod tests {
         let tagged = |home| IdempotencyKey::from(TaggedKey::mint(home, 1, 1, [7; 10]).unwrap());
         assert_eq!(["eu", "us", "ap"].map(|home| of(tagged(home).as_str())), [Epoch(3), Epoch(2), Epoch::FIRST]);
         assert_eq!(of("order-1"), Epoch(3), "any region may be its home");
+        let (tenant, key) = (TenantId::parse("acme").unwrap(), IdempotencyKey::parse("order-1").unwrap());
+        let [eu, us] = ["eu", "us"].map(|name| HomeId::parse(name).unwrap());
+        let stored = StoredHome { name: us, is_registered: false };
+        assert_eq!(settled_since(&[(eu, Epoch(3))], &RecordKey { tenant, key }, Some(&stored)), Epoch::FIRST);
     }
 
     #[test]
@@ -89,5 +93,9 @@ mod tests {
         assert_eq!(sweep(&record, key(1), Epoch(2), at), SweepDecision::Keep);
         assert_eq!(sweep(&record, key(2), Epoch(2), at), SweepDecision::Remove { raise_horizon_ms: None });
         assert_eq!(sweep(&record, key(1), Epoch::FIRST, at), SweepDecision::Remove { raise_horizon_ms: None });
+        let home = StoredHome { name: RegionName::parse("eu").unwrap().home(), is_registered: true };
+        let registered = Record { home: Some(home), ..record };
+        assert_eq!(sweep(&registered, key(1), Epoch(3), at), SweepDecision::Remove { raise_horizon_ms: None });
+        assert_eq!(sweep(&registered, key(1), Epoch(4), at), SweepDecision::Keep, "its own epoch is unsettled");
     }
 }

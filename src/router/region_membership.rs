@@ -11,6 +11,7 @@ use tokio::time::timeout;
 use crate::cluster_config::regions::{RegionEntry, RegionState, Regions, is_created};
 use crate::ids::{GroupId, HomeId, PartitionId, RegionName};
 use crate::multi_region::Home;
+use crate::multi_region::electorate::Voting;
 use crate::peer_proto::v1;
 use crate::raft::{Group, Membership};
 use crate::router::cluster::{Change, ChangeError, Cluster, VoterChange};
@@ -95,8 +96,8 @@ fn check_local_replicated(
     ))
 }
 
-/// Checks that no home needs a region: it acts for none, is in no home's order, and has no unsettled epoch that is not
-/// lost.
+/// Checks that no home needs a region: it acts for none, is in no home's order, and neither has nor voted in an
+/// unsettled epoch that is not lost.
 fn check_unused<'a>(homes: impl Iterator<Item = (&'a HomeId, &'a Home)>, region: &RegionName) -> Result<(), String> {
     for (name, home) in homes {
         if home.acting == *region || home.order.contains(region) {
@@ -111,6 +112,15 @@ fn check_unused<'a>(homes: impl Iterator<Item = (&'a HomeId, &'a Home)>, region:
                 "epoch {} of home {name} may have grants that only region {region} has stored: start its nodes, or \
                  declare it lost with `holdfast ctl region lost {region}`",
                 ended.epoch
+            ));
+        }
+        let has_vote = |voting: &Voting| voting.electorate.voters.contains(region);
+        let mut in_doubt = home.ended.iter().filter(|ended| ended.lost.is_none());
+        if let Some(ended) = in_doubt.find(|ended| ended.voting.as_ref().is_some_and(has_vote)) {
+            return Err(format!(
+                "new keys need the votes of region {region} while epoch {} of home {name} is in doubt: start the nodes \
+                 of {1}, or declare it lost with `holdfast ctl region lost {1}`",
+                ended.epoch, ended.region
             ));
         }
     }
@@ -322,6 +332,7 @@ impl Cluster {
 mod tests {
     use super::*;
     use crate::ids::{Epoch, PartitionId};
+    use crate::multi_region::electorate::Electorate;
     use crate::multi_region::state::UnsettledEpoch;
     use crate::time::LogTime;
 
@@ -416,6 +427,7 @@ mod tests {
             lease_ms: 0,
             ended,
             global_since: None,
+            horizon_ms: None,
             order: order.iter().map(|name| region(name)).collect(),
             incarnations: BTreeMap::new(),
             voting: None,
@@ -432,6 +444,9 @@ mod tests {
         );
         let hidden = refusal(home("us", &["us"], vec![ended(region("ap"))]));
         assert!(hidden.contains("epoch 2 of home eu") && hidden.contains("region lost ap"), "{hidden}");
+        let voting = Some(Electorate { revision: 1, voters: ["ap", "eu", "sa", "us"].map(region).into() }.into());
+        let voted = refusal(home("us", &["us"], vec![UnsettledEpoch { voting, ..ended(region("eu")) }]));
+        assert!(voted.contains("votes of region ap") && voted.contains("region lost eu"), "{voted}");
     }
 
     /// Node 1 leads. Nodes are numbered in the order of the given regions, and all reply.

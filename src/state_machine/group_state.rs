@@ -193,6 +193,7 @@ mod tests {
             lease_ms: 10_000,
             ended: Vec::new(),
             global_since: None,
+            horizon_ms: None,
             order: vec![eu.clone()],
             incarnations: BTreeMap::new(),
             voting: None,

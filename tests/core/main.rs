@@ -11,10 +11,12 @@
 //! * [`home`]: the same for the core of the global group.
 //! * [`policies`]: golden scripts in a language of their own: the policy of an endpoint, its defaults, the lint.
 //! * [`golden_bytes`]: frozen bytes of every stored format, for the values in [`samples`]. [`refused_records`]: invalid
-//!   records are refused when they are read. [`golden_traffic`] has the bytes of reported traffic.
+//!   records are refused when they are read. [`golden_traffic`] has the bytes of reported traffic,
+//!   [`golden_registration`] those of votes.
 
 mod coverage;
 mod golden_bytes;
+mod golden_registration;
 mod golden_traffic;
 mod invariants;
 mod multi_region;

@@ -12,18 +12,22 @@ use holdfast::peer_proto::v1 as wire;
 use holdfast::peers::Peers;
 use holdfast::router::call::Call as _;
 use holdfast::router::config_calls::ConfigChangeCall;
+use holdfast_client::proto::v1 as api;
+use holdfast_client::proto::v1::reserve_response::Outcome;
+use rand::Rng as _;
 use serde_json::Value;
 
 use crate::client::Client;
 use crate::cluster::{self, Cluster, ClusterConfig, SERVING_DEADLINE};
 use crate::harness::TestFolder;
 use crate::history::OnLapse;
-use crate::key_calls::TENANT;
+use crate::key_calls::{self, ReserveCall, TENANT};
 use crate::members::ctl_until_done;
 use crate::node_nemesis::{NodeFault, NodeNemesis};
-use crate::regions::REGIONS;
-use crate::workload_run::RunningWorkload;
-use crate::{harness, policies, soak};
+use crate::regions::{REGIONS, until_granted};
+use crate::rng::SeededRng;
+use crate::workload_run::{OutcomeCounts, RunningWorkload};
+use crate::{harness, payload, policies, soak};
 
 /// The command that raises the active version.
 const FINISH: [&str; 6] = ["upgrade", "finish", "--actor", "ada", "--reason", "every node is new"];
@@ -129,7 +133,7 @@ async fn a_version_is_activated_when_every_node_knows_it() -> anyhow::Result<()>
         cluster.until_serving(SERVING_DEADLINE).await?;
         cluster.ctl(1, &FINISH).await?;
         let shown = versions(cluster).await?;
-        ensure!(shown["active_version"] == 11, "{shown}");
+        ensure!(shown["active_version"] == ClusterVersion::NEWEST.0, "{shown}");
         until_migrated(cluster).await?;
         ensure!(fingerprint(cluster, "after").await? == 2);
 
@@ -139,17 +143,17 @@ async fn a_version_is_activated_when_every_node_knows_it() -> anyhow::Result<()>
             cluster.start(node)?;
             cluster.until_serving(SERVING_DEADLINE).await?;
         }
-        ensure!(versions(cluster).await?["active_version"] == 11);
+        ensure!(versions(cluster).await?["active_version"] == ClusterVersion::NEWEST.0);
         cluster.ctl(2, &FINISH).await?;
         Ok(())
     })
     .await
 }
 
-/// Builds the released program, which takes minutes the first time.
-fn released_program() -> anyhow::Result<PathBuf> {
+/// Builds a released program, which takes minutes the first time.
+fn released_program(version: &str) -> anyhow::Result<PathBuf> {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts/released");
-    let built = Command::new(&script).stdin(Stdio::null()).stderr(Stdio::inherit()).output()?;
+    let built = Command::new(&script).arg(version).stdin(Stdio::null()).stderr(Stdio::inherit()).output()?;
     ensure!(built.status.success(), "{} ended with {}", script.display(), built.status);
     Ok(PathBuf::from(String::from_utf8(built.stdout)?.trim_end()))
 }
@@ -166,7 +170,7 @@ async fn replace_program(cluster: &mut Cluster, node: u64, program: &Path) -> an
 /// Upgrades a cluster under load: one node returns to the released program, another one is killed on the way. After the
 /// upgrade is finished, the released program refuses the data.
 async fn upgrade_under_load(config: ClusterConfig) -> anyhow::Result<()> {
-    let (seed, released, current) = (harness::seed(97)?, released_program()?, harness::binary()?);
+    let (seed, released, current) = (harness::seed(97)?, released_program("0.1.0")?, harness::binary()?);
     cluster::with_cluster(config.program(&released), async |cluster| {
         let work = RunningWorkload::start(cluster, OnLapse::Regrant, seed);
         let mut nemesis = NodeNemesis::new(seed);
@@ -177,7 +181,8 @@ async fn upgrade_under_load(config: ClusterConfig) -> anyhow::Result<()> {
         nemesis.inject(cluster, NodeFault::KillLeader).await?;
         cluster.until_serving(SERVING_DEADLINE).await?;
         let refused = cluster.ctl(1, &FINISH).await.map_err(|error| format!("{error:#}"));
-        ensure!(refused.as_ref().is_err_and(|why| why.contains("does not know version 11: 2, 3")), "{refused:?}");
+        let behind = format!("does not know version {}: 2, 3", ClusterVersion::NEWEST.0);
+        ensure!(refused.as_ref().is_err_and(|why| why.contains(&behind)), "{refused:?}");
 
         cluster.kill(2)?;
         cluster.set_program(2, &current)?;
@@ -213,6 +218,108 @@ async fn soak_three_regions_are_upgraded_under_load() -> anyhow::Result<()> {
     upgrade_under_load(ClusterConfig::default().one_node_each(REGIONS)).await
 }
 
+/// Untagged keys from before a switch to registration: completed ones with their responses, and held ones.
+struct KeysOfFixedHomes {
+    answered: Vec<(String, api::Envelope)>,
+    held: Vec<String>,
+}
+
+impl KeysOfFixedHomes {
+    async fn make(cluster: &Cluster, random: &mut SeededRng) -> anyhow::Result<Self> {
+        let mut keys = Self { answered: Vec::new(), held: Vec::new() };
+        for number in 0..60 {
+            let (client, key) = (Client::grpc(cluster.addresses(number % 3 + 1)?.api)?, payload::uuid(random.random()));
+            let grant = ReserveCall::new(&key, 1).lease_ms(10 * key_calls::LONG_MS).granted(&client).await?;
+            if number % 2 == 0 {
+                keys.held.push(key);
+                continue;
+            }
+            let answer = payload::envelope(number, 100);
+            key_calls::complete(&client, &key, &grant, &answer).await?;
+            keys.answered.push((key, answer));
+        }
+        Ok(keys)
+    }
+
+    async fn check_at(&self, client: &Client) -> anyhow::Result<()> {
+        for (key, answer) in &self.answered {
+            ensure!(ReserveCall::new(key, 2).replayed(client).await? == *answer, "{key} has another answer");
+        }
+        for key in &self.held {
+            let outcome = ReserveCall::new(key, 2).outcome(client).await?;
+            ensure!(matches!(outcome, Outcome::InProgress(_)), "{key} is held: {outcome:?}");
+        }
+        Ok(())
+    }
+}
+
+/// Takes three regions from version 11 to registration under load, after `upgrade` has replaced their programs.
+/// Earlier keys keep their state, and new ones are granted while a region is down.
+async fn switch_to_registration(
+    config: ClusterConfig,
+    upgrade: impl AsyncFnOnce(&mut Cluster) -> anyhow::Result<()>,
+) -> anyhow::Result<OutcomeCounts> {
+    const ENABLE: [&str; 6] = ["registration", "enable", "--actor", "ada", "--reason", "a test"];
+    const EXPOSED: &str = "new untagged keys would be in doubt for all tenants without a home";
+    let seed = harness::seed(96)?;
+    let (mut random, mut outcomes) = (SeededRng::new(seed), None);
+    cluster::with_cluster(config.one_node_each(REGIONS), async |cluster| {
+        for home in REGIONS {
+            until_granted(cluster, 2, home).await?;
+        }
+        let before = KeysOfFixedHomes::make(cluster, &mut random).await?;
+        let work = RunningWorkload::start(cluster, OnLapse::Regrant, seed);
+        upgrade(cluster).await?;
+        let refused = cluster.ctl(1, &ENABLE).await.map_err(|error| format!("{error:#}"));
+        ensure!(refused.as_ref().is_err_and(|why| why.contains("upgrade finish")), "{refused:?}");
+        cluster.ctl(1, &FINISH).await?;
+        ensure!(cluster.ctl(1, &["homes"]).await?.contains(EXPOSED));
+        ctl_until_done(cluster, &ENABLE).await?;
+        let is_switched = async || Ok((!cluster.ctl(2, &["homes"]).await?.contains(EXPOSED)).then_some(()));
+        harness::until("another node has applied the switch", SERVING_DEADLINE, is_switched).await?;
+        for node in cluster.nodes() {
+            before.check_at(&Client::grpc(cluster.addresses(node)?.api)?).await?;
+        }
+        NodeNemesis::new(seed).wait_without_fault().await;
+        outcomes = Some(work.check(cluster, seed).await?);
+
+        // The check has stopped all nodes. That of eu stays down.
+        [2, 3].into_iter().try_for_each(|node| cluster.start(node))?;
+        for (node, home) in [(2, "us"), (3, "ap")] {
+            until_granted(cluster, node, home).await?;
+        }
+        for number in 0..30 {
+            let (client, key) = (Client::grpc(cluster.addresses(number % 2 + 2)?.api)?, payload::uuid(random.random()));
+            let grant = ReserveCall::new(&key, 1).granted(&client).await?;
+            ensure!(!grant.possible_duplicate, "{key} is new: {grant:?}");
+        }
+        Ok(())
+    })
+    .await?;
+    outcomes.context("no workload")
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn three_regions_switch_to_registration_and_no_call_is_refused() -> anyhow::Result<()> {
+    let config = ClusterConfig::default().flag("--initial-version", 11);
+    switch_to_registration(config, async |_| Ok(())).await?.require_undisturbed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn soak_three_regions_are_upgraded_and_switch_to_registration() -> anyhow::Result<()> {
+    if soak::out().is_none() {
+        return Ok(());
+    }
+    let (config, current) = (ClusterConfig::default().program(&released_program("0.2.0")?), harness::binary()?);
+    let node_by_node = async |cluster: &mut Cluster| {
+        for node in cluster.nodes() {
+            replace_program(cluster, node, &current).await?;
+        }
+        Ok(())
+    };
+    switch_to_registration(config, node_by_node).await?.require(&["granted", "replay", "completed"])
+}
+
 /// Has node 1 propose the newest version without the check of `finish`. Returns whether it was committed.
 async fn activate_unchecked(cluster: &Cluster) -> anyhow::Result<bool> {
     let address = cluster.addresses(1)?.peer.to_string();
@@ -239,7 +346,7 @@ async fn soak_an_operation_that_members_cannot_read_is_never_committed() -> anyh
     if soak::out().is_none() {
         return Ok(());
     }
-    let released = released_program()?;
+    let released = released_program("0.1.0")?;
     cluster::with_cluster(ClusterConfig::default().program(&released), async |cluster| {
         let current = harness::binary()?;
         let to_first = ["transfer", "--partition", "0", "--to", "1"];

@@ -68,6 +68,7 @@ const TABLE: &[(&str, Rule)] = &[
     ("/holdfast.v1.Admin/DrainRegion", Needs(Operate)),
     ("/holdfast.v1.Admin/RemoveRegion", Needs(Operate)),
     ("/holdfast.v1.Admin/SetFailover", Needs(Operate)),
+    ("/holdfast.v1.Admin/EnableRegistration", Needs(Operate)),
     ("/holdfast.v1.Admin/SetBounds", Needs(Operate)),
     ("/holdfast.v1.Admin/MoveHome", Needs(Operate)),
     ("/holdfast.v1.Admin/SetHomeConsistency", Needs(Operate)),

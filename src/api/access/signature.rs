@@ -31,7 +31,7 @@ macro_rules! signed_requests {
 
 signed_requests! {
     AcceptClockRequest AddRegionRequest ApplyPoliciesRequest ChangeMembersRequest ChangeTenantRequest
-    CreateCredentialRequest CreateTenantRequest DeclareLostRequest DrainRegionRequest FinishUpgradeRequest
-    MoveHomeRequest NoteDrillRequest RemoveRegionRequest RevokeCredentialRequest RotateClusterKeyRequest
-    SetBoundsRequest SetFailoverRequest SetHomeConsistencyRequest SignReviewRequest
+    CreateCredentialRequest CreateTenantRequest DeclareLostRequest DrainRegionRequest EnableRegistrationRequest
+    FinishUpgradeRequest MoveHomeRequest NoteDrillRequest RemoveRegionRequest RevokeCredentialRequest
+    RotateClusterKeyRequest SetBoundsRequest SetFailoverRequest SetHomeConsistencyRequest SignReviewRequest
 }

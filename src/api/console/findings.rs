@@ -259,7 +259,7 @@ fn of_homes(found: &mut Findings, sample: &Sample) {
         .collect();
     for (home, region) in in_doubt {
         let summary = format!("Keys of home {home} are in doubt: region {region} may have granted them");
-        let advice = "Their requests are refused, also new ones with untagged keys, unless the endpoint fails open. Bring \
+        let advice = "Their requests are refused, also new untagged keys with a fixed home, unless the endpoint fails open. Bring \
             the region back: declaring it lost lets them run again.";
         found.add(&KEYS_IN_DOUBT, &page, summary, advice);
     }

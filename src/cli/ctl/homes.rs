@@ -10,6 +10,7 @@ use tokio::time::timeout;
 
 use crate::cli::client::NodeConnection;
 use crate::cli::ctl::actor_args::SignatureArgs;
+use crate::cli::ctl::registration::{exposure_document, exposure_text};
 use crate::cli::exit::{CommandError, Exit};
 use crate::cli::output::{self, Output};
 use crate::clock;
@@ -116,22 +117,27 @@ async fn wait_for_move(
             text(&homes)
         ),
     };
-    output.print(&text, &document(&homes))?;
+    output.print(&text, &json!({ "homes": homes_document(&homes) }))?;
     Ok(if remaining == 0 { Exit::Ok } else { Exit::Failed })
 }
 
 /// Prints the acting region of each home. Exits with 1 if keys are in doubt.
 pub(super) async fn show(node: &NodeConnection, output: Output) -> Result<Exit, CommandError> {
-    let homes = fetch_homes(node).await?;
-    output.print(&text(&homes), &document(&homes))?;
+    let v1::HomesResponse { homes, exposure } = node.response(node.admin().homes(v1::HomesRequest {}).await)?;
+    let homes = complete_homes(node, homes).await?;
+    let note = exposure.as_ref().map(exposure_text).unwrap_or_default();
+    let document = json!({ "homes": homes_document(&homes), "exposure": exposure.as_ref().map(exposure_document) });
+    output.print(&format!("{}{note}", text(&homes)), &document)?;
     let in_doubt = homes.iter().flat_map(|home| &home.ended).any(|ended| !ended.lost);
     Ok(if in_doubt { Exit::Failed } else { Exit::Ok })
 }
 
-/// Returns the status of each home in each partition. The remaining lease and the replication lag are known only to the
-/// leader of the partition in the acting region, so all nodes of the region are queried.
-async fn fetch_homes(node: &NodeConnection) -> Result<Vec<v1::HomeStatus>, CommandError> {
-    let mut reports = node.response(node.admin().homes(v1::HomesRequest {}).await)?.homes;
+/// Completes one node's reports on the homes. The remaining lease and the replication lag are known only to the leader
+/// of the partition in the acting region, so all nodes of the region are queried.
+async fn complete_homes(
+    node: &NodeConnection,
+    mut reports: Vec<v1::HomeStatus>,
+) -> Result<Vec<v1::HomeStatus>, CommandError> {
     let mut queries = JoinSet::new();
     for other in node.response(node.reservations().topology(v1::TopologyRequest {}).await)?.nodes {
         queries.spawn(fetch_homes_of_node(node.clone(), other.address));
@@ -166,7 +172,7 @@ fn completeness(home: &v1::HomeStatus) -> (u64, u64, u64) {
     (home.epoch, home.lease_left_ms, home.unshipped)
 }
 
-fn document(homes: &[v1::HomeStatus]) -> serde_json::Value {
+fn homes_document(homes: &[v1::HomeStatus]) -> serde_json::Value {
     let ended = |ended: &v1::EndedEpoch| json!({ "epoch": ended.epoch, "region": ended.region, "lost": ended.lost });
     let home = |home: &v1::HomeStatus| {
         json!({
@@ -183,7 +189,7 @@ fn document(homes: &[v1::HomeStatus]) -> serde_json::Value {
             "changing": home.changing,
         })
     };
-    json!({ "homes": homes.iter().map(home).collect::<Vec<_>>() })
+    homes.iter().map(home).collect()
 }
 
 fn text(homes: &[v1::HomeStatus]) -> String {

@@ -14,6 +14,7 @@ mod plan;
 pub(in crate::cli) mod policy;
 pub(in crate::cli) mod record_format;
 mod regions;
+mod registration;
 mod resolve;
 mod status;
 mod streams;
@@ -102,7 +103,7 @@ enum NodeCommand {
     /// Manage log time, which decides when records expire
     #[command(subcommand)]
     Clock(ClockSubcommand),
-    /// Show the acting region of each home; exits with 1 while keys are in doubt
+    /// Show the acting region of each home, and whose keys the loss of a region would stop; exits with 1 while keys are in doubt
     Homes,
     /// Move a home, or set the consistency of its keys
     #[command(subcommand)]
@@ -121,6 +122,9 @@ enum NodeCommand {
     Conflict(conflicts::ConflictCommand),
     /// Show, add, drain and remove regions, and configure failover
     Region(regions::Regions),
+    /// Switch untagged keys to registration, so that they survive the loss of a region
+    #[command(subcommand)]
+    Registration(registration::RegistrationCommand),
     /// Show which versions of a cluster the nodes know, and activate the newest one
     Upgrade(upgrade::Upgrade),
 }
@@ -167,6 +171,7 @@ fn run_on_node(common: &CommonArgs, question: NodeCommand) -> Result<Exit, Comma
             | NodeCommand::Snapshot(_)
             | NodeCommand::Home(_)
             | NodeCommand::Region(_)
+            | NodeCommand::Registration(_)
     );
     let timeout = if is_long { CHANGE_TIMEOUT } else { RESPONSE_TIMEOUT };
     let output = common.output;
@@ -190,6 +195,7 @@ fn run_on_node(common: &CommonArgs, question: NodeCommand) -> Result<Exit, Comma
         NodeCommand::Conflict(conflict) => conflicts::take_or_close(&node, output, conflict).await,
         NodeCommand::Home(home) => homes::run(&node, output, home).await,
         NodeCommand::Region(regions) => regions::run(&node, output, regions).await,
+        NodeCommand::Registration(command) => registration::run(&node, output, command).await,
         NodeCommand::Upgrade(upgrade) => upgrade::run(&node, output, upgrade).await,
     })
 }

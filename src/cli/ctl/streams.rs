@@ -82,7 +82,7 @@ fn doubt_text(epochs: &[(&v1::HomeStatus, &v1::EndedEpoch)]) -> String {
         ]
     });
     format!(
-        "{}\nKeys with a response are replayed. The others are held back until the region returns or is declared lost: \
+        "{}\nOf registered keys only those are in doubt that the region had just received.\nKeys with a response are replayed. The others are held back until the region returns or is declared lost: \
          docs/operations/lost-region.md\n",
         output::table(heads, rows)
     )

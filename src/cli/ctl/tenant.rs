@@ -22,12 +22,14 @@ Without a flag for it, there is no such limit. Creating the same tenant again ch
 
 Examples:
   holdfast ctl tenant create acme --reason 'contract 17'
-  holdfast ctl tenant create acme --home eu --max-keys 5000000 --max-bytes 10GiB --reason 'contract 17'")]
+  holdfast ctl tenant create acme --max-keys 5000000 --max-bytes 10GiB --reason 'contract 17'")]
     Create {
         #[command(flatten)]
         named: TenantArgs,
 
-        /// Home of its untagged keys, which can never change. Without it, the hash of each key selects the home
+        /// Fixed home of its untagged keys. They then take no round trip in that region and two in others, but while
+        /// that region is lost, ALL new ones are in doubt. Without it, a cluster with registration grants them
+        /// after one round trip from any region, also while one is lost
         #[arg(long, value_name = "HOME", value_parser = |text: &str| HomeId::parse(text))]
         home: Option<HomeId>,
 

@@ -74,6 +74,8 @@ fn commands_end_as_documented() -> anyhow::Result<()> {
         (&sound, words("region remove ap --actor me --reason x"), Exit::Ok),
         (&sound, words("region lost eu --actor me --reason x"), Exit::Ok),
         (&sound, words("region failover manual --actor me --reason x"), Exit::Ok),
+        (&sound, words("registration enable --actor me --reason x"), Exit::Ok),
+        (&sound, words("registration enable --tenant acme --actor me --reason x"), Exit::Failed),
         (&sound, words("region failover automatic --actor me --reason x --output json"), Exit::Ok),
         (&sound, words("region bounds --home-lease 30s --max-unshipped 5000 --actor me --reason x"), Exit::Ok),
         (&sound, words("region bounds --max-unshipped-age 20s --actor me --reason x --output json"), Exit::Ok),

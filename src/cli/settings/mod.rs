@@ -168,8 +168,9 @@ pub(crate) struct Settings {
     #[arg(long, env = "HOLDFAST_FINGERPRINT_VERSION", hide_env_values = true, value_name = "VERSION")]
     pub(crate) fingerprint_version: Option<u64>,
 
-    /// Version with which a new cluster starts; the lowest among its founders counts. With 10, nodes can return to
-    /// Holdfast 0.1.0 until `holdfast ctl upgrade finish`. It has no effect on an existing cluster.
+    /// Version with which a new cluster starts; the lowest among its founders counts. Nodes can return to
+    /// Holdfast 0.1.0 with 10, and to 0.2.0 with 11, until `holdfast ctl upgrade finish`. It has no effect on an existing
+    /// cluster.
     #[arg(long, env = "HOLDFAST_INITIAL_VERSION", hide_env_values = true, value_name = "VERSION")]
     pub(crate) initial_version: Option<u64>,
 

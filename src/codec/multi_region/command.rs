@@ -48,9 +48,14 @@ pub fn command_to(command: &GlobalCommand) -> pb::HomeCommand {
         GlobalCommand::TakeOver(take) => To::TakeOver(take_over_to(take)),
         GlobalCommand::Ship(ship) => To::Ship(ship_to(ship)),
         GlobalCommand::Settle { home, epoch } => To::Settle(epoch_name(home, *epoch)),
-        GlobalCommand::DeclareLost { home, epoch, signature } => {
+        GlobalCommand::DeclareLost { home, epoch, signature, retention_ms } => {
             let signature = Some(signature_to(signature));
-            To::DeclareLost(pb::DeclareLost { home: home.to_string(), epoch: epoch.0, signature })
+            To::DeclareLost(pb::DeclareLost {
+                home: home.to_string(),
+                epoch: epoch.0,
+                signature,
+                retention_ms: *retention_ms,
+            })
         }
         GlobalCommand::Retire { home, epoch } => To::Retire(epoch_name(home, *epoch)),
         GlobalCommand::Restored(restored) => To::Restored(pb::ReportRestore {
@@ -112,6 +117,7 @@ pub fn command_from(message: pb::HomeCommand) -> Result<GlobalCommand, CodecErro
             home: home_from(&lost.home, WHAT)?,
             epoch: Epoch(lost.epoch),
             signature: signature_from(required(lost.signature, WHAT, "signature")?),
+            retention_ms: lost.retention_ms,
         },
         From::Retire(name) => GlobalCommand::Retire { home: home_from(&name.home, WHAT)?, epoch: Epoch(name.epoch) },
         From::Restored(restored) => GlobalCommand::Restored(ReportRestore {

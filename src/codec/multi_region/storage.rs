@@ -71,6 +71,7 @@ pub fn encode_home(home: &Home) -> Vec<u8> {
         incarnations: home.incarnations.iter().map(incarnation).collect(),
         global_since: home.global_since.map(|epoch| epoch.0),
         voting: home.voting.as_ref().map(voting_to),
+        horizon_unix_ms: home.horizon_ms,
     })
 }
 
@@ -101,6 +102,7 @@ pub fn decode_home(bytes: impl Into<Bytes>) -> Result<Home, CodecError> {
         lease_ms: message.lease_ms,
         ended: message.ended.into_iter().map(ended).collect::<Result<_, CodecError>>()?,
         global_since: message.global_since.map(Epoch),
+        horizon_ms: message.horizon_unix_ms,
         order: order_from(&message.order, HOME)?,
         voting: message.voting.map(voting_from).transpose()?,
         incarnations: message.incarnations.into_iter().map(incarnation).collect::<Result<_, CodecError>>()?,
@@ -140,7 +142,7 @@ fn lost_to(lost: &EpochLoss) -> pb::Loss {
         LossCause::Declared(signature) => pb::loss::Cause::Declared(signature_to(signature)),
         LossCause::Restored { incarnation } => pb::loss::Cause::RestoredAs(*incarnation),
     };
-    pb::Loss { at_unix_ms: lost.at.unix_ms(), cause: Some(cause) }
+    pb::Loss { at_unix_ms: lost.at.unix_ms(), cause: Some(cause), retention_ms: lost.retention_ms }
 }
 
 fn lost_from(lost: pb::Loss) -> Result<EpochLoss, CodecError> {
@@ -148,7 +150,7 @@ fn lost_from(lost: pb::Loss) -> Result<EpochLoss, CodecError> {
         pb::loss::Cause::Declared(signature) => LossCause::Declared(signature_from(signature)),
         pb::loss::Cause::RestoredAs(incarnation) => LossCause::Restored { incarnation },
     };
-    Ok(EpochLoss { at: LogTime::from_unix_ms(lost.at_unix_ms), cause })
+    Ok(EpochLoss { at: LogTime::from_unix_ms(lost.at_unix_ms), cause, retention_ms: lost.retention_ms })
 }
 
 /// Encodes the merged state of a stream.

@@ -1,6 +1,7 @@
 //! Tests of the inventory, and the evidence that those of the draft share with them.
 
 use super::*;
+use crate::cluster_config::registration::Exposure;
 use crate::governance::evidence::Stored;
 use crate::ids::{EndpointName, TenantId};
 use crate::policy::set::{PolicySet, Source};
@@ -36,6 +37,7 @@ pub(in crate::governance) fn evidence(policies: &str, reported: &[(&str, &str, u
         scraped_at_unix_ms: None,
         exercises: Vec::new(),
         first_audit_unix_ms: None,
+        exposure: Exposure::default(),
     }
 }
 

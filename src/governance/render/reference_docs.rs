@@ -6,6 +6,7 @@ use serde_json::{Map, Value, json};
 
 use super::VERSION;
 use crate::cli::golden_files;
+use crate::cluster_config::registration::Exposure;
 use crate::governance::document::Table;
 use crate::governance::evidence::Scope;
 use crate::governance::quarter::{self, Quarter};
@@ -25,6 +26,7 @@ fn reports() -> [Document; 5] {
         scraped_at_unix_ms: None,
         exercises: Vec::new(),
         first_audit_unix_ms: None,
+        exposure: Exposure::default(),
     };
     [
         inventory::report(&evidence),

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
+use crate::cluster_config::registration::Exposure;
 use crate::governance::document::Cell;
 use crate::governance::evidence::{Exercise, ExerciseKind, Scope, Stored};
 use crate::governance::quarter::{self, Quarter};
@@ -150,6 +151,7 @@ impl Organisation {
             scraped_at_unix_ms: self.scraped_at_unix_ms,
             exercises: self.exercises.clone(),
             first_audit_unix_ms: None,
+            exposure: Exposure::default(),
         }
     }
 

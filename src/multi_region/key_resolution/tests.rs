@@ -30,6 +30,7 @@ fn home(open: &[u64]) -> Home {
         lease_ms: 3_000,
         ended: open.iter().map(ended).collect(),
         global_since: None,
+        horizon_ms: None,
         order: vec![region("eu"), region("us")],
         incarnations: BTreeMap::new(),
         voting: None,

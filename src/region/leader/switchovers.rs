@@ -189,6 +189,7 @@ mod tests {
             lease_ms: 10_000,
             ended: Vec::new(),
             global_since: is_global.then_some(Epoch(2)),
+            horizon_ms: None,
             order: vec![region(preferred)],
             incarnations: std::collections::BTreeMap::new(),
             voting: None,

@@ -187,9 +187,12 @@ impl History {
             }),
             Step::TakeOver { region, stale, how, global } => self.take_over(*region, *stale, *how, *global),
             Step::Settle { epoch } => GlobalCommand::Settle { home: home(), epoch: Epoch(*epoch) },
-            Step::Lost { epoch } => {
-                GlobalCommand::DeclareLost { home: home(), epoch: Epoch(*epoch), signature: signature("ops") }
-            }
+            Step::Lost { epoch } => GlobalCommand::DeclareLost {
+                home: home(),
+                epoch: Epoch(*epoch),
+                signature: signature("ops"),
+                retention_ms: None,
+            },
             Step::Retire { epoch } => GlobalCommand::Retire { home: home(), epoch: Epoch(*epoch) },
             Step::Restore { region: of } => {
                 let regional = &mut self.regions[*of];

@@ -2,7 +2,7 @@
 //!
 //! * [`world`]: a global group in memory, without a log or a disk. [`render`] formats replies and rows.
 //! * [`scripts`]: the golden scripts of `tests/scripts/home`, in the language of [`script`], with every reply and
-//!   refusal.
+//!   refusal. [`votes`] has the commands of a voting region.
 //! * [`routes`]: where a `Reserve` goes, in golden scripts of `tests/scripts/route`, and that the model decides the same.
 //! * [`merging`]: merging in any order, compared with a second implementation.
 //! * [`history`]: random histories of a home in three regions, whose streams arrive in parts, repeatedly and late.
@@ -27,4 +27,5 @@ mod script;
 mod scripts;
 mod stored;
 mod system;
-mod world;
+mod votes;
+pub(crate) mod world;

@@ -115,7 +115,12 @@ fn lived(written: &Written, plan: &[GroupEvent]) -> World {
             }
             GroupEvent::Lost(epoch) => {
                 let signature = Signature { actor: "ops".into(), reason: "lost".into() };
-                group.propose(&GlobalCommand::DeclareLost { home: home(), epoch: Epoch(*epoch), signature });
+                group.propose(&GlobalCommand::DeclareLost {
+                    home: home(),
+                    epoch: Epoch(*epoch),
+                    signature,
+                    retention_ms: None,
+                });
             }
         }
     }

@@ -111,8 +111,16 @@ fn home(home: &Home) -> String {
             let _ = write!(text, " {}", lost(why));
         }
     }
+    if let Some(time_ms) = home.horizon_ms {
+        let _ = write!(text, ", horizon {time_ms} ms");
+    }
     if let Some(epoch) = home.global_since {
         let _ = write!(text, ", global since {epoch}");
+    }
+    if let Some(voting) = &home.voting {
+        let voters: Vec<&str> = voting.electorate.voters.iter().map(|region| region.as_str()).collect();
+        let (revision, below) = (voting.electorate.revision, voting.ended_below);
+        let _ = write!(text, ", switch {revision} with voters {}, ended below {below}", voters.join(" "));
     }
     let order: Vec<&str> = home.order.iter().map(|region| region.as_str()).collect();
     let _ = write!(text, ", order {}", order.join(" "));

@@ -66,6 +66,7 @@ fn home(acting: &RegionName, epoch: u64, is_global: bool) -> Home {
         lease_ms: 10_000,
         ended: Vec::new(),
         global_since: is_global.then_some(Epoch(epoch)),
+        horizon_ms: None,
         order: vec![region("eu"), region("us")],
         incarnations: BTreeMap::new(),
         voting: None,

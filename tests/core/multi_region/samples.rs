@@ -124,7 +124,7 @@ pub(crate) fn commands() -> Vec<GlobalCommand> {
         take_over(TakeOverCause::Planned { end: 53, contracts: None, is_global: None, electorate: None }),
         GlobalCommand::Ship(Ship { stream, first: 51, chain: Digest([0xc4; 32]), mutations }),
         GlobalCommand::Settle { home: home.clone(), epoch },
-        GlobalCommand::DeclareLost { home: home.clone(), epoch, signature: signature() },
+        GlobalCommand::DeclareLost { home: home.clone(), epoch, signature: signature(), retention_ms: None },
         GlobalCommand::Retire { home: home.clone(), epoch },
         GlobalCommand::Restored(ReportRestore { home: home.clone(), region: region.clone(), incarnation }),
         GlobalCommand::Sweep(Sweep { home: home.clone(), region, incarnation, epoch, up_to: 53, keys }),
@@ -183,7 +183,7 @@ pub(crate) fn group() -> GroupRow {
 
 /// A home after every kind of event, and one that was only adopted.
 pub(crate) fn homes() -> [Home; 2] {
-    let lost = |cause| Some(EpochLoss { at: at(3), cause });
+    let lost = |cause| Some(EpochLoss { at: at(3), cause, retention_ms: None });
     let restored = || lost(LossCause::Restored { incarnation: 2 });
     let ended = |epoch, lost| {
         let region = region("us-2");
@@ -199,6 +199,7 @@ pub(crate) fn homes() -> [Home; 2] {
         lease_ms: 0,
         ended: Vec::new(),
         global_since: None,
+        horizon_ms: None,
         order: vec![region("eu-1")],
         incarnations: [].into(),
         voting: None,
@@ -212,6 +213,7 @@ pub(crate) fn homes() -> [Home; 2] {
         lease_ms: 10_000,
         ended: vec![ended(3, None), ended(5, lost(LossCause::Declared(signature()))), ended(8, restored())],
         global_since: Some(Epoch(7)),
+        horizon_ms: None,
         order: vec![region("eu-1"), region("us-2")],
         incarnations: [(region("ap-3"), 1), (region("us-2"), 2)].into(),
         ..adopted.clone()

@@ -27,6 +27,10 @@
 //!
 //! `ship` also takes `bytes` (the size of each mutation), `data` (for other bytes than the stream had there),
 //! `chain=other`, `endpoint` and `on_lapse`. A task is named by the token that it is about, or by `rest`.
+//!
+//! For registration, `adopt` and a planned `takeover` take `voters=ap,eu,us` and `switch` (the revision, by default 1),
+//! `lost` takes `retention`, and `ship` takes `registered=yes` and the mutation `ended:number`.
+//! [`votes`](super::votes) has further commands.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -42,7 +46,9 @@ use holdfast::multi_region::command::{
     TakeOverCause,
 };
 use holdfast::multi_region::conflicts::{TaskId, TaskVerdict};
+use holdfast::multi_region::electorate::Electorate;
 use holdfast::multi_region::state::{StreamId, next_chain_hash};
+use holdfast::multi_region::vote_table::VoteTable;
 use holdfast::multi_region::{DecisionLimits, GlobalCommand, GlobalContext, GlobalDecision, GlobalReply};
 use holdfast::policy::Consistency;
 use holdfast::reservation::record::{Checkpoint, OnLapse};
@@ -50,8 +56,8 @@ use holdfast::time::LogTime;
 use holdfast_client::keys::TaggedKey;
 use sha2::{Digest as _, Sha256};
 
-use crate::multi_region::render;
 use crate::multi_region::world::{World, agreed, attempt, core, record_key, region, token};
+use crate::multi_region::{render, votes};
 use crate::script::Arguments;
 use crate::world::{endpoint, envelope};
 
@@ -59,6 +65,7 @@ use crate::world::{endpoint, envelope};
 struct Run {
     world: World,
     context: GlobalContext,
+    votes: VoteTable,
     keys: BTreeMap<String, RecordKey>,
     /// Chain hashes of the mutations that were shipped, and of those in the last command.
     chains: BTreeMap<(StreamId, u64), Digest>,
@@ -74,6 +81,7 @@ pub(crate) fn run(name: &str, text: &str) -> (String, Vec<(GlobalDecision, World
     let mut run = Run {
         world: World::default(),
         context,
+        votes: VoteTable::default(),
         keys: BTreeMap::new(),
         chains: BTreeMap::new(),
         new_chains: Vec::new(),
@@ -102,6 +110,9 @@ impl Run {
     fn execute(&mut self, arguments: &mut Arguments, trace: &mut Vec<(GlobalDecision, World)>) -> String {
         if let Some(now) = arguments.number("now") {
             self.context.now = LogTime::from_unix_ms(now);
+        }
+        if let Some(reply) = votes::execute(&mut self.votes, &self.world, trace.len() as u64, arguments) {
+            return reply;
         }
         match arguments.command.clone().as_str() {
             "limits" => self.limit(arguments),
@@ -161,7 +172,7 @@ impl Run {
                 acting: region(&arguments.needed("acting")),
                 epoch: epoch(arguments),
                 order: regions(arguments),
-                electorate: None,
+                electorate: electorate(arguments),
             }),
             "order" => GlobalCommand::Order { home, order: regions(arguments) },
             "let-act" => GlobalCommand::LetAct { home, region: region(&arguments.needed("region")), may: true },
@@ -182,7 +193,12 @@ impl Run {
             }),
             "ship" => GlobalCommand::Ship(self.ship(arguments, home)),
             "settle" => GlobalCommand::Settle { home, epoch: epoch(arguments) },
-            "lost" => GlobalCommand::DeclareLost { home, epoch: epoch(arguments), signature: signature(arguments) },
+            "lost" => GlobalCommand::DeclareLost {
+                home,
+                epoch: epoch(arguments),
+                signature: signature(arguments),
+                retention_ms: arguments.number("retention"),
+            },
             "retire" => GlobalCommand::Retire { home, epoch: epoch(arguments) },
             "restored" => GlobalCommand::Restored(ReportRestore {
                 home,
@@ -234,6 +250,7 @@ impl Run {
         let first = arguments.number("first").unwrap_or(1);
         let bytes = usize::try_from(arguments.number("bytes").unwrap_or(100)).expect("a size");
         let salt = arguments.text("data").unwrap_or_default();
+        let is_registered = arguments.text("registered").is_some();
         let listed = arguments.text("say").unwrap_or_default();
         let at = endpoint(&arguments.text("endpoint").unwrap_or_else(|| "pay".to_owned()));
         let on_lapse = match arguments.text("on_lapse").as_deref() {
@@ -256,6 +273,7 @@ impl Run {
             self.new_chains.push(((stream.clone(), position), chain));
             let mut change = self.change(text, &stream, position);
             if let StreamChange::Key(change) = &mut change {
+                change.is_registered = is_registered;
                 for attempt in &mut change.attempts {
                     attempt.endpoint = at.clone();
                     attempt.terms.on_lapse = on_lapse;
@@ -269,6 +287,9 @@ impl Run {
     fn change(&self, text: &str, stream: &StreamId, position: u64) -> StreamChange {
         if text == "seal" {
             return StreamChange::Seal;
+        }
+        if let Some(below) = text.strip_prefix("ended:") {
+            return StreamChange::RegistrationsEnded { below: below.parse().expect("a number") };
         }
         if let Some((at, time)) = text.strip_prefix("forgot:").and_then(|rest| rest.split_once(':')) {
             let (tenant, time_ms) = (self.key("k").tenant, time.parse().expect("a time"));
@@ -378,6 +399,11 @@ fn contract(text: &str) -> (&str, Consistency) {
     (name, consistency)
 }
 
+fn electorate(arguments: &mut Arguments) -> Option<Electorate> {
+    let voters = arguments.text("voters")?.split(',').map(region).collect();
+    Some(Electorate { revision: u32::try_from(arguments.number("switch").unwrap_or(1)).expect("a revision"), voters })
+}
+
 fn cause(arguments: &mut Arguments) -> TakeOverCause {
     if let Some(end) = arguments.number("end") {
         let contracts = arguments.text("contracts").map(|text| {
@@ -385,7 +411,7 @@ fn cause(arguments: &mut Arguments) -> TakeOverCause {
             agreed(u32::try_from(arguments.number("revision").unwrap_or(1)).expect("a small number"), &rules)
         });
         let is_global = arguments.text("global").map(|text| text == "yes");
-        return TakeOverCause::Planned { end, contracts, is_global, electorate: None };
+        return TakeOverCause::Planned { end, contracts, is_global, electorate: electorate(arguments) };
     }
     let renewal = arguments.number("renewal").unwrap_or(0);
     let signature = signature(arguments);

@@ -9,6 +9,7 @@ use holdfast_client::proto::v1::reservations_client::ReservationsClient;
 use holdfast_client::proto::v1::reserve_response::Outcome;
 use tokio::time::sleep;
 
+use super::orders::uuid;
 use super::scenarios::{LEASE, THREE, run_scenario_with};
 use super::world::host;
 use crate::client;
@@ -18,6 +19,24 @@ use crate::{harness, payload, policies};
 
 fn granted(outcome: Outcome) -> Option<api::Granted> {
     if let Outcome::Granted(granted) = outcome { Some(granted) } else { None }
+}
+
+/// Any home may have granted a registered key, so one `global` home ends `local` grants of such keys everywhere.
+#[test]
+fn no_registered_key_is_local_while_a_home_is_global() -> anyhow::Result<()> {
+    run_scenario_with(Severity::Low, THREE, None, async |regions| {
+        let (us, world) = (regions.at(2)?, &regions.world);
+        let epoch = async || anyhow::Ok(key_calls::fencing(&until(us, ReserveCall::new(&uuid(), 1), granted).await?).0);
+        harness::until("a key is local", AGREEMENT_TIMEOUT, async || Ok((epoch().await? == 0).then_some(()))).await?;
+        let (signature, home) = (policies::signature(), "eu".to_owned());
+        let request = api::SetHomeConsistencyRequest { signature, home, global: true };
+        client::admin(world.api(2)?)?.set_home_consistency(request).await?;
+        sleep(LEASE).await;
+        for _ in 0..20 {
+            ensure!(epoch().await? > 0, "eu may have granted the key");
+        }
+        Ok(())
+    })
 }
 
 /// A `local` key is granted by the region that receives the request, even by one that has been cut off for long. When

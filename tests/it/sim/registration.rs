@@ -264,6 +264,22 @@ fn a_key_is_in_doubt_also_if_only_one_other_region_has_its_vote() -> anyhow::Res
     Ok(())
 }
 
+#[test]
+fn a_claim_of_a_completed_key_needs_no_votes() -> anyhow::Result<()> {
+    warm_up()?;
+    run(&apart(THREE, ROUND_TRIP)?, async |regions| {
+        let (tenant, key, nonce) = (TENANT.to_owned(), uuid(), vec![7; 8].into());
+        order(regions.at(1)?, &key).await?;
+        sleep(REPLICATED).await;
+        Loss::CutOff.begin(&regions.world, 1).await;
+        let claim =
+            api::ClaimRequest { tenant, key, worker: "it".to_owned(), nonce, lease_ms: None, include_released: false };
+        let answer = ReservationsClient::new(client::channel(regions.world.api(1)?)?).claim(claim).await?.into_inner();
+        ensure!(matches!(answer.outcome, Some(api::claim_response::Outcome::NotClaimable(_))), "{answer:?}");
+        Ok(())
+    })
+}
+
 /// The results of sending one key to all regions at once.
 struct Contest {
     key: String,
@@ -540,7 +556,6 @@ fn a_region_is_added_and_another_removed_under_load() -> anyhow::Result<()> {
             let mut keys = under_load(&regions, &[1, 2, 3], add_region(world)).await.context("a region is added")?;
             world.retire(1);
             keys.extend(under_load(&regions, &[2, 3], remove_region(world, false)).await.context("one is removed")?);
-            regions.move_home(2, "eu", 4).await?;
             sleep(REPLICATED).await;
             expect_replayed(&regions, &[4], &keys).await?;
             // The new region and one of the old ones are a majority.

@@ -278,10 +278,12 @@ impl Refusal {
                 "attempt {attempt} may have been executed, and its outcome is unknown: this is not a failure. Keep the \
                  key, and check for the effect, or wait until the outcome is resolved"
             ),
-            Self::InDoubt { .. } => "after a failover it is unknown whether the key was granted before. The request \
-                                     was not executed: retry with the same key. Use a new key only if this operation \
-                                     was never sent before"
-                .to_owned(),
+            Self::InDoubt { .. } => {
+                "a region that has failed may have executed an earlier request with this key. This \
+                                     request was not executed: retry with the same key until that region returns or \
+                                     is declared lost. Use a new key only if this operation was never sent before"
+                    .to_owned()
+            }
             Self::Superseded { epoch } => format!(
                 "this region is in epoch {epoch}, which is older than that of the key. The request was not executed: \
                  retry with the same key in another region"

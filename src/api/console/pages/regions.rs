@@ -10,7 +10,8 @@ use crate::api::console::sampler::{Sample, has_majority};
 use crate::api::console::visit::{Visit, link};
 use crate::api::console::widgets::Column::{Number, Optional, Text};
 use crate::api::console::widgets::{Level, badge, cell, counted, duration, listed, runbook_link, table, time};
-use crate::api::regions;
+use crate::api::{regions, registration};
+use crate::humanize;
 
 pub(super) fn page(visit: &Visit<'_>) -> Page {
     let (sample, registered) = (&visit.sample, regions::list(&visit.console.services));
@@ -32,15 +33,33 @@ pub(super) fn page(visit: &Visit<'_>) -> Page {
         @if !homes.is_empty() {
             p.hint {
                 "Failover is " strong { @if registered.manual_failover { "manual" } @else { "automatic" } } ". "
-                "Changes reach the other regions after a moment. Until then, the loss of their region would put them in doubt. "
-                "New untagged keys are in doubt after every loss, unless their home is global."
+                "Changes reach the other regions after a moment. Until then, the loss of their region would put them in doubt."
             }
+            (exposure(registration::exposure(&visit.console.services)))
             h2 { "Homes" }
             (table(home_columns, homes.iter().map(|(home, partitions)| home_row(visit, home, partitions)), ""))
         }
     };
     let question = "Which region acts for which home, and what would the loss of one put in doubt?";
     Page { body, ..Page::of_section("regions", question, "holdfast ctl homes".to_owned(), sample.at_unix_ms) }
+}
+
+/// What the loss of a region would mean for new untagged keys.
+fn exposure(exposure: Option<v1::Exposure>) -> Markup {
+    let Some(exposure) = exposure else {
+        return html! { p.hint { "New untagged keys would still be granted if a region were lost now." } };
+    };
+    let without_home = exposure.tenants_without_home.then(|| "all tenants without a home".to_owned());
+    let tenants: Vec<_> = without_home.into_iter().chain(exposure.tenants).collect();
+    let endpoints: Vec<_> = exposure.critical_endpoints.into_iter().map(|exposed| exposed.endpoint).collect();
+    html! {
+        p {
+            (badge(Level::Warning, "fixed homes"))
+            " If a region were lost now, new untagged keys would be in doubt for " (humanize::first_of(&tenants)) ". "
+            @if !endpoints.is_empty() { "These critical endpoints would refuse them: " (humanize::first_of(&endpoints)) ". " }
+            code { "holdfast ctl registration enable" } " ends that."
+        }
+    }
 }
 
 /// The regions that act for a home, with their partitions if there are several.
@@ -102,7 +121,7 @@ fn home_row(visit: &Visit<'_>, home: &str, partitions: &[&v1::HomeStatus]) -> [M
             div {
                 @if *is_lost { (badge(Level::Warning, "granted with a flag")) } @else { (badge(Level::Urgent, "held back")) }
                 " Keys that region " (region) " may have granted before " (time(*until))
-                ", and all new untagged keys" @if *is_lost { ". " } @else { ", unless their endpoint fails open. " } (runbook_link("lost-region", "Runbook"))
+                ", and new untagged keys that have this as their fixed home" @if *is_lost { ". " } @else { ", unless their endpoint fails open. " } (runbook_link("lost-region", "Runbook"))
             }
         }
     };

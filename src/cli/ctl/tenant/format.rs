@@ -8,7 +8,11 @@ use crate::cli::output;
 /// Formats a tenant, with its endpoints if the node returned them.
 pub(super) fn text(tenant: &v1::Tenant) -> String {
     let limits = tenant.limits.unwrap_or_default();
-    let home = if tenant.home.is_empty() { "by each key's hash" } else { &tenant.home };
+    let home = match tenant.home.as_str() {
+        _ if tenant.registered => "the region that first receives a key",
+        "" => "by each key's hash",
+        home => home,
+    };
     let keys = format!("{}{}", output::count(tenant.keys), limit_suffix(limits.max_keys, output::count));
     let bytes = format!("{}{}", output::bytes(tenant.bytes), limit_suffix(limits.max_bytes, size));
     let rate = |limit: Option<u64>| {
@@ -50,7 +54,7 @@ pub(super) fn list_text(answer: &v1::ListTenantsResponse) -> String {
         [
             tenant.tenant.clone(),
             if tenant.closed { "closed" } else { "open" }.to_owned(),
-            if tenant.home.is_empty() { "-".to_owned() } else { tenant.home.clone() },
+            if tenant.home.is_empty() || tenant.registered { "-".to_owned() } else { tenant.home.clone() },
             output::count(tenant.keys),
             limit(limits.max_keys, output::count),
             output::bytes(tenant.bytes),
@@ -81,6 +85,7 @@ fn line(tenant: &v1::Tenant) -> Value {
     json!({
         "tenant": tenant.tenant,
         "home": (!tenant.home.is_empty()).then_some(&tenant.home),
+        "registered": tenant.registered,
         "made_at_unix_ms": tenant.made_at_unix_ms,
         "closed": tenant.closed,
         "limits": {
@@ -121,6 +126,7 @@ mod tests {
         v1::Tenant {
             tenant: "acme".to_owned(),
             home: "eu".to_owned(),
+            registered: false,
             made_at_unix_ms: 1_790_000_000_000,
             closed: true,
             limits: Some(v1::TenantLimits {

@@ -271,7 +271,12 @@ impl System {
             Step::Settle { epoch } => self.propose(&GlobalCommand::Settle { home: home(), epoch: Epoch(*epoch) }),
             Step::Lost { epoch } => {
                 let signature = Signature { actor: "ops".into(), reason: "gone".into() };
-                self.propose(&GlobalCommand::DeclareLost { home: home(), epoch: Epoch(*epoch), signature });
+                self.propose(&GlobalCommand::DeclareLost {
+                    home: home(),
+                    epoch: Epoch(*epoch),
+                    signature,
+                    retention_ms: None,
+                });
             }
         }
     }

@@ -168,8 +168,9 @@ def of_outcome(outcome: model.NotGranted) -> Refusal:
             return Refusal("outcome-unknown", detail)
         case model.InDoubt(retry_after):
             detail = (
-                "after a failover it is unknown whether the key was granted before. The request was not executed: "
-                "retry with the same key. Use a new key only if this operation was never sent before"
+                "a region that has failed may have executed an earlier request with this key. This request was not "
+                "executed: retry with the same key until that region returns or is declared lost. Use a new key only "
+                "if this operation was never sent before"
             )
             return Refusal("in-doubt", detail, retry_after)
         case model.Superseded(epoch):
