@@ -12,7 +12,10 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, bail, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
+use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
+
+use crate::delay;
 
 /// The time that a server has to start, or to stop.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -24,6 +27,7 @@ const OUTPUT_LINES: usize = 8;
 pub(crate) struct Cluster {
     pub(crate) nodes: Vec<Node>,
     processes: RefCell<Vec<Process>>,
+    _proxies: JoinSet<()>,
     dir: TempDir,
 }
 
@@ -31,27 +35,37 @@ pub(crate) struct Node {
     /// Counts from 1.
     pub(crate) id: usize,
     pub(crate) api: SocketAddr,
+    /// Where other nodes reach it.
     pub(crate) peer: SocketAddr,
+    /// Another address than `peer` if a proxy is between them.
+    pub(crate) peer_listen: SocketAddr,
     pub(crate) data_dir: PathBuf,
 }
 
 impl Cluster {
-    /// Selects free ports and creates empty data directories.
-    pub(crate) fn new(node_count: usize) -> Result<Self> {
+    /// Selects free ports and creates empty data directories. With a round trip, the nodes are that far from each other.
+    pub(crate) async fn new(node_count: usize, round_trip: Option<Duration>) -> Result<Self> {
         let dir = TempDir::with_prefix("holdfast-compare-")?;
         // PostgreSQL may run as another user.
         fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o711))?;
         // The listeners stay open until all ports are selected, so that the ports differ.
         let mut listeners = Vec::new();
         let mut free_address = || listeners.push_mut(TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?).local_addr();
-        let mut nodes = Vec::new();
+        let (mut nodes, mut proxies) = (Vec::new(), JoinSet::new());
         for id in 1..=node_count {
             let data_dir = dir.path().join(format!("node{id}"));
             fs::create_dir(&data_dir)?;
             fs::set_permissions(&data_dir, fs::Permissions::from_mode(0o700))?;
-            nodes.push(Node { id, api: free_address()?, peer: free_address()?, data_dir });
+            let peer_listen = free_address()?;
+            let mut peer = peer_listen;
+            if let Some(round_trip) = round_trip {
+                let proxy = tokio::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
+                peer = proxy.local_addr()?;
+                proxies.spawn(delay::serve(proxy, peer_listen, round_trip));
+            }
+            nodes.push(Node { id, api: free_address()?, peer, peer_listen, data_dir });
         }
-        Ok(Self { nodes, processes: RefCell::default(), dir })
+        Ok(Self { nodes, processes: RefCell::default(), _proxies: proxies, dir })
     }
 
     pub(crate) fn dir(&self) -> &Path {
@@ -101,6 +115,11 @@ impl Cluster {
             }
         }
         Ok(())
+    }
+
+    /// Kills the node at a position of `nodes`.
+    pub(crate) fn kill(&self, index: usize) -> Result<()> {
+        self.processes.borrow_mut().get_mut(index).context("the node does not run")?.signal(Signal::KILL)
     }
 
     /// Stops the first node cleanly, so that its data directory has what it held in memory.

@@ -7,9 +7,11 @@
 
 mod check;
 mod cluster;
+mod delay;
 mod driver;
 mod machine;
 mod program;
+mod regions;
 mod report;
 mod stores;
 mod workload;
@@ -33,7 +35,9 @@ use crate::workload::Load;
 struct Flags {
     /// Stores to measure
     #[arg(long, value_delimiter = ',')]
-    #[arg(default_value = "holdfast,holdfast-secure,redis,postgres,etcd,holdfast3,redis3,etcd3")]
+    #[arg(
+        default_value = "holdfast,holdfast-secure,redis,postgres,etcd,holdfast3,redis3,etcd3,holdfast-regions,etcd-regions"
+    )]
     stores: Vec<Kind>,
 
     /// Numbers of concurrent clients
@@ -98,7 +102,8 @@ async fn compare(flags: &Flags) -> Result<()> {
 
 async fn run_round(flags: &Flags, round: u16, results: &mut StoreResults) -> Result<()> {
     let store = &results.store;
-    let mut cluster = Cluster::new(store.kind.node_count())?;
+    let mut cluster =
+        Cluster::new(store.kind.node_count(), store.kind.has_regions().then_some(regions::ROUND_TRIP)).await?;
     results.sync_ms.push(machine::median_sync_ms(cluster.dir())?);
     store.start(&cluster).await?;
     let driver = cluster.retry(async || store.connect(&cluster, check::RIVALS).await).await?;
@@ -118,6 +123,10 @@ async fn run_round(flags: &Flags, round: u16, results: &mut StoreResults) -> Res
         writeln!(io::stderr(), "round {round}: {} × {clients}: {speed:.0} cycles/s{error}", store.name)?;
         keys += measured.keys;
         results.by_clients.entry(clients).or_default().push(measured);
+    }
+    if store.kind.has_regions() {
+        results.regions.push(regions::measure(&cluster, &store.connect_in_regions(&cluster).await?).await?);
+        return Ok(());
     }
     // A clean stop takes seconds, and the size of a key hardly varies.
     if round == flags.rounds.get() {

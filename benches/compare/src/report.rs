@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::regions::{ROUND_TRIP, RegionFigures};
 use crate::stores::{Kind, Store};
 use crate::workload::Measurement;
 
@@ -12,11 +13,16 @@ const SPEED_HEADER: &str = "\
 const STORE_HEADER: &str = "\
 | store | bytes/key on a node | bounded log MiB | fdatasync p50 ms | an acknowledged write is | version |
 |---|--:|--:|--:|---|---|";
+const REGIONS_HEADER: &str = "\
+| store | order p50 ms: fastest region | second | slowest | after a kill: longest time without a grant, ms \
+| orders that failed or took over 1 s |
+|---|--:|--:|--:|--:|--:|";
 
 /// What the rounds have measured of one store.
 pub(crate) struct StoreResults {
     pub(crate) store: Store,
     pub(crate) by_clients: BTreeMap<usize, Vec<Measurement>>,
+    pub(crate) regions: Vec<RegionFigures>,
     pub(crate) sync_ms: Vec<f64>,
     pub(crate) bytes_per_key: Option<u64>,
     pub(crate) log_bytes: Option<u64>,
@@ -24,11 +30,18 @@ pub(crate) struct StoreResults {
 
 impl StoreResults {
     pub(crate) fn new(store: Store) -> Self {
-        Self { store, by_clients: BTreeMap::new(), sync_ms: Vec::new(), bytes_per_key: None, log_bytes: None }
+        Self {
+            store,
+            by_clients: BTreeMap::new(),
+            regions: Vec::new(),
+            sync_ms: Vec::new(),
+            bytes_per_key: None,
+            log_bytes: None,
+        }
     }
 }
 
-/// A table of speeds, and one of the stores. Ratios are to one node of Redis; errors are the sum of all rounds.
+/// Tables of speeds, of the stores, and of regions. Ratios are to one node of Redis; errors are the sum of all rounds.
 pub(crate) fn render(all: &[StoreResults]) -> String {
     let redis = all.iter().find(|results| results.store.kind == Kind::Redis);
     let mut lines = vec![SPEED_HEADER.to_owned()];
@@ -46,6 +59,18 @@ pub(crate) fn render(all: &[StoreResults]) -> String {
         let sync = cell(median(sync_ms.iter().copied()), 3);
         let Store { name, kind, version, .. } = store;
         lines.push(format!("| {name} | {key} | {log} | {sync} | {} | {version} |", kind.durability()));
+    }
+    let in_regions: Vec<_> = all.iter().filter(|results| !results.regions.is_empty()).collect();
+    if !in_regions.is_empty() {
+        lines.push(format!("\nThree regions, with a round trip of {ROUND_TRIP:?} between them:\n\n{REGIONS_HEADER}"));
+    }
+    for StoreResults { store, regions, .. } in in_regions {
+        let column =
+            |figure: &dyn Fn(&RegionFigures) -> Option<f64>| cell(median(regions.iter().filter_map(figure)), 0);
+        let orders = [0, 1, 2].map(|rank| column(&|round| round.order_ms.get(rank).copied())).join(" | ");
+        let (gap, late) =
+            (column(&|round| Some(round.longest_gap_ms)), column(&|round| Some(round.late_orders as f64)));
+        lines.push(format!("| {} | {orders} | {gap} | {late} |", store.name));
     }
     lines.join("\n")
 }
@@ -71,7 +96,7 @@ fn cell(value: Option<f64>, decimals: usize) -> String {
     value.filter(|value| value.is_finite()).map_or("–".to_owned(), |value| format!("{value:.decimals$}"))
 }
 
-fn median(values: impl IntoIterator<Item = f64>) -> Option<f64> {
+pub(crate) fn median(values: impl IntoIterator<Item = f64>) -> Option<f64> {
     let mut values: Vec<f64> = values.into_iter().collect();
     values.sort_by(f64::total_cmp);
     let upper = values.get(values.len() / 2)?;

@@ -178,7 +178,8 @@ impl Schedule {
     }
 }
 
-async fn cycle(driver: &dyn Driver, request: &Request, after_reserve: impl FnOnce()) -> Result<()> {
+/// Reserves a new key and completes it. Returns the response.
+pub(crate) async fn order(driver: &dyn Driver, request: &Request, after_reserve: impl FnOnce()) -> Result<Bytes> {
     let reservation = driver.reserve(request).await;
     after_reserve();
     let Reservation::Granted(grant) = reservation.context("reserve")? else { bail!("a new key is not granted") };
@@ -187,6 +188,11 @@ async fn cycle(driver: &dyn Driver, request: &Request, after_reserve: impl FnOnc
     let response = Bytes::from(response);
     let is_stored = driver.complete(request, &grant, response.clone()).await.context("complete")?;
     ensure!(is_stored, "the owner cannot complete the key");
+    Ok(response)
+}
+
+async fn cycle(driver: &dyn Driver, request: &Request, after_reserve: impl FnOnce()) -> Result<()> {
+    let response = order(driver, request, after_reserve).await?;
     if fastrand::f64() < REPLAY_PROBABILITY {
         let replay = driver.reserve(&request.duplicate(request.client)).await.context("replay")?;
         ensure!(matches!(replay, Reservation::Replay(stored) if stored == response), "the response is not replayed");

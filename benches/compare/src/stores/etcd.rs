@@ -20,8 +20,8 @@ use crate::program;
 
 const CONNECTIONS: usize = 4;
 /// With twice the default timeouts, a busy machine causes no election.
-const SETTINGS: &str = "--data-dir . --logger zap --log-level error --heartbeat-interval 200 --election-timeout 2000 \
-                        --quota-backend-bytes 8589934592";
+const PATIENT: &str = "--heartbeat-interval 200 --election-timeout 2000";
+const SETTINGS: &str = "--data-dir . --logger zap --log-level error --quota-backend-bytes 8589934592";
 const TXN: &str = "/etcdserverpb.KV/Txn";
 const STATUS: &str = "/etcdserverpb.Maintenance/Status";
 
@@ -32,11 +32,13 @@ pub(super) struct Etcd {
 pub(super) fn start(program: &Path, cluster: &Cluster) -> Result<()> {
     let members: Vec<_> = cluster.nodes.iter().map(|node| format!("node{}=http://{}", node.id, node.peer)).collect();
     let members = members.join(",");
-    for node @ Node { id, api, peer, .. } in &cluster.nodes {
+    for node @ Node { id, api, peer, peer_listen, .. } in &cluster.nodes {
+        // Between regions the length of an election is measured, so the defaults apply.
+        let timeouts = if peer == peer_listen { PATIENT } else { "" };
         let arguments = format!(
-            "{SETTINGS} --name node{id} --initial-cluster {members} \
+            "{SETTINGS} {timeouts} --name node{id} --initial-cluster {members} \
              --listen-client-urls http://{api} --advertise-client-urls http://{api} \
-             --listen-peer-urls http://{peer} --initial-advertise-peer-urls http://{peer}"
+             --listen-peer-urls http://{peer_listen} --initial-advertise-peer-urls http://{peer}"
         );
         cluster.spawn(node, &mut program::command(program, &arguments), Signal::KILL)?;
     }
@@ -53,6 +55,10 @@ pub(super) async fn connect(cluster: &Cluster, clients: usize) -> Result<Etcd> {
         }
     }
     bail!("etcd has no leader")
+}
+
+pub(super) async fn connect_to(node: &Node) -> Result<Etcd> {
+    Ok(Etcd { connections: vec![Endpoint::from_shared(format!("http://{}", node.api))?.connect().await?] })
 }
 
 #[async_trait]

@@ -34,21 +34,26 @@ pub(super) async fn start_secure_node(program: &Path, cluster: &Cluster) -> Resu
     Ok(fs::write(node.data_dir.join(TOKEN_FILE), token)?)
 }
 
-pub(super) async fn start_region(program: &Path, cluster: &Cluster) -> Result<()> {
-    let mut region = "cluster_id = 'bench'\nregion = 'local'\npartitions = 4\n".to_owned();
-    for Node { id, api, peer, .. } in &cluster.nodes {
-        region += &format!("[[node]]\nid = {id}\napi = '{api}'\npeer = '{peer}'\n");
+/// Starts a node in each of `regions`.
+pub(super) async fn start_cluster(program: &Path, cluster: &Cluster, regions: [&str; 3]) -> Result<()> {
+    let mut region = "cluster_id = 'bench'\npartitions = 4\n".to_owned();
+    for (Node { id, api, peer, .. }, name) in cluster.nodes.iter().zip(regions) {
+        region += &format!("[[node]]\nid = {id}\nregion = '{name}'\napi = '{api}'\npeer = '{peer}'\n");
     }
     fs::write(cluster.dir().join("region.toml"), region)?;
     let server = "server --region-file ../region.toml --tenants any --linger-ms 0 --health-listen 127.0.0.1:0";
     for node in &cluster.nodes {
-        spawn(program, cluster, node, &format!("{server} --node-id {}", node.id))?;
+        spawn(program, cluster, node, &format!("{server} --node-id {} --peer-listen {}", node.id, node.peer_listen))?;
     }
     ctl(program, cluster, &format!("http://{}", cluster.first_node().api), FINISH_UPGRADE).await.map(drop)
 }
 
 pub(super) async fn connect(cluster: &Cluster, clients: usize) -> Result<Client> {
     Ok(builder(cluster, "http", clients).connect().await?)
+}
+
+pub(super) async fn connect_to(node: &Node) -> Result<Client> {
+    Ok(Client::builder().nodes([format!("http://{}", node.api)]).connect().await?)
 }
 
 pub(super) async fn connect_securely(cluster: &Cluster, clients: usize) -> Result<Client> {

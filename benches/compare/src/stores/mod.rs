@@ -15,6 +15,7 @@ use clap::ValueEnum;
 use crate::cluster::Cluster;
 use crate::driver::Driver;
 use crate::program;
+use crate::regions::Regions;
 
 #[derive(Clone, Copy, PartialEq, ValueEnum)]
 pub(crate) enum Kind {
@@ -23,6 +24,8 @@ pub(crate) enum Kind {
     HoldfastSecure,
     /// Three nodes
     Holdfast3,
+    /// One node in each of three regions
+    HoldfastRegions,
     Redis,
     /// A primary and two replicas, with WAIT 1
     Redis3,
@@ -30,21 +33,28 @@ pub(crate) enum Kind {
     Etcd,
     /// Three members
     Etcd3,
+    /// One member in each of three regions
+    EtcdRegions,
 }
 
 impl Kind {
     pub(crate) fn node_count(self) -> usize {
         match self {
             Self::Holdfast | Self::HoldfastSecure | Self::Redis | Self::Postgres | Self::Etcd => 1,
-            Self::Holdfast3 | Self::Redis3 | Self::Etcd3 => 3,
+            Self::Holdfast3 | Self::Redis3 | Self::Etcd3 | Self::HoldfastRegions | Self::EtcdRegions => 3,
         }
+    }
+
+    pub(crate) fn has_regions(self) -> bool {
+        matches!(self, Self::HoldfastRegions | Self::EtcdRegions)
     }
 
     /// What has happened to an acknowledged write.
     pub(crate) fn durability(self) -> &'static str {
         match self {
             Self::Holdfast | Self::HoldfastSecure | Self::Redis | Self::Postgres | Self::Etcd => "synced",
-            Self::Holdfast3 | Self::Etcd3 => "synced on 2 of 3 nodes (Raft)",
+            Self::Holdfast3 | Self::Etcd3 | Self::EtcdRegions => "synced on 2 of 3 nodes (Raft)",
+            Self::HoldfastRegions => "synced in its region; a grant is registered in 2 of 3 regions",
             Self::Redis3 => "synced on the primary, received by a replica (no consensus)",
         }
     }
@@ -52,22 +62,22 @@ impl Kind {
     /// The folder of a log whose size is bounded, and so is not a cost of each key.
     pub(crate) fn log_folder(self) -> Option<&'static str> {
         match self {
-            Self::Holdfast | Self::HoldfastSecure | Self::Holdfast3 => Some("log"),
+            Self::Holdfast | Self::HoldfastSecure | Self::Holdfast3 | Self::HoldfastRegions => Some("log"),
             Self::Redis | Self::Redis3 => None,
             Self::Postgres => Some("pg_wal"),
-            Self::Etcd | Self::Etcd3 => Some("wal"),
+            Self::Etcd | Self::Etcd3 | Self::EtcdRegions => Some("wal"),
         }
     }
 
     /// The programs to measure, with absolute paths.
     fn find_builds(self, holdfast_builds: &[Build]) -> Result<Vec<Build>> {
         let (path, package) = match self {
-            Self::Holdfast | Self::HoldfastSecure | Self::Holdfast3 => {
+            Self::Holdfast | Self::HoldfastSecure | Self::Holdfast3 | Self::HoldfastRegions => {
                 return holdfast_builds.iter().map(Build::find_holdfast).collect();
             }
             Self::Redis | Self::Redis3 => (program::find("redis-server"), "redis-server"),
             Self::Postgres => (postgres::find(), "postgresql"),
-            Self::Etcd | Self::Etcd3 => (program::find("etcd"), "etcd-server"),
+            Self::Etcd | Self::Etcd3 | Self::EtcdRegions => (program::find("etcd"), "etcd-server"),
         };
         let missing = || format!("{package} is missing: install that package, or run `scripts/setup compare`");
         Ok(vec![Build { label: None, path: path.with_context(missing)? }])
@@ -119,10 +129,11 @@ impl Store {
         match self.kind {
             Kind::Holdfast => holdfast::start_node(&self.program, cluster).await,
             Kind::HoldfastSecure => holdfast::start_secure_node(&self.program, cluster).await,
-            Kind::Holdfast3 => holdfast::start_region(&self.program, cluster).await,
+            Kind::Holdfast3 => holdfast::start_cluster(&self.program, cluster, ["local"; 3]).await,
+            Kind::HoldfastRegions => holdfast::start_cluster(&self.program, cluster, ["eu", "us", "ap"]).await,
             Kind::Redis | Kind::Redis3 => redis::start(&self.program, cluster).await,
             Kind::Postgres => postgres::start(&self.program, cluster).await,
-            Kind::Etcd | Kind::Etcd3 => etcd::start(&self.program, cluster),
+            Kind::Etcd | Kind::Etcd3 | Kind::EtcdRegions => etcd::start(&self.program, cluster),
         }
     }
 
@@ -134,6 +145,19 @@ impl Store {
             Kind::Redis | Kind::Redis3 => Arc::new(redis::connect(cluster, clients).await?),
             Kind::Postgres => Arc::new(postgres::connect(cluster, clients).await?),
             Kind::Etcd | Kind::Etcd3 => Arc::new(etcd::connect(cluster, clients).await?),
+            Kind::HoldfastRegions | Kind::EtcdRegions => Arc::new(self.connect_in_regions(cluster).await?),
         })
+    }
+
+    /// Opens a connection to the node of each region.
+    pub(crate) async fn connect_in_regions(&self, cluster: &Cluster) -> Result<Regions> {
+        let mut drivers = Vec::<Arc<dyn Driver>>::new();
+        for node in &cluster.nodes {
+            drivers.push(match self.kind {
+                Kind::EtcdRegions => Arc::new(etcd::connect_to(node).await?),
+                _ => Arc::new(holdfast::connect_to(node).await?),
+            });
+        }
+        Ok(Regions(drivers))
     }
 }
