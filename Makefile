@@ -18,7 +18,7 @@ FAST_CARGO = RUSTC_WORKSPACE_WRAPPER='$(CURDIR)/scripts/rustc-fast' $(CARGO)
 COMPARE_MANIFEST = --manifest-path benches/compare/Cargo.toml
 COMPARE = --release --locked $(COMPARE_MANIFEST) --target-dir '$(BUILDS)'
 # The packages for other languages and the conformance suite. Each has a script `check`, which installs its own dependencies.
-SDKS ?= typescript python conformance
+SDKS ?= typescript python go java conformance
 export HOLDFAST_SDK_CACHE ?= $(abspath $(BUILDS))/sdk
 # Other systems that the Rust client builds for. Its feature `tls` needs their C compilers.
 CLIENT_TARGETS = aarch64-apple-darwin x86_64-pc-windows-gnu
@@ -71,7 +71,7 @@ programs:
 test-machine: programs ## Runs the Rust tests of `test-system`: faults of disks, clocks and networks, and clients of other projects.
 	$(FAST_CARGO) nextest run $(WORKSPACE) --ignore-default-filter --filterset 'not default() - test(/(^|::)soak_/)' $(ARGS)
 
-test-sdk: programs ## Tests the TypeScript and Python packages, and runs the conformance suite. SDKS=python selects one of the three.
+test-sdk: programs ## Tests the packages for TypeScript, Python, Go and Java, and runs the conformance suite. SDKS=python selects one of them.
 	for sdk in $(SDKS); do $(call programs,debug) sdk/$$sdk/check test || exit; done
 
 test-deploy: programs ## Tests the image, the chart, the compose file, dashboards and traces. ARGS are pytest's.

@@ -12,7 +12,7 @@ import signal
 import sys
 import tempfile
 import time
-from collections.abc import AsyncGenerator, Awaitable, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
 from pathlib import Path
 
 from . import incident, planted, scenario, table
@@ -29,7 +29,7 @@ from .values import Object, Violation
 _CONCURRENT_TARGETS = 3
 #: The server in which bugs are planted. It has to call the store over HTTP/JSON, and all rules have to apply to it.
 _PLANTED = "starlette"
-_ONE_OF_EACH_LANGUAGE = ("tower", "hono", "starlette")
+_ONE_OF_EACH_LANGUAGE = ("tower", "hono", "starlette", "nethttp", "spring")
 
 
 @dataclasses.dataclass(frozen=True)
@@ -45,6 +45,8 @@ _SOAKS = {
     "sagas": _Soak(sagas.run, 500, [(bug, 40, "list of effects") for bug in planted.SAGA_BUGS]),
     "latency": _Soak(latency.run, 1000, [(Bug("pauses before each call", call_delay_s=0.003), 50, "are added by")]),
 }
+#: The long tests of which `test` has a short run, with its size.
+_SHORT_RUNS = {"kills": 8, "sagas": 30}
 
 
 def _arguments() -> argparse.Namespace:
@@ -126,9 +128,9 @@ async def _test(folder: Path) -> bool:
         planting = _reported("planted bugs", suite.plant(TARGETS[_PLANTED], verbose=False), asyncio.Semaphore())
         checks = [_reported(name, suite.check(target), slots) for name, target in TARGETS.items()]
         missed, *failed = await asyncio.gather(planting, *checks)
-    few = Setup([TARGETS[name] for name in _ONE_OF_EACH_LANGUAGE], folder, seed=1)
-    short = await asyncio.gather(_outcome(_SOAKS["kills"], few, 8), _outcome(_SOAKS["sagas"], few, 30))
-    print(f"kills: {short[0]}\nsagas: {short[1]}")
+    few = {name: Setup(_targets_of(name, _ONE_OF_EACH_LANGUAGE), folder, seed=1) for name in _SHORT_RUNS}
+    short = await asyncio.gather(*(_outcome(_SOAKS[name], few[name], size) for name, size in _SHORT_RUNS.items()))
+    print("\n".join(f"{name}: {figures}" for name, figures in zip(_SHORT_RUNS, short, strict=True)))
     page = table.page_with(table.render(suite.scenarios, dict(zip(TARGETS, failed, strict=True))))
     if os.environ.get("REWRITE"):
         table.PAGE.write_text(page)
@@ -144,7 +146,10 @@ async def _soak(folder: Path, arguments: argparse.Namespace) -> bool:
     passed = True
     for name in arguments.only:
         soak = _SOAKS[name]
-        targets: list[Target] = [TARGETS[each] for each in arguments.targets if (name, each) != ("sagas", "gateway")]
+        targets = _targets_of(name, arguments.targets)
+        if not targets:
+            print(f"{name}: none of the targets has them")
+            continue
         for bug, size, message in soak.bugs:
             setup = Setup([TARGETS[_PLANTED]] * 2, folder, seed=1, bug=bug)
             found = (await _outcome(soak, setup, size)).get("FAILED", "")
@@ -158,6 +163,10 @@ async def _soak(folder: Path, arguments: argparse.Namespace) -> bool:
             Path(out).mkdir(parents=True, exist_ok=True)
             Path(out, f"conformance-{name}.json").write_text(json.dumps({"seed": arguments.seed, **figures}, indent=1))
     return passed
+
+
+def _targets_of(soak: str, names: Iterable[str]) -> list[Target]:
+    return [TARGETS[name] for name in names if soak != "sagas" or TARGETS[name].has_sagas]
 
 
 async def _outcome(soak: _Soak, setup: Setup, size: int) -> Object:

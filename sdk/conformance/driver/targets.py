@@ -22,6 +22,7 @@ class Target:
     language: str
     #: Number of processes that serve requests.
     workers: int = 1
+    has_sagas: bool = True
 
     def command(self, config: Path) -> list[str | Path]:
         """Returns the command that starts the server with this configuration."""
@@ -31,16 +32,21 @@ class Target:
             return [required_path("HOLDFAST_EXAMPLES") / "conformance", config]
         if self.language == "TypeScript":
             return ["node", "sdk/typescript/conformance/server.mjs", self.name, config]
+        if self.language in ("Go", "Java"):
+            return [required_path(f"HOLDFAST_SDK_{self.language.upper()}"), config]
         return [required_path("HOLDFAST_SDK_PYTHON"), "sdk/python/conformance/serve.py", self.name, config]
 
 
 TARGETS = {
     target.name: target
     for target in [
-        *(Target(name, "Rust") for name in ("tower", "gateway")),
+        Target("tower", "Rust"),
+        Target("gateway", "Rust", has_sagas=False),
         *(Target(name, "TypeScript") for name in ("express4", "express5", "fastify", "hono")),
         *(Target(name, "Python") for name in ("fastapi", "starlette")),
         *(Target(name, "Python", workers=4) for name in ("flask", "django")),
+        Target("nethttp", "Go", has_sagas=False),
+        Target("spring", "Java", has_sagas=False),
     ]
 }
 
