@@ -11,6 +11,7 @@ pub mod files;
 pub mod gateway;
 pub mod global_groups;
 pub mod governance;
+pub mod hashing;
 pub mod humanize;
 pub mod ids;
 pub mod limits;

@@ -18,12 +18,13 @@
 #[cfg(test)]
 mod tests;
 
-use std::hash::{BuildHasher as _, RandomState};
+use std::hash::BuildHasher as _;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
 use std::time::Duration;
 
 use crate::clock::Monotonic;
+use crate::hashing::KeyedHasher;
 use crate::ids::Fingerprint;
 use crate::limits;
 use crate::region::calls::ReserveOutcome;
@@ -75,7 +76,7 @@ pub(super) enum AnomalyKind {
 /// The clients whose calls this node answers: all calls for the partitions that it leads, and replays for others.
 #[derive(Debug)]
 pub(super) struct AnomalyDetector {
-    hasher: RandomState,
+    hasher: KeyedHasher,
     /// Each client has one place, by its hash. While another client uses it, the client is not monitored on this node.
     clients: Box<[MonitoredClient]>,
     /// Hashes of the latest requests, each with its client and window.
@@ -135,7 +136,7 @@ impl AnomalyKind {
 impl Default for AnomalyDetector {
     fn default() -> Self {
         Self {
-            hasher: RandomState::new(),
+            hasher: KeyedHasher::default(),
             clients: std::iter::repeat_with(Default::default).take(limits::MAX_MONITORED_CLIENTS).collect(),
             requests: std::iter::repeat_with(Default::default).take(limits::MAX_REMEMBERED_REQUESTS).collect(),
         }

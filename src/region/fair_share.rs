@@ -5,6 +5,7 @@ use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use crate::hashing::KeyedHasher;
 use crate::ids::TenantId;
 use crate::limits;
 
@@ -18,7 +19,7 @@ pub(super) const fn has_room(most: usize, all: usize, own: usize) -> bool {
 #[derive(Debug, Default)]
 pub(super) struct TenantCounts {
     total: usize,
-    by_tenant: HashMap<TenantId, usize>,
+    by_tenant: HashMap<TenantId, usize, KeyedHasher>,
 }
 
 impl TenantCounts {

@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use crate::cluster_config::usage::RecordSize;
+use crate::hashing::KeyedHasher;
 use crate::ids::RecordKey;
 use crate::limits;
 use crate::reservation::Record;
@@ -16,7 +17,7 @@ pub(super) type SizedRecord = (Record, RecordSize);
 /// since the next command of such a key usually follows soon.
 #[derive(Default)]
 pub(super) struct RecordCache {
-    records: HashMap<RecordKey, CachedRecord>,
+    records: HashMap<RecordKey, CachedRecord, KeyedHasher>,
     /// Keys to remove from the cache once the batch is written.
     to_evict: Vec<RecordKey>,
     /// The number of the current batch.

@@ -7,11 +7,13 @@
 //! All changes go to RocksDB in one atomic write, so RocksDB always has the state at some position of the log. What a
 //! crash loses here is applied again from the log, like what it loses of RocksDB's memtable.
 
-use std::hash::{BuildHasher as _, RandomState};
+use std::hash::BuildHasher as _;
 use std::ops::Range;
 
 use bytes::Bytes;
 use hashbrown::HashTable;
+
+use crate::hashing::KeyedHasher;
 
 /// Rows by key.
 #[derive(Default)]
@@ -19,8 +21,7 @@ pub(super) struct RecentRows {
     /// Keys and values, including replaced values. One allocation, which is used again after a write-back.
     bytes: Vec<u8>,
     rows: HashTable<Row>,
-    /// Keyed, because clients choose keys.
-    hasher: RandomState,
+    hasher: KeyedHasher,
     /// How often the table was emptied.
     clears: u64,
 }

@@ -25,7 +25,8 @@ pub(crate) const LAYERS: &[&[&str]] = &[
 
 /// Modules outside the layers. They import the last layer and each other only. All modules except pure ones may import
 /// them.
-pub(crate) const LEAVES: &[&str] = &["clock", "files", "platform", "telemetry", "tls", "wan_simulator", "peer_proto"];
+pub(crate) const LEAVES: &[&str] =
+    &["clock", "files", "hashing", "platform", "telemetry", "tls", "wan_simulator", "peer_proto"];
 
 /// Modules whose files import each other in one direction, so that a reader can begin with any of them.
 pub(crate) const ACYCLIC: &[&str] = &["region"];

@@ -11,6 +11,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 
 use crate::clock::Monotonic;
+use crate::hashing::KeyedHasher;
 use crate::ids::{FencingToken, RecordKey, TenantId};
 use crate::region::fair_share::{self, TenantCounts};
 use crate::reservation::record::ActiveGrant;
@@ -37,7 +38,7 @@ struct LeaseTable {
     /// The keys that have changed while leases of earlier terms are loaded. What is known of them is newer than what is
     /// loaded. `None` once all are loaded.
     changed: Option<HashSet<RecordKey>>,
-    held: HashMap<RecordKey, GrantLease>,
+    held: HashMap<RecordKey, GrantLease, KeyedHasher>,
     /// The number of held keys of each tenant.
     counts: TenantCounts,
     due: BTreeMap<Due, RecordKey>,

@@ -1,11 +1,12 @@
 //! Wakes calls that wait for a key to change. Keys share a fixed number of notifiers, so a call can wake for another
 //! key and has to read its own again.
 
-use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
+use std::hash::BuildHasher as _;
 use std::sync::Arc;
 
 use tokio::sync::Notify;
 
+use crate::hashing::KeyedHasher;
 use crate::ids::RecordKey;
 use crate::state_machine::ChangedKey;
 
@@ -15,6 +16,7 @@ const NOTIFIERS: usize = 256;
 pub(crate) struct KeyWatchers {
     notifiers: Vec<Notify>,
     fallback: Notify,
+    hasher: KeyedHasher,
     /// Notified when anything was applied.
     pub(crate) applied: Arc<Notify>,
     /// Notified when a change of a `local` key was applied.
@@ -24,14 +26,20 @@ pub(crate) struct KeyWatchers {
 impl Default for KeyWatchers {
     fn default() -> Self {
         let bells = (0..NOTIFIERS).map(|_| Notify::new()).collect();
-        Self { notifiers: bells, fallback: Notify::new(), applied: Arc::default(), applied_local: Notify::new() }
+        Self {
+            notifiers: bells,
+            fallback: Notify::new(),
+            hasher: KeyedHasher::default(),
+            applied: Arc::default(),
+            applied_local: Notify::new(),
+        }
     }
 }
 
 impl KeyWatchers {
     /// The notifier of a key.
     pub(crate) fn notifier(&self, key: &RecordKey) -> &Notify {
-        let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(key);
+        let hash = self.hasher.hash_one(key);
         let at = usize::try_from(hash).unwrap_or_default() % NOTIFIERS;
         self.notifiers.get(at).unwrap_or(&self.fallback)
     }

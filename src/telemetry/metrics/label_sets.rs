@@ -3,12 +3,13 @@
 
 use std::collections::HashMap;
 use std::fmt::Display;
-use std::hash::{BuildHasher as _, RandomState};
+use std::hash::BuildHasher as _;
 use std::sync::{PoisonError, RwLock, RwLockReadGuard};
 
 use super::catalog::Metric;
 use super::exposition::Page;
 use super::instruments::Counter;
+use crate::hashing::KeyedHasher;
 use crate::limits;
 use crate::telemetry::LogThrottle;
 
@@ -48,7 +49,7 @@ pub(super) struct LabelSets<const LABELS: usize, const COUNTERS: usize> {
     /// Labels that the client chooses: these are replaced by [`OTHER`].
     client_chosen: [bool; LABELS],
     limits: LabelSetLimits,
-    hasher: RandomState,
+    hasher: KeyedHasher,
     table: RwLock<SetTable<LABELS, COUNTERS>>,
     overflows: Counter,
 }
@@ -56,7 +57,7 @@ pub(super) struct LabelSets<const LABELS: usize, const COUNTERS: usize> {
 #[derive(Debug)]
 struct SetTable<const LABELS: usize, const COUNTERS: usize> {
     /// By the hash of the labels. Two sets with the same hash would share their counters; that is as good as impossible.
-    sets: HashMap<u64, LabelSet<LABELS, COUNTERS>>,
+    sets: HashMap<u64, LabelSet<LABELS, COUNTERS>, KeyedHasher>,
     /// Number of sets of each tenant.
     by_tenant: HashMap<Box<str>, usize>,
     limit_log: LogThrottle,
@@ -64,9 +65,9 @@ struct SetTable<const LABELS: usize, const COUNTERS: usize> {
 
 impl<const LABELS: usize, const COUNTERS: usize> LabelSets<LABELS, COUNTERS> {
     pub(super) fn new(metric: &'static Metric, chosen: [bool; LABELS], most: LabelSetLimits) -> Self {
-        let (sets, by_tenant) = (HashMap::new(), HashMap::new());
+        let (sets, by_tenant) = (HashMap::default(), HashMap::new());
         let table = RwLock::new(SetTable { sets, by_tenant, limit_log: LogThrottle::new(LOG_WINDOW) });
-        let (hasher, overflows) = (RandomState::new(), Counter::new());
+        let (hasher, overflows) = (KeyedHasher::default(), Counter::new());
         Self { metric, client_chosen: chosen, limits: most, hasher, table, overflows }
     }
 
