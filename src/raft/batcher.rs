@@ -1,16 +1,16 @@
 //! Batches the operations of one group: those that wait while earlier writes are synced go into one log entry. There is
 //! no timer, so a single client never waits for others.
 
-use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::task::Poll;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
-use holdfast_client::trace::TraceContext;
 use openraft::Raft;
 use openraft::errors::{ClientWriteError, RaftError};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
+use tokio::sync::{mpsc, watch};
 use tokio::task::coop::unconstrained;
 
 use crate::clock;
@@ -21,30 +21,19 @@ use crate::raft::ProposeError;
 use crate::raft::entry_applier::EntryApplier;
 use crate::raft::group::Leadership;
 use crate::raft::proposal_scope::after_scope;
+use crate::raft::shared_batch::{Backlog, BatchWriter, Proposal, SharedBatch};
 use crate::raft::types::{LoggedBatch, NodeId, Types};
 use crate::state_machine::OperationReply;
 use crate::telemetry::metrics::{self, Overload};
 use crate::telemetry::traces::{Span, SpanKind};
 
-/// The result of a proposal.
-type Outcome = Result<OperationReply, ProposeError>;
-
-/// An operation that waits for a batch.
-struct QueuedOperation {
-    operation: LogOperation,
-    weight: usize,
-    reply: oneshot::Sender<Outcome>,
-    /// Its share of the bytes that may be queued or in flight. Released with the reply.
-    room: OwnedSemaphorePermit,
-    /// The span of the commit, if the call is recorded.
-    trace: Option<TraceContext>,
-}
-
 /// Accepts operations for a group. Cheap to clone.
 #[derive(Clone)]
 pub(super) struct Batcher {
-    queue: mpsc::Sender<QueuedOperation>,
-    room: Arc<Semaphore>,
+    queue: mpsc::Sender<BatchWriter>,
+    /// The last batch of the queue. Operations join no other, so they enter the log in the order of their proposals.
+    newest: Arc<Mutex<Weak<SharedBatch>>>,
+    backlog: Arc<Backlog>,
 }
 
 impl Batcher {
@@ -56,42 +45,54 @@ impl Batcher {
         in_flight: usize,
     ) -> (Self, impl Future<Output = ()> + Send) {
         let (queue, waiting) = mpsc::channel(limits::MAX_QUEUED_OPERATIONS);
-        let room = Arc::new(Semaphore::new(limits::MAX_QUEUED_BYTES));
-        (Self { queue, room }, serve(raft, peers, waiting, leadership, in_flight))
+        let batcher = Self { queue, newest: Arc::default(), backlog: Arc::default() };
+        (batcher, serve(raft, peers, waiting, leadership, in_flight))
     }
 
-    /// The number of operations that wait for a batch.
+    /// The number of operations that wait for the log.
     pub(super) fn queued_operations(&self) -> usize {
-        self.queue.max_capacity().saturating_sub(self.queue.capacity())
+        self.backlog.operations.load(Ordering::Relaxed)
     }
 
     /// The number of bytes that wait or are in flight.
     pub(super) fn queued_bytes(&self) -> usize {
-        limits::MAX_QUEUED_BYTES.saturating_sub(self.room.available_permits())
+        self.backlog.bytes.load(Ordering::Relaxed)
     }
 
-    /// Proposes an operation and waits for its outcome.
-    pub(super) async fn propose(&self, operation: LogOperation) -> Outcome {
-        let weight = operation.weight();
-        let share = u32::try_from(weight).unwrap_or(u32::MAX);
-        let room = Arc::clone(&self.room).try_acquire_many_owned(share).map_err(|_| overloaded(Overload::Bytes))?;
-        let (reply, outcome) = oneshot::channel();
+    /// Proposes an operation and waits for its outcome. If the caller is cancelled, the operation stays proposed.
+    pub(super) async fn propose(&self, operation: LogOperation) -> Result<OperationReply, ProposeError> {
         let span = Span::child("commit", SpanKind::Internal);
         let trace = span.as_ref().and_then(Span::context);
-        self.queue.try_send(QueuedOperation { operation, weight, reply, room, trace }).map_err(
-            |error| match error {
-                mpsc::error::TrySendError::Full(_) => overloaded(Overload::Operations),
-                mpsc::error::TrySendError::Closed(_) => {
-                    ProposeError::Definite("the partition is shutting down".to_owned())
-                }
-            },
-        )?;
-        let outcome =
-            outcome.await.unwrap_or_else(|_| Err(ProposeError::Indefinite("the partition stopped".to_owned())));
+        let (batch, place) = self.enqueue(Proposal { bytes: operation.weight(), operation, trace })?;
+        let outcome = batch.take_reply(place).await;
         if let Some(span) = span {
             span.end_step(outcome.is_ok());
         }
         outcome
+    }
+
+    /// Adds an operation to the newest batch, or begins the next one with it. Returns the batch and the place in it.
+    fn enqueue(&self, mut proposal: Proposal) -> Result<(Arc<SharedBatch>, usize), ProposeError> {
+        // The backlog grows only under this lock.
+        let mut newest = self.newest.lock().unwrap_or_else(PoisonError::into_inner);
+        if self.queued_bytes().saturating_add(proposal.bytes) > limits::MAX_QUEUED_BYTES {
+            return Err(overloaded(Overload::Bytes));
+        }
+        if self.queued_operations() >= limits::MAX_QUEUED_OPERATIONS {
+            return Err(overloaded(Overload::Operations));
+        }
+        if let Some(batch) = newest.upgrade() {
+            match batch.add(proposal) {
+                Ok(place) => return Ok((batch, place)),
+                Err(returned) => proposal = returned,
+            }
+        }
+        let (batch, writer) = SharedBatch::new(&self.backlog);
+        let Ok(place) = batch.add(proposal) else { unreachable!("a new batch accepts any operation") };
+        // The queue has room for a batch of each operation, so it refuses one only if it is closed.
+        self.queue.try_send(writer).map_err(|_| ProposeError::Definite("the partition is shutting down".to_owned()))?;
+        *newest = Arc::downgrade(&batch);
+        Ok((batch, place))
     }
 }
 
@@ -103,12 +104,12 @@ fn overloaded(limit: Overload) -> ProposeError {
 async fn serve(
     raft: Raft<Types, EntryApplier>,
     peers: Arc<Peers>,
-    mut waiting: mpsc::Receiver<QueuedOperation>,
+    mut waiting: mpsc::Receiver<BatchWriter>,
     mut leadership: watch::Receiver<Leadership>,
     in_flight: usize,
 ) {
     let mut writes = FuturesUnordered::new();
-    let mut first: Option<QueuedOperation> = None;
+    let mut first: Option<BatchWriter> = None;
     loop {
         tokio::select! {
             biased;
@@ -119,40 +120,21 @@ async fn serve(
             },
             // Batches in flight may stay open until the new leader is known. Waiting operations do not wait for them.
             leader = wait_until_deposed(&mut leadership), if first.is_some() => {
-                refuse_queued(first.take(), &mut waiting, leader);
+                while let Some(unwritten) = first.take().or_else(|| waiting.try_recv().ok()) {
+                    unwritten.finish(Err(ProposeError::NotLeader { leader }));
+                }
             }
         }
-        while let Some(operation) = first.take_if(|_| writes.len() < in_flight) {
-            let gathered;
-            (gathered, first) = gather(operation, &mut waiting);
+        if let Some(writer) = first.take_if(|_| writes.len() < in_flight) {
             // The first poll hands the batch to openraft, also if the task has used up its budget, so batches enter the
-            // log in the order in which they were gathered. The streams of other regions rely on that order.
-            let mut writing = Box::pin(unconstrained(write(&raft, &peers, gathered)));
+            // log in the order in which they were begun. The streams of other regions rely on that order.
+            let mut writing = Box::pin(unconstrained(write(&raft, &peers, writer)));
             if std::future::poll_fn(|context| Poll::Ready(writing.as_mut().poll(context))).await.is_pending() {
                 writes.push(writing);
             }
         }
     }
     while writes.next().await.is_some() {}
-}
-
-/// Takes the operations of one log entry. Also returns the first one of the next entry, if it had to be taken.
-fn gather(
-    first: QueuedOperation,
-    waiting: &mut mpsc::Receiver<QueuedOperation>,
-) -> (Vec<QueuedOperation>, Option<QueuedOperation>) {
-    let most = if first.operation.needs_own_entry() { 1 } else { limits::MAX_BATCH_OPERATIONS };
-    let (mut bytes, mut gathered) = (first.weight, Vec::with_capacity(most.min(waiting.len().saturating_add(1))));
-    gathered.push(first);
-    while gathered.len() < most {
-        let Ok(next) = waiting.try_recv() else { break };
-        bytes = bytes.saturating_add(next.weight);
-        if next.operation.needs_own_entry() || bytes > limits::MAX_BATCH_BYTES {
-            return (gathered, Some(next));
-        }
-        gathered.push(next);
-    }
-    (gathered, None)
 }
 
 /// Waits until this node is not the leader. Returns the leader, if it is known.
@@ -164,54 +146,24 @@ async fn wait_until_deposed(leadership: &mut watch::Receiver<Leadership>) -> Opt
     }
 }
 
-/// Refuses all waiting operations. None of them was proposed.
-fn refuse_queued(
-    mut next: Option<QueuedOperation>,
-    waiting: &mut mpsc::Receiver<QueuedOperation>,
-    leader: Option<NodeId>,
-) {
-    while let Some(QueuedOperation { reply, room, .. }) = next {
-        drop(room);
-        // The caller may have been cancelled.
-        let _ = reply.send(Err(ProposeError::NotLeader { leader }));
-        next = waiting.try_recv().ok();
-    }
-}
-
-async fn write(raft: &Raft<Types, EntryApplier>, peers: &Peers, gathered: Vec<QueuedOperation>) {
-    let mut operations = Vec::with_capacity(gathered.len());
-    let mut replies = Vec::with_capacity(gathered.len());
-    let mut traces = Vec::new();
-    for QueuedOperation { operation, reply, room, trace, .. } in gathered {
-        traces.extend(trace);
-        operations.push(operation);
-        replies.push((reply, room));
-    }
+/// Commits a batch, and gives its proposers their replies.
+async fn write(raft: &Raft<Types, EntryApplier>, peers: &Peers, writer: BatchWriter) {
+    let (operations, traces) = writer.seal();
     let voters: Vec<u64> = raft.voter_ids().collect();
     let batch = Batch { clock_unix_ms: peers.bounded_clock_unix_ms(&voters), operations };
     let batch = LoggedBatch { traces, ..LoggedBatch::new(batch) };
     let limit = Duration::from_millis(limits::PROPOSE_TIMEOUT_MS);
     let begun = clock::monotonic();
-    let failed = match tokio::time::timeout(limit, raft.client_write(batch)).await {
+    let outcome = match tokio::time::timeout(limit, raft.client_write(batch)).await {
         Ok(Ok(response)) => {
-            // Replies find their callers by position alone.
-            debug_assert_eq!(response.data.0.len(), replies.len(), "each operation has one reply");
-            metrics::count_batch(replies.len(), clock::monotonic().since(begun));
-            for ((reply, room), outcome) in replies.into_iter().zip(response.data.0) {
-                drop(room);
-                // The caller may have been cancelled. The operation stays committed.
-                let _ = reply.send(Ok(outcome));
-            }
-            return;
+            metrics::count_batch(response.data.0.len(), clock::monotonic().since(begun));
+            Ok(response.data.0)
         }
-        Ok(Err(RaftError::APIError(error))) => to_propose_error(&error),
-        Ok(Err(RaftError::Fatal(fatal))) => ProposeError::Indefinite(fatal.to_string()),
-        Err(_) => ProposeError::Indefinite(format!("no outcome within {} ms", limits::PROPOSE_TIMEOUT_MS)),
+        Ok(Err(RaftError::APIError(error))) => Err(to_propose_error(&error)),
+        Ok(Err(RaftError::Fatal(fatal))) => Err(ProposeError::Indefinite(fatal.to_string())),
+        Err(_) => Err(ProposeError::Indefinite(format!("no outcome within {} ms", limits::PROPOSE_TIMEOUT_MS))),
     };
-    for (reply, room) in replies {
-        drop(room);
-        let _ = reply.send(Err(failed.clone()));
-    }
+    writer.finish(outcome);
 }
 
 /// Converts openraft's write errors. `ForwardToLeader` means that nothing entered the log; all others are indefinite.

@@ -25,6 +25,7 @@ mod probe_shortcut;
 mod proposal_scope;
 mod quorum_recovery;
 mod raft_service;
+mod shared_batch;
 mod snapshot_builder;
 mod snapshot_exports;
 mod snapshot_receiver;
