@@ -61,9 +61,11 @@ pub(super) fn nested(to: &mut Vec<u8>, field: u8, write: impl FnOnce(&mut Vec<u8
         *place = short;
         return;
     }
-    let mut long = [0; 10];
-    prost::encoding::encode_varint(length as u64, &mut long.as_mut_slice());
-    drop(to.splice(start - 1..start, long.into_iter().take(prost::length_delimiter_len(length))));
+    let (end, added) = (to.len(), prost::length_delimiter_len(length) - 1);
+    to.resize(end + added, 0);
+    to.copy_within(start..end, start + added);
+    let (_, mut place) = to.split_at_mut(start - 1);
+    prost::encoding::encode_varint(length as u64, &mut place);
 }
 
 fn varint(to: &mut Vec<u8>, mut value: u64) {

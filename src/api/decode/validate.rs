@@ -85,7 +85,7 @@ pub(super) fn token(text: String) -> Result<String, ApiError> {
         let detail = format!("token has {} bytes, not 1 to {most}: send the one that reserve returned", text.len());
         return Err(invalid(Code::TokenInvalid, "token", detail));
     }
-    if !text.bytes().all(|byte| byte.is_ascii_graphic()) {
+    if !has_only(text.as_bytes(), |byte| byte.is_ascii_graphic()) {
         let detail = "token has an invalid character: send it exactly as reserve returned it";
         return Err(invalid(Code::TokenInvalid, "token", detail));
     }
@@ -227,12 +227,17 @@ fn check_headers(headers: &[v1::Header], rules: HeaderRules) -> Result<(), ApiEr
             let detail = format!("the name of header {at} is not an http token (rfc 9110 section 5.6.2)");
             return Err(invalid(malformed, field, detail));
         }
-        if !header.value.iter().all(|byte| is_field_byte(*byte)) {
+        if !has_only(&header.value, is_field_byte) {
             let detail = format!("header {at} has a control character in its value, such as cr, lf or nul");
             return Err(invalid(malformed, field, detail));
         }
     }
     Ok(())
+}
+
+/// Whether all bytes are allowed. Unlike `all` it does not stop early, so the compiler checks 16 bytes at a time.
+fn has_only(bytes: &[u8], is_allowed: impl Fn(u8) -> bool) -> bool {
+    bytes.iter().fold(true, |are_allowed, byte| are_allowed & is_allowed(*byte))
 }
 
 /// A token of RFC 9110 section 5.6.2.
