@@ -121,7 +121,10 @@ impl Router {
             }
             self.route(call, until).await
         });
-        let answered = trace::scope(context.filter(|context| context.is_sampled), answering).await;
+        let answered = match context.filter(|context| context.is_sampled) {
+            None if TraceContext::current().is_none() => answering.await,
+            sampled => trace::scope(sampled, answering).await,
+        };
         call_metrics::count_call(&self.region, call, begun, span, &answered);
         answered
     }

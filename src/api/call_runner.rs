@@ -1,9 +1,9 @@
 //! Parses, serves and answers one call of a stream that carries many. Used by client sessions, and by the streams on
 //! which other nodes forward calls.
 
-use std::pin::pin;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use holdfast_client::fingerprint::FINGERPRINT_VERSION;
 use holdfast_client::proto::v1;
 use holdfast_client::proto::v1::session_answer::Answer;
@@ -33,6 +33,11 @@ use crate::router::config_calls::{ConfigChangeCall, ConfigPositionCall, TrafficC
 use crate::router::key_response::KeyResponse;
 use crate::router::{self, Router, serve_forwarded};
 
+/// A call that has been parsed, and is served while it is polled.
+pub(super) type RunningCall<'a> = BoxFuture<'a, CallResult>;
+/// The answer to a call, or why it has none.
+pub(super) type CallResult = Result<Answer, ApiError>;
+
 /// Where a call is served.
 #[derive(Clone, Copy)]
 enum CallTarget<'a> {
@@ -42,13 +47,17 @@ enum CallTarget<'a> {
     ThisNode(&'a Region),
 }
 
-impl CallTarget<'_> {
-    async fn call<C: Call<Answer: KeyResponse>>(self, call: &C, until: Monotonic) -> Result<C::Answer, ApiError> {
-        let served = match self {
-            Self::AnyNode(router) => router.call(call, until).await,
-            Self::ThisNode(region) => serve_forwarded(region, call, until).await,
-        };
-        served.map_err(ApiError::from)
+impl<'a> CallTarget<'a> {
+    fn call<C>(self, call: C, until: Monotonic, into_answer: fn(C::Answer) -> Answer) -> RunningCall<'a>
+    where
+        C: Call<Answer: KeyResponse> + 'static,
+    {
+        Box::pin(async move {
+            Ok(into_answer(match self {
+                Self::AnyNode(router) => router.call(&call, until).await?,
+                Self::ThisNode(region) => serve_forwarded(region, &call, until).await?,
+            }))
+        })
     }
 }
 
@@ -65,13 +74,9 @@ struct CallOptions {
     only_compares: bool,
 }
 
-/// Answers a call of a client session.
-pub(super) async fn run_session_call(
-    services: &Services,
-    call: v1::SessionCall,
-    received: Monotonic,
-) -> v1::SessionAnswer {
-    let v1::SessionCall { id, timeout_ms, traceparent, call } = call;
+/// Parses a call of a client session. The future serves it.
+pub(super) fn run_session_call(services: &Services, call: v1::SessionCall, received: Monotonic) -> RunningCall<'_> {
+    let v1::SessionCall { timeout_ms, traceparent, call, .. } = call;
     let options = CallOptions {
         received,
         timeout: timeout(timeout_ms),
@@ -80,13 +85,7 @@ pub(super) async fn run_session_call(
         is_region_unreachable: false,
         only_compares: false,
     };
-    let serving = pin!(serve(CallTarget::AnyNode(&services.router), call, options));
-    let answer = trace::scope(TraceContext::parse(&traceparent), serving).await;
-    let answer = answer.unwrap_or_else(|error| {
-        error.report();
-        Answer::Failure(error.to_failure())
-    });
-    v1::SessionAnswer { id, answer: Some(answer) }
+    run(CallTarget::AnyNode(&services.router), call, &traceparent, options)
 }
 
 /// Answers a call that another node has forwarded. This node does not forward it again.
@@ -103,10 +102,7 @@ pub(super) async fn run_forwarded_call(region: &Region, call: ForwardCall, recei
         only_compares,
     };
     let served = match operate {
-        None => {
-            let serving = pin!(serve(CallTarget::ThisNode(region), call, options));
-            trace::scope(TraceContext::parse(&traceparent), serving).await.map(|answer| (Some(answer), None))
-        }
+        None => run(CallTarget::ThisNode(region), call, &traceparent, options).await.map(|answer| (Some(answer), None)),
         Some(operate) => {
             serve_operation(region, operate, options).await.map(|done| (None, Some(Operated { what: Some(done) })))
         }
@@ -190,57 +186,60 @@ fn timeout(timeout_ms: u32) -> Option<Duration> {
     (timeout_ms > 0).then(|| Duration::from_millis(u64::from(timeout_ms)))
 }
 
-async fn serve(target: CallTarget<'_>, message: Option<Message>, options: CallOptions) -> Result<Answer, ApiError> {
+/// Parses a call. The future serves it, in the trace of its caller.
+fn run<'a>(
+    target: CallTarget<'a>,
+    message: Option<Message>,
+    traceparent: &str,
+    options: CallOptions,
+) -> RunningCall<'a> {
+    let call = parse(target, message, options).unwrap_or_else(|error| Box::pin(std::future::ready(Err(error))));
+    match TraceContext::parse(traceparent) {
+        None => call,
+        context @ Some(_) => Box::pin(trace::scope(context, call)),
+    }
+}
+
+/// Each kind of call gets a future of its own type, which has neither the message nor the states of the other kinds.
+fn parse(target: CallTarget<'_>, message: Option<Message>, options: CallOptions) -> Result<RunningCall<'_>, ApiError> {
     let CallOptions { received, timeout, max_body_bytes, fingerprint, is_region_unreachable, only_compares } = options;
     let until = router::call_deadline(received, timeout, Duration::ZERO);
-    Ok(match message {
-        None => return Err(unsupported_call()),
-        Some(Message::Reserve(request)) => {
+    Ok(match message.ok_or_else(unsupported_call)? {
+        Message::Reserve(request) => {
             let input = decode::reserve(request, received)?;
-            Answer::Reserve(match target {
-                CallTarget::AnyNode(router) => reserve_call::reserve(router, input, timeout).await?,
+            match target {
+                CallTarget::AnyNode(router) => {
+                    Box::pin(async move { reserve_call::reserve(router, input, timeout).await.map(Answer::Reserve) })
+                }
                 CallTarget::ThisNode(_) => {
                     let until = router::call_deadline(received, timeout, input.wait());
                     let call = input.into_forwarded_call(fingerprint).ok_or_else(unsupported_call)?;
-                    Box::pin(target.call(&ReserveCall { is_region_unreachable, only_compares, ..call }, until)).await?
+                    target.call(ReserveCall { is_region_unreachable, only_compares, ..call }, until, Answer::Reserve)
                 }
-            })
+            }
         }
-        Some(Message::Complete(request)) => {
-            Answer::Complete(target.call(&decode::complete(request, max_body_bytes)?, until).await?)
-        }
-        Some(Message::Release(request)) => {
-            Answer::Release(Box::pin(target.call(&decode::release(request)?, until)).await?)
-        }
-        Some(Message::Extend(request)) => {
-            Answer::Extend(Box::pin(target.call(&decode::extend(request)?, until)).await?)
-        }
-        Some(Message::Checkpoint(request)) => {
-            Answer::Checkpoint(Box::pin(target.call(&decode::checkpoint(request)?, until)).await?)
-        }
-        Some(Message::Lookup(request)) => {
-            Answer::Lookup(Box::pin(target.call(&decode::lookup(&request)?, until)).await?)
-        }
-        Some(Message::Claim(request)) => {
-            Answer::Claim(Box::pin(target.call(&decode::claim(request, received)?, until)).await?)
-        }
-        Some(Message::Resolve(request)) => {
-            Answer::Resolve(Box::pin(target.call(&decode::resolve(request, max_body_bytes)?, until)).await?)
-        }
+        Message::Complete(request) => target.call(decode::complete(request, max_body_bytes)?, until, Answer::Complete),
+        Message::Release(request) => target.call(decode::release(request)?, until, Answer::Release),
+        Message::Extend(request) => target.call(decode::extend(request)?, until, Answer::Extend),
+        Message::Checkpoint(request) => target.call(decode::checkpoint(request)?, until, Answer::Checkpoint),
+        Message::Lookup(request) => target.call(decode::lookup(&request)?, until, Answer::Lookup),
+        Message::Claim(request) => target.call(decode::claim(request, received)?, until, Answer::Claim),
+        Message::Resolve(request) => target.call(decode::resolve(request, max_body_bytes)?, until, Answer::Resolve),
     })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::api::decode::ParsedReserve;
 
-    /// A node has one such future for each call in flight, so the rarest branch determines the size of all.
+    /// A node has one such future for each Reserve in flight, so the rarest branch determines the size of all.
     #[test]
-    fn the_future_of_a_call_is_small() {
-        fn size<F>(_: &impl FnOnce(&'static Services, v1::SessionCall, Monotonic) -> F) -> usize {
+    fn the_future_of_a_reserve_is_small() {
+        fn size<F>(_: &impl FnOnce(&'static Router, ParsedReserve, Option<Duration>) -> F) -> usize {
             size_of::<F>()
         }
-        let bytes = size(&run_session_call);
-        assert!(bytes < 5 * 1024, "{bytes} bytes: box the futures of rare branches");
+        let bytes = size(&reserve_call::reserve);
+        assert!(bytes < 4 * 1024, "{bytes} bytes: box the futures of rare branches");
     }
 }

@@ -1,11 +1,12 @@
-//! Sessions: many calls on one stream. `codec` splits messages into calls, `event_loop` runs the calls, `send_queue`
-//! has the answers that the connection has not sent yet.
+//! Sessions: many calls on one stream. `codec` splits messages into calls, `event_loop` starts them, `running_calls` has
+//! those in flight, and `send_queue` the answers that the connection has not sent yet.
 //!
 //! A session is limited in calls and in bytes, in both directions. At a limit the node stops reading, and the flow
 //! control of HTTP/2 stops the client. If the client disconnects, running calls still complete.
 
 mod codec;
 mod event_loop;
+mod running_calls;
 mod send_queue;
 
 use std::convert::Infallible;
@@ -87,7 +88,7 @@ impl Sessions {
         let place = place.map_err(|_| ApiError::from(Failure::Overloaded { retry_after: RETRY_AFTER }))?;
         let (queue, answers) = SendQueue::new();
         answers.send_hello();
-        let running = Session::new(self.services.clone(), caller, incoming, messages, queue).run(self.shutdown.clone());
+        let (services, shutdown) = (self.services.clone(), self.shutdown.clone());
         let mut tasks = self.tasks.lock().unwrap_or_else(PoisonError::into_inner);
         while let Some(ended) = tasks.try_join_next() {
             if let Err(error) = ended {
@@ -95,7 +96,7 @@ impl Sessions {
             }
         }
         tasks.spawn(async move {
-            running.await;
+            Session::new(&services, caller, incoming, messages, queue).run(shutdown).await;
             drop(place);
         });
         Ok(answers)

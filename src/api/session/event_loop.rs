@@ -1,5 +1,5 @@
 //! The event loop of a session: reads calls up to the limits, runs them concurrently, and queues their answers as they
-//! complete. A session has one task, a call has none.
+//! complete. A session has one task and one timer, a call has neither.
 //!
 //! Calls that are ready at the same time are read, started, answered and sent as one batch, with one log entry for each
 //! partition. No call waits for a batch to fill.
@@ -7,7 +7,6 @@
 //! Another task sends the answers. If a client does not read its answers, the session stops reading its calls, while
 //! running ones complete: another client may wait for one of them.
 
-use std::collections::HashMap;
 use std::collections::VecDeque;
 use std::pin::{Pin, pin};
 use std::task::{Context, Poll};
@@ -15,15 +14,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::Stream as _;
-use futures_util::StreamExt as _;
-use futures_util::future::BoxFuture;
-use futures_util::stream::FuturesUnordered;
 use holdfast_client::proto::v1;
 use prost::Message as _;
 use tokio::sync::watch;
 use tonic::{Status, Streaming};
 
 use super::codec::{CallId, Calls, ResponseFrames};
+use super::running_calls::{CallHead, RunningCalls};
 use super::send_queue::SendQueue;
 use crate::api::access::Caller;
 use crate::api::call_runner::run_session_call;
@@ -42,28 +39,9 @@ const ROUNDS_PER_POLL: usize = 16;
 /// Retry time after a call that timed out.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 
-/// The calls in flight.
-type RunningCalls = FuturesUnordered<BoxFuture<'static, AnsweredCall>>;
-
-/// An answered call.
-struct AnsweredCall {
-    answer: v1::SessionAnswer,
-    /// Bytes of the call, which counted against the limit until now.
-    bytes: usize,
-}
-
-/// What happens to a running call when the session ends.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum CallKind {
-    /// The call runs to completion.
-    Executes,
-    /// The call waits for another attempt, and is dropped: only its own caller depends on it.
-    Waits,
-}
-
 /// A session.
-pub(super) struct Session {
-    services: Services,
+pub(super) struct Session<'a> {
+    services: &'a Services,
     caller: Caller,
     /// `None` once no more calls are read.
     incoming: Option<Streaming<Calls>>,
@@ -71,17 +49,15 @@ pub(super) struct Session {
     send_queue: SendQueue,
     /// Calls that were read but not started, because too many are in flight.
     pending: VecDeque<Bytes>,
-    executing: RunningCalls,
-    waiting: RunningCalls,
-    in_flight: HashMap<u64, CallKind>,
+    running: RunningCalls<'a>,
     /// Bytes of the calls that were read but not answered.
     held_bytes: usize,
     final_status: Option<Status>,
 }
 
-impl Session {
+impl<'a> Session<'a> {
     pub(super) fn new(
-        services: Services,
+        services: &'a Services,
         caller: Caller,
         incoming: Streaming<Calls>,
         messages: MessageCounter,
@@ -94,9 +70,7 @@ impl Session {
             messages,
             send_queue,
             pending: VecDeque::new(),
-            executing: RunningCalls::new(),
-            waiting: RunningCalls::new(),
-            in_flight: HashMap::new(),
+            running: RunningCalls::default(),
             held_bytes: 0,
             final_status: None,
         }
@@ -113,7 +87,7 @@ impl Session {
             let mut out = ResponseFrames::default();
             if open && closing.as_mut().poll(context).is_ready() {
                 open = false;
-                self.shut_down(&mut out);
+                self.shut_down(context, &mut out);
             }
             if self.incoming.is_some() && expired.as_mut().poll(context).is_ready() {
                 self.incoming = None;
@@ -130,7 +104,7 @@ impl Session {
             // check found the queue full.
             let status = self.send_queue.watch_status(context);
             if status.disconnected {
-                self.disconnect();
+                self.disconnect(context);
             }
             let has_room = status.bytes < limits::SESSION_UNSENT_BYTES;
             let read = has_room && self.read(context);
@@ -147,7 +121,7 @@ impl Session {
                 break;
             }
         }
-        let over = self.incoming.is_none() && self.pending.is_empty() && self.in_flight.is_empty();
+        let over = self.incoming.is_none() && self.pending.is_empty() && self.running.count() == 0;
         if !over {
             return Poll::Pending;
         }
@@ -176,7 +150,7 @@ impl Session {
     }
 
     fn is_below_limits(&self) -> bool {
-        self.in_flight.len() < limits::MAX_CALLS_PER_SESSION as usize
+        self.running.count() < limits::MAX_CALLS_PER_SESSION as usize
             && self.held_bytes < limits::SESSION_UNANSWERED_BYTES
     }
 
@@ -184,7 +158,7 @@ impl Session {
     fn start(&mut self, out: &mut ResponseFrames) -> bool {
         let received = clock::monotonic();
         let mut started = 0;
-        while started < STARTS_PER_ROUND && self.in_flight.len() < limits::MAX_CALLS_PER_SESSION as usize {
+        while started < STARTS_PER_ROUND && self.running.count() < limits::MAX_CALLS_PER_SESSION as usize {
             let Some(bytes) = self.pending.pop_front() else { break };
             self.start_call(bytes, received, out);
             started += 1;
@@ -195,9 +169,11 @@ impl Session {
     fn start_call(&mut self, bytes: Bytes, received: Monotonic, out: &mut ResponseFrames) {
         let held = bytes.len();
         let refused = match v1::SessionCall::decode(bytes.clone()) {
-            Ok(mut call) if !self.in_flight.contains_key(&call.id) => match self.caller.authorize_in_session(&mut call)
-            {
-                Ok(()) => return self.run_call(call, held, received),
+            Ok(mut call) if !self.running.contains(call.id) => match self.caller.authorize_in_session(&mut call) {
+                Ok(()) => {
+                    let head = head_of(&call, held, received);
+                    return self.running.push(head, run_session_call(self.services, call, received));
+                }
                 Err(error) => (call.id, error),
             },
             Ok(call) => {
@@ -217,81 +193,42 @@ impl Session {
         out.push(&failure_answer(id, &error));
     }
 
-    fn run_call(&mut self, call: v1::SessionCall, bytes: usize, received: Monotonic) {
-        let (id, timeout_ms) = (call.id, call.timeout_ms);
-        let kind = call_kind(&call);
-        let services = self.services.clone();
-        let running = async move {
-            // Pinned in place: the future has several kilobytes, and would be copied if it were moved into the timeout.
-            let answering = pin!(run_session_call(&services, call, received));
-            let answer = match timeout_ms {
-                0 => answering.await,
-                limit => {
-                    let limit = Duration::from_millis(u64::from(limit));
-                    tokio::time::timeout(limit, answering)
-                        .await
-                        .unwrap_or_else(|_| failure_answer(id, &timeout_error(timeout_ms)))
-                }
-            };
-            AnsweredCall { answer, bytes }
-        };
-        self.in_flight.insert(id, kind);
-        match kind {
-            CallKind::Executes => self.executing.push(Box::pin(running)),
-            CallKind::Waits => self.waiting.push(Box::pin(running)),
-        }
-    }
-
-    /// Encodes the answers that are ready. Returns whether there were any.
+    /// Runs the calls that can go on, and encodes the answers. Returns whether there were any.
     fn collect(&mut self, context: &mut Context<'_>, out: &mut ResponseFrames) -> bool {
-        let mut any = false;
-        for running in [&mut self.executing, &mut self.waiting] {
-            while let Poll::Ready(Some(AnsweredCall { answer, bytes })) = running.poll_next_unpin(context) {
-                self.in_flight.remove(&answer.id);
-                self.held_bytes = self.held_bytes.saturating_sub(bytes);
-                out.push(&answer);
-                any = true;
-            }
-        }
-        any
+        let before = self.running.count();
+        self.running.advance(context, |CallHead { id, bytes, timeout_ms, .. }, answer| {
+            self.held_bytes = self.held_bytes.saturating_sub(bytes);
+            out.push(&match answer.unwrap_or_else(|| Err(timeout_error(timeout_ms))) {
+                Ok(answer) => v1::SessionAnswer { id, answer: Some(answer) },
+                Err(error) => failure_answer(id, &error),
+            });
+        });
+        self.running.count() < before
     }
 
     /// The node shuts down: nothing more is read, waiting calls are sent to another node, the others are answered.
-    fn shut_down(&mut self, out: &mut ResponseFrames) {
+    fn shut_down(&mut self, context: &Context<'_>, out: &mut ResponseFrames) {
         self.incoming = None;
-        for (id, kind) in &self.in_flight {
-            match kind {
-                CallKind::Executes => {}
-                CallKind::Waits => out.push(&failure_answer(*id, &shutdown_error())),
-            }
+        for waiting in self.running.cancel(context, |call| call.may_wait) {
+            out.push(&failure_answer(waiting.id, &shutdown_error()));
         }
-        self.drop_waiting_calls();
     }
 
     /// The client has disconnected: running calls continue, as they may be committed already. The others are dropped.
-    fn disconnect(&mut self) {
+    fn disconnect(&mut self, context: &Context<'_>) {
         self.stop_reading();
-        self.drop_waiting_calls();
+        self.running.cancel(context, |call| call.may_wait);
     }
 
     fn stop_reading(&mut self) {
         self.incoming = None;
         self.pending.clear();
     }
-
-    fn drop_waiting_calls(&mut self) {
-        self.waiting.clear();
-        self.in_flight.retain(|_, kind| *kind == CallKind::Executes);
-    }
 }
 
-fn call_kind(call: &v1::SessionCall) -> CallKind {
-    match &call.call {
-        Some(v1::session_call::Call::Reserve(reserve)) if reserve.wait_ms.is_some_and(|wait_ms| wait_ms > 0) => {
-            CallKind::Waits
-        }
-        Some(_) | None => CallKind::Executes,
-    }
+fn head_of(call: &v1::SessionCall, bytes: usize, received: Monotonic) -> CallHead {
+    let may_wait = matches!(&call.call, Some(v1::session_call::Call::Reserve(reserve)) if reserve.wait_ms() > 0);
+    CallHead { id: call.id, bytes, may_wait, received, timeout_ms: call.timeout_ms }
 }
 
 fn failure_answer(id: u64, error: &ApiError) -> v1::SessionAnswer {
