@@ -91,6 +91,10 @@ impl SharedOptions {
         // A new table is soon compacted, and compressed then. Compressing it in the flush would cost more time than it
         // saves space.
         options.set_compression_per_level(&[DBCompressionType::None, DBCompressionType::Lz4]);
+        // Most reads are for new keys. Without a filter, each of them searches the write buffers. This one has about ten
+        // bits for a row.
+        options.set_memtable_whole_key_filtering(true);
+        options.set_memtable_prefix_bloom_ratio(0.005);
         options.set_enable_blob_files(true);
         options.set_min_blob_size(limits::BLOB_BYTES);
         options.set_blob_compression_type(DBCompressionType::Lz4);
