@@ -43,13 +43,14 @@ impl ExecutionInfo<'_> {
         if self.possible_duplicate {
             put(POSSIBLE_DUPLICATE, "true".to_owned());
         }
-        let hex: String = random.iter().map(|byte| format!("{byte:02x}")).collect();
-        let (trace, span) = hex.split_at_checked(32).unwrap_or_default();
+        let number = |bytes: &[u8]| bytes.iter().fold(0, |number: u128, byte| (number << 8) | u128::from(*byte));
+        let (trace, span) = random.split_at(16);
+        let (trace, span) = (number(trace), number(span));
         // W3C Trace Context: version 00, not sampled. Values of the client are kept.
         let made = [
             (KEY, format!("\"{}\"", self.key.replace('\\', "\\\\").replace('"', "\\\""))),
-            (CORRELATION_ID, trace.to_owned()),
-            (TRACEPARENT, format!("00-{trace}-{span}-00")),
+            (CORRELATION_ID, format!("{trace:032x}")),
+            (TRACEPARENT, format!("00-{trace:032x}-{span:016x}-00")),
         ];
         for (name, value) in made {
             if !headers.contains_key(&name)

@@ -322,7 +322,7 @@ impl Default for Settings {
             body_idle: Span::from_ms(60_000),
             connect_timeout: Span::from_ms(2_000),
             idle_timeout: Span::from_ms(1_500),
-            max_idle: 64,
+            max_idle: 1_024,
             health_every: Span::from_ms(5_000),
             drain: Span::from_ms(crate::limits::DEFAULT_DRAIN_MS),
             settle: Span::from_ms(10_000),

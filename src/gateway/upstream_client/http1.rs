@@ -141,8 +141,10 @@ impl Http1Client {
         let mut response = response.map(|body| body.map_err(Into::into).boxed_unsync());
         let defects = defects(&connection.record.take_received());
         // If a line was removed, both sides may disagree on where the body ends, so the connection is not reused.
-        if !defects.0.contains(&Defect::InvalidLine) {
-            let pool = Arc::clone(&self.pool);
+        let (is_reusable, pool) = (!defects.0.contains(&Defect::InvalidLine), Arc::clone(&self.pool));
+        if is_reusable && connection.sender.is_ready() {
+            pool.put(authority, connection);
+        } else if is_reusable {
             TokioExecutor::new().execute(async move {
                 if connection.sender.ready().await.is_ok() {
                     pool.put(authority, connection);
@@ -175,9 +177,11 @@ impl ConnectionPool {
     fn take(&self, authority: &Authority) -> Option<Connection> {
         let (mut idle, now) = (self.lock_idle(), monotonic());
         let connections = idle.connections.get_mut(authority)?;
-        connections.retain(|(connection, since)| self.is_usable(connection, *since, now));
         // Takes the newest one, so that the others can expire.
-        connections.pop().map(|(connection, _)| connection)
+        let mut newest_first = std::iter::from_fn(|| connections.pop());
+        newest_first
+            .find(|(connection, since)| self.is_usable(connection, *since, now))
+            .map(|(connection, _)| connection)
     }
 
     fn put(self: Arc<Self>, authority: Authority, connection: Connection) {
