@@ -7,9 +7,9 @@ use holdfast_client::proto::v1;
 
 use crate::limits;
 use crate::multi_region::state::UnsettledEpoch;
-use crate::region::health::Topology;
-use crate::region::home_admin::{HomeStatus, StreamStatus};
-use crate::region::status::{GroupState, GroupStatus, Status};
+use crate::region::admin::health::Topology;
+use crate::region::admin::homes::{HomeStatus, StreamStatus};
+use crate::region::admin::status::{GroupState, GroupStatus, Status};
 use crate::telemetry;
 
 pub(super) fn status(status: Status) -> v1::StatusResponse {

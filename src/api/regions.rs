@@ -11,7 +11,7 @@ use crate::cluster_config::command::ConfigChange;
 use crate::cluster_config::regions::{Failover, RegionChange, RegionEntry, RegionState, Regions};
 use crate::cluster_config::replication_limits::{ReplicationLimitChanges, ReplicationLimits};
 use crate::ids::RegionName;
-use crate::region::region_registry::RegionOverview;
+use crate::region::admin::region_registry::RegionOverview;
 
 /// Lists all regions, as applied by this node.
 pub(super) fn list(services: &Services) -> v1::RegionsResponse {

@@ -15,10 +15,10 @@ use super::fixture::{
     Fixture, LEADER, complete_operation, envelope, eu, fingerprint, grant_operation, in_ms, key, local_grant_operation,
     open_operation, reserve, test_deadline,
 };
+use super::keys::leader_call::LeaderCall;
+use super::keys::revalidation::CallTimes;
 use super::leader::PartitionLeader;
-use super::leader_call::LeaderCall;
 use super::partition::Partition;
-use super::revalidation::CallTimes;
 use crate::clock;
 use crate::cluster_config;
 use crate::cluster_config::command::{LimitChanges, TenantLimits};
@@ -28,7 +28,7 @@ use crate::codec::{self, pb};
 use crate::ids::{EndpointName, Epoch, FencingToken, Fingerprint, Nonce};
 use crate::limits;
 use crate::multi_region::attempt::{GrantScope, LOCAL_EPOCH};
-use crate::region::placement::Placement;
+use crate::region::keys::placement::Placement;
 use crate::reservation::record::Homing;
 use crate::reservation::record::{Record, RecordState};
 use crate::reservation::reply::Grant;
@@ -308,9 +308,9 @@ async fn only_a_node_with_every_cluster_key_calls_a_token_invalid() {
     let verified = node.region.release(&release, test_deadline()).await;
     assert!(verified.is_ok(), "the applied cluster keys are read first: {verified:?}");
 
-    let ahead = super::token_signer::TokenSigner::default();
+    let ahead = super::keys::token_signer::TokenSigner::default();
     ahead.update_keys(&[ClusterKey { id: 9, secret: [1; 32], created_at: LogTime::default() }]);
-    let granting = super::token_signer::GrantLocation {
+    let granting = super::keys::token_signer::GrantLocation {
         home: node.region.homes.hashed().first().unwrap(),
         region: &node.region.settings.region,
         partition: crate::ids::PartitionId(0),

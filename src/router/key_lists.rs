@@ -6,7 +6,7 @@ use crate::clock::{self, Monotonic};
 use crate::ids::PartitionId;
 use crate::limits;
 use crate::region::failure::CallError;
-use crate::region::key_lists::KeyScan;
+use crate::region::queries::lists::KeyScan;
 use crate::reservation::summary::KeySummary;
 
 /// Keys that one scan checks at most: about 2 ms.

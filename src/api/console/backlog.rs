@@ -9,7 +9,7 @@ use crate::api::config::default_deadline;
 use crate::ids::{PartitionId, TenantId};
 use crate::region::Region;
 use crate::region::failure::Failure;
-use crate::region::key_lists::KeyScan;
+use crate::region::queries::lists::KeyScan;
 use crate::reservation::record::RecordState;
 use crate::reservation::summary::{KeyFilter, KeySummary};
 use crate::{clock, limits};

@@ -13,7 +13,7 @@ use tokio::sync::Notify;
 use crate::clock::Monotonic;
 use crate::hashing::KeyedHasher;
 use crate::ids::{FencingToken, RecordKey, TenantId};
-use crate::region::fair_share::{self, TenantCounts};
+use crate::region::admission::fair_share::{self, TenantCounts};
 use crate::reservation::record::ActiveGrant;
 
 /// A time, and a number that orders the leases that end at the same time.

@@ -14,7 +14,7 @@ use crate::multi_region::route::Deployment;
 use crate::multi_region::state::{ConsistencyRevision, Home};
 use crate::policy::{Consistency, Severity};
 use crate::region::fixture::add_region_command;
-use crate::region::replays::GrantPolicy;
+use crate::region::keys::replays::GrantPolicy;
 
 fn us() -> RegionName {
     RegionName::parse("us").unwrap()

@@ -8,7 +8,7 @@ use super::*;
 use crate::ids::RecordKey;
 use crate::policy::Severity;
 use crate::region::fixture::eu;
-use crate::region::maintenance;
+use crate::region::partition::maintenance;
 use crate::reservation::KeyReply;
 use crate::reservation::command::{CommandKind, Doubt, Reserve};
 use crate::reservation::record::GrantTerms;

@@ -219,7 +219,7 @@ fn queries_and_alert_rules_name_existing_metrics() -> anyhow::Result<()> {
 #[test]
 fn the_page_lists_the_labels_of_other_modules() {
     let severities: Vec<&str> = crate::policy::Severity::ALL.iter().map(|severity| severity.as_str()).collect();
-    let roles: Vec<&str> = crate::region::status::Role::ALL.iter().map(|role| role.name()).collect();
+    let roles: Vec<&str> = crate::region::admin::status::Role::ALL.iter().map(|role| role.name()).collect();
     let text = labels();
     assert!(text.contains(&list(severities.into_iter())) && text.contains(&list(roles.into_iter())), "{text}");
 }

@@ -12,9 +12,9 @@ use super::{
 };
 use crate::api::encode::group_state;
 use crate::ids::RecordKey;
+use crate::region::admin::health::Topology;
+use crate::region::admin::status;
 use crate::region::calls::KeyLocation;
-use crate::region::health::Topology;
-use crate::region::status;
 use crate::telemetry;
 
 impl ReserveAnswer {

@@ -1,0 +1,222 @@
+//! Gauges of the region, read from their owners on each scrape.
+
+use std::collections::BTreeSet;
+use std::fmt::Display;
+use std::sync::atomic::Ordering;
+
+use crate::cluster_config::command::TenantLimits;
+use crate::cluster_config::regions::Failover;
+use crate::cluster_config::usage::Usage;
+use crate::ids::TenantId;
+use crate::raft::{Gauges, Leadership, LogProgress, Membership, NodeId};
+use crate::region::Region;
+use crate::region::admin::homes::HomeStatus;
+use crate::region::admin::status::Role;
+use crate::region::partition::Partition;
+use crate::store::GroupSizes;
+use crate::telemetry::metrics::catalog as t;
+use crate::telemetry::metrics::{self, Page};
+use crate::{clock, limits};
+
+/// The values of one group, read once for all its metrics.
+struct GroupValues<'a> {
+    partition: &'a Partition,
+    gauges: Gauges,
+    progress: LogProgress,
+    leadership: Leadership,
+    members: Membership,
+    sizes: GroupSizes,
+}
+
+impl Region {
+    /// Writes the region's metrics. Blocks while RocksDB computes the size of every group, so it must not run on an
+    /// async worker.
+    pub fn write_metrics(&self, page: &mut Page) {
+        let groups: Vec<GroupValues<'_>> = self.partitions.iter().map(read_group).collect();
+        self.write_node(page);
+        self.write_peers(page, &groups);
+        self.write_roles(page, &groups);
+        self.write_tenants(page);
+        self.write_homes(page);
+        self.write_reviews(page);
+        self.write_credentials(page);
+        write_raft(page, &groups);
+        write_store(page, &groups);
+    }
+
+    fn write_node(&self, page: &mut Page) {
+        let group = &self.settings.group;
+        let labels: [&dyn Display; 4] =
+            [&env!("CARGO_PKG_VERSION"), &group.cluster_id, &self.settings.region, &group.node_id];
+        page.metric(&t::NODE_INFO).value(&labels, 1);
+        page.single_sample(&t::FREE_DISK_BYTES, self.free_disk_bytes.load(Ordering::Relaxed));
+        page.single_sample(&t::MIN_FREE_DISK_BYTES, self.settings.min_free_disk_bytes);
+        let mut samples = page.metric(&t::BACKUP_AGE);
+        let age_ms = self.backup_age_ms();
+        if age_ms.is_some() || self.needs_backups() {
+            samples.value(&[], age_ms.map_or_else(|| "+Inf".to_owned(), |ms| (ms / 1_000).to_string()));
+        }
+    }
+
+    fn write_tenants(&self, page: &mut Page) {
+        let config = self.cluster_config();
+        let made = || config.tenants.iter().take(limits::MAX_LABEL_SETS);
+        let usages: Vec<(&TenantId, Usage)> = made().map(|(name, _)| (name, self.total_usage(name))).collect();
+        let mut metric = |metric, value: &dyn Fn(Usage) -> u64| {
+            let mut samples = page.metric(metric);
+            usages.iter().for_each(|(tenant, usage)| samples.value(&[tenant], value(*usage)));
+        };
+        metric(&t::TENANT_KEYS, &|usage| usage.keys);
+        metric(&t::TENANT_BYTES, &|usage| usage.bytes);
+        let mut limit = |metric, value: &dyn Fn(TenantLimits) -> Option<u64>| {
+            let mut samples = page.metric(metric);
+            for (name, tenant) in made() {
+                value(tenant.limits).into_iter().for_each(|value| samples.value(&[name], value));
+            }
+        };
+        limit(&t::TENANT_MAX_KEYS, &|limits| limits.max_keys);
+        limit(&t::TENANT_MAX_BYTES, &|limits| limits.max_bytes);
+    }
+
+    fn write_credentials(&self, page: &mut Page) {
+        let mut samples = page.metric(&t::TOKEN_REMAINING);
+        for (name, seconds) in self.cluster_config().credentials.remaining_s(clock::wall_unix_ms()) {
+            samples.value(&[name], seconds);
+        }
+    }
+
+    fn write_homes(&self, page: &mut Page) {
+        let homes = self.home_statuses();
+        let mut samples = page.metric(&t::HOME_ACTING);
+        for HomeStatus { name, partition, home, .. } in &homes {
+            for region in &home.order {
+                samples.value(&[name, partition, region], u8::from(*region == home.acting));
+            }
+        }
+        let mut each = |metric, value: &dyn Fn(&HomeStatus) -> Option<f64>| {
+            let mut samples = page.metric(metric);
+            for status in &homes {
+                value(status).into_iter().for_each(|value| samples.value(&[&status.name, &status.partition], value));
+            }
+        };
+        each(&t::HOME_EPOCH, &|status| Some(status.home.epoch.0 as f64));
+        each(&t::HOME_LEASE, &|status| Some(status.lease_left.as_secs_f64()).filter(|left| *left > 0.0));
+        let in_doubt = |status: &HomeStatus| status.home.ended.iter().filter(|ended| ended.lost.is_none()).count();
+        each(&t::HOME_LEASE_OVER, &|status| Some(status.lease_expired_for.as_secs_f64()));
+        each(&t::EPOCHS_IN_DOUBT, &|status| Some(in_doubt(status) as f64));
+        each(&t::UNSHIPPED_CHANGES, &|status| status.replication_lag.map(|(changes, _)| changes as f64));
+        each(&t::UNSHIPPED_AGE, &|status| status.replication_lag.map(|(_, age)| age.as_secs_f64()));
+        let mut samples = page.metric(&t::UNSHIPPED_LOCAL_CHANGES);
+        for partition in self.partitions.iter().filter(|partition| partition.slot.is_serving()) {
+            for home in &self.homes.all() {
+                let unreplicated = partition.unreplicated_local(home);
+                unreplicated.into_iter().for_each(|changes| samples.value(&[home, &partition.id()], changes));
+            }
+        }
+        let mut samples = page.metric(&t::MANUAL_FAILOVER);
+        if self.global().is_some() {
+            samples.value(&[], u8::from(self.cluster_config().failover == Failover::Manual));
+        }
+        let mut samples = page.metric(&t::VOTES);
+        if self.global().is_some() {
+            samples.value(&[], self.vote_count());
+        }
+        let mut samples = page.metric(&t::OPEN_CONFLICTS);
+        for replica in self.global().into_iter().flat_map(|global| global.replicas()) {
+            // Read errors are reported by other metrics.
+            let open = replica.open_tasks(None, limits::MAX_LABEL_SETS).map_or(0, |open| open.len());
+            samples.value(&[&replica.group().partition()], open);
+        }
+    }
+
+    fn write_peers(&self, page: &mut Page, groups: &[GroupValues<'_>]) {
+        let me = self.settings.group.node_id;
+        let members = groups.iter().flat_map(|group| group.members.nodes.keys().copied());
+        let others: BTreeSet<NodeId> = members.filter(|id| *id != me).collect();
+        let mut samples = page.metric(&t::PEER_REACHABLE);
+        for id in others {
+            samples.value(&[&id], u8::from(self.peers.is_reachable(id)));
+        }
+    }
+
+    fn write_roles(&self, page: &mut Page, groups: &[GroupValues<'_>]) {
+        let me = self.settings.group.node_id;
+        let mut samples = page.metric(&t::RAFT_ROLE);
+        for group in groups {
+            let stopped = group.partition.group.stop_reason().is_some();
+            let now = Role::of(me, group.leadership, &group.members, stopped);
+            for role in Role::ALL {
+                samples.value(&[&group.partition.id(), &role.name()], u8::from(role == now));
+            }
+        }
+    }
+}
+
+fn read_group(partition: &Partition) -> GroupValues<'_> {
+    let group = &partition.group;
+    GroupValues {
+        partition,
+        gauges: group.gauges(),
+        progress: group.progress(),
+        leadership: group.leader(),
+        members: group.members(),
+        // Sizes that RocksDB does not return count as 0. Its errors are reported by other metrics.
+        sizes: group.store().sizes().unwrap_or_default(),
+    }
+}
+
+/// Writes one sample for each partition.
+fn write_each<V: Display>(
+    page: &mut Page,
+    metric: &'static t::Metric,
+    groups: &[GroupValues<'_>],
+    value: impl Fn(&GroupValues<'_>) -> V,
+) {
+    let mut samples = page.metric(metric);
+    for group in groups {
+        samples.value(&[&group.partition.id()], value(group));
+    }
+}
+
+fn write_raft(page: &mut Page, groups: &[GroupValues<'_>]) {
+    let mut samples = page.metric(&t::RAFT_LAG);
+    for group in groups {
+        for (peer, lag) in &group.gauges.lag {
+            samples.value(&[&group.partition.id(), peer], lag);
+        }
+    }
+    let mut samples = page.metric(&t::RAFT_QUORUM_AGE);
+    for group in groups {
+        if let Some(age) = group.gauges.quorum_ack_age {
+            samples.value(&[&group.partition.id()], age.as_secs_f64());
+        }
+    }
+    write_each(page, &t::RAFT_LEADER, groups, |group| group.leadership.leader.unwrap_or_default());
+    write_each(page, &t::RAFT_LEADER_CHANGES, groups, |group| metrics::leader_changes(group.partition.id()));
+    write_each(page, &t::RAFT_TERM, groups, |group| group.progress.term);
+    write_each(page, &t::RAFT_VOTERS, groups, |group| group.members.voters.len());
+    write_each(page, &t::RAFT_LEARNERS, groups, |group| {
+        group.members.nodes.len().saturating_sub(group.members.voters.len())
+    });
+    write_each(page, &t::RAFT_LAST_LOG, groups, |group| group.progress.last_log_index);
+    write_each(page, &t::RAFT_APPLIED, groups, |group| group.progress.applied_index);
+    write_each(page, &t::RAFT_SNAPSHOT, groups, |group| group.progress.snapshot_index);
+    write_each(page, &t::RAFT_PURGED, groups, |group| group.progress.purged_index);
+    write_each(page, &t::QUEUED_OPERATIONS, groups, |group| group.gauges.queued_operations);
+    write_each(page, &t::QUEUED_BYTES, groups, |group| group.gauges.queued_bytes);
+}
+
+fn write_store(page: &mut Page, groups: &[GroupValues<'_>]) {
+    write_each(page, &t::HELD_KEYS, groups, |group| group.partition.held_keys());
+    write_each(page, &t::PARTITION_SERVING, groups, |group| u8::from(group.partition.group.stop_reason().is_none()));
+    write_each(page, &t::CLOCK_HELD, groups, |group| u8::from(group.partition.is_clock_held()));
+    write_each(page, &t::LOG_TIME, groups, |group| {
+        let ms = group.partition.group.state().log_time.unix_ms();
+        format!("{}.{:03}", ms / 1_000, ms % 1_000)
+    });
+    write_each(page, &t::STORE_KEYS, groups, |group| group.sizes.keys);
+    write_each(page, &t::STORE_LIVE_BYTES, groups, |group| group.sizes.live_bytes);
+    write_each(page, &t::STORE_TABLE_BYTES, groups, |group| group.sizes.table_bytes);
+    write_each(page, &t::STORE_BLOB_BYTES, groups, |group| group.sizes.blob_bytes);
+    write_each(page, &t::STORE_MEMORY_BYTES, groups, |group| group.sizes.memory_bytes);
+}

@@ -1,0 +1,162 @@
+//! The active policies, parsed once for each revision.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError, RwLock};
+
+use holdfast_client::fingerprint::Selection;
+
+use crate::cluster_config::ClusterConfig;
+use crate::cluster_config::fingerprint_selection::BUILT_IN;
+use crate::ids::{EndpointName, PolicyName, TenantId};
+use crate::multi_region::state::ConsistencyRevision;
+use crate::policy::Severity;
+use crate::policy::consistency_rules::ConsistencyRules;
+use crate::policy::contract::Contract;
+use crate::policy::document::{CompletePolicy, Document};
+use crate::policy::set::{PolicySet, Source};
+use crate::region::failure::{Cause, Failure, LONGEST_RETRY};
+use crate::reservation::record::GrantTerms;
+
+/// The active policies, as parsed by this node.
+pub(crate) struct PolicyCache {
+    pub(crate) defaults: CompletePolicy,
+    parsed: RwLock<Arc<ParsedPolicies>>,
+    /// Held by the thread that parses a new revision. Others that need the revision wait.
+    parse_lock: Mutex<()>,
+    /// Selections by number. The meaning of a number never changes.
+    selections: RwLock<BTreeMap<u32, Arc<Selection>>>,
+}
+
+/// A parsed revision of the policies.
+#[derive(Default)]
+pub(crate) struct ParsedPolicies {
+    revision: u32,
+    pub(crate) policies: PolicySet,
+    /// Number of the fingerprint selection of each policy.
+    selections: BTreeMap<PolicyName, u32>,
+    /// Why this node cannot parse the policies: a node of a newer version validated them.
+    parse_error: Option<String>,
+    /// Consistency of the endpoints, which all regions have to agree on.
+    consistencies: Arc<ConsistencyRules>,
+}
+
+/// Contract and terms of a tenant's endpoint in the current revision.
+pub(crate) struct EffectivePolicy<'a> {
+    /// `None` if no policy names the endpoint.
+    pub(crate) name: Option<&'a PolicyName>,
+    pub(crate) contract: &'a Contract,
+    pub(crate) terms: GrantTerms,
+    /// Number of the fingerprint selection.
+    pub(crate) selection: u32,
+}
+
+impl ParsedPolicies {
+    fn parse(config: &ClusterConfig) -> Self {
+        let (revision, known) = (config.revision(), config.policies());
+        let sources: Vec<Source<'_>> =
+            config.sources.iter().map(|source| Source { name: &source.name, text: &source.text }).collect();
+        let selections = known.into_iter().map(|(name, known)| (name, known.selection)).collect();
+        match PolicySet::parse(&sources) {
+            Ok(policies) => {
+                let consistencies = ConsistencyRules::from_policies(&policies).into();
+                Self { revision, policies, selections, parse_error: None, consistencies }
+            }
+            Err(refusals) => {
+                let error = refusals.first().map(ToString::to_string).unwrap_or_default();
+                tracing::error!(revision, error, "cannot parse the policies: is this node older than the others?");
+                Self { revision, selections, parse_error: Some(error), ..Self::default() }
+            }
+        }
+    }
+}
+
+impl PolicyCache {
+    /// `unnamed` is the severity whose defaults apply to endpoints that no policy names.
+    pub(crate) fn new(unnamed: Severity) -> Self {
+        let unnamed = Document::defaults_without_policy(unnamed).into_complete();
+        Self {
+            defaults: unnamed,
+            parsed: RwLock::default(),
+            parse_lock: Mutex::default(),
+            selections: RwLock::default(),
+        }
+    }
+
+    /// Returns the parsed policies of the state's revision, or of a later one.
+    pub(crate) fn current(&self, config: &ClusterConfig) -> Result<Arc<ParsedPolicies>, Failure> {
+        let (mut parsed, revision) = (self.latest(), config.revision());
+        if parsed.revision < revision {
+            let _parsing = self.parse_lock.lock().unwrap_or_else(PoisonError::into_inner);
+            parsed = self.latest();
+            if parsed.revision < revision {
+                parsed = Arc::new(ParsedPolicies::parse(config));
+                *self.parsed.write().unwrap_or_else(PoisonError::into_inner) = Arc::clone(&parsed);
+            }
+        }
+        match &parsed.parse_error {
+            Some(error) => {
+                let reason = format!(
+                    "this node cannot parse revision {revision} of the policies ({error}): is it older than the others?"
+                );
+                Err(Cause::other(reason, LONGEST_RETRY).definite())
+            }
+            None => Ok(parsed),
+        }
+    }
+
+    fn latest(&self) -> Arc<ParsedPolicies> {
+        Arc::clone(&self.parsed.read().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// Returns the consistencies that regions have to agree on. `None` if this node cannot parse the policies.
+    pub(crate) fn consistency_revision(&self, config: &ClusterConfig) -> Option<ConsistencyRevision> {
+        let parsed = self.current(config).ok()?;
+        Some(ConsistencyRevision { revision: parsed.revision, endpoints: Arc::clone(&parsed.consistencies) })
+    }
+
+    /// Returns contract, terms and selection of a tenant's endpoint.
+    pub(crate) fn effective<'a>(
+        &'a self,
+        parsed: &'a ParsedPolicies,
+        tenant: &TenantId,
+        endpoint: &EndpointName,
+    ) -> EffectivePolicy<'a> {
+        let found = parsed.policies.find(Some(tenant), endpoint);
+        let (contract, selection) = match found {
+            Some((name, policy)) => {
+                (&policy.complete.contract, parsed.selections.get(name).copied().unwrap_or(BUILT_IN))
+            }
+            None => (&self.defaults.contract, BUILT_IN),
+        };
+        EffectivePolicy {
+            name: found.map(|(name, _)| name),
+            contract,
+            terms: contract.terms(parsed.revision),
+            selection,
+        }
+    }
+
+    pub(crate) fn selection(&self, number: u32) -> Option<Arc<Selection>> {
+        self.selections.read().unwrap_or_else(PoisonError::into_inner).get(&number).cloned()
+    }
+
+    pub(crate) fn cache_selection(&self, number: u32, selection: &Arc<Selection>) {
+        let mut selections = self.selections.write().unwrap_or_else(PoisonError::into_inner);
+        selections.insert(number, Arc::clone(selection));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::policy::Consistency;
+
+    /// Nodes of another region may have another default severity, and may grant the same key.
+    #[test]
+    fn only_a_policy_makes_an_endpoint_local() {
+        let (tenant, endpoint) = (TenantId::parse("acme").unwrap(), EndpointName::parse("pay").unwrap());
+        let (policies, parsed) = (PolicyCache::new(Severity::Low), ParsedPolicies::default());
+        let contract = policies.effective(&parsed, &tenant, &endpoint).contract;
+        assert_eq!((contract.severity, contract.consistency), (Severity::Low, Consistency::Home));
+    }
+}

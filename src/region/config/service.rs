@@ -1,0 +1,320 @@
+//! Queries on the cluster configuration, as this node has applied it: the policy of an endpoint, tenants, usage, audit.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use holdfast_client::fingerprint::{FINGERPRINT_VERSION, FINGERPRINT_VERSION_2, Selection};
+use holdfast_client::keys::KeyKind;
+
+use crate::clock::{self, Monotonic};
+use crate::cluster_config::audit::AuditEntry;
+use crate::cluster_config::fingerprint_selection::{BUILT_IN, SelectionSpec};
+use crate::cluster_config::regions::{RegionEntry, RegionState};
+use crate::cluster_config::state::{AllowedTenants, Revision};
+use crate::cluster_config::usage::Usage;
+use crate::cluster_config::{self, ClusterConfig};
+use crate::ids::{EndpointName, FingerprintMethod, HomeId, PartitionId, PolicyName, RecordKey, TenantId};
+use crate::limits;
+use crate::policy::Severity;
+use crate::policy::contract::Contract;
+use crate::policy::set::PolicySet;
+use crate::raft::Group;
+use crate::region::Region;
+use crate::region::config::policy_cache::EffectivePolicy;
+use crate::region::failure::{Cause, Failure, InvalidInput, unexpected_reply};
+
+/// How long a call waits for this node to apply a tenant or a selection that other nodes know.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(2);
+
+impl Region {
+    /// The cluster configuration, as applied by this node.
+    #[must_use]
+    pub fn cluster_config(&self) -> Arc<ClusterConfig> {
+        self.homes.cluster_config()
+    }
+
+    /// Whether the configuration is as new as before this node started. After a crash it may be any earlier one.
+    #[must_use]
+    pub fn is_config_recovered(&self) -> bool {
+        self.homes.is_recovered()
+    }
+
+    /// Calls `then` on the terms that new keys of an endpoint get, and on the cluster configuration. Fails until the
+    /// configuration is recovered after a start.
+    pub(crate) fn with_effective_policy<T>(
+        &self,
+        tenant: &TenantId,
+        endpoint: &EndpointName,
+        then: impl FnOnce(EffectivePolicy<'_>, &ClusterConfig) -> T,
+    ) -> Result<T, Failure> {
+        let config = self.recovered_config()?;
+        let parsed = self.policies.current(&config)?;
+        Ok(then(self.policies.effective(&parsed, tenant, endpoint), &config))
+    }
+
+    /// A copy of the active policies, with this node's default severity.
+    pub(crate) fn policy_set(&self) -> Result<PolicySet, Failure> {
+        let parsed = self.policies.current(&*self.recovered_config()?)?;
+        Ok(parsed.policies.clone().with_default_severity(self.unnamed_severity()))
+    }
+
+    fn recovered_config(&self) -> Result<Arc<ClusterConfig>, Failure> {
+        if !self.homes.is_recovered() {
+            return Err(not_applied("all policies from before its start"));
+        }
+        Ok(self.cluster_config())
+    }
+
+    /// The contract of an endpoint, with the name of its policy, if it has one, and the revision of the policies.
+    ///
+    /// # Errors
+    /// If this node does not know the policies yet, or cannot parse them.
+    pub fn contract(
+        &self,
+        tenant: &TenantId,
+        endpoint: &EndpointName,
+    ) -> Result<(Contract, Option<PolicyName>, u32), Failure> {
+        self.with_effective_policy(tenant, endpoint, |policy, _| {
+            (policy.contract.clone(), policy.name.cloned(), policy.terms.policy_revision)
+        })
+    }
+
+    /// Severity of an endpoint: how bad a second execution of its requests is.
+    #[must_use]
+    pub fn severity_of(&self, tenant: &TenantId, endpoint: &EndpointName) -> Severity {
+        self.with_effective_policy(tenant, endpoint, |policy, _| policy.contract.severity)
+            .unwrap_or_else(|_| self.unnamed_severity())
+    }
+
+    /// How fingerprints of an endpoint's new keys are computed: the version from the settings or else from the cluster's
+    /// version, the selection from its policy. If the policies cannot be read, no key is granted, and the record of a known key names its own method.
+    #[must_use]
+    pub fn fingerprint_method(&self, tenant: &TenantId, endpoint: &EndpointName) -> FingerprintMethod {
+        let selection = self.with_effective_policy(tenant, endpoint, |policy, _| policy.selection).unwrap_or(BUILT_IN);
+        let by_cluster = || match self.cluster_config().version.has_new_fingerprints() {
+            true => FINGERPRINT_VERSION_2,
+            false => FINGERPRINT_VERSION,
+        };
+        FingerprintMethod { version: self.settings.fingerprint_version.unwrap_or_else(by_cluster), selection }
+    }
+
+    /// Returns the selection with this number. Waits until this node has applied it.
+    ///
+    /// # Errors
+    /// When this node does not apply it in time. Nothing was done.
+    pub async fn selection(&self, number: u32, until: Monotonic) -> Result<Arc<Selection>, Failure> {
+        if let Some(selection) = self.policies.selection(number) {
+            return Ok(selection);
+        }
+        let spec = if number == BUILT_IN {
+            SelectionSpec::built_in()
+        } else {
+            let text = self.wait_for_config(until, |config| config.selections.get(&number).cloned()).await;
+            let text = text.ok_or_else(|| not_applied(format!("fingerprint selection {number}")))?;
+            SelectionSpec::from_json(&text).map_err(|error| unexpected_reply(&error))?
+        };
+        let selection = Arc::new(spec.selection().map_err(|error| unexpected_reply(&error))?);
+        self.policies.cache_selection(number, &selection);
+        Ok(selection)
+    }
+
+    /// Returns the home of a key. Refuses keys of tenants that may have none.
+    pub(crate) async fn home_of(&self, key: &RecordKey, until: Monotonic) -> Result<HomeId, Failure> {
+        // An opaque key may belong to the home of its tenant.
+        let is_certain = |key: &RecordKey| match key.key.kind() {
+            // The home of a region that was added is in the configuration.
+            KeyKind::Tagged(tagged) => {
+                self.homes.hashed().iter().any(|home| home.as_str() == tagged.home()) || self.homes.is_recovered()
+            }
+            KeyKind::Opaque => self.homes.hashed().len() == 1 || self.homes.is_recovered(),
+        };
+        let known = || if is_certain(key) { self.homes.resolve(key).transpose() } else { None };
+        let home = match known() {
+            Some(home) => Some(home),
+            None => Box::pin(self.wait_for_config(until, |_| known())).await,
+        };
+        Ok(home.ok_or_else(|| not_applied(format!("tenant {}", key.tenant)))??)
+    }
+
+    /// The severity whose defaults apply to endpoints that no policy names.
+    #[must_use]
+    pub fn unnamed_severity(&self) -> Severity {
+        self.policies.defaults.contract.severity
+    }
+
+    /// Whether only registered tenants may have keys.
+    #[must_use]
+    pub fn registered_only(&self) -> bool {
+        self.homes.tenants() == AllowedTenants::Registered
+    }
+
+    /// Checks whether a home can be assigned to a tenant.
+    ///
+    /// # Errors
+    /// When the cluster has no such home, or accepts unregistered tenants: the homes of their keys follow from a hash.
+    pub fn check_tenant_home(&self, home: &HomeId) -> Result<(), InvalidInput> {
+        if !self.homes.contains(home) {
+            let known = self.homes.joined_names();
+            return Err(InvalidInput::Tenant(format!(
+                "there is no home {home}: the homes of this cluster are {known}"
+            )));
+        }
+        // A region that left before the cluster registered keys has never begun its home.
+        let is_removed = |entry: &RegionEntry| entry.state == RegionState::Removed;
+        if !self.homes.hashed().contains(home)
+            && self.cluster_config().regions.get(&home.region()).is_some_and(is_removed)
+        {
+            return Err(InvalidInput::Tenant(format!("region {home} was removed: name another home, or none")));
+        }
+        if self.homes.tenants() == AllowedTenants::Any {
+            let text = "the cluster accepts unregistered tenants, whose keys get a home by hash: omit the home";
+            return Err(InvalidInput::Tenant(text.to_owned()));
+        }
+        Ok(())
+    }
+
+    /// Returns a revision of the policies with its files, as applied by this node.
+    ///
+    /// # Errors
+    /// When stored data cannot be read.
+    pub fn revision(
+        &self,
+        number: u32,
+    ) -> Result<Option<(Revision, Vec<cluster_config::command::PolicySource>)>, Failure> {
+        let group = self.config_client.group();
+        group.store().revision(number).map_err(|error| {
+            group.stop_serving(&error.to_string());
+            unexpected_reply(&error)
+        })
+    }
+
+    /// Returns entries of a partition's audit log from `from` on, as applied by this node. The number after the last
+    /// partition selects the decisions of the global group, of which a single-region cluster has none. `None` if there
+    /// is no such partition.
+    ///
+    /// # Errors
+    /// When stored data cannot be read.
+    pub fn audit(&self, partition: PartitionId, from: u64, limit: usize) -> Result<Option<Vec<AuditEntry>>, Failure> {
+        let Some(group) = self.audit_group(partition) else {
+            return Ok((usize::from(partition.0) == self.partitions.len()).then(Vec::new));
+        };
+        group.store().audit(from, limit).map(Some).map_err(|error| {
+            group.stop_serving(&error.to_string());
+            unexpected_reply(&error)
+        })
+    }
+
+    /// The number that the next entry of a partition's audit log gets. Partitions are numbered as for [`Self::audit`].
+    #[must_use]
+    pub fn next_audit_number(&self, partition: PartitionId) -> u64 {
+        self.audit_group(partition).map_or(0, |group| group.state().next_audit)
+    }
+
+    fn audit_group(&self, partition: PartitionId) -> Option<&Group> {
+        match usize::from(partition.0) == self.partitions.len() {
+            true => Some(self.global.as_ref()?.replica(PartitionId(0))?.group()),
+            false => self.group(partition),
+        }
+    }
+
+    /// Storage used by each registered tenant, and by the first of the others that have keys.
+    #[must_use]
+    pub fn tenant_usages(&self) -> BTreeMap<TenantId, Usage> {
+        let config = self.cluster_config();
+        let mut sums: BTreeMap<_, _> = config.tenants.keys().map(|name| (name.clone(), Usage::default())).collect();
+        for partition in &self.partitions {
+            partition.group.usages(|usages| {
+                for (name, usage) in usages.tenants() {
+                    if let Some(sum) = sums.get_mut(name) {
+                        *sum = sum.plus(usage);
+                    } else if sums.len() < 2 * limits::MAX_TENANTS {
+                        sums.insert(name.clone(), usage);
+                    }
+                }
+            });
+        }
+        sums
+    }
+
+    /// Storage used by the keys of one endpoint in all partitions.
+    #[must_use]
+    pub fn endpoint_usage(&self, tenant: &TenantId, endpoint: &EndpointName) -> Usage {
+        let each = self.partitions.iter().map(|partition| partition.group.usages(|usages| usages.of(tenant, endpoint)));
+        each.fold(Usage::default(), Usage::plus)
+    }
+
+    /// Storage used by a tenant's keys in all partitions, by endpoint, as applied by this node.
+    #[must_use]
+    pub fn usage(&self, tenant: &TenantId) -> BTreeMap<EndpointName, Usage> {
+        let mut sums: BTreeMap<EndpointName, Usage> = BTreeMap::new();
+        for partition in &self.partitions {
+            for (endpoint, usage) in partition.group.usages(|usages| usages.endpoints_of(tenant)) {
+                let sum = sums.entry(endpoint).or_default();
+                *sum = sum.plus(usage);
+            }
+        }
+        sums
+    }
+
+    /// Storage used by a tenant's keys in all partitions, over all endpoints.
+    #[must_use]
+    pub fn total_usage(&self, tenant: &TenantId) -> Usage {
+        let each = self.partitions.iter().map(|partition| partition.group.usages(|usages| usages.of_tenant(tenant)));
+        each.fold(Usage::default(), Usage::plus)
+    }
+
+    /// Whether a tenant may have keys, as far as this node has applied.
+    #[must_use]
+    pub fn knows_tenant(&self, tenant: &TenantId) -> bool {
+        self.homes.tenants() == AllowedTenants::Any || self.cluster_config().tenants.contains_key(tenant)
+    }
+
+    /// Waits until this node has applied the cluster configuration up to `position`.
+    ///
+    /// # Errors
+    /// When it has not in time. Nothing was done.
+    pub async fn wait_config_applied(&self, position: u64, until: Monotonic) -> Result<(), Failure> {
+        match self.config_client.wait_for_position(position, clock::monotonic().plus(APPLY_TIMEOUT).min(until)).await {
+            true => Ok(()),
+            false => Err(not_applied("the latest tenants and policies")),
+        }
+    }
+
+    /// Returns a log position that includes every change of the cluster configuration made before the call.
+    ///
+    /// # Errors
+    /// When this node cannot determine it.
+    pub async fn config_position(&self, until: Monotonic) -> Result<u64, Failure> {
+        self.config_client.latest_position(until).await
+    }
+
+    /// Calls `find` after every applied change until it returns a value. `None` after the deadline.
+    async fn wait_for_config<T>(&self, until: Monotonic, find: impl Fn(&ClusterConfig) -> Option<T>) -> Option<T> {
+        self.config_client.wait_for(clock::monotonic().plus(APPLY_TIMEOUT).min(until), find).await
+    }
+
+    /// Refuses new keys of a closed tenant.
+    pub(crate) fn check_tenant_open(config: &ClusterConfig, tenant: &TenantId) -> Result<(), InvalidInput> {
+        match config.tenants.get(tenant) {
+            Some(known) if known.closed => Err(InvalidInput::TenantClosed { tenant: tenant.as_str().to_owned() }),
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    /// Proposes a change of the cluster configuration, if this node may; `until` bounds the wait for that.
+    ///
+    /// # Errors
+    /// When there is no outcome; the failure says whether that is definite.
+    pub async fn change_config(
+        &self,
+        command: cluster_config::ConfigCommand,
+        until: Monotonic,
+    ) -> Result<cluster_config::ConfigReply, Failure> {
+        self.config_client.propose(command, until).await
+    }
+}
+
+fn not_applied(what: impl Into<String>) -> Failure {
+    Cause::NotApplied(what.into()).definite()
+}

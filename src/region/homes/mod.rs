@@ -1,0 +1,9 @@
+//! What the leader of a partition does for each home: `controller` (epochs, failover), `lease_renewal`, `switchover`
+//! (planned moves), `shipper` (replicates the outbox), `backfill` (what was granted as the only region), `consistency`.
+
+pub(super) mod backfill;
+pub(super) mod consistency;
+pub(super) mod controller;
+pub(super) mod lease_renewal;
+pub(super) mod shipper;
+pub(super) mod switchover;

@@ -1,0 +1,394 @@
+//! The calls on a key that was granted: complete, release, extend, checkpoint, claim, resolve, lookup. Each finds the
+//! leader that serves the key, proposes its command, and converts the reply. `reserve` has the call that grants keys.
+
+use std::num::NonZeroU16;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use crate::clock::{self, Monotonic};
+use crate::codec;
+use crate::codec::token::Claims;
+use crate::ids::{EndpointName, FencingToken, PartitionId, RecordKey, TenantId};
+use crate::limits;
+use crate::multi_region::attempt::{GrantName, GrantScope};
+use crate::multi_region::state::EarlierEpochs;
+use crate::policy::Consistency;
+use crate::region::Region;
+use crate::region::calls::{
+    CheckpointCall, ClaimCall, ClaimOutcome, CompleteCall, CompleteOutcome, ExtendCall, GrantCall, GrantOutcome,
+    KeyDetails, Located, LookupCall, OperatorVerdict, ReleaseCall, ResolveCall, ResolveOutcome,
+};
+use crate::region::failure::{Cause, Failure, InvalidInput, RETRY, overloaded, unexpected_reply};
+use crate::region::keys::leader_call::{LeaderCall, region_unreachable};
+use crate::region::keys::placement::Placement;
+use crate::region::keys::replays::check_reportable;
+use crate::region::keys::revalidation::CallTimes;
+use crate::region::keys::token_signer::VerifyError;
+use crate::region::partition::Partition;
+use crate::reservation::KeyReply;
+use crate::reservation::command::{ClaimScope, CommandKind, Complete, KeyVerdict};
+use crate::reservation::record::{GrantTerms, Homing, RecordState};
+use crate::reservation::reply::CompletionResult;
+use crate::telemetry::metrics::Overload;
+
+/// Maximum wait for a cluster key that this node has not applied yet.
+const KEY_TIMEOUT: Duration = Duration::from_secs(2);
+
+impl Region {
+    /// The partition of a key.
+    #[must_use]
+    pub fn partition_of(&self, key: &RecordKey) -> PartitionId {
+        let count: NonZeroU16 = self.settings.partitions.get();
+        PartitionId(holdfast_client::keys::partition(key.tenant.as_str(), &key.key, count))
+    }
+
+    pub(crate) fn partition(&self, key: &RecordKey) -> Result<&Partition, Failure> {
+        self.partition_by_id(self.partition_of(key))
+    }
+
+    pub(crate) fn partition_by_id(&self, id: PartitionId) -> Result<&Partition, Failure> {
+        self.partitions.get(usize::from(id.0)).ok_or_else(|| unexpected_reply(&id))
+    }
+
+    /// Serves a call that names only a key. `until` bounds the wait until this node serves the partition.
+    pub(crate) async fn lead_key_call(&self, key: &RecordKey, until: Monotonic) -> Result<LeaderCall<'_>, Failure> {
+        let (partition, fixed) = (self.partition(key)?, self.home_of(key, until).await?);
+        // A new leader knows all `local` grants only once it serves. A follower uses what it has applied.
+        let _follows = partition.wait_for_leader(until).await;
+        let mut named = None;
+        for _ in 0..limits::MAX_RESERVE_RETRIES {
+            let placement = partition.place(key, &fixed, named.as_ref())?;
+            let mut served = partition.lead_call(&placement, partition.has_local_grant(key)?, until).await?;
+            named = Box::pin(served.consult(key, until)).await?;
+            if named.is_none() && !partition.is_misplaced(key, &served.home, &served.past) {
+                self.wait_for_cluster_key(until).await;
+                return Ok(served);
+            }
+        }
+        Err(overloaded(Overload::Races))
+    }
+
+    /// The same for a call with a token, and the token's claims. Only the token says which home has granted a
+    /// registered key, and only the region that made a `local` grant knows it and can end it.
+    async fn lead_token_call(
+        &self,
+        key: &RecordKey,
+        token: &str,
+        until: Monotonic,
+    ) -> Result<(LeaderCall<'_>, Claims), Failure> {
+        let (partition, fixed) = (self.partition(key)?, self.home_of(key, until).await?);
+        let is_local = codec::token::is_local(token);
+        if !is_local && (partition.global_view.is_none() || key.time_ms().is_some()) {
+            let served = partition.lead_call(&Placement::fixed(fixed, key, Homing::Implied), false, until).await?;
+            return Ok((served, self.verify_token(key, token, until).await?));
+        }
+        let claims = self.verify_token(key, token, until).await?;
+        if is_local && claims.region != self.settings.region {
+            return Err(Failure::OtherRegion { region: claims.region });
+        }
+        let served = partition.lead_call(&partition.place_token(key, &fixed, &claims.home), is_local, until).await?;
+        let own = served.past.is_registered().then(|| partition.read(partition.group.record(key))).transpose()?;
+        if let Some(own) = own.flatten().filter(|own| served.is_of_other_home(key, own)) {
+            Box::pin(served.discard(key, &own)).await?;
+        }
+        Ok((served, claims))
+    }
+
+    /// Waits for the cluster key, if this node has none. One that begins to lead right after its start may apply it a
+    /// moment later.
+    pub(crate) async fn wait_for_cluster_key(&self, until: Monotonic) {
+        if self.tokens.current_key().is_none() {
+            let deadline = clock::monotonic().plus(KEY_TIMEOUT).min(until);
+            let current = |_: &_| {
+                self.tokens.update_keys(&self.config_client.group().state().cluster_keys);
+                self.tokens.current_key()
+            };
+            let _current = Box::pin(self.config_client.wait_for(deadline, current)).await;
+        }
+    }
+
+    /// Verifies a token and returns its claims. Waits for a cluster key that this node may not have applied yet: only a
+    /// node that has applied all of them calls a token invalid.
+    async fn verify_token(&self, key: &RecordKey, token: &str, until: Monotonic) -> Result<Claims, Failure> {
+        let is_verified = |verified: &Result<Claims, VerifyError>| !matches!(verified, Err(VerifyError::NewerKey(_)));
+        let verify_with_latest = || {
+            self.tokens.update_keys(&self.config_client.group().state().cluster_keys);
+            self.tokens.verify(key, token)
+        };
+        let mut verified = self.tokens.verify(key, token);
+        if !is_verified(&verified) {
+            verified = verify_with_latest();
+        }
+        if !is_verified(&verified) {
+            let not_applied = || Cause::NotApplied("the cluster key of this token".to_owned()).definite();
+            let deadline = clock::monotonic().plus(KEY_TIMEOUT).min(until);
+            verified = match Box::pin(self.config_client.confirm_current(deadline)).await.map_err(|_| not_applied())? {
+                true => verify_with_latest(),
+                false => {
+                    let applied = |_: &_| Some(verify_with_latest()).filter(is_verified);
+                    Box::pin(self.config_client.wait_for(deadline, applied)).await.ok_or_else(not_applied)?
+                }
+            };
+        }
+        verified.map_err(|error| match error {
+            VerifyError::Invalid(invalid) => invalid.into(),
+            VerifyError::NewerKey(error) => InvalidInput::Token(error.to_string()).into(),
+        })
+    }
+
+    /// The consistency that the endpoint's policy demands. If policies cannot be read it is `local`, so that the
+    /// recorded one applies: nothing is granted then, and completions are accepted.
+    fn policy_consistency(&self, tenant: &TenantId, endpoint: &EndpointName) -> Consistency {
+        self.with_effective_policy(tenant, endpoint, |promised, _| promised.contract.consistency)
+            .unwrap_or(Consistency::Local)
+    }
+
+    /// Determines the consistency for a call that names only a key: its endpoint is that of the regional record.
+    fn resolve_key_consistency(&self, served: &mut LeaderCall<'_>, key: &RecordKey) -> Result<(), Failure> {
+        let partition = served.partition;
+        if partition.global_view.is_none() {
+            return Ok(());
+        }
+        let Some(record) = partition.read(partition.group.record(key))? else { return Ok(()) };
+        let required = self.policy_consistency(&key.tenant, &record.endpoint);
+        served.resolve_consistency(&key.tenant, &record.endpoint, required)
+    }
+
+    /// Completes a grant: stores its response.
+    ///
+    /// # Errors
+    /// If there is no outcome. The failure says whether it is definite.
+    pub async fn complete(&self, call: &CompleteCall, until: Monotonic) -> Result<Located<CompleteOutcome>, Failure> {
+        let (mut served, claims) = self.lead_token_call(&call.key, &call.token, until).await?;
+        let (bytes, digest) = codec::record::encode_envelope(&call.envelope.to_stored());
+        let Claims { fencing, region, fingerprint, endpoint, policy_revision, nonce, .. } = claims;
+        let replicated = served.partition.merged_answer(&call.key)?;
+        let granted = GrantName::new(fencing, &region);
+        // The global group already has this completion. The call is a retry, possibly in a region without a record of
+        // the key.
+        if let Some((_, answer)) =
+            replicated.as_ref().filter(|(token, answer)| *token == granted && answer.envelope == digest)
+        {
+            let outcome = CompleteOutcome { recorded: CompletionResult::Repeated, expires_at: answer.expires_at };
+            return Ok(Located { outcome, location: served.location() });
+        }
+        // Needed for a grant that this region does not know. Policies that cannot be read never refuse a completion.
+        let policy = self.with_effective_policy(&call.key.tenant, &endpoint, |policy, _| {
+            (policy.terms, policy.contract.consistency)
+        });
+        let (terms, consistency) = policy.unwrap_or_else(|_| (self.unnamed_severity().terms(), Consistency::Local));
+        served.resolve_consistency(&call.key.tenant, &endpoint, consistency)?;
+        let complete = Complete {
+            token: fencing,
+            fingerprint,
+            endpoint,
+            nonce,
+            terms: GrantTerms { policy_revision, ..terms },
+            envelope: digest,
+            retention_ms: call.retention_ms,
+            answered_elsewhere: replicated.is_some(),
+        };
+        let reply = served.propose(&call.key, CommandKind::Complete(Box::new(complete)), bytes).await?;
+        let KeyReply::Completed { recorded, expires_at } = reply else { return Err(reply_error(&reply)) };
+        served.wait_until_replicated(until).await?;
+        Ok(Located { outcome: CompleteOutcome { recorded, expires_at }, location: served.location() })
+    }
+
+    async fn change_grant(
+        &self,
+        call: &GrantCall,
+        until: Monotonic,
+        kind: impl FnOnce(FencingToken) -> CommandKind,
+    ) -> Result<Located<GrantOutcome>, Failure> {
+        let (mut served, claims) = self.lead_token_call(&call.key, &call.token, until).await?;
+        let kind = kind(claims.fencing);
+        let consistency = self.policy_consistency(&call.key.tenant, &claims.endpoint);
+        served.resolve_consistency(&call.key.tenant, &claims.endpoint, consistency)?;
+        if claims.fencing.epoch != served.scope.epoch() {
+            served.import_grants(&call.key).await?;
+            served.require_known_grant(&call.key, claims.fencing)?;
+            // A region that has taken over counts the lease that it knows, not one that is extended here now.
+            if matches!(kind, CommandKind::Extend { .. }) && !served.confirm_sole_acting(until).await {
+                return Err(region_unreachable(
+                    "another region may act for the key's home by now: retry here or there",
+                ));
+            }
+        }
+        #[expect(clippy::wildcard_enum_match_arm, reason = "every other reply is an error")]
+        let outcome = match served.propose(&call.key, kind, Bytes::new()).await? {
+            KeyReply::StaleToken(state) => GrantOutcome::StaleToken(state),
+            KeyReply::Released | KeyReply::Extended { .. } | KeyReply::Checkpointed => GrantOutcome::Done,
+            reply => return Err(reply_error(&reply)),
+        };
+        served.wait_until_replicated(until).await?;
+        Ok(Located { outcome, location: served.location() })
+    }
+
+    /// Releases a grant, since nothing was executed.
+    ///
+    /// # Errors
+    /// If there is no outcome. The failure says whether it is definite.
+    pub async fn release(&self, call: &ReleaseCall, until: Monotonic) -> Result<Located<GrantOutcome>, Failure> {
+        self.change_grant(&call.0, until, |token| CommandKind::Release { token }).await
+    }
+
+    /// Restarts the lease of a grant.
+    ///
+    /// # Errors
+    /// If there is no outcome. The failure says whether it is definite.
+    pub async fn extend(&self, call: &ExtendCall, until: Monotonic) -> Result<Located<GrantOutcome>, Failure> {
+        let lease_ms = call.lease_ms;
+        self.change_grant(&call.grant, until, |token| CommandKind::Extend { token, lease_ms }).await
+    }
+
+    /// Stores a checkpoint.
+    ///
+    /// # Errors
+    /// If there is no outcome. The failure says whether it is definite.
+    pub async fn checkpoint(&self, call: &CheckpointCall, until: Monotonic) -> Result<Located<GrantOutcome>, Failure> {
+        let checkpoint = call.checkpoint.clone();
+        self.change_grant(&call.grant, until, |token| CommandKind::Checkpoint { token, checkpoint }).await
+    }
+
+    /// The scope of a Claim: the widest one that the caller accepts and every node applies.
+    fn claim_scope(&self, call: &ClaimCall) -> Result<ClaimScope, Failure> {
+        let version = self.cluster_config().version;
+        match (version.has_claim_scopes(), call.include_released) {
+            (true, true) => Ok(ClaimScope::Unfinished),
+            (true, false) => Ok(ClaimScope::Lapsed),
+            // After a crash the version may be an earlier one than before.
+            (false, true) if !self.is_config_recovered() => {
+                Err(Cause::NotApplied("the version of the cluster".to_owned()).definite())
+            }
+            (false, true) => Err(InvalidInput::NeedsUpgrade { version, lacks: "claims of released keys" }.into()),
+            (false, false) => Ok(ClaimScope::OutcomeUnknown),
+        }
+    }
+
+    /// Claims a key whose attempt ended without an outcome.
+    ///
+    /// # Errors
+    /// If there is no outcome. The failure says whether it is definite.
+    pub async fn claim(&self, call: &ClaimCall, until: Monotonic) -> Result<Located<ClaimOutcome>, Failure> {
+        // Before the call is forwarded: a leader of an older program would ignore `include_released`.
+        let scope = self.claim_scope(call)?;
+        let mut served = self.lead_key_call(&call.key, until).await?;
+        if let Err(refused) = self.admit_grant(&served, &call.key.tenant) {
+            if !served.wait_for_lease(until).await {
+                return Err(refused);
+            }
+            self.admit_grant(&served, &call.key.tenant)?;
+        }
+        if served.needs_registration() && served.partition.merged_answer(&call.key)?.is_some() {
+            let outcome = ClaimOutcome::NotClaimable(RecordState::Completed);
+            return Ok(Located { outcome, location: served.location() });
+        }
+        if served.needs_registration() && served.register(&call.key, until).await?.is_some() {
+            return Err(reply_error(&KeyReply::Raced));
+        }
+        let known = served.import_grants(&call.key).await?;
+        if known.earlier_epochs == EarlierEpochs::Unsettled {
+            return Err(region_unreachable(
+                "an unreachable region may have granted the key last: claim it when that region is back",
+            ));
+        }
+        self.resolve_key_consistency(&mut served, &call.key)?;
+        // The completion of a `local` key in another region is not imported, so the regional record does not show it.
+        if known.answer_record.is_some() && served.scope == GrantScope::Local {
+            let outcome = ClaimOutcome::NotClaimable(RecordState::Completed);
+            return Ok(Located { outcome, location: served.location() });
+        }
+        let worker = call.worker.as_str().into();
+        let kind = CommandKind::Claim { scope, nonce: call.nonce.clone(), lease_ms: call.lease_ms, worker };
+        let led_at = clock::monotonic();
+        #[expect(clippy::wildcard_enum_match_arm, reason = "every other reply is an error")]
+        let outcome = match served.propose(&call.key, kind, Bytes::new()).await? {
+            // Another region may have voided this grant (R9), so no worker gets it again. It ends with its lease.
+            KeyReply::Claimed(grant) if !served.may_repeat(grant.token) => {
+                ClaimOutcome::NotClaimable(RecordState::Held)
+            }
+            KeyReply::Claimed(grant) => {
+                let times = CallTimes { received: call.received, led_at, until };
+                let left = served.revalidate(&call.key, &known.tokens, &grant, times).await?;
+                let granted = self.issue_grant(&call.key, *grant, call.nonce.as_ref(), left, &served)?;
+                ClaimOutcome::Claimed(Box::new(granted))
+            }
+            KeyReply::NotClaimable(state) => {
+                check_reportable(state, known.earlier_epochs)?;
+                ClaimOutcome::NotClaimable(state)
+            }
+            KeyReply::Limited(limit) => ClaimOutcome::Limited(limit),
+            reply => return Err(reply_error(&reply)),
+        };
+        Ok(Located { outcome, location: served.location() })
+    }
+
+    /// Records an operator's verdict on a key whose outcome is unknown.
+    ///
+    /// # Errors
+    /// If there is no outcome. The failure says whether it is definite.
+    pub async fn resolve(&self, call: &ResolveCall, until: Monotonic) -> Result<Located<ResolveOutcome>, Failure> {
+        let mut served = self.lead_key_call(&call.key, until).await?;
+        let (verdict, bytes) = match &call.verdict {
+            OperatorVerdict::NotExecuted => (KeyVerdict::NotExecuted, Bytes::new()),
+            OperatorVerdict::Executed(envelope) => {
+                let (bytes, digest) = codec::record::encode_envelope(&envelope.to_stored());
+                (KeyVerdict::Executed(digest), bytes)
+            }
+        };
+        let known = served.import_grants(&call.key).await?;
+        let frees = matches!(call.verdict, OperatorVerdict::NotExecuted);
+        if frees && (known.earlier_epochs == EarlierEpochs::Unsettled || !served.confirm_sole_acting(until).await) {
+            return Err(region_unreachable(
+                "an unreachable region may have extended the grant: resolve it when that region is back",
+            ));
+        }
+        self.resolve_key_consistency(&mut served, &call.key)?;
+        let (actor, reason) = (call.actor.as_str().into(), call.reason.as_str().into());
+        // In a single-region cluster no other region can have issued a token of a later epoch: it is invented, and
+        // counts as stale.
+        let last = FencingToken { epoch: served.scope.epoch(), sequence: u64::MAX };
+        let is_shared = served.partition.shared_view(&served.home).is_some();
+        let token = if is_shared { call.fencing } else { call.fencing.min(last) };
+        let kind = CommandKind::Resolve { token, verdict, actor, reason };
+        #[expect(clippy::wildcard_enum_match_arm, reason = "every other reply is an error")]
+        let outcome = match served.propose(&call.key, kind, bytes).await? {
+            KeyReply::Resolved(state) => ResolveOutcome::Resolved(state),
+            KeyReply::StaleToken(state) => ResolveOutcome::StaleToken(state),
+            reply => return Err(reply_error(&reply)),
+        };
+        served.wait_until_replicated(until).await?;
+        Ok(Located { outcome, location: served.location() })
+    }
+
+    /// Returns what is known of a key. `None` if it has no record.
+    ///
+    /// # Errors
+    /// If the partition is not served here, or another region may have a later state.
+    pub async fn lookup(&self, call: &LookupCall, until: Monotonic) -> Result<Located<Option<KeyDetails>>, Failure> {
+        let mut served = self.lead_key_call(&call.0, until).await?;
+        let outcome = served.lookup(&call.0).await?;
+        let is_free = outcome.as_ref().is_none_or(|found| found.state.is_free());
+        if is_free && !served.confirm_sole_acting(until).await {
+            return Err(region_unreachable(
+                "another region may act for the home by now, and have granted the key: retry",
+            ));
+        }
+        self.resolve_key_consistency(&mut served, &call.0)?;
+        served.wait_until_replicated(until).await?;
+        Ok(Located { outcome, location: served.location() })
+    }
+}
+
+/// Converts a reply that is no outcome of the command: its epoch is not open any more, another region registers the key,
+/// or the program is wrong.
+fn reply_error(reply: &KeyReply) -> Failure {
+    if let KeyReply::Void { open } = reply {
+        Cause::EpochChanged { open: *open }.definite()
+    } else if *reply == KeyReply::Raced {
+        Cause::other("another region registers the key at the same time: retry", RETRY).definite()
+    } else {
+        unexpected_reply(reply)
+    }
+}

@@ -1,0 +1,125 @@
+//! This region as a voter: the leader of a partition votes on registrations, ends its own, and drops the votes that
+//! are no longer needed (R19). `registration` asks for the votes.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::clock::Monotonic;
+use crate::codec::batch::LogOperation;
+use crate::ids::RecordKey;
+use crate::limits;
+use crate::multi_region::registration::{Ballot, Registration, Vote, VoteRequest, ended_below};
+use crate::multi_region::vote_table::{CastVote, RegistrationCommand};
+use crate::peer_proto::v1::{self as wire, KeyVoteRequest};
+use crate::region::Region;
+use crate::region::failure::{Cause, Failure, from_propose_error, overloaded, unexpected_reply};
+use crate::region::keys::placement::KeyTraces;
+use crate::region::leader::PartitionLeader;
+use crate::region::partition::Partition;
+use crate::region::partition::global_view::GlobalView;
+use crate::region::partition::remote_voters::{ballot_to, request_from};
+use crate::state_machine::OperationReply;
+use crate::telemetry::metrics::Overload;
+
+/// How often a leader ends registrations and drops votes. Each takes one entry, however many there are.
+const CLEANUP_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The leader of a partition, as it votes.
+#[derive(Clone, Copy)]
+pub(crate) struct Voter<'a> {
+    pub(crate) partition: &'a Partition,
+    pub(crate) view: &'a GlobalView,
+    pub(crate) leader: &'a PartitionLeader,
+}
+
+impl Region {
+    /// Answers another region's request for a vote, if this node leads the key's partition; `until` bounds the wait for
+    /// that.
+    ///
+    /// # Errors
+    /// If this node cannot vote now. The vote may be stored all the same, and ends with its registration.
+    pub async fn vote(&self, request: KeyVoteRequest, until: Monotonic) -> Result<wire::Ballot, Failure> {
+        let (key, request) = request_from(request).map_err(|error| unexpected_reply(&error))?;
+        let partition = self.partition(&key)?;
+        let leader = partition.wait_for_leader(until).await?;
+        let view = partition.global_view.as_ref();
+        let view = view.ok_or_else(|| Cause::NotApplied("the other regions".to_owned()).definite())?;
+        let (ballot, _) = Voter { partition, view, leader: &leader }.vote(&key, &request, false).await?;
+        Ok(ballot_to(&ballot))
+    }
+
+    /// The number of keys on which this region has a vote, in all partitions, as this node has applied.
+    #[must_use]
+    pub fn vote_count(&self) -> usize {
+        self.groups().map(|group| group.votes(|table| table.key_count())).sum()
+    }
+}
+
+impl Voter<'_> {
+    /// Votes on a key, and returns the ballot with what it rests on. A `Yes` is committed first. For a request that
+    /// only asks, nothing is stored, and the leader confirms that it leads instead.
+    pub(crate) async fn vote(
+        &self,
+        key: &RecordKey,
+        request: &VoteRequest,
+        is_own: bool,
+    ) -> Result<(Ballot, KeyTraces), Failure> {
+        let group = &self.partition.group;
+        if request.only_asks() {
+            group.confirm_read().await.map_err(from_propose_error)?;
+        }
+        for _ in 0..limits::MAX_RESERVE_RETRIES {
+            let traces = self.partition.key_traces(self.view, key)?.require_complete()?;
+            let ballot = traces.knowledge().ballot(request, |own| self.leader.registrations.is_running(own));
+            if request.only_asks() || !matches!(ballot, Ballot::Yes(_)) {
+                return Ok((ballot, traces));
+            }
+            let most = limits::MAX_VOTED_KEYS / usize::from(group.store().partition_count().get().get());
+            if traces.votes.is_empty() && group.votes(|table| table.key_count()) >= most {
+                return Err(overloaded(Overload::HeldKeys));
+            }
+            let registration = request.registration.clone();
+            let vote = Vote { first: registration.number, registration, is_revocable: is_own };
+            let (expected, read_at) = (traces.votes.clone(), traces.global.position());
+            if self.propose(RegistrationCommand::Vote(CastVote { key: key.clone(), vote, expected, read_at })).await? {
+                return Ok((ballot, traces));
+            }
+        }
+        Err(overloaded(Overload::Races))
+    }
+
+    /// Proposes a command. Returns `false` if apply refused it, since what it rests on has changed.
+    pub(crate) async fn propose(&self, command: RegistrationCommand) -> Result<bool, Failure> {
+        let reply = self.partition.propose(LogOperation::Registration(Box::new(command))).await?;
+        Ok(reply == OperationReply::Done)
+    }
+
+    /// The commands that end the registrations on which no call works, those of earlier leaders too.
+    fn ends(&self) -> Vec<RegistrationCommand> {
+        let state = self.partition.group.state();
+        let ends = state.homes.iter().filter_map(|(name, home)| {
+            let number = self.leader.registrations.first_running(name, home.registrations.end);
+            let epoch = home.epochs.open.filter(|_| number > home.registrations.start)?;
+            Some(RegistrationCommand::End(Registration { home: name.clone(), epoch, number }))
+        });
+        ends.collect()
+    }
+}
+
+/// Ends registrations and drops votes, for as long as this node leads the partition.
+pub(crate) async fn clean_up_votes(partition: Partition, view: Arc<GlobalView>, leader: Arc<PartitionLeader>) {
+    let voter = Voter { partition: &partition, view: &view, leader: &leader };
+    loop {
+        // From before the pause, so that the region's other nodes have applied it too: one that becomes the leader
+        // cannot vote until it has.
+        let global = view.replica.group().state();
+        tokio::time::sleep(CLEANUP_INTERVAL).await;
+        let ended = |home: &_, epoch| ended_below(&global.global_homes, home, epoch);
+        let drop = partition.group.votes(|table| table.to_drop(ended, global.position()));
+        let commands = voter.ends().into_iter().chain(drop.map(RegistrationCommand::DropVotes));
+        let proposed = futures_util::future::join_all(commands.map(|command| voter.propose(command))).await;
+        if let Some(failure) = proposed.into_iter().find_map(Result::err) {
+            tracing::debug!(partition = %partition.id(), %failure, "votes were not cleaned up: it is tried again");
+        }
+    }
+}

@@ -1,0 +1,278 @@
+//! Background work of a node: advances log time, sweeps expired records, proposes lapses, takes snapshots, and monitors
+//! the disk and the groups.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::Semaphore;
+
+use crate::clock::{self, Monotonic};
+use crate::codec::batch::LogOperation;
+use crate::ids::{Epoch, HomeId};
+use crate::limits;
+use crate::multi_region::attempt::GrantScope;
+use crate::region::Region;
+use crate::region::keys::leader_call::LeaderCall;
+use crate::region::leader::PartitionLeader;
+use crate::region::leader::grant_leases::{ExpiredLease, GrantLeases};
+use crate::region::partition::Partition;
+use crate::reservation::command::CommandKind;
+use crate::state_machine::OperationReply;
+use crate::time::LogTime;
+
+/// How often the groups and the disk are checked.
+const MONITOR_INTERVAL: Duration = Duration::from_millis(200);
+/// How often a partition checks for work.
+const MAINTENANCE_INTERVAL: Duration = Duration::from_millis(500);
+/// Log time advances at least this often while there are no other entries, in milliseconds.
+const IDLE_TICK_MS: u64 = 60_000;
+/// How long a partition sweeps before it checks its snapshots again.
+const SWEEP_BUDGET: Duration = Duration::from_secs(2);
+/// How long a single sweep may delay the calls of a partition: about as long as the disk does.
+const SWEEP_TARGET: Duration = Duration::from_millis(2);
+/// The number of records in a partition's first sweep, while it is unknown how long they take, and the minimum for any
+/// other.
+const MIN_SWEPT: u32 = 16;
+/// Records that are overdue for longer than this are removed faster.
+const LONG_OVERDUE: Duration = Duration::from_secs(600);
+/// How often leases are checked while there are none. Also the maximum time to accept the clock in the global group.
+const IDLE_INTERVAL: Duration = Duration::from_secs(5);
+/// When a lapse is proposed again if its proposal had no effect.
+const LAPSE_RETRY: Duration = Duration::from_millis(250);
+/// The maximum number of lapses that are proposed at a time.
+const MAX_LAPSES: usize = 512;
+/// The shortest time between two warnings about a held clock.
+const HELD_CLOCK_NOTICE: Duration = Duration::from_secs(600);
+
+impl Region {
+    /// Monitors the disk and the groups, for as long as the node runs.
+    pub(crate) async fn monitor(self: Arc<Self>) {
+        loop {
+            self.update_free_disk();
+            for partition in self.partitions() {
+                partition.group.stop_if_failed();
+                // Without its replica of the global group, this node would lead and apply nothing from other regions.
+                if let Some(why) = partition.global_view.as_ref().and_then(|view| view.replica.group().stop_reason()) {
+                    partition.group.stop_serving(&format!("its global group has stopped on this node: {why}"));
+                }
+            }
+            self.tokens.update_keys(&self.config_client.group().state().cluster_keys);
+            tokio::time::sleep(MONITOR_INTERVAL).await;
+        }
+    }
+}
+
+impl Partition {
+    /// Takes snapshots of the partition, for as long as the node runs.
+    pub(crate) async fn take_snapshots(self) {
+        while self.group.stop_reason().is_none() {
+            tokio::time::sleep(MAINTENANCE_INTERVAL).await;
+            if let Err(error) = self.group.snapshot_if_due().await {
+                tracing::debug!(%error, "no snapshot was taken");
+            }
+        }
+    }
+}
+
+/// Maintains one partition while this node leads it. It sweeps only while it has the permit of `turn`.
+pub(crate) async fn maintain(partition: Partition, accept_clock_jump: bool, turn: Arc<Semaphore>) {
+    let mut known = MaintenanceState::default();
+    while partition.group.stop_reason().is_none() {
+        tokio::time::sleep(MAINTENANCE_INTERVAL).await;
+        maintain_as_leader(&partition, accept_clock_jump, &mut known, &turn).await;
+    }
+}
+
+/// The homes with an ended epoch that is not settled, each with the first epoch after all of those.
+type SettledSince = Vec<(HomeId, Epoch)>;
+
+/// What is remembered between two passes of one term.
+#[derive(Default)]
+struct MaintenanceState {
+    /// When the last warning about a held clock was logged.
+    warned_at: Option<Monotonic>,
+    /// The homes with unsettled epochs at the last sweep.
+    last_sweep: Option<SettledSince>,
+}
+
+/// The work of a leader: everything that needs a proposal.
+async fn maintain_as_leader(
+    partition: &Partition,
+    accept_clock_jump: bool,
+    progress: &mut MaintenanceState,
+    turn: &Semaphore,
+) {
+    let state = partition.group.state();
+    let held_view = partition.global_view.as_ref().filter(|view| view.replica.group().state().clock_held);
+    if state.clock_held || held_view.is_some() {
+        if accept_clock_jump {
+            let accept = || LogOperation::AcceptClock { up_to_unix_ms: clock::wall_unix_ms(), signature: None };
+            if state.clock_held {
+                propose(partition, accept()).await;
+            }
+            if let Some(view) = held_view {
+                let until = clock::monotonic().plus(IDLE_INTERVAL);
+                if let Err(error) = view.global.propose(partition.id(), Some(accept()), until).await {
+                    tracing::debug!(partition = %partition.id(), %error, "the global group did not accept the clock");
+                }
+            }
+        } else if progress.warned_at.is_none_or(|at| clock::monotonic().since(at) > HELD_CLOCK_NOTICE) {
+            progress.warned_at = Some(clock::monotonic());
+            tracing::warn!(
+                partition = %partition.id(),
+                log_time_unix_ms = state.log_time.unix_ms(),
+                clock_unix_ms = clock::wall_unix_ms(),
+                "the clock is over an hour ahead of log time, so nothing expires: check it, then `holdfast ctl clock accept`"
+            );
+        }
+    }
+    tick(partition, state.log_time.unix_ms()).await;
+    let settled = partition.global_view.as_ref().map(|view| view.settled_since()).unwrap_or_default();
+    if progress.last_sweep.as_ref() != Some(&settled) {
+        // Records that had to stay may be removable now.
+        partition.group.restart_sweep();
+        progress.last_sweep = Some(settled.clone());
+    }
+    sweep(partition, &settled, state.log_time.unix_ms(), turn).await;
+}
+
+/// Advances log time. If it stood still for an hour, the clock would be held.
+async fn tick(partition: &Partition, log_time_unix_ms: u64) {
+    if clock::wall_unix_ms().saturating_sub(log_time_unix_ms) > IDLE_TICK_MS {
+        propose(partition, LogOperation::Tick).await;
+    }
+}
+
+/// Sweeps while records are due, up to a maximum time. Each sweep is one bounded entry between those of calls, and is
+/// followed by a pause that leaves them most of the node's time. Partitions take turns in the order of their requests.
+pub(crate) async fn sweep(partition: &Partition, settled: &[(HomeId, Epoch)], log_time_unix_ms: u64, turn: &Semaphore) {
+    let clock_ms = clock::wall_unix_ms();
+    let trusted = clock_ms.saturating_sub(log_time_unix_ms) <= limits::MAX_CLOCK_JUMP_MS;
+    let now = LogTime::from_unix_ms(if trusted { clock_ms.max(log_time_unix_ms) } else { log_time_unix_ms });
+    let end = clock::monotonic().plus(SWEEP_BUDGET);
+    // Where the last sweep removed nothing, and how many records it read.
+    let (mut limit, mut none_at) = (MIN_SWEPT, None);
+    while clock::monotonic() < end {
+        let oldest = match partition.group.oldest_expired(now) {
+            Ok(Some(oldest)) => oldest,
+            Ok(None) => return,
+            Err(error) => return partition.group.stop_serving(&error.to_string()),
+        };
+        match none_at {
+            Some((at, limits::MAX_RECORDS_PER_SWEEP)) if at == oldest => return,
+            // There may be removable records behind those that have to stay.
+            Some((at, _)) if at == oldest => limit = limits::MAX_RECORDS_PER_SWEEP,
+            Some(_) | None => {}
+        }
+        let Ok(_turn) = turn.acquire().await else { return };
+        let sweep = LogOperation::Sweep { limit, from: oldest, settled: settled.to_vec() };
+        let (removed, took) = match propose(partition, sweep).await {
+            Some(OperationReply::Swept { removed, took }) => (removed, took),
+            Some(
+                OperationReply::Key(_)
+                | OperationReply::Config(_)
+                | OperationReply::Global(_)
+                | OperationReply::Epoch(_)
+                | OperationReply::Done,
+            )
+            | None => return,
+        };
+        none_at = (removed == 0).then_some((oldest, limit));
+        limit = next_limit(limit, took);
+        let overdue = Duration::from_millis(now.unix_ms().saturating_sub(oldest.unix_ms()));
+        tokio::time::sleep(pause(took, overdue)).await;
+    }
+}
+
+/// How many records the next sweep reads, after one of `limit` records took `took`. Old records are read from the disk,
+/// which can take a hundred times as long as from memory.
+fn next_limit(limit: u32, took: Duration) -> u32 {
+    let fitting = u128::from(limit).saturating_mul(SWEEP_TARGET.as_nanos()) / took.as_nanos().max(1);
+    let most = limit.saturating_mul(2).min(limits::MAX_RECORDS_PER_SWEEP);
+    u32::try_from(fitting).unwrap_or(u32::MAX).clamp(MIN_SWEPT, most)
+}
+
+/// The pause after a sweep: four fifths of the time are left to others. Once records are long overdue it is half, since
+/// a node must not add records faster than it removes them.
+fn pause(took: Duration, overdue: Duration) -> Duration {
+    if overdue < LONG_OVERDUE { took.saturating_mul(4) } else { took }
+}
+
+async fn propose(partition: &Partition, operation: LogOperation) -> Option<OperationReply> {
+    match partition.group.propose(operation).await {
+        Ok(reply) => Some(reply),
+        Err(error) => {
+            tracing::debug!(partition = %partition.id(), %error, "a maintenance operation failed: it is tried again");
+            None
+        }
+    }
+}
+
+/// Proposes a lapse for every lease that expires in a term.
+pub(crate) async fn lapse_leases(partition: Partition, leader: Arc<PartitionLeader>) {
+    let leases = &leader.grant_leases;
+    loop {
+        let now = clock::monotonic();
+        let pause = leases.next_expiry().map_or(Duration::MAX, |at| at.since(now)).min(GrantLeases::CHECK_INTERVAL);
+        // A new lease may end before the one that this waits for.
+        let _ = tokio::time::timeout(pause, leases.changed.notified()).await;
+        let due = leases.take_due(clock::monotonic(), MAX_LAPSES, LAPSE_RETRY);
+        let proposals = due.into_iter().map(|lapsed| lapse(&partition, &leader, lapsed));
+        futures_util::future::join_all(proposals).await;
+    }
+}
+
+async fn lapse(partition: &Partition, leader: &Arc<PartitionLeader>, lapsed: ExpiredLease) {
+    if partition.group.leader().term != leader.term {
+        // The current leader counts the lease again.
+        return;
+    }
+    let Ok(Some(placement)) = partition.place_record(&lapsed.key) else { return };
+    // A `local` grant ends in the region that made it, whichever region acts for the home.
+    let scope = match GrantScope::of(lapsed.token.epoch) {
+        GrantScope::Local => GrantScope::Local,
+        GrantScope::Epoch(_) => match partition.group.open_epoch(&placement.home) {
+            Some(open) => GrantScope::Epoch(open),
+            None => return,
+        },
+    };
+    let call = LeaderCall::internal(partition, leader, placement, scope);
+    if call.lease_view().is_some() && call.lease_left().is_zero() {
+        // Another region may act by now, and may have extended the lease.
+        return;
+    }
+    if let Err(failure) = call.refresh_lease(&lapsed.key).await {
+        return tracing::debug!(%failure, "a lapse is delayed: the global state of its key cannot be read yet");
+    }
+    let kind = match lapsed.never_returned && call.may_void(lapsed.token) {
+        true => CommandKind::Void { token: lapsed.token },
+        false => CommandKind::Lapse { token: lapsed.token, lease_revision: lapsed.lease_revision },
+    };
+    if let Err(error) = call.propose(&lapsed.key, kind, bytes::Bytes::new()).await {
+        tracing::debug!(%error, "a lapse was not committed: it is proposed again");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_sweep_is_as_large_as_others_can_wait_for() {
+        let us = Duration::from_micros;
+        assert_eq!(next_limit(MIN_SWEPT, us(50)), 2 * MIN_SWEPT, "it grows step by step");
+        assert_eq!(next_limit(limits::MAX_RECORDS_PER_SWEEP, us(0)), limits::MAX_RECORDS_PER_SWEEP);
+        assert_eq!(next_limit(256, us(8_000)), 64);
+        assert_eq!(next_limit(64, us(2_000)), 64);
+        assert_eq!(next_limit(64, Duration::MAX), MIN_SWEPT);
+    }
+
+    #[test]
+    fn a_sweep_leaves_most_of_the_time_and_less_once_it_is_late() {
+        let ms = Duration::from_millis;
+        assert_eq!(pause(ms(5), ms(0)), ms(20));
+        assert_eq!(pause(ms(5), LONG_OVERDUE.saturating_sub(ms(1))), ms(20));
+        assert_eq!(pause(ms(5), LONG_OVERDUE), ms(5));
+        assert_eq!(pause(Duration::MAX, ms(0)), Duration::MAX);
+    }
+}

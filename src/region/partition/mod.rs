@@ -1,0 +1,148 @@
+//! One partition of the region on this node: its groups, this node's part in it, and what it proposes.
+
+pub(super) mod global_view;
+pub(super) mod leader_startup;
+pub(super) mod maintenance;
+pub(super) mod remote_voters;
+
+use std::sync::Arc;
+
+use crate::clock::{self, Monotonic};
+use crate::cluster_config::{ConfigCommand, ConfigReply};
+use crate::codec::batch::LogOperation;
+use crate::ids::{Epoch, HomeId, PartitionId};
+use crate::multi_region::route::{Deployment, NodeRole};
+use crate::raft::Group;
+use crate::region::admission::fair_share::FairSemaphore;
+use crate::region::calls::KeyLocation;
+use crate::region::config::home_resolver::HomeResolver;
+use crate::region::failure::{
+    Cause, Failure, config_being_copied, from_propose_error, storage_failure, unexpected_reply,
+};
+use crate::region::leader::{LeaderSlot, PartitionLeader};
+use crate::region::partition::global_view::GlobalView;
+use crate::state_machine::OperationReply;
+use crate::store::StoreError;
+
+/// One partition of the region. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct Partition {
+    pub(crate) group: Group,
+    /// This node's part in the partition.
+    pub(crate) slot: Arc<LeaderSlot>,
+    pub(crate) wait_permits: Arc<FairSemaphore>,
+    pub(crate) homes: Arc<HomeResolver>,
+    /// `None` if this node has no replicas of global groups.
+    pub(crate) global_view: Option<Arc<GlobalView>>,
+}
+
+impl Partition {
+    pub(crate) fn id(&self) -> PartitionId {
+        self.group.partition()
+    }
+
+    /// Number of held keys. 0 while this node does not serve the partition.
+    pub(crate) fn held_keys(&self) -> usize {
+        self.slot.leader().map_or(0, |leader| leader.grant_leases.held_count())
+    }
+
+    /// Home, partition, epoch, position and leader, as this node knows them now.
+    pub(crate) fn location(&self, home: HomeId, epoch: Epoch) -> KeyLocation {
+        let leader = self.group.leader().leader;
+        KeyLocation { home, partition: self.id(), epoch, position: self.group.position(), leader }
+    }
+
+    /// This node's part in the partition, and the state of the term if it serves.
+    pub(crate) fn role(&self) -> (NodeRole, Option<Arc<PartitionLeader>>) {
+        match self.slot.leader() {
+            Some(leader) => (NodeRole::Leader, Some(leader)),
+            None if self.group.leader().leads => (NodeRole::Starting, None),
+            None => (NodeRole::Follower, None),
+        }
+    }
+
+    /// The other regions' view, if they share the home. `None` in a single-region cluster, and while the home's open
+    /// epoch is one that began in such a cluster.
+    ///
+    /// The regional state on this node's disk may be outdated. So the home counts as shared as soon as the global group
+    /// shows that another region acts for it, or that all records from the time as a single region are replicated.
+    pub(crate) fn shared_view(&self, home: &HomeId) -> Option<&Arc<GlobalView>> {
+        let is_over = |view: &Arc<GlobalView>| {
+            let homes = view.replica.group().homes();
+            homes.get(home).is_some_and(|known| !view.is_expanding(known))
+        };
+        self.global_view.as_ref().filter(|view| !self.group.is_single_region(home) || is_over(view))
+    }
+
+    /// Which regions have the records of a home.
+    pub(crate) fn deployment(&self, home: &HomeId) -> Deployment<&Arc<GlobalView>> {
+        match self.shared_view(home) {
+            None => Deployment::Single,
+            Some(view) if view.replica.group().homes().get(home).is_some_and(|known| view.is_expanding(known)) => {
+                Deployment::Expanding(view)
+            }
+            Some(view) => Deployment::Multi(view),
+        }
+    }
+
+    /// Waits until this node serves the partition, if it leads it. `until` bounds the wait.
+    pub(crate) async fn wait_for_leader(&self, until: Monotonic) -> Result<Arc<PartitionLeader>, Failure> {
+        self.check_running()?;
+        if let Some(leader) = self.slot.leader() {
+            return Ok(leader);
+        }
+        let mut leadership = self.group.leadership();
+        tokio::select! {
+            biased;
+            leader = self.slot.wait_for_leader() => Ok(leader),
+            other = leadership.wait_for(|now| !now.leads) => {
+                self.check_running()?;
+                Err(Failure::NotLeader { leader: other.ok().and_then(|now| now.leader) })
+            }
+            () = tokio::time::sleep(until.since(clock::monotonic())) => {
+                self.check_running()?;
+                Err(Cause::Starting(self.id()).definite())
+            }
+        }
+    }
+
+    /// Whether log time is held for an operator, in the regional or the global group. No records are swept meanwhile.
+    pub(crate) fn is_clock_held(&self) -> bool {
+        let is_held_globally = |view: &Arc<GlobalView>| view.replica.group().state().clock_held;
+        self.group.state().clock_held || self.global_view.as_ref().is_some_and(is_held_globally)
+    }
+
+    /// Fails if the group has stopped. Nothing was done or read.
+    pub(crate) fn check_running(&self) -> Result<(), Failure> {
+        match self.group.stop_reason() {
+            None => Ok(()),
+            Some(reason) => Err(Cause::Stopped { partition: self.id(), reason: reason.to_owned() }.definite()),
+        }
+    }
+
+    /// Stops the group if a read failed: its stored data can no longer be trusted.
+    pub(crate) fn read<T>(&self, result: Result<T, StoreError>) -> Result<T, Failure> {
+        result.map_err(|error| {
+            self.group.stop_serving(&error.to_string());
+            storage_failure(&error)
+        })
+    }
+
+    /// Proposes a change of the cluster configuration.
+    pub(crate) async fn propose_config(&self, command: ConfigCommand) -> Result<ConfigReply, Failure> {
+        match self.propose(LogOperation::Config(Box::new(command))).await? {
+            OperationReply::Config(reply) => Ok(reply),
+            OperationReply::Done => Err(config_being_copied()),
+            other @ (OperationReply::Key(_)
+            | OperationReply::Global(_)
+            | OperationReply::Epoch(_)
+            | OperationReply::Swept { .. }) => Err(unexpected_reply(&other)),
+        }
+    }
+
+    /// Proposes an operation to the regional group and returns its reply.
+    pub(crate) async fn propose(&self, operation: LogOperation) -> Result<OperationReply, Failure> {
+        self.check_running()?;
+        self.group.propose(operation).await.map_err(from_propose_error)
+    }
+}

@@ -1,0 +1,150 @@
+//! Asks another region for its vote: finds the leader of the key's partition there, and converts the messages. Requests
+//! to one node share a stream, so under load many travel in one message.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use crate::clock::{self, Monotonic};
+use crate::codec::CodecError;
+use crate::codec::registration::{key_from, key_to, registration_from, registration_to};
+use crate::ids::{Epoch, HomeId, PartitionId, RecordKey, RegionName};
+use crate::limits;
+use crate::multi_region::registration::{Agreement, Ballot, Origin, VoteRequest};
+use crate::peer_proto::v1::{
+    self as wire, ForwardAnswer, ForwardCall, KeyVoteRequest, Operate, ballot, operate, operated,
+};
+use crate::peers::Peers;
+use crate::peers::forward_stream::{ForwardError, PeerStreams};
+use crate::raft::{Membership, NodeId};
+
+/// Pause before the nodes of a region are asked again, if none of them leads.
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+/// Upper bound for the size of a request, in bytes.
+const REQUEST_BYTES: usize = 512;
+
+/// The regions that this node asks for votes.
+pub(crate) struct RemoteVoters {
+    /// Not those of the router: forwarded calls wait for votes, so they must not take their places.
+    streams: PeerStreams,
+    /// The node to ask first.
+    leaders: Mutex<HashMap<(RegionName, PartitionId), NodeId>>,
+}
+
+impl RemoteVoters {
+    pub(crate) fn new(peers: Arc<Peers>) -> Self {
+        Self { streams: PeerStreams::new(peers), leaders: Mutex::default() }
+    }
+
+    fn leaders(&self) -> MutexGuard<'_, HashMap<(RegionName, PartitionId), NodeId>> {
+        self.leaders.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Asks a region, whose nodes are among the `members` of the partition's global group. `None` if it has not
+    /// answered by `until`, and at once if none of its nodes accepts a connection.
+    pub(crate) async fn ask(
+        &self,
+        (region, partition): (&RegionName, PartitionId),
+        members: &Membership,
+        request: &KeyVoteRequest,
+        until: Monotonic,
+    ) -> Option<Ballot> {
+        let place = (region.clone(), partition);
+        loop {
+            let nodes = members.nodes.iter().filter(|(_, at)| at.region == region.as_str());
+            let mut left: Vec<NodeId> = nodes.map(|(node_id, _)| *node_id).collect();
+            let mut is_up = false;
+            while !left.is_empty() {
+                let leader = self.leaders().get(&place).and_then(|leader| left.iter().position(|node| node == leader));
+                let node_id = left.remove(leader.unwrap_or_default());
+                let answer = self.send(node_id, request, until).await;
+                is_up |= answer.as_ref().err() != Some(&ForwardError::NotSent);
+                let ForwardAnswer { operated, not_leader, .. } = answer.unwrap_or_default();
+                if let Some(operated::What::Ballot(ballot)) = operated.and_then(|operated| operated.what) {
+                    self.leaders().insert(place, node_id);
+                    return ballot_from(&ballot);
+                }
+                // Stored at once: the caller stops waiting as soon as other regions have voted.
+                if let Some(named) = not_leader.map(|named| named.leader_node_id).or(left.first().copied()) {
+                    self.leaders().insert(place.clone(), named);
+                }
+            }
+            if !is_up || until.since(clock::monotonic()) <= RETRY_PAUSE {
+                return None;
+            }
+            tokio::time::sleep(RETRY_PAUSE).await;
+        }
+    }
+
+    async fn send(
+        &self,
+        node_id: NodeId,
+        request: &KeyVoteRequest,
+        until: Monotonic,
+    ) -> Result<ForwardAnswer, ForwardError> {
+        let operate = Some(Operate { what: Some(operate::What::KeyVote(request.clone())) });
+        let call = ForwardCall { call: Some(Default::default()), operate, ..ForwardCall::default() };
+        let until = until.min(clock::monotonic().plus(Duration::from_millis(limits::VOTE_TIMEOUT_MS)));
+        self.streams.forward(node_id, call, REQUEST_BYTES, until).await
+    }
+}
+
+pub(crate) fn request_to(key: &RecordKey, request: &VoteRequest) -> KeyVoteRequest {
+    let registration = Some(registration_to(&request.registration));
+    KeyVoteRequest { key: Some(key_to(key)), registration, following: request.is_following }
+}
+
+pub(crate) fn request_from(message: KeyVoteRequest) -> Result<(RecordKey, VoteRequest), CodecError> {
+    let registration = registration_from(message.registration.unwrap_or_default())?;
+    Ok((key_from(message.key)?, VoteRequest { registration, is_following: message.following }))
+}
+
+pub(crate) fn ballot_to(ballot: &Ballot) -> wire::Ballot {
+    let refusal = |kind: ballot::Kind, origin: &Origin| wire::Ballot {
+        kind: kind.into(),
+        home: origin.home.to_string(),
+        key_epoch: origin.key_epoch.0,
+        flagged: false,
+    };
+    match ballot {
+        Ballot::Yes(Agreement { key_epoch, is_flagged }) => wire::Ballot {
+            kind: ballot::Kind::Yes.into(),
+            home: String::new(),
+            key_epoch: key_epoch.map_or(0, |epoch| epoch.0),
+            flagged: *is_flagged,
+        },
+        Ballot::Taken(origin) => refusal(ballot::Kind::Taken, origin),
+        Ballot::Rival(origin) => refusal(ballot::Kind::Rival, origin),
+    }
+}
+
+/// `None` for a ballot that this program does not know, which so counts as no answer.
+fn ballot_from(message: &wire::Ballot) -> Option<Ballot> {
+    let key_epoch = Epoch(message.key_epoch);
+    let origin = || Some(Origin { home: HomeId::parse(&message.home).ok()?, key_epoch });
+    match message.kind() {
+        ballot::Kind::Yes => {
+            let key_epoch = Some(key_epoch).filter(|epoch| *epoch >= Epoch::FIRST);
+            Some(Ballot::Yes(Agreement { key_epoch, is_flagged: message.flagged }))
+        }
+        ballot::Kind::Taken => origin().map(Ballot::Taken),
+        ballot::Kind::Rival => origin().map(Ballot::Rival),
+        ballot::Kind::Unspecified => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_ballot_arrives_as_it_was_sent() {
+        let origin = Origin { home: HomeId::parse("eu").unwrap(), key_epoch: Epoch(3) };
+        let flagged = Agreement { key_epoch: Some(Epoch(2)), is_flagged: true };
+        let yes = [Agreement::default(), flagged].map(Ballot::Yes);
+        for ballot in yes.into_iter().chain([Ballot::Taken(origin.clone()), Ballot::Rival(origin)]) {
+            assert_eq!(ballot_from(&ballot_to(&ballot)), Some(ballot));
+        }
+        assert_eq!(ballot_from(&wire::Ballot { kind: 9, ..wire::Ballot::default() }), None);
+    }
+}
