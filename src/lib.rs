@@ -27,6 +27,7 @@ pub mod region;
 pub mod reservation;
 pub mod router;
 pub mod server;
+mod settings;
 pub mod state_machine;
 pub mod store;
 pub mod telemetry;

@@ -280,7 +280,7 @@ mod tests {
         for bad in ["", "127.0.0.1", "unix:", "http://a:1/v1", "ftp://a:1", "a b:1"] {
             assert!(bad.parse::<Address>().is_err(), "{bad}");
         }
-        assert_eq!(Address::DEFAULT, format!("http://{}", crate::cli::settings::DEFAULT_LISTEN));
+        assert_eq!(Address::DEFAULT, format!("http://{}", crate::settings::DEFAULT_LISTEN));
     }
 
     #[tokio::test]

@@ -13,14 +13,14 @@ use crate::api::{AuthMode, ConsoleMode};
 use crate::cli::exit::{CommandError, Exit};
 use crate::cli::node_process::serve;
 use crate::cli::output;
-use crate::cli::settings::resolve::{self, ResolvedSettings};
-use crate::cli::settings::{DEFAULT_LISTEN, Settings};
 use crate::cli::trace_flags::TraceFlags;
 use crate::cluster_config::state::AllowedTenants;
 use crate::humanize;
 use crate::limits;
 use crate::node::ADMIN_SOCKET;
 use crate::policy::Severity;
+use crate::settings::resolve::{self, ResolvedSettings};
+use crate::settings::{DEFAULT_LISTEN, Settings};
 use crate::telemetry;
 
 /// Flags of `holdfast dev`.

@@ -9,13 +9,13 @@ use crate::cli::dev::DevData;
 use crate::cli::exit::{CommandError, Exit};
 use crate::cli::node_process::{Signals, node_start_error, run_server, start_traces};
 use crate::cli::output;
-use crate::cli::settings::Settings;
 use crate::cli::trace_flags::TraceFlags;
 use crate::gateway::dry_run::{self, ValidatedSettings};
 use crate::gateway::{self, GatewayConfig, GatewayError, Overrides};
 use crate::node::Node;
 use crate::node::settings::NodeSettings;
 use crate::policy::Severity;
+use crate::settings::Settings;
 use crate::telemetry::traces::{Source, TraceSettings};
 use crate::telemetry::{self, LogFormat};
 

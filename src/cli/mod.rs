@@ -26,7 +26,6 @@ mod reconcile;
 mod reference_docs;
 mod restore;
 mod server;
-mod settings;
 mod trace_flags;
 
 use std::ffi::OsString;
@@ -36,6 +35,7 @@ use std::sync::LazyLock;
 use clap::{CommandFactory as _, FromArgMatches as _};
 
 use crate::node::settings::RegionFile;
+use crate::settings;
 use crate::telemetry;
 
 use exit::{CommandError, Exit};

@@ -10,11 +10,11 @@ use tokio::time::timeout;
 
 use crate::api::health_port::{self, NodeHealth};
 use crate::cli::exit::{CommandError, Exit};
-use crate::cli::settings::resolve::ProcessSettings;
 use crate::limits;
 use crate::node::settings::NodeSettings;
 use crate::node::{Node, NodeError};
 use crate::platform;
+use crate::settings::resolve::ProcessSettings;
 use crate::store::StoreError;
 use crate::telemetry::traces::{Exporter, Source, TraceSettings};
 

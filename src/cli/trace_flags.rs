@@ -1,7 +1,7 @@
 //! The flags for traces of the commands that have no settings of a node: `dev` and `gateway`.
 
 use crate::cli::exit::CommandError;
-use crate::cli::settings::resolve::trace_settings;
+use crate::settings::resolve::trace_settings;
 use crate::telemetry::traces::{SampleRatio, TraceSettings};
 
 /// Where traces go, and how many.

@@ -1,4 +1,4 @@
-//! The settings of a node. `cli/settings` creates them and checks all bounds.
+//! The settings of a node. `settings` creates them and checks all bounds.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;

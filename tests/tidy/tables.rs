@@ -4,6 +4,7 @@
 pub(crate) const LAYERS: &[&[&str]] = &[
     &["main"],
     &["cli"],
+    &["settings"],
     &["node"],
     &["api", "gateway"],
     &["server"],
@@ -94,7 +95,7 @@ pub(crate) const FOREIGN: &[(&str, &[&str])] = &[
     ("tonic_reflection", &["api"]),
     ("utoipa", &["api"]),
     ("prost", &["codec", "api", "cli"]),
-    ("clap", &["cli", "main"]),
+    ("clap", &["cli", "main", "settings"]),
     ("anyhow", &["cli", "main"]),
     ("rustix::time::clock_gettime", &["clock"]),
     ("holdfast_client::proto", &["api", "gateway", "cli", "router"]),

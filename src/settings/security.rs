@@ -4,8 +4,8 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use crate::api::{AuthMode, ConsoleMode};
-use crate::cli::settings::Settings;
-use crate::cli::settings::resolve::{SettingsError, parsed, required};
+use crate::settings::Settings;
+use crate::settings::resolve::{SettingsError, parsed, required};
 use crate::tls::{PortTls, TlsFiles, TlsMode, TrustedCallers};
 
 // After an error in one of these groups, the other settings are checked without all of the group.

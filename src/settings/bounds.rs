@@ -73,7 +73,7 @@ pub(crate) fn of(name: &str) -> Option<SettingBounds> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::settings::Settings;
+    use crate::settings::Settings;
 
     #[test]
     fn every_bound_is_of_a_setting_and_holds_its_default() {

@@ -3,12 +3,12 @@
 
 use std::fmt::Write as _;
 
-use crate::cli::settings::{Settings, bounds};
+use crate::settings::{Settings, bounds};
 
 const HEAD: &str = "\
 # Configuration
 
-<!-- Generated from src/cli/settings by `REWRITE=1 make test ARGS=configuration_reference`. Do not edit. -->
+<!-- Generated from src/settings by `REWRITE=1 make test ARGS=configuration_reference`. Do not edit. -->
 
 `holdfast server --config FILE` reads these settings from the top level of a TOML file. Each can also be set by an
 environment variable and by a flag. The flag takes precedence over the variable, and the variable over the file. If the
@@ -94,8 +94,8 @@ fn configuration_reference() -> anyhow::Result<()> {
 #[test]
 fn the_examples_of_the_page_are_enough() -> anyhow::Result<()> {
     let example = HEAD.split("```toml\n").nth(1).and_then(|rest| rest.split("```").next()).unwrap_or_default();
-    crate::cli::settings::resolve::resolve(toml::from_str(example)?)?;
+    crate::settings::resolve::resolve(toml::from_str(example)?)?;
     let region = HEAD.split("```toml\n").nth(2).and_then(|rest| rest.split("```").next()).unwrap_or_default();
-    crate::cli::settings::region_file::parse(std::path::Path::new("example"), region)?;
+    crate::settings::region_file::parse(std::path::Path::new("example"), region)?;
     Ok(())
 }

@@ -3,13 +3,11 @@
 
 use std::net::{Ipv4Addr, SocketAddr};
 
-use crate::cli::settings::region_file::{self, host_port};
-use crate::cli::settings::resolve::{
-    SettingsError, bounded, check_homes, parse_region_name, partition_count, required,
-};
-use crate::cli::settings::{DEFAULT_HEALTH_LISTEN, DEFAULT_LISTEN, Settings};
 use crate::cluster_config::state::AllowedTenants;
 use crate::node::settings::{ClusterShape, ClusterSource, Founder, JoinSettings, RegionFile};
+use crate::settings::region_file::{self, host_port};
+use crate::settings::resolve::{SettingsError, bounded, check_homes, parse_region_name, partition_count, required};
+use crate::settings::{DEFAULT_HEALTH_LISTEN, DEFAULT_LISTEN, Settings};
 
 /// Maximum number of members' addresses: more than a region has nodes are of no use.
 const MAX_JOIN: usize = 64;

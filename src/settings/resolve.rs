@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use holdfast_client::keys;
 
-use crate::cli::settings::bounds::{self, SettingBounds};
-use crate::cli::settings::security::{self, Security};
-use crate::cli::settings::{Settings, cluster_source};
 use crate::cluster_config::version::ClusterVersion;
 use crate::ids::{HomeId, PartitionCount, RegionName};
 use crate::node::settings::NodeSettings;
+use crate::settings::bounds::{self, SettingBounds};
+use crate::settings::security::{self, Security};
+use crate::settings::{Settings, cluster_source};
 use crate::telemetry::traces::TraceSettings;
 use crate::telemetry::{LogFilter, LogFormat};
 

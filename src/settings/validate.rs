@@ -4,9 +4,9 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 
-use crate::cli::settings::resolve::{ResolvedSettings, resolve};
-use crate::cli::settings::{MAX_FILE_BYTES, Settings};
 use crate::files::{self, lenient_toml};
+use crate::settings::resolve::{ResolvedSettings, resolve};
+use crate::settings::{MAX_FILE_BYTES, Settings};
 
 /// Validates the settings of a file, and those that take precedence over them.
 ///

@@ -9,13 +9,13 @@ use std::path::Path;
 use serde::Deserialize;
 use toml::Spanned;
 
-use crate::cli::settings::MAX_FILE_BYTES;
-use crate::cli::settings::resolve::{SettingsError, check_homes, parse_region_name};
 use crate::cluster_config::state::AllowedTenants;
 use crate::files;
 use crate::ids::{PartitionCount, RegionName};
 use crate::limits;
 use crate::node::settings::{ClusterShape, Founder, RegionFile};
+use crate::settings::MAX_FILE_BYTES;
+use crate::settings::resolve::{SettingsError, check_homes, parse_region_name};
 
 /// Maximum characters of a cluster's name. A generated one has 36.
 const MAX_CLUSTER_ID: usize = 64;
@@ -241,14 +241,14 @@ api = \"two.example:7400\"
 
     #[test]
     fn the_example_region_is_one() -> anyhow::Result<()> {
-        let plan = parse(Path::new("region.toml"), include_str!("../../../deploy/region/region.toml"))?;
+        let plan = parse(Path::new("region.toml"), include_str!("../../deploy/region/region.toml"))?;
         assert_eq!(plan.founders.len(), 3);
         Ok(())
     }
 
     #[test]
     fn a_file_of_several_regions_has_as_many_nodes_in_each() -> anyhow::Result<()> {
-        const FILE: &str = include_str!("../../../deploy/regions/regions.toml");
+        const FILE: &str = include_str!("../../deploy/regions/regions.toml");
         let plan = parse(Path::new("regions.toml"), FILE)?;
         let names: Vec<&str> = plan.cluster_shape.regions.iter().map(RegionName::as_str).collect();
         assert_eq!((names, plan.cluster_shape.homes.len()), (vec!["eu", "us", "ap"], 3));
