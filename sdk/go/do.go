@@ -1,0 +1,43 @@
+package holdfast
+
+import (
+	"cmp"
+	"context"
+	"errors"
+)
+
+// Do calls effect once for the key of an operation, or returns the stored response. It extends the lease meanwhile.
+//
+// If effect is not called, the error is that of [Client.Reserve] or [Grant.Start]. An error of effect is returned as it
+// is: with [ErrNotNow] the key is released, after any other error or a panic it lapses.
+//
+// Once effect has succeeded Do returns no error, even if ctx has ended. If the store does not confirm the response
+// within 5 s, the verdict is [Unrecorded], and the client retries for five minutes.
+func (c *Client) Do(ctx context.Context, op Operation, effect func(context.Context, *Execution) (Response, error)) (Result, error) {
+	reservation, err := c.Reserve(ctx, op)
+	if err != nil {
+		return Result{}, err
+	}
+	if reservation.Replay != nil {
+		return Result{*reservation.Replay, Replayed}, nil
+	}
+	e, err := reservation.Grant.execute(cmp.Or(op.WorkLimit, defaultWorkLimit), nil)
+	if err != nil {
+		return Result{}, err
+	}
+	var response Response
+	guard(func() { response, err = effect(e.attach(ctx), e) }, func() { e.leave(Lapse, 0) })
+	disposition := cmp.Or(e.Disposition(), Store)
+	if errors.Is(err, ErrNotNow) {
+		disposition = Release
+	} else if err == nil && disposition == Store {
+		envelope := response.encode(anyHeader)
+		response.Status = int(envelope.Status)
+		return e.record(envelope, defaultRecordTimeout).result(response), nil
+	}
+	verdict, failure := e.leave(disposition, defaultRecordTimeout)
+	if failure != nil {
+		c.log.Warn("a key was not released, and lapses", "endpoint", op.Endpoint, "error", failure)
+	}
+	return Result{response, verdict}, err
+}

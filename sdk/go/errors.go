@@ -1,0 +1,72 @@
+package holdfast
+
+import (
+	"context"
+	"errors"
+	"net"
+	"slices"
+	"time"
+
+	"holdfast.invalid/holdfast/internal/rpc"
+)
+
+var (
+	// ErrStale means that a grant is no longer the current one of its key.
+	ErrStale = errors.New("holdfast: the grant no longer holds its key")
+	// ErrNotClaimable means that a key has no unknown outcome, for example because another worker has claimed it.
+	ErrNotClaimable = errors.New("holdfast: the key cannot be claimed")
+	// ErrNotFound means that the store has no record of a key.
+	ErrNotFound = errors.New("holdfast: the key has no record")
+	// ErrNotNow is returned or wrapped by the function of [Client.Do], to state that it has executed nothing.
+	ErrNotNow = errors.New("holdfast: not executed now")
+)
+
+// Error says why a call has no outcome, after all permitted resends.
+type Error struct {
+	// Code is one of docs/reference/errors/README.md, or of the client: unreachable, connection-lost, deadline-passed,
+	// status-foreign, grant-late, answer-unknown, client-overloaded, client-closed.
+	Code    string
+	Message string
+	// Definite means that the call has changed nothing, and never will. Otherwise retry with the same key.
+	Definite bool
+	// Retryable means that the call may succeed after RetryAfter.
+	Retryable  bool
+	RetryAfter time.Duration
+
+	cause error
+}
+
+func (e *Error) Error() string { return "holdfast: " + e.Code + ": " + e.Message }
+
+// Unwrap returns the error of the caller's context, or that of the Base of a [Transport].
+func (e *Error) Unwrap() error { return e.cause }
+
+// Timeout reports whether a time limit has ended the call.
+func (e *Error) Timeout() bool {
+	if cause, ok := errors.AsType[net.Error](e.cause); ok {
+		return cause.Timeout()
+	}
+	return e.cause == nil && e.Code == "deadline-passed"
+}
+
+func (e *Error) isAccessDenied() bool { return e.Code == "unauthenticated" || e.Code == "forbidden" }
+
+func errorOf(ctx context.Context, f *rpc.Failure) error {
+	if f == nil {
+		return nil
+	}
+	return &Error{f.Code, f.Message, f.Definite, f.Retryable, f.RetryAfter, ctx.Err()}
+}
+
+func hasCode(err error, codes ...string) bool {
+	e, ok := errors.AsType[*Error](err)
+	return ok && slices.Contains(codes, e.Code)
+}
+
+func unknownAnswer() error {
+	return &Error{Code: "answer-unknown", Message: "the answer has an outcome that this client does not know: update it"}
+}
+
+func abandoned(ctx context.Context, definite bool) error {
+	return &Error{Code: "deadline-passed", Message: ctx.Err().Error(), Definite: definite, Retryable: true, cause: ctx.Err()}
+}

@@ -1,0 +1,219 @@
+package holdfast
+
+import (
+	"cmp"
+	"crypto/sha256"
+	"errors"
+	"fmt"
+	"net/http"
+	"slices"
+	"strings"
+	"time"
+
+	pb "holdfast.invalid/holdfast/holdfastv1"
+	"holdfast.invalid/holdfast/internal/traffic"
+	"holdfast.invalid/holdfast/keys"
+)
+
+// Requests with these methods are counted even if they are not protected.
+var changingMethods = []string{http.MethodPost, http.MethodPut, http.MethodPatch, http.MethodDelete}
+
+// exchange is one request on its way through a middleware, over HTTP or gRPC. It has copies of what it needs later,
+// because a handler may change its request.
+type exchange struct {
+	rules
+	m              *Middleware
+	method, target string
+	header         http.Header
+	source         traffic.Source
+	counts         *traffic.Counts // Nil if the request is not counted.
+
+	keyless   bool // The request names no key, valid or not.
+	observed  bool
+	key, line string // The key in the store, empty if the request passes, and the key as it was sent.
+
+	call      reserveCall
+	epoch     string
+	completed time.Time // Of a replayed response.
+}
+
+func (m *Middleware) arrive(r *http.Request) *exchange {
+	x := &exchange{rules: rules{m.options, unknownContract}, m: m, method: r.Method, target: targetOf(r)}
+	if x.header = r.Header.Clone(); x.header != nil && r.Host != "" {
+		x.header.Set("Host", r.Host)
+	}
+	x.source = traffic.Source{Tenant: m.client.tenant, Client: productOf(r.UserAgent())}
+	if x.Tenant != nil {
+		x.source.Tenant = x.Tenant(r)
+	}
+	if x.Endpoint != nil {
+		x.source.Endpoint = x.Endpoint(r)
+	}
+	x.source.Endpoint = endpointName(cmp.Or(x.source.Endpoint, x.method+" "+x.path()))
+	if x.source.Tenant != "" && x.Stage != StageOff && (x.protects(x.method) || x.Profile == ProfileOASIS) {
+		x.contract = m.client.contracts.get(x.source.Tenant, x.source.Endpoint)
+	}
+	reporter := m.client.reporter
+	if reporter != nil && (slices.Contains(x.Methods, x.method) || slices.Contains(changingMethods, x.method)) {
+		reporter.Start()
+		x.counts = &reporter.Counts
+	}
+	return x
+}
+
+func (x *exchange) path() string {
+	path, _, _ := strings.Cut(x.target, "?")
+	return path
+}
+
+// needsBody reports whether classify does. The application relies on a signature, so no policy switches its check off.
+func (x *exchange) needsBody() bool {
+	return x.Key.isWebhook() || x.Key.needsBody && x.protects(x.method)
+}
+
+// classify sets the key of a request that is protected or observed, and reports the verdict of any other. unread says
+// why the body is incomplete.
+func (x *exchange) classify(r *http.Request, body []byte, unread *Refusal) *Refusal {
+	found := foundKey{refusal: unread}
+	if unread == nil {
+		found.refusal = x.verify(body)
+	}
+	unverified := x.Key.isWebhook() && found.refusal != nil
+	if found.refusal == nil {
+		found = x.findKey(x.header, body)
+	}
+	if x.keyless = found == (foundKey{}); x.counts != nil {
+		x.counts.AddRequest(x.source, !x.keyless, keys.IsChild(found.key))
+	}
+	if unverified {
+		return x.refuse(found.refusal)
+	}
+	x.observed = x.stage() == StageObserve
+	if found = x.admit(x.method, x.header, found, time.Now()); found.key != "" {
+		x.line = found.line
+		x.key, found.refusal = x.scoped(r, found.key)
+	}
+	switch {
+	case found.refusal != nil && !x.observed:
+		return x.refuse(found.refusal)
+	case found.refusal != nil:
+		x.refuse(found.refusal)
+	case x.key == "" && x.protects(x.method):
+		x.report("no-key", nil)
+	case x.key == "":
+		x.count("passed")
+	}
+	return nil
+}
+
+func (x *exchange) verify(body []byte) *Refusal {
+	if !x.Key.isWebhook() {
+		return nil
+	}
+	if len(body) > x.MaxRequestBytes {
+		return refuse("signature-invalid", "the body is too long to be verified: send at most %d bytes", x.MaxRequestBytes)
+	}
+	return x.Key.verify(x.header, body, time.Now())
+}
+
+func (x *exchange) scoped(r *http.Request, key string) (string, *Refusal) {
+	var scopes []string
+	if x.Key.isWebhook() {
+		// A sender delivers one event to several endpoints, and each has to run.
+		scopes = append(scopes, x.source.Endpoint)
+	}
+	if x.Scope != nil {
+		scopes = append(scopes, x.Scope(r))
+	}
+	if x.source.Tenant == "" || slices.Contains(scopes, "") {
+		return "", tenantMissing
+	}
+	if scopes == nil {
+		return key, nil
+	}
+	key, err := keys.Scoped(strings.Join(scopes, " "), key)
+	if err != nil {
+		return "", keyInvalid("%v", err)
+	}
+	return key, nil
+}
+
+// describe sets the call that reserves the key. body has over MaxRequestBytes if the request is longer than that.
+func (x *exchange) describe(body []byte) *Refusal {
+	x.call = reserveCall{
+		tenant: x.source.Tenant, key: x.key, endpoint: x.source.Endpoint, client: x.source.Client,
+		lease: x.Lease, retention: x.Retention, wait: x.Wait,
+	}
+	if trace := x.header.Get("Traceparent"); len(trace) <= maxNameBytes && !strings.ContainsFunc(trace, isUnprintable) {
+		x.call.traceparent = trace
+	}
+	if x.Key.isWebhook() {
+		// Deliveries of one event may differ, so only their ids are compared.
+		x.call.fingerprint = &pb.Fingerprint{Kind: &pb.Fingerprint_Digest{Digest: make([]byte, sha256.Size)}}
+		return nil
+	}
+	headers, fits := x.describedHeaders(x.header)
+	if !fits {
+		return notComparable()
+	}
+	x.call.fingerprint = &pb.Fingerprint{Kind: &pb.Fingerprint_Request{Request: &pb.Request{
+		Method: x.method, Path: x.target, Headers: headers,
+		Body: body[:min(len(body), x.MaxRequestBytes)], Partial: len(body) > x.MaxRequestBytes,
+	}}}
+	return nil
+}
+
+// isPartial reports whether only a part of the request was compared. Its response must not be replayed then.
+func (x *exchange) isPartial() bool { return x.call.fingerprint.GetRequest().GetPartial() }
+
+// comparison returns what counts a request without a key that repeats an earlier one, or nil.
+func (x *exchange) comparison() bodySink {
+	if !x.keyless || x.counts == nil {
+		return nil
+	}
+	hash := sha256.New()
+	fmt.Fprintf(hash, "%q%q%q%q%q", x.source.Tenant, x.method, x.target, x.header["Authorization"], x.header["Cookie"])
+	return func(chunk []byte, last bool) {
+		if hash.Write(chunk); last {
+			x.counts.Compare(x.source, [sha256.Size]byte(hash.Sum(nil)))
+		}
+	}
+}
+
+// refuse reports a refusal or a failure, and returns what the caller learns of it.
+func (x *exchange) refuse(err error) *Refusal {
+	refusal := refusalOf(err)
+	if errors.Is(err, refusal) {
+		err = nil
+	}
+	if refusal == bodyConsumed {
+		x.m.client.log.Error("the request body was read before the idempotency middleware", "endpoint", x.source.Endpoint)
+	}
+	x.report(Verdict(refusal.Code), err)
+	return refusal
+}
+
+func (x *exchange) report(verdict Verdict, err error) {
+	x.count(verdict)
+	log := x.m.client.log
+	if err != nil {
+		log.Warn("a call of the store failed", "endpoint", x.source.Endpoint, "verdict", verdict, "error", err)
+	}
+	if x.OnVerdict == nil {
+		return
+	}
+	// On a goroutine of this package, a panic would end the process.
+	defer func() {
+		if cause := recover(); cause != nil {
+			log.Error("the receiver of verdicts panicked", "cause", cause)
+		}
+	}()
+	x.OnVerdict(Event{x.source.Endpoint, x.stage(), verdict, err})
+}
+
+func (x *exchange) count(verdict Verdict) {
+	if x.counts != nil {
+		unprotected := x.observed || verdict == "passed" || verdict == "no-key" || verdict == Unprotected
+		x.counts.AddVerdict(x.source, string(verdict), unprotected, x.completed)
+	}
+}

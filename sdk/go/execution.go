@@ -1,0 +1,129 @@
+package holdfast
+
+import (
+	"context"
+	"maps"
+	"net/http"
+	"sync/atomic"
+	"time"
+
+	"holdfast.invalid/holdfast/keys"
+)
+
+// Disposition is what happens to a key when its execution ends.
+type Disposition int32
+
+const (
+	// ByOutcome leaves it to the status of the response, or to the error of the function of [Client.Do].
+	ByOutcome Disposition = iota
+	// Store stores the response for every retry.
+	Store
+	// Release states that nothing was executed, so that a retry is.
+	Release
+	// Lapse states that the outcome is unknown: the lease expires, and the policy decides.
+	Lapse
+	// lapseNow is Lapse without the wait. A release would not flag the next attempt as a possible duplicate.
+	lapseNow
+)
+
+// Execution is a started attempt whose lease is extended, and whose outcome is recorded, for the application. It is safe
+// for concurrent use.
+type Execution struct {
+	Attempt
+	grant       *Grant
+	tracing     http.Header
+	disposition atomic.Int32
+	renewal     *renewal
+	ended       chan struct{} // Closed when the outcome is known.
+	settled     func()        // Lets a shutdown go on.
+}
+
+// step is the place of a context within an execution.
+type step struct {
+	execution *Execution
+	key       string // That of the execution, or a child key within [WithStep].
+}
+
+type stepKey struct{}
+
+// FromContext returns the execution of a request or job, or nil if it runs unprotected.
+func FromContext(ctx context.Context) *Execution { return stepOf(ctx).execution }
+
+// WithStep names one call of another service: a [Transport] sends the step's child key. Within another step the key is
+// a child of that step's key. Without an execution it returns ctx.
+func WithStep(ctx context.Context, name string) context.Context {
+	outer := stepOf(ctx)
+	if outer.execution == nil {
+		return ctx
+	}
+	return context.WithValue(ctx, stepKey{}, step{outer.execution, keys.Child(outer.key, name)})
+}
+
+// ChildKey returns the key for the call of another service in one step. It is the same in every attempt.
+func (e *Execution) ChildKey(step string) string { return keys.Child(e.Key, step) }
+
+// Propagate returns the headers for such a call: child key, fencing token, and the caller's correlation id and trace.
+func (e *Execution) Propagate(step string) http.Header { return e.headers(e.ChildKey(step)) }
+
+// Checkpoint stores a checkpoint for the next attempt. After [ErrStale] the work should stop.
+func (e *Execution) Checkpoint(ctx context.Context, name string, data []byte) error {
+	return e.grant.Checkpoint(ctx, name, data)
+}
+
+// Remaining returns what is left of the lease. At zero another attempt may be running.
+func (e *Execution) Remaining() time.Duration { return e.grant.Remaining() }
+
+// SetDisposition is for applications that know more than their response shows. After a panic the key lapses anyway.
+func (e *Execution) SetDisposition(d Disposition) { e.disposition.Store(int32(d)) }
+
+// Disposition returns what was set last.
+func (e *Execution) Disposition() Disposition { return Disposition(e.disposition.Load()) }
+
+// execute starts a grant, or releases it. Exactly one of record and leave ends the execution.
+func (g *Grant) execute(workLimit time.Duration, caller http.Header) (*Execution, error) {
+	if err := g.Start(); err != nil {
+		g.drop()
+		return nil, err
+	}
+	e := &Execution{Attempt: g.Attempt, grant: g, tracing: http.Header{}, ended: make(chan struct{})}
+	for _, name := range []string{"Correlation-Id", "Traceparent", "Tracestate"} {
+		if value := caller.Get(name); value != "" {
+			e.tracing.Set(name, value)
+		}
+	}
+	e.renewal = renew(g, workLimit)
+	e.settled = g.client.tasks.add(e.renewal.extendToLimit)
+	return e, nil
+}
+
+func (e *Execution) attach(ctx context.Context) context.Context {
+	return context.WithValue(ctx, stepKey{}, step{e, e.Key})
+}
+
+// shield returns the context of a handler. It ends with that of the caller, but not before the outcome is known or the
+// work limit has passed: a caller that hangs up must not leave half an effect.
+func (e *Execution) shield(caller context.Context) (context.Context, context.CancelFunc) {
+	ctx, cancel := context.WithCancel(e.attach(context.WithoutCancel(caller)))
+	stop := context.AfterFunc(caller, func() {
+		select {
+		case <-e.ended:
+		case <-time.After(e.renewal.left()):
+		}
+		cancel()
+	})
+	return ctx, func() {
+		stop()
+		cancel()
+	}
+}
+
+func (e *Execution) headers(key string) http.Header {
+	header := http.Header{keyHeader: {keys.Quote(key)}, "Holdfast-Fencing-Token": {e.Fencing.String()}}
+	maps.Copy(header, e.tracing.Clone())
+	return header
+}
+
+func stepOf(ctx context.Context) step {
+	s, _ := ctx.Value(stepKey{}).(step)
+	return s
+}

@@ -1,0 +1,174 @@
+package holdfast
+
+import (
+	"cmp"
+	"context"
+	"encoding/base64"
+	"net/http"
+	"net/url"
+	"strconv"
+	"strings"
+
+	"google.golang.org/genproto/googleapis/rpc/errdetails"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/protoadapt"
+	"google.golang.org/protobuf/types/known/durationpb"
+)
+
+// Unary is a [grpc.UnaryServerInterceptor]. The key is the metadata idempotency-key. The reply or the status is stored,
+// and the handler's metadata is not. Refusals are statuses with an ErrorInfo, whose reason is their code.
+//
+// The functions of [Options] get a POST to the full method, with the call's context, and its metadata as headers.
+func (m *Middleware) Unary(ctx context.Context, request any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (reply any, err error) {
+	body, err := frame(request)
+	if err != nil {
+		return nil, status.Errorf(codes.Internal, "holdfast: %v", err)
+	}
+	r := requestOfCall(ctx, info.FullMethod)
+	x := m.arrive(r)
+	switch refusal := x.classify(r, body, nil); {
+	case refusal != nil:
+		return nil, refusal.grpcError()
+	case x.key == "":
+		if compare := x.comparison(); compare != nil {
+			compare(body, true)
+		}
+		return handler(ctx, request)
+	case x.observed:
+		s := x.newShadow()
+		s.receive(body, true)
+		s.run(func() Disposition {
+			reply, err = handler(ctx, request)
+			return x.dispositionOfCode(statusOf(err).Code())
+		})
+		return reply, err
+	}
+	marks, md := http.Header{}, metadata.MD{}
+	reply, err = x.protectCall(ctx, body, marks, func(ctx context.Context) (any, error) { return handler(ctx, request) })
+	setIf(marks, x.epoch != "", "Holdfast-Epoch", x.epoch)
+	for name, values := range marks {
+		md.Set(name, values...)
+	}
+	// The handler may have sent its headers.
+	if grpc.SetHeader(ctx, md) != nil {
+		grpc.SetTrailer(ctx, md)
+	}
+	return reply, err
+}
+
+// Stream is a [grpc.StreamServerInterceptor]. Streaming calls are not protected, so it refuses one whose key would
+// promise that.
+func (m *Middleware) Stream(server any, stream grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler) error {
+	r := requestOfCall(stream.Context(), info.FullMethod)
+	if (rules{Options: m.options}).findKey(r.Header, nil) != (foundKey{}) {
+		if stage := m.arrive(r).stage(); stage != StageOff && stage != StageObserve {
+			return unsupported.grpcError()
+		}
+	}
+	return handler(server, stream)
+}
+
+func (x *exchange) protectCall(ctx context.Context, body []byte, marks http.Header, handler func(context.Context) (any, error)) (reply any, err error) {
+	if !x.m.protected.take() {
+		return nil, x.refuse(overloaded).grpcError()
+	}
+	defer x.m.protected.free()
+	execution, replay, refusal := x.reserve(ctx, body)
+	switch {
+	case refusal != nil:
+		return nil, refusal.grpcError()
+	case replay != nil:
+		reply, ended, refusal := decodeCall(x.target, replay.Envelope)
+		if refusal != nil {
+			return nil, x.refuse(refusal).grpcError()
+		}
+		x.replayed(marks, replay)
+		return reply, ended.Err()
+	case execution == nil:
+		x.mark(marks, Unprotected, completion{})
+		return handler(ctx)
+	}
+	ctx, cancel := execution.shield(ctx)
+	defer cancel()
+	guard(func() { reply, err = handler(ctx) }, func() { x.die(execution) })
+	ended := statusOf(err)
+	if disposition := cmp.Or(execution.Disposition(), x.dispositionOfCode(ended.Code())); disposition != Store {
+		x.leave(marks, execution, disposition)
+		return reply, err
+	}
+	envelope, failure := encodeCall(reply, ended)
+	if failure != nil || len(envelope.Body) > x.maxResponseBytes() || x.isPartial() {
+		envelope = encodeOutcome(http.StatusOK, sizeExceeded, "")
+	}
+	done := execution.record(envelope, x.RecordTimeout)
+	if done.first != nil {
+		if first, ended, refusal := decodeCall(x.target, done.first.Envelope); refusal == nil {
+			x.replayed(marks, done.first)
+			return first, ended.Err()
+		}
+	}
+	x.recorded(marks, done)
+	return reply, err
+}
+
+func (r rules) dispositionOfCode(code codes.Code) Disposition {
+	switch code {
+	case codes.OK, codes.InvalidArgument, codes.NotFound, codes.AlreadyExists, codes.OutOfRange:
+		return Store
+	case codes.Unauthenticated, codes.PermissionDenied, codes.ResourceExhausted, codes.Aborted, codes.Unimplemented:
+		return Release
+	}
+	switch {
+	case r.Profile == ProfileStripe:
+		return Store
+	case code == codes.FailedPrecondition:
+		return Release
+	default:
+		return r.dispositionOfFailure()
+	}
+}
+
+func (r *Refusal) grpcError() error {
+	details := []protoadapt.MessageV1{&errdetails.ErrorInfo{
+		Reason: r.Code, Domain: "holdfast", Metadata: map[string]string{"retryable": strconv.FormatBool(r.Retryable())},
+	}}
+	if r.Retryable() {
+		details = append(details, &errdetails.RetryInfo{RetryDelay: durationpb.New(r.RetryAfter)})
+	}
+	refused, err := status.New(catalog[r.Code].grpc, r.Detail).WithDetails(details...)
+	if err != nil {
+		return err
+	}
+	return refused.Err()
+}
+
+// statusOf returns the status that a server sends for the error of a handler.
+func statusOf(err error) *status.Status {
+	if s, ok := status.FromError(err); ok {
+		return s
+	}
+	return status.FromContextError(err)
+}
+
+func requestOfCall(ctx context.Context, method string) *http.Request {
+	r := &http.Request{
+		Method: http.MethodPost, RequestURI: method, URL: &url.URL{Path: method}, Header: http.Header{}, Body: http.NoBody,
+	}
+	md, _ := metadata.FromIncomingContext(ctx)
+	for name, values := range md {
+		for _, value := range values {
+			switch {
+			case name == ":authority":
+				r.Host = value
+			case strings.HasSuffix(name, "-bin"):
+				r.Header.Add(name, base64.RawStdEncoding.EncodeToString([]byte(value)))
+			default:
+				r.Header.Add(name, value)
+			}
+		}
+	}
+	return r.WithContext(ctx)
+}

@@ -1,0 +1,174 @@
+package rpc
+
+import (
+	"cmp"
+	"context"
+	"math"
+	"slices"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "holdfast.invalid/holdfast/holdfastv1"
+	"holdfast.invalid/holdfast/internal/retry"
+	"holdfast.invalid/holdfast/keys"
+)
+
+// Answer is the answer to a call.
+type Answer struct {
+	*pb.SessionAnswer
+	Sent time.Time // Leases count from here: before the send that was answered.
+}
+
+// route is what all sends of a call share.
+type route struct {
+	slot      *uint64
+	wait      time.Duration // How long the store may wait for another attempt.
+	ownRegion bool
+}
+
+// target is where one send goes.
+type target struct {
+	node    *node
+	session *session
+	seen    *uint64
+	wait    time.Duration
+}
+
+// Millis rounds a duration up to the unit and the range of the API.
+func Millis(d time.Duration) uint32 {
+	return uint32((min(max(d, 0), math.MaxUint32*time.Millisecond) + time.Millisecond - 1) / time.Millisecond)
+}
+
+// Call sends a call on a key. All sends have the same nonce or token, so the store counts them as one.
+func (c *Cluster) Call(ctx context.Context, tenant, key string, call *pb.SessionCall) (Answer, *Failure) {
+	var a Answer
+	reserve := call.GetReserve()
+	r := route{slot: new(keys.Slot(tenant, key)), wait: time.Duration(reserve.GetWaitMs()) * time.Millisecond}
+	failure := c.resend(ctx, r, func(ctx context.Context, to target) (failure *Failure) {
+		if reserve != nil {
+			reserve.Seen, reserve.WaitMs = to.seen, new(Millis(to.wait))
+		}
+		a.Sent = time.Now()
+		a.SessionAnswer, failure = to.session.call(ctx, call)
+		epoch := cmp.Or(a.GetReserve().GetEpoch(), a.GetComplete().GetEpoch(), a.GetRelease().GetEpoch(),
+			a.GetExtend().GetEpoch(), a.GetCheckpoint().GetEpoch(), a.GetLookup().GetEpoch(),
+			a.GetClaim().GetEpoch(), a.GetResolve().GetEpoch())
+		c.mu.Lock()
+		defer c.mu.Unlock()
+		if epoch != nil && !c.view.applyEpoch(epoch, to.node.far) {
+			c.markStale()
+		}
+		return failure
+	})
+	return a, failure
+}
+
+// Invoke calls a method that sessions do not carry, such as "Queries/GetContract".
+func (c *Cluster) Invoke(ctx context.Context, method string, request, response proto.Message) *Failure {
+	// gRPC would report this like a broken connection.
+	if _, failure := encode(request); failure != nil {
+		return failure
+	}
+	// A cursor means nothing in another region.
+	_, ownRegion := request.(*pb.ListKeysRequest)
+	return c.resend(ctx, route{ownRegion: ownRegion}, func(ctx context.Context, to target) *Failure {
+		return to.invoke(ctx, method, request, response)
+	})
+}
+
+func (t target) invoke(ctx context.Context, method string, request, response proto.Message) *Failure {
+	if err := t.session.conn.Invoke(t.session.authorized(ctx), "/holdfast.v1."+method, request, response); err != nil {
+		return failureOfStatus(err)
+	}
+	return nil
+}
+
+// resend repeats send until it succeeds or may not be repeated. The failure is definite only if all sends were.
+func (c *Cluster) resend(caller context.Context, r route, send func(context.Context, target) *Failure) *Failure {
+	ctx, cancel := context.WithTimeout(caller, c.config.Timeout+r.wait)
+	defer cancel()
+	c.Budget.Earn()
+	var tried []*node
+	waitUntil, definite, hasNewToken := time.Now().Add(r.wait), true, false
+	for {
+		to := c.pick(r, tried)
+		to.wait = max(time.Until(waitUntil), 0)
+		failure := c.sendOnce(ctx, to, send)
+		if failure == nil {
+			return nil
+		}
+		definite = definite && failure.Definite
+		failure = failure.withDefinite(definite)
+		// A caller that leaves says nothing about the node.
+		if caller.Err() != nil {
+			return failure
+		}
+		if failure.Code == "unauthenticated" && !hasNewToken {
+			if token, err := c.reloadToken(); err != nil {
+				failure.Message += " (the previous token was sent: " + err.Error() + ")"
+			} else if hasNewToken = token != to.session.token; hasNewToken {
+				continue
+			}
+		}
+		tried = append(tried, to.node)
+		pause := c.noteFailure(r, tried, failure)
+		if !failure.Retryable || len(tried) >= c.config.Attempts || !retry.Fits(ctx, pause) || !c.Budget.Spend() ||
+			!retry.Sleep(ctx, pause) {
+			return failure
+		}
+	}
+}
+
+func (c *Cluster) pick(r route, tried []*node) target {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	n := c.view.pick(r, tried)
+	if n.session == nil || n.session.ctx.Err() != nil || n.session.token != c.token {
+		n.retire()
+		n.session = newSession(c.ctx, n.address, c.token, c.config.TLS)
+	}
+	n.session.users.Add(1)
+	to := target{node: n, session: n.session}
+	if position := c.view.partitionOf(r.slot).position; position > 0 && !n.far {
+		to.seen = &position
+	}
+	return to
+}
+
+func (c *Cluster) sendOnce(ctx context.Context, to target, send func(context.Context, target) *Failure) *Failure {
+	defer to.session.leave()
+	ctx, cancel := context.WithTimeout(ctx, c.config.SendTimeout+to.wait)
+	defer cancel()
+	if failure := to.session.admit(ctx); failure != nil {
+		return failure
+	}
+	if failure := send(ctx, to); failure != nil {
+		return failure
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	to.node.suspectUntil, to.node.suspicion = time.Time{}, 0
+	return nil
+}
+
+// noteFailure updates the view, and returns the pause before a resend: none if another node can take the call.
+func (c *Cluster) noteFailure(r route, tried []*node, failure *Failure) time.Duration {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	failed := tried[len(tried)-1]
+	namesLeader := failure.leader != 0 && !failed.far
+	if namesLeader {
+		c.view.partitionOf(r.slot).leader = failure.leader
+	}
+	if failure.unresponsive {
+		failed.suspect()
+	}
+	if failure.unresponsive || namesLeader {
+		c.markStale()
+		if next := c.view.pick(r, tried); !next.isSuspect() && !slices.Contains(tried, next) {
+			return 0
+		}
+	}
+	return failure.RetryAfter + retry.Backoff(len(tried))
+}

@@ -1,0 +1,151 @@
+// Package rpc sends calls to the nodes of a cluster: sessions, the choice of a node, and resends. It leaves the meaning
+// of answers to its caller.
+package rpc
+
+import (
+	"context"
+	"crypto/tls"
+	"errors"
+	"fmt"
+	"net"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+	"time"
+
+	pb "holdfast.invalid/holdfast/holdfastv1"
+	"holdfast.invalid/holdfast/internal/retry"
+	"holdfast.invalid/holdfast/keys"
+)
+
+// The longest and the shortest time between two readings of topology and token file.
+const refreshPeriod, refreshPause = 10 * time.Second, 500 * time.Millisecond
+
+// Config has the fields of holdfast.Config, with their defaults applied.
+type Config struct {
+	Nodes, OtherRegions  []string
+	TLS                  *tls.Config
+	Token, TokenFile     string
+	Attempts             int
+	SendTimeout, Timeout time.Duration
+}
+
+// Cluster is safe for concurrent use.
+type Cluster struct {
+	Budget retry.Budget
+
+	config Config
+	ctx    context.Context
+	close  context.CancelCauseFunc
+	stale  chan struct{}
+
+	mu    sync.Mutex // Also guards the fields of nodes.
+	view  view
+	token string
+}
+
+// New checks the configuration, and connects in the background.
+func New(config Config) (*Cluster, error) {
+	if len(config.Nodes) == 0 {
+		return nil, errors.New("no node is configured: set Nodes to addresses such as 127.0.0.1:7400")
+	}
+	all := slices.Concat(config.Nodes, config.OtherRegions)
+	if config.TLS == nil && slices.ContainsFunc(all, func(a string) bool { return strings.HasPrefix(a, "https://") }) {
+		config.TLS = &tls.Config{}
+	}
+	token, err := config.readToken()
+	if err != nil {
+		return nil, err
+	}
+	c := &Cluster{config: config, token: token, stale: make(chan struct{}, 1)}
+	c.view.epochs = map[homePartition]uint64{}
+	for i, written := range all {
+		address, err := hostPort(written, config.TLS != nil)
+		if err != nil {
+			return nil, err
+		}
+		c.view.nodes = append(c.view.nodes, &node{address: address, configured: true, far: i >= len(config.Nodes)})
+	}
+	c.ctx, c.close = context.WithCancelCause(context.Background())
+	go c.refreshPeriodically()
+	return c, nil
+}
+
+// Context returns a context that ends when the cluster is closed.
+func (c *Cluster) Context() context.Context { return c.ctx }
+
+// Close ends all calls and connections.
+func (c *Cluster) Close() { c.close(errClosed) }
+
+// Epoch returns the latest epoch that was seen of a home in the partition of a key; 0 if it is unknown.
+func (c *Cluster) Epoch(home, tenant, key string) uint64 {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if len(c.view.partitions) == 0 {
+		return 0
+	}
+	return c.view.epochs[homePartition{home, uint32(keys.Slot(tenant, key) % uint64(len(c.view.partitions)))}]
+}
+
+// Refresh reads the topology.
+func (c *Cluster) Refresh(ctx context.Context) *Failure {
+	return c.resend(ctx, route{}, func(ctx context.Context, to target) *Failure {
+		var topology pb.TopologyResponse
+		failure := to.invoke(ctx, "Reservations/Topology", &pb.TopologyRequest{}, &topology)
+		if failure == nil {
+			c.mu.Lock()
+			defer c.mu.Unlock()
+			c.view.applyTopology(&topology, to.node.far, c.config.TLS != nil)
+		}
+		return failure
+	})
+}
+
+func (c *Cluster) refreshPeriodically() {
+	for c.ctx.Err() == nil {
+		// What fails here is reported by the next call that it affects.
+		c.reloadToken()
+		pause := refreshPause
+		if c.Refresh(c.ctx) != nil {
+			pause *= 4 // Leaves the retry budget to the calls.
+		}
+		retry.Sleep(c.ctx, pause)
+		select {
+		case <-c.stale:
+		case <-time.After(refreshPeriod - pause):
+		case <-c.ctx.Done():
+		}
+	}
+}
+
+func (c *Cluster) markStale() {
+	select {
+	case c.stale <- struct{}{}:
+	default:
+	}
+}
+
+// reloadToken keeps the previous token if the file is invalid, as it is while it is written.
+func (c *Cluster) reloadToken() (string, error) {
+	token, err := c.config.readToken()
+	if err == nil {
+		c.mu.Lock()
+		defer c.mu.Unlock()
+		c.token = token
+	}
+	return token, err
+}
+
+func hostPort(written string, secure bool) (string, error) {
+	scheme := "http://"
+	if secure {
+		scheme = "https://"
+	}
+	address := strings.TrimSuffix(strings.TrimPrefix(written, scheme), "/")
+	host, port, err := net.SplitHostPort(address)
+	if _, portErr := strconv.ParseUint(port, 10, 16); err != nil || portErr != nil || host == "" {
+		return "", fmt.Errorf("%q is not a node address: write HOST:PORT or %sHOST:PORT", written, scheme)
+	}
+	return address, nil
+}

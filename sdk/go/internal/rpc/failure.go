@@ -1,0 +1,79 @@
+package rpc
+
+import (
+	"context"
+	"errors"
+	"time"
+
+	"google.golang.org/genproto/googleapis/rpc/errdetails"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	pb "holdfast.invalid/holdfast/holdfastv1"
+)
+
+// Failure says why a send or a call has no outcome.
+type Failure struct {
+	Code, Message string
+	Definite      bool
+	Retryable     bool
+	RetryAfter    time.Duration
+
+	leader       uint64
+	unresponsive bool
+}
+
+func (f *Failure) Error() string { return f.Code + ": " + f.Message }
+
+func (f *Failure) withDefinite(definite bool) *Failure {
+	changed := *f
+	changed.Definite = definite
+	return &changed
+}
+
+var errClosed = &Failure{Code: "client-closed", Message: "the client was closed"}
+
+func connectionFailure(code, message string) *Failure {
+	return &Failure{Code: code, Message: message, Retryable: true, unresponsive: true}
+}
+
+// failureOfContext returns the indefinite failure for a context that has ended.
+func failureOfContext(ctx context.Context) *Failure {
+	if failure, ok := errors.AsType[*Failure](context.Cause(ctx)); ok {
+		return failure.withDefinite(false)
+	}
+	return connectionFailure("deadline-passed", "no response in time: "+ctx.Err().Error())
+}
+
+func failureOfAnswer(f *pb.Failure) *Failure {
+	return &Failure{
+		Code: f.Code, Message: f.Message, Definite: f.Definite, leader: f.Leader,
+		Retryable: f.RetryAfterMs > 0, RetryAfter: time.Duration(f.RetryAfterMs) * time.Millisecond,
+	}
+}
+
+func failureOfStatus(err error) *Failure {
+	s := status.Convert(err)
+	failure := &Failure{Message: s.Message()}
+	for _, detail := range s.Details() {
+		switch detail := detail.(type) {
+		case *errdetails.ErrorInfo:
+			if detail.Domain == "holdfast" {
+				failure.Code, failure.Definite = detail.Reason, detail.Metadata["definite"] == "true"
+			}
+		case *errdetails.RetryInfo:
+			failure.Retryable, failure.RetryAfter = true, detail.RetryDelay.AsDuration()
+		}
+	}
+	if failure.Code != "" {
+		return failure
+	}
+	switch s.Code() {
+	case codes.InvalidArgument, codes.Unimplemented, codes.PermissionDenied, codes.Unauthenticated:
+		return &Failure{Code: "status-foreign", Message: err.Error(), Definite: true}
+	case codes.DeadlineExceeded:
+		return connectionFailure("deadline-passed", s.Message())
+	default:
+		return connectionFailure("connection-lost", s.Message())
+	}
+}

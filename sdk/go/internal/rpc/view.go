@@ -1,0 +1,151 @@
+package rpc
+
+import (
+	"math/rand/v2"
+	"slices"
+	"time"
+
+	pb "holdfast.invalid/holdfast/holdfastv1"
+)
+
+const (
+	// They bound what responses can make the client store.
+	maxNodes      = 64
+	maxPartitions = 1 << 16
+	maxEpochs     = 1 << 16
+	// For so long a node that failed is used only if no other is left. The time doubles with each failure.
+	minSuspicion, maxSuspicion = time.Second, 30 * time.Second
+	// After so many nodes of its region a call tries another one: the region may be down, and a call has few sends.
+	maxLocalTries = 2
+)
+
+type node struct {
+	address    string
+	configured bool
+	far        bool // It is in another region, which has its own logs and leaders.
+
+	id           uint64
+	session      *session
+	suspectUntil time.Time
+	suspicion    time.Duration
+}
+
+func (n *node) isSuspect() bool { return time.Now().Before(n.suspectUntil) }
+
+func (n *node) suspect() {
+	// Calls that fail together count once.
+	if !n.isSuspect() {
+		n.suspicion = min(max(2*n.suspicion, minSuspicion), maxSuspicion)
+		n.suspectUntil = time.Now().Add(n.suspicion)
+	}
+}
+
+// retire closes the session once its calls have ended.
+func (n *node) retire() {
+	if n.session != nil {
+		n.session.leave()
+		n.session = nil
+	}
+}
+
+// view is what the client knows of its cluster. All of it is a hint, except the positions: they prevent an answer that
+// is older than an earlier one.
+type view struct {
+	nodes      []*node
+	partitions []partition
+	epochs     map[homePartition]uint64
+}
+
+type partition struct{ leader, position uint64 }
+
+type homePartition struct {
+	home      string
+	partition uint32
+}
+
+// partitionOf returns a partition without effect if the call has no key, or the partitions are unknown.
+func (v *view) partitionOf(slot *uint64) *partition {
+	if slot == nil || len(v.partitions) == 0 {
+		return &partition{}
+	}
+	return &v.partitions[*slot%uint64(len(v.partitions))]
+}
+
+// pick returns the node for the next send. Any node can take any call: a wrong choice costs one hop.
+func (v *view) pick(r route, tried []*node) *node {
+	localTries := 0
+	for _, n := range tried {
+		if !n.far {
+			localTries++
+		}
+	}
+	var best *node
+	leader, bestRank, first := v.partitionOf(r.slot).leader, 0, rand.N(len(v.nodes))
+	for i := range v.nodes {
+		n, rank := v.nodes[(first+i)%len(v.nodes)], 0
+		// The worst flaw comes first.
+		for _, flaw := range [...]bool{
+			n.far && r.ownRegion,
+			slices.Contains(tried, n),
+			n.isSuspect(),
+			n.far != (localTries >= maxLocalTries),
+			leader == 0 || n.id != leader,
+		} {
+			if rank <<= 1; flaw {
+				rank++
+			}
+		}
+		if best == nil || rank < bestRank {
+			best, bestRank = n, rank
+		}
+	}
+	return best
+}
+
+// applyEpoch reports whether the view has the partition and the leader that an answer names.
+func (v *view) applyEpoch(epoch *pb.Epoch, far bool) bool {
+	name := homePartition{epoch.Home, epoch.Partition}
+	if known, ok := v.epochs[name]; ok || len(v.epochs) < maxEpochs {
+		v.epochs[name] = max(known, epoch.Epoch)
+	}
+	if epoch.Partition >= uint32(len(v.partitions)) {
+		return false
+	}
+	if far {
+		return true
+	}
+	p := &v.partitions[epoch.Partition]
+	p.position, p.leader = max(p.position, epoch.Position), epoch.Leader
+	return p.leader == 0 || slices.ContainsFunc(v.nodes, func(n *node) bool { return n.id == p.leader })
+}
+
+// applyTopology replaces nodes and leaders. Configured nodes stay. Of another region only the partitions count.
+func (v *view) applyTopology(topology *pb.TopologyResponse, far, secure bool) {
+	if count := int(min(topology.Partitions, maxPartitions)); count != len(v.partitions) {
+		v.partitions = make([]partition, count)
+	}
+	if far {
+		return
+	}
+	for i := range min(len(v.partitions), len(topology.Leaders)) {
+		v.partitions[i].leader = topology.Leaders[i]
+	}
+	ids := map[string]uint64{}
+	for _, named := range topology.Nodes[:min(len(topology.Nodes), maxNodes)] {
+		if address, err := hostPort(named.Address, secure); err == nil {
+			ids[address] = named.NodeId
+		}
+	}
+	v.nodes = slices.DeleteFunc(v.nodes, func(n *node) bool {
+		n.id = ids[n.address]
+		delete(ids, n.address)
+		gone := n.id == 0 && !n.configured
+		if gone {
+			n.retire()
+		}
+		return gone
+	})
+	for address, id := range ids {
+		v.nodes = append(v.nodes, &node{address: address, id: id})
+	}
+}

@@ -1,0 +1,143 @@
+package holdfast
+
+import (
+	"cmp"
+	"net/http"
+	"slices"
+	"strings"
+
+	pb "holdfast.invalid/holdfast/holdfastv1"
+	"holdfast.invalid/holdfast/internal/memory"
+)
+
+// Middleware executes a request with a key once, and gives every retry the first response. It belongs after
+// authentication, so that replays are authenticated too, and before anything that reads the body.
+type Middleware struct {
+	client              *Client
+	options             *Options
+	requests, responses memory.Budget
+	protected, observed slots
+}
+
+// NewMiddleware returns an error only for invalid options.
+func NewMiddleware(client *Client, options Options) (*Middleware, error) {
+	if err := options.validate(); err != nil {
+		return nil, err
+	}
+	o := options.withDefaults()
+	return &Middleware{
+		client: client, options: o,
+		requests: memory.Budget{Limit: o.MaxBufferedBytes}, responses: memory.Budget{Limit: o.MaxBufferedBytes},
+		protected: make(slots, o.MaxProtected), observed: make(slots, o.MaxObserved),
+	}, nil
+}
+
+// Handler protects next, which finds its [Execution] with [FromContext].
+//
+// The context of a protected request has the caller's values, but not its deadline. It ends with the caller's only once
+// the outcome is known or the work limit has passed.
+func (m *Middleware) Handler(next http.Handler) http.Handler {
+	return http.HandlerFunc(func(w http.ResponseWriter, original *http.Request) {
+		if isSafe(original.Method) && !slices.Contains(m.options.Methods, original.Method) {
+			next.ServeHTTP(w, original)
+			return
+		}
+		x := m.arrive(original)
+		r := original.WithContext(original.Context())
+		// The server removes the files of a form, and outer middleware reads the route, only from its own request.
+		defer func() { original.MultipartForm, original.Pattern = r.MultipartForm, r.Pattern }()
+		var body requestBody
+		defer m.requests.Free(&body.share)
+		if x.needsBody() {
+			body.buffer(x, w, r)
+		}
+		refusal := x.classify(r, body.bytes, body.refusal)
+		switch {
+		case refusal != nil:
+		case x.key == "":
+			tee(r, x.comparison())
+			next.ServeHTTP(w, r)
+		case x.observed:
+			x.observeHTTP(w, r, next)
+		default:
+			refusal = x.protectHTTP(w, r, next, &body)
+		}
+		if refusal != nil {
+			refusal.response(x.Options, x.epoch).ServeHTTP(w, r)
+		}
+	})
+}
+
+func (x *exchange) observeHTTP(w http.ResponseWriter, r *http.Request, next http.Handler) {
+	s := x.newShadow()
+	tee(r, s.receive)
+	s.run(func() Disposition {
+		watched := &statusWriter{wrapper: wrapper{w, r.Context()}}
+		next.ServeHTTP(watched, r)
+		return x.dispositionOfStatus(cmp.Or(watched.status, http.StatusOK))
+	})
+}
+
+func (x *exchange) protectHTTP(w http.ResponseWriter, r *http.Request, next http.Handler, body *requestBody) *Refusal {
+	// The status of such a call is in its trailers, so a failure would be stored as a 200.
+	if kind := r.Header.Get("Content-Type"); strings.HasPrefix(kind, grpcType) && !strings.HasPrefix(kind, grpcType+"-web") {
+		return x.refuse(unsupported)
+	}
+	if !x.m.protected.take() {
+		return x.refuse(overloaded)
+	}
+	defer x.m.protected.free()
+	if !x.needsBody() {
+		body.buffer(x, w, r)
+	}
+	if body.refusal != nil {
+		return x.refuse(body.refusal)
+	}
+	switch execution, replay, refusal := x.reserve(r.Context(), body.bytes); {
+	case refusal != nil:
+		return refusal
+	case replay != nil:
+		return x.replayHTTP(w, replay)
+	case execution == nil:
+		mark := func() { x.mark(w.Header(), Unprotected, completion{}) }
+		mark()
+		next.ServeHTTP(&statusWriter{wrapper: wrapper{w, r.Context()}, beforeHeader: mark}, r)
+	default:
+		ctx, cancel := execution.shield(r.Context())
+		defer cancel()
+		*r = *r.WithContext(ctx)
+		recorder := newRecorder(x, execution, wrapper{w, ctx})
+		guard(func() { next.ServeHTTP(recorder, r) }, recorder.abort)
+		recorder.finish()
+	}
+	return nil
+}
+
+func (x *exchange) replayHTTP(w http.ResponseWriter, replay *pb.Replay) *Refusal {
+	response, refusal := decode(replay.Envelope)
+	if refusal != nil {
+		return x.refuse(refusal)
+	}
+	var share memory.Share
+	if !x.m.responses.Take(&share, len(response.Body)) {
+		return x.refuse(overloaded)
+	}
+	defer x.m.responses.Free(&share)
+	x.replayed(response.Header, replay)
+	response.ServeHTTP(w, nil)
+	return nil
+}
+
+// slots counts requests against a limit.
+type slots chan struct{}
+
+func (s slots) take() bool {
+	select {
+	case s <- struct{}{}:
+		return true
+	default:
+		return false
+	}
+}
+
+func (s slots) free() { <-s }

@@ -1,0 +1,139 @@
+package holdfast
+
+import (
+	"context"
+	"net/http"
+	"strings"
+	"time"
+
+	pb "holdfast.invalid/holdfast/holdfastv1"
+	"holdfast.invalid/holdfast/keys"
+)
+
+// reserve returns one of its results, or none if the request is to be executed unprotected. It reports the verdict
+// unless it returns an execution or a replay.
+func (x *exchange) reserve(caller context.Context, body []byte) (*Execution, *pb.Replay, *Refusal) {
+	if refusal := x.describe(body); refusal != nil {
+		return nil, nil, x.refuse(refusal)
+	}
+	defer x.m.client.tasks.add(nil)()
+	// The call outlives its caller, so that a grant is released and does not lapse.
+	d := x.m.client.reserve(context.Background(), x.call)
+	x.epoch = d.epoch
+	if d.replay != nil {
+		return nil, d.replay, nil
+	}
+	if d.err != nil {
+		switch code := refusalOf(d.err).Code; {
+		case code == CodeKeyReused || code == CodeNotComparable:
+			replay, refusal := x.recallRedirect(caller, d.err)
+			return nil, replay, refusal
+		// A store that rejects the call is not unavailable: failing open would execute every retry.
+		case code != "store-unavailable" || !x.failsOpen():
+			return nil, nil, x.refuse(d.err)
+		}
+	}
+	if caller.Err() != nil {
+		if d.grant != nil {
+			d.grant.drop()
+		}
+		x.report("caller-gone", d.err)
+		// After a deadline the caller may still listen, and must not get an empty 200.
+		return nil, nil, storeUnavailable("the request ended before the store responded", 0)
+	}
+	if d.grant == nil {
+		x.report(Unprotected, d.err)
+		return nil, nil, nil
+	}
+	execution, err := d.grant.execute(x.WorkLimit, x.header)
+	if err != nil {
+		return nil, nil, x.refuse(err)
+	}
+	return execution, nil, nil
+}
+
+// replayed reports a replay, and marks its header.
+func (x *exchange) replayed(header http.Header, replay *pb.Replay) {
+	x.completed = time.UnixMilli(int64(replay.CompletedAtUnixMs))
+	x.report(Replayed, nil)
+	x.mark(header, Replayed, completion{expires: time.UnixMilli(int64(replay.ExpiresAtUnixMs))})
+}
+
+// recorded reports an execution whose caller gets its own response, and marks the header of that.
+func (x *exchange) recorded(header http.Header, done completion) {
+	verdict := Executed
+	if done.err != nil || done.first != nil {
+		verdict = Unrecorded
+	}
+	x.report(verdict, done.err)
+	x.mark(header, verdict, done)
+}
+
+// leave ends an execution without a record, before its caller is answered, so that a retry finds the key that way.
+func (x *exchange) leave(header http.Header, e *Execution, d Disposition) {
+	verdict, err := e.leave(d, x.RecordTimeout)
+	x.report(verdict, err)
+	x.mark(header, verdict, completion{})
+}
+
+// die ends an execution that has no response.
+func (x *exchange) die(e *Execution) {
+	e.leave(Lapse, 0)
+	x.report("died", nil)
+}
+
+// mark writes the headers that say what happened to the key. They replace those of the application.
+func (x *exchange) mark(header http.Header, verdict Verdict, done completion) {
+	protected := verdict != Unprotected
+	expires := protected && !done.expires.IsZero()
+	accepted := expires && (verdict == Executed || verdict == Replayed)
+	header.Set("Idempotency-Status", string(verdict))
+	if protected {
+		header.Set(x.keyHeader(), x.line)
+	}
+	setIf(header, verdict == Replayed, "Idempotent-Replayed", "true")
+	setIf(header, expires, "Idempotency-Expires", done.expires.UTC().Format(time.RFC3339))
+	setIf(header, protected && x.epoch != "", "Holdfast-Epoch", x.epoch)
+	setIf(header, protected && done.unavailable != "", "Idempotency-Replay-Unavailable", done.unavailable)
+	setIf(header, accepted && x.Profile == ProfileOASIS, "Repeatability-Result", "accepted")
+}
+
+// redirectCall reserves the child key under which a 307 or 308 is stored. Such a redirect releases the key, and the
+// request that follows it takes the key for another address. A retry at the first address then differs from that.
+func (x *exchange) redirectCall() reserveCall {
+	call := x.call
+	call.key, call.wait = keys.Child(x.key, "redirect "+x.path()), 0
+	return call
+}
+
+// rememberRedirect ignores failures: a retry then gets key-reused, and is not executed.
+func (x *exchange) rememberRedirect(status int, header http.Header) {
+	ctx, cancel := context.WithTimeout(context.Background(), x.RecordTimeout)
+	defer cancel()
+	if grant := x.m.client.reserve(ctx, x.redirectCall()).grant; grant != nil {
+		grant.complete(ctx, Response{Status: status, Header: header}.encode(func(name string) bool {
+			return name == "location" || x.storesHeader(name) && !strings.HasPrefix(name, "content-")
+		}))
+	}
+}
+
+// recallRedirect returns the redirect that this request got before, or else refuses it for the mismatch.
+func (x *exchange) recallRedirect(ctx context.Context, mismatch error) (*pb.Replay, *Refusal) {
+	call := x.redirectCall()
+	// A Reserve alone would leave a record for every reused key.
+	record, err := x.m.client.Lookup(ctx, call.tenant, call.key)
+	if keepsMethod(int(record.GetEnvelope().GetStatus())) {
+		d := x.m.client.reserve(context.Background(), call)
+		if keepsMethod(int(d.replay.GetEnvelope().GetStatus())) {
+			x.epoch = d.epoch
+			return d.replay, nil
+		}
+		if err = d.err; d.grant != nil {
+			d.grant.drop()
+		}
+	}
+	if failure, ok := err.(*Error); ok {
+		return nil, x.refuse(failure)
+	}
+	return nil, x.refuse(mismatch)
+}

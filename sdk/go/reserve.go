@@ -1,0 +1,160 @@
+package holdfast
+
+import (
+	"cmp"
+	"context"
+	"crypto/rand"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"net/http"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "holdfast.invalid/holdfast/holdfastv1"
+	"holdfast.invalid/holdfast/internal/rpc"
+)
+
+// Operation is one use of a key. Key and Request are required.
+type Operation struct {
+	Tenant string // Default: that of the client.
+	Key    string
+	// Request is what the key is used for: a [Digest], or any other value, which the store compares by its JSON. A
+	// key that was used for another request is refused.
+	Request any
+	// Endpoint selects the policy. Default: "default".
+	Endpoint string
+	// Lease and Retention replace those of the policy.
+	Lease, Retention time.Duration
+	// Wait is how long to wait for another attempt that is running.
+	Wait time.Duration
+	// WorkLimit is for how long [Client.Do] extends the lease. Default: 5 min.
+	WorkLimit time.Duration
+}
+
+// Digest is a fingerprint that the caller has computed: 1 to 64 bytes.
+type Digest []byte
+
+// Reservation has either a grant or the response of an earlier attempt.
+type Reservation struct {
+	Grant  *Grant
+	Replay *Response
+}
+
+// Reserve asks whether an operation may be executed. Most callers want [Client.Do], which also extends the lease and
+// records the response.
+//
+// The error is a [*Refusal] if the store says no, and an [*Error] if it says nothing. A grant that arrives after ctx
+// has ended is released.
+func (c *Client) Reserve(ctx context.Context, op Operation) (Reservation, error) {
+	call, err := op.encode(c.tenant)
+	if err != nil {
+		return Reservation{}, err
+	}
+	if ctx.Err() != nil {
+		return Reservation{}, abandoned(ctx, true)
+	}
+	decided := make(chan decision)
+	c.tasks.start(func() {
+		d := c.reserve(context.Background(), call)
+		select {
+		case decided <- d:
+		case <-ctx.Done():
+			if d.grant != nil {
+				d.grant.drop()
+			}
+		}
+	})
+	select {
+	case <-ctx.Done():
+		return Reservation{}, abandoned(ctx, false)
+	case d := <-decided:
+		if d.replay == nil {
+			return Reservation{Grant: d.grant}, d.err
+		}
+		response, refusal := decode(d.replay.Envelope)
+		if refusal != nil {
+			return Reservation{}, refusal
+		}
+		return Reservation{Replay: &response}, nil
+	}
+}
+
+func (op Operation) encode(tenant string) (reserveCall, error) {
+	// The store sees the retention only after the effect.
+	if err := checkTimes(op.Lease, op.Retention, op.Wait, op.WorkLimit); err != nil {
+		return reserveCall{}, err
+	}
+	call := reserveCall{
+		tenant: cmp.Or(op.Tenant, tenant), key: op.Key, endpoint: cmp.Or(op.Endpoint, "default"), client: program,
+		lease: op.Lease, retention: op.Retention, wait: op.Wait,
+	}
+	switch request := op.Request.(type) {
+	case nil:
+		return call, errors.New("holdfast: the operation has no Request: pass its input, or a Digest")
+	case Digest:
+		call.fingerprint = proto.CloneOf(&pb.Fingerprint{Kind: &pb.Fingerprint_Digest{Digest: request}})
+	default:
+		body, err := json.Marshal(request)
+		if err != nil {
+			return call, fmt.Errorf("holdfast: encoding the request: %w", err)
+		}
+		call.fingerprint = &pb.Fingerprint{Kind: &pb.Fingerprint_Request{Request: &pb.Request{
+			Method: http.MethodPost, Path: "/", Body: body,
+			Headers: []*pb.Header{{Name: "content-type", Value: []byte("application/json")}},
+		}}}
+	}
+	return call, nil
+}
+
+func checkTimes(lease, retention, wait, workLimit time.Duration) error {
+	return errors.Join(
+		within("Lease", lease, minLease, maxLease), within("Retention", retention, minRetention, maxRetention),
+		within("Wait", max(wait, 0), time.Millisecond, maxWait),
+		within("WorkLimit", workLimit, time.Millisecond, maxRetention))
+}
+
+type reserveCall struct {
+	tenant, key, endpoint  string
+	client, traceparent    string
+	fingerprint            *pb.Fingerprint
+	lease, retention, wait time.Duration
+}
+
+// decision has one of grant, replay and err.
+type decision struct {
+	grant  *Grant
+	replay *pb.Replay
+	err    error
+	epoch  string // The value of Holdfast-Epoch.
+}
+
+func (c *Client) reserve(ctx context.Context, call reserveCall) (d decision) {
+	request := &pb.ReserveRequest{
+		Tenant: call.tenant, Key: call.key, Endpoint: call.endpoint, Fingerprint: call.fingerprint,
+		Nonce: []byte(rand.Text()), ClientVersion: call.client, WaitMs: new(rpc.Millis(call.wait)),
+	}
+	if call.lease != 0 {
+		request.LeaseMs = new(rpc.Millis(call.lease))
+	}
+	answer, err := c.call(ctx, call.tenant, call.key,
+		&pb.SessionCall{Traceparent: call.traceparent, Call: &pb.SessionCall_Reserve{Reserve: request}})
+	if hasCode(err, CodeNotComparable) {
+		err = notComparable()
+	}
+	if err != nil {
+		return decision{err: err}
+	}
+	response := answer.GetReserve()
+	if epoch := response.GetEpoch(); epoch != nil {
+		d.epoch = fmt.Sprintf("%s/%d=%d", epoch.Home, epoch.Partition, epoch.Epoch)
+	}
+	if granted := response.GetGranted(); granted != nil {
+		d.grant = c.newGrant(call.tenant, call.key, granted, answer.Sent)
+		d.grant.retention, d.grant.traceparent = call.retention, call.traceparent
+	} else if d.replay = response.GetReplay(); d.replay == nil {
+		d.err = errorOfOutcome(response)
+	}
+	return d
+}

@@ -1,0 +1,127 @@
+package holdfast
+
+import (
+	"cmp"
+	"encoding/json"
+	"errors"
+	"maps"
+	"net/http"
+	"slices"
+	"strings"
+
+	"golang.org/x/net/http/httpguts"
+
+	pb "holdfast.invalid/holdfast/holdfastv1"
+)
+
+// An envelope has no field for the fact that its body was not stored. No header of an application has these names.
+const (
+	unavailableHeader = "holdfast-replay-unavailable"
+	sha256Header      = "holdfast-body-sha256"
+	trailerPrefix     = "holdfast-trailer-"
+)
+
+// Why a body is not stored.
+const sizeExceeded, streaming = "size-exceeded", "streaming"
+
+// They belong to one connection, moment, caller or trace.
+var neverStored = strings.Fields(`b3 connection content-length date keep-alive proxy-authenticate proxy-authorization
+	proxy-connection server server-timing set-cookie set-cookie2 te traceparent tracestate trailer transfer-encoding
+	uber-trace-id upgrade www-authenticate x-amzn-trace-id x-b3-flags x-b3-parentspanid x-b3-sampled x-b3-spanid
+	x-b3-traceid x-cloud-trace-context x-correlation-id x-request-id`)
+
+// Response is what every retry of a key gets.
+type Response struct {
+	Status int // An HTTP status. Default: 200.
+	Header http.Header
+	Body   []byte
+}
+
+// JSON returns a response with the JSON encoding of value.
+func JSON(status int, value any) (Response, error) {
+	body, err := json.Marshal(value)
+	return Response{status, http.Header{"Content-Type": {"application/json"}}, body}, err
+}
+
+// ServeHTTP sends the response.
+func (r Response) ServeHTTP(w http.ResponseWriter, _ *http.Request) {
+	maps.Copy(w.Header(), r.Header.Clone())
+	w.WriteHeader(cmp.Or(r.Status, http.StatusOK))
+	w.Write(r.Body)
+}
+
+// Storable returns the response without the headers that are never stored, such as Set-Cookie, or an error if it is not
+// valid HTTP.
+func (r Response) Storable() (Response, error) {
+	stored, refusal := decode(r.encode(anyHeader))
+	if refusal != nil || stored.Status < 200 || stored.Status > 599 {
+		return Response{}, errors.New("holdfast: the response needs a status of 200 to 599 and valid headers")
+	}
+	return stored, nil
+}
+
+func (r Response) encode(keeps func(name string) bool) *pb.Envelope {
+	return &pb.Envelope{Status: uint32(cmp.Or(r.Status, http.StatusOK)), Headers: lines(r.Header, keeps), Body: r.Body}
+}
+
+// encodeOutcome returns the envelope of a response of which only the status is stored. sha256 may be empty.
+func encodeOutcome(status int, reason, sha256 string) *pb.Envelope {
+	envelope := &pb.Envelope{Status: uint32(status), Headers: []*pb.Header{{Name: unavailableHeader, Value: []byte(reason)}}}
+	if sha256 != "" {
+		envelope.Headers = append(envelope.Headers, &pb.Header{Name: sha256Header, Value: []byte(sha256)})
+	}
+	return envelope
+}
+
+// decode drops headers that are never stored, since other clients may have stored them.
+func decode(envelope *pb.Envelope) (Response, *Refusal) {
+	response := Response{int(envelope.GetStatus()), http.Header{}, envelope.GetBody()}
+	valid := response.Status >= 100 && response.Status <= 999
+	if reason := valueOf(envelope, unavailableHeader); valid && (reason == sizeExceeded || reason == streaming) {
+		return Response{}, replayUnavailable(response.Status, reason, valueOf(envelope, sha256Header))
+	}
+	for _, line := range envelope.GetHeaders() {
+		name, value := strings.ToLower(line.Name), string(line.Value)
+		valid = valid && name != unavailableHeader
+		if !isNeverStored(name) {
+			valid = valid && httpguts.ValidHeaderFieldName(name) && httpguts.ValidHeaderFieldValue(value)
+			response.Header.Add(name, value)
+		}
+	}
+	if !valid {
+		return Response{}, storeRefused("the response that is stored for the key is not a valid http response")
+	}
+	return response, nil
+}
+
+func valueOf(envelope *pb.Envelope, name string) string {
+	for _, line := range envelope.GetHeaders() {
+		if line.Name == name {
+			return string(line.Value)
+		}
+	}
+	return ""
+}
+
+// lines returns the headers that keeps selects by their names in lower case, in a stable order.
+func lines(header http.Header, keeps func(name string) bool) []*pb.Header {
+	var kept []*pb.Header
+	for _, written := range slices.Sorted(maps.Keys(header)) {
+		if name := strings.ToLower(written); keeps(name) && !isNeverStored(name) {
+			for _, value := range header[written] {
+				kept = append(kept, &pb.Header{Name: name, Value: []byte(value)})
+			}
+		}
+	}
+	return kept
+}
+
+func anyHeader(string) bool { return true }
+
+func isNeverStored(name string) bool {
+	switch name[:strings.IndexByte(name, '-')+1] {
+	case "holdfast-", "idempotency-", "idempotent-", "repeatability-":
+		return true
+	}
+	return slices.Contains(neverStored, name)
+}

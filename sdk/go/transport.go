@@ -1,0 +1,164 @@
+package holdfast
+
+import (
+	"cmp"
+	"errors"
+	"net"
+	"net/http"
+	"net/http/httptrace"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"holdfast.invalid/holdfast/internal/lru"
+	"holdfast.invalid/holdfast/internal/retry"
+	"holdfast.invalid/holdfast/keys"
+)
+
+// Hosts that have a retry budget of their own.
+const maxHosts = 1024
+
+// Transport is an [http.RoundTripper] that gives each POST and PATCH an Idempotency-Key, and retries requests with a key
+// within a budget for each host. Use it only for services that honour the header. The zero value is ready to use.
+//
+// Within an execution the key is the child key of the step ([WithStep]), or else of method and URL without the query;
+// fencing token and trace are added too. Elsewhere it is random. Headers that the request has are kept.
+//
+// A request with a body is retried only if it has GetBody. If a request with a key gets no response, the error is an
+// [*Error], which is definite if nothing was ever sent.
+type Transport struct {
+	// Base sends the requests. Default: [http.DefaultTransport].
+	Base http.RoundTripper
+	// Attempts limits the sends of one request. Default: 4.
+	Attempts int
+	// MaxRetryAfter is the longest Retry-After that is waited for. Default: 1 min.
+	MaxRetryAfter time.Duration
+
+	mu      sync.Mutex
+	budgets lru.Map[string, retry.Budget]
+}
+
+// RoundTrip implements [http.RoundTripper].
+func (t *Transport) RoundTrip(original *http.Request) (*http.Response, error) {
+	r := withOperationHeaders(original)
+	if r.Header.Get(keyHeader) == "" {
+		return t.base().RoundTrip(r)
+	}
+	t.mu.Lock()
+	budget := t.budgets.At(r.URL.Host, maxHosts)
+	t.mu.Unlock()
+	budget.Earn()
+	// http.Transport resends a request with a key by itself, so its last error does not tell whether one was sent.
+	var sent atomic.Bool
+	sent.Store(r.Response != nil)
+	ctx := httptrace.WithClientTrace(r.Context(), &httptrace.ClientTrace{
+		GotConn: func(httptrace.GotConnInfo) { sent.Store(true) },
+	})
+	repeatable := r.Body == nil || r.Body == http.NoBody || r.GetBody != nil
+	for sends := 1; ; sends++ {
+		response, err := t.base().RoundTrip(r.WithContext(ctx))
+		if failed, ok := errors.AsType[*net.OpError](err); !ok || failed.Op != "dial" {
+			sent.Store(true)
+		}
+		pause, again := retry.Backoff(sends), repeatable && sends < cmp.Or(t.Attempts, retry.Attempts)
+		if err == nil {
+			requested := retryAfter(response.Header.Get("Retry-After"))
+			again = again && isTemporary(response) && requested <= cmp.Or(t.MaxRetryAfter, time.Minute)
+			pause += requested
+		}
+		if !again || !retry.Fits(ctx, pause) || !budget.Spend() {
+			return response, transportError(err, sent.Load())
+		}
+		if err == nil {
+			response.Body.Close()
+		}
+		if !retry.Sleep(ctx, pause) {
+			return nil, abandoned(ctx, !sent.Load())
+		}
+		if r.GetBody != nil {
+			if r.Body, err = r.GetBody(); err != nil {
+				return nil, transportError(err, sent.Load())
+			}
+		}
+	}
+}
+
+// CloseIdleConnections closes those of Base.
+func (t *Transport) CloseIdleConnections() {
+	(&http.Client{Transport: t.Base}).CloseIdleConnections()
+}
+
+func (t *Transport) base() http.RoundTripper {
+	if t.Base == nil {
+		return http.DefaultTransport
+	}
+	return t.Base
+}
+
+func withOperationHeaders(original *http.Request) *http.Request {
+	var added http.Header
+	switch s := stepOf(original.Context()); {
+	case s.execution == nil:
+		added = http.Header{keyHeader: {keys.Quote(keys.New())}}
+	case s.key != s.execution.Key:
+		added = s.execution.headers(s.key)
+	default:
+		u := original.URL
+		host := strings.TrimSuffix(strings.ToLower(u.Host), map[string]string{"http": ":80", "https": ":443"}[u.Scheme])
+		added = s.execution.Propagate(original.Method + " " + u.Scheme + "://" + host + cmp.Or(u.EscapedPath(), "/"))
+	}
+	// A request that follows a redirect is the same operation. http.Client builds it without the added headers.
+	if redirect := original.Response; redirect != nil && redirect.Request != nil {
+		added[keyHeader] = redirect.Request.Header[keyHeader]
+	}
+	if original.Method != http.MethodPost && original.Method != http.MethodPatch {
+		added.Del(keyHeader)
+	}
+	r := original.Clone(original.Context())
+	for name, values := range r.Header {
+		added[http.CanonicalHeaderKey(name)] = values
+	}
+	r.Header = added
+	return r
+}
+
+func isTemporary(response *http.Response) bool {
+	header, status := response.Header, response.StatusCode
+	advice, verdict := strings.ToLower(header.Get("Stripe-Should-Retry")), Verdict(header.Get("Idempotency-Status"))
+	switch {
+	case status < 400 || advice == "false":
+		return false
+	case advice == "true":
+		return true
+	// A stored response is the same for every retry.
+	case verdict == Executed || verdict == Replayed || header.Get("Idempotent-Replayed") != "":
+		return false
+	case status == http.StatusConflict || status == http.StatusLocked:
+		return header.Get("Retry-After") != ""
+	default:
+		return slices.Contains([]int{408, 425, 429, 500, 502, 503, 504}, status)
+	}
+}
+
+// retryAfter reads seconds or a date, and returns 0 for anything else.
+func retryAfter(value string) time.Duration {
+	if date, err := http.ParseTime(value); err == nil {
+		return min(max(time.Until(date), 0), maxRetention)
+	}
+	seconds, _ := strconv.ParseUint(value, 10, 32) // The largest value if it is out of range.
+	return time.Duration(seconds) * time.Second
+}
+
+func transportError(err error, sent bool) error {
+	switch {
+	case err == nil:
+		return nil
+	case sent:
+		return &Error{Code: "connection-lost", Message: err.Error(), Retryable: true, cause: err}
+	default:
+		return &Error{Code: "unreachable", Message: err.Error(), Definite: true, Retryable: true, cause: err}
+	}
+}
