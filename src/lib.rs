@@ -7,6 +7,7 @@ pub mod cli;
 pub mod clock;
 pub mod cluster_config;
 pub mod codec;
+pub mod console;
 pub mod files;
 pub mod gateway;
 pub mod global_groups;

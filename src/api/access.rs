@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use http::HeaderMap;
 
-pub(super) use self::caller::Caller;
+pub(crate) use self::caller::Caller;
 use self::identity::Identity;
 pub(super) use self::identity::{ADMIN_SOCKET, Origin};
 use self::methods::Rule;

@@ -11,7 +11,7 @@ use http::uri::Authority;
 use http::{HeaderMap, Uri};
 
 /// Returns the host and port that a request names, if the host is an address, `localhost` or one of `names`.
-pub(super) fn own_host<'a>(uri: &'a Uri, headers: &'a HeaderMap, names: &[String]) -> Option<&'a str> {
+pub(crate) fn own_host<'a>(uri: &'a Uri, headers: &'a HeaderMap, names: &[String]) -> Option<&'a str> {
     let in_header = || headers.get(HOST)?.to_str().ok();
     uri.authority().map(Authority::as_str).or_else(in_header).filter(|host| is_own_host(host, names))
 }

@@ -37,12 +37,12 @@ fn invalid_request(invalid: InvalidInput) -> ApiError {
     ApiError::from(Failure::Invalid(invalid))
 }
 
-pub(super) fn default_deadline() -> Monotonic {
+pub(crate) fn default_deadline() -> Monotonic {
     router::call_deadline(clock::monotonic(), None, Duration::ZERO)
 }
 
 /// Parses actor and reason. Both are required.
-pub(super) fn required_signature(signature: Option<v1::Signature>) -> Result<Signature, ApiError> {
+pub(crate) fn required_signature(signature: Option<v1::Signature>) -> Result<Signature, ApiError> {
     let v1::Signature { actor, reason } = signature.unwrap_or_default();
     decode::signature(actor, reason)
 }
@@ -70,7 +70,7 @@ fn find_name<T: Clone + Display>(field: &'static str, name: &str, names: &[T]) -
 }
 
 /// Makes a region the preferred one of a home.
-pub(super) async fn move_home(
+pub(crate) async fn move_home(
     services: &Services,
     signature: Option<v1::Signature>,
     (home, to): (&str, &str),
@@ -418,7 +418,7 @@ pub(super) async fn commit_change(
 }
 
 /// Records an action in the audit log that does not change the cluster configuration.
-pub(super) async fn write_audit_entry(
+pub(crate) async fn write_audit_entry(
     services: &Services,
     signature: Signature,
     action: AuditAction,

@@ -41,7 +41,7 @@ fn format_conflict_id(partition: PartitionId, id: TaskId) -> String {
     format!("{partition}-{id}")
 }
 
-pub(super) fn parse_conflict_id(text: &str) -> Result<(PartitionId, TaskId), ApiError> {
+pub(crate) fn parse_conflict_id(text: &str) -> Result<(PartitionId, TaskId), ApiError> {
     let parsed = text.split_once('-').and_then(|(partition, id)| {
         let digits = |at: usize| u8::from_str_radix(id.get(at..at.checked_add(2)?)?, 16).ok();
         let bytes: Option<Vec<u8>> = (0..id.len()).step_by(2).map(digits).collect();
@@ -102,7 +102,7 @@ pub(super) async fn list(
 }
 
 /// The oldest open conflicts of all partitions, without their responses. `after` is empty, or from [`cursor_after`].
-pub(super) fn oldest(region: &Region, after: &str, limit: usize) -> Result<Vec<v1::Conflict>, Failure> {
+pub(crate) fn oldest(region: &Region, after: &str, limit: usize) -> Result<Vec<v1::Conflict>, Failure> {
     let after = after.split_once('.').and_then(|(found_at, id)| {
         Some((LogTime::from_unix_ms(found_at.parse().ok()?), parse_conflict_id(id).ok()?.1))
     });
@@ -112,12 +112,12 @@ pub(super) fn oldest(region: &Region, after: &str, limit: usize) -> Result<Vec<v
 }
 
 /// Where [`oldest`] continues after a conflict.
-pub(super) fn cursor_after(conflict: &v1::Conflict) -> String {
+pub(crate) fn cursor_after(conflict: &v1::Conflict) -> String {
     format!("{}.{}", conflict.found_at_unix_ms, conflict.id)
 }
 
 /// A conflict with its responses, if it is open.
-pub(super) fn find_open(region: &Region, id: (PartitionId, TaskId)) -> Result<Option<v1::Conflict>, Failure> {
+pub(crate) fn find_open(region: &Region, id: (PartitionId, TaskId)) -> Result<Option<v1::Conflict>, Failure> {
     Ok(region.open_conflict(id)?.map(|conflict| conflict_message(id.0, conflict)))
 }
 
@@ -182,7 +182,7 @@ fn event_message(partition: PartitionId, entry: &LedgerEntry) -> v1::ConflictEve
 }
 
 /// Assigns a conflict to a worker.
-pub(super) async fn take(router: &Router, caller: &Caller, request: v1::TakeConflictRequest) -> Result<(), ApiError> {
+pub(crate) async fn take(router: &Router, caller: &Caller, request: v1::TakeConflictRequest) -> Result<(), ApiError> {
     let v1::TakeConflictRequest { id, worker, instead_of } = request;
     // The worker that takes a conflict also closes it, and signs with the same name.
     let worker = decode::actor("worker", worker)?;
@@ -194,7 +194,7 @@ pub(super) async fn take(router: &Router, caller: &Caller, request: v1::TakeConf
 }
 
 /// Closes a conflict.
-pub(super) async fn close(router: &Router, caller: &Caller, request: v1::CloseConflictRequest) -> Result<(), ApiError> {
+pub(crate) async fn close(router: &Router, caller: &Caller, request: v1::CloseConflictRequest) -> Result<(), ApiError> {
     let v1::CloseConflictRequest { id, compensated, signature } = request;
     let verdict = if compensated { TaskVerdict::Compensated } else { TaskVerdict::NotNeeded };
     let (id, mut signature) = (own_conflict(router, caller, &id).await?, required_signature(signature)?);

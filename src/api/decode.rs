@@ -71,7 +71,7 @@ pub(super) fn checkpoint(request: v1::CheckpointRequest) -> Result<CheckpointCal
 }
 
 /// Parses a Lookup.
-pub(super) fn lookup(request: &v1::LookupRequest) -> Result<LookupCall, ApiError> {
+pub(crate) fn lookup(request: &v1::LookupRequest) -> Result<LookupCall, ApiError> {
     validate::record_key(&request.tenant, &request.key).map(LookupCall)
 }
 
@@ -89,7 +89,7 @@ pub(super) fn claim(request: v1::ClaimRequest, received: Monotonic) -> Result<Cl
 }
 
 /// Parses a Resolve.
-pub(super) fn resolve(request: v1::ResolveRequest, max_body_bytes: usize) -> Result<ResolveCall, ApiError> {
+pub(crate) fn resolve(request: v1::ResolveRequest, max_body_bytes: usize) -> Result<ResolveCall, ApiError> {
     let v1::ResolveRequest { tenant, key, fencing, verdict, actor, reason } = request;
     let key = validate::record_key(&tenant, &key)?;
     let Some(fencing) = fencing else {
@@ -124,7 +124,7 @@ pub(super) fn signature(actor: String, reason: String) -> Result<Signature, ApiE
 }
 
 /// Checks the name of an operator or a worker.
-pub(super) fn actor(field: &'static str, name: String) -> Result<String, ApiError> {
+pub(crate) fn actor(field: &'static str, name: String) -> Result<String, ApiError> {
     validate::audit_text(field, name, limits::MAX_ACTOR_BYTES)
 }
 
@@ -134,12 +134,12 @@ pub(super) fn verdict(text: String) -> Result<String, ApiError> {
 }
 
 /// Parses a tenant's name.
-pub(super) fn tenant(name: &str) -> Result<TenantId, ApiError> {
+pub(crate) fn tenant(name: &str) -> Result<TenantId, ApiError> {
     validate::tenant(name)
 }
 
 /// Parses an endpoint's name.
-pub(super) fn endpoint(name: &str) -> Result<EndpointName, ApiError> {
+pub(crate) fn endpoint(name: &str) -> Result<EndpointName, ApiError> {
     validate::endpoint(name)
 }
 

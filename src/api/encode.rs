@@ -46,7 +46,7 @@ pub(super) fn topology(topology: Topology) -> v1::TopologyResponse {
 }
 
 /// Status of a home in one partition.
-pub(super) fn home(status: HomeStatus) -> v1::HomeStatus {
+pub(crate) fn home(status: HomeStatus) -> v1::HomeStatus {
     let HomeStatus {
         name,
         partition,

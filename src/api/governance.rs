@@ -57,7 +57,7 @@ impl Governance for Services {
 
 /// Computes a report from what this node has applied, without a call to another. The format and the table of the
 /// request are left to the caller.
-pub(super) async fn document(services: &Services, request: &v1::GetReportRequest) -> Result<Document, ApiError> {
+pub(crate) async fn document(services: &Services, request: &v1::GetReportRequest) -> Result<Document, ApiError> {
     let query = Query::parse(request)?;
     Ok(compute(services, move |region| query.document(region)).await?.0)
 }

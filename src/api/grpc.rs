@@ -28,10 +28,10 @@ pub(super) type GrpcResult<T> = Result<Response<T>, Status>;
 
 /// Implements the services of the package.
 #[derive(Clone)]
-pub(super) struct Services {
-    pub(super) router: Router,
-    pub(super) cluster: Arc<Cluster>,
-    pub(super) max_envelope_body_bytes: usize,
+pub(crate) struct Services {
+    pub(crate) router: Router,
+    pub(crate) cluster: Arc<Cluster>,
+    pub(crate) max_envelope_body_bytes: usize,
 }
 
 /// When a call arrived, and the timeout of its caller.

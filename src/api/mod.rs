@@ -1,42 +1,42 @@
 //! The servers of the public API: gRPC and HTTP/JSON on one port, over HTTP/1.1 and over HTTP/2 with prior knowledge.
 //!
-//! [`serve`] owns the connections. `access` checks the caller, `browsers` keeps pages of other sites away, and `dispatch`
+//! `serve` owns the connections. `access` checks the caller, `browsers` keeps pages of other sites away, and `dispatch`
 //! sends the request to `grpc`, `session` or `http`. `decode` converts its message into a call. The router returns the
-//! gRPC response of the call, `http` converts it into JSON, and [`error`] converts failures. `console` serves pages for
-//! operators. [`health_port`] is a server of its own, for probes.
+//! gRPC response of the call, `http` converts it into JSON, and [`error`] converts failures.
+//! [`health_port`] is a server of its own, for probes.
 //!
 //! Deliberately absent: compression (a small message could expand to a large one), and all decisions on keys.
 
-mod access;
+pub(crate) mod access;
 mod admin;
+pub(crate) mod audit_pages;
 mod backup;
-mod browsers;
+pub(crate) mod browsers;
 mod call_runner;
-mod config;
-mod conflicts;
-mod console;
+pub(crate) mod config;
+pub(crate) mod conflicts;
 mod credentials;
-mod decode;
+pub(crate) mod decode;
 mod dispatch;
-mod encode;
+pub(crate) mod encode;
 pub mod error;
 mod forward;
-mod governance;
-mod grpc;
+pub(crate) mod governance;
+pub(crate) mod grpc;
 pub mod health_port;
 mod http;
 mod metrics_page;
+pub(crate) mod node_report;
 mod peer_service;
-mod queries;
-mod regions;
-mod registration;
+pub(crate) mod queries;
+pub(crate) mod regions;
+pub(crate) mod registration;
 mod request_body;
 mod reserve_call;
 mod session;
 mod traffic;
 mod upgrade;
 
-pub use self::console::{ConsoleMode, ConsoleSettings};
 #[doc(hidden)]
 pub use self::http::fuzz::refusals;
 pub use self::peer_service::serve as serve_peers;
@@ -143,20 +143,23 @@ impl Default for ApiSettings {
 /// Serves the API on its listeners until `shutdown` is true or its sender is gone. Then accepts no more connections
 /// and gives the running requests [`ApiSettings::drain`] to end. Returns when the last connection is closed and
 /// `router` is no longer used.
-pub async fn serve(
+///
+/// Browsers may call under `hosts`. `start_pages` returns further routes, and adds their tasks to those of the API.
+pub(crate) async fn serve(
     listeners: ApiListeners,
     router: Router,
     cluster: Arc<Cluster>,
-    (settings, console): (ApiSettings, ConsoleSettings),
+    (settings, hosts): (ApiSettings, Vec<String>),
+    start_pages: impl FnOnce(Services, &mut JoinSet<()>) -> axum::Router,
     mut shutdown: watch::Receiver<bool>,
 ) {
     let services = Services::new(router.clone(), cluster, settings.max_envelope_body_bytes);
     let (reporter, health) = health_reporter();
     let queries = QueryService { router: router.clone(), shutdown: shutdown.clone() };
     let mut background = JoinSet::new();
-    let browser_hosts = (settings.auth != AuthMode::Require).then(|| console.hosts.clone());
+    let browser_hosts = (settings.auth != AuthMode::Require).then_some(hosts);
     let mut routes = http::routes(queries.clone(), settings.max_envelope_body_bytes)
-        .merge(console::start(services.clone(), console, &mut background))
+        .merge(start_pages(services.clone(), &mut background))
         .route_service("/holdfast.v1.Queries/{*method}", QueriesServer::new(queries))
         .route_service("/holdfast.v1.Traffic/{*method}", traffic::server(router.clone()))
         .route_service("/holdfast.v1.Admin/{*method}", services.admin())

@@ -13,9 +13,9 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::console::regional_entries;
-use super::console::report::own_report;
+use super::audit_pages::regional_entries;
 use super::forward;
+use super::node_report::own_report;
 use crate::ids::GroupId;
 use crate::limits;
 use crate::peer_proto::v1;

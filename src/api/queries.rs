@@ -122,7 +122,7 @@ impl Queries for QueryService {
 }
 
 /// Returns a page of a tenant's keys, for a caller that may list them.
-pub(super) async fn list_keys(router: &Router, request: v1::ListKeysRequest) -> Result<v1::ListKeysResponse, ApiError> {
+pub(crate) async fn list_keys(router: &Router, request: v1::ListKeysRequest) -> Result<v1::ListKeysResponse, ApiError> {
     let v1::ListKeysRequest { tenant, state, unfinished, endpoint, after, limit } = request;
     let limit = limit.unwrap_or(limits::DEFAULT_LIST_KEYS);
     if !limits::LIST_KEYS.contains(&limit) {
@@ -197,7 +197,7 @@ fn summary_message(summary: KeySummary) -> v1::KeySummary {
 }
 
 /// A value of an enum, as policy files spell it.
-pub(super) fn as_in_policies(value: impl Serialize) -> String {
+pub(crate) fn as_in_policies(value: impl Serialize) -> String {
     serde_json::to_value(value).ok().and_then(|value| value.as_str().map(str::to_owned)).unwrap_or_default()
 }
 

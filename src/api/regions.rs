@@ -14,7 +14,7 @@ use crate::ids::RegionName;
 use crate::region::admin::region_registry::RegionOverview;
 
 /// Lists all regions, as applied by this node.
-pub(super) fn list(services: &Services) -> v1::RegionsResponse {
+pub(crate) fn list(services: &Services) -> v1::RegionsResponse {
     let region = services.router.region();
     let config = region.cluster_config();
     let ReplicationLimits { home_lease_ms, max_unshipped_changes, max_unshipped_age_ms } = config.replication_limits;

@@ -30,7 +30,7 @@ pub(super) async fn enable(
 }
 
 /// Whose new untagged keys would be in doubt if a region were lost now, as this node has applied it.
-pub(super) fn exposure(services: &Services) -> Option<v1::Exposure> {
+pub(crate) fn exposure(services: &Services) -> Option<v1::Exposure> {
     let region = services.router.region();
     let exposure = Some(region.exposure()).filter(|exposure| exposure.includes(None))?;
     let targets = region.exposed_endpoints(&exposure);

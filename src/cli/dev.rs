@@ -9,12 +9,13 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 
-use crate::api::{AuthMode, ConsoleMode};
+use crate::api::AuthMode;
 use crate::cli::exit::{CommandError, Exit};
 use crate::cli::node_process::serve;
 use crate::cli::output;
 use crate::cli::trace_flags::TraceFlags;
 use crate::cluster_config::state::AllowedTenants;
+use crate::console::ConsoleMode;
 use crate::humanize;
 use crate::limits;
 use crate::node::ADMIN_SOCKET;

@@ -3,13 +3,13 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use crate::api::ConsoleMode;
 use crate::api::health_port::NodeHealth;
 use crate::cli::dev::DevData;
 use crate::cli::exit::{CommandError, Exit};
 use crate::cli::node_process::{Signals, node_start_error, run_server, start_traces};
 use crate::cli::output;
 use crate::cli::trace_flags::TraceFlags;
+use crate::console::ConsoleMode;
 use crate::gateway::dry_run::{self, ValidatedSettings};
 use crate::gateway::{self, GatewayConfig, GatewayError, Overrides};
 use crate::node::Node;

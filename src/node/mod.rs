@@ -41,10 +41,11 @@ use tokio::time::timeout;
 pub use self::admin_socket::ADMIN_SOCKET;
 use self::admin_socket::SocketFile;
 use crate::api::health_port::NodeHealth;
-use crate::api::{self, ApiListeners, ApiSettings, AuthMode, ConsoleSettings};
+use crate::api::{self, ApiListeners, ApiSettings, AuthMode};
 use crate::cluster_config::state::AllowedTenants;
 use crate::cluster_config::version::ClusterVersion;
 use crate::codec::pb;
+use crate::console::{self, ConsoleSettings};
 use crate::ids::{GroupId, PartitionCount, RegionName};
 use crate::node::settings::{ClusterSource, Founder, NodeSettings};
 use crate::peer_proto::v1;
@@ -213,10 +214,18 @@ impl Node {
         let listeners = ApiListeners { clients: listener, tls: settings.tls, admin_socket };
         let console = ConsoleSettings {
             mode: settings.console,
-            hosts: settings.console_hosts,
+            hosts: settings.console_hosts.clone(),
             generate_secret: identity::secret,
         };
-        let serve = api::serve(listeners, router, Arc::clone(&cluster), (api_settings, console), stop);
+        let start_pages = |services, tasks: &mut _| console::start(services, console, tasks);
+        let serve = api::serve(
+            listeners,
+            router,
+            Arc::clone(&cluster),
+            (api_settings, settings.console_hosts),
+            start_pages,
+            stop,
+        );
         api.spawn(async move {
             serve.await;
             drop(socket_file);

@@ -5,9 +5,10 @@ use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
-use crate::api::{AuthMode, ConsoleMode};
+use crate::api::AuthMode;
 use crate::cluster_config::state::AllowedTenants;
 use crate::cluster_config::version::ClusterVersion;
+use crate::console::ConsoleMode;
 use crate::ids::{HomeId, PartitionCount, RegionName};
 use crate::peer_proto::v1::Facts;
 use crate::policy::Severity;

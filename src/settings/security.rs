@@ -3,7 +3,8 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use crate::api::{AuthMode, ConsoleMode};
+use crate::api::AuthMode;
+use crate::console::ConsoleMode;
 use crate::settings::Settings;
 use crate::settings::resolve::{SettingsError, parsed, required};
 use crate::tls::{PortTls, TlsFiles, TlsMode, TrustedCallers};

@@ -29,7 +29,7 @@ const SESSION_CHECK_PERIOD: Duration = Duration::from_secs(5);
 
 /// Who has sent a request. With `auth = "off"` that is unknown, and every check passes. Cheap to clone.
 #[derive(Clone)]
-pub(in crate::api) struct Caller(Option<Arc<CheckedCaller>>);
+pub(crate) struct Caller(Option<Arc<CheckedCaller>>);
 
 struct CheckedCaller {
     gate: Arc<Gate>,
@@ -47,12 +47,12 @@ impl Caller {
     }
 
     /// The caller of the request that has these extensions.
-    pub(in crate::api) fn of(extensions: &Extensions) -> Self {
+    pub(crate) fn of(extensions: &Extensions) -> Self {
         extensions.get().cloned().unwrap_or(Self(None))
     }
 
     /// The same sender with an access token that it has entered, if that has the permission.
-    pub(in crate::api) async fn with_token(&self, token: &str, permission: Permission) -> Result<Self, ApiError> {
+    pub(crate) async fn with_token(&self, token: &str, permission: Permission) -> Result<Self, ApiError> {
         let Some(caller) = &self.0 else { return Ok(self.clone()) };
         let identity =
             Proof::from_token(token.trim()).map_or(Identity::Missing(AccessRefusal::UnknownToken), Identity::Token);
@@ -60,14 +60,14 @@ impl Caller {
     }
 
     /// Whether this node may lack the revocation of the caller's credential, because it is recovering from a crash.
-    pub(in crate::api) fn may_be_revoked(&self) -> bool {
+    pub(crate) fn may_be_revoked(&self) -> bool {
         self.0
             .as_ref()
             .is_some_and(|caller| caller.gate.is_enforced && caller.gate.may_be_outdated_for(&caller.identity))
     }
 
     /// The caller's name, unless `auth` is off.
-    pub(in crate::api) fn name(&self) -> Option<&str> {
+    pub(crate) fn name(&self) -> Option<&str> {
         Some(self.0.as_ref()?.name.as_ref().map_or(UNAUTHENTICATED, CredentialName::as_str))
     }
 
@@ -115,12 +115,12 @@ impl Caller {
     }
 
     /// Whether the caller is served what needs a permission for a tenant. For filtering lists: nothing is counted.
-    pub(in crate::api) fn may(&self, permission: Permission, tenant: &str) -> bool {
+    pub(crate) fn may(&self, permission: Permission, tenant: &str) -> bool {
         self.0.as_ref().is_none_or(|caller| !caller.gate.is_enforced || caller.decide(permission, Some(tenant)).is_ok())
     }
 
     /// Replaces the actor that a request names with the caller: `NAME`, or `NAME for ACTOR`.
-    pub(in crate::api) fn attribute(&self, actor: &mut String) {
+    pub(crate) fn attribute(&self, actor: &mut String) {
         let Some(name) = self.name() else { return };
         // An actor of valid length stays valid, and one that is too long is still refused.
         let most = actor.len().max(limits::MAX_ACTOR_BYTES);

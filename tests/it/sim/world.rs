@@ -516,7 +516,7 @@ fn settings(plan: &RegionFile, spot: &Founder, data_dir: PathBuf, setting: &Sett
     };
     Ok(NodeSettings {
         // Its reports have the counters of the process, which differ between two runs of a seed.
-        console: holdfast::api::ConsoleMode::Off,
+        console: holdfast::console::ConsoleMode::Off,
         console_hosts: Vec::new(),
         data_dir,
         listen: spot.api.parse()?,

@@ -418,7 +418,7 @@ fn a_tenant_below_its_rate_is_seldom_refused() {
 
 #[test]
 fn the_table_of_bursts_is_as_the_guide_says() {
-    let page = include_str!("../../../docs/guides/policies.md");
+    let page = include_str!("../../../../docs/guides/policies.md");
     for rate in [1, 10, 100, 1_000] {
         let three = Region::new().bursts(rate);
         let thousands = |number: u64| match number {

@@ -16,7 +16,7 @@ use crate::{clock, limits, platform};
 const CUT_OFF_AFTER: Duration = Duration::from_secs(5);
 
 /// The report of this node. `None` until its groups have started.
-pub(in crate::api) async fn own_report(cluster: &Cluster, with_clients: bool) -> Option<NodeReport> {
+pub(crate) async fn own_report(cluster: &Cluster, with_clients: bool) -> Option<NodeReport> {
     let (region, uptime) = (cluster.region()?, cluster.uptime());
     let members = cluster.region_nodes().into_iter().map(|node| node.node_id);
     let unreachable_peers = members.filter(|node_id| !cluster.peers().is_reachable(*node_id)).collect();
@@ -75,7 +75,7 @@ fn quota_shares(region: &Region) -> Vec<(String, f64)> {
 }
 
 /// The share of its nearest quota that a tenant uses. `None` if it has no quota.
-pub(super) fn quota_share(usage: Usage, tenant: &Tenant) -> Option<f64> {
+pub(crate) fn quota_share(usage: Usage, tenant: &Tenant) -> Option<f64> {
     let quotas = [(usage.keys, tenant.limits.max_keys), (usage.bytes, tenant.limits.max_bytes)];
     quotas.into_iter().filter_map(|(used, most)| Some(used as f64 / most?.max(1) as f64)).reduce(f64::max)
 }

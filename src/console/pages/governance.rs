@@ -5,10 +5,10 @@ use holdfast_client::proto::v1;
 use http::StatusCode;
 use maud::{Markup, html};
 
-use crate::api::console::layout::{Download, Page, Refusal};
-use crate::api::console::visit::{Visit, link};
-use crate::api::console::widgets::{Column, Level, badge, grid, name, time, user};
 use crate::api::governance::document;
+use crate::console::layout::{Download, Page, Refusal};
+use crate::console::visit::{Visit, link};
+use crate::console::widgets::{Column, Level, badge, grid, name, time, user};
 use crate::governance::Document;
 use crate::governance::document::{Cell, Outcome, Table};
 use crate::governance::render::{self, Format, readable};

@@ -2,7 +2,7 @@
 //!
 //! | step | files |
 //! |---|---|
-//! | collect | `report` (what a node says of itself), `sampler` (asks all nodes), `history`, `backlog` (unknown outcomes) |
+//! | collect | `sampler` (asks all nodes for their `api::node_report`), `history`, `backlog` (unknown outcomes) |
 //! | judge | `findings`, a pure function of a sample |
 //! | admit a request | `guard` (host, origin, token, role), `sessions` |
 //! | respond | `pages`, `actions`, with `layout`, `widgets` and `chart` |
@@ -18,7 +18,6 @@ mod guard;
 mod history;
 mod layout;
 mod pages;
-pub(super) mod report;
 mod sampler;
 mod sessions;
 mod visit;
@@ -43,12 +42,11 @@ use self::actions::Action;
 use self::backlog::BacklogScanner;
 use self::layout::Refusal;
 use self::pages::PolicyCache;
-pub(super) use self::pages::regional_entries;
 use self::sampler::Sampler;
 use self::sessions::Sessions;
 use self::visit::{Params, Visit};
-use super::access::Caller;
-use super::grpc::Services;
+use crate::api::access::Caller;
+use crate::api::grpc::Services;
 use crate::limits;
 
 /// The path of the first page, and the prefix of all others.
@@ -118,7 +116,7 @@ struct Console {
 }
 
 /// Returns the routes of the console, and starts its sampler in `tasks`.
-pub(super) fn start(services: Services, settings: ConsoleSettings, tasks: &mut JoinSet<()>) -> axum::Router {
+pub(crate) fn start(services: Services, settings: ConsoleSettings, tasks: &mut JoinSet<()>) -> axum::Router {
     let sessions = match settings.mode {
         ConsoleMode::Off => None,
         ConsoleMode::Read | ConsoleMode::Act => Sessions::new(services.router.region().node_id(), &settings)

@@ -7,13 +7,13 @@ use maud::html;
 
 use super::{Done, Form, Signer, audited, choice, invalid};
 use crate::api::config;
-use crate::api::console::layout::Refusal;
-use crate::api::console::pages::acting_regions;
-use crate::api::console::sampler::has_majority;
-use crate::api::console::visit::Visit;
-use crate::api::console::widgets::{cell, counted, duration, facts, listed, runbook_link, time};
 use crate::api::error::ApiError;
 use crate::cluster_config::audit::AuditAction;
+use crate::console::layout::Refusal;
+use crate::console::pages::acting_regions;
+use crate::console::sampler::has_majority;
+use crate::console::visit::Visit;
+use crate::console::widgets::{cell, counted, duration, facts, listed, runbook_link, time};
 
 /// Clocks that differ by more do not show the same time.
 const MAX_CLOCK_DIFFERENCE_MS: u64 = 60_000;

@@ -3,9 +3,9 @@
 use holdfast_client::proto::v1;
 
 use super::*;
-use crate::api::console::history::Client;
-use crate::api::console::pages::runbook_text;
-use crate::api::console::sampler::Contact;
+use crate::console::history::Client;
+use crate::console::pages::runbook_text;
+use crate::console::sampler::Contact;
 use crate::peer_proto::v1::{ClientCounts, HomeReport, Node, NodeReport};
 
 /// Two regions of three nodes, with one partition. The first node of each leads.
@@ -120,7 +120,7 @@ fn each_fault_has_its_finding() {
 
 #[test]
 fn findings_have_the_name_level_and_runbook_of_their_alert() {
-    let alerts = include_str!("../../../../deploy/prometheus/alerts.yml");
+    let alerts = include_str!("../../../deploy/prometheus/alerts.yml");
     for kind in KINDS {
         let rule = alerts.split("- alert: ").find(|rule| rule.lines().next() == Some(kind.alert));
         let rule = rule.unwrap_or_else(|| panic!("there is no alert {}", kind.alert));

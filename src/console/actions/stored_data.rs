@@ -9,12 +9,12 @@ use maud::{Markup, html};
 
 use super::conflicts::open_conflict;
 use super::{Done, Form, Signer, audit};
-use crate::api::console::layout::Refusal;
-use crate::api::console::pages::lookup;
-use crate::api::console::visit::Visit;
-use crate::api::console::widgets::{facts, name};
 use crate::api::error::ApiError;
 use crate::cluster_config::audit::AuditAction;
+use crate::console::layout::Refusal;
+use crate::console::pages::lookup;
+use crate::console::visit::Visit;
+use crate::console::widgets::{facts, name};
 use crate::humanize::shell_word;
 
 pub(super) fn form(visit: &Visit<'_>) -> Form {

@@ -15,7 +15,6 @@ mod todo;
 
 use http::StatusCode;
 
-pub(in crate::api) use self::audit::regional_entries;
 pub(super) use self::keys::lookup;
 pub(super) use self::policies::PolicyCache;
 pub(super) use self::regions::acting_regions;

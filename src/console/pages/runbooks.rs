@@ -3,11 +3,11 @@
 use maud::{PreEscaped, html};
 use pulldown_cmark::{Event, HeadingLevel, Options, Parser, Tag, TagEnd};
 
-use crate::api::console::layout::Page;
+use crate::console::layout::Page;
 
 macro_rules! runbooks {
     ($($name:literal)*) => {
-        &[$(($name, include_str!(concat!("../../../../docs/operations/", $name, ".md")))),*]
+        &[$(($name, include_str!(concat!("../../../docs/operations/", $name, ".md")))),*]
     };
 }
 
@@ -19,7 +19,7 @@ static RUNBOOKS: &[(&str, &str)] = runbooks! {
 };
 
 /// The Markdown of a runbook.
-pub(in crate::api::console) fn text(name: &str) -> Option<&'static str> {
+pub(in crate::console) fn text(name: &str) -> Option<&'static str> {
     RUNBOOKS.iter().find(|(known, _)| *known == name).map(|(_, text)| *text)
 }
 

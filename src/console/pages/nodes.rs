@@ -2,11 +2,11 @@
 
 use maud::{Markup, html};
 
-use crate::api::console::layout::Page;
-use crate::api::console::sampler::{Contact, SampledNode};
-use crate::api::console::visit::{Visit, link};
-use crate::api::console::widgets::Column::{Number, Optional, Text};
-use crate::api::console::widgets::{Level, badge, cell, count, duration, name, notice, table};
+use crate::console::layout::Page;
+use crate::console::sampler::{Contact, SampledNode};
+use crate::console::visit::{Visit, link};
+use crate::console::widgets::Column::{Number, Optional, Text};
+use crate::console::widgets::{Level, badge, cell, count, duration, name, notice, table};
 use crate::humanize;
 
 /// A disk that lasts longer is not worth an estimate, in seconds.

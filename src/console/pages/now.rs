@@ -2,12 +2,12 @@
 
 use maud::{Markup, html};
 
-use crate::api::console::chart::{Line, chart};
-use crate::api::console::findings::{Finding, findings};
-use crate::api::console::history::{MINUTE, Point, SAMPLE_MS, quantile_ms};
-use crate::api::console::layout::Page;
-use crate::api::console::visit::Visit;
-use crate::api::console::widgets::{Level, badge, counted, duration, listed, notice, runbook_link, user};
+use crate::console::chart::{Line, chart};
+use crate::console::findings::{Finding, findings};
+use crate::console::history::{MINUTE, Point, SAMPLE_MS, quantile_ms};
+use crate::console::layout::Page;
+use crate::console::visit::Visit;
+use crate::console::widgets::{Level, badge, counted, duration, listed, notice, runbook_link, user};
 use crate::humanize;
 
 /// The most values in a line. An hour has six samples for each.

@@ -4,11 +4,11 @@ use holdfast_client::proto::v1;
 use http::StatusCode;
 use maud::{Markup, html};
 
-use crate::api::console::layout::Refusal;
-use crate::api::console::visit::Visit;
-use crate::api::console::widgets::Column::{Number, Text};
-use crate::api::console::widgets::{count, endpoint_link, key_link, key_state, keys_link, name, table, time};
 use crate::api::queries;
+use crate::console::layout::Refusal;
+use crate::console::visit::Visit;
+use crate::console::widgets::Column::{Number, Text};
+use crate::console::widgets::{count, endpoint_link, key_link, key_state, keys_link, name, table, time};
 use crate::humanize::shell_word;
 use crate::limits;
 

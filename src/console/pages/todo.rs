@@ -4,11 +4,11 @@ use holdfast_client::proto::v1;
 use maud::{Markup, html};
 
 use crate::api::conflicts;
-use crate::api::console::backlog::{Backlog, place};
-use crate::api::console::layout::{Page, Refusal};
-use crate::api::console::visit::{Visit, link};
-use crate::api::console::widgets::Column::{Optional, Text};
-use crate::api::console::widgets::{
+use crate::console::backlog::{Backlog, place};
+use crate::console::layout::{Page, Refusal};
+use crate::console::visit::{Visit, link};
+use crate::console::widgets::Column::{Optional, Text};
+use crate::console::widgets::{
     Level, badge, cell, duration, endpoint_link, key_link, name, notice, runbook_link, table, time, user,
 };
 use crate::ids::TenantId;
@@ -28,7 +28,7 @@ pub(super) async fn page(visit: &Visit<'_>) -> Result<Page, Refusal> {
 }
 
 /// How a form names a key, with the grant that the operator saw. None of the parts has a space.
-pub(in crate::api::console) fn selection_value(fencing: &str, tenant: &str, key: &str) -> String {
+pub(in crate::console) fn selection_value(fencing: &str, tenant: &str, key: &str) -> String {
     format!("{fencing} {tenant} {key}")
 }
 

@@ -1,33 +1,23 @@
 //! Audit: the entries of all partitions and regions, newest first.
 
 use std::cmp::Reverse;
-use std::ops::Range;
 
 use futures_util::future::join_all;
 use holdfast_client::proto::v1;
 use maud::html;
 use tokio::time::timeout;
 
-use crate::api::config::audit_entry_message;
-use crate::api::console::layout::{Page, Refusal};
-use crate::api::console::sampler::{PEER_TIMEOUT, SampledNode};
-use crate::api::console::visit::{Visit, link};
-use crate::api::console::widgets::Column::{Optional, Text};
-use crate::api::console::widgets::{Level, cell, listed, notice, table, time, user};
-use crate::cluster_config::audit::{AuditAction, AuditEntry};
-use crate::ids::PartitionId;
+use crate::api::audit_pages::{Place, newest, place};
+use crate::console::layout::{Page, Refusal};
+use crate::console::sampler::{PEER_TIMEOUT, SampledNode};
+use crate::console::visit::{Visit, link};
+use crate::console::widgets::Column::{Optional, Text};
+use crate::console::widgets::{Level, cell, listed, notice, table, time, user};
 use crate::limits;
 use crate::peer_proto::v1::ReadAuditRequest;
-use crate::region::Region;
-use crate::region::failure::Failure;
 
-/// The entries of a log that are searched for drills.
-const DRILL_SEARCH_ENTRIES: u64 = 10_000;
 /// The numbers of logs that each region has. This one has the first, others follow in the order of their names.
 const LOGS_PER_REGION: u32 = 1 << 16;
-
-/// The order of all entries: log time, the number of the log, the number in it.
-type Place = [u64; 3];
 
 pub(super) async fn page(visit: &Visit<'_>) -> Result<Page, Refusal> {
     let only_drills = visit.params.get("only") == "drills";
@@ -82,59 +72,10 @@ pub(super) async fn page(visit: &Visit<'_>) -> Result<Page, Refusal> {
     Ok(Page { controls, body, ..Page::of_section("audit", "Who did what, and why?", command, visit.now_unix_ms) })
 }
 
-/// The newest entries of this region's own partitions, for the console of another.
-pub(in crate::api) fn regional_entries(
-    region: &Region,
-    request: ReadAuditRequest,
-) -> Result<Vec<v1::AuditEntry>, Failure> {
-    let before = Place::try_from(request.before).unwrap_or([u64::MAX; 3]);
-    newest(region, 0..region.partition_count().get().get(), request.first_log, before, false)
-}
-
 /// Asks a node of another region for its entries. `None` if it does not answer, or is of a version that cannot.
 async fn ask(visit: &Visit<'_>, nodes: &[&SampledNode], first_log: u32, before: Place) -> Option<Vec<v1::AuditEntry>> {
     let node = nodes.iter().find(|node| node.report().is_some())?;
     let mut client = visit.console.services.cluster.peers().client(node.node.node_id)?;
     let answer = timeout(PEER_TIMEOUT, client.read_audit(ReadAuditRequest { first_log, before: before.into() })).await;
     Some(answer.ok()?.ok()?.into_inner().entries)
-}
-
-fn place(entry: &v1::AuditEntry) -> Place {
-    [entry.at_unix_ms, entry.partition.into(), entry.sequence]
-}
-
-/// The newest entries of some logs before a place: one more than a page shows. `first_log` is the number of log 0.
-fn newest(
-    region: &Region,
-    logs: Range<u16>,
-    first_log: u32,
-    before: Place,
-    only_drills: bool,
-) -> Result<Vec<v1::AuditEntry>, Failure> {
-    let (most, global_log) = (limits::CONSOLE_ROWS + 1, region.partition_count().get().get());
-    let mut found = Vec::new();
-    // Drills are recorded where the cluster configuration is decided.
-    for log in logs.filter(|log| !only_drills || [0, global_log].contains(log)).map(PartitionId) {
-        let message = |entry| audit_entry_message(first_log.saturating_add(log.0.into()), entry);
-        let read = |from, limit| region.audit(log, from, limit).map(Option::unwrap_or_default);
-        // Finds the first number that is not before the place. Log time never goes back.
-        let (mut low, mut end) = (1, region.next_audit_number(log) + 1);
-        while low < end {
-            let middle = low.midpoint(end);
-            match read(middle, 1)?.pop().is_some_and(|entry| place(&message(entry)) < before) {
-                true => low = middle + 1,
-                false => end = middle,
-            }
-        }
-        let first = end.saturating_sub(if only_drills { DRILL_SEARCH_ENTRIES } else { most as u64 }).max(1);
-        for from in (first..end).step_by(limits::MAX_AUDIT_PAGE) {
-            let until = end.min(from + limits::MAX_AUDIT_PAGE as u64);
-            let is_wanted =
-                |entry: &AuditEntry| entry.sequence < until && (!only_drills || entry.action == AuditAction::Drill);
-            found.extend(read(from, (until - from) as usize)?.into_iter().filter(is_wanted).map(message));
-            found.sort_by_key(|entry| Reverse(place(entry)));
-            found.truncate(most);
-        }
-    }
-    Ok(found)
 }

@@ -2,12 +2,12 @@
 
 use maud::{Markup, html};
 
-use crate::api::console::findings::NEAR_QUOTA;
-use crate::api::console::layout::{Page, Refusal};
-use crate::api::console::report::quota_share;
-use crate::api::console::visit::{Visit, link};
-use crate::api::console::widgets::Column::{Number, Optional, Text};
-use crate::api::console::widgets::{Level, badge, cell, count, keys_link, name, table};
+use crate::api::node_report::quota_share;
+use crate::console::findings::NEAR_QUOTA;
+use crate::console::layout::{Page, Refusal};
+use crate::console::visit::{Visit, link};
+use crate::console::widgets::Column::{Number, Optional, Text};
+use crate::console::widgets::{Level, badge, cell, count, keys_link, name, table};
 use crate::humanize;
 
 pub(super) async fn page(visit: &Visit<'_>) -> Result<Page, Refusal> {

@@ -12,8 +12,8 @@ use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, timeout};
 
 use super::history::{Client, History, SAMPLE_MS};
-use super::report::own_report;
 use crate::api::grpc::Services;
+use crate::api::node_report::own_report;
 use crate::api::{conflicts, encode};
 use crate::peer_proto::v1::{Node, NodeReport, ReportRequest};
 use crate::region::Region;

@@ -6,16 +6,16 @@ use http::StatusCode;
 use maud::{Markup, html};
 
 use super::{key_list, selection_value};
-use crate::api::console::layout::{Page, Refusal};
-use crate::api::console::sampler::PEER_TIMEOUT;
-use crate::api::console::visit::{Visit, link};
-use crate::api::console::widgets::Column::{Optional, Text};
-use crate::api::console::widgets::{
-    cell, counted, duration, endpoint_link, facts, fencing, key_state, name, runbook_link, table, time, user,
-};
 use crate::api::decode;
 use crate::api::error::ApiError;
 use crate::clock;
+use crate::console::layout::{Page, Refusal};
+use crate::console::sampler::PEER_TIMEOUT;
+use crate::console::visit::{Visit, link};
+use crate::console::widgets::Column::{Optional, Text};
+use crate::console::widgets::{
+    cell, counted, duration, endpoint_link, facts, fencing, key_state, name, runbook_link, table, time, user,
+};
 use crate::humanize::{self, shell_word};
 use crate::ids::key_in_scope;
 
@@ -68,7 +68,7 @@ pub(super) async fn page(visit: &Visit<'_>) -> Page {
 }
 
 /// Asks the leader of a key for its record.
-pub(in crate::api::console) async fn lookup(
+pub(in crate::console) async fn lookup(
     visit: &Visit<'_>,
     tenant: &str,
     key: &str,

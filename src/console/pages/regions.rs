@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use holdfast_client::proto::v1;
 use maud::{Markup, html};
 
-use crate::api::console::layout::Page;
-use crate::api::console::sampler::{Sample, has_majority};
-use crate::api::console::visit::{Visit, link};
-use crate::api::console::widgets::Column::{Number, Optional, Text};
-use crate::api::console::widgets::{Level, badge, cell, counted, duration, listed, runbook_link, table, time};
 use crate::api::{regions, registration};
+use crate::console::layout::Page;
+use crate::console::sampler::{Sample, has_majority};
+use crate::console::visit::{Visit, link};
+use crate::console::widgets::Column::{Number, Optional, Text};
+use crate::console::widgets::{Level, badge, cell, counted, duration, listed, runbook_link, table, time};
 use crate::humanize;
 
 pub(super) fn page(visit: &Visit<'_>) -> Page {
@@ -64,7 +64,7 @@ fn exposure(exposure: Option<v1::Exposure>) -> Markup {
 }
 
 /// The regions that act for a home, with their partitions if there are several.
-pub(in crate::api::console) fn acting_regions(acting: impl IntoIterator<Item: AsRef<str>>) -> String {
+pub(in crate::console) fn acting_regions(acting: impl IntoIterator<Item: AsRef<str>>) -> String {
     let mut partitions: BTreeMap<String, usize> = BTreeMap::new();
     acting.into_iter().for_each(|region| *partitions.entry(region.as_ref().to_owned()).or_default() += 1);
     match partitions.len() {

@@ -10,12 +10,12 @@ use maud::{Markup, html};
 
 use super::{Done, Form, Signer, choice, invalid};
 use crate::api::config::default_deadline;
-use crate::api::console::layout::Refusal;
-use crate::api::console::visit::Visit;
-use crate::api::console::widgets::Column::{Optional, Text};
-use crate::api::console::widgets::{Level, badge, counted, fencing, key_link, key_state, name, notice, table, user};
 use crate::api::decode;
 use crate::api::error::ApiError;
+use crate::console::layout::Refusal;
+use crate::console::visit::Visit;
+use crate::console::widgets::Column::{Optional, Text};
+use crate::console::widgets::{Level, badge, counted, fencing, key_link, key_state, name, notice, table, user};
 use crate::humanize::shell_word;
 use crate::limits;
 

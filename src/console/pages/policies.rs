@@ -6,11 +6,11 @@ use http::StatusCode;
 use maud::{Markup, html};
 use tokio::sync::Mutex;
 
-use crate::api::console::layout::{Page, Refusal};
-use crate::api::console::visit::{Visit, link};
-use crate::api::console::widgets::Column::{Optional, Text};
-use crate::api::console::widgets::{Level, badge, cell, duration, name, notice, sentence, table, time, user};
 use crate::api::queries::as_in_policies;
+use crate::console::layout::{Page, Refusal};
+use crate::console::visit::{Visit, link};
+use crate::console::widgets::Column::{Optional, Text};
+use crate::console::widgets::{Level, badge, cell, duration, name, notice, sentence, table, time, user};
 use crate::ids::PolicyName;
 use crate::policy::diff::{self, Change};
 use crate::policy::document::value_text;
@@ -27,7 +27,7 @@ const MAX_TARGETS: usize = 10;
 
 /// The analysis of the revision that was shown last. A revision never changes. Locked while one is made.
 #[derive(Default)]
-pub(in crate::api::console) struct PolicyCache(Mutex<Option<Arc<Analysis>>>);
+pub(in crate::console) struct PolicyCache(Mutex<Option<Arc<Analysis>>>);
 
 struct Analysis {
     revision: u32,

@@ -5,17 +5,17 @@ use std::collections::BTreeMap;
 
 use maud::{Markup, html};
 
-use crate::api::console::chart::{Line, chart};
-use crate::api::console::history::{Client, DAY_PERIODS, MANY_MISMATCHES, add_counts};
-use crate::api::console::layout::{Page, Refusal};
-use crate::api::console::visit::{Visit, link};
-use crate::api::console::widgets::Column::{Number, Text};
-use crate::api::console::widgets::{
-    Level, badge, cell, count, duration, endpoint_link, facts, keys_link, listed, name, table,
-};
 use crate::api::decode;
 use crate::api::error::ApiError;
 use crate::api::queries::as_in_policies;
+use crate::console::chart::{Line, chart};
+use crate::console::history::{Client, DAY_PERIODS, MANY_MISMATCHES, add_counts};
+use crate::console::layout::{Page, Refusal};
+use crate::console::visit::{Visit, link};
+use crate::console::widgets::Column::{Number, Text};
+use crate::console::widgets::{
+    Level, badge, cell, count, duration, endpoint_link, facts, keys_link, listed, name, table,
+};
 use crate::humanize::{self, shell_word};
 use crate::ids::{EndpointName, TenantId};
 use crate::peer_proto::v1::ClientCounts;

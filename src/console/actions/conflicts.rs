@@ -6,10 +6,10 @@ use maud::{Markup, html};
 
 use super::{Done, Form, Signer, audited, choice, invalid};
 use crate::api::conflicts;
-use crate::api::console::layout::Refusal;
-use crate::api::console::visit::{Visit, link};
-use crate::api::console::widgets::{cell, facts, fencing, key_link, listed, name, time, user};
 use crate::cluster_config::audit::AuditAction;
+use crate::console::layout::Refusal;
+use crate::console::visit::{Visit, link};
+use crate::console::widgets::{cell, facts, fencing, key_link, listed, name, time, user};
 
 /// The conflict that the request names, if it is still open.
 pub(super) async fn open_conflict(visit: &Visit<'_>) -> Result<v1::Conflict, Refusal> {
