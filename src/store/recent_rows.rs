@@ -8,7 +8,7 @@
 //! crash loses here is applied again from the log, like what it loses of RocksDB's memtable.
 
 use std::hash::BuildHasher as _;
-use std::ops::Range;
+use std::ops::{Range, RangeInclusive};
 
 use bytes::Bytes;
 use hashbrown::HashTable;
@@ -29,6 +29,8 @@ pub(super) struct RecentRows {
 struct Row {
     hash: u64,
     key: Range<usize>,
+    /// The first byte of the key, by which a scan skips the other kinds of rows without reading their keys.
+    kind: u8,
     /// `None`: the row does not exist.
     value: Option<Range<usize>>,
     /// Whether RocksDB may have a row with this key, which a deletion has to remove.
@@ -44,6 +46,10 @@ pub(super) struct Miss {
 
 fn slice<'a>(bytes: &'a [u8], range: &Range<usize>) -> &'a [u8] {
     bytes.get(range.clone()).expect("bytes are removed only together with all rows")
+}
+
+fn kind_of(key: &[u8]) -> u8 {
+    key.first().copied().unwrap_or_default()
 }
 
 fn append(bytes: &mut Vec<u8>, more: &[u8]) -> Range<usize> {
@@ -78,13 +84,19 @@ impl RecentRows {
 
     /// The rows that differ from those of RocksDB, in any order.
     pub(super) fn changes(&self) -> impl Iterator<Item = (&[u8], Option<&[u8]>)> {
-        let changed = self.rows.iter().filter(|row| row.value.is_some() || row.may_be_stored);
+        self.changes_of(0..=u8::MAX)
+    }
+
+    fn changes_of(&self, kinds: RangeInclusive<u8>) -> impl Iterator<Item = (&[u8], Option<&[u8]>)> {
+        let rows = self.rows.iter().filter(move |row| kinds.contains(&row.kind));
+        let changed = rows.filter(|row| row.value.is_some() || row.may_be_stored);
         changed.map(|row| (slice(&self.bytes, &row.key), row.value.as_ref().map(|value| slice(&self.bytes, value))))
     }
 
     /// Copies the changes in a range, ordered by key, up to the `limit`th that has a value.
     pub(super) fn first_changes(&self, range: Range<&[u8]>, limit: usize) -> Vec<(Box<[u8]>, Option<Bytes>)> {
-        let mut changes: Vec<_> = self.changes().filter(|(key, _)| range.contains(key)).collect();
+        let kinds = kind_of(range.start)..=kind_of(range.end);
+        let mut changes: Vec<_> = self.changes_of(kinds).filter(|(key, _)| range.contains(key)).collect();
         changes.sort_unstable_by_key(|(key, _)| *key);
         let past_limit = changes.iter().enumerate().filter(|(_, (_, value))| value.is_some()).nth(limit);
         changes.truncate(past_limit.map_or(usize::MAX, |(at, _)| at));
@@ -115,7 +127,7 @@ impl RecentRows {
     }
 
     fn insert(&mut self, hash: u64, key: &[u8], value: Option<Range<usize>>, may_be_stored: bool) {
-        let row = Row { hash, key: append(&mut self.bytes, key), value, may_be_stored };
+        let row = Row { hash, key: append(&mut self.bytes, key), kind: kind_of(key), value, may_be_stored };
         self.rows.insert_unique(hash, row, |row| row.hash);
     }
 }
