@@ -115,7 +115,7 @@ impl Router {
         let (span, context) = Span::entry(C::Answer::METHOD.as_str(), TraceContext::current());
         let answering = pin!(async {
             if let Subject::Key(key) = call.subject()
-                && !self.region.knows_tenant(&key.tenant)
+                && !self.region.config().knows_tenant(&key.tenant)
             {
                 Box::pin(self.require_tenant(&key.tenant, until)).await?;
             }
@@ -271,7 +271,7 @@ impl Router {
 
     /// Asks the leader of this region, if it may know the answer although another region acts.
     async fn try_local_leader<C: Call>(&self, call: &C, until: Monotonic) -> Result<C::Answer, NextHop> {
-        match call.reserve().and_then(|reserve| self.region.local_leader_hint(reserve)) {
+        match call.reserve().and_then(|reserve| self.region.keys().local_leader_hint(reserve)) {
             Some(leader) => self.forward_to_node(call, leader, until).await,
             None => Err(NextHop::Node(None)),
         }

@@ -99,7 +99,7 @@ impl Gate {
     fn may_be_outdated_for(&self, identity: &Identity) -> bool {
         let region = self.router.region();
         match identity.credential(&region.cluster_config().credentials) {
-            Ok(_) => !matches!(identity, Identity::AdminSocket) && !region.is_config_recovered(),
+            Ok(_) => !matches!(identity, Identity::AdminSocket) && !region.config().is_recovered(),
             Err(refusal) => matches!(refusal, AccessRefusal::UnknownToken | AccessRefusal::UnknownCertificate),
         }
     }

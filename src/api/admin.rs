@@ -25,7 +25,7 @@ use crate::time::LogTime;
 #[tonic::async_trait]
 impl Admin for Services {
     async fn status(&self, _request: Request<v1::StatusRequest>) -> GrpcResult<v1::StatusResponse> {
-        Ok(Response::new(encode::status(self.router.region().status())))
+        Ok(Response::new(encode::status(self.router.region().admin().status())))
     }
 
     async fn rotate_cluster_key(
@@ -130,12 +130,12 @@ impl Admin for Services {
     }
 
     async fn homes(&self, _request: Request<v1::HomesRequest>) -> GrpcResult<v1::HomesResponse> {
-        let homes = self.router.region().home_statuses().into_iter().map(encode::home).collect();
+        let homes = self.router.region().homes().statuses().into_iter().map(encode::home).collect();
         Ok(Response::new(v1::HomesResponse { homes, exposure: registration::exposure(self) }))
     }
 
     async fn streams(&self, _request: Request<v1::StreamsRequest>) -> GrpcResult<v1::StreamsResponse> {
-        let streams = self.router.region().stream_statuses().map_err(ApiError::from)?;
+        let streams = self.router.region().homes().stream_statuses().map_err(ApiError::from)?;
         Ok(Response::new(encode::streams(streams)))
     }
 
@@ -250,7 +250,7 @@ impl Admin for Services {
         &self,
         request: Request<v1::ConfirmBackupRequest>,
     ) -> GrpcResult<v1::ConfirmBackupResponse> {
-        self.router.region().confirm_backup(request.get_ref().created_unix_ms).await.map_err(ApiError::from)?;
+        self.router.region().backups().confirm(request.get_ref().created_unix_ms).await.map_err(ApiError::from)?;
         Ok(Response::new(v1::ConfirmBackupResponse {}))
     }
 }

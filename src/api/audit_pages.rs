@@ -42,9 +42,9 @@ pub(crate) fn newest(
     // Drills are recorded where the cluster configuration is decided.
     for log in logs.filter(|log| !only_drills || [0, global_log].contains(log)).map(PartitionId) {
         let message = |entry| audit_entry_message(first_log.saturating_add(log.0.into()), entry);
-        let read = |from, limit| region.audit(log, from, limit).map(Option::unwrap_or_default);
+        let read = |from, limit| region.audit().entries(log, from, limit).map(Option::unwrap_or_default);
         // Finds the first number that is not before the place. Log time never goes back.
-        let (mut low, mut end) = (1, region.next_audit_number(log) + 1);
+        let (mut low, mut end) = (1, region.audit().next_number(log) + 1);
         while low < end {
             let middle = low.midpoint(end);
             match read(middle, 1)?.pop().is_some_and(|entry| place(&message(entry)) < before) {

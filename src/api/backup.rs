@@ -38,12 +38,12 @@ pub(super) async fn start(services: &Services, request: &BackupRequest) -> Resul
         return Err(ApiError::Input { code: Code::InputInvalid, field: "max_bytes_per_second", detail });
     }
     let region = services.router.region();
-    if !region.is_restorable() {
+    if !region.backups().is_restorable() {
         return Err(ApiError::BackupRefused(EXPANDING));
     }
     let positions = services.router.catch_up().await?;
     let manifest = manifest(region, positions);
-    let copy = region.copy_data().await?.ok_or(ApiError::BackupRefused(BUSY))?;
+    let copy = region.backups().copy_data().await?.ok_or(ApiError::BackupRefused(BUSY))?;
     let archive = ArchiveWriter::new(copy.path(), manifest).map_err(|error| failed(error.to_string()))?;
     let (queue, chunks) = mpsc::channel(limits::MAX_WAITING_BACKUP_CHUNKS);
     let mut sender = JoinSet::new();
@@ -63,7 +63,7 @@ pub(super) async fn start(services: &Services, request: &BackupRequest) -> Resul
 }
 
 fn manifest(region: &Region, positions: Vec<u64>) -> Manifest {
-    let status = region.status();
+    let status = region.admin().status();
     Manifest {
         format: FORMAT,
         program: env!("CARGO_PKG_VERSION").to_owned(),
@@ -104,7 +104,7 @@ async fn send(
         let region = cluster.region().filter(|_| !cluster.is_stopping());
         let region = region.ok_or_else(|| failed("the node is shutting down: call another one"))?;
         // The files of the copy take more and more space, as the node replaces its own.
-        region.check_free_disk()?;
+        region.disk().check()?;
         drop(region);
         let read = platform::run_blocking(move || {
             let chunk = archive.0.as_mut().map_or(Ok(None), |(archive, _)| archive.next_chunk());
@@ -146,7 +146,7 @@ mod tests {
         let cluster = Cluster::new(Arc::clone(&node.peers), true);
         cluster.set_region(&node.region);
         for _ in 0..10 {
-            let copy = node.region.copy_data().await.unwrap().unwrap();
+            let copy = node.region.backups().copy_data().await.unwrap().unwrap();
             let path = copy.path().to_owned();
             let archive = ArchiveWriter::new(&path, manifest(&node.region, Vec::new())).unwrap();
             let (queue, _chunks) = mpsc::channel(1_000);
@@ -158,7 +158,7 @@ mod tests {
     #[tokio::test]
     async fn a_client_that_reads_nothing_ends_its_backup() {
         let node = Fixture::sole_voter().await;
-        let copy = node.region.copy_data().await.unwrap().unwrap();
+        let copy = node.region.backups().copy_data().await.unwrap().unwrap();
         let path = copy.path().to_owned();
         let archive = ArchiveWriter::new(&path, manifest(&node.region, Vec::new())).unwrap();
         let (queue, _chunks) = mpsc::channel(1);

@@ -163,7 +163,7 @@ async fn serve_operation(region: &Region, operate: Operate, options: CallOptions
             operated::What::Reported(wire::Empty {})
         }
         Some(operate::What::KeyVote(request)) => {
-            let voted = region.vote(request, until).await;
+            let voted = region.keys().vote(request, until).await;
             operated::What::Ballot(voted.map_err(|failure| CallError { failure, leader: None })?)
         }
         Some(operate::What::ControlPosition(ControlPosition {})) => {

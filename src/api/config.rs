@@ -76,11 +76,11 @@ pub(crate) async fn move_home(
     (home, to): (&str, &str),
 ) -> Result<(), ApiError> {
     let (signature, this_region) = (required_signature(signature)?, services.router.region());
-    let homes = this_region.home_statuses();
+    let homes = this_region.homes().statuses();
     let region = find_name("region", to, homes.first().map_or(&[], |status| &status.home.order))?;
     let names: Vec<HomeId> = homes.into_iter().map(|status| status.name).collect();
     let home = find_name("home", home, &names)?;
-    let result = this_region.prefer_region(&home, &region, default_deadline()).await.map_err(ApiError::from);
+    let result = this_region.homes().prefer_region(&home, &region, default_deadline()).await.map_err(ApiError::from);
     // Written to the audit log even if only a part is done. The call does not fail if that write fails.
     if let Err(error) =
         write_audit_entry(services, signature, AuditAction::MoveHome, format!("home {home} to region {region}")).await
@@ -98,9 +98,9 @@ pub(super) async fn set_home_consistency(
     is_global: bool,
 ) -> Result<(), ApiError> {
     let (signature, this_region) = (required_signature(signature)?, services.router.region());
-    let names: Vec<HomeId> = this_region.home_statuses().into_iter().map(|status| status.name).collect();
+    let names: Vec<HomeId> = this_region.homes().statuses().into_iter().map(|status| status.name).collect();
     let home = find_name("home", home, &names)?;
-    let result = this_region.set_global(&home, is_global, default_deadline()).await.map_err(ApiError::from);
+    let result = this_region.homes().set_global(&home, is_global, default_deadline()).await.map_err(ApiError::from);
     let target = format!("home {home}, {}", if is_global { "global" } else { "as policies say" });
     // Written to the audit log even if only a part is done. The call does not fail if that write fails.
     if let Err(error) = write_audit_entry(services, signature, AuditAction::SetHomeConsistency, target).await {
@@ -118,11 +118,12 @@ pub(super) async fn declare_lost(
     let (signature, message) = (required_signature(signature.clone())?, signature);
     services.router.catch_up_config(default_deadline()).await?;
     let this_region = services.router.region();
-    let all = this_region.regions();
+    let all = this_region.registry().regions();
     let names: Vec<RegionName> = all.keys().cloned().collect();
     let region = find_name("region", region, &names)?;
     let drains = all.get(&region).is_some_and(|region| region.state == RegionState::Draining);
-    let epochs = this_region.declare_lost(&region, &signature, default_deadline()).await.map_err(ApiError::from);
+    let epochs =
+        this_region.homes().declare_lost(&region, &signature, default_deadline()).await.map_err(ApiError::from);
     // Recorded even if only a part is done. The call does not fail if that write fails: `remove` asks for the
     // declaration again.
     let recorded = match drains && epochs.is_ok() {
@@ -145,12 +146,12 @@ pub(super) async fn policies(
     let region = services.router.region();
     let current = region.cluster_config().revision();
     let number = request.revision.unwrap_or(current);
-    let unnamed_severity = region.unnamed_severity().to_string();
+    let unnamed_severity = region.config().unnamed_severity().to_string();
     if number == 0 {
         let revision = Some(v1::Revision::default());
         return Ok(v1::GetPoliciesResponse { revision, sources: Vec::new(), unnamed_severity });
     }
-    let Some((revision, sources)) = region.revision(number)? else {
+    let Some((revision, sources)) = region.config().revision(number)? else {
         let detail = format!("there is no revision {number}: `holdfast ctl policy list` shows those that are kept");
         return Err(ApiError::Input { code: Code::InputInvalid, field: "revision", detail });
     };
@@ -222,7 +223,7 @@ pub(super) async fn create_tenant(
         false => {
             let parsed =
                 HomeId::parse(&home).map_err(|error| invalid_request(InvalidInput::Tenant(error.to_string())))?;
-            services.router.region().check_tenant_home(&parsed).map_err(invalid_request)?;
+            services.router.region().config().check_tenant_home(&parsed).map_err(invalid_request)?;
             Some(parsed)
         }
     };
@@ -322,7 +323,7 @@ pub(super) async fn tenants(
     services.router.catch_up_config(default_deadline()).await?;
     let region = services.router.region();
     let config = region.cluster_config();
-    let registered_only = region.registered_only();
+    let registered_only = region.config().registered_only();
     if request.tenant.is_empty() {
         let tenants =
             config.tenants.iter().map(|(name, tenant)| tenant_message(services, name, tenant, false)).collect();
@@ -338,8 +339,8 @@ pub(super) async fn tenants(
 fn tenant_message(services: &Services, name: &TenantId, tenant: &Tenant, with_endpoints: bool) -> v1::Tenant {
     let TenantLimits { max_keys, max_bytes, keys_per_second, keys_per_second_per_client } = tenant.limits;
     let region = services.router.region();
-    let (total, switches) = (region.total_usage(name), &region.cluster_config().registration);
-    let by_endpoint = if with_endpoints { region.usage(name) } else { BTreeMap::new() };
+    let (total, switches) = (region.usage().of_tenant(name), &region.cluster_config().registration);
+    let by_endpoint = if with_endpoints { region.usage().by_endpoint(name) } else { BTreeMap::new() };
     v1::Tenant {
         tenant: name.as_str().to_owned(),
         home: tenant.home.as_ref().map(ToString::to_string).unwrap_or_default(),
@@ -378,7 +379,8 @@ pub(super) fn audit(services: &Services, request: v1::AuditRequest) -> Result<v1
         detail: format!("there is no partition {}: see `holdfast ctl status`", request.partition),
     };
     let partition = u16::try_from(request.partition).map(PartitionId).map_err(|_| no_partition())?;
-    let entries = region.audit(partition, request.from.max(1), limits::MAX_AUDIT_PAGE)?.ok_or_else(no_partition)?;
+    let entries =
+        region.audit().entries(partition, request.from.max(1), limits::MAX_AUDIT_PAGE)?.ok_or_else(no_partition)?;
     let is_full = entries.len() >= limits::MAX_AUDIT_PAGE;
     let next = entries.last().filter(|_| is_full).map_or(0, |last| last.sequence.saturating_add(1));
     let entries = entries.into_iter().map(|entry| audit_entry_message(request.partition, entry)).collect();

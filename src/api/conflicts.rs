@@ -88,7 +88,7 @@ pub(super) async fn list(
         after.map(|last| parse_conflict_id(&last.id).map(|(_, id)| (LogTime::from_unix_ms(last.found_at_unix_ms), id)));
     let (of, mut after) = (partition(number), after.transpose()?);
     loop {
-        let page = router.region().open_conflicts(of, after, (PAGE_CONFLICTS, PAGE_BYTES))?;
+        let page = router.region().conflicts().open(of, after, (PAGE_CONFLICTS, PAGE_BYTES))?;
         let Some(last) = page.last() else { return Ok(v1::ConflictsResponse::default()) };
         after = Some((last.task.found_at, last.id));
         let conflicts: Vec<_> =
@@ -107,8 +107,8 @@ pub(crate) fn oldest(region: &Region, after: &str, limit: usize) -> Result<Vec<v
         Some((LogTime::from_unix_ms(found_at.parse().ok()?), parse_conflict_id(id).ok()?.1))
     });
     let message =
-        |(partition, id, task)| Ok(conflict_message(partition, region.conflict_summary(partition, id, task)?));
-    region.oldest_conflicts(after, limit)?.into_iter().map(message).collect()
+        |(partition, id, task)| Ok(conflict_message(partition, region.conflicts().summary(partition, id, task)?));
+    region.conflicts().oldest(after, limit)?.into_iter().map(message).collect()
 }
 
 /// Where [`oldest`] continues after a conflict.
@@ -118,7 +118,7 @@ pub(crate) fn cursor_after(conflict: &v1::Conflict) -> String {
 
 /// A conflict with its responses, if it is open.
 pub(crate) fn find_open(region: &Region, id: (PartitionId, TaskId)) -> Result<Option<v1::Conflict>, Failure> {
-    Ok(region.open_conflict(id)?.map(|conflict| conflict_message(id.0, conflict)))
+    Ok(region.conflicts().find_open(id)?.map(|conflict| conflict_message(id.0, conflict)))
 }
 
 /// What the caller may see of a conflict.
@@ -141,7 +141,7 @@ pub(super) async fn watch(
     let mut after: BTreeMap<_, _> = after.iter().map(|one| (partition(one.partition), one.sequence)).collect();
     let until = clock::monotonic().plus(Duration::from_millis(wait_ms.min(limits::MAX_WATCH_MS).into()));
     loop {
-        let entries = router.region().next_ledger_entries(&after, MAX_EVENTS, until).await?;
+        let entries = router.region().conflicts().next_ledger_entries(&after, MAX_EVENTS, until).await?;
         let events = entries.iter().map(|(of, entry)| event_message(*of, entry));
         let events: Vec<_> = events.filter(|event| caller.may(Permission::ListConflicts, &event.tenant)).collect();
         if entries.is_empty() || !events.is_empty() {
@@ -156,7 +156,7 @@ pub(super) async fn watch(
 /// not exist is like one of another tenant.
 async fn own_conflict(router: &Router, caller: &Caller, id: &str) -> Result<(PartitionId, TaskId), ApiError> {
     let id = parse_conflict_id(id)?;
-    let tenant = router.region().conflict_tenant(id, default_deadline()).await?;
+    let tenant = router.region().conflicts().tenant_of(id, default_deadline()).await?;
     let tenant = Some(tenant.as_ref().map_or("", TenantId::as_str));
     caller.check(Attempt { tenant, ..Attempt::new(Permission::Recover) })?;
     Ok(id)
@@ -189,7 +189,7 @@ pub(crate) async fn take(router: &Router, caller: &Caller, request: v1::TakeConf
     let instead_of = Some(instead_of).filter(|other| !other.is_empty());
     let instead_of = instead_of.map(|other| decode::actor("instead_of", other)).transpose()?;
     let id = own_conflict(router, caller, &id).await?;
-    let taken = router.region().take_conflict(id, &worker, instead_of.as_deref(), default_deadline()).await;
+    let taken = router.region().conflicts().take(id, &worker, instead_of.as_deref(), default_deadline()).await;
     check_refusal(taken.map_err(ApiError::from)?)
 }
 
@@ -202,7 +202,7 @@ pub(crate) async fn close(router: &Router, caller: &Caller, request: v1::CloseCo
     if let Some(name) = caller.name() {
         signature.reason = format!("{name}: {}", signature.reason).into();
     }
-    let closed = router.region().close_conflict(id, verdict, &signature, default_deadline()).await;
+    let closed = router.region().conflicts().close(id, verdict, &signature, default_deadline()).await;
     check_refusal(closed.map_err(ApiError::from)?)
 }
 

@@ -7,7 +7,7 @@ use holdfast_client::proto::v1;
 
 use crate::limits;
 use crate::multi_region::state::UnsettledEpoch;
-use crate::region::admin::health::Topology;
+use crate::region::Topology;
 use crate::region::admin::homes::{HomeStatus, StreamStatus};
 use crate::region::admin::status::{GroupState, GroupStatus, Status};
 use crate::telemetry;

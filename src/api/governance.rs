@@ -69,7 +69,7 @@ async fn compute<T: Send + 'static>(
 ) -> Result<(T, OwnedSemaphorePermit), ApiError> {
     let region = Arc::clone(services.router.region());
     // The work owns the permit, because it goes on if the caller disconnects.
-    let permit = region.report_permit()?;
+    let permit = region.reports().permit()?;
     let done = platform::run_blocking(move || work(&region).map(|result| (result, permit)));
     done.await.map_err(|panicked| unexpected_reply(&panicked))?
 }
@@ -125,7 +125,7 @@ mod tests {
     async fn clients_that_do_not_read_lose_their_reports_to_others() {
         let node = Fixture::sole_voter().await;
         let text = "é".repeat(2 * limits::REPORT_CHUNK_BYTES);
-        let start = || node.region.report_permit().map(|permit| send(text.clone(), true, permit));
+        let start = || node.region.reports().permit().map(|permit| send(text.clone(), true, permit));
         let stalled: Vec<_> = (0..limits::MAX_RUNNING_REPORTS).map(|_| start().unwrap()).collect();
         assert_eq!(start().err().map(|failure| ApiError::from(failure).code()), Some(Code::Overloaded));
 

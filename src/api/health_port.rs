@@ -71,7 +71,7 @@ impl NodeHealth {
         let busy_with = *self.busy_with.lock().unwrap_or_else(PoisonError::into_inner);
         match (busy_with, self.region()) {
             (Some(activity), _) => Some(activity.to_owned()),
-            (None, Some(region)) => region.readiness_problem(),
+            (None, Some(region)) => region.health().readiness_problem(),
             (None, None) => Some("stopped".to_owned()),
         }
     }
@@ -82,7 +82,7 @@ impl NodeHealth {
         if blocked >= limits::MAX_RUNTIME_BLOCK_SECONDS {
             return Some(format!("the node's runtime has run no task for {blocked} s"));
         }
-        let write = self.region()?.log_write_duration().as_secs();
+        let write = self.region()?.health().log_write_duration().as_secs();
         (write >= limits::MAX_LOG_WRITE_SECONDS).then(|| format!("the log thread has been writing for {write} s"))
     }
 }

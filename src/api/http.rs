@@ -323,7 +323,7 @@ async fn topology(State(app): AppState) -> Json<TopologyAnswer> {
     (status = 200, description = "The status", body = StatusAnswer),
 ))]
 async fn status(State(app): AppState) -> Json<StatusAnswer> {
-    Json(app.router.region().status().into())
+    Json(app.router.region().admin().status().into())
 }
 
 /// Creates a new cluster key for tokens.
@@ -365,7 +365,7 @@ async fn accept_clock(State(app): AppState, caller: Caller, request: Request) ->
     (status = 503, description = "The partitions that cannot be served, and why", body = String, content_type = "text/plain"),
 ))]
 async fn healthz(State(app): AppState) -> (StatusCode, String) {
-    match app.router.region().health_problems() {
+    match app.router.region().health().problems() {
         None => (StatusCode::OK, "ok\n".to_owned()),
         Some(why) => (StatusCode::SERVICE_UNAVAILABLE, format!("{why}\n")),
     }

@@ -24,7 +24,7 @@ pub(super) async fn metrics_page(region: Option<Arc<Region>>) -> Response {
         metrics::write(&mut page);
         error::write_metrics(&mut page);
         if let Some(region) = region {
-            region.write_metrics(&mut page);
+            region.gauges().write(&mut page);
         }
         page.finish()
     });

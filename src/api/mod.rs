@@ -220,7 +220,7 @@ fn reflection() -> Result<
 async fn report_health(reporter: HealthReporter, router: Router) {
     let mut reported = None;
     loop {
-        let serving = router.region().health_problems().is_none();
+        let serving = router.region().health().problems().is_none();
         if reported != Some(serving) {
             let status = if serving { ServingStatus::Serving } else { ServingStatus::NotServing };
             set_health(&reporter, status).await;

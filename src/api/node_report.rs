@@ -32,7 +32,7 @@ fn read(region: &Region, with_clients: bool) -> NodeReport {
         }
         cut_off_partitions += u32::from(gauges.quorum_ack_age.is_some_and(|age| age > CUT_OFF_AFTER));
     }
-    let homes = region.home_statuses().into_iter().map(|status| HomeReport {
+    let homes = region.homes().statuses().into_iter().map(|status| HomeReport {
         home: status.name.to_string(),
         partition: status.partition.0.into(),
         lease_over_ms: millis(status.lease_expired_for),
@@ -42,15 +42,15 @@ fn read(region: &Region, with_clients: bool) -> NodeReport {
     let readings::Totals { calls, duplicates_prevented, overloads, indefinite, reserve_durations } = readings::totals();
     let (certificate_remaining_s, tls_files_invalid) = readings::tls_state();
     NodeReport {
-        status: Some(encode::status(region.status())),
-        min_free_disk_bytes: region.min_free_disk_bytes(),
+        status: Some(encode::status(region.admin().status())),
+        min_free_disk_bytes: region.disk().least_bytes(),
         behind: behind.into_iter().collect(),
         cut_off_partitions,
         voters: region.groups().take(1).flat_map(|group| group.members().voters).collect(),
         clock_unix_ms: clock::wall_unix_ms(),
         homes: homes.collect(),
         quota_shares: quota_shares(region).into_iter().collect(),
-        backup_age_ms: region.backup_age_ms(),
+        backup_age_ms: region.backups().age_ms(),
         certificate_remaining_s,
         tls_files_invalid,
         totals: Some(Totals { calls, duplicates_prevented, overloads, indefinite, reserve_durations }),
@@ -65,7 +65,7 @@ fn quota_shares(region: &Region) -> Vec<(String, f64)> {
     if config.tenants.values().all(|tenant| quota_share(Usage::default(), tenant).is_none()) {
         return Vec::new();
     }
-    let usages = region.tenant_usages().into_iter();
+    let usages = region.usage().by_tenant().into_iter();
     let mut shares: Vec<_> = usages
         .filter_map(|(name, usage)| Some((name.to_string(), quota_share(usage, config.tenants.get(&name)?)?)))
         .collect();

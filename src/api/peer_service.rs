@@ -80,7 +80,7 @@ impl PeerService {
             None => Status::unavailable("this node is starting"),
             Some(region) => {
                 if u16::try_from(number).is_ok_and(|number| GroupId(number).is_global()) {
-                    region.stop_if_excluded();
+                    region.expansion().stop_if_excluded();
                 }
                 Status::invalid_argument(format!("there is no group {number}"))
             }
@@ -221,6 +221,7 @@ impl v1::peer_server::Peer for PeerService {
         self.check(&request)?;
         let region = self.cluster.region().ok_or_else(|| Status::unavailable("this node is starting"))?;
         region
+            .homes()
             .request_next_epoch(&request.into_inner())
             .map_err(|error| Status::invalid_argument(error.to_string()))?;
         Ok(Response::new(v1::WantReply {}))

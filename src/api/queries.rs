@@ -58,18 +58,21 @@ impl QueryService {
         let until = clock::monotonic().plus(Duration::from_millis(wait_ms.into()));
         let (tenant, region) = (known_tenant(&self.router, &request.tenant).await?, self.router.region());
         if request.after.is_empty() {
-            return Ok(v1::WatchKeysResponse { events: Vec::new(), position: region.watch_position().to_string() });
+            return Ok(v1::WatchKeysResponse {
+                events: Vec::new(),
+                position: region.key_queries().watch_position().to_string(),
+            });
         }
         let not_a_position = |_| invalid("after", "after is not a position: send that of the last response".to_owned());
         let mut position: WatchPosition = request.after.parse().map_err(not_a_position)?;
         // Either this node is behind, or the position is from a cluster that had the same name before.
-        let (own, deadline) = (region.watch_position(), default_deadline());
+        let (own, deadline) = (region.key_queries().watch_position(), default_deadline());
         for (partition, index) in position.ahead_of(&own).collect::<Vec<_>>() {
             if self.router.catch_up_partition(partition, deadline).await? < index {
                 return Err(ApiError::PositionGone);
             }
         }
-        let events = match region.watch_keys(&tenant, &mut position, until, || *self.shutdown.borrow()).await {
+        let events = match region.key_queries().watch(&tenant, &mut position, until, || *self.shutdown.borrow()).await {
             Ok(events) => events,
             Err(WatchError::Gone) => return Err(ApiError::PositionGone),
             Err(WatchError::Failed(failure)) => return Err(failure.into()),
@@ -84,7 +87,7 @@ impl QueryService {
     pub(super) fn contract(&self, caller: &Caller, request: v1::GetContractRequest) -> Result<v1::Contract, ApiError> {
         let v1::GetContractRequest { tenant, endpoint } = caller.authorize(request)?;
         let (tenant, endpoint) = (decode::tenant(&tenant)?, decode::endpoint(&endpoint)?);
-        let (contract, policy, revision) = self.router.region().contract(&tenant, &endpoint)?;
+        let (contract, policy, revision) = self.router.region().config().contract(&tenant, &endpoint)?;
         let statuses = contract.own_statuses().map(|own| own.iter().copied().map(u32::from).collect());
         // The target is always covered, and is no header to the caller.
         let selected = contract.selection.headers().iter().filter(|name| !name.starts_with(':'));

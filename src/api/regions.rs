@@ -19,7 +19,7 @@ pub(crate) fn list(services: &Services) -> v1::RegionsResponse {
     let config = region.cluster_config();
     let ReplicationLimits { home_lease_ms, max_unshipped_changes, max_unshipped_age_ms } = config.replication_limits;
     v1::RegionsResponse {
-        regions: region.region_overviews().into_iter().map(status).collect(),
+        regions: region.registry().overviews().into_iter().map(status).collect(),
         manual_failover: config.failover == Failover::Manual,
         bounds: Some(v1::Bounds { home_lease_ms, max_unshipped_changes, max_unshipped_age_ms }),
     }
@@ -93,7 +93,7 @@ pub(super) async fn remove(
 ) -> Result<(), ApiError> {
     let name = region_name(region)?;
     services.router.catch_up_config(default_deadline()).await?;
-    let regions = services.router.region().regions();
+    let regions = services.router.region().registry().regions();
     // `change` refuses the removal of a region that serves, with its own reason.
     if regions.get(&name).is_some_and(|region| region.state != RegionState::Active) {
         services.cluster.check_region_removal(&name).await?;
@@ -148,7 +148,7 @@ async fn propose_change(
     // The first change registers all existing regions, witnesses too, so this node has to know them.
     services.router.catch_up_config(default_deadline()).await?;
     let region = services.router.region();
-    let mut made = region.regions();
+    let mut made = region.registry().regions();
     if made.is_empty() {
         let alone = RegionEntry::new(RegionState::Active, false, BTreeSet::new());
         made.insert(region.name().clone(), alone);

@@ -25,15 +25,15 @@ pub(super) async fn enable(
     commit_change(services, signature, ConfigChange::EnableRegistration { tenant }).await?;
     // The change is done, so a node that cannot catch up reports what it has.
     let _applied = services.router.catch_up_config(default_deadline()).await;
-    let pending = region.wait_for_registration().await;
+    let pending = region.homes().wait_for_registration().await;
     Ok(v1::EnableRegistrationResponse { pending: u32::try_from(pending).unwrap_or(u32::MAX) })
 }
 
 /// Whose new untagged keys would be in doubt if a region were lost now, as this node has applied it.
 pub(crate) fn exposure(services: &Services) -> Option<v1::Exposure> {
     let region = services.router.region();
-    let exposure = Some(region.exposure()).filter(|exposure| exposure.includes(None))?;
-    let targets = region.exposed_endpoints(&exposure);
+    let exposure = Some(region.homes().exposure()).filter(|exposure| exposure.includes(None))?;
+    let targets = region.homes().exposed_endpoints(&exposure);
     let endpoints_unknown = targets.is_none();
     let endpoints = targets.into_iter().flatten().map(|target| v1::ExposedEndpoint {
         tenant: target.tenant.map(|tenant| tenant.to_string()).unwrap_or_default(),

@@ -76,7 +76,7 @@ async fn reserve_with_request(
     if request.partial {
         Box::pin(require_partial_requests(router, until)).await?;
     }
-    let new = router.region().fingerprint_method(&call.key.tenant, &call.endpoint);
+    let new = router.region().config().fingerprint_method(&call.key.tenant, &call.endpoint);
     let mut method = new;
     for _ in 0..MAX_METHODS {
         call.fingerprint = compute_fingerprint(router, request, &call, method, until).await?;
@@ -163,7 +163,7 @@ async fn compute_fingerprint(
     method: FingerprintMethod,
     until: Monotonic,
 ) -> Result<Fingerprint, ApiError> {
-    let selection = router.region().selection(method.selection, until).await.map_err(ApiError::from)?;
+    let selection = router.region().config().selection(method.selection, until).await.map_err(ApiError::from)?;
     let is_coded = request.headers.iter().any(|header| header.name.eq_ignore_ascii_case("content-encoding"));
     let fingerprint = if request.body.len() <= INLINE_FINGERPRINT_BYTES && !is_coded {
         decode::fingerprint_of(request, &call.endpoint, method, &selection)

@@ -47,8 +47,9 @@ pub(super) async fn report(
     caller: &Caller,
     request: v1::ReportTrafficRequest,
 ) -> Result<(), ApiError> {
-    let is_accepted =
-        |tenant: &TenantId| router.region().knows_tenant(tenant) && caller.may(Permission::UseKeys, tenant.as_str());
+    let is_accepted = |tenant: &TenantId| {
+        router.region().config().knows_tenant(tenant) && caller.may(Permission::UseKeys, tenant.as_str())
+    };
     let report = parse(request, is_accepted)?;
     Ok(router.report_traffic(report).await?)
 }

@@ -91,11 +91,11 @@ impl Backlog {
     /// Adds the keys of a partition.
     async fn scan(&mut self, region: &Region, partition: PartitionId) -> Result<(), Failure> {
         let mut last_tenant = None;
-        while let Some(tenant) = region.next_unfinished_tenant(partition, last_tenant).await? {
+        while let Some(tenant) = region.key_queries().next_unfinished_tenant(partition, last_tenant).await? {
             let filter = KeyFilter { state: Some(RecordState::OutcomeUnknown), ..KeyFilter::default() };
             let mut scan = KeyScan { tenant, filter, partition, after: String::new() };
             loop {
-                let scanned = region.scan_keys(&scan, SCAN_KEYS, default_deadline()).await?;
+                let scanned = region.key_queries().scan(&scan, SCAN_KEYS, default_deadline()).await?;
                 self.total += scanned.keys.len();
                 self.oldest.extend(scanned.keys.into_iter().map(|summary| (scan.tenant.clone(), summary)));
                 if self.oldest.len() > limits::MAX_BACKLOG_KEYS + SCAN_KEYS {

@@ -212,9 +212,9 @@ fn read_local(region: &Region) -> Sample {
     Sample {
         credentials_remaining_s: remaining.map(|(name, seconds)| (name.to_string(), seconds)).collect(),
         oldest_conflict_endpoint: oldest.map(|conflict| conflict.endpoint).filter(|endpoint| !endpoint.is_empty()),
-        homes: region.home_statuses().into_iter().map(encode::home).collect(),
-        conflicts: region.count_open_conflicts(limits::MAX_COUNTED_CONFLICTS).ok(),
-        needs_backups: region.needs_backups(),
+        homes: region.homes().statuses().into_iter().map(encode::home).collect(),
+        conflicts: region.conflicts().count_open(limits::MAX_COUNTED_CONFLICTS).ok(),
+        needs_backups: region.backups().are_needed(),
         ..Sample::default()
     }
 }

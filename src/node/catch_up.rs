@@ -14,7 +14,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(200);
 pub(super) async fn run(router: Router) {
     let region = router.region();
     // Until then the version of the cluster may be an earlier one.
-    while !region.is_config_recovered() && region.all_groups().all(|group| group.stop_reason().is_none()) {
+    while !region.config().is_recovered() && region.all_groups().all(|group| group.stop_reason().is_none()) {
         tokio::time::sleep(RETRY_PAUSE).await;
     }
     for group in region.groups() {
@@ -27,5 +27,5 @@ pub(super) async fn run(router: Router) {
             tokio::time::sleep(RETRY_PAUSE).await;
         }
     }
-    region.set_catching_up(false);
+    region.health().set_catching_up(false);
 }

@@ -45,10 +45,11 @@ pub(super) async fn expand(cluster: Arc<Cluster>, data_dir: PathBuf) {
             continue;
         };
         // The node that created the groups may fail before it has created all.
-        if !region.was_single_region() || region.has_global_config() && global.is_initialized() {
+        if !region.expansion().was_single_region() || region.expansion().has_global_config() && global.is_initialized()
+        {
             return;
         }
-        let (founders, me) = (region.global_founders(), cluster.peers().me().node_id);
+        let (founders, me) = (region.expansion().global_founders(), cluster.peers().me().node_id);
         let stepped = if founders.is_empty() {
             register_founders(&cluster, &region).await
         } else if founders.contains_key(&me) {
@@ -70,7 +71,7 @@ pub(super) async fn expand(cluster: Arc<Cluster>, data_dir: PathBuf) {
 /// Stores in the data directory that the cluster will have several regions, if a second one was added. From its next
 /// start on, the node has the global groups. Returns whether this is stored.
 pub(super) async fn store_expansion(cluster: &Cluster, region: &Region, data_dir: &Path) -> bool {
-    if !region.needs_restart() {
+    if !region.expansion().needs_restart() {
         return false;
     }
     let (path, regions) = (data_dir.to_owned(), vec![cluster.peers().me().region.clone()]);
@@ -92,14 +93,14 @@ pub(super) async fn store_expansion(cluster: &Cluster, region: &Region, data_dir
 
 /// Registers the region's voters as creators of the global groups, once every node of the region has storage for them.
 async fn register_founders(cluster: &Cluster, region: &Region) -> Result<(), String> {
-    if !region.leads_first_partition() {
+    if !region.expansion().leads_first_partition() {
         return Ok(());
     }
     let (me, memberships) = (cluster.peers().me(), peer_monitor::memberships(cluster));
     let others = peer_monitor::other_members(me.node_id, &memberships);
     let hellos = peer_monitor::query_members(cluster, &others).await;
     check_ready(me, &others, &hellos, &memberships)?;
-    region.start_expansion(clock::monotonic().plus(STEP_TIMEOUT)).await.map_err(|failure| failure.to_string())
+    region.expansion().start(clock::monotonic().plus(STEP_TIMEOUT)).await.map_err(|failure| failure.to_string())
 }
 
 /// Checks that every node of the region has storage for the global groups, and that the membership has its current
@@ -135,12 +136,16 @@ fn check_ready(
 /// Creates the groups, if it is this voter's turn. On the leader, also transfers the region's decisions to them.
 async fn create_global_groups(region: &Region, is_turn: bool) -> Result<(), String> {
     if let Some(global) = region.global().filter(|_| is_turn) {
-        global.initialize(&region.global_founders()).await.map_err(|error| error.to_string())?;
+        global.initialize(&region.expansion().global_founders()).await.map_err(|error| error.to_string())?;
     }
-    if !region.leads_first_partition() || region.has_global_config() {
+    if !region.expansion().leads_first_partition() || region.expansion().has_global_config() {
         return Ok(());
     }
-    region.copy_config(clock::monotonic().plus(STEP_TIMEOUT)).await.map_err(|failure| failure.to_string())?;
+    region
+        .expansion()
+        .copy_config(clock::monotonic().plus(STEP_TIMEOUT))
+        .await
+        .map_err(|failure| failure.to_string())?;
     tracing::info!("the global groups own the cluster configuration now");
     Ok(())
 }
@@ -184,12 +189,12 @@ mod tests {
     async fn other_voters_create_the_rest_if_the_first_one_fails() {
         let node = Fixture::extensible(2).await;
         let (region, global) = (&node.region, node.region.global().unwrap());
-        region.change_config(add_region_command("us", 4), test_deadline()).await.unwrap();
-        region.start_expansion(test_deadline()).await.unwrap();
+        region.config().change(add_region_command("us", 4), test_deadline()).await.unwrap();
+        region.expansion().start(test_deadline()).await.unwrap();
         let first = global.replica(PartitionId(0)).unwrap().group();
-        first.initialize(&region.global_founders()).await.unwrap();
-        region.copy_config(test_deadline()).await.unwrap();
-        assert!(region.has_global_config() && !global.is_initialized());
+        first.initialize(&region.expansion().global_founders()).await.unwrap();
+        region.expansion().copy_config(test_deadline()).await.unwrap();
+        assert!(region.expansion().has_global_config() && !global.is_initialized());
         let cluster = Cluster::new(Arc::clone(&node.peers), true);
         cluster.set_region(region);
         tokio::time::timeout(STEP_TIMEOUT, expand(cluster, PathBuf::new())).await.unwrap();

@@ -198,7 +198,7 @@ impl Node {
             }
             upgrade::adopt_version(&cluster, &store, &settings.data_dir, region.cluster_config().version).await;
         } else {
-            region.set_catching_up(true);
+            region.health().set_catching_up(true);
             tasks.spawn(catch_up::run(router.clone()));
         }
 

@@ -116,7 +116,8 @@ async fn create_region(region: &Region, me: &Node, voters: &BTreeMap<NodeId, Add
         change: RegionChange::Create { disk: me.disk.clone() },
         made: Regions::new(),
     };
-    let reply = region.change_config(ConfigCommand { signature, kind }, clock::monotonic().plus(RECORD_TIMEOUT)).await;
+    let reply =
+        region.config().change(ConfigCommand { signature, kind }, clock::monotonic().plus(RECORD_TIMEOUT)).await;
     match reply.map_err(|failure| failure.to_string())? {
         ConfigReply::Done => {}
         ConfigReply::Refused { why } => return Err(why),

@@ -116,10 +116,10 @@ impl Fixture {
     pub(crate) async fn with_second_region() -> Self {
         let fixture = Self::extensible(1).await;
         let region = &fixture.region;
-        region.change_config(add_region_command("us", 4), test_deadline()).await.unwrap();
-        region.start_expansion(test_deadline()).await.unwrap();
-        region.global().unwrap().initialize(&region.global_founders()).await.unwrap();
-        region.copy_config(test_deadline()).await.unwrap();
+        region.config().change(add_region_command("us", 4), test_deadline()).await.unwrap();
+        region.expansion().start(test_deadline()).await.unwrap();
+        region.global().unwrap().initialize(&region.expansion().global_founders()).await.unwrap();
+        region.expansion().copy_config(test_deadline()).await.unwrap();
         fixture.wait_for_backfill().await;
         fixture
     }
@@ -127,8 +127,8 @@ impl Fixture {
     /// Waits until the grants of the single-region time are replicated to the global group.
     pub(crate) async fn wait_for_backfill(&self) {
         let begun = clock::monotonic();
-        while self.region.backfill_pending().is_some() {
-            assert!(clock::monotonic().since(begun) < Duration::from_secs(20), "{:?}", self.region.home_statuses());
+        while self.region.expansion().backfill_pending().is_some() {
+            assert!(clock::monotonic().since(begun) < Duration::from_secs(20), "{:?}", self.region.homes().statuses());
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     }

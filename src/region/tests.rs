@@ -1,5 +1,6 @@
 mod capacity;
 mod expansion;
+mod positions;
 mod restore;
 mod sweeps;
 mod traffic;
@@ -100,8 +101,8 @@ fn a_failure_after_a_change_is_indefinite() {
 #[tokio::test]
 async fn a_leader_that_has_just_started_looks_for_the_cluster_key_itself() {
     let node = Fixture::sole_voter().await;
-    node.region.tokens.update_keys(&[]);
-    token(&node.region.reserve(&reserve("a"), test_deadline()).await.unwrap().outcome);
+    node.region.keys.tokens.update_keys(&[]);
+    token(&node.region.keys().reserve(&reserve("a"), test_deadline()).await.unwrap().outcome);
 }
 
 /// The client counts from when it sent the call. If the wait were not added, nothing would be left of a grant that
@@ -110,11 +111,11 @@ async fn a_leader_that_has_just_started_looks_for_the_cluster_key_itself() {
 async fn a_call_that_waited_longer_than_its_lease_gets_a_whole_one() {
     let node = Fixture::sole_voter().await;
     let short = ReserveCall { lease_ms: Some(500), ..reserve("a") };
-    token(&node.region.reserve(&short, test_deadline()).await.unwrap().outcome);
+    token(&node.region.keys().reserve(&short, test_deadline()).await.unwrap().outcome);
     let received = clock::monotonic();
     let second = Nonce::parse(b"n2").unwrap();
     let waiting = ReserveCall { nonce: Some(second), wait: Duration::from_secs(20), received, ..short };
-    let outcome = node.region.reserve(&waiting, test_deadline()).await.unwrap().outcome;
+    let outcome = node.region.keys().reserve(&waiting, test_deadline()).await.unwrap().outcome;
     let returned = clock::monotonic();
     let ReserveOutcome::Granted(grant) = outcome else { panic!("{outcome:?}") };
     assert_eq!(grant.start_within_ms, grant.finish_within_ms);
@@ -130,51 +131,54 @@ async fn a_comparison_grants_a_key_only_while_it_is_bound_to_a_request() {
     let node = Fixture::sole_voter().await;
     let compares = |name: &str| ReserveCall { only_compares: true, nonce: None, ..reserve(name) };
     let is_refused = async |name: &str| {
-        matches!(node.region.reserve(&compares(name), test_deadline()).await, Err(Failure::OtherMethod(_)))
+        matches!(node.region.keys().reserve(&compares(name), test_deadline()).await, Err(Failure::OtherMethod(_)))
     };
     assert!(is_refused("a").await, "no request has had the key");
 
-    let granted = token(&node.region.reserve(&reserve("a"), test_deadline()).await.unwrap().outcome);
-    let held = node.region.reserve(&compares("a"), test_deadline()).await.unwrap().outcome;
+    let granted = token(&node.region.keys().reserve(&reserve("a"), test_deadline()).await.unwrap().outcome);
+    let held = node.region.keys().reserve(&compares("a"), test_deadline()).await.unwrap().outcome;
     assert!(matches!(held, ReserveOutcome::InProgress { .. }), "{held:?}");
     let release = ReleaseCall(GrantCall { key: key("a"), token: granted });
-    node.region.release(&release, test_deadline()).await.unwrap();
+    node.region.keys().release(&release, test_deadline()).await.unwrap();
     assert!(is_refused("a").await, "the request was not executed");
 
     let short = ReserveCall { lease_ms: Some(1_000), ..reserve("b") };
-    token(&node.region.reserve(&short, test_deadline()).await.unwrap().outcome);
+    token(&node.region.keys().reserve(&short, test_deadline()).await.unwrap().outcome);
     let next = ReserveCall { wait: Duration::from_secs(20), received: clock::monotonic(), ..compares("b") };
-    let outcome = node.region.reserve(&next, test_deadline()).await.unwrap().outcome;
+    let outcome = node.region.keys().reserve(&next, test_deadline()).await.unwrap().outcome;
     assert!(matches!(&outcome, ReserveOutcome::Granted(grant) if grant.possible_duplicate), "{outcome:?}");
 }
 
 #[tokio::test]
 async fn a_single_node_serves_and_returns_its_position() {
     let node = Fixture::sole_voter().await;
-    let placed = node.region.reserve(&reserve("a"), test_deadline()).await.unwrap();
+    let placed = node.region.keys().reserve(&reserve("a"), test_deadline()).await.unwrap();
     let call = CompleteCall { key: key("a"), token: token(&placed.outcome), envelope: envelope(), retention_ms: None };
-    let completed = node.region.complete(&call, test_deadline()).await.unwrap();
+    let completed = node.region.keys().complete(&call, test_deadline()).await.unwrap();
     assert!(completed.location.position > placed.location.position);
     assert_eq!(completed.location.leader, Some(1));
     let seen_position = Some(completed.location.position);
-    let replay = node.region.reserve(&ReserveCall { seen_position, ..reserve("a") }, test_deadline()).await.unwrap();
+    let replay =
+        node.region.keys().reserve(&ReserveCall { seen_position, ..reserve("a") }, test_deadline()).await.unwrap();
     assert!(matches!(&replay.outcome, ReserveOutcome::Replay(replay) if replay.envelope == envelope()));
-    let found = node.region.lookup(&LookupCall(key("a")), test_deadline()).await.unwrap().outcome.unwrap();
+    let found = node.region.keys().lookup(&LookupCall(key("a")), test_deadline()).await.unwrap().outcome.unwrap();
     assert_eq!((found.state, found.envelope), (RecordState::Completed, Some(envelope())));
-    assert_eq!(node.region.health_problems(), None);
+    assert_eq!(node.region.health().problems(), None);
 }
 
 /// One entry decides both: when the second grant is revalidated, the first holder's completion is the answer.
 #[tokio::test]
 async fn a_grant_that_an_earlier_holder_has_overtaken_is_answered_with_the_outcome() {
     let node = Fixture::sole_voter().await;
-    let first = token(&node.region.reserve(&reserve("a"), test_deadline()).await.unwrap().outcome);
+    let first = token(&node.region.keys().reserve(&reserve("a"), test_deadline()).await.unwrap().outcome);
     let grant = GrantCall { key: key("a"), token: first.clone() };
-    node.region.release(&ReleaseCall(grant), test_deadline()).await.unwrap();
+    node.region.keys().release(&ReleaseCall(grant), test_deadline()).await.unwrap();
     let second = ReserveCall { nonce: Some(Nonce::parse(b"n2").unwrap()), ..reserve("a") };
     let outcome = CompleteCall { key: key("a"), token: first, envelope: envelope(), retention_ms: None };
-    let (answered, completed) =
-        tokio::join!(node.region.reserve(&second, test_deadline()), node.region.complete(&outcome, test_deadline()));
+    let (answered, completed) = tokio::join!(
+        node.region.keys().reserve(&second, test_deadline()),
+        node.region.keys().complete(&outcome, test_deadline())
+    );
     completed.unwrap();
     let answered = answered.unwrap().outcome;
     assert!(matches!(&answered, ReserveOutcome::Replay(replay) if replay.envelope == envelope()), "{answered:?}");
@@ -187,7 +191,7 @@ fn times(now: clock::Monotonic) -> CallTimes {
 #[tokio::test]
 async fn a_grant_is_not_answered_in_another_term_than_it_was_proposed_in() {
     let node = Fixture::sole_voter().await;
-    node.region.reserve(&reserve("a"), test_deadline()).await.unwrap();
+    node.region.keys().reserve(&reserve("a"), test_deadline()).await.unwrap();
     let (grant, now) = (grant_of(&node, "a"), clock::monotonic());
     let same = call_in(&node, &leader(&node)).revalidate(&key("a"), &[], &grant, times(now)).await;
     assert!(same.is_ok(), "{same:?}");
@@ -212,11 +216,11 @@ async fn a_follower_never_confirms_a_grant_that_it_has_applied() {
 #[tokio::test]
 async fn a_waiting_call_ends_when_this_node_stops_serving() {
     let node = Fixture::sole_voter().await;
-    node.region.reserve(&reserve("a"), test_deadline()).await.unwrap();
+    node.region.keys().reserve(&reserve("a"), test_deadline()).await.unwrap();
     let wait = Duration::from_secs(30);
     let another = Some(Nonce::parse(b"n2").unwrap());
     let call = ReserveCall { nonce: another, wait, ..reserve("a") };
-    let waiting = node.region.reserve(&call, test_deadline());
+    let waiting = node.region.keys().reserve(&call, test_deadline());
     let served = leader(&node);
     let closing = async {
         // The call waits on the notifier once it has read the key, so it is notified until it ends.
@@ -239,10 +243,10 @@ async fn a_call_waits_for_a_leader_that_is_starting() {
     let node = Fixture::sole_voter().await;
     let led = leader(&node).term;
     first(&node).slot.end(&leader(&node));
-    let failure = node.region.reserve(&reserve("a"), in_ms(30)).await.unwrap_err();
+    let failure = node.region.keys().reserve(&reserve("a"), in_ms(30)).await.unwrap_err();
     assert!(matches!(failure, Failure::Unavailable { certainty: Certainty::Definite, .. }), "{failure:?}");
     let call = reserve("a");
-    let (granted, ()) = tokio::join!(node.region.reserve(&call, test_deadline()), async {
+    let (granted, ()) = tokio::join!(node.region.keys().reserve(&call, test_deadline()), async {
         tokio::task::yield_now().await;
         first(&node).slot.serve(&PartitionLeader::new(led));
     });
@@ -254,25 +258,29 @@ async fn a_follower_replays_what_is_completed_if_the_caller_has_not_seen_more() 
     let node =
         Fixture::follower(vec![open_operation(), grant_operation("a"), complete_operation("a"), grant_operation("b")])
             .await;
-    let placed = node.region.reserve(&reserve("a"), test_deadline()).await.unwrap();
+    let placed = node.region.keys().reserve(&reserve("a"), test_deadline()).await.unwrap();
     assert!(matches!(&placed.outcome, ReserveOutcome::Replay(replay) if replay.envelope == envelope()));
     assert_eq!((placed.location.position, placed.location.leader), (1, Some(LEADER)));
     let other = ReserveCall { fingerprint: fingerprint(8), seen_position: Some(1), ..reserve("a") };
-    assert_eq!(node.region.reserve(&other, test_deadline()).await.unwrap().outcome, ReserveOutcome::Mismatch);
+    assert_eq!(node.region.keys().reserve(&other, test_deadline()).await.unwrap().outcome, ReserveOutcome::Mismatch);
 
     let not_leader = Err(Failure::NotLeader { leader: Some(LEADER) });
     let ahead = ReserveCall { seen_position: Some(2), ..reserve("a") };
-    assert_eq!(node.region.reserve(&ahead, test_deadline()).await, not_leader, "the caller has seen a later state");
     assert_eq!(
-        node.region.reserve(&reserve("b"), test_deadline()).await,
+        node.region.keys().reserve(&ahead, test_deadline()).await,
+        not_leader,
+        "the caller has seen a later state"
+    );
+    assert_eq!(
+        node.region.keys().reserve(&reserve("b"), test_deadline()).await,
         not_leader,
         "held: only the leader knows for how long"
     );
-    assert_eq!(node.region.reserve(&reserve("c"), test_deadline()).await, not_leader, "absent here");
-    let lookup = node.region.lookup(&LookupCall(key("a")), test_deadline()).await;
+    assert_eq!(node.region.keys().reserve(&reserve("c"), test_deadline()).await, not_leader, "absent here");
+    let lookup = node.region.keys().lookup(&LookupCall(key("a")), test_deadline()).await;
     assert_eq!(lookup.unwrap_err(), Failure::NotLeader { leader: Some(LEADER) });
     let grant = GrantCall { key: key("b"), token: "1.1.x".into() };
-    let extend = node.region.extend(&ExtendCall { grant: grant.clone(), lease_ms: 100 }, test_deadline()).await;
+    let extend = node.region.keys().extend(&ExtendCall { grant: grant.clone(), lease_ms: 100 }, test_deadline()).await;
     assert_eq!(extend.unwrap_err(), Failure::NotLeader { leader: Some(LEADER) }, "a follower does not verify tokens");
 }
 
@@ -280,45 +288,48 @@ async fn a_follower_replays_what_is_completed_if_the_caller_has_not_seen_more() 
 #[tokio::test]
 async fn a_repeated_rotation_keeps_the_tokens_of_running_grants_valid() {
     let node = Fixture::sole_voter().await;
-    let placed = node.region.reserve(&reserve("a"), test_deadline()).await.unwrap();
+    let placed = node.region.keys().reserve(&reserve("a"), test_deadline()).await.unwrap();
     let grant = GrantCall { key: key("a"), token: token(&placed.outcome) };
     let extend = ExtendCall { grant, lease_ms: 60_000 };
     let rotate = async |end_running| {
-        node.region.rotate_cluster_key(&cluster_config::Signature::default(), end_running, test_deadline()).await
+        node.region
+            .admin()
+            .rotate_cluster_key(&cluster_config::Signature::default(), end_running, test_deadline())
+            .await
     };
     assert_eq!(rotate(false).await, Ok(2));
     let again = rotate(false).await;
     assert!(matches!(again, Err(Failure::Invalid(InvalidInput::ClusterKeyIsNew { .. }))), "{again:?}");
     assert!(
-        node.region.extend(&extend, test_deadline()).await.is_ok(),
+        node.region.keys().extend(&extend, test_deadline()).await.is_ok(),
         "the token is valid for as long as the grant can run"
     );
     assert_eq!(rotate(true).await, Ok(3), "an operator replaces a leaked key");
-    let extended = node.region.extend(&extend, test_deadline()).await;
+    let extended = node.region.keys().extend(&extend, test_deadline()).await;
     assert!(matches!(extended, Err(Failure::Invalid(InvalidInput::Token(_)))), "{extended:?}");
 }
 
 #[tokio::test]
 async fn only_a_node_with_every_cluster_key_calls_a_token_invalid() {
     let node = Fixture::sole_voter().await;
-    let placed = node.region.reserve(&reserve("a"), test_deadline()).await.unwrap();
+    let placed = node.region.keys().reserve(&reserve("a"), test_deadline()).await.unwrap();
     let release = ReleaseCall(GrantCall { key: key("a"), token: token(&placed.outcome) });
     // As if the cluster key were newer than those that this node has applied.
-    node.region.tokens.update_keys(&[ClusterKey { id: 0, secret: [1; 32], created_at: LogTime::default() }]);
-    let verified = node.region.release(&release, test_deadline()).await;
+    node.region.keys.tokens.update_keys(&[ClusterKey { id: 0, secret: [1; 32], created_at: LogTime::default() }]);
+    let verified = node.region.keys().release(&release, test_deadline()).await;
     assert!(verified.is_ok(), "the applied cluster keys are read first: {verified:?}");
 
     let ahead = super::keys::token_signer::TokenSigner::default();
     ahead.update_keys(&[ClusterKey { id: 9, secret: [1; 32], created_at: LogTime::default() }]);
     let granting = super::keys::token_signer::GrantLocation {
-        home: node.region.homes.hashed().first().unwrap(),
+        home: node.region.config.homes.hashed().first().unwrap(),
         region: &node.region.settings.region,
         partition: crate::ids::PartitionId(0),
     };
-    node.region.reserve(&reserve("b"), test_deadline()).await.unwrap();
+    node.region.keys().reserve(&reserve("b"), test_deadline()).await.unwrap();
     let text = ahead.sign(&key("b"), &grant_of(&node, "b"), None, &granting).unwrap();
     let release = ReleaseCall(GrantCall { key: key("b"), token: text });
-    let refused = node.region.release(&release, test_deadline()).await.unwrap_err();
+    let refused = node.region.keys().release(&release, test_deadline()).await.unwrap_err();
     assert!(
         matches!(refused, Failure::Invalid(InvalidInput::Token(_))),
         "it has applied every cluster key: {refused:?}"
@@ -331,23 +342,23 @@ async fn a_follower_knows_its_leader_and_reports_when_it_is_unreachable() {
     let topology = node.region.topology();
     assert_eq!(topology.leaders, vec![Some(LEADER)]);
     assert_eq!(topology.nodes.keys().copied().collect::<Vec<_>>(), vec![1, LEADER]);
-    let report = node.region.health_problems().unwrap();
+    let report = node.region.health().problems().unwrap();
     assert!(report.contains("node 2"), "{report}");
     let known = crate::peer_proto::v1::Node { node_id: LEADER, peer: "127.0.0.1:9".into(), ..Default::default() };
     node.peers.update_peer(&known);
     node.peers.record_clock(LEADER, clock::wall_unix_ms());
-    assert_eq!(node.region.health_problems(), None);
+    assert_eq!(node.region.health().problems(), None);
 }
 
 #[tokio::test]
 async fn what_keys_take_up_is_counted_as_it_would_be_from_the_records() {
     let node = Fixture::sole_voter().await;
     for name in ["a", "b", "c"] {
-        let placed = node.region.reserve(&reserve(name), test_deadline()).await.unwrap();
+        let placed = node.region.keys().reserve(&reserve(name), test_deadline()).await.unwrap();
         if name != "c" {
             let token = token(&placed.outcome);
             let call = CompleteCall { key: key(name), token, envelope: envelope(), retention_ms: None };
-            node.region.complete(&call, test_deadline()).await.unwrap();
+            node.region.keys().complete(&call, test_deadline()).await.unwrap();
         }
     }
     let group = &first(&node).group;
@@ -361,15 +372,15 @@ async fn what_keys_take_up_is_counted_as_it_would_be_from_the_records() {
 #[tokio::test]
 async fn a_response_of_two_attempts_is_stored_and_counted_once() {
     let node = Fixture::sole_voter().await;
-    let first_token = token(&node.region.reserve(&reserve("a"), test_deadline()).await.unwrap().outcome);
+    let first_token = token(&node.region.keys().reserve(&reserve("a"), test_deadline()).await.unwrap().outcome);
     let back = ReleaseCall(GrantCall { key: key("a"), token: first_token.clone() });
-    node.region.release(&back, test_deadline()).await.unwrap();
-    let second_token = token(&node.region.reserve(&reserve("a"), test_deadline()).await.unwrap().outcome);
+    node.region.keys().release(&back, test_deadline()).await.unwrap();
+    let second_token = token(&node.region.keys().reserve(&reserve("a"), test_deadline()).await.unwrap().outcome);
     let response = Envelope { body: vec![7; 10_000].into(), ..envelope() };
     let bytes = || first(&node).group.usages(|usages| usages.of_tenant(&key("a").tenant).bytes);
     for token in [second_token, first_token] {
         let call = CompleteCall { key: key("a"), token, envelope: response.clone(), retention_ms: None };
-        node.region.complete(&call, test_deadline()).await.unwrap();
+        node.region.keys().complete(&call, test_deadline()).await.unwrap();
     }
     assert!((10_000..12_000).contains(&bytes()), "{}", bytes());
 }
@@ -377,7 +388,7 @@ async fn a_response_of_two_attempts_is_stored_and_counted_once() {
 #[tokio::test]
 async fn a_state_from_before_usage_was_counted_is_counted_and_nothing_is_left_of_an_earlier_count() {
     let node = Fixture::sole_voter().await;
-    node.region.reserve(&reserve("a"), test_deadline()).await.unwrap();
+    node.region.keys().reserve(&reserve("a"), test_deadline()).await.unwrap();
     let group = &first(&node).group;
     let family = group.store().clone();
     let seen = group.usages(Clone::clone);
@@ -415,9 +426,9 @@ async fn a_leader_that_was_deposed_unknowingly_refuses_no_key_for_a_limit() {
     for operations in [vec![signed(full.clone())], vec![signed(full), signed(closed)]] {
         let operations = [vec![open_operation(), rotate.clone()], operations].concat();
         let node = Fixture::follower(operations).await;
-        node.region.tokens.update_keys(&first(&node).group.state().cluster_keys);
+        node.region.keys.tokens.update_keys(&first(&node).group.state().cluster_keys);
         first(&node).slot.serve(&PartitionLeader::new(1));
-        let result = node.region.reserve(&reserve("a"), in_ms(500)).await;
+        let result = node.region.keys().reserve(&reserve("a"), in_ms(500)).await;
         assert!(matches!(result, Err(Failure::NotLeader { .. })), "only the leader may refuse the key: {result:?}");
     }
 }
@@ -439,9 +450,9 @@ async fn keys_that_are_reused_for_other_requests_raise_an_alarm() {
         let page = page.finish();
         page.lines().find_map(|line| line.strip_prefix(&sample)).map(|count| count.parse::<u64>().unwrap())
     };
-    node.region.reserve(&call("a", 1), test_deadline()).await.unwrap();
+    node.region.keys().reserve(&call("a", 1), test_deadline()).await.unwrap();
     for times in 1..=40 {
-        let placed = node.region.reserve(&call("a", 2), test_deadline()).await.unwrap();
+        let placed = node.region.keys().reserve(&call("a", 2), test_deadline()).await.unwrap();
         assert_eq!(placed.outcome, ReserveOutcome::Mismatch);
         let expected = (times >= 20).then_some(1);
         assert_eq!(alarms("holdfast_modified_replay_alarms_total"), expected, "after {times}");
@@ -460,7 +471,7 @@ async fn a_new_key_for_each_retry_raises_an_alarm() {
             fingerprint: Fingerprint { digest: u32::to_be_bytes(number / 2).into(), ..fingerprint(0) },
             ..reserve(&number.to_string())
         };
-        let placed = node.region.reserve(&call, test_deadline()).await.unwrap();
+        let placed = node.region.keys().reserve(&call, test_deadline()).await.unwrap();
         assert!(matches!(placed.outcome, ReserveOutcome::Granted(_)));
     }
     let mut page = Page::default();

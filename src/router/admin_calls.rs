@@ -45,7 +45,7 @@ impl Call for RotateCall {
     }
 
     async fn serve(&self, region: &Region, until: Monotonic) -> Result<u32, Failure> {
-        region.rotate_cluster_key(&self.signature, self.end_running, until).await
+        region.admin().rotate_cluster_key(&self.signature, self.end_running, until).await
     }
 
     fn to_message(&self) -> ForwardCall {
@@ -70,7 +70,7 @@ impl Call for AcceptClockCall {
     }
 
     async fn serve(&self, region: &Region, until: Monotonic) -> Result<LogTime, Failure> {
-        region.accept_clock(self.0, &self.1, until).await
+        region.admin().accept_clock(self.0, &self.1, until).await
     }
 
     fn to_message(&self) -> ForwardCall {
@@ -143,7 +143,7 @@ impl Router {
         for partition in self.region().partition_count().all() {
             positions.push(self.catch_up_partition(partition, until).await?);
         }
-        let global = self.region().catch_up_global_groups(until).await;
+        let global = self.region().backups().catch_up_global_groups(until).await;
         global.map_err(|failure| self.call_error(PartitionId(0), failure, None))?;
         Ok(positions)
     }

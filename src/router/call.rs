@@ -139,7 +139,7 @@ impl Call for ReserveCall {
     }
 
     async fn serve(&self, region: &Region, until: Monotonic) -> Result<v1::ReserveResponse, Failure> {
-        region.reserve(self, until).await.map(reserve_response)
+        region.keys().reserve(self, until).await.map(reserve_response)
     }
 
     fn to_message(&self) -> ForwardCall {
@@ -195,7 +195,7 @@ impl Call for CompleteCall {
     }
 
     async fn serve(&self, region: &Region, until: Monotonic) -> Result<v1::CompleteResponse, Failure> {
-        region.complete(self, until).await.map(complete_response)
+        region.keys().complete(self, until).await.map(complete_response)
     }
 
     fn to_message(&self) -> ForwardCall {
@@ -227,7 +227,7 @@ impl Call for ReleaseCall {
     }
 
     async fn serve(&self, region: &Region, until: Monotonic) -> Result<v1::ReleaseResponse, Failure> {
-        region.release(self, until).await.map(release_response)
+        region.keys().release(self, until).await.map(release_response)
     }
 
     fn to_message(&self) -> ForwardCall {
@@ -249,7 +249,7 @@ impl Call for ExtendCall {
     }
 
     async fn serve(&self, region: &Region, until: Monotonic) -> Result<v1::ExtendResponse, Failure> {
-        region.extend(self, until).await.map(|located| extend_response(located, self.lease_ms))
+        region.keys().extend(self, until).await.map(|located| extend_response(located, self.lease_ms))
     }
 
     fn to_message(&self) -> ForwardCall {
@@ -272,7 +272,7 @@ impl Call for CheckpointCall {
     }
 
     async fn serve(&self, region: &Region, until: Monotonic) -> Result<v1::CheckpointResponse, Failure> {
-        region.checkpoint(self, until).await.map(checkpoint_response)
+        region.keys().checkpoint(self, until).await.map(checkpoint_response)
     }
 
     fn to_message(&self) -> ForwardCall {
@@ -301,8 +301,8 @@ impl Call for LookupCall {
     }
 
     async fn serve(&self, region: &Region, until: Monotonic) -> Result<v1::LookupResponse, Failure> {
-        let found = region.lookup(self, until).await;
-        region.check_local_before_redirect(&self.0, found, until).await.map(lookup_response)
+        let found = region.keys().lookup(self, until).await;
+        region.keys().check_local_before_redirect(&self.0, found, until).await.map(lookup_response)
     }
 
     fn to_message(&self) -> ForwardCall {
@@ -324,8 +324,8 @@ impl Call for ClaimCall {
     }
 
     async fn serve(&self, region: &Region, until: Monotonic) -> Result<v1::ClaimResponse, Failure> {
-        let claimed = region.claim(self, until).await;
-        region.check_local_before_redirect(&self.key, claimed, until).await.map(claim_response)
+        let claimed = region.keys().claim(self, until).await;
+        region.keys().check_local_before_redirect(&self.key, claimed, until).await.map(claim_response)
     }
 
     fn to_message(&self) -> ForwardCall {
@@ -356,8 +356,8 @@ impl Call for ResolveCall {
     }
 
     async fn serve(&self, region: &Region, until: Monotonic) -> Result<v1::ResolveResponse, Failure> {
-        let resolved = region.resolve(self, until).await;
-        region.check_local_before_redirect(&self.key, resolved, until).await.map(resolve_response)
+        let resolved = region.keys().resolve(self, until).await;
+        region.keys().check_local_before_redirect(&self.key, resolved, until).await.map(resolve_response)
     }
 
     fn to_message(&self) -> ForwardCall {

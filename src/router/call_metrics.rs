@@ -35,8 +35,8 @@ pub(super) fn count_call<C: Call<Answer: KeyResponse>>(
     metrics::count_call(C::Answer::METHOD, waits, outcome, clock::monotonic().since(begun));
     if let Some(call) = reserve {
         let (tenant, endpoint, client_version) = (&call.key.tenant, &call.endpoint, call.client_version.as_str());
-        let severity = region.severity_of(tenant, endpoint).as_str();
-        let tenant = if region.knows_tenant(tenant) { tenant.as_str() } else { metrics::OTHER };
+        let severity = region.config().severity_of(tenant, endpoint).as_str();
+        let tenant = if region.config().knows_tenant(tenant) { tenant.as_str() } else { metrics::OTHER };
         let (labels, key) = (ReserveLabels { tenant, endpoint, severity, client_version }, call.key.key.as_str());
         metrics::count_reserve(labels, outcome);
         if let Some(retry) = answered.as_ref().ok().and_then(KeyResponse::retry)

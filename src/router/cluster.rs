@@ -252,7 +252,7 @@ impl Cluster {
     }
 
     fn regions(&self) -> Vec<RegisteredRegion> {
-        let known = self.region().map(|region| region.regions()).unwrap_or_default();
+        let known = self.region().map(|region| region.registry().regions()).unwrap_or_default();
         known.iter().map(|(name, region)| region_to(name, region)).collect()
     }
 
@@ -260,10 +260,10 @@ impl Cluster {
     /// that its region drains and may act for no home: until then it makes more `local` grants.
     fn unreplicated_local(&self) -> Option<u64> {
         let region = self.region()?;
-        region.regions().get(region.name()).filter(|known| known.state == RegionState::Draining)?;
-        let statuses = region.region_overviews();
+        region.registry().regions().get(region.name()).filter(|known| known.state == RegionState::Draining)?;
+        let statuses = region.registry().overviews();
         let here = statuses.iter().find(|status| status.name == *region.name())?;
-        (here.acting_homes == 0 && here.changing_homes == 0).then(|| region.unreplicated_local())
+        (here.acting_homes == 0 && here.changing_homes == 0).then(|| region.homes().unreplicated_local())
     }
 
     /// The members of the first regional group, as this node has applied them.

@@ -42,7 +42,7 @@ impl Call for ConfigChangeCall {
     }
 
     async fn serve(&self, region: &Region, until: Monotonic) -> Result<ConfigReply, Failure> {
-        region.change_config(self.0.clone(), until).await
+        region.config().change(self.0.clone(), until).await
     }
 
     fn to_message(&self) -> ForwardCall {
@@ -68,7 +68,7 @@ impl Call for ConfigPositionCall {
     }
 
     async fn serve(&self, region: &Region, until: Monotonic) -> Result<u64, Failure> {
-        region.config_position(until).await
+        region.config().latest_position(until).await
     }
 
     fn to_message(&self) -> ForwardCall {
@@ -90,7 +90,7 @@ impl Call for TrafficCall {
     }
 
     async fn serve(&self, region: &Region, until: Monotonic) -> Result<(), Failure> {
-        region.report_traffic(Arc::clone(&self.0), until).await
+        region.traffic().report(Arc::clone(&self.0), until).await
     }
 
     fn to_message(&self) -> ForwardCall {
@@ -138,7 +138,7 @@ impl Router {
     pub async fn catch_up_config(&self, until: Monotonic) -> Result<(), CallError> {
         // Routed directly, since this call has no key whose tenant would have to be checked.
         let position = Box::pin(self.route(&ConfigPositionCall, until)).await?;
-        let applied = self.region.wait_config_applied(position, until).await;
+        let applied = self.region.config().wait_applied(position, until).await;
         applied.map_err(|failure| self.call_error(PartitionId(0), failure, None))
     }
 
@@ -148,11 +148,11 @@ impl Router {
     /// # Errors
     /// If the tenant does not exist, or that cannot be determined.
     pub async fn require_tenant(&self, tenant: &TenantId, until: Monotonic) -> Result<(), CallError> {
-        if self.region.knows_tenant(tenant) {
+        if self.region.config().knows_tenant(tenant) {
             return Ok(());
         }
         self.catch_up_config(until).await?;
-        match self.region.knows_tenant(tenant) {
+        match self.region.config().knows_tenant(tenant) {
             true => Ok(()),
             false => {
                 let unknown = InvalidInput::TenantUnknown { tenant: tenant.as_str().to_owned() };

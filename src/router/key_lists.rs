@@ -41,7 +41,7 @@ impl Router {
             // Scans grow with the keys that the filter has skipped, so that few are read in vain past a full page.
             let skipped = limits::MAX_LIST_RECORDS - records_left - keys.len();
             let wanted = (limit - keys.len()).max(skipped).min(MAX_SCAN_KEYS);
-            let scanned = self.region().scan_keys(&scan, wanted.min(records_left), until).await;
+            let scanned = self.region().key_queries().scan(&scan, wanted.min(records_left), until).await;
             let scanned = scanned.map_err(|failure| CallError { failure, leader: None })?;
             records_left -= scanned.checked;
             keys.extend(scanned.keys);

@@ -215,8 +215,8 @@ impl Cluster {
     /// Adds a node of another region to the global groups.
     pub(super) async fn add_founder(self: &Arc<Self>, node: &v1::Node) -> Result<(), ChangeError> {
         let Some(region) = self.region() else { return Err(super::membership_changes::still_starting()) };
-        check_founder(node, &region.regions(), &self.global_nodes()).map_err(ChangeError::Refused)?;
-        if let Some(why) = region.backfill_pending() {
+        check_founder(node, &region.registry().regions(), &self.global_nodes()).map_err(ChangeError::Refused)?;
+        if let Some(why) = region.expansion().backfill_pending() {
             return Err(ChangeError::Refused(why));
         }
         self.change_global_groups(&[Change::AddLearner(node.clone())]).await
@@ -248,7 +248,7 @@ impl Cluster {
     /// # Errors
     /// Why not, and what to do.
     pub async fn check_region_removal(self: &Arc<Self>, region: &RegionName) -> Result<(), ChangeError> {
-        let regions = self.region().map(|here| here.regions()).unwrap_or_default();
+        let regions = self.region().map(|here| here.registry().regions()).unwrap_or_default();
         if let Some(known) = regions.get(region) {
             check_local_replicated(region, known, &self.unreplicated_local_of(region).await)
                 .map_err(ChangeError::Refused)?;
@@ -303,7 +303,7 @@ impl Cluster {
     /// Refuses a node of a removed region, or with a node number of one. The node's own region may still reply to it
     /// without knowing of the removal.
     pub(super) fn check_node_not_removed(&self, node: &v1::Node) -> Result<(), ChangeError> {
-        let regions = self.region().map(|region| region.regions()).unwrap_or_default();
+        let regions = self.region().map(|region| region.registry().regions()).unwrap_or_default();
         check_not_removed(node, &regions).map_err(ChangeError::Refused)
     }
 

@@ -47,7 +47,7 @@ pub(in crate::api) async fn apply(
     .await?;
     services.router.catch_up_config(default_deadline()).await?;
     let region = services.router.region();
-    let (config, unnamed) = (region.cluster_config(), region.unnamed_severity());
+    let (config, unnamed) = (region.cluster_config(), region.config().unnamed_severity());
     check_version(&set, config.version)?;
     let mut sources = sources;
     // If the files were compared with another revision, the proposal is refused for that reason.
@@ -73,7 +73,7 @@ pub(in crate::api) async fn apply(
     let (reply, _) = services.router.change_config(ConfigCommand { signature, kind }).await?;
     match reply {
         ConfigReply::Policies { revision } => {
-            let following = region.wait_for_consistency(revision, default_deadline()).await;
+            let following = region.homes().wait_for_consistency(revision, default_deadline()).await;
             Ok(v1::ApplyPoliciesResponse { revision, following: u32::try_from(following).unwrap_or(u32::MAX) })
         }
         ConfigReply::OtherRevision { current } => Err(invalid_request(InvalidInput::Policies(format!(

@@ -80,7 +80,9 @@ impl Query {
             Kind::Inventory => inventory::report(&evidence),
             Kind::Check => checklist::report(&evidence),
             Kind::Maturity => maturity::report(&evidence),
-            Kind::Quarter(quarter) => quarter::report(&evidence, quarter, &region.traffic(quarter.previous().days())?),
+            Kind::Quarter(quarter) => {
+                quarter::report(&evidence, quarter, &region.traffic().summary(quarter.previous().days())?)
+            }
             Kind::Due => return Ok(cadence::report(&evidence)),
             Kind::Draft => return Err(invalid("kind", "a draft of policies has no tables".to_owned())),
         };
@@ -90,7 +92,7 @@ impl Query {
 
     /// The evidence, and a sentence on what it omits.
     fn evidence(self, region: &Region) -> Result<(Evidence, Option<String>), ApiError> {
-        let (evidence, is_complete) = region.evidence(self.scope, self.days)?;
+        let (evidence, is_complete) = region.reports().evidence(self.scope, self.days)?;
         let omission = (!is_complete).then(|| {
             let most = humanize::count(limits::MAX_STORED_ENDPOINTS as u64);
             format!(

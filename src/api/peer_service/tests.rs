@@ -132,7 +132,11 @@ async fn a_single_region_node_stops_when_it_is_called_for_a_global_group() {
     for (group, stops) in [(GroupId(7), false), (GroupId::global(PartitionId(0)), true)] {
         let vote = v1::VoteRequest { partition: group.0.into(), ..v1::VoteRequest::default() };
         assert_eq!(client.vote(vote).await.unwrap_err().code(), Code::InvalidArgument);
-        assert_eq!((fixture.region.stopped().is_some(), fixture.region.needs_restart()), (stops, stops), "{group}");
+        assert_eq!(
+            (fixture.region.stopped().is_some(), fixture.region.expansion().needs_restart()),
+            (stops, stops),
+            "{group}"
+        );
     }
 }
 

@@ -21,7 +21,7 @@ const MAX_CLOCK_DIFFERENCE_MS: u64 = 60_000;
 pub(super) fn move_form(visit: &Visit<'_>) -> Result<Form, Refusal> {
     let home = visit.params.get("home");
     let partitions: Vec<_> =
-        visit.region.home_statuses().into_iter().filter(|status| status.name.as_str() == home).collect();
+        visit.region.homes().statuses().into_iter().filter(|status| status.name.as_str() == home).collect();
     let order = &partitions.first().ok_or_else(|| invalid("Select a home on the page Regions."))?.home.order;
     let acting = acting_regions(partitions.iter().map(|status| status.home.acting.as_str()));
     let explanation = html! {
@@ -104,7 +104,7 @@ pub(super) async fn transfer(visit: &Visit<'_>, signer: Signer) -> Result<Done, 
 }
 
 pub(super) fn clock_form(visit: &Visit<'_>) -> Result<Form, Refusal> {
-    let held: Vec<_> = visit.region.status().groups.into_iter().filter(|group| group.clock_held).collect();
+    let held: Vec<_> = visit.region.admin().status().groups.into_iter().filter(|group| group.clock_held).collect();
     let Some(log_time) = held.iter().map(|group| group.log_time.unix_ms()).min() else {
         return Err(Refusal::new(StatusCode::CONFLICT, "Nothing was done: log time is not held in this region now."));
     };

@@ -38,7 +38,7 @@ async fn list(visit: &Visit<'_>, only_tenant: &str) -> Result<Page, Refusal> {
     let mut endpoints: BTreeMap<(String, String), (ClientCounts, Vec<&Client>)> = BTreeMap::new();
     if !only_tenant.is_empty() {
         let tenant = decode::tenant(only_tenant)?;
-        let stored = visit.read(move |region| Ok(region.usage(&tenant))).await?;
+        let stored = visit.read(move |region| Ok(region.usage().by_endpoint(&tenant))).await?;
         endpoints.extend(
             stored.into_keys().map(|endpoint| ((only_tenant.to_owned(), endpoint.to_string()), Default::default())),
         );
@@ -57,8 +57,8 @@ async fn list(visit: &Visit<'_>, only_tenant: &str) -> Result<Page, Refusal> {
     let rows = endpoints.iter().map(|((tenant, endpoint), (sum, misusing))| {
         // `(other)` stands for the names beyond the limit of label sets.
         let parsed = TenantId::parse(tenant).ok().zip(EndpointName::parse(endpoint).ok()).filter(|_| endpoint != crate::telemetry::metrics::OTHER);
-        let contract = parsed.as_ref().and_then(|(tenant, endpoint)| visit.region.contract(tenant, endpoint).ok());
-        let stored = parsed.as_ref().map(|(tenant, endpoint)| visit.region.endpoint_usage(tenant, endpoint));
+        let contract = parsed.as_ref().and_then(|(tenant, endpoint)| visit.region.config().contract(tenant, endpoint).ok());
+        let stored = parsed.as_ref().map(|(tenant, endpoint)| visit.region.usage().of_endpoint(tenant, endpoint));
         [
             html! {
                 @if parsed.is_some() { (endpoint_link(tenant, endpoint)) } @else { (name(endpoint)) }
@@ -110,7 +110,7 @@ fn version(client: &Client) -> Markup {
 }
 
 fn details(visit: &Visit<'_>, tenant: &TenantId, endpoint: &EndpointName) -> Result<Page, ApiError> {
-    let (contract, policy, revision) = visit.region.contract(tenant, endpoint)?;
+    let (contract, policy, revision) = visit.region.config().contract(tenant, endpoint)?;
     let is_own =
         |client: &&Client| client.counts.tenant == tenant.as_str() && client.counts.endpoint == endpoint.as_str();
     let clients: Vec<&Client> = visit.sample.clients.iter().filter(is_own).collect();
@@ -123,7 +123,7 @@ fn details(visit: &Visit<'_>, tenant: &TenantId, endpoint: &EndpointName) -> Res
     });
     let columns =
         [Text("Client version"), Number("Calls"), Number("Replays"), Number("Reused keys"), Number("Refused")];
-    let stored = visit.region.endpoint_usage(tenant, endpoint);
+    let stored = visit.region.usage().of_endpoint(tenant, endpoint);
     let calls = visit.console.sampler.history().calls_of(tenant.as_str(), endpoint.as_str());
     let source = html! {
         @if let Some(policy) = policy { a href=(link("policies", &[])) { (name(policy.as_str())) } ", revision " (revision) }

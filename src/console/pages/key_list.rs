@@ -66,7 +66,7 @@ pub(super) async fn keys(visit: &Visit<'_>, tenant: &str) -> Result<Markup, Refu
 
 /// The tenants to choose from.
 pub(super) async fn tenants(visit: &Visit<'_>) -> Result<Markup, Refusal> {
-    let usages = Vec::from_iter(visit.read(|region| Ok(region.tenant_usages())).await?);
+    let usages = Vec::from_iter(visit.read(|region| Ok(region.usage().by_tenant())).await?);
     let (usages, pager) = visit.window("from", &usages);
     let rows = usages.iter().map(|(tenant, usage)| {
         let tenant = tenant.as_str();

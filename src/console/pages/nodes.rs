@@ -26,7 +26,7 @@ pub(super) fn page(visit: &Visit<'_>) -> Page {
         Text("Program"),
         Optional("Action"),
     ];
-    let is_held = visit.region.status().groups.iter().any(|group| group.clock_held);
+    let is_held = visit.region.admin().status().groups.iter().any(|group| group.clock_held);
     let body = html! {
         @if is_held {
             (notice(Level::Warning, html! {
@@ -37,7 +37,7 @@ pub(super) fn page(visit: &Visit<'_>) -> Page {
         (table(columns, nodes.iter().map(|node| row(visit, node)), ""))
         (pager)
         p.hint { "A disk lasts until new requests are refused, if it fills as it did in the last hour." }
-        @if visit.region.needs_backups() {
+        @if visit.region.backups().are_needed() {
             p.hint {
                 @match sample.reports().filter_map(|(_, report)| report.backup_age_ms).min() {
                     Some(age_ms) => { "The last good backup is " (duration(age_ms)) " old." }

@@ -39,7 +39,7 @@ struct Analysis {
 
 pub(super) async fn page(visit: &Visit<'_>) -> Result<Page, Refusal> {
     let config = visit.region.cluster_config();
-    let (active, unnamed) = (config.revision(), visit.region.unnamed_severity());
+    let (active, unnamed) = (config.revision(), visit.region.config().unnamed_severity());
     let shown = visit.params.get("revision").parse().unwrap_or(active);
     let command = format!(
         "holdfast ctl policy show{}",
@@ -105,10 +105,11 @@ async fn analysis(visit: &Visit<'_>, revision: u32) -> Result<Arc<Analysis>, Ref
 
 /// The policies of a revision, if it is kept. Revision 0 has none.
 fn parsed(region: &Region, revision: u32) -> Result<Option<PolicySet>, Failure> {
-    let files = if revision == 0 { Some(Vec::new()) } else { region.revision(revision)?.map(|(_, files)| files) };
+    let files =
+        if revision == 0 { Some(Vec::new()) } else { region.config().revision(revision)?.map(|(_, files)| files) };
     Ok(files.and_then(|files| {
         let sources: Vec<_> = files.iter().map(|file| Source { name: &file.name, text: &file.text }).collect();
-        Some(PolicySet::parse(&sources).ok()?.with_default_severity(region.unnamed_severity()))
+        Some(PolicySet::parse(&sources).ok()?.with_default_severity(region.config().unnamed_severity()))
     }))
 }
 

@@ -12,7 +12,7 @@ use crate::humanize;
 
 pub(super) async fn page(visit: &Visit<'_>) -> Result<Page, Refusal> {
     let config = visit.region.cluster_config();
-    let usages = visit.read(|region| Ok(region.tenant_usages())).await?;
+    let usages = visit.read(|region| Ok(region.usage().by_tenant())).await?;
     let (own, reported) = (visit.region.name().as_str(), visit.sample.quota_shares());
     // The highest share, with its region if that is another one.
     let highest = |name: &str, here: f64| match reported.get(name) {

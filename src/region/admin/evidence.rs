@@ -35,21 +35,27 @@ impl Default for ReportState {
     }
 }
 
-impl Region {
+/// The facts behind the reports of governance.
+#[derive(Clone, Copy)]
+pub struct Reports<'a> {
+    pub(in crate::region) region: &'a Region,
+}
+
+impl<'a> Reports<'a> {
     /// Permits one report for as long as the result exists.
     ///
     /// # Errors
     /// If as many are running as may.
-    pub fn report_permit(&self) -> Result<OwnedSemaphorePermit, Failure> {
-        Arc::clone(&self.reports.permits).try_acquire_owned().map_err(|_| overloaded(Overload::Reports))
+    pub fn permit(self) -> Result<OwnedSemaphorePermit, Failure> {
+        Arc::clone(&self.region.reports.permits).try_acquire_owned().map_err(|_| overloaded(Overload::Reports))
     }
 
     /// The evidence of some days, without listed endpoints, and whether it has the stored keys of all endpoints.
     ///
     /// # Errors
     /// If this node does not know the policies yet, or the store cannot be read.
-    pub fn evidence(&self, scope: Scope, days: Range<Day>) -> Result<(Evidence, bool), Failure> {
-        let policies = self.policy_set()?;
+    pub fn evidence(self, scope: Scope, days: Range<Day>) -> Result<(Evidence, bool), Failure> {
+        let policies = self.region.config().policy_set()?;
         let logs = self.exercise_logs()?;
         let exercises = logs.iter().flat_map(ExerciseLog::exercises).cloned().collect();
         let first_audit_unix_ms = logs.iter().filter_map(ExerciseLog::oldest_unix_ms).min();
@@ -62,29 +68,29 @@ impl Region {
             let is_drill_tenant = |tenant: &TenantId| drill_tenants.contains(tenant.as_str());
             id.endpoint.as_str() != DRILL_ENDPOINT || !id.tenant.as_ref().is_some_and(is_drill_tenant)
         });
-        let scraped_at_unix_ms = *lock(&self.reports.scraped_at_unix_ms);
+        let scraped_at_unix_ms = *lock(&self.region.reports.scraped_at_unix_ms);
         let evidence = Evidence {
             now_unix_ms: clock::wall_unix_ms(),
             scope,
             policies,
-            traffic: self.traffic(days)?,
+            traffic: self.region.traffic().summary(days)?,
             stored,
             listed: BTreeMap::new(),
             oldest_conflicts_unix_ms: self.oldest_conflict_times()?,
             scraped_at_unix_ms,
             exercises,
             first_audit_unix_ms,
-            exposure: self.exposure(),
+            exposure: self.region.homes().exposure(),
         };
         Ok((evidence, is_complete))
     }
 
     /// Notes that the metrics are scraped, and writes the time until each review is due.
-    pub(crate) fn write_reviews(&self, page: &mut Page) {
+    pub(crate) fn write_reviews(self, page: &mut Page) {
         let now_unix_ms = clock::wall_unix_ms();
-        *lock(&self.reports.scraped_at_unix_ms) = Some(now_unix_ms);
+        *lock(&self.region.reports.scraped_at_unix_ms) = Some(now_unix_ms);
         let mut samples = page.metric(&catalog::REVIEW_DUE);
-        if !self.is_config_recovered() || !self.cluster_config().version.has_reviews() {
+        if !self.region.config().is_recovered() || !self.region.cluster_config().version.has_reviews() {
             return;
         }
         // Read errors are reported by other metrics.
@@ -98,10 +104,10 @@ impl Region {
     }
 
     /// The drills and reviews, with the entries that were added since the last call.
-    fn exercise_logs(&self) -> Result<MutexGuard<'_, [ExerciseLog; 2]>, Failure> {
-        let owner = &self.config_client.owner;
+    fn exercise_logs(self) -> Result<MutexGuard<'a, [ExerciseLog; 2]>, Failure> {
+        let owner = &self.region.config.client.owner;
         let groups = [owner.was_single_region.then_some(&owner.regional), owner.global.as_ref()];
-        let mut logs = lock(&self.reports.logs);
+        let mut logs = lock(&self.region.reports.logs);
         for (log, group) in logs.iter_mut().zip(groups) {
             let Some(group) = group else { continue };
             read_audit(group, log).map_err(|error| {
@@ -112,9 +118,9 @@ impl Region {
     }
 
     /// The stored keys of one tenant or of all, and whether no endpoint is omitted.
-    fn stored_keys(&self, tenant: Option<&TenantId>) -> (BTreeMap<EndpointId, Stored>, bool) {
+    fn stored_keys(self, tenant: Option<&TenantId>) -> (BTreeMap<EndpointId, Stored>, bool) {
         let mut tenants: BTreeSet<TenantId> = tenant.into_iter().cloned().collect();
-        for group in self.groups().filter(|_| tenant.is_none()) {
+        for group in self.region.groups().filter(|_| tenant.is_none()) {
             // Copied tenant by tenant below, because the group applies no entry while its usage is read.
             let names: Vec<TenantId> = group.usages(|usages| {
                 usages.tenants().take(limits::MAX_STORED_ENDPOINTS + 1).map(|(name, _)| name.clone()).collect()
@@ -122,7 +128,7 @@ impl Region {
             tenants.extend(names);
         }
         let mut all = tenants.iter().flat_map(|tenant| {
-            self.usage(tenant).into_iter().map(move |(endpoint, usage)| {
+            self.region.usage().by_endpoint(tenant).into_iter().map(move |(endpoint, usage)| {
                 (EndpointId { tenant: Some(tenant.clone()), endpoint }, Stored { keys: usage.keys, bytes: usage.bytes })
             })
         });
@@ -132,14 +138,14 @@ impl Region {
 
     /// When the oldest open conflict of each endpoint was found. `None` if there are too many, or if the endpoint of
     /// one is unknown.
-    fn oldest_conflict_times(&self) -> Result<Option<BTreeMap<EndpointId, u64>>, Failure> {
-        let open = self.oldest_conflicts(None, limits::MAX_REPORTED_CONFLICTS + 1)?;
+    fn oldest_conflict_times(self) -> Result<Option<BTreeMap<EndpointId, u64>>, Failure> {
+        let open = self.region.conflicts().oldest(None, limits::MAX_REPORTED_CONFLICTS + 1)?;
         if open.len() > limits::MAX_REPORTED_CONFLICTS {
             return Ok(None);
         }
         let mut oldest = BTreeMap::new();
         for (partition, id, task) in open {
-            let conflict = self.conflict_summary(partition, id, task)?;
+            let conflict = self.region.conflicts().summary(partition, id, task)?;
             let Some(endpoint) = conflict.endpoint else { return Ok(None) };
             let id = EndpointId { tenant: Some(conflict.task.key.tenant), endpoint };
             oldest.entry(id).or_insert(conflict.task.found_at.unix_ms());

@@ -20,37 +20,38 @@ use crate::region::failure::{Failure, from_propose_error, storage_failure};
 use crate::region::partition::Partition;
 use crate::store::StoredRow;
 
-impl Region {
-    fn first_partition(&self) -> Option<&Partition> {
-        self.partitions.first()
+/// The way from a single region to several.
+#[derive(Clone, Copy)]
+pub struct Expansion<'a> {
+    pub(in crate::region) region: &'a Region,
+}
+
+impl<'a> Expansion<'a> {
+    fn first_partition(self) -> Option<&'a Partition> {
+        self.region.partitions.first()
     }
 
     /// Whether this region was ever the only one.
     #[must_use]
-    pub fn was_single_region(&self) -> bool {
-        self.config_client.owner.was_single_region
-    }
-
-    /// Whether there are no global groups, and none are to be created yet.
-    #[must_use]
-    pub fn is_single_region(&self) -> bool {
-        self.was_single_region() && self.global_founders().is_empty()
+    pub fn was_single_region(self) -> bool {
+        self.region.config.client.owner.was_single_region
     }
 
     /// Whether a region is being added, and this node has to be restarted before it can take part in the global groups.
     #[must_use]
-    pub fn needs_restart(&self) -> bool {
-        self.global.is_none() && (self.is_excluded.load(Ordering::Relaxed) || !self.cluster_config().regions.is_empty())
+    pub fn needs_restart(self) -> bool {
+        self.region.global.is_none()
+            && (self.region.is_excluded.load(Ordering::Relaxed) || !self.region.cluster_config().regions.is_empty())
     }
 
     /// Called when another node refers to a global group. If this node has none, it was disconnected while regions were
     /// added, or its disk is from before: it stops serving, since another region may act by now.
-    pub fn stop_if_excluded(&self) {
-        if self.global.is_some() {
+    pub fn stop_if_excluded(self) {
+        if self.region.global.is_some() {
             return;
         }
-        self.is_excluded.store(true, Ordering::Relaxed);
-        for group in self.groups() {
+        self.region.is_excluded.store(true, Ordering::Relaxed);
+        for group in self.region.groups() {
             group.stop_serving(
                 "the cluster has several regions now, and this node was started without global groups: restart it",
             );
@@ -59,21 +60,21 @@ impl Region {
 
     /// Whether the global group decides the cluster configuration, as far as this node has applied it.
     #[must_use]
-    pub fn has_global_config(&self) -> bool {
-        let group = self.config_client.group();
+    pub fn has_global_config(self) -> bool {
+        let group = self.region.config.client.group();
         group.id().is_global() && !group.state().cluster_keys.is_empty()
     }
 
     /// Whether this node serves partition 0, whose leader executes the steps of this module.
     #[must_use]
-    pub fn leads_first_partition(&self) -> bool {
+    pub fn leads_first_partition(self) -> bool {
         self.first_partition().is_some_and(|first| first.slot.is_serving())
     }
 
     /// The voters that create the global groups. Empty if that is not decided, or if the cluster was created with
     /// several regions.
     #[must_use]
-    pub fn global_founders(&self) -> BTreeMap<NodeId, Address> {
+    pub fn global_founders(self) -> BTreeMap<NodeId, Address> {
         let state = self.first_partition().map(|first| first.group.state()).unwrap_or_default();
         state.founders.iter().map(|node| (node.node_id, node.into())).collect()
     }
@@ -82,7 +83,7 @@ impl Region {
     ///
     /// # Errors
     /// If this node does not lead partition 0, or there is no outcome.
-    pub async fn start_expansion(&self, until: Monotonic) -> Result<(), Failure> {
+    pub async fn start(self, until: Monotonic) -> Result<(), Failure> {
         let Some(first) = self.first_partition() else { return Ok(()) };
         let _leader = first.wait_for_leader(until).await?;
         first.propose(LogOperation::PrepareExpansion).await.map(drop)
@@ -93,8 +94,8 @@ impl Region {
     ///
     /// # Errors
     /// If there is no outcome. Another call repeats the copy.
-    pub async fn copy_config(&self, until: Monotonic) -> Result<(), Failure> {
-        let (Some(first), Some(global)) = (self.first_partition(), &self.global) else { return Ok(()) };
+    pub async fn copy_config(self, until: Monotonic) -> Result<(), Failure> {
+        let (Some(first), Some(global)) = (self.first_partition(), &self.region.global) else { return Ok(()) };
         let _leader = first.wait_for_leader(until).await?;
         copy_traffic(first, global, until).await?;
         let (rows, regions) = first.read(first.group.store().config_rows())?;
@@ -112,16 +113,16 @@ impl Region {
     /// between regions depends on these, so a node that does not know yet reports them as missing. `None` if they are
     /// complete.
     #[must_use]
-    pub fn backfill_pending(&self) -> Option<String> {
-        if self.settings.regions.len() > 1 {
+    pub fn backfill_pending(self) -> Option<String> {
+        if self.region.settings.regions.len() > 1 {
             // The cluster was created with several regions.
             return None;
         }
         let is_incomplete = |partition: &&Partition| {
             let known = |home: &HomeId| partition.global_view.as_ref().and_then(|view| view.replica.home(home));
-            !self.homes.hashed().iter().all(|home| known(home).as_ref().is_some_and(is_backfilled))
+            !self.region.config.homes.hashed().iter().all(|home| known(home).as_ref().is_some_and(is_backfilled))
         };
-        let left = self.partitions.iter().filter(is_incomplete).count();
+        let left = self.region.partitions.iter().filter(is_incomplete).count();
         (left > 0 || !self.has_global_config()).then(|| {
             format!(
                 "{left} partitions still replicate what was granted while there was one region: wait until they have"

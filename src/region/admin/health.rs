@@ -1,33 +1,25 @@
 //! Whether a node can answer calls for every partition: it serves the partition, or reaches its leader.
 
-use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use crate::ids::{PartitionId, RegionName};
 use crate::limits;
 use crate::raft::{Group, Membership, NodeId};
 use crate::region::Region;
-use crate::region::failure::LeaderNode;
 use crate::region::partition::Partition;
 
-/// The nodes of the region, and the leaders of its partitions.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Topology {
-    /// Every member by number, with the address of its public API.
-    pub nodes: BTreeMap<u64, String>,
-    /// The leader of each partition, in order, as far as this node knows.
-    pub leaders: Vec<Option<u64>>,
-    /// Whether every node fingerprints requests of which only the beginning is sent.
-    pub partial_requests: bool,
+/// Whether this node can answer calls.
+#[derive(Clone, Copy)]
+pub struct Health<'a> {
+    pub(in crate::region) region: &'a Region,
 }
 
-impl Region {
+impl Health<'_> {
     /// Why this node cannot answer for some partitions, one line for each. `None` if it can for all.
     #[must_use]
-    pub fn health_problems(&self) -> Option<String> {
+    pub fn problems(self) -> Option<String> {
         let lines: Vec<String> =
-            self.partitions.iter().filter_map(|partition| self.partition_problem(partition)).collect();
+            self.region.partitions.iter().filter_map(|partition| self.partition_problem(partition)).collect();
         (!lines.is_empty()).then(|| lines.join("\n"))
     }
 
@@ -38,33 +30,33 @@ impl Region {
     /// A node that replaces a lost one at the same address is ready once that has no vote any more. Until then the region
     /// lacks a voter, and a rolling restart must not go on.
     #[must_use]
-    pub fn readiness_problem(&self) -> Option<String> {
-        let of_groups = self.all_groups().filter(|group| group.stop_reason().is_none()).find_map(|group| {
+    pub fn readiness_problem(self) -> Option<String> {
+        let of_groups = self.region.all_groups().filter(|group| group.stop_reason().is_none()).find_map(|group| {
             let (id, members) = (group.id(), group.members());
-            if !members.nodes.contains_key(&self.node_id()) {
+            if !members.nodes.contains_key(&self.region.node_id()) {
                 return Some(format!("group {id}: this node is not a member yet"));
             }
-            if let Some(lost) = replaced_voter(&members, self.node_id()) {
+            if let Some(lost) = replaced_voter(&members, self.region.node_id()) {
                 return Some(format!("group {id}: node {lost}, which this node replaces, still has its vote"));
             }
             (!group.is_recovered()).then(|| format!("group {id}: applying what was applied before the start"))
         });
-        let is_catching_up = self.is_catching_up.load(Ordering::Relaxed);
+        let is_catching_up = self.region.is_catching_up.load(Ordering::Relaxed);
         of_groups.or_else(|| is_catching_up.then(|| "catching up with the leaders of the partitions".to_owned()))
     }
 
     /// Sets whether this node lacks entries that were committed while it did not run.
-    pub fn set_catching_up(&self, is_catching_up: bool) {
-        self.is_catching_up.store(is_catching_up, Ordering::Relaxed);
+    pub fn set_catching_up(self, is_catching_up: bool) {
+        self.region.is_catching_up.store(is_catching_up, Ordering::Relaxed);
     }
 
     /// How long the log thread has been writing.
     #[must_use]
-    pub fn log_write_duration(&self) -> Duration {
-        self.groups().map(Group::log_write_duration).next().unwrap_or_default()
+    pub fn log_write_duration(self) -> Duration {
+        self.region.groups().map(Group::log_write_duration).next().unwrap_or_default()
     }
 
-    fn partition_problem(&self, partition: &Partition) -> Option<String> {
+    fn partition_problem(self, partition: &Partition) -> Option<String> {
         let id = partition.id();
         if let Some(reason) = partition.group.stop_reason() {
             return Some(format!("partition {id}: stopped: {reason}"));
@@ -75,12 +67,12 @@ impl Region {
         }
         match leader.leader {
             None => Some(format!("partition {id}: no leader is known")),
-            Some(node_id) if self.peers.is_reachable(node_id) => None,
+            Some(node_id) if self.region.peers.is_reachable(node_id) => None,
             Some(node_id) => Some(format!("partition {id}: its leader, node {node_id}, is unreachable")),
         }
     }
 
-    fn leader_problem(&self, partition: &Partition) -> Option<String> {
+    fn leader_problem(self, partition: &Partition) -> Option<String> {
         if !partition.slot.is_serving() {
             return Some("this node leads it, and does not serve it yet".to_owned());
         }
@@ -89,43 +81,11 @@ impl Region {
             return Some(format!("this node leads it, and a disk write has been stalled for {} s", stalled.as_secs()));
         }
         let voters = partition.group.members().voters;
-        let reached = voters.iter().filter(|voter| self.peers.is_reachable(**voter)).count();
+        let reached = voters.iter().filter(|voter| self.region.peers.is_reachable(**voter)).count();
         let few = reached <= voters.len() / 2;
         few.then(|| {
             format!("this node leads it and reaches only {reached} of {} voters: it cannot commit", voters.len())
         })
-    }
-
-    /// The nodes of the region, and the leaders of its partitions.
-    #[must_use]
-    pub fn topology(&self) -> Topology {
-        let mut nodes = BTreeMap::new();
-        for partition in &self.partitions {
-            nodes.extend(partition.group.members().nodes.into_iter().map(|(id, at)| (id, at.api)));
-        }
-        let leaders = self.partitions.iter().map(|partition| partition.group.leader().leader).collect();
-        Topology { nodes, leaders, partial_requests: self.cluster_config().version.has_partial_requests() }
-    }
-
-    /// A node's number and the address of its public API, for clients.
-    #[must_use]
-    pub fn leader_node(&self, node_id: u64) -> LeaderNode {
-        LeaderNode { node_id, api: self.peers.node(node_id).map(|node| node.api).unwrap_or_default() }
-    }
-
-    /// The nodes of another region that are members of a partition's global group.
-    #[must_use]
-    pub fn region_members(&self, partition: PartitionId, region: &RegionName) -> Vec<u64> {
-        let members =
-            self.global().and_then(|global| global.replica(partition)).map(|replica| replica.group().members());
-        let nodes = members.map(|members| members.nodes).unwrap_or_default();
-        nodes.into_iter().filter(|(_, at)| at.region == region.as_str()).map(|(node_id, _)| node_id).collect()
-    }
-
-    /// The number of this node.
-    #[must_use]
-    pub fn node_id(&self) -> u64 {
-        self.settings.group.node_id
     }
 }
 

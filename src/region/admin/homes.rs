@@ -9,16 +9,23 @@ use crate::cluster_config::Signature;
 use crate::codec::batch::{GlobalOperation, LogOperation};
 use crate::global_groups::GlobalGroups;
 use crate::ids::{HomeId, IdError, PartitionId, RegionName};
-use crate::multi_region::GlobalCommand;
 use crate::multi_region::attempt::LOCAL_EPOCH;
 use crate::multi_region::state::{Home, MergedStream, StreamId};
+use crate::multi_region::{GlobalCommand, controller};
 use crate::peer_proto::v1::WantRequest;
 use crate::region::Region;
 use crate::region::failure::{Cause, Failure, from_propose_error};
 use crate::region::leader::replication_lag::ReplicationLag;
+use crate::region::partition::Partition;
+use crate::region::partition::global_view::GlobalView;
 
 /// How often `set_global` checks whether all partitions have changed.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
+/// How long a change of policies waits until all homes have followed: some round trips between regions, and the end of
+/// running calls.
+const FOLLOW_TIMEOUT: Duration = Duration::from_secs(5);
+/// How often that is checked.
+const FOLLOW_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A home in one partition, as applied by this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -58,14 +65,20 @@ pub struct StreamStatus {
     pub is_sealed: bool,
 }
 
-impl Region {
+/// The homes in all partitions, for operators.
+#[derive(Clone, Copy)]
+pub struct HomeAdmin<'a> {
+    pub(in crate::region) region: &'a Region,
+}
+
+impl HomeAdmin<'_> {
     /// Returns every stream in every partition. Empty in a single-region cluster.
     ///
     /// # Errors
     /// When stored data cannot be read.
-    pub fn stream_statuses(&self) -> Result<Vec<StreamStatus>, Failure> {
+    pub fn stream_statuses(self) -> Result<Vec<StreamStatus>, Failure> {
         let mut all = Vec::new();
-        for partition in &self.partitions {
+        for partition in self.region.partitions.iter() {
             let Some(view) = &partition.global_view else { continue };
             let mut streams: BTreeMap<StreamId, MergedStream> =
                 view.read(view.replica.streams())?.into_iter().collect();
@@ -96,10 +109,10 @@ impl Region {
 
     /// Returns every home in every partition. Empty in a single-region cluster.
     #[must_use]
-    pub fn home_statuses(&self) -> Vec<HomeStatus> {
+    pub fn statuses(self) -> Vec<HomeStatus> {
         let now = clock::monotonic();
         let mut all = Vec::new();
-        for partition in &self.partitions {
+        for partition in self.region.partitions.iter() {
             let Some(view) = &partition.global_view else { continue };
             let leader = partition.slot.leader();
             for (name, home) in view.replica.group().homes().iter() {
@@ -129,24 +142,24 @@ impl Region {
     /// # Errors
     /// When a proposal has no outcome. A repeated call declares the remaining epochs.
     pub async fn declare_lost(
-        &self,
+        self,
         region: &RegionName,
         signature: &Signature,
         until: Monotonic,
     ) -> Result<usize, Failure> {
         let acts = |status: &&HomeStatus| status.home.acting == *region && status.home.lost.is_none();
-        if let Some(status) = self.home_statuses().iter().find(acts) {
+        if let Some(status) = self.statuses().iter().find(acts) {
             let reason = format!(
                 "region {region} still acts for home {} in partition {}: {}. Declare the region lost then",
                 status.name,
                 status.partition,
-                self.cluster_config().failover.outlook()
+                self.region.cluster_config().failover.outlook()
             );
             return Err(Cause::other(reason, Duration::from_secs(5)).definite());
         }
         let (mut declared, retention_ms) = (0_usize, self.longest_retention_ms().await?);
-        for HomeStatus { name, partition, home, .. } in self.home_statuses() {
-            let Some(global) = &self.global else { return Ok(0) };
+        for HomeStatus { name, partition, home, .. } in self.statuses() {
+            let Some(global) = &self.region.global else { return Ok(0) };
             for ended in home.ended.iter().filter(|ended| ended.region == *region && ended.lost.is_none()) {
                 let (home, signature) = (name.clone(), signature.clone());
                 let command = GlobalCommand::DeclareLost { home, epoch: ended.epoch, signature, retention_ms };
@@ -165,11 +178,11 @@ impl Region {
     ///
     /// # Errors
     /// When a proposal has no outcome. A repeated call changes the remaining partitions.
-    pub async fn prefer_region(&self, home: &HomeId, region: &RegionName, until: Monotonic) -> Result<(), Failure> {
-        let Some(global) = &self.global else { return Ok(()) };
+    pub async fn prefer_region(self, home: &HomeId, region: &RegionName, until: Monotonic) -> Result<(), Failure> {
+        let Some(global) = &self.region.global else { return Ok(()) };
         let may_act = |status: &HomeStatus| status.home.order.contains(region);
         let (homes, others): (Vec<_>, Vec<_>) =
-            self.home_statuses().into_iter().filter(|status| status.name == *home).partition(may_act);
+            self.statuses().into_iter().filter(|status| status.name == *home).partition(may_act);
         if let Some(other) = others.first() {
             // A region that was added joins the order of each partition once it has caught up there.
             let reason = format!(
@@ -198,10 +211,10 @@ impl Region {
     ///
     /// # Errors
     /// When some partitions have not changed by `until`. A repeated call continues.
-    pub async fn set_global(&self, home: &HomeId, is_global: bool, until: Monotonic) -> Result<(), Failure> {
-        let Some(global) = &self.global else { return Ok(()) };
+    pub async fn set_global(self, home: &HomeId, is_global: bool, until: Monotonic) -> Result<(), Failure> {
+        let Some(global) = &self.region.global else { return Ok(()) };
         loop {
-            let homes = self.home_statuses().into_iter().filter(|status| status.name == *home);
+            let homes = self.statuses().into_iter().filter(|status| status.name == *home);
             let others: Vec<_> = homes.filter(|status| status.home.global_since.is_some() != is_global).collect();
             if others.is_empty() {
                 return Ok(());
@@ -229,9 +242,9 @@ impl Region {
     ///
     /// # Errors
     /// When a name is invalid.
-    pub fn request_next_epoch(&self, want: &WantRequest) -> Result<(), IdError> {
+    pub fn request_next_epoch(self, want: &WantRequest) -> Result<(), IdError> {
         let home = HomeId::parse(&want.home)?;
-        let partition = usize::try_from(want.partition).ok().and_then(|number| self.partitions.get(number));
+        let partition = usize::try_from(want.partition).ok().and_then(|number| self.region.partitions.get(number));
         let Some(leader) = partition.and_then(|partition| partition.slot.leader()) else { return Ok(()) };
         if !want.region.is_empty() {
             leader.switchovers.request_home(&home, RegionName::parse(&want.region)?, clock::monotonic());
@@ -240,6 +253,47 @@ impl Region {
             leader.switchovers.request_global(&home, is_global, clock::monotonic());
         }
         Ok(())
+    }
+
+    /// The policy revision of a home's recorded consistency in a partition, and whether a change is due.
+    fn consistency_status(self, view: &GlobalView, home: &HomeId) -> (u32, bool) {
+        let due = |agreed| view.pending_consistency(home, agreed).ok().flatten();
+        let is_changing =
+            self.region.config.policies.consistency_revision(&self.region.cluster_config()).and_then(due).is_some();
+        (view.recorded_consistency(home).map_or(0, |known| known.current.revision), is_changing)
+    }
+
+    /// Waits until endpoints have the consistency of a policy revision in every home. Returns the number of homes that
+    /// do not have it yet, each counted once for each partition. A home with an epoch in doubt cannot follow before
+    /// that is settled, so the call does not wait for it.
+    pub async fn wait_for_consistency(self, revision: u32, until: Monotonic) -> usize {
+        if self.region.global.is_none() || self.region.is_single_region() {
+            return 0;
+        }
+        let all = self.region.config.homes.hashed().len().saturating_mul(self.region.partitions.len());
+        let until = until.min(clock::monotonic().plus(FOLLOW_TIMEOUT));
+        loop {
+            let is_applied = self.region.cluster_config().revision() >= revision;
+            let homes = self.statuses();
+            // Homes without an acting region yet. None of their keys is granted.
+            let unknown = all.saturating_sub(homes.len());
+            let behind: Vec<_> = homes.into_iter().filter(|status| status.is_consistency_changing).collect();
+            let is_pending = unknown > 0 || behind.iter().any(|status| controller::may_switch_over(&status.home));
+            if is_applied && !is_pending || clock::monotonic() >= until {
+                return behind.len().saturating_add(unknown);
+            }
+            tokio::time::sleep(FOLLOW_INTERVAL).await;
+        }
+    }
+
+    /// Number of mutations of `local` keys that are not replicated yet, as far as this node has applied.
+    #[must_use]
+    pub fn unreplicated_local(self) -> u64 {
+        let of_home = |partition: &Partition, home: &HomeId| partition.unreplicated_local(home).unwrap_or_default();
+        let of_all = |partition: &Partition| {
+            self.region.config.homes.all().iter().map(|home| of_home(partition, home)).sum::<u64>()
+        };
+        self.region.partitions.iter().map(of_all).sum()
     }
 }
 

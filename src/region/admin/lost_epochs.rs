@@ -3,19 +3,21 @@
 use crate::limits;
 use crate::platform;
 use crate::raft::{Group, longest_retention_of};
-use crate::region::Region;
+use crate::region::admin::homes::HomeAdmin;
 use crate::region::failure::{Failure, storage_failure, unexpected_reply};
 use crate::store::StoreError;
 use crate::time::LogTime;
 
-impl Region {
+impl HomeAdmin<'_> {
     /// The longest retention that a key of a lost region may have, in milliseconds. `None` in a cluster whose version
     /// cannot store that.
-    pub(crate) async fn longest_retention_ms(&self) -> Result<Option<u64>, Failure> {
-        let Some(global) = self.global().filter(|_| self.cluster_config().version.has_registration()) else {
+    pub(crate) async fn longest_retention_ms(self) -> Result<Option<u64>, Failure> {
+        let Some(global) = self.region.global().filter(|_| self.region.cluster_config().version.has_registration())
+        else {
             return Ok(None);
         };
-        let (config, unnamed_ms) = (self.config_client.group().clone(), self.unnamed_severity().terms().retention_ms);
+        let (config, unnamed_ms) =
+            (self.region.config.client.group().clone(), self.region.config().unnamed_severity().terms().retention_ms);
         let replicas: Vec<Group> = global.replicas().map(|replica| replica.group().clone()).collect();
         let read = platform::run_blocking(move || {
             let of_policies = of_policies(&config)?.max(unnamed_ms);

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
-use std::sync::atomic::Ordering;
 
 use crate::cluster_config::command::TenantLimits;
 use crate::cluster_config::regions::Failover;
@@ -28,40 +27,47 @@ struct GroupValues<'a> {
     sizes: GroupSizes,
 }
 
-impl Region {
+/// The gauges of this node.
+#[derive(Clone, Copy)]
+pub struct NodeGauges<'a> {
+    pub(in crate::region) region: &'a Region,
+}
+
+impl NodeGauges<'_> {
     /// Writes the region's metrics. Blocks while RocksDB computes the size of every group, so it must not run on an
     /// async worker.
-    pub fn write_metrics(&self, page: &mut Page) {
-        let groups: Vec<GroupValues<'_>> = self.partitions.iter().map(read_group).collect();
+    pub fn write(self, page: &mut Page) {
+        let groups: Vec<GroupValues<'_>> = self.region.partitions.iter().map(read_group).collect();
         self.write_node(page);
         self.write_peers(page, &groups);
         self.write_roles(page, &groups);
         self.write_tenants(page);
         self.write_homes(page);
-        self.write_reviews(page);
+        self.region.reports().write_reviews(page);
         self.write_credentials(page);
         write_raft(page, &groups);
         write_store(page, &groups);
     }
 
-    fn write_node(&self, page: &mut Page) {
-        let group = &self.settings.group;
+    fn write_node(self, page: &mut Page) {
+        let group = &self.region.settings.group;
         let labels: [&dyn Display; 4] =
-            [&env!("CARGO_PKG_VERSION"), &group.cluster_id, &self.settings.region, &group.node_id];
+            [&env!("CARGO_PKG_VERSION"), &group.cluster_id, &self.region.settings.region, &group.node_id];
         page.metric(&t::NODE_INFO).value(&labels, 1);
-        page.single_sample(&t::FREE_DISK_BYTES, self.free_disk_bytes.load(Ordering::Relaxed));
-        page.single_sample(&t::MIN_FREE_DISK_BYTES, self.settings.min_free_disk_bytes);
+        page.single_sample(&t::FREE_DISK_BYTES, self.region.disk().free_bytes());
+        page.single_sample(&t::MIN_FREE_DISK_BYTES, self.region.settings.min_free_disk_bytes);
         let mut samples = page.metric(&t::BACKUP_AGE);
-        let age_ms = self.backup_age_ms();
-        if age_ms.is_some() || self.needs_backups() {
+        let age_ms = self.region.backups().age_ms();
+        if age_ms.is_some() || self.region.backups().are_needed() {
             samples.value(&[], age_ms.map_or_else(|| "+Inf".to_owned(), |ms| (ms / 1_000).to_string()));
         }
     }
 
-    fn write_tenants(&self, page: &mut Page) {
-        let config = self.cluster_config();
+    fn write_tenants(self, page: &mut Page) {
+        let config = self.region.cluster_config();
         let made = || config.tenants.iter().take(limits::MAX_LABEL_SETS);
-        let usages: Vec<(&TenantId, Usage)> = made().map(|(name, _)| (name, self.total_usage(name))).collect();
+        let usages: Vec<(&TenantId, Usage)> =
+            made().map(|(name, _)| (name, self.region.usage().of_tenant(name))).collect();
         let mut metric = |metric, value: &dyn Fn(Usage) -> u64| {
             let mut samples = page.metric(metric);
             usages.iter().for_each(|(tenant, usage)| samples.value(&[tenant], value(*usage)));
@@ -78,15 +84,15 @@ impl Region {
         limit(&t::TENANT_MAX_BYTES, &|limits| limits.max_bytes);
     }
 
-    fn write_credentials(&self, page: &mut Page) {
+    fn write_credentials(self, page: &mut Page) {
         let mut samples = page.metric(&t::TOKEN_REMAINING);
-        for (name, seconds) in self.cluster_config().credentials.remaining_s(clock::wall_unix_ms()) {
+        for (name, seconds) in self.region.cluster_config().credentials.remaining_s(clock::wall_unix_ms()) {
             samples.value(&[name], seconds);
         }
     }
 
-    fn write_homes(&self, page: &mut Page) {
-        let homes = self.home_statuses();
+    fn write_homes(self, page: &mut Page) {
+        let homes = self.region.homes().statuses();
         let mut samples = page.metric(&t::HOME_ACTING);
         for HomeStatus { name, partition, home, .. } in &homes {
             for region in &home.order {
@@ -107,40 +113,40 @@ impl Region {
         each(&t::UNSHIPPED_CHANGES, &|status| status.replication_lag.map(|(changes, _)| changes as f64));
         each(&t::UNSHIPPED_AGE, &|status| status.replication_lag.map(|(_, age)| age.as_secs_f64()));
         let mut samples = page.metric(&t::UNSHIPPED_LOCAL_CHANGES);
-        for partition in self.partitions.iter().filter(|partition| partition.slot.is_serving()) {
-            for home in &self.homes.all() {
+        for partition in self.region.partitions.iter().filter(|partition| partition.slot.is_serving()) {
+            for home in &self.region.config.homes.all() {
                 let unreplicated = partition.unreplicated_local(home);
                 unreplicated.into_iter().for_each(|changes| samples.value(&[home, &partition.id()], changes));
             }
         }
         let mut samples = page.metric(&t::MANUAL_FAILOVER);
-        if self.global().is_some() {
-            samples.value(&[], u8::from(self.cluster_config().failover == Failover::Manual));
+        if self.region.global().is_some() {
+            samples.value(&[], u8::from(self.region.cluster_config().failover == Failover::Manual));
         }
         let mut samples = page.metric(&t::VOTES);
-        if self.global().is_some() {
-            samples.value(&[], self.vote_count());
+        if self.region.global().is_some() {
+            samples.value(&[], self.region.keys().vote_count());
         }
         let mut samples = page.metric(&t::OPEN_CONFLICTS);
-        for replica in self.global().into_iter().flat_map(|global| global.replicas()) {
+        for replica in self.region.global().into_iter().flat_map(|global| global.replicas()) {
             // Read errors are reported by other metrics.
             let open = replica.open_tasks(None, limits::MAX_LABEL_SETS).map_or(0, |open| open.len());
             samples.value(&[&replica.group().partition()], open);
         }
     }
 
-    fn write_peers(&self, page: &mut Page, groups: &[GroupValues<'_>]) {
-        let me = self.settings.group.node_id;
+    fn write_peers(self, page: &mut Page, groups: &[GroupValues<'_>]) {
+        let me = self.region.settings.group.node_id;
         let members = groups.iter().flat_map(|group| group.members.nodes.keys().copied());
         let others: BTreeSet<NodeId> = members.filter(|id| *id != me).collect();
         let mut samples = page.metric(&t::PEER_REACHABLE);
         for id in others {
-            samples.value(&[&id], u8::from(self.peers.is_reachable(id)));
+            samples.value(&[&id], u8::from(self.region.peers.is_reachable(id)));
         }
     }
 
-    fn write_roles(&self, page: &mut Page, groups: &[GroupValues<'_>]) {
-        let me = self.settings.group.node_id;
+    fn write_roles(self, page: &mut Page, groups: &[GroupValues<'_>]) {
+        let me = self.region.settings.group.node_id;
         let mut samples = page.metric(&t::RAFT_ROLE);
         for group in groups {
             let stopped = group.partition.group.stop_reason().is_some();

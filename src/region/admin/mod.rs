@@ -1,13 +1,16 @@
 //! What operators read and change. Each file has a service that borrows the region, or a part of one.
 
-pub(super) mod backups;
-pub(super) mod evidence;
-pub(super) mod expansion;
-pub(super) mod exposure;
+pub mod audit;
+pub mod backups;
+pub mod evidence;
+pub mod expansion;
+mod exposure;
 pub mod health;
 pub mod homes;
-pub(super) mod lost_epochs;
-pub(super) mod metrics;
+mod lost_epochs;
+pub mod metrics;
+pub mod node;
 pub mod region_registry;
 pub mod status;
-pub(super) mod traffic;
+pub mod traffic;
+pub mod usage;

@@ -25,42 +25,42 @@ pub struct RegionOverview {
     pub changing_homes: usize,
 }
 
-impl Region {
-    /// The name of this region.
-    #[must_use]
-    pub fn name(&self) -> &RegionName {
-        &self.settings.region
-    }
+/// The regions of the cluster.
+#[derive(Clone, Copy)]
+pub struct RegionRegistry<'a> {
+    pub(in crate::region) region: &'a Region,
+}
 
+impl RegionRegistry<'_> {
     /// The regions, by name. Until one is added or removed, they are those that the cluster was created with. Empty in
     /// a single-region cluster to which no region was ever added.
     #[must_use]
-    pub fn regions(&self) -> Regions {
-        let known = self.cluster_config().regions.clone();
-        if !known.is_empty() || self.global.is_none() {
+    pub fn regions(self) -> Regions {
+        let known = self.region.cluster_config().regions.clone();
+        if !known.is_empty() || self.region.global.is_none() {
             return known;
         }
         let entry = |is_witness| RegionEntry::new(RegionState::Active, is_witness, BTreeSet::new());
         let members = self.global_members();
         // A region that has nodes there and may not act is a witness.
         let witnesses = members.nodes.values().filter_map(|at| RegionName::parse(&at.region).ok());
-        let acting = self.settings.regions.iter().cloned().map(|name| (name, entry(false)));
+        let acting = self.region.settings.regions.iter().cloned().map(|name| (name, entry(false)));
         witnesses.map(|name| (name, entry(true))).chain(acting).collect()
     }
 
     /// The members of the global group of partition 0.
-    pub(crate) fn global_members(&self) -> Membership {
-        let first = self.global.as_ref().and_then(|global| global.replicas().next());
+    pub(crate) fn global_members(self) -> Membership {
+        let first = self.region.global.as_ref().and_then(|global| global.replicas().next());
         first.map(|first| first.group().members()).unwrap_or_default()
     }
 
     /// The state of each region.
     #[must_use]
-    pub fn region_overviews(&self) -> Vec<RegionOverview> {
+    pub fn overviews(self) -> Vec<RegionOverview> {
         let members = self.global_members();
-        let replicas = self.global.iter().flat_map(|global| global.replicas());
+        let replicas = self.region.global.iter().flat_map(|global| global.replicas());
         let voters = voters_of_all(replicas.map(|replica| replica.group().members()));
-        let homes = self.home_statuses();
+        let homes = self.region.homes().statuses();
         let status = |(name, registered): (RegionName, RegionEntry)| {
             let nodes = members.nodes.iter().filter(|(_, at)| at.region == name.as_str());
             let nodes: BTreeSet<u64> = nodes.map(|(node_id, _)| *node_id).collect();

@@ -10,31 +10,37 @@ use crate::region::Region;
 use crate::region::failure::{Cause, Failure, InvalidInput, LONGEST_RETRY, storage_failure};
 use crate::traffic::{Day, Report, TrafficSummary};
 
-impl Region {
+/// The traffic that gateways and middleware report.
+#[derive(Clone, Copy)]
+pub struct Traffic<'a> {
+    pub(in crate::region) region: &'a Region,
+}
+
+impl Traffic<'_> {
     /// Adds a report to the sums of the current day. In a single-region cluster this node has to lead partition 0;
     /// `until` bounds the wait for that.
     ///
     /// # Errors
     /// If there is no outcome, or the cluster's version is before 11. The report can be sent again in any case.
-    pub async fn report_traffic(&self, report: Arc<Report>, until: Monotonic) -> Result<(), Failure> {
-        self.check_traffic_recovered()?;
-        let version = self.cluster_config().version;
+    pub async fn report(self, report: Arc<Report>, until: Monotonic) -> Result<(), Failure> {
+        self.check_recovered()?;
+        let version = self.region.cluster_config().version;
         if !version.has_traffic() {
             // Not invalid input: a reporter drops a report that is refused as such.
             let reason = InvalidInput::NeedsUpgrade { version, lacks: "reports of traffic" }.to_string();
             return Err(Cause::other(reason, LONGEST_RETRY).definite());
         }
-        self.check_free_disk()?;
-        self.config_client.propose_traffic(report, until).await
+        self.region.disk().check()?;
+        self.region.config.client.propose_traffic(report, until).await
     }
 
     /// The reported traffic of some days, as applied by this node. Blocks on the disk, and pauses between days.
     ///
     /// # Errors
     /// If this node is recovering from a crash, or stored data cannot be read.
-    pub fn traffic(&self, days: Range<Day>) -> Result<TrafficSummary, Failure> {
-        self.check_traffic_recovered()?;
-        let group = self.config_client.group();
+    pub fn summary(self, days: Range<Day>) -> Result<TrafficSummary, Failure> {
+        self.check_recovered()?;
+        let group = self.region.config.client.group();
         let state = group.state();
         // Log time of an idle group is up to a minute behind. While it is held, reports get that time and not the clock's.
         let clock_unix_ms = if state.clock_held { 0 } else { clock::wall_unix_ms() };
@@ -43,8 +49,8 @@ impl Region {
     }
 
     /// After a crash the sums, the version and the tenants may be any earlier ones.
-    fn check_traffic_recovered(&self) -> Result<(), Failure> {
-        match self.is_config_recovered() {
+    fn check_recovered(self) -> Result<(), Failure> {
+        match self.region.config().is_recovered() {
             true => Ok(()),
             false => Err(Cause::NotApplied("all traffic from before its start".to_owned()).definite()),
         }

@@ -59,7 +59,7 @@ pub(crate) enum AdmissionDecision<'a> {
 
 /// The new keys that this node has proposed and not applied yet, by tenant.
 #[derive(Default)]
-pub(crate) struct Admission {
+pub(crate) struct Quotas {
     pending: Mutex<HashMap<TenantId, PendingKeys>>,
 }
 
@@ -83,7 +83,7 @@ struct PendingKey {
 
 /// One call for a pending key.
 pub(crate) struct PendingKeyGuard<'a> {
-    admission: &'a Admission,
+    quotas: &'a Quotas,
     key: RecordKey,
 }
 
@@ -111,7 +111,7 @@ impl KeyLimits {
     }
 }
 
-impl Admission {
+impl Quotas {
     /// Admits a new key, or returns the quota that refuses it. With any limit, no other key is admitted while `stored`
     /// runs.
     pub(crate) fn admit(
@@ -126,8 +126,7 @@ impl Admission {
         }
         let mut pending = self.pending.lock().unwrap_or_else(PoisonError::into_inner);
         let of_tenant = pending.entry(new_key.key.tenant.clone()).or_default();
-        let admitted =
-            || AdmissionDecision::Admitted(Some(PendingKeyGuard { admission: self, key: new_key.key.clone() }));
+        let admitted = || AdmissionDecision::Admitted(Some(PendingKeyGuard { quotas: self, key: new_key.key.clone() }));
         if let Some(entry) = of_tenant.keys.get_mut(&new_key.key.key) {
             entry.calls = entry.calls.saturating_add(1);
             return admitted();
@@ -207,14 +206,14 @@ impl PendingKeyGuard<'_> {
     }
 
     fn with_pending(&self, with: impl FnOnce(&mut PendingKey) -> bool) -> bool {
-        let mut pending = self.admission.pending.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut pending = self.quotas.pending.lock().unwrap_or_else(PoisonError::into_inner);
         pending.get_mut(&self.key.tenant).and_then(|of| of.keys.get_mut(&self.key.key)).is_some_and(with)
     }
 }
 
 impl Drop for PendingKeyGuard<'_> {
     fn drop(&mut self) {
-        let mut pending = self.admission.pending.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut pending = self.quotas.pending.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(of_tenant) = pending.get_mut(&self.key.tenant) else { return };
         let Some(PendingKey { endpoint, calls, .. }) = of_tenant.keys.get_mut(&self.key.key) else { return };
         *calls = calls.saturating_sub(1);
@@ -252,7 +251,7 @@ mod tests {
 
     /// Requests a key while `keys` records are stored.
     fn ask<'a>(
-        admission: &'a Admission,
+        quotas: &'a Quotas,
         name: &str,
         of: &str,
         caps: &KeyLimits,
@@ -261,7 +260,7 @@ mod tests {
         let usage = Usage { keys, bytes: 0 };
         let (key, endpoint) = (key(name), endpoint(of));
         let stored = || CurrentUsage { tenant: usage, endpoint: usage, other_endpoints: None };
-        match admission.admit(NewKey { key: &key, endpoint: &endpoint }, caps, stored) {
+        match quotas.admit(NewKey { key: &key, endpoint: &endpoint }, caps, stored) {
             AdmissionDecision::Admitted(pending) => Ok(pending),
             AdmissionDecision::Refused { limit, .. } => Err(limit),
         }
@@ -269,54 +268,54 @@ mod tests {
 
     #[test]
     fn pending_keys_count_until_they_are_applied() {
-        let (admission, caps) = (Admission::default(), caps(Some(3), None));
-        let first = ask(&admission, "a", "pay", &caps, 1);
-        let _second = ask(&admission, "b", "pay", &caps, 1);
-        assert_eq!(ask(&admission, "c", "pay", &caps, 1).err(), Some(Limit::TenantKeys));
+        let (quotas, caps) = (Quotas::default(), caps(Some(3), None));
+        let first = ask(&quotas, "a", "pay", &caps, 1);
+        let _second = ask(&quotas, "b", "pay", &caps, 1);
+        assert_eq!(ask(&quotas, "c", "pay", &caps, 1).err(), Some(Limit::TenantKeys));
         drop(first);
-        assert!(ask(&admission, "c", "pay", &caps, 1).is_ok(), "the first call ended without a record");
+        assert!(ask(&quotas, "c", "pay", &caps, 1).is_ok(), "the first call ended without a record");
     }
 
     #[test]
     fn a_second_call_for_a_pending_key_is_no_second_key() {
-        let (admission, caps) = (Admission::default(), caps(Some(1), None));
-        let first = ask(&admission, "a", "pay", &caps, 0);
-        let second = ask(&admission, "a", "pay", &caps, 0);
+        let (quotas, caps) = (Quotas::default(), caps(Some(1), None));
+        let first = ask(&quotas, "a", "pay", &caps, 0);
+        let second = ask(&quotas, "a", "pay", &caps, 0);
         assert!(second.is_ok(), "it gets the outcome of the first");
         drop(first);
-        assert_eq!(ask(&admission, "b", "pay", &caps, 0).err(), Some(Limit::TenantKeys), "the second is pending");
+        assert_eq!(ask(&quotas, "b", "pay", &caps, 0).err(), Some(Limit::TenantKeys), "the second is pending");
         drop(second);
-        assert!(admission.pending.lock().unwrap().is_empty(), "no key is pending");
+        assert!(quotas.pending.lock().unwrap().is_empty(), "no key is pending");
     }
 
     #[test]
     fn a_key_is_counted_by_the_rates_once_until_all_its_calls_end() {
         let rate = TenantLimits { keys_per_second: Some(1), ..TenantLimits::default() };
         let caps = KeyLimits { tenant: rate, ..KeyLimits::default() };
-        let admission = Admission::default();
-        let first = ask(&admission, "a", "e", &caps, 0).unwrap().unwrap();
+        let quotas = Quotas::default();
+        let first = ask(&quotas, "a", "e", &caps, 0).unwrap().unwrap();
         assert!(!first.is_rate_checked());
-        let beside = ask(&admission, "a", "e", &caps, 0).unwrap().unwrap();
+        let beside = ask(&quotas, "a", "e", &caps, 0).unwrap().unwrap();
         assert!(!beside.is_rate_checked(), "the rates are not checked yet");
         first.mark_rate_checked();
-        assert!(beside.is_rate_checked() && ask(&admission, "a", "e", &caps, 0).unwrap().unwrap().is_rate_checked());
-        assert!(!ask(&admission, "b", "e", &caps, 0).unwrap().unwrap().is_rate_checked(), "another key");
+        assert!(beside.is_rate_checked() && ask(&quotas, "a", "e", &caps, 0).unwrap().unwrap().is_rate_checked());
+        assert!(!ask(&quotas, "b", "e", &caps, 0).unwrap().unwrap().is_rate_checked(), "another key");
         drop((first, beside));
-        assert!(!ask(&admission, "a", "e", &caps, 0).unwrap().unwrap().is_rate_checked());
+        assert!(!ask(&quotas, "a", "e", &caps, 0).unwrap().unwrap().is_rate_checked());
     }
 
     #[test]
     fn an_endpoints_quota_is_its_own() {
-        let (admission, caps) = (Admission::default(), caps(None, Some(1)));
-        let _first = ask(&admission, "a", "pay", &caps, 0);
-        assert_eq!(ask(&admission, "b", "pay", &caps, 0).err(), Some(Limit::EndpointKeys));
-        assert!(ask(&admission, "b", "ship", &caps, 0).is_ok());
+        let (quotas, caps) = (Quotas::default(), caps(None, Some(1)));
+        let _first = ask(&quotas, "a", "pay", &caps, 0);
+        assert_eq!(ask(&quotas, "b", "pay", &caps, 0).err(), Some(Limit::EndpointKeys));
+        assert!(ask(&quotas, "b", "ship", &caps, 0).is_ok());
     }
 
     #[test]
     fn nothing_is_counted_where_nothing_is_limited() {
-        let admission = Admission::default();
-        assert!(matches!(ask(&admission, "a", "pay", &caps(None, None), u64::MAX), Ok(None)));
-        assert!(admission.pending.lock().unwrap().is_empty());
+        let quotas = Quotas::default();
+        assert!(matches!(ask(&quotas, "a", "pay", &caps(None, None), u64::MAX), Ok(None)));
+        assert!(quotas.pending.lock().unwrap().is_empty());
     }
 }

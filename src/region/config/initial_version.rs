@@ -31,7 +31,7 @@ impl Region {
 
     /// Sets the version of the cluster if it is new. For the leader of the first partition.
     pub(crate) async fn set_initial_version(&self, first: &Partition) -> Result<(), ProposeError> {
-        let group = self.config_client.group();
+        let group = self.config.client.group();
         let is_new = || group.state().cluster_keys.is_empty();
         if !is_new() || self.initial_version() <= group.cluster_config().version {
             return Ok(());

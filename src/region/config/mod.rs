@@ -6,4 +6,4 @@ pub(super) mod home_resolver;
 pub(super) mod initial_version;
 pub(super) mod owner;
 pub(super) mod policy_cache;
-pub(super) mod service;
+pub mod service;

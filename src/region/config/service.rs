@@ -1,6 +1,5 @@
-//! Queries on the cluster configuration, as this node has applied it: the policy of an endpoint, tenants, usage, audit.
+//! Queries on the cluster configuration, as this node has applied it: the policy of an endpoint, tenants, homes.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,26 +7,41 @@ use holdfast_client::fingerprint::{FINGERPRINT_VERSION, FINGERPRINT_VERSION_2, S
 use holdfast_client::keys::KeyKind;
 
 use crate::clock::{self, Monotonic};
-use crate::cluster_config::audit::AuditEntry;
 use crate::cluster_config::fingerprint_selection::{BUILT_IN, SelectionSpec};
 use crate::cluster_config::regions::{RegionEntry, RegionState};
 use crate::cluster_config::state::{AllowedTenants, Revision};
-use crate::cluster_config::usage::Usage;
 use crate::cluster_config::{self, ClusterConfig};
-use crate::ids::{EndpointName, FingerprintMethod, HomeId, PartitionId, PolicyName, RecordKey, TenantId};
-use crate::limits;
+use crate::ids::{EndpointName, FingerprintMethod, HomeId, PolicyName, RecordKey, TenantId};
 use crate::policy::Severity;
 use crate::policy::contract::Contract;
 use crate::policy::set::PolicySet;
-use crate::raft::Group;
-use crate::region::Region;
-use crate::region::config::policy_cache::EffectivePolicy;
+use crate::region::config::client::ConfigClient;
+use crate::region::config::home_resolver::HomeResolver;
+use crate::region::config::policy_cache::{EffectivePolicy, PolicyCache};
 use crate::region::failure::{Cause, Failure, InvalidInput, unexpected_reply};
+use crate::region::partition::Partition;
+use crate::region::settings::RegionSettings;
 
 /// How long a call waits for this node to apply a tenant or a selection that other nodes know.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
-impl Region {
+/// Reads and changes the cluster configuration.
+pub struct ConfigService {
+    pub(in crate::region) client: ConfigClient,
+    pub(in crate::region) homes: Arc<HomeResolver>,
+    pub(in crate::region) policies: Arc<PolicyCache>,
+    fingerprint_version: Option<u32>,
+}
+
+impl ConfigService {
+    /// `first` is partition 0, whose groups decide the configuration.
+    pub(crate) fn new(settings: &RegionSettings, first: &Partition) -> Self {
+        let (client, homes) = (ConfigClient::new(first), Arc::clone(&first.homes));
+        homes.set_config_owner(&client.owner);
+        let policies = Arc::new(PolicyCache::new(settings.default_severity));
+        Self { client, homes, policies, fingerprint_version: settings.fingerprint_version }
+    }
+
     /// The cluster configuration, as applied by this node.
     #[must_use]
     pub fn cluster_config(&self) -> Arc<ClusterConfig> {
@@ -36,7 +50,7 @@ impl Region {
 
     /// Whether the configuration is as new as before this node started. After a crash it may be any earlier one.
     #[must_use]
-    pub fn is_config_recovered(&self) -> bool {
+    pub fn is_recovered(&self) -> bool {
         self.homes.is_recovered()
     }
 
@@ -96,7 +110,7 @@ impl Region {
             true => FINGERPRINT_VERSION_2,
             false => FINGERPRINT_VERSION,
         };
-        FingerprintMethod { version: self.settings.fingerprint_version.unwrap_or_else(by_cluster), selection }
+        FingerprintMethod { version: self.fingerprint_version.unwrap_or_else(by_cluster), selection }
     }
 
     /// Returns the selection with this number. Waits until this node has applied it.
@@ -182,86 +196,11 @@ impl Region {
         &self,
         number: u32,
     ) -> Result<Option<(Revision, Vec<cluster_config::command::PolicySource>)>, Failure> {
-        let group = self.config_client.group();
+        let group = self.client.group();
         group.store().revision(number).map_err(|error| {
             group.stop_serving(&error.to_string());
             unexpected_reply(&error)
         })
-    }
-
-    /// Returns entries of a partition's audit log from `from` on, as applied by this node. The number after the last
-    /// partition selects the decisions of the global group, of which a single-region cluster has none. `None` if there
-    /// is no such partition.
-    ///
-    /// # Errors
-    /// When stored data cannot be read.
-    pub fn audit(&self, partition: PartitionId, from: u64, limit: usize) -> Result<Option<Vec<AuditEntry>>, Failure> {
-        let Some(group) = self.audit_group(partition) else {
-            return Ok((usize::from(partition.0) == self.partitions.len()).then(Vec::new));
-        };
-        group.store().audit(from, limit).map(Some).map_err(|error| {
-            group.stop_serving(&error.to_string());
-            unexpected_reply(&error)
-        })
-    }
-
-    /// The number that the next entry of a partition's audit log gets. Partitions are numbered as for [`Self::audit`].
-    #[must_use]
-    pub fn next_audit_number(&self, partition: PartitionId) -> u64 {
-        self.audit_group(partition).map_or(0, |group| group.state().next_audit)
-    }
-
-    fn audit_group(&self, partition: PartitionId) -> Option<&Group> {
-        match usize::from(partition.0) == self.partitions.len() {
-            true => Some(self.global.as_ref()?.replica(PartitionId(0))?.group()),
-            false => self.group(partition),
-        }
-    }
-
-    /// Storage used by each registered tenant, and by the first of the others that have keys.
-    #[must_use]
-    pub fn tenant_usages(&self) -> BTreeMap<TenantId, Usage> {
-        let config = self.cluster_config();
-        let mut sums: BTreeMap<_, _> = config.tenants.keys().map(|name| (name.clone(), Usage::default())).collect();
-        for partition in &self.partitions {
-            partition.group.usages(|usages| {
-                for (name, usage) in usages.tenants() {
-                    if let Some(sum) = sums.get_mut(name) {
-                        *sum = sum.plus(usage);
-                    } else if sums.len() < 2 * limits::MAX_TENANTS {
-                        sums.insert(name.clone(), usage);
-                    }
-                }
-            });
-        }
-        sums
-    }
-
-    /// Storage used by the keys of one endpoint in all partitions.
-    #[must_use]
-    pub fn endpoint_usage(&self, tenant: &TenantId, endpoint: &EndpointName) -> Usage {
-        let each = self.partitions.iter().map(|partition| partition.group.usages(|usages| usages.of(tenant, endpoint)));
-        each.fold(Usage::default(), Usage::plus)
-    }
-
-    /// Storage used by a tenant's keys in all partitions, by endpoint, as applied by this node.
-    #[must_use]
-    pub fn usage(&self, tenant: &TenantId) -> BTreeMap<EndpointName, Usage> {
-        let mut sums: BTreeMap<EndpointName, Usage> = BTreeMap::new();
-        for partition in &self.partitions {
-            for (endpoint, usage) in partition.group.usages(|usages| usages.endpoints_of(tenant)) {
-                let sum = sums.entry(endpoint).or_default();
-                *sum = sum.plus(usage);
-            }
-        }
-        sums
-    }
-
-    /// Storage used by a tenant's keys in all partitions, over all endpoints.
-    #[must_use]
-    pub fn total_usage(&self, tenant: &TenantId) -> Usage {
-        let each = self.partitions.iter().map(|partition| partition.group.usages(|usages| usages.of_tenant(tenant)));
-        each.fold(Usage::default(), Usage::plus)
     }
 
     /// Whether a tenant may have keys, as far as this node has applied.
@@ -274,8 +213,8 @@ impl Region {
     ///
     /// # Errors
     /// When it has not in time. Nothing was done.
-    pub async fn wait_config_applied(&self, position: u64, until: Monotonic) -> Result<(), Failure> {
-        match self.config_client.wait_for_position(position, clock::monotonic().plus(APPLY_TIMEOUT).min(until)).await {
+    pub async fn wait_applied(&self, position: u64, until: Monotonic) -> Result<(), Failure> {
+        match self.client.wait_for_position(position, clock::monotonic().plus(APPLY_TIMEOUT).min(until)).await {
             true => Ok(()),
             false => Err(not_applied("the latest tenants and policies")),
         }
@@ -285,33 +224,25 @@ impl Region {
     ///
     /// # Errors
     /// When this node cannot determine it.
-    pub async fn config_position(&self, until: Monotonic) -> Result<u64, Failure> {
-        self.config_client.latest_position(until).await
+    pub async fn latest_position(&self, until: Monotonic) -> Result<u64, Failure> {
+        self.client.latest_position(until).await
     }
 
     /// Calls `find` after every applied change until it returns a value. `None` after the deadline.
     async fn wait_for_config<T>(&self, until: Monotonic, find: impl Fn(&ClusterConfig) -> Option<T>) -> Option<T> {
-        self.config_client.wait_for(clock::monotonic().plus(APPLY_TIMEOUT).min(until), find).await
-    }
-
-    /// Refuses new keys of a closed tenant.
-    pub(crate) fn check_tenant_open(config: &ClusterConfig, tenant: &TenantId) -> Result<(), InvalidInput> {
-        match config.tenants.get(tenant) {
-            Some(known) if known.closed => Err(InvalidInput::TenantClosed { tenant: tenant.as_str().to_owned() }),
-            Some(_) | None => Ok(()),
-        }
+        self.client.wait_for(clock::monotonic().plus(APPLY_TIMEOUT).min(until), find).await
     }
 
     /// Proposes a change of the cluster configuration, if this node may; `until` bounds the wait for that.
     ///
     /// # Errors
     /// When there is no outcome; the failure says whether that is definite.
-    pub async fn change_config(
+    pub async fn change(
         &self,
         command: cluster_config::ConfigCommand,
         until: Monotonic,
     ) -> Result<cluster_config::ConfigReply, Failure> {
-        self.config_client.propose(command, until).await
+        self.client.propose(command, until).await
     }
 }
 

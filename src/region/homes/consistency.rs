@@ -8,26 +8,16 @@
 
 use std::collections::HashMap;
 use std::sync::{Arc, MutexGuard, PoisonError};
-use std::time::Duration;
 
-use crate::clock::{self, Monotonic};
 use crate::ids::{EndpointName, HomeId, TenantId};
 use crate::multi_region::attempt::LOCAL_EPOCH;
-use crate::multi_region::controller;
 use crate::multi_region::state::{ConsistencyRevision, HomeConsistency};
 use crate::policy::Consistency;
-use crate::region::Region;
 use crate::region::failure::Failure;
 use crate::region::homes::controller::HomeController;
 use crate::region::partition::Partition;
 use crate::region::partition::global_view::{CachedConsistency, GlobalView};
 use crate::store::StoreError;
-
-/// How long a change of policies waits until all homes have followed: some round trips between regions, and the end of
-/// running calls.
-const FOLLOW_TIMEOUT: Duration = Duration::from_secs(5);
-/// How often that is checked.
-const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 impl GlobalView {
     /// The recorded consistency of a home's endpoints. Read once for each epoch, since it changes only with one.
@@ -89,37 +79,5 @@ impl HomeController {
         let agreed = self.policies.consistency_revision(&self.partition.homes.cluster_config())?;
         // A storage error is reported by other reads.
         self.global_view.pending_consistency(&self.home, agreed).ok()?
-    }
-}
-
-impl Region {
-    /// The policy revision of a home's recorded consistency in a partition, and whether a change is due.
-    pub(crate) fn consistency_status(&self, view: &GlobalView, home: &HomeId) -> (u32, bool) {
-        let due = |agreed| view.pending_consistency(home, agreed).ok().flatten();
-        let is_changing = self.policies.consistency_revision(&self.cluster_config()).and_then(due).is_some();
-        (view.recorded_consistency(home).map_or(0, |known| known.current.revision), is_changing)
-    }
-
-    /// Waits until endpoints have the consistency of a policy revision in every home. Returns the number of homes that
-    /// do not have it yet, each counted once for each partition. A home with an epoch in doubt cannot follow before
-    /// that is settled, so the call does not wait for it.
-    pub async fn wait_for_consistency(&self, revision: u32, until: Monotonic) -> usize {
-        if self.global.is_none() || self.is_single_region() {
-            return 0;
-        }
-        let all = self.homes.hashed().len().saturating_mul(self.partitions().len());
-        let until = until.min(clock::monotonic().plus(FOLLOW_TIMEOUT));
-        loop {
-            let is_applied = self.cluster_config().revision() >= revision;
-            let homes = self.home_statuses();
-            // Homes without an acting region yet. None of their keys is granted.
-            let unknown = all.saturating_sub(homes.len());
-            let behind: Vec<_> = homes.into_iter().filter(|status| status.is_consistency_changing).collect();
-            let is_pending = unknown > 0 || behind.iter().any(|status| controller::may_switch_over(&status.home));
-            if is_applied && !is_pending || clock::monotonic() >= until {
-                return behind.len().saturating_add(unknown);
-            }
-            tokio::time::sleep(CHECK_INTERVAL).await;
-        }
     }
 }

@@ -1,7 +1,6 @@
 //! The calls on a key that was granted: complete, release, extend, checkpoint, claim, resolve, lookup. Each finds the
 //! leader that serves the key, proposes its command, and converts the reply. `reserve` has the call that grants keys.
 
-use std::num::NonZeroU16;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -9,23 +8,22 @@ use bytes::Bytes;
 use crate::clock::{self, Monotonic};
 use crate::codec;
 use crate::codec::token::Claims;
-use crate::ids::{EndpointName, FencingToken, PartitionId, RecordKey, TenantId};
+use crate::ids::{EndpointName, FencingToken, RecordKey, TenantId};
 use crate::limits;
 use crate::multi_region::attempt::{GrantName, GrantScope};
 use crate::multi_region::state::EarlierEpochs;
 use crate::policy::Consistency;
-use crate::region::Region;
 use crate::region::calls::{
     CheckpointCall, ClaimCall, ClaimOutcome, CompleteCall, CompleteOutcome, ExtendCall, GrantCall, GrantOutcome,
     KeyDetails, Located, LookupCall, OperatorVerdict, ReleaseCall, ResolveCall, ResolveOutcome,
 };
 use crate::region::failure::{Cause, Failure, InvalidInput, RETRY, overloaded, unexpected_reply};
+use crate::region::keys::KeyService;
 use crate::region::keys::leader_call::{LeaderCall, region_unreachable};
 use crate::region::keys::placement::Placement;
 use crate::region::keys::replays::check_reportable;
 use crate::region::keys::revalidation::CallTimes;
 use crate::region::keys::token_signer::VerifyError;
-use crate::region::partition::Partition;
 use crate::reservation::KeyReply;
 use crate::reservation::command::{ClaimScope, CommandKind, Complete, KeyVerdict};
 use crate::reservation::record::{GrantTerms, Homing, RecordState};
@@ -35,25 +33,10 @@ use crate::telemetry::metrics::Overload;
 /// Maximum wait for a cluster key that this node has not applied yet.
 const KEY_TIMEOUT: Duration = Duration::from_secs(2);
 
-impl Region {
-    /// The partition of a key.
-    #[must_use]
-    pub fn partition_of(&self, key: &RecordKey) -> PartitionId {
-        let count: NonZeroU16 = self.settings.partitions.get();
-        PartitionId(holdfast_client::keys::partition(key.tenant.as_str(), &key.key, count))
-    }
-
-    pub(crate) fn partition(&self, key: &RecordKey) -> Result<&Partition, Failure> {
-        self.partition_by_id(self.partition_of(key))
-    }
-
-    pub(crate) fn partition_by_id(&self, id: PartitionId) -> Result<&Partition, Failure> {
-        self.partitions.get(usize::from(id.0)).ok_or_else(|| unexpected_reply(&id))
-    }
-
+impl KeyService {
     /// Serves a call that names only a key. `until` bounds the wait until this node serves the partition.
     pub(crate) async fn lead_key_call(&self, key: &RecordKey, until: Monotonic) -> Result<LeaderCall<'_>, Failure> {
-        let (partition, fixed) = (self.partition(key)?, self.home_of(key, until).await?);
+        let (partition, fixed) = (self.partitions.of(key)?, self.config.home_of(key, until).await?);
         // A new leader knows all `local` grants only once it serves. A follower uses what it has applied.
         let _follows = partition.wait_for_leader(until).await;
         let mut named = None;
@@ -77,14 +60,14 @@ impl Region {
         token: &str,
         until: Monotonic,
     ) -> Result<(LeaderCall<'_>, Claims), Failure> {
-        let (partition, fixed) = (self.partition(key)?, self.home_of(key, until).await?);
+        let (partition, fixed) = (self.partitions.of(key)?, self.config.home_of(key, until).await?);
         let is_local = codec::token::is_local(token);
         if !is_local && (partition.global_view.is_none() || key.time_ms().is_some()) {
             let served = partition.lead_call(&Placement::fixed(fixed, key, Homing::Implied), false, until).await?;
             return Ok((served, self.verify_token(key, token, until).await?));
         }
         let claims = self.verify_token(key, token, until).await?;
-        if is_local && claims.region != self.settings.region {
+        if is_local && claims.region != self.region {
             return Err(Failure::OtherRegion { region: claims.region });
         }
         let served = partition.lead_call(&partition.place_token(key, &fixed, &claims.home), is_local, until).await?;
@@ -101,10 +84,10 @@ impl Region {
         if self.tokens.current_key().is_none() {
             let deadline = clock::monotonic().plus(KEY_TIMEOUT).min(until);
             let current = |_: &_| {
-                self.tokens.update_keys(&self.config_client.group().state().cluster_keys);
+                self.tokens.update_keys(&self.config.client.group().state().cluster_keys);
                 self.tokens.current_key()
             };
-            let _current = Box::pin(self.config_client.wait_for(deadline, current)).await;
+            let _current = Box::pin(self.config.client.wait_for(deadline, current)).await;
         }
     }
 
@@ -113,7 +96,7 @@ impl Region {
     async fn verify_token(&self, key: &RecordKey, token: &str, until: Monotonic) -> Result<Claims, Failure> {
         let is_verified = |verified: &Result<Claims, VerifyError>| !matches!(verified, Err(VerifyError::NewerKey(_)));
         let verify_with_latest = || {
-            self.tokens.update_keys(&self.config_client.group().state().cluster_keys);
+            self.tokens.update_keys(&self.config.client.group().state().cluster_keys);
             self.tokens.verify(key, token)
         };
         let mut verified = self.tokens.verify(key, token);
@@ -123,11 +106,11 @@ impl Region {
         if !is_verified(&verified) {
             let not_applied = || Cause::NotApplied("the cluster key of this token".to_owned()).definite();
             let deadline = clock::monotonic().plus(KEY_TIMEOUT).min(until);
-            verified = match Box::pin(self.config_client.confirm_current(deadline)).await.map_err(|_| not_applied())? {
+            verified = match Box::pin(self.config.client.confirm_current(deadline)).await.map_err(|_| not_applied())? {
                 true => verify_with_latest(),
                 false => {
                     let applied = |_: &_| Some(verify_with_latest()).filter(is_verified);
-                    Box::pin(self.config_client.wait_for(deadline, applied)).await.ok_or_else(not_applied)?
+                    Box::pin(self.config.client.wait_for(deadline, applied)).await.ok_or_else(not_applied)?
                 }
             };
         }
@@ -140,7 +123,8 @@ impl Region {
     /// The consistency that the endpoint's policy demands. If policies cannot be read it is `local`, so that the
     /// recorded one applies: nothing is granted then, and completions are accepted.
     fn policy_consistency(&self, tenant: &TenantId, endpoint: &EndpointName) -> Consistency {
-        self.with_effective_policy(tenant, endpoint, |promised, _| promised.contract.consistency)
+        self.config
+            .with_effective_policy(tenant, endpoint, |promised, _| promised.contract.consistency)
             .unwrap_or(Consistency::Local)
     }
 
@@ -174,10 +158,11 @@ impl Region {
             return Ok(Located { outcome, location: served.location() });
         }
         // Needed for a grant that this region does not know. Policies that cannot be read never refuse a completion.
-        let policy = self.with_effective_policy(&call.key.tenant, &endpoint, |policy, _| {
+        let policy = self.config.with_effective_policy(&call.key.tenant, &endpoint, |policy, _| {
             (policy.terms, policy.contract.consistency)
         });
-        let (terms, consistency) = policy.unwrap_or_else(|_| (self.unnamed_severity().terms(), Consistency::Local));
+        let (terms, consistency) =
+            policy.unwrap_or_else(|_| (self.config.unnamed_severity().terms(), Consistency::Local));
         served.resolve_consistency(&call.key.tenant, &endpoint, consistency)?;
         let complete = Complete {
             token: fencing,
@@ -253,12 +238,12 @@ impl Region {
 
     /// The scope of a Claim: the widest one that the caller accepts and every node applies.
     fn claim_scope(&self, call: &ClaimCall) -> Result<ClaimScope, Failure> {
-        let version = self.cluster_config().version;
+        let version = self.config.cluster_config().version;
         match (version.has_claim_scopes(), call.include_released) {
             (true, true) => Ok(ClaimScope::Unfinished),
             (true, false) => Ok(ClaimScope::Lapsed),
             // After a crash the version may be an earlier one than before.
-            (false, true) if !self.is_config_recovered() => {
+            (false, true) if !self.config.is_recovered() => {
                 Err(Cause::NotApplied("the version of the cluster".to_owned()).definite())
             }
             (false, true) => Err(InvalidInput::NeedsUpgrade { version, lacks: "claims of released keys" }.into()),

@@ -15,13 +15,13 @@ use crate::multi_region::attempt::LOCAL_EPOCH;
 use crate::multi_region::state::StreamId;
 use crate::multi_region::{key_resolution, merge};
 use crate::policy::FailMode;
-use crate::region::Region;
 use crate::region::calls::ReserveCall;
 use crate::region::failure::{Cause, Failure, RETRY, from_propose_error};
+use crate::region::keys::KeyService;
 use crate::region::partition::Partition;
 use crate::reservation::Record;
 
-impl Region {
+impl KeyService {
     /// Checks a redirect to another region: this region may have granted the key as `local`. Only its leader, after a
     /// linearizable read, can exclude that; a follower or a deposed leader may not have applied the grant. Any other
     /// result is returned unchanged.
@@ -35,7 +35,7 @@ impl Region {
         until: Monotonic,
     ) -> Result<A, Failure> {
         let Err(Failure::OtherRegion { .. }) = result else { return result };
-        let partition = self.partition(key)?;
+        let partition = self.partitions.of(key)?;
         if !partition.may_have_local_grant(key)? {
             return result;
         }
@@ -56,25 +56,17 @@ impl Region {
     /// found when both regions have replicated.
     #[must_use]
     pub fn local_leader_hint(&self, call: &ReserveCall) -> Option<u64> {
-        let partition = self.partition(&call.key).ok()?;
-        let home = partition.place(&call.key, &self.homes.resolve(&call.key).ok()??, None).ok()?.home;
+        let partition = self.partitions.of(&call.key).ok()?;
+        let home = partition.place(&call.key, &self.config.homes.resolve(&call.key).ok()??, None).ok()?.home;
         let fails_open = || {
-            self.with_effective_policy(&call.key.tenant, &call.endpoint, |policy, _| {
+            self.config.with_effective_policy(&call.key.tenant, &call.endpoint, |policy, _| {
                 policy.contract.fail == FailMode::Open
             })
         };
         let may_have = partition.shared_view(&home).is_some()
             && (partition.group.has_local_stream(&home) || fails_open() == Ok(true));
-        let leader = partition.group.leader().leader.filter(|leader| *leader != self.node_id());
+        let leader = partition.group.leader().leader.filter(|leader| *leader != self.node_id);
         leader.filter(|leader| may_have && self.peers.is_reachable(*leader))
-    }
-
-    /// Number of mutations of `local` keys that are not replicated yet, as far as this node has applied.
-    #[must_use]
-    pub fn unreplicated_local(&self) -> u64 {
-        let of_home = |partition: &Partition, home: &HomeId| partition.unreplicated_local(home).unwrap_or_default();
-        let of_all = |partition: &Partition| self.homes.all().iter().map(|home| of_home(partition, home)).sum::<u64>();
-        self.partitions.iter().map(of_all).sum()
     }
 }
 

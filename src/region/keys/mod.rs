@@ -9,14 +9,58 @@
 //! | `registration`, `voter` | collects the votes of the regions; votes |
 //! | `revalidation`, `token_signer` | the last checks of a grant, and its token |
 
-pub(super) mod granted_keys;
+mod granted_keys;
 pub(super) mod leader_call;
-pub(super) mod local_grants;
+mod local_grants;
 pub(super) mod placement;
-pub(super) mod registration;
+mod registration;
 pub(super) mod replays;
-pub(super) mod reserve;
+mod reserve;
 pub(super) mod revalidation;
-pub(super) mod routing;
+mod routing;
 pub(super) mod token_signer;
 pub(super) mod voter;
+
+use std::sync::Arc;
+
+use self::token_signer::TokenSigner;
+use crate::ids::RegionName;
+use crate::peers::Peers;
+use crate::raft::NodeId;
+use crate::region::admission::Admission;
+use crate::region::admission::client_anomalies::AnomalyDetector;
+use crate::region::config::service::ConfigService;
+use crate::region::partition::Partitions;
+use crate::region::settings::RegionSettings;
+
+/// Serves the calls on the keys of all partitions, or says which node or region does.
+pub struct KeyService {
+    region: RegionName,
+    node_id: NodeId,
+    partitions: Partitions,
+    config: Arc<ConfigService>,
+    peers: Arc<Peers>,
+    pub(super) admission: Admission,
+    pub(super) tokens: TokenSigner,
+    anomaly_detector: AnomalyDetector,
+}
+
+impl KeyService {
+    pub(super) fn new(
+        settings: &RegionSettings,
+        partitions: Partitions,
+        config: Arc<ConfigService>,
+        peers: Arc<Peers>,
+    ) -> Self {
+        Self {
+            region: settings.region.clone(),
+            node_id: settings.group.node_id,
+            admission: Admission::new(partitions.clone(), settings.min_free_disk_bytes),
+            partitions,
+            config,
+            peers,
+            tokens: TokenSigner::default(),
+            anomaly_detector: AnomalyDetector::default(),
+        }
+    }
+}

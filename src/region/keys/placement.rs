@@ -5,12 +5,11 @@
 
 use std::sync::Arc;
 
-use crate::ids::{Epoch, HomeId, PartitionId, RecordKey, RegionName};
+use crate::ids::{Epoch, HomeId, RecordKey};
 use crate::multi_region::MergedRecord;
 use crate::multi_region::electorate::{KeyMode, key_mode};
 use crate::multi_region::registration::{KeyKnowledge, Origin, Vote};
 use crate::multi_region::state::{EarlierEpochs, Home};
-use crate::region::Region;
 use crate::region::failure::{Cause, Failure};
 use crate::region::partition::Partition;
 use crate::region::partition::global_view::GlobalView;
@@ -72,16 +71,6 @@ impl KeyTraces {
     pub(crate) fn require_complete(self) -> Result<Self, Failure> {
         let missing = || Cause::NotApplied("the latest grants of other regions".to_owned()).definite();
         if self.global.position() >= self.floor { Ok(self) } else { Err(missing()) }
-    }
-}
-
-impl Region {
-    /// Whether a region acts for a home that may have registered a key, as this node has applied it.
-    #[must_use]
-    pub fn may_register_in(&self, key: Option<&RecordKey>, partition: PartitionId, region: &RegionName) -> bool {
-        let homes = self.global().and_then(|global| global.replica(partition)).map(|replica| replica.group().homes());
-        key.is_some_and(|key| key.time_ms().is_none())
-            && homes.is_some_and(|homes| homes.values().any(|home| home.acting == *region && home.voting.is_some()))
     }
 }
 

@@ -1,10 +1,9 @@
-//! `Reserve`, from the call to the grant that is returned: finds where the key is served, decides from the applied state
-//! or commits a grant, and revalidates it (R8).
+//! `Reserve`, from the call to the grant that is returned. The functions stand in the order of its steps: find where the
+//! key is served, wait for a running attempt, read, decide, admit, commit, revalidate (R8), sign.
 
 use std::time::Duration;
 
 use bytes::Bytes;
-use holdfast_client::http::Quota;
 use holdfast_client::keys::KeyKind;
 
 use crate::clock::{self, Monotonic};
@@ -15,20 +14,19 @@ use crate::multi_region::registration::Origin;
 use crate::multi_region::route::LocalReason;
 use crate::multi_region::state::EarlierEpochs;
 use crate::policy::{Consistency, FailMode};
-use crate::region::Region;
 use crate::region::admission::client_anomalies::KeyUse;
-use crate::region::admission::quotas::{self, AdmissionDecision, CurrentUsage, KeyLimits, NewKey, PendingKeyGuard};
-use crate::region::admission::rate_limit::{self, PartitionShare};
+use crate::region::admission::quotas::{self, AdmissionDecision, KeyLimits};
+use crate::region::admission::rate_limit::{self};
 use crate::region::calls::{ClientGrant, Located, ReserveCall, ReserveOutcome};
 use crate::region::failure::{
     Cause, Certainty, Failure, InvalidInput, LONGEST_RETRY, RETRY, overloaded, unexpected_reply,
 };
+use crate::region::keys::KeyService;
 use crate::region::keys::leader_call::{KeyView, LeaderCall};
 use crate::region::keys::replays::{GrantPolicy, reserve_command};
 use crate::region::keys::revalidation::{CallTimes, GrantValidity};
 use crate::region::keys::routing::Routed;
 use crate::region::keys::token_signer::GrantLocation;
-use crate::region::partition::Partition;
 use crate::reservation::command::Doubt;
 use crate::reservation::record::GrantTerms;
 use crate::reservation::reply::Grant;
@@ -58,20 +56,24 @@ struct ReserveTerms<'a> {
     until: Monotonic,
 }
 
-impl Region {
+impl KeyService {
     /// Reserves a key. Any node returns the response of a completed key, whether it leads the partition or not. `until`
     /// bounds how long the call waits until this node serves a partition that it has begun to lead.
     ///
     /// # Errors
     /// If there is no outcome. The failure says whether it is definite.
     pub async fn reserve(&self, call: &ReserveCall, until: Monotonic) -> Result<Located<ReserveOutcome>, Failure> {
-        let located = self.reserve_key(call, until).await?;
+        let located = self.route_and_reserve(call, until).await?;
         self.record_outcome(call, &located.outcome);
         Ok(located)
     }
 
-    async fn reserve_key(&self, call: &ReserveCall, until: Monotonic) -> Result<Located<ReserveOutcome>, Failure> {
-        let (partition, fixed) = (self.partition(&call.key)?, self.home_of(&call.key, until).await?);
+    async fn route_and_reserve(
+        &self,
+        call: &ReserveCall,
+        until: Monotonic,
+    ) -> Result<Located<ReserveOutcome>, Failure> {
+        let (partition, fixed) = (self.partitions.of(&call.key)?, self.config.home_of(&call.key, until).await?);
         let (policy, limits, policy_error) = self.reserve_policy(call);
         let (mut has_waited, mut named) = (false, None);
         for _ in 0..limits::MAX_RESERVE_RETRIES {
@@ -89,7 +91,7 @@ impl Region {
             check_key_time(&call.key, partition.group.state().log_time)?;
             let terms =
                 ReserveTerms { policy, is_flagged, limits: &limits, policy_error: policy_error.as_ref(), until };
-            match self.reserve_here(call, &mut served, &terms).await {
+            match self.reserve_or_wait(call, &mut served, &terms).await {
                 Ok(Reserved::Elsewhere(origin)) => named = Some(origin),
                 Ok(Reserved::Other(outcome)) => return Ok(Located { outcome, location: served.location() }),
                 Ok(Reserved::Granted(grant, left)) => {
@@ -126,49 +128,9 @@ impl Region {
         Err(overloaded(Overload::Races))
     }
 
-    /// Counts the outcome of a call, and passes it to the detection of clients that misuse keys.
-    fn record_outcome(&self, call: &ReserveCall, outcome: &ReserveOutcome) {
-        let tenant = &call.key.tenant;
-        if let ReserveOutcome::Limited { limit, .. } = outcome {
-            metrics::count_limited(tenant, quotas::metric_label(*limit));
-        }
-        if let Some(seen) = KeyUse::from_outcome(&call.fingerprint, outcome) {
-            let subject = rate_limit::RateSubject { tenant, endpoint: &call.endpoint, client: &call.client_version };
-            let _alarm = self.anomaly_detector.observe(subject, seen, clock::monotonic());
-        }
-    }
-
-    pub(crate) fn issue_grant(
-        &self,
-        key: &RecordKey,
-        grant: Grant,
-        nonce: Option<&Nonce>,
-        left: GrantValidity,
-        served: &LeaderCall<'_>,
-    ) -> Result<ClientGrant, Failure> {
-        let partition = served.partition.id();
-        let location = GrantLocation { home: &served.home, region: &self.settings.region, partition };
-        let token =
-            self.tokens.sign(key, &grant, nonce, &location).ok_or_else(|| unexpected_reply(&"no cluster key"))?;
-        let in_ms = |left: Duration| u32::try_from(left.as_millis()).unwrap_or(u32::MAX);
-        Ok(ClientGrant {
-            token,
-            fencing: grant.token,
-            start_within_ms: in_ms(left.start_within),
-            finish_within_ms: in_ms(left.finish_within),
-            lease_ms: grant.lease_ms,
-            attempt: grant.attempt,
-            checkpoint: grant.checkpoint,
-            possible_duplicate: grant.possible_duplicate,
-            repeated: grant.repeated,
-            fingerprint: grant.fingerprint,
-            endpoint: grant.endpoint,
-        })
-    }
-
     /// The terms and limits of a new grant. Policies that cannot be read refuse new grants, not replays.
     fn reserve_policy(&self, call: &ReserveCall) -> (GrantPolicy, KeyLimits, Option<Failure>) {
-        let policy = self.with_effective_policy(&call.key.tenant, &call.endpoint, |policy, config| {
+        let policy = self.config.with_effective_policy(&call.key.tenant, &call.endpoint, |policy, config| {
             let lease_ms = call.lease_ms.unwrap_or(policy.terms.lease_ms);
             let tenant = config.tenants.get(&call.key.tenant).map(|tenant| tenant.limits).unwrap_or_default();
             let limits = KeyLimits { tenant, endpoint: policy.contract.limits.clone() };
@@ -178,7 +140,7 @@ impl Region {
         match policy {
             Ok((policy, limits)) => (policy, limits, None),
             Err(error) => {
-                let terms = self.unnamed_severity().terms();
+                let terms = self.config.unnamed_severity().terms();
                 let policy = GrantPolicy { terms, consistency: Consistency::Local, fails_open: false };
                 (policy, KeyLimits::default(), Some(error))
             }
@@ -187,7 +149,7 @@ impl Region {
 
     /// Reserves a key on the leader of its partition. While another attempt is in flight, the call waits as long as it
     /// allows. Only calls that wait take a place; without a free one a call returns `InProgress` at once.
-    async fn reserve_here(
+    async fn reserve_or_wait(
         &self,
         call: &ReserveCall,
         served: &mut LeaderCall<'_>,
@@ -195,7 +157,7 @@ impl Region {
     ) -> Result<Reserved, Failure> {
         let mut confirmed = None;
         if call.wait.is_zero() {
-            return self.reserve_now(call, served, terms, &mut confirmed).await;
+            return self.decide_and_commit(call, served, terms, &mut confirmed).await;
         }
         let until = call.received.plus(call.wait);
         let mut permit = None;
@@ -203,7 +165,7 @@ impl Region {
             let mut notified = std::pin::pin!(served.partition.slot.watchers.notifier(&call.key).notified());
             // Registered before the state is read, so that no change in between is missed.
             notified.as_mut().enable();
-            let reserved = self.reserve_now(call, served, terms, &mut confirmed).await?;
+            let reserved = self.decide_and_commit(call, served, terms, &mut confirmed).await?;
             let left = until.since(clock::monotonic());
             match &reserved {
                 Reserved::Other(ReserveOutcome::InProgress { .. }) if !left.is_zero() => {}
@@ -226,7 +188,7 @@ impl Region {
 
     /// Reserves a key without waiting for other attempts. `confirmed` is a moment at which this node was confirmed as
     /// the leader: the applied state is at least as new.
-    async fn reserve_now(
+    async fn decide_and_commit(
         &self,
         call: &ReserveCall,
         served: &mut LeaderCall<'_>,
@@ -322,7 +284,7 @@ impl Region {
         served.recheck_scope(call, terms)?;
         self.admit_grant(served, &call.key.tenant)?;
         if is_new {
-            self.admit_new_key(call, terms.limits, served.partition)
+            self.admission.admit_new_key(call, &self.config.cluster_config(), terms.limits, served.partition)
         } else {
             Ok(AdmissionDecision::Admitted(None))
         }
@@ -334,67 +296,52 @@ impl Region {
         if let Some(view) = served.lease_view() {
             served.leader.admit(&served.home, served.scope.epoch(), view.replication_limits())?;
         }
-        self.check_free_disk()?;
-        let most = limits::MAX_HELD_KEYS / self.partitions.len().max(1);
-        if !served.leader.grant_leases.has_room(tenant, most) {
-            metrics::count_overload(Overload::HeldKeys);
-            return Err(Failure::Overloaded { retry_after: Duration::from_secs(1) });
-        }
+        self.admission.check_room(&served.leader, tenant)?;
         if self.tokens.current_key().is_none() {
             return Err(Cause::NotApplied("the cluster key".to_owned()).definite());
         }
         Ok(())
     }
 
-    /// This node's share of the region's partitions.
-    fn partition_share(&self) -> PartitionShare {
-        let led = self.partitions.iter().filter(|one| one.slot.is_serving()).count();
-        PartitionShare { led: u16::try_from(led).unwrap_or(u16::MAX), of: self.settings.partitions }
+    /// Signs the token of a grant, and returns the grant as its client gets it.
+    pub(crate) fn issue_grant(
+        &self,
+        key: &RecordKey,
+        grant: Grant,
+        nonce: Option<&Nonce>,
+        left: GrantValidity,
+        served: &LeaderCall<'_>,
+    ) -> Result<ClientGrant, Failure> {
+        let partition = served.partition.id();
+        let location = GrantLocation { home: &served.home, region: &self.region, partition };
+        let token =
+            self.tokens.sign(key, &grant, nonce, &location).ok_or_else(|| unexpected_reply(&"no cluster key"))?;
+        let in_ms = |left: Duration| u32::try_from(left.as_millis()).unwrap_or(u32::MAX);
+        Ok(ClientGrant {
+            token,
+            fencing: grant.token,
+            start_within_ms: in_ms(left.start_within),
+            finish_within_ms: in_ms(left.finish_within),
+            lease_ms: grant.lease_ms,
+            attempt: grant.attempt,
+            checkpoint: grant.checkpoint,
+            possible_duplicate: grant.possible_duplicate,
+            repeated: grant.repeated,
+            fingerprint: grant.fingerprint,
+            endpoint: grant.endpoint,
+        })
     }
 
-    /// The checks for new keys only: tenant, quotas, rates.
-    fn admit_new_key(
-        &self,
-        call: &ReserveCall,
-        caps: &KeyLimits,
-        partition: &Partition,
-    ) -> Result<AdmissionDecision<'_>, Failure> {
-        let (tenant, endpoint) = (&call.key.tenant, &call.endpoint);
-        Self::check_tenant_open(&self.cluster_config(), tenant)?;
-        let stored = || {
-            let (here, endpoints) =
-                partition.group.usages(|usages| (usages.of(tenant, endpoint), usages.endpoints(tenant)));
-            let other_endpoints = (here.keys == 0).then_some(endpoints);
-            let mut stored = CurrentUsage { other_endpoints, ..CurrentUsage::default() };
-            // Quotas count over all partitions. Without one the sums are not needed.
-            for one in self.partitions.iter().filter(|_| caps.has_quota()) {
-                let (of_tenant, of_endpoint) =
-                    one.group.usages(|usages| (usages.of_tenant(tenant), usages.of(tenant, endpoint)));
-                stored.tenant = stored.tenant.plus(of_tenant);
-                stored.endpoint = stored.endpoint.plus(of_endpoint);
-            }
-            stored
-        };
-        // A rate counts every key that it admits, so quotas are checked first.
-        let pending = match self.admission.admit(NewKey { key: &call.key, endpoint }, caps, stored) {
-            AdmissionDecision::Admitted(pending) => pending,
-            refused @ AdmissionDecision::Refused { .. } => return Ok(refused),
-        };
-        if !caps.has_rate_limit() || pending.as_ref().is_some_and(PendingKeyGuard::is_rate_checked) {
-            return Ok(AdmissionDecision::Admitted(pending));
+    /// Counts the outcome of a call, and passes it to the detection of clients that misuse keys.
+    fn record_outcome(&self, call: &ReserveCall, outcome: &ReserveOutcome) {
+        let tenant = &call.key.tenant;
+        if let ReserveOutcome::Limited { limit, .. } = outcome {
+            metrics::count_limited(tenant, quotas::metric_label(*limit));
         }
-        let subject = rate_limit::RateSubject { tenant, endpoint, client: &call.client_version };
-        Ok(match self.rates.admit(subject, &caps.rates(), self.partition_share(), clock::monotonic()) {
-            Ok(()) => {
-                pending.iter().for_each(PendingKeyGuard::mark_rate_checked);
-                AdmissionDecision::Admitted(pending)
-            }
-            Err(exceeded) => AdmissionDecision::Refused {
-                limit: rate_limit::limit(exceeded.cap),
-                quota: Some(Quota { amount: exceeded.keys_per_second, window_s: Some(1) }),
-                retry_after: exceeded.retry_after,
-            },
-        })
+        if let Some(seen) = KeyUse::from_outcome(&call.fingerprint, outcome) {
+            let subject = rate_limit::RateSubject { tenant, endpoint: &call.endpoint, client: &call.client_version };
+            let _alarm = self.anomaly_detector.observe(subject, seen, clock::monotonic());
+        }
     }
 }
 

@@ -11,8 +11,8 @@ use crate::limits;
 use crate::multi_region::registration::{Ballot, Registration, Vote, VoteRequest, ended_below};
 use crate::multi_region::vote_table::{CastVote, RegistrationCommand};
 use crate::peer_proto::v1::{self as wire, KeyVoteRequest};
-use crate::region::Region;
 use crate::region::failure::{Cause, Failure, from_propose_error, overloaded, unexpected_reply};
+use crate::region::keys::KeyService;
 use crate::region::keys::placement::KeyTraces;
 use crate::region::leader::PartitionLeader;
 use crate::region::partition::Partition;
@@ -32,7 +32,7 @@ pub(crate) struct Voter<'a> {
     pub(crate) leader: &'a PartitionLeader,
 }
 
-impl Region {
+impl KeyService {
     /// Answers another region's request for a vote, if this node leads the key's partition; `until` bounds the wait for
     /// that.
     ///
@@ -40,7 +40,7 @@ impl Region {
     /// If this node cannot vote now. The vote may be stored all the same, and ends with its registration.
     pub async fn vote(&self, request: KeyVoteRequest, until: Monotonic) -> Result<wire::Ballot, Failure> {
         let (key, request) = request_from(request).map_err(|error| unexpected_reply(&error))?;
-        let partition = self.partition(&key)?;
+        let partition = self.partitions.of(&key)?;
         let leader = partition.wait_for_leader(until).await?;
         let view = partition.global_view.as_ref();
         let view = view.ok_or_else(|| Cause::NotApplied("the other regions".to_owned()).definite())?;
@@ -51,7 +51,7 @@ impl Region {
     /// The number of keys on which this region has a vote, in all partitions, as this node has applied.
     #[must_use]
     pub fn vote_count(&self) -> usize {
-        self.groups().map(|group| group.votes(|table| table.key_count())).sum()
+        self.partitions.iter().map(|partition| partition.group.votes(|table| table.key_count())).sum()
     }
 }
 

@@ -113,14 +113,14 @@ impl Region {
     pub(crate) fn home_controllers(&self, partition: &Partition, leader: &Arc<PartitionLeader>) -> Vec<HomeController> {
         let Some(view) = &partition.global_view else { return Vec::new() };
         let controller = |home: &HomeId| {
-            let is_added = !self.homes.hashed().contains(home);
+            let is_added = !self.config.homes.hashed().contains(home);
             let mut order = if is_added { vec![home.region()] } else { self.settings.regions.clone() };
             order.sort_by_key(|region| region.as_str() != home.as_str());
-            let (global_view, policies) = (Arc::clone(view), Arc::clone(&self.policies));
+            let (global_view, policies) = (Arc::clone(view), Arc::clone(&self.config.policies));
             let (partition, leader, home) = (partition.clone(), Arc::clone(leader), home.clone());
             HomeController { partition, leader, global_view, policies, home, order }
         };
-        self.homes.all().iter().map(controller).collect()
+        self.config.homes.all().iter().map(controller).collect()
     }
 
     async fn prepare_to_serve<'a>(
@@ -136,7 +136,7 @@ impl Region {
             return Err(StartupError::NoGlobalGroups);
         }
         // In a multi-region cluster the acting region's controller opens the epoch.
-        for home in self.homes.hashed().iter().filter(|_| partition.global_view.is_none()) {
+        for home in self.config.homes.hashed().iter().filter(|_| partition.global_view.is_none()) {
             if partition.group.open_epoch(home).is_none() {
                 let open = LogOperation::Open {
                     home: home.clone(),
@@ -149,7 +149,7 @@ impl Region {
         }
         if partition.id() == PartitionId(0) {
             self.set_initial_version(partition).await?;
-            if self.config_client.group().state().cluster_keys.is_empty() {
+            if self.config.client.group().state().cluster_keys.is_empty() {
                 let secret = (self.settings.generate_secret)().map_err(StartupError::Secret)?;
                 let first = LogOperation::RotateClusterKey { key_id: 1, secret, signature: None };
                 match &partition.global_view {
@@ -161,7 +161,7 @@ impl Region {
                     }
                 }
             }
-            self.tokens.update_keys(&self.config_client.group().state().cluster_keys);
+            self.keys.tokens.update_keys(&self.config.client.group().state().cluster_keys);
         }
         let leader = PartitionLeader::new(term);
         let guard = partition.slot.begin(&leader);

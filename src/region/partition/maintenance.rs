@@ -48,15 +48,15 @@ impl Region {
     /// Monitors the disk and the groups, for as long as the node runs.
     pub(crate) async fn monitor(self: Arc<Self>) {
         loop {
-            self.update_free_disk();
-            for partition in self.partitions() {
+            self.disk().measure(&self.store);
+            for partition in self.partitions.iter() {
                 partition.group.stop_if_failed();
                 // Without its replica of the global group, this node would lead and apply nothing from other regions.
                 if let Some(why) = partition.global_view.as_ref().and_then(|view| view.replica.group().stop_reason()) {
                     partition.group.stop_serving(&format!("its global group has stopped on this node: {why}"));
                 }
             }
-            self.tokens.update_keys(&self.config_client.group().state().cluster_keys);
+            self.keys.tokens.update_keys(&self.config.client.group().state().cluster_keys);
             tokio::time::sleep(MONITOR_INTERVAL).await;
         }
     }

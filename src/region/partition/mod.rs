@@ -5,12 +5,13 @@ pub(super) mod leader_startup;
 pub(super) mod maintenance;
 pub(super) mod remote_voters;
 
+use std::ops::Deref;
 use std::sync::Arc;
 
 use crate::clock::{self, Monotonic};
 use crate::cluster_config::{ConfigCommand, ConfigReply};
 use crate::codec::batch::LogOperation;
-use crate::ids::{Epoch, HomeId, PartitionId};
+use crate::ids::{Epoch, HomeId, PartitionCount, PartitionId, RecordKey};
 use crate::multi_region::route::{Deployment, NodeRole};
 use crate::raft::Group;
 use crate::region::admission::fair_share::FairSemaphore;
@@ -23,6 +24,35 @@ use crate::region::leader::{LeaderSlot, PartitionLeader};
 use crate::region::partition::global_view::GlobalView;
 use crate::state_machine::OperationReply;
 use crate::store::StoreError;
+
+/// All partitions, in their order. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct Partitions {
+    pub(crate) all: Arc<[Partition]>,
+    pub(crate) count: PartitionCount,
+}
+
+impl Partitions {
+    pub(crate) fn id_of(&self, key: &RecordKey) -> PartitionId {
+        PartitionId(holdfast_client::keys::partition(key.tenant.as_str(), &key.key, self.count.get()))
+    }
+
+    pub(crate) fn of(&self, key: &RecordKey) -> Result<&Partition, Failure> {
+        self.by_id(self.id_of(key))
+    }
+
+    pub(crate) fn by_id(&self, id: PartitionId) -> Result<&Partition, Failure> {
+        self.all.get(usize::from(id.0)).ok_or_else(|| unexpected_reply(&id))
+    }
+}
+
+impl Deref for Partitions {
+    type Target = [Partition];
+
+    fn deref(&self) -> &[Partition] {
+        &self.all
+    }
+}
 
 /// One partition of the region. Cheap to clone.
 #[derive(Clone)]

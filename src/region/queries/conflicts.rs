@@ -39,9 +39,15 @@ pub struct ConflictDetails {
     pub answer: Option<Envelope>,
 }
 
-impl Region {
-    fn global_replica(&self, partition: PartitionId) -> Option<&crate::global_groups::Replica> {
-        self.global()?.replica(partition)
+/// The conflicts that the regions have found.
+#[derive(Clone, Copy)]
+pub struct Conflicts<'a> {
+    pub(in crate::region) region: &'a Region,
+}
+
+impl<'a> Conflicts<'a> {
+    fn global_replica(self, partition: PartitionId) -> Option<&'a crate::global_groups::Replica> {
+        self.region.global()?.replica(partition)
     }
 
     /// The open conflicts of a partition after the given one, the oldest first: at most `limit`, with at most
@@ -49,8 +55,8 @@ impl Region {
     ///
     /// # Errors
     /// If the store cannot be read.
-    pub fn open_conflicts(
-        &self,
+    pub fn open(
+        self,
         partition: PartitionId,
         after: Option<(LogTime, TaskId)>,
         (limit, most_bytes): (usize, usize),
@@ -59,7 +65,7 @@ impl Region {
         let read = || -> Result<Vec<ConflictDetails>, StoreError> {
             let (mut found, mut bytes) = (Vec::new(), 0_usize);
             for (id, task) in replica.open_tasks(after, limit)? {
-                let conflict = self.conflict_details(replica, id, task)?;
+                let conflict = self.details(replica, id, task)?;
                 let sizes = conflict.other_responses.iter().chain(&conflict.answer).map(|envelope| envelope.body.len());
                 bytes = sizes.fold(bytes, usize::saturating_add);
                 if !found.is_empty() && bytes > most_bytes {
@@ -76,13 +82,13 @@ impl Region {
     ///
     /// # Errors
     /// If the store cannot be read.
-    pub fn oldest_conflicts(
-        &self,
+    pub fn oldest(
+        self,
         after: Option<(LogTime, TaskId)>,
         limit: usize,
     ) -> Result<Vec<(PartitionId, TaskId, Task)>, Failure> {
         let mut oldest = Vec::new();
-        for replica in self.global().into_iter().flat_map(|global| global.replicas()) {
+        for replica in self.region.global().into_iter().flat_map(|global| global.replicas()) {
             let open = replica.open_tasks(after, limit).map_err(|error| unexpected_reply(&error))?;
             oldest.extend(open.into_iter().map(|(id, task)| (replica.group().partition(), id, task)));
             oldest.sort_by_key(|(_, id, task)| (task.found_at, *id));
@@ -95,8 +101,8 @@ impl Region {
     ///
     /// # Errors
     /// If the store cannot be read.
-    pub fn count_open_conflicts(&self, limit: usize) -> Result<usize, Failure> {
-        let mut replicas = self.global().into_iter().flat_map(|global| global.replicas());
+    pub fn count_open(self, limit: usize) -> Result<usize, Failure> {
+        let mut replicas = self.region.global().into_iter().flat_map(|global| global.replicas());
         let counted = replicas
             .try_fold(0, |count, replica| replica.open_tasks(None, limit - count).map(|open| count + open.len()));
         counted.map_err(|error| unexpected_reply(&error))
@@ -106,7 +112,7 @@ impl Region {
     ///
     /// # Errors
     /// If the store cannot be read.
-    pub fn conflict_summary(&self, partition: PartitionId, id: TaskId, task: Task) -> Result<ConflictDetails, Failure> {
+    pub fn summary(self, partition: PartitionId, id: TaskId, task: Task) -> Result<ConflictDetails, Failure> {
         let record = self.global_replica(partition).map(|replica| replica.record(&task.key)).transpose();
         let record = record.map_err(|error| unexpected_reply(&error))?.flatten();
         let endpoint = record.and_then(|record| record.endpoint().cloned());
@@ -117,16 +123,15 @@ impl Region {
     ///
     /// # Errors
     /// If the store cannot be read.
-    pub fn open_conflict(&self, (partition, id): (PartitionId, TaskId)) -> Result<Option<ConflictDetails>, Failure> {
+    pub fn find_open(self, (partition, id): (PartitionId, TaskId)) -> Result<Option<ConflictDetails>, Failure> {
         let Some(replica) = self.global_replica(partition) else { return Ok(None) };
         let is_open = |task: &Task| matches!(task.state, TaskState::Open | TaskState::Acknowledged { .. });
-        let read =
-            || replica.task(id)?.filter(is_open).map(|task| self.conflict_details(replica, id, task)).transpose();
+        let read = || replica.task(id)?.filter(is_open).map(|task| self.details(replica, id, task)).transpose();
         read().map_err(|error| unexpected_reply(&error))
     }
 
-    fn conflict_details(
-        &self,
+    fn details(
+        self,
         replica: &crate::global_groups::Replica,
         id: TaskId,
         task: Task,
@@ -152,14 +157,14 @@ impl Region {
     /// # Errors
     /// If the store cannot be read.
     pub async fn next_ledger_entries(
-        &self,
+        self,
         after: &BTreeMap<PartitionId, u64>,
         limit: usize,
         until: Monotonic,
     ) -> Result<Vec<(PartitionId, LedgerEntry)>, Failure> {
         loop {
             let mut found = Vec::new();
-            for partition in self.partition_count().all() {
+            for partition in self.region.partition_count().all() {
                 let Some(replica) = self.global_replica(partition) else { return Ok(found) };
                 let last = after.get(&partition).copied().unwrap_or_default();
                 let left = limit.saturating_sub(found.len());
@@ -178,12 +183,14 @@ impl Region {
     ///
     /// # Errors
     /// If the store cannot be read, or this node lacks the conflict and cannot catch up.
-    pub async fn conflict_tenant(
-        &self,
+    pub async fn tenant_of(
+        self,
         (partition, id): (PartitionId, TaskId),
         until: Monotonic,
     ) -> Result<Option<TenantId>, Failure> {
-        let (Some(global), Some(replica)) = (self.global(), self.global_replica(partition)) else { return Ok(None) };
+        let (Some(global), Some(replica)) = (self.region.global(), self.global_replica(partition)) else {
+            return Ok(None);
+        };
         let read = || replica.task(id).map_err(|error| unexpected_reply(&error));
         if read()?.is_none() {
             global.propose(partition, None, until).await.map_err(from_propose_error)?;
@@ -196,8 +203,8 @@ impl Region {
     ///
     /// # Errors
     /// If there is no outcome.
-    pub async fn take_conflict(
-        &self,
+    pub async fn take(
+        self,
         (partition, id): (PartitionId, TaskId),
         worker: &str,
         instead_of: Option<&str>,
@@ -211,8 +218,8 @@ impl Region {
     ///
     /// # Errors
     /// If there is no outcome.
-    pub async fn close_conflict(
-        &self,
+    pub async fn close(
+        self,
         (partition, task): (PartitionId, TaskId),
         verdict: TaskVerdict,
         signature: &Signature,
@@ -223,12 +230,12 @@ impl Region {
     }
 
     async fn propose_for_conflict(
-        &self,
+        self,
         partition: PartitionId,
         command: GlobalCommand,
         until: Monotonic,
     ) -> Result<Option<String>, Failure> {
-        match self.global() {
+        match self.region.global() {
             Some(global) => propose_home_command(global, partition, command, until).await,
             None => Ok(Some("a single-region cluster has no conflicts".to_owned())),
         }

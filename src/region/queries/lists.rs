@@ -61,16 +61,22 @@ struct Candidate {
     merged: Option<MergedRecord>,
 }
 
-impl Region {
+/// Lists and watches of a tenant's keys.
+#[derive(Clone, Copy)]
+pub struct KeyQueries<'a> {
+    pub(in crate::region) region: &'a Region,
+}
+
+impl KeyQueries<'_> {
     /// Checks up to `limit` keys. Scans run one at a time, with pauses that leave the processors to calls on keys.
     ///
     /// # Errors
     /// If the store cannot be read, or other scans take the time up to `until`.
-    pub async fn scan_keys(&self, scan: &KeyScan, limit: usize, until: Monotonic) -> Result<ScannedKeys, Failure> {
-        let partition = self.partition_by_id(scan.partition)?.clone();
+    pub async fn scan(self, scan: &KeyScan, limit: usize, until: Monotonic) -> Result<ScannedKeys, Failure> {
+        let partition = self.region.partitions.by_id(scan.partition)?.clone();
         partition.check_running()?;
         let turn = async {
-            let next_read = Arc::clone(&self.next_list_read).lock_owned().await;
+            let next_read = Arc::clone(&self.region.next_list_read).lock_owned().await;
             let pause = next_read.since(clock::monotonic());
             if !pause.is_zero() {
                 tokio::time::sleep(pause).await;
@@ -95,11 +101,11 @@ impl Region {
     /// # Errors
     /// If the store cannot be read.
     pub async fn next_unfinished_tenant(
-        &self,
+        self,
         partition: PartitionId,
         after: Option<TenantId>,
     ) -> Result<Option<TenantId>, Failure> {
-        let partition = self.partition_by_id(partition)?.clone();
+        let partition = self.region.partitions.by_id(partition)?.clone();
         partition.check_running()?;
         let found = platform::run_blocking(move || {
             let next = |group: &Group| group.store().next_tenant(KeyedRows::Unfinished, after.as_ref());

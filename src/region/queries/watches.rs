@@ -7,8 +7,8 @@ use std::time::Duration;
 use crate::clock::{self, Monotonic};
 use crate::ids::{PartitionId, TenantId};
 use crate::limits;
-use crate::region::Region;
 use crate::region::failure::{Cause, Failure, RETRY, overloaded};
+use crate::region::queries::lists::KeyQueries;
 use crate::reservation::summary::KeySummary;
 use crate::state_machine::PositionGone;
 use crate::telemetry::metrics::Overload;
@@ -60,15 +60,15 @@ pub enum WatchError {
     Failed(Failure),
 }
 
-impl Region {
+impl KeyQueries<'_> {
     /// The position after everything that this node has applied.
     #[must_use]
-    pub fn watch_position(&self) -> WatchPosition {
+    pub fn watch_position(self) -> WatchPosition {
         let restores =
-            self.groups().map(|group| group.state().homes.values().map(|home| home.epochs.incarnation).max());
+            self.region.groups().map(|group| group.state().homes.values().map(|home| home.epochs.incarnation).max());
         let restores = restores.flatten().fold(0, u64::wrapping_add);
-        let name = format!("{} {} {restores}", self.settings.group.cluster_id, self.settings.region);
-        let indexes = self.groups().map(|group| group.feed().position()).collect();
+        let name = format!("{} {} {restores}", self.region.settings.group.cluster_id, self.region.settings.region);
+        let indexes = self.region.groups().map(|group| group.feed().position()).collect();
         WatchPosition { logs: crc32c::crc32c(name.as_bytes()).into(), indexes }
     }
 
@@ -77,15 +77,15 @@ impl Region {
     ///
     /// # Errors
     /// If events are missing, too many calls wait, or there are none and this node may be cut off from a leader.
-    pub async fn watch_keys(
-        &self,
+    pub async fn watch(
+        self,
         tenant: &TenantId,
         position: &mut WatchPosition,
         until: Monotonic,
         is_ending: impl Fn() -> bool,
     ) -> Result<Vec<KeySummary>, WatchError> {
         let _permit =
-            self.watch_permits.try_acquire().map_err(|_| WatchError::Failed(overloaded(Overload::Watches)))?;
+            self.region.watch_permits.try_acquire().map_err(|_| WatchError::Failed(overloaded(Overload::Watches)))?;
         let own = self.watch_position();
         if position.logs != own.logs || position.indexes.len() != own.indexes.len() {
             return Err(WatchError::Gone);
@@ -98,7 +98,7 @@ impl Region {
             }
             if left.is_zero() {
                 // Without a leader this node gets no entries, so it does not know that nothing has happened.
-                let cut_off = self.health_problems().map(|why| Cause::other(why, RETRY).definite());
+                let cut_off = self.region.health().problems().map(|why| Cause::other(why, RETRY).definite());
                 return cut_off.map_or(Ok(events), |failure| Err(WatchError::Failed(failure)));
             }
             match is_behind {
@@ -110,13 +110,13 @@ impl Region {
 
     /// Reads each feed once. Returns the events, and whether a feed has more.
     fn read_feeds(
-        &self,
+        self,
         tenant: &TenantId,
         position: &mut WatchPosition,
     ) -> Result<(Vec<KeySummary>, bool), PositionGone> {
         // The first partition varies with the position, so that a slow caller does not fall behind in the last ones only.
         let sum = position.indexes.iter().fold(0_u64, |sum, index| sum.wrapping_add(*index));
-        let mut feeds: Vec<_> = self.groups().map(|group| group.feed()).zip(&mut position.indexes).collect();
+        let mut feeds: Vec<_> = self.region.groups().map(|group| group.feed()).zip(&mut position.indexes).collect();
         let first = crc32c::crc32c(&sum.to_be_bytes()) as usize % feeds.len();
         feeds.rotate_left(first);
         let (mut events, mut is_behind) = (Vec::new(), false);

@@ -14,9 +14,9 @@ fn of_another(name: &str) -> ReserveCall {
 }
 
 async fn complete(node: &Fixture, call: &ReserveCall) {
-    let token = token(&node.region.reserve(call, test_deadline()).await.unwrap().outcome);
+    let token = token(&node.region.keys().reserve(call, test_deadline()).await.unwrap().outcome);
     let call = CompleteCall { key: call.key.clone(), token, envelope: envelope(), retention_ms: None };
-    node.region.complete(&call, test_deadline()).await.unwrap();
+    node.region.keys().complete(&call, test_deadline()).await.unwrap();
 }
 
 fn other_nonce(call: ReserveCall) -> ReserveCall {
@@ -29,13 +29,13 @@ fn other_nonce(call: ReserveCall) -> ReserveCall {
 async fn calls_that_wait_take_no_room_from_those_that_do_not() {
     let node = Fixture::sole_voter().await;
     complete(&node, &reserve("done")).await;
-    node.region.reserve(&reserve("held"), test_deadline()).await.unwrap();
-    node.region.reserve(&of_another("held"), test_deadline()).await.unwrap();
+    node.region.keys().reserve(&reserve("held"), test_deadline()).await.unwrap();
+    node.region.keys().reserve(&of_another("held"), test_deadline()).await.unwrap();
     let with_wait = |call| ReserveCall { wait: Duration::from_secs(600), ..other_nonce(call) };
     let wait = with_wait(reserve("held"));
     let region = &node.region;
     let mut waiting: FuturesUnordered<_> =
-        (0..limits::MAX_WAITERS).map(|_| region.reserve(&wait, test_deadline())).collect();
+        (0..limits::MAX_WAITERS).map(|_| region.keys().reserve(&wait, test_deadline())).collect();
     let share = limits::MAX_WAITERS - limits::MAX_WAITERS / (limits::TENANT_SHARE_FACTOR + 1);
     let mut returned = Vec::new();
     while returned.len() < limits::MAX_WAITERS - share {
@@ -44,13 +44,13 @@ async fn calls_that_wait_take_no_room_from_those_that_do_not() {
     let in_progress = |outcome: &ReserveOutcome| matches!(outcome, ReserveOutcome::InProgress { .. });
     assert!(returned.iter().all(in_progress), "calls without a place to wait get the current state");
     let other = with_wait(of_another("held"));
-    let mut other = std::pin::pin!(region.reserve(&other, test_deadline()));
+    let mut other = std::pin::pin!(region.keys().reserve(&other, test_deadline()));
     let short = Duration::from_millis(300);
     assert!(tokio::time::timeout(short, &mut other).await.is_err(), "another tenant's call waits");
     assert!(tokio::time::timeout(short, waiting.next()).await.is_err(), "and so do those that have a place");
-    let replay = region.reserve(&with_wait(reserve("done")), test_deadline()).await.unwrap().outcome;
+    let replay = region.keys().reserve(&with_wait(reserve("done")), test_deadline()).await.unwrap().outcome;
     assert!(matches!(replay, ReserveOutcome::Replay(_)), "{replay:?}");
-    let granted = region.reserve(&with_wait(reserve("new")), test_deadline()).await.unwrap().outcome;
+    let granted = region.keys().reserve(&with_wait(reserve("new")), test_deadline()).await.unwrap().outcome;
     assert!(matches!(granted, ReserveOutcome::Granted(_)), "{granted:?}");
 }
 
@@ -58,18 +58,18 @@ async fn calls_that_wait_take_no_room_from_those_that_do_not() {
 async fn a_tenant_that_holds_many_keys_leaves_room_for_others() {
     let node = Fixture::sole_voter().await;
     for number in 0..8 {
-        node.region.reserve(&reserve(&format!("a{number}")), test_deadline()).await.unwrap();
+        node.region.keys().reserve(&reserve(&format!("a{number}")), test_deadline()).await.unwrap();
     }
     let may = |call: &ReserveCall, most| leader(&node).grant_leases.has_room(&call.key.tenant, most);
     assert!(may(&reserve("b"), 11) && !may(&reserve("b"), 10), "eight are four times what is free of ten");
     assert!(may(&of_another("b"), 10) && may(&of_another("b"), 9) && !may(&of_another("b"), 8));
     let back = ReleaseCall(GrantCall { key: key("a0"), token: token_of(&node, "a0").await });
-    node.region.release(&back, test_deadline()).await.unwrap();
+    node.region.keys().release(&back, test_deadline()).await.unwrap();
     assert!(may(&reserve("b"), 10), "a released key is not held any more");
 }
 
 async fn token_of(node: &Fixture, name: &str) -> String {
-    token(&node.region.reserve(&reserve(name), test_deadline()).await.unwrap().outcome)
+    token(&node.region.keys().reserve(&reserve(name), test_deadline()).await.unwrap().outcome)
 }
 
 /// Policy files that a later version accepted, and that this one cannot parse.
@@ -81,9 +81,9 @@ async fn policies_that_cannot_be_read_refuse_new_grants_and_no_replay() {
     let kind = cluster_config::ConfigChange::SetPolicies { expected: 0, sources: vec![source], policies: Vec::new() };
     let signature = cluster_config::Signature { actor: "ada".into(), reason: "a test".into() };
     first(&node).propose_config(cluster_config::ConfigCommand { signature, kind }).await.unwrap();
-    let read = node.region.with_effective_policy(&key("done").tenant, &reserve("done").endpoint, |_, _| ());
+    let read = node.region.config().with_effective_policy(&key("done").tenant, &reserve("done").endpoint, |_, _| ());
     assert!(read.is_err(), "this version cannot parse them");
-    let outcome = async |call| node.region.reserve(&call, test_deadline()).await.map(|placed| placed.outcome);
+    let outcome = async |call| node.region.keys().reserve(&call, test_deadline()).await.map(|placed| placed.outcome);
     let replay = outcome(reserve("done")).await;
     assert!(matches!(replay, Ok(ReserveOutcome::Replay(_))), "{replay:?}");
     let other = ReserveCall { fingerprint: fingerprint(8), ..reserve("done") };
@@ -100,7 +100,7 @@ async fn a_node_that_knows_less_than_before_it_started_grants_no_new_key() {
     let node = Fixture::sole_voter().await;
     complete(&node, &reserve("done")).await;
     first(&node).group.simulate_crash();
-    let outcome = async |call| node.region.reserve(&call, test_deadline()).await.map(|placed| placed.outcome);
+    let outcome = async |call| node.region.keys().reserve(&call, test_deadline()).await.map(|placed| placed.outcome);
     let replay = outcome(reserve("done")).await;
     assert!(matches!(replay, Ok(ReserveOutcome::Replay(_))), "{replay:?}");
     let refused = outcome(reserve("new")).await;

@@ -22,12 +22,12 @@ fn us() -> RegionName {
 
 async fn reserve_with(node: &Fixture, name: &str, nonce: &[u8]) -> ReserveOutcome {
     let call = ReserveCall { nonce: Some(Nonce::parse(nonce).unwrap()), ..reserve(name) };
-    node.region.reserve(&call, test_deadline()).await.unwrap().outcome
+    node.region.keys().reserve(&call, test_deadline()).await.unwrap().outcome
 }
 
 async fn complete(node: &Fixture, name: &str, token: String) {
     let call = CompleteCall { key: key(name), token, envelope: envelope(), retention_ms: None };
-    node.region.complete(&call, test_deadline()).await.unwrap();
+    node.region.keys().complete(&call, test_deadline()).await.unwrap();
 }
 
 /// Changes the cluster configuration.
@@ -36,7 +36,7 @@ async fn decide(node: &Fixture, kind: cluster_config::ConfigChange) {
         signature: cluster_config::Signature { actor: "ada".into(), reason: "a test".into() },
         kind,
     };
-    assert_eq!(node.region.change_config(command, test_deadline()).await, Ok(cluster_config::ConfigReply::Done));
+    assert_eq!(node.region.config().change(command, test_deadline()).await, Ok(cluster_config::ConfigReply::Done));
 }
 
 /// The command that limits the number of unreplicated mutations.
@@ -51,7 +51,7 @@ fn lag_limit(changes: u64) -> cluster_config::ConfigChange {
 /// cluster key, a credential.
 async fn configure_single_region(node: &Fixture) {
     let signature = cluster_config::Signature { actor: "ada".into(), reason: "a test".into() };
-    assert_eq!(node.region.rotate_cluster_key(&signature, false, test_deadline()).await, Ok(2));
+    assert_eq!(node.region.admin().rotate_cluster_key(&signature, false, test_deadline()).await, Ok(2));
     decide(node, cluster_config::ConfigChange::SetFailover(Failover::Manual)).await;
     decide(node, lag_limit(2_000)).await;
     let (name, proof) = (CredentialName::parse("ops").unwrap(), Proof::Token(Digest([7; 32])));
@@ -66,27 +66,30 @@ async fn records_and_configuration_are_replicated_before_a_second_region_joins()
     let (done, held) = (reserve_with(&node, "done", b"n1").await, reserve_with(&node, "held", b"n1").await);
     complete(&node, "done", token(&done)).await;
     assert!(region.is_single_region(), "the cluster can be extended, and no region is being added");
-    assert!(region.backfill_pending().is_some());
+    assert!(region.expansion().backfill_pending().is_some());
     configure_single_region(&node).await;
 
-    region.change_config(add_region_command("us", 4), test_deadline()).await.unwrap();
-    region.start_expansion(test_deadline()).await.unwrap();
-    let refused = region.change_config(add_region_command("ap", 5), test_deadline()).await.unwrap_err();
+    region.config().change(add_region_command("us", 4), test_deadline()).await.unwrap();
+    region.expansion().start(test_deadline()).await.unwrap();
+    let refused = region.config().change(add_region_command("ap", 5), test_deadline()).await.unwrap_err();
     assert!(matches!(refused, Failure::Unavailable { certainty: Certainty::Definite, .. }), "{refused:?}");
-    region.global().unwrap().initialize(&region.global_founders()).await.unwrap();
-    region.copy_config(test_deadline()).await.unwrap();
-    assert!(region.has_global_config());
+    region.global().unwrap().initialize(&region.expansion().global_founders()).await.unwrap();
+    region.expansion().copy_config(test_deadline()).await.unwrap();
+    assert!(region.expansion().has_global_config());
     let config = region.global().unwrap().cluster_config();
     assert_eq!(config.failover, Failover::Manual, "failover stays manual");
     assert_eq!(config.replication_limits.max_unshipped_changes, 2_000);
     assert_eq!(config.credentials.after(None).count(), 1);
-    let again = region.rotate_cluster_key(&cluster_config::Signature::default(), false, test_deadline()).await;
+    let again = region.admin().rotate_cluster_key(&cluster_config::Signature::default(), false, test_deadline()).await;
     assert!(
         matches!(again, Err(Failure::Invalid(InvalidInput::ClusterKeyIsNew { .. }))),
         "earlier grants are running: {again:?}"
     );
-    region.change_config(add_region_command("ap", 5), test_deadline()).await.unwrap();
-    assert_eq!(region.regions().into_keys().map(|name| name.to_string()).collect::<Vec<_>>(), ["ap", "eu", "us"]);
+    region.config().change(add_region_command("ap", 5), test_deadline()).await.unwrap();
+    assert_eq!(
+        region.registry().regions().into_keys().map(|name| name.to_string()).collect::<Vec<_>>(),
+        ["ap", "eu", "us"]
+    );
 
     node.wait_for_backfill().await;
     let replica = region.global().unwrap().replica(PartitionId(0)).unwrap();
@@ -121,7 +124,7 @@ async fn a_resend_while_an_epoch_begins_gets_the_same_grant() {
     let granted = reserve_with(&node, "a", b"n1").await;
     let retries = async {
         loop {
-            match region.reserve(&reserve("a"), test_deadline()).await {
+            match region.keys().reserve(&reserve("a"), test_deadline()).await {
                 Ok(placed) if placed.location.epoch == Epoch(3) => return placed.outcome,
                 Ok(_) => {}
                 // While the previous epoch ends, the router retries.
@@ -131,7 +134,7 @@ async fn a_resend_while_an_epoch_begins_gets_the_same_grant() {
         }
     };
     let home = eu().home();
-    let (again, begins) = tokio::join!(retries, region.set_global(&home, true, test_deadline()));
+    let (again, begins) = tokio::join!(retries, region.homes().set_global(&home, true, test_deadline()));
     assert_eq!(begins, Ok(()));
     let (ReserveOutcome::Granted(first), ReserveOutcome::Granted(again)) = (granted, again) else { panic!("a grant") };
     assert_eq!((again.fencing, again.repeated), (first.fencing, true));
@@ -162,7 +165,7 @@ async fn a_new_node_knows_that_its_region_was_the_only_one() {
         matches!(first(&node).deployment(&eu().home()), Deployment::Expanding(_)),
         "the merged records are not complete yet"
     );
-    let decided = node.region.change_config(add_region_command("us", 4), test_deadline()).await;
+    let decided = node.region.config().change(add_region_command("us", 4), test_deadline()).await;
     assert!(matches!(decided, Err(Failure::NotLeader { .. })), "the global group may lack the tenants: {decided:?}");
 }
 
@@ -173,7 +176,7 @@ async fn a_disk_from_before_the_expansion_does_not_make_the_cluster_single_regio
     node.propose_global(take_over(eu(), 2)).await;
     assert!(first(&node).shared_view(&eu().home()).is_none(), "no other region can have acted yet");
     node.propose_global(take_over(us(), 3)).await;
-    let result = node.region.reserve(&reserve("a"), test_deadline()).await;
+    let result = node.region.keys().reserve(&reserve("a"), test_deadline()).await;
     assert_eq!(result, Err(Failure::OtherRegion { region: us() }));
     node.propose_global(take_over(eu(), 4)).await;
     assert!(
@@ -194,7 +197,11 @@ async fn a_region_grants_local_keys_once_it_replicates_them() {
     let joined = LogOperation::Epoch { home: eu().home(), command: joined };
     let node = Fixture::extensible_follower(vec![open_operation(), joined, local()]).await;
     assert!(group(&node).record(&key("a")).unwrap().is_some());
-    assert_eq!(node.region.unreplicated_local(), 1, "a follower replicates nothing, but counts what is not replicated");
+    assert_eq!(
+        node.region.homes().unreplicated_local(),
+        1,
+        "a follower replicates nothing, but counts what is not replicated"
+    );
 }
 
 #[tokio::test]
@@ -202,7 +209,7 @@ async fn a_node_without_global_groups_answers_no_call_of_a_shared_home() {
     let joined = regional_epoch::EpochCommand::Open { epoch: Epoch(2), incarnation: 0 };
     let joined = LogOperation::Epoch { home: eu().home(), command: joined };
     let node = Fixture::follower(vec![open_operation(), grant_operation("a"), complete_operation("a"), joined]).await;
-    let result = node.region.reserve(&reserve("a"), test_deadline()).await;
+    let result = node.region.keys().reserve(&reserve("a"), test_deadline()).await;
     assert!(matches!(result, Err(Failure::NotLeader { .. })), "{result:?}");
 }
 
@@ -231,9 +238,9 @@ async fn an_endpoints_consistency_changes_with_an_epoch_and_only_that() {
         let sources = vec![cluster_config::command::PolicySource { name: "a.toml".to_owned(), text }];
         let kind = cluster_config::ConfigChange::SetPolicies { expected, sources, policies: Vec::new() };
         let signature = cluster_config::Signature { actor: "ada".into(), reason: "a test".into() };
-        region.change_config(cluster_config::ConfigCommand { signature, kind }, test_deadline()).await.unwrap();
-        assert_eq!(region.wait_for_consistency(expected + 1, test_deadline()).await, 0);
-        let status = region.home_statuses().remove(0);
+        region.config().change(cluster_config::ConfigCommand { signature, kind }, test_deadline()).await.unwrap();
+        assert_eq!(region.homes().wait_for_consistency(expected + 1, test_deadline()).await, 0);
+        let status = region.homes().statuses().remove(0);
         (status.home.epoch, status.revision, status.is_consistency_changing)
     };
     let granted_in = async |name: &str| {
@@ -266,7 +273,7 @@ async fn an_endpoints_consistency_changes_with_an_epoch_and_only_that() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_node_knows_when_the_last_home_lease_ran_out() {
     let node = Fixture::with_second_region().await;
-    let status = node.region.home_statuses().remove(0);
+    let status = node.region.homes().statuses().remove(0);
     assert!(status.lease_left > Duration::ZERO && status.lease_expired_for == Duration::ZERO, "{status:?}");
     let view = first(&node).global_view.as_ref().unwrap();
     // A lease of length 0 has expired half a second after its renewal, and the next renewal takes longer.

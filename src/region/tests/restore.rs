@@ -16,7 +16,7 @@ async fn open_restored_epoch(node: &Fixture, epoch: u64, hides_until_ms: u64) {
 
 /// Whether the grant is flagged as a possible duplicate.
 async fn is_flagged(node: &Fixture, call: ReserveCall) -> bool {
-    let outcome = node.region.reserve(&call, test_deadline()).await.unwrap().outcome;
+    let outcome = node.region.keys().reserve(&call, test_deadline()).await.unwrap().outcome;
     let ReserveOutcome::Granted(grant) = outcome else { panic!("{outcome:?}") };
     grant.possible_duplicate
 }
@@ -29,12 +29,12 @@ fn minted(epoch: u64) -> ReserveCall {
 #[tokio::test]
 async fn grants_of_keys_from_before_a_restore_are_flagged() {
     let node = Fixture::sole_voter().await;
-    let back = token(&node.region.reserve(&reserve("back"), test_deadline()).await.unwrap().outcome);
+    let back = token(&node.region.keys().reserve(&reserve("back"), test_deadline()).await.unwrap().outcome);
     let back = ReleaseCall(GrantCall { key: key("back"), token: back });
-    node.region.release(&back, test_deadline()).await.unwrap();
-    let done = token(&node.region.reserve(&reserve("done"), test_deadline()).await.unwrap().outcome);
+    node.region.keys().release(&back, test_deadline()).await.unwrap();
+    let done = token(&node.region.keys().reserve(&reserve("done"), test_deadline()).await.unwrap().outcome);
     let done = CompleteCall { key: key("done"), token: done, envelope: envelope(), retention_ms: None };
-    node.region.complete(&done, test_deadline()).await.unwrap();
+    node.region.keys().complete(&done, test_deadline()).await.unwrap();
 
     open_restored_epoch(&node, 6, 1).await;
     assert!(!is_flagged(&node, reserve("a")).await, "records of that time would have expired");
@@ -44,7 +44,7 @@ async fn grants_of_keys_from_before_a_restore_are_flagged() {
     assert!(is_flagged(&node, reserve("back")).await, "and so may a key that was released before");
     assert!(is_flagged(&node, minted(6)).await);
     assert!(!is_flagged(&node, minted(7)).await, "the key is newer than the restore");
-    let replay = node.region.reserve(&reserve("done"), test_deadline()).await.unwrap().outcome;
+    let replay = node.region.keys().reserve(&reserve("done"), test_deadline()).await.unwrap().outcome;
     assert!(matches!(replay, ReserveOutcome::Replay(_)), "{replay:?}");
 
     open_restored_epoch(&node, 8, 1).await;
@@ -55,7 +55,7 @@ async fn grants_of_keys_from_before_a_restore_are_flagged() {
 async fn a_key_that_a_restore_may_have_forgotten_is_not_reported_as_absent() {
     let node = Fixture::sole_voter().await;
     let is_known = async |call: ReserveCall| {
-        let found = node.region.lookup(&LookupCall(call.key), test_deadline()).await;
+        let found = node.region.keys().lookup(&LookupCall(call.key), test_deadline()).await;
         found.map(|placed| placed.outcome.is_some())
     };
     assert_eq!(is_known(reserve("a")).await, Ok(false));
@@ -71,10 +71,10 @@ async fn a_key_that_a_restore_may_have_forgotten_is_not_reported_as_absent() {
 async fn a_restored_region_accepts_no_second_region() {
     let node = Fixture::sole_voter().await;
     open_restored_epoch(&node, 7, 1).await;
-    let result = node.region.change_config(add_region_command("us", 4), test_deadline()).await;
+    let result = node.region.config().change(add_region_command("us", 4), test_deadline()).await;
     assert!(
         matches!(&result, Ok(cluster_config::ConfigReply::Refused { why }) if why.contains("restored")),
         "{result:?}"
     );
-    assert!(node.region.regions().is_empty() && !node.region.needs_restart());
+    assert!(node.region.registry().regions().is_empty() && !node.region.expansion().needs_restart());
 }

@@ -57,7 +57,7 @@ async fn partitions_take_turns_to_sweep() {
     let node = Fixture::sole_voter_of(2).await;
     // The node's own sweeps wait for this test to end.
     let _turn = node.region.sweep_permit.acquire().await.unwrap();
-    let [large, small] = node.region.partitions() else { panic!("two partitions") };
+    let [large, small] = &*node.region.partitions else { panic!("two partitions") };
     add_expiring_records(large, 8 * SWEEP).await;
     add_expiring_records(small, 2 * SWEEP).await;
     wait_past_expiry(large).await;
@@ -82,7 +82,7 @@ async fn partitions_take_turns_to_sweep() {
 async fn a_sweep_finds_what_may_go_behind_what_has_to_stay() {
     let node = Fixture::sole_voter_of(1).await;
     let _turn = node.region.sweep_permit.acquire().await.unwrap();
-    let [partition] = node.region.partitions() else { panic!("one partition") };
+    let [partition] = &*node.region.partitions else { panic!("one partition") };
     add_expiring_records(partition, 3 * SWEEP).await;
     wait_past_expiry(partition).await;
     let tagged = TaggedKey::mint("us", 1, 1, [7; 10]).unwrap();

@@ -31,17 +31,17 @@ fn report(reporter: &str, sequence: u64, endpoints: usize) -> Report {
 }
 
 async fn send(node: &Fixture, report: Report) -> Result<(), Failure> {
-    node.region.report_traffic(Arc::new(report), test_deadline()).await
+    node.region.traffic().report(Arc::new(report), test_deadline()).await
 }
 
 fn summary(node: &Fixture) -> TrafficSummary {
-    node.region.traffic(ALL_DAYS).unwrap()
+    node.region.traffic().summary(ALL_DAYS).unwrap()
 }
 
 async fn upgrade(node: &Fixture) {
     let kind = cluster_config::ConfigChange::SetVersion(ClusterVersion::NEWEST);
     let command = cluster_config::ConfigCommand { signature: cluster_config::Signature::default(), kind };
-    node.region.change_config(command, test_deadline()).await.unwrap();
+    node.region.config().change(command, test_deadline()).await.unwrap();
 }
 
 /// Advances log time to the beginning of a later day, and returns that day.
@@ -81,7 +81,7 @@ async fn days_and_gaps_are_read_until_they_expire() {
     let later = skip_days(&node, 2).await;
     send(&node, Report { is_last: true, ..report("finished", 2, 1) }).await.unwrap();
     let read = |days| {
-        let TrafficSummary { days_with_reports, endpoints, gaps, .. } = node.region.traffic(days).unwrap();
+        let TrafficSummary { days_with_reports, endpoints, gaps, .. } = node.region.traffic().summary(days).unwrap();
         let programs: Vec<_> = gaps.into_iter().map(|gap| gap.program).collect();
         (days_with_reports, endpoints.values().map(Counts::requests).sum::<u64>(), programs.concat())
     };
@@ -106,18 +106,18 @@ async fn the_global_group_inherits_sums_and_reporters() {
     upgrade(&node).await;
     send(&node, report("a", 1, endpoints)).await.unwrap();
     let before = summary(&node);
-    region.change_config(add_region_command("us", 4), test_deadline()).await.unwrap();
-    region.start_expansion(test_deadline()).await.unwrap();
+    region.config().change(add_region_command("us", 4), test_deadline()).await.unwrap();
+    region.expansion().start(test_deadline()).await.unwrap();
     assert!(send(&node, report("a", 2, 1)).await.is_err(), "a report during the copy is not acknowledged");
-    region.global().unwrap().initialize(&region.global_founders()).await.unwrap();
-    region.copy_config(test_deadline()).await.unwrap();
-    assert!(region.has_global_config());
+    region.global().unwrap().initialize(&region.expansion().global_founders()).await.unwrap();
+    region.expansion().copy_config(test_deadline()).await.unwrap();
+    assert!(region.expansion().has_global_config());
     assert_eq!((summary(&node), before.endpoints.len()), (before, endpoints));
 
     for sequence in [1, 2, 2] {
         send(&node, report("a", sequence, 1)).await.unwrap();
     }
-    region.copy_config(test_deadline()).await.unwrap();
+    region.expansion().copy_config(test_deadline()).await.unwrap();
     assert_eq!(summary(&node).endpoints[&id(0)].requests(), 2, "a late copy changes nothing");
 }
 

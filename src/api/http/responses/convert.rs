@@ -12,7 +12,7 @@ use super::{
 };
 use crate::api::encode::group_state;
 use crate::ids::RecordKey;
-use crate::region::admin::health::Topology;
+use crate::region::Topology;
 use crate::region::admin::status;
 use crate::region::calls::KeyLocation;
 use crate::telemetry;

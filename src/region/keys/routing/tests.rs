@@ -9,7 +9,7 @@ async fn a_new_leader_knows_a_local_grant_once_it_has_caught_up() {
     let leader = partition.slot.leader().unwrap();
     partition.slot.end(&leader);
     let key = key("a");
-    let (served, ()) = tokio::join!(node.region.lead_key_call(&key, test_deadline()), async {
+    let (served, ()) = tokio::join!(node.region.keys().lead_key_call(&key, test_deadline()), async {
         partition.group.propose(local_grant_operation("a")).await.unwrap();
         partition.slot.serve(&PartitionLeader::new(leader.term));
     });

@@ -1,0 +1,44 @@
+//! What the partitions of a node are started with.
+
+use crate::cluster_config::state::AllowedTenants;
+use crate::cluster_config::version::ClusterVersion;
+use crate::ids::{Epoch, HomeId, PartitionCount, RegionName};
+use crate::policy::Severity;
+use crate::raft::GroupSettings;
+
+/// Settings of a region.
+#[derive(Clone, Debug)]
+pub struct RegionSettings {
+    /// The region's name.
+    pub region: RegionName,
+    /// The homes with which the cluster was created.
+    pub homes: Vec<HomeId>,
+    /// Number of partitions of the cluster.
+    pub partitions: PartitionCount,
+    /// The regions with which the cluster was created. Empty if this node has no replicas of global groups.
+    pub regions: Vec<RegionName>,
+    /// Which tenants may have keys.
+    pub tenants: AllowedTenants,
+    /// The severity whose defaults apply to endpoints that no policy names.
+    pub default_severity: Severity,
+    /// Version of the fingerprints that are computed for new keys: 1 or 2. `None` follows the cluster's version.
+    pub fingerprint_version: Option<u32>,
+    /// The newest version with which this node lets a new cluster start.
+    pub initial_version: ClusterVersion,
+    /// Free bytes on the data disk under which no grant is made.
+    pub min_free_disk_bytes: u64,
+    /// Accept a clock that jumped ahead by over an hour, without an operator.
+    pub accept_clock_jump: bool,
+    /// Generates the secret of a cluster key. Randomness is passed in.
+    pub generate_secret: fn() -> std::io::Result<[u8; 32]>,
+    /// Settings of the Raft groups.
+    pub group: GroupSettings,
+}
+
+impl RegionSettings {
+    /// The last epoch in which the region was the only one, if the cluster was created with it alone: no other region
+    /// could take over from it.
+    pub(super) fn single_region_until(&self) -> Option<Epoch> {
+        self.regions.iter().all(|region| *region == self.region).then_some(Epoch::FIRST)
+    }
+}
