@@ -8,8 +8,8 @@ import (
 
 // Do calls effect once for the key of an operation, or returns the stored response. It extends the lease meanwhile.
 //
-// If effect is not called, the error is that of [Client.Reserve] or [Grant.Start]. An error of effect is returned as it
-// is: with [ErrNotNow] the key is released, after any other error or a panic it lapses.
+// If effect is not called, the error is that of [Client.Reserve] or [Grant.Start]. An error of effect is returned with a
+// verdict: with [ErrNotNow] the key is released, after any other error or a panic it lapses.
 //
 // Once effect has succeeded Do returns no error, even if ctx has ended. If the store does not confirm the response
 // within 5 s, the verdict is [Unrecorded], and the client retries for five minutes.
@@ -38,6 +38,10 @@ func (c *Client) Do(ctx context.Context, op Operation, effect func(context.Conte
 	verdict, failure := e.leave(disposition, defaultRecordTimeout)
 	if failure != nil {
 		c.log.Warn("a key was not released, and lapses", "endpoint", op.Endpoint, "error", failure)
+	}
+	// That one call of the effect did nothing must not read as if the whole operation did nothing.
+	if inner, ok := errors.AsType[*Error](err); ok && inner.Definite && disposition != Release {
+		err = &Error{inner.Code, "within the effect: " + err.Error(), false, inner.Retryable, inner.RetryAfter, err}
 	}
 	return Result{response, verdict}, err
 }

@@ -38,7 +38,7 @@ type Error struct {
 
 func (e *Error) Error() string { return "holdfast: " + e.Code + ": " + e.Message }
 
-// Unwrap returns the error of the caller's context, or that of the Base of a [Transport].
+// Unwrap returns the error of the caller's context, of the Base of a [Transport], or of the function of [Client.Do].
 func (e *Error) Unwrap() error { return e.cause }
 
 // Timeout reports whether a time limit has ended the call.

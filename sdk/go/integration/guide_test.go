@@ -1,0 +1,49 @@
+package integration
+
+import (
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"syscall"
+	"testing"
+
+	"holdfast.invalid/holdfast/internal/check"
+	"holdfast.invalid/holdfast/keys"
+)
+
+// The guide's installation runs as it is written. Git maps its address to a local repository, and may use no other.
+func TestTheGuideWorksInANewProject(t *testing.T) {
+	t.Parallel()
+	guide, repository, project := string(check.Must(os.ReadFile("../../../docs/guides/go.md"))), t.TempDir(), t.TempDir()
+	shell := func(folder, script string) string {
+		command := exec.Command("sh", "-ec", script)
+		command.Dir = folder
+		// With fixed dates the same sources are the same version in Go's caches.
+		command.Env = append(command.Environ(), "GIT_AUTHOR_DATE=1700000000 +0000", "GIT_COMMITTER_DATE=1700000000 +0000",
+			"GIT_ALLOW_PROTOCOL=file", "GOINSECURE=git.example.com", "GIT_CONFIG_GLOBAL="+filepath.Join(repository, ".git", "global"))
+		return output(command)
+	}
+	check.OK(t, os.CopyFS(filepath.Join(repository, "sdk", "go"), os.DirFS("..")))
+	shell(repository, `git init -b main; git add .; git -c user.name=test -c user.email=test@example.com commit -m test
+		for name in holdfast holdfast.git; do git config --global --add "url.file://$PWD.insteadOf" https://git.example.com/$name; done`)
+
+	local := strings.NewReplacer("127.0.0.1:7400", store.Address, "127.0.0.1:3000", "127.0.0.1:0")
+	for _, file := range regexp.MustCompile("(?s)```go\n// (\\w+\\.go)\n(.*?)```").FindAllStringSubmatch(guide, -1) {
+		check.OK(t, os.WriteFile(filepath.Join(project, file[1]), []byte(local.Replace(file[2])), 0o600))
+	}
+	scripts := regexp.MustCompile("(?s)```sh\n(.*?)```").FindAllStringSubmatch(guide, -1)
+	printed := shell(project, "go mod init shop\n"+scripts[0][1]+"go build; go test -vet=off -v; go mod graph")
+	check.Equal(t, strings.Contains(printed, "--- PASS: TestRefund"), true)
+	check.Equal(t, regexp.MustCompile(`gin-gonic|labstack|go-chi|jackc|lib/pq|honnef|protocompile`).FindString(printed), "")
+
+	server := exec.Command(filepath.Join(project, "shop"))
+	address := background(t, server, `listening on (\S+)\n`)[0]
+	curl := strings.NewReplacer("127.0.0.1:3000", address, "order-7", keys.New()).Replace(scripts[1][1])
+	answers := regexp.MustCompile(`(?s)201 Created.*?Idempotency-Status: (\w+).*?(\{.*?\})`).FindAllStringSubmatch(shell(project, curl+curl), -1)
+	check.Equal(t, len(answers), 2)
+	check.Equal(t, []string{answers[0][1], answers[1][1], answers[1][2]}, []string{"executed", "replayed", answers[0][2]})
+	check.OK(t, server.Process.Signal(syscall.SIGTERM))
+	check.OK(t, server.Wait())
+}
