@@ -18,7 +18,7 @@ from pathlib import Path
 from . import incident, planted, scenario, table
 from .bug import Bug
 from .clients import Clients
-from .soak import kills, latency, sagas
+from .soak import kills, languages, latency, sagas
 from .soak.fleet import Setup
 from .store import single_node
 from .suite import Failure, Suite
@@ -43,10 +43,11 @@ class _Soak:
 _SOAKS = {
     "kills": _Soak(kills.run, 200, [(planted.LOSES_THE_DUPLICATE_FLAG, 8, "an unmarked second effect")]),
     "sagas": _Soak(sagas.run, 500, [(bug, 40, "list of effects") for bug in planted.SAGA_BUGS]),
+    "languages": _Soak(languages.run, 5, [(planted.BUGS["replay"], 1, "there are 2 effects")]),
     "latency": _Soak(latency.run, 1000, [(Bug("pauses before each call", call_delay_s=0.003), 50, "are added by")]),
 }
 #: The long tests of which `test` has a short run, with its size.
-_SHORT_RUNS = {"kills": 8, "sagas": 30}
+_SHORT_RUNS = {"kills": 8, "sagas": 30, "languages": 1}
 
 
 def _arguments() -> argparse.Namespace:
@@ -70,7 +71,7 @@ def _arguments() -> argparse.Namespace:
     soak.add_argument("--only", nargs="+", choices=_SOAKS, default=list(_SOAKS))
     soak.add_argument("--targets", nargs="+", choices=TARGETS, default=list(TARGETS))
     soak.add_argument("--seed", type=int, default=int(os.environ.get("SEED") or secrets.randbelow(1_000_000)))
-    soak.add_argument("--size", type=int, help="number of kills, sagas or requests")
+    soak.add_argument("--size", type=int, help="number of kills, sagas, rounds of keys, or requests")
     arguments = parser.parse_args()
     if arguments.command == "incident" and arguments.bug and arguments.target != _PLANTED:
         repeat.error(f"--bug needs the target {_PLANTED}")

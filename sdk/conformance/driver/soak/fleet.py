@@ -13,7 +13,7 @@ from ..bug import NO_BUG, Bug
 from ..ledger import Ledger
 from ..link import Link
 from ..store import Store, single_node, three_nodes
-from ..targets import Server, Target
+from ..targets import MOUNTS, Server, Target
 from ..values import Violation, difference
 
 #: Time limit for an operation to end, with all its retries.
@@ -31,9 +31,11 @@ class Setup:
 
 
 class Fleet:
-    """A store, and a server for each target with the mount `plain`."""
+    """A store, and a server for each target."""
 
-    def __init__(self, setup: Setup, replicated: bool, recover_every_ms: int | None = None) -> None:
+    def __init__(
+        self, setup: Setup, replicated: bool, recover_every_ms: int | None = None, mounts: tuple[str, ...] = ("plain",)
+    ) -> None:
         """With a bug the store is one node behind a link, whatever `replicated` says."""
         folder = Path(tempfile.mkdtemp(prefix="fleet-", dir=setup.folder))
         self._link = None if setup.bug is NO_BUG else Link(lambda _: setup.bug)
@@ -44,7 +46,8 @@ class Fleet:
         ports = [self._link.port] if self._link else [node.port for node in nodes]
         self.store = Store(nodes)
         self.ledger = Ledger()
-        self.servers = [Server(t, folder, self.ledger, ports, {"plain": {}}, recover_every_ms) for t in setup.targets]
+        options = {name: MOUNTS[name] for name in mounts}
+        self.servers = [Server(t, folder, self.ledger, ports, options, recover_every_ms) for t in setup.targets]
 
     @contextlib.asynccontextmanager
     async def running(self) -> AsyncGenerator[None]:

@@ -13,21 +13,25 @@ from .fleet import Fleet, Setup
 
 #: The most that the median of protected requests may be above that of bare ones.
 LIMIT_MS = 4.0
+#: The most that Go and Java may add beyond what the tower layer adds in the same run.
+ABOVE_TOWER_MS = 0.5
 
 
 async def run(setup: Setup, requests: int) -> Object:
     """Returns the figures of each target. Raises a `Violation` with all of them if one is above the limit."""
     figures: Object = {}
-    above: list[str] = []
+    added: dict[str, float] = {}
     for target in setup.targets:
         fleet = Fleet(dataclasses.replace(setup, targets=[target]), replicated=False)
         async with fleet.running():
             bare_ms, protected_ms = await _medians(fleet.servers[0].port, requests)
-        added_ms = protected_ms - bare_ms
+        added_ms = added[target.name] = protected_ms - bare_ms
         figures[target.name] = f"bare {bare_ms:.2f} ms, protected {protected_ms:.2f} ms, added {added_ms:.2f} ms"
-        above += [target.name] if added_ms > LIMIT_MS else []
     listed = "".join(f"\n  {name}: {figure}" for name, figure in figures.items())
-    require(not above, f"over {LIMIT_MS} ms are added by {', '.join(above)}{listed}")
+    near_tower_ms = min(added.get("tower", LIMIT_MS) + ABOVE_TOWER_MS, LIMIT_MS)
+    for target in setup.targets:
+        limit_ms = near_tower_ms if target.language in ("Go", "Java") else LIMIT_MS
+        require(added[target.name] <= limit_ms, f"over {limit_ms:.2f} ms are added by {target.name}{listed}")
     return figures
 
 
