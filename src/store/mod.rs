@@ -147,9 +147,9 @@ impl Store {
         let directory = path.join(identity::DATABASE);
         clean_shutdown::verify(path, &directory)?;
         let manifest = wal_check::current_manifest(&directory)?;
-        let options = options::SharedOptions::new(settings);
         let global = partitions.all().map(GroupId::global).filter(|_| spans_regions);
         let groups: Vec<GroupId> = partitions.all().map(GroupId::regional).chain(global).collect();
+        let options = options::SharedOptions::new(settings, groups.len());
         let db = Arc::new(column_families::open(&directory, &options, &groups)?);
         // Safe here: this process has the database open, so no other one can write the record again.
         clean_shutdown::delete(path)?;

@@ -22,13 +22,18 @@ pub(super) struct SharedOptions {
     blocks: Cache,
     buffers: WriteBufferManager,
     buffer_bytes: usize,
+    /// Size of the filter of a write buffer, as a share of the largest size of the buffer.
+    filter_ratio: f64,
 }
 
 impl SharedOptions {
-    pub(super) fn new(settings: &StoreSettings) -> Self {
+    pub(super) fn new(settings: &StoreSettings, groups: usize) -> Self {
         let buffers = WriteBufferManager::new_write_buffer_manager(settings.write_buffer_bytes, false);
         let blocks = Cache::new_lru_cache(settings.block_cache_bytes);
-        Self { blocks, buffers, buffer_bytes: settings.write_buffer_bytes }
+        // About ten bits for a row. The filter of an empty buffer counts against the budget too, and buffers of many groups
+        // stay small, so all filters together get at most 2 % of it.
+        let filter_ratio = f64::min(0.005, 0.08 / groups as f64);
+        Self { blocks, buffers, buffer_bytes: settings.write_buffer_bytes, filter_ratio }
     }
 
     /// Options of the database. An incomplete record at the end of the write-ahead log was never acknowledged and is
@@ -91,10 +96,9 @@ impl SharedOptions {
         // A new table is soon compacted, and compressed then. Compressing it in the flush would cost more time than it
         // saves space.
         options.set_compression_per_level(&[DBCompressionType::None, DBCompressionType::Lz4]);
-        // Most reads are for new keys. Without a filter, each of them searches the write buffers. This one has about ten
-        // bits for a row.
+        // Most reads are for new keys. Without a filter, each of them searches the write buffers.
         options.set_memtable_whole_key_filtering(true);
-        options.set_memtable_prefix_bloom_ratio(0.005);
+        options.set_memtable_prefix_bloom_ratio(self.filter_ratio);
         options.set_enable_blob_files(true);
         options.set_min_blob_size(limits::BLOB_BYTES);
         options.set_blob_compression_type(DBCompressionType::Lz4);

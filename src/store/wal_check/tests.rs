@@ -203,7 +203,7 @@ fn settings() -> StoreSettings {
 }
 
 fn open(directory: &Path) -> Result<Database, rocksdb::Error> {
-    let shared = options::SharedOptions::new(&settings());
+    let shared = options::SharedOptions::new(&settings(), groups().len());
     let mut families = vec![
         ColumnFamilyDescriptor::new(DEFAULT_COLUMN_FAMILY_NAME, shared.default_family()),
         ColumnFamilyDescriptor::new(keys::LOG_FAMILY, shared.log()),
@@ -260,9 +260,10 @@ fn damage_that_rocksdb_drops_silently_is_refused() {
         let mut bytes = wal.clone();
         bytes[at] ^= flip;
         fs::write(directory.join(file), &bytes).unwrap();
-        let refused = column_families::open(&directory, &options::SharedOptions::new(&settings()), &groups())
-            .map(|_| ())
-            .unwrap_err();
+        let refused =
+            column_families::open(&directory, &options::SharedOptions::new(&settings(), groups().len()), &groups())
+                .map(|_| ())
+                .unwrap_err();
         let StoreError::Damaged(text) = &refused else { panic!("{refused}") };
         assert!(text.contains(&format!("{} at byte {third}: ", file.display())), "{text}");
         if field == "length" {
@@ -274,7 +275,10 @@ fn damage_that_rocksdb_drops_silently_is_refused() {
     copy(&source, &directory);
     fs::write(directory.join(file), &wal[..wal.len() - 1]).unwrap();
     assert_eq!(
-        count(&column_families::open(&directory, &options::SharedOptions::new(&settings()), &groups()).unwrap()),
+        count(
+            &column_families::open(&directory, &options::SharedOptions::new(&settings(), groups().len()), &groups())
+                .unwrap()
+        ),
         lengths.len() - 1
     );
 }
@@ -299,9 +303,10 @@ fn a_database_without_current_is_not_created_again() {
     let directory = dir.path().join("db");
     database(&directory, &[10]);
     fs::remove_file(directory.join("CURRENT")).unwrap();
-    let refused = column_families::open(&directory, &options::SharedOptions::new(&settings()), &groups())
-        .map(|_| ())
-        .unwrap_err();
+    let refused =
+        column_families::open(&directory, &options::SharedOptions::new(&settings(), groups().len()), &groups())
+            .map(|_| ())
+            .unwrap_err();
     assert!(matches!(&refused, StoreError::Damaged(text) if text.contains("CURRENT is missing")), "{refused}");
     for path in logs_of(&directory) {
         fs::remove_file(path).unwrap();
@@ -332,7 +337,8 @@ fn a_malformed_current_is_left_to_rocksdb() {
             damaged[at] ^= 1 << bit;
             fs::write(directory.join("CURRENT"), &damaged).unwrap();
             let refused =
-                column_families::open(&directory, &options::SharedOptions::new(&settings()), &groups()).map(|_| ());
+                column_families::open(&directory, &options::SharedOptions::new(&settings(), groups().len()), &groups())
+                    .map(|_| ());
             assert!(matches!(refused, Err(StoreError::Damaged(_))), "byte {at}, bit {bit}: {refused:?}");
         }
     }
