@@ -87,7 +87,7 @@ impl<'a> Session<'a> {
             let mut out = ResponseFrames::default();
             if open && closing.as_mut().poll(context).is_ready() {
                 open = false;
-                self.shut_down(context, &mut out);
+                self.shut_down(&mut out);
             }
             if self.incoming.is_some() && expired.as_mut().poll(context).is_ready() {
                 self.incoming = None;
@@ -104,7 +104,7 @@ impl<'a> Session<'a> {
             // check found the queue full.
             let status = self.send_queue.watch_status(context);
             if status.disconnected {
-                self.disconnect(context);
+                self.disconnect();
             }
             let has_room = status.bytes < limits::SESSION_UNSENT_BYTES;
             let read = has_room && self.read(context);
@@ -207,17 +207,17 @@ impl<'a> Session<'a> {
     }
 
     /// The node shuts down: nothing more is read, waiting calls are sent to another node, the others are answered.
-    fn shut_down(&mut self, context: &Context<'_>, out: &mut ResponseFrames) {
+    fn shut_down(&mut self, out: &mut ResponseFrames) {
         self.incoming = None;
-        for waiting in self.running.cancel(context, |call| call.may_wait) {
+        for waiting in self.running.cancel(|call| call.may_wait) {
             out.push(&failure_answer(waiting.id, &shutdown_error()));
         }
     }
 
     /// The client has disconnected: running calls continue, as they may be committed already. The others are dropped.
-    fn disconnect(&mut self, context: &Context<'_>) {
+    fn disconnect(&mut self) {
         self.stop_reading();
-        self.running.cancel(context, |call| call.may_wait);
+        self.running.cancel(|call| call.may_wait);
     }
 
     fn stop_reading(&mut self) {

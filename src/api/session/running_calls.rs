@@ -2,7 +2,7 @@
 
 use std::collections::HashSet;
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
@@ -15,7 +15,7 @@ use crate::hashing::KeyedHasher;
 
 /// A call that ends itself at its timeout can say whether it had an effect, so its own timers get this head start. They
 /// have a resolution of a millisecond.
-const GRACE: Duration = Duration::from_millis(2);
+const GRACE: Duration = Duration::from_millis(4);
 
 /// What a session knows of a call.
 #[derive(Clone, Copy, Debug)]
@@ -36,13 +36,21 @@ impl CallHead {
     }
 }
 
-struct Entry<'a>(CallHead, RunningCall<'a>);
+struct Entry<'a> {
+    head: CallHead,
+    /// `None` once the call is cancelled.
+    call: Option<RunningCall<'a>>,
+    /// Has the entry of a cancelled call polled, which removes it.
+    waker: Waker,
+}
 
 impl Future for Entry<'_> {
-    type Output = (CallHead, CallResult);
+    type Output = Option<(CallHead, CallResult)>;
 
-    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        self.1.as_mut().poll(context).map(|answer| (self.0, answer))
+    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        let Self { head, call: Some(call), waker } = self.get_mut() else { return Poll::Ready(None) };
+        waker.clone_from(context.waker());
+        call.as_mut().poll(context).map(|answer| Some((*head, answer)))
     }
 }
 
@@ -68,36 +76,38 @@ impl<'a> RunningCalls<'a> {
     pub(super) fn push(&mut self, head: CallHead, call: RunningCall<'a>) {
         self.ids.insert(head.id);
         self.wake_by(head.deadline());
-        self.calls.push(Entry(head, call));
+        self.calls.push(Entry { head, call: Some(call), waker: Waker::noop().clone() });
     }
 
     /// Runs every call that can go on. Passes those that end to `ended`: with their answer, or without one if their
     /// timeout is over.
     pub(super) fn advance(&mut self, context: &mut Context<'_>, mut ended: impl FnMut(CallHead, Option<CallResult>)) {
-        while let Poll::Ready(Some((head, answer))) = self.calls.poll_next_unpin(context) {
-            self.ids.remove(&head.id);
-            ended(head, Some(answer));
+        while let Poll::Ready(Some(entry)) = self.calls.poll_next_unpin(context) {
+            if let Some((head, answer)) = entry {
+                self.ids.remove(&head.id);
+                ended(head, Some(answer));
+            }
         }
         while let Some((due, _)) = self.timer.take_if(|(_, timer)| timer.as_mut().poll(context).is_ready()) {
-            let now = clock::monotonic().max(due);
-            let is_late = |head: &CallHead| head.deadline().is_some_and(|deadline| deadline <= now);
-            self.cancel(context, is_late).into_iter().for_each(|head| ended(head, None));
-            self.wake_by(self.calls.iter().filter_map(|call| call.0.deadline()).min());
+            // Calls that are due a moment later end too, which bounds how often all calls are looked at.
+            let is_late = |head: &CallHead| head.deadline().is_some_and(|deadline| deadline <= due.plus(GRACE / 2));
+            self.cancel(is_late).into_iter().for_each(|head| ended(head, None));
+            let left = self.calls.iter().filter(|entry| entry.call.is_some());
+            self.wake_by(left.filter_map(|entry| entry.head.deadline()).min());
         }
     }
 
     /// Drops some of the calls, and returns which.
-    pub(super) fn cancel(&mut self, context: &Context<'_>, is_chosen: impl Fn(&CallHead) -> bool) -> Vec<CallHead> {
-        let chosen: Vec<CallHead> = self.calls.iter().map(|call| call.0).filter(&is_chosen).collect();
-        if !chosen.is_empty() {
-            for head in &chosen {
-                self.ids.remove(&head.id);
+    pub(super) fn cancel(&mut self, is_chosen: impl Fn(&CallHead) -> bool) -> Vec<CallHead> {
+        let mut cancelled = Vec::new();
+        for entry in &mut self.calls {
+            if is_chosen(&entry.head) && entry.call.take().is_some() {
+                self.ids.remove(&entry.head.id);
+                entry.waker.wake_by_ref();
+                cancelled.push(entry.head);
             }
-            self.calls = std::mem::take(&mut self.calls).into_iter().filter(|call| !is_chosen(&call.0)).collect();
-            // The other calls are in a new set, and wake this task only after it has polled them there.
-            context.waker().wake_by_ref();
         }
-        chosen
+        cancelled
     }
 
     fn wake_by(&mut self, deadline: Option<Monotonic>) {
@@ -130,5 +140,6 @@ mod tests {
         })
         .await;
         assert_eq!(ended, [(2, true), (1, false), (4, true), (0, false), (3, true)]);
+        assert!(running.calls.is_empty(), "cancelled calls leave no entries");
     }
 }
