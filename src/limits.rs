@@ -224,7 +224,7 @@ pub const MAX_BATCHES_IN_FLIGHT: usize = 3;
 pub const MAX_GLOBAL_BATCHES_IN_FLIGHT: usize = 64;
 /// Batches of one home's stream in flight to the global group.
 pub const MAX_SHIPMENTS_IN_FLIGHT: usize = 16;
-/// Operations of one group that wait for a batch. Beyond it the node returns `overloaded`.
+/// Operations of one group that wait for the log. Beyond it the node returns `overloaded`.
 pub const MAX_QUEUED_OPERATIONS: usize = 4_096;
 /// Bytes of operations of one group that wait or are in flight. Beyond it the node returns `overloaded`.
 pub const MAX_QUEUED_BYTES: usize = 32 * 1024 * 1024;

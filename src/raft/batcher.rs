@@ -81,7 +81,7 @@ impl Batcher {
         if self.queued_operations() >= limits::MAX_QUEUED_OPERATIONS {
             return Err(overloaded(Overload::Operations));
         }
-        if let Some(batch) = newest.upgrade() {
+        if let Some(batch) = newest.upgrade().filter(|_| !self.queue.is_closed()) {
             match batch.add(proposal) {
                 Ok(place) => return Ok((batch, place)),
                 Err(returned) => proposal = returned,
