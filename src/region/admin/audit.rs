@@ -29,7 +29,7 @@ impl<'a> AuditLogs<'a> {
         })
     }
 
-    /// The number that the next entry of a partition's audit log gets. Partitions are numbered as for [`Self::audit`].
+    /// The number that the next entry of a partition's audit log gets. Partitions are numbered as for [`Self::entries`].
     #[must_use]
     pub fn next_number(self, partition: PartitionId) -> u64 {
         self.group_of(partition).map_or(0, |group| group.state().next_audit)

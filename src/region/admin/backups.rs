@@ -1,5 +1,4 @@
-//! What a backup of this node needs from the region: positions that make sure that nothing is missing, and a copy of the
-//! data directory.
+//! What a backup of this node needs from the region: whether it can be restored, and a copy of the data directory.
 
 use std::sync::Arc;
 
