@@ -100,7 +100,8 @@ pub(crate) fn words(path: &str, text: &str) -> Vec<String> {
     }
     let mut found = Vec::new();
     for (number, line) in numbered(text) {
-        let line = without_urls(line).to_lowercase().replace(['_', '-'], " ");
+        // The standard libraries of Go and Java have a member of this name.
+        let line = without_urls(line).to_lowercase().replace(concat!(".no", "body"), "").replace(['_', '-'], " ");
         for (word, better) in WORDS {
             if line.contains(word) {
                 found.push(format!(

@@ -22,7 +22,7 @@ use tables::ACYCLIC;
 const SKIPPED_FOLDERS: &[&str] = &[".git", "target", "node_modules"];
 /// Folders with generated data.
 const DATA_FOLDERS: &[&str] = &["golden", "vectors", "proptest-regressions"];
-const PROSE_AND_CODE: &[&str] = &["rs", "md", "proto", "ts", "py", "sh", "toml", "yml", "yaml", "html"];
+const PROSE_AND_CODE: &[&str] = &["rs", "md", "proto", "ts", "py", "go", "java", "sh", "toml", "yml", "yaml", "html"];
 
 fn read_tree(root: &Path) -> Tree {
     let mut tree = Tree::new();
@@ -59,6 +59,7 @@ fn is_written(path: &str) -> bool {
     let by_name = matches!(path, "Makefile" | ".ci/run") || path.starts_with("scripts/");
     path != LOCAL
         && !in_data_folder
+        && !path.ends_with(".pb.go")
         && (by_name || extension.is_some_and(|extension| PROSE_AND_CODE.contains(&extension)))
 }
 
@@ -147,7 +148,7 @@ fn no_path_of_one_machine() {
 
 #[test]
 fn files_are_short() {
-    hold(is_rust, checks::too_long);
+    hold(|path| is_rust(path) || path.ends_with(".go") || path.ends_with(".java"), checks::too_long);
 }
 
 #[test]

@@ -56,7 +56,7 @@ const terminateSQL = `SELECT pg_terminate_backend(pid) FROM pg_stat_activity
   AND (left(application_name, 31) <> left($1, 31) OR application_name COLLATE "C" <= $1)`
 
 // database/sql has no arrays, so lists of keys are joined by blanks, which no key has.
-const listOldSQL = `SELECT coalesce(string_agg(key, ' ' ORDER BY key), '') FROM (SELECT DISTINCT key FROM holdfast_receipts
+const oldKeysSQL = `SELECT coalesce(string_agg(key, ' ' ORDER BY key), '') FROM (SELECT DISTINCT key FROM holdfast_receipts
   WHERE tenant = $1 AND key > $2 AND written_at < now() - make_interval(secs => $3) ORDER BY key LIMIT 500) AS page`
 
 const deleteOldSQL = `DELETE FROM holdfast_receipts WHERE ctid = ANY (ARRAY(SELECT ctid FROM holdfast_receipts

@@ -80,7 +80,7 @@ func (w *Worker) Prune(ctx context.Context, olderThan time.Duration) (removed in
 	tenant := cmp.Or(w.Tenant, w.Client.Tenant())
 	for after := ""; ; {
 		var page string
-		if err := w.DB.QueryRowContext(ctx, listOldSQL, tenant, after, olderThan.Seconds()).Scan(&page); err != nil || page == "" {
+		if err := w.DB.QueryRowContext(ctx, oldKeysSQL, tenant, after, olderThan.Seconds()).Scan(&page); err != nil || page == "" {
 			return removed, err
 		}
 		var finished []string
