@@ -1,0 +1,234 @@
+package holdfast;
+
+import static java.util.Objects.requireNonNull;
+
+import holdfast.internal.Deadline;
+import holdfast.internal.RecentMap;
+import holdfast.internal.Store;
+import holdfast.internal.Tasks;
+import java.lang.System.Logger.Level;
+import java.time.Duration;
+import java.util.HashSet;
+import java.util.List;
+import java.util.Queue;
+import java.util.Set;
+import java.util.concurrent.ConcurrentLinkedQueue;
+import java.util.concurrent.Semaphore;
+import java.util.concurrent.atomic.AtomicBoolean;
+import java.util.function.BiConsumer;
+import java.util.function.Consumer;
+import java.util.function.Function;
+
+/**
+ * Executes the messages of an ordered log, such as the records of a Kafka poll, once each. It reserves their keys
+ * together, and then runs them in order until one has to wait. It is safe for all threads.
+ *
+ * @param <M> the type of a message
+ */
+public final class BatchConsumer<M> {
+    /** Reserves in flight at a time. The store commits those that arrive together with one write. */
+    private static final int MAX_CONCURRENT_CALLS = 32;
+
+    private static final int MAX_BLOCKED_KEYS = 1024;
+    /** So that no message spins between a log and its consumer. */
+    private static final Duration PAUSE = Duration.ofSeconds(1);
+    /** For all unused grants of a batch. Those that are left lapse. */
+    private static final Duration RELEASE_LIMIT = Duration.ofSeconds(15);
+    /** Every delivery of the message gets them. */
+    private static final Set<String> MESSAGE_ERRORS = Set.of("body-too-large", "request-not-comparable");
+
+    private final HoldfastClient client;
+    private final Function<M, Reservation> identify;
+    private final Handler<M> handler;
+    private final BiConsumer<M, Exception> deadLetter;
+    /** Whether the last delivery of a key had to wait. */
+    private final RecentMap<String, Boolean> blocked = new RecentMap<>(MAX_BLOCKED_KEYS);
+
+    /** Executes one message. After an exception it is delivered again, and flagged or held when its lease has ended. */
+    @FunctionalInterface
+    public interface Handler<M> {
+        void handle(M message, Execution execution) throws Exception;
+    }
+
+    /** The first {@code done} messages may be committed. All others have to be delivered again after the pause. */
+    public record Progress(int done, Duration pause) {}
+
+    /**
+     * @param identify returns the key and the fingerprint of a message, from the message alone
+     * @param deadLetter takes a message that can never run: {@code identify} threw, or its key has another payload, has
+     *     expired or has too many failed attempts. If it throws, the message is delivered again.
+     */
+    public BatchConsumer(
+            HoldfastClient client,
+            Function<M, Reservation> identify,
+            Handler<M> handler,
+            BiConsumer<M, Exception> deadLetter) {
+        this.client = requireNonNull(client);
+        this.identify = requireNonNull(identify);
+        this.handler = requireNonNull(handler);
+        this.deadLetter = requireNonNull(deadLetter);
+    }
+
+    /** Runs the handler in this thread. It logs exceptions, and throws none. */
+    public Progress consume(List<M> messages) {
+        List<Delivery> batch = messages.stream().map(Delivery::new).toList();
+        int done = 0;
+        try {
+            // The keys behind a message that still waits are not reserved and released at every delivery.
+            if (!batch.isEmpty() && Boolean.TRUE.equals(blocked.put(batch.get(0).key(), false))) {
+                if (!batch.get(0).settle()) {
+                    return new Progress(0, PAUSE);
+                }
+                done++;
+            }
+            // A second message with the same key is reserved at its turn, when the first has an outcome.
+            Set<String> keys = new HashSet<>();
+            var hasFailed = new AtomicBoolean();
+            inParallel(
+                    batch.stream()
+                            .skip(done)
+                            .filter(each -> each.reservation != null && keys.add(each.key()))
+                            .toList(),
+                    each -> each.reserve(hasFailed));
+            while (done < batch.size() && batch.get(done).settle()) {
+                done++;
+            }
+            return new Progress(done, done == batch.size() ? Duration.ZERO : PAUSE);
+        } finally {
+            Deadline limit = Deadline.in(RELEASE_LIMIT);
+            inParallel(
+                    batch.stream().filter(Delivery::hasUnusedGrant).toList(),
+                    each -> each.reserved.grant().release(limit));
+        }
+    }
+
+    /** Returns when the action has run for all. The calling thread takes part, so that it needs no free thread. */
+    private void inParallel(List<Delivery> deliveries, Consumer<Delivery> action) {
+        Queue<Delivery> queue = new ConcurrentLinkedQueue<>(deliveries);
+        var finished = new Semaphore(0);
+        Runnable work = () -> {
+            for (Delivery next = queue.poll(); next != null; next = queue.poll()) {
+                try {
+                    action.accept(next);
+                } finally {
+                    finished.release();
+                }
+            }
+        };
+        for (int i = 1; i < Math.min(deliveries.size(), MAX_CONCURRENT_CALLS); i++) {
+            client.store().caller().tasks().run(work);
+        }
+        work.run();
+        finished.acquireUninterruptibly(deliveries.size());
+    }
+
+    private static boolean canNeverRun(Exception error) {
+        if (error instanceof NotExecutedException refused) {
+            Outcome outcome = refused.outcome();
+            return outcome instanceof Outcome.Mismatch
+                    || outcome instanceof Outcome.Expired
+                    || (outcome instanceof Outcome.Limited limited
+                            && limited.limit().equals("attempts"));
+        }
+        return error instanceof StoreException failure && MESSAGE_ERRORS.contains(failure.code());
+    }
+
+    private final class Delivery {
+        final M message;
+        Reservation reservation;
+        Store.Reserved reserved;
+        RuntimeException failure;
+        boolean hasBegun;
+
+        Delivery(M message) {
+            this.message = message;
+            try {
+                reservation = identify.apply(message).withWaitFor(Duration.ZERO);
+            } catch (RuntimeException e) {
+                failure = e;
+            }
+        }
+
+        String key() {
+            return reservation == null ? "" : reservation.tenant() + " " + reservation.key();
+        }
+
+        boolean hasUnusedGrant() {
+            return reserved != null
+                    && reserved.grant() != null
+                    && !hasBegun
+                    && !reserved.grant().isFinished();
+        }
+
+        /** After one failure the rest of the batch is left out, so that an outage costs one deadline. */
+        void reserve(AtomicBoolean hasFailed) {
+            try {
+                reserved = hasFailed.get() ? null : client.store().reserve(reservation);
+            } catch (RuntimeException e) {
+                failure = e;
+                hasFailed.set(true);
+            }
+        }
+
+        /** Returns whether the message may be committed. */
+        boolean settle() {
+            try {
+                if (runOrGiveUp()) {
+                    return true;
+                }
+            } catch (Exception e) {
+                if (e instanceof InterruptedException) {
+                    Thread.currentThread().interrupt();
+                }
+                if (!hasBegun && e instanceof NotExecutedException refused) {
+                    boolean isUsual = refused.outcome() instanceof Outcome.InProgress;
+                    Tasks.LOG.log(isUsual ? Level.DEBUG : Level.WARNING, "a message waits: {0}", refused.outcome());
+                } else {
+                    Tasks.LOG.log(Level.WARNING, "a message failed, and is delivered again", e);
+                }
+            }
+            blocked.put(key(), true);
+            return false;
+        }
+
+        private boolean runOrGiveUp() throws Exception {
+            try {
+                return run();
+            } catch (RuntimeException e) {
+                // What a handler throws says nothing about its own key, not even the outcome of a job within it.
+                if (hasBegun) {
+                    throw e;
+                }
+                if (reservation == null || canNeverRun(e)) {
+                    deadLetter.accept(message, e);
+                    return true;
+                }
+                if (e instanceof NotExecutedException refused
+                        && refused.outcome() instanceof Outcome.ReplayUnavailable) {
+                    return true;
+                }
+                throw e;
+            }
+        }
+
+        private boolean run() throws Exception {
+            if (failure != null) {
+                throw failure;
+            }
+            // The other attempt may have ended while earlier messages ran.
+            if (reserved == null || reserved.outcome() instanceof Outcome.InProgress) {
+                reserved = client.store().reserve(reservation);
+            }
+            Result result = client.run(reservation, reserved, execution -> {
+                hasBegun = true;
+                handler.handle(message, execution);
+                return Envelope.of(204);
+            });
+            return switch (result.status()) {
+                case EXECUTED, REPLAYED -> true;
+                // After an unrecorded one the store is away, and each further message would wait a whole deadline.
+                case UNRECORDED, RELEASED, UNKNOWN -> false;
+            };
+        }
+    }
+}

@@ -1,0 +1,276 @@
+package holdfast;
+
+import static java.util.Objects.requireNonNull;
+
+import holdfast.internal.Bounds;
+import holdfast.internal.Bytes;
+import holdfast.internal.Caller;
+import holdfast.internal.Completion;
+import holdfast.internal.Deadline;
+import holdfast.internal.Envelopes;
+import holdfast.internal.Grant;
+import holdfast.internal.Store;
+import holdfast.internal.TokenFile;
+import java.nio.file.Path;
+import java.security.NoSuchAlgorithmException;
+import java.time.Duration;
+import java.util.List;
+import java.util.Locale;
+import java.util.Optional;
+import java.util.function.Supplier;
+import java.util.stream.Stream;
+import javax.net.ssl.SSLContext;
+
+/**
+ * A client of a Holdfast cluster. It is safe for all threads, and one is enough for a process.
+ *
+ * <pre>{@code
+ * Reservation refund = Reservation.of(Keys.of("refund", order.id()), Fingerprint.ofJson(json));
+ * Result result = client.run(refund, execution -> Envelope.json(201, bank.refund(order)));
+ * }</pre>
+ */
+public final class HoldfastClient implements AutoCloseable {
+    private static final Duration CLOSE_LIMIT = Duration.ofSeconds(10);
+
+    private final Store store;
+    private final String tenant;
+    private final Duration deadline;
+
+    /** The work that is executed once. */
+    @FunctionalInterface
+    public interface Effect<X extends Throwable> {
+        Envelope execute(Execution execution) throws X;
+    }
+
+    private HoldfastClient(Store store, String tenant, Duration deadline) {
+        this.store = store;
+        this.tenant = tenant;
+        this.deadline = deadline;
+    }
+
+    /** Begins with nodes of the region, as {@code HOST:PORT} or {@code https://HOST:PORT}. It finds the others. */
+    public static Builder builder(String... nodes) {
+        return new Builder(List.of(nodes));
+    }
+
+    /**
+     * Executes an effect in this thread and stores its response, or returns the response that is stored.
+     *
+     * @throws NotExecutedException if the key allows neither
+     * @throws StoreException if the key could not be reserved; never after the effect
+     * @throws X what the effect throws. The key then lapses, unless the effect has set {@link Disposition#RELEASED}.
+     */
+    public <X extends Throwable> Result run(Reservation reservation, Effect<X> effect) throws X {
+        return run(reservation, store.reserve(reservation), effect);
+    }
+
+    /** Returns the record of a key. If a lost region may have granted it, this throws a {@link StoreException}. */
+    public Optional<KeyRecord> lookup(String key) {
+        return lookup(tenant, key);
+    }
+
+    /** Returns the record of another tenant's key. */
+    public Optional<KeyRecord> lookup(String tenant, String key) {
+        Keys.parse(key);
+        return store.lookup(tenant, key, null);
+    }
+
+    /** Returns a new tagged key with the newest known epoch of its home. Keep it for all retries. */
+    public String mintKey(String home) {
+        TaggedKey key = TaggedKey.mint(home, 0, System.currentTimeMillis(), Bytes.random(10));
+        return new TaggedKey(home, store.caller().epoch(home, tenant, key.toString()), key.uuid()).toString();
+    }
+
+    /** The tenant of calls that name none. */
+    public String tenant() {
+        return tenant;
+    }
+
+    /** @hidden */
+    public Store store() {
+        return store;
+    }
+
+    /** Waits up to 10 s until running executions are recorded, and sends the last traffic report. */
+    @Override
+    public void close() {
+        store.close(CLOSE_LIMIT);
+    }
+
+    <X extends Throwable> Result run(Reservation reservation, Store.Reserved early, Effect<X> effect) throws X {
+        Store.Reserved reserved = early;
+        if (reserved.grant() != null && !reserved.grant().start()) {
+            // The grant has waited too long for its turn in a batch, or the process was paused.
+            reserved = store.reserve(reservation);
+            if (reserved.grant() != null && !reserved.grant().start()) {
+                throw new StoreException(
+                        "grant-late",
+                        "the grant arrived after its start deadline: retry with the same key",
+                        false,
+                        Duration.ZERO);
+            }
+        }
+        String verdict = reserved.grant() == null ? "not-executed" : "died";
+        try {
+            Result result = reserved.grant() == null ? replay(reserved.outcome()) : execute(reserved.grant(), effect);
+            verdict = result.status().name().toLowerCase(Locale.ROOT);
+            return result;
+        } finally {
+            report(reservation.endpoint(), verdict);
+        }
+    }
+
+    private void report(String endpoint, String verdict) {
+        store.caller().tell(listener -> listener.onVerdict(endpoint, verdict));
+    }
+
+    private static Result replay(Outcome outcome) {
+        if (!(outcome instanceof Outcome.Replay replay)) {
+            throw new NotExecutedException(outcome);
+        }
+        Envelope stored = replay.envelope();
+        return new Result(
+                Envelopes.replayable(stored)
+                        .orElseThrow(() -> new NotExecutedException(new Outcome.ReplayUnavailable(stored.status()))),
+                Result.Status.REPLAYED);
+    }
+
+    private <X extends Throwable> Result execute(Grant grant, Effect<X> effect) throws X {
+        var execution = new Execution(grant, List.of());
+        Envelope envelope;
+        try (var binding = execution.bind()) {
+            envelope = requireNonNull(effect.execute(execution), "the effect returned null: return Envelope.of(204)");
+        } catch (Throwable e) {
+            leaveUnrecorded(execution);
+            throw e;
+        }
+        if (execution.disposition().orElse(Disposition.STORED) != Disposition.STORED) {
+            return new Result(envelope, leaveUnrecorded(execution));
+        }
+        Completion.Report report = grant.complete(envelope, Deadline.in(deadline));
+        return Optional.ofNullable(report.first())
+                .flatMap(first -> Envelopes.replayable(first.envelope()))
+                .map(first -> new Result(first, Result.Status.REPLAYED))
+                .orElse(new Result(
+                        envelope, report.expiresAt() == null ? Result.Status.UNRECORDED : Result.Status.EXECUTED));
+    }
+
+    private static Result.Status leaveUnrecorded(Execution execution) {
+        if (execution.disposition().orElse(null) == Disposition.RELEASED
+                && execution.grant().release(null)) {
+            return Result.Status.RELEASED;
+        }
+        execution.grant().lapse();
+        return Result.Status.UNKNOWN;
+    }
+
+    /** The settings of a client. Invalid ones throw {@link IllegalArgumentException}. */
+    public static final class Builder {
+        private final List<String> nodes;
+        private List<String> elsewhere = List.of();
+        private String tenant = "default";
+        private String clientVersion;
+        private Supplier<SSLContext> tls;
+        private Supplier<String> token;
+        private Duration deadline = Duration.ofSeconds(15);
+        private Duration attemptTimeout = Duration.ofSeconds(3);
+        private Duration reportPeriod = Duration.ofMinutes(1);
+        private RetryPolicy retry = RetryPolicy.DEFAULT;
+        private HoldfastListener listener = new HoldfastListener() {};
+
+        private Builder(List<String> nodes) {
+            if (nodes.isEmpty()) {
+                throw new IllegalArgumentException("no node address is configured: pass one such as 127.0.0.1:7400");
+            }
+            this.nodes = nodes;
+        }
+
+        /** Nodes of other regions, which are called when those of this region have failed. */
+        public Builder elsewhere(String... nodes) {
+            elsewhere = List.of(nodes);
+            return this;
+        }
+
+        /** The tenant of calls that name none. Default: {@code default}. */
+        public Builder tenant(String tenant) {
+            this.tenant = requireNonNull(tenant);
+            return this;
+        }
+
+        /** The client's name in the metrics of the store, such as {@code acme-pay/2.3.1}. */
+        public Builder clientVersion(String clientVersion) {
+            this.clientVersion = clientVersion;
+            return this;
+        }
+
+        /** Supplies CAs and the client certificate for each new connection. Default for https: those of the JVM. */
+        public Builder tls(Supplier<SSLContext> context) {
+            tls = requireNonNull(context);
+            return this;
+        }
+
+        /** A token from {@code holdfast ctl token create}. */
+        public Builder token(String token) {
+            TokenFile.checked(token);
+            return token(() -> token);
+        }
+
+        /** Supplies the token for each call. */
+        public Builder token(Supplier<String> token) {
+            this.token = requireNonNull(token);
+            return this;
+        }
+
+        /** A file with the token. A change applies within a second. */
+        public Builder tokenFile(Path file) {
+            return token(new TokenFile(file));
+        }
+
+        /** The time for a call with all its resends, besides the wait that it requests. Default: 15 s. */
+        public Builder deadline(Duration deadline) {
+            this.deadline = Bounds.TIMEOUT.check(requireNonNull(deadline));
+            return this;
+        }
+
+        /** The time for one send, before the next node is tried. Default: 3 s. */
+        public Builder attemptTimeout(Duration timeout) {
+            attemptTimeout = Bounds.TIMEOUT.check(requireNonNull(timeout));
+            return this;
+        }
+
+        /** How often the traffic of filters is reported. Default: 1 minute. */
+        public Builder reportPeriod(Duration period) {
+            reportPeriod = Bounds.REPORT_PERIOD.check(requireNonNull(period));
+            return this;
+        }
+
+        public Builder retry(RetryPolicy retry) {
+            this.retry = requireNonNull(retry);
+            return this;
+        }
+
+        public Builder listener(HoldfastListener listener) {
+            this.listener = requireNonNull(listener);
+            return this;
+        }
+
+        /** Creates the client without contacting a node. */
+        public HoldfastClient build() {
+            boolean namesTls =
+                    Stream.concat(nodes.stream(), elsewhere.stream()).anyMatch(node -> node.startsWith("https://"));
+            Supplier<SSLContext> context = tls == null && namesTls ? defaultTls() : tls;
+            var caller = new Caller(
+                    new Caller.Settings(nodes, elsewhere, context, token, deadline, attemptTimeout, retry, listener));
+            return new HoldfastClient(new Store(caller, tenant, clientVersion, reportPeriod), tenant, deadline);
+        }
+
+        private static Supplier<SSLContext> defaultTls() {
+            try {
+                SSLContext context = SSLContext.getDefault();
+                return () -> context;
+            } catch (NoSuchAlgorithmException e) {
+                throw new IllegalArgumentException("the TLS settings of the JVM are invalid", e);
+            }
+        }
+    }
+}

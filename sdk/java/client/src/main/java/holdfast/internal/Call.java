@@ -1,0 +1,56 @@
+package holdfast.internal;
+
+import static java.nio.charset.StandardCharsets.UTF_8;
+
+import java.net.URLEncoder;
+import java.time.Duration;
+import java.util.Map;
+import java.util.Set;
+
+/**
+ * What all sends of a call share, the nonce included.
+ *
+ * @param name the first segment of the path after the version
+ * @param rest what follows it in the target
+ * @param body null for a GET
+ * @param key with the tenant, it selects the leader; may be null
+ * @param limit an earlier end than the client's deadline; may be null
+ */
+public record Call(String name, String rest, Map<String, Object> body, String tenant, String key, Deadline limit) {
+    private static final Set<String> OF_GRANT = Set.of("complete", "release", "extend", "checkpoint");
+
+    public static Call get(String name, String rest) {
+        return new Call(name, rest, null, null, null, null);
+    }
+
+    /** A call on a key, with further members as for {@link Json#object}. */
+    public static Call onKey(String name, String tenant, String key, Object... members) {
+        Map<String, Object> body = Json.object(members);
+        body.put("tenant", tenant);
+        body.put("key", key);
+        return new Call(name, "", body, tenant, key, null);
+    }
+
+    /** Encodes a segment or a parameter, with its dots: a key may be {@code ..}. */
+    public static String escape(String text) {
+        return URLEncoder.encode(text, UTF_8).replace("+", "%20").replace(".", "%2E");
+    }
+
+    public Call until(Deadline end) {
+        return new Call(name, rest, body, tenant, key, end);
+    }
+
+    /** How long the store may delay its response on purpose. */
+    Duration waitFor() {
+        return body != null && body.get("wait_ms") instanceof Duration wait ? wait : Duration.ZERO;
+    }
+
+    boolean isOfGrant() {
+        return OF_GRANT.contains(name);
+    }
+
+    /** No other region knows the cursor of a list. */
+    boolean mayLeaveRegion() {
+        return key != null || !name.equals("keys");
+    }
+}

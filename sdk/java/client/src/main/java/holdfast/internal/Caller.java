@@ -1,0 +1,247 @@
+package holdfast.internal;
+
+import static java.nio.charset.StandardCharsets.ISO_8859_1;
+
+import holdfast.HoldfastListener;
+import holdfast.RetryPolicy;
+import holdfast.StoreException;
+import java.lang.System.Logger.Level;
+import java.nio.ByteBuffer;
+import java.time.Duration;
+import java.util.ArrayList;
+import java.util.LinkedHashMap;
+import java.util.List;
+import java.util.Map;
+import java.util.Set;
+import java.util.concurrent.Semaphore;
+import java.util.function.Consumer;
+import java.util.function.Function;
+import java.util.function.Supplier;
+import javax.net.ssl.SSLContext;
+
+/** Sends a call, to one node after the other, until it has a response or may not be sent again. */
+public final class Caller implements AutoCloseable {
+    /** An eighth of the connections that a node accepts by default. */
+    private static final int MAX_CALLS = 512;
+
+    private static final Set<String> NODE_FAILURES =
+            Set.of("unreachable", "deadline-passed", "connection-lost", "status-foreign");
+
+    private final Settings settings;
+    private final ClusterView view;
+    private final RetryBudget budget;
+    private final Tasks tasks = new Tasks();
+    private final Transport transport;
+    private final Semaphore slots = new Semaphore(MAX_CALLS);
+
+    /** The settings of a client. {@code tls} and {@code token} may be null. */
+    public record Settings(
+            List<String> nodes,
+            List<String> elsewhere,
+            Supplier<SSLContext> tls,
+            Supplier<String> token,
+            Duration deadline,
+            Duration attemptTimeout,
+            RetryPolicy retry,
+            HoldfastListener listener) {}
+
+    /** A response, with its header {@code Holdfast-Epoch}, and the time before its request by both clocks. */
+    public record Answer(Json json, String epoch, boolean isFar, Deadline sentAt, long sentAtUnixMs) {}
+
+    public Caller(Settings settings) {
+        this.settings = settings;
+        view = new ClusterView(settings.tls() != null, settings.nodes(), settings.elsewhere());
+        budget = new RetryBudget(settings.retry());
+        transport = new Transport(settings.tls(), tasks);
+    }
+
+    /** Throws a {@link StoreException}, which is indefinite if any send was. */
+    public <T> T call(Call call, Function<Answer, T> decode) {
+        // Calls of a grant are not limited, so that waiting reserves cannot block the completion that they wait for.
+        if (!call.isOfGrant() && !slots.tryAcquire()) {
+            throw new StoreException(
+                    "client-overloaded",
+                    MAX_CALLS + " calls are in flight: make fewer at a time",
+                    true,
+                    Duration.ofMillis(10));
+        }
+        // An outcome is reported even by a thread whose work was cancelled.
+        boolean wasInterrupted = call.isOfGrant() && Thread.interrupted();
+        long began = System.nanoTime();
+        try {
+            if (view.beginRefresh()) {
+                tasks.run(this::refresh);
+            }
+            T value = sendUntilAnswered(call, decode);
+            tell(listener -> listener.onCall(call.name(), "ok", Duration.ofNanos(System.nanoTime() - began)));
+            return value;
+        } catch (StoreException e) {
+            tell(listener -> listener.onCall(call.name(), e.code(), Duration.ofNanos(System.nanoTime() - began)));
+            throw e;
+        } finally {
+            if (!call.isOfGrant()) {
+                slots.release();
+            }
+            if (wasInterrupted) {
+                Thread.currentThread().interrupt();
+            }
+        }
+    }
+
+    /** Passes an event to the listener, whose failure must not lose an outcome. */
+    public void tell(Consumer<HoldfastListener> event) {
+        try {
+            event.accept(settings.listener());
+        } catch (RuntimeException e) {
+            Tasks.LOG.log(Level.WARNING, "the listener failed", e);
+        }
+    }
+
+    public Tasks tasks() {
+        return tasks;
+    }
+
+    public RetryBudget budget() {
+        return budget;
+    }
+
+    /** Returns the newest known epoch of a home in the partition of a key, or 0. */
+    public long epoch(String home, String tenant, String key) {
+        return view.epoch(home, view.partition(tenant, key));
+    }
+
+    @Override
+    public void close() {
+        transport.close();
+        tasks.close();
+    }
+
+    private <T> T sendUntilAnswered(Call call, Function<Answer, T> decode) {
+        Deadline waitEnd = Deadline.in(call.waitFor());
+        Deadline own = waitEnd.plus(settings.deadline());
+        Deadline end = call.limit() == null ? own : own.orEarlier(call.limit());
+        int partition = view.partition(call.tenant(), call.key());
+        List<ClusterView.Node> tried = new ArrayList<>();
+        boolean isDefinite = true;
+        budget.recordCall();
+        while (true) {
+            ClusterView.Node node = view.pick(partition, tried, call.mayLeaveRegion());
+            Deadline sentAt = Deadline.now();
+            long sentAtUnixMs = System.currentTimeMillis();
+            Duration wait = waitEnd.remaining();
+            boolean namesLeader = false;
+            StoreException failure;
+            try {
+                Reply reply = transport.send(
+                        node.url,
+                        request(call, node, partition, wait),
+                        end.orEarlier(sentAt.plus(wait).plus(settings.attemptTimeout())));
+                if (reply.status() == 200) {
+                    view.learn(node, reply.headers());
+                    return decoded(() -> decode.apply(new Answer(
+                            Json.parse(reply.body()),
+                            reply.headers().get("holdfast-epoch"),
+                            node.isFar,
+                            sentAt,
+                            sentAtUnixMs)));
+                }
+                namesLeader = view.learnLeader(node, partition, reply.headers());
+                failure = Wire.failure(reply);
+            } catch (StoreException e) {
+                failure = e;
+            }
+            isDefinite &= failure.isDefinite();
+            tried.add(node);
+            boolean isOfNode = NODE_FAILURES.contains(failure.code());
+            // No request waits for a traffic report, so its failure does not turn other calls from a node.
+            if (isOfNode && !call.name().equals("traffic")) {
+                view.suspect(node);
+            }
+            boolean triesAnother = (isOfNode || namesLeader) && view.hasUntried(tried, call.mayLeaveRegion());
+            if (!pauseForResend(failure, tried.size(), triesAnother, end)) {
+                throw new StoreException(
+                        failure.code(),
+                        failure.detail(),
+                        isDefinite,
+                        failure.retryAfter().orElse(null),
+                        failure.getCause());
+            }
+        }
+    }
+
+    private static <T> T decoded(Supplier<T> decode) {
+        try {
+            return decode.get();
+        } catch (IllegalArgumentException | ArithmeticException e) {
+            throw new StoreException(
+                    "answer-unknown", "this version of the client cannot read the response: update it", false, null, e);
+        }
+    }
+
+    /** Returns false if the call is not sent again. */
+    private boolean pauseForResend(StoreException failure, int sends, boolean triesAnother, Deadline end) {
+        if (failure.retryAfter().isEmpty() || sends >= settings.retry().attempts()) {
+            return false;
+        }
+        Duration pause = triesAnother
+                ? Duration.ZERO
+                : failure.retryAfter().get().plus(settings.retry().pause(sends));
+        if (pause.compareTo(end.remaining()) >= 0 || !budget.tryResend()) {
+            return false;
+        }
+        try {
+            Thread.sleep(pause.toMillis());
+            return true;
+        } catch (InterruptedException e) {
+            Thread.currentThread().interrupt();
+            return false;
+        }
+    }
+
+    private byte[] request(Call call, ClusterView.Node node, int partition, Duration wait) {
+        var head = new StringBuilder(256).append(call.body() == null ? "GET" : "POST");
+        head.append(" /v1/").append(call.name()).append(call.rest());
+        head.append(" HTTP/1.1\r\nhost: ").append(node.url.getAuthority());
+        if (settings.token() != null) {
+            head.append("\r\nauthorization: Bearer ").append(token());
+        }
+        byte[] body = {};
+        if (call.body() != null) {
+            Map<String, Object> members = new LinkedHashMap<>(call.body());
+            if (call.name().equals("reserve")) {
+                // Positions of one region's log mean nothing in another's.
+                members.putAll(Json.object("wait_ms", wait, "seen", node.isFar ? null : view.position(partition)));
+            }
+            body = Json.write(members);
+            head.append("\r\ncontent-type: application/json\r\ncontent-length: ")
+                    .append(body.length);
+        }
+        byte[] bytes = head.append("\r\n\r\n").toString().getBytes(ISO_8859_1);
+        return ByteBuffer.allocate(bytes.length + body.length)
+                .put(bytes)
+                .put(body)
+                .array();
+    }
+
+    private String token() {
+        try {
+            return TokenFile.checked(settings.token().get());
+        } catch (RuntimeException e) {
+            throw new StoreException("unauthenticated", "the supplier returned no access token", true, null, e);
+        }
+    }
+
+    private void refresh() {
+        boolean hasSucceeded = false;
+        try {
+            hasSucceeded = sendUntilAnswered(Call.get("topology", ""), answer -> {
+                view.apply(answer.json(), answer.isFar());
+                return true;
+            });
+        } catch (StoreException e) {
+            Tasks.LOG.log(Level.DEBUG, "the topology was not renewed", e);
+        } finally {
+            view.endRefresh(hasSucceeded);
+        }
+    }
+}

@@ -1,0 +1,200 @@
+package holdfast.internal;
+
+import holdfast.Keys;
+import java.net.URI;
+import java.time.Duration;
+import java.util.HashMap;
+import java.util.LinkedHashMap;
+import java.util.List;
+import java.util.Map;
+import java.util.Set;
+import java.util.concurrent.ThreadLocalRandom;
+import java.util.regex.Matcher;
+import java.util.regex.Pattern;
+
+/** What the client knows of its cluster. All of it is a hint, except the log positions, which only grow. */
+final class ClusterView {
+    static final int NO_PARTITION = -1;
+
+    private static final int MAX_NODES = 64;
+    private static final int MAX_EPOCHS = 65_536;
+    private static final int MAX_SUSPICION_S = 30;
+    /** The whole region may be down, and a call has few attempts. */
+    private static final int MAX_LOCAL_TRIES = 2;
+
+    private static final Duration REFRESH_PERIOD = Duration.ofSeconds(30);
+    private static final Duration REFRESH_PAUSE = Duration.ofMillis(500);
+    private static final Pattern ADDRESS =
+            Pattern.compile("(?:(https?)://)?([\\w.-]+|\\[[\\p{XDigit}:.]+])(?::(\\d{1,5}))?/?");
+    private static final Pattern EPOCH = Pattern.compile("([a-z0-9-]{1,32}/(\\d{1,5}))=(\\d{1,18})");
+    private static final Pattern POSITION = Pattern.compile("\\d{1,18}");
+
+    private final String scheme;
+    private final Map<URI, Node> nodes = new LinkedHashMap<>();
+    private final Set<URI> configured;
+    /** The nodes of the last topology, by the address that they publish. */
+    private final Map<String, Node> published = new HashMap<>();
+
+    private final Map<Integer, Node> leaders = new HashMap<>();
+    private final Map<Integer, Long> positions = new HashMap<>();
+    private final Map<String, Long> epochs = new HashMap<>();
+    private volatile int partitions;
+    private Deadline refreshedAt = Deadline.in(REFRESH_PERIOD.negated());
+    private boolean isRefreshing;
+    private boolean isStale;
+
+    /** A node. One that is far is in another region, which has its own logs and leaders. */
+    static final class Node {
+        final URI url;
+        final boolean isFar;
+        private Deadline suspectUntil = Deadline.now();
+        private int suspicionS;
+
+        private Node(URI url, boolean isFar) {
+            this.url = url;
+            this.isFar = isFar;
+        }
+    }
+
+    ClusterView(boolean hasTls, List<String> near, List<String> far) {
+        scheme = hasTls ? "https" : "http";
+        near.forEach(address -> add(address, false));
+        far.forEach(address -> add(address, true));
+        configured = Set.copyOf(nodes.keySet());
+    }
+
+    int partition(String tenant, String key) {
+        int count = partitions;
+        return key == null || count < 1 ? NO_PARTITION : Keys.partition(tenant, key, count);
+    }
+
+    synchronized Long position(int partition) {
+        return positions.get(partition);
+    }
+
+    synchronized long epoch(String home, int partition) {
+        return epochs.getOrDefault(home + "/" + partition, 0L);
+    }
+
+    /** Prefers, in this order: untried, not suspect, the right region, the leader. Equals are picked at random. */
+    synchronized Node pick(int partition, List<Node> tried, boolean mayLeaveRegion) {
+        boolean leavesRegion = tried.size() >= MAX_LOCAL_TRIES
+                && tried.stream().filter(node -> !node.isFar).distinct().count() >= MAX_LOCAL_TRIES;
+        Node best = null;
+        double bestRank = Double.MAX_VALUE;
+        for (Node node : nodes.values()) {
+            double rank = (tried.contains(node) ? 8 : 0)
+                    + (node.suspectUntil.hasPassed() ? 0 : 4)
+                    + (node.isFar == leavesRegion ? 0 : 2)
+                    + (node == leaders.get(partition) ? 0 : 1)
+                    + ThreadLocalRandom.current().nextDouble();
+            if (rank < bestRank && (mayLeaveRegion || !node.isFar)) {
+                best = node;
+                bestRank = rank;
+            }
+        }
+        return best;
+    }
+
+    synchronized boolean hasUntried(List<Node> tried, boolean mayLeaveRegion) {
+        Node next = pick(NO_PARTITION, tried, mayLeaveRegion);
+        return !tried.contains(next) && next.suspectUntil.hasPassed();
+    }
+
+    synchronized void suspect(Node node) {
+        isStale = true;
+        // Many calls that fail at once count as one failure.
+        if (node.suspectUntil.hasPassed()) {
+            node.suspicionS = Math.min(Math.max(node.suspicionS * 2, 1), MAX_SUSPICION_S);
+            node.suspectUntil = Deadline.in(Duration.ofSeconds(node.suspicionS));
+        }
+    }
+
+    /** Takes epoch, position and leader from a successful response. */
+    synchronized void learn(Node node, Map<String, String> headers) {
+        node.suspicionS = 0;
+        node.suspectUntil = Deadline.now();
+        Matcher epoch = EPOCH.matcher(headers.getOrDefault("holdfast-epoch", ""));
+        if (!epoch.matches()) {
+            return;
+        }
+        if (epochs.size() < MAX_EPOCHS || epochs.containsKey(epoch.group(1))) {
+            epochs.merge(epoch.group(1), Long.valueOf(epoch.group(3)), Math::max);
+        }
+        int partition = Integer.parseInt(epoch.group(2));
+        String position = headers.getOrDefault("holdfast-position", "");
+        if (!node.isFar && POSITION.matcher(position).matches()) {
+            positions.merge(partition, Long.valueOf(position), Math::max);
+        }
+        learnLeader(node, partition, headers);
+    }
+
+    /** Returns whether the response names a leader. */
+    synchronized boolean learnLeader(Node source, int partition, Map<String, String> headers) {
+        String address = headers.get("holdfast-leader");
+        if (source.isFar || address == null || partition == NO_PARTITION) {
+            return false;
+        }
+        leaders.put(partition, published.get(address));
+        isStale |= !published.containsKey(address);
+        return true;
+    }
+
+    /** Returns true if the topology is due, and the caller is the one to request it. */
+    synchronized boolean beginRefresh() {
+        boolean isDue = !isRefreshing
+                && refreshedAt.plus(isStale ? REFRESH_PAUSE : REFRESH_PERIOD).hasPassed();
+        isRefreshing |= isDue;
+        return isDue;
+    }
+
+    synchronized void endRefresh(boolean hasSucceeded) {
+        isRefreshing = false;
+        isStale = !hasSucceeded;
+        refreshedAt = Deadline.now();
+    }
+
+    /** Replaces the discovered nodes and the leaders. Of another region only the number of partitions counts. */
+    synchronized void apply(Json topology, boolean isFar) {
+        int count = topology.get("partitions").integer();
+        if (partitions != 0 && partitions != count) {
+            positions.clear();
+            epochs.clear();
+        }
+        partitions = count;
+        if (isFar) {
+            return;
+        }
+        published.clear();
+        Map<Long, Node> byId = new HashMap<>();
+        for (Json listed : topology.get("nodes").list(node -> node)) {
+            String address = listed.get("address").text();
+            if (published.size() < MAX_NODES) {
+                published.put(address, url(address) == null ? null : add(address, false));
+            }
+            byId.put(listed.get("node_id").unsigned(), published.get(address));
+        }
+        nodes.values().removeIf(node -> !configured.contains(node.url) && !published.containsValue(node));
+        leaders.clear();
+        topology.get("leaders").list(Json::unsigned).forEach(id -> leaders.put(leaders.size(), byId.get(id)));
+    }
+
+    private Node add(String address, boolean isFar) {
+        URI url = url(address);
+        if (url == null) {
+            throw new IllegalArgumentException(
+                    "'" + address + "' is not the address of a node: write HOST:PORT or " + scheme + "://HOST:PORT");
+        }
+        return nodes.computeIfAbsent(url, absent -> new Node(url, isFar));
+    }
+
+    /** Returns null for an invalid address, and for one of the other scheme. */
+    private URI url(String address) {
+        Matcher parts = ADDRESS.matcher(address.trim());
+        if (!parts.matches() || (parts.group(1) != null && !parts.group(1).equals(scheme))) {
+            return null;
+        }
+        int port = parts.group(3) != null ? Integer.parseInt(parts.group(3)) : scheme.equals("https") ? 443 : 80;
+        return port > 65_535 ? null : URI.create(scheme + "://" + parts.group(2) + ":" + port);
+    }
+}

@@ -1,0 +1,211 @@
+package holdfast.internal;
+
+import static java.util.concurrent.TimeUnit.NANOSECONDS;
+
+import holdfast.Checkpoint;
+import holdfast.Envelope;
+import holdfast.FencingToken;
+import holdfast.StoreException;
+import java.lang.System.Logger.Level;
+import java.time.Duration;
+import java.util.Optional;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.Future;
+import java.util.concurrent.locks.Lock;
+import java.util.concurrent.locks.ReentrantLock;
+
+/**
+ * The permission to execute once. Its lease is renewed until it is completed, released or left to lapse, but not beyond
+ * the work limit. Deadlines count from before the request was sent; the store counts from a later moment.
+ */
+public final class Grant {
+    /** A record keeps 64 lapsed attempts, and is not granted after more. Those before this flag every later grant. */
+    private static final int MAX_LAPSED_FAILURES = 32;
+
+    private static final Duration MIN_PAUSE = Duration.ofMillis(5);
+
+    /** Is completed when the client has nothing left to do for the grant. */
+    final CompletableFuture<Void> ended = new CompletableFuture<>();
+
+    private final Store store;
+    private final Facts facts;
+    private final Duration lease;
+    private final Duration retention;
+    private final Duration workLimit;
+    private final Deadline startBy;
+    private final long startByUnixMs;
+    /** Is held during an extension, which would replace the lease that is set next. */
+    private final Lock extending = new ReentrantLock();
+
+    private volatile Deadline finishBy;
+    private volatile Deadline renewUntil;
+    private volatile Future<?> renewal;
+    private volatile boolean isFinished;
+
+    /** What the store states about a grant. */
+    public record Facts(
+            String tenant,
+            String key,
+            String token,
+            FencingToken fencing,
+            int attempt,
+            boolean isPossibleDuplicate,
+            Optional<Checkpoint> checkpoint) {}
+
+    Grant(Store store, Call call, Caller.Answer answer, Duration retention, Duration workLimit) {
+        this.store = store;
+        this.retention = retention;
+        this.workLimit = workLimit;
+        Json json = answer.json();
+        Json fencing = json.get("fencing");
+        facts = new Facts(
+                call.tenant(),
+                call.key(),
+                json.get("token").text(),
+                new FencingToken(
+                        fencing.get("epoch").unsigned(), fencing.get("sequence").unsigned()),
+                json.get("attempt").integer(),
+                json.get("possible_duplicate").bool(),
+                Wire.checkpoint(json));
+        lease = json.get("lease_ms").duration();
+        finishBy = answer.sentAt().plus(json.get("finish_within_ms").duration());
+        startBy = finishBy.orEarlier(
+                answer.sentAt().plus(json.get("start_within_ms").duration()));
+        startByUnixMs = answer.sentAtUnixMs() + json.get("start_within_ms").unsigned();
+        renewUntil = Deadline.in(workLimit);
+    }
+
+    public Facts facts() {
+        return facts;
+    }
+
+    public Duration remaining() {
+        return finishBy.remaining();
+    }
+
+    /** Whether the execution has ended, with any outcome. */
+    public boolean isFinished() {
+        return isFinished;
+    }
+
+    /** Is called directly before the effect. After false the grant is released, and nothing may be executed. */
+    public boolean start() {
+        // The monotonic clock of Java stands still while a machine is suspended.
+        if (startBy.hasPassed() || System.currentTimeMillis() > startByUnixMs || ended.isDone()) {
+            release(null);
+            return false;
+        }
+        renewUntil = Deadline.in(workLimit);
+        return true;
+    }
+
+    public boolean checkpoint(Checkpoint checkpoint) {
+        var members = Json.object("name", checkpoint.name(), "data_base64", checkpoint.data());
+        return store.caller().call(call("checkpoint", "checkpoint", members), Wire::isCurrent);
+    }
+
+    /** Reports the response, and goes on with that in the background if the limit passes. */
+    public Completion.Report complete(Envelope envelope, Deadline limit) {
+        isFinished = true;
+        // Retries wait for the report instead of executing.
+        renewUntil = Deadline.in(Completion.RETRY_LIMIT);
+        return new Completion(store, this, envelope, retention).run(limit);
+    }
+
+    /** States that nothing was executed. Returns whether the store has confirmed that; otherwise the lease expires. */
+    public boolean release(Deadline limit) {
+        try {
+            return store.caller().call(call("release").until(limit), Wire::isCurrent);
+        } catch (StoreException e) {
+            Tasks.LOG.log(Level.WARNING, "a key was not released: {0}", e.getMessage());
+            return false;
+        } finally {
+            lapse();
+        }
+    }
+
+    /** Ends the renewals, and leaves the key to its policy. */
+    public void lapse() {
+        isFinished = true;
+        ended.complete(null);
+        Future<?> scheduled = renewal;
+        if (scheduled != null) {
+            scheduled.cancel(false);
+        }
+    }
+
+    /** Ends the lease, so that a retry is flagged without a wait. Returns whether the store has confirmed that. */
+    public boolean lapseNow(Deadline limit) {
+        if (facts.isPossibleDuplicate() && facts.attempt() > MAX_LAPSED_FAILURES) {
+            return release(limit);
+        }
+        lapse();
+        return setLastLease(Bounds.LEASE.min, limit);
+    }
+
+    void outliveProcess(Deadline limit) {
+        Duration rest = renewUntil.orEarlier(Deadline.in(Bounds.LEASE.max)).remaining();
+        if (ended.complete(null) && rest.compareTo(lease) > 0 && !limit.hasPassed()) {
+            setLastLease(rest, limit);
+        }
+    }
+
+    Call call(String name, Object... members) {
+        Call call = Call.onKey(name, facts.tenant(), facts.key(), members);
+        call.body().put("token", facts.token());
+        return call;
+    }
+
+    /** After a third of the lease there is time for two more tries and a slow response. */
+    void scheduleRenewal() {
+        renewAfter(remaining().minusMillis(lease.toMillis() * 2 / 3));
+    }
+
+    private void renewAfter(Duration pause) {
+        renewal = store.caller().tasks().later(pause.compareTo(MIN_PAUSE) < 0 ? MIN_PAUSE : pause, this::renew);
+    }
+
+    private void renew() {
+        extending.lock();
+        try {
+            if (!ended.isDone() && !renewUntil.hasPassed() && extend(lease, null)) {
+                scheduleRenewal();
+            } else if (!isFinished) {
+                // The work continues, since it cannot be aborted safely, and its outcome is still reported.
+                ended.complete(null);
+            }
+        } catch (StoreException e) {
+            renewAfter((finishBy.hasPassed() ? lease : remaining())
+                    .dividedBy(store.caller().budget().tryResend() ? 10 : 3));
+        } finally {
+            extending.unlock();
+        }
+    }
+
+    private boolean setLastLease(Duration length, Deadline limit) {
+        try {
+            if (!extending.tryLock(limit.remaining().toNanos(), NANOSECONDS)) {
+                return false;
+            }
+        } catch (InterruptedException e) {
+            Thread.currentThread().interrupt();
+            return false;
+        }
+        try {
+            return extend(length, limit);
+        } catch (StoreException e) {
+            return false;
+        } finally {
+            extending.unlock();
+        }
+    }
+
+    private boolean extend(Duration length, Deadline limit) {
+        return store.caller().call(call("extend", "lease_ms", length).until(limit), answer -> {
+            boolean isCurrent = Wire.isCurrent(answer);
+            finishBy = answer.sentAt()
+                    .plus(isCurrent ? answer.json().get("lease_ms").duration() : Duration.ZERO);
+            return isCurrent;
+        });
+    }
+}

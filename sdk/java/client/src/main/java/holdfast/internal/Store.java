@@ -1,0 +1,121 @@
+package holdfast.internal;
+
+import holdfast.Fingerprint;
+import holdfast.KeyRecord;
+import holdfast.NotExecutedException;
+import holdfast.Outcome;
+import holdfast.Reservation;
+import holdfast.StoreException;
+import java.lang.System.Logger.Level;
+import java.time.Duration;
+import java.util.Map;
+import java.util.Objects;
+import java.util.Optional;
+import java.util.Set;
+import java.util.concurrent.ConcurrentHashMap;
+
+/** The calls of the store's API, and the grants that are open. Every call may throw a {@link StoreException}. */
+public final class Store {
+    private static final Duration LAST_EXTENSION_LIMIT = Duration.ofSeconds(2);
+
+    private final Caller caller;
+    private final String tenant;
+    private final String clientVersion;
+    private final TrafficReporter traffic;
+    private final Set<Grant> open = ConcurrentHashMap.newKeySet();
+
+    /** Either a grant, which its receiver has to end, or another outcome. The epoch may be null. */
+    public record Reserved(Grant grant, Outcome outcome, String epoch) {}
+
+    public Store(Caller caller, String tenant, String clientVersion, Duration reportPeriod) {
+        this.caller = caller;
+        this.tenant = tenant;
+        this.clientVersion = clientVersion;
+        traffic = new TrafficReporter(caller, reportPeriod);
+    }
+
+    public Caller caller() {
+        return caller;
+    }
+
+    public TrafficReporter traffic() {
+        return traffic;
+    }
+
+    public Reserved reserve(Reservation reservation) {
+        return reserve(reservation, "", null);
+    }
+
+    /** {@code product} names the caller of the service, or is empty. The limit may be null. */
+    public Reserved reserve(Reservation reservation, String product, Deadline limit) {
+        String owner = Objects.requireNonNullElse(reservation.tenant(), tenant);
+        Call call = Call.onKey("reserve", owner, reservation.key(), "nonce", nonce(), "wait_ms", reservation.waitFor());
+        call.body().putAll(Json.object("endpoint", reservation.endpoint(), "lease_ms", reservation.lease()));
+        call.body().putAll(Json.object("client_version", product.isEmpty() ? clientVersion : product));
+        call.body().putAll(describe(reservation.fingerprint()));
+        return caller.call(
+                call.until(limit),
+                answer -> answer.json().get("outcome").text().equals("granted")
+                        ? new Reserved(
+                                open(call, answer, reservation.retention(), reservation.workLimit()),
+                                null,
+                                answer.epoch())
+                        : new Reserved(null, Wire.outcome(answer.json()), answer.epoch()));
+    }
+
+    /** Takes a key whose outcome is unknown. Empty if it is in another state. */
+    public Optional<Grant> claim(String owner, String key, String worker, Duration workLimit) {
+        Call call = Call.onKey("claim", owner, key, "worker", worker, "nonce", nonce());
+        return caller.call(call, answer -> switch (answer.json().get("outcome").text()) {
+            case "claimed" -> Optional.of(open(call, answer, null, workLimit));
+            case "not_claimable" -> Optional.empty();
+            default -> throw new NotExecutedException(Wire.outcome(answer.json()));
+        });
+    }
+
+    public Optional<KeyRecord> lookup(String owner, String key, Deadline limit) {
+        var call = new Call("keys", "/" + Call.escape(owner) + "/" + Call.escape(key), null, owner, key, limit);
+        try {
+            return Optional.of(caller.call(call, answer -> Wire.keyRecord(answer.json())));
+        } catch (StoreException e) {
+            if (e.code().equals("key-unknown")) {
+                return Optional.empty();
+            }
+            throw e;
+        }
+    }
+
+    /** Waits for open grants. Those that are left keep their keys for their work limit, since their work may go on. */
+    public void close(Duration timeout) {
+        Deadline end = Deadline.in(timeout);
+        open.forEach(grant -> Tasks.await(grant.ended, end));
+        if (!open.isEmpty()) {
+            Tasks.LOG.log(Level.WARNING, "the client closes with executions in flight: count={0}", open.size());
+            Deadline last = Deadline.in(LAST_EXTENSION_LIMIT);
+            open.forEach(grant -> grant.outliveProcess(last));
+        }
+        traffic.close();
+        caller.close();
+    }
+
+    private Grant open(Call call, Caller.Answer answer, Duration retention, Duration workLimit) {
+        var grant = new Grant(this, call, answer, retention, workLimit);
+        open.add(grant);
+        grant.ended.thenRun(() -> open.remove(grant));
+        grant.scheduleRenewal();
+        return grant;
+    }
+
+    private static Map<String, Object> describe(Fingerprint fingerprint) {
+        if (!(fingerprint instanceof Fingerprint.Request request)) {
+            return Map.of("fingerprint", Bytes.hex(((Fingerprint.Digest) fingerprint).value()));
+        }
+        var members = Json.object("method", request.method(), "path", request.target(), "headers", request.headers());
+        members.putAll(Json.object("body_base64", request.body(), "partial", request.isPartial() ? true : null));
+        return Map.of("request", members);
+    }
+
+    private static String nonce() {
+        return Bytes.hex(Bytes.random(16));
+    }
+}

@@ -1,0 +1,78 @@
+package holdfast.internal;
+
+import static java.util.concurrent.TimeUnit.NANOSECONDS;
+import static java.util.concurrent.TimeUnit.SECONDS;
+
+import java.time.Duration;
+import java.util.concurrent.ExecutionException;
+import java.util.concurrent.Future;
+import java.util.concurrent.RejectedExecutionException;
+import java.util.concurrent.ScheduledThreadPoolExecutor;
+import java.util.concurrent.SynchronousQueue;
+import java.util.concurrent.ThreadFactory;
+import java.util.concurrent.ThreadPoolExecutor;
+import java.util.concurrent.TimeoutException;
+
+/** The background threads of a client. All are daemons. */
+public final class Tasks implements AutoCloseable {
+    public static final System.Logger LOG = System.getLogger("holdfast");
+
+    /** Over twice the 200 request threads of Tomcat. Further tasks wait. */
+    private static final int MAX_THREADS = 512;
+
+    private static final Duration BUSY_PAUSE = Duration.ofMillis(20);
+
+    private final ScheduledThreadPoolExecutor timer =
+            new ScheduledThreadPoolExecutor(1, daemons("holdfast-timer"), new ThreadPoolExecutor.DiscardPolicy());
+    private final ThreadPoolExecutor workers =
+            new ThreadPoolExecutor(0, MAX_THREADS, 30, SECONDS, new SynchronousQueue<>(), daemons("holdfast-worker"));
+
+    Tasks() {
+        timer.setRemoveOnCancelPolicy(true);
+    }
+
+    /** Runs a task that may block, as soon as a thread is free. After {@link #close} it is dropped. */
+    public void run(Runnable task) {
+        try {
+            workers.execute(task);
+        } catch (RejectedExecutionException e) {
+            later(BUSY_PAUSE, task);
+        }
+    }
+
+    /** Runs a task that may block, after a delay. It may still run after it was cancelled. */
+    public Future<?> later(Duration delay, Runnable task) {
+        return alarm(delay, () -> run(task));
+    }
+
+    /** Runs a task that never blocks, on the thread of the timer. */
+    Future<?> alarm(Duration delay, Runnable task) {
+        return timer.schedule(task, delay.toNanos(), NANOSECONDS);
+    }
+
+    /** Waits for a future, and returns whether it is done. An interrupt ends the wait, and stays set. */
+    public static boolean await(Future<?> future, Deadline deadline) {
+        try {
+            future.get(deadline.remaining().toNanos(), NANOSECONDS);
+        } catch (InterruptedException e) {
+            Thread.currentThread().interrupt();
+        } catch (ExecutionException | TimeoutException e) {
+            // The future itself has the result.
+        }
+        return future.isDone();
+    }
+
+    @Override
+    public void close() {
+        timer.shutdownNow();
+        workers.shutdownNow();
+    }
+
+    private static ThreadFactory daemons(String name) {
+        return task -> {
+            Thread thread = new Thread(null, task, name, 0, false);
+            thread.setDaemon(true);
+            return thread;
+        };
+    }
+}

@@ -1,0 +1,198 @@
+package holdfast.internal;
+
+import holdfast.StoreException;
+import java.io.BufferedInputStream;
+import java.io.IOException;
+import java.io.InputStream;
+import java.io.OutputStream;
+import java.lang.System.Logger.Level;
+import java.net.InetAddress;
+import java.net.InetSocketAddress;
+import java.net.Socket;
+import java.net.URI;
+import java.nio.ByteBuffer;
+import java.nio.channels.SocketChannel;
+import java.time.Duration;
+import java.util.ArrayDeque;
+import java.util.Deque;
+import java.util.Set;
+import java.util.concurrent.ConcurrentHashMap;
+import java.util.concurrent.Future;
+import java.util.function.Supplier;
+import java.util.regex.Pattern;
+import javax.net.ssl.SSLContext;
+import javax.net.ssl.SSLException;
+import javax.net.ssl.SSLParameters;
+import javax.net.ssl.SSLSocket;
+
+/**
+ * Sends requests over pooled HTTP/1.1 connections, in the caller's thread. The clients of the JDK hand each request to
+ * other threads, or send it again without saying so, after which a failure would wrongly count as definite.
+ */
+final class Transport implements AutoCloseable {
+    private static final int MAX_IDLE = 256;
+    /** A firewall may forget an idle connection without closing it. */
+    private static final Duration MAX_IDLE_TIME = Duration.ofSeconds(30);
+
+    private static final Duration SWEEP_PERIOD = Duration.ofSeconds(1);
+    /** With TLS 1.3 a node refuses a certificate after the handshake, but before it reads a request. */
+    private static final Pattern CERTIFICATE_ALERT =
+            Pattern.compile("Received fatal alert: (\\w*certificate|unknown_ca)");
+
+    private final Supplier<SSLContext> tls;
+    private final Tasks tasks;
+    private final Deque<Connection> idle = new ArrayDeque<>();
+    private final Set<Connection> open = ConcurrentHashMap.newKeySet();
+    private volatile boolean isClosed;
+
+    /** Without TLS, {@code tls} is null. */
+    Transport(Supplier<SSLContext> tls, Tasks tasks) {
+        this.tls = tls;
+        this.tasks = tasks;
+        sweep();
+    }
+
+    /** Throws a {@link StoreException}, which is definite only if no node can have read the request. */
+    Reply send(URI node, byte[] request, Deadline deadline) {
+        Connection connection = null;
+        Future<?> alarm = null;
+        boolean isSent = false;
+        boolean isReusable = false;
+        try {
+            connection = take(node);
+            if (isClosed) {
+                throw new StoreException("client-closed", "the client is closed", true, null);
+            }
+            // Unlike the timeout of a socket, this also ends a write and a response that trickles.
+            alarm = tasks.alarm(deadline.remaining(), connection::close);
+            connection.connect();
+            isSent = true;
+            connection.out.write(request);
+            Reply reply = Reply.read(connection.in);
+            isReusable = reply.isReusable();
+            return reply;
+        } catch (IOException e) {
+            throw failure(node, e, isSent, deadline);
+        } finally {
+            if (alarm != null) {
+                alarm.cancel(false);
+            }
+            if (connection != null && !(isReusable && !deadline.hasPassed() && keep(connection))) {
+                connection.close();
+            }
+        }
+    }
+
+    @Override
+    public void close() {
+        isClosed = true;
+        open.forEach(Connection::close);
+    }
+
+    private Connection take(URI node) throws IOException {
+        for (Connection found = takeIdle(node); found != null; found = takeIdle(node)) {
+            if (found.isSilent()) {
+                return found;
+            }
+            found.close();
+        }
+        return new Connection(node);
+    }
+
+    private synchronized Connection takeIdle(URI node) {
+        for (var connections = idle.iterator(); connections.hasNext(); ) {
+            Connection connection = connections.next();
+            if (connection.node.equals(node)) {
+                connections.remove();
+                return connection;
+            }
+        }
+        return null;
+    }
+
+    private synchronized boolean keep(Connection connection) {
+        connection.idleUntil = Deadline.in(MAX_IDLE_TIME);
+        return idle.size() < MAX_IDLE && idle.offerFirst(connection);
+    }
+
+    private synchronized void sweep() {
+        while (!idle.isEmpty() && idle.getLast().idleUntil.hasPassed()) {
+            idle.removeLast().close();
+        }
+        tasks.alarm(SWEEP_PERIOD, this::sweep);
+    }
+
+    private static StoreException failure(URI node, IOException cause, boolean isSent, Deadline deadline) {
+        String detail = node + ": " + (deadline.hasPassed() ? "no response in time" : cause);
+        if (cause instanceof SSLException
+                && CERTIFICATE_ALERT.matcher(cause.toString()).find()) {
+            return new StoreException(
+                    "unauthenticated",
+                    "the client certificate is missing or refused at " + detail,
+                    true,
+                    Duration.ZERO,
+                    cause);
+        }
+        String code = !isSent ? "unreachable" : deadline.hasPassed() ? "deadline-passed" : "connection-lost";
+        return new StoreException(
+                Thread.currentThread().isInterrupted() ? "interrupted" : code, detail, !isSent, Duration.ZERO, cause);
+    }
+
+    private final class Connection {
+        final URI node;
+        final SocketChannel channel;
+        InputStream in;
+        OutputStream out;
+        Deadline idleUntil;
+
+        Connection(URI node) throws IOException {
+            this.node = node;
+            channel = SocketChannel.open();
+            open.add(this);
+        }
+
+        void connect() throws IOException {
+            if (out != null) {
+                return;
+            }
+            Socket socket = channel.socket();
+            socket.setTcpNoDelay(true);
+            // URI has no host for a name with an underscore, which container networks allow.
+            String authority = node.getAuthority();
+            String host = authority.substring(0, authority.lastIndexOf(':'));
+            int port = Integer.parseInt(authority.substring(host.length() + 1));
+            socket.connect(new InetSocketAddress(InetAddress.getByName(host), port));
+            if (tls != null) {
+                var secure = (SSLSocket) tls.get().getSocketFactory().createSocket(socket, host, port, true);
+                SSLParameters parameters = secure.getSSLParameters();
+                parameters.setEndpointIdentificationAlgorithm("HTTPS");
+                secure.setSSLParameters(parameters);
+                secure.startHandshake();
+                socket = secure;
+            }
+            in = new BufferedInputStream(socket.getInputStream());
+            out = socket.getOutputStream();
+        }
+
+        /** Whether the node has neither closed the connection nor sent anything since its last response. */
+        boolean isSilent() {
+            try {
+                channel.configureBlocking(false);
+                int count = channel.read(ByteBuffer.allocate(1));
+                channel.configureBlocking(true);
+                return count == 0 && in.available() == 0;
+            } catch (IOException e) {
+                return false;
+            }
+        }
+
+        void close() {
+            open.remove(this);
+            try {
+                channel.close();
+            } catch (IOException e) {
+                Tasks.LOG.log(Level.DEBUG, "a connection did not close cleanly", e);
+            }
+        }
+    }
+}

@@ -1,0 +1,121 @@
+package holdfast.internal;
+
+import static java.nio.charset.StandardCharsets.ISO_8859_1;
+
+import holdfast.Checkpoint;
+import holdfast.Envelope;
+import holdfast.Header;
+import holdfast.KeyRecord;
+import holdfast.Outcome;
+import holdfast.StoreException;
+import java.time.Duration;
+import java.util.List;
+import java.util.Objects;
+import java.util.Optional;
+import java.util.Set;
+
+/** Reads the JSON of the store's API. What it does not understand throws {@link IllegalArgumentException}. */
+public final class Wire {
+    /** An intermediary that answers with one of these has not passed the request on. */
+    private static final Set<Integer> REFUSED_OUTRIGHT =
+            Set.of(400, 401, 403, 404, 405, 407, 411, 413, 414, 415, 431, 501);
+
+    private Wire() {}
+
+    /** Reads any outcome of a Reserve but a grant. */
+    public static Outcome outcome(Json json) {
+        Json retryAfter = json.get("retry_after_ms");
+        return switch (json.get("outcome").text()) {
+            case "replay" -> replay(json);
+            case "mismatch" -> new Outcome.Mismatch();
+            case "in_progress" -> new Outcome.InProgress(retryAfter.duration());
+            case "outcome_unknown" -> new Outcome.Unknown(json.get("attempt").integer());
+            case "in_doubt" -> new Outcome.InDoubt(retryAfter.duration());
+            case "superseded" -> new Outcome.Superseded(json.get("epoch").unsigned());
+            case "expired" -> new Outcome.Expired();
+            case "limited" ->
+                new Outcome.Limited(
+                        json.get("limit").text(),
+                        retryAfter.isNull() ? Duration.ZERO : retryAfter.duration(),
+                        json.get("quota").orNull(Json::unsigned),
+                        json.get("window_s").orNull(Json::unsigned));
+            default -> throw new IllegalArgumentException("the outcome is unknown");
+        };
+    }
+
+    /** Reads the outcome of Release, Extend, Checkpoint or Resolve: false if the token is stale. */
+    public static boolean isCurrent(Caller.Answer answer) {
+        return switch (answer.json().get("outcome").text()) {
+            case "released", "extended", "checkpointed", "resolved" -> true;
+            case "stale_token" -> false;
+            default -> throw new IllegalArgumentException("the outcome is unknown");
+        };
+    }
+
+    public static KeyRecord keyRecord(Json json) {
+        return new KeyRecord(
+                json.get("state").constant(KeyRecord.State.class),
+                json.get("endpoint").text(),
+                json.get("attempt").integer(),
+                checkpoint(json),
+                json.get("envelope").isNull() ? Optional.empty() : Optional.of(replay(json)),
+                json.get("history")
+                        .list(event -> new KeyRecord.Event(
+                                event.get("at_unix_ms").instant(),
+                                event.get("kind").text())));
+    }
+
+    public static Optional<Checkpoint> checkpoint(Json parent) {
+        return Optional.ofNullable(parent.get("checkpoint")
+                .orNull(json -> new Checkpoint(
+                        json.get("name").text(), json.get("data_base64").bytes())));
+    }
+
+    public static Envelope envelope(Json json) {
+        return new Envelope(
+                json.get("status").integer(),
+                headers(json.get("headers")),
+                json.get("body_base64").bytes());
+    }
+
+    public static List<Header> headers(Json json) {
+        return json.list(line -> {
+            List<String> pair = line.list(Json::text);
+            if (pair.size() != 2) {
+                throw new IllegalArgumentException("a header is not a name and a value");
+            }
+            return new Header(pair.get(0), pair.get(1));
+        });
+    }
+
+    /** Converts a response that is no success. It is indefinite unless it shows that nothing was done. */
+    static StoreException failure(Reply reply) {
+        try {
+            Json problem = Json.parse(reply.body());
+            Duration delay =
+                    Objects.requireNonNullElse(problem.get("retry_after_ms").orNull(Json::duration), Duration.ZERO);
+            return new StoreException(
+                    problem.get("code").text(),
+                    problem.get("detail").text(),
+                    problem.get("definite").bool(),
+                    problem.get("retryable").bool() ? delay : null);
+        } catch (IllegalArgumentException e) {
+            if (reply.status() == 400 && new String(reply.body(), ISO_8859_1).startsWith("this port requires TLS")) {
+                return new StoreException("unreachable", "the node requires TLS: use https://", true, Duration.ZERO);
+            }
+            boolean isRefused = REFUSED_OUTRIGHT.contains(reply.status());
+            return new StoreException(
+                    "status-foreign",
+                    "status " + reply.status() + " is not from a node: check the address, and proxies on the way",
+                    isRefused,
+                    isRefused ? null : Duration.ZERO);
+        }
+    }
+
+    private static Outcome.Replay replay(Json json) {
+        return new Outcome.Replay(
+                envelope(json.get("envelope")),
+                json.get("completed_at_unix_ms").instant(),
+                json.get("expires_at_unix_ms").instant());
+    }
+}

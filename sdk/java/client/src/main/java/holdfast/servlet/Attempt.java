@@ -1,0 +1,113 @@
+package holdfast.servlet;
+
+import holdfast.Disposition;
+import holdfast.Envelope;
+import holdfast.Execution;
+import holdfast.Header;
+import holdfast.internal.Bytes;
+import holdfast.internal.Completion;
+import holdfast.internal.Deadline;
+import holdfast.internal.Envelopes;
+import holdfast.internal.Grant;
+import jakarta.servlet.http.HttpServletResponse;
+import java.time.Duration;
+import java.util.List;
+
+/** A started execution of a request, and the ways in which it ends: recorded, released, or left to lapse. */
+final class Attempt {
+    private final Execution execution;
+    private final Marks marks;
+    private final Rules rules;
+    private final Verdict verdict;
+    private final Redirects redirects;
+    private final boolean isPartial;
+    private final Deadline workEnd;
+    private volatile boolean isOutlived;
+
+    Attempt(Execution execution, Marks marks, Verdict verdict, Redirects redirects, boolean isPartial) {
+        this.execution = execution;
+        this.marks = marks;
+        this.verdict = verdict;
+        this.redirects = redirects;
+        this.isPartial = isPartial;
+        rules = marks.rules();
+        workEnd = Deadline.in(rules.options().workLimit);
+    }
+
+    Execution execution() {
+        return execution;
+    }
+
+    Marks marks() {
+        return marks;
+    }
+
+    Duration workLeft() {
+        return workEnd.remaining();
+    }
+
+    /** The request has timed out or broken while its work may go on, so no later response says what was executed. */
+    void markOutlived() {
+        isOutlived = true;
+    }
+
+    boolean stores(int status) {
+        return disposition(status) == Disposition.STORED;
+    }
+
+    /** A request that was compared only in part must not get the response of another with the same beginning. */
+    Envelope storedForm(int status, List<Header> headers, byte[] body) {
+        if (isPartial) {
+            return Envelopes.statusOnly(
+                    status, Envelopes.SIZE_EXCEEDED, Bytes.hex(Bytes.sha256().digest(body)));
+        }
+        return new Envelope(status, headers.stream().filter(rules::stores).toList(), body);
+    }
+
+    /** The report has another execution's response only if that can be replayed. */
+    Completion.Report record(Envelope stored) {
+        Completion.Report report = execution.grant().complete(stored, Deadline.in(rules.options().recordLimit));
+        if (report.first() != null
+                && Envelopes.replayable(report.first().envelope()).isPresent()) {
+            verdict.replayed(report.first());
+            return report;
+        }
+        verdict.report(report.expiresAt() == null ? "unrecorded" : "executed");
+        return new Completion.Report(report.expiresAt(), report.unavailable(), null);
+    }
+
+    /** Ends the execution without a record, and marks the response unless that is null. */
+    void giveUp(int status, List<Header> headers, HttpServletResponse response) {
+        Deadline limit = Deadline.in(rules.options().recordLimit);
+        Grant grant = execution.grant();
+        boolean isReleased = false;
+        if (disposition(status) != Disposition.RELEASED) {
+            grant.lapse();
+        } else if (Rules.isFailure(status)
+                && execution.disposition().isEmpty()
+                && rules.options().onFailure == OnFailure.POLICY) {
+            // A release would state that nothing was executed. After a lapse the next grant is a possible duplicate.
+            isReleased = grant.lapseNow(limit);
+        } else {
+            isReleased = grant.release(limit);
+        }
+        verdict.report(isReleased ? "released" : "unknown");
+        if (response == null) {
+            return;
+        }
+        if (isReleased && Rules.isRedirect(status)) {
+            redirects.remember(status, headers, limit);
+        }
+        marks.set(response, isReleased ? "released" : "unknown", null, null);
+    }
+
+    /** The application has failed without a response. Whatever it stated before, the policy decides. */
+    void die() {
+        execution.grant().lapse();
+        verdict.report("died");
+    }
+
+    private Disposition disposition(int status) {
+        return isOutlived ? Disposition.LAPSES : execution.disposition().orElse(rules.disposition(status));
+    }
+}

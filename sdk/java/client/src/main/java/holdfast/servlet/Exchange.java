@@ -1,0 +1,146 @@
+package holdfast.servlet;
+
+import holdfast.Execution;
+import holdfast.internal.Tasks;
+import jakarta.servlet.AsyncContext;
+import jakarta.servlet.AsyncEvent;
+import jakarta.servlet.AsyncListener;
+import jakarta.servlet.FilterChain;
+import jakarta.servlet.ServletException;
+import jakarta.servlet.ServletRequest;
+import jakarta.servlet.ServletResponse;
+import jakarta.servlet.http.HttpServletResponse;
+import java.io.IOException;
+import java.lang.System.Logger.Level;
+import java.util.Optional;
+import java.util.concurrent.atomic.AtomicInteger;
+
+/**
+ * Runs the application for a request through all its dispatches, and tells its recorder or shadow when it has ended.
+ */
+final class Exchange implements AsyncListener {
+    private final HttpServletResponse response;
+    private final MemoryShare requestMemory;
+    private final AtomicInteger asyncStarts = new AtomicInteger();
+    private Attempt attempt;
+    private Recorder recorder;
+    private Shadow shadow;
+
+    Exchange(HttpServletResponse response, MemoryShare requestMemory) {
+        this.response = response;
+        this.requestMemory = requestMemory;
+    }
+
+    void recordWith(Attempt started, Recorder holder) {
+        attempt = started;
+        recorder = holder;
+    }
+
+    void observeWith(Shadow observer) {
+        shadow = observer;
+    }
+
+    MemoryShare requestMemory() {
+        return requestMemory;
+    }
+
+    Optional<Execution> execution() {
+        return Optional.ofNullable(attempt).map(Attempt::execution);
+    }
+
+    HttpServletResponse applicationResponse() {
+        return recorder == null ? response : recorder.response();
+    }
+
+    /** Runs the first dispatch, or an asynchronous one. */
+    void dispatch(ServletRequest request, ServletResponse passed, FilterChain chain)
+            throws IOException, ServletException {
+        int startsBefore = asyncStarts.get();
+        try (var binding = attempt == null ? null : attempt.execution().bind()) {
+            chain.doFilter(request, passed);
+        } catch (Throwable e) {
+            if (recorder != null) {
+                recorder.fail();
+            }
+            end(null);
+            boolean isOfForm =
+                    e instanceof Forms.InvalidFormException || e.getCause() instanceof Forms.InvalidFormException;
+            if (!isOfForm || response.isCommitted()) {
+                throw e;
+            }
+            // The container answers this if its own parser fails.
+            response.sendError(HttpServletResponse.SC_BAD_REQUEST);
+            return;
+        }
+        if (asyncStarts.get() != startsBefore) {
+            return;
+        }
+        if (request.isAsyncStarted()) {
+            // It was started on the container's own request. An empty response must not be stored for it.
+            continueAsync(request.getAsyncContext());
+        } else {
+            finish();
+        }
+    }
+
+    void dispatchError(ServletRequest request, HttpServletResponse passed, FilterChain chain)
+            throws IOException, ServletException {
+        if (recorder != null && recorder.beginErrorPage(passed)) {
+            dispatch(request, recorder.response(), chain);
+        } else {
+            chain.doFilter(request, passed);
+        }
+    }
+
+    void continueAsync(AsyncContext context) {
+        asyncStarts.incrementAndGet();
+        context.addListener(this);
+    }
+
+    void completeAsync() {
+        try {
+            finish();
+        } catch (IOException e) {
+            Tasks.LOG.log(Level.DEBUG, "the caller of a request is gone", e);
+        }
+    }
+
+    @Override
+    public void onTimeout(AsyncEvent event) {
+        if (attempt != null) {
+            attempt.markOutlived();
+        }
+    }
+
+    @Override
+    public void onError(AsyncEvent event) {
+        onTimeout(event);
+    }
+
+    @Override
+    public void onComplete(AsyncEvent event) {
+        if (recorder != null) {
+            recorder.abandon();
+        }
+        end(null);
+    }
+
+    @Override
+    public void onStartAsync(AsyncEvent event) {
+        // Each start adds this listener anew.
+    }
+
+    private void finish() throws IOException {
+        end(shadow == null ? null : response.getStatus());
+        if (recorder != null) {
+            recorder.finish();
+        }
+    }
+
+    private void end(Integer status) {
+        requestMemory.free();
+        if (shadow != null) {
+            shadow.finish(status);
+        }
+    }
+}

@@ -1,0 +1,53 @@
+package holdfast.servlet;
+
+import holdfast.internal.Envelopes;
+import java.util.List;
+
+/** Where the key of a request is, if not in the header of the profile. Another source makes all keys new. */
+public abstract class KeySource {
+    KeySource() {}
+
+    /** Another header. Do not name one that a proxy generates for each try. */
+    public static KeySource header(String name) {
+        if (!Envelopes.HEADER_NAME.matcher(name).matches()) {
+            throw new IllegalArgumentException("'" + name + "' is not a header name: write one such as x-order-id");
+        }
+        return new KeySource() {
+            @Override
+            SentKey read(Head head, byte[] body, int maxBytes) throws Refusal {
+                return SentKey.ofHeader(head, name);
+            }
+
+            @Override
+            String place() {
+                return "the header " + name;
+            }
+        };
+    }
+
+    /** A name for the operation, and 1 to 8 members of a JSON body, as JSON Pointers such as {@code /order/id}. */
+    public static KeySource body(String name, String... members) {
+        return new BodyKey(name, List.of(members));
+    }
+
+    /** The id of an event that Stripe has signed with any of the secrets. Other requests are refused. */
+    public static KeySource stripeWebhook(String... secrets) {
+        return new Webhook(Webhook.Sender.STRIPE, List.of(secrets));
+    }
+
+    /** As {@link #stripeWebhook}, for GitHub. */
+    public static KeySource githubWebhook(String... secrets) {
+        return new Webhook(Webhook.Sender.GITHUB, List.of(secrets));
+    }
+
+    /** As {@link #stripeWebhook}, for a sender that follows Standard Webhooks. */
+    public static KeySource standardWebhook(String... secrets) {
+        return new Webhook(Webhook.Sender.STANDARD, List.of(secrets));
+    }
+
+    /** Returns null if the request has no key. */
+    abstract SentKey read(Head head, byte[] body, int maxBytes) throws Refusal;
+
+    /** Completes the sentence "The key is". */
+    abstract String place();
+}

@@ -1,0 +1,43 @@
+package holdfast.servlet;
+
+import jakarta.servlet.http.HttpServletRequest;
+import java.time.Duration;
+import java.util.Set;
+import java.util.function.Function;
+import java.util.function.Predicate;
+
+/** What {@link IdempotencyFilter.Builder} sets and documents. A filter has its own copy, which never changes. */
+final class Options implements Cloneable {
+    Function<HttpServletRequest, String> tenant;
+    Function<HttpServletRequest, String> endpoint =
+            request -> Head.endpointName(request.getMethod(), request.getRequestURI());
+    Function<HttpServletRequest, String> scope =
+            request -> request.getUserPrincipal().getName();
+    Predicate<HttpServletRequest> needsScope = request -> request.getUserPrincipal() != null;
+    Function<HttpServletRequest, KeySource> keySource = request -> null;
+    Set<String> methods = Set.of("POST", "PATCH");
+    Profile profile = Profile.DEFAULT;
+    OnFailure onFailure = OnFailure.POLICY;
+    Stage stage;
+    Duration lease;
+    Duration retention;
+    Duration waitFor = Duration.ofSeconds(10);
+    Duration workLimit = Duration.ofMinutes(5);
+    Duration requestLimit = Duration.ofSeconds(30);
+    Duration bufferIdleTimeout = Duration.ofSeconds(1);
+    Duration recordLimit = Duration.ofSeconds(5);
+    Integer maxRequestBytes;
+    int maxBufferedBytes = 256 << 20;
+    boolean answersLocked;
+    boolean reportsTraffic = true;
+    String pages = "/errors/";
+    String challenge = "Bearer realm=\"api\"";
+
+    Options copy() {
+        try {
+            return (Options) clone();
+        } catch (CloneNotSupportedException e) {
+            throw new AssertionError(e);
+        }
+    }
+}

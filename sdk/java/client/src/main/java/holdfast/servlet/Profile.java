@@ -1,0 +1,13 @@
+package holdfast.servlet;
+
+/** The conventions of the callers. */
+public enum Profile {
+    /** A reused key gets 409. */
+    DEFAULT,
+    /** A reused key gets 422. */
+    IETF,
+    /** A reused key gets 400, and 5xx and 402 are stored. */
+    STRIPE,
+    /** OASIS Repeatable Requests. */
+    OASIS
+}

@@ -1,0 +1,237 @@
+package holdfast.servlet;
+
+import static java.nio.charset.StandardCharsets.UTF_8;
+
+import holdfast.Envelope;
+import holdfast.Header;
+import holdfast.Outcome;
+import holdfast.StoreException;
+import holdfast.internal.Envelopes;
+import holdfast.internal.Json;
+import java.time.Duration;
+import java.util.ArrayList;
+import java.util.LinkedHashMap;
+import java.util.List;
+import java.util.Map;
+
+/** Why a request gets no response of the application. It has no stack trace, and never leaves the filter. */
+final class Refusal extends Exception {
+    private static final long serialVersionUID = 1;
+
+    final Problem problem;
+    private final transient List<Header> headers = new ArrayList<>();
+    private final transient Map<String, Object> members = new LinkedHashMap<>();
+
+    Refusal(Problem problem, String detail) {
+        super(detail, null, false, false);
+        this.problem = problem;
+    }
+
+    private Refusal(Problem problem, Duration retryAfter, String detail) {
+        this(problem, detail);
+        headers.add(new Header("retry-after", seconds(retryAfter)));
+    }
+
+    static Refusal keyInvalid(String detail) {
+        return new Refusal(Problem.KEY_INVALID, detail);
+    }
+
+    static Refusal keyMissing(KeySource source) {
+        return new Refusal(
+                Problem.KEY_MISSING,
+                "this request needs an idempotency key and has none: send a new key for each operation, "
+                        + "and the same one for its retries"
+                        + (source == null ? "" : ". The key is " + source.place()));
+    }
+
+    static Refusal tenantMissing() {
+        return new Refusal(Problem.TENANT_MISSING, "the tenant of this request is unknown: send it with credentials");
+    }
+
+    static Refusal unreadable() {
+        return new Refusal(Problem.REQUEST_UNREADABLE, "the request body ended early: send the request again");
+    }
+
+    static Refusal timeout(Duration limit) {
+        return new Refusal(
+                Problem.REQUEST_TIMEOUT, "the request body did not arrive within " + limit.toMillis() + " ms");
+    }
+
+    static Refusal unsupported() {
+        return new Refusal(
+                Problem.REPEATABILITY_UNSUPPORTED,
+                "requests with this method are not protected: send the request without the header, once");
+    }
+
+    static Refusal notComparable() {
+        return new Refusal(
+                Problem.REQUEST_NOT_COMPARABLE,
+                "this request cannot be compared with the first one of its key, so it may be another request. "
+                        + "It was not executed: send it the same way as the first one");
+    }
+
+    static Refusal overloaded() {
+        return new Refusal(
+                Problem.GATEWAY_OVERLOADED,
+                Duration.ofSeconds(1),
+                "this gateway has too many requests in progress. The request was not executed: retry later");
+    }
+
+    static Refusal bodyConsumed() {
+        return new Refusal(
+                Problem.BODY_CONSUMED,
+                "the request body was read before it reached the idempotency middleware. "
+                        + "The request was not executed: mount the middleware before the body parser");
+    }
+
+    static Refusal storeUnavailable(String detail, Duration retryAfter) {
+        return new Refusal(
+                Problem.STORE_UNAVAILABLE,
+                retryAfter,
+                detail + ". The request was not executed: retry with the same key");
+    }
+
+    static Refusal storeRefused(String detail) {
+        return new Refusal(Problem.STORE_REFUSED, "the store rejects the call of this service: " + detail);
+    }
+
+    /** For a stored envelope that cannot be replayed. */
+    static Refusal of(Envelope stored) {
+        String reason = stored.header(Envelopes.UNAVAILABLE).orElse("");
+        boolean isStream = reason.equals(Envelopes.STREAMING);
+        if (!isStream && !reason.equals(Envelopes.SIZE_EXCEEDED)) {
+            return storeRefused("the response that is stored for the key is not a valid http response");
+        }
+        var refusal = new Refusal(
+                Problem.REPLAY_UNAVAILABLE,
+                "the request was executed with status %s, and its response %s: do not send it again"
+                        .formatted(
+                                stored.status(), isStream ? "was streamed, not stored" : "is too large to be stored"));
+        var response = Json.object("status", stored.status());
+        response.put("sha256", stored.header(Envelopes.BODY_SHA256).orElse(null));
+        refusal.members.putAll(Json.object("reason", reason, "response", response));
+        return refusal;
+    }
+
+    /** For any outcome of a Reserve but a replay. */
+    static Refusal of(Outcome outcome) {
+        if (outcome instanceof Outcome.Mismatch) {
+            return new Refusal(
+                    Problem.KEY_REUSED, "the key was used for another request: use a new key for a new operation");
+        }
+        if (outcome instanceof Outcome.InProgress running) {
+            return new Refusal(
+                    Problem.IN_PROGRESS,
+                    running.retryAfter(),
+                    "the same request is being executed: retry with the same key to get its response");
+        }
+        if (outcome instanceof Outcome.Unknown unknown) {
+            return new Refusal(
+                    Problem.OUTCOME_UNKNOWN,
+                    "attempt " + unknown.attempt()
+                            + " may have been executed, and its outcome is unknown: this is not a failure. "
+                            + "Keep the key, and check for the effect, or wait until the outcome is resolved");
+        }
+        if (outcome instanceof Outcome.InDoubt doubt) {
+            return new Refusal(
+                    Problem.IN_DOUBT,
+                    doubt.retryAfter(),
+                    "a region that has failed may have executed an earlier request with this key. This request "
+                            + "was not executed: retry with the same key until that region returns or is declared "
+                            + "lost. Use a new key only if this operation was never sent before");
+        }
+        if (outcome instanceof Outcome.Superseded behind) {
+            return new Refusal(
+                    Problem.SUPERSEDED,
+                    Duration.ZERO,
+                    "this region is in epoch " + Long.toUnsignedString(behind.epoch())
+                            + ", which is older than that of the key. "
+                            + "The request was not executed: retry with the same key in another region");
+        }
+        if (outcome instanceof Outcome.Expired) {
+            return new Refusal(
+                    Problem.KEY_EXPIRED,
+                    "the key is older than the retention, so it is unknown whether it was executed before. "
+                            + "The request was not executed now");
+        }
+        return limited((Outcome.Limited) outcome);
+    }
+
+    /** Addresses and settings in the error are for the operator, and stay out of the response. */
+    static Refusal of(StoreException error) {
+        // Refused credentials are no outage, even if an earlier send of the call had no response.
+        boolean isRefused = (error.retryAfter().isEmpty() && error.isDefinite()) || error.isAccessDenied();
+        Duration retryAfter = error.retryAfter().filter(time -> !time.isZero()).orElse(Duration.ofSeconds(1));
+        return switch (error.code()) {
+            case "key-invalid" -> keyInvalid(error.detail());
+            case "request-not-comparable" -> notComparable();
+            case "client-overloaded", "client-closed", "interrupted" -> overloaded();
+            default ->
+                isRefused
+                        ? storeRefused(error.code())
+                        : storeUnavailable("the store did not respond (" + error.code() + ")", retryAfter);
+        };
+    }
+
+    /** The epoch may be null. */
+    Envelope response(Options options, String epoch) {
+        int status = problem.status(options);
+        String page = options.pages + problem.code;
+        var body = Json.object("type", page, "title", problem.title, "status", status, "detail", getMessage());
+        body.put("code", problem.code);
+        body.put("retryable", problem.isRetryable());
+        body.putAll(members);
+        if (options.profile == Profile.STRIPE) {
+            body.put("error", stripeError(status));
+        }
+        List<Header> lines = new ArrayList<>(headers);
+        lines.add(new Header("content-type", "application/problem+json"));
+        if (epoch != null) {
+            lines.add(new Header("holdfast-epoch", epoch));
+        }
+        if (problem.needsRetryAdvice()) {
+            lines.add(new Header("stripe-should-retry", String.valueOf(problem.isRetryable())));
+        }
+        if (problem.isRejection() && options.profile == Profile.OASIS) {
+            lines.add(new Header("repeatability-result", "rejected"));
+        }
+        if (problem == Problem.KEY_MISSING) {
+            lines.add(new Header("link", "<" + page + ">; rel=\"describedby\""));
+        }
+        if (problem == Problem.TENANT_MISSING) {
+            lines.add(new Header("www-authenticate", options.challenge));
+        }
+        return new Envelope(status, lines, Json.write(body));
+    }
+
+    private Map<String, Object> stripeError(int status) {
+        String kind = status >= 500 ? "api_error" : "invalid_request_error";
+        String type = problem == Problem.KEY_REUSED ? "idempotency_error" : kind;
+        String code = problem == Problem.IN_PROGRESS ? "idempotency_key_in_use" : problem.code;
+        return Json.object("type", type, "code", code, "message", getMessage());
+    }
+
+    private static Refusal limited(Outcome.Limited limited) {
+        String name = new String(Json.write(limited.limit()), UTF_8);
+        Refusal refusal = limited.limit().matches(".*-keys|.*-bytes|endpoints")
+                ? new Refusal(
+                        Problem.QUOTA_EXCEEDED,
+                        limited.retryAfter(),
+                        "the quota " + name + " is used up: retry later, or request a higher quota")
+                : new Refusal(
+                        Problem.RATE_LIMITED,
+                        limited.retryAfter(),
+                        "the limit " + name + " allows no new key now: retry later");
+        String quoted = '"' + limited.limit().replaceAll("[^ -~]|[\"\\\\]", "") + '"';
+        refusal.headers.add(new Header("ratelimit", quoted + ";r=0;t=" + seconds(limited.retryAfter())));
+        if (limited.quota() != null) {
+            String window = limited.windowSeconds() == null ? "" : ";w=" + limited.windowSeconds();
+            refusal.headers.add(new Header("ratelimit-policy", quoted + ";q=" + limited.quota() + window));
+        }
+        return refusal;
+    }
+
+    private static String seconds(Duration time) {
+        return String.valueOf((time.toMillis() + 999) / 1000);
+    }
+}

@@ -1,0 +1,30 @@
+package holdfast.servlet;
+
+import holdfast.InvalidKeyException;
+import holdfast.Keys;
+import java.util.List;
+
+/** The key of a request, and the header value that responses echo. */
+record SentKey(String key, String line) {
+    /** Returns null if the request lacks the header. */
+    static SentKey ofHeader(Head head, String name) throws Refusal {
+        List<String> lines = head.values(name);
+        if (lines.size() > 1) {
+            throw Refusal.keyInvalid(name + " was sent " + lines.size() + " times: send one key with one request");
+        }
+        try {
+            return lines.isEmpty() ? null : new SentKey(Keys.fromHeader(lines.get(0)), lines.get(0));
+        } catch (InvalidKeyException e) {
+            throw Refusal.keyInvalid(e.getMessage());
+        }
+    }
+
+    static SentKey ofParts(String name, Object... values) throws Refusal {
+        try {
+            String key = Keys.of(name, values);
+            return new SentKey(key, key);
+        } catch (InvalidKeyException e) {
+            throw Refusal.keyInvalid(e.getMessage());
+        }
+    }
+}

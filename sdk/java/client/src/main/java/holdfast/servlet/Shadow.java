@@ -1,0 +1,80 @@
+package holdfast.servlet;
+
+import holdfast.Disposition;
+import holdfast.Outcome;
+import holdfast.Reservation;
+import holdfast.StoreException;
+import holdfast.internal.Bytes;
+import holdfast.internal.Deadline;
+import holdfast.internal.Envelopes;
+import holdfast.internal.Grant;
+import holdfast.internal.Store;
+import holdfast.internal.Tasks;
+import java.time.Duration;
+import java.util.concurrent.CompletableFuture;
+
+/**
+ * The stage observe: the request runs as without the filter, and background work finds what protection would have done.
+ * It uses a key of its own, so nothing from this stage is replayed later.
+ */
+final class Shadow {
+    private final IdempotencyFilter.Shared shared;
+    private final Rules rules;
+    private final Verdict verdict;
+    private final CompletableFuture<Integer> status = new CompletableFuture<>();
+
+    Shadow(IdempotencyFilter.Shared shared, Rules rules, Verdict verdict) {
+        this.shared = shared;
+        this.rules = rules;
+        this.verdict = verdict;
+    }
+
+    void begin(Reservation real, String product) {
+        if (!shared.observed().tryAcquire()) {
+            verdict.report("unseen");
+            return;
+        }
+        Reservation own =
+                real.withKey("observed." + Bytes.sha256Hex(real.key())).withWaitFor(Duration.ZERO);
+        shared.store().caller().tasks().run(() -> {
+            try {
+                observe(shared.store().reserve(own, product, null));
+            } catch (StoreException e) {
+                verdict.report(Refusal.of(e).problem.code);
+            } finally {
+                shared.observed().release();
+            }
+        });
+    }
+
+    /** The status is null if the application has failed. Only the first call counts. */
+    void finish(Integer answered) {
+        status.complete(answered);
+    }
+
+    private void observe(Store.Reserved reserved) {
+        if (reserved.outcome() instanceof Outcome.Replay replay) {
+            verdict.replayed(replay);
+        } else if (reserved.grant() == null) {
+            verdict.report(Refusal.of(reserved.outcome()).problem.code);
+        } else {
+            Tasks.await(status, Deadline.in(rules.options().workLimit));
+            verdict.report(settle(reserved.grant(), status.getNow(null)));
+        }
+    }
+
+    private String settle(Grant grant, Integer answered) {
+        Deadline limit = Deadline.in(rules.options().recordLimit);
+        return switch (answered == null ? Disposition.LAPSES : rules.disposition(answered)) {
+            case STORED -> {
+                grant.complete(Envelopes.statusOnly(200, Envelopes.SIZE_EXCEEDED, null), limit);
+                yield "executed";
+            }
+            case RELEASED -> grant.release(limit) ? "released" : "unknown";
+            case LAPSES -> {
+                grant.lapse();
+                yield answered == null ? "died" : "unknown";
+            }
+        };
+    }
+}

@@ -1,0 +1,47 @@
+package holdfast.junit;
+
+import holdfast.HoldfastClient;
+import java.util.UUID;
+import org.junit.jupiter.api.extension.BeforeAllCallback;
+import org.junit.jupiter.api.extension.ExtensionContext;
+import org.junit.jupiter.api.extension.ParameterContext;
+import org.junit.jupiter.api.extension.ParameterResolver;
+
+/**
+ * Runs one store for all tests of the JVM, and names it in the system property {@code holdfast.nodes}, where Spring
+ * Boot finds it. A parameter of the type {@link HoldfastClient} gets a client with a new tenant for each test.
+ */
+public final class HoldfastExtension implements BeforeAllCallback, ParameterResolver {
+    private static DevStore shared;
+
+    /** Returns the shared store, and starts it at the first call. */
+    public static synchronized DevStore store() {
+        if (shared == null) {
+            shared = DevStore.start();
+            System.setProperty("holdfast.nodes", shared.address());
+        }
+        return shared;
+    }
+
+    @Override
+    public void beforeAll(ExtensionContext context) {
+        store();
+    }
+
+    @Override
+    public boolean supportsParameter(ParameterContext parameter, ExtensionContext context) {
+        // One with an annotation, such as @Autowired, belongs to another extension.
+        return parameter.getParameter().getType() == HoldfastClient.class
+                && parameter.getParameter().getAnnotations().length == 0;
+    }
+
+    @Override
+    public Object resolveParameter(ParameterContext parameter, ExtensionContext context) {
+        return context.getStore(ExtensionContext.Namespace.create(HoldfastExtension.class))
+                .computeIfAbsent(
+                        context.getUniqueId(),
+                        id -> HoldfastClient.builder(store().address())
+                                .tenant("test-" + UUID.randomUUID())
+                                .build());
+    }
+}

@@ -1,0 +1,137 @@
+package holdfast.spring;
+
+import holdfast.HoldfastClient;
+import holdfast.servlet.IdempotencyFilter;
+import io.micrometer.core.instrument.MeterRegistry;
+import java.nio.file.Path;
+import java.util.EnumSet;
+import java.util.concurrent.atomic.AtomicReference;
+import java.util.function.Supplier;
+import javax.net.ssl.SSLContext;
+import org.springframework.aop.config.AopConfigUtils;
+import org.springframework.beans.factory.ObjectProvider;
+import org.springframework.beans.factory.config.BeanDefinition;
+import org.springframework.beans.factory.support.BeanDefinitionRegistry;
+import org.springframework.boot.autoconfigure.AutoConfiguration;
+import org.springframework.boot.autoconfigure.condition.ConditionalOnBooleanProperty;
+import org.springframework.boot.autoconfigure.condition.ConditionalOnClass;
+import org.springframework.boot.autoconfigure.condition.ConditionalOnMissingBean;
+import org.springframework.boot.autoconfigure.condition.ConditionalOnWebApplication;
+import org.springframework.boot.context.properties.EnableConfigurationProperties;
+import org.springframework.boot.ssl.SslBundles;
+import org.springframework.boot.web.servlet.FilterRegistrationBean;
+import org.springframework.context.annotation.Bean;
+import org.springframework.context.annotation.Configuration;
+import org.springframework.context.annotation.Import;
+import org.springframework.context.annotation.ImportBeanDefinitionRegistrar;
+import org.springframework.context.annotation.Role;
+import org.springframework.core.Ordered;
+import org.springframework.core.annotation.Order;
+import org.springframework.core.type.AnnotationMetadata;
+import org.springframework.util.Assert;
+import org.springframework.web.servlet.config.annotation.WebMvcConfigurer;
+import tools.jackson.databind.json.JsonMapper;
+
+/** The client, {@link Idempotent}, metrics and the filter. Without nodes the start fails: nothing runs unprotected. */
+@AutoConfiguration
+@ConditionalOnBooleanProperty(name = "holdfast.enabled", matchIfMissing = true)
+@EnableConfigurationProperties(HoldfastProperties.class)
+@Import(HoldfastAutoConfiguration.Proxies.class)
+public final class HoldfastAutoConfiguration {
+    @Bean
+    @ConditionalOnMissingBean
+    HoldfastClient holdfastClient(
+            HoldfastProperties properties,
+            ObjectProvider<SslBundles> bundles,
+            ObjectProvider<HoldfastCustomizer<HoldfastClient.Builder>> customizers) {
+        Assert.notEmpty(properties.nodes(), "holdfast.nodes is not set: write an address such as 127.0.0.1:7400");
+        Assert.isTrue(
+                properties.token() == null || properties.tokenFile() == null,
+                "both holdfast.token and holdfast.token-file are set: remove one");
+        HoldfastClient.Builder builder = HoldfastClient.builder(
+                        properties.nodes().toArray(String[]::new))
+                .elsewhere(properties.elsewhere().toArray(String[]::new))
+                .tenant(properties.tenant());
+        if (properties.token() != null) {
+            builder.token(properties.token());
+        }
+        if (properties.tokenFile() != null) {
+            builder.tokenFile(Path.of(properties.tokenFile()));
+        }
+        if (properties.sslBundle() != null) {
+            builder.tls(following(bundles.getObject(), properties.sslBundle()));
+        }
+        customizers.orderedStream().forEach(customizer -> customizer.customize(builder));
+        return builder.build();
+    }
+
+    @Bean
+    @Role(BeanDefinition.ROLE_INFRASTRUCTURE)
+    static IdempotentAdvisor holdfastIdempotentAdvisor(
+            ObjectProvider<HoldfastClient> client, ObjectProvider<JsonMapper> mapper) {
+        return new IdempotentAdvisor(client, mapper);
+    }
+
+    @Bean
+    static IdempotentMethodCheck holdfastIdempotentMethodCheck() {
+        return new IdempotentMethodCheck();
+    }
+
+    private static Supplier<SSLContext> following(SslBundles bundles, String name) {
+        var context = new AtomicReference<>(bundles.getBundle(name).createSslContext());
+        bundles.addBundleUpdateHandler(name, bundle -> context.set(bundle.createSslContext()));
+        return context::get;
+    }
+
+    /** Applies the advisor even with {@code spring.aop.auto=false}. */
+    static final class Proxies implements ImportBeanDefinitionRegistrar {
+        @Override
+        public void registerBeanDefinitions(AnnotationMetadata metadata, BeanDefinitionRegistry registry) {
+            AopConfigUtils.registerAutoProxyCreatorIfNecessary(registry);
+        }
+    }
+
+    @Configuration(proxyBeanMethods = false)
+    @ConditionalOnClass(MeterRegistry.class)
+    static class Meters {
+        @Bean
+        @Order(0)
+        HoldfastCustomizer<HoldfastClient.Builder> holdfastMetrics(ObjectProvider<MeterRegistry> registries) {
+            return builder -> registries.ifUnique(registry -> builder.listener(new HoldfastMetrics(registry)));
+        }
+    }
+
+    @Configuration(proxyBeanMethods = false)
+    @ConditionalOnWebApplication(type = ConditionalOnWebApplication.Type.SERVLET)
+    @ConditionalOnBooleanProperty(name = "holdfast.filter.enabled", matchIfMissing = true)
+    static class Servlets {
+        @Bean
+        FilterRegistrationBean<IdempotencyFilter> holdfastFilter(
+                HoldfastClient client,
+                HoldfastProperties properties,
+                ObjectProvider<HoldfastCustomizer<IdempotencyFilter.Builder>> customizers) {
+            HoldfastProperties.Filter filter = properties.filter();
+            IdempotencyFilter.Builder builder =
+                    IdempotencyFilter.builder(client).profile(filter.profile()).stage(filter.stage());
+            if (filter.sharedKeys()) {
+                builder.sharedKeys();
+            }
+            customizers.orderedStream().forEach(customizer -> customizer.customize(builder));
+            var registration = new FilterRegistrationBean<>(builder.build());
+            registration.setDispatcherTypes(EnumSet.copyOf(IdempotencyFilter.DISPATCHER_TYPES));
+            registration.setOrder(filter.order());
+            // Among filters without an order, plain beans would otherwise follow this registration.
+            registration.setMatchAfter(filter.order() == Ordered.LOWEST_PRECEDENCE);
+            return registration;
+        }
+    }
+
+    @Configuration(proxyBeanMethods = false)
+    @ConditionalOnClass(WebMvcConfigurer.class)
+    static class Mvc {
+        @Bean
+        WebMvcConfigurer holdfastCallables() {
+            return new CallableBinding();
+        }
+    }
+}

@@ -1,0 +1,156 @@
+package holdfast.spring;
+
+import static java.util.Objects.requireNonNull;
+
+import holdfast.Execution;
+import holdfast.Keys;
+import holdfast.RetryPolicy;
+import holdfast.internal.RecentMap;
+import holdfast.internal.RetryBudget;
+import java.io.IOException;
+import java.io.InterruptedIOException;
+import java.net.ConnectException;
+import java.net.UnknownHostException;
+import java.net.http.HttpConnectTimeoutException;
+import java.time.Duration;
+import java.util.Map;
+import java.util.Objects;
+import java.util.Set;
+import java.util.UUID;
+import org.springframework.http.HttpHeaders;
+import org.springframework.http.HttpMethod;
+import org.springframework.http.HttpRequest;
+import org.springframework.http.client.ClientHttpRequestExecution;
+import org.springframework.http.client.ClientHttpRequestInterceptor;
+import org.springframework.http.client.ClientHttpResponse;
+
+/**
+ * Gives each POST and PATCH of a {@code RestClient} a key, and sends it again within a retry budget. Use it only for
+ * services that honour keys.
+ *
+ * <p>Within an {@link Execution} the key is a child key, the same in every attempt. Elsewhere it is random.
+ */
+public final class IdempotencyKeyInterceptor implements ClientHttpRequestInterceptor {
+    /**
+     * The request attribute that names the step of a call. Default: method and URL without the query, so two calls of
+     * one URL in one execution need names.
+     */
+    public static final String STEP = "holdfast.step";
+
+    private static final String KEY = "idempotency-key";
+    private static final int MAX_HOSTS = 1024;
+    /** A response that requests a longer pause is returned. */
+    private static final Duration MAX_RETRY_AFTER = Duration.ofSeconds(30);
+
+    private static final Set<Integer> RETRIED_STATUSES = Set.of(408, 425, 429, 500, 502, 503, 504);
+
+    private final RetryPolicy retry;
+    private final RecentMap<String, RetryBudget> budgets = new RecentMap<>(MAX_HOSTS);
+
+    public IdempotencyKeyInterceptor() {
+        this(RetryPolicy.DEFAULT);
+    }
+
+    public IdempotencyKeyInterceptor(RetryPolicy retry) {
+        this.retry = requireNonNull(retry);
+    }
+
+    @Override
+    public ClientHttpResponse intercept(HttpRequest request, byte[] body, ClientHttpRequestExecution next)
+            throws IOException {
+        String origin = request.getURI().getScheme() + "://"
+                + request.getURI().getRawAuthority().replaceFirst(".*@", "");
+        addHeaders(request, origin);
+        if (!request.getHeaders().containsHeader(KEY)) {
+            return next.execute(request, body);
+        }
+        RetryBudget budget = budgets.getOrCreate(origin, () -> new RetryBudget(retry));
+        budget.recordCall();
+        boolean mayHaveArrived = false;
+        for (int sends = 1; ; sends++) {
+            Duration delay = Duration.ZERO;
+            ClientHttpResponse response = null;
+            try {
+                response = next.execute(request, body);
+                delay = requestedDelay(response.getStatusCode().value(), response.getHeaders());
+                if (delay == null || sends >= retry.attempts() || !budget.tryResend()) {
+                    return response;
+                }
+                mayHaveArrived = true;
+                response.close();
+            } catch (IOException e) {
+                if (response != null) {
+                    response.close();
+                }
+                boolean isUnsent = e instanceof ConnectException
+                        || e instanceof UnknownHostException
+                        || e instanceof HttpConnectTimeoutException;
+                if (sends >= retry.attempts() || !budget.tryResend()) {
+                    throw mayHaveArrived && isUnsent ? outcomeUnknown(e) : e;
+                }
+                mayHaveArrived |= !isUnsent;
+            }
+            pause(delay.plus(retry.pause(sends)));
+        }
+    }
+
+    /** A refused connection must not hide an earlier send, so it is not the cause. */
+    private static IOException outcomeUnknown(IOException last) {
+        var error = new IOException("the request may have been executed by an earlier send: retry with the same key");
+        error.addSuppressed(last);
+        return error;
+    }
+
+    private static void addHeaders(HttpRequest request, String origin) {
+        boolean needsKey = HttpMethod.POST.equals(request.getMethod()) || HttpMethod.PATCH.equals(request.getMethod());
+        Object step = request.getAttributes()
+                .getOrDefault(
+                        STEP,
+                        request.getMethod() + " " + origin + request.getURI().getRawPath());
+        Map<String, String> headers = Execution.current()
+                .map(execution -> execution.headers(step.toString()))
+                .orElseGet(() -> Map.of(KEY, Keys.toHeader(UUID.randomUUID().toString())));
+        headers.forEach((name, value) -> {
+            if ((needsKey || !name.equals(KEY)) && !request.getHeaders().containsHeader(name)) {
+                request.getHeaders().set(name, value);
+            }
+        });
+    }
+
+    /** Returns null if the response is final. */
+    private static Duration requestedDelay(int status, HttpHeaders headers) {
+        String advice = headers.getFirst("stripe-should-retry");
+        // A stored response is the same for every retry.
+        boolean isStored = "executed".equals(headers.getFirst("idempotency-status"))
+                || headers.containsHeader("idempotent-replayed");
+        boolean isTemporary = RETRIED_STATUSES.contains(status)
+                || ((status == 409 || status == 423) && headers.containsHeader(HttpHeaders.RETRY_AFTER));
+        if (status < 400 || !(advice == null ? isTemporary && !isStored : advice.equalsIgnoreCase("true"))) {
+            return null;
+        }
+        Duration delay = retryAfter(headers);
+        return delay.compareTo(MAX_RETRY_AFTER) > 0 ? null : delay;
+    }
+
+    private static Duration retryAfter(HttpHeaders headers) {
+        String value = Objects.requireNonNullElse(headers.getFirst(HttpHeaders.RETRY_AFTER), "0");
+        if (value.matches("\\d+")) {
+            return Duration.ofSeconds((long) Double.parseDouble(value));
+        }
+        try {
+            return Duration.ofMillis(
+                    Math.max(headers.getFirstDate(HttpHeaders.RETRY_AFTER) - System.currentTimeMillis(), 0));
+        } catch (IllegalArgumentException e) {
+            return Duration.ZERO;
+        }
+    }
+
+    private static void pause(Duration time) throws InterruptedIOException {
+        try {
+            Thread.sleep(time.toMillis());
+        } catch (InterruptedException e) {
+            Thread.currentThread().interrupt();
+            throw new InterruptedIOException("the request may have been executed, and its retry was interrupted");
+        }
+    }
+}
