@@ -113,6 +113,7 @@ soak-sdk: ## Kills services, store nodes, sagas and workers at random, and measu
 	HOLDFAST_SOAK_OUT='$(SOAK_OUT)' $(call programs,release) sdk/conformance/check soak $(ARGS)
 	$(if $(ARGS),,HOLDFAST_SOAK_OUT='$(abspath $(SOAK_OUT))' $(call programs,release) sdk/python/check test -k 'test_celery or test_random_kills')
 	$(if $(ARGS),,HOLDFAST_SOAK_OUT='$(abspath $(SOAK_OUT))' $(call programs,release) sdk/typescript/check test bullmq)
+	$(if $(ARGS),,HOLDFAST_SOAK_OUT='$(abspath $(SOAK_OUT))' $(call programs,release) sdk/java/check test Kafka)
 
 soak-console: ## Shows every page in every state, loses nodes and regions, and measures the console's cost.
 	@scripts/setup build system

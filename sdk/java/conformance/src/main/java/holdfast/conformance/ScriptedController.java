@@ -1,0 +1,122 @@
+package holdfast.conformance;
+
+import static java.nio.charset.StandardCharsets.UTF_8;
+
+import holdfast.Checkpoint;
+import holdfast.Disposition;
+import holdfast.Envelope;
+import holdfast.Execution;
+import holdfast.internal.Bytes;
+import holdfast.internal.Json;
+import holdfast.internal.Wire;
+import holdfast.servlet.Responses;
+import jakarta.servlet.http.HttpServletRequest;
+import jakarta.servlet.http.HttpServletResponse;
+import java.io.IOException;
+import java.io.InputStream;
+import java.net.HttpURLConnection;
+import java.net.Proxy;
+import java.net.URI;
+import java.util.Map;
+import org.springframework.web.bind.annotation.GetMapping;
+import org.springframework.web.bind.annotation.PostMapping;
+import org.springframework.web.bind.annotation.RequestMapping;
+import org.springframework.web.bind.annotation.RestController;
+
+/** Reports each execution to the driver, and responds as the driver says. */
+@RestController
+class ScriptedController {
+    private static final int DRIVER_LIMIT_MS = 120_000;
+
+    private final String driver;
+
+    ScriptedController(Json config) {
+        driver = config.get("driver").text();
+    }
+
+    @GetMapping("/ready")
+    void ready(HttpServletResponse response) {
+        response.setStatus(200);
+    }
+
+    @PostMapping({"/bare", "/plain/bare"})
+    void bare(HttpServletRequest request, HttpServletResponse response) throws IOException {
+        request.getInputStream().readAllBytes();
+        Responses.send(response, Envelope.json(201, "{\"ok\":true}"));
+    }
+
+    @RequestMapping("/**")
+    void scripted(HttpServletRequest request, HttpServletResponse response) throws IOException {
+        Execution execution = Execution.current().orElse(null);
+        Json script = Json.parse(callDriver("/effect", Json.write(report(request, execution))));
+        Json checkpoint = script.get("checkpoint");
+        if (!checkpoint.isNull()) {
+            execution.checkpoint(new Checkpoint(
+                    checkpoint.get("name").text(), checkpoint.get("data").text().getBytes(UTF_8)));
+        }
+        failIf(script.get("throw"));
+        if (!script.get("fate").isNull()) {
+            execution.setDisposition(script.get("fate").constant(Disposition.class));
+        }
+        if (script.get("chunks").isNull()) {
+            Responses.send(response, Wire.envelope(script));
+            return;
+        }
+        response.setStatus(script.get("status").integer());
+        Wire.headers(script.get("headers")).forEach(header -> response.addHeader(header.name(), header.value()));
+        for (Json chunk : script.get("chunks").list(each -> each)) {
+            if (!chunk.get("wait").isNull()) {
+                callDriver(chunk.get("wait").text(), null);
+            }
+            response.getOutputStream().write(chunk.get("base64").bytes());
+            response.flushBuffer();
+        }
+        failIf(script.get("break"));
+    }
+
+    private static Map<String, Object> report(HttpServletRequest request, Execution execution) throws IOException {
+        String query = request.getQueryString();
+        var report = Json.object("pid", ProcessHandle.current().pid(), "method", request.getMethod());
+        report.put("case", request.getHeader("conformance-case"));
+        report.put("target", request.getRequestURI() + (query == null ? "" : "?" + query));
+        report.put(
+                "body_sha256",
+                Bytes.hex(Bytes.sha256().digest(request.getInputStream().readAllBytes())));
+        report.put("execution", execution == null ? null : describe(execution));
+        return report;
+    }
+
+    private static Map<String, Object> describe(Execution execution) {
+        var facts = Json.object("tenant", execution.tenant(), "key", execution.key(), "attempt", execution.attempt());
+        facts.put("possible_duplicate", execution.isPossibleDuplicate());
+        facts.put("fencing_token", execution.fencingToken().toString());
+        facts.put("propagated", execution.headers("next"));
+        facts.put(
+                "checkpoint",
+                execution
+                        .previousCheckpoint()
+                        .map(last -> Map.of("name", last.name(), "data", new String(last.data(), UTF_8)))
+                        .orElse(null));
+        return facts;
+    }
+
+    private byte[] callDriver(String path, byte[] body) throws IOException {
+        var connection = (HttpURLConnection) URI.create(driver + path).toURL().openConnection(Proxy.NO_PROXY);
+        connection.setReadTimeout(DRIVER_LIMIT_MS);
+        if (body != null) {
+            connection.setDoOutput(true);
+            // A streamed request is never sent twice.
+            connection.setFixedLengthStreamingMode(body.length);
+            connection.getOutputStream().write(body);
+        }
+        try (InputStream in = connection.getInputStream()) {
+            return in.readAllBytes();
+        }
+    }
+
+    private static void failIf(Json flag) {
+        if (Boolean.TRUE.equals(flag.value())) {
+            throw new IllegalStateException("the script fails here");
+        }
+    }
+}

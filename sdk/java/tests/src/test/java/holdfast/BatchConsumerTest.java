@@ -1,0 +1,100 @@
+package holdfast;
+
+import static holdfast.support.Jobs.job;
+import static org.assertj.core.api.Assertions.assertThat;
+
+import holdfast.junit.HoldfastExtension;
+import holdfast.support.Jobs;
+import holdfast.support.ScriptedServer;
+import holdfast.support.Waiting;
+import java.util.ArrayList;
+import java.util.List;
+import java.util.concurrent.CountDownLatch;
+import org.junit.jupiter.api.Test;
+import org.junit.jupiter.api.extension.ExtendWith;
+
+@ExtendWith(HoldfastExtension.class)
+class BatchConsumerTest {
+    private final List<String> effects = new ArrayList<>();
+    private final List<String> dead = new ArrayList<>();
+
+    @Test
+    void allKeysAreReservedAtOnceBeforeTheFirstEffect() throws Exception {
+        var arrived = new CountDownLatch(3);
+        ScriptedServer.Script answersTogether = request -> {
+            if (request.target().equals("/v1/reserve")) {
+                arrived.countDown();
+                arrived.await();
+            }
+            return request.forward();
+        };
+        try (var node = new ScriptedServer(answersTogether);
+                var client = HoldfastClient.builder(node.url())
+                        .tenant("batch")
+                        .attemptTimeout(Waiting.LIMIT)
+                        .build()) {
+            assertThat(consume(client, "a", "b", "a", "c")).isEqualTo(4);
+            assertThat(effects).containsExactly("a", "b", "c");
+        }
+    }
+
+    @Test
+    void aMessageInProgressStopsTheBatchAndFlagsNoOther(HoldfastClient client) throws Exception {
+        Execution other = Jobs.begin(client, job("b"));
+        assertThat(consume(client, "a", "b", "c")).isOne();
+        Jobs.expire(client, other);
+        assertThat(consume(client, "a", "b", "c")).isEqualTo(3);
+        assertThat(effects).containsExactly("a", "b flagged", "c");
+    }
+
+    @Test
+    void aMessageThatWaitsDoesNotUseUpTheAttemptsOfOthers(HoldfastClient client) {
+        Execution other = Jobs.begin(client, job("a"));
+        // Each new consumer reserves and releases b, more often than the store keeps failed attempts.
+        for (int i = 0; i < 70; i++) {
+            assertThat(consume(client, "a", "b")).isZero();
+        }
+        other.grant().release(null);
+        assertThat(consume(client, "a", "b")).isEqualTo(2);
+        assertThat(effects).containsExactly("a", "b");
+    }
+
+    @Test
+    void whatCanNeverRunIsADeadLetter(HoldfastClient client) {
+        client.run(Reservation.of("reused", Fingerprint.ofJson("1")), execution -> Jobs.PAID);
+        assertThat(consume(client, "no key", "reused", "a")).isEqualTo(3);
+        assertThat(dead).containsExactly("no key", "reused");
+        assertThat(effects).containsExactly("a");
+    }
+
+    @Test
+    void failuresOfHandlerDeadLetterAndStoreCommitNothing(HoldfastClient client) {
+        var consumer = new BatchConsumer<String>(
+                client,
+                Jobs::job,
+                (key, execution) -> {
+                    throw new NotExecutedException(new Outcome.ReplayUnavailable(200));
+                },
+                (key, error) -> {
+                    throw new IllegalStateException("the topic is down");
+                });
+        assertThat(consumer.consume(List.of("a", "b")).done()).isZero();
+        assertThat(consumer.consume(List.of("a", "b")).done()).isZero();
+        assertThat(client.lookup("b").orElseThrow())
+                .extracting(KeyRecord::state, KeyRecord::attempt)
+                .containsExactly(KeyRecord.State.RELEASED, 1);
+        assertThat(consumer.consume(List.of("no key")).done()).isZero();
+        client.close();
+        assertThat(consume(client, "c")).isZero();
+    }
+
+    private int consume(HoldfastClient client, String... keys) {
+        return new BatchConsumer<String>(
+                        client,
+                        Jobs::job,
+                        (key, execution) -> effects.add(execution.isPossibleDuplicate() ? key + " flagged" : key),
+                        (key, error) -> dead.add(key))
+                .consume(List.of(keys))
+                .done();
+    }
+}

@@ -1,0 +1,119 @@
+package holdfast;
+
+import static holdfast.support.Jobs.PAID;
+import static holdfast.support.Jobs.job;
+import static org.assertj.core.api.Assertions.assertThat;
+import static org.assertj.core.api.Assertions.assertThatThrownBy;
+import static org.assertj.core.api.Assertions.catchThrowableOfType;
+
+import holdfast.junit.HoldfastExtension;
+import holdfast.support.Jobs;
+import holdfast.support.ScriptedServer;
+import holdfast.support.Waiting;
+import java.io.IOException;
+import java.net.InetAddress;
+import java.net.InetSocketAddress;
+import java.net.ServerSocket;
+import java.net.Socket;
+import java.time.Duration;
+import org.junit.jupiter.api.Test;
+import org.junit.jupiter.api.extension.ExtendWith;
+
+@ExtendWith(HoldfastExtension.class)
+class FailuresTest {
+    private static final String RESERVE = "/v1/reserve";
+    private static final Envelope OVERLOADED =
+            Envelope.json(503, "{\"code\":\"overloaded\",\"detail\":\"\",\"definite\":true,\"retryable\":true}");
+
+    @Test
+    void lostResponsesCauseNoSecondGrant() throws Exception {
+        ScriptedServer.Script losesFirst = request -> {
+            Envelope answer = request.forward();
+            return request.nth() == 1 ? null : answer;
+        };
+        try (var node = new ScriptedServer(losesFirst);
+                var client = HoldfastClient.builder(node.url()).build()) {
+            assertThat(client.run(job(), execution -> Envelope.json(200, "" + execution.attempt())))
+                    .isEqualTo(new Result(Envelope.json(200, "1"), Result.Status.EXECUTED));
+            assertThat(node.received(RESERVE)).hasSizeGreaterThan(1);
+        }
+    }
+
+    @Test
+    void aFailureIsDefiniteOnlyIfEverySendWas() throws Exception {
+        assertThat(failure(request -> OVERLOADED)).isEqualTo("overloaded, definite, 4 sends");
+        assertThat(failure(request -> request.nth() == 1 ? null : OVERLOADED))
+                .isEqualTo("overloaded, indefinite, 4 sends");
+        assertThat(failure(request -> Envelope.of(502))).isEqualTo("status-foreign, indefinite, 4 sends");
+        assertThat(failure(request -> Envelope.of(404))).isEqualTo("status-foreign, definite, 1 sends");
+        assertThat(failure(request -> Envelope.json(200, "{\"outcome\":\"new\"}")))
+                .isEqualTo("answer-unknown, indefinite, 1 sends");
+    }
+
+    @Test
+    void aSilentNodeEndsAtTheDeadline() throws Exception {
+        try (var silent = new ServerSocket(0, 16, InetAddress.getLoopbackAddress());
+                var client = HoldfastClient.builder("127.0.0.1:" + silent.getLocalPort())
+                        .deadline(Duration.ofSeconds(2))
+                        .build()) {
+            assertThat(failure(client)).isEqualTo("deadline-passed, indefinite");
+        }
+    }
+
+    @Test
+    void anotherRegionServesWhenThisOneIsUnreachable() throws Exception {
+        try (var down = new Socket()) {
+            down.bind(new InetSocketAddress("127.0.0.1", 0));
+            var builder =
+                    HoldfastClient.builder("127.0.0.1:" + down.getLocalPort()).retry(quick(10));
+            try (var alone = builder.build();
+                    var client = builder.elsewhere(HoldfastExtension.store().address())
+                            .build()) {
+                assertThat(failure(alone)).isEqualTo("unreachable, definite");
+                assertThat(client.run(job(), execution -> PAID).status()).isEqualTo(Result.Status.EXECUTED);
+            }
+        }
+    }
+
+    @Test
+    void aLateGrantIsReleasedUnused() throws Exception {
+        ScriptedServer.Script late = request ->
+                Envelope.json(200, request.forward().text().replaceAll("(start_within_ms\":\\s*)\\d+", "$10"));
+        try (var node = new ScriptedServer(late);
+                var client = HoldfastClient.builder(node.url()).build()) {
+            Reservation job = job();
+            assertThatThrownBy(() -> client.run(job, Jobs::never)).hasMessageStartingWith("grant-late");
+            assertThat(Jobs.state(client, job.key())).isEqualTo(KeyRecord.State.RELEASED);
+        }
+    }
+
+    @Test
+    void theBudgetLimitsResends() throws Exception {
+        try (var node = new ScriptedServer(request -> OVERLOADED);
+                var client = HoldfastClient.builder(node.url()).retry(quick(0)).build()) {
+            for (int i = 0; i < 20; i++) {
+                failure(client);
+            }
+            assertThat(node.received(RESERVE)).hasSizeBetween(21, 20 + 10 + 4);
+        }
+    }
+
+    private static RetryPolicy quick(int budgetPerSecond) {
+        return new RetryPolicy(4, Duration.ZERO, Duration.ZERO, 0.2, budgetPerSecond);
+    }
+
+    private static String failure(ScriptedServer.Script script) throws IOException {
+        try (var node = new ScriptedServer(script);
+                var client = HoldfastClient.builder(node.url())
+                        .attemptTimeout(Waiting.LIMIT)
+                        .retry(quick(10))
+                        .build()) {
+            return failure(client) + ", " + node.received(RESERVE).size() + " sends";
+        }
+    }
+
+    private static String failure(HoldfastClient client) {
+        StoreException error = catchThrowableOfType(StoreException.class, () -> client.run(job(), Jobs::never));
+        return error.code() + (error.isDefinite() ? ", definite" : ", indefinite");
+    }
+}

@@ -1,0 +1,126 @@
+package holdfast.spring;
+
+import static org.assertj.core.api.Assertions.assertThat;
+import static org.assertj.core.api.Assertions.assertThatThrownBy;
+
+import holdfast.Envelope;
+import holdfast.Header;
+import holdfast.HoldfastClient;
+import holdfast.Keys;
+import holdfast.Result;
+import holdfast.RetryPolicy;
+import holdfast.junit.HoldfastExtension;
+import holdfast.support.Jobs;
+import holdfast.support.ScriptedServer;
+import java.io.EOFException;
+import java.net.ConnectException;
+import java.time.Duration;
+import java.util.List;
+import java.util.concurrent.atomic.AtomicInteger;
+import org.junit.jupiter.api.Test;
+import org.junit.jupiter.api.extension.ExtendWith;
+import org.junit.jupiter.params.ParameterizedTest;
+import org.junit.jupiter.params.provider.CsvSource;
+import org.springframework.web.client.RestClient;
+
+@ExtendWith(HoldfastExtension.class)
+class OutgoingTest {
+    private final RestClient rest = RestClient.builder()
+            .requestInterceptor(new IdempotencyKeyInterceptor(new RetryPolicy(4, Duration.ZERO, Duration.ZERO, 0.2, 0)))
+            .defaultStatusHandler(status -> true, (request, response) -> {})
+            .build();
+
+    @Test
+    void allSendsOfACallHaveOneKeyAndBody() throws Exception {
+        try (var service = new ScriptedServer(
+                request -> request.nth() == 1 ? null : Envelope.of(request.nth() == 2 ? 503 : 201))) {
+            post(service);
+            post(service);
+            List<String> keys = sent(service, "idempotency-key");
+            assertThat(keys.subList(0, 3)).containsOnly(keys.get(0)).doesNotContain(keys.get(3));
+            assertThat(service.received("/pay")).allMatch(request -> request.body().length == 4);
+        }
+    }
+
+    @Test
+    void callsOfAnExecutionHaveChildKeysAndItsToken(HoldfastClient client) throws Exception {
+        try (var service = new ScriptedServer(request -> Envelope.of(201))) {
+            Result result = client.run(Jobs.job("a"), execution -> {
+                post(service);
+                rest.post()
+                        .uri(service.url() + "/pay")
+                        .attribute(IdempotencyKeyInterceptor.STEP, "fee")
+                        .retrieve()
+                        .toBodilessEntity();
+                rest.post()
+                        .uri(service.url() + "/pay")
+                        .header("Idempotency-Key", "own")
+                        .retrieve()
+                        .toBodilessEntity();
+                rest.get().uri(service.url() + "/pay").retrieve().toBodilessEntity();
+                return Envelope.json(200, execution.fencingToken().toString());
+            });
+            assertThat(sent(service, "idempotency-key"))
+                    .containsExactly(
+                            Keys.toHeader(Keys.child("a", "POST " + service.url() + "/pay")),
+                            Keys.toHeader(Keys.child("a", "fee")),
+                            "own",
+                            null);
+            assertThat(sent(service, "holdfast-fencing-token"))
+                    .containsOnly(result.envelope().text());
+        }
+    }
+
+    @ParameterizedTest
+    @CsvSource({
+        "409, a, b, 1",
+        "409, retry-after, 0, 4",
+        "503, retry-after, 99999999999999999999, 1",
+        "503, retry-after, soon, 4",
+        "503, retry-after, 'Fri, 01 Jan 2100 00:00:00 GMT', 1",
+        "500, idempotency-status, executed, 1",
+        "500, stripe-should-retry, false, 1",
+        "400, stripe-should-retry, true, 4"
+    })
+    void theResponseDecidesOnResends(int status, String name, String value, int sends) throws Exception {
+        try (var service =
+                new ScriptedServer(request -> new Envelope(status, List.of(new Header(name, value)), new byte[0]))) {
+            post(service);
+            assertThat(service.received("/pay")).hasSize(sends);
+        }
+    }
+
+    @Test
+    void theBudgetLimitsResends() throws Exception {
+        try (var service = new ScriptedServer(request -> Envelope.of(503))) {
+            for (int i = 0; i < 11; i++) {
+                post(service);
+            }
+            assertThat(service.received("/pay")).hasSize(11 + 10 + 2);
+        }
+    }
+
+    @Test
+    void aRefusedConnectionDoesNotHideAnEarlierSend() {
+        var sends = new AtomicInteger();
+        RestClient failing = rest.mutate()
+                .requestInterceptor((request, body, next) -> {
+                    throw sends.getAndIncrement() == 0 ? new EOFException() : new ConnectException();
+                })
+                .build();
+        assertThatThrownBy(() ->
+                        failing.post().uri("http://127.0.0.1:0/").retrieve().toBodilessEntity())
+                .rootCause()
+                .hasMessageContaining("may have been executed");
+    }
+
+    private void post(ScriptedServer service) {
+        rest.post().uri(service.url() + "/pay").body("five").retrieve().toBodilessEntity();
+    }
+
+    private static List<String> sent(ScriptedServer service, String header) {
+        return service.received("/pay").stream()
+                .map(request -> request.headers().getFirst(header))
+                .toList();
+    }
+}
