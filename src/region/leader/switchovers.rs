@@ -7,12 +7,15 @@ use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::clock::Monotonic;
-use crate::ids::{HomeId, RegionName};
+use crate::ids::{Epoch, HomeId, RegionName};
 use crate::multi_region::electorate::Electorate;
 use crate::multi_region::state::{ConsistencyRevision, Home};
 
 /// How long a request counts.
 const REQUEST_TTL: Duration = Duration::from_secs(2);
+/// The shortest time between two epochs that begin for a shorter lease. On a starved node the measured round trip keeps
+/// changing, and each new epoch pauses the home's calls.
+const SHORTENING_INTERVAL: Duration = Duration::from_secs(600);
 /// More than the number of calls that can run at a time.
 const MAX_PERMITS: u32 = 1 << 24;
 
@@ -32,12 +35,21 @@ struct Switchover {
     requested_global: Option<(bool, Monotonic)>,
     /// Before this time no switchover begins.
     paused_until: Option<Monotonic>,
+    /// The last epoch that was to end for a shorter lease, and when.
+    shortened: Option<(Epoch, Monotonic)>,
 }
 
 impl Default for Switchover {
     fn default() -> Self {
         let places = Arc::new(Semaphore::new(usize::try_from(MAX_PERMITS).unwrap_or(usize::MAX)));
-        Self { permits: places, redirect_to: None, requested_by: None, requested_global: None, paused_until: None }
+        Self {
+            permits: places,
+            redirect_to: None,
+            requested_by: None,
+            requested_global: None,
+            paused_until: None,
+            shortened: None,
+        }
     }
 }
 
@@ -123,7 +135,14 @@ impl Switchovers {
             let region = home.requested_by.as_ref().filter(|(by, at)| Some(by) == preferred && is_recent(at));
             let is_global =
                 home.requested_global.filter(|(is, at)| *is != known.global_since.is_some() && is_recent(at));
-            let is_shortened = known.renewed_in == Some(known.epoch) && known.lease_ms > lease_ms;
+            let is_shortened = known.renewed_in == Some(known.epoch)
+                && known.lease_ms > lease_ms
+                && home
+                    .shortened
+                    .is_none_or(|(epoch, at)| epoch == known.epoch || now.since(at) >= SHORTENING_INTERVAL);
+            if is_shortened {
+                home.shortened = Some((known.epoch, now));
+            }
             let is_due = region.is_some()
                 || is_global.is_some()
                 || consistency.is_some()
@@ -155,7 +174,6 @@ impl Switchovers {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ids::Epoch;
 
     fn region(name: &str) -> RegionName {
         RegionName::parse(name).expect("a valid region name")
@@ -216,6 +234,18 @@ mod tests {
         moves.request_global(&eu.home(), true, at(5_000));
         assert_eq!(wish(&acting_eu, 5_001), Some((region("eu"), Some(true))));
         assert_eq!(wish(&home("eu", "us", true), 5_001), None, "it is global already");
+    }
+
+    #[test]
+    fn a_lease_whose_length_keeps_changing_begins_few_epochs() {
+        let moves = Switchovers::default();
+        let ends = |epoch, second| {
+            let known = Home { epoch: Epoch(epoch), renewed_in: Some(Epoch(epoch)), ..home("eu", "eu", false) };
+            let now = Monotonic::at(Duration::from_secs(second));
+            moves.next_epoch(&region("eu").home(), &known, (None, None), 2_000, now).is_some()
+        };
+        assert!(ends(3, 0) && ends(3, 1), "a switchover that failed is tried again");
+        assert_eq!([ends(4, 30), ends(4, 600), ends(4, 601), ends(5, 630)], [false, false, true, false]);
     }
 
     #[test]
