@@ -15,6 +15,8 @@ from .fleet import Fleet, Setup
 LIMIT_MS = 4.0
 #: The most that Go and Java may add beyond what the tower layer adds in the same run.
 ABOVE_TOWER_MS = 0.5
+#: A JVM interprets its code at first, and gets faster for some thousand requests.
+_JVM_WARM_UP = 5000
 
 
 async def run(setup: Setup, requests: int) -> Object:
@@ -23,8 +25,9 @@ async def run(setup: Setup, requests: int) -> Object:
     added: dict[str, float] = {}
     for target in setup.targets:
         fleet = Fleet(dataclasses.replace(setup, targets=[target]), replicated=False)
+        warm_up = _JVM_WARM_UP if target.language == "Java" else requests // 2
         async with fleet.running():
-            bare_ms, protected_ms = await _medians(fleet.servers[0].port, requests)
+            bare_ms, protected_ms = await _medians(fleet.servers[0].port, requests, warm_up)
         added_ms = added[target.name] = protected_ms - bare_ms
         figures[target.name] = f"bare {bare_ms:.2f} ms, protected {protected_ms:.2f} ms, added {added_ms:.2f} ms"
     listed = "".join(f"\n  {name}: {figure}" for name, figure in figures.items())
@@ -35,12 +38,12 @@ async def run(setup: Setup, requests: int) -> Object:
     return figures
 
 
-async def _medians(port: int, requests: int) -> tuple[float, float]:
-    """Sends bare and protected requests in turn over one connection. Half as many go first, to warm up."""
+async def _medians(port: int, requests: int, warm_up: int) -> tuple[float, float]:
+    """Sends bare and protected requests in turn over one connection. The first `warm_up` do not count."""
     times_ms: dict[str, list[float]] = {"/bare": [], "/plain/bare": []}
     reader, writer = await asyncio.open_connection(wire.HOST, port)
     with contextlib.closing(writer):
-        for number in range(requests * 3 // 2):
+        for number in range(warm_up + requests):
             for path, times in times_ms.items():
                 request, response = build_request({"path": path}, f"key-{number}").encode(), wire.Response()
                 began = time.perf_counter()
