@@ -177,7 +177,7 @@ impl World {
             && let Some(region) = health.region()
         {
             let until = || holdfast::clock::monotonic().plus(CONFIG_TIMEOUT);
-            proposal.spawn_on(async move { region.change_config(command, until()).await }, runtime);
+            proposal.spawn_on(async move { region.config().change(command, until()).await }, runtime);
         }
         let reply = proposal.join_next().await.with_context(|| format!("node {node} does not run"))??;
         reply.map_err(|failure| anyhow!("{failure:?}"))
