@@ -173,9 +173,9 @@ async fn a_follower_names_the_leader_and_forwards_nothing() {
 #[tokio::test]
 async fn many_calls_are_served_at_a_time_and_the_stream_ends_with_the_last_answer() {
     let node = Fixture::sole_voter().await;
-    served(&node, &reserve("held")).await;
+    let (token, _) = grant(served(&node, &reserve("held")).await);
     // One call waits for the held key, and must not delay the others.
-    let waits = ReserveCall { nonce: None, wait: Duration::from_millis(300), ..reserve("held") };
+    let waits = ReserveCall { nonce: None, wait: Duration::from_secs(60), ..reserve("held") };
     let mut calls: Vec<_> = (0..600).map(|at| reserve(&format!("k{at}")).to_message()).collect();
     calls.insert(0, waits.to_message());
     for (id, call) in (1..).zip(&mut calls) {
@@ -183,10 +183,12 @@ async fn many_calls_are_served_at_a_time_and_the_stream_ends_with_the_last_answe
             call.id = id;
         }
     }
-    let answers = answers(&node, calls).await;
-    assert_eq!(answers.len(), 601);
-    let last = answers.last().and_then(|answer| answer.answer.clone()).unwrap();
-    assert_eq!(last.id, 1, "the waiting call is answered last");
+    let replies = serve_forwarded_calls(Arc::clone(&node.region), stream::iter([Ok(ForwardRequest { calls })]));
+    let mut replies = std::pin::pin!(replies.flat_map(|reply| stream::iter(reply.unwrap().answers)));
+    let answers: Vec<_> = replies.as_mut().take(600).collect().await;
+    served(&node, &CompleteCall { key: key("held"), token, envelope: envelope(), retention_ms: None }).await;
+    let rest: Vec<_> = replies.map(|last| last.answer.unwrap().id).collect().await;
+    assert_eq!(rest, [1], "the waiting call is answered last");
     let granted = |answer: &&ForwardAnswer| match answer.answer.as_ref().and_then(|answer| answer.answer.as_ref()) {
         Some(Answer::Reserve(response)) => matches!(response.outcome, Some(Outcome::Granted(_))),
         _ => false,
