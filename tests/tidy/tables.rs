@@ -109,7 +109,8 @@ pub(crate) const FOREIGN: &[(&str, &[&str])] = &[
     ("utoipa", &["api"]),
     ("prost", &["codec", "api", "cli"]),
     ("clap", &["cli", "main", "settings"]),
-    ("anyhow", &["cli", "main"]),
+    // `settings` has it in its tests.
+    ("anyhow", &["cli", "main", "settings"]),
     ("rustix::time::clock_gettime", &["clock"]),
     ("holdfast_client::proto", &["api", "console", "gateway", "cli", "router"]),
 ];
