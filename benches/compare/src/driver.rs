@@ -50,12 +50,13 @@ pub(crate) enum Grant {
 }
 
 impl Request {
-    /// A request with a new key.
+    /// A request with a random key: a UUID of version 4.
     pub(crate) fn new(client: usize) -> Self {
         let mut fingerprint = [0; 32];
         fastrand::fill(&mut fingerprint);
         let lease_until_ms = (UNIX_EPOCH.elapsed().unwrap_or_default() + LEASE).as_millis() as i64;
-        Self { client, key: Uuid::now_v7(), fingerprint, token: Uuid::from_u128(fastrand::u128(..)), lease_until_ms }
+        let key = uuid::Builder::from_random_bytes(fastrand::u128(..).to_le_bytes()).into_uuid();
+        Self { client, key, fingerprint, token: Uuid::from_u128(fastrand::u128(..)), lease_until_ms }
     }
 
     /// The same request from a client that does not know of the first.

@@ -10,6 +10,13 @@ use anyhow::{Context as _, Result};
 
 const SYNC_SAMPLES: usize = 201;
 
+/// The most resident memory that a process has had, in MiB.
+pub(crate) fn peak_mib(pid: u32) -> Option<f64> {
+    let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+    let kib = status.lines().find_map(|line| line.strip_prefix("VmHWM:"))?.trim().strip_suffix(" kB")?;
+    Some(kib.parse::<f64>().ok()? / 1024.0)
+}
+
 /// Processor time so far.
 pub(crate) struct CpuSeconds {
     /// Of the servers and their child processes.

@@ -1,4 +1,4 @@
-//! `make compare`: measures Holdfast beside Redis, PostgreSQL and etcd in one run, and prints Markdown tables.
+//! `make compare`: measures Holdfast beside Redis, PostgreSQL and etcd, and its gateway beside nginx, in one run.
 //!
 //! [`workload`] is the same for every store, [`stores`] has their settings and drivers, and [`check`] shows that the
 //! drivers do the same work. All nodes share one machine with the clients, so figures for three nodes show the cost of
@@ -11,6 +11,7 @@ mod delay;
 mod driver;
 mod machine;
 mod program;
+mod proxies;
 mod regions;
 mod report;
 mod stores;
@@ -22,22 +23,19 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use clap::Parser as _;
+use clap::{Parser as _, ValueEnum as _};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::cluster::Cluster;
 use crate::report::StoreResults;
 use crate::stores::{Build, Kind, Store};
-use crate::workload::Load;
+use crate::workload::{Load, Measurement};
 
 /// Measures Holdfast beside Redis, PostgreSQL and etcd. Their data is in TMPDIR, which must be on the disk to measure
 #[derive(clap::Parser)]
 struct Flags {
     /// Stores to measure
-    #[arg(long, value_delimiter = ',')]
-    #[arg(
-        default_value = "holdfast,holdfast-secure,redis,postgres,etcd,holdfast3,redis3,etcd3,holdfast-regions,etcd-regions"
-    )]
+    #[arg(long, value_enum, value_delimiter = ',', default_values_t = Kind::value_variants().to_vec())]
     stores: Vec<Kind>,
 
     /// Numbers of concurrent clients
@@ -51,6 +49,10 @@ struct Flags {
     /// Number of rounds. Each starts every store with no data, one after the other; medians are reported
     #[arg(long, default_value = "3")]
     rounds: NonZeroU16,
+
+    /// Keys that holdfast-full has before it is measured. It is filled once, and its rounds follow each other
+    #[arg(long, default_value = "10000000")]
+    stored_keys: u64,
 
     /// The holdfast program. Repeat it with labels to compare builds
     #[arg(long, value_name = "[LABEL=]PATH", default_value = "holdfast", value_parser = parse_build)]
@@ -102,28 +104,46 @@ async fn compare(flags: &Flags) -> Result<()> {
 
 async fn run_round(flags: &Flags, round: u16, results: &mut StoreResults) -> Result<()> {
     let store = &results.store;
+    let (stored_keys, repeats) = match store.kind {
+        Kind::HoldfastFull if round < flags.rounds.get() => return Ok(()),
+        Kind::HoldfastFull => (flags.stored_keys, round),
+        _ => (0, 1),
+    };
+    let duration = Duration::from_secs(flags.seconds.get().into());
+    let loads = flags.clients.repeat(repeats.into()).into_iter();
+    let loads = loads.map(|clients| Load { clients: clients.get().into(), duration, rate: flags.rate });
     let mut cluster =
         Cluster::new(store.kind.node_count(), store.kind.has_regions().then_some(regions::ROUND_TRIP)).await?;
     results.sync_ms.push(machine::median_sync_ms(cluster.dir())?);
     store.start(&cluster).await?;
+    let mut record = |clients, measured: Measurement| {
+        let error = measured.first_error.as_ref().map_or(String::new(), |error| format!("; first error: {error}"));
+        let speed = measured.cycles_per_second;
+        results.by_clients.entry(clients).or_default().push(measured);
+        writeln!(io::stderr(), "round {round}: {} × {clients}: {speed:.0} cycles/s{error}", store.name)
+    };
+    if store.kind.is_proxy() {
+        // wrk has no open loop.
+        for load in loads.filter(|load| load.rate.is_none()) {
+            record(load.clients, proxies::measure(&cluster, load, store.kind == Kind::Gateway).await?)?;
+        }
+        return Ok(());
+    }
     let driver = cluster.retry(async || store.connect(&cluster, check::RIVALS).await).await?;
     cluster.retry(async || workload::probe(&*driver).await).await?;
     check::check(driver).await.context("the driver check")?;
     let empty = machine::disk_usage(&cluster.first_node().data_dir, store.kind.log_folder())?;
     machine::sync_disk(cluster.dir())?;
 
-    let mut keys = 0;
-    for clients in flags.clients.iter().map(|clients| usize::from(clients.get())) {
-        let load = Load { clients, duration: Duration::from_secs(flags.seconds.get().into()), rate: flags.rate };
-        let driver = cluster.retry(async || store.connect(&cluster, clients).await).await?;
+    let mut keys = fill(store, &cluster, stored_keys).await?;
+    for load in loads {
+        let driver = cluster.retry(async || store.connect(&cluster, load.clients).await).await?;
         let measured = workload::measure(driver, load, &cluster.pids()).await?;
         cluster.check_alive()?;
-        let error = measured.first_error.as_ref().map_or(String::new(), |error| format!("; first error: {error}"));
-        let speed = measured.cycles_per_second;
-        writeln!(io::stderr(), "round {round}: {} × {clients}: {speed:.0} cycles/s{error}", store.name)?;
         keys += measured.keys;
-        results.by_clients.entry(clients).or_default().push(measured);
+        record(load.clients, measured)?;
     }
+    results.peak_mib.extend(cluster.pids().first().copied().and_then(machine::peak_mib));
     if store.kind.has_regions() {
         results.regions.push(regions::measure(&cluster, &store.connect_in_regions(&cluster).await?).await?);
         return Ok(());
@@ -136,6 +156,19 @@ async fn run_round(flags: &Flags, round: u16, results: &mut StoreResults) -> Res
         results.log_bytes = Some(full.log_bytes);
     }
     Ok(())
+}
+
+/// Completes at least `wanted` keys, and returns their number.
+async fn fill(store: &Store, cluster: &Cluster, wanted: u64) -> Result<u64> {
+    let (load, mut keys) = (Load { clients: 1_024, duration: Duration::from_secs(20), rate: None }, 0);
+    while keys < wanted {
+        let measured = workload::measure(store.connect(cluster, load.clients).await?, load, &cluster.pids()).await?;
+        ensure!(measured.keys > 0, "the store takes no more keys: {}", measured.first_error.unwrap_or_default());
+        keys += measured.keys;
+        let Measurement { cycles_per_second, errors, .. } = measured;
+        writeln!(io::stderr(), "{}: {keys} keys, {cycles_per_second:.0} cycles/s, {errors} errors", store.name)?;
+    }
+    Ok(keys)
 }
 
 fn parse_build(text: &str) -> Result<Build> {

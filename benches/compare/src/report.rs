@@ -3,16 +3,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::regions::{ROUND_TRIP, RegionFigures};
-use crate::stores::{Kind, Store};
+use crate::stores::Store;
 use crate::workload::Measurement;
 
 const SPEED_HEADER: &str = "\
-| store | clients | cycles/s | ratio to Redis | reserve p50 ms | p99 | p99.9 | server CPU µs/cycle | client CPU µs/cycle \
-| other busy cores | errors |
-|---|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|";
+| store | clients | cycles/s | ratio | reserve p50 ms | p99 | p99.9 | server CPU µs/cycle | client CPU µs/cycle \
+| other busy cores | errors | the ratio is to |
+|---|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|---|";
 const STORE_HEADER: &str = "\
-| store | bytes/key on a node | bounded log MiB | fdatasync p50 ms | an acknowledged write is | version |
-|---|--:|--:|--:|---|---|";
+| store | bytes/key on a node | bounded log MiB | peak memory MiB | fdatasync p50 ms | an acknowledged write is | version |
+|---|--:|--:|--:|--:|---|---|";
 const REGIONS_HEADER: &str = "\
 | store | order p50 ms: fastest region | second | slowest | after a kill: longest time without a grant, ms \
 | orders that failed or took over 1 s |
@@ -24,6 +24,7 @@ pub(crate) struct StoreResults {
     pub(crate) by_clients: BTreeMap<usize, Vec<Measurement>>,
     pub(crate) regions: Vec<RegionFigures>,
     pub(crate) sync_ms: Vec<f64>,
+    pub(crate) peak_mib: Vec<f64>,
     pub(crate) bytes_per_key: Option<u64>,
     pub(crate) log_bytes: Option<u64>,
 }
@@ -35,30 +36,33 @@ impl StoreResults {
             by_clients: BTreeMap::new(),
             regions: Vec::new(),
             sync_ms: Vec::new(),
+            peak_mib: Vec::new(),
             bytes_per_key: None,
             log_bytes: None,
         }
     }
 }
 
-/// Tables of speeds, of the stores, and of regions. Ratios are to one node of Redis; errors are the sum of all rounds.
+/// Tables of speeds, of the stores, and of regions. Errors are the sum of all rounds.
 pub(crate) fn render(all: &[StoreResults]) -> String {
-    let redis = all.iter().find(|results| results.store.kind == Kind::Redis);
     let mut lines = vec![SPEED_HEADER.to_owned()];
     for clients in all.iter().flat_map(|results| results.by_clients.keys()).collect::<BTreeSet<_>>() {
-        let baseline = redis.and_then(|redis| redis.by_clients.get(clients)).map_or(&[][..], Vec::as_slice);
         for results in all {
             let Some(rounds) = results.by_clients.get(clients) else { continue };
-            lines.push(format!("| {} | {clients} | {} |", results.store.name, speed_cells(rounds, baseline)));
+            let peer = all.iter().find(|peer| peer.store.kind == results.store.kind.baseline());
+            let baseline = peer.and_then(|peer| peer.by_clients.get(clients)).map_or(&[][..], Vec::as_slice);
+            let (cells, peer) = (speed_cells(rounds, baseline), peer.map_or("–", |peer| &peer.store.name));
+            lines.push(format!("| {} | {clients} | {cells} | {peer} |", results.store.name));
         }
     }
     lines.push(format!("\n{STORE_HEADER}"));
-    for StoreResults { store, sync_ms, bytes_per_key, log_bytes, .. } in all {
+    for StoreResults { store, sync_ms, peak_mib, bytes_per_key, log_bytes, .. } in all {
         let key = cell(bytes_per_key.map(|bytes| bytes as f64), 0);
         let log = cell(log_bytes.map(|bytes| bytes as f64 / f64::from(1 << 20)), 0);
         let sync = cell(median(sync_ms.iter().copied()), 3);
+        let peak = cell(median(peak_mib.iter().copied()), 0);
         let Store { name, kind, version, .. } = store;
-        lines.push(format!("| {name} | {key} | {log} | {sync} | {} | {version} |", kind.durability()));
+        lines.push(format!("| {name} | {key} | {log} | {peak} | {sync} | {} | {version} |", kind.durability()));
     }
     let in_regions: Vec<_> = all.iter().filter(|results| !results.regions.is_empty()).collect();
     if !in_regions.is_empty() {

@@ -1,4 +1,4 @@
-//! Holdfast with four partitions, through the sessions of its Rust client.
+//! Holdfast with four partitions, through its Rust client.
 
 use std::fs;
 use std::path::Path;
@@ -6,7 +6,7 @@ use std::path::Path;
 use anyhow::{Result, bail};
 use async_trait::async_trait;
 use bytes::Bytes;
-use holdfast_client::client::{Builder, Client, Envelope, Outcome, Recorded, Reserve};
+use holdfast_client::client::{Builder, Client, Envelope, Outcome, Recorded, Reserve, Transport};
 use holdfast_client::tls::ClientTls;
 use rustix::process::Signal;
 
@@ -50,6 +50,11 @@ pub(super) async fn start_cluster(program: &Path, cluster: &Cluster, regions: [&
 
 pub(super) async fn connect(cluster: &Cluster, clients: usize) -> Result<Client> {
     Ok(builder(cluster, "http", clients).connect().await?)
+}
+
+pub(super) async fn connect_without_sessions(cluster: &Cluster, clients: usize) -> Result<Client> {
+    let builder = builder(cluster, "http", clients).transport(Transport::Unary);
+    Ok(builder.connections(clients.div_ceil(64).min(4)).connect().await?)
 }
 
 pub(super) async fn connect_to(node: &Node) -> Result<Client> {

@@ -9,19 +9,23 @@ mod redis;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, bail};
 use clap::ValueEnum;
 
 use crate::cluster::Cluster;
 use crate::driver::Driver;
-use crate::program;
 use crate::regions::Regions;
+use crate::{program, proxies};
 
 #[derive(Clone, Copy, PartialEq, ValueEnum)]
 pub(crate) enum Kind {
     Holdfast,
     /// One node with mutual TLS and an access token
     HoldfastSecure,
+    /// One node, with a separate gRPC request for each call
+    HoldfastSingle,
+    /// One node that has --stored-keys already
+    HoldfastFull,
     /// Three nodes
     Holdfast3,
     /// One node in each of three regions
@@ -35,14 +39,33 @@ pub(crate) enum Kind {
     Etcd3,
     /// One member in each of three regions
     EtcdRegions,
+    /// Protected requests through `holdfast gateway --embedded`
+    Gateway,
+    /// Plain requests through nginx
+    Nginx,
 }
 
 impl Kind {
     pub(crate) fn node_count(self) -> usize {
         match self {
-            Self::Holdfast | Self::HoldfastSecure | Self::Redis | Self::Postgres | Self::Etcd => 1,
             Self::Holdfast3 | Self::Redis3 | Self::Etcd3 | Self::HoldfastRegions | Self::EtcdRegions => 3,
+            // With the upstream.
+            Self::Gateway | Self::Nginx => 2,
+            _ => 1,
         }
+    }
+
+    /// What its speed is compared with.
+    pub(crate) fn baseline(self) -> Self {
+        match self {
+            Self::HoldfastSingle | Self::HoldfastFull => Self::Holdfast,
+            Self::Gateway | Self::Nginx => Self::Nginx,
+            _ => Self::Redis,
+        }
+    }
+
+    pub(crate) fn is_proxy(self) -> bool {
+        matches!(self, Self::Gateway | Self::Nginx)
     }
 
     pub(crate) fn has_regions(self) -> bool {
@@ -52,32 +75,32 @@ impl Kind {
     /// What has happened to an acknowledged write.
     pub(crate) fn durability(self) -> &'static str {
         match self {
-            Self::Holdfast | Self::HoldfastSecure | Self::Redis | Self::Postgres | Self::Etcd => "synced",
             Self::Holdfast3 | Self::Etcd3 | Self::EtcdRegions => "synced on 2 of 3 nodes (Raft)",
             Self::HoldfastRegions => "synced in its region; a grant is registered in 2 of 3 regions",
             Self::Redis3 => "synced on the primary, received by a replica (no consensus)",
+            Self::Nginx => "not stored",
+            _ => "synced",
         }
     }
 
     /// The folder of a log whose size is bounded, and so is not a cost of each key.
     pub(crate) fn log_folder(self) -> Option<&'static str> {
         match self {
-            Self::Holdfast | Self::HoldfastSecure | Self::Holdfast3 | Self::HoldfastRegions => Some("log"),
-            Self::Redis | Self::Redis3 => None,
+            Self::Redis | Self::Redis3 | Self::Nginx => None,
             Self::Postgres => Some("pg_wal"),
             Self::Etcd | Self::Etcd3 | Self::EtcdRegions => Some("wal"),
+            _ => Some("log"),
         }
     }
 
     /// The programs to measure, with absolute paths.
     fn find_builds(self, holdfast_builds: &[Build]) -> Result<Vec<Build>> {
         let (path, package) = match self {
-            Self::Holdfast | Self::HoldfastSecure | Self::Holdfast3 | Self::HoldfastRegions => {
-                return holdfast_builds.iter().map(Build::find_holdfast).collect();
-            }
             Self::Redis | Self::Redis3 => (program::find("redis-server"), "redis-server"),
             Self::Postgres => (postgres::find(), "postgresql"),
             Self::Etcd | Self::Etcd3 | Self::EtcdRegions => (program::find("etcd"), "etcd-server"),
+            Self::Nginx => (proxies::find_nginx(), "nginx"),
+            _ => return holdfast_builds.iter().map(Build::find_holdfast).collect(),
         };
         let missing = || format!("{package} is missing: install that package, or run `scripts/setup compare`");
         Ok(vec![Build { label: None, path: path.with_context(missing)? }])
@@ -115,7 +138,10 @@ impl Store {
             let name = value.get_name();
             for Build { label, path } in kind.find_builds(holdfast_builds)? {
                 let name = label.map_or(name.to_owned(), |label| format!("{name} ({label})"));
-                let output = program::run(program::command(&path, "--version")).await?;
+                let output = match kind {
+                    Kind::Nginx => String::from_utf8(program::command(&path, "-v").output()?.stderr)?,
+                    _ => program::run(program::command(&path, "--version")).await?,
+                };
                 // Redis continues with details of its build.
                 let version = output.lines().flat_map(|line| line.split(" sha=")).next().unwrap_or_default();
                 stores.push(Self { kind, name, version: version.to_owned(), program: path });
@@ -127,7 +153,11 @@ impl Store {
     /// Starts the servers, which may not be ready on return.
     pub(crate) async fn start(&self, cluster: &Cluster) -> Result<()> {
         match self.kind {
-            Kind::Holdfast => holdfast::start_node(&self.program, cluster).await,
+            Kind::Gateway => proxies::start_gateway(&self.program, cluster),
+            Kind::Nginx => proxies::start_nginx(cluster),
+            Kind::Holdfast | Kind::HoldfastSingle | Kind::HoldfastFull => {
+                holdfast::start_node(&self.program, cluster).await
+            }
             Kind::HoldfastSecure => holdfast::start_secure_node(&self.program, cluster).await,
             Kind::Holdfast3 => holdfast::start_cluster(&self.program, cluster, ["local"; 3]).await,
             Kind::HoldfastRegions => holdfast::start_cluster(&self.program, cluster, ["eu", "us", "ap"]).await,
@@ -140,7 +170,11 @@ impl Store {
     /// Opens connections for a number of concurrent clients.
     pub(crate) async fn connect(&self, cluster: &Cluster, clients: usize) -> Result<Arc<dyn Driver>> {
         Ok(match self.kind {
-            Kind::Holdfast | Kind::Holdfast3 => Arc::new(holdfast::connect(cluster, clients).await?),
+            Kind::Gateway | Kind::Nginx => bail!("a proxy has no driver"),
+            Kind::HoldfastSingle => Arc::new(holdfast::connect_without_sessions(cluster, clients).await?),
+            Kind::Holdfast | Kind::HoldfastFull | Kind::Holdfast3 => {
+                Arc::new(holdfast::connect(cluster, clients).await?)
+            }
             Kind::HoldfastSecure => Arc::new(holdfast::connect_securely(cluster, clients).await?),
             Kind::Redis | Kind::Redis3 => Arc::new(redis::connect(cluster, clients).await?),
             Kind::Postgres => Arc::new(postgres::connect(cluster, clients).await?),
