@@ -9,11 +9,14 @@ import (
 // Do calls effect once for the key of an operation, or returns the stored response. It extends the lease meanwhile.
 //
 // If effect is not called, the error is that of [Client.Reserve] or [Grant.Start]. An error of effect is returned with a
-// verdict: with [ErrNotNow] the key is released, after any other error or a panic it lapses.
+// verdict: with [ErrNotNow] the key is released, after any other error or a panic it lapses. The ErrNotNow of a Do
+// within effect, with its context, releases only the inner key.
 //
 // Once effect has succeeded Do returns no error, even if ctx has ended. If the store does not confirm the response
 // within 5 s, the verdict is [Unrecorded], and the client retries for five minutes.
 func (c *Client) Do(ctx context.Context, op Operation, effect func(context.Context, *Execution) (Response, error)) (Result, error) {
+	// A shutdown must not close the client between the reservation and the execution.
+	defer c.tasks.add(nil)()
 	reservation, err := c.Reserve(ctx, op)
 	if err != nil {
 		return Result{}, err
@@ -28,8 +31,10 @@ func (c *Client) Do(ctx context.Context, op Operation, effect func(context.Conte
 	var response Response
 	guard(func() { response, err = effect(e.attach(ctx), e) }, func() { e.leave(Lapse, 0) })
 	disposition := cmp.Or(e.Disposition(), Store)
-	if errors.Is(err, ErrNotNow) {
-		disposition = Release
+	if _, inner := errors.AsType[innerNotNow](err); errors.Is(err, ErrNotNow) && !inner {
+		if disposition = Release; FromContext(ctx) != nil {
+			err = innerNotNow{err}
+		}
 	} else if err == nil && disposition == Store {
 		envelope := response.encode(anyHeader)
 		response.Status = int(envelope.Status)
@@ -45,3 +50,8 @@ func (c *Client) Do(ctx context.Context, op Operation, effect func(context.Conte
 	}
 	return Result{response, verdict}, err
 }
+
+// innerNotNow is the [ErrNotNow] of an operation within another. It says nothing about what the outer one has executed.
+type innerNotNow struct{ error }
+
+func (e innerNotNow) Unwrap() error { return e.error }

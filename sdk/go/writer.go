@@ -32,8 +32,18 @@ func (w wrapper) controller() *http.ResponseController {
 // isInsideEcho reports whether the middleware was mounted with echo.WrapMiddleware. Echo answers the error of a handler
 // only after all middleware has returned, so there a handler that writes nothing has not answered 200.
 func (w wrapper) isInsideEcho() bool {
-	t := reflect.TypeOf(w.ResponseWriter)
-	return t.Kind() == reflect.Pointer && strings.HasPrefix(t.Elem().PkgPath(), "github.com/labstack/echo")
+	for outer := w.ResponseWriter; outer != nil; {
+		t := reflect.TypeOf(outer)
+		if t.Kind() == reflect.Pointer && strings.HasPrefix(t.Elem().PkgPath(), "github.com/labstack/echo") {
+			return true
+		}
+		wrapping, ok := outer.(interface{ Unwrap() http.ResponseWriter })
+		if !ok {
+			break
+		}
+		outer = wrapping.Unwrap()
+	}
+	return false
 }
 
 // statusWriter passes a response on as it comes, and notes its status.

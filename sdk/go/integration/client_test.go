@@ -73,6 +73,18 @@ func TestADefiniteErrorWithinAnEffectIsNotOneOfTheOperation(t *testing.T) {
 	check.Equal(t, []any{result.Verdict, outcome(result, err)}, []any{holdfast.Unknown, "key-invalid, definite: false"})
 }
 
+func TestNotNowOfAnInnerOperationDoesNotReleaseTheOuterKey(t *testing.T) {
+	client := store.Client(t)
+	outer, err := client.Do(t.Context(), job("order"), func(ctx context.Context, e *holdfast.Execution) (holdfast.Response, error) {
+		inner, err := client.Do(ctx, job(e.ChildKey("mail")), func(context.Context, *holdfast.Execution) (holdfast.Response, error) {
+			return holdfast.Response{}, holdfast.ErrNotNow
+		})
+		check.Equal(t, inner.Verdict, holdfast.Released)
+		return holdfast.Response{}, fmt.Errorf("charged, but not mailed: %w", err)
+	})
+	check.Equal(t, []any{outer.Verdict, errors.Is(err, holdfast.ErrNotNow)}, []any{holdfast.Unknown, true})
+}
+
 func TestInvalidAndOversizedCallsFailAlone(t *testing.T) {
 	client, huge := store.Client(t), strings.Repeat("x", 2<<20)
 	check.Equal(t, outcome(client.Do(t.Context(), job("\xff"), nil)), "input-invalid, definite: true")
@@ -156,6 +168,13 @@ func TestTLSAndTokens(t *testing.T) {
 	for range 20 {
 		check.Equal(t, try(open(holdfast.Config{TLS: &tls.Config{RootCAs: roots}, Token: token})), "unauthenticated, definite: true")
 	}
+	// A node that is down does not turn the refusal into an outage, which may fail open.
+	degraded := connect(t, holdfast.Config{
+		Nodes: []string{secured.Address}, OtherRegions: []string{deadNode(t)}, Attempts: 2, TLS: &tls.Config{RootCAs: roots},
+	})
+	for range 3 {
+		check.Equal(t, try(degraded), "unauthenticated, definite: true")
+	}
 
 	file := filepath.Join(t.TempDir(), "token")
 	check.OK(t, os.WriteFile(file, []byte(unknown), 0o600))
@@ -178,6 +197,20 @@ func TestAnotherRegionServesAClientWhoseNodesAreDown(t *testing.T) {
 	check.Equal(t, outcome(far.Do(t.Context(), job(keys.New()), respond("3"))), "executed 3")
 	// A new key has the epoch if it falls into a partition that the client has seen.
 	check.Eventually(t, func() bool { return !strings.Contains(check.Must(near.MintKey("", regions[0])), ".0.") })
+}
+
+func TestAShutdownWaitsForAJobWhoseGrantIsOnItsWay(t *testing.T) {
+	// The shutdown races with the start of the effect.
+	for range 20 {
+		l, client, direct := linked(t)
+		l.answers.Lock()
+		result := make(chan string, 1)
+		go func() { result <- outcome(client.Do(t.Context(), job("k"), respond("1"))) }()
+		awaitState(t, direct, "k", pb.KeyState_KEY_STATE_HELD)
+		go l.answers.Unlock()
+		check.OK(t, client.Shutdown(t.Context()))
+		check.Equal(t, check.Receive(t, result), "executed 1")
+	}
 }
 
 func TestAShutdownThatStopsWaitingKeepsTheKey(t *testing.T) {

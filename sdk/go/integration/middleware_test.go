@@ -24,6 +24,11 @@ import (
 	"holdfast.invalid/holdfast/internal/check"
 )
 
+// outerWriter stands for the writer of middleware that logs or measures.
+type outerWriter struct{ http.ResponseWriter }
+
+func (w outerWriter) Unwrap() http.ResponseWriter { return w.ResponseWriter }
+
 func TestRouters(t *testing.T) {
 	gin.SetMode(gin.ReleaseMode)
 	var charges atomic.Int32
@@ -66,6 +71,11 @@ func TestRouters(t *testing.T) {
 			return echoWith(echo.WrapMiddleware(m.Handler), renderErrors)
 		},
 		"echo with late errors": func(m *holdfast.Middleware) http.Handler { return echoWith(echo.WrapMiddleware(m.Handler)) },
+		"echo with late errors behind a writer": func(m *holdfast.Middleware) http.Handler {
+			return echoWith(echo.WrapMiddleware(func(next http.Handler) http.Handler {
+				return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { m.Handler(next).ServeHTTP(outerWriter{w}, r) })
+			}))
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			charges.Store(0)
@@ -74,7 +84,7 @@ func TestRouters(t *testing.T) {
 			check.Equal(t, post(address+"/pay/1", "k"), "201 replayed k1")
 			check.Equal(t, post(address+"/pay/2", "k"), "409 key-reused")
 			verdict := "released"
-			if name == "echo with late errors" {
+			if strings.HasPrefix(name, "echo with late errors") {
 				verdict = "unknown"
 			}
 			check.Equal(t, strings.Fields(post(address+"/fail", "f"))[:2], []string{"502", verdict})

@@ -90,6 +90,7 @@ func (c *Cluster) resend(caller context.Context, r route, send func(context.Cont
 	defer cancel()
 	c.Budget.Earn()
 	var tried []*node
+	var denied *Failure
 	waitUntil, definite, hasNewToken := time.Now().Add(r.wait), true, false
 	for {
 		to := c.pick(r, tried)
@@ -113,6 +114,12 @@ func (c *Cluster) resend(caller context.Context, r route, send func(context.Cont
 		}
 		tried = append(tried, to.node)
 		pause := c.noteFailure(r, tried, failure)
+		// Another node that is down must not turn refused credentials into an outage, which may fail open.
+		if failure.Code == "unauthenticated" {
+			denied = failure
+		} else if denied != nil && failure.unresponsive {
+			failure = denied.withDefinite(definite)
+		}
 		if !failure.Retryable || len(tried) >= c.config.Attempts || !retry.Fits(ctx, pause) || !c.Budget.Spend() ||
 			!retry.Sleep(ctx, pause) {
 			return failure
