@@ -7,6 +7,7 @@ import holdfast.support.Waiting;
 import io.micrometer.core.instrument.simple.SimpleMeterRegistry;
 import jakarta.servlet.AsyncContext;
 import jakarta.servlet.DispatcherType;
+import jakarta.servlet.Filter;
 import jakarta.servlet.ReadListener;
 import jakarta.servlet.ServletInputStream;
 import jakarta.servlet.ServletOutputStream;
@@ -27,6 +28,7 @@ import java.util.concurrent.Callable;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.atomic.AtomicInteger;
 import org.springframework.boot.autoconfigure.EnableAutoConfiguration;
+import org.springframework.boot.web.servlet.FilterRegistrationBean;
 import org.springframework.context.annotation.Bean;
 import org.springframework.context.annotation.Import;
 import org.springframework.http.HttpStatus;
@@ -38,6 +40,7 @@ import org.springframework.security.web.SecurityFilterChain;
 import org.springframework.util.MultiValueMap;
 import org.springframework.web.bind.annotation.PathVariable;
 import org.springframework.web.bind.annotation.PostMapping;
+import org.springframework.web.bind.annotation.RequestAttribute;
 import org.springframework.web.bind.annotation.RequestBody;
 import org.springframework.web.bind.annotation.RequestMapping;
 import org.springframework.web.bind.annotation.RequestParam;
@@ -86,6 +89,21 @@ class Shop implements WebMvcConfigurer {
                         .anyRequest()
                         .permitAll())
                 .build();
+    }
+
+    @Bean
+    FilterRegistrationBean<Filter> endOfDispatch() {
+        var outermost = new FilterRegistrationBean<Filter>((request, response, chain) -> {
+            var dispatched = new CompletableFuture<Void>();
+            request.setAttribute("dispatched", dispatched);
+            try {
+                chain.doFilter(request, response);
+            } finally {
+                dispatched.complete(null);
+            }
+        });
+        outermost.setOrder(Integer.MIN_VALUE);
+        return outermost;
     }
 
     @Bean
@@ -182,8 +200,12 @@ class Shop implements WebMvcConfigurer {
     }
 
     @PostMapping("/download")
-    StreamingResponseBody download() {
-        return out -> out.write(new byte[100]);
+    StreamingResponseBody download(@RequestAttribute("dispatched") CompletableFuture<Void> dispatched) {
+        // Spring Security adds its headers in the request's thread. A flush in another one would cut them short.
+        return out -> {
+            dispatched.join();
+            out.write(new byte[100]);
+        };
     }
 
     @PostMapping("/events")
