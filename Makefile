@@ -144,7 +144,7 @@ bench: setup-build ## Measures: the micro benchmarks, then a whole node with `ho
 	$(CARGO) bench --locked --workspace
 	scripts/bench $(ARGS)
 
-compare: ## Measures Holdfast beside Redis, PostgreSQL, etcd and nginx, which it installs (half an hour). ARGS are its flags: --help lists them.
+compare: ## Measures Holdfast beside Redis, PostgreSQL, etcd and nginx, which it installs. ARGS are its flags: --help lists them.
 	@scripts/setup build compare
 	$(CARGO) build --release --locked --bin holdfast
 	$(CARGO) run $(COMPARE) -- --holdfast '$(BUILDS)/release/holdfast' $(ARGS)
