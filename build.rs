@@ -1,13 +1,15 @@
 //! Generates the types of persisted data and of the messages between nodes, without `protoc`, and gives RocksDB its fast
-//! checksums.
+//! checksums and its C++ library.
 
 use std::env;
 use std::error::Error;
+use std::fs;
 use std::path::PathBuf;
 
 fn main() -> Result<(), Box<dyn Error>> {
     generate_messages()?;
-    compile_fast_checksums()
+    compile_fast_checksums()?;
+    link_libstdcxx_statically()
 }
 
 fn generate_messages() -> Result<(), Box<dyn Error>> {
@@ -59,5 +61,45 @@ fn compile_fast_checksums() -> Result<(), Box<dyn Error>> {
         .file(rocksdb.join("util/crc32c.cc"))
         .link_lib_modifier("+whole-archive")
         .try_compile("rocksdb_fast_crc32c")?;
+    Ok(())
+}
+
+/// Lets the program run on systems with an older libstdc++ than that of this machine. Without `libstdc++.a` it uses the
+/// shared library, and `scripts/dist` refuses it.
+fn link_libstdcxx_statically() -> Result<(), Box<dyn Error>> {
+    // `std::random_device` calls this function, which glibc has only from 2.36 on.
+    const ARC4RANDOM: &str = r#"
+        #include <stdint.h>
+        #include <stdlib.h>
+        #include <unistd.h>
+        __attribute__((visibility("hidden"))) uint32_t __wrap_arc4random(void) {
+            uint32_t value;
+            if (getentropy(&value, sizeof value) != 0) abort();
+            return value;
+        }"#;
+
+    if !env::var("TARGET")?.ends_with("-linux-gnu") {
+        return Ok(());
+    }
+    let mut compiler = cc::Build::new().cpp(true).try_get_compiler()?.to_command();
+    let printed = compiler.arg("-print-file-name=libstdc++.a").output()?.stdout;
+    let archive = PathBuf::from(String::from_utf8(printed)?.trim_end());
+    if !archive.is_file() {
+        return Ok(());
+    }
+    // `-static-libstdc++` has no effect on the `-lstdc++` of librocksdb-sys. A folder that has only the archive, and is
+    // searched first, does.
+    let folder = PathBuf::from(env::var("OUT_DIR")?).join("libstdcxx");
+    fs::create_dir_all(&folder)?;
+    fs::write(folder.join("libstdc++.a"), fs::read(&archive)?)?;
+    println!("cargo:rerun-if-changed={}", archive.display());
+    println!("cargo:rustc-link-arg-bins=-L{}", folder.display());
+
+    let source = folder.join("arc4random.c");
+    fs::write(&source, ARC4RANDOM)?;
+    for object in cc::Build::new().file(source).try_compile_intermediates()? {
+        println!("cargo:rustc-link-arg-bins={}", object.display());
+    }
+    println!("cargo:rustc-link-arg-bins=-Wl,--wrap=arc4random");
     Ok(())
 }
