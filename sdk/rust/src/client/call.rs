@@ -114,6 +114,7 @@ impl Client {
         let mut tried = Vec::new();
         let mut earlier = Certainty::Definite;
         let mut has_changed_token = false;
+        let mut denied: Option<SendError> = None;
         loop {
             let sent = Moment::now();
             let wait_left = wait_until.since(sent);
@@ -142,6 +143,12 @@ impl Client {
             failed.leader = failed.leader.filter(|_| !picked.far);
             let resends = u32::try_from(tried.len()).unwrap_or(u32::MAX);
             tried.push(picked.serial);
+            // Another node that is down must not turn a refused certificate into an outage, which may fail open.
+            if failed.code == codes::UNAUTHENTICATED {
+                denied = Some(failed.clone());
+            } else if let Some(refusal) = denied.as_ref().filter(|_| failed.node_unresponsive) {
+                failed = SendError { certainty: failed.certainty, ..refusal.clone() };
+            }
             match self.0.decide_retry(&failed, partition, resends, &tried, deadline) {
                 RetryDecision::Fail => return Err(failed.into_error(earlier)),
                 RetryDecision::RetryAfter(pause) => {

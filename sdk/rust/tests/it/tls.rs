@@ -11,7 +11,7 @@ use holdfast_client::tls::rustls::ServerConfig;
 use holdfast_client::tls::rustls::server::WebPkiClientVerifier;
 use holdfast_client::tls::{self, ClientTls, TlsConnector};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::task::JoinSet;
 
 use crate::client::{PATIENCE, TRANSPORTS, granted, reserve_call};
@@ -117,6 +117,20 @@ async fn a_failed_handshake_is_definite_and_says_why() -> anyhow::Result<()> {
     ensure!(region.received().is_empty());
     let mixed = builder(format!("https://{address}")).fallback_nodes([format!("http://{address}")]).connect_lazy();
     ensure!(mixed.is_err_and(|error| error.message().contains("the client uses TLS")));
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_dead_node_does_not_hide_a_refused_certificate() -> anyhow::Result<()> {
+    let ((_region, nodes), files, dead) = (Region::start(1)?, Certificates::new()?, TcpSocket::new_v4()?);
+    let (address, _server) = files.serve(&nodes[0]).await?;
+    dead.bind(SocketAddr::from(([127, 0, 0, 1], 0)))?;
+    for transport in TRANSPORTS {
+        let both = builder(address).fallback_nodes([dead.local_addr()?.to_string()]).attempts(2).transport(transport);
+        let client = both.tls(ClientTls::default().ca_file(files.path("ca"))).connect_lazy()?;
+        let error = client.reserve(reserve_call("k")).await.err().context("the client has no certificate")?;
+        ensure!((error.code(), error.certainty()) == (codes::UNAUTHENTICATED, Certainty::Definite), "{error:?}");
+    }
     Ok(())
 }
 
