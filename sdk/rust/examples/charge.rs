@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use holdfast_client::client::{Client, Envelope, Outcome, Reserve};
+use holdfast_client::http::{Stored, decode_envelope};
 
 /// The payment provider. A real one gets the fencing token as its own idempotency key, or compares it.
 pub(crate) trait Provider {
@@ -32,7 +33,12 @@ pub(crate) async fn charge(
         .wait(Duration::from_secs(10));
     let grant = match client.reserve(reserve).await? {
         Outcome::Granted(grant) => grant,
-        Outcome::Replay(replay) => return Ok(replay.envelope),
+        Outcome::Replay(replay) => {
+            if let Some(Stored::Outcome { status, .. }) = decode_envelope(replay.envelope.clone()) {
+                bail!("the charge of {invoice} ended with {status}, and its response is not stored: do not retry");
+            }
+            return Ok(replay.envelope);
+        }
         Outcome::Mismatch => bail!("{invoice} was charged with another amount"),
         Outcome::InProgress { retry_after } => bail!("{invoice} is being charged: retry in {retry_after:?}"),
         Outcome::OutcomeUnknown { .. } => bail!("it is unknown whether {invoice} was charged: see `recover`"),

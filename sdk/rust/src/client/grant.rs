@@ -156,7 +156,7 @@ impl Grant {
         self.attempt
     }
 
-    /// The checkpoint that an earlier attempt stored.
+    /// The checkpoint that an earlier attempt stored. After an erasure it has its name and no data.
     #[must_use]
     pub fn previous_checkpoint(&self) -> Option<&Checkpoint> {
         self.checkpoint.as_ref()

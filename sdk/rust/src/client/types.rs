@@ -234,7 +234,8 @@ impl fmt::Display for HomeEpoch {
 /// A response from the store.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Replay {
-    /// The first response.
+    /// The first response, or only its status if it was too large, is not kept by policy, or was erased. The empty
+    /// body is then no result: [`decode_envelope`](crate::http::decode_envelope) tells the two apart.
     pub envelope: Envelope,
     /// When it was recorded, in log time.
     pub completed_at_unix_ms: u64,

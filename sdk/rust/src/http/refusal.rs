@@ -302,8 +302,8 @@ impl Refusal {
                 format!("the quota {:?} is used up: retry later, or request a higher quota", limit.name)
             }
             Self::ReplayUnavailable { why: Unavailable::SizeExceeded, status, .. } => format!(
-                "the request was executed with status {}, and its response is too large to be stored: \
-                 do not send it again",
+                "the request was executed with status {}, and its response was too large, is not kept by policy, \
+                 or was erased: do not send it again",
                 status.as_u16()
             ),
             Self::ReplayUnavailable { why: Unavailable::Streaming, status, .. } => format!(

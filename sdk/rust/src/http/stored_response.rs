@@ -28,7 +28,8 @@ pub struct Response {
 /// Why the body of a response is not stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Unavailable {
-    /// The response exceeds the size that is stored, or the request the size that is compared.
+    /// The response exceeds the size that is stored, or the request the size that is compared. The store also gives
+    /// this reason for a response that was erased, or that its policy does not keep.
     SizeExceeded,
     /// The response or the request was streamed, so it was never available as a whole.
     Streaming,

@@ -24,7 +24,7 @@ pub enum SagaOutcome {
     /// This call ran an attempt. Its response is stored, unless the saga is suspended.
     Ran(SagaResponse),
     /// The store did not grant the key, or another attempt was recorded first: a replay, or why there is none. Never
-    /// [`Outcome::Granted`].
+    /// [`Outcome::Granted`]. A replay may have [only a status](crate::client::Replay::envelope).
     NotGranted(Outcome),
 }
 

@@ -68,6 +68,9 @@ impl Progress {
         struct Versioned {
             v: u32,
         }
+        if data.is_empty() {
+            return Err("the checkpoint was erased: check the effects, then claim and complete the key".to_owned());
+        }
         let invalid = |error| format!("the checkpoint is not that of a saga: {error}");
         let Versioned { v } = serde_json::from_slice(data).map_err(invalid)?;
         if v != VERSION {

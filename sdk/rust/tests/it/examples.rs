@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use anyhow::{Context as _, ensure};
-use holdfast_client::client::{Client, Envelope, KeyState, OnDrop};
+use holdfast_client::client::{Claim, ClaimOutcome, Client, Envelope, KeyState, OnDrop};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
@@ -79,6 +79,22 @@ async fn a_card_is_charged_once() -> anyhow::Result<()> {
     ensure!(refused.status == 402, "a refusal is an outcome too: {refused:?}");
     ensure!(charge::charge(&client, &mut provider, "b", 20_000).await? == refused);
     ensure!(provider.0.values().all(|charges| *charges == 1), "{provider:?}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn an_erased_charge_is_neither_repeated_nor_empty() -> anyhow::Result<()> {
+    let (region, nodes) = Region::start(1)?;
+    let (client, mut provider) = (client(&nodes).await?, Provider::default());
+    region.lapse("a");
+    let ClaimOutcome::Claimed(claimed) = client.claim(Claim::new("shop", "a", "test")).await? else {
+        anyhow::bail!("the key was not claimed")
+    };
+    claimed.grant.start()?;
+    let outcome = Envelope::new(201, "").header("holdfast-replay-unavailable", "size-exceeded");
+    claimed.grant.complete(outcome.header("holdfast-withheld", "erased")).await?;
+    let error = charge::charge(&client, &mut provider, "a", 100).await.err().context("there is no response")?;
+    ensure!(error.to_string().contains("is not stored") && provider.0.is_empty(), "{error}");
     Ok(())
 }
 

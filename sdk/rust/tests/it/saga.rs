@@ -241,6 +241,16 @@ async fn a_recovery_continues_the_keys_of_its_sagas_and_no_others() -> anyhow::R
     Ok(())
 }
 
+#[tokio::test]
+async fn an_erased_checkpoint_suspends_the_saga_and_says_so() -> anyhow::Result<()> {
+    let (region, client, _nodes) = start().await?;
+    region.suspend("k", "saga:order", "");
+    let saga = Saga::new("order", async |_, _: u8| Ok(Envelope::new(201, "again")))?;
+    let response = attempt(&client, "k", &saga).await?;
+    ensure!(cause(&response).starts_with("the checkpoint was erased"), "{response:?}");
+    Ok(())
+}
+
 #[test]
 fn the_name_of_a_saga_fits_into_that_of_a_checkpoint() {
     let is_valid = |name: &str| Saga::new(name, async |_, (): ()| Ok(Envelope::default())).is_ok();

@@ -66,6 +66,10 @@ fn envelopes() -> anyhow::Result<()> {
         Envelope::new(200, "").header("a", "1\r\nb: 2"),
         Envelope::new(99, ""),
     ];
+    for withheld in ["erased", "policy"] {
+        let outcome = encode_outcome(StatusCode::CREATED, Unavailable::SizeExceeded, None);
+        stored.push(outcome.header("holdfast-withheld", withheld));
+    }
     for why in [Unavailable::SizeExceeded, Unavailable::Streaming] {
         for sha256 in [None, Some(<[u8; 32]>::from(Sha256::digest("paid")))] {
             let encoded = encode_outcome(StatusCode::ACCEPTED, why, sha256);

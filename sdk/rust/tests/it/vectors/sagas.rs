@@ -60,6 +60,7 @@ fn scripts() -> Vec<Value> {
         json!({ "note": "another step name", "checkpoint": left(r#"{"name":"pay"}"#), "steps": order(&done, &done) }),
         json!({ "note": "fewer steps", "checkpoint": left(r#"{"name":"charge"}"#), "steps": [hold(&done)] }),
         json!({ "note": "another version", "checkpoint": r#"{"v":2,"input":1,"steps":[]}"#, "steps": [hold(&done)] }),
+        json!({ "note": "erased", "checkpoint": "", "steps": [hold(&done)] }),
         json!({ "note": "no JSON", "checkpoint": "charged", "steps": [hold(&done)] }),
         json!({ "note": "a name twice", "steps": [hold(&done), hold(&done)] }),
         json!({ "note": "a reserved name", "steps": [step("undo:hold", &done, &done)] }),
