@@ -112,10 +112,10 @@ pub struct Cluster {
 /// Runs a test on a new cluster of three nodes, or as many as `config` has. If it fails, the nodes' output and the
 /// recorded operations are printed.
 pub async fn with_cluster(
-    founding: ClusterConfig,
+    config: ClusterConfig,
     test: impl AsyncFnOnce(&mut Cluster) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
-    let mut cluster = Cluster::create(founding)?;
+    let mut cluster = Cluster::create(config)?;
     let mut verdict = cluster.until_serving(SERVING_DEADLINE).await;
     if verdict.is_ok() {
         verdict = test(&mut cluster).await;
@@ -127,18 +127,18 @@ pub async fn with_cluster(
     verdict
 }
 
-fn node_count(founding: &ClusterConfig) -> u64 {
-    founding.regions.keys().last().copied().unwrap_or(3)
+fn node_count(config: &ClusterConfig) -> u64 {
+    config.regions.keys().last().copied().unwrap_or(3)
 }
 
 impl Cluster {
     /// Starts nodes 1 to 3, or as many as the regions have.
-    fn create(founding: ClusterConfig) -> anyhow::Result<Self> {
+    fn create(config: ClusterConfig) -> anyhow::Result<Self> {
         let (target, _) = watch::channel(Target::new());
         let mut cluster = Self {
             members: BTreeMap::new(),
-            homes: founding.homes(),
-            config: founding,
+            homes: config.homes(),
+            config,
             network: Network::new()?,
             target,
             events: Vec::new(),

@@ -8,7 +8,7 @@ use crate::history::{Call, Checkpoint, OperationOutcome, Recorded, Token};
 use crate::payload;
 
 /// The tenant of the workload's keys.
-pub const TENANT: &str = "crowd";
+pub const TENANT: &str = "workload";
 
 /// A grant as its worker holds it: the fencing token, and the text that names it in calls.
 #[derive(Clone, Debug)]

@@ -42,26 +42,26 @@ struct Flags {
     #[arg(long, value_name = "FOLDER", default_value = "target/chaos")]
     out: PathBuf,
 
-    /// Injects only these faults, such as DiskFails,HomeMoves: each at least once, first in this order
-    #[arg(long, value_name = "FAULTS", value_delimiter = ',')]
-    blows: Vec<RegionFault>,
+    /// Injects only these faults, such as FsyncError,Switchover: each at least once, first in this order
+    #[arg(long, alias = "blows", value_name = "FAULTS", value_delimiter = ',')]
+    faults: Vec<RegionFault>,
 
     /// Plants these bugs, which the checks have to find
     #[arg(long, value_name = "BUGS", value_delimiter = ',')]
     plant: Vec<PlantedBug>,
 }
 
-async fn judged(flags: Flags) -> anyhow::Result<ExitCode> {
-    let lasts = Duration::try_from_secs_f64(flags.minutes * 60.0)?;
+async fn run_and_report(flags: Flags) -> anyhow::Result<ExitCode> {
+    let duration = Duration::try_from_secs_f64(flags.minutes * 60.0)?;
     let seed = flags.seed.map_or_else(|| OsRng.try_next_u32().map(u64::from), Ok)?;
     let (nodes, round_trip) = (flags.nodes.into(), Duration::from_millis(flags.round_trip_ms));
     let plan = RunPlan {
         seed,
-        duration: lasts,
+        duration,
         nodes,
         rate: flags.rate,
         round_trip,
-        faults: flags.blows,
+        faults: flags.faults,
         planted_bugs: flags.plant,
     };
     std::fs::create_dir_all(&flags.out)?;
@@ -110,7 +110,7 @@ async fn interrupted() -> anyhow::Result<ExitCode> {
 #[tokio::main]
 async fn main() -> ExitCode {
     let ended = tokio::select! {
-        ended = judged(Flags::parse()) => ended,
+        ended = run_and_report(Flags::parse()) => ended,
         ended = interrupted() => ended,
     };
     ended.unwrap_or_else(|error| {
@@ -121,7 +121,16 @@ async fn main() -> ExitCode {
 
 #[cfg(test)]
 mod tests {
-    use super::is_written_here;
+    use clap::Parser as _;
+
+    use super::{Flags, PlantedBug, RegionFault, is_written_here};
+
+    #[test]
+    fn released_names_are_accepted() {
+        let flags = Flags::parse_from(["chaos", "--blows", "RegionIsDeaf,KillAll", "--plant", "forgets"]);
+        assert_eq!(flags.faults, [RegionFault::DropInbound, RegionFault::KillAll]);
+        assert_eq!(flags.plant, [PlantedBug::LostWrite]);
+    }
 
     #[test]
     fn only_files_of_an_earlier_run_are_removed() {

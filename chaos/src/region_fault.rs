@@ -5,100 +5,127 @@ use clap::ValueEnum as _;
 use crate::machine_faults::{self, Requirement};
 use crate::netns;
 
-/// A fault.
+/// A fault. The aliases are the names of version 0.2.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 #[value(rename_all = "verbatim")]
 pub enum RegionFault {
     /// The leader of a partition is killed, and started again.
-    LeaderDies,
+    #[value(alias = "LeaderDies")]
+    KillLeader,
     /// The leader of a partition is paused, and continues as if it still led.
-    LeaderStandsStill,
+    #[value(alias = "LeaderStandsStill")]
+    PauseLeader,
     /// A node is cut off from all others.
-    NodeIsCutOff,
+    #[value(alias = "NodeIsCutOff")]
+    IsolateNode,
     /// Every node of a region is killed.
-    RegionDies,
+    #[value(alias = "RegionDies")]
+    KillRegion,
     /// Every node of a region is paused, and continues.
-    RegionStandsStill,
+    #[value(alias = "RegionStandsStill")]
+    PauseRegion,
     /// A region is cut off from the others, in both directions.
-    RegionIsCutOff,
+    #[value(alias = "RegionIsCutOff")]
+    IsolateRegion,
     /// A region can send to the others, but not receive.
-    RegionIsDeaf,
+    #[value(alias = "RegionIsDeaf")]
+    DropInbound,
     /// A region can receive from the others, but not send.
-    RegionIsMute,
+    #[value(alias = "RegionIsMute")]
+    DropOutbound,
     /// Two regions are cut off from each other. Both reach the third.
-    TwoRegionsApart,
+    #[value(alias = "TwoRegionsApart")]
+    Bridge,
     /// Each node reaches a majority of all nodes, and no two of them reach the same one.
-    RingOfMajorities,
+    #[value(alias = "RingOfMajorities")]
+    MajoritiesRing,
     /// A region is cut off and reconnected repeatedly.
-    LinkFlaps,
+    #[value(alias = "LinkFlaps")]
+    FlappingLink,
     /// The links of a region have a low bandwidth that changes.
-    LinesAreSlow,
+    #[value(alias = "LinesAreSlow")]
+    LowBandwidth,
     /// Some packets that a region sends are lost.
-    PacketsAreLost,
+    #[value(alias = "PacketsAreLost")]
+    PacketLoss,
     /// A home is moved to another region, and back.
-    HomeMoves,
+    #[value(alias = "HomeMoves")]
+    Switchover,
     /// A home is moved to another region, and the region that hands it over is killed meanwhile.
-    RegionDiesMoving,
+    #[value(alias = "RegionDiesMoving")]
+    KillDuringSwitchover,
     /// A region is killed, and then the one that took over from it.
-    SuccessorDies,
+    #[value(alias = "SuccessorDies")]
+    KillSuccessor,
     /// A region is killed under manual failover, and an operator selects its successor.
-    OperatorTakesOver,
+    #[value(alias = "OperatorTakesOver")]
+    ManualFailover,
     /// A region is killed while its home is `global`: each response is replicated before it is sent.
-    GlobalRegionDies,
+    #[value(alias = "GlobalRegionDies")]
+    KillGlobalRegion,
     /// A region is killed, an operator declares it lost, and it returns.
-    RegionIsGivenUp,
+    #[value(alias = "RegionIsGivenUp")]
+    DeclareLost,
     /// The nodes of a region are restarted one after the other.
     RollingRestart,
     /// Every node of every region is killed.
-    AllDie,
+    #[value(alias = "AllDie")]
+    KillAll,
     /// Each sync of a node takes long.
-    DiskIsSlow,
+    #[value(alias = "DiskIsSlow")]
+    SlowDisk,
     /// Each sync of a node fails. The node exits, and is started again.
-    DiskFails,
+    #[value(alias = "DiskFails")]
+    FsyncError,
     /// A node has less free disk space than it has to leave.
-    DiskIsFull,
+    #[value(alias = "DiskIsFull")]
+    FullDisk,
     /// A file of a stopped node gets a flipped bit or is truncated. Later a new node replaces the node.
-    FileIsDamaged,
+    #[value(alias = "FileIsDamaged")]
+    CorruptFile,
     /// A node loses its disk, and a new node replaces it.
-    NodeIsReplaced,
+    #[value(alias = "NodeIsReplaced")]
+    ReplaceNode,
     /// A node is started with a wrong wall clock, and later with the right one.
-    ClockIsWrong,
+    #[value(alias = "ClockIsWrong")]
+    ClockSkew,
     /// A node's wall clock runs ahead, faster and faster, and jumps back.
-    ClockDrifts,
+    #[value(alias = "ClockDrifts")]
+    ClockDrift,
 }
 
 impl RegionFault {
     /// Whether the fault can be injected while regions are still recovering from the previous one.
     pub fn can_hit_recovering_regions(self) -> bool {
         match self {
-            Self::LeaderDies
-            | Self::LeaderStandsStill
-            | Self::NodeIsCutOff
-            | Self::RegionDies
-            | Self::RegionStandsStill
-            | Self::RegionIsCutOff
-            | Self::RegionIsDeaf
-            | Self::RegionIsMute
-            | Self::TwoRegionsApart
-            | Self::RingOfMajorities
-            | Self::LinkFlaps
-            | Self::LinesAreSlow
-            | Self::PacketsAreLost
-            | Self::AllDie => true,
-            Self::HomeMoves
-            | Self::RegionDiesMoving
-            | Self::SuccessorDies
-            | Self::OperatorTakesOver
-            | Self::GlobalRegionDies
-            | Self::RegionIsGivenUp
+            Self::KillLeader
+            | Self::PauseLeader
+            | Self::IsolateNode
+            | Self::KillRegion
+            | Self::PauseRegion
+            | Self::IsolateRegion
+            | Self::DropInbound
+            | Self::DropOutbound
+            | Self::Bridge
+            | Self::MajoritiesRing
+            | Self::FlappingLink
+            | Self::LowBandwidth
+            | Self::PacketLoss
+            | Self::KillAll => true,
+            Self::Switchover
+            | Self::KillDuringSwitchover
+            | Self::KillSuccessor
+            | Self::ManualFailover
+            | Self::KillGlobalRegion
+            | Self::DeclareLost
             | Self::RollingRestart
-            | Self::DiskIsSlow
-            | Self::DiskFails
-            | Self::DiskIsFull
-            | Self::FileIsDamaged
-            | Self::NodeIsReplaced
-            | Self::ClockIsWrong
-            | Self::ClockDrifts => false,
+            | Self::SlowDisk
+            | Self::FsyncError
+            | Self::FullDisk
+            | Self::CorruptFile
+            | Self::ReplaceNode
+            | Self::ClockSkew
+            | Self::ClockDrift => false,
         }
     }
 
@@ -109,34 +136,34 @@ impl RegionFault {
     pub fn possible(nodes: usize) -> anyhow::Result<Vec<Self>> {
         let (cuts, traces) = (netns::available()?, machine_faults::available(&[Requirement::Strace])?);
         let fakes = machine_faults::available(&[Requirement::Faketime])?;
-        let is_possible = |blow: &Self| match blow {
-            Self::NodeIsCutOff
-            | Self::RegionIsCutOff
-            | Self::RegionIsDeaf
-            | Self::RegionIsMute
-            | Self::TwoRegionsApart
-            | Self::LinkFlaps
-            | Self::LinesAreSlow
-            | Self::PacketsAreLost => cuts,
+        let is_possible = |fault: &Self| match fault {
+            Self::IsolateNode
+            | Self::IsolateRegion
+            | Self::DropInbound
+            | Self::DropOutbound
+            | Self::Bridge
+            | Self::FlappingLink
+            | Self::LowBandwidth
+            | Self::PacketLoss => cuts,
             // In a ring of three nodes all are neighbours: nothing would be cut.
-            Self::RingOfMajorities => cuts && nodes > 1,
-            Self::DiskIsSlow | Self::DiskFails => traces,
-            Self::ClockIsWrong | Self::ClockDrifts => fakes,
-            Self::LeaderDies
-            | Self::LeaderStandsStill
-            | Self::RegionDies
-            | Self::RegionStandsStill
-            | Self::HomeMoves
-            | Self::RegionDiesMoving
-            | Self::SuccessorDies
-            | Self::OperatorTakesOver
-            | Self::GlobalRegionDies
-            | Self::RegionIsGivenUp
+            Self::MajoritiesRing => cuts && nodes > 1,
+            Self::SlowDisk | Self::FsyncError => traces,
+            Self::ClockSkew | Self::ClockDrift => fakes,
+            Self::KillLeader
+            | Self::PauseLeader
+            | Self::KillRegion
+            | Self::PauseRegion
+            | Self::Switchover
+            | Self::KillDuringSwitchover
+            | Self::KillSuccessor
+            | Self::ManualFailover
+            | Self::KillGlobalRegion
+            | Self::DeclareLost
             | Self::RollingRestart
-            | Self::AllDie
-            | Self::DiskIsFull => true,
+            | Self::KillAll
+            | Self::FullDisk => true,
             // A region of fewer nodes loses its majority with one of them.
-            Self::FileIsDamaged | Self::NodeIsReplaced => nodes >= 3,
+            Self::CorruptFile | Self::ReplaceNode => nodes >= 3,
         };
         Ok(Self::value_variants().iter().copied().filter(is_possible).collect())
     }
@@ -145,7 +172,7 @@ impl RegionFault {
 #[test]
 fn the_page_on_proof_lists_every_fault() {
     let page = include_str!("../../docs/reference/proof.md");
-    for blow in RegionFault::value_variants() {
-        assert!(page.contains(&format!("`{blow:?}`")), "{blow:?}");
+    for fault in RegionFault::value_variants() {
+        assert!(page.contains(&format!("`{fault:?}`")), "{fault:?}");
     }
 }

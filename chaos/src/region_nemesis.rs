@@ -92,8 +92,8 @@ impl RegionNemesis {
     /// If a named fault is not possible, and those of [`RegionFault::possible`].
     pub fn new(seed: u64, nodes: usize, named: &[RegionFault]) -> anyhow::Result<Self> {
         let possible = RegionFault::possible(nodes)?;
-        if let Some(blow) = named.iter().find(|blow| !possible.contains(blow)) {
-            bail!("{blow:?} needs more nodes in each region, or root and what `make setup` installs");
+        if let Some(fault) = named.iter().find(|fault| !possible.contains(fault)) {
+            bail!("{fault:?} needs more nodes in each region, or root and what `make setup` installs");
         }
         Ok(Self::of(seed, possible, named))
     }
@@ -101,7 +101,7 @@ impl RegionNemesis {
     fn of(seed: u64, possible: Vec<RegionFault>, named: &[RegionFault]) -> Self {
         let (kinds, next) = match named {
             // The loss of a region comes first, so that even a short run has it.
-            [] => (possible, vec![RegionFault::RegionDies]),
+            [] => (possible, vec![RegionFault::KillRegion]),
             named => (named.to_vec(), named.iter().rev().copied().collect()),
         };
         let (random, is_named) = (SeededRng::new(seed ^ 0x0073_746f_726d_2121), !named.is_empty());
@@ -112,33 +112,34 @@ impl RegionNemesis {
     ///
     /// # Errors
     /// If the regions do not recover, or a node ends unexpectedly.
-    pub async fn run(&mut self, cluster: &mut Cluster, lasts: Duration) -> anyhow::Result<()> {
-        let end = clock::now() + lasts;
+    pub async fn run(&mut self, cluster: &mut Cluster, duration: Duration) -> anyhow::Result<()> {
+        let end = clock::now() + duration;
         let mut in_a_row = false;
         while clock::now() < end || self.has_remaining_named() {
             if !in_a_row {
                 self.wait(QUIET_MS).await;
             }
-            let (blow, region) = (self.draw(), self.region(cluster)?);
-            let is_replacing = matches!(blow, RegionFault::NodeIsReplaced | RegionFault::FileIsDamaged);
+            let (fault, region) = (self.draw(), self.region(cluster)?);
+            let is_replacing = matches!(fault, RegionFault::ReplaceNode | RegionFault::CorruptFile);
             if is_replacing && cluster.nodes().last() >= Some(&MAX_NODES) {
                 // There is no number left for another node.
                 continue;
             }
-            let whom = if matches!(blow, RegionFault::AllDie | RegionFault::RingOfMajorities) { "all" } else { region };
-            cluster.note(format!("{blow:?}, {whom}"));
-            harness::report(&format!("{:>4} s left: {blow:?}, {whom}", end.saturating_sub(clock::now()).as_secs()));
+            let target =
+                if matches!(fault, RegionFault::KillAll | RegionFault::MajoritiesRing) { "all" } else { region };
+            cluster.note(format!("{fault:?}, {target}"));
+            harness::report(&format!("{:>4} s left: {fault:?}, {target}", end.saturating_sub(clock::now()).as_secs()));
             let from_ns = clock::now_ns();
-            let meanwhile = self.concurrent_move(cluster, blow)?;
-            let (ended, ()) = tokio::join!(self.inject(cluster, blow, region), meanwhile);
+            let meanwhile = self.concurrent_move(cluster, fault)?;
+            let (ended, ()) = tokio::join!(self.inject(cluster, fault, region), meanwhile);
             // Repairs the network even if the fault failed.
             let ended = ended.and(cluster.repair_network());
-            self.injected.push(InjectedFault { fault: blow, target: whom, from_ns, to_ns: clock::now_ns() });
-            ended.with_context(|| format!("{blow:?}, {whom}"))?;
+            self.injected.push(InjectedFault { fault, target, from_ns, to_ns: clock::now_ns() });
+            ended.with_context(|| format!("{fault:?}, {target}"))?;
             in_a_row = self.random.random_bool(OVERLAP_SHARE)
                 && self.next.last().is_some_and(|next| next.can_hit_recovering_regions());
             if !in_a_row {
-                cluster.until_serving(SERVING_DEADLINE).await.with_context(|| format!("after {blow:?}, {whom}"))?;
+                cluster.until_serving(SERVING_DEADLINE).await.with_context(|| format!("after {fault:?}, {target}"))?;
             }
         }
         cluster.until_serving(SERVING_DEADLINE).await
@@ -150,16 +151,16 @@ impl RegionNemesis {
     fn concurrent_move(
         &mut self,
         cluster: &mut Cluster,
-        blow: RegionFault,
+        fault: RegionFault,
     ) -> anyhow::Result<impl Future<Output = ()> + use<>> {
         let mut moves = None;
         let is_decided = matches!(
-            blow,
-            RegionFault::HomeMoves
-                | RegionFault::RegionDiesMoving
-                | RegionFault::OperatorTakesOver
-                | RegionFault::GlobalRegionDies
-                | RegionFault::RegionIsGivenUp
+            fault,
+            RegionFault::Switchover
+                | RegionFault::KillDuringSwitchover
+                | RegionFault::ManualFailover
+                | RegionFault::KillGlobalRegion
+                | RegionFault::DeclareLost
         );
         if !self.injected.is_empty() && self.random.random_bool(0.5) && !is_decided {
             let (home, to) = (self.region(cluster)?, self.region(cluster)?);
@@ -198,13 +199,13 @@ impl RegionNemesis {
     }
 
     fn not_injected_of(&self, kinds: &[RegionFault]) -> Vec<RegionFault> {
-        let came = |blow: &RegionFault| self.injected.iter().any(|dealt| dealt.fault == *blow);
-        kinds.iter().copied().filter(|blow| !came(blow)).collect()
+        let came = |fault: &RegionFault| self.injected.iter().any(|injected| injected.fault == *fault);
+        kinds.iter().copied().filter(|fault| !came(fault)).collect()
     }
 
     /// Whether the machine allows no network faults, in a run that was to have all faults.
     pub fn lacks_network_faults(&self) -> bool {
-        !self.is_named && !self.kinds.contains(&RegionFault::RegionIsCutOff)
+        !self.is_named && !self.kinds.contains(&RegionFault::IsolateRegion)
     }
 
     /// Whether a named fault has yet to be injected.
@@ -218,9 +219,9 @@ impl RegionNemesis {
             self.next.clone_from(&self.kinds);
             self.next.shuffle(&mut self.random);
             let missed = self.remaining();
-            self.next.retain(|blow| missed.is_empty() || missed.contains(blow));
+            self.next.retain(|fault| missed.is_empty() || missed.contains(fault));
         }
-        self.next.pop().unwrap_or(RegionFault::RegionDies)
+        self.next.pop().unwrap_or(RegionFault::KillRegion)
     }
 
     fn region(&mut self, cluster: &Cluster) -> anyhow::Result<&'static str> {
@@ -243,29 +244,29 @@ impl RegionNemesis {
         sleep(Duration::from_millis(self.random.random_range(ms))).await;
     }
 
-    async fn inject(&mut self, cluster: &mut Cluster, blow: RegionFault, region: &'static str) -> anyhow::Result<()> {
+    async fn inject(&mut self, cluster: &mut Cluster, fault: RegionFault, region: &'static str) -> anyhow::Result<()> {
         let inside = cluster.nodes_of(region);
         let is_in = |node: u64| inside.contains(&node);
-        let one = match blow {
-            RegionFault::LeaderDies | RegionFault::LeaderStandsStill => self.leader(cluster, &inside).await?,
+        let one = match fault {
+            RegionFault::KillLeader | RegionFault::PauseLeader => self.leader(cluster, &inside).await?,
             _ => self.random_node(&inside)?,
         };
-        match blow {
-            RegionFault::LeaderDies => self.kill_for(cluster, &[one], NODE_AWAY_MS).await,
-            RegionFault::LeaderStandsStill => self.pause_for(cluster, &[one], NODE_AWAY_MS).await,
-            RegionFault::NodeIsCutOff => self.cut(cluster, NODE_AWAY_MS, |from, to| from == one || to == one).await,
-            RegionFault::RegionDies => self.kill_for(cluster, &inside, AWAY_MS).await,
-            RegionFault::AllDie => self.kill_for(cluster, &cluster.nodes(), AWAY_MS).await,
-            RegionFault::RegionStandsStill => self.pause_for(cluster, &inside, AWAY_MS).await,
-            RegionFault::RegionIsCutOff => self.cut(cluster, AWAY_MS, |from, to| is_in(from) != is_in(to)).await,
-            RegionFault::RegionIsDeaf => self.cut(cluster, AWAY_MS, |from, to| !is_in(from) && is_in(to)).await,
-            RegionFault::RegionIsMute => self.cut(cluster, AWAY_MS, |from, to| is_in(from) && !is_in(to)).await,
-            RegionFault::TwoRegionsApart => {
+        match fault {
+            RegionFault::KillLeader => self.kill_for(cluster, &[one], NODE_AWAY_MS).await,
+            RegionFault::PauseLeader => self.pause_for(cluster, &[one], NODE_AWAY_MS).await,
+            RegionFault::IsolateNode => self.cut(cluster, NODE_AWAY_MS, |from, to| from == one || to == one).await,
+            RegionFault::KillRegion => self.kill_for(cluster, &inside, AWAY_MS).await,
+            RegionFault::KillAll => self.kill_for(cluster, &cluster.nodes(), AWAY_MS).await,
+            RegionFault::PauseRegion => self.pause_for(cluster, &inside, AWAY_MS).await,
+            RegionFault::IsolateRegion => self.cut(cluster, AWAY_MS, |from, to| is_in(from) != is_in(to)).await,
+            RegionFault::DropInbound => self.cut(cluster, AWAY_MS, |from, to| !is_in(from) && is_in(to)).await,
+            RegionFault::DropOutbound => self.cut(cluster, AWAY_MS, |from, to| is_in(from) && !is_in(to)).await,
+            RegionFault::Bridge => {
                 let others = cluster.nodes_of(next_region(cluster, region)?);
                 let apart = |from: u64, to: u64| is_in(from) && others.contains(&to);
                 self.cut(cluster, AWAY_MS, |from, to| apart(from, to) || apart(to, from)).await
             }
-            RegionFault::RingOfMajorities => {
+            RegionFault::MajoritiesRing => {
                 let ring = cluster.nodes();
                 let place = |node: u64| ring.iter().position(|one| *one == node).unwrap_or_default();
                 // This many neighbours on each side form a majority with the node.
@@ -276,7 +277,7 @@ impl RegionNemesis {
                 };
                 self.cut(cluster, AWAY_MS, apart).await
             }
-            RegionFault::LinesAreSlow => {
+            RegionFault::LowBandwidth => {
                 for _ in 0..FLAPS {
                     cluster.limit_bandwidth(&inside, Duration::from_millis(self.random.random_range(BUSY_MS)));
                     self.wait(FLAPS_MS).await;
@@ -284,26 +285,26 @@ impl RegionNemesis {
                 cluster.limit_bandwidth(&inside, Duration::ZERO);
                 Ok(())
             }
-            RegionFault::LinkFlaps => {
+            RegionFault::FlappingLink => {
                 for _ in 0..FLAPS {
                     self.cut(cluster, FLAPS_MS, |from, to| is_in(from) != is_in(to)).await?;
                     self.wait(FLAPS_MS).await;
                 }
                 Ok(())
             }
-            RegionFault::PacketsAreLost => {
+            RegionFault::PacketLoss => {
                 inside.iter().try_for_each(|node| cluster.drop_packets(*node, LOST_IN_A_HUNDRED))?;
                 self.wait(AWAY_MS).await;
                 inside.iter().try_for_each(|node| cluster.drop_packets(*node, 0))
             }
-            RegionFault::HomeMoves => {
+            RegionFault::Switchover => {
                 move_home(cluster, region, next_region(cluster, region)?).await?;
                 move_home(cluster, region, region).await
             }
-            RegionFault::RegionDiesMoving => self.kill_during_switchover(cluster, region, &inside).await,
-            RegionFault::SuccessorDies => self.kill_with_successor(cluster, region, &inside).await,
-            RegionFault::OperatorTakesOver => self.kill_under_manual_failover(cluster, region, &inside).await,
-            RegionFault::GlobalRegionDies => {
+            RegionFault::KillDuringSwitchover => self.kill_during_switchover(cluster, region, &inside).await,
+            RegionFault::KillSuccessor => self.kill_with_successor(cluster, region, &inside).await,
+            RegionFault::ManualFailover => self.kill_under_manual_failover(cluster, region, &inside).await,
+            RegionFault::KillGlobalRegion => {
                 ctl_until_done(cluster, &[&["home", "consistency", region, "global"][..], &SIGNATURE_FLAGS].concat())
                     .await?;
                 self.kill_for(cluster, &inside, AWAY_MS).await?;
@@ -311,27 +312,27 @@ impl RegionNemesis {
                 ctl_until_done(cluster, &[&["home", "consistency", region, "policy"][..], &SIGNATURE_FLAGS].concat())
                     .await
             }
-            RegionFault::RegionIsGivenUp => self.declare_lost(cluster, region, &inside).await,
+            RegionFault::DeclareLost => self.declare_lost(cluster, region, &inside).await,
             RegionFault::RollingRestart => restart(cluster, &inside).await,
-            RegionFault::DiskIsSlow => {
+            RegionFault::SlowDisk => {
                 let slow = trace(cluster, one, SyncFault::Delayed(SLOW_SYNC)).await?;
                 self.wait(AWAY_MS).await;
                 slow.detach()
             }
-            RegionFault::DiskFails => {
+            RegionFault::FsyncError => {
                 let broken = trace(cluster, one, SyncFault::Fails).await?;
                 cluster.until_exited(one).await?;
                 drop(broken);
                 cluster.start(one)
             }
-            RegionFault::DiskIsFull => {
+            RegionFault::FullDisk => {
                 self.start_for_a_while(cluster, one, &["env".into(), UNREACHABLE_MIN_FREE.into()]).await
             }
-            RegionFault::NodeIsReplaced => {
+            RegionFault::ReplaceNode => {
                 cluster.kill(one)?;
                 members::replace_node(cluster, region, one).await
             }
-            RegionFault::FileIsDamaged => {
+            RegionFault::CorruptFile => {
                 // The snapshot flushes the data to a table, which can then be damaged.
                 harness::until("the node has a snapshot", SERVING_DEADLINE, async || {
                     Ok(cluster.ctl(one, &["snapshot"]).await.ok())
@@ -345,11 +346,11 @@ impl RegionNemesis {
                 cluster.reap(one)?;
                 members::replace_node(cluster, region, one).await
             }
-            RegionFault::ClockIsWrong => {
+            RegionFault::ClockSkew => {
                 let offset = *CLOCKS.get(self.random.random_range(0..CLOCKS.len())).context("no clock")?;
                 self.start_for_a_while(cluster, one, &machine_faults::faketime(offset)?).await
             }
-            RegionFault::ClockDrifts => self.drift(cluster, one).await,
+            RegionFault::ClockDrift => self.drift(cluster, one).await,
         }
     }
 
@@ -515,16 +516,18 @@ async fn move_home(cluster: &mut Cluster, home: &str, to: &str) -> anyhow::Resul
 }
 
 #[cfg(test)]
-fn injected_fault(blow: RegionFault) -> InjectedFault {
-    InjectedFault { fault: blow, target: "eu", from_ns: 0, to_ns: 0 }
+fn injected_fault(fault: RegionFault) -> InjectedFault {
+    InjectedFault { fault, target: "eu", from_ns: 0, to_ns: 0 }
 }
 
 #[test]
 fn no_fault_is_repeated_before_all_were_injected() {
     for seed in 0..20 {
-        let (kinds, next) =
-            (vec![RegionFault::AllDie, RegionFault::RegionDies, RegionFault::HomeMoves], vec![RegionFault::RegionDies]);
-        let mut storm = RegionNemesis {
+        let (kinds, next) = (
+            vec![RegionFault::KillAll, RegionFault::KillRegion, RegionFault::Switchover],
+            vec![RegionFault::KillRegion],
+        );
+        let mut nemesis = RegionNemesis {
             random: SeededRng::new(seed),
             kinds,
             next,
@@ -533,22 +536,22 @@ fn no_fault_is_repeated_before_all_were_injected() {
             lost_periods: Vec::new(),
         };
         for _ in 0..3 {
-            let blow = storm.draw();
-            storm.injected.push(injected_fault(blow));
+            let fault = nemesis.draw();
+            nemesis.injected.push(injected_fault(fault));
         }
-        assert!(storm.remaining().is_empty(), "{:?}", storm.injected);
+        assert!(nemesis.remaining().is_empty(), "{:?}", nemesis.injected);
     }
 }
 
 #[test]
 fn named_faults_are_injected_in_order_and_then_repeated() {
-    let named = [RegionFault::DiskFails, RegionFault::NodeIsReplaced, RegionFault::HomeMoves];
-    let mut storm = RegionNemesis::of(1, Vec::new(), &named);
-    assert_eq!(named.map(|_| storm.draw()), named);
-    let again = named.map(|_| storm.draw());
-    assert!(named.iter().all(|blow| again.contains(blow)), "{again:?}");
-    assert_eq!(storm.remaining(), named, "none was injected");
-    assert!(storm.has_remaining_named(), "named faults are injected even after the end");
-    storm.injected.extend(named.map(injected_fault));
-    assert!(!storm.has_remaining_named() && storm.not_injected().is_empty());
+    let named = [RegionFault::FsyncError, RegionFault::ReplaceNode, RegionFault::Switchover];
+    let mut nemesis = RegionNemesis::of(1, Vec::new(), &named);
+    assert_eq!(named.map(|_| nemesis.draw()), named);
+    let again = named.map(|_| nemesis.draw());
+    assert!(named.iter().all(|fault| again.contains(fault)), "{again:?}");
+    assert_eq!(nemesis.remaining(), named, "none was injected");
+    assert!(nemesis.has_remaining_named(), "named faults are injected even after the end");
+    nemesis.injected.extend(named.map(injected_fault));
+    assert!(!nemesis.has_remaining_named() && nemesis.not_injected().is_empty());
 }

@@ -50,7 +50,7 @@ impl Coverage {
 /// The results of a run, except the log of effects.
 pub struct RunResults {
     pub nemesis: RegionNemesis,
-    /// Seconds from the opening of the market to the end of the faults.
+    /// Seconds from the start of the workload to the end of the faults.
     pub fault_seconds: usize,
     /// Answers to the clients that use the whole API, by kind.
     pub api_calls: OutcomeCounts,
@@ -61,16 +61,17 @@ pub struct RunResults {
     pub broken: Vec<String>,
 }
 
-/// A fault, in seconds since the market opened.
+/// A fault, in seconds since the workload started.
 #[derive(Clone, Debug, Serialize)]
 struct FaultInterval {
     what: String,
-    whom: &'static str,
+    #[serde(rename = "whom")]
+    target: &'static str,
     from_s: f64,
     to_s: f64,
 }
 
-/// The complete report.
+/// The complete report. In JSON its members keep their released names.
 #[derive(Clone, Debug, Serialize)]
 pub struct Report {
     /// Version of the report's format.
@@ -82,11 +83,13 @@ pub struct Report {
     pub orders: usize,
     effects: usize,
     /// Executions of payments under a flagged or claimed grant.
-    warned: usize,
+    #[serde(rename = "warned")]
+    flagged: usize,
     /// Number of orders of each kind of caller.
     callers: BTreeMap<&'static str, usize>,
     /// Answers to the clients that use the whole API, by kind.
-    crowd: OutcomeCounts,
+    #[serde(rename = "crowd")]
+    api_calls: OutcomeCounts,
     pub coverage: Coverage,
     /// Reasons why the run proves little even if no promise was broken.
     pub lacks: Vec<String>,
@@ -96,65 +99,65 @@ pub struct Report {
     p99_ms: u64,
     p999_ms: u64,
     /// Seconds with faults, and how many of them had no new grant at all.
-    stormy_s: usize,
-    silent_s: usize,
+    #[serde(rename = "stormy_s")]
+    fault_seconds: usize,
+    #[serde(rename = "silent_s")]
+    seconds_without_grant: usize,
     /// The longest time without a new grant of a tagged key, for each home, during the faults.
-    longest_silence_s: BTreeMap<&'static str, usize>,
-    blows: Vec<FaultInterval>,
+    #[serde(rename = "longest_silence_s")]
+    longest_gap_s: BTreeMap<&'static str, usize>,
+    #[serde(rename = "blows")]
+    faults: Vec<FaultInterval>,
     /// Faults that did not occur, of the selected ones or of all.
     never: Vec<String>,
     seconds: Vec<Second>,
 }
 
 impl Report {
-    pub fn new(plan: &RunPlan, market: &PaymentsWorkload, came: RunResults) -> Self {
-        let RunResults {
-            nemesis: storm,
-            fault_seconds: stormy_s,
-            api_calls: crowd,
-            unchecked: unjudged,
-            coverage,
-            broken,
-        } = came;
-        let (books, seconds) = (market.effect_log(), market.timeline.seconds());
+    pub fn new(plan: &RunPlan, payments: &PaymentsWorkload, results: RunResults) -> Self {
+        let RunResults { nemesis, fault_seconds, api_calls, unchecked, coverage, broken } = results;
+        let (effect_log, seconds) = (payments.effect_log(), payments.timeline.seconds());
         let mut callers = BTreeMap::new();
-        for life in books.values() {
-            *callers.entry(life.caller).or_default() += 1;
+        for logged in effect_log.values() {
+            *callers.entry(logged.caller).or_default() += 1;
         }
-        let since = |at_ns: u64| Duration::from_nanos(at_ns).saturating_sub(market.timeline.since()).as_secs_f64();
-        let warned = books.values().filter(|life| life.class == OrderKind::Payment);
+        let since = |at_ns: u64| Duration::from_nanos(at_ns).saturating_sub(payments.timeline.since()).as_secs_f64();
+        let flagged = effect_log.values().filter(|logged| logged.class == OrderKind::Payment);
         let mut lacks = coverage.missing();
-        lacks.extend(storm.lacks_network_faults().then_some("network faults, which need root"));
+        lacks.extend(nemesis.lacks_network_faults().then_some("network faults, which need root"));
         Self {
             version: 1,
             command: plan.command(),
             seed: plan.seed,
             nodes: plan.nodes * crate::run::REGIONS.len(),
-            orders: books.len(),
-            effects: books.values().map(|life| life.effects.len()).sum(),
-            warned: warned.flat_map(|life| &life.effects).filter(|effect| effect.flagged).count(),
+            orders: effect_log.len(),
+            effects: effect_log.values().map(|logged| logged.effects.len()).sum(),
+            flagged: flagged.flat_map(|logged| &logged.effects).filter(|effect| effect.flagged).count(),
             callers,
-            crowd,
+            api_calls,
             coverage,
-            lacks: lacks.into_iter().map(|what| format!("no {what}")).chain(unjudged).collect(),
+            lacks: lacks.into_iter().map(|what| format!("no {what}")).chain(unchecked).collect(),
             broken,
-            p50_ms: market.timeline.quantile_ms(0.5),
-            p99_ms: market.timeline.quantile_ms(0.99),
-            p999_ms: market.timeline.quantile_ms(0.999),
-            stormy_s,
-            silent_s: seconds.iter().take(stormy_s).filter(|second| second.granted == 0).count(),
-            longest_silence_s: crate::run::REGIONS.into_iter().zip(market.timeline.longest_gaps_s(stormy_s)).collect(),
-            blows: storm
+            p50_ms: payments.timeline.quantile_ms(0.5),
+            p99_ms: payments.timeline.quantile_ms(0.99),
+            p999_ms: payments.timeline.quantile_ms(0.999),
+            fault_seconds,
+            seconds_without_grant: seconds.iter().take(fault_seconds).filter(|second| second.granted == 0).count(),
+            longest_gap_s: crate::run::REGIONS
+                .into_iter()
+                .zip(payments.timeline.longest_gaps_s(fault_seconds))
+                .collect(),
+            faults: nemesis
                 .injected
                 .iter()
-                .map(|dealt| FaultInterval {
-                    what: format!("{:?}", dealt.fault),
-                    whom: dealt.target,
-                    from_s: since(dealt.from_ns),
-                    to_s: since(dealt.to_ns),
+                .map(|injected| FaultInterval {
+                    what: format!("{:?}", injected.fault),
+                    target: injected.target,
+                    from_s: since(injected.from_ns),
+                    to_s: since(injected.to_ns),
                 })
                 .collect(),
-            never: storm.not_injected().iter().map(|blow| format!("{blow:?}")).collect(),
+            never: nemesis.not_injected().iter().map(|fault| format!("{fault:?}")).collect(),
             seconds,
         }
     }
@@ -179,19 +182,18 @@ impl Report {
         let (mut text, coverage) = (String::new(), self.coverage);
         writeln!(text, "orders      {} on {} nodes, {} effects", self.orders, self.nodes, self.effects)?;
         let never = if self.never.is_empty() { String::new() } else { format!(", never {}", self.never.join(", ")) };
-        writeln!(text, "faults      {}{never}", self.blows.len())?;
+        writeln!(text, "faults      {}{never}", self.faults.len())?;
         writeln!(
             text,
             "coverage    {} failovers, {} completions in a tail, {} responses in doubt, {} conflicts",
             coverage.takeovers, coverage.tails, coverage.in_doubt, coverage.conflicts
         )?;
         writeln!(text, "latency     p50 {} ms, p99 {} ms, p99.9 {} ms", self.p50_ms, self.p99_ms, self.p999_ms)?;
-        let silence =
-            self.longest_silence_s.iter().map(|(home, s)| format!("{home} {s} s")).collect::<Vec<_>>().join(", ");
+        let gaps = self.longest_gap_s.iter().map(|(home, s)| format!("{home} {s} s")).collect::<Vec<_>>().join(", ");
         writeln!(
             text,
-            "no grants   {} s of {}; longest time for tagged keys: {silence}",
-            self.silent_s, self.stormy_s
+            "no grants   {} s of {}; longest time for tagged keys: {gaps}",
+            self.seconds_without_grant, self.fault_seconds
         )?;
         for one in self.broken.iter().take(MAX_PRINTED) {
             writeln!(text, "BROKEN      {one}")?;

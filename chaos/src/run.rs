@@ -31,13 +31,13 @@ use crate::workload_run::{BrokenPromises, OutcomeCounts, RunningWorkload};
 
 /// The regions. Each is also the name of a home.
 pub const REGIONS: [&str; 3] = ["eu", "us", "ap"];
-/// Number of clients that use the whole API, beside the callers of the market.
+/// Number of clients that use the whole API, beside the callers of the payments workload.
 const API_CLIENTS: u64 = 4;
 /// Deadline for all callers to get their responses after the faults were repaired. The slowest callers pause for 40 s.
 const RESPONSES_DEADLINE: Duration = Duration::from_secs(240);
 /// Timeout of one query to a node.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
-/// Policies for the endpoints of the market.
+/// Policies for the endpoints of the payments workload.
 const POLICIES: &str = "[policy.payments]\nendpoints = [\"POST /payments\"]\nseverity = \"critical\"\n\n\
                         [policy.mails]\nendpoints = [\"POST /mails\"]\nseverity = \"medium\"\nretention = \"7d\"\n\n\
                         [policy.pushes]\nendpoints = [\"POST /pushes\"]\nseverity = \"low\"\nretention = \"7d\"\n";
@@ -65,17 +65,20 @@ pub struct RunPlan {
 impl RunPlan {
     /// The command that repeats the run, as far as real processes can be repeated.
     pub fn command(&self) -> String {
-        let Self { seed, duration: lasts, nodes, rate, round_trip, faults: blows, planted_bugs: plants } = self;
-        let (minutes, round_trip_ms) = (lasts.as_secs_f64() / 60.0, round_trip.as_millis());
+        let Self { seed, duration, nodes, rate, round_trip, faults, planted_bugs } = self;
+        let (minutes, round_trip_ms) = (duration.as_secs_f64() / 60.0, round_trip.as_millis());
         let mut flags =
             format!("--seed {seed} --minutes {minutes} --nodes {nodes} --rate {rate} --round-trip-ms {round_trip_ms}");
-        if !blows.is_empty() {
-            let names: Vec<String> = blows.iter().map(|blow| format!("{blow:?}")).collect();
-            flags += &format!(" --blows {}", names.join(","));
+        if !faults.is_empty() {
+            let names: Vec<String> = faults.iter().map(|fault| format!("{fault:?}")).collect();
+            flags += &format!(" --faults {}", names.join(","));
         }
-        if !plants.is_empty() {
-            let names: Vec<String> =
-                plants.iter().filter_map(PlantedBug::to_possible_value).map(|one| one.get_name().to_owned()).collect();
+        if !planted_bugs.is_empty() {
+            let names: Vec<String> = planted_bugs
+                .iter()
+                .filter_map(PlantedBug::to_possible_value)
+                .map(|one| one.get_name().to_owned())
+                .collect();
             flags += &format!(" --plant {}", names.join(","));
         }
         format!("make chaos ARGS='{flags}'")
@@ -90,9 +93,9 @@ pub async fn run(plan: &RunPlan, out: &Path) -> anyhow::Result<Report> {
     // The traffic between regions passes through this process, so it needs many open files.
     platform::raise_open_file_limit()?;
     let mut report = None;
-    let founding = ClusterConfig::default().with_regions(REGIONS, plan.nodes);
-    let founding = if netns::available()? { founding.with_round_trip(plan.round_trip) } else { founding };
-    let ended = cluster::with_cluster(founding, async |cluster| {
+    let config = ClusterConfig::default().with_regions(REGIONS, plan.nodes);
+    let config = if netns::available()? { config.with_round_trip(plan.round_trip) } else { config };
+    let ended = cluster::with_cluster(config, async |cluster| {
         let mut ran = run_workloads(plan, cluster).await;
         if let (Ok(report), Err(panic)) = (&mut ran, cluster.no_panic()) {
             report.broken.push(summary_of(&panic));
@@ -121,36 +124,36 @@ fn summary_of(error: &anyhow::Error) -> String {
 
 async fn run_workloads(plan: &RunPlan, cluster: &mut Cluster) -> anyhow::Result<Report> {
     let mut nemesis = RegionNemesis::new(plan.seed, plan.nodes, &plan.faults)?;
-    let market = start_payments(plan, cluster).await?;
-    let mut crowd = RunningWorkload::start_clients(cluster, OnLapse::Regrant, plan.seed, API_CLIENTS);
+    let payments = start_payments(plan, cluster).await?;
+    let mut api_clients = RunningWorkload::start_clients(cluster, OnLapse::Regrant, plan.seed, API_CLIENTS);
     let (ended, mut beside) = (Arc::new(watch::channel(BTreeSet::new()).0), JoinSet::new());
-    beside.spawn(Arc::clone(&market).start_callers(plan.rate));
+    beside.spawn(Arc::clone(&payments).start_callers(plan.rate));
     beside.spawn(watch_failovers(cluster.target(), plan.seed, Arc::clone(&ended)));
 
     let injected = nemesis.run(cluster, plan.duration).await;
-    let stormy_s = market.timeline.seconds().len();
+    let fault_seconds = payments.timeline.seconds().len();
     let ledger = match injected {
-        Ok(()) => finish(cluster, &market, &mut crowd).await,
+        Ok(()) => finish(cluster, &payments, &mut api_clients).await,
         Err(error) => Err(error),
     };
     if ledger.is_err() {
-        market.close(Duration::ZERO).await;
+        payments.close(Duration::ZERO).await;
     }
     beside.shutdown().await;
 
-    let (books, mut broken) = (market.effect_log(), Vec::new());
+    let (effect_log, mut broken) = (payments.effect_log(), Vec::new());
     if let Err(error) = &ledger {
         broken.push(format!("the regions did not recover: {}", summary_of(error)));
     }
     let declared_lost: Vec<_> = nemesis.lost_periods.iter().map(|period| period.declared.clone()).collect();
-    let found = check_effects(&books, ledger.as_ref().ok(), &declared_lost);
-    for life in found.iter().take(MAX_PRINTED).filter_map(|finding| books.get(&finding.order)) {
-        harness::report(&cluster.responses_of_nodes(&format!("/v1/keys/{TENANT}/{}", life.key)).await);
+    let found = check_effects(&effect_log, ledger.as_ref().ok(), &declared_lost);
+    for logged in found.iter().take(MAX_PRINTED).filter_map(|finding| effect_log.get(&finding.order)) {
+        harness::report(&cluster.responses_of_nodes(&format!("/v1/keys/{TENANT}/{}", logged.key)).await);
     }
     broken.extend(found.iter().map(ToString::to_string));
-    crowd.lost_periods.clone_from(&nemesis.lost_periods);
+    api_clients.lost_periods.clone_from(&nemesis.lost_periods);
     // This also stops the nodes.
-    let (crowd, unjudged) = match crowd.check(cluster, plan.seed).await {
+    let (api_calls, unchecked) = match api_clients.check(cluster, plan.seed).await {
         Ok(kinds) => (kinds, None),
         Err(error) if error.is::<BrokenPromises>() => {
             broken.push(error.to_string());
@@ -162,19 +165,17 @@ async fn run_workloads(plan: &RunPlan, cluster: &mut Cluster) -> anyhow::Result<
     };
     let coverage = Coverage {
         takeovers: ended.borrow().len() as u64,
-        tails: books.values().filter(|life| life.unreplicated.as_ref().is_some_and(|hidden| hidden.is_done)).count()
-            as u64,
-        in_doubt: market.timeline.seconds().iter().map(|second| u64::from(second.in_doubt)).sum(),
-        conflicts: ledger.map_or(0, |ledger| between_epochs(&books, &ledger)),
+        tails: effect_log
+            .values()
+            .filter(|logged| logged.unreplicated.as_ref().is_some_and(|hidden| hidden.is_done))
+            .count() as u64,
+        in_doubt: payments.timeline.seconds().iter().map(|second| u64::from(second.in_doubt)).sum(),
+        conflicts: ledger.map_or(0, |ledger| between_epochs(&effect_log, &ledger)),
     };
-    Ok(Report::new(
-        plan,
-        &market,
-        RunResults { nemesis, fault_seconds: stormy_s, api_calls: crowd, unchecked: unjudged, coverage, broken },
-    ))
+    Ok(Report::new(plan, &payments, RunResults { nemesis, fault_seconds, api_calls, unchecked, coverage, broken }))
 }
 
-/// Opens the market once the regions agree on the acting region of each home, and every node has the policies.
+/// Starts the payments once the regions agree on the acting region of each home, and every node has the policies.
 async fn start_payments(plan: &RunPlan, cluster: &Cluster) -> anyhow::Result<Arc<PaymentsWorkload>> {
     set_policies(cluster).await?;
     cluster.until_replicated().await?;
@@ -198,8 +199,8 @@ async fn set_policies(cluster: &Cluster) -> anyhow::Result<()> {
     let signature = Some(api::Signature { actor: "chaos".to_owned(), reason: "start of the workload".to_owned() });
     let limits = Some(api::TenantLimits { keys_per_second: Some(ABUSE_LIMIT), ..api::TenantLimits::default() });
     let (tenant, home) = (OTHER_TENANT.to_owned(), String::new());
-    let stranger = api::CreateTenantRequest { signature: signature.clone(), tenant, home, limits };
-    let sources = vec![api::PolicySource { name: "market.toml".to_owned(), text: POLICIES.to_owned() }];
+    let other_tenant = api::CreateTenantRequest { signature: signature.clone(), tenant, home, limits };
+    let sources = vec![api::PolicySource { name: "payments.toml".to_owned(), text: POLICIES.to_owned() }];
     let request = api::ApplyPoliciesRequest { signature, expected_revision: 0, sources, prune: true, shorten: true };
     let address = cluster.addresses(*cluster.nodes().first().context("no node")?)?.api;
     harness::until("the policies are applied", SERVING_DEADLINE, async || {
@@ -207,7 +208,7 @@ async fn set_policies(cluster: &Cluster) -> anyhow::Result<()> {
     })
     .await?;
     harness::until("a tenant has a limit", SERVING_DEADLINE, async || {
-        Ok(admin(address)?.create_tenant(stranger.clone()).await.ok().map(|_| ()))
+        Ok(admin(address)?.create_tenant(other_tenant.clone()).await.ok().map(|_| ()))
     })
     .await
 }
@@ -219,15 +220,15 @@ async fn set_policies(cluster: &Cluster) -> anyhow::Result<()> {
 /// If the regions do not recover, or keys stay in doubt.
 async fn finish(
     cluster: &mut Cluster,
-    market: &Arc<PaymentsWorkload>,
-    crowd: &mut RunningWorkload,
+    payments: &Arc<PaymentsWorkload>,
+    api_clients: &mut RunningWorkload,
 ) -> anyhow::Result<ConflictLedger> {
     harness::report("no more faults: every caller gets its response, which is then requested from every region");
-    market.close(RESPONSES_DEADLINE).await;
+    payments.close(RESPONSES_DEADLINE).await;
     cluster.until_serving(SERVING_DEADLINE).await?;
-    crowd.stop().await?;
+    api_clients.stop().await?;
     cluster.until_replicated().await?;
-    market.check_final_responses().await;
+    payments.check_final_responses().await;
     let conflicts = cluster.conflicts(*cluster.nodes().first().context("no node")?).await?;
     let mut ledger = ConflictLedger::new();
     for conflict in conflicts.into_iter().filter(|conflict| conflict.tenant == TENANT) {

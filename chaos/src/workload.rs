@@ -470,14 +470,14 @@ impl Worker {
         let seen = self.random.random_bool(0.3).then(|| self.workload.seen_position(key)).flatten();
         let token = grant.map(|grant| grant.text.clone()).unwrap_or_default();
         let sent = OperationRequest { key: key_text(key), call, token, envelope, seen };
-        let patience = if many { RESPONSE_TIMEOUT_AMONG_NODES } else { RESPONSE_TIMEOUT };
+        let deadline = if many { RESPONSE_TIMEOUT_AMONG_NODES } else { RESPONSE_TIMEOUT };
         let known = self.workload.epochs().clone();
         let invoked_ns = clock::now_ns();
-        let answered = timeout(patience, invoke(&client, sent)).await;
+        let answered = timeout(deadline, invoke(&client, sent)).await;
         let OperationResult { answer, grant, is_in_doubt, epoch } = match answered {
             Ok(Ok(answered)) => answered,
             Ok(Err(failure)) => self.failed(key, call, &failure).into(),
-            Err(_) => self.workload.record_no_response(format!("no response within {patience:?}")).into(),
+            Err(_) => self.workload.record_no_response(format!("no response within {deadline:?}")).into(),
         };
         self.workload.in_doubt.fetch_add(usize::from(is_in_doubt), Ordering::Relaxed);
         let (received, answer) = (answer, known.normalize(answer, epoch.as_ref()));

@@ -46,12 +46,12 @@ impl RunningWorkload {
     /// Like [`RunningWorkload::start`], with `many` clients.
     pub fn start_clients(cluster: &Cluster, on_lapse: OnLapse, seed: u64, many: u64) -> Self {
         let (end, over) = watch::channel(false);
-        let crowd = Workload::new(seed, on_lapse, cluster.target(), over, cluster.has_several_regions());
+        let workload = Workload::new(seed, on_lapse, cluster.target(), over, cluster.has_several_regions());
         let mut workers = JoinSet::new();
         for number in 0..many {
-            workers.spawn(crowd.worker(number).run());
+            workers.spawn(workload.worker(number).run());
         }
-        Self { workload: crowd, lost_periods: Vec::new(), workers, end }
+        Self { workload, lost_periods: Vec::new(), workers, end }
     }
 
     /// Stops the clients. Their history is kept for [`RunningWorkload::check`].
@@ -93,11 +93,11 @@ impl RunningWorkload {
 }
 
 /// Retries every request, so that the history has the final state of every key.
-pub async fn request_every_key(crowd: &Arc<Workload>) -> anyhow::Result<()> {
+pub async fn request_every_key(workload: &Arc<Workload>) -> anyhow::Result<()> {
     let mut verifiers = JoinSet::new();
     for number in 0..VERIFIERS {
-        let mut worker = crowd.worker(1_000 + number);
-        let keys = crowd.keys();
+        let mut worker = workload.worker(1_000 + number);
+        let keys = workload.keys();
         verifiers.spawn(async move {
             for key in (0..keys).filter(|key| u64::from(*key) % VERIFIERS == number) {
                 // Only some keys are requested from every replica. All of them would take as long as the test itself.
@@ -168,46 +168,48 @@ impl OutcomeCounts {
 }
 
 /// Checks the whole history.
-pub fn check_history(crowd: &Workload, seed: u64) -> Result<OutcomeCounts, BrokenPromises> {
-    check_with_conflicts(crowd, seed, &BTreeSet::new(), &[])
+pub fn check_history(workload: &Workload, seed: u64) -> Result<OutcomeCounts, BrokenPromises> {
+    check_with_conflicts(workload, seed, &BTreeSet::new(), &[])
 }
 
 /// Like [`check_history`], with the keys that are in conflict, and the periods in which regions were declared lost.
 pub fn check_with_conflicts(
-    crowd: &Workload,
+    workload: &Workload,
     seed: u64,
     conflicts: &BTreeSet<String>,
-    given_up: &[LostPeriod],
+    declared_lost: &[LostPeriod],
 ) -> Result<OutcomeCounts, BrokenPromises> {
-    let history = crowd.take_history();
+    let history = workload.take_history();
     let mut kinds = count_outcomes(&history);
-    kinds.0.extend([(IN_DOUBT, crowd.in_doubt()), (OUTDATED, crowd.outdated())]);
-    let summary = format!("{} keys, {} calls, {:?}", crowd.keys(), history.ops.len(), kinds.0);
+    kinds.0.extend([(IN_DOUBT, workload.in_doubt()), (OUTDATED, workload.outdated())]);
+    let summary = format!("{} keys, {} calls, {:?}", workload.keys(), history.ops.len(), kinds.0);
     harness::report(&summary);
-    for (why, count) in crowd.unanswered().iter().take(MAX_PRINTED) {
+    for (why, count) in workload.unanswered().iter().take(MAX_PRINTED) {
         harness::report(&format!("no response, {count} times: {why}"));
     }
-    let surprises = crowd.unexpected_failures();
-    if let Some((key, _)) = surprises.first() {
-        let text = format!("SEED={seed}: unexpected failures: {surprises:#?}");
+    let unexpected = workload.unexpected_failures();
+    if let Some((key, _)) = unexpected.first() {
+        let text = format!("SEED={seed}: unexpected failures: {unexpected:#?}");
         return Err(BrokenPromises { key: *key, text });
     }
-    let history = if crowd.has_several_regions() { multi_region::normalize_resends(history) } else { history };
-    let history = multi_region::normalize_lost_tails(history, given_up);
-    let (again, warned) =
-        (multi_region::granted_again(&history, given_up), multi_region::flagged_while_lost(&history, given_up));
+    let history = if workload.has_several_regions() { multi_region::normalize_resends(history) } else { history };
+    let history = multi_region::normalize_lost_tails(history, declared_lost);
+    let (again, flagged) = (
+        multi_region::granted_again(&history, declared_lost),
+        multi_region::flagged_while_lost(&history, declared_lost),
+    );
     let explains = |violation: &Violation| {
         let is_again = again.contains(&violation.key);
         match violation.rule {
             Rule::GrantedTwice => is_again,
-            Rule::NotLinear if warned.contains(&violation.key) => true,
+            Rule::NotLinear if flagged.contains(&violation.key) => true,
             rule => {
                 multi_region::can_be_conflict(rule)
                     && (is_again || conflicts.contains(&workload::key_text(violation.key)))
             }
         }
     };
-    let found = checker::check(&history, crowd.on_lapse());
+    let found = checker::check(&history, workload.on_lapse());
     let (explained, violations): (Vec<_>, Vec<_>) = found.into_iter().partition(explains);
     for one in explained.iter().take(MAX_PRINTED) {
         harness::report(&format!("explained by a conflict: {one}"));

@@ -29,7 +29,7 @@ async fn short(seed: u64, lasts: Duration, plants: &[PlantedBug], out: &Path) ->
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_storm_over_three_regions_breaks_no_promise() -> anyhow::Result<()> {
+async fn faults_in_three_regions_break_no_promise() -> anyhow::Result<()> {
     let place = TestFolder::new()?;
     // A region is away for long enough for a failover, with time for one more fault.
     let report = short(73, Duration::from_secs(33), &[], place.root()).await?;

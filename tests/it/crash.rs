@@ -65,16 +65,16 @@ async fn kill_again_and_again(kills: u32, on_lapse: OnLapse) -> anyhow::Result<(
     };
     let (target, seen) = watch::channel(Target::new());
     let (end, over) = watch::channel(false);
-    let crowd = Workload::new(seed, on_lapse, seen, over, false);
+    let workload = Workload::new(seed, on_lapse, seen, over, false);
     let mut workers = JoinSet::new();
     for number in 0..WORKERS {
-        workers.spawn(crowd.worker(number).run());
+        workers.spawn(workload.worker(number).run());
     }
     for round in 0..u64::from(kills) {
         let mut node = start.run().await.with_context(|| format!("round {round} of SEED={seed}"))?;
         target.send(vec![(round, node.address())])?;
         sleep(Duration::from_millis(random.random_range(UP_MS))).await;
-        kill(&mut node, &crowd)?;
+        kill(&mut node, &workload)?;
         target.send(Vec::new())?;
         node.check_no_panic()?;
     }
@@ -84,23 +84,23 @@ async fn kill_again_and_again(kills: u32, on_lapse: OnLapse) -> anyhow::Result<(
     while let Some(ended) = workers.join_next().await {
         ended?;
     }
-    request_every_key(&crowd).await?;
+    request_every_key(&workload).await?;
     node.stop().await?;
-    judge(&crowd, seed)
+    judge(&workload, seed)
 }
 
-fn kill(node: &mut Node, crowd: &Workload) -> anyhow::Result<()> {
+fn kill(node: &mut Node, workload: &Workload) -> anyhow::Result<()> {
     if let Some(status) = node.exit_status()? {
         bail!("the node exited with {status}:\n{}", node.output());
     }
     node.kill()?;
-    crowd.record_process_end();
+    workload.record_process_end();
     Ok(())
 }
 
 /// Checks the whole history, and that enough happened for the result to count.
-fn judge(crowd: &Workload, seed: u64) -> anyhow::Result<()> {
-    check_history(crowd, seed)?.require(expected(crowd.on_lapse()))
+fn judge(workload: &Workload, seed: u64) -> anyhow::Result<()> {
+    check_history(workload, seed)?.require(expected(workload.on_lapse()))
 }
 
 /// Outcomes that must occur in a run for its result to count.

@@ -28,7 +28,7 @@ const MIB: u64 = 1024 * 1024;
 
 /// Clients that put load on one node.
 struct RunningWorkload {
-    crowd: Arc<Workload>,
+    workload: Arc<Workload>,
     workers: JoinSet<()>,
     target: watch::Sender<Target>,
     end: watch::Sender<bool>,
@@ -38,12 +38,12 @@ impl RunningWorkload {
     fn on(node: &Node, seed: u64) -> Self {
         let (target, seen) = watch::channel(vec![(0, node.address())]);
         let (end, over) = watch::channel(false);
-        let crowd = Workload::new(seed, OnLapse::Regrant, seen, over, false);
+        let workload = Workload::new(seed, OnLapse::Regrant, seen, over, false);
         let mut workers = JoinSet::new();
         for number in 0..WORKERS {
-            workers.spawn(crowd.worker(number).run());
+            workers.spawn(workload.worker(number).run());
         }
-        Self { crowd, workers, target, end }
+        Self { workload, workers, target, end }
     }
 
     /// Stops the clients, kills and restarts the node, and checks the history and the current answers.
@@ -52,17 +52,17 @@ impl RunningWorkload {
         if node.exit_status()?.is_none() {
             node.kill()?;
         }
-        self.crowd.record_process_end();
+        self.workload.record_process_end();
         let node = start.run().await?;
         self.target.send(vec![(1, node.address())])?;
         while let Some(ended) = self.workers.join_next().await {
             ended?;
         }
-        request_every_key(&self.crowd).await?;
+        request_every_key(&self.workload).await?;
         node.stop().await?;
-        let surprises = self.crowd.unexpected_failures();
+        let surprises = self.workload.unexpected_failures();
         ensure!(surprises.is_empty(), "unexpected failures: {surprises:#?}");
-        let history = self.crowd.take_history();
+        let history = self.workload.take_history();
         if let Some(first) = checker::check(&history, OnLapse::Regrant).first() {
             bail!("a broken promise: {first}");
         }

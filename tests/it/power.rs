@@ -209,10 +209,10 @@ async fn cut_again_and_again(cuts: u32, disk: DiskFault, version: ClusterVersion
     }
     let (target, seen) = watch::channel(Target::new());
     let (end, over) = watch::channel(false);
-    let crowd = Workload::new(seed, OnLapse::Regrant, seen, over, false);
+    let workload = Workload::new(seed, OnLapse::Regrant, seen, over, false);
     let mut workers = JoinSet::new();
     for number in 0..WORKERS {
-        workers.spawn(crowd.worker(number).run());
+        workers.spawn(workload.worker(number).run());
     }
     let mut lost = (0, 0);
     for round in 0..cuts {
@@ -225,7 +225,7 @@ async fn cut_again_and_again(cuts: u32, disk: DiskFault, version: ClusterVersion
         }
         let tracer = tracer_of(node.pid())?;
         node.kill()?;
-        crowd.record_process_end();
+        workload.record_process_end();
         target.send(Vec::new())?;
         let trace = whole(&trace, tracer).await?;
         let more = cut(&Files::read(&trace)?, place.data(), disk, &mut random)?;
@@ -239,9 +239,9 @@ async fn cut_again_and_again(cuts: u32, disk: DiskFault, version: ClusterVersion
     while let Some(ended) = workers.join_next().await {
         ended?;
     }
-    request_every_key(&crowd).await?;
+    request_every_key(&workload).await?;
     node.stop().await?;
-    check_history(&crowd, seed)?;
+    check_history(&workload, seed)?;
     Ok(())
 }
 

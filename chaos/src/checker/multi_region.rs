@@ -145,8 +145,8 @@ pub fn flagged_while_lost(history: &History, lost: &[LostPeriod]) -> BTreeSet<Ke
         let invoked = Duration::from_nanos(op.invoked_ns);
         lost.iter().any(|period| period.declared.contains(&invoked))
     };
-    let warned = history.ops.iter().filter(|op| matches!(op.answer, OperationOutcome::Granted { flagged: true, .. }));
-    warned.filter(is_meanwhile).map(|op| op.key).collect()
+    let flagged = history.ops.iter().filter(|op| matches!(op.answer, OperationOutcome::Granted { flagged: true, .. }));
+    flagged.filter(is_meanwhile).map(|op| op.key).collect()
 }
 
 /// Whether a conflict of the key in the regions' ledger can explain a violation of this rule.

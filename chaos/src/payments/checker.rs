@@ -116,19 +116,23 @@ impl fmt::Display for Finding {
 }
 
 /// All violations, at most one for each order and rule. `ledger` is `None` if the regions did not recover at the end.
-/// `given_up` has the periods from declaring a region lost until its tail was merged.
-pub fn check_effects(books: &EffectLog, ledger: Option<&ConflictLedger>, given_up: &[Range<Duration>]) -> Vec<Finding> {
+/// `declared_lost` has the periods from declaring a region lost until its tail was merged.
+pub fn check_effects(
+    effect_log: &EffectLog,
+    ledger: Option<&ConflictLedger>,
+    declared_lost: &[Range<Duration>],
+) -> Vec<Finding> {
     let (mut found, mut first) = (Vec::new(), BTreeMap::new());
-    for hidden in books.values().filter_map(|life| life.unreplicated.as_ref()) {
+    for hidden in effect_log.values().filter_map(|logged| logged.unreplicated.as_ref()) {
         let at_ms = first.entry(hidden.epoch.to_string()).or_insert(hidden.at_ms);
         *at_ms = hidden.at_ms.min(*at_ms);
     }
-    for (order, life) in books {
-        let since = life.unreplicated.as_ref().and_then(|hidden| first.get(&hidden.epoch.to_string())).copied();
-        let named = ledger.and_then(|ledger| ledger.get(&life.key)).map_or(&[][..], Vec::as_slice);
+    for (order, logged) in effect_log {
+        let since = logged.unreplicated.as_ref().and_then(|hidden| first.get(&hidden.epoch.to_string())).copied();
+        let named = ledger.and_then(|ledger| ledger.get(&logged.key)).map_or(&[][..], Vec::as_slice);
         for rule in Rule::ALL.into_iter().filter(|rule| ledger.is_some() || !rule.needs_recovered_regions()) {
-            if let Some(why) = violation(rule, life, named, since, given_up) {
-                found.push(Finding { rule, order: *order, what: format!("{why}; {life:?}, conflicts {named:?}") });
+            if let Some(why) = violation(rule, logged, named, since, declared_lost) {
+                found.push(Finding { rule, order: *order, what: format!("{why}; {logged:?}, conflicts {named:?}") });
             }
         }
     }
@@ -136,22 +140,23 @@ pub fn check_effects(books: &EffectLog, ledger: Option<&ConflictLedger>, given_u
 }
 
 /// Number of conflicts between two epochs of a home, and so between two regions. Others do not show how regions agree.
-pub fn between_epochs(books: &EffectLog, ledger: &ConflictLedger) -> u64 {
-    let conflicts =
-        books.values().filter_map(|life| Some((life.final_responses.first()?.winner.epoch, ledger.get(&life.key)?)));
+pub fn between_epochs(effect_log: &EffectLog, ledger: &ConflictLedger) -> u64 {
+    let conflicts = effect_log
+        .values()
+        .filter_map(|logged| Some((logged.final_responses.first()?.winner.epoch, ledger.get(&logged.key)?)));
     conflicts.map(|(epoch, named)| named.iter().filter(|one| one.token.epoch != epoch).count() as u64).sum()
 }
 
 /// Why an order violates a rule, if it does. `since`: when the first grant was made that is hidden with the same epoch.
 fn violation(
     rule: Rule,
-    life: &OrderLog,
+    logged: &OrderLog,
     named: &[LedgerEntry],
     since: Option<u64>,
-    given_up: &[Range<Duration>],
+    declared_lost: &[Range<Duration>],
 ) -> Option<String> {
     let broken = |is: bool, why: &str| is.then(|| why.to_owned());
-    let is_apart = life.has_local_grants();
+    let is_apart = logged.has_local_grants();
     // Two regions may use the same token for `local` grants, so the responses are compared: each is unique.
     let is_same = |(token, ran): (FencingToken, &[Bytes]), (other, body): (FencingToken, &Bytes)| match is_apart {
         true => ran.contains(body),
@@ -159,63 +164,63 @@ fn violation(
     };
     match rule {
         Rule::ExecutedTwice => {
-            broken(life.class == OrderKind::Payment && life.effects.len() > 1, "paid more than once")
+            broken(logged.class == OrderKind::Payment && logged.effects.len() > 1, "paid more than once")
         }
         Rule::DuplicateHidden => {
-            let mut granted = life.granted.clone();
+            let mut granted = logged.granted.clone();
             granted.sort_by_key(|grant| grant.token);
             // A `local` grant for an endpoint that is not `local` is always flagged.
             let (apart, of_epochs): (Vec<Effect>, Vec<Effect>) =
                 granted.into_iter().partition(|grant| is_local_grant(grant.token));
-            let unwarned = apart.iter().chain(of_epochs.iter().skip(1)).any(|grant| !grant.flagged);
-            match life.class {
+            let unflagged = apart.iter().chain(of_epochs.iter().skip(1)).any(|grant| !grant.flagged);
+            match logged.class {
                 OrderKind::Payment => {
-                    broken(unwarned || !apart.is_empty(), "granted again without the flag, or without a home lease")
+                    broken(unflagged || !apart.is_empty(), "granted again without the flag, or without a home lease")
                 }
-                OrderKind::Mail => broken(unwarned, "granted again without the flag"),
+                OrderKind::Mail => broken(unflagged, "granted again without the flag"),
                 OrderKind::Push => None,
             }
         }
         Rule::DuplicateUnnamed => {
             // One unflagged execution needs no conflict: it is the answer, or the one that flagged grants warn about.
-            let unwarned = life.effects.iter().filter(|effect| !effect.flagged).count();
-            let unnamed = life
+            let unflagged = logged.effects.iter().filter(|effect| !effect.flagged).count();
+            let unnamed = logged
                 .granted_to_other_request
-                .filter(|token| !life.is_known(*token) && named.iter().all(|one| one.token != *token));
+                .filter(|token| !logged.is_known(*token) && named.iter().all(|one| one.token != *token));
             unnamed
                 .map(|token| format!("{token} was granted to another request"))
-                .or_else(|| broken(unwarned > 1 + named.len(), "executed more than once without the flag"))
+                .or_else(|| broken(unflagged > 1 + named.len(), "executed more than once without the flag"))
         }
-        Rule::DoubtUnfounded => life.unfounded_doubt.clone(),
+        Rule::DoubtUnfounded => logged.unfounded_doubt.clone(),
         Rule::DoubtUnbounded => {
-            let age_ms = life.unreplicated.as_ref()?.at_ms.saturating_sub(since?);
+            let age_ms = logged.unreplicated.as_ref()?.at_ms.saturating_sub(since?);
             broken(age_ms > DEFAULT_UNSHIPPED_AGE_MS + TOLERANCE_MS, "granted long after the first unreplicated grant")
         }
         Rule::GrantedAgain => {
             // The acting region knows the grants of its own epoch, even after another one was declared lost.
             let is_known = |again: FencingToken| {
-                life.granted.iter().any(|grant| grant.token.epoch == again.epoch && grant.token < again)
+                logged.granted.iter().any(|grant| grant.token.epoch == again.epoch && grant.token < again)
             };
-            let is_given_up = |at: &Duration| given_up.iter().any(|while_it_was| while_it_was.contains(at));
-            let (token, _) = life.regranted.iter().find(|(token, at)| is_known(*token) || !is_given_up(at))?;
+            let is_declared_lost = |at: &Duration| declared_lost.iter().any(|while_it_was| while_it_was.contains(at));
+            let (token, _) = logged.regranted.iter().find(|(token, at)| is_known(*token) || !is_declared_lost(at))?;
             Some(format!("{token} was granted without a claim"))
         }
-        Rule::AnsweredUnexecuted => broken(!life.responses.is_empty() && life.effects.is_empty(), "no effect"),
+        Rule::AnsweredUnexecuted => broken(!logged.responses.is_empty() && logged.effects.is_empty(), "no effect"),
         Rule::AnswerDiffers => {
-            let last: BTreeSet<&Bytes> = life.final_responses.iter().map(|last| &last.body).collect();
-            let all: BTreeSet<&Bytes> = life.responses.iter().chain(last.iter().copied()).collect();
+            let last: BTreeSet<&Bytes> = logged.final_responses.iter().map(|last| &last.body).collect();
+            let all: BTreeSet<&Bytes> = logged.responses.iter().chain(last.iter().copied()).collect();
             // Two regions may each have returned a response before they merged their records. All but one of them then
             // have a conflict. A payment has one response.
-            let most = if life.class == OrderKind::Payment { 1 } else { 1 + named.len() };
+            let most = if logged.class == OrderKind::Payment { 1 } else { 1 + named.len() };
             broken(last.len() > 1 || all.len() > most, "the responses differ")
         }
-        Rule::AnswerLost => life.refused.clone().filter(|_| !life.responses.is_empty() && !life.is_shared),
-        Rule::NeverAnswered => broken(life.responses.is_empty(), "no caller got a response"),
+        Rule::AnswerLost => logged.refused.clone().filter(|_| !logged.responses.is_empty() && !logged.is_shared),
+        Rule::NeverAnswered => broken(logged.responses.is_empty(), "no caller got a response"),
         Rule::ConflictMissing => {
-            let answer = life.final_responses.first()?;
+            let answer = logged.final_responses.first()?;
             let stands = |done| is_same((answer.winner, std::slice::from_ref(&answer.body)), done);
             let is_named = |done| named.iter().any(|one| is_same((one.token, one.responses.as_slice()), done));
-            let mut completed = life.completed.iter().map(|(token, body)| (*token, body));
+            let mut completed = logged.completed.iter().map(|(token, body)| (*token, body));
             let (missing, _) = completed.find(|done| !stands(*done) && !is_named(*done))?;
             Some(format!("{missing} was completed too"))
         }
@@ -228,10 +233,10 @@ fn violation(
             Some(format!("{} is to be compensated twice", twice.token))
         }
         Rule::Leaked => {
-            let let_in = life.granted_to_other_request.filter(|token| life.is_known(*token));
-            life.leaked.clone().or_else(|| let_in.map(|token| format!("{token} was granted to another request")))
+            let let_in = logged.granted_to_other_request.filter(|token| logged.is_known(*token));
+            logged.leaked.clone().or_else(|| let_in.map(|token| format!("{token} was granted to another request")))
         }
-        Rule::Denied => life.refused.clone().filter(|_| life.responses.is_empty()),
+        Rule::Denied => logged.refused.clone().filter(|_| logged.responses.is_empty()),
     }
 }
 
@@ -264,27 +269,27 @@ mod tests {
 
     /// A correct order.
     fn right(class: OrderKind) -> OrderLog {
-        let mut life = OrderLog::new(class, "web page", "k");
-        life.granted.push(Effect { token: token(1), flagged: false, at_ms: 0 });
-        life.effects.clone_from(&life.granted);
-        life.completed.push((token(1), done()));
-        life.responses.push(done());
-        life.final_responses = vec![last(done()), last(done())];
-        life
+        let mut logged = OrderLog::new(class, "web page", "k");
+        logged.granted.push(Effect { token: token(1), flagged: false, at_ms: 0 });
+        logged.effects.clone_from(&logged.granted);
+        logged.completed.push((token(1), done()));
+        logged.responses.push(done());
+        logged.final_responses = vec![last(done()), last(done())];
+        logged
     }
 
     /// A correct order whose grant was not replicated before a failover.
     fn hidden(at_ms: u64) -> OrderLog {
         let epoch = HomeEpoch { home: "eu".to_owned(), partition: 0, epoch: 1 };
-        let mut life = right(OrderKind::Payment);
-        life.unreplicated = Some(UnreplicatedGrant { epoch, at_ms, is_done: true });
-        life
+        let mut logged = right(OrderKind::Payment);
+        logged.unreplicated = Some(UnreplicatedGrant { epoch, at_ms, is_done: true });
+        logged
     }
 
     /// A planted bug for each rule. A new rule without one does not compile.
     fn plant(rule: Rule) -> (OrderLog, Vec<LedgerEntry>) {
         let (mut payment, mut mail) = (right(OrderKind::Payment), right(OrderKind::Mail));
-        let again = |warned| Effect { token: token(2), flagged: warned, at_ms: 0 };
+        let again = |flagged| Effect { token: token(2), flagged, at_ms: 0 };
         match rule {
             Rule::ExecutedTwice => payment.effects.push(again(true)),
             Rule::DuplicateHidden => {
@@ -320,42 +325,46 @@ mod tests {
     #[test]
     fn each_rule_finds_its_planted_bug_and_accepts_correct_orders() {
         for class in [OrderKind::Payment, OrderKind::Mail, OrderKind::Push] {
-            let books = EffectLog::from([(5, hidden(0)), (6, hidden(DEFAULT_UNSHIPPED_AGE_MS)), (7, right(class))]);
-            assert!(check_effects(&books, Some(&ConflictLedger::new()), &[]).is_empty());
+            let effect_log =
+                EffectLog::from([(5, hidden(0)), (6, hidden(DEFAULT_UNSHIPPED_AGE_MS)), (7, right(class))]);
+            assert!(check_effects(&effect_log, Some(&ConflictLedger::new()), &[]).is_empty());
         }
         for rule in Rule::ALL {
-            let (life, named) = plant(rule);
-            let (books, ledger) =
-                (EffectLog::from([(6, hidden(0)), (7, life)]), ConflictLedger::from([("k".to_owned(), named)]));
-            let found = check_effects(&books, Some(&ledger), &[]);
+            let (logged, named) = plant(rule);
+            let (effect_log, ledger) =
+                (EffectLog::from([(6, hidden(0)), (7, logged)]), ConflictLedger::from([("k".to_owned(), named)]));
+            let found = check_effects(&effect_log, Some(&ledger), &[]);
             assert!(found.iter().any(|finding| finding.rule == rule), "{rule:?} is not found: {found:?}");
-            let early = check_effects(&books, None, &[]).iter().any(|finding| finding.rule == rule);
+            let early = check_effects(&effect_log, None, &[]).iter().any(|finding| finding.rule == rule);
             assert_eq!(early, !rule.needs_recovered_regions(), "{rule:?}, without a ledger");
         }
     }
 
     #[test]
     fn a_mail_may_be_sent_twice_if_the_grant_is_flagged() {
-        let mut life = right(OrderKind::Mail);
-        life.effects.push(Effect { token: token(2), flagged: true, at_ms: 0 });
-        life.completed.push((token(2), other()));
+        let mut logged = right(OrderKind::Mail);
+        logged.effects.push(Effect { token: token(2), flagged: true, at_ms: 0 });
+        logged.completed.push((token(2), other()));
         let ledger = ConflictLedger::from([("k".to_owned(), vec![named(2)])]);
-        let books = EffectLog::from([(7, life)]);
-        assert!(check_effects(&books, Some(&ledger), &[]).is_empty());
-        assert_eq!(between_epochs(&books, &ledger), 0, "one region executed both");
+        let effect_log = EffectLog::from([(7, logged)]);
+        assert!(check_effects(&effect_log, Some(&ledger), &[]).is_empty());
+        assert_eq!(between_epochs(&effect_log, &ledger), 0, "one region executed both");
         let elsewhere = LedgerEntry { token: FencingToken { epoch: 2, sequence: 1 }, responses: Vec::new() };
-        assert_eq!(between_epochs(&books, &ConflictLedger::from([("k".to_owned(), vec![named(2), elsewhere])])), 1);
+        assert_eq!(
+            between_epochs(&effect_log, &ConflictLedger::from([("k".to_owned(), vec![named(2), elsewhere])])),
+            1
+        );
     }
 
     /// Two regions granted it independently, with the same token.
     #[test]
     fn a_push_may_be_sent_twice_if_a_conflict_names_it() {
-        let mut life = right(OrderKind::Push);
-        life.effects.extend(life.effects.clone());
-        life.completed.push((token(1), other()));
-        life.responses.push(other());
-        let books = EffectLog::from([(7, life)]);
-        let found = |named| check_effects(&books, Some(&ConflictLedger::from([("k".to_owned(), named)])), &[]);
+        let mut logged = right(OrderKind::Push);
+        logged.effects.extend(logged.effects.clone());
+        logged.completed.push((token(1), other()));
+        logged.responses.push(other());
+        let effect_log = EffectLog::from([(7, logged)]);
+        let found = |named| check_effects(&effect_log, Some(&ConflictLedger::from([("k".to_owned(), named)])), &[]);
         assert!(found(vec![named(1)]).is_empty());
         let rules: Vec<Rule> = found(Vec::new()).iter().map(|finding| finding.rule).collect();
         assert_eq!(rules, [Rule::DuplicateUnnamed, Rule::AnswerDiffers, Rule::ConflictMissing]);
@@ -373,8 +382,8 @@ mod tests {
     fn a_mail_may_be_refused_if_another_request_got_its_key() {
         let mut mail = right(OrderKind::Mail);
         mail.refused = Some("it was refused as another request".to_owned());
-        let is_broken = |life: &OrderLog| {
-            !check_effects(&EffectLog::from([(5, life.clone())]), Some(&ConflictLedger::new()), &[]).is_empty()
+        let is_broken = |logged: &OrderLog| {
+            !check_effects(&EffectLog::from([(5, logged.clone())]), Some(&ConflictLedger::new()), &[]).is_empty()
         };
         assert!(is_broken(&mail));
         mail.is_shared = true;
@@ -385,9 +394,9 @@ mod tests {
     fn another_request_gets_a_key_only_if_no_region_had_to_know_it() {
         let mut mail = right(OrderKind::Mail);
         mail.granted_to_other_request = Some(token(2));
-        let found = |life: &OrderLog, named: Vec<LedgerEntry>| {
+        let found = |logged: &OrderLog, named: Vec<LedgerEntry>| {
             let ledger = ConflictLedger::from([("k".to_owned(), named)]);
-            let found = check_effects(&EffectLog::from([(5, life.clone())]), Some(&ledger), &[]);
+            let found = check_effects(&EffectLog::from([(5, logged.clone())]), Some(&ledger), &[]);
             found.iter().map(|finding| finding.rule).collect::<Vec<_>>()
         };
         assert_eq!(found(&mail, vec![named(2)]), [Rule::Leaked], "its region knew the order");
@@ -404,15 +413,19 @@ mod tests {
         let (mut payment, second) = (right(OrderKind::Payment), Duration::from_secs(1));
         let later = |epoch| FencingToken { epoch, sequence: 1 };
         payment.regranted = vec![(later(2), 5 * second), (later(3), 9 * second)];
-        let books = EffectLog::from([(5, payment.clone())]);
+        let effect_log = EffectLog::from([(5, payment.clone())]);
         let found = |until: u32| {
-            check_effects(&books, Some(&ConflictLedger::new()), &[4 * second..6 * second, 8 * second..until * second])
+            check_effects(
+                &effect_log,
+                Some(&ConflictLedger::new()),
+                &[4 * second..6 * second, 8 * second..until * second],
+            )
         };
         assert!(found(10).is_empty());
         assert_eq!(found(9).first().map(|finding| finding.rule), Some(Rule::GrantedAgain), "the second one");
         payment.regranted = vec![(token(2), 5 * second)];
-        let books = EffectLog::from([(5, payment)]);
-        let found = check_effects(&books, Some(&ConflictLedger::new()), &[4 * second..6 * second]);
+        let effect_log = EffectLog::from([(5, payment)]);
+        let found = check_effects(&effect_log, Some(&ConflictLedger::new()), &[4 * second..6 * second]);
         assert_eq!(found.first().map(|finding| finding.rule), Some(Rule::GrantedAgain), "a known grant");
     }
 }

@@ -206,15 +206,18 @@ mod tests {
     fn an_attempt_older_than_the_newest_has_no_effect() {
         let token = |sequence| FencingToken { epoch: 1, sequence };
         let effect = |sequence| Effect { token: token(sequence), flagged: false, at_ms: 0 };
-        let mut life = OrderLog::new(OrderKind::Payment, "web page", "k");
+        let mut logged = OrderLog::new(OrderKind::Payment, "web page", "k");
         assert_eq!(
-            [1, 2, 1].map(|one| life.arrive(effect(one), true)),
+            [1, 2, 1].map(|one| logged.arrive(effect(one), true)),
             [Arrival::First, Arrival::First, Arrival::Late]
         );
-        assert!(!life.execute(effect(1)) && life.effects.is_empty());
-        assert!(life.execute(effect(2)) && life.execute(effect(2)) && life.effects.len() == 2, "both are counted");
-        assert_eq!(life.arrive(effect(3), true), Arrival::Done(token(2)));
-        assert_eq!(life.arrive(effect(3), false), Arrival::First);
+        assert!(!logged.execute(effect(1)) && logged.effects.is_empty());
+        assert!(
+            logged.execute(effect(2)) && logged.execute(effect(2)) && logged.effects.len() == 2,
+            "both are counted"
+        );
+        assert_eq!(logged.arrive(effect(3), true), Arrival::Done(token(2)));
+        assert_eq!(logged.arrive(effect(3), false), Arrival::First);
         let mut push = OrderLog::new(OrderKind::Push, "web page", "k");
         assert_eq!([2, 1].map(|one| push.arrive(effect(one), false)), [Arrival::First; 2], "of two regions");
         assert!(push.execute(effect(1)));

@@ -31,8 +31,8 @@ use crate::rng::SeededRng;
 use crate::{clock, harness, payload};
 
 /// The tenant of the orders, and one that must not get their responses.
-pub const TENANT: &str = "market";
-pub const OTHER_TENANT: &str = "stranger";
+pub const TENANT: &str = "payments";
+pub const OTHER_TENANT: &str = "other";
 /// The kinds of orders. Each kind is used for one round of all callers, then the next.
 const CLASSES: [OrderKind; 5] =
     [OrderKind::Mail, OrderKind::Payment, OrderKind::Mail, OrderKind::Payment, OrderKind::Push];
@@ -65,15 +65,20 @@ const MAX_CHECKED_ORDERS: usize = 50_000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum PlantedBug {
     /// Some effects are executed twice
-    Twice,
+    #[value(alias = "twice")]
+    DuplicateEffect,
     /// Some responses are invented instead of replayed
-    Invents,
+    #[value(alias = "invents")]
+    ForgedResponse,
     /// The store has lost some completed orders
-    Forgets,
+    #[value(alias = "forgets")]
+    LostWrite,
     /// The store takes some completed orders for other requests
-    Mistakes,
+    #[value(alias = "mistakes")]
+    FalseMismatch,
     /// The store returns responses to other requests and other tenants
-    Leaks,
+    #[value(alias = "leaks")]
+    LeakedResponse,
 }
 
 /// A planted bug occurs in one case of this many.
@@ -133,7 +138,7 @@ impl PaymentsWorkload {
         regions: &[(&'static str, Vec<SocketAddr>)],
         seed: u64,
         duration: Duration,
-        plants: Vec<PlantedBug>,
+        planted_bugs: Vec<PlantedBug>,
     ) -> anyhow::Result<Arc<Self>> {
         let text = |nodes: &[SocketAddr]| nodes.iter().map(ToString::to_string).collect::<Vec<_>>();
         let mut clients = Vec::new();
@@ -151,7 +156,7 @@ impl PaymentsWorkload {
             callers: Mutex::default(),
             random: Mutex::new(SeededRng::new(seed ^ 0x006d_6172_6b65_7421)),
             longest_pause: (duration / 2).max(Duration::from_secs(2)),
-            planted_bugs: plants,
+            planted_bugs,
             is_closed: AtomicBool::new(false),
             timeline: Timeline::new(homes)?,
         }))
@@ -170,16 +175,16 @@ impl PaymentsWorkload {
         self.planted_bugs.contains(&plant) && self.one_in(PLANTED_ONE_IN)
     }
 
-    /// The response that a service makes of a replay: the same, unless [`PlantedBug::Invents`] is planted.
+    /// The response that a service makes of a replay: the same, unless [`PlantedBug::ForgedResponse`] is planted.
     fn replayed(&self, body: Bytes) -> Bytes {
-        if self.is_planted(PlantedBug::Invents) { Bytes::from_static(b"done, probably") } else { body }
+        if self.is_planted(PlantedBug::ForgedResponse) { Bytes::from_static(b"done, probably") } else { body }
     }
 
     fn update_order<T>(&self, order: Order, note: impl FnOnce(&mut OrderLog) -> T) -> Option<T> {
         locked(&self.effect_log).get_mut(&order).map(note)
     }
 
-    /// Starts callers at a constant rate until the market is closed.
+    /// Starts callers at a constant rate until the payments workload is closed.
     pub async fn start_callers(self: Arc<Self>, per_second: u32) {
         let begun = clock::now();
         for order in 0_u64.. {
@@ -189,16 +194,16 @@ impl PaymentsWorkload {
                 return;
             }
             let at = usize::try_from(order).unwrap_or_default();
-            let habit = RETRY_PROFILES.get(at % RETRY_PROFILES.len()).unwrap_or(&RETRY_PROFILES[0]);
+            let profile = RETRY_PROFILES.get(at % RETRY_PROFILES.len()).unwrap_or(&RETRY_PROFILES[0]);
             let class = CLASSES.get(at / RETRY_PROFILES.len() % CLASSES.len()).copied().unwrap_or(OrderKind::Payment);
-            spawn(&self.callers, Arc::clone(&self).run_caller(order, class, at % self.regions.len(), habit));
+            spawn(&self.callers, Arc::clone(&self).run_caller(order, class, at % self.regions.len(), profile));
         }
     }
 
     /// One caller, until it has a response.
-    async fn run_caller(self: Arc<Self>, order: Order, class: OrderKind, home: usize, habit: &'static RetryProfile) {
+    async fn run_caller(self: Arc<Self>, order: Order, class: OrderKind, home: usize, profile: &'static RetryProfile) {
         let Some((name, client)) = self.regions.get(home) else { return };
-        let minted = match habit.keys {
+        let minted = match profile.keys {
             KeyStyle::Uuid => IdempotencyKey::parse(&payload::uuid(self.random(|random| random.random()))),
             KeyStyle::Numbered => {
                 IdempotencyKey::parse(&format!("order-{order}-{:016x}", self.random(|random| random.random::<u64>())))
@@ -210,14 +215,14 @@ impl PaymentsWorkload {
             }
         };
         let Ok(mut key) = minted else { return };
-        locked(&self.effect_log).insert(order, OrderLog::new(class, habit.name, key.as_str()));
+        locked(&self.effect_log).insert(order, OrderLog::new(class, profile.name, key.as_str()));
         let (mut at, mut certainty) = (home, Certainty::Definite);
         loop {
-            match self.send(at, order, class, key.as_str(), habit).await {
+            match self.send(at, order, class, key.as_str(), profile).await {
                 Some(ServiceResponse::Done(body)) => {
-                    self.update_order(order, |life| life.add_response(&body));
+                    self.update_order(order, |logged| logged.add_response(&body));
                     // A region that does not know a push yet grants its key to any request.
-                    if habit.abuses && class != OrderKind::Push {
+                    if profile.abuses && class != OrderKind::Push {
                         self.abuse(order, class, at, key.as_str()).await;
                     }
                     if class == OrderKind::Payment {
@@ -226,9 +231,9 @@ impl PaymentsWorkload {
                     return;
                 }
                 Some(ServiceResponse::InDoubt(epoch)) => {
-                    let renews = habit.renews && certainty == Certainty::Definite;
+                    let renews = profile.renews && certainty == Certainty::Definite;
                     if let Some(newer) = with_newer_epoch(&key, epoch).filter(|_| renews) {
-                        self.update_order(order, |life| newer.as_str().clone_into(&mut life.key));
+                        self.update_order(order, |logged| newer.as_str().clone_into(&mut logged.key));
                         key = newer;
                         continue;
                     }
@@ -240,7 +245,7 @@ impl PaymentsWorkload {
                 Some(ServiceResponse::Pending(Certainty::Indefinite)) => certainty = Certainty::Indefinite,
                 None => (certainty, at) = (Certainty::Indefinite, (at + 1) % self.regions.len()),
             }
-            let pause = Duration::from_millis(self.random(|random| random.random_range(habit.pause_ms.clone())));
+            let pause = Duration::from_millis(self.random(|random| random.random_range(profile.pause_ms.clone())));
             sleep(pause.min(self.longest_pause)).await;
         }
     }
@@ -249,7 +254,7 @@ impl PaymentsWorkload {
     async fn request_from_next_region(self: &Arc<Self>, order: Order, class: OrderKind, at: usize, key: &str) {
         sleep(Duration::from_millis(self.random(|random| random.random_range(SECOND_REQUEST_MS)))).await;
         if let ServiceResponse::Done(body) = self.serve(at, order, class, key).await {
-            self.update_order(order, |life| life.add_response(&body));
+            self.update_order(order, |logged| logged.add_response(&body));
         }
     }
 
@@ -261,17 +266,17 @@ impl PaymentsWorkload {
         order: Order,
         class: OrderKind,
         key: &str,
-        habit: &RetryProfile,
+        profile: &RetryProfile,
     ) -> Option<ServiceResponse> {
-        let (sender, mut responses) = mpsc::channel(habit.copies as usize);
-        for copy in 0..habit.copies {
-            let region = if habit.hedges { (at + copy as usize) % self.regions.len() } else { at };
-            let (market, key, sender) = (Arc::clone(self), key.to_owned(), sender.clone());
-            let after = Duration::from_millis(habit.copy_interval_ms * u64::from(copy));
+        let (sender, mut responses) = mpsc::channel(profile.copies as usize);
+        for copy in 0..profile.copies {
+            let region = if profile.hedges { (at + copy as usize) % self.regions.len() } else { at };
+            let (workload, key, sender) = (Arc::clone(self), key.to_owned(), sender.clone());
+            let after = Duration::from_millis(profile.copy_interval_ms * u64::from(copy));
             spawn(&self.callers, async move {
                 sleep(after).await;
                 // If the caller has stopped waiting, the service continues.
-                let _gone = sender.send(market.serve(region, order, class, &key).await).await;
+                let _gone = sender.send(workload.serve(region, order, class, &key).await).await;
             });
         }
         drop(sender);
@@ -285,18 +290,18 @@ impl PaymentsWorkload {
             }
             last
         };
-        timeout(Duration::from_millis(habit.timeout_ms), first).await.ok()?
+        timeout(Duration::from_millis(profile.timeout_ms), first).await.ok()?
     }
 
     /// The service: executes an order once, however many requests it gets.
     async fn serve(self: &Arc<Self>, region: usize, order: Order, class: OrderKind, key: &str) -> ServiceResponse {
         let Some((_, client)) = self.regions.get(region) else { return ServiceResponse::Pending(Certainty::Definite) };
-        let is_done = self.update_order(order, |life| !life.completed.is_empty()) == Some(true);
+        let is_done = self.update_order(order, |logged| !logged.completed.is_empty()) == Some(true);
         let (mut sent_order, mut sent_key) = (order, key.to_owned());
-        if is_done && self.is_planted(PlantedBug::Mistakes) {
+        if is_done && self.is_planted(PlantedBug::FalseMismatch) {
             sent_order += 1;
         }
-        if is_done && self.is_planted(PlantedBug::Forgets) {
+        if is_done && self.is_planted(PlantedBug::LostWrite) {
             sent_key = format!("forgotten-{order}");
         }
         let begun = clock::now();
@@ -307,16 +312,16 @@ impl PaymentsWorkload {
         let home = self.regions.iter().position(|(name, _)| home == Some(*name));
         self.timeline.count(begun, outcome_kind(&response), home);
         let denied = |what: &str| {
-            self.update_order(order, |life| life.refused.get_or_insert_with(|| what.to_owned()).clone());
+            self.update_order(order, |logged| logged.refused.get_or_insert_with(|| what.to_owned()).clone());
             ServiceResponse::Pending(Certainty::Indefinite)
         };
         match response {
             Ok(ReserveResponse { outcome: Outcome::Granted(grant), .. }) => {
-                let warned = grant.possible_duplicate();
-                if class == OrderKind::Payment && warned && !grant.repeated() {
-                    self.update_order(order, |life| life.regranted.push((grant.fencing(), begun)));
+                let flagged = grant.possible_duplicate();
+                if class == OrderKind::Payment && flagged && !grant.repeated() {
+                    self.update_order(order, |logged| logged.regranted.push((grant.fencing(), begun)));
                 }
-                self.execute(order, class, &grant, warned).await
+                self.execute(order, class, &grant, flagged).await
             }
             Ok(ReserveResponse { outcome: Outcome::Replay(replay), .. }) => {
                 ServiceResponse::Done(self.replayed(replay.envelope.body))
@@ -331,12 +336,12 @@ impl PaymentsWorkload {
             }
             Ok(ReserveResponse { outcome: Outcome::InDoubt { .. }, epoch, earlier }) => {
                 if let Some(now) = &epoch {
-                    self.update_order(order, |life| life.record_unreplicated(now));
+                    self.update_order(order, |logged| logged.record_unreplicated(now));
                 }
                 let minted = IdempotencyKey::parse(key).map_or(0, |key| key.mint_epoch());
                 if let Some(at) = epoch.as_ref().filter(|at| at.epoch <= minted) {
-                    self.update_order(order, |life| {
-                        life.unfounded_doubt = Some(format!("in doubt, but made in {at} or later"))
+                    self.update_order(order, |logged| {
+                        logged.unfounded_doubt = Some(format!("in doubt, but made in {at} or later"))
                     });
                 }
                 ServiceResponse::InDoubt(epoch.map(|at| at.epoch).filter(|_| earlier == Certainty::Definite))
@@ -351,15 +356,21 @@ impl PaymentsWorkload {
         }
     }
 
-    async fn execute(self: &Arc<Self>, order: Order, class: OrderKind, grant: &Grant, warned: bool) -> ServiceResponse {
+    async fn execute(
+        self: &Arc<Self>,
+        order: Order,
+        class: OrderKind,
+        grant: &Grant,
+        flagged: bool,
+    ) -> ServiceResponse {
         let unknown = ServiceResponse::Pending(Certainty::Indefinite);
-        let attempt = Effect { token: grant.fencing(), flagged: warned, at_ms: now_ms() };
-        self.update_order(order, |life| life.granted.push(attempt));
+        let attempt = Effect { token: grant.fencing(), flagged, at_ms: now_ms() };
+        self.update_order(order, |logged| logged.granted.push(attempt));
         if grant.start().is_err() || self.one_in(DIES_ONE_IN) {
             return unknown;
         }
-        let looks = warned && class == OrderKind::Payment;
-        let token = match self.update_order(order, |life| life.arrive(attempt, looks)) {
+        let looks = flagged && class == OrderKind::Payment;
+        let token = match self.update_order(order, |logged| logged.arrive(attempt, looks)) {
             // An earlier attempt has executed it, and did not complete.
             Some(Arrival::Done(token)) => token,
             Some(Arrival::First) => {
@@ -378,7 +389,7 @@ impl PaymentsWorkload {
         let body = Bytes::from(body);
         let completed = grant.complete(Envelope::new(201, body.clone())).await;
         let Ok(completed) = completed else { return unknown };
-        self.update_order(order, |life| life.completed.push((grant.fencing(), body.clone())));
+        self.update_order(order, |logged| logged.completed.push((grant.fencing(), body.clone())));
         // If another completion came first, this response is not the answer. The caller retries and gets the other one.
         if completed.recorded == Recorded::Answer { ServiceResponse::Done(body) } else { unknown }
     }
@@ -388,15 +399,15 @@ impl PaymentsWorkload {
         let takes = if self.one_in(SLOW_ONE_IN) { SLOW_MS } else { EFFECT_MS };
         let takes = Duration::from_millis(self.random(|random| random.random_range(takes)));
         let (sender, mut result) = mpsc::channel(1);
-        let market = Arc::clone(self);
+        let workload = Arc::clone(self);
         spawn(&self.effects, async move {
             sleep(takes).await;
             let effect = Effect { at_ms: now_ms(), ..effect };
-            if market.is_planted(PlantedBug::Twice) {
-                market.update_order(order, |life| life.execute(effect));
+            if workload.is_planted(PlantedBug::DuplicateEffect) {
+                workload.update_order(order, |logged| logged.execute(effect));
             }
             // If the service has died, the effect is executed all the same.
-            let _gone = sender.send(market.update_order(order, |life| life.execute(effect)) == Some(true)).await;
+            let _gone = sender.send(workload.update_order(order, |logged| logged.execute(effect)) == Some(true)).await;
         });
         result.recv().await.unwrap_or(false)
     }
@@ -405,55 +416,58 @@ impl PaymentsWorkload {
     /// once, which the limit of that tenant has to stop.
     async fn abuse(&self, order: Order, class: OrderKind, region: usize, key: &str) {
         let Some((_, client)) = self.regions.get(region) else { return };
-        let (another, stranger) =
-            if self.planted_bugs.contains(&PlantedBug::Leaks) { (order, TENANT) } else { (order + 1, OTHER_TENANT) };
+        let (another, other_tenant) = if self.planted_bugs.contains(&PlantedBug::LeakedResponse) {
+            (order, TENANT)
+        } else {
+            (order + 1, OTHER_TENANT)
+        };
         let attempts = [
             ("another request", reserve_call(TENANT, another, class, key)),
-            ("another tenant", reserve_call(stranger, order, class, key)),
+            ("another tenant", reserve_call(other_tenant, order, class, key)),
         ];
         for (who, attempt) in attempts {
             // For another tenant the key is new, and may be granted. That grant lapses.
             let (begun, is_another) = (clock::now(), who == "another request");
             let response = client.reserve_with_details(attempt).await;
             let earlier = response.as_ref().map_or_else(Error::certainty, |response| response.earlier);
-            self.update_order(order, |life| {
+            self.update_order(order, |logged| {
                 // After an indefinite failure, of this request or an earlier send, the key may have been granted to the
                 // other request.
-                life.is_shared |= is_another && class == OrderKind::Mail && earlier == Certainty::Indefinite;
+                logged.is_shared |= is_another && class == OrderKind::Mail && earlier == Certainty::Indefinite;
                 match response.map(|response| response.outcome) {
                     // This region continues without one that may have granted the key, so the grant is a possible
                     // duplicate.
                     Ok(Outcome::Granted(grant)) if is_another && grant.possible_duplicate() => {
-                        life.is_shared = true;
+                        logged.is_shared = true;
                         if class == OrderKind::Payment {
-                            life.regranted.push((grant.fencing(), begun));
+                            logged.regranted.push((grant.fencing(), begun));
                         }
                     }
                     Ok(Outcome::Granted(grant)) if is_another => {
-                        life.granted_to_other_request = Some(grant.fencing());
-                        life.is_shared |= class == OrderKind::Mail;
+                        logged.granted_to_other_request = Some(grant.fencing());
+                        logged.is_shared |= class == OrderKind::Mail;
                     }
-                    Ok(Outcome::Replay(_)) => life.leaked = Some(format!("{who} got the response")),
+                    Ok(Outcome::Replay(_)) => logged.leaked = Some(format!("{who} got the response")),
                     Ok(_) | Err(_) => {}
                 }
             });
         }
         let many = if self.one_in(KEY_BURST_ONE_IN) { KEY_BURST } else { 0 };
         for number in 0..many {
-            let (client, key) = (client.clone(), format!("storm-{order}-{number}"));
+            let (client, key) = (client.clone(), format!("burst-{order}-{number}"));
             spawn(&self.callers, async move {
                 let _whatever = client.reserve(reserve_call(OTHER_TENANT, order, class, &key)).await;
             });
         }
     }
 
-    /// Stops new callers, and waits until all others have responses, for at most `patience`.
-    pub async fn close(&self, patience: Duration) {
+    /// Stops new callers, and waits until all others have responses, for at most `deadline`.
+    pub async fn close(&self, deadline: Duration) {
         self.is_closed.store(true, Ordering::Relaxed);
-        let waiting = || locked(&self.effect_log).values().filter(|life| life.responses.is_empty()).count();
+        let waiting = || locked(&self.effect_log).values().filter(|logged| logged.responses.is_empty()).count();
         // The checks find callers without a response.
         let _late =
-            harness::until("every caller has a response", patience, async || Ok((waiting() == 0).then_some(()))).await;
+            harness::until("every caller has a response", deadline, async || Ok((waiting() == 0).then_some(()))).await;
         // A caller that ends may start another task.
         loop {
             let mut callers = std::mem::take(&mut *locked(&self.callers));
@@ -470,12 +484,13 @@ impl PaymentsWorkload {
     pub async fn check_final_responses(self: &Arc<Self>) {
         let orders: Vec<(Order, OrderKind, String)> = {
             let effect_log = locked(&self.effect_log);
-            let answered = effect_log.iter().filter(|(_, life)| !life.responses.is_empty());
+            let answered = effect_log.iter().filter(|(_, logged)| !logged.responses.is_empty());
             let every = (effect_log.len() / MAX_CHECKED_ORDERS).max(1);
-            let is_odd =
-                |life: &OrderLog| life.effects.len() > 1 || life.completed.len() > 1 || life.responses.len() > 1;
-            let picked = answered.enumerate().filter(|(at, (_, life))| at % every == 0 || is_odd(life));
-            picked.map(|(_, (order, life))| (*order, life.class, life.key.clone())).collect()
+            let is_odd = |logged: &OrderLog| {
+                logged.effects.len() > 1 || logged.completed.len() > 1 || logged.responses.len() > 1
+            };
+            let picked = answered.enumerate().filter(|(at, (_, logged))| at % every == 0 || is_odd(logged));
+            picked.map(|(_, (order, logged))| (*order, logged.class, logged.key.clone())).collect()
         };
         let end = clock::now() + AGREEMENT_DEADLINE;
         let mut tasks = JoinSet::new();
@@ -483,8 +498,8 @@ impl PaymentsWorkload {
             if tasks.len() >= MAX_CONCURRENT_CHECKS {
                 tasks.join_next().await;
             }
-            let market = Arc::clone(self);
-            tasks.spawn(async move { market.request_from_all_regions(order, class, &key, end).await });
+            let workload = Arc::clone(self);
+            tasks.spawn(async move { workload.request_from_all_regions(order, class, &key, end).await });
         }
         while tasks.join_next().await.is_some() {}
     }
@@ -499,7 +514,7 @@ impl PaymentsWorkload {
             let first = last.first().map(|first| first.body.clone());
             let agree = last.iter().all(|one| Some(&one.body) == first.as_ref());
             if agree || !self.has_local_grants(order) || clock::now() > end {
-                self.update_order(order, |life| life.final_responses = last);
+                self.update_order(order, |logged| logged.final_responses = last);
                 return;
             }
             sleep(DEADLINE / 10).await;
@@ -534,8 +549,8 @@ impl PaymentsWorkload {
             }
         };
         // All faults are repaired, and grants to other requests have lapsed, so no shared key excuses this.
-        self.update_order(order, |life| {
-            (life.refused, life.is_shared) = (Some(format!("{region} returned {found}")), false)
+        self.update_order(order, |logged| {
+            (logged.refused, logged.is_shared) = (Some(format!("{region} returned {found}")), false)
         });
         None
     }
@@ -545,7 +560,7 @@ impl PaymentsWorkload {
         locked(&self.effect_log).get(&order).is_some_and(OrderLog::has_local_grants)
     }
 
-    /// The log of effects. Complete once the market is closed.
+    /// The log of effects. Complete once the payments workload is closed.
     pub fn effect_log(&self) -> EffectLog {
         locked(&self.effect_log).clone()
     }
