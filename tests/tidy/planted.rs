@@ -234,7 +234,7 @@ fn groups_of_a_use_are_taken_apart() {
 
 #[test]
 fn a_released_name_that_is_gone() {
-    let page = "## `holdfast ctl key`\n```text\n  -q, --quiet <X>\n      --tenant\n```\n## Limits\n| setting | default |\n|---|---|\n| `a_b` | `c` |\n";
+    let page = "## `holdfast ctl key`\n```text\n  -q, --quiet <X>\n      --tenant\n```\n[Common flags](#a): `--actor`\n## Limits\n| setting | default |\n|---|---|\n| `a_b` | `c` |\n";
     let proto = "syntax = \"proto3\";\nservice S { rpc Go(A) returns (B); } // old\nmessage A {\n  oneof x {\n    // 1\n    bytes one = 1;\n  }\n}\n";
     let mut tree = Tree::from(
         [("docs/reference/cli.md", page), ("proto/holdfast/v1/a.proto", proto)]
@@ -244,6 +244,7 @@ fn a_released_name_that_is_gone() {
     let expected = [
         "docs/reference/cli.md a_b",
         "docs/reference/cli.md holdfast ctl key",
+        "docs/reference/cli.md holdfast ctl key --actor",
         "docs/reference/cli.md holdfast ctl key --quiet",
         "docs/reference/cli.md holdfast ctl key --tenant",
         "docs/reference/cli.md holdfast ctl key -q",

@@ -72,6 +72,8 @@ fn documented(page: &str) -> Vec<String> {
                 found.extend(quoted(cell).chain(code).map(|name| in_section(&section, name)));
             }
             continue;
+        } else if line.starts_with("[Common flags]") {
+            found.extend(quoted(line).map(|flag| in_section(&section, flag)));
         } else if section.starts_with("holdfast") && words.starts_with('-') {
             let is_name = |word: &&str| word.chars().all(|c| c == '-' || c.is_ascii_alphanumeric());
             let flags = words.split([',', ' ', '=', '[']).take_while(|word| word.starts_with('-') || word.is_empty());
