@@ -9,6 +9,8 @@ mod extract;
 pub(super) mod fuzz;
 mod openapi;
 mod queries;
+#[cfg(test)]
+mod reference_docs;
 mod requests;
 mod responses;
 mod schemas;
