@@ -65,6 +65,12 @@ async fn commit(services: &Services, signature: Option<v1::Signature>, change: C
             "version {version} of the cluster has no credentials: run `holdfast ctl upgrade finish` first"
         )));
     }
+    if matches!(&change, ConfigChange::CreateCredential(new) if new.role == Role::Backup) && !version.has_backup_role()
+    {
+        return Err(ApiError::ChangeRefused(format!(
+            "version {version} of the cluster has no role backup: run `holdfast ctl upgrade finish` first"
+        )));
+    }
     commit_change(services, signature, change).await
 }
 

@@ -15,6 +15,8 @@ pub enum Role {
     Viewer,
     /// May do everything.
     Operator,
+    /// Makes backups, and nothing else.
+    Backup,
 }
 
 /// What a method needs of its caller.
@@ -34,7 +36,9 @@ pub enum Permission {
     ListConflicts,
     /// Reads status, lists and metrics.
     View,
-    /// Changes the cluster, decides on outcomes, makes backups.
+    /// Makes backups.
+    BackUp,
+    /// Changes the cluster, and decides on outcomes.
     Operate,
 }
 
@@ -69,7 +73,7 @@ pub enum AccessRefusal {
 
 impl Role {
     /// All roles.
-    pub const ALL: [Self; 4] = [Self::Service, Self::Worker, Self::Viewer, Self::Operator];
+    pub const ALL: [Self; 5] = [Self::Service, Self::Worker, Self::Viewer, Self::Operator, Self::Backup];
 
     /// The name under which the role is stored and shown.
     #[must_use]
@@ -79,6 +83,7 @@ impl Role {
             Self::Worker => "worker",
             Self::Viewer => "viewer",
             Self::Operator => "operator",
+            Self::Backup => "backup",
         }
     }
 
@@ -91,13 +96,14 @@ impl Role {
     /// Whether the role has a permission.
     #[must_use]
     pub const fn has(self, permission: Permission) -> bool {
-        use Role::{Operator, Service, Viewer, Worker};
+        use Role::{Backup, Operator, Service, Viewer, Worker};
         match permission {
-            Permission::Discover | Permission::ReadPolicies => true,
+            Permission::Discover | Permission::ReadPolicies => matches!(self, Service | Worker | Viewer | Operator),
             Permission::UseKeys | Permission::FinishGrant => matches!(self, Service | Worker | Operator),
             Permission::Recover => matches!(self, Worker | Operator),
             Permission::ListConflicts => matches!(self, Worker | Viewer | Operator),
             Permission::View => matches!(self, Viewer | Operator),
+            Permission::BackUp => matches!(self, Backup | Operator),
             Permission::Operate => matches!(self, Operator),
         }
     }

@@ -8,7 +8,7 @@
 //! |---|---|---|
 //! | 10 | 0.1.0 | |
 //! | 11 | 0.2.0 | fingerprints of version 2, unless the settings name another; credentials; log segments; signed reviews; claims of lapsed and released keys; audit entries of the console; reports of traffic |
-//! | 12 | 0.3.0 | registration of opaque keys; home leases below 9 s; restores of several regions; scoped keys |
+//! | 12 | 0.3.0 | the role and the audit action `backup`; registration of opaque keys; home leases below 9 s; restores of several regions; scoped keys |
 
 use std::fmt;
 
@@ -85,6 +85,12 @@ impl ClusterVersion {
     /// Whether every node parses keys that have a scope.
     #[must_use]
     pub const fn has_scoped_keys(self) -> bool {
+        self.0 >= 12
+    }
+
+    /// Whether every node parses `backup` as a role and as an audit action.
+    #[must_use]
+    pub const fn has_backup_role(self) -> bool {
         self.0 >= 12
     }
 

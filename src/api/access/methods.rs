@@ -8,7 +8,7 @@ use holdfast_client::proto::v1::session_call::Call;
 
 use self::Rule::{Needs, OnKey, Public};
 use crate::cluster_config::access::Permission::{
-    self, Discover, FinishGrant, ListConflicts, Operate, ReadPolicies, Recover, UseKeys, View,
+    self, BackUp, Discover, FinishGrant, ListConflicts, Operate, ReadPolicies, Recover, UseKeys, View,
 };
 
 /// Who may call a method.
@@ -74,8 +74,8 @@ const TABLE: &[(&str, Rule)] = &[
     ("/holdfast.v1.Admin/SetHomeConsistency", Needs(Operate)),
     ("/holdfast.v1.Admin/NoteDrill", Needs(Operate)),
     ("/holdfast.v1.Admin/FinishUpgrade", Needs(Operate)),
-    ("/holdfast.v1.Admin/Backup", Needs(Operate)),
-    ("/holdfast.v1.Admin/ConfirmBackup", Needs(Operate)),
+    ("/holdfast.v1.Admin/Backup", Needs(BackUp)),
+    ("/holdfast.v1.Admin/ConfirmBackup", Needs(BackUp)),
     ("/holdfast.v1.Credentials/CreateCredential", Needs(Operate)),
     ("/holdfast.v1.Credentials/RevokeCredential", Needs(Operate)),
     ("/holdfast.v1.Credentials/ListCredentials", Needs(View)),

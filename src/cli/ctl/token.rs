@@ -68,7 +68,7 @@ pub(super) struct CredentialArgs {
     /// Name of the credential, by which the audit log names its holder
     name: String,
 
-    /// service (its tenants' keys), worker (also claims and conflicts), viewer (status and lists, no responses), or operator
+    /// service (its tenants' keys), worker (also claims and conflicts), viewer (status and lists, no responses), backup (only backups), or operator
     #[arg(long)]
     role: Role,
 

@@ -16,7 +16,7 @@ use crate::session::RawSession;
 use crate::{client, http};
 
 const TABLE_HEAD: &str =
-    "| method | no credential | service | worker | viewer | operator |\n|---|---|---|---|---|---|\n";
+    "| method | no credential | service | worker | viewer | operator | backup |\n|---|---|---|---|---|---|---|\n";
 
 #[derive(Debug)]
 enum Method {
@@ -159,7 +159,9 @@ async fn every_method_allows_the_documented_roles() -> anyhow::Result<()> {
     let place = TestFolder::new()?;
     let node = start(place.data(), "require").await?;
     let mut tokens = vec![None];
-    for (name, role) in ["service --tenant acme", "worker --tenant acme", "viewer", "operator"].iter().enumerate() {
+    for (name, role) in
+        ["service --tenant acme", "worker --tenant acme", "viewer", "operator", "backup"].iter().enumerate()
+    {
         tokens.push(Some(admin(place.data(), &format!("token create {name} --role {role}"))?));
     }
     let mut table = String::new();
