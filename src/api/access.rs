@@ -16,6 +16,8 @@ use std::time::Duration;
 use http::HeaderMap;
 
 pub(crate) use self::caller::Caller;
+pub(super) use self::caller::read_audit::ReadKind;
+use self::caller::read_audit::ReadPeriods;
 use self::identity::Identity;
 pub(super) use self::identity::{ADMIN_SOCKET, Origin};
 use self::methods::Rule;
@@ -45,6 +47,7 @@ pub(super) struct Gate {
     /// cancelled. Locked while one runs.
     last_catch_up: tokio::sync::Mutex<Option<(Monotonic, Option<bool>)>>,
     refusal_log: Mutex<LogThrottle>,
+    read_periods: ReadPeriods,
 }
 
 impl Gate {
@@ -56,7 +59,8 @@ impl Gate {
             AuthMode::Require => true,
         };
         let refusal_log = Mutex::new(LogThrottle::new(LOG_PERIOD));
-        Some(Arc::new(Self { router, is_enforced, last_catch_up: None.into(), refusal_log }))
+        let read_periods = ReadPeriods::default();
+        Some(Arc::new(Self { router, is_enforced, last_catch_up: None.into(), refusal_log, read_periods }))
     }
 
     /// Returns the caller of a request, if it may call the path.

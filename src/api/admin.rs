@@ -243,7 +243,7 @@ impl Admin for Services {
     type BackupStream = backup::BackupStream;
 
     async fn backup(&self, request: Request<v1::BackupRequest>) -> GrpcResult<Self::BackupStream> {
-        Ok(Response::new(backup::start(self, request.get_ref()).await?))
+        Ok(Response::new(backup::start(self, &Caller::of(request.extensions()), request.get_ref()).await?))
     }
 
     async fn confirm_backup(

@@ -10,6 +10,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tonic::codegen::BoxStream;
 
+use super::access::{Caller, ReadKind};
 use super::error::{ApiError, Code};
 use super::grpc::Services;
 use crate::backup::{ArchiveWriter, FORMAT, Manifest};
@@ -29,8 +30,12 @@ const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 pub(super) type BackupStream = BoxStream<BackupChunk>;
 
-/// Copies the data and starts to send it.
-pub(super) async fn start(services: &Services, request: &BackupRequest) -> Result<BackupStream, ApiError> {
+/// Copies the data, writes the audit entry, and starts to send.
+pub(super) async fn start(
+    services: &Services,
+    caller: &Caller,
+    request: &BackupRequest,
+) -> Result<BackupStream, ApiError> {
     let speed = request.max_bytes_per_second.unwrap_or(limits::DEFAULT_BACKUP_SPEED);
     if !limits::BACKUP_SPEED.contains(&speed) {
         let (least, most) = (limits::BACKUP_SPEED.start(), limits::BACKUP_SPEED.end());
@@ -45,9 +50,13 @@ pub(super) async fn start(services: &Services, request: &BackupRequest) -> Resul
     let manifest = manifest(region, positions);
     let copy = region.backups().copy_data().await?.ok_or(ApiError::BackupRefused(BUSY))?;
     let archive = ArchiveWriter::new(copy.path(), manifest).map_err(|error| failed(error.to_string()))?;
+    let archive = OpenArchive(Some((archive, copy)));
+    // After the copy, so that a refused backup has no entry. It needs no other majority than `catch_up` did.
+    let target = format!("all data of node {}", region.node_id());
+    caller.audit_read(&services.router, ReadKind::Backup, &target).await?;
     let (queue, chunks) = mpsc::channel(limits::MAX_WAITING_BACKUP_CHUNKS);
     let mut sender = JoinSet::new();
-    sender.spawn(send(Arc::clone(&services.cluster), OpenArchive(Some((archive, copy))), speed, queue));
+    sender.spawn(send(Arc::clone(&services.cluster), archive, speed, queue));
     Ok(Box::pin(stream::unfold(Some((chunks, sender)), async |open| {
         let (mut chunks, mut sender) = open?;
         if let Some(data) = chunks.recv().await {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use holdfast_client::proto::v1;
 
-use super::access::{Attempt, Caller};
+use super::access::{Attempt, Caller, ReadKind};
 use super::config::{default_deadline, required_signature};
 use super::decode;
 use super::error::{ApiError, Code};
@@ -94,6 +94,9 @@ pub(super) async fn list(
         let conflicts: Vec<_> =
             page.into_iter().filter_map(|one| visible_part(caller, conflict_message(of, one))).collect();
         if !conflicts.is_empty() {
+            if let Some(target) = audit_target(caller, &conflicts) {
+                caller.audit_read(router, ReadKind::Query, &target).await?;
+            }
             // The last page is followed by one more request.
             return Ok(v1::ConflictsResponse { conflicts, more: true });
         }
@@ -119,6 +122,14 @@ pub(crate) fn cursor_after(conflict: &v1::Conflict) -> String {
 /// A conflict with its responses, if it is open.
 pub(crate) fn find_open(region: &Region, id: (PartitionId, TaskId)) -> Result<Option<v1::Conflict>, Failure> {
     Ok(region.conflicts().find_open(id)?.map(|conflict| conflict_message(id.0, conflict)))
+}
+
+/// Names the conflicts whose responses the caller gets, if there are any and its reads are audited.
+fn audit_target(caller: &Caller, conflicts: &[v1::Conflict]) -> Option<String> {
+    let with_responses = conflicts.iter().filter(|one| one.answer.is_some() || !one.ran.is_empty());
+    let read = with_responses.filter(|one| caller.has_audited_reads() && caller.may(Permission::UseKeys, &one.tenant));
+    let ids: Vec<&str> = read.map(|one| one.id.as_str()).collect();
+    (!ids.is_empty()).then(|| format!("conflict {}", ids.join(", ")))
 }
 
 /// What the caller may see of a conflict.

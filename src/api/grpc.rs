@@ -12,6 +12,7 @@ use tonic::{Request, Response, Status};
 
 use super::access::{Caller, KeyRequest};
 use super::error::ApiError;
+use super::key_reads::KeyRead;
 use super::{decode, encode, reserve_call};
 use crate::clock::{self, Monotonic};
 use crate::limits;
@@ -101,8 +102,13 @@ impl Services {
 impl Reservations for Services {
     async fn reserve(&self, request: Request<v1::ReserveRequest>) -> GrpcResult<v1::ReserveResponse> {
         let timing = CallTiming::now(&request);
-        let input = decode::reserve(authorized(request)?, timing.received)?;
-        Ok(Response::new(reserve_call::reserve(&self.router, input, timing.timeout).await?))
+        let caller = Caller::of(request.extensions());
+        let message = caller.authorize(request.into_inner())?;
+        let read = KeyRead::new(&caller, &message.tenant, &message.key);
+        let input = decode::reserve(message, timing.received)?;
+        let response = reserve_call::reserve(&self.router, input, timing.timeout).await?;
+        read.audit(&self.router, &response).await?;
+        Ok(Response::new(response))
     }
 
     async fn complete(&self, request: Request<v1::CompleteRequest>) -> GrpcResult<v1::CompleteResponse> {
@@ -127,12 +133,22 @@ impl Reservations for Services {
 
     async fn lookup(&self, request: Request<v1::LookupRequest>) -> GrpcResult<v1::LookupResponse> {
         let timing = CallTiming::now(&request);
-        self.call(&decode::lookup(&authorized(request)?)?, timing).await
+        let caller = Caller::of(request.extensions());
+        let message = caller.authorize(request.into_inner())?;
+        let read = KeyRead::new(&caller, &message.tenant, &message.key);
+        let response = self.call(&decode::lookup(&message)?, timing).await?;
+        read.audit(&self.router, response.get_ref()).await?;
+        Ok(response)
     }
 
     async fn claim(&self, request: Request<v1::ClaimRequest>) -> GrpcResult<v1::ClaimResponse> {
         let timing = CallTiming::now(&request);
-        self.call(&decode::claim(authorized(request)?, timing.received)?, timing).await
+        let caller = Caller::of(request.extensions());
+        let message = caller.authorize(request.into_inner())?;
+        let read = KeyRead::new(&caller, &message.tenant, &message.key);
+        let response = self.call(&decode::claim(message, timing.received)?, timing).await?;
+        read.audit(&self.router, response.get_ref()).await?;
+        Ok(response)
     }
 
     async fn resolve(&self, request: Request<v1::ResolveRequest>) -> GrpcResult<v1::ResolveResponse> {

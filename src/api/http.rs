@@ -39,6 +39,7 @@ use self::responses::{
 };
 use super::access::Caller;
 use super::error::{ApiError, Code, LEADER_HEADER, Problem};
+use super::key_reads::KeyRead;
 use super::queries::QueryService;
 use super::{config, reserve_call};
 use super::{decode, is_grpc, metrics_page};
@@ -177,8 +178,11 @@ enum CallResponses<T: ToSchema> {
 async fn reserve(State(app): AppState, caller: Caller, request: Request) -> KeyResult<ReserveAnswer> {
     let received = clock::monotonic();
     let body: requests::ReserveRequest = extract::parse_call(request).await?;
-    let input = decode::reserve(caller.authorize(body.into_message()?)?, received)?;
+    let message = caller.authorize(body.into_message()?)?;
+    let read = KeyRead::new(&caller, &message.tenant, &message.key);
+    let input = decode::reserve(message, received)?;
     let response = reserve_call::reserve(&app.router, input, None).await?;
+    read.audit(&app.router, &response).await?;
     app.key_response(response.outcome.and_then(ReserveAnswer::from_outcome), response.epoch)
 }
 
@@ -238,8 +242,11 @@ async fn checkpoint(State(app): AppState, caller: Caller, request: Request) -> K
 async fn claim(State(app): AppState, caller: Caller, request: Request) -> KeyResult<ClaimAnswer> {
     let received = clock::monotonic();
     let body: requests::ClaimRequest = extract::parse_call(request).await?;
-    let call = decode::claim(caller.authorize(body.into_message()?)?, received)?;
+    let message = caller.authorize(body.into_message()?)?;
+    let read = KeyRead::new(&caller, &message.tenant, &message.key);
+    let call = decode::claim(message, received)?;
     let response = app.router.call(&call, default_deadline(received)).await?;
+    read.audit(&app.router, &response).await?;
     app.key_response(response.outcome.and_then(ClaimAnswer::from_outcome), response.epoch)
 }
 
@@ -295,8 +302,10 @@ async fn lookup(
         field: "key",
         detail: format!("tenant and key are not percent-encoded text: {}", rejection.body_text()),
     })?;
+    let read = KeyRead::new(&caller, &tenant, &key);
     let call = decode::lookup(&caller.authorize(v1::LookupRequest { tenant, key })?)?;
     let response = app.router.call(&call, default_deadline(clock::monotonic())).await?;
+    read.audit(&app.router, &response).await?;
     let record = response.record.ok_or(ApiError::KeyUnknown)?;
     app.key_response(KeyAnswer::from_record(&call.0, record), response.epoch)
 }

@@ -25,6 +25,7 @@ pub(crate) mod governance;
 pub(crate) mod grpc;
 pub mod health_port;
 mod http;
+mod key_reads;
 mod metrics_page;
 pub(crate) mod node_report;
 mod peer_service;

@@ -93,6 +93,12 @@ impl Role {
         matches!(self, Self::Service | Self::Worker)
     }
 
+    /// Whether reads of stored data are audited for this role. For a service they are its ordinary work.
+    #[must_use]
+    pub const fn has_audited_reads(self) -> bool {
+        !matches!(self, Self::Service | Self::Worker)
+    }
+
     /// Whether the role has a permission.
     #[must_use]
     pub const fn has(self, permission: Permission) -> bool {

@@ -54,8 +54,10 @@ pub enum AuditAction {
     CloseConflict,
     /// An operator handed the leaders of a region to one node in the console.
     TransferLeaders,
-    /// The console showed stored responses or the data of a checkpoint.
+    /// An operator read stored responses or the data of a checkpoint.
     ShowResponse,
+    /// A node began to send a backup.
+    Backup,
     /// An operator recorded that a review, a failover or the rehearsal of an incident was held.
     SignReview,
     /// Opaque keys were switched to registration.
@@ -81,7 +83,7 @@ pub struct AuditEntry {
 
 impl AuditAction {
     /// All actions.
-    pub const ALL: [Self; 27] = [
+    pub const ALL: [Self; 28] = [
         Self::SetPolicies,
         Self::CreateTenant,
         Self::SetTenantLimits,
@@ -107,6 +109,7 @@ impl AuditAction {
         Self::CloseConflict,
         Self::TransferLeaders,
         Self::ShowResponse,
+        Self::Backup,
         Self::SignReview,
         Self::EnableRegistration,
     ];
@@ -140,6 +143,7 @@ impl AuditAction {
             Self::CloseConflict => "close-conflict",
             Self::TransferLeaders => "transfer-leaders",
             Self::ShowResponse => "show-response",
+            Self::Backup => "backup",
             Self::SignReview => "sign-review",
             Self::EnableRegistration => "enable-registration",
         }

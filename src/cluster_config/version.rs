@@ -52,7 +52,7 @@ impl ClusterVersion {
         self.0 >= 11
     }
 
-    /// Whether the audit log may have the actions that only the console records.
+    /// Whether the audit log may have the actions of the console, and reads of stored data.
     #[must_use]
     pub const fn has_console_audit(self) -> bool {
         self.0 >= 11

@@ -250,6 +250,8 @@ async fn a_follower_catches_up_before_a_backup() -> anyhow::Result<()> {
             known.extend(acknowledged_keys::fill(&client, node * 200..(node + 1) * 200, SIZES).await?);
             back_up(cluster.addresses(node)?.api, &cluster.root().join(format!("{node}.tar"))).await?;
         }
+        let audit = cluster.ctl(3, &["audit"]).await?;
+        ensure!(audit.matches("(unauthenticated): backup all data of node").count() == 3, "{audit}");
         for other in [1, 2] {
             cluster.cut(3, other)?;
             cluster.cut(other, 3)?;

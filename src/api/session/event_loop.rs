@@ -26,6 +26,7 @@ use crate::api::access::Caller;
 use crate::api::call_runner::run_session_call;
 use crate::api::error::{ApiError, from_decode_status};
 use crate::api::grpc::Services;
+use crate::api::key_reads::KeyRead;
 use crate::api::request_body::MessageCounter;
 use crate::clock::{self, Monotonic};
 use crate::limits;
@@ -172,7 +173,9 @@ impl<'a> Session<'a> {
             Ok(mut call) if !self.running.contains(call.id) => match self.caller.authorize_in_session(&mut call) {
                 Ok(()) => {
                     let head = head_of(&call, held, received);
-                    return self.running.push(head, run_session_call(self.services, call, received));
+                    let read = KeyRead::in_session(&self.caller, &call);
+                    let call = run_session_call(self.services, call, received);
+                    return self.running.push(head, read.audit_after(&self.services.router, call));
                 }
                 Err(error) => (call.id, error),
             },

@@ -206,7 +206,7 @@ async fn read_audit(node: &NodeConnection, times: &[u64]) -> Result<Audit, Comma
         // These name keys, also those of other tenants. Decisions on the incident's keys are in their histories.
         let names_a_key = matches!(action, Some(AuditAction::ResolveKey | AuditAction::ShowResponse));
         let distance_ms = times.iter().map(|at| at.abs_diff(entry.at_unix_ms)).min().unwrap_or(u64::MAX);
-        if names_a_key || distance_ms > limits::INCIDENT_AUDIT_WINDOW_MS {
+        if names_a_key || action == Some(AuditAction::Backup) || distance_ms > limits::INCIDENT_AUDIT_WINDOW_MS {
             continue;
         }
         nearest.insert((distance_ms, entry.partition, entry.sequence), entry);

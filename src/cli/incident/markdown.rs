@@ -151,7 +151,7 @@ fn audit(audit: &Audit) -> String {
     format!(
         "The last drill before the first event: {drill}.\n\n\
          Entries that this region has within {} of an event, or of now if there is none, except those on single \
-         keys.{omitted}\n\n{}",
+         keys and backups.{omitted}\n\n{}",
         Span::from_ms(limits::INCIDENT_AUDIT_WINDOW_MS),
         table(["time", "action", "target", "detail", "actor", "reason"], audit.entries.iter().map(row), "None.")
     )

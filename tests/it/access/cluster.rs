@@ -7,7 +7,8 @@ use anyhow::{Context as _, ensure};
 use holdfast_client::proto::v1 as api;
 use serde_json::Value;
 
-use super::tokens::reserve;
+use super::reads::audited;
+use super::tokens::{grant, reserve};
 use super::{admin, code, ctl, request, send, session};
 use crate::cluster::{self, Cluster, ClusterConfig, SERVING_DEADLINE};
 use crate::{client, harness, http};
@@ -77,8 +78,30 @@ async fn a_revocation_reaches_other_nodes_and_outlasts_their_crash() -> anyhow::
     .await
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn without_a_majority_an_operator_gets_replays_and_the_node_logs_them() -> anyhow::Result<()> {
+    cluster::with_cluster(ClusterConfig::default(), async |cluster| {
+        let first = cluster.addresses(1)?.api;
+        let token = ctl(&first.to_string(), "token create ops --role operator")?;
+        let open = &mut session(first, &token).await?;
+        let completion = grant(open, "paid").await?;
+        ensure!(code(open, completion).await? == "ok");
+        cluster.until_caught_up().await?;
+        let open = &mut session(restart_requiring(cluster, 3).await?, &token).await?;
+        harness::until("a replay", SERVING_DEADLINE, async || {
+            Ok((code(open, reserve("paid")).await? == "ok").then_some(()))
+        })
+        .await?;
+        cluster.kill(1)?;
+        cluster.kill(2)?;
+        ensure!(code(open, reserve("paid")).await? == "ok");
+        cluster.process(3)?.until_logged(&["without an audit entry", "ops"]).await
+    })
+    .await
+}
+
 /// Has a worker take an open conflict of the tenant `acme` at a node that requires tokens. Checks before that a worker of
-/// another tenant can neither see nor take it, and that a viewer sees no response.
+/// another tenant can neither see nor take it, and that a viewer sees no response. Only an operator's list is audited.
 pub(crate) async fn take_conflict_with_tokens(
     cluster: &mut Cluster,
     node: u64,
@@ -114,5 +137,10 @@ pub(crate) async fn take_conflict_with_tokens(
         let close = api::CloseConflictRequest { id: id.to_owned(), ..Default::default() };
         ensure!(client.close_conflict(request(close, token)?).await.is_err_and(is_forbidden) != owns);
     }
+    let data_dir = cluster.data_dir(node);
+    let token = admin(&data_dir, "token create ops --role operator")?;
+    client.conflicts(request(api::ConflictsRequest { partition, after: None }, Some(&token))?).await?;
+    let entries = audited(&data_dir, "show-response")?;
+    ensure!(entries == [format!("ops: conflict {id}")], "{entries:?}");
     Ok(())
 }

@@ -1,8 +1,9 @@
 //! Tokens and roles on real nodes: `matrix` calls every method with every role, `tokens` follows tokens on one node, and
-//! `cluster` on several.
+//! `cluster` on several. `reads` has the audit of stored data.
 
 pub(crate) mod cluster;
 mod matrix;
+mod reads;
 mod tokens;
 
 use std::net::SocketAddr;

@@ -23,7 +23,7 @@ pub(super) fn reserve(key: &str) -> Call {
 }
 
 /// Reserves a key, and returns the call that completes it.
-async fn grant(session: &mut RawSession, key: &str) -> anyhow::Result<Call> {
+pub(super) async fn grant(session: &mut RawSession, key: &str) -> anyhow::Result<Call> {
     let answer = session.call(reserve(key)).await?;
     let Answer::Reserve(api::ReserveResponse { outcome: Some(Outcome::Granted(grant)), .. }) = answer else {
         bail!("{key} is not granted: {answer:?}");
