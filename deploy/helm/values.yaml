@@ -105,7 +105,7 @@ backup:
   keep: 24
   # A PersistentVolumeClaim of your own, with room for `keep` + 1 backups.
   claimName: ""
-  # A Secret whose key `token` has a token of the role `operator`.
+  # A Secret whose key `token` has a token of the role `backup` (`operator` before version 12 of the cluster).
   tokenSecret: ""
   resources:
     requests: { cpu: 100m, memory: 256Mi }

@@ -33,7 +33,7 @@ VALUES: Object = {
     "settings": {"linger_ms": 300},
 }
 CREATE: Object = {"cluster": {"create": True}}
-BACKUP: Object = {"backup": {"enabled": True, "keep": 2, "claimName": "holdfast-backups", "tokenSecret": "operator"}}
+BACKUP: Object = {"backup": {"enabled": True, "keep": 2, "claimName": "holdfast-backups", "tokenSecret": "backup"}}
 
 
 class Cluster:
@@ -71,8 +71,8 @@ class Cluster:
         self.ctl(pod, "tenant", "create", "shop", "--actor=ada", "--reason=test")
         self._token = self.ctl(pod, "token", "create", "shop", "--role=service", "--tenant=shop", "--actor=ada")
         self.kubelet.add_secret("service", {"token": self._token})
-        operator = self.ctl(pod, "token", "create", "backup", "--role=operator", "--actor=ada")
-        self.kubelet.add_secret("operator", {"token": operator})
+        backup = self.ctl(pod, "token", "create", "backup", "--role=backup", "--actor=ada")
+        self.kubelet.add_secret("backup", {"token": backup})
         self.kubelet.wait("the first key", lambda: self.store(pod, "first"))
 
     def ctl(self, pod: str, *arguments: str) -> str:
@@ -168,6 +168,7 @@ def check_gateway_and_backups(cluster: Cluster, *values: Object) -> None:
         (new,) = set(kubelet.claim("holdfast-backups").glob("*.tar")) - set(made)
         made.append(new)
     assert [file.exists() for file in made] == [False, True, True]
+    kubelet.wait("three audit entries", lambda: cluster.ctl("holdfast-1", "audit").count("backup: backup all") == 3)
     assert (made[-1].stat().st_uid, made[-1].stat().st_mode & 0o777) == (65532, 0o600)
     assert [pod.restarts for pod in kubelet.pods.values()] == [0] * 5
 

@@ -197,8 +197,11 @@ def test_the_guide_for_three_machines(
         assert '"outcome":"granted"' in printed
         response = charge(hosts[0])
         first.run("systemctl reload holdfast-gateway")
-        for machine in machines:
-            machine.run(backups)
+        audit = "holdfast ctl --address unix:/var/lib/holdfast/admin.sock audit --action backup"
+        assert "admin.sock: backup" in first.run(f"systemctl start holdfast-backup; {audit}").stdout
+        for n, machine in enumerate(machines, 1):
+            machine.run(f"n={n}\n{backups}")
+            assert f"backup-{n}: backup all data of node {n}" in machine.run(audit).stdout
             assert metric(machine, "process_start_time_seconds") > 0
         for unit in ["holdfast", "holdfast-gateway"]:
             status = first.run(f"cat /proc/{first.show(unit, 'MainPID')}/status").stdout

@@ -102,7 +102,7 @@
 {{- fail "set backup.claimName to a PersistentVolumeClaim for the backups" }}
 {{- end }}
 {{- if not (or .tokenSecret $values.insecure) }}
-{{- fail "set backup.tokenSecret to a Secret with a token of the role operator" }}
+{{- fail "set backup.tokenSecret to a Secret with a token of the role backup" }}
 {{- end }}
 {{- end }}
 {{- end }}
