@@ -8,7 +8,7 @@
 //! |---|---|---|
 //! | 10 | 0.1.0 | |
 //! | 11 | 0.2.0 | fingerprints of version 2, unless the settings name another; credentials; log segments; signed reviews; claims of lapsed and released keys; audit entries of the console; reports of traffic |
-//! | 12 | 0.3.0 | the role and the audit action `backup`; registration of opaque keys; home leases below 9 s; restores of several regions; scoped keys |
+//! | 12 | 0.3.0 | the role and the audit action `backup`; registration of opaque keys; home leases below 9 s; restores of several regions; scoped keys; response filters |
 
 use std::fmt;
 
@@ -44,6 +44,12 @@ impl ClusterVersion {
     #[must_use]
     pub const fn has_governance_fields(self) -> bool {
         self.0 >= 11
+    }
+
+    /// Whether every node parses and applies the fields of a policy that keep parts of a response out of the store.
+    #[must_use]
+    pub const fn has_response_filters(self) -> bool {
+        self.0 >= 12
     }
 
     /// Whether a Claim may take keys whose outcome is not unknown.

@@ -5,12 +5,13 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::ops::RangeInclusive;
 
-use holdfast_client::fingerprint::{FingerprintError, Members, Parameters, Pointer, Selection};
+use holdfast_client::fingerprint::{FingerprintError, MAX_MEMBERS, Members, Parameters, Pointer, Selection};
 use holdfast_client::http::is_never_stored;
 
 use crate::limits;
 use crate::policy::document::{Document, FingerprintFields, Limits, ResponseFields};
 use crate::policy::exemption::ChecklistRow;
+use crate::policy::response_filter::ResponseFilter;
 use crate::policy::{Consistency, FailMode, Severity, Stage};
 use crate::reservation::record::{GrantTerms, OnLapse};
 use crate::time::Span;
@@ -52,6 +53,8 @@ pub struct Contract {
     pub headers: BTreeSet<String>,
     /// The largest body that is stored, in bytes.
     pub max_body_bytes: u64,
+    /// What the store omits of a response.
+    pub response_filter: ResponseFilter,
     /// Quotas and rates of the endpoint.
     pub limits: Limits,
 }
@@ -80,13 +83,27 @@ impl Contract {
         let retention_ms = check.span("retention", document.retention, &limits::RETENTION_MS);
         let retry_window_ms = check.span("retry_window", document.retry_window, &limits::RETENTION_MS);
         let selection = check.selection(&document.fingerprint);
-        let ResponseFields { statuses, skip_statuses, headers, max_body_bytes } = &document.response;
+        let ResponseFields {
+            statuses,
+            skip_statuses,
+            headers,
+            max_body_bytes,
+            outcome_only,
+            leave_out,
+            leave_out_headers,
+        } = &document.response;
         let mut stored = check.statuses("response.statuses", statuses.as_deref());
         let skipped = check.statuses("response.skip_statuses", skip_statuses.as_deref());
         stored.retain(|status| !skipped.contains(status));
-        let headers = check.headers(headers.as_deref().unwrap_or_default());
+        let why = "is never replayed, because it belongs to one connection, time, caller or trace";
+        let headers = check.headers("response.headers", headers.as_deref().unwrap_or_default(), is_never_stored, why);
         let max_body = 1..=u64::try_from(limits::MAX_ENVELOPE_BODY_BYTES).unwrap_or(u64::MAX);
         check.count("response.max_body_bytes", *max_body_bytes, &max_body);
+        let response_filter = ResponseFilter {
+            outcome_only: outcome_only.unwrap_or_default(),
+            members: check.omitted_members(leave_out.as_deref().unwrap_or_default()),
+            headers: check.omitted_headers(leave_out_headers.as_deref().unwrap_or_default()),
+        };
         let complete = || {
             Some(Self {
                 severity: document.severity,
@@ -101,6 +118,7 @@ impl Contract {
                 statuses: stored,
                 headers,
                 max_body_bytes: (*max_body_bytes)?,
+                response_filter,
                 limits: document.limits.clone(),
             })
         };
@@ -248,23 +266,41 @@ impl Check {
         statuses
     }
 
-    fn headers(&mut self, written: &[String]) -> BTreeSet<String> {
-        const FIELD: &str = "response.headers";
+    fn omitted_members(&mut self, written: &[String]) -> Vec<Pointer> {
+        let members = match written.len() {
+            count if count > MAX_MEMBERS => Err(FingerprintError::TooManyMembers { count }),
+            _ => pointers(written),
+        };
+        members.map_err(|error| self.wrong("response.leave_out", error)).unwrap_or_default()
+    }
+
+    fn omitted_headers(&mut self, written: &[String]) -> BTreeSet<String> {
+        const NEEDED: [&str; 4] = ["content-encoding", "content-type", "grpc-encoding", "grpc-status"];
+        let is_needed = |name: &str| NEEDED.contains(&name) || name.starts_with("holdfast-");
+        let why = "is needed to read a replay: remove it from the list, or set response.outcome_only";
+        self.headers("response.leave_out_headers", written, is_needed, why)
+    }
+
+    /// Parses header names. `why` is the error for one that `is_refused`.
+    fn headers(
+        &mut self,
+        field: &'static str,
+        written: &[String],
+        is_refused: fn(&str) -> bool,
+        why: &str,
+    ) -> BTreeSet<String> {
         if written.len() > limits::MAX_HEADERS {
-            self.wrong(FIELD, format!("names {} headers: name at most {}", written.len(), limits::MAX_HEADERS));
+            self.wrong(field, format!("names {} headers: name at most {}", written.len(), limits::MAX_HEADERS));
         }
         let mut headers = BTreeSet::new();
         for text in written {
             match http::HeaderName::try_from(text.as_str()) {
-                Ok(name) if is_never_stored(name.as_str()) => {
-                    let why = "is never replayed, because it belongs to one connection, time, caller or trace";
-                    self.wrong(FIELD, format!("{name} {why}"));
-                }
+                Ok(name) if is_refused(name.as_str()) => self.wrong(field, format!("{name} {why}")),
                 Ok(name) if name.as_str().len() <= limits::MAX_HEADER_NAME_BYTES => {
                     headers.insert(name.as_str().to_owned());
                 }
                 Ok(_) | Err(_) => {
-                    self.wrong(FIELD, format!("{text:?} is not a header name: write one such as location"));
+                    self.wrong(field, format!("{text:?} is not a header name: write one such as location"));
                 }
             }
         }

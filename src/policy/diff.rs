@@ -99,6 +99,8 @@ fn fields(before: &CompletePolicy, now: &CompletePolicy) -> Vec<FieldChange> {
 #[must_use]
 pub fn shortened(before: &Contract, now: &Contract) -> Vec<&'static str> {
     let fewer = |before: Option<u64>, now: Option<u64>| now.is_some_and(|now| before.is_none_or(|before| now < before));
+    let (omitted, omits) = (&before.response_filter, &now.response_filter);
+    let had_replays = !omitted.outcome_only;
     let checks = [
         // Severities are ordered from the worst.
         ("severity", now.severity > before.severity),
@@ -111,6 +113,9 @@ pub fn shortened(before: &Contract, now: &Contract) -> Vec<&'static str> {
         ("response.statuses", !now.statuses.is_superset(&before.statuses)),
         ("response.headers", !now.headers.is_superset(&before.headers)),
         ("response.max_body_bytes", now.max_body_bytes < before.max_body_bytes),
+        ("response.outcome_only", had_replays && omits.outcome_only),
+        ("response.leave_out", had_replays && omits.members.iter().any(|member| !omitted.members.contains(member))),
+        ("response.leave_out_headers", had_replays && !omits.headers.is_subset(&omitted.headers)),
         ("limits.keys_per_second", fewer(before.limits.keys_per_second, now.limits.keys_per_second)),
         (
             "limits.keys_per_second_per_client",
@@ -208,7 +213,8 @@ mod tests {
     #[test]
     fn what_shortens_is_a_field() {
         let weak = "[policy.a]\nendpoints = [\"x\"]\nseverity = \"low\"\nstage = \"off\"\nlease = \"1s\"\n\
-                    response = { statuses = [\"200\"], headers = [], max_body_bytes = 1 }\n\
+                    response = { statuses = [\"200\"], headers = [], max_body_bytes = 1, outcome_only = true, \
+                    leave_out = [\"/a\"], leave_out_headers = [\"a\"] }\n\
                     limits = { keys_per_second = 1, keys_per_second_per_client = 1, max_keys = 1, max_bytes = 1024 }\n";
         let strong = "[policy.a]\nendpoints = [\"x\"]\nseverity = \"critical\"\n";
         let all = diff(&set(strong), &set(weak));
@@ -218,7 +224,7 @@ mod tests {
             .filter(|field| field.shortens)
             .map(|field| field.field)
             .collect();
-        assert_eq!(shorter.len(), 14, "{shorter:?}");
+        assert_eq!(shorter.len(), 17, "{shorter:?}");
         assert!(shorter.iter().all(|field| FIELDS.contains(field)));
         assert!(diff(&set(weak), &set(strong)).iter().flat_map(|change| &change.fields).all(|field| !field.shortens));
     }

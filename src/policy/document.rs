@@ -146,6 +146,21 @@ pub struct ResponseFields {
     /// Largest body that is stored, in bytes. If a body is larger, only the outcome is stored, and nothing is replayed
     #[schemars(range(min = 1, max = limits::MAX_ENVELOPE_BODY_BYTES))]
     pub max_body_bytes: Option<u64>,
+
+    /// Whether only the status of a response is stored. A retry is not executed, and gets `replay-unavailable`
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub outcome_only: Option<bool>,
+
+    /// Members of a JSON body that are neither stored nor replayed, as JSON Pointers (RFC 6901) in which the token `*`
+    /// matches every element or member. If a body is compressed or not JSON, only the outcome is stored
+    #[schemars(length(max = holdfast_client::fingerprint::MAX_MEMBERS))]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub leave_out: Option<Vec<String>>,
+
+    /// Headers and trailers that the store removes, also if `headers` names them or a client ignores that list
+    #[schemars(length(max = limits::MAX_HEADERS))]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub leave_out_headers: Option<Vec<String>>,
 }
 
 /// Quotas and rates of an endpoint.
@@ -179,7 +194,7 @@ pub struct CompletePolicy {
 }
 
 /// The fields of a contract, in display order. `endpoints` and `tenants` are not among them: they select who gets it.
-pub const FIELDS: [&str; 25] = [
+pub const FIELDS: [&str; 28] = [
     "severity",
     "stage",
     "consistency",
@@ -197,6 +212,9 @@ pub const FIELDS: [&str; 25] = [
     "response.skip_statuses",
     "response.headers",
     "response.max_body_bytes",
+    "response.outcome_only",
+    "response.leave_out",
+    "response.leave_out_headers",
     "limits.keys_per_second",
     "limits.keys_per_second_per_client",
     "limits.max_keys",
@@ -242,6 +260,7 @@ impl Document {
                 skip_statuses: Some(UNSTORED_STATUSES.iter().map(u16::to_string).collect()),
                 headers: texts(STORED_HEADERS),
                 max_body_bytes: u64::try_from(limits::DEFAULT_ENVELOPE_BODY_BYTES).ok(),
+                ..ResponseFields::default()
             },
             limits: Limits::default(),
         }
@@ -311,6 +330,9 @@ impl Document {
                 skip_statuses: self.response.skip_statuses.or(other.response.skip_statuses),
                 headers: self.response.headers.or(other.response.headers),
                 max_body_bytes: self.response.max_body_bytes.or(other.response.max_body_bytes),
+                outcome_only: self.response.outcome_only.or(other.response.outcome_only),
+                leave_out: self.response.leave_out.or(other.response.leave_out),
+                leave_out_headers: self.response.leave_out_headers.or(other.response.leave_out_headers),
             },
             limits: Limits {
                 keys_per_second: self.limits.keys_per_second.or(other.limits.keys_per_second),
@@ -395,7 +417,8 @@ mod tests {
             "justification": "j", "fingerprint": { "headers": ["h"], "keep": ["/a"], "leave_out": ["/b"], "keep_query": ["a"],
                 "leave_out_query": ["b"] },
             "callers": "services", "exempt": { "key": { "reason": "r", "until": "2027-03-31" } },
-            "response": { "statuses": ["200"], "skip_statuses": ["201"], "headers": ["x"], "max_body_bytes": 1 },
+            "response": { "statuses": ["200"], "skip_statuses": ["201"], "headers": ["x"], "max_body_bytes": 1,
+                "outcome_only": true, "leave_out": ["/a"], "leave_out_headers": ["y"] },
             "limits": { "keys_per_second": 1, "keys_per_second_per_client": 1, "max_keys": 1, "max_bytes": 1024 },
         }))?;
         assert!(all.values().iter().all(|(_, value)| !value.is_null()), "the document above sets every field");

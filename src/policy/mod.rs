@@ -5,7 +5,8 @@
 //! form. `pattern` selects the endpoints of a policy (`normalization` normalises names, `overlap` computes overlaps),
 //! and [`set`] the policy of an endpoint. `consistency_rules` has the part that regions have to agree on. [`lint`]
 //! finds settings that are valid but unwise, [`diff`] the effect of a change on endpoints. [`exemption`] waives rows of
-//! the checklist. [`excerpt`] selects the policies of some tenants.
+//! the checklist. [`excerpt`] selects the policies of some tenants. [`response_filter`] removes from a response what
+//! must not be stored.
 //!
 //! A cluster stores the text of the files. Each node parses it, with the same result. Reading files and keeping
 //! revisions are left to others.
@@ -22,6 +23,7 @@ mod overlap;
 pub mod pattern;
 #[cfg(test)]
 mod reference_docs;
+pub mod response_filter;
 pub mod schema;
 pub mod set;
 mod severity;

@@ -25,8 +25,10 @@ repository, check them with `holdfast ctl policy lint`, and apply them with `hol
 ([how to roll them out](../guides/policies.md)).
 
 **Who applies which field:** the store applies `on_lapse`, `lease`, `retention`, `fingerprint` and `limits` to keys that are granted from
-then on, and with [several regions](../guides/regions.md) also `consistency` and `fail`. The [gateway](../guides/gateway.md) applies
-`stage`, `fail` and `response.*`, which the store only keeps. An endpoint without a policy has the defaults of the setting `severity`
+then on, and with [several regions](../guides/regions.md) also `consistency` and `fail`. It applies `response.outcome_only`,
+`response.leave_out` and `response.leave_out_headers` to responses that are stored from then on; upgrade all gateways before you use
+these three. The [gateway](../guides/gateway.md) applies `stage`, `fail` and the rest of `response.*`, which the store only keeps.
+An endpoint without a policy has the defaults of the setting `severity`
 ([configuration](configuration.md)).
 
 ```toml
@@ -111,6 +113,7 @@ fn values(field: &str, property: &Value, schema: &Value) -> String {
             let rows = ChecklistRow::ALL.map(|row| format!("`{}`", row.as_str())).join(", ");
             format!("[a table](governance.md#exemptions) for each of {rows}")
         }
+        (_, Some("boolean")) => "`true`, `false`".to_owned(),
         (_, Some("integer")) => format!("{} to {}", property["minimum"], property["maximum"]),
         (_, Some("array")) => {
             format!("{} to {} texts", property["minItems"].as_u64().unwrap_or_default(), property["maxItems"])

@@ -1,6 +1,7 @@
 mod capacity;
 mod expansion;
 mod positions;
+mod response_filters;
 mod restore;
 mod sweeps;
 mod traffic;

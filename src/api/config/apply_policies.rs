@@ -178,6 +178,17 @@ fn parse_policies(sources: &[PolicySource], now_unix_ms: u64) -> Result<PolicySe
 
 /// Refuses fields that a node of an older program cannot parse: it would grant no new keys.
 fn check_version(set: &PolicySet, version: ClusterVersion) -> Result<(), ApiError> {
+    for (name, policy) in set.policies() {
+        let fields = &policy.document.response;
+        let has_filter =
+            fields.outcome_only.is_some() || fields.leave_out.is_some() || fields.leave_out_headers.is_some();
+        if has_filter && !version.has_response_filters() {
+            return Err(ApiError::ChangeRefused(format!(
+                "policy {name} has `outcome_only`, `leave_out` or `leave_out_headers` in `response`, which version \
+                 {version} of the cluster lacks: run `holdfast ctl upgrade finish` first"
+            )));
+        }
+    }
     let is_newer = |policy: &set::Policy| policy.document.callers.is_some() || policy.document.exempt.is_some();
     match set.policies().iter().find(|(_, policy)| is_newer(policy)) {
         Some((name, _)) if !version.has_governance_fields() => Err(ApiError::ChangeRefused(format!(
@@ -216,6 +227,16 @@ mod tests {
         for fields in ["exempt.key = { reason = \"r\", until = 1971-01-01 }", "callers = \"clients\""] {
             assert!(check_version(&with(fields).unwrap(), ClusterVersion::FIRST).is_err(), "{fields}");
             assert!(check_version(&with(fields).unwrap(), ClusterVersion::NEWEST).is_ok(), "{fields}");
+        }
+    }
+
+    #[test]
+    fn response_filters_need_version_12_even_if_they_omit_nothing() {
+        for field in ["outcome_only = false", "leave_out = []", "leave_out_headers = []"] {
+            let text = format!("[policy.a]\nendpoints = [\"x\"]\nseverity = \"high\"\nresponse.{field}");
+            let set = parse_policies(&sources(&text), 0).unwrap();
+            assert!(check_version(&set, ClusterVersion(11)).is_err(), "{field}");
+            assert!(check_version(&set, ClusterVersion(12)).is_ok(), "{field}");
         }
     }
 

@@ -176,8 +176,14 @@ fn promise(contract: &Contract) -> [(&'static str, Markup); 8] {
         FailMode::Closed => "Requests are refused.",
         FailMode::Open => "Requests run, and may run twice.",
     };
+    let filter = &contract.response_filter;
+    let headers = contract.headers.difference(&filter.headers).filter(|_| !filter.outcome_only);
     let stores = html! {
-        "Bodies up to " (humanize::bytes(contract.max_body_bytes)) ", for " (duration(contract.retention_ms))
+        @if filter.outcome_only { "Only the outcome" } @else {
+            "Bodies up to " (humanize::bytes(contract.max_body_bytes))
+            @if !filter.members.is_empty() { ", without the members that the policy omits" }
+        }
+        ", for " (duration(contract.retention_ms))
         @if let Some(statuses) = contract.own_statuses() { ", with status " (listed(statuses)) }
     };
     [
@@ -188,6 +194,6 @@ fn promise(contract: &Contract) -> [(&'static str, Markup); 8] {
         ("After the lease", field(as_in_policies(contract.on_lapse), on_lapse)),
         ("In doubt, or without the store", field(as_in_policies(contract.fail), fail)),
         ("Stored responses", stores),
-        ("Stored headers", name(&listed(&contract.headers))),
+        ("Stored headers", name(&listed(headers))),
     ]
 }

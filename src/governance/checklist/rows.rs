@@ -114,7 +114,9 @@ impl Facts<'_> {
     fn replay(&self) -> Judgement {
         let [unavailable, released, executed, replayed] =
             ["replay-unavailable", "released", "executed", "replayed"].map(|name| self.subject.counts.verdict(name));
-        if unavailable > 0 {
+        let filter = &self.subject.contract.response_filter;
+        // Reports of traffic do not distinguish a response that the policy withholds from one that was too large.
+        if unavailable > 0 && !filter.may_withhold() {
             let evidence =
                 format!("{} got no replay: the response was too large or streamed", amount(unavailable, "request"));
             return Judgement::fail(
@@ -131,6 +133,9 @@ impl Facts<'_> {
             return Judgement::not_measured("no stored or replayed response was reported", remedy::report_traffic());
         }
         let statuses = self.subject.fields.response.statuses.as_deref().unwrap_or_default().join(", ");
+        if filter.outcome_only {
+            return Judgement::pass(format!("stores only the outcome of {statuses}, and did for {stored}"));
+        }
         let most = humanize::bytes(self.subject.contract.max_body_bytes);
         Judgement::pass(format!("stores {statuses} up to {most}, and did for {stored}; {}", amount(replayed, "replay")))
     }

@@ -135,6 +135,16 @@ fn each_fault_changes_its_own_line_and_no_other() {
 }
 
 #[test]
+fn a_response_that_the_policy_withholds_is_no_fault() {
+    for field in ["response.outcome_only = true", "response.leave_out = [\"/name\"]"] {
+        let mut organisation = Organisation::healthy();
+        organisation.edit("reviews", "", field);
+        _ = organisation.send(Both, "reviews", "web/1.7", "replay-unavailable", 1);
+        assert_eq!(lines(&organisation), lines(&Organisation::healthy()), "{field}");
+    }
+}
+
+#[test]
 fn every_line_has_a_fault() {
     // A line of the checklist is named by its last word, whatever the endpoint.
     let last_word = |line: &str| line.rsplit(' ').next().unwrap().to_owned();

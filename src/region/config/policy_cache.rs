@@ -32,6 +32,8 @@ pub(crate) struct PolicyCache {
 pub(crate) struct ParsedPolicies {
     revision: u32,
     pub(crate) policies: PolicySet,
+    /// Whether any policy filters responses. If none does, a completion looks for no filter.
+    pub(crate) has_response_filters: bool,
     /// Number of the fingerprint selection of each policy.
     selections: BTreeMap<PolicyName, u32>,
     /// Why this node cannot parse the policies: a node of a newer version validated them.
@@ -59,7 +61,9 @@ impl ParsedPolicies {
         match PolicySet::parse(&sources) {
             Ok(policies) => {
                 let consistencies = ConsistencyRules::from_policies(&policies).into();
-                Self { revision, policies, selections, parse_error: None, consistencies }
+                let has_response_filters =
+                    policies.policies().values().any(|policy| !policy.complete.contract.response_filter.is_empty());
+                Self { revision, policies, has_response_filters, selections, parse_error: None, consistencies }
             }
             Err(refusals) => {
                 let error = refusals.first().map(ToString::to_string).unwrap_or_default();

@@ -145,7 +145,7 @@ impl KeyService {
     /// If there is no outcome. The failure says whether it is definite.
     pub async fn complete(&self, call: &CompleteCall, until: Monotonic) -> Result<Located<CompleteOutcome>, Failure> {
         let (mut served, claims) = self.lead_token_call(&call.key, &call.token, until).await?;
-        let (bytes, digest) = codec::record::encode_envelope(&call.envelope.to_stored());
+        let (bytes, digest) = codec::record::encode_envelope(&self.filter_completion(call, &claims)?);
         let Claims { fencing, region, fingerprint, endpoint, policy_revision, nonce, .. } = claims;
         let replicated = served.partition.merged_answer(&call.key)?;
         let granted = GrantName::new(fencing, &region);
@@ -315,14 +315,14 @@ impl KeyService {
     /// If there is no outcome. The failure says whether it is definite.
     pub async fn resolve(&self, call: &ResolveCall, until: Monotonic) -> Result<Located<ResolveOutcome>, Failure> {
         let mut served = self.lead_key_call(&call.key, until).await?;
+        let known = served.import_grants(&call.key).await?;
         let (verdict, bytes) = match &call.verdict {
             OperatorVerdict::NotExecuted => (KeyVerdict::NotExecuted, Bytes::new()),
             OperatorVerdict::Executed(envelope) => {
-                let (bytes, digest) = codec::record::encode_envelope(&envelope.to_stored());
+                let (bytes, digest) = codec::record::encode_envelope(&self.filter_verdict(&call.key, envelope)?);
                 (KeyVerdict::Executed(digest), bytes)
             }
         };
-        let known = served.import_grants(&call.key).await?;
         let frees = matches!(call.verdict, OperatorVerdict::NotExecuted);
         if frees && (known.earlier_epochs == EarlierEpochs::Unsettled || !served.confirm_sole_acting(until).await) {
             return Err(region_unreachable(

@@ -3,7 +3,7 @@
 //! | files | subject |
 //! |---|---|
 //! | `reserve` | the steps of a Reserve, in their order |
-//! | `granted_keys` | all other calls |
+//! | `granted_keys`, `response_filters` | all other calls; what they store of a response |
 //! | `placement`, `routing`, `local_grants` | the home of a call, and the node that serves it |
 //! | `leader_call`, `replays` | reads and proposals on the leader; responses of completed keys |
 //! | `registration`, `voter` | collects the votes of the regions; votes |
@@ -16,6 +16,7 @@ pub(super) mod placement;
 mod registration;
 pub(super) mod replays;
 mod reserve;
+mod response_filters;
 pub(super) mod revalidation;
 mod routing;
 pub(super) mod token_signer;

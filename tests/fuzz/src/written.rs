@@ -12,6 +12,7 @@ use holdfast::policy::diff::diff_within;
 use holdfast::policy::document::Document;
 use holdfast::policy::lint::lint;
 use holdfast::policy::set::{PolicySet, Source};
+use holdfast_client::client::Envelope;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -20,15 +21,22 @@ const CHANGE: &str = "\n====\n";
 /// Maximum number of endpoints in a comparison.
 const MOST_COMPARED: usize = 4_096;
 
-/// Checks a policy file, or two of them as a change.
+/// Checks a policy file, or two of them as a change. The second text is also a response for the filters of the first.
 ///
 /// # Panics
 /// If two queries give different policies for one endpoint, or the comparison misses a change that affects an endpoint.
 pub fn policies(bytes: &[u8]) {
     let Ok(text) = std::str::from_utf8(bytes) else { return };
     let (old, new) = text.split_once(CHANGE).unwrap_or(("", text));
+    let response = Envelope::new(200, new.to_owned());
     let [old, new] = [old, new].map(|text| PolicySet::parse(&[Source { name: "policies.toml", text }]).ok());
     old.iter().chain(&new).for_each(sound);
+    for policy in old.iter().flat_map(|set| set.policies().values()) {
+        let body = policy.complete.contract.response_filter.apply(response.clone()).body;
+        let is_json = serde_json::from_slice::<serde::de::IgnoredAny>(&body).is_ok();
+        let is_filtered = is_json && body.len() < response.body.len();
+        assert!(is_filtered || body.is_empty() || body == response.body, "a filter has damaged the body");
+    }
     if let (Some(old), Some(new)) = (old, new) {
         compared(&old, &new);
     }

@@ -190,6 +190,12 @@ impl Pointer {
         }
         Ok(Self { tokens: tokens.into_iter().map(Cow::into_owned).collect() })
     }
+
+    /// The names and indexes from the root to the value, without escapes. Never empty.
+    #[must_use]
+    pub fn tokens(&self) -> &[String] {
+        &self.tokens
+    }
 }
 
 /// The result of following the pointers by one token.

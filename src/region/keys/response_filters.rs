@@ -1,0 +1,68 @@
+//! Applies the response filter of an endpoint's policy before a response is proposed, so that no log has what the
+//! policy omits. The filter itself is in `policy/`.
+
+use holdfast_client::client;
+
+use crate::codec::pb;
+use crate::codec::token::Claims;
+use crate::ids::{EndpointName, RecordKey, TenantId};
+use crate::policy::response_filter;
+use crate::region::calls::{CompleteCall, Envelope};
+use crate::region::failure::{Cause, Failure};
+use crate::region::keys::KeyService;
+
+impl KeyService {
+    /// What is stored of the response of a completion.
+    pub(super) fn filter_completion(&self, call: &CompleteCall, claims: &Claims) -> Result<pb::Envelope, Failure> {
+        self.filter_response(&call.key.tenant, Some(&claims.endpoint), claims.policy_revision, &call.envelope)
+    }
+
+    /// What is stored of the response in an operator's verdict. The endpoint is that of the regional record, so the
+    /// grants of other regions have to be imported first.
+    pub(super) fn filter_verdict(&self, key: &RecordKey, envelope: &Envelope) -> Result<pb::Envelope, Failure> {
+        let partition = self.partitions.of(key)?;
+        match partition.read(partition.group.record(key))? {
+            Some(record) => {
+                self.filter_response(&key.tenant, Some(&record.endpoint), record.terms.policy_revision, envelope)
+            }
+            // The verdict will be refused, but only after its response was written to the log.
+            None => self.filter_response(&key.tenant, None, 0, envelope),
+        }
+    }
+
+    /// Fails while a crash has set the policies back to before the grant. A recovered node never fails: after a restore,
+    /// the revision of a grant may never come.
+    fn filter_response(
+        &self,
+        tenant: &TenantId,
+        endpoint: Option<&EndpointName>,
+        granted_revision: u32,
+        envelope: &Envelope,
+    ) -> Result<pb::Envelope, Failure> {
+        let mut config = self.config.cluster_config();
+        if config.revision() < granted_revision {
+            if !self.config.is_recovered() {
+                return Err(Cause::NotApplied("the policies of this grant".to_owned()).definite());
+            }
+            // The recovery may have ended since the first read.
+            config = self.config.cluster_config();
+        }
+        if !config.version.has_response_filters() {
+            return Ok(envelope.to_stored());
+        }
+        let client::Envelope { status, headers, body } = match (self.config.policies.current(&config), endpoint) {
+            (Ok(parsed), _) if !parsed.has_response_filters => return Ok(envelope.to_stored()),
+            (Ok(parsed), Some(endpoint)) => {
+                let filter = &self.config.policies.effective(&parsed, tenant, endpoint).contract.response_filter;
+                if filter.is_empty() {
+                    return Ok(envelope.to_stored());
+                }
+                let Envelope { status, headers, body } = envelope.clone();
+                filter.apply(client::Envelope { status, headers, body })
+            }
+            // The filter is unknown, and the execution has to be recorded.
+            (Ok(_), None) | (Err(_), _) => response_filter::outcome(envelope.status),
+        };
+        Ok(Envelope { status, headers, body }.to_stored())
+    }
+}
