@@ -127,7 +127,7 @@ def test_a_file_of_which_a_part_would_be_dropped_is_refused_by_name(secured: Sec
         file.write_text(ca + second)
         with pytest.raises(OSError, match=str(file)):
             Tls(ca_file=file)
-    file.write_text(f"{UNKNOWN_TOKEN}{' ' * 5000}{secured.token}")
+    file.write_text(f"{UNKNOWN_TOKEN}{' ' * 20_000}{secured.token}")
     with pytest.raises(OSError, match=str(file)):
         AccessToken.from_file(file)
 
@@ -163,3 +163,9 @@ def test_gevent_workers_use_nothing_from_before_their_fork(secured: Secured, tmp
         eventually(lambda: "Listening" in log.read_text() or process.poll() is not None)
         assert list(pool.map(post, keys)) == [(200, "executed")] * 2, log.read_text()
         assert post(keys[0]) == (200, "replayed")
+
+
+def test_a_token_file_may_hold_a_long_jwt(tmp_path: Path) -> None:
+    jwt = f"eyJh.{'b' * 8000}.{'c' * 86}"
+    (tmp_path / "token").write_text(jwt)
+    assert AccessToken.from_file(tmp_path / "token").header() == f"Bearer {jwt}"

@@ -5,6 +5,7 @@ import { copyFileSync, readFileSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { test } from "node:test";
 import { inspect } from "node:util";
+import { AccessToken } from "../src/client/access-token.js";
 import { Client, type ClientOptions } from "../src/index.js";
 import { eventually, failureOf, run, startStore, storeBinary, temporaryFolder } from "./support.js";
 
@@ -125,4 +126,10 @@ test("a token in memory can be replaced", async () => {
   assert.equal((await failureOf(call(client))).code, "unauthenticated");
   client.replaceToken(token);
   assert.equal(await call(client), undefined);
+});
+
+test("a token file may hold a long JWT", () => {
+  const [file, jwt] = [join(temporaryFolder(), "token"), `eyJh.${"b".repeat(8000)}.${"c".repeat(86)}`];
+  writeFileSync(file, jwt);
+  assert.equal(new AccessToken(undefined, file).header, `Bearer ${jwt}`);
 });

@@ -16,12 +16,12 @@ import (
 )
 
 const (
-	maxTokenFileBytes = 4096
+	maxTokenFileBytes = 16384
 	alertWait         = 100 * time.Millisecond
 )
 
 var (
-	tokenPattern = regexp.MustCompile(`^hfat_[\w-]{43}$`)
+	tokenPattern = regexp.MustCompile(`^(hfat_[\w-]{43}|eyJ[\w-]+\.[\w-]+\.[\w-]{86,})$`)
 	// crypto/tls does not export the type of the alerts that it receives.
 	certificateAlert = regexp.MustCompile(`remote error: tls: (.*certificate|access denied|error decrypting)`)
 )
@@ -34,7 +34,7 @@ func (c *Config) readToken() (string, error) {
 		return "", nil
 	case c.TokenFile != "" && text != "":
 		return "", errors.New("both Token and TokenFile are set: omit one")
-	case strings.HasPrefix(c.TokenFile, "hfat_"):
+	case strings.HasPrefix(c.TokenFile, "hfat_") || tokenPattern.MatchString(strings.TrimSpace(c.TokenFile)):
 		return "", errors.New("a token stands in TokenFile: pass it as Token")
 	case c.TokenFile != "":
 		file, err := os.Open(c.TokenFile)
@@ -49,7 +49,7 @@ func (c *Config) readToken() (string, error) {
 		text = string(content)
 	}
 	if text = strings.Trim(text, "\ufeff \t\r\n"); !tokenPattern.MatchString(text) {
-		return "", errors.New("the access token is not hfat_ and 43 characters: copy it again, and save it as UTF-8")
+		return "", errors.New("the access token is neither a JWT nor hfat_ and 43 characters: copy it again, and save it as UTF-8")
 	}
 	return text, nil
 }

@@ -17,13 +17,13 @@ __all__ = ["AccessToken", "Tls"]
 
 FilePath: TypeAlias = str | os.PathLike[str]
 
-_TOKEN = re.compile(r"hfat_[A-Za-z0-9_-]{43}")
-_MAX_TOKEN_FILE_BYTES = 4096
+_TOKEN = re.compile(r"hfat_[\w-]{43}|eyJ[\w-]+\.[\w-]+\.[\w-]{86,}", re.ASCII)
+_MAX_TOKEN_FILE_BYTES = 16384
 _RELOAD_PERIOD = 1.0
 
 
 class AccessToken:
-    """A token from `holdfast ctl token create`. Raises `ValueError` if the text is not one."""
+    """A token from `holdfast ctl token create`, or a JWT. Raises `ValueError` if the text is not one."""
 
     def __init__(self, token: str) -> None:
         self._token = ""
@@ -45,7 +45,7 @@ class AccessToken:
     def replace(self, token: str) -> None:
         """Uses another token for all later calls, for example from a secret manager."""
         if not _TOKEN.fullmatch(token.strip()):
-            raise ValueError("the text is not an access token: expected hfat_ and 43 more characters")
+            raise ValueError("the text is not an access token: expected hfat_ and 43 more characters, or a JWT")
         self._token = token.strip()
 
     def reload(self) -> str | None:
@@ -125,5 +125,5 @@ class Tls:
 def _read_token(path: Path) -> str:
     text = read_text(path, _MAX_TOKEN_FILE_BYTES).strip()
     if not _TOKEN.fullmatch(text):
-        raise ValueError(f"{path} must hold one access token and nothing else: hfat_ and 43 more characters")
+        raise ValueError(f"{path} must hold one access token and nothing else: hfat_ and 43 more characters, or a JWT")
     return text

@@ -13,13 +13,15 @@ use crate::text_file;
 /// A token is this prefix and 256 bits in base64url.
 const PREFIX: &str = "hfat_";
 const SECRET_CHARACTERS: usize = 43;
+/// The shortest signature of a JWT that a node accepts: 64 bytes in base64url.
+const MIN_SIGNATURE_CHARACTERS: usize = 86;
 /// Maximum bytes of a token file.
-const MAX_FILE_BYTES: u64 = 4096;
+const MAX_FILE_BYTES: u64 = 16 * 1024;
 /// How often a client reads its token file.
 const RELOAD_PERIOD: Duration = Duration::from_secs(1);
 
-/// An access token, from `holdfast ctl token create`. Clones share it, so [`AccessToken::replace`] changes the token of
-/// a running client.
+/// An access token, from `holdfast ctl token create`, or a JWT. Clones share it, so [`AccessToken::replace`] changes the
+/// token of a running client.
 #[derive(Clone, Debug)]
 pub struct AccessToken(Arc<TokenSource>);
 
@@ -42,10 +44,10 @@ struct CurrentToken {
 #[derive(Debug, thiserror::Error)]
 pub enum AccessTokenError {
     /// The text is not a token.
-    #[error("the text is not an access token: expected {PREFIX} and {SECRET_CHARACTERS} more characters")]
+    #[error("the text is not an access token: expected {PREFIX} and {SECRET_CHARACTERS} more characters, or a JWT")]
     Invalid,
     /// The content of the file is not a token.
-    #[error("{} must hold one access token and nothing else: {PREFIX} and {SECRET_CHARACTERS} more characters", .0.display())]
+    #[error("{} must hold one access token and nothing else: {PREFIX} and {SECRET_CHARACTERS} more characters, or a JWT", .0.display())]
     InvalidFile(PathBuf),
     /// The file cannot be read.
     #[error("{} cannot be read: {}", .0.display(), .1)]
@@ -161,12 +163,19 @@ fn read(path: &Path) -> Result<AsciiMetadataValue, AccessTokenError> {
 
 /// Returns the header for a token. The form is checked, so that a half-written file or another secret is never sent.
 fn parse(text: &str) -> Option<AsciiMetadataValue> {
-    let secret = text.trim().strip_prefix(PREFIX)?;
-    let is_base64url = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
-    if secret.len() != SECRET_CHARACTERS || !secret.bytes().all(is_base64url) {
+    let token = text.trim();
+    let is_base64url =
+        |part: &str| part.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_'));
+    let parts: Vec<&str> = token.split('.').collect();
+    let is_complete = match parts.as_slice() {
+        [whole] => whole.strip_prefix(PREFIX).is_some_and(|secret| secret.len() == SECRET_CHARACTERS),
+        [header, _, signature] => header.starts_with("eyJ") && signature.len() >= MIN_SIGNATURE_CHARACTERS,
+        _ => false,
+    };
+    if !is_complete || !parts.into_iter().all(is_base64url) {
         return None;
     }
-    let mut header = AsciiMetadataValue::try_from(format!("Bearer {PREFIX}{secret}")).ok()?;
+    let mut header = AsciiMetadataValue::try_from(format!("Bearer {token}")).ok()?;
     header.set_sensitive(true);
     Some(header)
 }

@@ -31,6 +31,18 @@ fn a_token_file_is_read_as_editors_save_it() -> anyhow::Result<()> {
     Ok(())
 }
 
+#[test]
+fn a_token_file_may_hold_a_long_jwt() -> anyhow::Result<()> {
+    let (file, unsigned) = (tempfile::NamedTempFile::new()?, format!("eyJh.{}.", "b".repeat(8_000)));
+    let jwt = format!("{unsigned}{}", "c".repeat(86));
+    std::fs::write(&file, &jwt)?;
+    ensure!(
+        BearerAuth(Some(AccessToken::from_file(file.path())?)).headers()["authorization"] == format!("Bearer {jwt}")
+    );
+    ensure!(AccessToken::new(&unsigned).is_err());
+    Ok(())
+}
+
 #[tokio::test]
 async fn a_refused_call_is_resent_only_with_another_token() -> anyhow::Result<()> {
     for transport in TRANSPORTS {

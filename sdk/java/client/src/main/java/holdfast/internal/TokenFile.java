@@ -12,8 +12,8 @@ import java.util.regex.Pattern;
 
 /** An access token that follows its file. While the file is invalid, the last token stays in use. */
 public final class TokenFile implements Supplier<String> {
-    private static final Pattern TOKEN = Pattern.compile("hfat_[\\w-]{43}");
-    private static final int MAX_FILE_BYTES = 4096;
+    private static final Pattern TOKEN = Pattern.compile("hfat_[\\w-]{43}|eyJ[\\w-]+\\.[\\w-]+\\.[\\w-]{86,}");
+    private static final int MAX_FILE_BYTES = 16384;
     private static final Duration RELOAD_PERIOD = Duration.ofSeconds(1);
 
     private final Path file;
@@ -33,7 +33,7 @@ public final class TokenFile implements Supplier<String> {
     public static String checked(String text) {
         if (!TOKEN.matcher(text.strip()).matches()) {
             throw new IllegalArgumentException(
-                    "the text is not an access token: expected hfat_ and 43 more characters");
+                    "the text is not an access token: expected hfat_ and 43 more characters, or a JWT");
         }
         return text.strip();
     }

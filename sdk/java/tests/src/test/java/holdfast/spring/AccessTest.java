@@ -8,6 +8,7 @@ import com.sun.net.httpserver.HttpsConfigurator;
 import com.sun.net.httpserver.HttpsServer;
 import holdfast.HoldfastClient;
 import holdfast.StoreException;
+import holdfast.internal.TokenFile;
 import holdfast.junit.DevStore;
 import holdfast.support.Jobs;
 import holdfast.support.Program;
@@ -61,6 +62,13 @@ class AccessTest {
         assertThatThrownBy(builder::build).hasMessageContaining("https://HOST:PORT");
         assertThatThrownBy(() -> builder.token(token + "\r\nx: y")).hasMessageNotContaining(token);
         assertThatThrownBy(() -> builder.tokenFile(Path.of(token))).hasMessageNotContaining(token);
+    }
+
+    @Test
+    void aTokenFileMayHoldALongJwt(@TempDir Path folder) throws IOException {
+        String jwt = "eyJh." + "b".repeat(8000) + "." + "c".repeat(86);
+        Path file = Files.writeString(folder.resolve("token"), jwt);
+        assertThat(new TokenFile(file).get()).isEqualTo(jwt);
     }
 
     private static void assertAnotherNameIsRefused(SSLContext ofNode, SSLContext tls) throws IOException {
