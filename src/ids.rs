@@ -134,6 +134,18 @@ text_id!(
 );
 
 text_id!(
+    /// The name of an issuer of JWTs in the issuers file: 1-32 of `a-z 0-9 -`.
+    IssuerName, "issuer", limits::MAX_ISSUER_NAME_BYTES, "use a-z 0-9 -, as in the issuers file",
+    |b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-'
+);
+
+text_id!(
+    /// A subject or a group in a JWT: 1-512 bytes without ASCII control characters.
+    ClaimValue, "subject or group", limits::MAX_CLAIM_VALUE_BYTES, "use no control characters",
+    |b| !b.is_ascii_control()
+);
+
+text_id!(
     /// The name of one run of a process that reports traffic: 1-64 of `A-Z a-z 0-9 _ -`.
     ReporterId, "reporter", limits::MAX_REPORTER_BYTES, "use A-Z a-z 0-9 _ -",
     |b| b.is_ascii_alphanumeric() || matches!(b, b'_' | b'-')

@@ -15,6 +15,7 @@ pub mod governance;
 pub mod hashing;
 pub mod humanize;
 pub mod ids;
+pub mod issuers;
 pub mod limits;
 pub mod multi_region;
 pub mod node;

@@ -1,6 +1,7 @@
 //! All limits of the store, with unit and reason. They are constants; the bounds of configurable values are here too.
 
 mod inventory;
+mod issuers;
 mod read_audit;
 mod reconciliation;
 mod registration;
@@ -9,6 +10,7 @@ mod traffic;
 use std::ops::RangeInclusive;
 
 pub use self::inventory::*;
+pub use self::issuers::*;
 pub use self::read_audit::*;
 pub use self::reconciliation::*;
 pub use self::registration::*;

@@ -18,15 +18,16 @@ use http::HeaderMap;
 pub(crate) use self::caller::Caller;
 pub(super) use self::caller::read_audit::ReadKind;
 use self::caller::read_audit::ReadPeriods;
-use self::identity::Identity;
 pub(super) use self::identity::{ADMIN_SOCKET, Origin};
+use self::identity::{Identity, presented_jwt};
 use self::methods::Rule;
 pub(super) use self::methods::{Attempt, KeyRequest};
 pub(super) use self::signature::signed;
 use super::AuthMode;
 use super::error::ApiError;
 use crate::clock::{self, Monotonic};
-use crate::cluster_config::access::{AccessRefusal, Permission};
+use crate::cluster_config::access::{AccessRefusal, JwtRefusal, Permission};
+use crate::issuers::Issuers;
 use crate::region::failure::Cause;
 use crate::router::Router;
 use crate::telemetry::LogThrottle;
@@ -41,6 +42,7 @@ const LOG_PERIOD: Duration = Duration::from_secs(1);
 /// Admits the requests of a node.
 pub(super) struct Gate {
     router: Router,
+    issuers: Issuers,
     /// `false` with `auth = "observe"`: refusals are counted and logged, and the call is served.
     is_enforced: bool,
     /// When the last read of the newest credentials began, and whether it succeeded: `None` if its request was
@@ -52,7 +54,7 @@ pub(super) struct Gate {
 
 impl Gate {
     /// `None` if callers are not checked.
-    pub(super) fn new(router: Router, mode: AuthMode) -> Option<Arc<Self>> {
+    pub(super) fn new(router: Router, mode: AuthMode, issuers: Issuers) -> Option<Arc<Self>> {
         let is_enforced = match mode {
             AuthMode::Off => return None,
             AuthMode::Observe => false,
@@ -60,7 +62,7 @@ impl Gate {
         };
         let refusal_log = Mutex::new(LogThrottle::new(LOG_PERIOD));
         let read_periods = ReadPeriods::default();
-        Some(Arc::new(Self { router, is_enforced, last_catch_up: None.into(), refusal_log, read_periods }))
+        Some(Arc::new(Self { router, issuers, is_enforced, last_catch_up: None.into(), refusal_log, read_periods }))
     }
 
     /// Returns the caller of a request, if it may call the path.
@@ -70,7 +72,6 @@ impl Gate {
         path: &str,
         headers: &HeaderMap,
     ) -> Result<Caller, ApiError> {
-        let identity = Identity::of(origin, headers);
         let permission = match methods::rule(path) {
             None if self.is_enforced => return Err(ApiError::PathUnknown { path: path.to_owned() }),
             None | Some(Rule::Public) => None,
@@ -78,7 +79,24 @@ impl Gate {
             Some(Rule::OnKey(_)) if !self.is_enforced => None,
             Some(Rule::Needs(permission) | Rule::OnKey(permission)) => Some(permission),
         };
+        let identity = match presented_jwt(origin, headers) {
+            Some(token) => self.verify_jwt(token, permission.is_some() && self.is_enforced).await?,
+            None => Identity::of(origin, headers),
+        };
         self.identify(identity, origin.address(), permission).await
+    }
+
+    /// The identity of a caller with a JWT. An unknown key may be new, so the issuer is asked if the call depends on it.
+    async fn verify_jwt(&self, token: &str, is_required: bool) -> Result<Identity, ApiError> {
+        let mut verified = self.issuers.verify(token);
+        if is_required && matches!(verified, Err(JwtRefusal::Key)) {
+            let is_current = self.issuers.refresh_for(token).await;
+            verified = self.issuers.verify(token);
+            if !is_current && matches!(verified, Err(JwtRefusal::Key)) {
+                return Err(Cause::NotApplied("the latest keys of the JWT's issuer".to_owned()).definite().into());
+            }
+        }
+        Ok(verified.map_or_else(|refusal| Identity::Missing(AccessRefusal::Jwt(refusal)), Identity::Jwt))
     }
 
     /// Returns the caller with an identity, if it has the permission.
@@ -104,7 +122,10 @@ impl Gate {
         let region = self.router.region();
         match identity.credential(&region.cluster_config().credentials) {
             Ok(_) => !matches!(identity, Identity::AdminSocket) && !region.config().is_recovered(),
-            Err(refusal) => matches!(refusal, AccessRefusal::UnknownToken | AccessRefusal::UnknownCertificate),
+            Err(refusal) => matches!(
+                refusal,
+                AccessRefusal::UnknownToken | AccessRefusal::UnknownCertificate | AccessRefusal::UnknownSubject
+            ),
         }
     }
 

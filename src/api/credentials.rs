@@ -12,8 +12,8 @@ use super::error::{ApiError, Code};
 use super::grpc::{GrpcResult, Services};
 use crate::cluster_config::ConfigChange;
 use crate::cluster_config::access::Role;
-use crate::cluster_config::credentials::{Credential, Proof, TenantScope};
-use crate::ids::{CertificateName, CredentialName, Digest};
+use crate::cluster_config::credentials::{Credential, IssuedName, Proof, TenantScope};
+use crate::ids::{CertificateName, ClaimValue, CredentialName, Digest, IssuerName};
 use crate::time::Span;
 use crate::{clock, limits};
 
@@ -60,6 +60,13 @@ async fn commit(services: &Services, signature: Option<v1::Signature>, change: C
     let signature = optional_signature(signature)?;
     services.router.catch_up_config(default_deadline()).await?;
     let version = services.router.region().cluster_config().version;
+    let is_for_jwts =
+        matches!(change, ConfigChange::CreateCredential(Credential { proof: Proof::Subject(_) | Proof::Group(_), .. }));
+    if is_for_jwts && !version.has_jwt_credentials() {
+        return Err(ApiError::ChangeRefused(format!(
+            "version {version} of the cluster has no roles for JWTs: run `holdfast ctl upgrade finish` first"
+        )));
+    }
     if !version.has_credentials() {
         return Err(ApiError::ChangeRefused(format!(
             "version {version} of the cluster has no credentials: run `holdfast ctl upgrade finish` first"
@@ -88,7 +95,12 @@ fn parse_name(field: &'static str, name: &str) -> Result<CredentialName, ApiErro
 fn parse_credential(request: &v1::CreateCredentialRequest, now_unix_ms: u64) -> Result<Credential, ApiError> {
     let role: Role = request.role.parse().map_err(|error| invalid("role", error))?;
     let proof = match &request.proof {
-        None => return Err(invalid("proof", "the proof is missing: send token_sha256 or certificate_name")),
+        None => {
+            return Err(invalid(
+                "proof",
+                "the proof is missing: send token_sha256, certificate_name, subject or group",
+            ));
+        }
         Some(ProofMessage::TokenSha256(digest)) => {
             let wrong = |_| invalid("token_sha256", format!("the digest has {} bytes: send 32", digest.len()));
             Proof::Token(Digest(digest.as_ref().try_into().map_err(wrong)?))
@@ -98,10 +110,12 @@ fn parse_credential(request: &v1::CreateCredentialRequest, now_unix_ms: u64) -> 
             let name = if name.contains(':') { name.clone() } else { name.to_ascii_lowercase() };
             Proof::Certificate(CertificateName::parse(&name).map_err(|error| invalid("certificate_name", error))?)
         }
+        Some(ProofMessage::Subject(subject)) => Proof::Subject(parse_issued_name("subject", subject)?),
+        Some(ProofMessage::Group(group)) => Proof::Group(parse_issued_name("group", group)?),
     };
     let expires_at_unix_ms = match (request.lifetime_ms, &proof) {
         (Some(ms), _) if limits::CREDENTIAL_LIFETIME_MS.contains(&ms) => Some(now_unix_ms.saturating_add(ms)),
-        (None, Proof::Certificate(_)) => None,
+        (None, Proof::Certificate(_) | Proof::Subject(_) | Proof::Group(_)) => None,
         (Some(_), _) | (None, Proof::Token(_)) => {
             let (least, most) = limits::CREDENTIAL_LIFETIME_MS.into_inner();
             let detail = format!("the lifetime has to be {} to {}", Span::from_ms(least), Span::from_ms(most));
@@ -110,6 +124,13 @@ fn parse_credential(request: &v1::CreateCredentialRequest, now_unix_ms: u64) -> 
     };
     let tenants = parse_tenants(role, &request.tenants, request.all_tenants)?;
     Ok(Credential { name: parse_name("name", &request.name)?, proof, role, tenants, expires_at_unix_ms })
+}
+
+fn parse_issued_name(field: &'static str, message: &v1::IssuedName) -> Result<IssuedName, ApiError> {
+    Ok(IssuedName {
+        issuer: IssuerName::parse(&message.issuer).map_err(|error| invalid(field, error))?,
+        name: ClaimValue::parse(&message.name).map_err(|error| invalid(field, error))?,
+    })
 }
 
 fn parse_tenants(role: Role, named: &[String], all: bool) -> Result<TenantScope, ApiError> {
@@ -126,15 +147,21 @@ fn parse_tenants(role: Role, named: &[String], all: bool) -> Result<TenantScope,
 }
 
 fn message(credential: &Credential) -> v1::Credential {
+    let issued = |one: &IssuedName| Some(v1::IssuedName { issuer: one.issuer.to_string(), name: one.name.to_string() });
+    let (certificate_name, subject, group) = match &credential.proof {
+        Proof::Token(_) => (String::new(), None, None),
+        Proof::Certificate(name) => (name.to_string(), None, None),
+        Proof::Subject(subject) => (String::new(), issued(subject), None),
+        Proof::Group(group) => (String::new(), None, issued(group)),
+    };
     v1::Credential {
         name: credential.name.to_string(),
         role: credential.role.to_string(),
         tenants: credential.tenants.names(),
         all_tenants: credential.tenants == TenantScope::All,
-        certificate_name: match &credential.proof {
-            Proof::Token(_) => String::new(),
-            Proof::Certificate(name) => name.to_string(),
-        },
+        certificate_name,
+        subject,
+        group,
         expires_at_unix_ms: credential.expires_at_unix_ms,
     }
 }

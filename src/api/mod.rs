@@ -58,6 +58,7 @@ use self::dispatch::{ConnectionService, Dispatch, is_grpc};
 use self::grpc::Services;
 use self::queries::QueryService;
 use self::session::Sessions;
+use crate::issuers::Issuers;
 use crate::limits;
 use crate::platform::Listener;
 use crate::router::Router;
@@ -151,6 +152,7 @@ pub(crate) async fn serve(
     router: Router,
     cluster: Arc<Cluster>,
     (settings, hosts): (ApiSettings, Vec<String>),
+    issuers: Issuers,
     start_pages: impl FnOnce(Services, &mut JoinSet<()>) -> axum::Router,
     mut shutdown: watch::Receiver<bool>,
 ) {
@@ -175,7 +177,7 @@ pub(crate) async fn serve(
     }
     let sessions = Sessions::new(services.clone(), shutdown.clone());
     let dispatch = Arc::new(Dispatch::new(services.reservations(), sessions.clone(), routes, browser_hosts));
-    let gate = Gate::new(router.clone(), settings.auth);
+    let gate = Gate::new(router.clone(), settings.auth, issuers);
     let service = |origin| ConnectionService { dispatch: Arc::clone(&dispatch), gate: gate.clone(), origin };
 
     background.spawn(report_health(reporter.clone(), router));

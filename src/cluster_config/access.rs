@@ -49,7 +49,9 @@ pub enum AccessRefusal {
     #[error("the request has no credentials: send the header `authorization: Bearer TOKEN`, or a client certificate")]
     NoCredentials,
     /// The header `authorization` has no access token.
-    #[error("the header authorization is malformed: send it once, as `Bearer hfat_` and 43 more characters")]
+    #[error(
+        "the header authorization is malformed: send it once, as `Bearer hfat_` and 43 more characters, or with a JWT"
+    )]
     Malformed,
     /// The cluster does not have the token.
     #[error("the access token is unknown or revoked: `holdfast ctl token create` makes a new one")]
@@ -57,6 +59,12 @@ pub enum AccessRefusal {
     /// No name of the client certificate has a role.
     #[error("no name in the client certificate has a role: send a token, or run `holdfast ctl token bind`")]
     UnknownCertificate,
+    /// The JWT is not valid.
+    #[error(transparent)]
+    Jwt(JwtRefusal),
+    /// The JWT is valid, and has no role.
+    #[error("neither the subject nor a group of the JWT has a role: `holdfast ctl token bind` gives one")]
+    UnknownSubject,
     /// The credential has expired.
     #[error("the credential has expired: `holdfast ctl token create` makes a new one")]
     Expired,
@@ -69,6 +77,32 @@ pub enum AccessRefusal {
     /// A browser calls a node that requires no credentials, under a name that may be another site's.
     #[error("browsers are not served under this host name: use an address or localhost, or add it to console_hosts")]
     ForeignPage,
+}
+
+/// Why a JWT is not valid.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum JwtRefusal {
+    /// It cannot be parsed, is too long, or lacks a claim.
+    #[error("the JWT is malformed: send one of up to 16 KiB with the claims iss, aud, sub and exp")]
+    Malformed,
+    /// The node does not trust its issuer.
+    #[error("the issuer of the JWT is unknown: its claim iss has to be a url in the node's issuers_file")]
+    Issuer,
+    /// It is meant for another recipient.
+    #[error("the JWT is for another audience: request one for the audience in the node's issuers_file")]
+    Audience,
+    /// It is unsigned, or signed with a shared secret or an unknown algorithm.
+    #[error("the algorithm of the JWT is not accepted: have it signed with RSA, ES256, ES384 or EdDSA")]
+    Algorithm,
+    /// Its signature is wrong, or its key has been removed.
+    #[error("no current key of its issuer has signed the JWT: request a new one")]
+    Key,
+    /// Its `nbf` is in the future.
+    #[error("the JWT is not valid yet: check the clocks of the node and the issuer")]
+    NotYetValid,
+    /// Its `exp` has passed.
+    #[error("the JWT has expired: request a new one")]
+    Expired,
 }
 
 impl Role {

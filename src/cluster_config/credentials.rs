@@ -1,5 +1,5 @@
-//! Credentials: access tokens and names in client certificates, each with a role. The cluster keeps the SHA-256 of a
-//! token, never the token.
+//! Credentials: access tokens, and names in client certificates and JWTs, each with a role. The cluster keeps the
+//! SHA-256 of a token, never the token.
 
 #[cfg(test)]
 mod tests;
@@ -13,7 +13,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 
 use crate::cluster_config::access::{AccessRefusal, Permission, Role};
-use crate::ids::{CertificateName, CredentialName, Digest, TenantId};
+use crate::ids::{CertificateName, ClaimValue, CredentialName, Digest, IssuerName, TenantId};
 use crate::limits;
 
 /// The start of every access token, by which secret scanners find one.
@@ -44,6 +44,19 @@ pub enum Proof {
     Token(Digest),
     /// A name in a verified client certificate.
     Certificate(CertificateName),
+    /// The subject of a verified JWT.
+    Subject(IssuedName),
+    /// A group in a verified JWT.
+    Group(IssuedName),
+}
+
+/// A name in the JWTs of one issuer. Another issuer may give the same name to another caller.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct IssuedName {
+    /// The issuer.
+    pub issuer: IssuerName,
+    /// The subject or group.
+    pub name: ClaimValue,
 }
 
 /// The tenants of a credential.

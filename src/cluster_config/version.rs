@@ -8,7 +8,7 @@
 //! |---|---|---|
 //! | 10 | 0.1.0 | |
 //! | 11 | 0.2.0 | fingerprints of version 2, unless the settings name another; credentials; log segments; signed reviews; claims of lapsed and released keys; audit entries of the console; reports of traffic |
-//! | 12 | 0.3.0 | the role and the audit action `backup`; registration of opaque keys; home leases below 9 s; restores of several regions; scoped keys; response filters |
+//! | 12 | 0.3.0 | the role and the audit action `backup`; registration of opaque keys; home leases below 9 s; restores of several regions; scoped keys; response filters; roles for JWTs |
 
 use std::fmt;
 
@@ -80,6 +80,12 @@ impl ClusterVersion {
     #[must_use]
     pub const fn has_credentials(self) -> bool {
         self.0 >= 11
+    }
+
+    /// Whether a credential may be for a subject or a group in JWTs.
+    #[must_use]
+    pub const fn has_jwt_credentials(self) -> bool {
+        self.0 >= 12
     }
 
     /// Whether opaque keys may be registered, and their records name their homes.

@@ -2,10 +2,10 @@
 
 use bytes::Bytes;
 
-use crate::cluster_config::credentials::{Credential, Proof, TenantScope};
+use crate::cluster_config::credentials::{Credential, IssuedName, Proof, TenantScope};
 use crate::codec::record::{digest_from, digest_to};
 use crate::codec::{CodecError, decode_message, encode_message, pb, required};
-use crate::ids::{CertificateName, CredentialName, TenantId};
+use crate::ids::{CertificateName, ClaimValue, CredentialName, IssuerName, TenantId};
 
 const WHAT: &str = "a credential";
 
@@ -33,6 +33,8 @@ pub(super) fn credential_to(credential: &Credential) -> pb::Credential {
         proof: Some(match &credential.proof {
             Proof::Token(digest) => pb::credential::Proof::TokenSha256(digest_to(digest)),
             Proof::Certificate(name) => pb::credential::Proof::CertificateName(name.to_string()),
+            Proof::Subject(subject) => pb::credential::Proof::Subject(issued_name_to(subject)),
+            Proof::Group(group) => pb::credential::Proof::Group(issued_name_to(group)),
         }),
     }
 }
@@ -53,10 +55,23 @@ pub(super) fn credential_from(message: pb::Credential) -> Result<Credential, Cod
             pb::credential::Proof::CertificateName(name) => {
                 Proof::Certificate(required(CertificateName::parse(&name).ok(), WHAT, "certificate name")?)
             }
+            pb::credential::Proof::Subject(subject) => Proof::Subject(issued_name_from(&subject)?),
+            pb::credential::Proof::Group(group) => Proof::Group(issued_name_from(&group)?),
         },
     })
 }
 
 pub(super) fn name_from(text: &str) -> Result<CredentialName, CodecError> {
     required(CredentialName::parse(text).ok(), WHAT, "name")
+}
+
+fn issued_name_to(issued: &IssuedName) -> pb::IssuedName {
+    pb::IssuedName { issuer: issued.issuer.to_string(), name: issued.name.to_string() }
+}
+
+fn issued_name_from(message: &pb::IssuedName) -> Result<IssuedName, CodecError> {
+    Ok(IssuedName {
+        issuer: required(IssuerName::parse(&message.issuer).ok(), WHAT, "issuer")?,
+        name: required(ClaimValue::parse(&message.name).ok(), WHAT, "subject or group")?,
+    })
 }

@@ -47,6 +47,7 @@ use self::sessions::Sessions;
 use self::visit::{Params, Visit};
 use crate::api::access::Caller;
 use crate::api::grpc::Services;
+use crate::issuers::Issuer;
 use crate::limits;
 
 /// The path of the first page, and the prefix of all others.
@@ -115,11 +116,16 @@ struct Console {
     pages: mpsc::Sender<BoxFuture<'static, ()>>,
 }
 
-/// Returns the routes of the console, and starts its sampler in `tasks`.
-pub(crate) fn start(services: Services, settings: ConsoleSettings, tasks: &mut JoinSet<()>) -> axum::Router {
+/// Returns the routes of the console, and starts its sampler in `tasks`. People can log in at `provider`.
+pub(crate) fn start(
+    services: Services,
+    settings: ConsoleSettings,
+    provider: Option<Arc<Issuer>>,
+    tasks: &mut JoinSet<()>,
+) -> axum::Router {
     let sessions = match settings.mode {
         ConsoleMode::Off => None,
-        ConsoleMode::Read | ConsoleMode::Act => Sessions::new(services.router.region().node_id(), &settings)
+        ConsoleMode::Read | ConsoleMode::Act => Sessions::new(services.router.region().node_id(), &settings, provider)
             .inspect_err(|error| tracing::warn!(%error, "serving without the console: there is no randomness"))
             .ok(),
     };
@@ -182,8 +188,15 @@ async fn respond(console: Arc<Console>, caller: Caller, request: Request) -> Res
     if is_post && path == "login" {
         return Ok(console.sessions.log_in(&caller, &head.headers, &params).await);
     }
+    if let Some(provider) = console.sessions.provider.as_deref().filter(|_| path == "oidc") {
+        return Ok(if is_post {
+            console.sessions.begin_login(provider, &head.headers, &params).await
+        } else {
+            console.sessions.finish_login(provider, &caller, &head.headers, &params).await
+        });
+    }
     let Some(viewer) = console.sessions.viewer(caller, &head.headers) else {
-        return Ok(sessions::login_page(if is_post { ROOT } else { guard::target(&head) }, None));
+        return Ok(console.sessions.login_page(if is_post { ROOT } else { guard::target(&head) }, None));
     };
     if is_post {
         guard::check_form_token(params.get("token"), &viewer.form_token)?;

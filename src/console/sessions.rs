@@ -1,10 +1,13 @@
 //! Who looks at the console. With `auth = "require"`, a form exchanges an access token for a session. The session keeps the
 //! token's digest and is checked against the credentials at each request, so it ends with their revocation.
+//! `provider_login` begins a session with an ID token instead.
+
+mod provider_login;
 
 use std::cmp::Reverse;
 use std::collections::VecDeque;
 use std::io;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use axum::response::{IntoResponse as _, Redirect, Response};
@@ -14,6 +17,7 @@ use hmac::{Hmac, KeyInit as _, Mac as _};
 use http::{HeaderMap, HeaderValue, StatusCode, header};
 use maud::html;
 use sha2::Sha256;
+use tokio::sync::Semaphore;
 
 use super::layout::{self, Refusal};
 use super::visit::Params;
@@ -23,6 +27,7 @@ use crate::api::access::Caller;
 use crate::clock::{self, Monotonic};
 use crate::cluster_config::access::Permission;
 use crate::ids::Digest;
+use crate::issuers::Issuer;
 use crate::limits;
 
 const LIFETIME: Duration = Duration::from_millis(limits::CONSOLE_SESSION_MS);
@@ -50,12 +55,22 @@ pub(super) struct Sessions {
     form_key: [u8; 32],
     generate_secret: fn() -> io::Result<[u8; 32]>,
     open: Mutex<VecDeque<Session>>,
+    /// Where people can log in without an access token.
+    pub(super) provider: Option<Arc<Issuer>>,
+    login_permits: Semaphore,
 }
 
 impl Sessions {
-    pub(super) fn new(node_id: u64, settings: &ConsoleSettings) -> io::Result<Self> {
+    pub(super) fn new(node_id: u64, settings: &ConsoleSettings, provider: Option<Arc<Issuer>>) -> io::Result<Self> {
         let (cookie_name, generate_secret) = (format!("holdfast-console-{node_id}"), settings.generate_secret);
-        Ok(Self { cookie_name, form_key: generate_secret()?, generate_secret, open: Mutex::default() })
+        Ok(Self {
+            cookie_name,
+            form_key: generate_secret()?,
+            generate_secret,
+            open: Mutex::default(),
+            provider,
+            login_permits: Semaphore::new(limits::MAX_CONSOLE_LOGINS),
+        })
     }
 
     /// The sessions that have not ended.
@@ -72,33 +87,21 @@ impl Sessions {
         let of_session =
             self.open().iter().find(|session| Some(session.digest) == digest).map(|open| open.caller.clone());
         if let (Some(caller), Some(digest)) = (of_session.filter(may_read), digest) {
-            return Some(Viewer { caller, form_token: self.form_token(&digest.0), has_session: true });
+            return Some(Viewer { caller, form_token: self.mac(&digest.0), has_session: true });
         }
-        let form_token = self.form_token(caller.name().unwrap_or_default().as_bytes());
+        let form_token = self.mac(caller.name().unwrap_or_default().as_bytes());
         // A login reads the newest credentials.
         (may_read(&caller) && !caller.may_be_revoked()).then_some(Viewer { caller, form_token, has_session: false })
     }
 
     /// Begins a session for the token in the form, and leads on to the page that was requested.
     pub(super) async fn log_in(&self, caller: &Caller, headers: &HeaderMap, params: &Params) -> Response {
-        let is_own = |next: &&str| next.starts_with(ROOT) && next.bytes().all(|byte| byte.is_ascii_graphic());
-        let next = Some(params.get("next")).filter(is_own).unwrap_or(ROOT);
+        let next = next_page(params);
         let caller = match caller.with_token(params.get("access_token"), Permission::View).await {
             Ok(caller) => caller,
-            Err(error) => return login_page(next, Some(&error.to_string())),
+            Err(error) => return self.login_page(next, Some(("The token was refused.", error.to_string().as_str()))),
         };
-        let Ok(secret) = (self.generate_secret)().map(|secret| URL_SAFE_NO_PAD.encode(secret)) else {
-            return Refusal::busy().into_response();
-        };
-        let mut open = self.open();
-        if open.len() >= limits::MAX_CONSOLE_SESSIONS {
-            end_one_session(&mut open);
-        }
-        open.push_back(Session {
-            digest: Digest::of(secret.as_bytes()),
-            caller,
-            ends: clock::monotonic().plus(LIFETIME),
-        });
+        let Some(secret) = self.begin_session(caller) else { return Refusal::busy().into_response() };
         self.redirect_with_cookie(next, headers, &secret, LIFETIME)
     }
 
@@ -109,26 +112,66 @@ impl Sessions {
         self.redirect_with_cookie(ROOT, headers, "", Duration::ZERO)
     }
 
+    /// The forms for a login. `next` is the page to show afterwards, `error` what has failed and why.
+    pub(super) fn login_page(&self, next: &str, error: Option<(&str, &str)>) -> Response {
+        let body = html! {
+            @if let Some((what, why)) = error { (notice(Level::Urgent, format!("{what} {}", sentence(&why.replace('`', ""))))) }
+            @if let Some(provider) = &self.provider {
+                form.buttons method="post" action="/console/oidc" {
+                    input type="hidden" name="next" value=(next);
+                    button.primary { "Log in with " (provider.name()) }
+                }
+            }
+            form.fields method="post" action="/console/login" {
+                input type="hidden" name="next" value=(next);
+                label for="access_token" { "Access token" }
+                p.hint #token_hint { "With the role viewer or operator. " code { "holdfast ctl token create" } " makes one." }
+                input #access_token name="access_token" type="password" autocomplete="current-password" required
+                    aria-describedby="token_hint";
+                button.primary { "Log in" }
+            }
+        };
+        let mut response = layout::bare_page(StatusCode::UNAUTHORIZED, "Log in", &body);
+        response.headers_mut().insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
+        response
+    }
+
+    /// Returns the value of the new session's cookie. `None` if there is no randomness.
+    fn begin_session(&self, caller: Caller) -> Option<String> {
+        let secret = self.new_secret()?;
+        let mut open = self.open();
+        if open.len() >= limits::MAX_CONSOLE_SESSIONS {
+            end_one_session(&mut open);
+        }
+        open.push_back(Session {
+            digest: Digest::of(secret.as_bytes()),
+            caller,
+            ends: clock::monotonic().plus(LIFETIME),
+        });
+        Some(secret)
+    }
+
+    fn new_secret(&self) -> Option<String> {
+        (self.generate_secret)().ok().map(|secret| URL_SAFE_NO_PAD.encode(secret))
+    }
+
     fn redirect_with_cookie(&self, to: &str, request: &HeaderMap, value: &str, lifetime: Duration) -> Response {
-        // The origin shows whether the browser uses TLS, also if a proxy ends it.
-        let is_tls = request.get(header::ORIGIN).is_some_and(|origin| origin.as_bytes().starts_with(b"https:"));
-        let (name, seconds, secure) = (&self.cookie_name, lifetime.as_secs(), if is_tls { "; Secure" } else { "" });
-        let cookie = format!("{name}={value}; Path={ROOT}; Max-Age={seconds}; HttpOnly; SameSite=Strict{secure}");
+        let cookie = self.session_cookie(origin_of(request), value, lifetime);
         ([(header::SET_COOKIE, cookie)], Redirect::to(to)).into_response()
     }
 
-    fn cookie_digest(&self, headers: &HeaderMap) -> Option<Digest> {
-        // Other programs on the same host may have set cookies that are not text.
-        let mut cookies =
-            headers.get_all(header::COOKIE).iter().flat_map(|line| line.as_bytes().split(|byte| *byte == b';'));
-        let value = cookies
-            .find_map(|cookie| cookie.trim_ascii().strip_prefix(self.cookie_name.as_bytes())?.strip_prefix(b"="));
-        value.map(Digest::of)
+    fn session_cookie(&self, origin: &str, value: &str, lifetime: Duration) -> String {
+        let (name, seconds, secure) = (&self.cookie_name, lifetime.as_secs(), secure_attribute(origin));
+        format!("{name}={value}; Path={ROOT}; Max-Age={seconds}; HttpOnly; SameSite=Strict{secure}")
     }
 
-    fn form_token(&self, owner: &[u8]) -> String {
+    fn cookie_digest(&self, headers: &HeaderMap) -> Option<Digest> {
+        cookie_value(headers, &self.cookie_name).map(Digest::of)
+    }
+
+    fn mac(&self, message: &[u8]) -> String {
         let mac = Hmac::<Sha256>::new_from_slice(&self.form_key).expect("HMAC takes a key of any length");
-        URL_SAFE_NO_PAD.encode(mac.chain_update(owner).finalize().into_bytes())
+        URL_SAFE_NO_PAD.encode(mac.chain_update(message).finalize().into_bytes())
     }
 }
 
@@ -141,20 +184,24 @@ fn end_one_session(open: &mut VecDeque<Session>) {
     }
 }
 
-/// The form that asks for an access token. `next` is the page to show afterwards.
-pub(super) fn login_page(next: &str, error: Option<&str>) -> Response {
-    let body = html! {
-        @if let Some(error) = error { (notice(Level::Urgent, format!("The token was refused. {}", sentence(&error.replace('`', ""))))) }
-        form.fields method="post" action="/console/login" {
-            input type="hidden" name="next" value=(next);
-            label for="access_token" { "Access token" }
-            p.hint #token_hint { "With the role viewer or operator. " code { "holdfast ctl token create" } " makes one." }
-            input #access_token name="access_token" type="password" autocomplete="current-password" required
-                aria-describedby="token_hint";
-            button.primary { "Log in" }
-        }
-    };
-    let mut response = layout::bare_page(StatusCode::UNAUTHORIZED, "Log in", &body);
-    response.headers_mut().insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
-    response
+/// The page to show after a login: one of the console.
+fn next_page(params: &Params) -> &str {
+    let is_own = |next: &&str| next.starts_with(ROOT) && next.bytes().all(|byte| byte.is_ascii_graphic());
+    Some(params.get("next")).filter(is_own).unwrap_or(ROOT)
+}
+
+fn origin_of(headers: &HeaderMap) -> &str {
+    headers.get(header::ORIGIN).and_then(|origin| origin.to_str().ok()).unwrap_or_default()
+}
+
+/// The origin shows whether the browser uses TLS, also if a proxy ends it.
+fn secure_attribute(origin: &str) -> &'static str {
+    if origin.starts_with("https:") { "; Secure" } else { "" }
+}
+
+fn cookie_value<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a [u8]> {
+    // Other programs on the same host may have set cookies that are not text.
+    let mut cookies =
+        headers.get_all(header::COOKIE).iter().flat_map(|line| line.as_bytes().split(|byte| *byte == b';'));
+    cookies.find_map(|cookie| cookie.trim_ascii().strip_prefix(name.as_bytes())?.strip_prefix(b"="))
 }

@@ -47,6 +47,7 @@ use crate::cluster_config::version::ClusterVersion;
 use crate::codec::pb;
 use crate::console::{self, ConsoleSettings};
 use crate::ids::{GroupId, PartitionCount, RegionName};
+use crate::issuers::Issuers;
 use crate::node::settings::{ClusterSource, Founder, NodeSettings};
 use crate::peer_proto::v1;
 use crate::peers::Peers;
@@ -217,12 +218,15 @@ impl Node {
             hosts: settings.console_hosts.clone(),
             generate_secret: identity::secret,
         };
-        let start_pages = |services, tasks: &mut _| console::start(services, console, tasks);
+        let issuers = Issuers::start(&settings.issuers, &settings.data_dir, &mut tasks);
+        let provider = issuers.login_provider();
+        let start_pages = |services, tasks: &mut _| console::start(services, console, provider, tasks);
         let serve = api::serve(
             listeners,
             router,
             Arc::clone(&cluster),
             (api_settings, settings.console_hosts),
+            issuers,
             start_pages,
             stop,
         );

@@ -10,6 +10,7 @@ use crate::cluster_config::state::AllowedTenants;
 use crate::cluster_config::version::ClusterVersion;
 use crate::console::ConsoleMode;
 use crate::ids::{HomeId, PartitionCount, RegionName};
+use crate::issuers::IssuerSettings;
 use crate::peer_proto::v1::Facts;
 use crate::policy::Severity;
 use crate::tls::PortTls;
@@ -37,6 +38,8 @@ pub struct NodeSettings {
     pub console: ConsoleMode,
     /// Host names under which browsers reach the console.
     pub console_hosts: Vec<String>,
+    /// The issuers whose JWTs identify callers.
+    pub issuers: Vec<IssuerSettings>,
     /// The node number, unique in the cluster and never reused.
     pub node_id: u64,
     /// How the node gets its cluster.

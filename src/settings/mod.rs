@@ -117,6 +117,10 @@ pub(crate) struct Settings {
     #[arg(long, env = "HOLDFAST_CONSOLE_HOSTS", hide_env_values = true, value_name = "NAMES", value_delimiter = ',')]
     pub(crate) console_hosts: Option<Vec<String>>,
 
+    /// TOML file with the issuers whose JWTs identify services, and at which people log in to the console
+    #[arg(long, env = "HOLDFAST_ISSUERS_FILE", hide_env_values = true, value_name = "FILE")]
+    pub(crate) issuers_file: Option<PathBuf>,
+
     /// Whether `health_listen` serves `/metrics`, which has the names of tenants and endpoints
     #[arg(long, env = "HOLDFAST_HEALTH_METRICS", hide_env_values = true, value_name = "BOOL")]
     #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
@@ -293,6 +297,7 @@ impl Settings {
             auth: self.auth.or(other.auth),
             console: self.console.or(other.console),
             console_hosts: self.console_hosts.or(other.console_hosts),
+            issuers_file: self.issuers_file.or(other.issuers_file),
             health_metrics: self.health_metrics.or(other.health_metrics),
             insecure: self.insecure.or(other.insecure),
             region: self.region.or(other.region),

@@ -59,6 +59,7 @@ fn without_default(name: &str) -> &'static str {
         "console" => {
             "`act` with `auth = \"require\"`, else `read` on loopback, else `off`: see [the console](../guides/console.md)"
         }
+        "issuers_file" => "none: no [JWTs](access.md#jwts)",
         "advertise" => "`listen`",
         "peer_advertise" => "`peer_listen`",
         "tls" | "peer_tls" => "`require` if one of its files is set, else `off`: see [TLS](tls.md)",

@@ -5,8 +5,10 @@ use std::path::PathBuf;
 
 use crate::api::AuthMode;
 use crate::console::ConsoleMode;
-use crate::settings::Settings;
+use crate::files;
+use crate::issuers::IssuerSettings;
 use crate::settings::resolve::{SettingsError, parsed, required};
+use crate::settings::{MAX_FILE_BYTES, Settings};
 use crate::tls::{PortTls, TlsFiles, TlsMode, TrustedCallers};
 
 // After an error in one of these groups, the other settings are checked without all of the group.
@@ -84,6 +86,15 @@ pub(super) fn console(
         }
         None => Ok((mode, hosts)),
     }
+}
+
+/// Reads the issuers file.
+pub(super) fn issuers(settings: &Settings) -> Result<Vec<IssuerSettings>, SettingsError> {
+    let Some(path) = &settings.issuers_file else { return Ok(Vec::new()) };
+    files::read_text(path, MAX_FILE_BYTES)
+        .map_err(|error| error.to_string())
+        .and_then(|text| IssuerSettings::parse_all(&text))
+        .map_err(|why| SettingsError::value("issuers_file", &path.to_string_lossy(), why))
 }
 
 fn client_tls(settings: &Settings) -> Result<PortTls, SettingsError> {

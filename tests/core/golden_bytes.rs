@@ -181,7 +181,8 @@ fn whole_regions() {
 #[test]
 fn credentials() {
     let decode = |bytes: &[u8]| credentials::decode(Bytes::copy_from_slice(bytes));
-    for (name, value) in ["credential-v1-token", "credential-v1-certificate"].into_iter().zip(samples::credentials()) {
+    let names = ["credential-v1-token", "credential-v1-certificate", "credential-v1-subject", "credential-v1-group"];
+    for (name, value) in names.into_iter().zip([samples::credentials(), samples::jwt_credentials()].concat()) {
         frozen(name, &value, &credentials::encode(&value), decode);
         versioned(name, &credentials::encode(&value), decode);
         assert_eq!(keys::credential(&value.name), b"\x7fshop");
@@ -350,6 +351,8 @@ fn every_file_is_read() {
         "batch-v1.hex",
         "bounds-v1.hex",
         "credential-v1-certificate.hex",
+        "credential-v1-group.hex",
+        "credential-v1-subject.hex",
         "credential-v1-token.hex",
         "entry-v1-batch.hex",
         "entry-v1-blank.hex",

@@ -6,7 +6,7 @@ use holdfast::cluster_config::Signature;
 use holdfast::cluster_config::access::Role;
 use holdfast::cluster_config::audit::{AuditAction, AuditEntry};
 use holdfast::cluster_config::command::{LimitChange, LimitChanges, PolicySource, PolicySummary, TenantLimits};
-use holdfast::cluster_config::credentials::{Credential, Proof, TenantScope};
+use holdfast::cluster_config::credentials::{Credential, IssuedName, Proof, TenantScope};
 use holdfast::cluster_config::regions::{self, Failover, RegionEntry, RegionState, Regions};
 use holdfast::cluster_config::replication_limits::{ReplicationLimitChanges, ReplicationLimits};
 use holdfast::cluster_config::state::{Revision, RevisionPolicy, Tenant};
@@ -15,8 +15,8 @@ use holdfast::codec::batch::{Batch, GlobalOperation, KeyOperation, LogOperation}
 use holdfast::codec::pb;
 use holdfast::codec::token::Claims;
 use holdfast::ids::{
-    CertificateName, CredentialName, Digest, EndpointName, Epoch, FencingToken, Fingerprint, HomeId, IdempotencyKey,
-    Nonce, PartitionId, PolicyName, RecordKey, RegionName, TenantId,
+    CertificateName, ClaimValue, CredentialName, Digest, EndpointName, Epoch, FencingToken, Fingerprint, HomeId,
+    IdempotencyKey, IssuerName, Nonce, PartitionId, PolicyName, RecordKey, RegionName, TenantId,
 };
 use holdfast::reservation::command::{ClaimScope, CommandKind, Complete, Doubt, KeyCommand, KeyVerdict, Reserve};
 use holdfast::reservation::record::{
@@ -488,6 +488,16 @@ pub(crate) fn credentials() -> [Credential; 2] {
         token.clone(),
         Credential { proof, role: Role::Worker, tenants: TenantScope::All, expires_at_unix_ms: None, ..token },
     ]
+}
+
+/// The roles of a subject and of a group.
+pub(crate) fn jwt_credentials() -> [Credential; 2] {
+    let [_, bound] = credentials();
+    let issued = IssuedName {
+        issuer: IssuerName::parse("k8s").expect("a name"),
+        name: ClaimValue::parse("cart").expect("a name"),
+    };
+    [Proof::Subject(issued.clone()), Proof::Group(issued)].map(|proof| Credential { proof, ..bound.clone() })
 }
 
 /// A batch that creates a credential and revokes it.

@@ -8,6 +8,7 @@ pub(crate) const LAYERS: &[&[&str]] = &[
     &["node"],
     &["console"],
     &["api", "gateway"],
+    &["issuers"],
     &["server"],
     &["router"],
     &["region"],
@@ -81,8 +82,9 @@ pub(crate) const FOREIGN: &[(&str, &[&str])] = &[
     ("axum", &["api", "console", "gateway"]),
     ("maud", &["console"]),
     ("pulldown_cmark", &["console", "governance"]),
-    ("hyper", &["api", "gateway", "server", "cli"]),
-    ("hyper_util", &["api", "gateway", "server", "cli"]),
+    ("hyper", &["api", "gateway", "issuers", "server", "cli"]),
+    ("hyper_util", &["api", "gateway", "issuers", "server", "cli"]),
+    ("jsonwebtoken", &["issuers"]),
     (
         "tonic",
         &[

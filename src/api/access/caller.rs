@@ -20,6 +20,7 @@ use crate::api::error::ApiError;
 use crate::cluster_config::access::{AccessRefusal, Permission};
 use crate::cluster_config::credentials::Proof;
 use crate::ids::CredentialName;
+use crate::issuers::VerifiedJwt;
 use crate::telemetry::metrics;
 use crate::{clock, limits};
 
@@ -65,6 +66,12 @@ impl Caller {
         Arc::clone(&caller.gate).identify(identity, caller.address, Some(permission)).await
     }
 
+    /// The same sender with the ID token of its login, if that has the permission.
+    pub(crate) async fn with_jwt(&self, jwt: VerifiedJwt, permission: Permission) -> Result<Self, ApiError> {
+        let Some(caller) = &self.0 else { return Ok(self.clone()) };
+        Arc::clone(&caller.gate).identify(Identity::Jwt(Arc::new(jwt)), caller.address, Some(permission)).await
+    }
+
     /// Whether this node may lack the revocation of the caller's credential, because it is recovering from a crash.
     pub(crate) fn may_be_revoked(&self) -> bool {
         self.0
@@ -72,9 +79,11 @@ impl Caller {
             .is_some_and(|caller| caller.gate.is_enforced && caller.gate.may_be_outdated_for(&caller.identity))
     }
 
-    /// The caller's name, unless `auth` is off.
+    /// The caller's name, unless `auth` is off: the holder of its JWT, else that of its credential.
     pub(crate) fn name(&self) -> Option<&str> {
-        Some(self.0.as_ref()?.name.as_ref().map_or(UNAUTHENTICATED, CredentialName::as_str))
+        let caller = self.0.as_ref()?;
+        let credential = caller.name.as_ref().map_or(UNAUTHENTICATED, CredentialName::as_str);
+        Some(caller.identity.jwt().map_or(credential, |jwt| jwt.holder.as_str()))
     }
 
     /// Whether the caller has no credential where one is required, so that it reaches public paths only.
@@ -99,7 +108,9 @@ impl Caller {
     /// gets its own, definite refusal.
     pub(in crate::api) async fn session_expired(self) {
         let Some(caller) = self.0.filter(|caller| caller.gate.is_enforced) else { return std::future::pending().await };
-        while caller.decide(Permission::FinishGrant, None).is_ok() {
+        while caller.decide(Permission::FinishGrant, None).is_ok()
+            && caller.identity.jwt().is_none_or(|jwt| jwt.check(0, clock::wall_unix_ms()).is_ok())
+        {
             tokio::time::sleep(SESSION_CHECK_PERIOD).await;
         }
         tokio::time::sleep(SESSION_CHECK_PERIOD).await;
@@ -138,7 +149,7 @@ impl Caller {
 impl CheckedCaller {
     fn decide(&self, permission: Permission, tenant: Option<&str>) -> Result<(), AccessRefusal> {
         let config = self.gate.router.region().cluster_config();
-        self.identity.credential(&config.credentials)?.authorize(permission, tenant, clock::wall_unix_ms())
+        self.identity.authorize(&config.credentials, permission, tenant, clock::wall_unix_ms())
     }
 }
 

@@ -1,13 +1,15 @@
-//! What a request presents to say who sends it: a token, a client certificate, or the socket that it came through.
+//! What a request presents to say who sends it: a token, a JWT, a client certificate, or the socket that it came through.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, LazyLock};
 
-use http::{HeaderMap, HeaderValue, header};
+use http::{HeaderMap, header};
 
-use crate::cluster_config::access::{AccessRefusal, Role};
+use crate::cluster_config::access::{AccessRefusal, Permission, Role};
 use crate::cluster_config::credentials::{Credential, CredentialSet, Proof, TenantScope};
 use crate::ids::{CertificateName, CredentialName, Digest};
+use crate::issuers::{VerifiedJwt, is_jwt};
+use crate::limits;
 use crate::server::Remote;
 
 /// The name in the audit log of callers on the Unix socket. No credential can have it.
@@ -31,6 +33,7 @@ pub(in crate::api) enum Origin {
 pub(super) enum Identity {
     AdminSocket,
     Token(Proof),
+    Jwt(Arc<VerifiedJwt>),
     Certificate(Arc<[Proof]>),
     /// Nothing, for this reason.
     Missing(AccessRefusal),
@@ -57,24 +60,51 @@ impl Identity {
     /// token must not lend its own role to it.
     pub(super) fn of(origin: &Origin, headers: &HeaderMap) -> Self {
         let Origin::Network { certificate, .. } = origin else { return Self::AdminSocket };
-        let mut values = headers.get_all(header::AUTHORIZATION).iter();
-        match (values.next().map(parse_bearer), values.next()) {
-            (None, _) if certificate.is_empty() => Self::Missing(AccessRefusal::NoCredentials),
-            (None, _) => Self::Certificate(Arc::clone(certificate)),
-            (Some(Some(proof)), None) => Self::Token(proof),
-            (Some(_), _) => Self::Missing(AccessRefusal::Malformed),
+        if headers.contains_key(header::AUTHORIZATION) {
+            let proof = bearer_token(headers).and_then(Proof::from_token);
+            return proof.map_or(Self::Missing(AccessRefusal::Malformed), Self::Token);
+        }
+        if certificate.is_empty() {
+            Self::Missing(AccessRefusal::NoCredentials)
+        } else {
+            Self::Certificate(Arc::clone(certificate))
         }
     }
 
-    /// The sender's credential. Of a certificate, the first name that has one counts.
+    /// The sender's credential. Of a certificate or a JWT, that of the first name that has one.
     pub(super) fn credential<'a>(&self, known: &'a CredentialSet) -> Result<&'a Credential, AccessRefusal> {
         let find = |proof| known.proved_by(proof).map(Arc::as_ref);
         match self {
             Self::AdminSocket => Ok(&LOCAL_OPERATOR),
             Self::Token(proof) => find(proof).ok_or(AccessRefusal::UnknownToken),
             Self::Certificate(names) => names.iter().find_map(find).ok_or(AccessRefusal::UnknownCertificate),
+            Self::Jwt(jwt) => jwt.proofs.iter().find_map(find).ok_or(AccessRefusal::UnknownSubject),
             Self::Missing(refusal) => Err(*refusal),
         }
+    }
+
+    /// The sender's JWT, if that identifies it.
+    pub(super) fn jwt(&self) -> Option<&VerifiedJwt> {
+        if let Self::Jwt(jwt) = self { Some(jwt.as_ref()) } else { None }
+    }
+
+    /// Decides on a call. A JWT may do what the credential of its subject or of any of its groups allows.
+    pub(super) fn authorize(
+        &self,
+        known: &CredentialSet,
+        permission: Permission,
+        tenant: Option<&str>,
+        now_unix_ms: u64,
+    ) -> Result<(), AccessRefusal> {
+        let Some(jwt) = self.jwt() else { return self.credential(known)?.authorize(permission, tenant, now_unix_ms) };
+        let grace_ms = if permission.outlasts_expiry() { limits::CREDENTIAL_GRACE_MS } else { 0 };
+        jwt.check(grace_ms, now_unix_ms).map_err(AccessRefusal::Jwt)?;
+        let mut first_refusal = None;
+        for credential in jwt.proofs.iter().filter_map(|proof| known.proved_by(proof)) {
+            let Err(refusal) = credential.authorize(permission, tenant, now_unix_ms) else { return Ok(()) };
+            first_refusal = first_refusal.or(Some(refusal));
+        }
+        Err(first_refusal.unwrap_or(AccessRefusal::UnknownSubject))
     }
 }
 
@@ -87,10 +117,16 @@ static LOCAL_OPERATOR: LazyLock<Credential> = LazyLock::new(|| Credential {
     expires_at_unix_ms: None,
 });
 
-/// Parses `Bearer TOKEN` (RFC 6750 section 2.1).
-fn parse_bearer(value: &HeaderValue) -> Option<Proof> {
-    let (scheme, token) = value.to_str().ok()?.split_once(' ')?;
-    Proof::from_token(token.trim()).filter(|_| scheme.eq_ignore_ascii_case("bearer"))
+/// The JWT of a request, which has to be verified. On the Unix socket none counts.
+pub(super) fn presented_jwt<'a>(origin: &Origin, headers: &'a HeaderMap) -> Option<&'a str> {
+    bearer_token(headers).filter(|token| is_jwt(token) && matches!(origin, Origin::Network { .. }))
+}
+
+/// Parses `Bearer TOKEN` (RFC 6750 section 2.1), if the header is there once.
+fn bearer_token(headers: &HeaderMap) -> Option<&str> {
+    let mut values = headers.get_all(header::AUTHORIZATION).iter();
+    let (scheme, token) = values.next()?.to_str().ok()?.split_once(' ')?;
+    (values.next().is_none() && scheme.eq_ignore_ascii_case("bearer")).then_some(token.trim())
 }
 
 #[cfg(test)]
@@ -109,7 +145,9 @@ mod tests {
         match Identity::of(&origin, &headers) {
             Identity::Token(proof) => Some(proof),
             Identity::Missing(_) => None,
-            other @ (Identity::AdminSocket | Identity::Certificate(_)) => panic!("the header is ignored: {other:?}"),
+            other @ (Identity::AdminSocket | Identity::Jwt(_) | Identity::Certificate(_)) => {
+                panic!("the header is ignored: {other:?}")
+            }
         }
     }
 

@@ -1,6 +1,6 @@
 //! `holdfast ctl token`: creates, lists and revokes credentials. A token is generated here, and only its SHA-256 is sent.
 
-use anyhow::Context as _;
+use anyhow::{Context as _, anyhow};
 use holdfast_client::proto::v1;
 use holdfast_client::proto::v1::create_credential_request::Proof;
 use rand::TryRngCore as _;
@@ -34,25 +34,26 @@ Examples:
         #[arg(long, value_name = "DURATION", default_value = "90d")]
         expires: Span,
     },
-    /// Give a role to callers whose client certificate has a name. They need no token
+    /// Give a role to callers whose client certificate or JWT has a name. They need no access token
     #[command(after_help = "\
-Example:
-  holdfast ctl token bind shop --certificate-name spiffe://example.org/shop --role service --tenant acme")]
+Examples:
+  holdfast ctl token bind shop --certificate-name spiffe://example.org/shop --role service --tenant acme
+  holdfast ctl token bind cart --issuer k8s --subject system:serviceaccount:shop:cart --role service --tenant acme
+  holdfast ctl token bind on-call --issuer company --group payments-sre --role operator")]
     Bind {
         #[command(flatten)]
         credential: CredentialArgs,
 
-        /// A DNS or URI name among the certificate's subject alternative names
-        #[arg(long, value_name = "NAME")]
-        certificate_name: String,
+        #[command(flatten)]
+        bound: BoundNameArgs,
 
         /// How long the name has the role, at most 400d. Without it, until it is revoked
         #[arg(long, value_name = "DURATION")]
         expires: Option<Span>,
     },
-    /// List the tokens and certificate names, with their roles
+    /// List the tokens and bound names, with their roles
     List,
-    /// Revoke a token, or the role of a certificate name, also in open sessions
+    /// Revoke a token, or the role of a bound name, also in open sessions
     Revoke {
         /// Name of the credential
         name: String,
@@ -84,6 +85,39 @@ pub(super) struct CredentialArgs {
     signed: OptionalSignatureArgs,
 }
 
+/// The name that gets a role.
+#[derive(Debug, clap::Args)]
+pub(super) struct BoundNameArgs {
+    /// A DNS or URI name among the certificate's subject alternative names
+    #[arg(long, value_name = "NAME")]
+    certificate_name: Option<String>,
+
+    /// The issuer of the JWTs, by its name in the issuers file of the nodes
+    #[arg(long, value_name = "NAME")]
+    issuer: Option<String>,
+
+    /// The subject of the JWTs
+    #[arg(long, value_name = "NAME")]
+    subject: Option<String>,
+
+    /// A group in the JWTs
+    #[arg(long, value_name = "NAME")]
+    group: Option<String>,
+}
+
+impl BoundNameArgs {
+    fn into_proof(self) -> Result<Proof, CommandError> {
+        match (self.certificate_name, self.issuer, self.subject, self.group) {
+            (Some(name), None, None, None) => Ok(Proof::CertificateName(name)),
+            (None, Some(issuer), Some(name), None) => Ok(Proof::Subject(v1::IssuedName { issuer, name })),
+            (None, Some(issuer), None, Some(name)) => Ok(Proof::Group(v1::IssuedName { issuer, name })),
+            _ => Err(CommandError::usage(anyhow!(
+                "set either --certificate-name, or --issuer with --subject or --group"
+            ))),
+        }
+    }
+}
+
 /// Runs the command.
 pub(super) async fn run(node: &NodeConnection, output: Output, command: TokenCommand) -> Result<Exit, CommandError> {
     match command {
@@ -100,8 +134,8 @@ pub(super) async fn run(node: &NodeConnection, output: Output, command: TokenCom
             ));
             output.print(&format!("{token}\n"), &output::merge_json(document(&created), json!({ "token": token })))
         }
-        TokenCommand::Bind { credential, certificate_name, expires } => {
-            let created = create(node, credential, Proof::CertificateName(certificate_name), expires).await?;
+        TokenCommand::Bind { credential, bound, expires } => {
+            let created = create(node, credential, bound.into_proof()?, expires).await?;
             output.print(&table(std::slice::from_ref(&created)), &document(&created))
         }
         TokenCommand::List => {
@@ -177,8 +211,13 @@ fn expiry(credential: &v1::Credential) -> String {
 fn table(credentials: &[v1::Credential]) -> String {
     let rows = credentials.iter().map(|one| {
         let tenants = if one.all_tenants { "(all)".to_owned() } else { one.tenants.join(",") };
-        let proof = if one.certificate_name.is_empty() { "token" } else { &one.certificate_name };
-        [one.name.clone(), one.role.clone(), tenants, proof.to_owned(), expiry(one)]
+        let proof = match (&one.subject, &one.group) {
+            (Some(subject), _) => format!("subject {} of {}", subject.name, subject.issuer),
+            (None, Some(group)) => format!("group {} of {}", group.name, group.issuer),
+            (None, None) if one.certificate_name.is_empty() => "token".to_owned(),
+            (None, None) => one.certificate_name.clone(),
+        };
+        [one.name.clone(), one.role.clone(), tenants, proof, expiry(one)]
     });
     output::columns(["name", "role", "tenants", "presents", "expires"], rows)
 }
@@ -190,6 +229,9 @@ fn document(credential: &v1::Credential) -> Value {
         "tenants": credential.tenants,
         "all_tenants": credential.all_tenants,
         "certificate_name": Some(&credential.certificate_name).filter(|name| !name.is_empty()),
+        "issuer": credential.subject.as_ref().or(credential.group.as_ref()).map(|issued| &issued.issuer),
+        "subject": credential.subject.as_ref().map(|subject| &subject.name),
+        "group": credential.group.as_ref().map(|group| &group.name),
         "expires_at_unix_ms": credential.expires_at_unix_ms,
     })
 }

@@ -23,13 +23,13 @@ pub(super) fn create(state: &ClusterConfig, new: &Credential, now: LogTime) -> C
         if *known != (Credential { expires_at_unix_ms: known.expires_at_unix_ms, ..new.clone() }) {
             return refused(format!("the name {} is in use: choose another one, or revoke that credential", new.name));
         }
-        // The role of a certificate name is renewed in this way. For a token it is a resend, which does not prolong it.
+        // The role of a bound name is renewed in this way. For a token it is a resend, which does not prolong it.
         if *known == *new || matches!(new.proof, Proof::Token(_)) {
             return ConfigDecision::unchanged(ConfigReply::Done);
         }
     }
     if let Some(known) = credentials.proved_by(&new.proof) {
-        return refused(format!("{} has the same token or certificate name: revoke it first", known.name));
+        return refused(format!("{} has the same token or bound name: revoke it first", known.name));
     }
     if credentials.len() >= limits::MAX_CREDENTIALS {
         return refused(format!(
@@ -71,6 +71,8 @@ fn audit_record(action: AuditAction, credential: &Credential) -> AuditRecord {
     let proof = match proof {
         Proof::Token(_) => "token".to_owned(),
         Proof::Certificate(name) => format!("certificate {name}"),
+        Proof::Subject(subject) => format!("subject {} of {}", subject.name, subject.issuer),
+        Proof::Group(group) => format!("group {} of {}", group.name, group.issuer),
     };
     AuditRecord { action, target: format!("credential {name}"), detail: format!("{proof}; role {role}; {tenants}") }
 }

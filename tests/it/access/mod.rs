@@ -1,7 +1,8 @@
 //! Tokens and roles on real nodes: `matrix` calls every method with every role, `tokens` follows tokens on one node, and
-//! `cluster` on several. `reads` has the audit of stored data.
+//! `cluster` on several. `reads` has the audit of stored data, `jwts` the tokens of an issuer.
 
 pub(crate) mod cluster;
+mod jwts;
 mod matrix;
 mod reads;
 mod tokens;

@@ -518,6 +518,7 @@ fn settings(plan: &RegionFile, spot: &Founder, data_dir: PathBuf, setting: &Sett
         // Its reports have the counters of the process, which differ between two runs of a seed.
         console: holdfast::console::ConsoleMode::Off,
         console_hosts: Vec::new(),
+        issuers: Vec::new(),
         data_dir,
         listen: spot.api.parse()?,
         peer_listen: Some(spot.peer.parse()?),
