@@ -49,6 +49,9 @@ insecure: false
 # addresses, the data directory, the node's certificate and the shape of the cluster are set by the chart, and refused here.
 settings: {}
 
+# Issuers of JWTs for services and for logins to the console, by name, with the fields in docs/reference/access.md.
+issuers: {}
+
 # An update replaces one pod at a time, and an admission policy stops it while another node is down. The policy is cluster-scoped. If you
 # may not create it, set this: an update then replaces no pod, and you evict one after the other.
 manualUpdates: false
@@ -88,6 +91,8 @@ gateway:
   replicas: 2
   # A Secret whose key `token` has a token of the role `service`.
   tokenSecret: ""
+  # In place of tokenSecret: presents a token of pod.serviceAccountName for this audience. Needs Kubernetes among `issuers`.
+  tokenAudience: ""
   # A Secret with tls.crt and tls.key, for clients of the gateway.
   tlsSecret: ""
   # Serves clients without TLS, for an ingress or a mesh that provides it.

@@ -146,7 +146,8 @@ def test_every_setting_is_in_the_schema_or_set_by_the_chart(holdfast: Path) -> N
     offered = set(schema["properties"]["settings"]["properties"])
     created = render(EXAMPLE, {"cluster": {"create": True, "homes": ["eu", "us"]}})
     files = [*find(created, "ConfigMap", "holdfast")["data"].values()]
-    files += find(render(EXAMPLE), "ConfigMap", "holdfast")["data"].values()
+    issuers = {"issuers": {"k8s": {"url": "https://127.0.0.1:1", "audience": "holdfast"}}}
+    files.append(find(render(EXAMPLE, issuers), "ConfigMap", "holdfast")["data"]["node.toml"])
     written = {name for file in files for name in tomllib.loads(file)}
     variables = pods_of(created)["node"]["containers"][0]["env"]
     written |= {each["name"].removeprefix("HOLDFAST_").lower() for each in variables}
@@ -173,6 +174,24 @@ def test_the_program_accepts_two_regions_and_a_witness(holdfast: Path, tmp_path:
         (tmp_path / name).write_text(text)
     files = ["--config=node.toml", "--region-file=region.toml", "--data-dir=data"]
     run([holdfast, "server", "--check", "--node-id=7", *files], cwd=tmp_path)
+
+
+def test_nodes_get_the_issuers_and_the_gateway_a_token_of_its_account(holdfast: Path, tmp_path: Path) -> None:
+    issuer = {"url": "https://127.0.0.1:1", "audience": "holdfast"}
+    issuers = {"issuers": {"k8s": issuer, "company": {**issuer, "login": True, "scopes": ["email", "groups"]}}}
+    gateway = {"gateway": {"tokenSecret": "", "tokenAudience": "holdfast"}, "pod": {"serviceAccountName": "store"}}
+    assert "needs issuers" in helm_template(EXAMPLE, gateway).stderr
+    pod = find(render(EXAMPLE, gateway, issuers), "Deployment", "holdfast-gateway")["spec"]["template"]["spec"]
+    (volume,) = (each for each in pod["volumes"] if each["name"] == "token")
+    assert volume["projected"]["sources"][0]["serviceAccountToken"]["audience"] == "holdfast"
+
+    objects, changed = render(TRIAL, issuers), render(TRIAL, issuers, {"issuers": {"k8s": {"audience": "other"}}})
+    assert find(objects, "StatefulSet", "holdfast") != find(changed, "StatefulSet", "holdfast"), "the nodes restart"
+    for name, text in find(objects, "ConfigMap", "holdfast")["data"].items():
+        (tmp_path / name).write_text(text.replace("/etc/holdfast/settings/", ""))
+    assert tomllib.loads((tmp_path / "issuers.toml").read_text()) == issuers["issuers"]
+    addresses = ["--advertise=127.0.0.1:7400", "--peer-advertise=127.0.0.1:7401"]
+    run([holdfast, "server", "--check", "--node-id=1", "--config=node.toml", "--data-dir=d", *addresses], cwd=tmp_path)
 
 
 def test_the_values_of_the_guide_can_be_used_as_printed(tmp_path: Path) -> None:

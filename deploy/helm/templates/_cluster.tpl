@@ -78,6 +78,10 @@ peer_tls_client_ca = "/etc/holdfast/tls/ca.crt"
 peer_names = [{{ include "holdfast.nodeName" . | quote }}]
 {{- end }}
 insecure = {{ .Values.insecure }}
+{{- with .Values.issuers }}
+# Its checksum, so that a change restarts the nodes: {{ toToml . | sha256sum }}
+issuers_file = "/etc/holdfast/settings/issuers.toml"
+{{- end }}
 {{- $defaults := dict "on_lost_disk" "rejoin" "auth" (ternary "off" "require" .Values.insecure) }}
 {{- range $name, $value := mergeOverwrite $defaults .Values.settings }}
 {{ $name }} = {{ toJson $value }}
@@ -91,7 +95,7 @@ nodes = {{ include "holdfast.addresses" (list . 7400) }}
 {{- if .Values.tls.secretName }}
 store_tls = { ca = "/etc/holdfast/ca/ca.crt", server_name = {{ include "holdfast.nodeName" . | quote }} }
 {{- end }}
-{{- if .Values.gateway.tokenSecret }}
+{{- if or .Values.gateway.tokenSecret .Values.gateway.tokenAudience }}
 token_file = "/etc/holdfast/token/token"
 {{- end }}
 {{- if .Values.gateway.tlsSecret }}

@@ -87,8 +87,11 @@
 {{- if not .config }}
 {{- fail "set gateway.config to TOML with at least one [[route]]" }}
 {{- end }}
-{{- if not (or .tokenSecret $values.insecure) }}
-{{- fail "set gateway.tokenSecret to a Secret with a token of the role service" }}
+{{- if and .tokenAudience (or .tokenSecret (not $values.issuers) (not $values.pod.serviceAccountName)) }}
+{{- fail "gateway.tokenAudience replaces gateway.tokenSecret, and needs issuers and pod.serviceAccountName" }}
+{{- end }}
+{{- if not (or .tokenSecret .tokenAudience $values.insecure) }}
+{{- fail "set gateway.tokenSecret to a Secret with a token of the role service, or set gateway.tokenAudience" }}
 {{- end }}
 {{- if not (or .tlsSecret .insecure $values.insecure) }}
 {{- fail "set gateway.tlsSecret to a Secret with tls.crt and tls.key, or gateway.insecure=true if an ingress or a mesh provides TLS" }}

@@ -75,7 +75,7 @@ spec:
             {{- if .Values.tls.secretName }}
             - { name: ca, mountPath: /etc/holdfast/ca, readOnly: true }
             {{- end }}
-            {{- if .Values.gateway.tokenSecret }}
+            {{- if or .Values.gateway.tokenSecret .Values.gateway.tokenAudience }}
             - { name: token, mountPath: /etc/holdfast/token, readOnly: true }
             {{- end }}
             {{- if .Values.gateway.tlsSecret }}
@@ -91,6 +91,13 @@ spec:
         {{- end }}
         {{- with .Values.gateway.tokenSecret }}
         {{- include "holdfast.secretVolume" (list "token" . "token") | nindent 8 }}
+        {{- end }}
+        {{- with .Values.gateway.tokenAudience }}
+        - name: token
+          projected:
+            sources:
+              # Renewed with a fifth of its time left, so it outlasts over four hours without the API server.
+              - serviceAccountToken: { path: token, audience: {{ quote . }}, expirationSeconds: 86400 }
         {{- end }}
         {{- with .Values.gateway.tlsSecret }}
         {{- include "holdfast.secretVolume" (list "tls" . "tls.crt" "tls.key") | nindent 8 }}

@@ -3,6 +3,10 @@ kind: ConfigMap
 metadata:
   {{- include "holdfast.metadata" (list . "" "node") | nindent 2 }}
 data:
+  {{- with .Values.issuers }}
+  issuers.toml: |
+    {{- toToml . | trim | nindent 4 }}
+  {{- end }}
   node.toml: |
     {{- include "holdfast.nodeSettings" . | nindent 4 }}
     region = {{ quote .Values.region }}

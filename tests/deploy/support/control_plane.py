@@ -23,16 +23,19 @@ class ControlPlane:
         programs = _install(version)
         key, certificate, tokens = directory / "key.pem", directory / "certificate.pem", directory / "tokens.csv"
         request = "req -x509 -newkey rsa:2048 -noenc -subj /CN=kubernetes -addext subjectAltName=IP:127.0.0.1"
+        # rustls refuses a server whose certificate is that of a CA.
+        request += " -addext basicConstraints=critical,CA:FALSE"
         run([need_program("openssl"), *request.split(), "-keyout", key, "-out", certificate])
         users = {name: secrets.token_hex() for name in ["admin", "system:kube-controller-manager"]}
         rows = [f"{token},{name},{name}" + f",{_ADMINISTRATORS}" * (name == "admin") for name, token in users.items()]
         tokens.write_text("\n".join(rows))
         port = free_port()
-        self._url = f"https://127.0.0.1:{port}"
+        self.url = f"https://127.0.0.1:{port}"
+        self.certificate = certificate
         self._tls = ssl.create_default_context(cafile=certificate)
         self._token = users["admin"]
         self._kubeconfig, manager = (
-            _write_kubeconfig(directory / f"kubeconfig-{index}", self._url, certificate, token)
+            _write_kubeconfig(directory / f"kubeconfig-{index}", self.url, certificate, token)
             for index, token in enumerate(users.values())
         )
 
@@ -49,10 +52,10 @@ class ControlPlane:
         ]
         flags += [f"--tls-cert-file={certificate}", f"--tls-private-key-file={key}", f"--token-auth-file={tokens}"]
         flags += [f"--service-account-key-file={key}", f"--service-account-signing-key-file={key}"]
-        flags += [f"--service-account-issuer={self._url}", "--authorization-mode=Node,RBAC"]
+        flags += [f"--service-account-issuer={self.url}", "--authorization-mode=Node,RBAC"]
         # The controllers that would undo what these plugins do are not started.
         flags += ["--disable-admission-plugins=TaintNodesByCondition,StorageObjectInUseProtection"]
-        processes.start("apiserver", [programs / "kube-apiserver", *flags])
+        self.api_server = processes.start("apiserver", [programs / "kube-apiserver", *flags])
         wait_until("the API server", lambda: self.request("GET", "/readyz").status == 200, 300)
 
         shared = ["--secure-port=0", "--leader-elect=false"]
@@ -64,7 +67,7 @@ class ControlPlane:
         """Returns a refusal too. The body of PATCH is a merge patch."""
         kind = "application/merge-patch+json" if method == "PATCH" else "application/json"
         headers = {"Authorization": f"Bearer {self._token}", "Content-Type": kind}
-        return call(method, self._url + path, body, headers, self._tls)
+        return call(method, self.url + path, body, headers, self._tls)
 
     def api(self, method: str, path: str, body: object = None) -> Object:
         response = self.request(method, path, body)
