@@ -20,6 +20,7 @@ fn generate_messages() -> Result<(), Box<dyn Error>> {
         log,
         "log/v1/common.proto",
         "log/v1/home.proto",
+        "log/v1/protection.proto",
         "log/v1/registration.proto",
         "log/v1/traffic.proto",
         peer,

@@ -8,6 +8,7 @@ pub mod clock;
 pub mod cluster_config;
 pub mod codec;
 pub mod console;
+pub mod encryption;
 pub mod files;
 pub mod gateway;
 pub mod global_groups;

@@ -2,6 +2,7 @@
 
 mod inventory;
 mod issuers;
+mod protection;
 mod read_audit;
 mod reconciliation;
 mod registration;
@@ -11,6 +12,7 @@ use std::ops::RangeInclusive;
 
 pub use self::inventory::*;
 pub use self::issuers::*;
+pub use self::protection::*;
 pub use self::read_audit::*;
 pub use self::reconciliation::*;
 pub use self::registration::*;

@@ -17,6 +17,7 @@ pub mod key_response;
 mod leader_search;
 pub mod membership_changes;
 pub mod node_versions;
+pub mod protection;
 pub(crate) mod proto_convert;
 pub(crate) mod quorum_rules;
 pub mod region_membership;

@@ -49,6 +49,9 @@ insecure: false
 # addresses, the data directory, the node's certificate and the shape of the cluster are set by the chart, and refused here.
 settings: {}
 
+# A Secret whose key `root.key` has the root keys of docs/guides/personal-data.md. Only nodes get it, and read it when they start.
+rootKeySecret: ""
+
 # Issuers of JWTs for services and for logins to the console, by name, with the fields in docs/reference/access.md.
 issuers: {}
 

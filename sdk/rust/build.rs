@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let root = PathBuf::from(std::env::var("CARGO_MANIFEST_DIR")?).join("../../proto");
-    let names = ["reservations", "queries", "admin", "credentials", "traffic", "governance"];
+    let names = ["reservations", "queries", "admin", "credentials", "traffic", "governance", "protection"];
     let files = names.map(|name| format!("holdfast/v1/{name}.proto"));
     for file in &files {
         println!("cargo:rerun-if-changed={}", root.join(file).display());

@@ -16,9 +16,10 @@ use super::grpc::Services;
 use super::reserve_call;
 use crate::clock::Monotonic;
 use crate::codec::cluster_config::{command_from, signature_from};
+use crate::codec::payload::rewrites_from;
 use crate::codec::traffic::report_from;
 use crate::global_groups::config_wire::encode_reply;
-use crate::ids::{FingerprintMethod, PartitionId};
+use crate::ids::{FingerprintMethod, GroupId, PartitionId};
 use crate::limits;
 use crate::peer_proto::v1::{
     self as wire, AcceptClock, ControlPosition, ForwardAnswer, ForwardCall, NotLeader, Operate, Operated,
@@ -31,6 +32,7 @@ use crate::router::admin_calls::{AcceptClockCall, PositionCall, RotateCall};
 use crate::router::call::Call;
 use crate::router::config_calls::{ConfigChangeCall, ConfigPositionCall, TrafficCall};
 use crate::router::key_response::KeyResponse;
+use crate::router::protection::RewriteCall;
 use crate::router::{self, Router, serve_forwarded};
 
 /// A call that has been parsed, and is served while it is polled.
@@ -160,6 +162,12 @@ async fn serve_operation(region: &Region, operate: Operate, options: CallOptions
         Some(operate::What::Traffic(report)) => {
             let call = TrafficCall(report_from(report).map_err(|_| unsupported_call())?.into());
             serve_forwarded(region, &call, until).await?;
+            operated::What::Reported(wire::Empty {})
+        }
+        Some(operate::What::Rewrite(request)) => {
+            let group = GroupId(u16::try_from(request.group).map_err(|_| unsupported_call())?);
+            let rewrites = rewrites_from(request.rewrites.unwrap_or_default()).map_err(|_| unsupported_call())?;
+            serve_forwarded(region, &RewriteCall(group, rewrites), until).await?;
             operated::What::Reported(wire::Empty {})
         }
         Some(operate::What::KeyVote(request)) => {

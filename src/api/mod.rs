@@ -29,6 +29,7 @@ mod key_reads;
 mod metrics_page;
 pub(crate) mod node_report;
 mod peer_service;
+pub(crate) mod protection;
 pub(crate) mod queries;
 pub(crate) mod regions;
 pub(crate) mod registration;
@@ -47,6 +48,7 @@ use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use holdfast_client::proto::v1::data_protection_server::DataProtectionServer;
 use holdfast_client::proto::v1::queries_server::QueriesServer;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -167,6 +169,7 @@ pub(crate) async fn serve(
         .route_service("/holdfast.v1.Traffic/{*method}", traffic::server(router.clone()))
         .route_service("/holdfast.v1.Admin/{*method}", services.admin())
         .route_service("/holdfast.v1.Credentials/{*method}", services.credentials())
+        .route_service("/holdfast.v1.DataProtection/{*method}", DataProtectionServer::new(services.clone()))
         .route_service("/holdfast.v1.Governance/{*method}", services.governance())
         .route_service("/grpc.health.v1.Health/{*method}", health);
     match reflection() {

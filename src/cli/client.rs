@@ -12,6 +12,7 @@ use anyhow::anyhow;
 use holdfast_client::client::{BearerAuth, codes};
 use holdfast_client::proto::v1::admin_client::AdminClient;
 use holdfast_client::proto::v1::credentials_client::CredentialsClient;
+use holdfast_client::proto::v1::data_protection_client::DataProtectionClient;
 use holdfast_client::proto::v1::governance_client::GovernanceClient;
 use holdfast_client::proto::v1::queries_client::QueriesClient;
 use holdfast_client::proto::v1::reservations_client::ReservationsClient;
@@ -170,6 +171,12 @@ impl NodeConnection {
     /// The API for tokens and roles.
     pub(crate) fn credentials_api(&self) -> CredentialsClient<InterceptedService<Channel, BearerAuth>> {
         CredentialsClient::with_interceptor(self.channel.clone(), self.credentials.auth.clone())
+    }
+
+    /// The API for erasure and encryption.
+    pub(crate) fn protection(&self) -> DataProtectionClient<InterceptedService<Channel, BearerAuth>> {
+        DataProtectionClient::with_interceptor(self.channel.clone(), self.credentials.auth.clone())
+            .max_decoding_message_size(MAX_ADMIN_RESPONSE_BYTES)
     }
 
     /// The API for reports and reviews.

@@ -62,6 +62,10 @@ pub enum AuditAction {
     SignReview,
     /// Opaque keys were switched to registration.
     EnableRegistration,
+    /// Stored responses and checkpoints were erased.
+    Erase,
+    /// Encryption began, or got new keys.
+    RotateDataKeys,
 }
 
 /// An audit entry.
@@ -83,7 +87,7 @@ pub struct AuditEntry {
 
 impl AuditAction {
     /// All actions.
-    pub const ALL: [Self; 28] = [
+    pub const ALL: [Self; 30] = [
         Self::SetPolicies,
         Self::CreateTenant,
         Self::SetTenantLimits,
@@ -112,6 +116,8 @@ impl AuditAction {
         Self::Backup,
         Self::SignReview,
         Self::EnableRegistration,
+        Self::Erase,
+        Self::RotateDataKeys,
     ];
 
     /// The name under which the action is stored and shown.
@@ -146,6 +152,8 @@ impl AuditAction {
             Self::Backup => "backup",
             Self::SignReview => "sign-review",
             Self::EnableRegistration => "enable-registration",
+            Self::Erase => "erase",
+            Self::RotateDataKeys => "rotate-data-keys",
         }
     }
 

@@ -2,6 +2,7 @@
 
 use crate::cluster_config::audit::AuditAction;
 use crate::cluster_config::credentials::Credential;
+use crate::cluster_config::protection::ProtectionChange;
 use crate::cluster_config::regions::{self, Failover, Regions};
 use crate::cluster_config::replication_limits::ReplicationLimitChanges;
 use crate::cluster_config::version::ClusterVersion;
@@ -168,6 +169,8 @@ pub enum ConfigChange {
         /// A tenant with a home. `None`: all tenants without one.
         tenant: Option<TenantId>,
     },
+    /// Changes data keys or cleanups.
+    Protection(ProtectionChange),
     /// Adds an audit entry for a decision that was made by other means.
     Note {
         /// What was done.
@@ -199,7 +202,9 @@ impl ConfigCommand {
             ConfigChange::ChangeRegion { made, .. } => made.len() * 128 + 256,
             ConfigChange::Note { target, .. } => target.len() + 128,
             ConfigChange::CreateCredential(credential) => credential.tenants.names().concat().len() + 1_024,
+            ConfigChange::Protection(ProtectionChange::Keys(keys)) => (keys.kept.len() + keys.added.len() + 1) * 128,
             ConfigChange::CreateTenant { .. }
+            | ConfigChange::Protection(_)
             | ConfigChange::RevokeCredential(_)
             | ConfigChange::ChangeTenant { .. }
             | ConfigChange::SetFailover(_)

@@ -1,6 +1,7 @@
 //! Decides a committed command from the current cluster configuration and the log entry alone.
 
 mod credentials;
+mod protection;
 mod registration;
 
 use std::collections::BTreeMap;
@@ -80,6 +81,10 @@ pub enum ConfigWrite {
     Version,
     /// The switches to registration.
     Registration,
+    /// The wrapped keys.
+    Keyring,
+    /// A new, changed or removed cleanup.
+    Cleanup(u64),
 }
 
 /// The contents of an audit entry.
@@ -128,6 +133,7 @@ pub fn decide(state: &ClusterConfig, command: &ConfigCommand, now: LogTime) -> C
         ConfigChange::CreateCredential(credential) => credentials::create(state, credential, now),
         ConfigChange::RevokeCredential(name) => credentials::revoke(state, name),
         ConfigChange::EnableRegistration { tenant } => registration::enable(state, tenant.as_ref()),
+        ConfigChange::Protection(change) => protection::decide(state, change, now),
         ConfigChange::Note { action, target } => ConfigDecision {
             audit: Some(AuditRecord { action: *action, target: target.clone(), detail: String::new() }),
             ..ConfigDecision::unchanged(ConfigReply::Noted)

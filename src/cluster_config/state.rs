@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use crate::cluster_config::command::{PolicySource, Signature, TenantLimits};
 use crate::cluster_config::credentials::CredentialSet;
+use crate::cluster_config::protection::Protection;
 use crate::cluster_config::regions::{Failover, Regions};
 use crate::cluster_config::registration::RegistrationSwitches;
 use crate::cluster_config::replication_limits::ReplicationLimits;
@@ -117,6 +118,8 @@ pub struct ClusterConfig {
     pub version: ClusterVersion,
     /// Whose opaque keys are registered.
     pub registration: RegistrationSwitches,
+    /// Wrapped keys, and erasures.
+    pub protection: Arc<Protection>,
 }
 
 impl ClusterConfig {

@@ -8,7 +8,7 @@
 //! |---|---|---|
 //! | 10 | 0.1.0 | |
 //! | 11 | 0.2.0 | fingerprints of version 2, unless the settings name another; credentials; log segments; signed reviews; claims of lapsed and released keys; audit entries of the console; reports of traffic |
-//! | 12 | 0.3.0 | the role and the audit action `backup`; registration of opaque keys; home leases below 9 s; restores of several regions; scoped keys; response filters; roles for JWTs |
+//! | 12 | 0.3.0 | the role and the audit action `backup`; registration of opaque keys; home leases below 9 s; restores of several regions; scoped keys; response filters; roles for JWTs; encryption and erasure |
 
 use std::fmt;
 
@@ -103,6 +103,12 @@ impl ClusterVersion {
     /// Whether every node parses `backup` as a role and as an audit action.
     #[must_use]
     pub const fn has_backup_role(self) -> bool {
+        self.0 >= 12
+    }
+
+    /// Whether responses and checkpoints may be encrypted and erased.
+    #[must_use]
+    pub const fn has_data_protection(self) -> bool {
         self.0 >= 12
     }
 

@@ -11,6 +11,7 @@ use prost::Message as _;
 use crate::cluster_config;
 use crate::codec::batch::regional::{epoch_from, epoch_to, import_from, import_to};
 use crate::codec::cluster_config::{command_from, command_to, signature_from, signature_to};
+use crate::codec::payload::{KeyRewrite, rewrites_from, rewrites_to};
 use crate::codec::record::{
     checkpoint_from, checkpoint_to, digest_from, digest_to, fingerprint_from, fingerprint_to, home_from, nonce_from,
     nonce_to, terms_from, terms_to, token_from, token_to,
@@ -115,6 +116,10 @@ pub enum LogOperation {
     Traffic(Arc<Report>),
     /// A command that belongs to the registration of opaque keys.
     Registration(Box<RegistrationCommand>),
+    /// Encrypts or erases stored payloads. It names each key once.
+    Rewrite(Vec<KeyRewrite>),
+    /// Removes the wrapped secrets from the configuration that a region has handed to the global group.
+    ForgetKeyring,
 }
 
 /// A command on one key, with its response envelope.
@@ -139,7 +144,7 @@ pub struct KeyOperation {
 pub struct GlobalOperation {
     /// The command.
     pub command: multi_region::GlobalCommand,
-    /// The envelopes, as [`encode_envelope`](crate::codec::record::encode_envelope) writes them.
+    /// The envelopes, as [`to_shipped`](crate::codec::payload::to_shipped) writes them.
     pub envelopes: Vec<Bytes>,
 }
 
@@ -164,7 +169,7 @@ impl LogOperation {
     #[must_use]
     pub fn needs_own_entry(&self) -> bool {
         match self {
-            Self::Sweep { .. } | Self::Global(_) | Self::CopyConfig(_) | Self::Traffic(_) => true,
+            Self::Sweep { .. } | Self::Global(_) | Self::CopyConfig(_) | Self::Traffic(_) | Self::Rewrite(_) => true,
             Self::Registration(command) => matches!(**command, RegistrationCommand::Discard { .. }),
             Self::Key(_)
             | Self::Tick
@@ -175,6 +180,7 @@ impl LogOperation {
             | Self::Epoch { .. }
             | Self::TruncateOutbox { .. }
             | Self::Import(_)
+            | Self::ForgetKeyring
             | Self::PrepareExpansion => false,
         }
     }
@@ -191,6 +197,7 @@ impl LogOperation {
             | Self::Epoch { .. }
             | Self::TruncateOutbox { .. }
             | Self::PrepareExpansion
+            | Self::ForgetKeyring
             | Self::RotateClusterKey { .. } => 64 + 1024,
             Self::Config(command) => command.weight(),
             Self::Global(operation) => home_to(operation).encoded_len(),
@@ -198,6 +205,7 @@ impl LogOperation {
             Self::CopyConfig(rows) => rows.iter().map(|(key, value)| key.len() + value.len() + 16).sum(),
             Self::Traffic(report) => report.weight(),
             Self::Registration(_) => 512,
+            Self::Rewrite(rewrites) => rewrites.iter().map(KeyRewrite::weight).sum(),
         }
     }
 }
@@ -303,6 +311,8 @@ pub fn operation_to(operation: &LogOperation) -> pb::Operation {
             LogOperation::Import(operation) => To::Import(import_to(operation)),
             LogOperation::PrepareExpansion => To::Span(pb::Blank {}),
             LogOperation::CopyConfig(rows) => To::Inherit(inherit_to(rows)),
+            LogOperation::ForgetKeyring => To::ForgetKeyring(pb::Blank {}),
+            LogOperation::Rewrite(rewrites) => To::Rewrite(rewrites_to(rewrites)),
             LogOperation::Traffic(report) => To::Traffic(report_to(report)),
             LogOperation::Registration(command) => To::Registration(registration::command_to(command)),
         }),
@@ -367,6 +377,8 @@ fn operation_with(operation: pb::Operation, names: &mut NameCache) -> Result<Log
         From::Import(import) => LogOperation::Import(Box::new(import_from(import)?)),
         From::Traffic(report) => LogOperation::Traffic(Arc::new(report_from(report)?)),
         From::Registration(command) => LogOperation::Registration(Box::new(registration::command_from(command)?)),
+        From::ForgetKeyring(pb::Blank {}) => LogOperation::ForgetKeyring,
+        From::Rewrite(rewrites) => LogOperation::Rewrite(rewrites_from(rewrites)?),
         From::Span(pb::Blank {}) => LogOperation::PrepareExpansion,
         From::Inherit(inherit) => LogOperation::CopyConfig(
             inherit.rows.into_iter().map(|pb::InheritedRow { key, value }| (key, value)).collect(),

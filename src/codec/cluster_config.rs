@@ -12,7 +12,7 @@ use crate::cluster_config::state::{Revision, RevisionPolicy, Tenant};
 use crate::cluster_config::usage::Usage;
 use crate::cluster_config::version::ClusterVersion;
 use crate::codec::record::{digest_from, digest_to};
-use crate::codec::{CodecError, credentials, decode_message, encode_message, pb, registration, required};
+use crate::codec::{CodecError, credentials, decode_message, encode_message, pb, protection, registration, required};
 use crate::ids::{HomeId, PolicyName, RegionName, TenantId};
 use crate::time::LogTime;
 
@@ -62,6 +62,7 @@ pub(crate) fn command_to(command: &ConfigCommand) -> pb::ControlCommand {
         ConfigChange::EnableRegistration { tenant } => {
             To::EnableRegistration(pb::EnableRegistration { tenant: tenant.as_ref().map(ToString::to_string) })
         }
+        ConfigChange::Protection(change) => To::Protection(protection::change_to(change)),
         ConfigChange::Note { action, target } => {
             To::Note(pb::Note { action: action.as_str().to_owned(), target: target.clone() })
         }
@@ -110,6 +111,7 @@ pub(crate) fn command_from(command: pb::ControlCommand) -> Result<ConfigCommand,
         From::EnableRegistration(enable) => ConfigChange::EnableRegistration {
             tenant: enable.tenant.as_deref().map(registration::tenant_from).transpose()?,
         },
+        From::Protection(change) => ConfigChange::Protection(protection::change_from(change)?),
         From::Note(note) => ConfigChange::Note { action: action_from(&note.action, COMMAND)?, target: note.target },
     };
     Ok(ConfigCommand { signature: signature_from(command.signature.unwrap_or_default()), kind })

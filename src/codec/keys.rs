@@ -5,12 +5,13 @@
 //! | `default` | `identity` | [`pb::Identity`](super::pb::Identity) |
 //! | `default` | `whole` | the name of the MANIFEST in use at a clean shutdown with complete state: void once the node has started |
 //! | `default` | `generation` group (2 bytes) | [`pb::Generation`](super::pb::Generation): absent while it is 0 |
+//! | `default` | `scrub` | [`pb::Scrub`](super::pb::Scrub): absent until the first |
 //! | `log` | group (2 bytes) `00` `v` | [`pb::Vote`](super::pb::Vote) |
 //! | `log` | group `00` `p` | the last purged [`pb::LogId`](super::pb::LogId) |
 //! | `log` | group `01` index (8 bytes) | [`pb::Entry`](super::pb::Entry) |
 //! | `pNNNN` | `00` | [`pb::GroupState`](super::pb::GroupState) |
 //! | `pNNNN` | `10` tenant `00` key | [`pb::Record`](super::pb::Record) |
-//! | `pNNNN` | `20` tenant `00` key `00` digest (32 bytes) | [`pb::Envelope`](super::pb::Envelope) |
+//! | `pNNNN` | `20` tenant `00` key `00` digest (32 bytes) | [`pb::Envelope`](super::pb::Envelope) or [`pb::Protected`](super::pb::Protected) |
 //! | `pNNNN` | `30` expiry (8 bytes) tenant `00` key | empty: the record expires after that log time |
 //! | `pNNNN` | `40` tenant `00` key | empty: the key is held |
 //! | `pNNNN` | `41` tenant `00` key | empty: the key is unfinished |
@@ -18,6 +19,8 @@
 //! | `pNNNN` | `50` tenant `00` endpoint | the horizon, 8 bytes |
 //! | `pNNNN` | `60` tenant `00` endpoint | [`pb::Usage`](super::pb::Usage) |
 //! | `pNNNN` | `70` sequence (8 bytes) | [`pb::AuditEntry`](super::pb::AuditEntry) |
+//! | `p0000` or `g0000` | `7d` | [`pb::Keyring`](super::pb::Keyring): absent while encryption is off |
+//! | `p0000` or `g0000` | `7e` id (8 bytes) | [`pb::Cleanup`](super::pb::Cleanup) |
 //! | `p0000` or `g0000` | `7f` name | [`pb::Credential`](super::pb::Credential) |
 //! | `p0000` | `80` revision (4 bytes) | [`pb::PolicyRevision`](super::pb::PolicyRevision) |
 //! | `p0000` | `81` selection (4 bytes) | [`pb::StoredSelection`](super::pb::StoredSelection) |
@@ -60,6 +63,8 @@ pub const LOG_FAMILY: &str = "log";
 pub const IDENTITY: &[u8] = b"identity";
 /// Key of the mark that a clean shutdown leaves, in the default family.
 pub const CLEAN_SHUTDOWN: &[u8] = b"whole";
+/// Key of the last scrub, in the default family.
+pub const SCRUB: &[u8] = b"scrub";
 const GENERATION: &[u8] = b"generation";
 /// Key of a group's state, in its family.
 pub const STATE: &[u8] = &[0x00];
@@ -71,6 +76,8 @@ pub const BOUNDS: &[u8] = &[0x85];
 pub const VERSION: &[u8] = &[0x86];
 /// Key of the switches to registration, in the same family.
 pub const REGISTRATION: &[u8] = &[0x87];
+/// Key of the keyring, in the same family.
+pub const KEYRING: &[u8] = &[0x7d];
 
 const RECORD: u8 = 0x10;
 const ENVELOPE: u8 = 0x20;
@@ -81,6 +88,7 @@ const VOTES: u8 = 0x42;
 const HORIZON: u8 = 0x50;
 const USAGE: u8 = 0x60;
 const AUDIT: u8 = 0x70;
+const CLEANUP: u8 = 0x7e;
 const CREDENTIAL: u8 = 0x7f;
 const REVISION: u8 = 0x80;
 const SELECTION: u8 = 0x81;
@@ -255,6 +263,12 @@ pub fn audit(sequence: u64) -> Vec<u8> {
     [&[AUDIT][..], &sequence.to_be_bytes()].concat()
 }
 
+/// Key of a cleanup.
+#[must_use]
+pub fn cleanup(id: u64) -> Vec<u8> {
+    [&[CLEANUP][..], &id.to_be_bytes()].concat()
+}
+
 /// Key of a credential.
 #[must_use]
 pub fn credential(name: &CredentialName) -> Vec<u8> {
@@ -356,6 +370,13 @@ impl KeyedRows {
         ([&tag[..], tenant, &[0], after.as_bytes(), &[0]].concat(), [&tag[..], tenant, &[1]].concat())
     }
 
+    /// The range of a tenant's rows whose idempotency key begins with `prefix`. No text has the byte `ff`.
+    #[must_use]
+    pub fn with_prefix(self, tenant: &TenantId, prefix: &str) -> (Vec<u8>, Vec<u8>) {
+        let first = [&[self.tag()][..], tenant.as_str().as_bytes(), &[0], prefix.as_bytes()].concat();
+        (first.clone(), [first, vec![0xff]].concat())
+    }
+
     /// The range of the rows of all tenants.
     #[must_use]
     pub fn all(self) -> (Vec<u8>, Vec<u8>) {
@@ -372,7 +393,7 @@ impl KeyedRows {
 /// The range of the cluster configuration. The rows that concern regions come last.
 #[must_use]
 pub fn config_range() -> (Vec<u8>, Vec<u8>) {
-    (vec![CREDENTIAL], vec![LAST_CONTROL + 1])
+    (KEYRING.to_vec(), vec![LAST_CONTROL + 1])
 }
 
 /// The kinds of rows that have a tag of their own.
@@ -384,6 +405,8 @@ pub enum RowKind {
     Usages,
     /// Horizons of endpoints.
     Horizons,
+    /// Cleanups.
+    Cleanups,
     /// Credentials.
     Credentials,
     /// Revisions of the policies.
@@ -403,6 +426,7 @@ pub fn all(kind: RowKind) -> (Vec<u8>, Vec<u8>) {
         RowKind::Records => RECORD,
         RowKind::Usages => USAGE,
         RowKind::Horizons => HORIZON,
+        RowKind::Cleanups => CLEANUP,
         RowKind::Credentials => CREDENTIAL,
         RowKind::Revisions => REVISION,
         RowKind::Selections => SELECTION,

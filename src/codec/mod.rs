@@ -7,6 +7,7 @@
 //! | [`record`] | the record of a key and its response envelopes |
 //! | [`cluster_config`] | cluster configuration, audit, usage |
 //! | [`multi_region`] | commands and state of the global groups, replication streams |
+//! | [`payload`], [`protection`] | encrypted and erased responses; wrapped keys and cleanups |
 //! | [`token`] | the token of a grant |
 //! | [`traffic`] | reports of traffic, and their sums |
 //!
@@ -20,6 +21,8 @@ pub mod cluster_config;
 pub mod credentials;
 pub mod keys;
 pub mod multi_region;
+pub mod payload;
+pub mod protection;
 pub mod record;
 pub mod registration;
 pub mod token;

@@ -180,11 +180,21 @@ pub(super) fn endpoint_from(text: &str, what: &'static str) -> Result<EndpointNa
 }
 
 pub(super) fn checkpoint_to(checkpoint: &Checkpoint) -> pb::Checkpoint {
-    pb::Checkpoint { name: checkpoint.name.to_string(), data: Bytes::copy_from_slice(&checkpoint.data) }
+    pb::Checkpoint {
+        name: checkpoint.name.to_string(),
+        data: Bytes::copy_from_slice(&checkpoint.data),
+        protected: checkpoint.is_protected,
+        stored_at_unix_ms: checkpoint.stored_at.unix_ms(),
+    }
 }
 
 pub(super) fn checkpoint_from(checkpoint: pb::Checkpoint) -> Checkpoint {
-    Checkpoint { name: checkpoint.name.into(), data: checkpoint.data.as_ref().into() }
+    Checkpoint {
+        name: checkpoint.name.into(),
+        data: checkpoint.data.as_ref().into(),
+        is_protected: checkpoint.protected,
+        stored_at: LogTime::from_unix_ms(checkpoint.stored_at_unix_ms),
+    }
 }
 
 pub(super) fn terms_to(terms: &GrantTerms) -> pb::Terms {

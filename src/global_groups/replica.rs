@@ -6,9 +6,8 @@ use std::time::Duration;
 use tokio::sync::Notify;
 
 use crate::clock::{self, Monotonic};
-use crate::codec::pb;
 use crate::global_groups::GrantRates;
-use crate::ids::{Digest, HomeId, RecordKey};
+use crate::ids::{HomeId, RecordKey};
 use crate::multi_region::MergedRecord;
 use crate::multi_region::conflicts::{LedgerEntry, Task, TaskId};
 use crate::multi_region::state::{Home, HomeConsistency, MergedStream, StreamId};
@@ -72,14 +71,6 @@ impl Replica {
     /// If the disk fails or its data is damaged.
     pub fn record(&self, key: &RecordKey) -> Result<Option<MergedRecord>, StoreError> {
         self.rows.record(key)
-    }
-
-    /// A stored response, verified against its digest.
-    ///
-    /// # Errors
-    /// If the disk fails or its data is damaged.
-    pub fn envelope(&self, key: &RecordKey, digest: &Digest) -> Result<Option<pb::Envelope>, StoreError> {
-        self.group.store().envelope(key, digest)
     }
 
     /// The consistency levels of a home's endpoints.

@@ -187,7 +187,7 @@ mod tests {
 
     #[test]
     fn held_lapsed_and_released_grants_are_replicated_with_their_checkpoint() {
-        let checkpoint = Checkpoint { name: "booked".into(), data: [1].into() };
+        let checkpoint = Checkpoint::new("booked".into(), [1].into());
         let placed = CommandKind::Checkpoint { token: token(1), checkpoint: checkpoint.clone() };
         let held = after(vec![reserve(None), placed]);
         let lapsed = after(vec![reserve(None), lapse(1), reserve(Some(token(1)))]);
@@ -215,7 +215,7 @@ mod tests {
             let mut record = after(vec![reserve(None)]);
             record.attempts[0].token.epoch = granted;
             record.checkpoint_epoch = placed;
-            record.checkpoint = Some(Checkpoint { name: "booked".into(), data: [1].into() });
+            record.checkpoint = Some(Checkpoint::new("booked".into(), [1].into()));
             assert_eq!(mutations_from_record(&key(), &record, ALONE, &eu()), [], "granted in {granted}");
         }
     }

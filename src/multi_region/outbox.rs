@@ -175,7 +175,7 @@ mod tests {
         assert_eq!(change.attempts[0].phase, ReplicatedPhase::Held { lease_ms: 500, lease_revision: 0 });
         assert_eq!(change.attempts[0].flagged, Some(true));
         assert_eq!((change.attempts[0].token.region.as_ref(), change.checkpoint_update), (None, None));
-        let checkpoint = Checkpoint { name: "booked".into(), data: [1].into() };
+        let checkpoint = Checkpoint::new("booked".into(), [1].into());
         let token = FencingToken { epoch: Epoch::FIRST, sequence: 1 };
         let (held, change) = then(Some(&held), CommandKind::Checkpoint { token, checkpoint: checkpoint.clone() }, 2);
         assert_eq!(

@@ -9,6 +9,7 @@
 //! | `region_bootstrap`, `expansion` | adds a region to a cluster; prepares a single-region cluster for a second one |
 //! | `leader_balancer`, `peer_monitor` | distributes Raft leaders; monitors the other members |
 //! | `catch_up` | keeps a node from being ready until it has caught up |
+//! | `protection` | encrypts and erases in the background |
 //! | `hello` | asks other nodes for their identity and state |
 //! | `admin_socket` | the Unix socket in the data directory |
 //! | [`restore`] | restores a region from one data directory |
@@ -22,6 +23,7 @@ mod identity;
 mod join;
 mod leader_balancer;
 mod peer_monitor;
+mod protection;
 mod region_bootstrap;
 mod rejoin;
 pub mod restore;
@@ -185,11 +187,11 @@ impl Node {
         cluster.set_region(&region);
         health.set_region(&region);
         store_founders(&settings, &BTreeMap::new()).await?;
-        let refused = start_tasks(&cluster, &store, &settings, new, &mut tasks);
+        let router = Router::new(Arc::clone(&region), Arc::clone(cluster.peers()));
+        let refused = start_tasks(&cluster, &router, &store, &settings, new, &mut tasks);
         if configured != settings.node_id {
             tasks.spawn(rejoin::take_vote(Arc::clone(&cluster), configured));
         }
-        let router = Router::new(Arc::clone(&region), Arc::clone(cluster.peers()));
         if is_only_voter(&region, settings.node_id).await {
             // The node may lack records that only other regions have. It then waits without a limit, so that the
             // problem is visible.
@@ -201,6 +203,9 @@ impl Node {
         } else {
             region.health().set_catching_up(true);
             tasks.spawn(catch_up::run(router.clone()));
+        }
+        if let Some(why) = protection::missing_root_key(&router).await {
+            return Err(NodeError::Refused(why));
         }
 
         let (stop_api, stop) = signal::channel(false);
@@ -424,6 +429,7 @@ async fn is_only_voter(region: &Region, me: NodeId) -> bool {
 /// Starts the background tasks of a cluster member. The receiver gets the reason if the region refuses the node.
 fn start_tasks(
     cluster: &Arc<Cluster>,
+    router: &Router,
     store: &Arc<Store>,
     settings: &NodeSettings,
     new: bool,
@@ -451,6 +457,11 @@ fn start_tasks(
     let (known, sender) = (Arc::clone(cluster), refuse.clone());
     tasks.spawn(async move {
         sender.send_replace(Some(region_bootstrap::wait_for_removal(known).await));
+    });
+    protection::start(router, cluster, store, settings.scrub_interval, tasks);
+    let (missing, sender) = (protection::wait_for_missing_root_key(router.clone()), refuse.clone());
+    tasks.spawn(async move {
+        sender.send_replace(Some(missing.await));
     });
     let (known, founders): (_, Vec<Founder>) = (Arc::clone(cluster), settings.founders());
     match &settings.cluster_source {
@@ -531,6 +542,7 @@ fn region_settings(
         initial_version: settings.initial_version,
         min_free_disk_bytes: settings.min_free_disk_bytes,
         accept_clock_jump: settings.accept_clock_jump,
+        root_keys: settings.root_keys.clone(),
         generate_secret: identity::secret,
         regions: identity.regions.iter().map(name).collect::<Result<_, _>>()?,
         group: GroupSettings {

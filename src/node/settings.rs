@@ -9,6 +9,7 @@ use crate::api::AuthMode;
 use crate::cluster_config::state::AllowedTenants;
 use crate::cluster_config::version::ClusterVersion;
 use crate::console::ConsoleMode;
+use crate::encryption::RootKeys;
 use crate::ids::{HomeId, PartitionCount, RegionName};
 use crate::issuers::IssuerSettings;
 use crate::peer_proto::v1::Facts;
@@ -62,6 +63,10 @@ pub struct NodeSettings {
     pub min_free_disk_bytes: u64,
     /// Whether log time follows a clock that jumped ahead by over an hour, without an operator's confirmation.
     pub accept_clock_jump: bool,
+    /// The root keys.
+    pub root_keys: RootKeys,
+    /// How often outdated bytes are removed from the files.
+    pub scrub_interval: Duration,
     /// Memory for blocks, indexes and filters, in bytes.
     pub block_cache_bytes: usize,
     /// Memory for writes before they are flushed, in bytes.

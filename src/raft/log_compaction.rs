@@ -98,6 +98,28 @@ impl Group {
         Ok(metrics.snapshot.map_or(0, |id| id.index))
     }
 
+    /// Purges the log up to an applied entry, and deletes the snapshots from before it. A follower that lacks the entry
+    /// gets a new snapshot.
+    ///
+    /// # Errors
+    /// If the group has stopped, is sending a snapshot whose follower needs the log next, or is not done in time.
+    pub async fn purge_through(&self, index: u64) -> Result<(), ProposeError> {
+        if index > self.progress().purged_index {
+            if self.exports.is_sending() {
+                return Err(ProposeError::Definite("a snapshot is being sent".to_owned()));
+            }
+            self.snapshot().await?;
+            self.raft.trigger().purge_log(index).await.map_err(|fatal| ProposeError::Definite(fatal.to_string()))?;
+            let timeout = Some(Duration::from_millis(limits::SNAPSHOT_TIMEOUT_MS));
+            let purged = |metrics: &RaftMetrics<Types>| metrics.purged.is_some_and(|id| id.index >= index);
+            let waited = self.raft.wait(timeout).metrics(purged, "a purge").await;
+            waited.map_err(|error| ProposeError::Indefinite(error.to_string()))?;
+        }
+        self.exports.delete_stale(index.saturating_add(1)).await;
+        self.delete_received().await;
+        Ok(())
+    }
+
     /// Triggers a snapshot. The log is purged later.
     async fn trigger_snapshot(&self) -> Result<(), ProposeError> {
         let (total, _, _) = self.log.bytes(0);

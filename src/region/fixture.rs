@@ -193,6 +193,7 @@ impl Fixture {
             initial_version: ClusterVersion::FIRST,
             min_free_disk_bytes: 0,
             accept_clock_jump: false,
+            root_keys: crate::encryption::RootKeys::default(),
             generate_secret: || Ok([7; 32]),
             group: GroupSettings {
                 node_id: 1,

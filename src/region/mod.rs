@@ -39,6 +39,7 @@ use crate::clock::{self, Monotonic};
 use crate::global_groups::{GlobalGroups, Replica};
 use crate::ids::{GroupId, PartitionCount, PartitionId, RecordKey, RegionName};
 use crate::limits;
+use crate::peer_proto::v1::ProtectionReport;
 use crate::peers::Peers;
 use crate::raft::{Group, GroupSettings, LogHandle};
 use crate::region::admin::evidence::ReportState;
@@ -46,6 +47,7 @@ use crate::region::admission::fair_share::FairSemaphore;
 use crate::region::calls::KeyLocation;
 use crate::region::config::home_resolver::HomeResolver;
 use crate::region::config::service::ConfigService;
+use crate::region::config::vault_cache::VaultCache;
 use crate::region::failure::{Cause, Failure, LONGEST_RETRY, LeaderNode, from_propose_error};
 use crate::region::keys::KeyService;
 use crate::region::leader::LeaderSlot;
@@ -85,6 +87,7 @@ pub struct Region {
     next_list_read: Arc<Mutex<Monotonic>>,
     watch_permits: Semaphore,
     reports: ReportState,
+    protection_report: std::sync::Mutex<ProtectionReport>,
     partitions: Partitions,
     store: Arc<Store>,
     peers: Arc<Peers>,
@@ -104,7 +107,7 @@ impl Region {
     ) -> Result<Arc<Self>, StoreError> {
         let homes = HomeResolver::new(settings.homes.clone(), settings.tenants)
             .ok_or_else(|| StoreError::Damaged("a cluster needs at least one home".to_owned()))?;
-        let homes = Arc::new(homes);
+        let (homes, vaults) = (Arc::new(homes), Arc::new(VaultCache::new(settings.root_keys.clone())));
         let waiting = FairSemaphore::new(limits::MAX_WAITERS);
         let global = match settings.regions.is_empty() {
             true => None,
@@ -131,11 +134,12 @@ impl Region {
             let me = (&settings.region, settings.single_region_until());
             let global_view = global.as_ref().and_then(|global| GlobalView::new(global, id, me, &voters));
             let (wait_permits, homes) = (Arc::clone(&waiting), Arc::clone(&homes));
-            partitions.push(Partition { group, slot, wait_permits, homes, global_view });
+            partitions.push(Partition { group, slot, wait_permits, homes, vaults: Arc::clone(&vaults), global_view });
         }
         let first = partitions.first().ok_or_else(|| StoreError::Damaged("a cluster has no partitions".to_owned()))?;
         let config = Arc::new(ConfigService::new(&settings, first));
         let partitions = Partitions { all: partitions.into(), count: settings.partitions };
+        let root_key_id = settings.root_keys.first().map(|id| id.0);
         let region = Arc::new(Self {
             keys: KeyService::new(&settings, partitions.clone(), Arc::clone(&config), Arc::clone(&peers)),
             settings,
@@ -147,6 +151,7 @@ impl Region {
             next_list_read: Arc::new(Mutex::new(clock::monotonic())),
             watch_permits: Semaphore::new(limits::MAX_WATCHES),
             reports: ReportState::default(),
+            protection_report: ProtectionReport { root_key_id, ..ProtectionReport::default() }.into(),
             partitions,
             store,
             peers,

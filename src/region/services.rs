@@ -12,6 +12,7 @@ use crate::region::admin::health::Health;
 use crate::region::admin::homes::HomeAdmin;
 use crate::region::admin::metrics::NodeGauges;
 use crate::region::admin::node::NodeAdmin;
+use crate::region::admin::protection::DataProtection;
 use crate::region::admin::region_registry::RegionRegistry;
 use crate::region::admin::traffic::Traffic;
 use crate::region::admin::usage::Usages;
@@ -62,6 +63,12 @@ impl Region {
     #[must_use]
     pub const fn backups(&self) -> Backups<'_> {
         Backups { region: self }
+    }
+
+    /// Encryption and erasure on this node.
+    #[must_use]
+    pub const fn protection(&self) -> DataProtection<'_> {
+        DataProtection { region: self }
     }
 
     /// The facts behind the reports of governance.

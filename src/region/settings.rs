@@ -2,6 +2,7 @@
 
 use crate::cluster_config::state::AllowedTenants;
 use crate::cluster_config::version::ClusterVersion;
+use crate::encryption::RootKeys;
 use crate::ids::{Epoch, HomeId, PartitionCount, RegionName};
 use crate::policy::Severity;
 use crate::raft::GroupSettings;
@@ -29,7 +30,9 @@ pub struct RegionSettings {
     pub min_free_disk_bytes: u64,
     /// Accept a clock that jumped ahead by over an hour, without an operator.
     pub accept_clock_jump: bool,
-    /// Generates the secret of a cluster key. Randomness is passed in.
+    /// The root keys of this node.
+    pub root_keys: RootKeys,
+    /// Generates the secret of a key. Randomness is passed in.
     pub generate_secret: fn() -> std::io::Result<[u8; 32]>,
     /// Settings of the Raft groups.
     pub group: GroupSettings,

@@ -180,7 +180,7 @@ mod tests {
             endpoint: EndpointName::parse("pay").unwrap(),
             terms: GrantTerms { policy_revision: 0, lease_ms: 500, on_lapse: OnLapse::Hold, retention_ms: 1_000 },
             attempts,
-            checkpoint: Some(Checkpoint { name: "booked".into(), data: [1].into() }),
+            checkpoint: Some(Checkpoint::new("booked".into(), [1].into())),
             is_newer_checkpoint: true,
             answered: false,
         }
@@ -312,7 +312,7 @@ mod tests {
         let old = import(None, &of(vec![attempt(1, 7, HELD)]), &context(1)).unwrap();
         let merged = Import { checkpoint: None, ..of(Vec::new()) };
         assert_eq!(import(Some(&old), &merged, &context(3)).unwrap().checkpoint, None);
-        let checkpoint = Checkpoint { name: "paid".into(), data: [2].into() };
+        let checkpoint = Checkpoint::new("paid".into(), [2].into());
         let place = CommandKind::Checkpoint { token: attempt(1, 7, HELD).token, checkpoint };
         let own = decide(Some(&old), &KeyCommand { epoch: Epoch(3), kind: place }, &context(3)).record.unwrap();
         assert_eq!(import(Some(&own), &merged, &context(3)), None);

@@ -80,6 +80,24 @@ pub struct Checkpoint {
     pub name: Box<str>,
     /// Data that the next attempt needs to continue.
     pub data: Box<[u8]>,
+    /// Whether `data` is encrypted or erased. No decision uses it.
+    pub is_protected: bool,
+    /// Log time at its proposal, by which an erasure covers it. 0 if it is unknown. No decision uses it.
+    pub stored_at: LogTime,
+}
+
+impl Checkpoint {
+    /// A checkpoint as callers see it.
+    #[must_use]
+    pub const fn new(name: Box<str>, data: Box<[u8]>) -> Self {
+        Self { name, data, is_protected: false, stored_at: LogTime::from_unix_ms(0) }
+    }
+
+    /// The same step with its data in the protected form.
+    #[must_use]
+    pub fn with_protected(&self, data: &[u8]) -> Self {
+        Self { name: self.name.clone(), data: data.into(), is_protected: true, stored_at: self.stored_at }
+    }
 }
 
 /// The completion that every retry gets.

@@ -243,6 +243,7 @@ impl Cluster {
             stopping: self.is_stopping(),
             global_members,
             silent_node_ids: node_ids.into_iter().filter(|node_id| self.peers.is_silent(*node_id)).collect(),
+            protection: self.region().map(|region| *region.protection().report()),
             regions: self.regions(),
             unreplicated_local: self.unreplicated_local(),
             leads: self

@@ -27,7 +27,7 @@ impl fmt::Display for SettingBounds {
 const GIB: u64 = 1024 * 1024 * 1024;
 
 /// The bounds of all numeric settings.
-pub(crate) const BOUNDS: [SettingBounds; 11] = [
+pub(crate) const BOUNDS: [SettingBounds; 12] = [
     // A missing number in a protobuf message reads as 0, so no node has this number.
     SettingBounds { name: "node_id", least: 1, most: u64::MAX },
     SettingBounds {
@@ -52,6 +52,11 @@ pub(crate) const BOUNDS: [SettingBounds; 11] = [
     SettingBounds { name: "linger_ms", least: 0, most: 600_000 },
     SettingBounds { name: "drain_ms", least: 0, most: 600_000 },
     SettingBounds { name: "min_free_disk_bytes", least: 0, most: 1024 * GIB },
+    SettingBounds {
+        name: "scrub_interval_ms",
+        least: *limits::SCRUB_INTERVAL_MS.start(),
+        most: *limits::SCRUB_INTERVAL_MS.end(),
+    },
     SettingBounds {
         name: "block_cache_bytes",
         least: *limits::BLOCK_CACHE_BYTES.start(),

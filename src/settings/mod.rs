@@ -11,6 +11,7 @@ mod cluster_source;
 mod reference_docs;
 pub(crate) mod region_file;
 pub(crate) mod resolve;
+mod root_keys;
 mod security;
 pub(crate) mod validate;
 
@@ -206,6 +207,19 @@ pub(crate) struct Settings {
     #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub(crate) accept_clock_jump: Option<bool>,
 
+    /// File with root keys, one on each line in Base64. Responses and checkpoints are encrypted once all nodes have the
+    /// same first key
+    #[arg(long, env = "HOLDFAST_ROOT_KEY_FILE", hide_env_values = true, value_name = "FILE")]
+    pub(crate) root_key_file: Option<PathBuf>,
+
+    /// Shell command that prints the root keys at each start, in place of `root_key_file`
+    #[arg(long, env = "HOLDFAST_ROOT_KEY_COMMAND", hide_env_values = true, value_name = "COMMAND")]
+    pub(crate) root_key_command: Option<String>,
+
+    /// How often the node writes its files anew without the bytes of erased and expired responses, in milliseconds
+    #[arg(long, env = "HOLDFAST_SCRUB_INTERVAL_MS", hide_env_values = true, value_name = "MS")]
+    pub(crate) scrub_interval_ms: Option<u64>,
+
     /// Size of the cache for blocks read from disk, in bytes
     #[arg(long, env = "HOLDFAST_BLOCK_CACHE_BYTES", hide_env_values = true, value_name = "BYTES")]
     pub(crate) block_cache_bytes: Option<u64>,
@@ -263,6 +277,7 @@ impl Settings {
             drain_ms: Some(limits::DEFAULT_DRAIN_MS),
             min_free_disk_bytes: Some(limits::DEFAULT_MIN_FREE_DISK_BYTES),
             accept_clock_jump: Some(false),
+            scrub_interval_ms: Some(*limits::SCRUB_INTERVAL_MS.end()),
             block_cache_bytes: Some(limits::DEFAULT_BLOCK_CACHE_BYTES),
             write_buffer_bytes: Some(limits::DEFAULT_WRITE_BUFFER_BYTES),
             // openraft logs every message to which an unreachable peer does not respond; the node logs it once.
@@ -315,6 +330,9 @@ impl Settings {
             drain_ms: self.drain_ms.or(other.drain_ms),
             min_free_disk_bytes: self.min_free_disk_bytes.or(other.min_free_disk_bytes),
             accept_clock_jump: self.accept_clock_jump.or(other.accept_clock_jump),
+            root_key_file: self.root_key_file.or(other.root_key_file),
+            root_key_command: self.root_key_command.or(other.root_key_command),
+            scrub_interval_ms: self.scrub_interval_ms.or(other.scrub_interval_ms),
             block_cache_bytes: self.block_cache_bytes.or(other.block_cache_bytes),
             write_buffer_bytes: self.write_buffer_bytes.or(other.write_buffer_bytes),
             log: self.log.or(other.log),

@@ -55,6 +55,7 @@ fn without_default(name: &str) -> &'static str {
         "homes" => "the region",
         "tenants" => "that of the data directory; `registered` in a new one",
         "fingerprint_version" => "that of the cluster: 2 from [version 11](../operations/upgrade.md) on, 1 before",
+        "root_key_file" | "root_key_command" => "none: no [encryption](../guides/personal-data.md)",
         "otlp_endpoint" => "none: no [traces](../guides/traces.md)",
         "console" => {
             "`act` with `auth = \"require\"`, else `read` on loopback, else `off`: see [the console](../guides/console.md)"

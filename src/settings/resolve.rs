@@ -11,7 +11,7 @@ use crate::ids::{HomeId, PartitionCount, RegionName};
 use crate::node::settings::NodeSettings;
 use crate::settings::bounds::{self, SettingBounds};
 use crate::settings::security::{self, Security};
-use crate::settings::{Settings, cluster_source};
+use crate::settings::{Settings, cluster_source, root_keys};
 use crate::telemetry::traces::TraceSettings;
 use crate::telemetry::{LogFilter, LogFormat};
 
@@ -99,6 +99,7 @@ pub(crate) fn resolve(settings: Settings) -> Result<ResolvedSettings, SettingsEr
     let origin = cluster_source::cluster_source(&settings, plan)?;
     let settings = settings.or(Settings::defaults());
     let node = NodeSettings {
+        root_keys: root_keys::read(&settings)?,
         data_dir: data_dir(required("data_dir", settings.data_dir)?)?,
         listen: addresses.listen,
         peer_listen: addresses.peer_listen,
@@ -125,6 +126,7 @@ pub(crate) fn resolve(settings: Settings) -> Result<ResolvedSettings, SettingsEr
         drain: Duration::from_millis(bounded("drain_ms", settings.drain_ms)?),
         min_free_disk_bytes: bounded("min_free_disk_bytes", settings.min_free_disk_bytes)?,
         accept_clock_jump: settings.accept_clock_jump.unwrap_or_default(),
+        scrub_interval: Duration::from_millis(bounded("scrub_interval_ms", settings.scrub_interval_ms)?),
         block_cache_bytes: size("block_cache_bytes", settings.block_cache_bytes)?,
         write_buffer_bytes: size("write_buffer_bytes", settings.write_buffer_bytes)?,
     };

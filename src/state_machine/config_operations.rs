@@ -3,13 +3,21 @@
 use std::sync::Arc;
 
 use crate::cluster_config::audit::{AuditAction, AuditEntry};
-use crate::cluster_config::{ConfigCommand, ConfigDecision, ConfigReply, Signature, decide};
+use crate::cluster_config::protection::{KeyringChange, ProtectionChange};
+use crate::cluster_config::{ConfigChange, ConfigCommand, ConfigDecision, ConfigReply, ConfigWrite, Signature, decide};
 use crate::state_machine::StateMachine;
 use crate::store::{StoreError, StoredRow};
 use crate::traffic::{self, Report};
 
 impl StateMachine {
     pub(super) fn apply_config(&mut self, command: &ConfigCommand) -> ConfigReply {
+        // The first keyring must not change the secret of a cluster key that has signed tokens.
+        if let ConfigChange::Protection(ProtectionChange::Keys(change)) = &command.kind
+            && let KeyringChange { expected_last_key_id: 0, root: Some(root), .. } = change
+            && root.first_cluster_key != self.state.next_cluster_key()
+        {
+            return ConfigReply::Refused { why: "the cluster key was changed at the same time: retry".to_owned() };
+        }
         let ConfigDecision { reply, state, writes, audit } =
             decide(&self.state.cluster_config, command, self.state.log_time);
         if let Some(next) = state {
@@ -36,6 +44,18 @@ impl StateMachine {
         if self.store.id().is_global() && self.state.cluster_config.regions.is_empty() {
             self.unwritten.batch.put_config_rows(rows);
             self.unwritten.has_config_rows = true;
+        }
+    }
+
+    /// Empties the keyring of a configuration that was handed over, so that keys which the global group destroys have no
+    /// copy here. The empty keyring keeps a node that still reads this configuration from storing plaintext.
+    pub(super) fn forget_keyring(&mut self) {
+        let config = Arc::make_mut(&mut self.state.cluster_config);
+        let keyring = Arc::make_mut(&mut config.protection).keyring.as_mut().map(Arc::make_mut);
+        if let Some(keyring) = keyring.filter(|_| !self.state.founders.is_empty()) {
+            keyring.keys.clear();
+            keyring.root.wrapped_signing_secret.clear();
+            self.unwritten.batch.put_config(config, &[ConfigWrite::Keyring]);
         }
     }
 

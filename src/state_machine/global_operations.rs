@@ -4,7 +4,8 @@ use std::collections::HashMap;
 
 use crate::clock::Monotonic;
 use crate::codec::batch::GlobalOperation;
-use crate::ids::Digest;
+use crate::codec::payload::{from_shipped, shipping_label};
+use crate::ids::{Digest, RecordKey};
 use crate::multi_region::{
     DecisionLimits, GlobalContext, GlobalDecision, GlobalRefusal, GlobalReply, RowWrite, decide,
 };
@@ -21,10 +22,13 @@ impl StateMachine {
         let context = GlobalContext { now: self.state.log_time, limits: DecisionLimits::STANDARD };
         let rows = self.store.global();
         let GlobalDecision { reply, writes } = decide(&rows, &operation.command, &context)?;
-        let sent: HashMap<_, _> = operation.envelopes.iter().map(|bytes| (Digest::of(bytes), bytes)).collect();
+        let sent: HashMap<_, _> = operation.envelopes.iter().map(|bytes| from_shipped(bytes)).collect();
+        // The label first: another key may have the same response, and not be erased.
+        let sent =
+            |key: &RecordKey, digest: &Digest| sent.get(&shipping_label(key, digest)).or_else(|| sent.get(digest));
         for write in &writes {
             if let RowWrite::Envelope(key, digest) = write
-                && !sent.contains_key(digest)
+                && sent(key, digest).is_none()
                 && !rows.has_envelope(key, digest)?
             {
                 let why = "a completed key was sent without its response";
@@ -35,7 +39,7 @@ impl StateMachine {
             self.unwritten.batch.put_global(&rows, &write)?;
             match write {
                 RowWrite::Envelope(key, digest) => {
-                    if let Some(bytes) = sent.get(&digest) {
+                    if let Some(bytes) = sent(&key, &digest) {
                         self.unwritten.batch.put_envelope(&key, &digest, bytes);
                     }
                 }

@@ -80,6 +80,18 @@ impl GroupState {
         self.homes.values().any(RegionalHome::has_streams)
     }
 
+    /// Whether an outbox still has a mutation that it had in an earlier state.
+    #[must_use]
+    pub fn has_outbox_of(&self, earlier: &Self) -> bool {
+        earlier.homes.iter().any(|(name, then)| self.home(name).has_outbox_of(then))
+    }
+
+    /// The number of the next cluster key.
+    #[must_use]
+    pub fn next_cluster_key(&self) -> u32 {
+        self.cluster_keys.first().map_or(1, |key| key.id.saturating_add(1))
+    }
+
     /// Whether the region was ever restored from one data directory, so that it lacked some of its grants at least for
     /// a while.
     #[must_use]

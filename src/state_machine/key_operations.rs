@@ -3,6 +3,7 @@
 use crate::cluster_config::Signature;
 use crate::cluster_config::audit::AuditAction;
 use crate::codec::batch::{ImportOperation, KeyOperation};
+use crate::codec::payload;
 use crate::ids::RecordKey;
 use crate::multi_region::attempt::{CommitPosition, LOCAL_EPOCH};
 use crate::multi_region::command::StreamChange;
@@ -51,9 +52,13 @@ impl StateMachine {
             self.state.home_mut(home).append(home, command.epoch, mutation, &mut self.unwritten.batch);
             let mut new_bytes = 0;
             if let Some(digest) = &decision.envelope {
-                self.unwritten.batch.put_envelope(key, digest, envelope);
+                let is_new = record.is_none_or(|record| record.envelopes().all(|known| known != *digest));
+                // A late attempt with the same response does not undo its erasure.
+                if is_new || !self.store.stored_envelope(key, digest)?.is_some_and(|old| payload::is_erased(&old)) {
+                    self.unwritten.batch.put_envelope(key, digest, envelope);
+                }
                 // Envelopes are stored by digest, so a response counts once even if several attempts completed with it.
-                if record.is_none_or(|record| record.envelopes().all(|known| known != *digest)) {
+                if is_new {
                     new_bytes = u64::try_from(envelope.len()).unwrap_or(u64::MAX);
                     next.envelope_bytes = next.envelope_bytes.saturating_add(new_bytes);
                 }

@@ -8,6 +8,7 @@
 //! | files | subject |
 //! |---|---|
 //! | `key_operations`, `sweep` | commands on keys, imports; removal of expired records |
+//! | `rewrites` | encrypts or erases stored payloads |
 //! | `votes` | votes on registered keys, and the check of their grants |
 //! | `config_operations`, `global_operations` | cluster configuration, audit and traffic; commands of a global group |
 //! | `group_state`, `regional_home` | the state besides records; a home with its epochs and streams |
@@ -26,6 +27,7 @@ mod key_operations;
 mod outcome_feed;
 mod record_cache;
 mod regional_home;
+mod rewrites;
 mod state_reader;
 mod sweep;
 mod usage_delta;
@@ -228,7 +230,9 @@ impl StateMachine {
             LogOperation::Import(operation) => self.apply_import(operation)?,
             LogOperation::PrepareExpansion => self.state.set_founders(),
             LogOperation::CopyConfig(rows) => self.copy_config(rows),
+            LogOperation::ForgetKeyring => self.forget_keyring(),
             LogOperation::Traffic(report) => self.apply_traffic(report)?,
+            LogOperation::Rewrite(rewrites) => rewrites.iter().try_for_each(|rewrite| self.apply_rewrite(rewrite))?,
             LogOperation::Registration(command) => return self.apply_registration(command),
         }
         Ok(OperationReply::Done)

@@ -48,7 +48,7 @@ impl RecordCache {
         self.records.insert(key.clone(), CachedRecord { record: Arc::new(record), batch: self.batch });
     }
 
-    /// Forgets a record that the unwritten batch removes. That batch has no other command.
+    /// Forgets a record that the unwritten batch removes or rewrites. That batch has no other command.
     pub(super) fn remove(&mut self, key: &RecordKey) {
         self.records.remove(key);
     }

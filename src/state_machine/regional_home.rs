@@ -110,6 +110,12 @@ impl RegionalHome {
         self.outboxes.iter().filter_map(|(epoch, outbox)| Some((*epoch, self.epochs.stream(*epoch)?, outbox)))
     }
 
+    /// Whether an outbox still has a mutation that it had in an earlier state.
+    pub(super) fn has_outbox_of(&self, earlier: &Self) -> bool {
+        let end = |epoch| earlier.epochs.stream(epoch).map_or(0, |head| head.next);
+        self.streams().any(|(epoch, head, outbox)| outbox.first < head.next.min(end(epoch)))
+    }
+
     /// Whether the stream of an ended epoch is not fully replicated yet.
     pub(super) fn has_unreplicated_tail(&self) -> bool {
         let has_ended = |epoch| Some(epoch) != self.epochs.open && epoch != LOCAL_EPOCH;

@@ -5,10 +5,11 @@ use std::sync::Arc;
 use super::{GroupBatch, GroupStore, StoreError};
 use crate::cluster_config::ConfigWrite;
 use crate::cluster_config::command::PolicySource;
+use crate::cluster_config::protection::Protection;
 use crate::cluster_config::state::{ClusterConfig, Revision};
 use crate::codec::cluster_config as codec;
 use crate::codec::keys::{self, RowKind};
-use crate::codec::{credentials, registration};
+use crate::codec::{credentials, protection, registration};
 
 impl GroupStore {
     /// The cluster configuration.
@@ -24,7 +25,11 @@ impl GroupStore {
         let regions = self.rows(keys::all(RowKind::Regions), usize::MAX, |_, row| Ok(codec::decode_region(row)?))?;
         let credentials =
             self.rows(keys::all(RowKind::Credentials), usize::MAX, |_, row| Ok(credentials::decode(row)?))?;
+        let cleanups =
+            self.rows(keys::all(RowKind::Cleanups), usize::MAX, |_, row| Ok(protection::decode_cleanup(row)?))?;
+        let keyring = self.row(keys::KEYRING)?.map(protection::decode_keyring).transpose()?.map(Arc::new);
         let mut state = ClusterConfig {
+            protection: Arc::new(Protection { keyring, cleanups: cleanups.into_iter().collect() }),
             credentials: Arc::new(credentials.into_iter().collect()),
             selections: selections.into_iter().collect(),
             tenants: tenants.into_iter().collect(),
@@ -83,6 +88,13 @@ impl GroupBatch {
                 }
                 ConfigWrite::Region(name) => {
                     (keys::region(name), state.regions.get(name).map(|region| codec::encode_region(name, region)))
+                }
+                ConfigWrite::Keyring => {
+                    (keys::KEYRING.to_vec(), state.protection.keyring.as_deref().map(protection::encode_keyring))
+                }
+                ConfigWrite::Cleanup(id) => {
+                    let cleanup = state.protection.cleanups.get(id);
+                    (keys::cleanup(*id), cleanup.map(|cleanup| protection::encode_cleanup(*id, cleanup)))
                 }
                 ConfigWrite::Failover => (keys::FAILOVER.to_vec(), Some(codec::encode_failover(state.failover))),
                 ConfigWrite::Bounds => {

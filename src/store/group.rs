@@ -292,15 +292,6 @@ impl GroupStore {
         self.rows(range, limit, |_, value| Ok(codec::cluster_config::decode_audit(value)?))
     }
 
-    /// An envelope, verified against its digest.
-    ///
-    /// # Errors
-    /// If the disk fails or stored data is damaged.
-    pub fn envelope(&self, key: &RecordKey, digest: &Digest) -> Result<Option<pb::Envelope>, StoreError> {
-        let stored = self.stored_envelope(key, digest)?;
-        Ok(stored.map(|bytes| codec::record::decode_envelope(bytes, digest)).transpose()?)
-    }
-
     /// An envelope as stored, not verified.
     ///
     /// # Errors

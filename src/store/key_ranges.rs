@@ -4,8 +4,9 @@ use bytes::Bytes;
 
 use super::group::require_parsed;
 use super::{GroupBatch, GroupStore, StoreError};
+use crate::cluster_config::protection::KeySelection;
 use crate::codec;
-use crate::codec::keys::KeyedRows;
+use crate::codec::keys::{self, KeyedRows};
 use crate::ids::{RecordKey, TenantId};
 
 impl GroupStore {
@@ -22,6 +23,27 @@ impl GroupStore {
         self.rows(kind.of_tenant(tenant, after), limit, |key, value| {
             Ok((require_parsed(kind.parse(key), "a record")?, value))
         })
+    }
+
+    /// The first `limit` selected keys after `after` that have a record. `None` selects all.
+    ///
+    /// # Errors
+    /// If the disk fails or stored data is damaged.
+    pub fn record_keys(
+        &self,
+        selection: Option<&KeySelection>,
+        after: Option<&RecordKey>,
+        limit: usize,
+    ) -> Result<Vec<RecordKey>, StoreError> {
+        let is_global = self.id().is_global();
+        if let Some(key) = selection.and_then(KeySelection::single) {
+            let row = if is_global { keys::global::record(&key) } else { keys::record(&key) };
+            return Ok(Vec::from_iter((after.is_none() && self.has_row(&row)?).then_some(key)));
+        }
+        let kind = if is_global { KeyedRows::MergedRecords } else { KeyedRows::Records };
+        let (first, end) = selection.map_or_else(|| kind.all(), |keys| kind.with_prefix(&keys.tenant, &keys.selector));
+        let start = after.map_or(first, |key| kind.of_tenant(&key.tenant, key.key.as_str()).0);
+        self.rows((start, end), limit, |key, _| require_parsed(kind.parse(key), "a record"))
     }
 
     /// The first tenant after the given one that has such a row.

@@ -148,6 +148,11 @@ impl LogStore {
         self.0.family.flush()
     }
 
+    /// Moves the live values to new segments, and deletes all others.
+    pub(super) fn scrub(&self) -> Result<(), StoreError> {
+        self.0.segments.get().map_or(Ok(()), |segments| segments.scrub())
+    }
+
     /// Cancels a migration, and records where the log ends.
     pub(super) fn close(&self) -> Result<(), StoreError> {
         self.lock_mirror().cancel();

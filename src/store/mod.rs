@@ -1,6 +1,6 @@
 //! The only module that uses RocksDB. A node has one database, with one column family for the state of each group,
 //! and one `log` for all groups. Snapshots of a group are exported by `export` and installed by `snapshot_install`.
-//! `live_copy` copies the whole directory for a backup.
+//! `live_copy` copies the whole directory for a backup, and `scrub` removes outdated bytes from it.
 //!
 //! Writes to `LogStore` are synced before they return. Writes to `GroupStore` bypass the write-ahead log: after a
 //! crash, a group has the state that was last flushed, and later entries are applied again from the log. The state is
@@ -23,6 +23,7 @@ mod log;
 mod options;
 mod recent_rows;
 mod rows;
+mod scrub;
 mod snapshot_dirs;
 mod snapshot_install;
 mod traffic_rows;
@@ -31,7 +32,7 @@ mod wal_check;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use rocksdb::{DBWithThreadMode, ErrorKind, MultiThreaded};
 
@@ -46,6 +47,7 @@ pub use group::{GroupBatch, GroupSizes, GroupStore};
 pub use identity::{begin_restore, finish_restore, read_identity, set_founders, set_regions, set_version};
 pub use live_copy::LiveCopy;
 pub use log::{LogBatch, LogStore, fuzz_log_segment};
+pub use scrub::{ScrubError, ScrubPoint};
 pub use snapshot_dirs::SnapshotFile;
 pub use snapshot_install::{FilePosition, IncomingSnapshot, ReceiveError, ReceivedFiles};
 
@@ -114,6 +116,8 @@ impl From<CodecError> for StoreError {
 pub struct Store {
     inner: Arc<Inner>,
     groups: BTreeMap<GroupId, Arc<CurrentFamily>>,
+    /// Held during a scrub.
+    scrubbing: Mutex<()>,
 }
 
 /// What all column families share.
@@ -166,7 +170,7 @@ impl Store {
             .map(|(id, generation)| (id, Arc::new(CurrentFamily::new(id, generation))))
             .collect();
         let inner = Inner { log, db, options, path: path.to_owned(), snapshots, was_clean, recent_bytes, partitions };
-        Ok((Self { inner: Arc::new(inner), groups }, identity))
+        Ok((Self { inner: Arc::new(inner), groups, scrubbing: Mutex::default() }, identity))
     }
 
     /// The logs of all groups.
@@ -206,6 +210,8 @@ impl Store {
         self.inner.log.close()?;
         self.inner.db.flush_wal(true)?;
         self.inner.db.cancel_all_background_work(true);
+        // A scrub ends now, and must not change a file after its length is recorded.
+        drop(self.scrubbing.lock());
         // Without this record the next start can check less, but no data is lost.
         if let Err(error) = clean_shutdown::write(&self.inner.path, &self.inner.path.join(identity::DATABASE)) {
             tracing::warn!(%error, "the file lengths were not recorded: the next start checks less");

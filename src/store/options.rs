@@ -17,6 +17,9 @@ const INFO_LOG_BYTES: usize = 4 * 1024 * 1024;
 /// If this fraction of a table's entries are deletions, it is compacted soon.
 const MOSTLY_DELETIONS: f64 = 0.75;
 
+/// Compactions move the live values out of this share of the blob files, the oldest ones.
+pub(super) const BLOB_GC_AGE_CUTOFF: f64 = 0.5;
+
 /// Resources that all column families share.
 pub(super) struct SharedOptions {
     blocks: Cache,
@@ -103,7 +106,7 @@ impl SharedOptions {
         options.set_min_blob_size(limits::BLOB_BYTES);
         options.set_blob_compression_type(DBCompressionType::Lz4);
         options.set_enable_blob_gc(true);
-        options.set_blob_gc_age_cutoff(0.5);
+        options.set_blob_gc_age_cutoff(BLOB_GC_AGE_CUTOFF);
         options.set_blob_gc_force_threshold(0.5);
         // After a backlog of expired records is removed, tables are small and consist mostly of deletions. They would
         // be compacted with the removed records only after enough new writes, and free the disk late. This option

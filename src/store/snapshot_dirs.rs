@@ -57,6 +57,16 @@ impl SnapshotDirs {
         })
     }
 
+    /// The directories of all snapshots and backups that are sent or received now.
+    pub(super) fn transfers(&self) -> Result<Vec<PathBuf>, StoreError> {
+        let list = |directory: &Path| {
+            let entries = fs::read_dir(directory).and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect());
+            entries.map_err(|error| disk_error(directory, &error))
+        };
+        let (sent, received): (Vec<PathBuf>, Vec<PathBuf>) = (list(&self.out)?, list(&self.incoming_dir)?);
+        Ok([sent, received].concat())
+    }
+
     /// Creates the directory of a new export.
     pub(super) fn create_export_dir(&self, group: GroupId) -> Result<PathBuf, StoreError> {
         let number = self.exports.fetch_add(1, Ordering::Relaxed);
@@ -107,7 +117,7 @@ impl Inner {
         match free >= needed {
             true => Ok(()),
             false => Err(StoreError::Disk(format!(
-                "{} has {free} bytes free, and a snapshot needs {needed}",
+                "{} has {free} bytes free, and a copy of a partition needs {needed}",
                 self.path.display()
             ))),
         }

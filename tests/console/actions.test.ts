@@ -205,6 +205,26 @@ test("no page has stored data; a signed request shows it, and is in the audit", 
   ]);
 });
 
+test("stored data of a key and of a tenant is erased after a confirmation, and that is in the audit", async () => {
+  const own = await startNode();
+  const eraser = new Visitor(own.url);
+  await storeSecrets(own);
+  const shown = async (key: string) =>
+    secretsIn(await eraser.submit(await eraser.page("show-response", { tenant: TENANT, key })));
+  const ofKey = await eraser.page(await formOfKey(eraser, "paid", "Erase stored data"));
+  (await eraser.submit(ofKey)).expect(400, /type erase/);
+  assert.deepEqual(await shown("paid"), [SECRETS.body]);
+  (await eraser.submit(ofKey, { confirm: "erase" })).expect(200, /Erased/);
+  const ofTenant = await eraser.page((await eraser.page("tenants")).links("Erase")[0] ?? "");
+  for (const unclear of [{}, { keys: "scope" }, { keys: "all", scope: "ada" }] as Fields[])
+    (await eraser.submit(ofTenant, { confirm: "erase", ...unclear })).expect(400);
+  assert.deepEqual([await shown("paid"), await shown("paying")], [[], [SECRETS.checkpoint]]);
+  (await eraser.submit(ofTenant, { confirm: "erase", keys: "all" })).expect(200, /Erased/);
+  assert.deepEqual(await shown("paying"), []);
+  await expectAudit(own, "erase", [`ada: ticket 812: key ${TENANT}/paid`, `ada: ticket 812: tenant ${TENANT}`]);
+  await own.stop();
+});
+
 test("stored data stays hidden at cluster version 10, whose audit log cannot record the request", async () => {
   const old = await startNode("--initial-version", "10");
   const reader = new Visitor(old.url);

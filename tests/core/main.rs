@@ -12,10 +12,11 @@
 //! * [`policies`]: golden scripts in a language of their own: the policy of an endpoint, its defaults, the lint.
 //! * [`golden_bytes`]: frozen bytes of every stored format, for the values in [`samples`]. [`refused_records`]: invalid
 //!   records are refused when they are read. [`golden_traffic`] has the bytes of reported traffic,
-//!   [`golden_registration`] those of votes.
+//!   [`golden_registration`] those of votes, [`golden_protection`] those of encryption.
 
 mod coverage;
 mod golden_bytes;
+mod golden_protection;
 mod golden_registration;
 mod golden_traffic;
 mod invariants;

@@ -64,7 +64,7 @@ pub(crate) fn terms(on_lapse: OnLapse) -> GrantTerms {
 }
 
 pub(crate) fn point() -> Checkpoint {
-    Checkpoint { name: "charged".into(), data: b"ch_1".as_slice().into() }
+    Checkpoint::new("charged".into(), b"ch_1".as_slice().into())
 }
 
 fn attempt(number: u32, nonce: Option<Nonce>, phase: Phase) -> Attempt {

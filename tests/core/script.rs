@@ -270,10 +270,7 @@ impl Arguments {
             "extend" => CommandKind::Extend { token: self.token(), lease_ms: self.small("lease").unwrap_or(30_000) },
             "checkpoint" => CommandKind::Checkpoint {
                 token: self.token(),
-                checkpoint: Checkpoint {
-                    name: self.needed("name").into(),
-                    data: self.needed("data").into_bytes().into(),
-                },
+                checkpoint: Checkpoint::new(self.needed("name").into(), self.needed("data").into_bytes().into()),
             },
             "claim" => CommandKind::Claim {
                 scope: match self.text("scope").as_deref() {

@@ -171,7 +171,7 @@ pub(crate) fn command(world: &World, issued: &Issued, key: &str, behind: bool, a
         Ask::Extend { token: named, lease_ms } => CommandKind::Extend { token: token(*named), lease_ms: *lease_ms },
         Ask::Checkpoint { token: named, name } => CommandKind::Checkpoint {
             token: token(*named),
-            checkpoint: Checkpoint { name: format!("step {name}").into(), data: [*name].into() },
+            checkpoint: Checkpoint::new(format!("step {name}").into(), [*name].into()),
         },
         Ask::Claim { scope, nonce: name, lease_ms } => CommandKind::Claim {
             scope: *scope,

@@ -147,12 +147,17 @@ def test_every_setting_is_in_the_schema_or_set_by_the_chart(holdfast: Path) -> N
     created = render(EXAMPLE, {"cluster": {"create": True, "homes": ["eu", "us"]}})
     files = [*find(created, "ConfigMap", "holdfast")["data"].values()]
     issuers = {"issuers": {"k8s": {"url": "https://127.0.0.1:1", "audience": "holdfast"}}}
-    files.append(find(render(EXAMPLE, issuers), "ConfigMap", "holdfast")["data"]["node.toml"])
+    files.append(find(render(EXAMPLE, issuers, {"rootKeySecret": "k"}), "ConfigMap", "holdfast")["data"]["node.toml"])
     written = {name for file in files for name in tomllib.loads(file)}
     variables = pods_of(created)["node"]["containers"][0]["env"]
     written |= {each["name"].removeprefix("HOLDFAST_").lower() for each in variables}
     assert settings - written - offered == set()
     assert offered - settings == set()
+
+
+def test_only_nodes_get_the_root_key() -> None:
+    pods = pods_of(render(EVERY_OPTION, {"rootKeySecret": "the-root-key"}))
+    assert [name for name, pod in pods.items() if "the-root-key" in json.dumps(pod)] == ["node"]
 
 
 def test_all_pods_get_further_variables_volumes_and_a_service_account() -> None:

@@ -78,6 +78,9 @@ peer_tls_client_ca = "/etc/holdfast/tls/ca.crt"
 peer_names = [{{ include "holdfast.nodeName" . | quote }}]
 {{- end }}
 insecure = {{ .Values.insecure }}
+{{- if .Values.rootKeySecret }}
+root_key_file = "/etc/holdfast/root-key/root.key"
+{{- end }}
 {{- with .Values.issuers }}
 # Its checksum, so that a change restarts the nodes: {{ toToml . | sha256sum }}
 issuers_file = "/etc/holdfast/settings/issuers.toml"

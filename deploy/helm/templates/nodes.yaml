@@ -105,6 +105,9 @@ spec:
             {{- if .Values.tls.secretName }}
             - { name: tls, mountPath: /etc/holdfast/tls, readOnly: true }
             {{- end }}
+            {{- if .Values.rootKeySecret }}
+            - { name: root-key, mountPath: /etc/holdfast/root-key, readOnly: true }
+            {{- end }}
             {{- include "holdfast.added" (list .Values.pod.volumeMounts 12) }}
       volumes:
         - name: settings
@@ -112,6 +115,10 @@ spec:
             name: {{ $name }}
         {{- if .Values.tls.secretName }}
         {{- include "holdfast.tlsVolume" (list . "tls" "tls.crt" "tls.key") | nindent 8 }}
+        {{- end }}
+        {{- with .Values.rootKeySecret }}
+        - name: root-key
+          secret: { secretName: {{ quote . }}, defaultMode: 288 } # 0440
         {{- end }}
         {{- include "holdfast.added" (list .Values.pod.volumes 8) }}
   volumeClaimTemplates:

@@ -34,4 +34,5 @@ signed_requests! {
     CreateCredentialRequest CreateTenantRequest DeclareLostRequest DrainRegionRequest EnableRegistrationRequest
     FinishUpgradeRequest MoveHomeRequest NoteDrillRequest RemoveRegionRequest RevokeCredentialRequest
     RotateClusterKeyRequest SetBoundsRequest SetFailoverRequest SetHomeConsistencyRequest SignReviewRequest
+    EraseRequest RotateDataKeysRequest
 }

@@ -154,7 +154,7 @@ pub(super) fn checkpoint(checkpoint: v1::CheckpointData) -> Result<Checkpoint, A
         let most = limits::MAX_CHECKPOINT_DATA_BYTES;
         return refuse("checkpoint.data", format!("checkpoint data has {} bytes: send at most {most}", data.len()));
     }
-    Ok(Checkpoint { name: name.into(), data: data.as_ref().into() })
+    Ok(Checkpoint::new(name.into(), data.as_ref().into()))
 }
 
 pub(super) fn envelope(envelope: v1::Envelope, max_body_bytes: usize) -> Result<Envelope, ApiError> {

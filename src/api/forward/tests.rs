@@ -72,7 +72,7 @@ async fn forwarded_calls_on_a_grant_have_the_same_responses_as_local_ones() {
     let again = reserve("a").serve(&node.region, test_deadline()).await.unwrap();
     assert_eq!(grant(again), (token.clone(), fencing), "the same request, selection and nonce included");
     let named = GrantCall { key: key("a"), token: token.clone() };
-    let checkpoint = Checkpoint { name: "half".into(), data: Box::new([1, 2]) };
+    let checkpoint = Checkpoint::new("half".into(), Box::new([1, 2]));
     let stored = served(&node, &CheckpointCall { grant: named.clone(), checkpoint }).await;
     assert_eq!(stored.outcome, Some(checkpoint_response::Outcome::Checkpointed(v1::Checkpointed {})));
     let extended = served(&node, &ExtendCall { grant: named, lease_ms: 70_000 }).await;

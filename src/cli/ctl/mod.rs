@@ -5,6 +5,7 @@ pub(in crate::cli) mod audit;
 mod backup;
 mod cluster;
 pub(in crate::cli) mod conflicts;
+mod data;
 mod groups;
 mod homes;
 mod key;
@@ -87,6 +88,9 @@ enum NodeCommand {
     /// Show or list keys, or resolve one whose outcome is unknown
     #[command(subcommand)]
     Key(KeySubcommand),
+    /// Erase stored responses, and manage their encryption
+    #[command(subcommand)]
+    Data(data::DataCommand),
     /// Show the nodes of the region, or promote, remove or replace one
     Members(members::Members),
     /// Transfer the leadership of partitions to another voter
@@ -184,6 +188,7 @@ fn run_on_node(common: &CommonArgs, question: NodeCommand) -> Result<Exit, Comma
         NodeCommand::Key(KeySubcommand::History(name)) => key::history(&node, output, name).await,
         NodeCommand::Key(KeySubcommand::List(list)) => key_list::run(&node, output, list).await,
         NodeCommand::Key(KeySubcommand::Resolve(resolve)) => resolve::run(&node, output, resolve).await,
+        NodeCommand::Data(command) => data::run(&node, output, command).await,
         NodeCommand::RotateClusterKey(rotate) => cluster::rotate(&node, output, rotate).await,
         NodeCommand::Token(token) => token::run(&node, output, token).await,
         NodeCommand::Audit(audit) => audit::run(&node, output, audit).await,

@@ -5,6 +5,7 @@
 
 mod cluster;
 mod conflicts;
+mod erase;
 mod resolve;
 mod stored_data;
 
@@ -29,18 +30,20 @@ pub(super) enum Action {
     MoveHome,
     TransferLeaders,
     AcceptClock,
+    Erase,
     /// Changes nothing but the audit log.
     ShowResponse,
 }
 
 /// Each action with its path, and the section of the navigation that it belongs to.
-const ACTIONS: [(Action, &str, &str); 7] = [
+const ACTIONS: [(Action, &str, &str); 8] = [
     (Action::Resolve, "resolve", "todo"),
     (Action::TakeConflict, "take-conflict", "todo"),
     (Action::CloseConflict, "close-conflict", "todo"),
     (Action::MoveHome, "move-home", "regions"),
     (Action::TransferLeaders, "transfer-leaders", "nodes"),
     (Action::AcceptClock, "accept-clock", "nodes"),
+    (Action::Erase, "erase", "keys"),
     (Action::ShowResponse, "show-response", "keys"),
 ];
 
@@ -131,6 +134,7 @@ impl Action {
             Self::MoveHome => cluster::move_form(visit),
             Self::TransferLeaders => cluster::transfer_form(visit),
             Self::AcceptClock => cluster::clock_form(visit),
+            Self::Erase => Ok(erase::form(visit)),
             Self::ShowResponse => Ok(stored_data::form(visit)),
         }
     }
@@ -143,6 +147,7 @@ impl Action {
             Self::MoveHome => cluster::move_home(visit, signer).await,
             Self::TransferLeaders => cluster::transfer(visit, signer).await,
             Self::AcceptClock => cluster::accept_clock(visit, signer).await,
+            Self::Erase => erase::run(visit, signer).await,
             Self::ShowResponse => stored_data::show(visit, signer).await,
         }
     }

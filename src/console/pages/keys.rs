@@ -131,6 +131,7 @@ fn record(visit: &Visit<'_>, (tenant, key): (&str, &str), found: &v1::LookupResp
                 }
                 @if record.envelope.is_some() || record.checkpoint.is_some() {
                     a.button href=(link("show-response", &[("tenant", tenant), ("key", key)])) { "Show stored data" }
+                    a.button href=(link("erase", &[("tenant", tenant), ("key", key)])) { "Erase stored data" }
                 }
             }
         }

@@ -39,7 +39,10 @@ pub(super) async fn page(visit: &Visit<'_>) -> Result<Page, Refusal> {
             },
             quota(*share),
             of(keys_link(id.as_str(), "", count(usage.keys)), limits.max_keys, humanize::count),
-            of(cell(humanize::bytes(usage.bytes)), limits.max_bytes, humanize::bytes),
+            html! {
+                (of(cell(humanize::bytes(usage.bytes)), limits.max_bytes, humanize::bytes))
+                @if visit.may_act() { div.hint { a href=(link("erase", &[("tenant", id.as_str())])) { "Erase" } } }
+            },
             html! { @if let Some(rate) = limits.keys_per_second { (humanize::count(rate)) " keys a second" } },
         ]
     });

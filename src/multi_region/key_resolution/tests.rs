@@ -181,12 +181,12 @@ fn later_phases_of_a_grant_are_imported_once() {
     let lapsed = then(&again, CommandKind::Lapse { token, lease_revision: 6 }).unwrap();
     let mut all = longer(2_000);
     let commit = CommitPosition { epoch: Epoch(2), position: 9, region: RegionName::parse("eu").unwrap() };
-    let checkpoint = Checkpoint { name: "booked".into(), data: [1].into() };
+    let checkpoint = Checkpoint::new("booked".into(), [1].into());
     all.merge_checkpoint(CheckpointUpdate { commit, checkpoint: Some(checkpoint.clone()) });
     for own in [&shortened, &lapsed] {
         assert_eq!(take(own, &all).checkpoint, Some(checkpoint.clone()));
     }
-    let placed = Checkpoint { name: "paid".into(), data: [2].into() };
+    let placed = Checkpoint::new("paid".into(), [2].into());
     let placed = then(&again, CommandKind::Checkpoint { token, checkpoint: placed }).unwrap();
     assert_eq!(read_with(&home, Some(&placed), &all), up_to_date, "the region has placed a later one");
     // A recovery point that another region placed in an earlier epoch is older. The region's own log has those of its

@@ -190,7 +190,7 @@ fn held_grants_of_trusted_epochs_are_imported_once() {
 fn the_recovery_point_comes_when_the_region_has_no_later_one() {
     let mut all = merged(&[replicated(1, 1, HELD), replicated(2, 1, HELD)]);
     let commit = CommitPosition { epoch: Epoch(2), position: 2, region: RegionName::parse("us").unwrap() };
-    let checkpoint = Checkpoint { name: "booked".into(), data: [1].into() };
+    let checkpoint = Checkpoint::new("booked".into(), [1].into());
     all.merge_checkpoint(CheckpointUpdate { commit, checkpoint: Some(checkpoint.clone()) });
     let first = missing_import(None, &all, false, |attempt| attempt.token.fencing.epoch == Epoch(1)).unwrap();
     assert_eq!(first.checkpoint, Some(checkpoint.clone()));

@@ -312,7 +312,8 @@ impl Pair {
 fn has_all(node: &Node) {
     for number in 0..ENVELOPES {
         let (_, digest) = envelope(number);
-        let found = node.group.store().envelope(&key(number), &digest).unwrap();
+        let stored = node.group.store().stored_envelope(&key(number), &digest).unwrap();
+        let found = stored.map(|bytes| codec::record::decode_envelope(bytes, &digest).unwrap());
         assert!(found.is_some(), "envelope {number} is missing");
     }
 }

@@ -10,6 +10,7 @@ pub mod homes;
 mod lost_epochs;
 pub mod metrics;
 pub mod node;
+pub mod protection;
 pub mod region_registry;
 pub mod status;
 pub mod traffic;

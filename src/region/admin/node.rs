@@ -63,8 +63,7 @@ impl NodeAdmin<'_> {
                 return Err(Failure::Invalid(InvalidInput::ClusterKeyIsNew { age_ms }));
             }
         }
-        self.region.keys.tokens.update_keys(&state.cluster_keys);
-        let key_id = self.region.keys.tokens.current_key().unwrap_or_default().saturating_add(1);
+        let key_id = state.next_cluster_key();
         let secret = (self.region.settings.generate_secret)().map_err(|error| unexpected_reply(&error))?;
         let rotate = LogOperation::RotateClusterKey { key_id, secret, signature: Some(signature.clone()) };
         self.region.config.client.propose_internal(rotate, until).await?;
@@ -72,7 +71,7 @@ impl NodeAdmin<'_> {
         if state.cluster_keys.iter().all(|key| key.id != key_id) {
             return Err(config_being_copied());
         }
-        self.region.keys.tokens.update_keys(&state.cluster_keys);
+        self.region.keys.refresh_cluster_keys();
         Ok(key_id)
     }
 

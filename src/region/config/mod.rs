@@ -7,3 +7,4 @@ pub(super) mod initial_version;
 pub(super) mod owner;
 pub(super) mod policy_cache;
 pub mod service;
+pub(super) mod vault_cache;

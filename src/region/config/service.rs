@@ -18,6 +18,7 @@ use crate::policy::set::PolicySet;
 use crate::region::config::client::ConfigClient;
 use crate::region::config::home_resolver::HomeResolver;
 use crate::region::config::policy_cache::{EffectivePolicy, PolicyCache};
+use crate::region::config::vault_cache::VaultCache;
 use crate::region::failure::{Cause, Failure, InvalidInput, unexpected_reply};
 use crate::region::partition::Partition;
 use crate::region::settings::RegionSettings;
@@ -30,6 +31,7 @@ pub struct ConfigService {
     pub(in crate::region) client: ConfigClient,
     pub(in crate::region) homes: Arc<HomeResolver>,
     pub(in crate::region) policies: Arc<PolicyCache>,
+    pub(in crate::region) vaults: Arc<VaultCache>,
     fingerprint_version: Option<u32>,
 }
 
@@ -39,7 +41,13 @@ impl ConfigService {
         let (client, homes) = (ConfigClient::new(first), Arc::clone(&first.homes));
         homes.set_config_owner(&client.owner);
         let policies = Arc::new(PolicyCache::new(settings.default_severity));
-        Self { client, homes, policies, fingerprint_version: settings.fingerprint_version }
+        Self {
+            client,
+            homes,
+            policies,
+            vaults: Arc::clone(&first.vaults),
+            fingerprint_version: settings.fingerprint_version,
+        }
     }
 
     /// The cluster configuration, as applied by this node.

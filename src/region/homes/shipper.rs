@@ -9,6 +9,7 @@ use futures_util::stream::FuturesOrdered;
 use crate::clock::{self, Monotonic};
 use crate::codec::batch::{GlobalOperation, LogOperation};
 use crate::codec::multi_region::decode_mutation;
+use crate::codec::payload::to_shipped;
 use crate::ids::Epoch;
 use crate::limits;
 use crate::multi_region::GlobalCommand;
@@ -296,7 +297,8 @@ impl HomeController {
         let completions = change.attempts.iter().flat_map(|attempt| attempt.completions());
         let mut found = Vec::new();
         for completion in completions {
-            found.extend(self.partition.group.store().stored_envelope(&change.key, &completion.envelope)?);
+            let stored = self.partition.group.store().stored_envelope(&change.key, &completion.envelope)?;
+            found.extend(stored.map(|stored| to_shipped(&change.key, &completion.envelope, stored)));
         }
         Ok(found)
     }

@@ -78,13 +78,19 @@ impl KeyService {
         Ok((served, claims))
     }
 
+    /// Gives the signer the cluster keys that this node has applied.
+    pub(crate) fn refresh_cluster_keys(&self) {
+        let state = self.config.client.group().state();
+        self.tokens.update_keys(&self.config.vaults.of(&state.cluster_config).signing_keys(&state.cluster_keys));
+    }
+
     /// Waits for the cluster key, if this node has none. One that begins to lead right after its start may apply it a
     /// moment later.
     pub(crate) async fn wait_for_cluster_key(&self, until: Monotonic) {
         if self.tokens.current_key().is_none() {
             let deadline = clock::monotonic().plus(KEY_TIMEOUT).min(until);
             let current = |_: &_| {
-                self.tokens.update_keys(&self.config.client.group().state().cluster_keys);
+                self.refresh_cluster_keys();
                 self.tokens.current_key()
             };
             let _current = Box::pin(self.config.client.wait_for(deadline, current)).await;
@@ -96,7 +102,7 @@ impl KeyService {
     async fn verify_token(&self, key: &RecordKey, token: &str, until: Monotonic) -> Result<Claims, Failure> {
         let is_verified = |verified: &Result<Claims, VerifyError>| !matches!(verified, Err(VerifyError::NewerKey(_)));
         let verify_with_latest = || {
-            self.tokens.update_keys(&self.config.client.group().state().cluster_keys);
+            self.refresh_cluster_keys();
             self.tokens.verify(key, token)
         };
         let mut verified = self.tokens.verify(key, token);
@@ -145,7 +151,8 @@ impl KeyService {
     /// If there is no outcome. The failure says whether it is definite.
     pub async fn complete(&self, call: &CompleteCall, until: Monotonic) -> Result<Located<CompleteOutcome>, Failure> {
         let (mut served, claims) = self.lead_token_call(&call.key, &call.token, until).await?;
-        let (bytes, digest) = codec::record::encode_envelope(&self.filter_completion(call, &claims)?);
+        let envelope = self.filter_completion(call, &claims)?;
+        let (bytes, digest) = served.partition.with_vault(|vault| vault.store_envelope(&call.key, &envelope))?;
         let Claims { fencing, region, fingerprint, endpoint, policy_revision, nonce, .. } = claims;
         let replicated = served.partition.merged_answer(&call.key)?;
         let granted = GrantName::new(fencing, &region);
@@ -187,7 +194,7 @@ impl KeyService {
         kind: impl FnOnce(FencingToken) -> CommandKind,
     ) -> Result<Located<GrantOutcome>, Failure> {
         let (mut served, claims) = self.lead_token_call(&call.key, &call.token, until).await?;
-        let kind = kind(claims.fencing);
+        let mut kind = kind(claims.fencing);
         let consistency = self.policy_consistency(&call.key.tenant, &claims.endpoint);
         served.resolve_consistency(&call.key.tenant, &claims.endpoint, consistency)?;
         if claims.fencing.epoch != served.scope.epoch() {
@@ -199,6 +206,13 @@ impl KeyService {
                     "another region may act for the key's home by now: retry here or there",
                 ));
             }
+        }
+        // Right before the proposal: a data key may be retired while the call waits.
+        if let CommandKind::Checkpoint { checkpoint, .. } = &mut kind
+            && self.config.cluster_config().version.has_data_protection()
+        {
+            checkpoint.stored_at = served.partition.group.state().log_time;
+            *checkpoint = served.partition.with_vault(|vault| vault.store_checkpoint(&call.key, checkpoint))?;
         }
         #[expect(clippy::wildcard_enum_match_arm, reason = "every other reply is an error")]
         let outcome = match served.propose(&call.key, kind, Bytes::new()).await? {
@@ -316,13 +330,6 @@ impl KeyService {
     pub async fn resolve(&self, call: &ResolveCall, until: Monotonic) -> Result<Located<ResolveOutcome>, Failure> {
         let mut served = self.lead_key_call(&call.key, until).await?;
         let known = served.import_grants(&call.key).await?;
-        let (verdict, bytes) = match &call.verdict {
-            OperatorVerdict::NotExecuted => (KeyVerdict::NotExecuted, Bytes::new()),
-            OperatorVerdict::Executed(envelope) => {
-                let (bytes, digest) = codec::record::encode_envelope(&self.filter_verdict(&call.key, envelope)?);
-                (KeyVerdict::Executed(digest), bytes)
-            }
-        };
         let frees = matches!(call.verdict, OperatorVerdict::NotExecuted);
         if frees && (known.earlier_epochs == EarlierEpochs::Unsettled || !served.confirm_sole_acting(until).await) {
             return Err(region_unreachable(
@@ -330,6 +337,15 @@ impl KeyService {
             ));
         }
         self.resolve_key_consistency(&mut served, &call.key)?;
+        let (verdict, bytes) = match &call.verdict {
+            OperatorVerdict::NotExecuted => (KeyVerdict::NotExecuted, Bytes::new()),
+            OperatorVerdict::Executed(envelope) => {
+                let envelope = self.filter_verdict(&call.key, envelope)?;
+                let (bytes, digest) =
+                    served.partition.with_vault(|vault| vault.store_envelope(&call.key, &envelope))?;
+                (KeyVerdict::Executed(digest), bytes)
+            }
+        };
         let (actor, reason) = (call.actor.as_str().into(), call.reason.as_str().into());
         // In a single-region cluster no other region can have issued a token of a later epoch: it is invented, and
         // counts as stale.

@@ -104,13 +104,8 @@ impl Partition {
 
     /// Returns the stored envelope of an answer. `None` if a sweep has removed it.
     pub(crate) fn envelope(&self, key: &RecordKey, answer: &StoredAnswer) -> Result<Option<Envelope>, Failure> {
-        if let Some(stored) = self.read(self.group.store().envelope(key, &answer.envelope))? {
-            return Ok(Some(Envelope::from_stored(stored)));
-        }
-        if let Some(view) = &self.global_view
-            && let Some(stored) = self.read(view.replica.envelope(key, &answer.envelope))?
-        {
-            return Ok(Some(Envelope::from_stored(stored)));
+        if let Some(envelope) = self.response(key, answer.envelope, answer.completed_at)? {
+            return Ok(Some(envelope));
         }
         let record = self.read(self.group.record(key))?;
         if record.and_then(|record| record.answer).as_ref() == Some(answer) {
@@ -140,7 +135,8 @@ impl LeaderCall<'_> {
                 free => partition.remote_grants(key, free.as_ref())?.or(free),
             };
             check_reportable(known.as_ref().map_or(RecordState::Absent, Record::state), past)?;
-            let Some(record) = known else { return Ok(None) };
+            let Some(mut record) = known else { return Ok(None) };
+            partition.decrypt_checkpoint(key, &mut record.checkpoint)?;
             let Some(answer) = record.answer else { return Ok(Some(KeyDetails::from_record(record, None))) };
             if let Some(envelope) = partition.envelope(key, &answer)? {
                 return Ok(Some(KeyDetails::from_record(record, Some(envelope))));

@@ -307,11 +307,14 @@ impl KeyService {
     pub(crate) fn issue_grant(
         &self,
         key: &RecordKey,
-        grant: Grant,
+        mut grant: Grant,
         nonce: Option<&Nonce>,
         left: GrantValidity,
         served: &LeaderCall<'_>,
     ) -> Result<ClientGrant, Failure> {
+        // Without the data of its checkpoint, the holder may repeat the steps before it.
+        let has_data = served.partition.decrypt_checkpoint(key, &mut grant.checkpoint);
+        grant.possible_duplicate |= !has_data.map_err(Failure::into_indefinite)?;
         let partition = served.partition.id();
         let location = GrantLocation { home: &served.home, region: &self.region, partition };
         let token =
@@ -432,7 +435,8 @@ impl LeaderCall<'_> {
             KeyReply::Mismatch => ReserveOutcome::Mismatch,
             KeyReply::OtherMethod(method) => return Err(Failure::OtherMethod(method)),
             KeyReply::InProgress => ReserveOutcome::InProgress { retry_after: self.retry_after(&call.key) },
-            KeyReply::OutcomeUnknown { attempt, checkpoint } => {
+            KeyReply::OutcomeUnknown { attempt, mut checkpoint } => {
+                self.partition.decrypt_checkpoint(&call.key, &mut checkpoint)?;
                 // Under `global` the next region takes a grant that it lacks for void, and would grant the key (R12).
                 Box::pin(self.wait_until_replicated(times.until)).await?;
                 ReserveOutcome::OutcomeUnknown { attempt, checkpoint }

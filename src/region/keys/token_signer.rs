@@ -31,8 +31,7 @@ impl TokenSigner {
 
     /// Copies the cluster keys from the state of partition 0. Returns whether they have changed.
     pub(crate) fn update_keys(&self, keys: &[ClusterKey]) -> bool {
-        let same = |known: &[ClusterKey]| known.iter().map(|key| key.id).eq(keys.iter().map(|key| key.id));
-        if same(&self.valid_keys()) {
+        if *self.valid_keys() == *keys {
             return false;
         }
         *self.keys.write().unwrap_or_else(PoisonError::into_inner) = keys.into();

@@ -8,11 +8,13 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 
 use crate::clock;
+use crate::cluster_config::protection::ProtectionChange;
 use crate::codec::batch::LogOperation;
 use crate::ids::{Epoch, HomeId, PartitionId};
 use crate::platform;
 use crate::raft::ProposeError;
 use crate::region::Region;
+use crate::region::admin::protection::own_command;
 use crate::region::homes::controller::HomeController;
 use crate::region::homes::shipper::StreamKind;
 use crate::region::keys::voter;
@@ -150,18 +152,9 @@ impl Region {
         if partition.id() == PartitionId(0) {
             self.set_initial_version(partition).await?;
             if self.config.client.group().state().cluster_keys.is_empty() {
-                let secret = (self.settings.generate_secret)().map_err(StartupError::Secret)?;
-                let first = LogOperation::RotateClusterKey { key_id: 1, secret, signature: None };
-                match &partition.global_view {
-                    None => drop(partition.group.propose(first).await?),
-                    // If several regions propose one, the first entry counts.
-                    Some(view) => {
-                        let until = clock::monotonic().plus(CLUSTER_KEY_TIMEOUT);
-                        view.global.propose(partition.id(), Some(first), until).await?;
-                    }
-                }
+                self.create_first_keys(partition).await?;
             }
-            self.keys.tokens.update_keys(&self.config.client.group().state().cluster_keys);
+            self.keys.refresh_cluster_keys();
         }
         let leader = PartitionLeader::new(term);
         let guard = partition.slot.begin(&leader);
@@ -169,6 +162,30 @@ impl Region {
         let restarted = platform::run_blocking(move || restarting.restart_leases(&leases.grant_leases)).await;
         restarted.map_err(|error| StoreError::Disk(error.to_string()))??;
         Ok((leader, guard))
+    }
+
+    /// Creates the first cluster key. With a root key the keyring comes before it, so that nothing is ever stored in
+    /// plaintext. If several regions propose keys, the first entry counts.
+    async fn create_first_keys(&self, first: &Partition) -> Result<(), StartupError> {
+        let keyring =
+            self.protection().rotation().map_err(|error| StartupError::Secret(std::io::Error::other(error)))?;
+        let keyring = keyring.filter(|change| {
+            change.expected_last_key_id == 0 && change.root.as_ref().is_some_and(|root| root.first_cluster_key == 1)
+        });
+        let keyring = keyring.map(|change| LogOperation::Config(Box::new(own_command(ProtectionChange::Keys(change)))));
+        let secret = (self.settings.generate_secret)().map_err(StartupError::Secret)?;
+        for operation in
+            keyring.into_iter().chain([LogOperation::RotateClusterKey { key_id: 1, secret, signature: None }])
+        {
+            match &first.global_view {
+                None => drop(first.group.propose(operation).await?),
+                Some(view) => {
+                    let until = clock::monotonic().plus(CLUSTER_KEY_TIMEOUT);
+                    view.global.propose(first.id(), Some(operation), until).await?;
+                }
+            }
+        }
+        Ok(())
     }
 }
 

@@ -56,7 +56,7 @@ impl Region {
                     partition.group.stop_serving(&format!("its global group has stopped on this node: {why}"));
                 }
             }
-            self.keys.tokens.update_keys(&self.config.client.group().state().cluster_keys);
+            self.keys.refresh_cluster_keys();
             tokio::time::sleep(MONITOR_INTERVAL).await;
         }
     }

@@ -3,6 +3,7 @@
 pub(super) mod global_view;
 pub(super) mod leader_startup;
 pub(super) mod maintenance;
+mod payloads;
 pub(super) mod remote_voters;
 
 use std::ops::Deref;
@@ -17,6 +18,7 @@ use crate::raft::Group;
 use crate::region::admission::fair_share::FairSemaphore;
 use crate::region::calls::KeyLocation;
 use crate::region::config::home_resolver::HomeResolver;
+use crate::region::config::vault_cache::VaultCache;
 use crate::region::failure::{
     Cause, Failure, config_being_copied, from_propose_error, storage_failure, unexpected_reply,
 };
@@ -62,6 +64,7 @@ pub(crate) struct Partition {
     pub(crate) slot: Arc<LeaderSlot>,
     pub(crate) wait_permits: Arc<FairSemaphore>,
     pub(crate) homes: Arc<HomeResolver>,
+    pub(crate) vaults: Arc<VaultCache>,
     /// `None` if this node has no replicas of global groups.
     pub(crate) global_view: Option<Arc<GlobalView>>,
 }

@@ -17,7 +17,6 @@ use crate::region::Region;
 use crate::region::admin::homes::propose_home_command;
 use crate::region::calls::Envelope;
 use crate::region::failure::{Failure, from_propose_error, unexpected_reply};
-use crate::store::StoreError;
 use crate::time::LogTime;
 
 /// How often the ledgers are read again while they have no new entry.
@@ -62,20 +61,17 @@ impl<'a> Conflicts<'a> {
         (limit, most_bytes): (usize, usize),
     ) -> Result<Vec<ConflictDetails>, Failure> {
         let Some(replica) = self.global_replica(partition) else { return Ok(Vec::new()) };
-        let read = || -> Result<Vec<ConflictDetails>, StoreError> {
-            let (mut found, mut bytes) = (Vec::new(), 0_usize);
-            for (id, task) in replica.open_tasks(after, limit)? {
-                let conflict = self.details(replica, id, task)?;
-                let sizes = conflict.other_responses.iter().chain(&conflict.answer).map(|envelope| envelope.body.len());
-                bytes = sizes.fold(bytes, usize::saturating_add);
-                if !found.is_empty() && bytes > most_bytes {
-                    break;
-                }
-                found.push(conflict);
+        let (mut found, mut bytes) = (Vec::new(), 0_usize);
+        for (id, task) in replica.open_tasks(after, limit).map_err(|error| unexpected_reply(&error))? {
+            let conflict = self.details(replica, id, task)?;
+            let sizes = conflict.other_responses.iter().chain(&conflict.answer).map(|envelope| envelope.body.len());
+            bytes = sizes.fold(bytes, usize::saturating_add);
+            if !found.is_empty() && bytes > most_bytes {
+                break;
             }
-            Ok(found)
-        };
-        read().map_err(|error| unexpected_reply(&error))
+            found.push(conflict);
+        }
+        Ok(found)
     }
 
     /// The tasks of the oldest open conflicts of all partitions, after the given one.
@@ -126,8 +122,8 @@ impl<'a> Conflicts<'a> {
     pub fn find_open(self, (partition, id): (PartitionId, TaskId)) -> Result<Option<ConflictDetails>, Failure> {
         let Some(replica) = self.global_replica(partition) else { return Ok(None) };
         let is_open = |task: &Task| matches!(task.state, TaskState::Open | TaskState::Acknowledged { .. });
-        let read = || replica.task(id)?.filter(is_open).map(|task| self.details(replica, id, task)).transpose();
-        read().map_err(|error| unexpected_reply(&error))
+        let task = replica.task(id).map_err(|error| unexpected_reply(&error))?;
+        task.filter(is_open).map(|task| self.details(replica, id, task)).transpose()
     }
 
     fn details(
@@ -135,11 +131,12 @@ impl<'a> Conflicts<'a> {
         replica: &crate::global_groups::Replica,
         id: TaskId,
         task: Task,
-    ) -> Result<ConflictDetails, StoreError> {
-        let envelope = |key: &RecordKey, digest: &Digest| -> Result<Option<Envelope>, StoreError> {
-            Ok(replica.envelope(key, digest)?.map(Envelope::from_stored))
-        };
-        let record = replica.record(&task.key)?;
+    ) -> Result<ConflictDetails, Failure> {
+        let partition = self.region.partitions.of(&task.key)?;
+        let record = replica.record(&task.key).map_err(|error| unexpected_reply(&error))?;
+        let first_at = record.iter().flat_map(|record| record.completions()).map(|(_, one)| one.completed_at).min();
+        let envelope =
+            |key: &RecordKey, digest: &Digest| partition.response(key, *digest, first_at.unwrap_or_default());
         let answer = record.as_ref().and_then(|record| record.answer().map(|(_, one)| one.envelope));
         let answer = answer.map(|digest| envelope(&task.key, &digest)).transpose()?.flatten();
         let responses = match &task.subject {

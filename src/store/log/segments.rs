@@ -91,7 +91,7 @@ struct SharedLog {
     directory: PathBuf,
     settings: SegmentSettings,
     is_closing: AtomicBool,
-    /// Held during the maintenance by a log without a thread.
+    /// Held during the maintenance and during a scrub.
     maintenance: Mutex<()>,
     /// Held from the write of a record until the index has it.
     writer: Mutex<Writer>,
@@ -212,6 +212,11 @@ impl SegmentLog {
         manifest.write(&self.shared.directory)
     }
 
+    /// Moves the live values to files that never had others, and deletes all earlier ones.
+    pub(super) fn scrub(&self) -> Result<(), StoreError> {
+        self.shared.scrub()
+    }
+
     /// Reads the values that `select` finds. All of them were live at the same time.
     fn read<K>(
         &self,
@@ -231,7 +236,6 @@ impl SegmentLog {
             // If the channel is full, the thread runs once more anyway.
             let _ = wake.try_send(());
         } else {
-            let _turn = lock(&self.shared.maintenance);
             self.shared.maintain();
         }
     }

@@ -97,7 +97,7 @@ export async function recordOf(node: Node, key: string): Promise<Json> {
 }
 
 /** The address of the form that the page of a key links to. */
-export async function formOfKey(visitor: Visitor, key: string, link: "Resolve" | "Show stored data"): Promise<string> {
+export async function formOfKey(visitor: Visitor, key: string, link: string): Promise<string> {
   const page = await visitor.page("keys", { tenant: TENANT, key });
   return page.links(link)[0] ?? assert.fail(`no link ${link}: ${page.text}`);
 }

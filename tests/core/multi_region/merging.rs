@@ -62,7 +62,7 @@ pub(crate) fn evidence() -> impl Strategy<Value = ReplicatedAttempt> {
 fn placed() -> impl Strategy<Value = CheckpointUpdate> {
     (1..5_u64).prop_map(|position| CheckpointUpdate {
         commit: CommitPosition { epoch: Epoch(1), position, region: region("eu") },
-        checkpoint: (position != 3).then(|| Checkpoint { name: format!("c{position}").into(), data: [1].into() }),
+        checkpoint: (position != 3).then(|| Checkpoint::new(format!("c{position}").into(), [1].into())),
     })
 }
 

@@ -313,7 +313,7 @@ impl Run {
             match what.unwrap_or("none").split_once('=').unwrap_or((what.unwrap_or("none"), "")) {
                 ("none", _) => {}
                 ("mark", name) => {
-                    let checkpoint = Checkpoint { name: name.into(), data: [1].into() };
+                    let checkpoint = Checkpoint::new(name.into(), [1].into());
                     placed = Some(CheckpointUpdate { commit: here.clone(), checkpoint: Some(checkpoint) });
                 }
                 ("nomark", _) => placed = Some(CheckpointUpdate { commit: here.clone(), checkpoint: None }),

@@ -7,8 +7,8 @@ use bytes::Bytes;
 use holdfast::backup;
 use holdfast::codec::keys::{self, global};
 use holdfast::codec::{
-    CodecError, batch, cluster_config, credentials, decode_message, encode_message, multi_region, pb, record,
-    registration, traffic,
+    CodecError, batch, cluster_config, credentials, decode_message, encode_message, multi_region, payload, pb,
+    protection, record, registration, traffic,
 };
 use holdfast::ids::Digest;
 use prost::Message;
@@ -37,6 +37,9 @@ pub fn rows(bytes: &[u8]) {
     again(bytes, cluster_config::decode_audit, |entry| cluster_config::encode_audit(entry).into());
     again(bytes, cluster_config::decode_usage, |usage| cluster_config::encode_usage(*usage).into());
     again(bytes, registration::decode_votes, |votes| registration::encode_votes(votes).into());
+    again(bytes, protection::decode_keyring, |keyring| protection::encode_keyring(keyring).into());
+    again(bytes, protection::decode_cleanup, |(id, cleanup)| protection::encode_cleanup(*id, cleanup).into());
+    again(bytes, |from| payload::decode(&from), payload::encode);
     again(bytes, traffic::decode_counts, |counts| traffic::encode_counts(counts).into());
     again(bytes, traffic::decode_reporter, |reporter| traffic::encode_reporter(reporter).into());
     again(bytes, traffic::decode_state, |state| traffic::encode_state(*state).into());

@@ -21,6 +21,8 @@ use super::process::Gateway;
 use super::upstream::{Behaviour, Upstream, answer};
 use crate::harness::{self, TestFolder};
 use crate::http::{self, DEADLINE};
+use crate::markers::{files_with, root_key, until_done};
+use crate::personal_data::{ctl, server};
 
 const TENANT: &str = "shop";
 const ENDPOINT: &str = "POST /v1/accounts/{account}/charges";
@@ -69,6 +71,24 @@ async fn this_version_writes_a_directory_for_its_release() -> anyhow::Result<()>
     let place = unpack(&archive)?;
     let node = place.start().run().await?;
     ensure!(send_requests(&place, node.address(), true).await? == 0, "nothing is executed again");
+    node.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn responses_of_version_0_2_0_are_encrypted_in_the_background() -> anyhow::Result<()> {
+    let place = unpack(&archive_of("0.2.0"))?;
+    let in_plaintext = || files_with(place.data(), ["text/plain".repeat(2), "charged ".repeat(2)]);
+    ensure!(!in_plaintext()?.is_empty(), "the search finds the responses");
+    let node = server(&place, &root_key('a'))?.run().await?;
+    ctl(&node, "upgrade finish --actor ada --reason test", 0)?;
+    until_done(node.address(), 1).await?;
+    ensure!(in_plaintext()?.is_empty(), "{}", in_plaintext()?);
+    ensure!(send_requests(&place, node.address(), true).await? == 0, "nothing is executed again");
+    ensure!(ctl(&node, "audit", 0)?.contains("rotate-cluster-key"), "tokens are signed with a wrapped key");
+
+    ctl(&node, "data erase shop --all-keys --actor ada --reason test", 0)?;
+    let refused = send_requests(&place, node.address(), true).await.err().context("an erased key is replayed")?;
+    ensure!(refused.to_string().contains("status: 409"), "{refused}");
     node.stop().await
 }
 

@@ -124,6 +124,11 @@ impl FaultSchedule {
         let regions: Vec<_> = regions.into_iter().flat_map(|region| std::iter::repeat_n(region, each)).collect();
         let tenants = one_of(&mut rare, &[AllowedTenants::Any, AllowedTenants::Registered])?;
         let setting = Setting { witness, partitions, severity, apart_ms, tenants, ..Setting::new(seed, &regions) };
+        // Scrubs purge the logs, so a node that was away needs snapshots.
+        let setting = match seed % 3 {
+            0 => Setting { encrypts: true, scrub_interval: Duration::from_secs(30), ..setting },
+            _ => setting,
+        };
         let lost = if random.random_bool(0.5) { 0.0 } else { random.random_range(0.0..MAX_LOSS) };
         let mut events = Vec::new();
         let (count, outlasting) = match setting.has_several_regions() {

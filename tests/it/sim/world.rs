@@ -20,6 +20,7 @@ use holdfast::api::health_port::NodeHealth;
 use holdfast::cluster_config::state::AllowedTenants;
 use holdfast::cluster_config::version::ClusterVersion;
 use holdfast::cluster_config::{ConfigChange, ConfigCommand, ConfigReply, Signature};
+use holdfast::encryption::RootKeys;
 use holdfast::ids::{PartitionCount, RegionName};
 use holdfast::limits::RETENTION_MS;
 use holdfast::node::Node;
@@ -37,6 +38,7 @@ use turmoil::Sim;
 
 use super::trace::Trace;
 use super::{disk, environment};
+use crate::markers::root_key;
 use crate::rng::SeededRng;
 use crate::workload::Target;
 use crate::{clock, harness};
@@ -66,6 +68,9 @@ pub(crate) struct Setting {
     pub(crate) version: ClusterVersion,
     /// Only a registered tenant can have a home.
     pub(crate) tenants: AllowedTenants,
+    /// Whether the nodes have a root key.
+    pub(crate) encrypts: bool,
+    pub(crate) scrub_interval: Duration,
 }
 
 /// Latency between regions of one continent.
@@ -84,6 +89,8 @@ impl Setting {
             apart_ms: REGION_LATENCY_MS,
             version: ClusterVersion::NEWEST,
             tenants: AllowedTenants::Any,
+            encrypts: false,
+            scrub_interval: 12 * LONGEST,
         }
     }
 
@@ -140,6 +147,7 @@ struct Process {
 /// A running cluster, as the test sees it. Clones share it.
 #[derive(Clone)]
 pub(crate) struct World {
+    place: PathBuf,
     orders: Orders,
     events: Rc<RefCell<Vec<(u64, String)>>>,
     nodes: Rc<BTreeMap<u64, SocketAddr>>,
@@ -181,6 +189,16 @@ impl World {
         }
         let reply = proposal.join_next().await.with_context(|| format!("node {node} does not run"))??;
         reply.map_err(|failure| anyhow!("{failure:?}"))
+    }
+
+    /// The groups and services of a node that runs.
+    pub(crate) fn running(&self, node: u64) -> Option<std::sync::Arc<holdfast::region::Region>> {
+        self.processes.borrow().get(&node)?.health.region()
+    }
+
+    /// A node's data directory.
+    pub(crate) fn disk(&self, node: u64) -> PathBuf {
+        self.place.join(host(node))
     }
 
     /// A node's region.
@@ -350,6 +368,7 @@ fn simulate<T: 'static>(setting: Setting, place: &Path, test: Test<T>) -> anyhow
     let plan = plan(&spots, &setting)?;
     let nodes = spots.iter().map(|spot| Ok((spot.node_id, spot.api.parse()?)));
     let world = World {
+        place: place.to_owned(),
         orders: Rc::default(),
         events: Rc::default(),
         nodes: Rc::new(nodes.collect::<anyhow::Result<_>>()?),
@@ -538,6 +557,12 @@ fn settings(plan: &RegionFile, spot: &Founder, data_dir: PathBuf, setting: &Sett
         drain: Duration::from_secs(1),
         min_free_disk_bytes: 0,
         accept_clock_jump: false,
+        root_keys: if setting.encrypts {
+            root_key('a').parse().map_err(anyhow::Error::msg)?
+        } else {
+            RootKeys::default()
+        },
+        scrub_interval: setting.scrub_interval,
         block_cache_bytes: 8 * 1024 * 1024,
         write_buffer_bytes: 16 * 1024 * 1024,
     })

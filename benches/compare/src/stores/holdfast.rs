@@ -25,6 +25,12 @@ pub(super) async fn start_node(program: &Path, cluster: &Cluster) -> Result<()> 
     ctl(program, cluster, &format!("http://{}", node.api), FINISH_UPGRADE).await.map(drop)
 }
 
+pub(super) fn start_encrypting_node(program: &Path, cluster: &Cluster) -> Result<()> {
+    fs::write(cluster.dir().join("root.key"), "A".repeat(43) + "=")?;
+    let like_dev = "server --region local --partitions 4 --tenants any --linger-ms 0 --health-listen 127.0.0.1:0";
+    spawn(program, cluster, cluster.first_node(), &format!("{like_dev} --root-key-file ../root.key"))
+}
+
 pub(super) async fn start_secure_node(program: &Path, cluster: &Cluster) -> Result<()> {
     let node = cluster.first_node();
     spawn(program, cluster, node, "dev --tls --auth")?;

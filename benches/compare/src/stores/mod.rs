@@ -22,6 +22,8 @@ pub(crate) enum Kind {
     Holdfast,
     /// One node with mutual TLS and an access token
     HoldfastSecure,
+    /// One node that encrypts responses
+    HoldfastEncrypted,
     /// One node, with a separate gRPC request for each call
     HoldfastSingle,
     /// One node that has --stored-keys already
@@ -58,7 +60,7 @@ impl Kind {
     /// What its speed is compared with.
     pub(crate) fn baseline(self) -> Self {
         match self {
-            Self::HoldfastSingle | Self::HoldfastFull => Self::Holdfast,
+            Self::HoldfastEncrypted | Self::HoldfastSingle | Self::HoldfastFull => Self::Holdfast,
             Self::Gateway | Self::Nginx => Self::Nginx,
             _ => Self::Redis,
         }
@@ -158,6 +160,7 @@ impl Store {
             Kind::Holdfast | Kind::HoldfastSingle | Kind::HoldfastFull => {
                 holdfast::start_node(&self.program, cluster).await
             }
+            Kind::HoldfastEncrypted => holdfast::start_encrypting_node(&self.program, cluster),
             Kind::HoldfastSecure => holdfast::start_secure_node(&self.program, cluster).await,
             Kind::Holdfast3 => holdfast::start_cluster(&self.program, cluster, ["local"; 3]).await,
             Kind::HoldfastRegions => holdfast::start_cluster(&self.program, cluster, ["eu", "us", "ap"]).await,
@@ -172,7 +175,7 @@ impl Store {
         Ok(match self.kind {
             Kind::Gateway | Kind::Nginx => bail!("a proxy has no driver"),
             Kind::HoldfastSingle => Arc::new(holdfast::connect_without_sessions(cluster, clients).await?),
-            Kind::Holdfast | Kind::HoldfastFull | Kind::Holdfast3 => {
+            Kind::Holdfast | Kind::HoldfastEncrypted | Kind::HoldfastFull | Kind::Holdfast3 => {
                 Arc::new(holdfast::connect(cluster, clients).await?)
             }
             Kind::HoldfastSecure => Arc::new(holdfast::connect_securely(cluster, clients).await?),

@@ -34,6 +34,7 @@ type LiveValue = (GroupId, Slot, Location);
 impl SharedLog {
     /// Does everything that is due. After an error of the disk, the next call tries again.
     pub(super) fn maintain(&self) {
+        let _turn = lock(&self.maintenance);
         // Independent of each other: on a full disk, reclaiming makes room for the next segment.
         for result in [self.prepare_next(), self.reclaim(), self.delete_spares()] {
             let Err(error) = result else { continue };
@@ -43,6 +44,31 @@ impl SharedLog {
                 lock(&self.writer).failure.get_or_insert(error);
             }
         }
+    }
+
+    /// Continues the log in a new file, and reclaims all before it without recycling them. The unused part of a recycled
+    /// file has purged entries, so the prepared segment is skipped too.
+    pub(super) fn scrub(&self) -> Result<(), StoreError> {
+        let _turn = lock(&self.maintenance);
+        let mut unused = lock(&self.unused);
+        unused.spare.drain(..).try_for_each(|spare| spare.delete())?;
+        let has_pending = unused.pending.is_some();
+        let last = lock(&self.contents).segments.values().next_back().map(|listed| Arc::clone(&listed.file));
+        drop(unused);
+        let Some(last) = last else { return Ok(()) };
+        let last = if has_pending { self.segment_after(&last, 0)? } else { last };
+        let new = self.segment_after(&last, 0)?;
+        let mut writer = lock(&self.writer);
+        if writer.segment.number < new.number {
+            (writer.segment, writer.position) = (new, 0);
+        }
+        drop(writer);
+        let old: Vec<_> = lock(&self.contents).segments.range(..=last.number).map(|(number, _)| *number).collect();
+        old.iter().try_for_each(|segment| self.rewrite(*segment, self.live_values(*segment)))?;
+        // A log that ever had an entry has a vote, so the new segment is active now.
+        let active = lock(&self.contents).active;
+        old.into_iter().filter(|segment| *segment < active).try_for_each(|oldest| self.remove_oldest(oldest, false))?;
+        self.prepare_next()
     }
 
     /// Returns the segment after `previous`. If there is none, adds one with at least `min_sectors`.
@@ -93,7 +119,7 @@ impl SharedLog {
                 break;
             }
             self.rewrite(oldest, live)?;
-            self.remove_oldest(oldest)?;
+            self.remove_oldest(oldest, true)?;
             self.prepare_next()?;
         }
         Ok(())
@@ -148,7 +174,7 @@ impl SharedLog {
         Ok(())
     }
 
-    fn remove_oldest(&self, oldest: NonZeroU64) -> Result<(), StoreError> {
+    fn remove_oldest(&self, oldest: NonZeroU64, recycles: bool) -> Result<(), StoreError> {
         let mut unused = lock(&self.unused);
         let contents = lock(&self.contents);
         let mut manifest = contents.manifest();
@@ -162,7 +188,7 @@ impl SharedLog {
         let Some(removed) = contents.segments.remove(&oldest) else { return Ok(()) };
         drop(contents);
         match Arc::try_unwrap(removed.file) {
-            Ok(file) if file.bytes() == self.settings.full_bytes => unused.spare.push(file),
+            Ok(file) if recycles && file.bytes() == self.settings.full_bytes => unused.spare.push(file),
             Ok(file) => file.delete()?,
             // It is being read, so it must not be overwritten.
             Err(file) => file.delete()?,

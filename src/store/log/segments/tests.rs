@@ -358,3 +358,21 @@ fn the_bytes_are_frozen() {
     assert_eq!(fuzz_log_segment(&fs::read(&fixture.files()[0]).unwrap()), 2);
     fixture.restart();
 }
+
+#[test]
+fn a_scrub_leaves_the_live_values_and_no_purged_byte() {
+    for entries in [20, 47, 100] {
+        let mut fixture = Fixture::new(TINY);
+        (1..=entries).for_each(|index| fixture.write(&append_and_purge(index)));
+        let has_purged = |fixture: &Fixture| {
+            let bytes: Vec<u8> = fixture.files().iter().flat_map(|path| fs::read(path).unwrap()).collect();
+            bytes.chunk_by(u8::eq).any(|run| run.len() > 100 && (1..=entries - 5).contains(&run[0].into()))
+        };
+        assert!(has_purged(&fixture), "{entries} entries");
+        fixture.log.scrub().unwrap();
+        assert!(!has_purged(&fixture), "{entries} entries");
+        fixture.write(&append_and_purge(entries + 1));
+        fixture.restart();
+        assert!(content(&fixture.log) == fixture.model);
+    }
+}

@@ -1,0 +1,103 @@
+//! Removes the bytes of erased, replaced and expired payloads from this node's files, once in every interval.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::sleep;
+
+use super::{POLL, StepError};
+use crate::codec::pb;
+use crate::router::Router;
+use crate::store::Store;
+use crate::{clock, platform};
+
+/// A follower may be behind by the interval divided by this, and still catch up from the log.
+const GRACE_DIVISOR: u32 = 100;
+
+pub(super) async fn run(router: Router, store: Arc<Store>, interval: Duration) {
+    let (region, grace) = (router.region(), interval / GRACE_DIVISOR);
+    let slot_after = |unix_ms| next_slot(unix_ms, interval.as_millis() as u64, region.node_id());
+    let publish = |last: &pb::Scrub, next_ms: u64| {
+        let mut report = region.protection().report();
+        (report.scrubbed_round, report.scrubbed_at_unix_ms) = (last.round, last.started_at_unix_ms);
+        report.next_scrub_at_unix_ms = next_ms.saturating_add(grace.as_millis() as u64);
+    };
+    // Without a record that can be read, no scrub counts as done.
+    let stored = store.last_scrub().ok().flatten();
+    let mut due_ms = slot_after(stored.map_or_else(clock::wall_unix_ms, |last| last.started_at_unix_ms));
+    let mut last = stored.unwrap_or_default();
+    loop {
+        publish(&last, slot_after(clock::wall_unix_ms()));
+        sleep(POLL).await;
+        let now_ms = clock::wall_unix_ms();
+        // The clock may have been set back.
+        due_ms = due_ms.min(slot_after(now_ms));
+        if now_ms < due_ms || !store.log().has_segments() {
+            continue;
+        }
+        due_ms = slot_after(now_ms);
+        publish(&last, due_ms);
+        match scrub(&router, &store, last.round, grace).await {
+            Ok(done) => last = done,
+            Err(error) => {
+                tracing::error!(%error, "erased and expired responses stay in the files until the next scrub")
+            }
+        }
+    }
+}
+
+/// Scrubs the files. `last_round` is that of the scrub before.
+async fn scrub(router: &Router, store: &Arc<Store>, last_round: u64, grace: Duration) -> Result<pb::Scrub, StepError> {
+    let (region, started_at_unix_ms) = (router.region(), clock::wall_unix_ms());
+    let round = region.cluster_config().protection.round();
+    // A node that is cut off still removes what it has applied, but may lack the replacements of a cleanup.
+    let round = if round > last_round && router.catch_up().await.is_ok() { round } else { last_round };
+    let positions: Vec<_> = region.all_groups().map(|group| (group, group.position())).collect();
+    let (pointed, done) = (Arc::clone(store), pb::Scrub { started_at_unix_ms, round });
+    let point = platform::run_blocking(move || pointed.scrub_point()).await??;
+    let mut pause = grace;
+    // Every try has the same positions, so that it does not outdate the snapshots for which the last one had to wait.
+    loop {
+        sleep(pause).await;
+        let stopped = positions.iter().find_map(|(group, _)| group.stop_reason());
+        let tried = async {
+            for (group, position) in &positions {
+                if group.stop_reason().is_none() {
+                    group.purge_through(*position).await?;
+                }
+            }
+            let (store, point, record) = (Arc::clone(store), point.clone(), stopped.is_none().then_some(done));
+            Ok::<_, StepError>(platform::run_blocking(move || store.scrub(&point, record)).await??)
+        };
+        match (tried.await, stopped) {
+            (Ok(()), None) => return Ok(done),
+            (Ok(()), Some(why)) => return Err(format!("a partition has stopped: {why}").into()),
+            (Err(error), _) => {
+                tracing::warn!(%error, "erased and expired responses may still be in the files: retrying")
+            }
+        }
+        pause = grace.max(POLL);
+    }
+}
+
+/// The first time after `unix_ms` at which a node scrubs. Eleven nodes in a row have different times, so that the nodes
+/// of a region do not compact at once.
+const fn next_slot(unix_ms: u64, interval_ms: u64, node_id: u64) -> u64 {
+    let offset_ms = interval_ms * (node_id % 11 * 4 % 11) / 11;
+    unix_ms + interval_ms - (unix_ms + offset_ms) % interval_ms
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[test]
+    fn each_node_has_a_time_of_its_own_in_every_interval() {
+        let slots: BTreeSet<u64> = (1..=11).map(|node| next_slot(5_000, 1_100, node)).collect();
+        assert!(slots.len() == 11 && slots.iter().all(|slot| (5_001..=6_100).contains(slot)), "{slots:?}");
+        let first = next_slot(5_000, 1_100, 3);
+        assert_eq!((next_slot(first - 1, 1_100, 3), next_slot(first, 1_100, 3)), (first, first + 1_100));
+    }
+}

@@ -1,0 +1,156 @@
+//! This node's part in encryption and erasure: makes keys, finds payloads to replace, and keeps its progress. `node`
+//! decides when.
+
+use std::sync::{MutexGuard, PoisonError};
+
+use crate::clock::{self, Monotonic};
+use crate::cluster_config::protection::{KeySelection, KeyringChange, ProtectionChange, RootKeyId};
+use crate::cluster_config::{ConfigChange, ConfigCommand, Signature};
+use crate::codec::batch::LogOperation;
+use crate::codec::payload::KeyRewrite;
+use crate::encryption::{KeyMaker, RootKeys};
+use crate::ids::{GroupId, RecordKey};
+use crate::limits;
+use crate::peer_proto::v1::ProtectionReport;
+use crate::raft::Group;
+use crate::region::Region;
+use crate::region::failure::{Cause, Failure, LONGEST_RETRY, from_propose_error};
+use crate::time::LogTime;
+
+/// Encryption and erasure on this node.
+#[derive(Clone, Copy)]
+pub struct DataProtection<'a> {
+    pub(in crate::region) region: &'a Region,
+}
+
+/// What one read of a group's keys has found.
+#[derive(Debug, Default)]
+pub struct RewritePage {
+    /// The last key up to which nothing is left to replace, if the read has passed any.
+    pub passed: Option<RecordKey>,
+    /// The next replacements: as many as fit into a log entry.
+    pub rewrites: Vec<KeyRewrite>,
+}
+
+/// The signature of a change that the cluster makes by itself.
+#[must_use]
+pub fn own_signature() -> Signature {
+    Signature { actor: "holdfast".into(), reason: "the nodes have a new root key".into() }
+}
+
+/// The command for such a change.
+#[must_use]
+pub fn own_command(change: ProtectionChange) -> ConfigCommand {
+    ConfigCommand { signature: own_signature(), kind: ConfigChange::Protection(change) }
+}
+
+impl<'a> DataProtection<'a> {
+    /// This node's root keys.
+    #[must_use]
+    pub fn root_keys(self) -> &'a RootKeys {
+        &self.region.config.vaults.roots
+    }
+
+    /// The root key that the cluster uses, as far as this node has applied.
+    #[must_use]
+    pub fn active_root_key(self) -> Option<RootKeyId> {
+        self.region.cluster_config().protection.keyring.as_ref().map(|keyring| keyring.root.id)
+    }
+
+    /// The progress that this node reports to others.
+    pub fn report(self) -> MutexGuard<'a, ProtectionReport> {
+        self.region.protection_report.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The group that decides on keys and cleanups.
+    #[must_use]
+    pub fn config_group(self) -> &'a Group {
+        self.region.config.client.group()
+    }
+
+    /// New data keys under this node's first root key. `None` if it has none, or the cluster's version has no encryption.
+    ///
+    /// # Errors
+    /// If the system has no randomness, or the present keys cannot be unwrapped.
+    pub fn rotation(self) -> Result<Option<KeyringChange>, Failure> {
+        let (state, roots) = (self.config_group().state(), self.root_keys());
+        if roots.first().is_none() || !state.cluster_config.version.has_data_protection() {
+            return Ok(None);
+        }
+        let seed = (self.region.settings.generate_secret)().map_err(no_keys)?;
+        KeyMaker { config: &state.cluster_config, roots, seed }.rotation(state.next_cluster_key()).map_err(no_keys)
+    }
+
+    /// Keys for the registered tenants that have none.
+    ///
+    /// # Errors
+    /// If the system has no randomness.
+    pub fn missing_keys(self) -> Result<Option<KeyringChange>, Failure> {
+        let seed = (self.region.settings.generate_secret)().map_err(no_keys)?;
+        Ok(KeyMaker { config: &self.region.cluster_config(), roots: self.root_keys(), seed }.missing_keys())
+    }
+
+    /// A time that no completion which this node has applied is after. Each group has a log time of its own.
+    #[must_use]
+    pub fn latest_time(self) -> LogTime {
+        let times = self.region.all_groups().map(|group| group.state().log_time);
+        times.fold(LogTime::from_unix_ms(clock::wall_unix_ms()), LogTime::max)
+    }
+
+    /// Whether this node has a record of one of the keys. Blocks on the disk.
+    #[must_use]
+    pub fn has_records(self, keys: &KeySelection) -> bool {
+        let is_empty = |group: &Group| group.store().record_keys(Some(keys), None, 1).is_ok_and(|keys| keys.is_empty());
+        !self.region.all_groups().all(is_empty)
+    }
+
+    /// Reads the next of the selected keys in a group; `None` selects all. The page is empty at their end. Blocks on the
+    /// disk.
+    ///
+    /// # Errors
+    /// If stored data cannot be read or decrypted.
+    pub fn next_page(
+        self,
+        group: &Group,
+        keys: Option<&KeySelection>,
+        after: Option<&RecordKey>,
+    ) -> Result<RewritePage, Failure> {
+        let partition = self.region.partitions.by_id(group.partition())?;
+        let (mut page, mut bytes) = (RewritePage::default(), 0);
+        for key in partition.read(group.store().record_keys(keys, after, limits::MAX_REWRITTEN_KEYS))? {
+            let rewrite = partition.rewrite_of(group, &key)?;
+            bytes += rewrite.weight();
+            if !rewrite.replacements.is_empty() {
+                page.rewrites.push(rewrite);
+            } else if page.rewrites.is_empty() {
+                page.passed = Some(key);
+            }
+            if bytes >= limits::MAX_BATCH_BYTES {
+                break;
+            }
+        }
+        Ok(page)
+    }
+
+    /// Proposes replacements to a global group, or to a regional one that this node leads.
+    ///
+    /// # Errors
+    /// If there is no outcome. The proposal can be repeated in any case.
+    pub async fn rewrite(self, group: GroupId, rewrites: Vec<KeyRewrite>, until: Monotonic) -> Result<(), Failure> {
+        let (partition, operation) =
+            (self.region.partitions.by_id(group.partition())?, LogOperation::Rewrite(rewrites));
+        match self.region.global().filter(|_| group.is_global()) {
+            Some(global) => {
+                global.propose(partition.id(), Some(operation), until).await.map(drop).map_err(from_propose_error)
+            }
+            None => {
+                let _leader = partition.wait_for_leader(until).await?;
+                partition.propose(operation).await.map(drop)
+            }
+        }
+    }
+}
+
+fn no_keys(error: impl std::fmt::Display) -> Failure {
+    Cause::other(format!("cannot make data keys: {error}"), LONGEST_RETRY).definite()
+}

@@ -1,0 +1,92 @@
+//! Reads the envelopes and checkpoints of a partition through the vault, and finds those that have to be replaced.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use crate::codec::payload::KeyRewrite;
+use crate::encryption::{StoredPayload, Vault, VaultError};
+use crate::ids::{Digest, RecordKey};
+use crate::multi_region::MergedRecord;
+use crate::raft::Group;
+use crate::region::calls::Envelope;
+use crate::region::failure::{Cause, Failure, LONGEST_RETRY};
+use crate::region::partition::Partition;
+use crate::reservation::Record;
+use crate::reservation::record::{Checkpoint, EventKind};
+use crate::time::LogTime;
+
+impl Partition {
+    /// Calls `then` with the current vault. Damaged bytes stop the partition, like any others.
+    pub(crate) fn with_vault<T>(&self, then: impl FnOnce(&Vault) -> Result<T, VaultError>) -> Result<T, Failure> {
+        let vault: Arc<Vault> = self.vaults.of(&self.homes.cluster_config());
+        then(&vault).or_else(|error| match error {
+            VaultError::Damaged(error) => self.read(Err(error.into())),
+            VaultError::NewerKey(id) => Err(Cause::NotApplied(format!("data key {id}")).definite()),
+            VaultError::Locked(_) => Err(Cause::other(error.to_string(), LONGEST_RETRY).definite()),
+        })
+    }
+
+    /// A response of a key, from the regional group or else from the global one. `None` if neither has it.
+    pub(crate) fn response(
+        &self,
+        key: &RecordKey,
+        digest: Digest,
+        completed_at: LogTime,
+    ) -> Result<Option<Envelope>, Failure> {
+        // The vault first: one from after the read might lack the key of bytes that were replaced meanwhile.
+        let read = self.with_vault(|vault| {
+            let mut groups =
+                [&self.group].into_iter().chain(self.global_view.as_ref().map(|view| view.replica.group()));
+            Ok(match groups.find_map(|group| group.store().stored_envelope(key, &digest).transpose()) {
+                Some(Ok(stored)) => Ok(Some(vault.read_envelope(key, (digest, stored), completed_at)?)),
+                Some(Err(error)) => Err(error),
+                None => Ok(None),
+            })
+        });
+        Ok(self.read(read?)?.map(Envelope::from_stored))
+    }
+
+    /// Decrypts a checkpoint, if there is one. Returns `false` if its data is gone.
+    pub(crate) fn decrypt_checkpoint(&self, key: &RecordKey, stored: &mut Option<Checkpoint>) -> Result<bool, Failure> {
+        stored.as_mut().map_or(Ok(true), |stored| self.with_vault(|vault| vault.read_checkpoint(key, stored)))
+    }
+
+    /// The payloads of a key that have to be erased or encrypted in one of the partition's groups. Blocks on the disk.
+    pub(crate) fn rewrite_of(&self, group: &Group, key: &RecordKey) -> Result<KeyRewrite, Failure> {
+        let own = self.read(self.group.record(key))?;
+        let merged = self.read(self.global_view.as_ref().map(|view| view.replica.record(key)).transpose())?.flatten();
+        let completed_at = first_completion(own.as_ref(), merged.as_ref());
+        let (digests, checkpoint): (BTreeSet<Digest>, _) = match group.id().is_global() {
+            true => (
+                merged.iter().flat_map(MergedRecord::completions).map(|(_, one)| one.envelope).collect(),
+                merged.and_then(|merged| merged.checkpoint_update?.checkpoint),
+            ),
+            false => (own.iter().flat_map(Record::envelopes).collect(), own.and_then(|own| own.checkpoint)),
+        };
+        let mut rewrite = KeyRewrite { key: key.clone(), replacements: Vec::new() };
+        if let Some(checkpoint) = checkpoint {
+            let stored = StoredPayload::checkpoint(&checkpoint);
+            rewrite
+                .replacements
+                .extend(self.with_vault(|vault| vault.replacement(key, &stored, checkpoint.stored_at))?);
+        }
+        for digest in digests {
+            let Some(bytes) = self.read(group.store().stored_envelope(key, &digest))? else { continue };
+            let stored = StoredPayload::envelope(digest, bytes);
+            rewrite.replacements.extend(self.with_vault(|vault| vault.replacement(key, &stored, completed_at))?);
+            // The rest follows when the key is read again.
+            if rewrite.weight() >= crate::limits::MAX_BATCH_BYTES {
+                break;
+            }
+        }
+        Ok(rewrite)
+    }
+}
+
+/// The earliest known completion of a key, by which an erasure covers all of its responses. 0 if none is known.
+fn first_completion(own: Option<&Record>, merged: Option<&MergedRecord>) -> LogTime {
+    let late = own.into_iter().flat_map(|own| &own.history).filter(|event| event.kind == EventKind::Late);
+    let answer = own.and_then(|own| own.answer).map(|answer| answer.completed_at);
+    let merged = merged.into_iter().flat_map(MergedRecord::completions).map(|(_, one)| one.completed_at);
+    late.map(|event| event.at).chain(answer).chain(merged).min().unwrap_or_default()
+}

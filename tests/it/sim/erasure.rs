@@ -1,0 +1,187 @@
+//! Erasure, expiry and the rotation of data keys in clusters of which a part is away or loses power.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use anyhow::{Context as _, ensure};
+use holdfast::cluster_config::state::AllowedTenants;
+use holdfast::ids::key_in_scope;
+use holdfast_client::proto::v1 as api;
+use holdfast_client::proto::v1::data_protection_client::DataProtectionClient;
+use holdfast_client::proto::v1::erase_request::Keys;
+use rand::Rng as _;
+use tokio::time::sleep;
+
+use super::operator;
+use super::orders::{expect_replayed, under_load, uuid};
+use super::regions::{FAILOVER, Regions, THREE, run_scenario_in};
+use super::world::{Setting, World};
+use crate::client;
+use crate::key_calls::TENANT;
+use crate::markers::{Marked, expect_nowhere, until_done, until_status};
+use crate::policies::{self, signature};
+use crate::rng::SeededRng;
+
+/// Stands for the 12 hours of a real node. The promise is twice the interval.
+const INTERVAL: Duration = Duration::from_secs(15);
+/// Long enough for a change to reach all regions.
+const REPLICATED: Duration = Duration::from_secs(2);
+
+fn scrubbing(regions: &[&'static str], encrypts: bool) -> Setting {
+    Setting { encrypts, scrub_interval: INTERVAL, tenants: AllowedTenants::Registered, ..Setting::new(1, regions) }
+}
+
+async fn erase(world: &World, keys: Keys) -> anyhow::Result<()> {
+    let request = api::EraseRequest { signature: signature(), tenant: TENANT.to_owned(), keys: Some(keys) };
+    DataProtectionClient::new(client::channel(world.api(1)?)?).erase(request).await?;
+    Ok(())
+}
+
+async fn rotate(world: &World) -> anyhow::Result<()> {
+    let request = api::RotateDataKeysRequest { signature: signature() };
+    DataProtectionClient::new(client::channel(world.api(1)?)?).rotate_data_keys(request).await?;
+    Ok(())
+}
+
+async fn expect_replays(regions: &Regions, keys: &[&Marked], is_whole: bool) -> anyhow::Result<()> {
+    for node in regions.world.nodes() {
+        for marked in keys {
+            ensure!(marked.is_replayed(regions.at(node)?).await? == is_whole, "{} at node {node}", marked.key);
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn an_erasure_reaches_a_region_that_was_away_and_what_only_it_had() -> anyhow::Result<()> {
+    run_scenario_in(&scrubbing(THREE, false), 1, async |regions| {
+        let (world, of_ada) = (&regions.world, || key_in_scope(&uuid(), "ada"));
+        regions.until_all_granted(3).await?;
+        let (eu, ap) = (regions.at(1)?, regions.at(3)?);
+        let (near, far) = (Marked::completed(eu, &of_ada(), 1).await?, Marked::completed(ap, &of_ada(), 2).await?);
+        let (unsent, mut running) = (Marked::begin(ap, &of_ada(), 3).await?, Marked::begin(ap, &of_ada(), 4).await?);
+        let of_bob = Marked::completed(ap, &key_in_scope(&uuid(), "bob"), 5).await?;
+        sleep(REPLICATED).await;
+        ensure!(world.nodes().all(|node| expect_nowhere(&world.disk(node), &[&near]).is_err()));
+        world.links(&[3], turmoil::partition);
+        unsent.complete(ap).await?;
+        running.checkpoint(ap).await?;
+        world.crash(&[3]).await;
+        sleep(FAILOVER).await;
+
+        erase(world, Keys::Scope("ada".to_owned())).await?;
+        sleep(2 * INTERVAL).await;
+        [1, 2].iter().try_for_each(|node| expect_nowhere(&world.disk(*node), &[&near, &far, &unsent, &running]))?;
+        until_status(world.api(1)?, |status| status.cleanups.iter().any(|one| one.waiting_for_node_ids == [3])).await?;
+        let later = Marked::completed(eu, &of_ada(), 6).await?;
+
+        world.links(&[3], turmoil::repair);
+        world.start(&[3]).await;
+        tokio::time::timeout(3 * INTERVAL, until_done(world.api(1)?, 1)).await??;
+        world.nodes().try_for_each(|node| expect_nowhere(&world.disk(node), &[&near, &far, &unsent, &running]))?;
+        expect_replays(&regions, &[&near, &far, &unsent], false).await?;
+        expect_replays(&regions, &[&of_bob, &later], true).await?;
+        ensure!(!running.resume(eu).await?);
+        Ok(())
+    })
+}
+
+#[test]
+fn expired_responses_leave_the_files_of_all_regions() -> anyhow::Result<()> {
+    run_scenario_in(&scrubbing(THREE, false), 1, async |regions| {
+        let world = &regions.world;
+        policies::apply(
+            world.api(1)?,
+            0,
+            "[policy.all]\nendpoints = [\"*\"]\nseverity = \"high\"\nretention = \"10s\"\nlease = \"1s\"\n",
+        )
+        .await?;
+        regions.until_all_granted(1).await?;
+        let small = Marked::completed(regions.at(1)?, &uuid(), 2).await?;
+        let large = Marked::completed(regions.at(3)?, &uuid(), 3).await?;
+        sleep(REPLICATED).await;
+        ensure!(world.nodes().all(|node| expect_nowhere(&world.disk(node), &[&small]).is_err()));
+        world.crash(&[3]).await;
+        sleep(Duration::from_secs(10) + 2 * INTERVAL).await;
+        // The keys of a region that is away do not expire: it may know more of them (R15).
+        [1, 2].iter().try_for_each(|node| expect_nowhere(&world.disk(*node), &[&small]))?;
+        world.start(&[3]).await;
+        sleep(3 * INTERVAL).await;
+        world.nodes().try_for_each(|node| expect_nowhere(&world.disk(node), &[&small, &large]))
+    })
+}
+
+#[test]
+fn no_order_fails_while_data_keys_are_rotated() -> anyhow::Result<()> {
+    run_scenario_in(&scrubbing(THREE, true), 1, async |regions| {
+        regions.until_all_granted(1).await?;
+        let rotation = async {
+            sleep(REPLICATED).await;
+            rotate(&regions.world).await?;
+            until_done(regions.world.api(1)?, 1).await.map(drop)
+        };
+        let keys = under_load(&regions, &[1, 3], rotation).await?;
+        sleep(REPLICATED).await;
+        expect_replayed(&regions, &[1, 2, 3], &keys).await
+    })
+}
+
+async fn power_cuts_during_cleanups(regions: Regions) -> anyhow::Result<()> {
+    let (world, client) = (&regions.world, regions.at(1)?);
+    regions.until_all_granted(1).await?;
+    let erased = Marked::completed(client, &uuid(), 0).await?;
+    sleep(REPLICATED).await;
+    erase(world, Keys::AllKeys(true)).await?;
+    sleep(Duration::from_millis(100)).await;
+    let (mut running, mut kept) = (Marked::begin(client, &uuid(), 1).await?, Vec::new());
+    for number in 2..20 {
+        kept.push(Marked::completed(regions.at(number % 3 + 1)?, &uuid(), number).await?);
+    }
+    rotate(world).await?;
+    let mut random = SeededRng::new(world.setting.seed);
+    for nodes in [&[1][..], &[1, 2, 3], &[2], &[3], &[1, 2, 3], &[2, 3]] {
+        sleep(Duration::from_millis(random.random_range(300..6_000))).await;
+        world.crash(nodes).await;
+        world.start(nodes).await;
+    }
+    until_done(world.api(1)?, 2).await?;
+    let kept: Vec<&Marked> = kept.iter().collect();
+    expect_replays(&regions, &kept, true).await?;
+    expect_replays(&regions, &[&erased], false).await?;
+    ensure!(running.resume(client).await?);
+    world.nodes().try_for_each(|node| expect_nowhere(&world.disk(node), &[&kept[..], &[&erased, &running]].concat()))
+}
+
+#[test]
+fn power_cuts_during_rotation_and_erasure_lose_nothing_in_a_region() -> anyhow::Result<()> {
+    run_scenario_in(&Setting { partitions: 2, ..scrubbing(&["eu"; 3], true) }, 1, power_cuts_during_cleanups)
+}
+
+#[test]
+fn power_cuts_during_rotation_and_erasure_lose_nothing_in_three_regions() -> anyhow::Result<()> {
+    run_scenario_in(&scrubbing(THREE, true), 1, power_cuts_during_cleanups)
+}
+
+#[test]
+fn a_region_that_got_others_keeps_no_copy_of_destroyed_keys() -> anyhow::Result<()> {
+    run_scenario_in(&Setting { founders: 1, ..scrubbing(THREE, true) }, 1, async |regions| {
+        let world = &regions.world;
+        let earlier = Marked::completed(regions.at(1)?, &uuid(), 1).await?;
+        operator::add(world, 1, "us").await?;
+        operator::add(world, 1, "ap").await?;
+        world.stop(1).await?;
+        world.start(&[1, 2, 3]).await;
+        operator::until_joined(world, 1, "us").await?;
+        operator::until_joined(world, 1, "ap").await?;
+        let region = world.running(1).context("node 1 does not run")?;
+        let key_ids = || -> BTreeSet<u64> {
+            let keyrings = region.all_groups().filter_map(|group| group.cluster_config().protection.keyring.clone());
+            keyrings.flat_map(|keyring| keyring.keys.clone().into_keys()).collect()
+        };
+        let before = key_ids();
+        rotate(world).await?;
+        until_done(world.api(1)?, 1).await?;
+        ensure!(!before.is_empty() && key_ids().is_disjoint(&before));
+        expect_replays(&regions, &[&earlier], true).await
+    })
+}
