@@ -80,23 +80,24 @@ impl Gate {
             Some(Rule::Needs(permission) | Rule::OnKey(permission)) => Some(permission),
         };
         let identity = match presented_jwt(origin, headers) {
-            Some(token) => self.verify_jwt(token, permission.is_some() && self.is_enforced).await?,
+            Some(token) => self.verify_jwt(token, permission.is_some() && self.is_enforced).await,
             None => Identity::of(origin, headers),
         };
         self.identify(identity, origin.address(), permission).await
     }
 
     /// The identity of a caller with a JWT. An unknown key may be new, so the issuer is asked if the call depends on it.
-    async fn verify_jwt(&self, token: &str, is_required: bool) -> Result<Identity, ApiError> {
+    async fn verify_jwt(&self, token: &str, is_required: bool) -> Identity {
         let mut verified = self.issuers.verify(token);
         if is_required && matches!(verified, Err(JwtRefusal::Key)) {
             let is_current = self.issuers.refresh_for(token).await;
             verified = self.issuers.verify(token);
             if !is_current && matches!(verified, Err(JwtRefusal::Key)) {
-                return Err(Cause::NotApplied("the latest keys of the JWT's issuer".to_owned()).definite().into());
+                // No outage of the store: a service that fails open would execute every request unprotected.
+                verified = Err(JwtRefusal::KeysUnavailable);
             }
         }
-        Ok(verified.map_or_else(|refusal| Identity::Missing(AccessRefusal::Jwt(refusal)), Identity::Jwt))
+        verified.map_or_else(|refusal| Identity::Missing(AccessRefusal::Jwt(refusal)), Identity::Jwt)
     }
 
     /// Returns the caller with an identity, if it has the permission.

@@ -97,6 +97,9 @@ pub enum JwtRefusal {
     /// Its signature is wrong, or its key has been removed.
     #[error("no current key of its issuer has signed the JWT: request a new one")]
     Key,
+    /// No key that the node has fits, and the issuer may have others by now.
+    #[error("the node lacks the key of the JWT, and cannot read those of its issuer: see the node's log")]
+    KeysUnavailable,
     /// Its `nbf` is in the future.
     #[error("the JWT is not valid yet: check the clocks of the node and the issuer")]
     NotYetValid,

@@ -22,8 +22,8 @@ use crate::{limits, platform};
 const REFRESH_PERIOD: Duration = Duration::from_secs(60);
 /// Shortest time between two reads. Any caller can cause one.
 const REFRESH_PAUSE: Duration = Duration::from_secs(1);
-/// How long a caller waits for a read.
-const REFRESH_WAIT: Duration = Duration::from_secs(5);
+/// How long a caller waits for a read: less than the 3 s after which clients take a node for down.
+const REFRESH_WAIT: Duration = Duration::from_secs(2);
 
 /// An issuer of JWTs.
 pub(crate) struct Issuer {
@@ -121,6 +121,9 @@ impl Issuer {
             None => self.discover(bearer.as_deref()).await?,
         };
         let mut set: KeySet = fetch(tls, &url, bearer.as_deref(), None).await?;
+        if set.signing_keys(&[]).is_empty() {
+            return Err(format!("{url} has no key that can verify a signature"));
+        }
         set.read_from = key_source(&self.settings).to_owned();
         // Stored first, so that a token that was accepted is accepted after a crash too.
         let (copy, file) = (set.clone(), self.file.clone());

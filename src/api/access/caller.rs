@@ -40,17 +40,13 @@ struct CheckedCaller {
     /// The name of its credential when the request arrived.
     name: Option<CredentialName>,
     address: Option<SocketAddr>,
-    /// By the role of that credential.
-    has_audited_reads: bool,
 }
 
 impl Caller {
     pub(super) fn new(gate: Arc<Gate>, identity: Identity, address: Option<SocketAddr>) -> Self {
         let config = gate.router.region().cluster_config();
-        let credential = identity.credential(&config.credentials).ok();
-        let has_audited_reads = credential.is_some_and(|credential| credential.role.has_audited_reads());
-        let name = credential.map(|credential| credential.name.clone());
-        Self(Some(Arc::new(CheckedCaller { gate, identity, name, address, has_audited_reads })))
+        let name = identity.credential(&config.credentials).ok().map(|credential| credential.name.clone());
+        Self(Some(Arc::new(CheckedCaller { gate, identity, name, address })))
     }
 
     /// The caller of the request that has these extensions.

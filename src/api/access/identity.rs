@@ -88,6 +88,15 @@ impl Identity {
         if let Self::Jwt(jwt) = self { Some(jwt.as_ref()) } else { None }
     }
 
+    /// Whether the sender's reads of stored data are audited. The roles of a JWT add up, so any of them counts.
+    pub(super) fn has_audited_reads(&self, known: &CredentialSet) -> bool {
+        let is_audited = |credential: &Credential| credential.role.has_audited_reads();
+        match self.jwt() {
+            Some(jwt) => jwt.proofs.iter().filter_map(|proof| known.proved_by(proof)).any(|one| is_audited(one)),
+            None => self.credential(known).ok().is_some_and(is_audited),
+        }
+    }
+
     /// Decides on a call. A JWT may do what the credential of its subject or of any of its groups allows.
     pub(super) fn authorize(
         &self,

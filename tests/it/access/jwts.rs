@@ -150,6 +150,12 @@ async fn the_roles_of_groups_add_up_and_the_audit_log_names_the_person() -> anyh
         )?;
         ensure!(admin(place.data(), "audit")?.contains(actor), "{actor}");
     }
+    // The first role of the token is one whose reads are not audited.
+    admin(place.data(), BIND_SHOP)?;
+    let open = &mut session(node.address(), &key.sign(&issuer.claims(json!({ "roles": "sre" })))?).await?;
+    let complete = grant(open, "a").await?;
+    ensure!(code(open, complete).await? == "ok" && code(open, reserve("a")).await? == "ok");
+    ensure!(admin(place.data(), "audit")?.contains("show-response"));
     node.stop().await
 }
 
@@ -171,8 +177,11 @@ async fn keys_follow_the_issuer_and_outlast_its_outage_and_a_restart() -> anyhow
     expect(&node, &of_old, 401, "no current key").await?;
     ensure!(code(&mut open, complete).await? == "ok", "a read of the same keys ends no session");
 
+    issuer.keys.send_replace(json!([]));
+    expect(&node, &of_old, 401, "cannot read those of its issuer").await?;
+    expect(&node, &of_new, 200, "").await?;
     issuer.server.shutdown().await;
-    expect(&node, &of_old, 503, "store-unavailable").await?;
+    expect(&node, &of_old, 401, "cannot read those of its issuer").await?;
     node.until_logged(&["cannot read the keys of an issuer"]).await?;
     grant(&mut open, "b").await?;
     drop(open);
@@ -182,7 +191,7 @@ async fn keys_follow_the_issuer_and_outlast_its_outage_and_a_restart() -> anyhow
     node.stop().await?;
 
     let node = issuer.node(&place, &format!("keys_url = '{}/other'", issuer.url))?.run().await?;
-    expect(&node, &of_new, 503, "store-unavailable").await?;
+    expect(&node, &of_new, 401, "cannot read those of its issuer").await?;
     expect(&node, &admin(place.data(), "token create spare --role operator")?, 200, "").await?;
     node.stop().await
 }

@@ -47,7 +47,9 @@ struct ReadPeriod {
 impl Caller {
     /// Whether the caller's reads of stored data are audited.
     pub(in crate::api) fn has_audited_reads(&self) -> bool {
-        self.0.as_ref().is_some_and(|caller| caller.has_audited_reads)
+        self.0.as_ref().is_some_and(|caller| {
+            caller.identity.has_audited_reads(&caller.gate.router.region().cluster_config().credentials)
+        })
     }
 
     /// Records that the caller gets the stored data of `target`. After an error the data must not be sent.
@@ -156,7 +158,8 @@ mod tests {
         let router = Router::new(Arc::clone(&node.region), Arc::clone(&node.peers));
         node.region.shutdown().await;
         let is_served = async |mode: AuthMode, identity: Identity, kind: ReadKind| {
-            let caller = Caller::new(Gate::new(router.clone(), mode).unwrap(), identity, None);
+            let issuers = crate::issuers::Issuers::start(&[], "".as_ref(), &mut tokio::task::JoinSet::new());
+            let caller = Caller::new(Gate::new(router.clone(), mode, issuers).unwrap(), identity, None);
             caller.audit_read(&router, kind, "key acme/a").await.is_ok()
         };
         let token = || Identity::Token(Proof::Token(Digest([7; 32])));
