@@ -100,7 +100,9 @@ fn fields(before: &CompletePolicy, now: &CompletePolicy) -> Vec<FieldChange> {
 pub fn shortened(before: &Contract, now: &Contract) -> Vec<&'static str> {
     let fewer = |before: Option<u64>, now: Option<u64>| now.is_some_and(|now| before.is_none_or(|before| now < before));
     let (omitted, omits) = (&before.response_filter, &now.response_filter);
-    let had_replays = !omitted.outcome_only;
+    // Any change weakens either replays or the protection of data, unless nothing is stored anyway.
+    let has_replays = !omitted.outcome_only || !omits.outcome_only;
+    let is_kept = |member| omitted.members.contains(member) && omits.members.contains(member);
     let checks = [
         // Severities are ordered from the worst.
         ("severity", now.severity > before.severity),
@@ -113,9 +115,9 @@ pub fn shortened(before: &Contract, now: &Contract) -> Vec<&'static str> {
         ("response.statuses", !now.statuses.is_superset(&before.statuses)),
         ("response.headers", !now.headers.is_superset(&before.headers)),
         ("response.max_body_bytes", now.max_body_bytes < before.max_body_bytes),
-        ("response.outcome_only", had_replays && omits.outcome_only),
-        ("response.leave_out", had_replays && omits.members.iter().any(|member| !omitted.members.contains(member))),
-        ("response.leave_out_headers", had_replays && !omits.headers.is_subset(&omitted.headers)),
+        ("response.outcome_only", omitted.outcome_only != omits.outcome_only),
+        ("response.leave_out", has_replays && !omitted.members.iter().chain(&omits.members).all(is_kept)),
+        ("response.leave_out_headers", has_replays && omitted.headers != omits.headers),
         ("limits.keys_per_second", fewer(before.limits.keys_per_second, now.limits.keys_per_second)),
         (
             "limits.keys_per_second_per_client",
@@ -158,7 +160,8 @@ mod tests {
     fn what_endpoints_get_is_compared() {
         let a = "[policy.a]\nendpoints = [\"x\", \"y*\"]\nseverity = \"high\"\n";
         let critical = "[policy.c]\nendpoints = [\"xy\", \"x*\"]\nseverity = \"critical\"\n";
-        let cases: [(&str, &str, &[&str]); 9] = [
+        let cases: [(&str, &str, &[&str]); 10] = [
+            (&format!("{a}response.leave_out = [\"/iban\"]"), a, &["a a [x, y*] response.leave_out [/iban] null !"]),
             // Reordered lines, a new policy name and an explicit default change nothing.
             (a, "[policy.b]\nseverity = \"high\"\nlease = \"30s\"\nendpoints = [\"y*\", \"x\"]\n", &[]),
             (a, &a.replace("high\"", "high\"\nretention = \"1d\""), &["a a [x, y*] retention 3d 1d !"]),
@@ -226,6 +229,8 @@ mod tests {
             .collect();
         assert_eq!(shorter.len(), 17, "{shorter:?}");
         assert!(shorter.iter().all(|field| FIELDS.contains(field)));
-        assert!(diff(&set(weak), &set(strong)).iter().flat_map(|change| &change.fields).all(|field| !field.shortens));
+        let back = diff(&set(weak), &set(strong)).into_iter().flat_map(|change| change.fields);
+        let stores_more: Vec<&str> = back.filter(|field| field.shortens).map(|field| field.field).collect();
+        assert_eq!(stores_more, ["response.outcome_only", "response.leave_out", "response.leave_out_headers"]);
     }
 }

@@ -17,12 +17,17 @@ use crate::policy::set::{PolicySet, Source};
 use crate::region::failure::{Cause, Failure, LONGEST_RETRY};
 use crate::reservation::record::GrantTerms;
 
+/// Earlier revisions that stay parsed. Few grants outlast more changes.
+const KEPT_REVISIONS: usize = 4;
+
 /// The active policies, as parsed by this node.
 pub(crate) struct PolicyCache {
     pub(crate) defaults: CompletePolicy,
     parsed: RwLock<Arc<ParsedPolicies>>,
     /// Held by the thread that parses a new revision. Others that need the revision wait.
     parse_lock: Mutex<()>,
+    /// Earlier revisions, under which running grants were made.
+    earlier: Mutex<BTreeMap<u32, Arc<ParsedPolicies>>>,
     /// Selections by number. The meaning of a number never changes.
     selections: RwLock<BTreeMap<u32, Arc<Selection>>>,
 }
@@ -82,6 +87,7 @@ impl PolicyCache {
             defaults: unnamed,
             parsed: RwLock::default(),
             parse_lock: Mutex::default(),
+            earlier: Mutex::default(),
             selections: RwLock::default(),
         }
     }
@@ -106,6 +112,24 @@ impl PolicyCache {
             }
             None => Ok(parsed),
         }
+    }
+
+    /// Returns the parsed policies of an earlier revision. `load` reads a configuration in which it is the current one.
+    /// `None` if it is removed, or cannot be parsed.
+    pub(crate) fn earlier(
+        &self,
+        revision: u32,
+        load: impl FnOnce() -> Option<ClusterConfig>,
+    ) -> Option<Arc<ParsedPolicies>> {
+        let mut earlier = self.earlier.lock().unwrap_or_else(PoisonError::into_inner);
+        if !earlier.contains_key(&revision) {
+            let parsed = Arc::new(ParsedPolicies::parse(&load()?));
+            if earlier.len() >= KEPT_REVISIONS {
+                earlier.pop_first();
+            }
+            earlier.insert(revision, parsed);
+        }
+        earlier.get(&revision).filter(|parsed| parsed.parse_error.is_none()).cloned()
     }
 
     fn latest(&self) -> Arc<ParsedPolicies> {

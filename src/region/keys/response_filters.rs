@@ -3,6 +3,7 @@
 
 use holdfast_client::client;
 
+use crate::cluster_config::ClusterConfig;
 use crate::codec::pb;
 use crate::codec::token::Claims;
 use crate::ids::{EndpointName, RecordKey, TenantId};
@@ -50,7 +51,19 @@ impl KeyService {
         if !config.version.has_response_filters() {
             return Ok(envelope.to_stored());
         }
-        let client::Envelope { status, headers, body } = match (self.config.policies.current(&config), endpoint) {
+        // The filter of the grant, so that a Complete that is sent again after a change is no second response.
+        let load = || {
+            if granted_revision == 0 {
+                return Some(ClusterConfig::default());
+            }
+            let (revision, sources) = self.config.revision(granted_revision).ok()??;
+            let revisions = [(granted_revision, revision.into())].into();
+            Some(ClusterConfig { revisions, sources: sources.into(), ..ClusterConfig::default() })
+        };
+        let is_earlier = endpoint.is_some() && granted_revision < config.revision();
+        let earlier = is_earlier.then(|| self.config.policies.earlier(granted_revision, load)).flatten();
+        let policies = earlier.map_or_else(|| self.config.policies.current(&config), Ok);
+        let client::Envelope { status, headers, body } = match (policies, endpoint) {
             (Ok(parsed), _) if !parsed.has_response_filters => return Ok(envelope.to_stored()),
             (Ok(parsed), Some(endpoint)) => {
                 let filter = &self.config.policies.effective(&parsed, tenant, endpoint).contract.response_filter;

@@ -61,6 +61,18 @@ async fn a_completion_stores_no_marker_also_after_a_crash() {
 }
 
 #[tokio::test]
+async fn a_completion_that_is_sent_again_after_a_change_of_the_filter_is_the_same() {
+    let node = node_with_policy().await;
+    let call = completion(&node, reserve("a")).await;
+    node.region.keys().complete(&call, test_deadline()).await.unwrap();
+    let kind = ConfigChange::SetPolicies { expected: 1, sources: Vec::new(), policies: Vec::new() };
+    let command = cluster_config::ConfigCommand { signature: cluster_config::Signature::default(), kind };
+    assert_eq!(first(&node).propose_config(command).await, Ok(cluster_config::ConfigReply::Policies { revision: 2 }));
+    let again = node.region.keys().complete(&call, test_deadline()).await.unwrap();
+    assert_eq!(again.outcome.recorded, CompletionResult::Repeated);
+}
+
+#[tokio::test]
 async fn a_verdict_stores_no_marker() {
     let node = node_with_policy().await;
     completion(&node, reserve("a")).await;
