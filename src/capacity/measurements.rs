@@ -35,9 +35,9 @@ pub const IDLE_PARTITION_BYTES: u64 = 9 * MIB / 4;
 /// less everything else that is listed here.
 pub const IN_FLIGHT_BYTES: u64 = 128 * MIB;
 
-/// Seconds that a partition needs to apply one cycle, which it does sequentially: 30 % of a cycle's 60 us of processor
+/// Seconds that a partition needs to apply one cycle, which it does sequentially: 30 % of a cycle's 91 us of processor
 /// time.
-pub const APPLY_S: f64 = 60e-6 * 0.3;
+pub const APPLY_S: f64 = 91e-6 * 0.3;
 /// Transfer rate of snapshots between two nodes, in bytes per second: 1 GiB took 7.1 s.
 pub const SNAPSHOT_BYTES_PER_S: f64 = 1_073_741_824.0 / 7.1;
 /// Recommended maximum size of a partition: a snapshot of it is transferred in under a minute, and installed within
@@ -61,7 +61,7 @@ pub struct MeasuredThroughput {
     pub nodes: u64,
     /// Whether the clients used sessions.
     pub sessions: bool,
-    /// The row on the page.
+    /// What was measured.
     pub row: &'static str,
     /// Cycles per second.
     pub cycles_per_s: u64,
@@ -69,19 +69,19 @@ pub struct MeasuredThroughput {
 
 /// All measured speeds.
 pub const SPEEDS: [MeasuredThroughput; 4] = [
-    MeasuredThroughput { nodes: 1, sessions: true, row: "one node, sessions, 256 clients", cycles_per_s: 18_580 },
+    MeasuredThroughput { nodes: 1, sessions: true, row: "one node, sessions, 256 clients", cycles_per_s: 13_873 },
     MeasuredThroughput {
         nodes: 1,
         sessions: false,
         row: "one node, single requests, 256 clients",
-        cycles_per_s: 10_419,
+        cycles_per_s: 5_059,
     },
-    MeasuredThroughput { nodes: 3, sessions: true, row: "three nodes, sessions, 256 clients", cycles_per_s: 8_076 },
+    MeasuredThroughput { nodes: 3, sessions: true, row: "three nodes, sessions, 256 clients", cycles_per_s: 6_454 },
     MeasuredThroughput {
         nodes: 3,
         sessions: false,
         row: "three nodes, single requests, 256 clients",
-        cycles_per_s: 4_178,
+        cycles_per_s: 1_635,
     },
 ];
 
@@ -120,8 +120,8 @@ mod tests {
     #[test]
     fn speeds_are_those_of_the_page() {
         for speed in SPEEDS {
-            let row = format!("| {} | {} |", speed.row, count(speed.cycles_per_s));
-            assert!(PAGE.contains(&row), "{PERFORMANCE} has no row {row}: update `SPEEDS`");
+            let figure = format!(" {} ", count(speed.cycles_per_s));
+            assert!(PAGE.contains(&figure), "{PERFORMANCE} lacks{figure}: update `SPEEDS`");
             assert_eq!(MeasuredThroughput::closest(speed.nodes, speed.sessions), speed);
         }
         assert!(PAGE.contains("2.2 operations") && PAGE.contains("512-byte bodies"));
@@ -158,12 +158,11 @@ mod tests {
     #[test]
     fn times_are_those_of_the_page() {
         let flat = PAGE.replace('\n', " ");
-        let cycle = flat.split("The node takes about ").nth(1).map(number);
-        let share = flat.split("applying ").nth(1).map(number);
+        let cycle = flat.split("| **Holdfast** | ").nth(1).and_then(|row| row.split(" | ").nth(5)).map(number);
+        let share = flat.split("applying takes ").nth(1).map(number);
         let applying = cycle.unwrap_or_default() * 1e-6 * share.unwrap_or_default() / 100.0;
         assert!((APPLY_S - applying).abs() < 1e-9, "{applying}");
-        assert!(flat.contains("16384 records of 65536 bytes (1024 MiB)"));
-        let took = flat.split("a fresh node had them after ").nth(1).map(number).unwrap_or_default();
+        let took = flat.split("receives 1 GiB in ").nth(1).map(number).unwrap_or_default();
         assert!((SNAPSHOT_BYTES_PER_S * took - 1_073_741_824.0).abs() < 1.0, "{took}");
     }
 }

@@ -95,7 +95,7 @@ fn partitions_are_chosen_for_what_is_to_come() {
     assert!(codes(&existing).contains(&"partitions-few"), "{:?}", existing.findings);
     let fast = plan(4_000_000_000, "growth = 1", "retention = \"1s\"");
     let applying = fast.partitions.needs.iter().find(|need| need.name == "applying").map(|need| need.count);
-    assert_eq!(applying, Some(5), "185,186 keys/s at the peak are 3.3 s of applying each second, and 30 % stay free");
+    assert_eq!(applying, Some(8), "185,186 keys/s at the peak are 5.1 s of applying each second, and 30 % stay free");
 }
 
 #[test]
@@ -153,8 +153,8 @@ fn ten_million_records_take_the_memory_that_was_measured() {
     // The peak that the page documents for a node with the default settings and 256 clients.
     let page = include_str!("../../docs/reference/performance.md");
     let peak =
-        page.split("memory: peak ").nth(1).and_then(|rest| rest.split(' ').next()).and_then(|kib| kib.parse().ok());
-    let peak: u64 = peak.map(|kib: u64| kib * 1024).unwrap();
+        page.split("memory peaks at ").nth(1).and_then(|rest| rest.split(' ').next()).and_then(|mib| mib.parse().ok());
+    let peak: u64 = peak.map(|mib: u64| mib << 20).unwrap();
     let settings =
         "nodes = 1\nconnections = 4\npartitions = 4\nblock_cache_bytes = 134_217_728\nwrite_buffer_bytes = 100_663_296";
     let plan = plan(10_000_000, settings, "retention = \"1d\"\npeak_factor = 1\nlease = \"1s\"");
