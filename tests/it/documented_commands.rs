@@ -147,7 +147,10 @@ async fn run_tutorial(path: &str, heading: &str, renamed: &[(&str, String)], lea
             .map(|line| renamed.iter().fold(line, |line, (from, to)| line.replace(from, to)))
             .collect();
         let background = run.strip_suffix('&').map(str::to_owned);
-        if background.is_some() || command == "make dev" || command.starts_with("holdfast gateway") {
+        if background.is_some()
+            || matches!(command.as_str(), "make dev" | "holdfast dev")
+            || command.starts_with("holdfast gateway")
+        {
             // The upstream of the tutorial prints nothing when it is ready.
             let port =
                 background.as_ref().and_then(|run| run.split("127.0.0.1\", ").nth(1)?.split(')').next()?.parse().ok());
@@ -205,7 +208,7 @@ fn gateway_tour() -> anyhow::Result<[(&'static str, String); 4]> {
 
 #[tokio::test]
 async fn the_gateway_commands_of_the_readme_work() -> anyhow::Result<()> {
-    run_tutorial("README.md", "### In front of a service", &gateway_tour()?, 5).await
+    run_tutorial("README.md", "## Example", &gateway_tour()?, 5).await
 }
 
 #[tokio::test]
@@ -214,9 +217,12 @@ async fn the_gateway_commands_of_the_guide_work() -> anyhow::Result<()> {
 }
 
 /// Replacements for a tutorial with one node: a free port, and the path of the binary.
-fn store_tour() -> anyhow::Result<[(&'static str, String); 4]> {
+fn store_tour() -> anyhow::Result<[(&'static str, String); 6]> {
     let (port, binary) = (free_port()?, crate::binary());
     Ok([
+        // These two come first: the path of the binary also ends in `holdfast`.
+        ("holdfast dev", format!("{binary} dev --listen 127.0.0.1:{port}")),
+        ("holdfast ctl", format!("{binary} ctl --address http://127.0.0.1:{port}")),
         ("make dev", format!("{binary} dev --listen 127.0.0.1:{port}")),
         ("localhost:7400", format!("127.0.0.1:{port}")),
         ("127.0.0.1:7400", format!("127.0.0.1:{port}")),
@@ -225,8 +231,8 @@ fn store_tour() -> anyhow::Result<[(&'static str, String); 4]> {
 }
 
 #[tokio::test]
-async fn the_store_commands_of_the_readme_work() -> anyhow::Result<()> {
-    run_tutorial("README.md", "### Inside a service", &store_tour()?, 7).await
+async fn the_first_calls_work() -> anyhow::Result<()> {
+    run_tutorial("docs/guides/first-calls.md", "## One node", &store_tour()?, 7).await
 }
 
 #[tokio::test]
