@@ -83,6 +83,10 @@ test-console: programs ## Tests the console, in a browser and over HTTP. ARGS na
 test-governance: programs ## Tests inventory, reports, reconciliation and incidents with other projects' programs. ARGS are pytest's.
 	$(call programs,debug) tests/governance/check test $(ARGS)
 
+.PHONY: site
+site: ## Builds the manual as a site with search, and checks its contents and links.
+	@mdbook=$$(scripts/site/mdbook) && python3 -B -X utf8 scripts/site/build.py "$$mdbook" '$(BUILDS)/site'
+
 screenshots: ## Takes the pictures of docs/guides/console.md.
 	@scripts/setup build system
 	$(CARGO) build --release --locked --bin holdfast
@@ -160,7 +164,7 @@ lint-rust:
 	$(CARGO) clippy $(COMPARE) --all-targets -- -D warnings
 	RUSTDOCFLAGS='-D warnings' $(CARGO) doc $(WORKSPACE) --no-deps
 
-lint-others:
+lint-others: site
 	for sdk in $(SDKS); do sdk/$$sdk/check lint || exit; done
 	tests/deploy/check lint
 	tests/console/check lint
