@@ -48,7 +48,7 @@ type Attempt struct {
 	// PossibleDuplicate means that an earlier attempt may have been executed: look for its effect first.
 	PossibleDuplicate bool
 	Fencing           FencingToken
-	// LastCheckpoint is that of earlier attempts, or nil.
+	// LastCheckpoint is that of earlier attempts, or nil. After an erasure it has its name and no data.
 	LastCheckpoint *Checkpoint
 	// Token names the grant in calls of the store.
 	Token string

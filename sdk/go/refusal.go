@@ -105,7 +105,7 @@ func storeRefused(detail string) *Refusal {
 }
 
 func replayUnavailable(status int, reason, sha256 string) *Refusal {
-	why := "is too large to be stored"
+	why := "was too large, is not kept by policy, or was erased"
 	if reason == streaming {
 		why = "was streamed, not stored"
 	}

@@ -10,7 +10,19 @@ import support
 from simulation import execution_of
 from support import LIMIT, REQUEST, Received, Response, eventually, state_of
 
-from holdfast_client import AsyncClient, AsyncSaga, AsyncSteps, Client, Envelope, NotNow, Refused, Saga, Step, Steps
+from holdfast_client import (
+    AsyncClient,
+    AsyncSaga,
+    AsyncSteps,
+    Checkpoint,
+    Client,
+    Envelope,
+    NotNow,
+    Refused,
+    Saga,
+    Step,
+    Steps,
+)
 
 
 class Shop:
@@ -41,6 +53,15 @@ def test_a_retry_goes_on_at_the_suspended_step_and_undoes_after_a_refusal(client
     results = [client.run_saga("k", shop.saga, 5) for _ in range(3)]
     assert [(r.status, r.envelope.status) for r in results] == [("released", 503), ("executed", 422), ("replayed", 422)]
     assert shop.calls == ["charge", "ship", "ship", "undo:charge"]
+
+
+def test_an_erased_checkpoint_runs_no_step(client: Client, caplog: pytest.LogCaptureFixture) -> None:
+    shop, grant = Shop(), support.granted(client.reserve("k", REQUEST))
+    grant.checkpoint(Checkpoint("saga:order", b""))
+    grant.release()
+    [recovery] = eventually(lambda: client.recover([shop.saga], "ada"))
+    assert (recovery.status, shop.calls) == ("suspended", [])
+    assert "the checkpoint was erased" in caplog.text
 
 
 def test_recover_continues_only_its_sagas_and_survives_a_failure(client: Client) -> None:

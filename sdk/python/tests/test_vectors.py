@@ -272,7 +272,8 @@ def test_sagas(case: Json, kind: str) -> None:
             await steps.step(planned["name"], as_async(do), undo and as_async(undo))
         return finish()
 
-    previous = case["checkpoint"] and hf.Checkpoint(f"saga:{case['saga']}", case["checkpoint"].encode())
+    data = case["checkpoint"]
+    previous = None if data is None else hf.Checkpoint(f"saga:{case['saga']}", data.encode())
     execution = execution_of(case["key"], previous, write)
     if kind == "sync":
         response = hf.Saga(case["saga"], function).run(case["input"], execution)

@@ -196,7 +196,10 @@ function detailOf(refusal: Refusal): string {
     case "quota-exceeded":
       return `the quota ${JSON.stringify(refusal.limit)} is used up: retry later, or request a higher quota`;
     case "replay-unavailable": {
-      const why = refusal.reason === "streaming" ? "was streamed, not stored" : "is too large to be stored";
+      const why =
+        refusal.reason === "streaming"
+          ? "was streamed, not stored"
+          : "was too large, is not kept by policy, or was erased";
       return `the request was executed with status ${refusal.status}, and its response ${why}: do not send it again`;
     }
     case "gateway-overloaded":

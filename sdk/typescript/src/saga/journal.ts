@@ -44,6 +44,8 @@ export function formatJournal(journal: Journal): string {
 
 /** Throws if the data is not a checkpoint of a version that this package knows. The error does not quote it. */
 export function parseJournal(data: Uint8Array): Journal {
+  if (data.length === 0)
+    throw new SyntaxError("the checkpoint was erased: check the effects, then claim and complete the key");
   let parsed: Partial<Journal> & { v?: unknown };
   try {
     parsed = JSON.parse(fromUtf8(data)) ?? {};

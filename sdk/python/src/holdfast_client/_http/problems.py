@@ -152,7 +152,9 @@ def store_refused(detail: str) -> Refusal:
 
 
 def replay_unavailable(outcome: Outcome) -> Refusal:
-    why = "is too large to be stored" if outcome.reason == "size-exceeded" else "was streamed, not stored"
+    why = "was too large, is not kept by policy, or was erased"
+    if outcome.reason == "streaming":
+        why = "was streamed, not stored"
     detail = f"the request was executed with status {outcome.status}, and its response {why}: do not send it again"
     members = {"reason": outcome.reason, "response": {"status": outcome.status, "sha256": outcome.sha256}}
     return Refusal("replay-unavailable", detail, members=members)

@@ -43,6 +43,8 @@ class Journal:
     @classmethod
     def decode(cls, data: bytes) -> Journal:
         """Raises `ValueError` for data of another version or shape."""
+        if not data:
+            raise ValueError("the checkpoint was erased: check the effects, then claim and complete the key")
         try:
             fields: dict[str, Any] = json.loads(data)
             if type(fields["v"]) is not int or fields["v"] != 1:

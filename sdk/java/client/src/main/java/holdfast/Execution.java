@@ -64,7 +64,7 @@ public final class Execution {
         return grant.facts().fencing();
     }
 
-    /** The last checkpoint of earlier attempts. */
+    /** The last checkpoint of earlier attempts. After an erasure it has its name and no data. */
     public Optional<Checkpoint> previousCheckpoint() {
         return grant.facts().checkpoint();
     }

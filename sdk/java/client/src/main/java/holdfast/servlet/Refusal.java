@@ -106,7 +106,10 @@ final class Refusal extends Exception {
                 Problem.REPLAY_UNAVAILABLE,
                 "the request was executed with status %s, and its response %s: do not send it again"
                         .formatted(
-                                stored.status(), isStream ? "was streamed, not stored" : "is too large to be stored"));
+                                stored.status(),
+                                isStream
+                                        ? "was streamed, not stored"
+                                        : "was too large, is not kept by policy, or was erased"));
         var response = Json.object("status", stored.status());
         response.put("sha256", stored.header(Envelopes.BODY_SHA256).orElse(null));
         refusal.members.putAll(Json.object("reason", reason, "response", response));
