@@ -65,6 +65,13 @@ def test_refused_handshakes_and_credentials_are_definite(make_client: MakeClient
     assert code(secured.tls(), tenant="another") == "forbidden"
 
 
+def test_a_certificate_of_another_ca_is_no_outage(make_client: MakeClient, secured: Secured, tmp_path: Path) -> None:
+    with support.dev(tmp_path, "--tls"):
+        files = (tmp_path / "data/tls/client.pem", tmp_path / "data/tls/client.key")
+        tls = Tls(ca_file=secured.data / "tls/ca.pem", certificate_files=files)
+        assert str(failure(make_client(secured.address, tls=tls, retry=ONCE))).startswith("unauthenticated")
+
+
 def test_plaintext_on_a_tls_port_is_unreachable(make_client: MakeClient, secured: Secured) -> None:
     error = failure(make_client(secured.address, retry=ONCE))
     assert error is not None

@@ -13,6 +13,7 @@ from holdfast_client._http.contracts import Contracts
 
 LOST = NodeError("connection-lost", "", False)
 DOWN = NodeError("unreachable", "", True)
+DENIED = NodeError("unauthenticated", "", True)
 MISMATCH = reply({"outcome": "mismatch"})
 GRANTED = reply(grant())
 EXTENDED = reply({"outcome": "extended", "lease_ms": 30_000})
@@ -36,6 +37,9 @@ def test_resends_share_a_nonce_and_calls_do_not() -> None:
     [
         ([DOWN], "unreachable", True, 4),
         ([LOST, DOWN], "unreachable", False, 4),
+        ([DENIED, DOWN], "unauthenticated", True, 4),
+        ([DENIED, LOST], "unauthenticated", False, 4),
+        ([DENIED, problem("overloaded", retry_after_ms=0)], "overloaded", True, 4),
         ([problem("key-invalid")], "key-invalid", True, 1),
         ([LOST, problem("forbidden")], "forbidden", False, 2),
         ([problem("overloaded", retry_after_ms=0)], "overloaded", True, 4),

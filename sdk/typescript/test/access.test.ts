@@ -7,7 +7,7 @@ import { test } from "node:test";
 import { inspect } from "node:util";
 import { AccessToken } from "../src/client/access-token.js";
 import { Client, type ClientOptions } from "../src/index.js";
-import { eventually, failureOf, run, startStore, storeBinary, temporaryFolder } from "./support.js";
+import { closedAddress, eventually, failureOf, run, startStore, storeBinary, temporaryFolder } from "./support.js";
 
 const [{ address, data }, other] = await Promise.all([startStore("--tls", "--auth"), startStore("--tls")]);
 const filesOf = (folder: string) => ({
@@ -47,6 +47,11 @@ test("a node is verified, and a refused certificate is no outage", async () => {
   assert.equal(await refusal({ token, tls: { caFile: tls.caFile } }), "unauthenticated true");
   assert.equal(await refusal({ token, tls: { ...filesOf(other.data), caFile: tls.caFile } }), "unauthenticated true");
   assert.equal(await refusal({ tls: undefined }), "unreachable true");
+});
+
+test("a dead node does not hide a refused certificate", async () => {
+  const elsewhere = [await closedAddress()];
+  assert.equal(await refusal({ token, tls: { caFile: tls.caFile }, elsewhere, attempts: 2 }), "unauthenticated true");
 });
 
 /** The ways in which editors, shells and YAML save a text. */

@@ -82,6 +82,7 @@ export class Caller {
     const partition = route && this.view.partition(route.tenant, route.key);
     const tried = new Set<Member>();
     let [resends, isFirstEffect, hasChangedToken] = [0, true, false];
+    let denied: SendFailure | undefined;
     this.budget.recordSend();
     for (;;) {
       signal?.throwIfAborted();
@@ -108,7 +109,10 @@ export class Caller {
       }
       tried.add(node);
       const pauseMs = this.#pauseAfter(result, node, { partition, tried, resends: resends++, deadline, call });
-      if (pauseMs === undefined) throw new HoldfastError({ ...result, definite: isFirstEffect });
+      // Another node that is down must not turn a refused certificate into an outage, which may fail open.
+      if (result.code === "unauthenticated") denied = result;
+      const failure = denied && result.unresponsive ? denied : result;
+      if (pauseMs === undefined) throw new HoldfastError({ ...failure, definite: isFirstEffect });
       if (pauseMs > 0) await sleep(pauseMs, signal);
     }
   }

@@ -91,6 +91,7 @@ class Caller:
         deadline = started + limit + call.wait
         tried: list[Node] = []
         definite, has_changed_token = True, False
+        denied: StoreError | None = None
         view.record_call()
         while True:
             sent_at = runtime.now()
@@ -122,6 +123,11 @@ class Caller:
             if leader and partition is not None:
                 view.set_leader(partition, leader)
             pause = self._pause(call, failed, tried, deadline, names_leader=leader is not None)
+            # Another node that is down must not turn a refused certificate into an outage, which may fail open.
+            if failed.code == "unauthenticated":
+                denied = failed
+            elif denied and isinstance(failed, NodeError):
+                failed, message = denied, denied.message
             if pause is None:
                 raise StoreError(failed.code, message, definite, failed.retry_after) from failed.__cause__
             if pause > 0:

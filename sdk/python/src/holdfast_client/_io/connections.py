@@ -17,7 +17,14 @@ _MAX_IDLE = 256
 # A firewall may forget an idle connection without closing it.
 _MAX_IDLE_TIME = 30.0
 # With TLS 1.3 a server refuses a client certificate after the handshake, but before it reads a request.
-_CERTIFICATE_ALERTS = ("ALERT_CERTIFICATE", "ALERT_BAD_CERTIFICATE", "ALERT_UNKNOWN_CA", "ALERT_UNSUPPORTED_CERT")
+_CERTIFICATE_ALERTS = (
+    "ALERT_CERTIFICATE",
+    "ALERT_BAD_CERTIFICATE",
+    "ALERT_UNKNOWN_CA",
+    "ALERT_UNSUPPORTED_CERT",
+    "ALERT_ACCESS_DENIED",
+    "ALERT_DECRYPT_ERROR",
+)
 
 
 class Route(NamedTuple):
