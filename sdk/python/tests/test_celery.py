@@ -3,6 +3,7 @@
 # pyright: reportMissingTypeStubs=false
 
 import contextlib
+import hashlib
 import json
 import os
 import signal
@@ -20,7 +21,7 @@ import redis
 from celery.exceptions import Reject
 from support import LIMIT, PACKAGE, background, eventually, example, free_port
 
-from holdfast_client import Client, HoldfastError, NotExecutedError, NotNow, current_execution
+from holdfast_client import Client, Digest, Envelope, HoldfastError, NotExecutedError, NotNow, current_execution
 from holdfast_client.celery import idempotent_task
 
 SOAK_OUT = os.environ.get("HOLDFAST_SOAK_OUT")
@@ -164,6 +165,22 @@ def test_an_unknown_outcome_is_not_raised_as_nothing_done(client: Client) -> Non
 
     with pytest.raises(HoldfastError, match="unknown"):
         unsure(time.time_ns())
+
+
+@pytest.mark.parametrize("receiver", ["called_directly", "is_eager", "chain", "callbacks", "chord"])
+def test_an_erased_result_is_not_passed_on_as_none(client: Client, receiver: str) -> None:
+    def charge(_order: int) -> None:
+        pytest.fail("the task was executed")
+
+    erased = Envelope(200, b"", [("holdfast-replay-unavailable", "size-exceeded"), ("holdfast-withheld", "erased")])
+    client.run("charge:7", Digest(hashlib.sha256(b"7").digest()), lambda _: erased)
+    app: Any = celery.Celery(broker="memory://", set_as_current=False)
+    task = app.task(name="charge", base=idempotent_task(client, key=str, payload=int), shared=False)(charge)
+    task.push_request(called_directly=False)
+    assert task(7) is None
+    task.request.update({receiver: True})
+    with pytest.raises(NotExecutedError, match="erased"):
+        task(7)
 
 
 def test_the_example(store: str, capsys: pytest.CaptureFixture[str]) -> None:

@@ -3,6 +3,7 @@
 import assert from "node:assert/strict";
 import { readdirSync } from "node:fs";
 import { test } from "node:test";
+import { processor } from "../src/adapters/bullmq.js";
 import { Client, type Decision, KeyError, NoResultError, NotNow } from "../src/index.js";
 import { startStore } from "../src/testing.js";
 import { atEnd, closedAddress, eventually, type Json, run, scriptedNode, temporaryFolder } from "./support.js";
@@ -19,6 +20,20 @@ test("a message is acknowledged only after its execution", async () => {
   assert.deepEqual(await client.consume("m", 1, never), { action: "acknowledge", reason: "replayed", value });
   await client.consume("large", 1, () => "x".repeat(1_100_000));
   assert.equal(shown(await client.consume("large", 1, never)), "acknowledge replay_unavailable");
+});
+
+test("an erased result is passed on to neither a caller nor the parent of a job", async () => {
+  const request = { method: "POST", path: "/", headers: { "content-type": "application/json" }, body: "7" };
+  const reserved = await client.reserve({ tenant: "default", key: "orders:charge:7", endpoint: "default", request });
+  assert.ok(reserved.outcome === "granted");
+  const headers = { "holdfast-replay-unavailable": "size-exceeded", "holdfast-withheld": "erased" };
+  await reserved.grant.complete({ status: 200, headers });
+  const charge = processor(client, { key: (job) => job.data }, never);
+  const job = { queueName: "orders", name: "charge", data: 7, moveToDelayed: never };
+  assert.equal(await charge(job), undefined);
+  await assert.rejects(charge({ ...job, parentKey: "bull:orders:1" }), /UnrecoverableError: .*replay_unavailable/);
+  const reason = { outcome: "replay_unavailable", withheld: "erased" };
+  await assert.rejects(client.run("orders:charge:7", 7, never), { reason });
 });
 
 test("a message that no delivery can execute is a dead letter", async () => {

@@ -15,9 +15,9 @@ from kombu.utils import json
 from ._core.runtime import log
 from ._functions import KeyedFunction, KeyFunction, RunOptions, check_options
 from .client import Client
-from .errors import HoldfastError, NotNow
+from .errors import HoldfastError, NotExecutedError, NotNow
 from .execution import current_execution
-from .model import Decision
+from .model import Decision, ReplayUnavailable
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -57,9 +57,10 @@ def idempotent_task(
             decision = client.consume(
                 *keyed.identify(args, kwargs), lambda _: keyed.envelope(run(*args, **kwargs)), **options
             )
-            if decision.action == "acknowledge":
-                return _JSON.loads(decision.envelope.body) if decision.envelope and decision.envelope.body else None
             has_message = not (is_direct or task.request.is_eager)
+            if decision.action == "acknowledge":
+                _check_withheld(task, decision.error, has_message=has_message)
+                return _JSON.loads(decision.envelope.body) if decision.envelope and decision.envelope.body else None
             if has_message and decision.action == "later" and decision.reason != "handler_failed":
                 _defer(task, decision)
             if decision.reason == "not_now":
@@ -68,6 +69,14 @@ def idempotent_task(
             raise decision.error or HoldfastError("the task has left its outcome unknown: retry with the same key")
 
     return IdempotentTask
+
+
+def _check_withheld(task: Any, error: BaseException | None, *, has_message: bool) -> None:
+    """A caller or a following task would take `None` for the result. Any other message is done without one."""
+    if isinstance(error, NotExecutedError) and isinstance(error.outcome, ReplayUnavailable) and error.outcome.withheld:
+        if not has_message or task.request.chain or task.request.callbacks or task.request.chord:
+            raise error
+        log.warning("a task is replayed without its result: task=%r withheld=%s", task.name, error.outcome.withheld)
 
 
 def _defer(task: Any, decision: Decision) -> NoReturn:

@@ -196,6 +196,8 @@ class ReplayUnavailable:
     """The key was executed earlier, and its response is not stored, for example because it was too large."""
 
     status: int
+    withheld: str | None = None
+    """`erased` or `policy`, if that is why the store does not have it."""
 
 
 @dataclass(frozen=True, slots=True)

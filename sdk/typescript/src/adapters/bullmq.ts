@@ -1,6 +1,7 @@
 // The processor for BullMQ. It imports nothing of BullMQ, which recognizes its own errors by their names.
 
 import type { Client, KeyedOptions } from "../client/client.js";
+import { NoResultError } from "../client/job.js";
 import type { Execution } from "../execution.js";
 import { keyFromParts } from "../keys.js";
 
@@ -10,6 +11,7 @@ export interface QueueJob {
   readonly name: string;
   // biome-ignore lint/suspicious/noExplicitAny: the default of BullMQ, for handlers that name no type
   readonly data: any;
+  readonly parentKey?: string | undefined;
   moveToDelayed(timestamp: number, token?: string): Promise<void>;
 }
 
@@ -37,6 +39,12 @@ export function processor<Job extends QueueJob, Value>(
   return async (job, token, signal) => {
     const effect = (execution: Execution) => handler(job, execution, token, signal);
     const decision = await client.consume(keyOf(job), payload(job), effect, rest);
+    if (decision.reason === "replay_unavailable" && decision.withheld) {
+      const { reason: outcome, withheld } = decision;
+      // The parent in a flow would take the missing value for the result. Any other job is done without one.
+      if (job.parentKey) throw namedError("UnrecoverableError", new NoResultError({ outcome, withheld }));
+      client.log("a job is replayed without its result", { queue: job.queueName, withheld });
+    }
     if (decision.action === "acknowledge") return decision.value;
     const { reason, error } = decision;
     if (decision.action === "dead_letter") throw namedError("UnrecoverableError", error);

@@ -18,7 +18,7 @@ const MESSAGE_ERRORS = ["body-too-large", "request-not-comparable"];
 /** What to do with a message. `error` is what `run` would have thrown. */
 export type Decision<Value> =
   | { action: "acknowledge"; reason: "executed" | "replayed" | "unrecorded"; value: Value }
-  | { action: "acknowledge"; reason: "replay_unavailable"; value: undefined }
+  | { action: "acknowledge"; reason: "replay_unavailable"; value: undefined; withheld?: string }
   | { action: "later"; reason: LaterReason; delayMs: number; error: unknown }
   | { action: "dead_letter"; reason: "mismatch" | "expired" | "invalid"; error: Error };
 
@@ -50,8 +50,10 @@ export function decisionBeforeHandler(error: unknown): Decision<never> {
   if (!(error instanceof NoResultError)) throw error;
   const { reason } = error;
   switch (reason.outcome) {
-    case "replay_unavailable":
-      return { action: "acknowledge", reason: reason.outcome, value: undefined };
+    case "replay_unavailable": {
+      const { outcome, ...cause } = reason;
+      return { action: "acknowledge", reason: outcome, value: undefined, ...cause };
+    }
     case "mismatch":
     case "expired":
       return { action: "dead_letter", reason: reason.outcome, error };

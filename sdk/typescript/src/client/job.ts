@@ -1,7 +1,7 @@
 // Runs work under a key without a middleware: reserves, starts, extends the lease, and stores the response.
 
 import { Execution, runInScope } from "../execution.js";
-import { isNeverStored } from "../http/headers.js";
+import { isNeverStored, valuesOf } from "../http/headers.js";
 import { MAX_BODY_BYTES } from "../http/rules.js";
 import { decodeEnvelope, encodeOutcome } from "../http/stored-response.js";
 import { brand } from "../platform/brand.js";
@@ -45,8 +45,11 @@ export interface SagaRan {
 export class NoResultError extends Error {
   override readonly name = "NoResultError";
 
-  /** @param reason `replay_unavailable`: it was executed earlier, and its result is not stored as JSON. */
-  constructor(readonly reason: Denial | { outcome: "replay_unavailable" }) {
+  /**
+   * @param reason `replay_unavailable`: it was executed earlier, and its result is not stored as JSON. `withheld` is
+   * `erased` or `policy`, if that is why.
+   */
+  constructor(readonly reason: Denial | { outcome: "replay_unavailable"; withheld?: string }) {
     super(`the job was not executed now, and has no result: ${reason.outcome}`);
   }
 }
@@ -120,6 +123,9 @@ async function store(
 
 function replayed(envelope: Envelope): SagaRan {
   const stored = decodeEnvelope(envelope);
-  if ("code" in stored) throw new NoResultError({ outcome: "replay_unavailable" });
+  if ("code" in stored) {
+    const [withheld] = valuesOf(envelope.headers, "holdfast-withheld");
+    throw new NoResultError({ outcome: "replay_unavailable", ...(withheld && { withheld }) });
+  }
   return { status: "replayed", response: { status: stored.status, headers: stored.headers, body: stored.body } };
 }

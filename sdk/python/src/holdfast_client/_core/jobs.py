@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import replace
 from typing import TypeAlias
 
-from .._http.envelopes import decode_envelope, encode_outcome
+from .._http.envelopes import decode_envelope, encode_outcome, header
 from .._http.rules import MAX_BODY_BYTES, is_never_stored
 from ..errors import GrantExpiredError, HoldfastError, NotExecutedError, NotNow, StoreError
 from ..execution import EXECUTION, STEP, Execution, Step, bound, in_step
@@ -28,7 +28,8 @@ async def run(
     if isinstance(outcome, Replay):
         if isinstance(stored := decode_envelope(outcome.envelope), Envelope):
             return Result(stored, "replayed")
-        raise NotExecutedError(ReplayUnavailable(outcome.envelope.status))
+        withheld = header(outcome.envelope.headers, "holdfast-withheld")
+        raise NotExecutedError(ReplayUnavailable(outcome.envelope.status, withheld))
     if not isinstance(outcome, GrantState):
         raise NotExecutedError(outcome)
     return await _execute(store, outcome, effect, retention, work_limit)
