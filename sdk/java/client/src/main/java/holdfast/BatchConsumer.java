@@ -69,7 +69,7 @@ public final class BatchConsumer<M> {
         this.deadLetter = requireNonNull(deadLetter);
     }
 
-    /** Runs the handler in this thread. It logs exceptions, and throws none. */
+    /** Runs the handler in this thread. It logs what is thrown, also an {@link Error}, and throws nothing. */
     public Progress consume(List<M> messages) {
         List<Delivery> batch = messages.stream().map(Delivery::new).toList();
         int done = 0;
@@ -137,14 +137,14 @@ public final class BatchConsumer<M> {
         final M message;
         Reservation reservation;
         Store.Reserved reserved;
-        RuntimeException failure;
+        Throwable failure;
         boolean hasBegun;
 
         Delivery(M message) {
             this.message = message;
             try {
                 reservation = identify.apply(message).withWaitFor(Duration.ZERO);
-            } catch (RuntimeException e) {
+            } catch (RuntimeException | Error e) {
                 failure = e;
             }
         }
@@ -164,7 +164,7 @@ public final class BatchConsumer<M> {
         void reserve(AtomicBoolean hasFailed) {
             try {
                 reserved = hasFailed.get() ? null : client.store().reserve(reservation);
-            } catch (RuntimeException e) {
+            } catch (RuntimeException | Error e) {
                 failure = e;
                 hasFailed.set(true);
             }
@@ -176,7 +176,8 @@ public final class BatchConsumer<M> {
                 if (runOrGiveUp()) {
                     return true;
                 }
-            } catch (Exception e) {
+            } catch (Throwable e) {
+                // An Error too: a caller that survives it could poll on, and commit past this message.
                 if (e instanceof InterruptedException) {
                     Thread.currentThread().interrupt();
                 }
@@ -191,7 +192,7 @@ public final class BatchConsumer<M> {
             return false;
         }
 
-        private boolean runOrGiveUp() throws Exception {
+        private boolean runOrGiveUp() throws Throwable {
             try {
                 return run();
             } catch (RuntimeException e) {
@@ -211,7 +212,7 @@ public final class BatchConsumer<M> {
             }
         }
 
-        private boolean run() throws Exception {
+        private boolean run() throws Throwable {
             if (failure != null) {
                 throw failure;
             }

@@ -88,6 +88,27 @@ class BatchConsumerTest {
         assertThat(consume(client, "c")).isZero();
     }
 
+    @Test
+    void anErrorEndsTheBatchAtItsMessage(HoldfastClient client) {
+        var consumer = new BatchConsumer<String>(
+                client,
+                key -> job(failAt("identify", key)),
+                (key, execution) -> effects.add(failAt("handle", key)),
+                (key, error) -> dead.add(failAt("dead letter", key)));
+        for (String key : List.of("handle", "identify", "dead letter")) {
+            assertThat(consumer.consume(List.of("a", key, "b")).done()).as(key).isOne();
+        }
+        assertThat(effects).containsExactly("a");
+        assertThat(dead).isEmpty();
+    }
+
+    private static String failAt(String failing, String key) {
+        if (key.equals(failing)) {
+            throw new NoClassDefFoundError(key);
+        }
+        return key;
+    }
+
     private int consume(HoldfastClient client, String... keys) {
         return new BatchConsumer<String>(
                         client,
