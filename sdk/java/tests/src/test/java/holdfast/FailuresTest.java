@@ -6,6 +6,7 @@ import static org.assertj.core.api.Assertions.assertThat;
 import static org.assertj.core.api.Assertions.assertThatThrownBy;
 import static org.assertj.core.api.Assertions.catchThrowableOfType;
 
+import holdfast.internal.Deadline;
 import holdfast.junit.HoldfastExtension;
 import holdfast.support.Jobs;
 import holdfast.support.ScriptedServer;
@@ -16,6 +17,9 @@ import java.net.InetSocketAddress;
 import java.net.ServerSocket;
 import java.net.Socket;
 import java.time.Duration;
+import java.util.List;
+import java.util.concurrent.atomic.AtomicReference;
+import java.util.stream.Stream;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.extension.ExtendWith;
 
@@ -95,6 +99,26 @@ class FailuresTest {
                 failure(client);
             }
             assertThat(node.received(RESERVE)).hasSizeBetween(21, 20 + 10 + 4);
+        }
+    }
+
+    @Test
+    void pendingCompletionsStopNewGrantsAndNoneIsDropped() throws Exception {
+        var token = new AtomicReference<>("hfat_" + "A".repeat(43));
+        try (var client = HoldfastClient.builder(HoldfastExtension.store().address())
+                .token(token::get)
+                .retry(quick(10_000))
+                .build()) {
+            List<Execution> running =
+                    Stream.generate(() -> Jobs.begin(client, job())).limit(257).toList();
+            String valid = token.getAndSet("");
+            running.forEach(each -> each.grant().complete(PAID, Deadline.now()));
+            assertThat(failure(client)).isEqualTo("client-overloaded, definite");
+            token.set(valid);
+            for (Execution each : running) {
+                Waiting.eventually("it is recorded", () -> Jobs.state(client, each.key()) == KeyRecord.State.COMPLETED);
+            }
+            assertThat(client.run(job(), execution -> PAID).status()).isEqualTo(Result.Status.EXECUTED);
         }
     }
 

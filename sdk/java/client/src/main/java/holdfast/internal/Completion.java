@@ -52,6 +52,9 @@ public final class Completion {
     Report run(Deadline limit) {
         report.thenRun(grant::lapse);
         attempt(limit);
+        if (!report.isDone()) {
+            store.addPendingCompletion(report);
+        }
         Tasks.await(report, limit);
         return report.getNow(new Report(null, unavailable(), null));
     }

@@ -12,17 +12,22 @@ import java.util.Map;
 import java.util.Objects;
 import java.util.Optional;
 import java.util.Set;
+import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ConcurrentHashMap;
+import java.util.concurrent.atomic.AtomicInteger;
 
 /** The calls of the store's API, and the grants that are open. Every call may throw a {@link StoreException}. */
 public final class Store {
     private static final Duration LAST_EXTENSION_LIMIT = Duration.ofSeconds(2);
+    /** Each keeps a response in memory, and uses a worker for its retries. */
+    private static final int MAX_PENDING_COMPLETIONS = 256;
 
     private final Caller caller;
     private final String tenant;
     private final String clientVersion;
     private final TrafficReporter traffic;
     private final Set<Grant> open = ConcurrentHashMap.newKeySet();
+    private final AtomicInteger pendingCompletions = new AtomicInteger();
 
     /** Either a grant, which its receiver has to end, or another outcome. The epoch may be null. */
     public record Reserved(Grant grant, Outcome outcome, String epoch) {}
@@ -48,6 +53,7 @@ public final class Store {
 
     /** {@code product} names the caller of the service, or is empty. The limit may be null. */
     public Reserved reserve(Reservation reservation, String product, Deadline limit) {
+        checkPendingCompletions();
         String owner = Objects.requireNonNullElse(reservation.tenant(), tenant);
         Call call = Call.onKey("reserve", owner, reservation.key(), "nonce", nonce(), "wait_ms", reservation.waitFor());
         call.body().putAll(Json.object("endpoint", reservation.endpoint(), "lease_ms", reservation.lease()));
@@ -65,6 +71,7 @@ public final class Store {
 
     /** Takes a key whose outcome is unknown. Empty if it is in another state. */
     public Optional<Grant> claim(String owner, String key, String worker, Duration workLimit) {
+        checkPendingCompletions();
         Call call = Call.onKey("claim", owner, key, "worker", worker, "nonce", nonce());
         return caller.call(call, answer -> switch (answer.json().get("outcome").text()) {
             case "claimed" -> Optional.of(open(call, answer, null, workLimit));
@@ -96,6 +103,23 @@ public final class Store {
         }
         traffic.close();
         caller.close();
+    }
+
+    /** Counts a completion that is retried in the background, until it has its report. */
+    void addPendingCompletion(CompletableFuture<?> report) {
+        pendingCompletions.incrementAndGet();
+        report.thenRun(pendingCompletions::decrementAndGet);
+    }
+
+    /** The limit refuses new grants, since an outcome that is dropped could be executed again. */
+    private void checkPendingCompletions() {
+        if (pendingCompletions.get() >= MAX_PENDING_COMPLETIONS) {
+            throw new StoreException(
+                    "client-overloaded",
+                    MAX_PENDING_COMPLETIONS + " outcomes are not recorded yet: check the store, and retry later",
+                    true,
+                    Duration.ofSeconds(1));
+        }
     }
 
     private Grant open(Call call, Caller.Answer answer, Duration retention, Duration workLimit) {
