@@ -6,6 +6,7 @@ import holdfast.HoldfastListener;
 import holdfast.RetryPolicy;
 import holdfast.StoreException;
 import java.lang.System.Logger.Level;
+import java.net.InetAddress;
 import java.nio.ByteBuffer;
 import java.time.Duration;
 import java.util.ArrayList;
@@ -52,7 +53,7 @@ public final class Caller implements AutoCloseable {
         this.settings = settings;
         view = new ClusterView(settings.tls() != null, settings.nodes(), settings.elsewhere());
         budget = new RetryBudget(settings.retry());
-        transport = new Transport(settings.tls(), tasks);
+        transport = new Transport(settings.tls(), tasks, new Resolver(InetAddress::getByName));
     }
 
     /** Throws a {@link StoreException}, which is indefinite if any send was. */
@@ -123,6 +124,7 @@ public final class Caller implements AutoCloseable {
         int partition = view.partition(call.tenant(), call.key());
         List<ClusterView.Node> tried = new ArrayList<>();
         boolean isDefinite = true;
+        StoreException denied = null;
         budget.recordCall();
         while (true) {
             ClusterView.Node node = view.pick(partition, tried, call.mayLeaveRegion());
@@ -158,6 +160,12 @@ public final class Caller implements AutoCloseable {
                 view.suspect(node);
             }
             boolean triesAnother = (isOfNode || namesLeader) && view.hasUntried(tried, call.mayLeaveRegion());
+            // Another node that is down must not turn a refused certificate into an outage, which may fail open.
+            if (failure.isAccessDenied()) {
+                denied = failure;
+            } else if (denied != null && isOfNode && failure.retryAfter().isPresent()) {
+                failure = denied;
+            }
             if (!pauseForResend(failure, tried.size(), triesAnother, end)) {
                 throw new StoreException(
                         failure.code(),

@@ -68,7 +68,7 @@ public final class Tasks implements AutoCloseable {
         workers.shutdownNow();
     }
 
-    private static ThreadFactory daemons(String name) {
+    static ThreadFactory daemons(String name) {
         return task -> {
             Thread thread = new Thread(null, task, name, 0, false);
             thread.setDaemon(true);

@@ -6,7 +6,6 @@ import java.io.IOException;
 import java.io.InputStream;
 import java.io.OutputStream;
 import java.lang.System.Logger.Level;
-import java.net.InetAddress;
 import java.net.InetSocketAddress;
 import java.net.Socket;
 import java.net.URI;
@@ -37,18 +36,20 @@ final class Transport implements AutoCloseable {
     private static final Duration SWEEP_PERIOD = Duration.ofSeconds(1);
     /** With TLS 1.3 a node refuses a certificate after the handshake, but before it reads a request. */
     private static final Pattern CERTIFICATE_ALERT =
-            Pattern.compile("Received fatal alert: (\\w*certificate|unknown_ca)");
+            Pattern.compile("Received fatal alert: (\\w*certificate|unknown_ca|access_denied|decrypt_error)");
 
     private final Supplier<SSLContext> tls;
     private final Tasks tasks;
+    private final Resolver resolver;
     private final Deque<Connection> idle = new ArrayDeque<>();
     private final Set<Connection> open = ConcurrentHashMap.newKeySet();
     private volatile boolean isClosed;
 
     /** Without TLS, {@code tls} is null. */
-    Transport(Supplier<SSLContext> tls, Tasks tasks) {
+    Transport(Supplier<SSLContext> tls, Tasks tasks, Resolver resolver) {
         this.tls = tls;
         this.tasks = tasks;
+        this.resolver = resolver;
         sweep();
     }
 
@@ -65,7 +66,7 @@ final class Transport implements AutoCloseable {
             }
             // Unlike the timeout of a socket, this also ends a write and a response that trickles.
             alarm = tasks.alarm(deadline.remaining(), connection::close);
-            connection.connect();
+            connection.connect(deadline);
             isSent = true;
             connection.out.write(request);
             Reply reply = Reply.read(connection.in);
@@ -151,7 +152,7 @@ final class Transport implements AutoCloseable {
             open.add(this);
         }
 
-        void connect() throws IOException {
+        void connect(Deadline deadline) throws IOException {
             if (out != null) {
                 return;
             }
@@ -161,7 +162,7 @@ final class Transport implements AutoCloseable {
             String authority = node.getAuthority();
             String host = authority.substring(0, authority.lastIndexOf(':'));
             int port = Integer.parseInt(authority.substring(host.length() + 1));
-            socket.connect(new InetSocketAddress(InetAddress.getByName(host), port));
+            socket.connect(new InetSocketAddress(resolver.resolve(host, deadline), port));
             if (tls != null) {
                 var secure = (SSLSocket) tls.get().getSocketFactory().createSocket(socket, host, port, true);
                 SSLParameters parameters = secure.getSSLParameters();

@@ -7,6 +7,7 @@ import static org.assertj.core.api.Assertions.assertThatThrownBy;
 import com.sun.net.httpserver.HttpsConfigurator;
 import com.sun.net.httpserver.HttpsServer;
 import holdfast.HoldfastClient;
+import holdfast.RetryPolicy;
 import holdfast.StoreException;
 import holdfast.internal.TokenFile;
 import holdfast.junit.DevStore;
@@ -14,8 +15,10 @@ import holdfast.support.Jobs;
 import holdfast.support.Program;
 import java.io.IOException;
 import java.net.InetSocketAddress;
+import java.net.Socket;
 import java.nio.file.Files;
 import java.nio.file.Path;
+import java.time.Duration;
 import javax.net.ssl.SSLContext;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.io.TempDir;
@@ -31,7 +34,8 @@ class AccessTest {
     void onlyTheRightCredentialsAreAccepted(@TempDir Path folder) throws Exception {
         Path file = Files.writeString(folder.resolve("token"), "hfat_" + "A".repeat(43));
         try (var store = DevStore.start("--tls", "--auth");
-                var context = start(store, file)) {
+                var other = DevStore.start("--tls");
+                var context = start(store, other, file)) {
             var client = context.getBean(HoldfastClient.class);
             assertThat(result(client)).isEqualTo("unauthenticated");
             String token = Program.holdfast(
@@ -50,6 +54,9 @@ class AccessTest {
             assertThat(result(HoldfastClient.builder("https://" + store.address())))
                     .isEqualTo("unreachable");
             assertThat(result(HoldfastClient.builder(store.address()))).isEqualTo("unreachable");
+            assertADeadNodeHidesNoRefusal(
+                    store,
+                    context.getBean(SslBundles.class).getBundle("foreign").createSslContext());
             assertAnotherNameIsRefused(
                     context.getBean(SslBundles.class).getBundle("node").createSslContext(), tls);
         }
@@ -71,6 +78,17 @@ class AccessTest {
         assertThat(new TokenFile(file).get()).isEqualTo(jwt);
     }
 
+    private static void assertADeadNodeHidesNoRefusal(DevStore store, SSLContext foreign) throws IOException {
+        try (var dead = new Socket()) {
+            dead.bind(new InetSocketAddress("127.0.0.1", 0));
+            var builder = HoldfastClient.builder(store.address())
+                    .elsewhere("127.0.0.1:" + dead.getLocalPort())
+                    .tls(() -> foreign)
+                    .retry(new RetryPolicy(2, Duration.ZERO, Duration.ZERO, 1, 10));
+            assertThat(result(builder)).isEqualTo("unauthenticated");
+        }
+    }
+
     private static void assertAnotherNameIsRefused(SSLContext ofNode, SSLContext tls) throws IOException {
         HttpsServer server = HttpsServer.create(new InetSocketAddress("127.0.0.2", 0), 16);
         server.setHttpsConfigurator(new HttpsConfigurator(ofNode));
@@ -85,9 +103,10 @@ class AccessTest {
         }
     }
 
-    private static ConfigurableApplicationContext start(DevStore store, Path token) {
+    private static ConfigurableApplicationContext start(DevStore store, DevStore other, Path token) {
         String bundle = "--spring.ssl.bundle.pem.";
         String tls = "file:" + store.dataDirectory().resolve("tls");
+        String foreign = "file:" + other.dataDirectory().resolve("tls");
         return new SpringApplicationBuilder(SslAutoConfiguration.class, HoldfastAutoConfiguration.class)
                 .web(WebApplicationType.NONE)
                 .run(
@@ -95,6 +114,9 @@ class AccessTest {
                         "--holdfast.tenant=shop",
                         "--holdfast.token-file=" + token,
                         "--holdfast.ssl-bundle=store",
+                        bundle + "foreign.keystore.certificate=" + foreign + "/client.pem",
+                        bundle + "foreign.keystore.private-key=" + foreign + "/client.key",
+                        bundle + "foreign.truststore.certificate=" + tls + "/ca.pem",
                         bundle + "store.truststore.certificate=" + tls + "/ca.pem",
                         bundle + "store.keystore.certificate=" + tls + "/client.pem",
                         bundle + "store.keystore.private-key=" + tls + "/client.key",

@@ -1,0 +1,55 @@
+package holdfast.internal;
+
+import java.io.IOException;
+import java.net.InetAddress;
+import java.net.UnknownHostException;
+import java.util.Map;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.CompletionException;
+import java.util.concurrent.ConcurrentHashMap;
+
+/**
+ * Resolves the names of nodes within a deadline. Nothing can end a lookup of the JDK, so it runs in another thread: at
+ * most one for each name, and none of the workers, which may all be waiting for it.
+ */
+final class Resolver {
+    private final Lookup lookup;
+    private final Map<String, CompletableFuture<InetAddress>> running = new ConcurrentHashMap<>();
+
+    interface Lookup {
+        InetAddress find(String host) throws UnknownHostException;
+    }
+
+    Resolver(Lookup lookup) {
+        this.lookup = lookup;
+    }
+
+    InetAddress resolve(String host, Deadline deadline) throws IOException {
+        CompletableFuture<InetAddress> address = running.computeIfAbsent(host, this::begin);
+        if (!Tasks.await(address, deadline)) {
+            throw new UnknownHostException(host + " was not resolved in time");
+        }
+        try {
+            return address.join();
+        } catch (CompletionException e) {
+            throw new IOException(e.getCause());
+        }
+    }
+
+    private CompletableFuture<InetAddress> begin(String host) {
+        return CompletableFuture.supplyAsync(
+                () -> find(host),
+                task -> Tasks.daemons("holdfast-resolver").newThread(task).start());
+    }
+
+    private InetAddress find(String host) {
+        try {
+            return lookup.find(host);
+        } catch (UnknownHostException e) {
+            throw new CompletionException(e);
+        } finally {
+            // Unlike remove, this waits until the entry has been inserted.
+            running.compute(host, (name, own) -> null);
+        }
+    }
+}

@@ -1,0 +1,55 @@
+package holdfast.internal;
+
+import static java.nio.charset.StandardCharsets.UTF_8;
+import static org.assertj.core.api.Assertions.assertThat;
+import static org.assertj.core.api.Assertions.catchThrowableOfType;
+
+import holdfast.Envelope;
+import holdfast.StoreException;
+import holdfast.support.ScriptedServer;
+import holdfast.support.Waiting;
+import java.net.InetAddress;
+import java.net.URI;
+import java.net.UnknownHostException;
+import java.time.Duration;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.atomic.AtomicInteger;
+import org.junit.jupiter.api.Test;
+
+class TransportTest {
+    private static final byte[] REQUEST = "GET / HTTP/1.1\r\nhost: node\r\n\r\n".getBytes(UTF_8);
+
+    @Test
+    void aLookupThatHangsIsSharedAndEndsEachSendAtItsDeadline() throws Exception {
+        var ended = new CompletableFuture<Void>();
+        var lookups = new AtomicInteger();
+        var resolver = new Resolver(host -> {
+            if (lookups.incrementAndGet() > 1) {
+                return InetAddress.getLoopbackAddress();
+            }
+            Tasks.await(ended, Deadline.in(Waiting.LIMIT));
+            throw new UnknownHostException(host);
+        });
+        try (var node = new ScriptedServer(request -> Envelope.of(200));
+                var tasks = new Tasks();
+                var transport = new Transport(null, tasks, resolver)) {
+            URI url = URI.create(node.url());
+            for (int i = 0; i < 3; i++) {
+                StoreException error = catchThrowableOfType(
+                        StoreException.class, () -> transport.send(url, REQUEST, Deadline.in(Duration.ofMillis(20))));
+                assertThat(error)
+                        .hasMessageStartingWith("unreachable")
+                        .hasRootCauseMessage("127.0.0.1 was not resolved in time")
+                        .matches(StoreException::isDefinite);
+            }
+            ended.complete(null);
+            Waiting.eventually(
+                    "a new lookup succeeds",
+                    () -> catchThrowableOfType(
+                                    StoreException.class,
+                                    () -> transport.send(url, REQUEST, Deadline.in(Waiting.LIMIT)))
+                            == null);
+            assertThat(lookups).hasValue(2);
+        }
+    }
+}
