@@ -178,7 +178,7 @@ table! {
         UNSHIPPED_AGE = Gauge, "holdfast_unshipped_age_seconds" ["home" "partition"]
             "Age of the oldest of these mutations.";
         UNSHIPPED_LOCAL_CHANGES = Gauge, "holdfast_unshipped_local_changes" ["home" "partition"]
-            "Mutations of local keys that are not replicated to other regions yet: if this region were lost now, other regions would grant as many keys again without a warning. Only the node that replicates them reports it.";
+            "Mutations of local keys that are not replicated to other regions yet: if this region were lost now, other regions would grant as many keys again without the flag. Only the node that replicates them reports it.";
         OPEN_CONFLICTS = Gauge, "holdfast_open_conflicts" ["partition"]
             "Conflicts that are not closed yet: executions beside a key's answer. Counted up to 1,000.";
     }
