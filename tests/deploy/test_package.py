@@ -36,7 +36,7 @@ HTTPServer(("127.0.0.1", 9000), Charges).serve_forever()
 @pytest.fixture(scope="module")
 def packages(holdfast: Path, tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Path]:
     """A package, and one that was built later."""
-    need_program("cargo-deb")
+    need_program("dpkg-shlibdeps")
     command = [REPOSITORY / "scripts/deb", holdfast, tmp_path_factory.mktemp("packages")]
     now = int(time.time())
     old, new = (run(command, env={"SOURCE_DATE_EPOCH": str(at)}, seconds=900).stdout.strip() for at in (now - 60, now))
