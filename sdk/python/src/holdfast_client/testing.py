@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import importlib.metadata
 import os
 import re
 import shutil
@@ -41,9 +42,10 @@ def holdfast(holdfast_address: str) -> Iterator[Client]:
 def dev_store(*flags: str) -> Generator[str]:
     """Runs an empty store on a free port, with further flags of `holdfast dev`, and returns its address.
 
-    The program is `HOLDFAST_BIN`, or else `holdfast` on the `PATH`. Raises `RuntimeError` if it does not start.
+    The program is `HOLDFAST_BIN`, or else that of the wheel `holdfast-server`, or else `holdfast` on the `PATH`.
+    Raises `RuntimeError` if it does not start.
     """
-    name = os.environ.get("HOLDFAST_BIN") or "holdfast"
+    name = os.environ.get("HOLDFAST_BIN") or _program_of_wheel() or "holdfast"
     program = shutil.which(name)
     if program is None:
         raise RuntimeError(f"{name} was not found: put holdfast on the PATH, or its path in HOLDFAST_BIN")
@@ -55,6 +57,15 @@ def dev_store(*flags: str) -> Generator[str]:
                 yield _wait_for_address(process, log)
             finally:
                 process.kill()
+
+
+def _program_of_wheel() -> str | None:
+    """It is not on the `PATH` unless its virtual environment is activated."""
+    try:
+        files = importlib.metadata.files("holdfast-server") or []
+    except importlib.metadata.PackageNotFoundError:
+        return None
+    return next((str(file.locate()) for file in files if file.name == "holdfast"), None)
 
 
 def _wait_for_address(process: subprocess.Popen[bytes], log: Path) -> str:
