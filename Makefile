@@ -25,7 +25,7 @@ CLIENT_TARGETS = aarch64-apple-darwin x86_64-pc-windows-gnu
 # What they are tested against, `debug` or `release`.
 programs = HOLDFAST_BIN='$(abspath $(BUILDS))/$(1)/holdfast' HOLDFAST_EXAMPLES='$(abspath $(BUILDS))/$(1)/examples'
 
-.PHONY: help setup setup-build dev run image deb manifests test test-system programs test-machine test-sdk test-deploy test-console test-governance test-frameworks soak soak-sdk soak-deploy soak-console soak-governance screenshots chaos sim fuzz bench compare lint lint-rust lint-others fmt
+.PHONY: help setup setup-build dev run image deb dist manifests test test-system programs test-machine test-sdk test-deploy test-console test-governance test-frameworks soak soak-sdk soak-deploy soak-console soak-governance screenshots chaos sim fuzz bench compare lint lint-rust lint-others fmt
 
 help: ## Lists the targets.
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-16s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -51,6 +51,11 @@ deb: ## Builds the Debian package.
 	@scripts/setup build deb
 	$(CARGO) build --release --locked --bin holdfast
 	scripts/deb '$(BUILDS)/release/holdfast' $(ARGS)
+
+dist: ## Builds all files of a release, with checksums. ARGS is their folder.
+	@scripts/setup build image deb dist
+	$(CARGO) build --release --locked --bin holdfast
+	scripts/dist '$(BUILDS)/release/holdfast' $(ARGS)
 
 manifests: ## Renders deploy/kubernetes from the chart.
 	deploy/kubernetes/render
@@ -99,7 +104,7 @@ soak: ## Runs the long tests (minutes to hours each). ARGS filter by name.
 	HOLDFAST_SOAK_OUT='$(SOAK_OUT)' $(CARGO) nextest run --release --locked --workspace --profile soak --no-tests=warn $(ARGS)
 	$(if $(ARGS),,$(MAKE) test-frameworks soak-console soak-governance soak-deploy)
 
-soak-deploy: ## Tests the chart in a real control plane (needs micromamba), the Debian package in a new system and `cargo install` (an hour), and measures traces. ARGS are pytest's.
+soak-deploy: ## Tests the chart in a real control plane (needs micromamba), the files of a release in a new system and `cargo install` (an hour), and measures traces. ARGS are pytest's.
 	@scripts/setup build system image deb soak
 	@mkdir -p '$(SOAK_OUT)'
 	$(CARGO) build --release --locked --bin holdfast
@@ -169,6 +174,7 @@ lint-others: site
 	tests/deploy/check lint
 	tests/console/check lint
 	tests/governance/check lint
+	actionlint .github/workflows/*.yml
 
 fmt: ## Formats the sources.
 	$(CARGO) fmt --all

@@ -35,12 +35,12 @@ class Machine:
         return self.run(f"systemctl show --value --property={name} {unit}").stdout.strip()
 
 
-def bootstrap(root: Path) -> None:
+def bootstrap(root: Path, *more_packages: str) -> None:
     """Installs the release of this machine, so that its libraries fit the program."""
     need_root()
     need_program("systemd-nspawn")
     release = run(["sh", "-c", ". /etc/os-release; echo $VERSION_CODENAME"]).stdout.strip()
-    packages = "--include=systemd,dbus,procps,curl"
+    packages = ",".join(["--include=systemd,dbus,procps,curl", *more_packages])
     run([need_program("debootstrap"), "--variant=minbase", packages, release, root], seconds=1800)
     # The machines have no network: apt must not try to fetch recommended packages.
     run(["find", root / "var/lib/apt/lists", root / "var/cache/apt", "-type", "f", "-delete"])
