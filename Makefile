@@ -67,7 +67,7 @@ test: ## Runs the product's own tests; needs no root. ARGS filter by name, among
 
 test-system: programs ## Runs the tests that need root, browsers, containers, other programs or other languages.
 	$(CARGO) test $(COMPARE) --quiet
-	$(MAKE) --jobs=2 --output-sync=target --keep-going --old-file=programs test-machine test-console test-sdk test-deploy test-governance
+	$(MAKE) --jobs=2 --output-sync=target --keep-going --old-file=programs test-sdk test-machine test-console test-deploy test-governance
 
 programs:
 	@scripts/setup build system image
