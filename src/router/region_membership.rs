@@ -91,7 +91,7 @@ fn check_local_replicated(
     Err(format!(
         "region {name} may have changes of local keys that are not replicated, because these nodes have not reported \
          that there are none: {}. Retry in a moment, and start them if they are down. If the region never returns, \
-         declare it lost with `holdfast ctl region lost {name}`",
+         declare it lost with `holdfast ctl region lost {name} --reason TEXT`",
         silent.join(", ")
     ))
 }
@@ -110,7 +110,7 @@ fn check_unused<'a>(homes: impl Iterator<Item = (&'a HomeId, &'a Home)>, region:
         if let Some(ended) = home.ended.iter().find(|ended| ended.region == *region && ended.lost.is_none()) {
             return Err(format!(
                 "epoch {} of home {name} may have grants that only region {region} has stored: start its nodes, or \
-                 declare it lost with `holdfast ctl region lost {region}`",
+                 declare it lost with `holdfast ctl region lost {region} --reason TEXT`",
                 ended.epoch
             ));
         }
@@ -119,7 +119,7 @@ fn check_unused<'a>(homes: impl Iterator<Item = (&'a HomeId, &'a Home)>, region:
         if let Some(ended) = in_doubt.find(|ended| ended.voting.as_ref().is_some_and(has_vote)) {
             return Err(format!(
                 "new keys need the votes of region {region} while epoch {} of home {name} is in doubt: start the nodes \
-                 of {1}, or declare it lost with `holdfast ctl region lost {1}`",
+                 of {1}, or declare it lost with `holdfast ctl region lost {1} --reason TEXT`",
                 ended.epoch, ended.region
             ));
         }

@@ -81,8 +81,12 @@ fn doubt_text(epochs: &[(&v1::HomeStatus, &v1::EndedEpoch)]) -> String {
             if ended.lost { "granted, flagged" } else { "held back" }.to_owned(),
         ]
     });
+    let others = match epochs.iter().all(|(_, ended)| ended.lost) {
+        true => "granted with the flag",
+        false => "held back until the region returns or is declared lost",
+    };
     format!(
-        "{}\nOf registered keys only those are in doubt that the region had just received.\nKeys with a response are replayed. The others are held back until the region returns or is declared lost: \
+        "{}\nOf registered keys only those are in doubt that the region had just received.\nKeys with a response are replayed. The others are {others}: \
          docs/operations/lost-region.md\n",
         output::table(heads, rows)
     )
@@ -101,6 +105,7 @@ mod tests {
         let lines: Vec<&str> = text.lines().collect();
         assert!(lines[1].contains(" 4 ") && lines[1].ends_with("granted, flagged"), "{text}");
         assert!(lines[2].contains(" 6 ") && lines[2].ends_with("held back"), "{text}");
+        assert!(!doubt_text(&[(&home, &lost)]).contains("held back"));
         assert_eq!(doubt_text(&[]), "no key is in doubt\n");
     }
 
