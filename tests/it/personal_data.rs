@@ -68,9 +68,12 @@ async fn erased_responses_leave_files_and_later_backups() -> anyhow::Result<()> 
             .any(|line| ["ada", "erase", "key acme/order"].iter().all(|part| line.contains(part)))
     );
     ensure!(ctl(&node, "data rotate-keys --actor ada --reason test", 1)?.contains("encryption is off"));
+    // The repeated completion is in the log until the next scrub, which this erasure waits for.
+    erase("--scope bob", 0)?;
+    until_done(node.address(), 4).await?;
     node.stop().await?;
     ensure!(!files_with(place.data(), [other.marker()])?.is_empty(), "the search finds what stays");
-    expect_nowhere(place.data(), &[&single, &scoped])
+    expect_nowhere(place.data(), &[&single, &scoped, &of_bob])
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
