@@ -186,7 +186,11 @@ async fn work_in(
 
 /// Runs the simulation that a seed plans.
 fn simulate_seed(seed: u64, trace: Trace) -> anyhow::Result<SimulationResult<Coverage>> {
-    let fate = FaultSchedule::of(seed)?;
+    simulate(FaultSchedule::of(seed)?, trace)
+}
+
+fn simulate(fate: FaultSchedule, trace: Trace) -> anyhow::Result<SimulationResult<Coverage>> {
+    let seed = fate.setting.seed;
     harness::report(&format!("seed {seed}: {fate:?}"));
     let began = clock::now();
     let setting = fate.setting.clone();
@@ -246,8 +250,13 @@ fn a_seed_repeats_its_run() -> anyhow::Result<()> {
     let struck = FaultSchedule::of(EVENTFUL)?.fault_names();
     ensure!(struck.len() == 2, "too little or too much befalls seed {EVENTFUL}: {struck:?}");
     let seed = harness::seed(EVENTFUL)?;
-    let first = simulate_seed(seed, Trace::whole("first")?)?.digest;
-    assert_eq!(simulate_seed(seed, Trace::whole("again")?)?.digest, first);
+    let digest = |name| -> anyhow::Result<u64> {
+        let mut fate = FaultSchedule::of(seed)?;
+        // Frequent scrubs cause snapshots, into whose files RocksDB writes a session id that no seed determines.
+        fate.setting.scrub_interval = region(seed).scrub_interval;
+        Ok(simulate(fate, Trace::whole(name)?)?.digest)
+    };
+    assert_eq!(digest("first")?, digest("again")?);
     Ok(())
 }
 
