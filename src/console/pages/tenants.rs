@@ -39,14 +39,13 @@ pub(super) async fn page(visit: &Visit<'_>) -> Result<Page, Refusal> {
             },
             quota(*share),
             of(keys_link(id.as_str(), "", count(usage.keys)), limits.max_keys, humanize::count),
-            html! {
-                (of(cell(humanize::bytes(usage.bytes)), limits.max_bytes, humanize::bytes))
-                @if visit.may_act() { div.hint { a href=(link("erase", &[("tenant", id.as_str())])) { "Erase" } } }
-            },
+            of(cell(humanize::bytes(usage.bytes)), limits.max_bytes, humanize::bytes),
             html! { @if let Some(rate) = limits.keys_per_second { (humanize::count(rate)) " keys a second" } },
+            html! { @if visit.may_act() { a.word href=(link("erase", &[("tenant", id.as_str())])) { "Erase" } } },
         ]
     });
-    let columns = [Text("Tenant"), Text("Quota"), Number("Keys"), Number("Size"), Optional("Rate limit")];
+    let columns =
+        [Text("Tenant"), Text("Quota"), Number("Keys"), Number("Size"), Optional("Rate limit"), Optional("Action")];
     let body = html! { (table(columns, rows, "There is no tenant yet.")) (pager) (super::stored_here(visit)) };
     let command = "holdfast ctl tenant list".to_owned();
     Ok(Page { body, ..Page::of_section("tenants", "Which tenant is near a quota?", command, visit.now_unix_ms) })
