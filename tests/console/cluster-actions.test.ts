@@ -2,7 +2,7 @@
 
 import assert from "node:assert/strict";
 import { before, test } from "node:test";
-import type { Json } from "./support/harness.js";
+import { eventually, type Json } from "./support/harness.js";
 import { type Node, startCluster } from "./support/nodes.js";
 import { applyPolicies, auditOf, expectAudit, passes, runTwice } from "./support/records.js";
 import { type Fields, type Reply, Visitor } from "./support/visitor.js";
@@ -111,7 +111,8 @@ test("a home is moved", async () => {
     const { homes } = await node.ctl("homes");
     return homes.filter(({ home }: Json) => home === "us").map((status: Json) => status.acting);
   };
-  const form = await visitor.page((await visitor.page("regions")).links("Move us")[0] ?? assert.fail("no link"));
+  // The page shows the last sample, which may be from before the homes existed.
+  const form = await visitor.page(await eventually(async () => (await visitor.page("regions")).links("Move us")[0]));
   await expectIncomplete(form, { region: "ap" }, { region: "" });
   assert.ok((await visitor.submit(form, { region: "nowhere" })).status >= 400);
   assert.deepEqual([await acting(), await auditOf(node, "move-home")], [["us", "us"], []]);
