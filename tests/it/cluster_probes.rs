@@ -165,12 +165,17 @@ async fn a_rolling_restart_refuses_no_connection_of_clients_behind_a_prober() ->
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn clients_behind_a_prober_notice_nodes_that_do_not_linger() -> anyhow::Result<()> {
+async fn clients_behind_a_prober_notice_a_node_that_stops_between_two_probes() -> anyhow::Result<()> {
     if !netns::available()? {
         return Ok(());
     }
     cluster::with_cluster(config(0), async |cluster| {
-        let found = restart_all(cluster).await.map_err(|error| format!("{error:#}"));
+        let mut clients = ProbedClients::start(cluster)?;
+        clients.until_ready(1).await?;
+        clients.probers.shutdown().await;
+        cluster.terminate(1).await?;
+        let first = timeout(SERVING_DEADLINE, clients.clients.join_next()).await.context("no client noticed it")?;
+        let found = first.context("no client")??.map_err(|error| format!("{error:#}"));
         ensure!(found.as_ref().is_err_and(|error| error.contains("no response from node")), "{found:?}");
         Ok(())
     })
