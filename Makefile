@@ -18,12 +18,14 @@ FAST_CARGO = RUSTC_WORKSPACE_WRAPPER='$(CURDIR)/scripts/rustc-fast' $(CARGO)
 COMPARE_MANIFEST = --manifest-path benches/compare/Cargo.toml
 COMPARE = --release --locked $(COMPARE_MANIFEST) --target-dir '$(BUILDS)'
 # The packages for other languages and the conformance suite. Each has a script `check`, which installs its own dependencies.
-SDKS ?= typescript python go java conformance
+SDKS ?= python go java typescript conformance
 export HOLDFAST_SDK_CACHE ?= $(abspath $(BUILDS))/sdk
 # Other systems that the Rust client builds for. Its feature `tls` needs their C compilers.
 CLIENT_TARGETS = aarch64-apple-darwin x86_64-pc-windows-gnu
 # What they are tested against, `debug` or `release`.
 programs = HOLDFAST_BIN='$(abspath $(BUILDS))/$(1)/holdfast' HOLDFAST_EXAMPLES='$(abspath $(BUILDS))/$(1)/examples'
+# Chromium aborts requests when the machine's addresses change, as they do in test-machine. So browsers share a lock that it takes alone.
+addresses = flock --close --$(1) '$(BUILDS)/addresses.lock'
 
 .PHONY: help setup setup-build dev run image deb dist manifests test test-system programs test-machine test-sdk test-deploy test-console test-governance test-frameworks soak soak-sdk soak-deploy soak-console soak-governance screenshots chaos sim fuzz bench compare lint lint-rust lint-others fmt
 
@@ -74,16 +76,16 @@ programs:
 	$(FAST_CARGO) build $(WORKSPACE) --bins --examples
 
 test-machine: programs ## Runs the Rust tests of `test-system`: faults of disks, clocks and networks, and clients of other projects.
-	$(FAST_CARGO) nextest run $(WORKSPACE) --ignore-default-filter --filterset 'not default() - test(/(^|::)soak_/)' $(ARGS)
+	$(call addresses,exclusive) env $(FAST_CARGO) nextest run $(WORKSPACE) --ignore-default-filter --filterset 'not default() - test(/(^|::)soak_/)' $(ARGS)
 
 test-sdk: programs ## Tests the packages for TypeScript, Python, Go and Java, and runs the conformance suite. SDKS=python selects one of them.
-	for sdk in $(SDKS); do $(call programs,debug) sdk/$$sdk/check test || exit; done
+	$(foreach sdk,$(SDKS),$(call programs,debug) $(if $(filter typescript,$(sdk)),$(call addresses,shared)) sdk/$(sdk)/check test &&) true
 
 test-deploy: programs ## Tests the image, the chart, the compose file, dashboards and traces. ARGS are pytest's.
 	$(call programs,debug) tests/deploy/check test $(ARGS)
 
 test-console: programs ## Tests the console, in a browser and over HTTP. ARGS name test files.
-	$(call programs,debug) tests/console/check test $(ARGS)
+	$(call programs,debug) $(call addresses,shared) tests/console/check test $(ARGS)
 
 test-governance: programs ## Tests inventory, reports, reconciliation and incidents with other projects' programs. ARGS are pytest's.
 	$(call programs,debug) tests/governance/check test $(ARGS)
