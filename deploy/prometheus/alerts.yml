@@ -322,3 +322,14 @@ groups:
           summary: "the {{ $labels.review }} review of cluster {{ $labels.cluster_id }} is overdue by {{ $value | humanizeDuration }}"
           description: "Calls are not affected. Hold the review, and sign it with `holdfast governance done`."
           runbook_url: https://holdfast.example/docs/operations/overdue-review.md
+
+      # The offset gives a new node, whose age is +Inf, the time for its first scrub.
+      - alert: HoldfastScrubOverdue
+        expr: holdfast_scrub_age_seconds > 20 * 3600 and holdfast_scrub_age_seconds offset 20h
+        for: 15m
+        labels:
+          severity: ticket
+        annotations:
+          summary: "{{ $labels.instance }} has not scrubbed its files for 20 hours"
+          description: "Erased and expired responses will stay in its files for over 24 hours. Its log has the reason."
+          runbook_url: https://holdfast.example/docs/operations/full-disk.md#a-scrub-is-overdue

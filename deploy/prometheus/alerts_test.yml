@@ -341,3 +341,21 @@ tests:
               description: Calls are not affected. Hold the review, and sign it with `holdfast governance done`.
               runbook_url: https://holdfast.example/docs/operations/overdue-review.md
       - { alertname: HoldfastReviewOverdue, eval_time: 105m, exp_alerts: [] }
+
+  - name: a new node that scrubs, and one that never does
+    interval: 4m
+    input_series:
+      - series: holdfast_scrub_age_seconds{instance="eu-1"}
+        values: Inf+0x179 0+240x140
+      - series: holdfast_scrub_age_seconds{instance="eu-2"}
+        values: Inf+0x320
+    alert_rule_test:
+      - { alertname: HoldfastScrubOverdue, eval_time: 11h, exp_alerts: [] }
+      - alertname: HoldfastScrubOverdue
+        eval_time: 21h
+        exp_alerts:
+          - exp_labels: { severity: ticket, instance: eu-2 }
+            exp_annotations:
+              summary: eu-2 has not scrubbed its files for 20 hours
+              description: "Erased and expired responses will stay in its files for over 24 hours. Its log has the reason."
+              runbook_url: https://holdfast.example/docs/operations/full-disk.md#a-scrub-is-overdue

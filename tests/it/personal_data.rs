@@ -12,6 +12,7 @@ use crate::backup::back_up;
 use crate::client::Client;
 use crate::harness::{self, Node, NodeCommand, TestFolder};
 use crate::markers::{Marked, expect_nowhere, files_with, root_key, until_done};
+use crate::metrics::Scraped;
 use crate::restore::restore;
 
 /// A node that scrubs all the time, and has the root keys of a text unless it is empty.
@@ -41,6 +42,8 @@ async fn erased_responses_leave_files_and_later_backups() -> anyhow::Result<()> 
     let single = Marked::completed(client, "order", 1).await?;
     let erase = |keys: &str, code| ctl(&node, &format!("data erase acme {keys} --actor ada --reason asked"), code);
     ensure!(erase("--key order", 1)?.contains("upgrade finish"));
+    let scrub_age = async || anyhow::Ok(Scraped::of(node.address()).await?.value("holdfast_scrub_age_seconds"));
+    ensure!(scrub_age().await?.is_infinite());
     ctl(&node, "upgrade finish --actor ada --reason test", 0)?;
     let scoped = Marked::completed(client, &key_in_scope("order", "ada"), 2).await?;
     let other = Marked::completed(client, "order-2", 3).await?;
@@ -57,6 +60,7 @@ async fn erased_responses_leave_files_and_later_backups() -> anyhow::Result<()> 
     ensure!(!single.is_replayed(client).await? && !scoped.is_replayed(client).await?, "it holds at once");
     ensure!(!running.resume(client).await?);
     until_done(node.address(), 3).await?;
+    ensure!(scrub_age().await? < 3_600.0);
     back_up(node.address(), backup).await?;
     expect_nowhere(place.root(), &[&single, &scoped, &running])?;
     ensure!(other.is_replayed(client).await? && of_bob.is_replayed(client).await?);

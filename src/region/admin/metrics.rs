@@ -56,10 +56,14 @@ impl NodeGauges<'_> {
         page.metric(&t::NODE_INFO).value(&labels, 1);
         page.single_sample(&t::FREE_DISK_BYTES, self.region.disk().free_bytes());
         page.single_sample(&t::MIN_FREE_DISK_BYTES, self.region.settings.min_free_disk_bytes);
+        let seconds = |age_ms: Option<u64>| age_ms.map_or_else(|| "+Inf".to_owned(), |ms| (ms / 1_000).to_string());
+        let scrubbed_ms = self.region.protection().report().scrubbed_at_unix_ms;
+        let scrub_age_ms = (scrubbed_ms > 0).then(|| clock::wall_unix_ms().saturating_sub(scrubbed_ms));
+        page.single_sample(&t::SCRUB_AGE, seconds(scrub_age_ms));
         let mut samples = page.metric(&t::BACKUP_AGE);
         let age_ms = self.region.backups().age_ms();
         if age_ms.is_some() || self.region.backups().are_needed() {
-            samples.value(&[], age_ms.map_or_else(|| "+Inf".to_owned(), |ms| (ms / 1_000).to_string()));
+            samples.value(&[], seconds(age_ms));
         }
     }
 
