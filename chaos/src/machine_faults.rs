@@ -2,6 +2,7 @@
 //! Also records the writes of a process.
 
 use std::fs::File;
+use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
@@ -215,17 +216,18 @@ impl Tmpfs {
         Ok(stat.f_bavail * stat.f_frsize)
     }
 
-    /// Adjusts the size of a file so that `free` bytes are left.
+    /// Adjusts the size of a file so that `free` bytes are left, less what others write meanwhile.
     pub fn leave_free(&self, free: u64) -> anyhow::Result<()> {
-        let path = self.path.join("filler");
-        drop(std::fs::remove_file(&path));
-        let bytes = self.free()?.saturating_sub(free);
-        let file = File::create(&path)?;
-        if bytes > 0 {
-            rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, bytes)
-                .with_context(|| format!("cannot fill the tmpfs with {bytes} bytes"))?;
+        let mut filler = File::options().create(true).append(true).open(self.path.join("filler"))?;
+        let left = self.free()?;
+        if left < free {
+            return Ok(filler.set_len(filler.metadata()?.len().saturating_sub(free - left))?);
         }
-        Ok(())
+        // Writes take what is left. `fallocate` takes nothing if a node has used one page since `left` was read.
+        match io::copy(&mut io::repeat(0).take(left - free), &mut filler) {
+            Err(error) if error.kind() != io::ErrorKind::StorageFull => Err(error).context("cannot fill the tmpfs"),
+            _ => Ok(()),
+        }
     }
 }
 

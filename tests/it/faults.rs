@@ -1,6 +1,8 @@
 //! Disks that are slow, fail or are full. The store may become slower or stop, but it keeps what it acknowledged, and a
 //! message says why it stopped and what to do.
 
+use std::fs::File;
+use std::io::Write as _;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -284,6 +286,25 @@ async fn a_full_disk_refuses_grants_early_and_keeps_what_was_acknowledged() -> a
     let client = Client::grpc(node.address())?;
     ensure!(acknowledged_keys::grant(&client, 5_000).await?.is_ok(), "there is room again, and a grant is refused");
     node.stop().await
+}
+
+#[test]
+fn a_disk_is_filled_while_another_file_grows() -> anyhow::Result<()> {
+    if !available(&[Requirement::Mount])? {
+        return Ok(());
+    }
+    let place = TestFolder::new()?;
+    let disk = Tmpfs::mount(place.data(), 256 * MIB)?;
+    let mut log = File::create(place.data().join("log"))?;
+    std::thread::scope(|scope| {
+        let filling = scope.spawn(|| disk.leave_free(0));
+        while !filling.is_finished() && log.write_all(&[1; 64]).is_ok() {}
+        filling.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    })?;
+    ensure!(disk.free()? == 0, "{} bytes are free", disk.free()?);
+    disk.leave_free(MIB)?;
+    ensure!(disk.free()? == MIB, "{} bytes are free", disk.free()?);
+    Ok(())
 }
 
 /// Waits until new grants are refused for lack of disk space, with all details that a client needs.
