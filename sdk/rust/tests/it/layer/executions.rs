@@ -294,24 +294,19 @@ async fn the_first_extension_requests_the_whole_lease() -> anyhow::Result<()> {
     let bench = Bench::new(rules().with_work_limit(PATIENCE)).await?;
     bench.region.lease(30_000);
     bench.region.remaining_lease(400);
-    let region = bench.region.clone();
-    let leases = move || {
-        let extend = |call| if let Call::Extend(extend) = call { Some(extend.lease_ms) } else { None };
-        region.received().into_iter().filter_map(|arrived| extend(arrived.call)).collect::<Vec<_>>()
+    let app = |request: AppRequest| {
+        let execution = request.extensions().get::<Execution>().cloned().expect("protected request");
+        async move {
+            // An extension that is unanswered when the work ends is sent again while the outcome is recorded.
+            let kept = until("the store confirms", || execution.remaining() > Duration::from_millis(400)).await;
+            answer(if kept.is_ok() { 201 } else { 500 }, &[], full("done"))
+        }
     };
-    let seen = {
-        let leases = leases.clone();
-        let app = move |_| {
-            let leases = leases.clone();
-            async move {
-                let kept = until("it is extended", || !leases().is_empty()).await;
-                answer(if kept.is_ok() { 201 } else { 500 }, &[], full("done"))
-            }
-        };
-        bench.send(app, post("k", "{}")).await?
-    };
+    let seen = bench.send(app, post("k", "{}")).await?;
     ensure!((seen.status, seen.header("idempotency-status")) == (201, Some("executed")), "{}", seen.head());
-    ensure!(leases() == [30_000], "once, for long: {:?}", leases());
+    let extend = |call| if let Call::Extend(extend) = call { Some(extend.lease_ms) } else { None };
+    let leases: Vec<_> = bench.region.received().into_iter().filter_map(|arrived| extend(arrived.call)).collect();
+    ensure!(leases == [30_000], "once, for long: {leases:?}");
     Ok(())
 }
 
