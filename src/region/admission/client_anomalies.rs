@@ -10,8 +10,8 @@
 //!
 //! **A surge.** The client wastes keys, or it has a new kind of batch, which causes one alarm and is usual from then on.
 //!
-//! **Cost.** This runs for every call, so it takes no lock: threads count in atomic integers, and may lose a call when a
-//! window ends. Thresholds are for what one node sees.
+//! **Cost.** This runs for every call, so only the beginning of a window takes a lock: threads count in atomic
+//! integers, and may lose a call when a window ends. Thresholds are for what one node sees.
 //!
 //! Not here: rate limits, and anything that outlives the process.
 
@@ -19,8 +19,9 @@
 mod tests;
 
 use std::hash::BuildHasher as _;
-use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use crate::clock::Monotonic;
@@ -90,6 +91,8 @@ struct MonitoredClient {
     id: AtomicU64,
     /// When the current window began, in milliseconds of the monotonic clock.
     begun_ms: AtomicU64,
+    /// Held while a window begins.
+    beginning: Mutex<()>,
     new_keys: AtomicU32,
     /// New keys whose request another key of the window had.
     repeated: AtomicU32,
@@ -185,22 +188,34 @@ impl MonitoredClient {
     /// Prepares the place for a call of this client: begins a new window if the last one is over. Returns `false` if
     /// another client uses the place.
     fn is_current(&self, id: u64, now_ms: u64) -> bool {
-        let (known, begun_ms) = (self.id.load(Relaxed), self.begun_ms.load(Relaxed));
-        let age_ms = now_ms.saturating_sub(begun_ms);
-        if known != id && known != 0 && age_ms < 2 * WINDOW_MS {
-            return false;
+        let owner = self.owner(id, now_ms).unwrap_or_else(|| {
+            // Of several threads that see the end of a window, one begins the next, and the others wait for it.
+            let _beginning = self.beginning.lock().unwrap_or_else(PoisonError::into_inner);
+            self.owner(id, now_ms).unwrap_or_else(|| {
+                self.begin_window(id, now_ms);
+                id
+            })
+        });
+        owner == id
+    }
+
+    /// The client whose window is open, or `None` if client `id` may begin one.
+    fn owner(&self, id: u64, now_ms: u64) -> Option<u64> {
+        let (known, begun_ms) = (self.id.load(Acquire), self.begun_ms.load(Acquire));
+        let open_ms = if known == id { WINDOW_MS } else { 2 * WINDOW_MS };
+        (known != 0 && now_ms.saturating_sub(begun_ms) < open_ms).then_some(known)
+    }
+
+    fn begin_window(&self, id: u64, now_ms: u64) {
+        self.end_window();
+        if self.id.load(Relaxed) != id {
+            self.windows.store(0, Relaxed);
+            self.peak.store(0, Relaxed);
+            self.storms.store(0, Relaxed);
         }
-        let is_over = known != id || age_ms >= WINDOW_MS;
-        // Of several threads that see the end of a window, one begins the next.
-        if is_over && self.begun_ms.compare_exchange(begun_ms, now_ms, Relaxed, Relaxed).is_ok() {
-            self.end_window();
-            if self.id.swap(id, Relaxed) != id {
-                self.windows.store(0, Relaxed);
-                self.peak.store(0, Relaxed);
-                self.storms.store(0, Relaxed);
-            }
-        }
-        true
+        // Last: a reset after others have counted in this window would lose their calls, and repeat their alarm.
+        self.begun_ms.store(now_ms, Release);
+        self.id.store(id, Release);
     }
 
     /// Adds the counts of a window to those of earlier ones, and resets them.

@@ -2,7 +2,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use super::{AnomalyDetector, AnomalyKind, KeyUse, MISMATCHES, STORM_KEYS, USUAL_STORMS, WINDOW_MS};
+use super::{AnomalyDetector, AnomalyKind, KeyUse, MISMATCHES, MonitoredClient, STORM_KEYS, USUAL_STORMS, WINDOW_MS};
 use crate::clock::Monotonic;
 use crate::ids::{EndpointName, Epoch, FencingToken, Fingerprint, TenantId};
 use crate::region::admission::rate_limit::RateSubject;
@@ -297,7 +297,7 @@ fn clients_endpoints_and_tenants_are_counted_apart() {
 
 #[test]
 fn a_place_is_given_away_once_its_client_is_gone() {
-    let place = super::MonitoredClient::default();
+    let place = MonitoredClient::default();
     assert!(place.is_current(1, 5));
     for now_ms in [WINDOW_MS, 2 * WINDOW_MS, 3 * WINDOW_MS] {
         assert!(!place.is_current(2, now_ms) && place.is_current(1, now_ms));
@@ -347,6 +347,27 @@ fn many_tasks_get_one_alarm_a_window_and_the_page_counts_it() {
     assert!(lines.lines().all(|line| line.contains("WARN") && line.contains(fields)), "{lines}");
     assert_eq!(lines.matches("kind=repeated_requests fresh=").count(), 2, "{lines}");
     assert_eq!(lines.matches("modified=").count(), 2, "{lines}");
+}
+
+#[test]
+fn threads_that_begin_a_window_together_all_count_in_it() {
+    const THREADS: u32 = 4;
+    let clients: Vec<_> = std::iter::repeat_with(MonitoredClient::default).take(200_000).collect();
+    for window in 0..4 {
+        let call_each = || {
+            for client in &clients {
+                assert!(client.is_current(1, window * WINDOW_MS));
+                client.count_new_key(false);
+            }
+        };
+        std::thread::scope(|scope| {
+            for _ in 0..THREADS {
+                std::thread::Builder::new().spawn_scoped(scope, call_each).unwrap();
+            }
+        });
+        let miscounted = clients.iter().filter(|client| client.new_keys.load(Ordering::Relaxed) != THREADS).count();
+        assert_eq!(miscounted, 0, "in window {window}");
+    }
 }
 
 /// The captured log.
