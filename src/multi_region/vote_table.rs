@@ -88,13 +88,14 @@ impl VoteTable {
     }
 
     /// Adds a vote, and revokes the region's own of another home or epoch. Returns `false`, and changes nothing, if the
-    /// leader decided from outdated votes or an outdated replica.
+    /// leader decided from an outdated replica, or if a vote has changed that its ballot depends on.
     #[must_use]
     pub fn cast(&mut self, cast: &CastVote) -> bool {
-        if cast.read_at < self.floor || self.of(&cast.key) != cast.expected {
+        let new = &cast.vote.registration;
+        let is_unchanged = deciding_votes(self.of(&cast.key), new).eq(deciding_votes(&cast.expected, new));
+        if cast.read_at < self.floor || !is_unchanged {
             return false;
         }
-        let new = &cast.vote.registration;
         let votes = self.votes.entry(cast.key.clone()).or_default();
         votes.retain(|vote| !vote.is_revocable || vote.registration.is_beside(new));
         match votes.iter_mut().find(|vote| vote.registration.is_beside(new)) {
@@ -152,4 +153,14 @@ impl VoteTable {
             !votes.is_empty()
         });
     }
+}
+
+/// The votes that can change the ballot on a registration. That of its own epoch cannot, nor can a revocable one that
+/// gives way to it. Every concurrent call on the key changes these two, so if they counted, only one call would get
+/// its vote in each log entry.
+fn deciding_votes<'a>(votes: &'a [Vote], asked: &'a Registration) -> impl Iterator<Item = &'a Vote> {
+    votes.iter().filter(|vote| {
+        let gives_way = vote.is_revocable && vote.registration.home > asked.home;
+        !gives_way && !vote.registration.is_beside(asked)
+    })
 }

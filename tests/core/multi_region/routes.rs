@@ -55,7 +55,7 @@ fn region(name: &str) -> RegionName {
     RegionName::parse(name).expect("a valid region name")
 }
 
-fn home(acting: &RegionName, epoch: u64, is_global: bool) -> Home {
+pub(super) fn home(acting: &RegionName, epoch: u64, is_global: bool) -> Home {
     Home {
         epoch: Epoch(epoch),
         acting: acting.clone(),

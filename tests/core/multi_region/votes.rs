@@ -1,5 +1,5 @@
 //! The commands of the scripts that concern one voting region. Its replica is the script's global group, whose position
-//! is the number of commands so far.
+//! is the number of commands so far. The test at the end covers votes that change between the read and the commit.
 //!
 //! ```text
 //! vote key=k for=eu.1.5        votes on the registration number 5 of epoch 1 of home eu; the number 0 only asks
@@ -14,11 +14,12 @@
 //! ```
 
 use holdfast::ids::{Epoch, RecordKey};
-use holdfast::multi_region::electorate::{KeyMode, Quorum, key_mode};
+use holdfast::multi_region::electorate::{Electorate, KeyMode, Quorum, Voting, key_mode};
 use holdfast::multi_region::registration::{Ballot, KeyKnowledge, Registration, Vote, VoteRequest, ended_below};
-use holdfast::multi_region::state::EarlierEpochs;
+use holdfast::multi_region::state::{EarlierEpochs, Home};
 use holdfast::multi_region::vote_table::{CastVote, VoteTable};
 
+use crate::multi_region::routes::home;
 use crate::multi_region::world::{World, record_key, region};
 use crate::script::Arguments;
 
@@ -102,5 +103,49 @@ const fn hidden(past: EarlierEpochs) -> &'static str {
         EarlierEpochs::Settled => "nothing is hidden",
         EarlierEpochs::Lost => "a lost epoch may hide a grant",
         EarlierEpochs::Unsettled => "no majority",
+    }
+}
+
+/// Every list of up to two votes: for these homes, two epochs and two numbers.
+fn vote_lists(homes: &[&str]) -> Vec<Vec<Vote>> {
+    let mut lists = vec![Vec::new()];
+    for (home, epoch) in homes.iter().flat_map(|home| [(home, Epoch(1)), (home, Epoch(2))]) {
+        let short: Vec<_> = lists.iter().filter(|list| list.len() < 2).cloned().collect();
+        for (number, is_revocable) in [(1, false), (1, true), (2, false), (2, true)] {
+            let registration = Registration { home: region(home).home(), epoch, number };
+            let vote = [Vote { registration, first: 1, is_revocable }];
+            lists.extend(short.iter().map(|list| [list.as_slice(), &vote].concat()));
+        }
+    }
+    lists
+}
+
+/// The model reads the votes and commits in one step, which this justifies.
+#[test]
+fn a_vote_is_stored_only_if_its_ballot_would_be_the_same_at_the_commit() {
+    const HOMES: [&str; 3] = ["ap", "eu", "us"];
+    let voting =
+        Some(Voting { electorate: Electorate { revision: 1, voters: HOMES.map(region).into() }, ended_below: 2 });
+    let homes = HOMES.map(region).map(|name| (name.home(), Home { voting: voting.clone(), ..home(&name, 1, false) }));
+    let (key, homes, lists) = (record_key("k"), homes.into(), vote_lists(&HOMES));
+    for epoch in [Epoch(1), Epoch(2)] {
+        let registration = Registration { home: region("eu").home(), epoch, number: 3 };
+        let request = VoteRequest { registration: registration.clone(), is_following: false };
+        let agreement = |votes| match (KeyKnowledge { votes, homes: &homes, merged: None }).ballot(&request, |_| true) {
+            Ballot::Yes(yes) => Some((yes.key_epoch.unwrap_or(epoch), yes.is_flagged)),
+            Ballot::Taken(_) | Ballot::Rival(_) => None,
+        };
+        let vote = Vote { registration, first: 3, is_revocable: false };
+        for read in lists.iter().filter(|read| agreement(read).is_some()) {
+            let cast = CastVote { key: key.clone(), vote: vote.clone(), expected: read.clone(), read_at: 0 };
+            for now in &lists {
+                match VoteTable::new([(key.clone(), now.clone())], 0).cast(&cast) {
+                    true => {
+                        assert_eq!(agreement(now), agreement(read), "read {read:?}, and then stored beside {now:?}")
+                    }
+                    false => assert_ne!(now, read, "nothing has changed"),
+                }
+            }
+        }
     }
 }

@@ -7,10 +7,11 @@
 //! | `regions`, `operator` | what a scenario asks of a cluster, and does to it |
 //! | `workload`, `orders`, `services` | three loads: every call of the API at random; new orders that must succeed; services that fail |
 //! | `leases`, `unknown_outcomes`, `quotas`, `nodes`, `queries` | scenarios, mostly of one region |
-//! | `scenarios`, `failover`, `hidden_keys`, `local_grants`, `registration`, `growth`, `erasure` | scenarios of several regions |
+//! | `scenarios`, `failover`, `hidden_keys`, `local_grants`, `registration`, `bursts`, `growth`, `erasure` | scenarios of several regions |
 //! | `liveness`, `timers`, `recovery` | partial faults that are never repaired; the duration of a failover; restores |
 //! | `seeds`, `fault_schedule`, `operations`, `checker` | random faults: their plan, the calls of `services`, the check of the result |
 
+mod bursts;
 mod checker;
 mod disk;
 mod environment;

@@ -33,7 +33,7 @@ use crate::{client, clock, harness, http, policies, soak};
 /// The round trip between two regions.
 const ROUND_TRIP: Duration = Duration::from_millis(80);
 /// The round trip where round trips are counted: longer than the slowest syncs of one call together.
-const LONG_ROUND_TRIP: Duration = Duration::from_millis(200);
+pub(super) const LONG_ROUND_TRIP: Duration = Duration::from_millis(200);
 /// Longer than replication takes, and the end of the registrations with it.
 const REPLICATED: Duration = Duration::from_secs(3);
 /// A lease that ends during a failover.
@@ -67,13 +67,13 @@ impl Loss {
     }
 }
 
-fn apart(regions: &[&'static str], round_trip: Duration) -> anyhow::Result<Setting> {
+pub(super) fn apart(regions: &[&'static str], round_trip: Duration) -> anyhow::Result<Setting> {
     let one_way_ms = u64::try_from(round_trip.as_millis() / 2)?;
     Ok(Setting { apart_ms: one_way_ms..one_way_ms + 1, ..Setting::new(1, regions) })
 }
 
 /// Runs a scenario with one seed, once each region acts for its own home.
-fn run<F>(setting: &Setting, story: F) -> anyhow::Result<()>
+pub(super) fn run<F>(setting: &Setting, story: F) -> anyhow::Result<()>
 where
     F: AsyncFnOnce(Regions) -> anyhow::Result<()> + Copy + Send + 'static,
 {

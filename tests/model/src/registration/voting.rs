@@ -1,7 +1,7 @@
 //! What a leader decides from its region's log and its replica: votes, quorums, and the flag of a grant.
 //!
-//! A vote is a compare-and-set on the list of votes, and apply checks the floor. So reading and committing are one step
-//! here, with any replica from the floor on.
+//! A vote is a compare-and-set on the votes that its answer depends on, and apply checks the floor. So reading and
+//! committing are one step here, with any replica from the floor on.
 
 use super::rule::{Rule, Rules};
 use super::state::{FORMER_HOME, Flag, Quorum, Record, Replica, Set, State, Status, Vote, Yes};
