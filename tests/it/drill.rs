@@ -185,6 +185,23 @@ async fn a_broken_promise_is_found_by_its_steps() -> anyhow::Result<()> {
     node.stop().await
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_drill_releases_the_local_grants_that_it_refuses() -> anyhow::Result<()> {
+    let place = TestFolder::new()?;
+    let node = place.start().run().await?;
+    let (address, _serving) = tampering_proxy(node.address(), |outcome| {
+        if let Outcome::Granted(api::Granted { fencing: Some(fencing), .. }) = outcome {
+            fencing.epoch = 0;
+        }
+    })?;
+    let (ended, text) = drill(&address.to_string(), &[]).await?;
+    ensure!(ended.code() == Some(2) && text.contains("POST /drill is `local`"), "{ended}: {text}");
+    let page = String::from_utf8(crate::http::get(node.address(), "/metrics").await?.body)?;
+    let held: Vec<_> = page.lines().filter(|line| line.starts_with("holdfast_held_keys{")).collect();
+    ensure!(!held.is_empty() && held.iter().all(|line| line.ends_with(" 0")), "{held:?}");
+    node.stop().await
+}
+
 /// Starts a proxy in front of a node that forwards every call, and changes the answers to Reserve.
 fn tampering_proxy(node: SocketAddr, lie: Tampering) -> anyhow::Result<(SocketAddr, JoinSet<()>)> {
     let (channel, incoming) = (client::channel(node)?, TcpIncoming::bind(SocketAddr::from(([127, 0, 0, 1], 0)))?);

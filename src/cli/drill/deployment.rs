@@ -162,10 +162,15 @@ impl Deployment {
         };
         match node.response(node.reservations().reserve(request).await)?.outcome {
             // Epoch 0 means a `local` grant. Each region makes those independently, so two of them may charge.
-            Some(Outcome::Granted(grant)) if fencing(&grant).epoch == 0 => Err(StepFailure::misconfigured(format!(
-                "{DRILL_ENDPOINT} is `local`, which guarantees nothing between regions: give it a policy of its own, \
-                 see docs/operations/drills.md"
-            ))),
+            Some(Outcome::Granted(grant)) if fencing(&grant).epoch == 0 => {
+                // Concurrent requests would wait for its lease. If the release fails, the lease ends the grant.
+                let (tenant, key) = (self.tenant.to_string(), payment.key.clone());
+                let _ = node.reservations().release(v1::ReleaseRequest { tenant, key, token: grant.token }).await;
+                Err(StepFailure::misconfigured(format!(
+                    "{DRILL_ENDPOINT} is `local`, which guarantees nothing between regions: give it a policy of its \
+                     own, see docs/operations/drills.md"
+                )))
+            }
             Some(Outcome::Granted(grant)) => {
                 let start_within = Duration::from_millis(grant.start_within_ms.into());
                 match clock::monotonic().since(sent) < start_within {
