@@ -155,9 +155,9 @@ impl VoteTable {
     }
 }
 
-/// The votes that can change the ballot on a registration. That of its own epoch cannot, nor can a revocable one that
-/// gives way to it. Every concurrent call on the key changes these two, so if they counted, only one call would get
-/// its vote in each log entry.
+/// The votes that must be as the leader read them, for its `Yes` to a registration to hold. The vote of the same epoch
+/// matters only if it was dropped since, which the floor shows, and a revocable one that gives way never does. Every
+/// concurrent call on the key changes these two: if they counted, only one call would get its vote in each log entry.
 fn deciding_votes<'a>(votes: &'a [Vote], asked: &'a Registration) -> impl Iterator<Item = &'a Vote> {
     votes.iter().filter(|vote| {
         let gives_way = vote.is_revocable && vote.registration.home > asked.home;

@@ -16,8 +16,9 @@
 use holdfast::ids::{Epoch, RecordKey};
 use holdfast::multi_region::electorate::{Electorate, KeyMode, Quorum, Voting, key_mode};
 use holdfast::multi_region::registration::{Ballot, KeyKnowledge, Registration, Vote, VoteRequest, ended_below};
-use holdfast::multi_region::state::{EarlierEpochs, Home};
+use holdfast::multi_region::state::{EarlierEpochs, EpochLoss, Home, LossCause};
 use holdfast::multi_region::vote_table::{CastVote, VoteTable};
+use holdfast::time::LogTime;
 
 use crate::multi_region::routes::home;
 use crate::multi_region::world::{World, record_key, region};
@@ -120,13 +121,26 @@ fn vote_lists(homes: &[&str]) -> Vec<Vec<Vote>> {
     lists
 }
 
+/// Whether an irrevocable vote is gone. Only `DropVotes` removes one, and raises the floor.
+fn needs_drop(read: &[Vote], now: &[Vote]) -> bool {
+    let is_kept = |old: &Registration| {
+        now.iter()
+            .any(|new| !new.is_revocable && new.registration.is_beside(old) && new.registration.number >= old.number)
+    };
+    read.iter().any(|old| !old.is_revocable && !is_kept(&old.registration))
+}
+
 /// The model reads the votes and commits in one step, which this justifies.
 #[test]
 fn a_vote_is_stored_only_if_its_ballot_would_be_the_same_at_the_commit() {
     const HOMES: [&str; 3] = ["ap", "eu", "us"];
     let voting =
         Some(Voting { electorate: Electorate { revision: 1, voters: HOMES.map(region).into() }, ended_below: 2 });
-    let homes = HOMES.map(region).map(|name| (name.home(), Home { voting: voting.clone(), ..home(&name, 1, false) }));
+    let loss = EpochLoss { at: LogTime::default(), cause: LossCause::Restored { incarnation: 1 }, retention_ms: None };
+    let homes = HOMES.map(region).map(|name| {
+        let lost = (name.as_str() == "us").then(|| loss.clone());
+        (name.home(), Home { voting: voting.clone(), lost, ..home(&name, 1, false) })
+    });
     let (key, homes, lists) = (record_key("k"), homes.into(), vote_lists(&HOMES));
     for epoch in [Epoch(1), Epoch(2)] {
         let registration = Registration { home: region("eu").home(), epoch, number: 3 };
@@ -139,10 +153,9 @@ fn a_vote_is_stored_only_if_its_ballot_would_be_the_same_at_the_commit() {
         for read in lists.iter().filter(|read| agreement(read).is_some()) {
             let cast = CastVote { key: key.clone(), vote: vote.clone(), expected: read.clone(), read_at: 0 };
             for now in &lists {
-                match VoteTable::new([(key.clone(), now.clone())], 0).cast(&cast) {
-                    true => {
-                        assert_eq!(agreement(now), agreement(read), "read {read:?}, and then stored beside {now:?}")
-                    }
+                let floor = u64::from(needs_drop(read, now));
+                match VoteTable::new([(key.clone(), now.clone())], floor).cast(&cast) {
+                    true => assert_eq!(agreement(now), agreement(read), "read {read:?}, stored beside {now:?}"),
                     false => assert_ne!(now, read, "nothing has changed"),
                 }
             }
