@@ -9,6 +9,7 @@
 //! | 10 | 0.1.0 | |
 //! | 11 | 0.2.0 | fingerprints of version 2, unless the settings name another; credentials; log segments; signed reviews; claims of lapsed and released keys; audit entries of the console; reports of traffic |
 //! | 12 | 0.3.0 | the role and the audit action `backup`; registration of opaque keys; home leases below 9 s; restores of several regions; scoped keys; response filters; roles for JWTs; encryption and erasure |
+//! | 13 | 0.4.0 | |
 
 use std::fmt;
 
@@ -20,7 +21,7 @@ impl ClusterVersion {
     /// The version of a cluster whose configuration names none.
     pub const FIRST: Self = Self(10);
     /// The newest version that this program knows.
-    pub const NEWEST: Self = Self(12);
+    pub const NEWEST: Self = Self(13);
 
     /// Whether nodes keep their Raft log in segment files.
     #[must_use]
