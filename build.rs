@@ -22,6 +22,7 @@ fn generate_messages() -> Result<(), Box<dyn Error>> {
         "log/v1/home.proto",
         "log/v1/protection.proto",
         "log/v1/registration.proto",
+        "log/v1/runs.proto",
         "log/v1/traffic.proto",
         peer,
         "holdfast/v1/admin.proto",

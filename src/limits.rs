@@ -6,6 +6,7 @@ mod protection;
 mod read_audit;
 mod reconciliation;
 mod registration;
+mod runs;
 mod traffic;
 
 use std::ops::RangeInclusive;
@@ -16,6 +17,7 @@ pub use self::protection::*;
 pub use self::read_audit::*;
 pub use self::reconciliation::*;
 pub use self::registration::*;
+pub use self::runs::*;
 pub use self::traffic::*;
 
 /// Bytes of a tenant's name. It is the prefix of every record's key.

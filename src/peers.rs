@@ -5,11 +5,13 @@
 //! [`Peers::update_peer`].
 
 pub(crate) mod forward_stream;
+mod introductions;
 mod link;
 mod probe;
+mod runs;
 
 use std::collections::HashMap;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
 
 use tonic::metadata::{Ascii, MetadataMap, MetadataValue};
@@ -18,6 +20,7 @@ use tonic::service::interceptor::InterceptedService;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Status};
 
+pub use self::runs::{RunMismatch, RunTracker};
 use crate::clock::{self, Monotonic};
 use crate::cluster_config::version::ClusterVersion;
 use crate::limits;
@@ -25,6 +28,7 @@ use crate::peer_proto::v1::peer_client::PeerClient;
 use crate::peer_proto::v1::{Facts, Node};
 use crate::peers::link::Link;
 use crate::platform;
+use crate::telemetry::LogThrottle;
 use crate::tls::{PortTls, TlsMode};
 
 /// The version of the node-to-node protocol.
@@ -61,6 +65,8 @@ const STREAM_WINDOW: u32 = 4 * 1024 * 1024;
 const CONNECTION_WINDOW: u32 = 16 * 1024 * 1024;
 /// A peer counts as reachable for this long after its last message. Nodes query each other every second.
 const REACHABLE_PERIOD: Duration = Duration::from_secs(3);
+/// How often the log says that messages of an outdated node are refused.
+const NOTICE_PERIOD: Duration = Duration::from_secs(10);
 
 const CLUSTER_HEADER: &str = "holdfast-cluster";
 const FROM_HEADER: &str = "holdfast-from";
@@ -69,12 +75,14 @@ const TO_HEADER: &str = "holdfast-to";
 /// A client of one peer. Cheap to clone.
 pub type Client = PeerClient<InterceptedService<Channel, AddIdentity>>;
 
-/// Adds the identity of the caller and of the intended node to every call.
+/// Adds the identity of the caller and of the intended node to every call, with the caller's introduction.
 #[derive(Clone)]
 pub struct AddIdentity {
     cluster: MetadataValue<Ascii>,
     from: MetadataValue<Ascii>,
     to: MetadataValue<Ascii>,
+    to_disk: Arc<str>,
+    runs: Arc<RunTracker>,
 }
 
 impl Interceptor for AddIdentity {
@@ -83,6 +91,7 @@ impl Interceptor for AddIdentity {
         metadata.insert(CLUSTER_HEADER, self.cluster.clone());
         metadata.insert(FROM_HEADER, self.from.clone());
         metadata.insert(TO_HEADER, self.to.clone());
+        introductions::attach(&self.runs.introduction(&self.to_disk), metadata);
         Ok(request)
     }
 }
@@ -105,6 +114,8 @@ pub struct Peers {
     facts: Facts,
     tls: PortTls,
     states: RwLock<HashMap<u64, PeerState>>,
+    runs: Arc<RunTracker>,
+    mismatch_notices: Mutex<LogThrottle>,
 }
 
 /// Why a call of another node is refused.
@@ -131,6 +142,9 @@ pub enum CallerRefused {
     /// The call lacks the identity of the caller or of the intended node.
     #[error("the call does not identify its caller and the intended node: clients have to use the API port")]
     Unidentified,
+    /// The data directory of the caller or of this node is outdated.
+    #[error(transparent)]
+    Outdated(#[from] RunMismatch),
 }
 
 fn identity_text(node: &Node) -> String {
@@ -151,7 +165,20 @@ impl Peers {
     /// Like [`Peers::new`], with the TLS of the peer port.
     #[must_use]
     pub fn with_tls(me: Node, facts: Facts, tls: PortTls) -> Arc<Self> {
-        Arc::new(Self { me, facts, tls, states: RwLock::default() })
+        Self::with_runs(me, facts, tls, RunTracker::default())
+    }
+
+    /// Like [`Peers::with_tls`], for a node with a data directory.
+    #[must_use]
+    pub fn with_runs(me: Node, facts: Facts, tls: PortTls, runs: RunTracker) -> Arc<Self> {
+        let mismatch_notices = Mutex::new(LogThrottle::new(NOTICE_PERIOD));
+        Arc::new(Self { me, facts, tls, states: RwLock::default(), runs: Arc::new(runs), mismatch_notices })
+    }
+
+    /// The runs of this node, and what it has seen of the others.
+    #[must_use]
+    pub fn runs(&self) -> &RunTracker {
+        &self.runs
     }
 
     /// The TLS of connections from and to other nodes.
@@ -182,6 +209,7 @@ impl Peers {
         if unchanged(&self.states.read().unwrap_or_else(PoisonError::into_inner)) {
             return;
         }
+        self.runs.add_node(node);
         let known = PeerState {
             node: node.clone(),
             client: self.connect(node),
@@ -245,6 +273,8 @@ impl Peers {
             cluster: metadata_value(&self.facts.cluster_id)?,
             from: metadata_value(&identity_text(&self.me))?,
             to: metadata_value(&identity_text(node))?,
+            to_disk: node.disk.as_str().into(),
+            runs: Arc::clone(&self.runs),
         };
         let channel = match self.tls.mode() {
             TlsMode::Off | TlsMode::Allow => platform::channel(&endpoint),
@@ -262,11 +292,9 @@ impl Peers {
         )
     }
 
-    /// The node number of the caller, if the call is from this cluster and for this node with this data directory.
-    ///
-    /// # Errors
-    /// If it is not.
-    pub fn check_caller(&self, metadata: &MetadataMap) -> Result<u64, CallerRefused> {
+    /// The number and the data directory of the caller, if the call is from this cluster and for this node with this data
+    /// directory.
+    fn identify_caller<'a>(&self, metadata: &'a MetadataMap) -> Result<(u64, &'a str), CallerRefused> {
         let value = |name| metadata.get(name).and_then(|value| value.to_str().ok()).ok_or(CallerRefused::Unidentified);
         let (cluster, from, to) = (value(CLUSTER_HEADER)?, value(FROM_HEADER)?, value(TO_HEADER)?);
         if cluster != self.facts.cluster_id {
@@ -279,7 +307,7 @@ impl Peers {
         if to != here {
             return Err(CallerRefused::OtherNode { here, meant: to.to_owned() });
         }
-        from.split_once('/').and_then(|(id, _)| id.parse().ok()).ok_or(CallerRefused::Unidentified)
+        from.split_once('/').and_then(|(id, disk)| Some((id.parse().ok()?, disk))).ok_or(CallerRefused::Unidentified)
     }
 
     /// Records a message from a peer, with the reading of its wall clock.

@@ -92,7 +92,7 @@ impl<S: Stream<Item = Result<ForwardRequest, Status>> + Unpin> Stream for Forwar
             Err(status) => return Poll::Ready(Some(Err(status))),
         };
         if !answers.is_empty() {
-            return Poll::Ready(Some(Ok(ForwardReply { answers })));
+            return Poll::Ready(Some(Ok(ForwardReply { answers, mark: None })));
         }
         if this.requests.is_none() && this.running.is_empty() {
             return Poll::Ready(None);

@@ -7,7 +7,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::{Stream, StreamExt as _, stream};
+use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use hyper_util::service::TowerToHyperService;
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -67,7 +67,7 @@ fn refusal_status(refused: PeerMessageError) -> Status {
 }
 
 impl PeerService {
-    /// Returns the number of the calling node, if the call comes from this cluster and is addressed to this node.
+    /// Returns the number of the calling node, if the call is accepted.
     fn check<T>(&self, request: &Request<T>) -> Result<u64, Status> {
         self.cluster
             .peers()
@@ -117,8 +117,8 @@ impl v1::peer_server::Peer for PeerService {
     type InstallSnapshotStream = ReplyStream<v1::SnapshotProgress>;
     type ForwardStream = ReplyStream<v1::ForwardReply>;
 
-    async fn hello(&self, _request: Request<v1::HelloRequest>) -> Result<Response<v1::HelloReply>, Status> {
-        Ok(Response::new(self.cluster.hello()))
+    async fn hello(&self, request: Request<v1::HelloRequest>) -> Result<Response<v1::HelloReply>, Status> {
+        Ok(Response::new(self.cluster.peers().introduce(request.metadata(), self.cluster.hello())))
     }
 
     async fn report(&self, request: Request<v1::ReportRequest>) -> Result<Response<v1::NodeReport>, Status> {
@@ -148,7 +148,7 @@ impl v1::peer_server::Peer for PeerService {
         // A broken stream ends here: its sender opens a new one.
         let rest = requests.scan((), move |(), request| {
             peers.record_contact(leader);
-            std::future::ready(request.ok())
+            std::future::ready(request.ok().filter(|request| peers.record_mark(leader, request.mark).is_ok()))
         });
         let answers = group.peer_append(stream::iter([first]).chain(rest));
         Ok(Response::new(self.until_shutdown(answers.map(|answer| answer.map_err(refusal_status)))))
@@ -198,7 +198,9 @@ impl v1::peer_server::Peer for PeerService {
         let calls = calls.take_until(Box::pin(async move {
             let _begun = shutdown.wait_for(|begun| *begun).await;
         }));
-        Ok(Response::new(Box::pin(forward::serve_forwarded_calls(region, calls))))
+        let peers = Arc::clone(self.cluster.peers());
+        let with_mark = move |reply| v1::ForwardReply { mark: peers.runs().mark(), ..reply };
+        Ok(Response::new(Box::pin(forward::serve_forwarded_calls(region, calls).map_ok(with_mark))))
     }
 
     async fn change_members(

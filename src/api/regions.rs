@@ -57,7 +57,8 @@ pub(super) async fn add(services: &Services, request: v1::AddRegionRequest) -> R
     let v1::AddRegionRequest { signature, region, node_ids, witness } = request;
     let name = region_name(&region)?;
     let hello = services.cluster.hello();
-    let mut others = hello.global_members.iter().chain(&hello.members);
+    let former: Vec<_> = services.cluster.peers().runs().known_nodes().into_iter().map(Into::into).collect();
+    let mut others = hello.global_members.iter().chain(&hello.members).chain(&former);
     if let Some(other) = others.find(|node| node_ids.contains(&node.node_id) && node.region != region) {
         return Err(ApiError::ChangeRefused(format!(
             "node {} belongs to region {}: use node numbers for the new region that no node ever had",

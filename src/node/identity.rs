@@ -1,6 +1,9 @@
 //! The identity of a node's data directory, from its stored identity, the settings, and the reply of a member of the
 //! cluster that the node joins.
 
+use rand::TryRngCore as _;
+use rand::rngs::OsRng;
+
 use crate::cluster_config::state::AllowedTenants;
 use crate::codec::pb;
 use crate::node::settings::{ClusterShape, ClusterSource, JoinSettings, NodeSettings};
@@ -79,16 +82,24 @@ pub(super) fn facts(identity: &pb::Identity) -> Facts {
 
 /// A new random name for a cluster or a data directory.
 pub(super) fn random_name() -> Result<String, StoreError> {
-    let random = secret().map_err(|error| StoreError::Disk(format!("no randomness: {error}")))?;
-    let half = random.first_chunk::<16>().copied().unwrap_or_default();
-    Ok(uuid::Builder::from_random_bytes(half).into_uuid().to_string())
+    Ok(uuid::Builder::from_random_bytes(random_bytes()?).into_uuid().to_string())
+}
+
+/// A new random id for a run of this node.
+pub(super) fn random_run_id() -> Result<u64, StoreError> {
+    Ok(u64::from_be_bytes(random_bytes()?))
+}
+
+fn random_bytes<const COUNT: usize>() -> Result<[u8; COUNT], StoreError> {
+    let mut bytes = [0_u8; COUNT];
+    OsRng.try_fill_bytes(&mut bytes).map_err(|error| StoreError::Disk(format!("no randomness: {error}")))?;
+    Ok(bytes)
 }
 
 /// A new secret for a cluster key, from the operating system.
 pub(super) fn secret() -> std::io::Result<[u8; 32]> {
-    use rand::TryRngCore as _;
     let mut secret = [0_u8; 32];
-    rand::rngs::OsRng.try_fill_bytes(&mut secret).map_err(std::io::Error::other)?;
+    OsRng.try_fill_bytes(&mut secret).map_err(std::io::Error::other)?;
     Ok(secret)
 }
 

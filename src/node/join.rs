@@ -15,7 +15,7 @@ use crate::peer_proto::v1::{Facts, HelloReply, JoinRequest, Node};
 use crate::peers::{self, Peers};
 use crate::raft::{Address, Membership, NodeId};
 use crate::router::cluster::Cluster;
-use crate::router::quorum_rules::{lost_data_directory, node_id_in_use};
+use crate::router::quorum_rules::{lost_data_directory, node_id_in_use, node_id_was_used};
 use crate::telemetry::LogThrottle;
 use crate::tls::PortTls;
 
@@ -30,7 +30,7 @@ const NOTICE_PERIOD: Duration = Duration::from_secs(5);
 /// until one replies.
 ///
 /// # Errors
-/// If they differ from the expected ones, or the node number is in use.
+/// If they differ from the expected ones, or the node number is or was in use.
 pub(super) async fn learn_settings(join: &JoinSettings, node_id: NodeId, tls: &PortTls) -> Result<Facts, NodeError> {
     let stranger = Peers::with_tls(Node::default(), Facts::default(), tls.clone());
     // The peer port does not reload the files yet, and the operator may correct them while this node waits.
@@ -50,7 +50,9 @@ pub(super) async fn learn_settings(join: &JoinSettings, node_id: NodeId, tls: &P
                     };
                     let mut members = reply.members.iter().chain(&reply.global_members);
                     let known = members.find(|member| member.node_id == node_id);
+                    let was_used = reply.known_nodes.iter().any(|former| former.node_id == node_id);
                     return match known {
+                        None if was_used => Err(NodeError::Refused(node_id_was_used(node_id))),
                         None => check_settings(join, facts, address),
                         Some(other) if other.region != facts.region => Err(NodeError::Refused(node_id_in_use(other))),
                         Some(_) => Err(NodeError::Refused(lost_data_directory(node_id))),
@@ -198,6 +200,7 @@ async fn request_join(cluster: &Cluster, address: &str) -> JoinOutcome {
             NodeError::SettingsDiffer { what, here, there, peer: address.to_owned() }.to_string(),
         );
     }
+    peers.runs().inherit(reply.known_nodes);
     peers.update_peer(&member);
     let Some(mut client) = peers.client(member.node_id) else {
         return JoinOutcome::NotYet("its address is invalid".to_owned());

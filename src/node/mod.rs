@@ -5,6 +5,7 @@
 //! |---|---|
 //! | [`settings`] | the settings of a node |
 //! | `identity` | the identity of its data directory |
+//! | `runs` | refuses a directory that went back in time or runs twice |
 //! | `bootstrap`, `join` | creates a cluster, or joins one |
 //! | `region_bootstrap`, `expansion` | adds a region to a cluster; prepares a single-region cluster for a second one |
 //! | `leader_balancer`, `peer_monitor` | distributes Raft leaders; monitors the other members |
@@ -27,6 +28,7 @@ mod protection;
 mod region_bootstrap;
 mod rejoin;
 pub mod restore;
+mod runs;
 pub mod settings;
 mod upgrade;
 
@@ -42,6 +44,7 @@ use tokio::time::timeout;
 
 pub use self::admin_socket::ADMIN_SOCKET;
 use self::admin_socket::SocketFile;
+use self::runs::NodeRun;
 use crate::api::health_port::NodeHealth;
 use crate::api::{self, ApiListeners, ApiSettings, AuthMode};
 use crate::cluster_config::state::AllowedTenants;
@@ -129,6 +132,7 @@ pub struct Node {
     cluster: Arc<Cluster>,
     region: Arc<Region>,
     store: Arc<Store>,
+    run: NodeRun,
     log: LogThread,
     tasks: JoinSet<()>,
     api: JoinSet<()>,
@@ -165,6 +169,7 @@ impl Node {
         let settings = rejoin::returning_settings(&settings, found.as_ref(), health).await.unwrap_or(settings);
         let StartingNode { listener, address, identity, store, cluster, peer_service, stop_peers, founders } =
             StartingNode::begin(&settings, configured, health).await?;
+        let run = NodeRun::begin(cluster.peers(), &store).await?;
         let (admin_socket, socket_file) = bind_admin_socket(&settings)?.unzip();
         let new = !cluster.is_created() && founders.is_none();
         let founders = match founders {
@@ -184,6 +189,7 @@ impl Node {
         let peers = Arc::clone(cluster.peers());
         let region = Region::start(region_settings, Arc::clone(&store), &handle, peers, &mut tasks).await?;
         drop(handle);
+        tasks.spawn(run.clone().watch(Arc::clone(&region)));
         cluster.set_region(&region);
         health.set_region(&region);
         store_founders(&settings, &BTreeMap::new()).await?;
@@ -197,6 +203,7 @@ impl Node {
             // problem is visible.
             let limit = if region.is_single_region() { Duration::MAX } else { READY_TIMEOUT };
             if let Ok(ready) = timeout(limit, region.wait_until_serving()).await {
+                run.require_accepted().await?;
                 ready?;
             }
             upgrade::adopt_version(&cluster, &store, &settings.data_dir, region.cluster_config().version).await;
@@ -249,6 +256,7 @@ impl Node {
             cluster,
             region,
             store,
+            run,
             log,
             tasks,
             api,
@@ -305,6 +313,8 @@ impl Node {
         // Stopped before the groups, since a stopped group answers messages of peers with errors.
         let _ = self.stop_peers.send(true);
         while self.peer_service.join_next().await.is_some() {}
+        self.run.end().await;
+        drop(self.run);
         let (broken, is_whole) = (self.region.stopped().is_some(), self.region.is_recovered());
         self.region.shutdown().await;
         drop(self.region);
@@ -361,7 +371,8 @@ impl StartingNode {
         };
         let made = has_raft_state(&store, &identity)?;
         let founders = founders(&me, &settings.cluster_source, found.as_ref(), made);
-        let peers = Peers::with_tls(me, identity::facts(&identity), settings.peer_tls.clone());
+        let runs = runs::load(&store, &identity.disk)?;
+        let peers = Peers::with_runs(me, identity::facts(&identity), settings.peer_tls.clone(), runs);
         let cluster = Cluster::new(peers, made || founders.is_some());
         cluster.set_recorded_version(ClusterVersion(identity.version).max(ClusterVersion::FIRST));
         let (stop_peers, stop) = signal::channel(false);

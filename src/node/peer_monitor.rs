@@ -27,7 +27,7 @@ pub(super) async fn monitor_members(cluster: Arc<Cluster>) -> String {
         let me = cluster.peers().me().node_id;
         let memberships = memberships(&cluster);
         let others = other_members(me, &memberships);
-        let hellos = query_members(&cluster, &others).await;
+        let mut hellos = query_members(&cluster, &others).await;
         for (node_id, hello) in hellos.iter().filter(|(id, _)| !met.contains(id)) {
             if let Some((what, here, there)) =
                 first_difference(cluster.peers().facts(), &hello.facts.clone().unwrap_or_default())
@@ -38,9 +38,13 @@ pub(super) async fn monitor_members(cluster: Arc<Cluster>) -> String {
         }
         met.extend(hellos.keys());
         record_replies(&cluster, &others, &hellos);
+        hellos.insert(me, cluster.hello());
         without_us = if is_removed(me, &memberships, &hellos) { without_us.saturating_add(1) } else { 0 };
         if without_us >= ROUNDS_BEFORE_STOP {
-            return format!("node {me} was removed from the region: stop it for good, and delete its data directory");
+            return format!(
+                "node {me} was removed from the region, according to the leaders of all partitions: stop it for good if \
+                 `holdfast ctl members` at the other nodes confirms that"
+            );
         }
     }
 }
@@ -76,12 +80,13 @@ fn record_replies(cluster: &Cluster, asked: &BTreeSet<NodeId>, hellos: &BTreeMap
     }
 }
 
-/// Whether this node considers itself a member while the leaders of all groups do not.
+/// Whether this node considers itself a member while the leaders of all groups do not. A deposed leader may still
+/// claim a group, so every node that claims it has to agree.
 fn is_removed(me: NodeId, memberships: &[Membership], hellos: &BTreeMap<NodeId, HelloReply>) -> bool {
     let excludes = |partition: usize| {
-        let mut leads = hellos.values().flat_map(|hello| &hello.leads);
-        let lead = leads.find(|lead| usize::try_from(lead.partition) == Ok(partition));
-        lead.is_some_and(|lead| lead.matched.iter().all(|matched| matched.node_id != me))
+        let leads = hellos.values().flat_map(|hello| &hello.leads);
+        let mut claims = leads.filter(|lead| usize::try_from(lead.partition) == Ok(partition)).peekable();
+        claims.peek().is_some() && claims.all(|lead| lead.matched.iter().all(|matched| matched.node_id != me))
     };
     let knows_itself = memberships.iter().any(|members| members.nodes.contains_key(&me));
     knows_itself && (0..memberships.len()).all(excludes)
@@ -131,6 +136,9 @@ mod tests {
             !is_removed(3, &ours, &BTreeMap::from([(1, leads(0, &[1, 2]))])),
             "no leader of partition 1 has replied"
         );
+        let mut contested = both(&[1, 2]);
+        contested.insert(3, leads(0, &[2, 3]));
+        assert!(!is_removed(3, &ours, &contested), "two nodes claim partition 0, and one of them has it as a member");
         assert!(!is_removed(4, &ours, &both(&[1, 2])), "it has not been added yet");
     }
 }

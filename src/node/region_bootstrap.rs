@@ -146,7 +146,8 @@ pub(super) async fn wait_for_removal(cluster: Arc<Cluster>) -> String {
         let hellos = hello::ask_all(others.map(|node| (node.node_id, cluster.peers().client(node.node_id)))).await;
         if hellos.values().any(|hello| reports_node_removed(me, hello)) {
             return format!(
-                "region {} was removed from the cluster: stop node {} for good, and delete its data directory",
+                "region {} was removed from the cluster: stop node {} for good if `holdfast ctl region` in another region \
+                 confirms that",
                 me.region, me.node_id
             );
         }

@@ -127,7 +127,9 @@ fn lost_member(reply: &HelloReply, settings: &NodeSettings, own: &str) -> Option
     // After an interrupted return, the last of its numbers has the address.
     // The address alone could be one that another node had before.
     let is_this = |member: &&Node| member.peer == own && is_number_of(settings.node_id, member.node_id);
-    let known = reply.members.iter().filter(is_this).map(|member| member.node_id).max();
+    let former: Vec<Node> =
+        reply.known_nodes.iter().filter(|node| node.region == region).cloned().map(Node::from).collect();
+    let known = reply.members.iter().chain(&former).filter(is_this).map(|member| member.node_id).max();
     known.filter(|_| reply.made && is_own_region)
 }
 
@@ -152,7 +154,9 @@ fn is_number_of(configured: NodeId, number: NodeId) -> bool {
 fn next_number(configured: NodeId, lost: NodeId, reply: &HelloReply) -> NodeId {
     let step = number_step(configured);
     let is_free = |number: &NodeId| {
-        *number > lost && reply.members.iter().chain(&reply.global_members).all(|member| member.node_id != *number)
+        *number > lost
+            && reply.members.iter().chain(&reply.global_members).all(|member| member.node_id != *number)
+            && reply.known_nodes.iter().all(|former| former.node_id != *number)
     };
     let numbers = std::iter::successors(Some(configured), |number| number.checked_add(step));
     numbers.skip(1).find(is_free).unwrap_or(NodeId::MAX)

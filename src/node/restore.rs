@@ -5,7 +5,7 @@
 //! continues in a new epoch, and older keys are granted with `possible_duplicate` (docs/adr/0018-restore.md). The
 //! directory gets a new name, so that former members do not accept its node if they return.
 //!
-//! This module does not check that the other nodes are gone. The operator has to know that.
+//! The operator has to know that the other nodes are gone. They are recorded as gone, so that one that returns is noticed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -146,6 +146,7 @@ impl RestoreSource {
         let disk = random_name()?;
         // The directory is renamed first: former members that return could overrule a node with the old name.
         store::begin_restore(&self.path, disk.clone())?;
+        self.store.save_runs(|| pb::Runs { disk: disk.clone(), nodes: self.gone_nodes(), ..pb::Runs::default() })?;
         let at = Address { disk, ..self.members.get(&me).cloned().unwrap_or_default() };
         let last = groups.iter().map(raft::RecoveredGroup::epoch).max().unwrap_or(Epoch::FIRST);
         // An earlier restore from the same backup also used the next epoch number, and its keys may still be retried.
@@ -161,6 +162,15 @@ impl RestoreSource {
         self.store.close(false)?;
         store::finish_restore(&self.path)?;
         Ok(RestoredRegion { epoch, hides_until })
+    }
+
+    /// Every data directory that the cluster has had, this one under its former name included.
+    fn gone_nodes(&self) -> Vec<pb::KnownNode> {
+        // A damaged file must not prevent a restore.
+        let former = self.store.runs().unwrap_or_default().nodes;
+        let members = self.members.iter().map(|(node_id, at)| pb::KnownNode::from(&at.node(*node_id)));
+        let named = former.into_iter().chain(members).filter(|node| !node.disk.is_empty());
+        named.map(|node| pb::KnownNode { seen: None, gone: true, ..node }).collect()
     }
 
     /// The operations with which a group continues.

@@ -161,14 +161,14 @@ impl PeerStreams {
         let stream = PeerStream { queue, permits: Arc::new(Semaphore::new(limits::MAX_FORWARDED_CALLS)) };
         table.streams.insert(node_id, stream.clone());
         let calls = StreamCalls { queue: Some(queued), carried_over: None, sent: HashMap::new(), next_id: 1 };
-        table.tasks.spawn(run(node_id, client, Arc::new(Mutex::new(calls))));
+        table.tasks.spawn(run(Arc::clone(&self.peers), node_id, client, Arc::new(Mutex::new(calls))));
         Some(stream)
     }
 }
 
 /// Runs one stream until it ends.
-async fn run(node_id: u64, client: Client, calls: SharedCalls) {
-    match exchange(client, &calls).await {
+async fn run(peers: Arc<Peers>, node_id: u64, client: Client, calls: SharedCalls) {
+    match exchange(&peers, node_id, client, &calls).await {
         Ok(()) => tracing::debug!(node_id, "a peer ended the stream of calls"),
         Err(status) => tracing::debug!(node_id, %status, "the stream of calls to a peer broke"),
     }
@@ -180,13 +180,14 @@ async fn run(node_id: u64, client: Client, calls: SharedCalls) {
     drop((queue, carried, sent));
 }
 
-async fn exchange(mut client: Client, calls: &SharedCalls) -> Result<(), tonic::Status> {
+async fn exchange(peers: &Peers, node_id: u64, mut client: Client, calls: &SharedCalls) -> Result<(), tonic::Status> {
     let (open, opened) = oneshot::channel();
     let outgoing = RequestStream { opened: Some(opened), calls: Arc::clone(calls) };
     let mut replies = client.forward(outgoing).await?.into_inner();
     // The peer has accepted the stream. If it had refused, no call would have been sent.
     let _ = open.send(());
     while let Some(reply) = replies.message().await? {
+        peers.record_mark(node_id, reply.mark)?;
         for answer in reply.answers {
             let id = answer.answer.as_ref().map_or(0, |answer| answer.id);
             let sent = lock(calls).sent.remove(&id);

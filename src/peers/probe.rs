@@ -2,11 +2,9 @@
 
 use std::time::Duration;
 
-use tokio::time::timeout;
-
 use super::Peers;
 use crate::clock;
-use crate::peer_proto::v1::{HelloReply, HelloRequest};
+use crate::peer_proto::v1::HelloReply;
 
 /// A peer without a message for this long is quiet: longer than the interval of heartbeats.
 const QUIET_PERIOD: Duration = Duration::from_millis(400);
@@ -14,13 +12,13 @@ const QUIET_PERIOD: Duration = Duration::from_millis(400);
 const REPLY_TIME: Duration = Duration::from_millis(350);
 
 impl Peers {
-    /// Queries a peer, and records the round trip. `None` without a reply in time.
+    /// Queries a peer, and records the round trip. `None` unless that very peer replies in time.
     pub async fn query(&self, node_id: u64, limit: Duration) -> Option<HelloReply> {
-        let (mut client, sent) = (self.client(node_id)?, clock::monotonic());
-        let reply = timeout(limit, client.hello(HelloRequest {})).await.ok()?.ok()?;
+        let sent = clock::monotonic();
+        let reply = self.ask(&self.node(node_id)?, self.client(node_id)?, limit).await?;
         let took = clock::monotonic().since(sent);
         self.update_contact(node_id, |peer| peer.link.record_round_trip(took));
-        Some(reply.into_inner())
+        Some(reply)
     }
 
     /// The round trip to the farthest of these nodes. `None` until one of them is measured.

@@ -151,7 +151,7 @@ where
     let first = request(target.group, &first);
     let (requests, mut queued) = mpsc::channel(limits::MAX_APPENDS_IN_FLIGHT);
     // The queue is new, so it has room.
-    let _sent = requests.try_send(target.compress_if_far(first.clone()));
+    let _sent = requests.try_send(target.prepare(first.clone()));
     // If this is the only request, the stream ends with it. Ending it after the reply would take another round trip.
     let mut input = input.peekable();
     let has_more = !matches!(Pin::new(&mut input).peek().now_or_never(), Some(None));

@@ -43,8 +43,9 @@ pub(super) struct Target {
 }
 
 impl Target {
-    /// Returns the request as it is sent: compressed if the follower is in another region.
-    pub(super) fn compress_if_far(&self, request: AppendRequest) -> AppendRequest {
+    /// Returns the request as it is sent: with this node's mark, and compressed if the follower is in another region.
+    pub(super) fn prepare(&self, request: AppendRequest) -> AppendRequest {
+        let request = AppendRequest { mark: self.peers.runs().mark(), ..request };
         if self.peers.is_in_other_region(self.node_id) { compress_entries(request) } else { request }
     }
 }
@@ -58,11 +59,13 @@ pub(super) fn request(group: GroupId, request: &AppendEntriesRequest<Types>) -> 
         entries: request.entries.iter().map(encode_entry).collect(),
         committed: request.leader_commit.as_ref().map(entry_id_to),
         packed: Bytes::new(),
+        mark: None,
     }
 }
 
-/// Converts a reply for openraft, and records the peer as alive with its clock.
+/// Converts a reply for openraft, and records the peer as alive with its mark and its clock.
 pub(super) fn append_result(target: &Target, reply: &AppendReply) -> AppendResult {
+    target.peers.record_mark(target.node_id, reply.mark).map_err(|mismatch| rpc_error(&mismatch.into()))?;
     target.peers.record_clock(target.node_id, reply.clock_unix_ms);
     match &reply.outcome {
         Some(Outcome::Flushed(flushed)) => Ok(Ok(flushed.last.as_ref().map(entry_id_from))),
@@ -164,7 +167,7 @@ where
         }
         self.in_flight.push_back(bytes);
         self.bytes_in_flight = self.bytes_in_flight.saturating_add(bytes);
-        let next = self.target.compress_if_far(next);
+        let next = self.target.prepare(next);
         if self.requests.as_ref().is_some_and(|requests| requests.try_send(next).is_err()) {
             self.requests = None;
         }

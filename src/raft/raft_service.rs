@@ -7,16 +7,18 @@ use std::sync::{Arc, OnceLock};
 
 use futures_util::stream::BoxStream;
 use futures_util::{Stream, StreamExt as _, stream};
+use openraft::EntryPayload;
 use openraft::errors::Fatal;
 use openraft::raft::{AppendEntriesRequest, StreamAppendError, StreamAppendResult, TransferLeaderRequest, VoteRequest};
 
 use crate::clock;
 use crate::codec::CodecError;
+use crate::codec::pb::RunMark;
 use crate::peer_proto::v1;
 use crate::peer_proto::v1::append_reply::Outcome;
 use crate::raft::entry_compression::decompress_entries;
 use crate::raft::group::Group;
-use crate::raft::types::{Types, decode_entry, entry_id_from, entry_id_to, vote_message, vote_of};
+use crate::raft::types::{LogEntry, Members, Types, decode_entry, entry_id_from, entry_id_to, vote_message, vote_of};
 
 /// Why a message of a peer was refused. It had no effect.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -67,13 +69,13 @@ pub fn count_append_entries(message: v1::AppendRequest) -> Result<usize, PeerMes
     decode_append(message).map(|request| request.entries.len())
 }
 
-fn reply_to(result: StreamAppendResult<Types>) -> v1::AppendReply {
+fn reply_to(result: StreamAppendResult<Types>, mark: Option<RunMark>) -> v1::AppendReply {
     let outcome = match result {
         Ok(last) => Outcome::Flushed(v1::Flushed { last: last.as_ref().map(entry_id_to) }),
         Err(StreamAppendError::Conflict(at)) => Outcome::Conflict(entry_id_to(&at)),
         Err(StreamAppendError::HigherVote(vote)) => Outcome::HigherVote(vote_message(&vote)),
     };
-    v1::AppendReply { outcome: Some(outcome), clock_unix_ms: clock::wall_unix_ms() }
+    v1::AppendReply { outcome: Some(outcome), clock_unix_ms: clock::wall_unix_ms(), mark }
 }
 
 fn group_stopped(fatal: &Fatal<Types>) -> PeerMessageError {
@@ -87,6 +89,32 @@ impl Group {
         self.stop_reason().map_or(Ok(()), |reason| Err(PeerMessageError::Stopped(reason.to_owned())))
     }
 
+    /// Refuses new entries in which this node's number belongs to another data directory. A restored node has such
+    /// entries in its log already, and a leader may send them again.
+    fn require_own_number(&self, entries: &[LogEntry]) -> Result<(), PeerMessageError> {
+        entries.iter().try_for_each(|entry| match &entry.payload {
+            EntryPayload::Membership(members) if Some(entry.log_id) > self.log.log_bounds().last => {
+                self.require_no_predecessor(members)
+            }
+            EntryPayload::Membership(_) | EntryPayload::Normal(_) | EntryPayload::Blank => Ok(()),
+        })
+    }
+
+    /// Refuses this node's directory if a membership has another one under its number. Raft knows members only by number,
+    /// so while this node catches up it would vote as its predecessor, or even lead alone.
+    pub(super) fn require_no_predecessor(&self, members: &Members) -> Result<(), PeerMessageError> {
+        let v1::Node { node_id, disk, .. } = self.peers.me();
+        if members.get_node(node_id).is_none_or(|at| at.disk.is_empty() || at.disk == *disk) {
+            return Ok(());
+        }
+        let reason = format!(
+            "another node has had the number {node_id}: run `holdfast ctl members remove {node_id}`, and join with a new \
+             data directory and a node_id that was never used"
+        );
+        self.peers.runs().refuse(reason.clone());
+        Err(PeerMessageError::Stopped(reason))
+    }
+
     /// Appends the leader's entries. Each request is answered once its entries are synced to disk. Requests may be sent
     /// without waiting for replies; replies keep their order. The stream ends with the requests, or after the first
     /// reply other than `Flushed`.
@@ -96,14 +124,19 @@ impl Group {
     ) -> BoxStream<'static, Result<v1::AppendReply, PeerMessageError>> {
         let refused: Arc<OnceLock<PeerMessageError>> = Arc::default();
         let (group, refusal) = (self.clone(), Arc::clone(&refused));
-        let decoded = requests.map(move |message| group.require_running().and_then(|()| decode_append(message)));
+        let decoded = requests.map(move |message| {
+            group.require_running()?;
+            let request = decode_append(message)?;
+            group.require_own_number(&request.entries)?;
+            Ok(request)
+        });
         let valid = decoded.scan((), move |(), request| {
             let request = request.map_err(|reason| refusal.set(reason)).ok();
             std::future::ready(request)
         });
         let group = self.clone();
         let replies = self.raft.stream_append(valid).map(move |reply| {
-            reply.map(reply_to).map_err(|fatal| {
+            reply.map(|result| reply_to(result, group.peers.runs().mark())).map_err(|fatal| {
                 group.stop_if_failed();
                 group_stopped(&fatal)
             })

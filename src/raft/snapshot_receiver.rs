@@ -123,6 +123,7 @@ async fn begin_transfer<S>(
     }
     check_consistent(&group, vote, last)?;
     let last_membership = stored_members_from(header.membership).map_err(invalid_message)?;
+    group.require_no_predecessor(last_membership.membership()).map_err(|why| Status::unavailable(why.to_string()))?;
     let meta = Meta { last_log_id: Some(last), last_membership };
     let busy = |what| Status::resource_exhausted(format!("{what} cannot receive another snapshot now: retry later"));
     let permits = ReceivePermits([

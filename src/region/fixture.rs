@@ -232,6 +232,7 @@ impl Fixture {
             codec::encode_message(&pb::Entry { log_id: Some(at(index)), payload: Some(payload) }).into()
         });
         let request = v1::AppendRequest {
+            mark: None,
             partition: 0,
             vote: Some(pb::Vote { term: TERM, node_id: LEADER, committed: true }),
             prev: None,

@@ -249,6 +249,9 @@ impl Cluster {
             leads: self
                 .region()
                 .map_or_else(Vec::new, |region| region.groups().filter_map(replication_progress).collect()),
+            // These depend on the caller: see `Peers::introduce`.
+            introduction: None,
+            known_nodes: Vec::new(),
         }
     }
 
@@ -337,7 +340,7 @@ impl Cluster {
             Change::Transfer(_) => Ok(()),
             Change::AddLearner(node) => {
                 self.check_node_not_removed(node)?;
-                add_learner(&group, node).await
+                add_learner(&group, node, &self.peers).await
             }
             Change::Voters(change) => self.change_group_voters(&group, *change).await,
             Change::RemoveRegion(change) => self.remove_region_from_group(&group, change).await,
@@ -424,10 +427,13 @@ impl Cluster {
     }
 }
 
-/// Adds a node as a learner or updates its address. Refuses a number that is in use with another data directory.
-async fn add_learner(group: &Group, node: &v1::Node) -> Result<(), ChangeError> {
+/// Adds a node as a learner or updates its address. Refuses a number that another data directory has or had.
+async fn add_learner(group: &Group, node: &v1::Node, peers: &Peers) -> Result<(), ChangeError> {
     let at = Address::from(node);
     match group.members().nodes.get(&node.node_id) {
+        None if peers.runs().is_number_used(node) => {
+            Err(ChangeError::Refused(quorum_rules::node_id_was_used(node.node_id)))
+        }
         None => Ok(group.add_learner(node.node_id, at).await?),
         Some(known) if *known == at => Ok(()),
         // Members from versions without directory names have an empty one.

@@ -91,6 +91,11 @@ pub(crate) fn lost_data_directory(node_id: u64) -> String {
     )
 }
 
+/// The instructions for a new node whose number a former member has had.
+pub(crate) fn node_id_was_used(node_id: u64) -> String {
+    format!("a former member has had the number {node_id}: start this node with a node_id that was never used")
+}
+
 /// The instructions for a new node whose number is in use in another region.
 pub(crate) fn node_id_in_use(other: &Node) -> String {
     let Node { node_id, region, .. } = other;

@@ -150,7 +150,7 @@ impl Peer for FakeLeader {
                 for call in request?.calls {
                     answers.push(fake.next(call).await?);
                 }
-                Ok(wire::ForwardReply { answers })
+                Ok(wire::ForwardReply { answers, mark: None })
             }
         });
         Ok(Response::new(Box::pin(answers)))

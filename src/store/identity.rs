@@ -2,13 +2,13 @@
 //! lost one of them is reported as damaged and never taken for a new one. The file also has the initial voters of this
 //! node's groups, until the groups exist.
 
-use std::fs::{File, Permissions};
-use std::io::{self, Write as _};
+use std::fs::Permissions;
+use std::io;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::sync::{Mutex, PoisonError};
 
-use super::{Database, StoreError};
+use super::{Database, StoreError, checked_file};
 use crate::cluster_config::state::AllowedTenants;
 use crate::cluster_config::version::ClusterVersion;
 use crate::codec::{self, keys, pb};
@@ -47,18 +47,12 @@ fn disk_error(path: &Path, error: &io::Error) -> StoreError {
 /// # Errors
 /// If the disk fails, or the file is damaged.
 pub fn read_identity(path: &Path) -> Result<Option<pb::Identity>, StoreError> {
-    match std::fs::read(path.join(FILE)) {
-        Ok(bytes) => {
-            const OTHERS: [u8; 4] = [FORMAT_EXPANDABLE, FORMAT_RESTORED, FORMAT_UPGRADED, FORMAT_LOG_SEGMENTS];
-            let mut body = verify_checksum(path, &bytes)?.to_vec();
-            if let Some(format) = body.first_mut().filter(|format| OTHERS.contains(format)) {
-                *format = codec::FORMAT;
-            }
-            Ok(Some(codec::decode_message("the identity file", body)?))
-        }
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(disk_error(path, &error)),
+    const OTHERS: [u8; 4] = [FORMAT_EXPANDABLE, FORMAT_RESTORED, FORMAT_UPGRADED, FORMAT_LOG_SEGMENTS];
+    let Some(mut body) = checked_file::read(path, FILE)? else { return Ok(None) };
+    if let Some(format) = body.first_mut().filter(|format| OTHERS.contains(format)) {
+        *format = codec::FORMAT;
     }
+    Ok(Some(codec::decode_message("the identity file", body)?))
 }
 
 /// Sets the initial voters of this node's groups. An empty list means that the groups exist.
@@ -196,37 +190,19 @@ pub(super) fn check_database(path: &Path, db: &Database, claim: IdentityFile) ->
     Ok(identity)
 }
 
-/// Returns the bytes before the file's checksum, if that is correct.
-fn verify_checksum<'a>(path: &Path, bytes: &'a [u8]) -> Result<&'a [u8], StoreError> {
-    let sum = |body: &[u8]| crc32c::crc32c(body).to_be_bytes();
-    match bytes.split_last_chunk() {
-        Some((body, found)) if sum(body) == *found => Ok(body),
-        Some(_) | None => Err(StoreError::Damaged(format!("the checksum of {} is wrong", path.join(FILE).display()))),
-    }
-}
-
-/// Replaces the file atomically and syncs it. It has the identity and its CRC-32C, big endian.
+/// Replaces the file atomically and syncs it.
 fn write(path: &Path, identity: &pb::Identity) -> Result<(), StoreError> {
-    let (file, fresh) = (path.join(FILE), path.join("identity.new"));
-    let written = || -> io::Result<()> {
-        let mut out = File::create(&fresh)?;
-        let mut body = codec::encode_message(identity);
-        if let Some(format) = body.first_mut() {
-            *format = match identity.regions.as_slice() {
-                _ if identity.log_segments => FORMAT_LOG_SEGMENTS,
-                _ if identity.version > 0 => FORMAT_UPGRADED,
-                _ if identity.restored => FORMAT_RESTORED,
-                [_] => FORMAT_EXPANDABLE,
-                _ => *format,
-            };
-        }
-        out.write_all(&body)?;
-        out.write_all(&crc32c::crc32c(&body).to_be_bytes())?;
-        out.sync_all()?;
-        std::fs::rename(&fresh, &file)?;
-        File::open(path)?.sync_all()
-    };
-    written().map_err(|error| disk_error(&file, &error))
+    let mut body = codec::encode_message(identity);
+    if let Some(format) = body.first_mut() {
+        *format = match identity.regions.as_slice() {
+            _ if identity.log_segments => FORMAT_LOG_SEGMENTS,
+            _ if identity.version > 0 => FORMAT_UPGRADED,
+            _ if identity.restored => FORMAT_RESTORED,
+            [_] => FORMAT_EXPANDABLE,
+            _ => *format,
+        };
+    }
+    checked_file::write(path, FILE, &body)
 }
 
 /// Formats the tenant mode as the setting does.

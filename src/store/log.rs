@@ -9,6 +9,7 @@ mod model;
 mod segments;
 
 use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use rocksdb::WriteBatch;
@@ -31,7 +32,25 @@ const DIRECTORY: &str = "log";
 #[derive(Clone)]
 pub struct LogStore(Arc<Formats>);
 
+/// How far the log is synced: the number after that of its last record, or 0 while the log is not in segments. It never
+/// goes back, also not over a crash. Clones share it, and do not keep the log open.
+#[derive(Clone, Debug, Default)]
+pub struct LogEnd(Arc<AtomicU64>);
+
+impl LogEnd {
+    /// The present value.
+    #[must_use]
+    pub fn get(&self) -> u64 {
+        self.0.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn raise(&self, end: u64) {
+        self.0.fetch_max(end, Ordering::AcqRel);
+    }
+}
+
 struct Formats {
+    end: LogEnd,
     /// Set once the segments are the log.
     segments: OnceLock<Arc<SegmentLog>>,
     /// Locked for every write to the column family.
@@ -58,16 +77,24 @@ impl LogStore {
         groups: usize,
     ) -> Result<Self, StoreError> {
         let (directory, family) = (path.join(DIRECTORY), FamilyLog { db });
+        let end = LogEnd::default();
         let segments = if identity.log_segments {
             let segments = SegmentLog::open(&directory, SegmentSettings::for_groups(groups))?;
             family.clear(options)?;
+            end.raise(segments.end());
             OnceLock::from(Arc::new(segments))
         } else {
             SegmentLog::delete(&directory)?;
             OnceLock::new()
         };
         let (mirror, turnstile, format) = Default::default();
-        Ok(Self(Arc::new(Formats { segments, mirror, turnstile, format, family })))
+        Ok(Self(Arc::new(Formats { end, segments, mirror, turnstile, format, family })))
+    }
+
+    /// How far the log is synced.
+    #[must_use]
+    pub fn end(&self) -> LogEnd {
+        self.0.end.clone()
     }
 
     /// Whether the log is in segment files.
@@ -82,7 +109,7 @@ impl LogStore {
     /// If the disk fails. The content of the disk is then unknown, and the caller must not write any more.
     pub fn write(&self, batch: LogBatch) -> Result<(), StoreError> {
         match self.0.segments.get() {
-            Some(segments) => segments.write(&batch),
+            Some(segments) => self.write_segments(segments, &batch),
             None => self.write_after(WriteBatch::default(), &batch),
         }
     }
@@ -97,7 +124,13 @@ impl LogStore {
         drop(mirror);
         self.0.family.db.write(rows)?;
         self.0.family.db.flush_wal(true)?;
-        segments.write(batch)
+        self.write_segments(segments, batch)
+    }
+
+    fn write_segments(&self, segments: &SegmentLog, batch: &LogBatch) -> Result<(), StoreError> {
+        segments.write(batch)?;
+        self.0.end.raise(segments.end());
+        Ok(())
     }
 
     /// A group's vote.

@@ -8,6 +8,7 @@
 //!
 //! The meaning of the bytes is left to `codec`. Nothing is retried: a disk error is returned, and the caller stops.
 
+mod checked_file;
 mod clean_shutdown;
 mod column_families;
 mod config_handover;
@@ -23,6 +24,7 @@ mod log;
 mod options;
 mod recent_rows;
 mod rows;
+mod runs;
 mod scrub;
 mod snapshot_dirs;
 mod snapshot_install;
@@ -46,7 +48,7 @@ pub use global_rows::{GlobalRows, OutboxRow};
 pub use group::{GroupBatch, GroupSizes, GroupStore};
 pub use identity::{begin_restore, finish_restore, read_identity, set_founders, set_regions, set_version};
 pub use live_copy::LiveCopy;
-pub use log::{LogBatch, LogStore, fuzz_log_segment};
+pub use log::{LogBatch, LogEnd, LogStore, fuzz_log_segment};
 pub use scrub::{ScrubError, ScrubPoint};
 pub use snapshot_dirs::SnapshotFile;
 pub use snapshot_install::{FilePosition, IncomingSnapshot, ReceiveError, ReceivedFiles};
@@ -78,7 +80,9 @@ pub enum StoreError {
         detail: String,
     },
     /// Stored bytes are damaged.
-    #[error("stored data is damaged: {0}: keep the directory for inspection and restore this node from a healthy copy")]
+    #[error(
+        "stored data is damaged: {0}: keep the directory for inspection, and replace or restore this node as in docs/operations/corruption.md"
+    )]
     Damaged(String),
     /// The data directory was created with other settings.
     #[error(

@@ -27,7 +27,7 @@ fn append(index: u64) -> AppendEntriesRequest<Types> {
 }
 
 fn reply_with(outcome: Outcome) -> AppendReply {
-    AppendReply { outcome: Some(outcome), clock_unix_ms: 1 }
+    AppendReply { outcome: Some(outcome), clock_unix_ms: 1, mark: None }
 }
 
 fn flushed(index: u64) -> AppendReply {
@@ -118,7 +118,7 @@ async fn an_error_or_conflict_ends_the_stream() {
     }
     let failures: [(Option<Result<AppendReply, Status>>, &str); 4] = [
         (Some(Err(Status::aborted("reset"))), "reset"),
-        (Some(Ok(AppendReply { outcome: None, clock_unix_ms: 1 })), "without an outcome"),
+        (Some(Ok(AppendReply { outcome: None, clock_unix_ms: 1, mark: None })), "without an outcome"),
         (None, "ended the stream"),
         (Some(Err(Status::failed_precondition("another disk"))), "another disk"),
     ];

@@ -102,7 +102,8 @@ impl v1::peer_server::Peer for Service {
     }
 
     async fn hello(&self, request: Request<v1::HelloRequest>) -> Result<Response<v1::HelloReply>, Status> {
-        self.check(&request).map(|_| Response::new(v1::HelloReply::default()))
+        let reply = v1::HelloReply { node: Some(self.peers.me().clone()), ..v1::HelloReply::default() };
+        self.check(&request).map(|_| Response::new(reply))
     }
 
     async fn install_snapshot(

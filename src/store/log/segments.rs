@@ -205,6 +205,11 @@ impl SegmentLog {
         lock(&self.shared.contents).index.group(group).bytes()
     }
 
+    /// The number after that of the last synced record.
+    pub(super) fn end(&self) -> u64 {
+        lock(&self.shared.contents).records.end
+    }
+
     /// Writes the manifest, so that the loss of any record so far is detected.
     pub(super) fn record_end(&self) -> Result<(), StoreError> {
         let _unused = lock(&self.shared.unused);

@@ -10,6 +10,7 @@
 pub mod catalog;
 mod exposition;
 pub mod gateway;
+mod hazards;
 mod instruments;
 mod label_sets;
 mod process;
@@ -27,6 +28,7 @@ pub use gateway::{
     count_gateway_request, count_gateway_retry_success, count_response_defect, count_retry_budget_exhausted,
     count_upstream_failure, count_upstream_try, write_gateway,
 };
+pub use hazards::{Hazard, count_hazard};
 pub use instruments::{Counter, Histogram};
 pub use label_sets::OTHER;
 pub use recorders::{

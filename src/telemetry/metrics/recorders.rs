@@ -415,6 +415,7 @@ pub fn count_snapshot_bytes(direction: Direction, bytes: usize) {
 pub fn write(page: &mut Page) {
     write_calls(page);
     write_sets(page);
+    super::hazards::write(page);
     write_rows(page, &catalog::OVERLOADS, Overload::ALL.iter().map(|limit| limit.as_str()).zip(&OVERLOADS));
     let mut samples = page.metric(&catalog::FORWARDED_CALLS);
     for (direction, row) in Direction::ALL.iter().zip(&FORWARDED) {
