@@ -131,7 +131,9 @@ pub(crate) fn node_start_error(error: NodeError) -> CommandError {
         NodeError::Store(StoreError::Identity { .. })
         | NodeError::SettingsDiffer { .. }
         | NodeError::OldProgram { .. } => Exit::Usage,
-        NodeError::Store(StoreError::InUse { .. } | StoreError::Damaged(_) | StoreError::Disk(_))
+        NodeError::Store(
+            StoreError::InUse { .. } | StoreError::Damaged(_) | StoreError::Broken(_) | StoreError::Disk(_),
+        )
         | NodeError::Listen { .. }
         | NodeError::AdminSocket { .. }
         | NodeError::Thread(_)

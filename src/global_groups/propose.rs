@@ -201,6 +201,7 @@ async fn propose_as_leader(
         OperationReply::Config(reply) => (None, Some(reply)),
         OperationReply::Global(_)
         | OperationReply::Epoch(_)
+        | OperationReply::Broken(_)
         | OperationReply::Key(_)
         | OperationReply::Swept { .. }
         | OperationReply::Done => (None, None),

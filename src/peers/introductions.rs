@@ -15,6 +15,8 @@ use crate::telemetry::metrics::{self, Hazard};
 use crate::{codec, limits};
 
 const HEADER: &str = "holdfast-runs-bin";
+/// So many messages of a node's earlier run may arrive after its restart without a warning.
+const LATE_MESSAGES: u64 = 5;
 
 /// Adds an introduction to the metadata of a call.
 pub(super) fn attach(introduction: &Introduction, metadata: &mut MetadataMap) {
@@ -85,14 +87,14 @@ impl Peers {
 
     fn meet(&self, node_id: u64, disk: &str, introduction: &Introduction) -> Result<(), RunMismatch> {
         let met = self.runs.meet(node_id, disk, introduction);
-        let is_due = || self.mismatch_notices.lock().unwrap_or_else(PoisonError::into_inner).count().is_some();
+        let count = || self.mismatch_notices.lock().unwrap_or_else(PoisonError::into_inner).count();
         match met {
             Err(RunMismatch::PeerRefused) => {
                 metrics::count_hazard(Hazard::OutdatedNode);
                 tracing::error!(node_id, "a node has refused its data directory: see docs/operations/outdated-data.md");
             }
-            Err(RunMismatch::PeerOutdated) if is_due() => {
-                tracing::warn!(node_id, "refused a message from an earlier run of a node, or from a copy of its data");
+            Err(RunMismatch::PeerOutdated) if count() > Some(LATE_MESSAGES) => {
+                tracing::warn!(node_id, "refusing messages from an earlier run of a node, or from a copy of its data");
             }
             Ok(()) | Err(RunMismatch::PeerOutdated | RunMismatch::Refused) => {}
         }

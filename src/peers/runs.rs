@@ -125,15 +125,12 @@ impl RunTracker {
     /// # Errors
     /// If one of the two is outdated. If it is this node, it refuses its directory.
     pub fn meet(&self, node_id: u64, disk: &str, theirs: &Introduction) -> Result<(), RunMismatch> {
-        if theirs.refused {
-            return Err(RunMismatch::PeerRefused);
-        }
         let mut state = self.state();
         let seen = state.nodes.get(disk).and_then(|node| node.seen);
         // The peer comes first, so that an outdated node stops no other. Its last run has no known end: messages of one
         // run overtake each other.
         if seen.is_some_and(|seen| lacks(&theirs.runs, u64::MAX, seen)) {
-            return Err(RunMismatch::PeerOutdated);
+            return Err(if theirs.refused { RunMismatch::PeerRefused } else { RunMismatch::PeerOutdated });
         }
         if let Some(mark) = theirs.seen.filter(|mark| lacks(&state.runs, self.log_end.get(), *mark)) {
             self.refuse(format!(
@@ -142,6 +139,9 @@ impl RunTracker {
                  copy may have been executed twice. Keep the directory, and follow docs/operations/outdated-data.md",
                 mark.number, mark.log_end
             ));
+        }
+        if theirs.refused {
+            return Err(RunMismatch::PeerRefused);
         }
         if self.refusal().is_some() {
             return Err(RunMismatch::Refused);

@@ -59,6 +59,9 @@ impl EntryApplier {
         let exports = SnapshotExports::new(store.clone());
         let machine = StateMachine::open(store, hooks, region)?;
         let initial_meta = meta_of(machine.state())?;
+        if let Some(applied) = initial_meta.last_log_id {
+            log.mark_applied(applied.index);
+        }
         Ok(Self { machine, log, exports, initial_meta })
     }
 
@@ -108,8 +111,10 @@ impl RaftStateMachine<Types> for EntryApplier {
                 EntryPayload::Normal(LoggedBatch { batch, received_at, .. }) => {
                     reply.0 = self.machine.apply(position, batch, *received_at).map_err(io::Error::other)?;
                 }
-                EntryPayload::Blank => self.machine.apply_members(position, None),
-                EntryPayload::Membership(members) => self.machine.apply_members(position, Some(members_to(members))),
+                EntryPayload::Blank => self.machine.apply_members(position, None).map_err(io::Error::other)?,
+                EntryPayload::Membership(members) => {
+                    self.machine.apply_members(position, Some(members_to(members))).map_err(io::Error::other)?;
+                }
             }
             replies.push((responder, reply));
             if is_single || self.machine.is_write_due() {
@@ -145,7 +150,7 @@ impl RaftStateMachine<Types> for EntryApplier {
             return Err(io::Error::other(StoreError::Damaged(text)));
         }
         tracing::info!(group = %self.machine.reader().store().id(), %last, "a snapshot is installed");
-        self.machine.replace(state);
+        self.machine.replace(state).map_err(io::Error::other)?;
         self.log.mark_applied(last.index);
         Ok(())
     }

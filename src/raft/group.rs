@@ -307,6 +307,9 @@ impl Group {
         match (outcome, self.stop_reason()) {
             // openraft says only that it has stopped.
             (Err(ProposeError::Indefinite(_)), Some(reason)) => Err(ProposeError::Indefinite(reason.to_owned())),
+            (Ok(OperationReply::Broken(invariant)), _) => {
+                Err(ProposeError::Indefinite(StoreError::Broken(invariant).to_string()))
+            }
             (outcome, _) => outcome,
         }
     }

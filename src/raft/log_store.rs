@@ -23,6 +23,8 @@ use crate::raft::types::{
     EntryId, LogEntry, Types, Vote, decode_entry, decode_entry_id, decode_vote, encode_and_keep, encode_vote,
     entry_id_from, entry_id_to,
 };
+use crate::reservation::invariants::Invariant;
+use crate::state_machine::require_invariant;
 use crate::store::{LogStore, StoreError};
 use crate::telemetry::traces::{Span, SpanKind};
 
@@ -190,6 +192,11 @@ impl GroupLog {
 
     fn tail(&self) -> MutexGuard<'_, LogTail> {
         self.tail.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Checks an invariant of the log. openraft stops the group on the error.
+    fn require(&self, holds: bool, invariant: Invariant) -> io::Result<()> {
+        require_invariant(self.group, holds, invariant).map_err(io::Error::other)
     }
 
     /// How long the current write to the disk has taken so far.
@@ -418,7 +425,7 @@ impl RaftLogStorage<Types> for GroupLog {
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         // A node that took a vote back could help to elect two leaders in one term.
-        debug_assert!(self.tail().vote.is_none_or(|saved| saved <= *vote), "a vote never goes back");
+        self.require(self.vote().is_none_or(|saved| saved <= *vote), "a vote never goes back")?;
         let bytes = encode_vote(vote);
         self.write(|done| LogWrite::Vote { bytes, done }).await?;
         self.tail().vote = Some(*vote);
@@ -447,7 +454,7 @@ impl RaftLogStorage<Types> for GroupLog {
             for cached in entries {
                 let (id, bytes) = (cached.id, cached.written.len());
                 // Entries in memory are found by their offset from the first one.
-                debug_assert!(tail.last == tail.purged || id.index == tail.end(), "the log has no gaps");
+                self.require(tail.last == tail.purged || id.index == tail.end(), "the log has no gaps")?;
                 if tail.last == tail.purged {
                     tail.first = id.index;
                 }
@@ -472,7 +479,7 @@ impl RaftLogStorage<Types> for GroupLog {
             if from >= tail.end() {
                 return Ok(());
             }
-            debug_assert!(from >= tail.applied, "an applied entry is never truncated");
+            self.require(from >= tail.applied, "an applied entry is never truncated")?;
             tail.drop_from(from);
             tail.size.truncate(from);
             tail.durable = tail.durable.min(from);

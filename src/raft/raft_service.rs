@@ -19,6 +19,7 @@ use crate::peer_proto::v1::append_reply::Outcome;
 use crate::raft::entry_compression::decompress_entries;
 use crate::raft::group::Group;
 use crate::raft::types::{LogEntry, Members, Types, decode_entry, entry_id_from, entry_id_to, vote_message, vote_of};
+use crate::state_machine::report_broken;
 
 /// Why a message of a peer was refused. It had no effect.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -89,6 +90,21 @@ impl Group {
         self.stop_reason().map_or(Ok(()), |reason| Err(PeerMessageError::Stopped(reason.to_owned())))
     }
 
+    /// Stops the node if the log of a leader contradicts the entries that this node has applied: a majority has then
+    /// forgotten them. openraft does not compare committed entries, and would continue the one log with the other.
+    fn require_committed_entries(&self, request: &AppendEntriesRequest<Types>) -> Result<(), PeerMessageError> {
+        let Some(applied) = self.applied() else { return Ok(()) };
+        let mut ids = request.prev_log_id.into_iter().chain(request.entries.iter().map(|entry| entry.log_id));
+        // In one log, ids and indexes have the same order. A deposed leader may have any entries, and is refused.
+        if ids.any(|id| id.cmp(&applied) != id.index.cmp(&applied.index)) && Some(request.vote) >= self.log.vote() {
+            let reason = report_broken(self.id(), "a leader has every committed entry").to_string();
+            self.stop_serving(&reason);
+            // After a restart the node would not know that they are committed, and would let the leader replace them.
+            self.peers.runs().refuse(reason);
+        }
+        self.require_running()
+    }
+
     /// Refuses new entries in which this node's number belongs to another data directory. A restored node has such
     /// entries in its log already, and a leader may send them again.
     fn require_own_number(&self, entries: &[LogEntry]) -> Result<(), PeerMessageError> {
@@ -128,6 +144,7 @@ impl Group {
             group.require_running()?;
             let request = decode_append(message)?;
             group.require_own_number(&request.entries)?;
+            group.require_committed_entries(&request)?;
             Ok(request)
         });
         let valid = decoded.scan((), move |(), request| {

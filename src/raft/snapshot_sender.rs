@@ -90,7 +90,7 @@ async fn transfer(
     hello.map_err(|_| unreachable("the follower does not answer"))?.map_err(unreachable)?;
     let _sending = outgoing.begin_transfer().ok_or_else(|| unreachable("the group is stopping"))?;
     let export = outgoing.export().await.map_err(|error| match error {
-        StoreError::Damaged(_) => {
+        StoreError::Damaged(_) | StoreError::Broken(_) => {
             StreamingError::StorageError(StorageError::read_snapshot(None, ErrorSourceOf::<Types>::from_error(&error)))
         }
         StoreError::Disk(_) | StoreError::InUse { .. } | StoreError::Identity { .. } => unreachable(error),

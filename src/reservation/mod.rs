@@ -3,7 +3,7 @@
 //! Reading order: [`record`] (the stored state), [`command`] (the commands), [`reply`] (the replies),
 //! [`decide`](mod@decide) (Reserve and its precedence), [`complete`] (records outcomes), [`settle`] (ends, extends or
 //! takes over grants), [`import`] (adds grants of other regions), [`sweep`] (decides when a record is removed),
-//! [`summary`] (what lists show of a record), `invariants` (what every change of a record keeps).
+//! [`summary`] (what lists show of a record), [`invariants`] (what every change of a record keeps).
 //!
 //! Deliberately absent: clocks, randomness, storage, logging. Time and positions come from the log entry; a refusal is
 //! a value. Leases are not counted here: the region counts them and proposes a [`CommandKind::Lapse`].
@@ -12,7 +12,7 @@ pub mod command;
 pub mod complete;
 pub mod decide;
 pub mod import;
-mod invariants;
+pub mod invariants;
 pub mod record;
 pub mod reply;
 pub mod settle;

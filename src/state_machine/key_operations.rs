@@ -9,16 +9,22 @@ use crate::multi_region::attempt::{CommitPosition, LOCAL_EPOCH};
 use crate::multi_region::command::StreamChange;
 use crate::multi_region::outbox;
 use crate::reservation::command::{CommandKind, KeyVerdict};
+use crate::reservation::invariants::{Invariant, check_change, check_grant};
 use crate::reservation::record::RecordState;
-use crate::reservation::{KeyContext, KeyReply, Record, decide, import};
+use crate::reservation::{KeyCommand, KeyContext, KeyDecision, KeyReply, Record, import};
 use crate::state_machine::record_cache::SizedRecord;
 use crate::state_machine::state_reader::key_facts;
 use crate::state_machine::votes::meets_other_home;
-use crate::state_machine::{ChangedKey, OperationReply, StateMachine};
+use crate::state_machine::{ChangedKey, OperationReply, StateMachine, report_broken};
 use crate::store::StoreError;
 
 impl StateMachine {
-    pub(super) fn apply_key(&mut self, operation: &KeyOperation) -> Result<OperationReply, StoreError> {
+    /// Applies a command as `decide` says, but trusts it with no invariant.
+    pub(super) fn apply_key(
+        &mut self,
+        operation: &KeyOperation,
+        decide: impl FnOnce(Option<&Record>, &KeyCommand, &KeyContext) -> KeyDecision,
+    ) -> Result<OperationReply, StoreError> {
         let KeyOperation { key, home, homing, command, envelope, .. } = operation;
         let known = self.record_cache.read(key, &self.store)?;
         let record = known.as_deref().map(|(record, _)| record);
@@ -40,6 +46,9 @@ impl StateMachine {
         }
         let decision = decide(record, command, &context);
         if let Some(mut next) = decision.record {
+            if let Err(invariant) = check_change(record, &next) {
+                return Ok(self.broken(invariant));
+            }
             if !self.redeem_vote(operation) {
                 return Ok(OperationReply::Key(KeyReply::Raced));
             }
@@ -65,6 +74,10 @@ impl StateMachine {
             }
             self.unwritten.usage.change(&key.tenant, record, &next, new_bytes);
             self.put_record(key, known.as_deref(), next, is_local);
+            // The grant is stored all the same: a leader of an older program may have returned it.
+            if let Err(invariant) = check_grant(record, &decision.reply) {
+                return Ok(self.broken(invariant));
+            }
         }
         if let (CommandKind::Resolve { verdict, actor, reason, .. }, KeyReply::Resolved(_)) =
             (&command.kind, &decision.reply)
@@ -80,22 +93,30 @@ impl StateMachine {
     }
 
     /// Imports grants of the merged record into the regional record. No stream gets a mutation: all regions have them.
-    pub(super) fn apply_import(&mut self, operation: &ImportOperation) -> Result<(), StoreError> {
+    pub(super) fn apply_import(&mut self, operation: &ImportOperation) -> Result<OperationReply, StoreError> {
         let ImportOperation { key, home, homing, epoch, import } = operation;
         let commit = self.state.home(home).next_commit(*epoch).filter(|(open, _)| open == epoch);
-        let Some((_, next_position)) = commit else { return Ok(()) };
+        let Some((_, next_position)) = commit else { return Ok(OperationReply::Done) };
         let known = self.record_cache.read(key, &self.store)?;
         let (now, facts) = (self.state.log_time, key_facts(key));
         let context = KeyContext { open_epoch: Some(*epoch), next_position, now, key: facts, horizon_ms: None };
         let record = known.as_deref().map(|(record, _)| record);
         if record.is_some_and(|record| record.is_of_other_home(home)) {
-            return Ok(());
+            return Ok(OperationReply::Done);
         }
         if let Some(mut next) = import::import(record, import, &context) {
+            if let Err(invariant) = check_change(record, &next) {
+                return Ok(self.broken(invariant));
+            }
             next.set_home(home, *homing, *epoch);
             self.put_record(key, known.as_deref(), next, false);
         }
-        Ok(())
+        Ok(OperationReply::Done)
+    }
+
+    fn broken(&self, invariant: Invariant) -> OperationReply {
+        report_broken(self.store.id(), invariant);
+        OperationReply::Broken(invariant)
     }
 
     /// Stores a changed record with its indexes.

@@ -15,6 +15,7 @@
 //! | `state_reader` | the applied state, for readers |
 //! | `record_cache`, `usage_delta` | records of recent commands; the usage of keys |
 //! | `outcome_feed` | recent outcomes of keys, for callers that watch them |
+//! | `invariants` | the report of a broken invariant |
 //! | `apply_hooks` | callbacks for changed keys |
 //!
 //! Deliberately absent: consensus. `raft` says which entries are committed, and when they may be written.
@@ -23,6 +24,7 @@ mod apply_hooks;
 mod config_operations;
 mod global_operations;
 mod group_state;
+mod invariants;
 mod key_operations;
 mod outcome_feed;
 mod record_cache;
@@ -45,7 +47,8 @@ use crate::ids::RegionName;
 use crate::limits;
 use crate::multi_region;
 use crate::multi_region::regional_epoch::EpochReply;
-use crate::reservation::KeyReply;
+use crate::reservation::invariants::Invariant;
+use crate::reservation::{KeyReply, decide};
 use crate::state_machine::record_cache::RecordCache;
 use crate::state_machine::usage_delta::UsageDelta;
 use crate::store::{GroupBatch, GroupStore, StoreError};
@@ -54,6 +57,7 @@ use crate::time::{Advance, LogTime, advance};
 
 pub use apply_hooks::{ApplyHooks, ChangedKey};
 pub use group_state::{GlobalHomes, GroupState};
+pub use invariants::{report_broken, require_invariant};
 pub use outcome_feed::{OutcomeFeed, PositionGone};
 pub use regional_home::RegionalHome;
 pub use state_reader::StateReader;
@@ -81,6 +85,8 @@ pub enum OperationReply {
     Global(multi_region::GlobalReply),
     /// The decision on an epoch in this region.
     Epoch(EpochReply),
+    /// The decision on a key has broken an invariant. The proposer gets a failure.
+    Broken(Invariant),
     /// The operation has no result.
     Done,
 }
@@ -163,28 +169,29 @@ impl StateMachine {
         for operation in &batch.operations {
             replies.push(self.apply_operation(operation, received_at)?);
         }
-        debug_assert!(self.state.log_time >= log_time, "log time never goes back");
-        self.set_applied(position);
+        require_invariant(self.store.id(), self.state.log_time >= log_time, "log time never goes back")?;
+        self.set_applied(position)?;
         Ok(replies)
     }
 
     /// Applies a committed entry without operations, which may set new members.
-    pub fn apply_members(&mut self, position: pb::LogId, members: Option<pb::Membership>) {
+    ///
+    /// # Errors
+    /// If the entry is not the next one.
+    pub fn apply_members(&mut self, position: pb::LogId, members: Option<pb::Membership>) -> Result<(), StoreError> {
         if members.is_some() {
             self.state.membership =
                 Some(Arc::new(pb::StoredMembership { log_id: Some(position), membership: members }));
         }
-        self.set_applied(position);
+        self.set_applied(position)
     }
 
-    fn set_applied(&mut self, position: pb::LogId) {
+    fn set_applied(&mut self, position: pb::LogId) -> Result<(), StoreError> {
         // A replica that applied an entry twice would differ from the others for good.
-        debug_assert!(
-            self.state.applied.is_none_or(|last| last.index < position.index && last.term <= position.term),
-            "entries are applied in order, each once: {position:?} after {:?}",
-            self.state.applied
-        );
+        let is_later = self.state.applied.is_none_or(|last| last.index < position.index && last.term <= position.term);
+        require_invariant(self.store.id(), is_later, "entries are applied in order, each once")?;
         self.state.applied = Some(position);
+        Ok(())
     }
 
     fn apply_operation(
@@ -196,7 +203,7 @@ impl StateMachine {
             // The global group decides on these since the cluster was expanded. `Done` means that nothing was changed.
             LogOperation::Config(_) | LogOperation::RotateClusterKey { .. } | LogOperation::Traffic(_)
                 if !self.state.founders.is_empty() => {}
-            LogOperation::Key(operation) => return self.apply_key(operation),
+            LogOperation::Key(operation) => return self.apply_key(operation, decide),
             LogOperation::Sweep { limit, from, settled } => return self.apply_sweep(*limit, *from, settled),
             LogOperation::Tick => {}
             LogOperation::AcceptClock { up_to_unix_ms, signature } => {
@@ -227,7 +234,7 @@ impl StateMachine {
             LogOperation::TruncateOutbox { home, epoch, up_to } => {
                 self.state.home_mut(home).truncate_outbox(home, *epoch, *up_to, &mut self.unwritten.batch);
             }
-            LogOperation::Import(operation) => self.apply_import(operation)?,
+            LogOperation::Import(operation) => return self.apply_import(operation),
             LogOperation::PrepareExpansion => self.state.set_founders(),
             LogOperation::CopyConfig(rows) => self.copy_config(rows),
             LogOperation::ForgetKeyring => self.forget_keyring(),
@@ -269,17 +276,18 @@ impl StateMachine {
     }
 
     /// Continues from a state that was loaded after a snapshot had replaced the stored one.
-    pub fn replace(&mut self, state: GroupState) {
-        debug_assert!(
-            state.applied.map(|id| id.index) >= self.state.applied.map(|id| id.index),
-            "a snapshot never takes the applied index back"
-        );
-        debug_assert!(state.log_time >= self.state.log_time, "a snapshot never takes log time back");
+    ///
+    /// # Errors
+    /// If it is older than the applied one.
+    pub fn replace(&mut self, state: GroupState) -> Result<(), StoreError> {
+        let is_later = state.position() >= self.state.position() && state.log_time >= self.state.log_time;
+        require_invariant(self.store.id(), is_later, "a snapshot never takes the state back")?;
         self.state = state;
         // The cached records belong to the replaced state.
         self.record_cache = RecordCache::default();
         self.reader.set_sweep_position(LogTime::default());
         self.reader.publish(self.state.clone());
         (self.hooks.state_replaced)();
+        Ok(())
     }
 }

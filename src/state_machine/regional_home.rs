@@ -5,6 +5,7 @@
 //! single-region cluster a home has no streams, and none of this costs anything. `local` grants have a stream of their
 //! own, beside those of epochs.
 
+use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
@@ -17,7 +18,7 @@ use crate::multi_region::attempt::LOCAL_EPOCH;
 use crate::multi_region::command::StreamChange;
 use crate::multi_region::regional_epoch::{EpochCommand, EpochReply, RegionalHomeState, StreamHead, decide};
 use crate::multi_region::registration::Registration;
-use crate::multi_region::state::{EarlierEpochs, StreamId, next_chain_hash};
+use crate::multi_region::state::{EarlierEpochs, MergedStream, StreamId, next_chain_hash};
 use crate::reservation::record::{Attempt, Record};
 use crate::store::{GroupBatch, GroupStore, StoreError};
 use crate::time::LogTime;
@@ -99,6 +100,25 @@ impl RegionalHome {
         // The number of that epoch is the time of the restore.
         let ends_ms = self.hides_until.unix_ms().saturating_sub(limits::MAX_KEY_TIME_AHEAD_MS);
         Some((epoch, LogTime::from_unix_ms(epoch.0), ends_ms.saturating_sub(epoch.0)))
+    }
+
+    /// Whether this region has written a stream up to the merged position, with the same chain hash. `true` also if it no
+    /// longer stores that part of the stream.
+    ///
+    /// # Errors
+    /// If the disk fails or stored data is damaged.
+    pub fn has_written(&self, id: &StreamId, merged: MergedStream, store: &GroupStore) -> Result<bool, StoreError> {
+        let is_same = |epoch: Epoch| epoch == id.epoch && self.epochs.incarnation == id.incarnation;
+        let Some((_, head, outbox)) = self.streams().find(|(epoch, ..)| is_same(*epoch)) else { return Ok(true) };
+        let unmerged = merged.watermark.saturating_add(1);
+        Ok(match unmerged.cmp(&head.next) {
+            Ordering::Greater => false,
+            Ordering::Equal => outbox.chain == merged.chain,
+            Ordering::Less => {
+                let rows = store.outbox(&id.home, id.epoch, unmerged, 1)?;
+                rows.iter().all(|(position, chain_before, _)| *position != unmerged || *chain_before == merged.chain)
+            }
+        })
     }
 
     /// Whether the home has a stream to other regions.

@@ -84,6 +84,9 @@ pub enum StoreError {
         "stored data is damaged: {0}: keep the directory for inspection, and replace or restore this node as in docs/operations/corruption.md"
     )]
     Damaged(String),
+    /// The data is in a state that the rules exclude: the invariant that does not hold.
+    #[error("the invariant \"{0}\" is broken: see docs/operations/stopped-partition.md")]
+    Broken(&'static str),
     /// The data directory was created with other settings.
     #[error(
         "the data directory {path} was created with {what} = {found}, but this node is started with {what} = {asked}: use another directory, or the original setting"

@@ -62,7 +62,7 @@ proptest! {
 
         prop_assert_eq!(call(&copy, &peer), Err(RunMismatch::PeerOutdated));
         prop_assert_eq!(call(&peer, &copy), Err(RunMismatch::Refused));
-        prop_assert_eq!(call(&start_copy(&copy, 3), &founder("c")), Err(RunMismatch::PeerRefused));
+        prop_assert_eq!(call(&start_copy(&copy, 3), &peer), Err(RunMismatch::PeerRefused));
         prop_assert_eq!(call(&peer, &original).and(call(&original, &peer)), Ok(()));
     }
 }

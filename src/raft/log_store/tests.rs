@@ -389,3 +389,20 @@ fn an_entry_keeps_its_receive_time_until_another_process_reads_it() {
     let reopened = GroupLog::open(PARTITION, log.log.clone()).unwrap();
     assert!(received_at(reopened) > before);
 }
+
+#[test]
+fn writes_that_would_break_the_log_are_refused() {
+    let ManualLog { mut log, thread: _thread, _directory } = manual_log();
+    append(&mut log, vec![blank(1, 0), blank(1, 1)]);
+    log.mark_applied(1);
+    log.tail().vote = Some(Vote::new(2, 1));
+    let refusals = [
+        (now(log.truncate_after(Some(id(1, 0)))), "an applied entry is never truncated"),
+        (now(log.append([blank(1, 3)], IOFlushed::noop())), "the log has no gaps"),
+        (now(log.save_vote(&Vote::new(1, 1))), "a vote never goes back"),
+    ];
+    for (result, invariant) in refusals {
+        assert!(result.is_err_and(|error| error.to_string().contains(invariant)), "{invariant}");
+    }
+    assert_eq!(get(&mut log, 0..9), [(1, 0), (1, 1)]);
+}

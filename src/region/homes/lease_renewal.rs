@@ -111,6 +111,10 @@ impl HomeController {
             lease_ms,
         };
         self.propose_global(GlobalCommand::RenewLease(renewal)).await?;
+        if self.leader.home_leases.left(&self.home, known.epoch).is_zero() {
+            // The replica has just caught up, and no key is granted before this check.
+            self.merged_prefix(&self.stream_id(known.epoch, known.incarnation)).await?;
+        }
         let until = requested.plus(Duration::from_millis(lease_ms.into()));
         self.leader.home_leases.renew(&self.home, known.epoch, until);
         Ok(())

@@ -6,4 +6,5 @@ pub(super) mod consistency;
 pub(super) mod controller;
 pub(super) mod lease_renewal;
 pub(super) mod shipper;
+mod stream_check;
 pub(super) mod switchover;

@@ -139,7 +139,7 @@ impl HomeController {
                     Err(ShipError::Propose(error)) => {
                         tracing::debug!(
                             partition = %self.partition.id(), home = %self.home, %error,
-                            "merged mutations are not removed from the outbox yet"
+                            "the outbox is not checked or truncated yet"
                         );
                         due = now.plus(OUTBOX_POLL);
                     }
@@ -213,7 +213,8 @@ impl HomeController {
                 continue;
             }
             let id = self.stream_id(*epoch, own.incarnation);
-            let known = self.global_view.replica.stream(&id)?;
+            let known = self.merged_prefix(&id).await?;
+            // The stream may have grown since `last` was read.
             let left = last.saturating_sub(known.watermark);
             lag = lag.saturating_add(left);
             if left > 0 && oldest.is_none() {

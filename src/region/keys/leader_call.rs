@@ -158,6 +158,7 @@ impl<'a> LeaderCall<'a> {
             other @ (OperationReply::Config(_)
             | OperationReply::Global(_)
             | OperationReply::Epoch(_)
+            | OperationReply::Broken(_)
             | OperationReply::Swept { .. }
             | OperationReply::Done) => Err(unexpected_reply(&other)),
         }

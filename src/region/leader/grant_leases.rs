@@ -229,7 +229,7 @@ impl GrantLeases {
             debug_assert!(lease.voided != lease.returned, "a grant that was returned is never voided");
             debug_assert!(lease.deadline <= now, "no lease lapses before its deadline");
             let ActiveGrant { token, lease_revision, .. } = lease.grant;
-            let never_returned = lease.voided;
+            let never_returned = !lease.returned;
             table.due.insert(again, key.clone());
             lapsed.push(ExpiredLease { key, token, lease_revision, never_returned });
         }

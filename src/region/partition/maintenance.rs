@@ -173,6 +173,7 @@ pub(crate) async fn sweep(partition: &Partition, settled: &[(HomeId, Epoch)], lo
                 | OperationReply::Config(_)
                 | OperationReply::Global(_)
                 | OperationReply::Epoch(_)
+                | OperationReply::Broken(_)
                 | OperationReply::Done,
             )
             | None => return,

@@ -169,6 +169,7 @@ impl Partition {
             other @ (OperationReply::Key(_)
             | OperationReply::Global(_)
             | OperationReply::Epoch(_)
+            | OperationReply::Broken(_)
             | OperationReply::Swept { .. }) => Err(unexpected_reply(&other)),
         }
     }
