@@ -353,6 +353,7 @@ fn every_file_is_read() {
         "cleanup-v1.hex",
         "envelope-v6.hex",
         "keyring-v1.hex",
+        "runs-v1.hex",
         "signing-key-and-shipped-envelope.hex",
         "bounds-v1.hex",
         "credential-v1-certificate.hex",

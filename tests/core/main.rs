@@ -18,6 +18,7 @@ mod coverage;
 mod golden_bytes;
 mod golden_protection;
 mod golden_registration;
+mod golden_runs;
 mod golden_traffic;
 mod invariants;
 mod multi_region;

@@ -61,6 +61,7 @@ pub fn rows(bytes: &[u8]) {
     );
     drop(backup::check(bytes.as_ref()));
     message::<pb::Identity>(bytes);
+    message::<pb::Runs>(bytes);
     message::<pb::Generation>(bytes);
     message::<pb::GroupState>(bytes);
     message::<pb::Vote>(bytes);

@@ -3,11 +3,12 @@
 //!
 //! | files | what they are |
 //! |---|---|
-//! | `environment`, `disk`, `world`, `trace` | time, randomness and syncs; power cuts; hosts, and the test among them; packets and logs |
+//! | `environment`, `disk`, `world`, `node_settings`, `trace` | time, randomness and syncs; power cuts; hosts, and the test among them; packets and logs |
 //! | `regions`, `operator` | what a scenario asks of a cluster, and does to it |
 //! | `workload`, `orders`, `services` | three loads: every call of the API at random; new orders that must succeed; services that fail |
 //! | `leases`, `unknown_outcomes`, `quotas`, `nodes`, `queries` | scenarios, mostly of one region |
 //! | `scenarios`, `failover`, `hidden_keys`, `local_grants`, `registration`, `bursts`, `growth`, `erasure` | scenarios of several regions |
+//! | `outdated_data`, `mistakes` | older copies of disks and reused numbers: scenarios, and at random after the faults of a seed |
 //! | `liveness`, `timers`, `recovery` | partial faults that are never repaired; the duration of a failover; restores |
 //! | `seeds`, `fault_schedule`, `operations`, `checker` | random faults: their plan, the calls of `services`, the check of the result |
 
@@ -23,10 +24,13 @@ mod hidden_keys;
 mod leases;
 mod liveness;
 mod local_grants;
+mod mistakes;
+mod node_settings;
 mod nodes;
 mod operations;
 mod operator;
 mod orders;
+mod outdated_data;
 mod queries;
 mod quotas;
 mod recovery;

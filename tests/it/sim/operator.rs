@@ -54,6 +54,21 @@ pub(super) async fn finish_upgrade(world: &World, node: u64) -> anyhow::Result<(
     Ok(())
 }
 
+/// Starts a spare node, lets it take the place of a member of its region, and switches that one off.
+pub(super) async fn replace_node(world: &World, old: u64, new: u64) -> anyhow::Result<()> {
+    world.start(&[new]).await;
+    world.employ(new);
+    world.retire(old);
+    let request = api::ChangeMembersRequest { promote_node_id: new, remove_node_id: old, signature: signature() };
+    harness::until("the node is replaced", CHANGED, async || {
+        sleep(PAUSE).await;
+        Ok(admin(world, new)?.change_members(request.clone()).await.ok())
+    })
+    .await?;
+    world.crash(&[old]).await;
+    Ok(())
+}
+
 /// Adds a region with the nodes that the setting has for it, or returns a founding one to service. Returns the nodes
 /// that have to be restarted.
 pub(super) async fn add(world: &World, node: u64, region: &str) -> anyhow::Result<Vec<u64>> {

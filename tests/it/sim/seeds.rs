@@ -23,7 +23,7 @@ use super::regions::{FAILOVER, THREE, create_tenants, grant_apart};
 use super::services::{EffectLog, ServicePool};
 use super::trace::Trace;
 use super::world::{Setting, SimulationResult, World, run};
-use super::{environment, region};
+use super::{environment, mistakes, region};
 use crate::history::KeyId;
 use crate::{client, clock, harness, payload, soak};
 
@@ -284,7 +284,7 @@ fn disks_that_lose_synced_writes_are_detected() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Runs new seeds until one of them breaks a promise, or `MINUTES` are over.
+/// Runs new seeds until one of them breaks a promise, or `MINUTES` are over. In every second one an operator makes a mistake.
 #[test]
 fn soak_simulation_of_seed_after_seed() -> anyhow::Result<()> {
     let Some(out) = soak::out() else { return Ok(()) };
@@ -292,7 +292,8 @@ fn soak_simulation_of_seed_after_seed() -> anyhow::Result<()> {
     let (started, minutes) = (clock::now(), harness::number("MINUTES", MINUTES)?);
     let (mut seed, mut simulated, mut covered) = (first, Duration::ZERO, Coverage::default());
     while clock::now() - started < Duration::from_secs(60 * u64::from(minutes)) {
-        let ran = simulate_seed(seed, Trace::default())?;
+        let simulate = if seed % 2 == 0 { simulate_seed } else { mistakes::simulate_seed };
+        let ran = simulate(seed, Trace::default())?;
         covered += ran.result;
         simulated += ran.simulated;
         seed += 1;

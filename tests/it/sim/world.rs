@@ -13,32 +13,26 @@ use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use anyhow::{Context as _, anyhow};
+use anyhow::{Context as _, anyhow, ensure};
 use futures_util::future::LocalBoxFuture;
-use holdfast::api::AuthMode;
 use holdfast::api::health_port::NodeHealth;
 use holdfast::cluster_config::state::AllowedTenants;
 use holdfast::cluster_config::version::ClusterVersion;
 use holdfast::cluster_config::{ConfigChange, ConfigCommand, ConfigReply, Signature};
-use holdfast::encryption::RootKeys;
-use holdfast::ids::{PartitionCount, RegionName};
 use holdfast::limits::RETENTION_MS;
 use holdfast::node::Node;
 use holdfast::node::restore::RestoreSource;
-use holdfast::node::settings::{
-    ClusterShape, ClusterSource, Founder, JoinSettings, NodeSettings, OnLostDisk, RegionFile,
-};
+use holdfast::node::settings::{ClusterSource, JoinSettings, NodeSettings};
 use holdfast::policy::Severity;
-use holdfast::tls::PortTls;
 use rand::Rng as _;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::task::JoinSet;
 use turmoil::Sim;
 
+use super::node_settings::{plan, settings, spots};
 use super::trace::Trace;
 use super::{disk, environment};
-use crate::markers::root_key;
 use crate::rng::SeededRng;
 use crate::workload::Target;
 use crate::{clock, harness};
@@ -96,7 +90,7 @@ impl Setting {
 
     /// Whether there are several regions.
     pub(crate) fn has_several_regions(&self) -> bool {
-        self.regions.first() != self.regions.last()
+        self.regions.iter().any(|region| Some(region) != self.regions.first())
     }
 
     /// The nodes of this node's region, if there are several regions; otherwise only this node.
@@ -154,6 +148,10 @@ pub(crate) struct World {
     processes: Rc<RefCell<BTreeMap<u64, Process>>>,
     /// Nodes that leave the cluster, or have left it.
     retired: Rc<RefCell<BTreeSet<u64>>>,
+    /// Nodes that may fail to start, or stop by themselves, although clients use them.
+    suspects: Rc<RefCell<BTreeSet<u64>>>,
+    /// What each node starts with next.
+    settings: Rc<RefCell<BTreeMap<u64, NodeSettings>>>,
     target: watch::Sender<Target>,
     pub(crate) setting: Rc<Setting>,
 }
@@ -174,6 +172,40 @@ impl World {
         self.note(format!("node {node} is retired"));
         self.retired.borrow_mut().insert(node);
         self.target.send_modify(|target| target.retain(|(other, _)| *other != node));
+    }
+
+    /// Gives a retired node back to the services.
+    pub(crate) fn employ(&self, node: u64) {
+        self.retired.borrow_mut().remove(&node);
+    }
+
+    /// Allows a node to fail until [`World::until_refused`].
+    pub(crate) fn expect_refusal(&self, node: u64) {
+        self.suspects.borrow_mut().insert(node);
+    }
+
+    /// Waits until a node has refused to start or has stopped by itself, for a reason that contains `words`.
+    pub(crate) async fn until_refused(&self, node: u64, words: &str) -> anyhow::Result<()> {
+        let why = self.until_ended(node).await?;
+        ensure!(why.contains(words), "node {node} has ended without {words:?}: {why}");
+        self.suspects.borrow_mut().remove(&node);
+        fs::create_dir_all(self.disk(node))?;
+        self.crash(&[node]).await;
+        Ok(())
+    }
+
+    /// Changes the settings of a node's next start.
+    pub(crate) fn change_settings(&self, node: u64, change: impl FnOnce(&mut NodeSettings)) {
+        self.settings.borrow_mut().entry(node).and_modify(change);
+    }
+
+    /// Lets a node join at this member from its next start on.
+    pub(crate) fn join_at(&self, node: u64, member: u64) -> anyhow::Result<()> {
+        let peer =
+            self.settings.borrow().get(&member).and_then(|member| member.peer_listen).context("no such member")?;
+        let join = JoinSettings { addresses: vec![peer.to_string()], ..JoinSettings::default() };
+        self.change_settings(node, |settings| settings.cluster_source = ClusterSource::Join(join));
+        Ok(())
     }
 
     /// Proposes a change of the cluster configuration inside a running node.
@@ -199,6 +231,11 @@ impl World {
     /// A node's data directory.
     pub(crate) fn disk(&self, node: u64) -> PathBuf {
         self.place.join(host(node))
+    }
+
+    /// The copy of a node's data directory that [`World::keep`] has made.
+    pub(crate) fn kept_disk(&self, node: u64) -> PathBuf {
+        backup_path(&self.place, &host(node))
     }
 
     /// A node's region.
@@ -246,6 +283,9 @@ impl World {
     /// Starts nodes with what is on their disks.
     pub(crate) async fn start(&self, nodes: &[u64]) {
         self.note(format!("{nodes:?} start"));
+        for node in nodes {
+            self.processes.borrow_mut().entry(*node).and_modify(|process| process.end = None);
+        }
         self.order(Command::Start(nodes.to_vec())).await;
     }
 
@@ -374,6 +414,8 @@ fn simulate<T: 'static>(setting: Setting, place: &Path, test: Test<T>) -> anyhow
         nodes: Rc::new(nodes.collect::<anyhow::Result<_>>()?),
         processes: Rc::default(),
         retired: Rc::default(),
+        suspects: Rc::default(),
+        settings: Rc::default(),
         target: watch::Sender::default(),
         setting: Rc::new(setting),
     };
@@ -382,10 +424,12 @@ fn simulate<T: 'static>(setting: Setting, place: &Path, test: Test<T>) -> anyhow
         let settings = settings(&plan, spot, place.join(host(spot.node_id)), setting)?;
         // Two nodes' clocks differ by up to a thousandth, which is what leases allow for.
         let millionths = SeededRng::new(setting.seed ^ (spot.node_id << 32)).random_range(-500..=500);
+        let number = spot.node_id;
+        world.settings.borrow_mut().insert(number, settings);
         let world = world.clone();
         sim.host(host(spot.node_id), move || {
             environment::drift(millionths);
-            node(settings.clone(), world.clone())
+            node(number, world.clone())
         });
         if !plan.founders.contains(spot) {
             sim.crash(host(spot.node_id));
@@ -473,97 +517,31 @@ fn crash(sim: &mut Sim<'_>, place: &Path, nodes: &[u64], random: &mut SeededRng)
     Ok(())
 }
 
-async fn node(settings: NodeSettings, world: World) -> turmoil::Result {
-    let (number, health, stop) = (settings.node_id, Rc::new(NodeHealth::default()), Rc::new(Notify::new()));
+async fn node(number: u64, world: World) -> turmoil::Result {
+    let settings = world.settings.borrow().get(&number).cloned().ok_or("a node without settings")?;
+    let health = Rc::new(NodeHealth::default());
+    let stop = Rc::new(Notify::new());
     let process = Process { runtime: Handle::current(), health: Rc::clone(&health), stop: Rc::clone(&stop), end: None };
     if world.processes.borrow_mut().insert(number, process).is_none() {
         world.target.send_modify(|target| target.push((number, settings.listen)));
     }
-    let node = Node::start(settings, &health).await?;
-    let by_itself = tokio::select! {
-        why = node.stopped() => Some(why),
-        () = stop.notified() => None,
-    };
-    let why = match by_itself {
-        Some(why) if !world.retired.borrow().contains(&number) => {
-            return Err(format!("node {number} stopped: {why}").into());
-        }
-        Some(why) => why,
-        None => {
-            node.shutdown().await;
-            "it was stopped".to_owned()
-        }
+    let why = match serve(settings, &health, &stop).await {
+        Ok(()) => "it was stopped".to_owned(),
+        Err(why) if world.retired.borrow().contains(&number) || world.suspects.borrow().contains(&number) => why,
+        Err(why) => return Err(format!("node {number} stopped: {why}").into()),
     };
     world.processes.borrow_mut().entry(number).and_modify(|process| process.end = Some(why));
-    Ok(())
+    // The machine stays up, so the node's last tasks end and its files are closed.
+    std::future::pending().await
 }
 
-/// The addresses and the region of each node.
-fn spots(sim: &Sim<'_>, setting: &Setting) -> anyhow::Result<Vec<Founder>> {
-    let spots = (1..).zip(&setting.regions).map(|(node_id, region)| {
-        let address = sim.lookup(host(node_id));
-        let region = RegionName::parse(region)?;
-        Ok(Founder { node_id, peer: format!("{address}:7401"), api: format!("{address}:7400"), region })
-    });
-    spots.collect()
-}
-
-/// The configuration of the cluster, as from a region file.
-fn plan(spots: &[Founder], setting: &Setting) -> anyhow::Result<RegionFile> {
-    let regions = setting.homes().into_iter().map(RegionName::parse).collect::<Result<Vec<_>, _>>()?;
-    let shape = ClusterShape {
-        region: regions.first().cloned().context("no nodes")?,
-        partitions: PartitionCount::new(setting.partitions).context("no partitions")?,
-        homes: regions.iter().map(RegionName::home).collect(),
-        regions: if regions.len() > 1 { regions } else { Vec::new() },
-        tenants: Some(setting.tenants),
+/// Runs a node until `stop`. Fails with the reason if it does not start, or stops by itself.
+async fn serve(settings: NodeSettings, health: &NodeHealth, stop: &Notify) -> Result<(), String> {
+    let node = Node::start(settings, health).await.map_err(|error| error.to_string())?;
+    let ended = tokio::select! {
+        why = node.stopped() => Err(why),
+        () = stop.notified() => Ok(()),
     };
-    let founders = spots.iter().take(setting.founders).cloned().collect();
-    Ok(RegionFile { cluster_id: "sim".to_owned(), cluster_shape: shape, founders })
-}
-
-fn settings(plan: &RegionFile, spot: &Founder, data_dir: PathBuf, setting: &Setting) -> anyhow::Result<NodeSettings> {
-    let region = spot.region.clone();
-    let origin = if plan.founders.contains(spot) {
-        ClusterSource::RegionFile(RegionFile {
-            cluster_shape: ClusterShape { region, ..plan.cluster_shape.clone() },
-            ..plan.clone()
-        })
-    } else {
-        let addresses = plan.founders.iter().map(|founder| founder.peer.clone()).collect();
-        ClusterSource::Join(JoinSettings { addresses, region: Some(region.to_string()), ..JoinSettings::default() })
-    };
-    Ok(NodeSettings {
-        // Its reports have the counters of the process, which differ between two runs of a seed.
-        console: holdfast::console::ConsoleMode::Off,
-        console_hosts: Vec::new(),
-        issuers: Vec::new(),
-        data_dir,
-        listen: spot.api.parse()?,
-        peer_listen: Some(spot.peer.parse()?),
-        advertise: None,
-        peer_advertise: None,
-        tls: PortTls::off("listen"),
-        peer_tls: PortTls::off("peer_listen"),
-        auth: AuthMode::Off,
-        node_id: spot.node_id,
-        cluster_source: origin,
-        severity: setting.severity,
-        fingerprint_version: None,
-        initial_version: setting.version,
-        on_lost_disk: OnLostDisk::Refuse,
-        max_envelope_body_bytes: 1024 * 1024,
-        max_connections: 1_000,
-        drain: Duration::from_secs(1),
-        min_free_disk_bytes: 0,
-        accept_clock_jump: false,
-        root_keys: if setting.encrypts {
-            root_key('a').parse().map_err(anyhow::Error::msg)?
-        } else {
-            RootKeys::default()
-        },
-        scrub_interval: setting.scrub_interval,
-        block_cache_bytes: 8 * 1024 * 1024,
-        write_buffer_bytes: 16 * 1024 * 1024,
-    })
+    node.shutdown().await;
+    ended
 }

@@ -1,0 +1,196 @@
+//! Nodes on data that they must not run on: older copies, the number of a former member, a cluster that was restored
+//! without them. Where the check of runs cannot help, the invariants of the log and of the streams have to.
+
+use std::fs;
+use std::time::Duration;
+
+use anyhow::ensure;
+use holdfast::node::settings::OnLostDisk;
+use holdfast_client::proto::v1::reserve_response::Outcome;
+use tokio::time::sleep;
+
+use super::mistakes::{OLDER_COPY, SEEN, run_unseen, start_as};
+use super::operator;
+use super::orders::{expect_replayed, order, under_load, uuid};
+use super::regions::{Regions, THREE, run_scenario_in};
+use super::world::{Setting, World};
+use crate::harness;
+use crate::key_calls::{AGREEMENT_TIMEOUT, ReserveCall};
+
+const ONE_REGION: &[&str] = &["eu"; 3];
+
+/// Copies the disks of nodes, then completes an order at node 1, which the copies lack. Returns its key.
+async fn order_after_copy(regions: &Regions, nodes: &[u64]) -> anyhow::Result<[String; 1]> {
+    sleep(SEEN).await;
+    regions.world.keep(nodes).await;
+    let key = uuid();
+    order(regions.at(1)?, &key).await?;
+    sleep(SEEN).await;
+    Ok([key])
+}
+
+/// Cuts the power of nodes and deletes their runs, as if they had run a program that records none.
+async fn erase_runs(world: &World, nodes: &[u64]) -> anyhow::Result<()> {
+    world.crash(nodes).await;
+    Ok(nodes.iter().try_for_each(|node| fs::remove_file(world.disk(*node).join("runs")))?)
+}
+
+#[test]
+fn two_older_copies_form_no_majority() -> anyhow::Result<()> {
+    run_scenario_in(&Setting::new(1, ONE_REGION), 2, async |regions| {
+        let world = &regions.world;
+        let keys = order_after_copy(&regions, &[1, 2]).await?;
+        world.forget(&[1, 2]).await;
+        world.expect_refusal(1);
+        world.expect_refusal(2);
+        world.start(&[1, 2]).await;
+        // Shorter than any periodic query, so only the check at the start can notice them.
+        sleep(Duration::from_millis(50)).await;
+        world.crash(&[3]).await;
+        world.until_refused(1, OLDER_COPY).await?;
+        world.until_refused(2, OLDER_COPY).await?;
+        world.restore(3).await;
+        world.start(&[3]).await;
+        regions.until_all_granted(3).await?;
+        expect_replayed(&regions, &[3], &keys).await
+    })
+}
+
+#[test]
+fn a_copy_that_lacks_only_the_last_order_is_refused() -> anyhow::Result<()> {
+    for node in 1..=3 {
+        run_scenario_in(&Setting::new(1, ONE_REGION), 1, async move |regions| {
+            let world = &regions.world;
+            sleep(SEEN).await;
+            world.keep(&[node]).await;
+            order(regions.at(node)?, &uuid()).await?;
+            world.forget(&[node]).await;
+            world.expect_refusal(node);
+            world.start(&[node]).await;
+            world.until_refused(node, OLDER_COPY).await?;
+            regions.until_all_granted(node % 3 + 1).await
+        })?;
+    }
+    Ok(())
+}
+
+#[test]
+fn a_region_on_an_older_copy_stops_when_it_reaches_the_others() -> anyhow::Result<()> {
+    run_scenario_in(&Setting::new(1, THREE), 1, async |regions| {
+        let world = &regions.world;
+        let keys = order_after_copy(&regions, &[1]).await?;
+        world.forget(&[1]).await;
+        world.expect_refusal(1);
+        run_unseen(world, 1).await;
+        let outcome = ReserveCall::new(&keys[0], 2).send(regions.at(1)?).await;
+        ensure!(!matches!(outcome, Ok(Outcome::Granted(_))), "the copy has granted a completed key");
+        world.links(&[1], turmoil::repair);
+        under_load(&regions, &[2, 3], world.until_refused(1, OLDER_COPY)).await?;
+
+        world.links(&[1], turmoil::partition);
+        world.expect_refusal(1);
+        world.start(&[1]).await;
+        world.until_refused(1, OLDER_COPY).await?;
+        operator::declare_lost(world, 2, "eu").await?;
+        expect_replayed(&regions, &[2, 3], &keys).await
+    })
+}
+
+#[test]
+fn a_region_that_lacks_its_merged_stream_stops() -> anyhow::Result<()> {
+    run_scenario_in(&Setting::new(1, THREE), 2, async |regions| {
+        let world = &regions.world;
+        // The region is to be back before its home fails over.
+        operator::set_home_lease(world, 1, Duration::from_secs(9)).await?;
+        let keys = order_after_copy(&regions, &[1]).await?;
+        world.forget(&[1]).await;
+        erase_runs(world, &[1, 2, 3]).await?;
+        world.expect_refusal(1);
+        world.start(&[1, 2, 3]).await;
+        world.until_refused(1, "all that is merged of its stream").await?;
+        regions.until_all_granted(2).await?;
+        expect_replayed(&regions, &[2, 3], &keys).await
+    })
+}
+
+/// The only node that knows better is cut off, while the copy forms a majority with one that is as far behind.
+#[test]
+fn a_node_keeps_its_committed_entries_from_a_leader_that_lacks_them() -> anyhow::Result<()> {
+    run_scenario_in(&Setting::new(1, ONE_REGION), 2, async |regions| {
+        let world = &regions.world;
+        world.crash(&[3]).await;
+        let keys = order_after_copy(&regions, &[1]).await?;
+        world.links(&[2], turmoil::partition);
+        world.forget(&[1]).await;
+        // Each election raises the term, so the two end with the log that Raft prefers.
+        for _ in 0..2 {
+            world.crash(&[1, 3]).await;
+            world.start(&[1, 3]).await;
+            regions.until_all_granted(3).await?;
+        }
+        world.expect_refusal(1);
+        world.expect_refusal(2);
+        world.links(&[2], turmoil::repair);
+        world.until_refused(1, OLDER_COPY).await?;
+        world.until_refused(2, "a leader has every committed entry").await?;
+        world.crash(&[3]).await;
+        world.restore(2).await;
+        world.start(&[2]).await;
+        regions.until_all_granted(2).await?;
+        expect_replayed(&regions, &[2], &keys).await
+    })
+}
+
+#[test]
+fn the_log_refuses_the_number_of_a_founder_that_no_member_remembers() -> anyhow::Result<()> {
+    run_scenario_in(&Setting { founders: 1, ..Setting::new(1, ONE_REGION) }, 1, async |regions| {
+        let world = &regions.world;
+        operator::replace_node(world, 1, 2).await?;
+        world.stop(2).await?;
+        erase_runs(world, &[2]).await?;
+        world.start(&[2]).await;
+        world.join_at(3, 2)?;
+        start_as(world, 3, 1, "another node has had the number 1").await?;
+        regions.until_all_granted(2).await
+    })
+}
+
+#[test]
+fn members_that_never_met_a_node_refuse_its_number_or_give_it_another() -> anyhow::Result<()> {
+    run_scenario_in(&Setting { founders: 1, ..Setting::new(1, ONE_REGION) }, 1, async |regions| {
+        let world = &regions.world;
+        operator::replace_node(world, 1, 2).await?;
+        world.join_at(3, 2)?;
+        operator::replace_node(world, 2, 3).await?;
+        fs::remove_dir_all(world.disk(1))?;
+        world.join_at(1, 3)?;
+        start_as(world, 1, 1, "a former member has had the number 1").await?;
+
+        world.change_settings(1, |settings| settings.on_lost_disk = OnLostDisk::Rejoin);
+        world.start(&[1]).await;
+        harness::until("it joins as node 1001", AGREEMENT_TIMEOUT, async || {
+            Ok(world.running(3).filter(|region| region.topology().nodes.contains_key(&1_001)).map(drop))
+        })
+        .await
+    })
+}
+
+#[test]
+fn former_nodes_do_not_run_beside_a_restored_one() -> anyhow::Result<()> {
+    for shape in [ONE_REGION, THREE] {
+        run_scenario_in(&Setting::new(1, shape), 1, async |regions| {
+            let world = &regions.world;
+            sleep(SEEN).await;
+            world.crash(&[1, 3]).await;
+            world.expect_refusal(2);
+            world.restore(3).await;
+            world.start(&[3]).await;
+            world.until_refused(2, "restored without this node").await?;
+            world.expect_refusal(1);
+            world.start(&[1]).await;
+            world.until_refused(1, "restored without this node").await?;
+            regions.until_all_granted(3).await
+        })?;
+    }
+    Ok(())
+}
