@@ -78,6 +78,28 @@ groups:
           description: "It stays stopped until the node is started again. `holdfast ctl status` says why; see docs/operations."
           runbook_url: https://holdfast.example/docs/operations/stopped-partition.md
 
+      - alert: HoldfastOutdatedNode
+        expr: >-
+          increase(holdfast_hazards_total{kind="outdated_node"}[1h]) > 0
+          or holdfast_hazards_total{kind="outdated_node"} > 0 unless holdfast_hazards_total offset 1h
+        labels:
+          severity: page
+        annotations:
+          summary: "{{ $labels.instance }} has met a node that was started on outdated data"
+          description: "Its log names that node. Keys that were granted from such data may have been executed twice."
+          runbook_url: https://holdfast.example/docs/operations/outdated-data.md
+
+      - alert: HoldfastInvariantBroken
+        expr: >-
+          increase(holdfast_hazards_total{kind="broken_invariant"}[1h]) > 0
+          or holdfast_hazards_total{kind="broken_invariant"} > 0 unless holdfast_hazards_total offset 1h
+        labels:
+          severity: page
+        annotations:
+          summary: "{{ $labels.instance }} has found a state that the rules exclude"
+          description: "A call has failed or a partition has stopped, to prevent a wrong answer. The log names the invariant."
+          runbook_url: https://holdfast.example/docs/operations/stopped-partition.md#broken-invariants
+
       - alert: HoldfastLeaderCutOff
         # It leads in name only: a majority last acknowledged it longer ago than an election takes.
         expr: holdfast_raft_quorum_ack_age_seconds > 5

@@ -359,3 +359,32 @@ tests:
               summary: eu-2 has not scrubbed its files for 20 hours
               description: "Erased and expired responses will stay in its files for over 24 hours. Its log has the reason."
               runbook_url: https://holdfast.example/docs/operations/full-disk.md#a-scrub-is-overdue
+
+  - name: one hazard before the first scrape, one later, and a node without any
+    interval: 1m
+    input_series:
+      - series: holdfast_hazards_total{instance="eu-1", kind="outdated_node"}
+        values: 1x100
+      - series: holdfast_hazards_total{instance="eu-1", kind="broken_invariant"}
+        values: 0x10 1x90
+      - series: holdfast_hazards_total{instance="eu-2", kind="outdated_node"}
+        values: 0x100
+    alert_rule_test:
+      - alertname: HoldfastOutdatedNode
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: { severity: page, instance: eu-1, kind: outdated_node }
+            exp_annotations:
+              summary: eu-1 has met a node that was started on outdated data
+              description: "Its log names that node. Keys that were granted from such data may have been executed twice."
+              runbook_url: https://holdfast.example/docs/operations/outdated-data.md
+      - { alertname: HoldfastOutdatedNode, eval_time: 90m, exp_alerts: [] }
+      - alertname: HoldfastInvariantBroken
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: { severity: page, instance: eu-1, kind: broken_invariant }
+            exp_annotations:
+              summary: eu-1 has found a state that the rules exclude
+              description: "A call has failed or a partition has stopped, to prevent a wrong answer. The log names the invariant."
+              runbook_url: https://holdfast.example/docs/operations/stopped-partition.md#broken-invariants
+      - { alertname: HoldfastInvariantBroken, eval_time: 90m, exp_alerts: [] }
