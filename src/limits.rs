@@ -118,6 +118,8 @@ pub const MAX_WAIT_MS: u32 = 60_000;
 pub const MAX_KEY_TIME_AHEAD_MS: u64 = 24 * 3_600_000;
 /// How far a clock may be ahead of log time before an operator has to accept it, in milliseconds.
 pub const MAX_CLOCK_JUMP_MS: u64 = 3_600_000;
+/// Accepted jumps that a group stores with every write. Further ones extend the last, which keeps records longer.
+pub const MAX_CLOCK_JUMPS: usize = 32;
 
 /// Bytes of a policy's name. It begins every message about the policy.
 pub const MAX_POLICY_NAME_BYTES: usize = 64;

@@ -60,6 +60,8 @@ pub enum LogOperation {
     AcceptClock {
         /// Up to this clock reading, in milliseconds since the Unix epoch.
         up_to_unix_ms: u64,
+        /// The skipped time does not count toward the deadlines that are set. `false` before version 13 of the cluster.
+        delays_expiry: bool,
         /// Who accepts it, and why. `None` in entries from before the audit existed.
         signature: Option<cluster_config::Signature>,
     },
@@ -171,9 +173,9 @@ impl LogOperation {
         match self {
             Self::Sweep { .. } | Self::Global(_) | Self::CopyConfig(_) | Self::Traffic(_) | Self::Rewrite(_) => true,
             Self::Registration(command) => matches!(**command, RegistrationCommand::Discard { .. }),
+            Self::AcceptClock { delays_expiry, .. } => *delays_expiry,
             Self::Key(_)
             | Self::Tick
-            | Self::AcceptClock { .. }
             | Self::Open { .. }
             | Self::RotateClusterKey { .. }
             | Self::Config(_)
@@ -285,9 +287,13 @@ pub fn operation_to(operation: &LogOperation) -> pb::Operation {
                 settled: settled.iter().map(settled_to).collect(),
             }),
             LogOperation::Tick => To::Tick(pb::Tick {}),
-            LogOperation::AcceptClock { up_to_unix_ms, signature } => {
+            LogOperation::AcceptClock { up_to_unix_ms, delays_expiry, signature } => {
                 let signature = signature.as_ref().map(signature_to);
-                To::AcceptClock(pb::AcceptClock { up_to_unix_ms: *up_to_unix_ms, signature })
+                To::AcceptClock(pb::AcceptClock {
+                    up_to_unix_ms: *up_to_unix_ms,
+                    delays_expiry: *delays_expiry,
+                    signature,
+                })
             }
             LogOperation::Open { home, epoch, incarnation, hides_until } => To::Open(pb::Open {
                 home: home.as_str().to_owned(),
@@ -352,6 +358,7 @@ fn operation_with(operation: pb::Operation, names: &mut NameCache) -> Result<Log
         From::Tick(_) => LogOperation::Tick,
         From::AcceptClock(accept) => LogOperation::AcceptClock {
             up_to_unix_ms: accept.up_to_unix_ms,
+            delays_expiry: accept.delays_expiry,
             signature: accept.signature.map(signature_from),
         },
         From::Open(open) => LogOperation::Open {

@@ -416,7 +416,7 @@ impl Group {
     #[must_use]
     pub fn past_epochs(&self, home: &HomeId, mint: Epoch) -> EarlierEpochs {
         let state = self.state();
-        state.home(home).earlier_epochs(mint, state.log_time)
+        state.home(home).earlier_epochs(mint, state.expiry_time())
     }
 
     /// The reply that a command would get now: see [`StateReader::preview`].

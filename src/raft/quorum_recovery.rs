@@ -282,7 +282,7 @@ mod tests {
         };
         assert_eq!(after(DAY_MS + 60_000, vec![LogOperation::Tick]), DAY_MS + 60_000);
         assert_eq!(after(3 * DAY_MS, vec![LogOperation::Tick]), DAY_MS + 60_000, "no operator has accepted the jump");
-        let accept = LogOperation::AcceptClock { up_to_unix_ms: 3 * DAY_MS, signature: None };
+        let accept = LogOperation::AcceptClock { up_to_unix_ms: 3 * DAY_MS, delays_expiry: false, signature: None };
         assert_eq!(after(3 * DAY_MS, vec![accept]), 3 * DAY_MS);
         assert_eq!(after(DAY_MS, vec![LogOperation::Tick]), 3 * DAY_MS, "it never goes back");
     }

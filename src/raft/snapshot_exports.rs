@@ -50,7 +50,7 @@ pub(super) struct OutgoingSnapshot {
 }
 
 enum ExportStage {
-    Pinned(PinnedState),
+    Pinned(Box<PinnedState>),
     Written(Arc<Export>),
     Failed(StoreError),
 }
@@ -169,7 +169,7 @@ impl SnapshotExports {
             meta: Meta { last_log_id, last_membership },
             id: format!("{}-{}-{}", last.leader_id.term, last.index, clock::wall_unix_ms()),
             exports: Arc::downgrade(self),
-            stage: Mutex::new(ExportStage::Pinned(pinned)),
+            stage: Mutex::new(ExportStage::Pinned(Box::new(pinned))),
             cancelled: Arc::default(),
         });
         self.lock_retained().newest = Arc::downgrade(&outgoing);

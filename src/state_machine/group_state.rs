@@ -12,6 +12,7 @@ use crate::codec::token::ClusterKey;
 use crate::codec::{CodecError, FORMAT, pb, wire};
 use crate::ids::HomeId;
 use crate::multi_region::Home;
+use crate::state_machine::clock_jumps::ClockJumps;
 use crate::state_machine::regional_home::RegionalHome;
 use crate::time::LogTime;
 
@@ -28,6 +29,8 @@ pub struct GroupState {
     pub clock_held: bool,
     /// The clock reading up to which an operator accepted a jump, in milliseconds since the Unix epoch.
     pub(super) accepted_clock_unix_ms: u64,
+    /// The accepted jumps, which delay expiry.
+    pub(super) clock_jumps: ClockJumps,
     /// The homes in a regional log.
     pub homes: Arc<BTreeMap<HomeId, RegionalHome>>,
     /// The cluster keys, the current one first. Only partition 0 has any.
@@ -56,6 +59,25 @@ impl GroupState {
     #[must_use]
     pub fn position(&self) -> u64 {
         self.applied.map_or(0, |id| id.index)
+    }
+
+    /// The time by which records expire and lost epochs stop hiding keys, at the log time `now`. It is behind that for a
+    /// while after an accepted jump of the clock.
+    #[must_use]
+    pub fn expiry_time_at(&self, now: LogTime) -> LogTime {
+        self.clock_jumps.expiry_time(now)
+    }
+
+    /// [`GroupState::expiry_time_at`] the applied log time.
+    #[must_use]
+    pub fn expiry_time(&self) -> LogTime {
+        self.expiry_time_at(self.log_time)
+    }
+
+    /// The last time at which a restore or a lost epoch may hide a key.
+    pub(super) fn hides_until(&self) -> LogTime {
+        let lost = self.global_homes.values().flat_map(|home| &home.ended).filter_map(|ended| ended.hides_until());
+        lost.chain(self.homes.values().map(|home| home.hides_until)).max().unwrap_or_default()
     }
 
     /// Changes a home of a global group. `received_at` is when this process received the entry that changed it.
@@ -152,6 +174,9 @@ impl GroupState {
         // Likewise the index of unfinished keys.
         wire::number(to, 11, 1);
         wire::number(to, 12, self.vote_floor);
+        for jump in &self.clock_jumps.0 {
+            wire::message(to, 13, jump);
+        }
     }
 
     /// Reads the stored message, which has neither the cluster configuration nor the homes of a global group.
@@ -167,6 +192,7 @@ impl GroupState {
             founders: message.spanning.into(),
             next_audit: message.next_audit,
             vote_floor: message.vote_floor,
+            clock_jumps: ClockJumps(message.clock_jumps),
             ..Self::default()
         })
     }
@@ -273,6 +299,7 @@ mod tests {
             spanning: nodes,
             unfinished_indexed: true,
             vote_floor: 70,
+            clock_jumps: vec![pb::ClockJump { skipped_ms: 8, last_deadline_unix_ms: 9 }],
         }
     }
 

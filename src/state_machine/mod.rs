@@ -7,7 +7,7 @@
 //!
 //! | files | subject |
 //! |---|---|
-//! | `key_operations`, `sweep` | commands on keys, imports; removal of expired records |
+//! | `key_operations`, `sweep`, `clock_jumps` | commands on keys, imports; removal of expired records, and its delay after a jump of the clock |
 //! | `rewrites` | encrypts or erases stored payloads |
 //! | `votes` | votes on registered keys, and the check of their grants |
 //! | `config_operations`, `global_operations` | cluster configuration, audit and traffic; commands of a global group |
@@ -21,6 +21,7 @@
 //! Deliberately absent: consensus. `raft` says which entries are committed, and when they may be written.
 
 mod apply_hooks;
+mod clock_jumps;
 mod config_operations;
 mod global_operations;
 mod group_state;
@@ -206,10 +207,15 @@ impl StateMachine {
             LogOperation::Key(operation) => return self.apply_key(operation, decide),
             LogOperation::Sweep { limit, from, settled } => return self.apply_sweep(*limit, *from, settled),
             LogOperation::Tick => {}
-            LogOperation::AcceptClock { up_to_unix_ms, signature } => {
+            LogOperation::AcceptClock { up_to_unix_ms, delays_expiry, signature } => {
+                let up_to = LogTime::from_unix_ms(*up_to_unix_ms);
+                if *delays_expiry {
+                    let last_deadline = self.last_deadline()?;
+                    self.state.clock_jumps.add(self.state.log_time, up_to, last_deadline);
+                }
                 let accepted = self.state.accepted_clock_unix_ms.max(*up_to_unix_ms);
                 self.state.accepted_clock_unix_ms = accepted;
-                self.state.log_time = self.state.log_time.max(LogTime::from_unix_ms(*up_to_unix_ms));
+                self.state.log_time = self.state.log_time.max(up_to);
                 self.state.clock_held = false;
                 let target = format!("log time {accepted}");
                 self.audit(signature.as_ref(), AuditAction::AcceptClock, target, String::new());

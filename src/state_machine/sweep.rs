@@ -26,7 +26,7 @@ impl StateMachine {
             return Ok(OperationReply::Swept { removed: 0, took: Duration::ZERO });
         }
         let begun = clock::monotonic();
-        let now = self.state.log_time;
+        let now = self.state.expiry_time();
         let due = self.store.expired(from, now, usize::try_from(limit).unwrap_or(usize::MAX))?;
         let is_full = due.len() == usize::try_from(limit).unwrap_or(usize::MAX);
         let (mut last, mut is_blocked) = (None, false);
@@ -69,6 +69,16 @@ impl StateMachine {
             self.reader.set_sweep_position(if is_passed { last.plus_ms(1) } else { last });
         }
         Ok(OperationReply::Swept { removed, took: clock::monotonic().since(begun) })
+    }
+
+    /// A log time by which every written record has expired, and no lost epoch hides a key any more.
+    pub(super) fn last_deadline(&self) -> Result<LogTime, StoreError> {
+        let now = self.state.log_time;
+        let mut ahead_ms = limits::MAX_CLOCK_JUMP_MS;
+        while !self.store.expired(now.plus_ms(ahead_ms), LogTime::from_unix_ms(u64::MAX), 1)?.is_empty() {
+            ahead_ms = ahead_ms.saturating_add(ahead_ms / 4);
+        }
+        Ok(now.plus_ms(ahead_ms).max(self.state.hides_until()))
     }
 
     /// Whether the last mutations of a key are not replicated to all regions yet.

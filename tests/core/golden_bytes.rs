@@ -332,6 +332,8 @@ fn every_file_is_read() {
         "log-segment-v1.hex",
         "batch-v1-bounds.hex",
         "batch-v1-claims.hex",
+        "batch-v1-clock-jump.hex",
+        "state-v1-clock-jump.hex",
         "batch-v1-control-2.hex",
         "batch-v1-control-3.hex",
         "batch-v1-control.hex",

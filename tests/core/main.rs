@@ -16,6 +16,7 @@
 
 mod coverage;
 mod golden_bytes;
+mod golden_clock_jumps;
 mod golden_protection;
 mod golden_registration;
 mod golden_runs;

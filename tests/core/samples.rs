@@ -257,7 +257,7 @@ pub(crate) fn full_batch() -> Batch {
             on_key(CommandKind::Void { token: token(10) }, b""),
             LogOperation::Sweep { limit: 512, from: LogTime::default(), settled: Vec::new() },
             LogOperation::Tick,
-            LogOperation::AcceptClock { up_to_unix_ms: AT + 3_600_001, signature: None },
+            LogOperation::AcceptClock { up_to_unix_ms: AT + 3_600_001, delays_expiry: false, signature: None },
             LogOperation::Open { home: home(), epoch: Epoch(4), incarnation: 2, hides_until: LogTime::default() },
             LogOperation::RotateClusterKey { key_id: 2, secret: [0x5e; 32], signature: None },
         ],
@@ -350,6 +350,7 @@ pub(crate) fn group_state() -> pb::GroupState {
         unfinished_indexed: false,
         spanning: Vec::new(),
         vote_floor: 0,
+        clock_jumps: Vec::new(),
     }
 }
 
@@ -414,7 +415,11 @@ pub(crate) fn control_batch(limits: LimitChanges) -> Batch {
     ];
     let signed = |kind| LogOperation::Config(Box::new(cluster_config::ConfigCommand { signature: signature(), kind }));
     let mut operations: Vec<LogOperation> = kinds.into_iter().map(signed).collect();
-    operations.push(LogOperation::AcceptClock { up_to_unix_ms: AT, signature: Some(signature()) });
+    operations.push(LogOperation::AcceptClock {
+        up_to_unix_ms: AT,
+        delays_expiry: false,
+        signature: Some(signature()),
+    });
     operations.push(LogOperation::RotateClusterKey { key_id: 3, secret: [0x5f; 32], signature: Some(signature()) });
     Batch { clock_unix_ms: AT, operations }
 }

@@ -117,8 +117,8 @@ pub(super) fn clock_form(visit: &Visit<'_>) -> Result<Form, Refusal> {
             ("Held in", cell(counted(held.len(), "partition"))),
         ]))
         p {
-            "Log time will jump ahead by " (duration(jump_ms)) ", and records whose retention ends meanwhile will be removed. "
-            "If the clock is wrong, late retries of them will run a second time. " (runbook_link("held-clock", "Runbook"))
+            "Log time will jump ahead by " (duration(jump_ms)) ", and never goes back. Before version 13 of the cluster, "
+            "records lose that much of their retention, and retries of them may run a second time. " (runbook_link("held-clock", "Runbook"))
         }
     };
     Ok(Form {

@@ -1,6 +1,6 @@
 //! Reads this node's status, rotates the cluster key, and accepts a jump of the clock.
 
-use crate::clock::{self, Monotonic};
+use crate::clock::Monotonic;
 use crate::cluster_config::Signature;
 use crate::codec::batch::LogOperation;
 use crate::ids::PartitionId;
@@ -89,11 +89,10 @@ impl NodeAdmin<'_> {
         let partition =
             self.region.partitions.get(usize::from(partition.0)).ok_or_else(|| unexpected_reply(&partition))?;
         let _leader = partition.wait_for_leader(until).await?;
-        let (up_to_unix_ms, signature) = (clock::wall_unix_ms(), Some(signature.clone()));
-        partition.propose(LogOperation::AcceptClock { up_to_unix_ms, signature }).await?;
-        if let Some(global) = self.region.global.as_ref().filter(|_| !self.region.is_single_region()) {
-            let accept = LogOperation::AcceptClock { up_to_unix_ms, signature: None };
-            let accepted = global.propose(partition.id(), Some(accept), until).await;
+        partition.propose(partition.accept_clock(Some(signature.clone()))?).await?;
+        if let Some(view) = partition.global_view.as_ref().filter(|_| !self.region.is_single_region()) {
+            let accept = partition.accept_clock(None).map_err(Failure::into_indefinite)?;
+            let accepted = view.global.propose(partition.id(), Some(accept), until).await;
             accepted.map_err(|error| from_propose_error(error).into_indefinite())?;
         }
         Ok(partition.group.state().log_time)

@@ -133,7 +133,7 @@ impl HomeController {
         let known = self.global_view.replica.home(&self.home);
         let own = self.partition.group.regional_home(&self.home);
         let me = &self.global_view.own_region;
-        let now = self.global_view.replica.group().state().log_time;
+        let now = self.global_view.replica.group().state().expiry_time();
         let is_asked = known.as_ref().is_some_and(|known| known.acting == *me && self.next_epoch(known).is_some());
         let config = self.global_view.global.cluster_config();
         let regions = &config.regions;
@@ -360,7 +360,7 @@ impl HomeController {
         }
         round.resume_at = None;
         let (global, region) = (self.global_view.replica.group(), &self.partition.group);
-        let now = global.state().log_time;
+        let now = global.state().expiry_time();
         let limit = usize::try_from(limits::MAX_RECORDS_PER_SWEEP).unwrap_or(usize::MAX);
         let due = global.store().expired(round.from, now, limit).map_err(read_error)?;
         let Some((last, _)) = due.last().cloned() else {

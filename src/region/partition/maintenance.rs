@@ -106,13 +106,16 @@ async fn maintain_as_leader(
     let held_view = partition.global_view.as_ref().filter(|view| view.replica.group().state().clock_held);
     if state.clock_held || held_view.is_some() {
         if accept_clock_jump {
-            let accept = || LogOperation::AcceptClock { up_to_unix_ms: clock::wall_unix_ms(), signature: None };
-            if state.clock_held {
-                propose(partition, accept()).await;
+            if state.clock_held
+                && let Ok(accept) = partition.accept_clock(None)
+            {
+                propose(partition, accept).await;
             }
-            if let Some(view) = held_view {
+            if let Some(view) = held_view
+                && let Ok(accept) = partition.accept_clock(None)
+            {
                 let until = clock::monotonic().plus(IDLE_INTERVAL);
-                if let Err(error) = view.global.propose(partition.id(), Some(accept()), until).await {
+                if let Err(error) = view.global.propose(partition.id(), Some(accept), until).await {
                     tracing::debug!(partition = %partition.id(), %error, "the global group did not accept the clock");
                 }
             }
@@ -149,6 +152,7 @@ pub(crate) async fn sweep(partition: &Partition, settled: &[(HomeId, Epoch)], lo
     let clock_ms = clock::wall_unix_ms();
     let trusted = clock_ms.saturating_sub(log_time_unix_ms) <= limits::MAX_CLOCK_JUMP_MS;
     let now = LogTime::from_unix_ms(if trusted { clock_ms.max(log_time_unix_ms) } else { log_time_unix_ms });
+    let now = partition.group.state().expiry_time_at(now);
     let end = clock::monotonic().plus(SWEEP_BUDGET);
     // Where the last sweep removed nothing, and how many records it read.
     let (mut limit, mut none_at) = (MIN_SWEPT, None);

@@ -10,7 +10,7 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 use crate::clock::{self, Monotonic};
-use crate::cluster_config::{ConfigCommand, ConfigReply};
+use crate::cluster_config::{ConfigCommand, ConfigReply, Signature};
 use crate::codec::batch::LogOperation;
 use crate::ids::{Epoch, HomeId, PartitionCount, PartitionId, RecordKey};
 use crate::multi_region::route::{Deployment, NodeRole};
@@ -20,7 +20,7 @@ use crate::region::calls::KeyLocation;
 use crate::region::config::home_resolver::HomeResolver;
 use crate::region::config::vault_cache::VaultCache;
 use crate::region::failure::{
-    Cause, Failure, config_being_copied, from_propose_error, storage_failure, unexpected_reply,
+    Cause, Failure, LONGEST_RETRY, config_being_copied, from_propose_error, storage_failure, unexpected_reply,
 };
 use crate::region::leader::{LeaderSlot, PartitionLeader};
 use crate::region::partition::global_view::GlobalView;
@@ -178,5 +178,14 @@ impl Partition {
     pub(crate) async fn propose(&self, operation: LogOperation) -> Result<OperationReply, Failure> {
         self.check_running()?;
         self.group.propose(operation).await.map_err(from_propose_error)
+    }
+
+    /// The operation that lets log time follow this node's clock. Fails while the version of the cluster is not known.
+    pub(crate) fn accept_clock(&self, signature: Option<Signature>) -> Result<LogOperation, Failure> {
+        if !self.homes.is_recovered() {
+            return Err(Cause::other("this node is still applying its log: retry", LONGEST_RETRY).definite());
+        }
+        let delays_expiry = self.homes.cluster_config().version.has_clock_jumps();
+        Ok(LogOperation::AcceptClock { up_to_unix_ms: clock::wall_unix_ms(), delays_expiry, signature })
     }
 }

@@ -48,7 +48,11 @@ async fn upgrade(node: &Fixture) {
 async fn skip_days(node: &Fixture, days: u32) -> Day {
     let day = Day(Day::of(first(node).group.state().log_time.unix_ms()).0 + days);
     first(node)
-        .propose(LogOperation::AcceptClock { up_to_unix_ms: day.start_unix_ms(), signature: None })
+        .propose(LogOperation::AcceptClock {
+            up_to_unix_ms: day.start_unix_ms(),
+            delays_expiry: false,
+            signature: None,
+        })
         .await
         .unwrap();
     day

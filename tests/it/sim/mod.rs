@@ -6,7 +6,7 @@
 //! | `environment`, `disk`, `world`, `node_settings`, `trace` | time, randomness and syncs; power cuts; hosts, and the test among them; packets and logs |
 //! | `regions`, `operator` | what a scenario asks of a cluster, and does to it |
 //! | `workload`, `orders`, `services` | three loads: every call of the API at random; new orders that must succeed; services that fail |
-//! | `leases`, `unknown_outcomes`, `quotas`, `nodes`, `queries` | scenarios, mostly of one region |
+//! | `leases`, `unknown_outcomes`, `quotas`, `nodes`, `queries`, `held_clock` | scenarios, mostly of one region |
 //! | `scenarios`, `failover`, `hidden_keys`, `local_grants`, `registration`, `bursts`, `growth`, `erasure` | scenarios of several regions |
 //! | `outdated_data`, `mistakes` | older copies of disks and reused numbers: scenarios, and at random after the faults of a seed |
 //! | `liveness`, `timers`, `recovery` | partial faults that are never repaired; the duration of a failover; restores |
@@ -20,6 +20,7 @@ mod erasure;
 mod failover;
 mod fault_schedule;
 mod growth;
+mod held_clock;
 mod hidden_keys;
 mod leases;
 mod liveness;
