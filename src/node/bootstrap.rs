@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::cluster_config::state::AllowedTenants;
+use crate::codec::pb::KnownNode;
 use crate::node::region_bootstrap::reports_region_removed;
 use crate::node::settings::Founder;
 use crate::node::{NodeError, hello};
@@ -144,6 +145,9 @@ pub(super) async fn check_all_regions(peers: &Peers, founders: &[Founder]) -> Re
         match known {
             Some(known) if known.disk != me.disk => return Err(NodeError::Refused(lost_data_directory(me.node_id))),
             Some(_) => return Ok(()),
+            None if answers.values().any(|answer| exists_without(me, answer)) => {
+                return Err(NodeError::Refused(lost_data_directory(me.node_id)));
+            }
             None if answers.len().saturating_add(1) >= founders.len() => return Ok(()),
             None => {}
         }
@@ -152,6 +156,13 @@ pub(super) async fn check_all_regions(peers: &Peers, founders: &[Founder]) -> Re
         tracing::info!(?silent, "waiting for these nodes to create the cluster");
         tokio::time::sleep(QUERY_PERIOD).await;
     }
+}
+
+/// Whether a reply that does not list this founder as a member shows that the cluster exists: it has other members, or
+/// remembers another data directory under the number. A node that is still starting knows only the latter.
+fn exists_without(me: &Node, reply: &HelloReply) -> bool {
+    let had_number = |known: &KnownNode| known.node_id == me.node_id && known.disk != me.disk;
+    !reply.global_members.is_empty() || reply.known_nodes.iter().any(had_number)
 }
 
 /// Creates the global groups, once: the first node of the cluster does, when the nodes of all regions have replied. If
@@ -306,6 +317,15 @@ mod tests {
         }
         let removed = decide(&node(2, "d2"), &founders(), &BTreeMap::from([made(1, &without_two)]));
         assert!(matches!(removed, BootstrapStep::Refuse(why) if why.contains("--join")));
+    }
+
+    #[test]
+    fn a_wiped_founder_is_not_new_to_a_starting_node_or_after_its_replacement() {
+        let me = node(1, "new");
+        let knows = |disk| HelloReply { known_nodes: vec![(&node(1, disk)).into()], ..made(2, &[]).1 };
+        assert!(exists_without(&me, &knows("old")));
+        assert!(exists_without(&me, &HelloReply { global_members: vec![node(2, "d2")], ..made(2, &[]).1 }));
+        assert!(!exists_without(&me, &knows("new")) && !exists_without(&me, &made(2, &[]).1), "it is being created");
     }
 
     #[test]

@@ -8,7 +8,7 @@ use tokio::time::timeout;
 use tonic::Status;
 use tonic::metadata::{MetadataMap, MetadataValue};
 
-use super::{CallerRefused, Client, Peers, RunMismatch};
+use super::{CallerRefused, Client, Peers, RunMismatch, TO_HEADER};
 use crate::codec::pb::RunMark;
 use crate::peer_proto::v1::{HelloReply, HelloRequest, Introduction, Node};
 use crate::telemetry::metrics::{self, Hazard};
@@ -49,6 +49,10 @@ impl Peers {
     #[must_use]
     pub fn introduce(&self, metadata: &MetadataMap, reply: HelloReply) -> HelloReply {
         let Ok((_, disk)) = self.identify_caller(metadata) else {
+            let meant = metadata.get(TO_HEADER).and_then(|to| to.to_str().ok()?.split_once('/'));
+            if let Some((_, disk)) = meant.filter(|(number, _)| number.parse() == Ok(self.me.node_id)) {
+                self.runs.check_predecessor(self.me.node_id, disk);
+            }
             return HelloReply { known_nodes: self.runs.known_nodes(), ..reply };
         };
         let _refused = self.check_caller(metadata);

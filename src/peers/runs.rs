@@ -206,6 +206,18 @@ impl RunTracker {
         !state.nodes.contains_key(&node.disk) && state.nodes.values().any(|known| known.node_id == node.node_id)
     }
 
+    /// Refuses this directory if it is new, knows no other node, and a call names another directory under this node's
+    /// number. The only founder of a cluster asks no one before it creates one, also if it has merely lost its volume.
+    pub(super) fn check_predecessor(&self, node_id: u64, meant_disk: &str) {
+        let state = self.state();
+        if !meant_disk.is_empty() && meant_disk != state.disk && state.runs.len() == 1 && state.nodes.is_empty() {
+            self.refuse(format!(
+                "node {node_id} lost its data directory: a running cluster knows it with another one. Mount its volume, or \
+                 start it with a new node_id and --join (docs/operations/lost-disk.md)"
+            ));
+        }
+    }
+
     /// Refuses this directory if a restore has left it behind. `theirs` are the nodes that a stranger knows, which has
     /// replied at the address `peer` of a member.
     pub(super) fn check_restore(&self, peer: &str, theirs: &[KnownNode]) {

@@ -56,17 +56,26 @@ pub(super) async fn finish_upgrade(world: &World, node: u64) -> anyhow::Result<(
 
 /// Starts a spare node, lets it take the place of a member of its region, and switches that one off.
 pub(super) async fn replace_node(world: &World, old: u64, new: u64) -> anyhow::Result<()> {
-    world.start(&[new]).await;
-    world.employ(new);
     world.retire(old);
-    let request = api::ChangeMembersRequest { promote_node_id: new, remove_node_id: old, signature: signature() };
-    harness::until("the node is replaced", CHANGED, async || {
-        sleep(PAUSE).await;
-        Ok(admin(world, new)?.change_members(request.clone()).await.ok())
-    })
-    .await?;
+    add_voter(world, new, Some(old)).await?;
     world.crash(&[old]).await;
     Ok(())
+}
+
+/// Starts a spare node and makes it a voter, beside the others or in place of `old`.
+pub(super) async fn add_voter(world: &World, new: u64, old: Option<u64>) -> anyhow::Result<()> {
+    world.start(&[new]).await;
+    world.employ(new);
+    let request = api::ChangeMembersRequest {
+        promote_node_id: new,
+        remove_node_id: old.unwrap_or_default(),
+        signature: signature(),
+    };
+    harness::until("the node is a voter", CHANGED, async || {
+        sleep(PAUSE).await;
+        Ok(admin(world, new)?.change_members(request.clone()).await.ok().map(drop))
+    })
+    .await
 }
 
 /// Adds a region with the nodes that the setting has for it, or returns a founding one to service. Returns the nodes

@@ -176,6 +176,19 @@ fn members_that_never_met_a_node_refuse_its_number_or_give_it_another() -> anyho
 }
 
 #[test]
+fn the_only_founder_of_a_grown_region_runs_no_second_cluster_on_an_empty_disk() -> anyhow::Result<()> {
+    run_scenario_in(&Setting { founders: 1, ..Setting::new(1, ONE_REGION) }, 1, async |regions| {
+        let world = &regions.world;
+        operator::add_voter(world, 2, None).await?;
+        operator::add_voter(world, 3, None).await?;
+        world.crash(&[1]).await;
+        fs::remove_dir_all(world.disk(1))?;
+        start_as(world, 1, 1, "lost its data directory").await?;
+        regions.until_all_granted(2).await
+    })
+}
+
+#[test]
 fn former_nodes_do_not_run_beside_a_restored_one() -> anyhow::Result<()> {
     for shape in [ONE_REGION, THREE] {
         run_scenario_in(&Setting::new(1, shape), 1, async |regions| {
