@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 
 use chrono::{DateTime, NaiveDateTime};
 
+use super::{MANIFEST, Manifest};
 use crate::clock;
 
 /// The name of a backup, with the time at which it began.
@@ -59,7 +60,7 @@ impl BackupFolder {
     }
 
     /// Gives the unfinished backup its name, and removes the oldest others, so that `keep` are left. Files with other
-    /// names stay. Returns the path, and the number of removed files.
+    /// names stay, and so do the backups of other clusters. Returns the path, and the number of removed files.
     ///
     /// # Errors
     /// If the disk fails.
@@ -71,6 +72,8 @@ impl BackupFolder {
         let mut others = self.names()?;
         // The new one is kept also if the clock was set back.
         others.retain(|other| *other != name && NaiveDateTime::parse_from_str(other, NAME).is_ok());
+        let cluster = cluster_of(&self.path.join(&name));
+        others.retain(|other| cluster_of(&self.path.join(other)).is_none_or(|of| Some(of) == cluster));
         others.sort_unstable();
         others.truncate(others.len().saturating_sub(keep.saturating_sub(1)));
         others.iter().try_for_each(|old| fs::remove_file(self.path.join(old)))?;
@@ -80,6 +83,14 @@ impl BackupFolder {
     fn names(&self) -> io::Result<Vec<String>> {
         fs::read_dir(&self.path)?.map(|entry| Ok(entry?.file_name().into_string().unwrap_or_default())).collect()
     }
+}
+
+/// The cluster of a backup, if its manifest can be read. The other files are skipped.
+fn cluster_of(backup: &Path) -> Option<String> {
+    let mut archive = tar::Archive::new(File::open(backup).ok()?);
+    let mut entries = archive.entries_with_seek().ok()?.map_while(Result::ok);
+    let manifest = entries.find(|entry| *entry.path_bytes() == *MANIFEST.as_bytes())?;
+    serde_json::from_reader(io::BufReader::new(manifest)).ok().map(|manifest: Manifest| manifest.cluster_id)
 }
 
 impl Drop for BackupFolder {
@@ -115,6 +126,26 @@ mod tests {
         let kept =
             ["holdfast-19700101T010000.000Z.tar", "holdfast-19700101T070000.000Z.tar", "holdfast-before-upgrade.tar"];
         assert_eq!(names(place.path()), kept);
+    }
+
+    #[test]
+    fn backups_of_another_cluster_stay() {
+        let place = tempfile::tempdir().unwrap();
+        let removed = [(1, "a"), (2, "b"), (3, "b")].map(|(created_unix_ms, cluster_id)| {
+            let manifest = serde_json::json!({
+                "format": 1, "program": "", "cluster_id": cluster_id, "region": "eu", "node_id": 1,
+                "created_unix_ms": created_unix_ms, "positions": [], "files": [],
+            });
+            let manifest = manifest.to_string();
+            let mut header = tar::Header::new_ustar();
+            header.set_size(manifest.len() as u64);
+            let folder = BackupFolder::lock(place.path()).unwrap();
+            tar::Builder::new(folder.create().unwrap())
+                .append_data(&mut header, MANIFEST, manifest.as_bytes())
+                .unwrap();
+            folder.finish(created_unix_ms, 1).unwrap().1
+        });
+        assert_eq!(removed, [0, 0, 1]);
     }
 
     #[test]

@@ -98,8 +98,8 @@ pub enum BackupError {
     Read(io::Error),
     /// The directory to unpack to has files.
     #[error(
-        "{} is not empty: name a new directory. If an earlier run was interrupted while it unpacked a backup there, \
-         delete the directory first; if it has unpacked all of it, run the command again without --from", .0.display()
+        "{} is not empty: name a new directory. If an earlier run has unpacked the whole backup there, run the command \
+         again without --from", .0.display()
     )]
     NotEmpty(PathBuf),
     /// A file cannot be read or written.

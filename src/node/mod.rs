@@ -347,6 +347,7 @@ impl StartingNode {
         }
         if let Some(found) = &found {
             upgrade::check_directory(&settings.data_dir, found)?;
+            store::check_unrepaired(&settings.data_dir)?;
         }
         let learned = match (&settings.cluster_source, &found) {
             (ClusterSource::Join(join), None) => {

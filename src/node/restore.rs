@@ -23,7 +23,8 @@ use crate::multi_region::GlobalCommand;
 use crate::multi_region::command::AdoptRestored;
 use crate::multi_region::regional_epoch::EpochCommand;
 use crate::node::identity::random_name;
-use crate::node::{NodeError, partitions};
+use crate::node::{NodeError, partitions, upgrade};
+use crate::policy::Severity;
 use crate::raft::{self, Address, NodeId};
 use crate::store::{self, LogBatch, Store, StoreError, StoreSettings};
 use crate::time::{LogTime, Span};
@@ -74,6 +75,7 @@ impl RestoreSource {
         let refused = |why: &str| NodeError::Refused(format!("{}: {why}", path.display()));
         let found =
             store::read_identity(path)?.ok_or_else(|| refused("this is not a data directory: name that of a node"))?;
+        upgrade::check_directory(path, &found)?;
         let (store, identity) = Store::open(path, &SETTINGS, partitions(&found)?, found)?;
         let partitions = partitions(&identity)?;
         let global = partitions.all().map(GroupId::global).filter(|_| !identity.regions.is_empty());
@@ -137,6 +139,8 @@ impl RestoreSource {
                  write --retention {longest}, or more if other policies kept keys longer; nothing was done"
             )));
         }
+        // The directory does not show the setting `severity`, which decides for endpoints without a policy.
+        let retention_ms = retention_ms.max(Severity::Critical.terms().retention_ms);
         let log_time = groups.iter().map(raft::RecoveredGroup::log_time).max().unwrap_or_default();
         let now = restore_time(LogTime::from_unix_ms(clock::wall_unix_ms()), log_time).ok_or_else(|| {
             let why = "this machine's clock is behind the region's log time: correct it, because it determines how \
@@ -146,6 +150,7 @@ impl RestoreSource {
         let disk = random_name()?;
         // The directory is renamed first: former members that return could overrule a node with the old name.
         store::begin_restore(&self.path, disk.clone())?;
+        store::accept_repair(&self.path, &disk)?;
         self.store.save_runs(|| pb::Runs { disk: disk.clone(), nodes: self.gone_nodes(), ..pb::Runs::default() })?;
         let at = Address { disk, ..self.members.get(&me).cloned().unwrap_or_default() };
         let last = groups.iter().map(raft::RecoveredGroup::epoch).max().unwrap_or(Epoch::FIRST);

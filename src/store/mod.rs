@@ -33,6 +33,7 @@ mod vote_rows;
 mod wal_check;
 
 use std::collections::BTreeMap;
+use std::fs::{self, File, TryLockError};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
@@ -54,7 +55,10 @@ pub use snapshot_dirs::SnapshotFile;
 pub use snapshot_install::{FilePosition, IncomingSnapshot, ReceiveError, ReceivedFiles};
 
 use column_families::CurrentFamily;
-use snapshot_dirs::SnapshotDirs;
+use snapshot_dirs::{SnapshotDirs, disk_error};
+
+/// Where RocksDB's repair puts the files that it has replaced.
+const REPAIR_LEFTOVERS: &str = "db/lost";
 
 /// RocksDB with column families that can be created and dropped at runtime.
 type Database = DBWithThreadMode<MultiThreaded>;
@@ -76,7 +80,7 @@ pub enum StoreError {
     InUse {
         /// The data directory.
         path: PathBuf,
-        /// The error of RocksDB.
+        /// Which lock it holds.
         detail: String,
     },
     /// Stored bytes are damaged.
@@ -89,7 +93,7 @@ pub enum StoreError {
     Broken(&'static str),
     /// The data directory was created with other settings.
     #[error(
-        "the data directory {path} was created with {what} = {found}, but this node is started with {what} = {asked}: use another directory, or the original setting"
+        "the data directory {path} was created with {what} = {found}, but this node is started with {what} = {asked}: use the original setting, or another directory if this is a new node"
     )]
     Identity {
         /// The data directory.
@@ -139,6 +143,7 @@ struct Inner {
     /// Bytes of recent rows at which a group writes them back.
     recent_bytes: usize,
     partitions: PartitionCount,
+    _lock: File,
 }
 
 impl Store {
@@ -154,6 +159,7 @@ impl Store {
     ) -> Result<(Self, pb::Identity), StoreError> {
         let spans_regions = !expected.regions.is_empty();
         let claim = identity::read_or_create(path, expected)?;
+        let _lock = lock_directory(path)?;
         let is_new = !claim.is_complete();
         let directory = path.join(identity::DATABASE);
         clean_shutdown::verify(path, &directory)?;
@@ -176,7 +182,8 @@ impl Store {
             .into_iter()
             .map(|(id, generation)| (id, Arc::new(CurrentFamily::new(id, generation))))
             .collect();
-        let inner = Inner { log, db, options, path: path.to_owned(), snapshots, was_clean, recent_bytes, partitions };
+        let inner =
+            Inner { log, db, options, path: path.to_owned(), snapshots, was_clean, recent_bytes, partitions, _lock };
         Ok((Self { inner: Arc::new(inner), groups, scrubbing: Mutex::default() }, identity))
     }
 
@@ -230,6 +237,41 @@ impl Store {
 impl Inner {
     fn free_bytes(&self) -> Result<u64, StoreError> {
         free_bytes(&self.path)
+    }
+}
+
+/// Locks the directory itself. RocksDB locks a file in it, which protects nothing once it is deleted.
+fn lock_directory(path: &Path) -> Result<File, StoreError> {
+    let directory = File::open(path).map_err(|error| disk_error(path, &error))?;
+    match directory.try_lock() {
+        Err(TryLockError::WouldBlock) => {
+            Err(StoreError::InUse { path: path.to_owned(), detail: "it is locked".to_owned() })
+        }
+        // Some network file systems cannot lock a directory.
+        Ok(()) | Err(TryLockError::Error(_)) => Ok(directory),
+    }
+}
+
+/// Refuses a data directory on which RocksDB's repair has run, which drops what it cannot read.
+///
+/// # Errors
+/// If it has, and no restore has followed.
+pub fn check_unrepaired(path: &Path) -> Result<(), StoreError> {
+    let leftovers = path.join(REPAIR_LEFTOVERS);
+    match leftovers.exists() {
+        true => Err(StoreError::Damaged(format!("{} shows that RocksDB's repair has run", leftovers.display()))),
+        false => Ok(()),
+    }
+}
+
+/// Moves what a repair has left to the folder `lost-<name>`, for a restore: that flags the keys which may be missing.
+///
+/// # Errors
+/// If the disk fails.
+pub fn accept_repair(path: &Path, name: &str) -> Result<(), StoreError> {
+    match fs::rename(path.join(REPAIR_LEFTOVERS), path.join(format!("lost-{name}"))) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
+        moved => moved.map_err(|error| disk_error(path, &error)),
     }
 }
 
@@ -293,10 +335,36 @@ mod tests {
     }
 
     #[test]
+    fn a_directory_stays_locked_without_its_lock_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let settings = StoreSettings { block_cache_bytes: 1 << 20, write_buffer_bytes: 1 << 22 };
+        let open = |name| {
+            Store::open(&dir.path().join(name), &settings, PartitionCount::new(1).unwrap(), pb::Identity::default())
+        };
+        let _first = open("data").unwrap();
+        fs::remove_file(dir.path().join("data/db/LOCK")).unwrap();
+        // RocksDB also remembers the paths that this process has locked.
+        std::os::unix::fs::symlink("data", dir.path().join("alias")).unwrap();
+        assert!(matches!(open("alias"), Err(StoreError::InUse { .. })));
+    }
+
+    #[test]
+    fn a_repair_is_noticed_until_it_is_accepted() {
+        let dir = tempfile::tempdir().unwrap();
+        let database = dir.path().join(identity::DATABASE);
+        open(&database).unwrap().put("key", "value").unwrap();
+        assert_eq!(check_unrepaired(dir.path()), Ok(()));
+        Database::repair(&rocksdb::Options::default(), &database).unwrap();
+        assert!(matches!(check_unrepaired(dir.path()), Err(StoreError::Damaged(_))));
+        accept_repair(dir.path(), "d1").unwrap();
+        assert_eq!(check_unrepaired(dir.path()), Ok(()));
+    }
+
+    #[test]
     fn a_lock_file_that_cannot_be_opened_is_not_held_by_another_process() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("No such file or directory");
-        std::fs::create_dir_all(path.join("LOCK")).unwrap();
+        fs::create_dir_all(path.join("LOCK")).unwrap();
         let refused = open(&path).err().unwrap();
         assert!(matches!(open_error(&path, &refused), StoreError::Disk(_)), "{refused}");
     }

@@ -154,7 +154,7 @@ async fn interrupt(data_dir: &Path, archive: &[u8]) -> anyhow::Result<()> {
     let Err(refused) = NodeCommand::new(data_dir).try_run().await? else { bail!("it has half of the data") };
     ensure!(refused.output.contains("has a database but no identity file"), "{}", refused.output);
     let Err(again) = crate::restore::restore(data_dir, &["--from", "/dev/null"]).await else { bail!("not empty") };
-    ensure!(again.to_string().contains("delete the directory first"), "{again}");
+    ensure!(again.to_string().contains("name a new directory"), "{again}");
     Ok(())
 }
 

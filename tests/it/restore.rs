@@ -5,6 +5,10 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use anyhow::{bail, ensure};
+use holdfast::cluster_config::Signature;
+use holdfast::cluster_config::version::ClusterVersion;
+use holdfast::node::restore::RestoreSource;
+use holdfast::policy::Severity;
 use holdfast_client::proto::v1 as api;
 use holdfast_client::proto::v1::admin_client::AdminClient;
 
@@ -257,4 +261,19 @@ async fn a_restore_responds_to_probes() -> anyhow::Result<()> {
     let status = tokio::task::spawn_blocking(move || process.wait()).await??;
     ensure!(status.success(), "{status}");
     place.start().run().await?.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restore_flags_for_any_severity_and_refuses_data_of_a_later_program() -> anyhow::Result<()> {
+    let place = TestFolder::new()?;
+    place.start().run().await?.stop().await?;
+    let a_week_on = crate::clock::wall_unix_ms() + Severity::Critical.terms().retention_ms;
+    let signature = Signature { actor: "ada".into(), reason: "a test".into() };
+    let restored = RestoreSource::open(place.data())?.restore(1_000, signature)?;
+    ensure!(restored.hides_until.unix_ms() >= a_week_on, "{restored:?}");
+
+    holdfast::store::set_version(place.data(), ClusterVersion(ClusterVersion::NEWEST.0 + 1))?;
+    let refusal = refused(place.data(), &[]).await?;
+    ensure!(refusal.contains("start a later program"), "{refusal}");
+    Ok(())
 }
