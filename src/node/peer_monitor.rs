@@ -12,16 +12,20 @@ use crate::node::{NodeError, hello};
 use crate::peer_proto::v1::HelloReply;
 use crate::raft::{Group, Membership, NodeId};
 use crate::router::cluster::Cluster;
+use crate::telemetry::LogThrottle;
 
 /// How often the other members are queried.
 const QUERY_PERIOD: Duration = Duration::from_secs(1);
 /// How many consecutive rounds the leaders of all groups have to report this node as removed before it stops.
 const ROUNDS_BEFORE_STOP: u32 = 6;
+/// How often the log says that another node has another `severity`.
+const NOTICE_PERIOD: Duration = Duration::from_secs(60);
 
 /// Monitors the other members for as long as the node runs. Returns the reason if the node has to stop.
 pub(super) async fn monitor_members(cluster: Arc<Cluster>) -> String {
     let mut met: BTreeSet<NodeId> = BTreeSet::new();
     let mut without_us = 0_u32;
+    let mut notices = LogThrottle::new(NOTICE_PERIOD);
     loop {
         tokio::time::sleep(QUERY_PERIOD).await;
         let me = cluster.peers().me().node_id;
@@ -38,6 +42,7 @@ pub(super) async fn monitor_members(cluster: Arc<Cluster>) -> String {
         }
         met.extend(hellos.keys());
         record_replies(&cluster, &others, &hellos);
+        report_other_severity(&cluster, &hellos, &mut notices);
         hellos.insert(me, cluster.hello());
         without_us = if is_removed(me, &memberships, &hellos) { without_us.saturating_add(1) } else { 0 };
         if without_us >= ROUNDS_BEFORE_STOP {
@@ -52,12 +57,29 @@ pub(super) async fn monitor_members(cluster: Arc<Cluster>) -> String {
 /// Queries the nodes of other regions for as long as the node runs. Not in the rounds of [`monitor_members`], which a
 /// lost region would delay.
 pub(super) async fn monitor_other_regions(cluster: Arc<Cluster>) {
+    let mut notices = LogThrottle::new(NOTICE_PERIOD);
     loop {
         tokio::time::sleep(QUERY_PERIOD).await;
         let nodes = cluster.global_nodes().into_iter().map(|node| node.node_id);
         let others: BTreeSet<NodeId> = nodes.filter(|id| cluster.peers().is_in_other_region(*id)).collect();
         let hellos = query_members(&cluster, &others).await;
         record_replies(&cluster, &others, &hellos);
+        report_other_severity(&cluster, &hellos, &mut notices);
+    }
+}
+
+/// Logs a member with another `severity`. That stops no node, because the setting is changed one node at a time.
+fn report_other_severity(cluster: &Cluster, hellos: &BTreeMap<NodeId, HelloReply>, notices: &mut LogThrottle) {
+    let Some(here) = cluster.region().map(|region| region.config().unnamed_severity().as_str()) else { return };
+    if let Some((node_id, hello)) = hellos.iter().find(|(_, hello)| !["", here].contains(&hello.severity.as_str()))
+        && notices.count().is_some()
+    {
+        tracing::error!(
+            node_id,
+            here,
+            there = hello.severity,
+            "the setting severity differs, so the leader decides how keys without a policy are protected: make it equal"
+        );
     }
 }
 

@@ -249,6 +249,7 @@ impl Cluster {
             leads: self
                 .region()
                 .map_or_else(Vec::new, |region| region.groups().filter_map(replication_progress).collect()),
+            severity: self.region().map(|region| region.config().unnamed_severity().to_string()).unwrap_or_default(),
             // These depend on the caller: see `Peers::introduce`.
             introduction: None,
             known_nodes: Vec::new(),
