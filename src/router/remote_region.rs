@@ -32,6 +32,14 @@ enum LastContact {
     Silent(Monotonic),
 }
 
+/// Why a region that responds has not served a call.
+enum Declined {
+    /// None of the nodes that respond leads the partition.
+    NoLeader,
+    /// A node names this region, to which the call does not follow.
+    Names(RegionName),
+}
+
 /// The last known leaders of partitions in other regions.
 #[derive(Default)]
 pub(super) struct RemoteLeaders(Mutex<HashMap<(RegionName, PartitionId), LastContact>>);
@@ -113,11 +121,15 @@ impl Router {
         let mut left = self.region.region_members(partition, region);
         let mut next = self.remote_leaders.leader(region, partition).or_else(|| left.first().copied());
         let mut is_silent = !left.is_empty();
+        let mut declined = None;
         while let Some(node_id) = next {
             left.retain(|other| *other != node_id);
             let begun = clock::monotonic();
             let answer = self.send(call, node_id, until).await;
             is_silent &= answer.is_err();
+            if answer.is_ok() {
+                declined.get_or_insert(Declined::NoLeader);
+            }
             let tried = answer
                 .map_err(|why| hop_after_error(why, node_id, C::REPEATABLE))
                 .and_then(|answer| read_answer(call, node_id, without_location(answer), begun));
@@ -132,14 +144,29 @@ impl Router {
                 Err(NextHop::Region(named)) if may_follow(&named) => return ControlFlow::Continue(named),
                 // A named node is asked once. If it does not lead either, the remaining nodes are asked.
                 Err(NextHop::Node(Some(hint))) if left.contains(&hint) => Some(hint),
-                Err(NextHop::Node(_) | NextHop::Region(_)) => left.first().copied(),
+                Err(NextHop::Node(_)) => left.first().copied(),
+                Err(NextHop::Region(named)) => {
+                    declined = Some(Declined::Names(named));
+                    left.first().copied()
+                }
             };
         }
         self.remote_leaders.set(region, partition, is_silent.then(|| LastContact::Silent(clock::monotonic())));
         let pause = RETRY_PAUSE.min(until.since(clock::monotonic()));
         if pause < RETRY_PAUSE {
             let outlook = self.region.cluster_config().failover.outlook();
-            let reason = format!("region {region} serves the key, but none of its nodes responds: {outlook}");
+            let reason = match declined {
+                None => format!("region {region} serves the key, but none of its nodes responds: {outlook}"),
+                Some(Declined::NoLeader) => {
+                    format!("region {region} serves the key, but no node that responds leads its partition: retry")
+                }
+                Some(Declined::Names(named)) if named == *region => {
+                    format!("region {region} serves the key, and is beginning a new epoch of its home: retry")
+                }
+                Some(Declined::Names(named)) => {
+                    format!("the regions do not agree yet on who serves the key ({region} names {named}): retry")
+                }
+            };
             let failure = Cause::other(reason, super::RETRY_AFTER).definite();
             return ControlFlow::Break(Some(Err(self.call_error(partition, failure, None))));
         }
