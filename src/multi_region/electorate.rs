@@ -89,6 +89,17 @@ pub struct Quorum<'a> {
     of_lost: BTreeSet<&'a BTreeSet<RegionName>>,
 }
 
+/// How far the regions that have agreed satisfy a [`Quorum`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Majority {
+    /// They are a majority of every set of voters, so one of them knows of each grant.
+    Full,
+    /// They lack only the majority of a lost epoch, which may therefore hide a grant.
+    ExceptLost,
+    /// They are too few for a grant.
+    Missing,
+}
+
 impl<'a> Quorum<'a> {
     /// The quorum by the homes of a partition.
     #[must_use]
@@ -110,14 +121,14 @@ impl<'a> Quorum<'a> {
         self.required.iter().chain(&self.of_lost).copied().flatten().collect()
     }
 
-    /// What may still hide a grant of a key after these regions have said what they know of it.
+    /// Of which sets of voters these regions are a majority.
     #[must_use]
-    pub fn hidden_from(&self, agreed: &BTreeSet<RegionName>) -> EarlierEpochs {
+    pub fn majority(&self, agreed: &BTreeSet<RegionName>) -> Majority {
         let has_majority = |voters: &&BTreeSet<RegionName>| voters.intersection(agreed).count() > voters.len() / 2;
         match (self.required.iter().all(has_majority), self.of_lost.iter().all(has_majority)) {
-            (true, true) => EarlierEpochs::Settled,
-            (true, false) => EarlierEpochs::Lost,
-            (false, _) => EarlierEpochs::Unsettled,
+            (true, true) => Majority::Full,
+            (true, false) => Majority::ExceptLost,
+            (false, _) => Majority::Missing,
         }
     }
 }

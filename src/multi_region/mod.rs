@@ -11,8 +11,8 @@
 //! | `failover`, `restore`, `stream_merge`, [`conflicts`], `compensation`, `retention` | failover, restores, replication, conflicts, compensation, retention |
 //! | [`storage`] | which rows a decision reads, and which it writes |
 //! | [`regional_epoch`], [`outbox`], [`backfill`] | in a region: opens and seals epochs, imports grants, produces mutations |
-//! | [`registration`], [`vote_table`], [`electorate`] | how an opaque key gets its home: ballots, stored votes, majorities |
-//! | [`route`] | where a `Reserve` goes: who may grant the key |
+//! | [`registration`], [`vote_table`], [`electorate`], [`poll`] | how an opaque key gets its home: ballots, stored votes, majorities, the result |
+//! | [`steps`], [`placement`], [`route`] | a `Reserve`: its next step, the home of its key, and who may grant it |
 //! | [`controller`], [`home_lease`], [`key_resolution`] | the leader's next step for a home, the length of its lease, and how it reads a key |
 //!
 //! The rules R1 to R21 are in docs/reference/protocol.md.
@@ -33,6 +33,8 @@ pub mod home_lease;
 pub mod key_resolution;
 pub mod merge;
 pub mod outbox;
+pub mod placement;
+pub mod poll;
 pub mod regional_epoch;
 pub mod registration;
 pub mod reply;
@@ -40,6 +42,7 @@ mod restore;
 mod retention;
 pub mod route;
 pub mod state;
+pub mod steps;
 pub mod storage;
 mod stream_merge;
 pub mod vote_table;

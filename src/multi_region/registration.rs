@@ -5,11 +5,11 @@
 //! without one is new, whichever region is lost.
 //!
 //! This file decides what a region knows of a key and how it votes. `vote_table` has the stored votes, `electorate` the
-//! majorities.
+//! majorities, and `poll` what the requester makes of the answers.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-use crate::ids::{Epoch, HomeId, RegionName};
+use crate::ids::{Epoch, HomeId};
 use crate::multi_region::merge::MergedRecord;
 use crate::multi_region::state::Home;
 
@@ -59,17 +59,35 @@ pub struct Origin {
 /// What a region is asked.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VoteRequest {
-    /// The registration. With the number 0 the requester only asks how the region would vote.
-    pub registration: Registration,
-    /// The requester has a trace of the key in that home. Otherwise it has chosen the home freely.
-    pub is_following: bool,
+    /// The home that the key is to have.
+    pub home: HomeId,
+    /// The epoch in which the requester acts for it.
+    pub epoch: Epoch,
+    /// Whether the region is to vote, or only to answer.
+    pub purpose: Purpose,
+    /// The requester has a reason to stay in that home, so the vote of a lost epoch must not send it to another.
+    pub insists: bool,
+}
+
+/// Why a region is asked.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Purpose {
+    /// The requester wants to grant the key. A region that agrees stores its vote.
+    Register {
+        /// The number of the registration.
+        number: u64,
+    },
+    /// The requester grants nothing. The region says how it would vote, and stores nothing.
+    Inquire,
 }
 
 impl VoteRequest {
-    /// Whether no vote is to be stored, since the requester grants nothing.
+    /// The vote that a region stores if it agrees. `is_own`: the region is the requester. `None` for an inquiry.
     #[must_use]
-    pub const fn only_asks(&self) -> bool {
-        self.registration.number == 0
+    pub fn vote(&self, is_own: bool) -> Option<Vote> {
+        let Purpose::Register { number } = self.purpose else { return None };
+        let registration = Registration { home: self.home.clone(), epoch: self.epoch, number };
+        Some(Vote { registration, first: number, is_revocable: is_own })
     }
 }
 
@@ -91,6 +109,8 @@ pub enum Ballot {
     Taken(Origin),
     /// The region registers the key itself, and goes first.
     Rival(Origin),
+    /// The region's replica shows the registration as ended. The request is late, or its sender uses numbers again.
+    Ended,
 }
 
 /// The number below which all registrations of an epoch have ended, as a replica with these homes shows it. Their
@@ -104,6 +124,32 @@ pub fn ended_below(homes: &BTreeMap<HomeId, Home>, home: &HomeId, epoch: Epoch) 
     }
 }
 
+/// Whether a replica with these homes shows an epoch as lost.
+#[must_use]
+pub fn is_lost(homes: &BTreeMap<HomeId, Home>, home: &HomeId, epoch: Epoch) -> bool {
+    homes.get(home).and_then(|home| home.owner(epoch)).is_some_and(|owner| owner.lost.is_some())
+}
+
+/// What the merged record of a key says to a voter. The default stands for a key without a record.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct MergedTrace {
+    /// The home and epoch of its first grant in an epoch.
+    pub origin: Option<Origin>,
+    /// A grant of another home may have been executed (R21).
+    pub may_have_run_elsewhere: bool,
+}
+
+impl MergedTrace {
+    /// The trace of a record, or of none.
+    #[must_use]
+    pub fn of(record: Option<&MergedRecord>) -> Self {
+        Self {
+            origin: record.and_then(MergedRecord::origin),
+            may_have_run_elsewhere: record.is_some_and(MergedRecord::may_have_run_in_other_home),
+        }
+    }
+}
+
 /// What a region has read about a key, in this order. So a vote is either live, or its grant is in the merged record.
 ///
 /// The regional record is no part of it: the region's own vote stands for a grant until that is merged.
@@ -114,12 +160,12 @@ pub struct KeyKnowledge<'a> {
     /// The homes in its replica of the global group.
     pub homes: &'a BTreeMap<HomeId, Home>,
     /// The merged record.
-    pub merged: Option<&'a MergedRecord>,
+    pub merged: &'a MergedTrace,
 }
 
 impl KeyKnowledge<'_> {
     /// The votes whose registration may still grant the key, or has without the replica showing it.
-    fn live_votes(&self) -> impl Iterator<Item = &Vote> {
+    pub fn live_votes(&self) -> impl Iterator<Item = &Vote> {
         self.votes.iter().filter(|vote| {
             let Registration { home, epoch, number } = &vote.registration;
             *number >= ended_below(self.homes, home, *epoch)
@@ -127,23 +173,15 @@ impl KeyKnowledge<'_> {
     }
 
     /// Every trace of a grant, with whether it is a vote of a lost epoch: the merged record first, then the votes.
-    fn traces(&self) -> impl Iterator<Item = (Origin, bool)> {
-        let is_lost = |voted: &Registration| {
-            self.homes.get(&voted.home).and_then(|home| home.owner(voted.epoch)).is_some_and(|of| of.lost.is_some())
-        };
+    pub(super) fn traces(&self) -> impl Iterator<Item = (Origin, bool)> {
+        let is_lost = |voted: &Registration| is_lost(self.homes, &voted.home, voted.epoch);
         let votes = self.live_votes().filter(|vote| !vote.is_revocable);
         let votes = votes.map(move |vote| (vote.registration.origin(), is_lost(&vote.registration)));
-        self.merged.and_then(MergedRecord::origin).map(|origin| (origin, false)).into_iter().chain(votes)
+        self.merged.origin.clone().map(|origin| (origin, false)).into_iter().chain(votes)
     }
 
-    /// Where the key was granted, as far as this region knows. A vote may be of a registration that has failed.
-    #[must_use]
-    pub fn origin(&self) -> Option<Origin> {
-        let (first, _) = self.traces().min_by_key(|(_, is_lost)| *is_lost)?;
-        self.origin_in(&first.home)
-    }
-
-    /// The same for one home. `None` if nothing names it.
+    /// Where a home may have granted the key, as far as this region knows. `None` if nothing names the home. A vote may
+    /// be of a registration that has failed.
     #[must_use]
     pub fn origin_in(&self, home: &HomeId) -> Option<Origin> {
         self.traces().map(|(origin, _)| origin).filter(|origin| origin.home == *home).min()
@@ -153,65 +191,33 @@ impl KeyKnowledge<'_> {
     /// its own. The first that applies:
     ///
     /// 1. The key may have been granted in another home: `Taken`. The vote of a lost epoch never ends, and may be of a
-    ///    registration that lost against the requested home. So if that home has a trace too, it only flags the grant.
+    ///    registration that lost against the requested home. So it only flags the grant if that home has a trace too,
+    ///    or if the requester insists.
     /// 2. The home has a later epoch: `Taken`. That epoch may have found the key new, so this one must not grant it.
-    /// 3. This region registers the key for a home whose name sorts first: `Rival`. Otherwise it gives way, so that of
+    /// 3. The registration has ended: `Ended`. The vote would not be live, so a grant under it would leave no trace.
+    /// 4. This region registers the key for a home whose name sorts first: `Rival`. Otherwise it gives way, so that of
     ///    registrations that begin together one gets a majority.
-    /// 4. `Yes`.
+    /// 5. `Yes`.
     #[must_use]
-    pub fn ballot(&self, request: &VoteRequest, is_running: impl Fn(&Registration) -> bool) -> Ballot {
-        let asked = &request.registration;
+    pub fn ballot(&self, asked: &VoteRequest, is_running: impl Fn(&Registration) -> bool) -> Ballot {
         let known = self.origin_in(&asked.home);
-        let has_trace = request.is_following || known.is_some();
         let other = self.traces().filter(|(origin, _)| origin.home != asked.home).min_by_key(|(_, is_lost)| *is_lost);
         let is_flagged = match other {
-            Some((_, true)) if has_trace => true,
+            Some((_, true)) if asked.insists || known.is_some() => true,
             Some((other, _)) => return Ballot::Taken(other),
-            None => self.merged.is_some_and(MergedRecord::may_have_run_in_other_home),
+            None => self.merged.may_have_run_elsewhere,
         };
         let voted = self.live_votes().map(|vote| &vote.registration).filter(|voted| voted.home == asked.home);
         let latest = voted.map(|voted| voted.epoch).chain(self.homes.get(&asked.home).map(|home| home.epoch)).max();
         if let Some(key_epoch) = latest.filter(|latest| *latest > asked.epoch) {
             return Ballot::Taken(Origin { home: asked.home.clone(), key_epoch });
         }
+        let yes = Ballot::Yes(Agreement { key_epoch: known.map(|known| known.key_epoch), is_flagged });
+        let Purpose::Register { number } = asked.purpose else { return yes };
+        if number < ended_below(self.homes, &asked.home, asked.epoch) {
+            return Ballot::Ended;
+        }
         let mut own = self.live_votes().filter(|vote| vote.is_revocable).map(|vote| &vote.registration);
-        match own.find(|own| own.home < asked.home && !request.only_asks() && is_running(own)) {
-            Some(own) => Ballot::Rival(own.origin()),
-            None => Ballot::Yes(Agreement { key_epoch: known.map(|known| known.key_epoch), is_flagged }),
-        }
-    }
-}
-
-/// The answers of the regions so far.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Tally {
-    /// The regions that have agreed.
-    pub agreed: BTreeSet<RegionName>,
-    /// What they know of the key, taken together.
-    pub known: Agreement,
-    /// The refusal that says best where the key is.
-    refusal: Option<Ballot>,
-}
-
-impl Tally {
-    /// Counts a region's answer.
-    pub fn count(&mut self, region: &RegionName, ballot: Ballot) {
-        match ballot {
-            Ballot::Yes(Agreement { key_epoch, is_flagged }) => {
-                self.agreed.insert(region.clone());
-                self.known.key_epoch = self.known.key_epoch.into_iter().chain(key_epoch).min();
-                self.known.is_flagged |= is_flagged;
-            }
-            Ballot::Taken(_) | Ballot::Rival(_) => self.refusal = self.refusal.take().into_iter().chain([ballot]).min(),
-        }
-    }
-
-    /// Where the regions that have refused point.
-    #[must_use]
-    pub const fn elsewhere(&self) -> Option<&Origin> {
-        match &self.refusal {
-            Some(Ballot::Taken(origin) | Ballot::Rival(origin)) => Some(origin),
-            Some(Ballot::Yes(_)) | None => None,
-        }
+        own.find(|own| own.home < asked.home && is_running(own)).map_or(yes, |own| Ballot::Rival(own.origin()))
     }
 }

@@ -111,7 +111,8 @@ impl VoteTable {
     /// Uses the region's own vote for a grant, after which it cannot be revoked. Returns `false` if it is gone.
     #[must_use]
     pub fn redeem(&mut self, key: &RecordKey, own: &Registration) -> bool {
-        // A registration from before the vote began was revoked, and another home may have granted the key since.
+        // A registration from before the vote began was revoked, and another home may have granted the key since. The
+        // vote cannot begin below it: the leader numbers a registration after the read that `cast` compares (R18).
         let covers = |vote: &&mut Vote| {
             vote.registration.is_beside(own) && (vote.first..=vote.registration.number).contains(&own.number)
         };

@@ -30,7 +30,7 @@ use crate::codec::{self, pb};
 use crate::ids::{EndpointName, Epoch, FencingToken, Fingerprint, Nonce};
 use crate::limits;
 use crate::multi_region::attempt::{GrantScope, LOCAL_EPOCH};
-use crate::region::keys::placement::Placement;
+use crate::multi_region::placement::Placement;
 use crate::reservation::record::Homing;
 use crate::reservation::record::{Record, RecordState};
 use crate::reservation::reply::Grant;

@@ -21,6 +21,7 @@ use crate::multi_region::command::{Adopt, AdoptRestored, StreamChange, Sweep, Ta
 use crate::multi_region::controller::{self, ControllerInput, ControllerStep};
 use crate::multi_region::electorate::{Electorate, next_electorate};
 use crate::multi_region::home_lease;
+use crate::multi_region::placement::Placement;
 use crate::multi_region::regional_epoch::{self, RegionalHomeState};
 use crate::multi_region::state::{EarlierEpochs, Home, StreamId};
 use crate::peer_proto::v1::WantRequest;
@@ -28,7 +29,6 @@ use crate::raft::ProposeError;
 use crate::region::config::policy_cache::PolicyCache;
 use crate::region::failure::Failure;
 use crate::region::keys::leader_call::LeaderCall;
-use crate::region::keys::placement::Placement;
 use crate::region::leader::PartitionLeader;
 use crate::region::partition::Partition;
 use crate::region::partition::global_view::GlobalView;

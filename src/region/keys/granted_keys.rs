@@ -11,16 +11,19 @@ use crate::codec::token::Claims;
 use crate::ids::{EndpointName, FencingToken, RecordKey, TenantId};
 use crate::limits;
 use crate::multi_region::attempt::{GrantName, GrantScope};
+use crate::multi_region::placement::Placement;
+use crate::multi_region::poll::VoteFailure;
 use crate::multi_region::state::EarlierEpochs;
+use crate::multi_region::steps::DeadEnd;
 use crate::policy::Consistency;
 use crate::region::calls::{
     CheckpointCall, ClaimCall, ClaimOutcome, CompleteCall, CompleteOutcome, ExtendCall, GrantCall, GrantOutcome,
     KeyDetails, Located, LookupCall, OperatorVerdict, ReleaseCall, ResolveCall, ResolveOutcome,
 };
-use crate::region::failure::{Cause, Failure, InvalidInput, RETRY, overloaded, unexpected_reply};
+use crate::region::failure::{Cause, Failure, InvalidInput, RETRY, unexpected_reply};
 use crate::region::keys::KeyService;
 use crate::region::keys::leader_call::{LeaderCall, region_unreachable};
-use crate::region::keys::placement::Placement;
+use crate::region::keys::registration::give_up;
 use crate::region::keys::replays::check_reportable;
 use crate::region::keys::revalidation::CallTimes;
 use crate::region::keys::token_signer::VerifyError;
@@ -28,7 +31,6 @@ use crate::reservation::KeyReply;
 use crate::reservation::command::{ClaimScope, CommandKind, Complete, KeyVerdict};
 use crate::reservation::record::{GrantTerms, Homing, RecordState};
 use crate::reservation::reply::CompletionResult;
-use crate::telemetry::metrics::Overload;
 
 /// Maximum wait for a cluster key that this node has not applied yet.
 const KEY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -49,7 +51,7 @@ impl KeyService {
                 return Ok(served);
             }
         }
-        Err(overloaded(Overload::Races))
+        Err(give_up(named.map_or(DeadEnd::Races, |named| DeadEnd::Votes(VoteFailure::Split(named.home)))))
     }
 
     /// The same for a call with a token, and the token's claims. Only the token says which home has granted a
@@ -283,8 +285,8 @@ impl KeyService {
             let outcome = ClaimOutcome::NotClaimable(RecordState::Completed);
             return Ok(Located { outcome, location: served.location() });
         }
-        if served.needs_registration() && served.register(&call.key, until).await?.is_some() {
-            return Err(reply_error(&KeyReply::Raced));
+        if served.needs_registration() {
+            served.register(&call.key, until).await?;
         }
         let known = served.import_grants(&call.key).await?;
         if known.earlier_epochs == EarlierEpochs::Unsettled {

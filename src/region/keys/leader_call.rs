@@ -15,6 +15,7 @@ use crate::ids::{EndpointName, Epoch, FencingToken, HomeId, RecordKey, TenantId}
 use crate::limits;
 use crate::multi_region::attempt::{GrantName, GrantScope};
 use crate::multi_region::key_resolution::Resolution;
+use crate::multi_region::placement::{KeyPast, Placement};
 use crate::multi_region::state::EarlierEpochs;
 use crate::multi_region::vote_table::RegistrationCommand;
 use crate::policy::Consistency;
@@ -22,7 +23,6 @@ use crate::region::calls::KeyLocation;
 use crate::region::failure::{
     Cause, Certainty, Failure, RETRY, from_propose_error, overloaded, storage_failure, unexpected_reply,
 };
-use crate::region::keys::placement::{KeyPast, Placement};
 use crate::region::leader::PartitionLeader;
 use crate::region::leader::registrations::RunningRegistration;
 use crate::region::leader::switchovers::InFlightPermit;
@@ -48,6 +48,8 @@ pub(crate) struct LeaderCall<'a> {
     pub(crate) registration: Option<RunningRegistration>,
     /// The home's epoch in this region, or `local`.
     pub(crate) scope: GrantScope,
+    /// A new grant warns of a possible duplicate in any case (R17).
+    pub(crate) is_flagged: bool,
     /// A response waits until its change is replicated to the global group (R12).
     pub(crate) is_global: bool,
     /// Counts the call, so that a switchover of the home waits for it (R14). `None` in a single-region cluster.
@@ -74,7 +76,17 @@ impl<'a> LeaderCall<'a> {
         scope: GrantScope,
     ) -> Self {
         let leader = Arc::clone(leader);
-        Self { partition, leader, home, past, registration: None, scope, is_global: false, _in_flight: None }
+        Self {
+            partition,
+            leader,
+            home,
+            past,
+            registration: None,
+            scope,
+            is_flagged: false,
+            is_global: false,
+            _in_flight: None,
+        }
     }
 
     /// Where the key was served. The response has the home's epoch also for a `local` key, since clients make new keys

@@ -2,7 +2,7 @@
 //!
 //! | files | subject |
 //! |---|---|
-//! | `reserve` | the steps of a Reserve, in their order |
+//! | `reserve`, `reserve_checks` | the steps of a Reserve; what they check |
 //! | `granted_keys`, `response_filters` | all other calls; what they store of a response |
 //! | `placement`, `routing`, `local_grants` | the home of a call, and the node that serves it |
 //! | `leader_call`, `replays` | reads and proposals on the leader; responses of completed keys |
@@ -16,6 +16,7 @@ pub(super) mod placement;
 mod registration;
 pub(super) mod replays;
 mod reserve;
+mod reserve_checks;
 mod response_filters;
 pub(super) mod revalidation;
 mod routing;

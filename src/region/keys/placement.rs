@@ -1,57 +1,18 @@
 //! Finds the home in which a call is served. A tagged key names it, and `home_resolver` has the fixed homes of opaque
-//! keys. A registered key is where this node has a trace of it, and else in a home that this region acts for (R18).
-//!
-//! A wrong guess costs a round trip, never a second grant: the voters refuse it, and say where the key is.
+//! keys. For a registered key this file reads the traces, and `multi_region::placement` decides (R18).
 
 use std::sync::Arc;
 
-use crate::ids::{Epoch, HomeId, RecordKey};
-use crate::multi_region::MergedRecord;
+use crate::ids::{HomeId, RecordKey};
 use crate::multi_region::electorate::{KeyMode, key_mode};
-use crate::multi_region::registration::{KeyKnowledge, Origin, Vote};
-use crate::multi_region::state::{EarlierEpochs, Home};
+use crate::multi_region::placement::{KeyPast, PlaceView, Placement, RegionalTrace};
+use crate::multi_region::registration::{KeyKnowledge, MergedTrace, Origin, Vote};
+use crate::multi_region::state::EarlierEpochs;
 use crate::region::failure::{Cause, Failure};
 use crate::region::partition::Partition;
 use crate::region::partition::global_view::GlobalView;
-use crate::reservation::Record;
 use crate::reservation::record::Homing;
 use crate::state_machine::GroupState;
-
-/// The home of a call's key, and its past there.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Placement {
-    pub(crate) home: HomeId,
-    pub(crate) past: KeyPast,
-}
-
-/// What may have granted a key before.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct KeyPast {
-    pub(crate) homing: Homing,
-    /// The first epoch of the home that may have. `None`: no trace of the key is known.
-    pub(crate) key_epoch: Option<Epoch>,
-    /// What may hide a grant besides those epochs.
-    pub(crate) hidden: EarlierEpochs,
-}
-
-impl KeyPast {
-    pub(crate) fn is_registered(&self) -> bool {
-        self.homing == Homing::Registered
-    }
-}
-
-impl Placement {
-    /// The placement of a key whose home does not depend on votes.
-    pub(crate) fn fixed(home: HomeId, key: &RecordKey, homing: Homing) -> Self {
-        let key_epoch = Some(Epoch(key.key.mint_epoch()));
-        Self { home, past: KeyPast { homing, key_epoch, hidden: EarlierEpochs::Settled } }
-    }
-
-    /// The placement of a registered key.
-    pub(crate) const fn registered(home: HomeId, key_epoch: Option<Epoch>, hidden: EarlierEpochs) -> Self {
-        Self { home, past: KeyPast { homing: Homing::Registered, key_epoch, hidden } }
-    }
-}
 
 /// What this node knows of a registered key, in the order in which it was read.
 pub(crate) struct KeyTraces {
@@ -59,12 +20,12 @@ pub(crate) struct KeyTraces {
     floor: u64,
     /// The state of the replica of the global group.
     pub(crate) global: Arc<GroupState>,
-    merged: Option<MergedRecord>,
+    pub(crate) merged: MergedTrace,
 }
 
 impl KeyTraces {
     pub(crate) fn knowledge(&self) -> KeyKnowledge<'_> {
-        KeyKnowledge { votes: &self.votes, homes: &self.global.global_homes, merged: self.merged.as_ref() }
+        KeyKnowledge { votes: &self.votes, homes: &self.global.global_homes, merged: &self.merged }
     }
 
     /// Fails if an earlier leader has dropped votes for merged records that this node's replica still lacks (R19).
@@ -79,7 +40,8 @@ impl Partition {
     pub(crate) fn key_traces(&self, view: &GlobalView, key: &RecordKey) -> Result<KeyTraces, Failure> {
         let (votes, floor) = self.group.votes(|table| (table.of(key).to_vec(), table.floor()));
         let global = view.replica.group().state();
-        Ok(KeyTraces { votes, floor, global, merged: view.read(view.replica.record(key))? })
+        let merged = MergedTrace::of(view.read(view.replica.record(key))?.as_ref());
+        Ok(KeyTraces { votes, floor, global, merged })
     }
 
     /// How a key gets its home now. `fixed` is the one that follows from the key or its tenant.
@@ -106,26 +68,12 @@ impl Partition {
         };
         let traces = self.key_traces(view, key)?;
         let own = self.read(self.group.record(key))?;
-        let home_of = |own: &Record| own.home.as_ref().map_or(fixed, |home| &home.name).clone();
-        let acts_for =
-            |name: &HomeId| traces.global.global_homes.get(name).is_some_and(|home| view.registers_for(home));
-        // The `local` grants of a key stay in one stream, which numbers them.
-        let is_local = |own: &&Record| {
-            own.first_epoch().is_none() && traces.merged.as_ref().is_none_or(|merged| merged.origin().is_none())
-        };
-        let home = named
-            .map(|named| named.home.clone())
-            .or_else(|| own.as_ref().filter(is_local).map(home_of))
-            .or_else(|| traces.knowledge().origin().map(|origin| origin.home))
-            .or_else(|| own.as_ref().map(home_of).filter(acts_for))
-            .or_else(|| view.home_for_new_keys(&traces.global))
-            .unwrap_or_else(|| fixed.clone());
-        let epochs = [
-            named.map(|named| named.key_epoch),
-            traces.knowledge().origin_in(&home).map(|origin| origin.key_epoch),
-            own.filter(|own| home_of(own) == home).and_then(|own| own.first_epoch()),
-        ];
-        Ok(Placement::registered(home, epochs.into_iter().flatten().min(), hidden))
+        let regional = own.as_ref().map(|own| RegionalTrace {
+            home: own.home.as_ref().map_or(fixed, |home| &home.name),
+            first_epoch: own.first_epoch(),
+        });
+        let applied = PlaceView { me: &view.own_region, known: traces.knowledge(), regional, hidden };
+        Ok(applied.place(named, || last_renewed(&traces.global).unwrap_or(fixed).clone()))
     }
 
     /// Places a call with a token of the home `granted`. No such call decides that a key is free.
@@ -155,19 +103,9 @@ impl Partition {
     }
 }
 
-impl GlobalView {
-    /// Whether this region acts for a home in an epoch that registers keys.
-    fn registers_for(&self, home: &Home) -> bool {
-        home.acting == self.own_region && home.voting.is_some()
-    }
-
-    /// The home for a key without a trace: one that this region acts for, its own if possible. A region that acts for
-    /// none takes the home whose lease was renewed last, since its region is the most likely to be up.
-    fn home_for_new_keys(&self, global: &GroupState) -> Option<HomeId> {
-        let homes = || global.global_homes.iter().filter(|(_, home)| home.voting.is_some());
-        let acted = homes().filter(|(_, home)| self.registers_for(home));
-        let own = acted.min_by_key(|(name, _)| name.as_str() != self.own_region.as_str());
-        let (name, _) = own.or_else(|| homes().max_by_key(|(name, _)| global.renewals.get(*name)))?;
-        Some(name.clone())
-    }
+/// The home for the new keys of a region that acts for none: the one whose lease was renewed last, since its region is
+/// the most likely to be up.
+fn last_renewed(global: &GroupState) -> Option<&HomeId> {
+    let registering = global.global_homes.iter().filter(|(_, home)| home.voting.is_some());
+    registering.map(|(name, _)| name).max_by_key(|name| global.renewals.get(*name))
 }

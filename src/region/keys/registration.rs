@@ -1,6 +1,9 @@
 //! Registers an opaque key before it is granted: the leader commits its own region's vote, asks the other regions, and
 //! goes on as soon as a majority has agreed. That takes one round trip, to the nearest ones (R18).
 
+#[cfg(test)]
+mod tests;
+
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
@@ -10,14 +13,17 @@ use crate::clock::{self, Monotonic};
 use crate::ids::RecordKey;
 use crate::limits;
 use crate::multi_region::attempt::GrantScope;
-use crate::multi_region::electorate::Quorum;
-use crate::multi_region::registration::{Ballot, Origin, Registration, Tally, VoteRequest};
-use crate::multi_region::state::EarlierEpochs;
-use crate::region::failure::{Cause, Certainty, Failure, RETRY};
+use crate::multi_region::electorate::{Majority, Quorum};
+use crate::multi_region::poll::{Tally, VoteFailure, VoteResult};
+use crate::multi_region::registration::{MergedTrace, Origin, Purpose, VoteRequest};
+use crate::multi_region::steps::DeadEnd;
+use crate::region::failure::{Cause, Certainty, Failure, RETRY, overloaded};
 use crate::region::keys::leader_call::LeaderCall;
+use crate::region::keys::placement::KeyTraces;
 use crate::region::keys::voter::Voter;
 use crate::region::partition::global_view::GlobalView;
 use crate::region::partition::remote_voters::request_to;
+use crate::telemetry::metrics::Overload;
 
 impl LeaderCall<'_> {
     /// Whether a new grant needs a registration that the call does not have.
@@ -25,84 +31,112 @@ impl LeaderCall<'_> {
         self.past.is_registered() && self.scope != GrantScope::Local && self.registration.is_none()
     }
 
-    /// Registers the key, so that the call may propose one grant, and adds to its past what the voters know. Returns
-    /// where the key is if they name another home.
+    /// Asks the regions for their votes once. If it wins, the call may propose one grant.
+    ///
+    /// The registration gets its number after the read, and is never proposed with a later read. The own vote stands
+    /// for a range of numbers, so one that began again below a revoked registration would let that grant the key with
+    /// outdated answers. This way a lower number has read the votes before the revocation, and apply refuses it.
     ///
     /// # Errors
-    /// If no majority agrees. It is definite: votes grant nothing.
-    pub(crate) async fn register(&mut self, key: &RecordKey, until: Monotonic) -> Result<Option<Origin>, Failure> {
+    /// If this region cannot vote. It is definite: votes grant nothing.
+    pub(crate) async fn ask_for_votes(&mut self, key: &RecordKey, until: Monotonic) -> Result<VoteResult, Failure> {
+        let traces = self.voter()?.read(key)?;
         let unused = self.partition.group.state().home(&self.home).registrations.end;
         let running = self.leader.registrations.begin(&self.home, self.scope.epoch(), unused);
-        let (tally, hidden) = self.poll(key, running.registration.clone(), until).await.map_err(into_definite)?;
-        if let Some(elsewhere) = self.elsewhere(key, &tally, hidden)? {
-            return Ok(Some(elsewhere));
-        }
-        if hidden == EarlierEpochs::Unsettled {
-            let reason = match tally.elsewhere() {
-                Some(Origin { home, .. }) => format!("another region may have granted the key in home {home}: retry"),
-                None => "a new key needs the votes of a majority of the regions, and too few respond: retry".to_owned(),
-            };
-            return Err(Cause::other(reason, RETRY).definite());
-        }
-        self.learn(&tally, hidden);
-        self.registration = Some(running);
-        Ok(None)
+        // The numbers of a term that is over are in no order with those of the next.
+        self.check_term()?;
+        let purpose = Purpose::Register { number: running.registration.number };
+        let result = self.poll(key, traces, purpose, until).await.map_err(into_definite)?;
+        result.add_to(&mut self.past);
+        self.registration = matches!(result, VoteResult::Won(_)).then_some(running);
+        Ok(result)
     }
 
-    /// Asks the voters what they know of a registered key, for a call that may find it free. Without a majority the key
+    /// Registers the key in the call's home, for a call that has consulted the voters.
+    ///
+    /// # Errors
+    /// If no quorum agrees. It is definite.
+    pub(crate) async fn register(&mut self, key: &RecordKey, until: Monotonic) -> Result<(), Failure> {
+        for _ in 0..limits::MAX_RESERVE_RETRIES {
+            let end = match self.ask_for_votes(key, until).await? {
+                VoteResult::Won(_) => return Ok(()),
+                VoteResult::Insist | VoteResult::Outdated => continue,
+                VoteResult::Elsewhere(origin) => DeadEnd::Votes(VoteFailure::Split(origin.home)),
+                VoteResult::Superseded => DeadEnd::Superseded,
+                VoteResult::Failed(failure) => DeadEnd::Votes(failure),
+            };
+            return Err(give_up(end));
+        }
+        Err(give_up(DeadEnd::Races))
+    }
+
+    /// Asks the voters what they know of a registered key, for a call that may find it free. Without a quorum the key
     /// is in doubt. Returns where the key is if they name another home.
     pub(crate) async fn consult(&mut self, key: &RecordKey, until: Monotonic) -> Result<Option<Origin>, Failure> {
         if !self.needs_registration() || self.partition.merged_answer(key)?.is_some() {
             return Ok(None);
         }
-        let asked = Registration { home: self.home.clone(), epoch: self.scope.epoch(), number: 0 };
-        let (tally, hidden) = self.poll(key, asked, until).await?;
-        self.learn(&tally, hidden);
-        self.elsewhere(key, &tally, hidden)
-    }
-
-    fn learn(&mut self, tally: &Tally, hidden: EarlierEpochs) {
-        let flagged = if tally.known.is_flagged { EarlierEpochs::Lost } else { EarlierEpochs::Settled };
-        self.past.key_epoch = self.past.key_epoch.into_iter().chain(tally.known.key_epoch).min();
-        self.past.hidden = self.past.hidden.max(hidden).max(flagged);
-    }
-
-    /// The refusal to follow. None is followed if enough regions have agreed, or if this region has granted the key
-    /// in its home: then the refusal rests on a vote for a registration that has failed.
-    fn elsewhere(&self, key: &RecordKey, tally: &Tally, hidden: EarlierEpochs) -> Result<Option<Origin>, Failure> {
-        let Some(origin) = tally.elsewhere().filter(|_| hidden != EarlierEpochs::Settled) else { return Ok(None) };
-        if origin.home == self.home {
-            return Err(Cause::EpochChanged { open: Some(self.scope.epoch()) }.definite());
+        self.confirm_read().await?;
+        for _ in 0..limits::MAX_RESERVE_RETRIES {
+            let traces = self.voter()?.read(key)?;
+            let result = self.poll(key, traces, Purpose::Inquire, until).await?;
+            result.add_to(&mut self.past);
+            match result {
+                VoteResult::Won(_) | VoteResult::Failed(_) => return Ok(None),
+                VoteResult::Insist | VoteResult::Outdated => {}
+                VoteResult::Elsewhere(origin) => return Ok(Some(origin)),
+                VoteResult::Superseded => return Err(give_up(DeadEnd::Superseded)),
+            }
         }
-        let merged = self.partition.merged_record(key)?.and_then(|merged| merged.origin());
-        Ok(merged.is_none_or(|merged| merged.home != self.home).then(|| origin.clone()))
+        Err(give_up(DeadEnd::Races))
     }
 
-    /// Collects the ballots, that of this region first. Returns them with what may hide a grant from them.
+    /// Collects the ballots: that of this region from `traces`, and if it agrees those of the others.
     async fn poll(
         &self,
         key: &RecordKey,
-        registration: Registration,
+        mut traces: KeyTraces,
+        purpose: Purpose,
         until: Monotonic,
-    ) -> Result<(Tally, EarlierEpochs), Failure> {
-        let changed = || Cause::EpochChanged { open: Some(self.scope.epoch()) }.definite();
-        let view = self.partition.global_view.as_ref().ok_or_else(changed)?;
-        let request = VoteRequest { registration, is_following: self.past.key_epoch.is_some() };
-        let voter = Voter { partition: self.partition, view, leader: &self.leader };
-        let (ballot, traces) = voter.vote(key, &request, true).await?;
-        let (is_agreed, mut tally) = (matches!(ballot, Ballot::Yes(_)), Tally::default());
-        tally.count(&view.own_region, ballot);
-        if !is_agreed {
-            return Ok((tally, EarlierEpochs::Unsettled));
+    ) -> Result<VoteResult, Failure> {
+        let voter = self.voter()?;
+        let me = &voter.view.own_region;
+        let request = self.past.request(self.home.clone(), self.scope.epoch(), purpose);
+        let Some(ballot) = voter.vote(key, &traces, &request, true).await? else { return Ok(VoteResult::Outdated) };
+        let mut tally = Tally::default();
+        tally.count(me, ballot);
+        if tally.agreed.is_empty() {
+            return Ok(tally.result(Majority::Missing, me, &request, &traces.knowledge()));
         }
         // The homes that the own vote rests on: an epoch that they do not name has its grants in the merged record.
         let homes = &traces.global.global_homes;
-        homes.get(&self.home).and_then(|home| home.voting_in(self.scope.epoch())).ok_or_else(changed)?;
+        homes.get(&self.home).and_then(|home| home.voting_in(request.epoch)).ok_or_else(|| self.epoch_changed())?;
         let quorum = Quorum::new(homes.values());
         let until = until.min(clock::monotonic().plus(Duration::from_millis(limits::REGISTRATION_TIMEOUT_MS)));
-        view.ask_voters(&quorum, (key, &request), &mut tally, until).await;
-        let hidden = quorum.hidden_from(&tally.agreed);
-        Ok((tally, hidden))
+        let majority = voter.view.ask_voters(&quorum, key, &request, &mut tally, until).await;
+        if majority != Majority::Full {
+            // A grant may have been merged during the round trip.
+            traces.merged = MergedTrace::of(self.partition.merged_record(key)?.as_ref());
+        }
+        Ok(tally.result(majority, me, &request, &traces.knowledge()))
+    }
+
+    fn voter(&self) -> Result<Voter<'_>, Failure> {
+        let view = self.partition.global_view.as_ref().ok_or_else(|| self.epoch_changed())?;
+        Ok(Voter { partition: self.partition, view, leader: &self.leader })
+    }
+
+    fn epoch_changed(&self) -> Failure {
+        Cause::EpochChanged { open: Some(self.scope.epoch()) }.definite()
+    }
+}
+
+/// The failure of a call that has no further step. Nothing was granted.
+pub(super) fn give_up(end: DeadEnd) -> Failure {
+    match end {
+        DeadEnd::Races => overloaded(Overload::Races),
+        DeadEnd::Superseded => Cause::other("the key's home has begun a later epoch: retry", RETRY).definite(),
+        DeadEnd::Votes(failure) => Cause::other(failure.to_string(), RETRY).definite(),
     }
 }
 
@@ -111,11 +145,14 @@ impl GlobalView {
     async fn ask_voters(
         &self,
         quorum: &Quorum<'_>,
-        (key, request): (&RecordKey, &VoteRequest),
+        key: &RecordKey,
+        request: &VoteRequest,
         tally: &mut Tally,
         mut until: Monotonic,
-    ) {
-        let (group, request, deadline) = (self.replica.group(), &request_to(key, request), until);
+    ) -> Majority {
+        let group = self.replica.group();
+        let request = &request_to(key, request);
+        let deadline = until;
         let members = &group.members();
         let others = quorum.voters().into_iter().filter(|region| **region != self.own_region);
         let ask = |region| async move {
@@ -123,18 +160,19 @@ impl GlobalView {
         };
         let mut asked: FuturesUnordered<_> = others.map(ask).collect();
         loop {
-            match quorum.hidden_from(&tally.agreed) {
-                EarlierEpochs::Settled => return,
-                EarlierEpochs::Unsettled if tally.elsewhere().is_none() => {}
+            let majority = quorum.majority(&tally.agreed);
+            match majority {
+                Majority::Full => return majority,
+                Majority::Missing if tally.elsewhere().is_none() => {}
                 // The call has a way on, so it does not wait for long for a region that may be lost.
-                EarlierEpochs::Unsettled | EarlierEpochs::Lost => {
+                Majority::Missing | Majority::ExceptLost => {
                     until = until.min(clock::monotonic().plus(Duration::from_millis(limits::VOTE_TIMEOUT_MS)));
                 }
             }
             match tokio::time::timeout(until.since(clock::monotonic()), asked.next()).await {
                 Ok(Some((region, Some(ballot)))) => tally.count(region, ballot),
                 Ok(Some((_, None))) => {}
-                Ok(None) | Err(_) => return,
+                Ok(None) | Err(_) => return majority,
             }
         }
     }

@@ -10,6 +10,7 @@ use std::time::Duration;
 use crate::clock::{self, Monotonic};
 use crate::ids::{Epoch, HomeId, RecordKey, RegionName};
 use crate::multi_region::attempt::{GrantScope, LOCAL_EPOCH};
+use crate::multi_region::placement::{KeyPast, Placement};
 use crate::multi_region::route::{
     Deployment, KeyFacts, LocalReason, NodeRole, ReserveFacts, Route, RouteView, SharedHome, local_reason,
     may_follower_answer, route_reserve, route_served,
@@ -18,7 +19,6 @@ use crate::policy::Consistency;
 use crate::region::calls::{ReserveCall, ReserveOutcome};
 use crate::region::failure::{Cause, Failure};
 use crate::region::keys::leader_call::LeaderCall;
-use crate::region::keys::placement::{KeyPast, Placement};
 use crate::region::keys::replays::GrantPolicy;
 use crate::region::leader::PartitionLeader;
 use crate::region::leader::switchovers::InFlightPermit;
@@ -33,8 +33,16 @@ const EPOCH_POLL: Duration = Duration::from_millis(100);
 pub(crate) enum Routed<'a> {
     /// The key is completed: the outcome, and the home's epoch.
     Answered(ReserveOutcome, Epoch),
-    /// Here, by the leader of the key's partition. If `is_flagged`, a new grant warns of a possible duplicate.
-    Here { served: LeaderCall<'a>, is_flagged: bool },
+    /// The call stays on this node, and has no answer yet.
+    Here(Serving<'a>),
+}
+
+/// Whether this node can serve a call now.
+pub(crate) enum Serving<'a> {
+    /// It can.
+    Now(LeaderCall<'a>),
+    /// The call waits, and is routed again.
+    After(Wait),
 }
 
 /// What this node has applied of a home, and its part in the partition, at one moment.
@@ -86,19 +94,14 @@ impl<'a, 'h> Applied<'a, 'h> {
         Ok(RouteView { role: self.role, open: self.open, deployment, records })
     }
 
-    /// Follows a route: serves the call here, and says whether a new grant is flagged; or says what to wait for.
-    fn serve(
-        self,
-        route: Route,
-        past: KeyPast,
-        is_global: bool,
-    ) -> Result<Result<(LeaderCall<'a>, bool), Wait>, Failure> {
+    /// Follows a route: serves the call here, or says what to wait for.
+    fn serve(self, route: Route, past: KeyPast, is_global: bool) -> Result<Serving<'a>, Failure> {
         let (scope, is_flagged) = match route {
             Route::GrantHere { scope, is_flagged } => (scope, is_flagged),
             Route::ToRegion(region) => return Err(Failure::OtherRegion { region }),
             Route::Unassigned => return Err(Cause::Unassigned(self.home.clone()).definite()),
-            Route::WaitForStart => return Ok(Err(Wait::Start)),
-            Route::WaitForEpoch => return Ok(Err(Wait::Epoch)),
+            Route::WaitForStart => return Ok(Serving::After(Wait::Start)),
+            Route::WaitForEpoch => return Ok(Serving::After(Wait::Epoch)),
             Route::ToLeader | Route::ReadRecords | Route::ReplayMerged | Route::ReplayRegional => {
                 self.partition.check_running()?;
                 return Err(Failure::NotLeader { leader: self.partition.group.leader().leader });
@@ -109,21 +112,28 @@ impl<'a, 'h> Applied<'a, 'h> {
             return Err(Failure::OtherRegion { region: region.clone() });
         }
         if !self.is_current() {
-            return Ok(Err(Wait::Nothing));
+            return Ok(Serving::After(Wait::Nothing));
         }
-        let Some(leader) = self.leader else { return Ok(Err(Wait::Start)) };
+        let Some(leader) = self.leader else { return Ok(Serving::After(Wait::Start)) };
         let is_global = is_global || self.homes.get(self.home).is_some_and(|home| home.global_since.is_some());
         // A switchover does not wait for calls on `local` keys.
         let in_flight = self.in_flight.filter(|_| scope != GrantScope::Local);
-        let (partition, home) = (self.partition, self.home.clone());
-        let served =
-            LeaderCall { partition, leader, home, past, registration: None, scope, is_global, _in_flight: in_flight };
-        Ok(Ok((served, is_flagged)))
+        Ok(Serving::Now(LeaderCall {
+            partition: self.partition,
+            leader,
+            home: self.home.clone(),
+            past,
+            registration: None,
+            scope,
+            is_flagged,
+            is_global,
+            _in_flight: in_flight,
+        }))
     }
 }
 
 /// What a call waits for before its route is decided again.
-enum Wait {
+pub(crate) enum Wait {
     /// This node serves the partition.
     Start,
     /// The home's current epoch is open here.
@@ -133,32 +143,16 @@ enum Wait {
 }
 
 impl Partition {
-    /// Finds where a `Reserve` is answered. Waits until this node serves a partition that it has begun to lead, and
-    /// until an epoch that has begun is open here; `until` bounds that.
+    /// Finds where a `Reserve` is answered, by what this node has applied now.
     ///
     /// # Errors
     /// If another node or region serves the key, or none does at the moment. Nothing was done.
-    pub(crate) async fn route_reserve(
+    pub(crate) fn replay_or_serve(
         &self,
-        call: &ReserveCall,
-        placement: &Placement,
-        policy: &GrantPolicy,
-        until: Monotonic,
-    ) -> Result<Routed<'_>, Failure> {
-        loop {
-            match self.decide_reserve(call, placement, policy)? {
-                Ok(routed) => return Ok(routed),
-                Err(wait) => Box::pin(self.wait(wait, &placement.home, until)).await?,
-            }
-        }
-    }
-
-    fn decide_reserve<'a>(
-        &'a self,
         call: &ReserveCall,
         Placement { home, past }: &Placement,
         policy: &GrantPolicy,
-    ) -> Result<Result<Routed<'a>, Wait>, Failure> {
+    ) -> Result<Routed<'_>, Failure> {
         let facts = reserve_facts(call, policy);
         let applied = Applied::read(self, home);
         let mut view = applied.view(Some((call, policy)))?;
@@ -183,13 +177,12 @@ impl Partition {
                 | Route::WaitForStart
                 | Route::WaitForEpoch
                 | Route::Unassigned) => {
-                    let served = applied.serve(route, *past, is_global)?;
-                    return Ok(served.map(|(served, is_flagged)| Routed::Here { served, is_flagged }));
+                    return applied.serve(route, *past, is_global).map(Routed::Here);
                 }
             };
             match replay {
-                Some(_) if !applied.is_current() => return Ok(Err(Wait::Nothing)),
-                Some(outcome) => return Ok(Ok(Routed::Answered(outcome, epoch))),
+                Some(_) if !applied.is_current() => return Ok(Routed::Here(Serving::After(Wait::Nothing))),
+                Some(outcome) => return Ok(Routed::Answered(outcome, epoch)),
                 // The caller has seen a later position, or a sweep has removed the response.
                 None => view.records = view.records.map(KeyFacts::without_response),
             }
@@ -211,13 +204,14 @@ impl Partition {
             let applied = Applied::read(self, home);
             let route = route_served(&applied.view(None)?, is_local.then_some(LocalReason::Endpoint));
             match applied.serve(route, *past, false)? {
-                Ok((served, _)) => return Ok(served),
-                Err(wait) => Box::pin(self.wait(wait, home, until)).await?,
+                Serving::Now(served) => return Ok(served),
+                Serving::After(wait) => Box::pin(self.wait(wait, home, until)).await?,
             }
         }
     }
 
-    async fn wait(&self, wait: Wait, home: &HomeId, until: Monotonic) -> Result<(), Failure> {
+    /// Waits until a call can be routed again, or fails at `until`.
+    pub(super) async fn wait(&self, wait: Wait, home: &HomeId, until: Monotonic) -> Result<(), Failure> {
         match wait {
             Wait::Nothing => Ok(()),
             Wait::Start => self.wait_for_leader(until).await.map(drop),

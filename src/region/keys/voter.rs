@@ -8,7 +8,7 @@ use crate::clock::Monotonic;
 use crate::codec::batch::LogOperation;
 use crate::ids::RecordKey;
 use crate::limits;
-use crate::multi_region::registration::{Ballot, Registration, Vote, VoteRequest, ended_below};
+use crate::multi_region::registration::{Ballot, Purpose, Registration, VoteRequest, ended_below};
 use crate::multi_region::vote_table::{CastVote, RegistrationCommand};
 use crate::peer_proto::v1::{self as wire, KeyVoteRequest};
 use crate::region::failure::{Cause, Failure, from_propose_error, overloaded, unexpected_reply};
@@ -44,7 +44,7 @@ impl KeyService {
         let leader = partition.wait_for_leader(until).await?;
         let view = partition.global_view.as_ref();
         let view = view.ok_or_else(|| Cause::NotApplied("the other regions".to_owned()).definite())?;
-        let (ballot, _) = Voter { partition, view, leader: &leader }.vote(&key, &request, false).await?;
+        let ballot = Voter { partition, view, leader: &leader }.answer(&key, &request).await?;
         Ok(ballot_to(&ballot))
     }
 
@@ -56,36 +56,46 @@ impl KeyService {
 }
 
 impl Voter<'_> {
-    /// Votes on a key, and returns the ballot with what it rests on. A `Yes` is committed first. For a request that
-    /// only asks, nothing is stored, and the leader confirms that it leads instead.
-    pub(crate) async fn vote(
-        &self,
-        key: &RecordKey,
-        request: &VoteRequest,
-        is_own: bool,
-    ) -> Result<(Ballot, KeyTraces), Failure> {
-        let group = &self.partition.group;
-        if request.only_asks() {
-            group.confirm_read().await.map_err(from_propose_error)?;
+    /// Answers the request of another region. An inquiry commits nothing, so the leader confirms that it leads.
+    async fn answer(&self, key: &RecordKey, request: &VoteRequest) -> Result<Ballot, Failure> {
+        if request.purpose == Purpose::Inquire {
+            self.partition.group.confirm_read().await.map_err(from_propose_error)?;
         }
         for _ in 0..limits::MAX_RESERVE_RETRIES {
-            let traces = self.partition.key_traces(self.view, key)?.require_complete()?;
-            let ballot = traces.knowledge().ballot(request, |own| self.leader.registrations.is_running(own));
-            if request.only_asks() || !matches!(ballot, Ballot::Yes(_)) {
-                return Ok((ballot, traces));
-            }
-            let most = limits::MAX_VOTED_KEYS / usize::from(group.store().partition_count().get().get());
-            if traces.votes.is_empty() && group.votes(|table| table.key_count()) >= most {
-                return Err(overloaded(Overload::HeldKeys));
-            }
-            let registration = request.registration.clone();
-            let vote = Vote { first: registration.number, registration, is_revocable: is_own };
-            let (expected, read_at) = (traces.votes.clone(), traces.global.position());
-            if self.propose(RegistrationCommand::Vote(CastVote { key: key.clone(), vote, expected, read_at })).await? {
-                return Ok((ballot, traces));
+            if let Some(ballot) = self.vote(key, &self.read(key)?, request, false).await? {
+                return Ok(ballot);
             }
         }
         Err(overloaded(Overload::Races))
+    }
+
+    /// Reads what a ballot rests on.
+    pub(crate) fn read(&self, key: &RecordKey) -> Result<KeyTraces, Failure> {
+        self.partition.key_traces(self.view, key)?.require_complete()
+    }
+
+    /// Decides a ballot from `traces`. The `Yes` to a registration is committed first: `None` if apply refuses it,
+    /// since the traces are outdated.
+    pub(crate) async fn vote(
+        &self,
+        key: &RecordKey,
+        traces: &KeyTraces,
+        request: &VoteRequest,
+        is_own: bool,
+    ) -> Result<Option<Ballot>, Failure> {
+        let ballot = traces.knowledge().ballot(request, |own| self.leader.registrations.is_running(own));
+        let Some(vote) = request.vote(is_own).filter(|_| matches!(ballot, Ballot::Yes(_))) else {
+            return Ok(Some(ballot));
+        };
+        let group = &self.partition.group;
+        let most = limits::MAX_VOTED_KEYS / usize::from(group.store().partition_count().get().get());
+        if traces.votes.is_empty() && group.votes(|table| table.key_count()) >= most {
+            return Err(overloaded(Overload::HeldKeys));
+        }
+        let cast =
+            CastVote { key: key.clone(), vote, expected: traces.votes.clone(), read_at: traces.global.position() };
+        let is_cast = self.propose(RegistrationCommand::Vote(cast)).await?;
+        Ok(is_cast.then_some(ballot))
     }
 
     /// Proposes a command. Returns `false` if apply refused it, since what it rests on has changed.

@@ -10,7 +10,7 @@ use crate::codec::CodecError;
 use crate::codec::registration::{key_from, key_to, registration_from, registration_to};
 use crate::ids::{Epoch, HomeId, PartitionId, RecordKey, RegionName};
 use crate::limits;
-use crate::multi_region::registration::{Agreement, Ballot, Origin, VoteRequest};
+use crate::multi_region::registration::{Agreement, Ballot, Origin, Purpose, Registration, VoteRequest};
 use crate::peer_proto::v1::{
     self as wire, ForwardAnswer, ForwardCall, KeyVoteRequest, Operate, ballot, operate, operated,
 };
@@ -22,6 +22,8 @@ use crate::raft::{Membership, NodeId};
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// Upper bound for the size of a request, in bytes.
 const REQUEST_BYTES: usize = 512;
+/// The message of an inquiry has no number, which protobuf reads as this one.
+const NO_NUMBER: u64 = 0;
 
 /// The regions that this node asks for votes.
 pub(crate) struct RemoteVoters {
@@ -90,13 +92,18 @@ impl RemoteVoters {
 }
 
 pub(crate) fn request_to(key: &RecordKey, request: &VoteRequest) -> KeyVoteRequest {
-    let registration = Some(registration_to(&request.registration));
-    KeyVoteRequest { key: Some(key_to(key)), registration, following: request.is_following }
+    let number = match request.purpose {
+        Purpose::Register { number } => number,
+        Purpose::Inquire => NO_NUMBER,
+    };
+    let registration = registration_to(&Registration { home: request.home.clone(), epoch: request.epoch, number });
+    KeyVoteRequest { key: Some(key_to(key)), registration: Some(registration), following: request.insists }
 }
 
 pub(crate) fn request_from(message: KeyVoteRequest) -> Result<(RecordKey, VoteRequest), CodecError> {
-    let registration = registration_from(message.registration.unwrap_or_default())?;
-    Ok((key_from(message.key)?, VoteRequest { registration, is_following: message.following }))
+    let Registration { home, epoch, number } = registration_from(message.registration.unwrap_or_default())?;
+    let purpose = if number == NO_NUMBER { Purpose::Inquire } else { Purpose::Register { number } };
+    Ok((key_from(message.key)?, VoteRequest { home, epoch, purpose, insists: message.following }))
 }
 
 pub(crate) fn ballot_to(ballot: &Ballot) -> wire::Ballot {
@@ -115,6 +122,7 @@ pub(crate) fn ballot_to(ballot: &Ballot) -> wire::Ballot {
         },
         Ballot::Taken(origin) => refusal(ballot::Kind::Taken, origin),
         Ballot::Rival(origin) => refusal(ballot::Kind::Rival, origin),
+        Ballot::Ended => wire::Ballot { kind: ballot::Kind::Ended.into(), ..wire::Ballot::default() },
     }
 }
 
@@ -129,6 +137,7 @@ fn ballot_from(message: &wire::Ballot) -> Option<Ballot> {
         }
         ballot::Kind::Taken => origin().map(Ballot::Taken),
         ballot::Kind::Rival => origin().map(Ballot::Rival),
+        ballot::Kind::Ended => Some(Ballot::Ended),
         ballot::Kind::Unspecified => None,
     }
 }
@@ -142,7 +151,7 @@ mod tests {
         let origin = Origin { home: HomeId::parse("eu").unwrap(), key_epoch: Epoch(3) };
         let flagged = Agreement { key_epoch: Some(Epoch(2)), is_flagged: true };
         let yes = [Agreement::default(), flagged].map(Ballot::Yes);
-        for ballot in yes.into_iter().chain([Ballot::Taken(origin.clone()), Ballot::Rival(origin)]) {
+        for ballot in yes.into_iter().chain([Ballot::Taken(origin.clone()), Ballot::Rival(origin), Ballot::Ended]) {
             assert_eq!(ballot_from(&ballot_to(&ballot)), Some(ballot));
         }
         assert_eq!(ballot_from(&wire::Ballot { kind: 9, ..wire::Ballot::default() }), None);

@@ -3,7 +3,7 @@
 //! * [`world`]: a global group in memory, without a log or a disk. [`render`] formats replies and rows.
 //! * [`scripts`]: the golden scripts of `tests/scripts/home`, in the language of [`script`], with every reply and
 //!   refusal. [`votes`] has the commands of a voting region.
-//! * [`routes`]: where a `Reserve` goes, in golden scripts of `tests/scripts/route`, and that the model decides the same.
+//! * [`routes`]: where a `Reserve` goes, in golden scripts of `tests/scripts/route`.
 //! * [`merging`]: merging in any order, compared with a second implementation.
 //! * [`history`]: random histories of a home in three regions, whose streams arrive in parts, repeatedly and late.
 //!   [`invariants`] checks each of them, [`orders`] checks that the order of deliveries does not matter, and

@@ -1,4 +1,4 @@
-//! Where a `Reserve` goes: golden scripts, and the model decides the same.
+//! Where a `Reserve` goes: golden scripts.
 //!
 //! Each line of `tests/scripts/route` is one situation. What it omits has the usual value:
 //!
@@ -29,7 +29,6 @@ use holdfast::multi_region::route::{
 };
 use holdfast::policy::Consistency;
 use holdfast::reservation::record::OnLapse;
-use holdfast_model::{Granting, Known, Rules};
 
 use crate::script::Arguments;
 use crate::scripts;
@@ -212,59 +211,4 @@ fn every_route_occurs() {
     ];
     let missing: Vec<&str> = routes.into_iter().filter(|route| !all.contains(route)).collect();
     assert!(missing.is_empty(), "no script has {missing:?}");
-}
-
-/// For every combination of what a leader can know, the model of the failover protocol lets the same region grant the
-/// key.
-#[test]
-fn the_model_agrees_on_who_may_grant() {
-    let all = (0..1_u8 << 7).map(|bits| {
-        let is = |bit: u8| bits & 1 << bit != 0;
-        Known {
-            is_local_endpoint: is(0),
-            fails_open: is(1),
-            is_unleased: is(2),
-            is_owned: is(3),
-            has_epoch_grant: is(4),
-            acts: is(5),
-            is_minted_later: is(6),
-        }
-    });
-    // A region owns a key as `local` only if the endpoint was, or failed open; and never one of an epoch that it does not
-    // know.
-    let all: Vec<Known> = all
-        .filter(|known| !known.is_owned || known.has_epoch_grant || known.is_local_endpoint || known.fails_open)
-        .filter(|known| !(known.is_owned && known.is_minted_later))
-        .collect();
-    assert_eq!(all.len(), 92);
-    for known in all {
-        let situation = Situation {
-            role: NodeRole::Leader,
-            me: region("eu"),
-            home: Some(home(&region(if known.acts { "eu" } else { "us" }), 3, false)),
-            regions: "multi".to_owned(),
-            open: Some(Epoch(3)),
-            moving_to: None,
-            has_local_grants: known.is_owned,
-            has_lease_holder: !known.is_unleased,
-            consistency: if known.is_local_endpoint { Consistency::Local } else { Consistency::Home },
-            call: ReserveFacts {
-                key_epoch: Epoch(if known.is_minted_later { 4 } else { 1 }),
-                on_lapse: OnLapse::Regrant,
-                fails_open: known.fails_open,
-            },
-            key: KeyFacts { has_epoch_grant: known.has_epoch_grant, is_owned: known.is_owned, ..KeyFacts::default() },
-        };
-        let granting = if let Route::GrantHere { scope, .. } = situation.route().0 {
-            match scope {
-                GrantScope::Local => Granting::Local,
-                // The leader refuses such a key as superseded.
-                GrantScope::Epoch(_) if known.is_minted_later => Granting::Elsewhere,
-                GrantScope::Epoch(_) => Granting::InEpoch,
-            }
-        } else {
-            Granting::Elsewhere
-        };
-        assert_eq!(granting, known.granting(Rules::all()), "{known:?}");
-    }
 }

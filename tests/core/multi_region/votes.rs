@@ -2,9 +2,9 @@
 //! is the number of commands so far. The test at the end covers votes that change between the read and the commit.
 //!
 //! ```text
-//! vote key=k for=eu.1.5        votes on the registration number 5 of epoch 1 of home eu; the number 0 only asks
+//! vote key=k for=eu.1.5        votes on the registration number 5 of epoch 1 of home eu; `for=eu.1` is an inquiry
 //!      own=yes                 it is the region's own
-//!      following=yes           the requester has a trace of the key in that home
+//!      insists=yes             the requester insists on that home
 //!      running=no              no call works on the region's own registration any more
 //!      read_at=3               the leader read its replica at this position, not at the latest
 //! grant key=k for=eu.1.5       uses the region's own vote
@@ -14,8 +14,10 @@
 //! ```
 
 use holdfast::ids::{Epoch, RecordKey};
-use holdfast::multi_region::electorate::{Electorate, KeyMode, Quorum, Voting, key_mode};
-use holdfast::multi_region::registration::{Ballot, KeyKnowledge, Registration, Vote, VoteRequest, ended_below};
+use holdfast::multi_region::electorate::{Electorate, KeyMode, Majority, Quorum, Voting, key_mode};
+use holdfast::multi_region::registration::{
+    Ballot, KeyKnowledge, MergedTrace, Purpose, Registration, Vote, VoteRequest, ended_below,
+};
 use holdfast::multi_region::state::{EarlierEpochs, EpochLoss, Home, LossCause};
 use holdfast::multi_region::vote_table::{CastVote, VoteTable};
 use holdfast::time::LogTime;
@@ -35,7 +37,8 @@ pub(crate) fn execute(
         "vote" => vote(table, world, position, arguments),
         "grant" => {
             let key = record_key(&arguments.needed("key"));
-            let reply = if table.redeem(&key, &registration(arguments)) { "granted" } else { "refused" };
+            let own = request(arguments).vote(true).expect("a grant has a number");
+            let reply = if table.redeem(&key, &own.registration) { "granted" } else { "refused" };
             format!("{reply}\n{}", votes(table, &key))
         }
         "drop" => {
@@ -48,7 +51,12 @@ pub(crate) fn execute(
         }
         "quorum" => {
             let agreed = arguments.needed("agreed").split(',').map(region).collect();
-            hidden(Quorum::new(world.homes.values()).hidden_from(&agreed)).to_owned()
+            let text = match Quorum::new(world.homes.values()).majority(&agreed) {
+                Majority::Full => "nothing is hidden",
+                Majority::ExceptLost => "a lost epoch may hide a grant",
+                Majority::Missing => "no majority",
+            };
+            text.to_owned()
         }
         "mode" => {
             let mut small = |name| arguments.number(name).map(|number| u32::try_from(number).expect("a revision"));
@@ -63,19 +71,22 @@ pub(crate) fn execute(
 }
 
 fn vote(table: &mut VoteTable, world: &World, position: u64, arguments: &mut Arguments) -> String {
-    let (key, registration) = (record_key(&arguments.needed("key")), registration(arguments));
+    let key = record_key(&arguments.needed("key"));
+    let request = request(arguments);
     let mut is = |name, value: &str| arguments.text(name).is_some_and(|text| text == value);
-    let (is_own, is_following, has_ended) = (is("own", "yes"), is("following", "yes"), is("running", "no"));
-    let request = VoteRequest { registration: registration.clone(), is_following };
+    let is_own = is("own", "yes");
+    let has_ended = is("running", "no");
     let expected = table.of(&key).to_vec();
-    let known = KeyKnowledge { votes: &expected, homes: &world.homes, merged: world.records.get(&key) };
+    let known =
+        KeyKnowledge { votes: &expected, homes: &world.homes, merged: &MergedTrace::of(world.records.get(&key)) };
     let reply = match known.ballot(&request, |_| !has_ended) {
         Ballot::Taken(origin) => format!("no: home {} since epoch {}", origin.home, origin.key_epoch),
         Ballot::Rival(origin) => format!("no: this region registers it for {}", origin.home),
+        Ballot::Ended => "no: it has ended".to_owned(),
         Ballot::Yes(agreement) => {
-            let vote = Vote { first: registration.number, registration, is_revocable: is_own };
             let read_at = arguments.number("read_at").unwrap_or(position);
-            let is_cast = request.only_asks() || table.cast(&CastVote { key: key.clone(), vote, expected, read_at });
+            let cast = request.vote(is_own).map(|vote| CastVote { key: key.clone(), vote, expected, read_at });
+            let is_cast = cast.is_none_or(|cast| table.cast(&cast));
             let since = agreement.key_epoch.map_or("no trace".to_owned(), |epoch| format!("key epoch {epoch}"));
             let flag = if agreement.is_flagged { ", flagged" } else { "" };
             if is_cast { format!("yes: {since}{flag}") } else { "read again".to_owned() }
@@ -84,11 +95,13 @@ fn vote(table: &mut VoteTable, world: &World, position: u64, arguments: &mut Arg
     format!("{reply}\n{}", votes(table, &key))
 }
 
-fn registration(arguments: &mut Arguments) -> Registration {
+fn request(arguments: &mut Arguments) -> VoteRequest {
     let text = arguments.needed("for");
     let parts: Vec<&str> = text.split('.').collect();
     let number = |at: usize| parts[at].parse().expect("a number");
-    Registration { home: region(parts[0]).home(), epoch: Epoch(number(1)), number: number(2) }
+    let purpose = if parts.len() > 2 { Purpose::Register { number: number(2) } } else { Purpose::Inquire };
+    let insists = arguments.text("insists").is_some_and(|text| text == "yes");
+    VoteRequest { home: region(parts[0]).home(), epoch: Epoch(number(1)), purpose, insists }
 }
 
 fn votes(table: &VoteTable, key: &RecordKey) -> String {
@@ -103,7 +116,7 @@ const fn hidden(past: EarlierEpochs) -> &'static str {
     match past {
         EarlierEpochs::Settled => "nothing is hidden",
         EarlierEpochs::Lost => "a lost epoch may hide a grant",
-        EarlierEpochs::Unsettled => "no majority",
+        EarlierEpochs::Unsettled => "in doubt",
     }
 }
 
@@ -143,13 +156,14 @@ fn a_vote_is_stored_only_if_its_ballot_would_be_the_same_at_the_commit() {
     });
     let (key, homes, lists) = (record_key("k"), homes.into(), vote_lists(&HOMES));
     for epoch in [Epoch(1), Epoch(2)] {
-        let registration = Registration { home: region("eu").home(), epoch, number: 3 };
-        let request = VoteRequest { registration: registration.clone(), is_following: false };
-        let agreement = |votes| match (KeyKnowledge { votes, homes: &homes, merged: None }).ballot(&request, |_| true) {
+        let purpose = Purpose::Register { number: 3 };
+        let request = VoteRequest { home: region("eu").home(), epoch, purpose, insists: false };
+        let merged = &MergedTrace::default();
+        let agreement = |votes| match (KeyKnowledge { votes, homes: &homes, merged }).ballot(&request, |_| true) {
             Ballot::Yes(yes) => Some((yes.key_epoch.unwrap_or(epoch), yes.is_flagged)),
-            Ballot::Taken(_) | Ballot::Rival(_) => None,
+            Ballot::Taken(_) | Ballot::Rival(_) | Ballot::Ended => None,
         };
-        let vote = Vote { registration, first: 3, is_revocable: false };
+        let vote = request.vote(false).expect("it registers");
         for read in lists.iter().filter(|read| agreement(read).is_some()) {
             let cast = CastVote { key: key.clone(), vote: vote.clone(), expected: read.clone(), read_at: 0 };
             for now in &lists {

@@ -5,7 +5,8 @@
 //! states to explore. A [`Scenario`] bounds the exploration, and [`Rules`] switch parts of rules off. Not modelled:
 //! bytes, wall clocks, Raft itself, and clock drift (a lease ends in one step for all who count it correctly).
 //!
-//! [`registration`] is a second model, of how an untagged key gets its home. `search` runs the checker on both.
+//! [`registration`] is a second model, of how an untagged key gets its home. `search` runs the checker on both, and
+//! `product` has what they need to call the functions of the product.
 #![expect(clippy::indexing_slicing, reason = "an index out of bounds is a bug in the model, which has to panic")]
 
 mod choices;
@@ -13,6 +14,7 @@ mod global;
 mod granting;
 mod heal;
 mod model;
+mod product;
 mod record;
 mod region;
 pub mod registration;
@@ -23,7 +25,6 @@ mod search;
 mod state;
 mod world;
 
-pub use granting::{Granting, Known};
 pub use rule::{Rule, Rules};
 pub use scenario::{Limits, Scenario};
 pub use search::{Broken, Report};

@@ -53,6 +53,13 @@ rules_carry! {
     current_epoch_for_a_new_key: R18Current, "vote-failover", "P8", [];
     quorum_for_a_lookup: R18Lookup, "vote-rivals", "P9", [];
     refusals_of_a_lookup: R18LookupRefusal, "vote-rivals", "P9", [];
+    new_number_for_a_new_read: R18Renumber, "vote-paused", "P1", [];
+    flagged_grant_despite_a_refusal: R18StayFlagged, "vote-newcomer", "P5 retry", [];
+    insisting: R18Insist, "vote-four", "P5 retry", [];
+    end_of_split_votes: R18StaySplit, "vote-four", "P5 retry", [];
+    one_hop_for_lost_votes: R18OneHop, "vote-two-lost", "P5 retry", [];
+    one_home_for_concurrent_calls: R18Join, "vote-lost", "P5 retry", [];
+    refusal_of_an_ended_number: R19Ended, "vote-reverted", "P1", [];
     refusal_for_a_vote: R19Vote, "vote-rivals", "P1", [];
     refusal_for_a_merged_record: R19Record, "vote-ends", "P1", [];
     vote_despite_a_regional_record: R19Regional, "vote-old-record", "P5", [];

@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use super::bridge;
 use super::rule::Rule;
 use super::scenario::World;
 use super::state::{FORMER_HOME, Flag, MAX_EPOCHS, MAX_REGIONS, Quorum, Replica, Set, State, Status, Vote, Yes};
@@ -13,6 +14,30 @@ pub(super) enum Action {
     /// The acting region commits its own vote, and sends the requests.
     Begin {
         epoch: usize,
+        yes: Yes,
+        quorum: Quorum,
+    },
+    /// The acting region reads and takes a number. Its own vote is committed later, or never.
+    Pause {
+        epoch: usize,
+        yes: Yes,
+        quorum: Quorum,
+        position: usize,
+    },
+    /// The own vote of a paused registration reaches apply.
+    Resume {
+        registration: usize,
+    },
+    /// A paused registration reads again and keeps its number, which `R18Renumber` forbids.
+    Reread {
+        registration: usize,
+        yes: Yes,
+        quorum: Quorum,
+    },
+    /// The acting region's data goes back in time, and it uses the number of an ended registration again. The other
+    /// regions have applied the end.
+    Revert {
+        registration: usize,
         yes: Yes,
         quorum: Quorum,
     },
@@ -100,6 +125,7 @@ impl World {
         for epoch in state.epoch_numbers() {
             for leader in Leader::acting(state, self.rules, epoch) {
                 reserves(&leader, epoch, steps);
+                reused_numbers(&leader, epoch, steps);
                 grants(&leader, epoch, steps);
                 key_calls(&leader, epoch, steps);
                 removals(&leader, epoch, steps);
@@ -113,6 +139,9 @@ impl World {
         }
         let latest = state.latest();
         for (number, registration) in state.registrations.iter().enumerate() {
+            if registration.paused.is_some() {
+                steps.push(Step { action: Action::Resume { registration: number }, behind: 0 });
+            }
             if state.left.ends > 0 && !state.has_ended(number) && latest.status[registration.epoch] != Status::Settled {
                 steps.push(Step { action: Action::End { registration: number }, behind: 0 });
             }
@@ -162,13 +191,42 @@ fn reserves(leader: &Leader<'_>, epoch: usize, steps: &mut Vec<Step>) {
     if leader.state.left.reserves == 0 {
         return;
     }
-    if let (true, Ok(yes)) = (leader.registers(epoch), leader.vote(own.home, epoch)) {
-        offer(leader, Action::Begin { epoch, yes, quorum: leader.quorum(epoch) }, steps);
+    if leader.registers(epoch)
+        && let Some(yes) = leader.ballot(own.home, epoch, Some(leader.state.registrations.len()))
+    {
+        let quorum = leader.quorum(epoch);
+        offer(leader, Action::Begin { epoch, yes, quorum }, steps);
+        if leader.state.left.pauses > 0 {
+            offer(leader, Action::Pause { epoch, yes, quorum, position: leader.position }, steps);
+        }
     }
     let is_fixed = own.home == FORMER_HOME && (own.voters == Set::EMPTY || !leader.on(Rule::R20Fixed));
     let is_exempt = leader.replica.record.is_some() && !leader.on(Rule::R18Every);
     if let (true, Some(flag)) = (is_fixed || is_exempt, leader.flag(epoch, Yes { oldest: 0, flags: false })) {
         offer(leader, Action::GrantFixed { epoch, flag }, steps);
+    }
+}
+
+/// Own votes under a number that was taken before the read.
+fn reused_numbers(leader: &Leader<'_>, epoch: usize, steps: &mut Vec<Step>) {
+    let state = leader.state;
+    let own = &state.epochs[epoch];
+    for (registration, old) in state.registrations.iter().enumerate().filter(|(_, old)| old.epoch == epoch) {
+        let ballot = || leader.ballot(own.home, epoch, Some(registration));
+        if old.paused.is_some()
+            && old.quorum.is_some()
+            && !leader.on(Rule::R18Renumber)
+            && let Some(yes) = ballot()
+        {
+            offer(leader, Action::Reread { registration, yes, quorum: leader.quorum(epoch) }, steps);
+        }
+        let has_ended = || registration < own.ended_below(state.latest().watermarks[epoch].into());
+        if state.left.reverts > 0
+            && has_ended()
+            && let Some(yes) = ballot()
+        {
+            offer(leader, Action::Revert { registration, yes, quorum: leader.quorum(epoch) }, steps);
+        }
     }
 }
 
@@ -180,11 +238,8 @@ fn grants(leader: &Leader<'_>, epoch: usize, steps: &mut Vec<Step>) {
     }
     for (number, registration) in state.registrations.iter().enumerate() {
         let Some(quorum) = registration.quorum.filter(|_| registration.epoch == epoch) else { continue };
-        let has_own_vote = state.regions[leader.region]
-            .votes
-            .iter()
-            .any(|vote| vote.epoch == epoch && (vote.first..=vote.number).contains(&number));
-        if !has_own_vote && leader.on(Rule::R18OwnVote) {
+        let redeemed = bridge::redeem(&state.regions[leader.region].votes, state.vote_for(number, leader.region));
+        if registration.paused.is_some() || (redeemed.is_none() && leader.on(Rule::R18OwnVote)) {
             continue;
         }
         let agreed: Set = (0..MAX_REGIONS).filter(|region| registration.answers[*region].is_some()).collect();
@@ -192,7 +247,7 @@ fn grants(leader: &Leader<'_>, epoch: usize, steps: &mut Vec<Step>) {
         for received in agreed.subsets().filter(|received| received.has(leader.region)) {
             let answers: [_; MAX_REGIONS] =
                 std::array::from_fn(|region| registration.answers[region].filter(|_| received.has(region)));
-            if let Some(flag) = leader.decide(epoch, quorum, &answers) {
+            if let Some(flag) = leader.decide(epoch, quorum, answers) {
                 offer(leader, Action::Grant { registration: number, flag }, steps);
             }
         }
@@ -203,15 +258,20 @@ fn votes(leader: &Leader<'_>, steps: &mut Vec<Step>) {
     let Leader { state, region, position, .. } = *leader;
     for (number, registration) in state.registrations.iter().enumerate() {
         let requester = &state.epochs[registration.epoch];
-        if let (true, Ok(yes)) = (requester.region != region, leader.vote(requester.home, registration.epoch)) {
+        let is_asked = requester.region != region && registration.paused.is_none();
+        if is_asked && let Some(yes) = leader.ballot(requester.home, registration.epoch, Some(number)) {
             offer(leader, Action::Vote { registration: number, region, yes }, steps);
         }
     }
+    if state.left.drops == 0 {
+        return;
+    }
     let dead = |leader: &Leader<'_>| -> Set {
-        state.regions[region].votes.iter().filter(|vote| !leader.is_live(**vote)).map(|vote| vote.epoch).collect()
+        let live = leader.live_votes();
+        state.regions[region].votes.iter().filter(|vote| !live.contains(vote)).map(|vote| vote.epoch).collect()
     };
     let epochs = dead(leader);
-    if state.left.drops == 0 || epochs == Set::EMPTY {
+    if epochs == Set::EMPTY {
         return;
     }
     // A higher floor for the same votes only leaves fewer leaders.
@@ -246,7 +306,7 @@ fn removals(leader: &Leader<'_>, epoch: usize, steps: &mut Vec<Step>) {
     let is_replicated = |home: usize, replica: &Replica| {
         state.epochs_of(home).all(|own| state.epochs[own].region != region || state.is_merged(own, replica))
     };
-    if let (Some(record), Ok(known)) = (replica.record, leader.read_records(home, epoch)) {
+    if let (Some(record), Some(known)) = (replica.record, leader.merged()) {
         let key_epoch = if leader.registers(epoch) { known.oldest } else { 0 };
         let is_final = record.home == home && is_replicated(home, replica) && !leader.is_in_doubt(epoch, key_epoch);
         if is_final && state.left.expiries > 0 && state.sweep.is_none() {
@@ -254,8 +314,8 @@ fn removals(leader: &Leader<'_>, epoch: usize, steps: &mut Vec<Step>) {
         }
     }
     let Some(old) = state.regions[region].record.filter(|record| record.home != home) else { return };
-    let is_trace = |vote: Vote| !vote.is_revocable && state.epochs[vote.epoch].home == old.home;
-    let has_vote = leader.live_votes().any(is_trace) && leader.on(Rule::R21Voted);
+    let is_trace = |vote: Vote| !vote.is_revocable && vote.home == old.home;
+    let has_vote = leader.live_votes().into_iter().any(is_trace) && leader.on(Rule::R21Voted);
     let has_record = replica.record.is_some_and(|record| record.home == old.home) && leader.on(Rule::R21Merged);
     if leader.registers(epoch) && is_replicated(old.home, &state.latest()) && !has_vote && !has_record {
         offer(leader, Action::Discard { region, floor: leader.position }, steps);

@@ -1,10 +1,11 @@
 //! What each action does: apply, in a regional log or in the global one.
 
+use super::bridge::{self, Cast};
 use super::choices::Action;
 use super::rule::Rule;
 use super::scenario::World;
 use super::state::{
-    Epoch, Flag, Grant, MAX_REGIONS, Mutation, Registration, Replica, Set, State, Status, Vote, Yes, merge,
+    Epoch, Flag, Grant, MAX_REGIONS, Mutation, Quorum, Read, Registration, Replica, Set, State, Status, Yes, merge,
 };
 
 impl World {
@@ -15,10 +16,27 @@ impl World {
         match action {
             Action::Begin { epoch, yes, quorum } => {
                 state.left.reserves -= 1;
-                state.registrations.push(Registration { epoch, quorum: Some(quorum), answers: [None; MAX_REGIONS] });
-                self.vote(state, last.registrations.len(), last.epochs[epoch].region, yes);
+                state.registrations.push(begun(last, epoch, yes, quorum));
+                self.cast_own(state, last.registrations.len())?;
             }
-            Action::Vote { registration, region, yes } => self.vote(state, registration, region, yes),
+            Action::Pause { epoch, yes, quorum, position } => {
+                state.left.reserves -= 1;
+                state.left.pauses -= 1;
+                let paused = Some(Read { votes: last.regions[last.epochs[epoch].region].votes.clone(), position });
+                state.registrations.push(Registration { paused, ..begun(last, epoch, yes, quorum) });
+            }
+            Action::Resume { registration } => self.cast_own(state, registration)?,
+            Action::Reread { registration, yes, quorum } => self.begin_again(state, registration, yes, quorum)?,
+            Action::Revert { registration, yes, quorum } => {
+                state.left.reverts -= 1;
+                state.regions.iter_mut().for_each(|region| region.floor = last.log.len() - 1);
+                self.begin_again(state, registration, yes, quorum)?;
+            }
+            Action::Vote { registration, region, yes } => {
+                state.registrations[registration].answers[region] =
+                    last.registrations[registration].quorum.map(|_| yes);
+                self.cast(state, registration, region, None)?;
+            }
             Action::Grant { registration, flag } => self.grant(state, registration, flag),
             Action::GrantFixed { epoch, flag } => {
                 state.left.reserves -= 1;
@@ -74,7 +92,7 @@ impl World {
         Some(with_status(merged, epoch, Status::Settled))
     }
 
-    fn ship(&self, state: &State, mut replica: Replica, epoch: usize, up_to: usize) -> Option<Replica> {
+    pub(super) fn ship(&self, state: &State, mut replica: Replica, epoch: usize, up_to: usize) -> Option<Replica> {
         let Epoch { home, stream, .. } = &state.epochs[epoch];
         for mutation in &stream[usize::from(replica.watermarks[epoch])..up_to] {
             let is_foreign = replica.record.is_some_and(|record| record.home != *home);
@@ -87,33 +105,45 @@ impl World {
         Some(replica)
     }
 
-    fn vote(&self, state: &mut State, number: usize, region: usize, yes: Yes) {
-        let registration = &mut state.registrations[number];
-        if registration.quorum.is_some() {
-            registration.answers[region] = Some(yes);
+    fn begin_again(&self, state: &mut State, number: usize, yes: Yes, quorum: Quorum) -> Option<()> {
+        state.registrations[number] = begun(state, state.registrations[number].epoch, yes, quorum);
+        self.cast_own(state, number)
+    }
+
+    fn cast_own(&self, state: &mut State, number: usize) -> Option<()> {
+        let read = state.registrations[number].paused.take();
+        self.cast(state, number, state.epochs[state.registrations[number].epoch].region, read)
+    }
+
+    /// Applies a region's vote, which rests on `read`, or else on the present state. `None` if it is refused.
+    fn cast(&self, state: &mut State, number: usize, region: usize, read: Option<Read>) -> Option<()> {
+        let vote = state.vote_for(number, region);
+        let voter = &mut state.regions[region];
+        let is_before_floor = read.as_ref().is_some_and(|read| read.position < voter.floor);
+        let expected = read.map_or_else(|| voter.votes.clone(), |read| read.votes);
+        voter.votes = Cast { vote, expected, stored: std::mem::take(&mut voter.votes), is_before_floor }.apply()?;
+        for stored in voter.votes.iter_mut().filter(|stored| stored.epoch == vote.epoch) {
+            // Only an own vote is redeemed, so states that differ in where another begins are the same.
+            if !vote.is_revocable || !self.rules.on(Rule::R18Revoked) {
+                stored.first = 0;
+            }
+            if !self.rules.on(Rule::R19Stays) {
+                stored.is_revocable = vote.is_revocable;
+            }
+            if !self.rules.on(Rule::R19Highest) {
+                stored.number = number;
+            }
         }
-        let epoch = registration.epoch;
-        let mut new = Vote { epoch, first: 0, number, is_revocable: state.epochs[epoch].region == region };
-        if new.is_revocable && self.rules.on(Rule::R18Revoked) {
-            new.first = number;
-        }
-        let votes = &mut state.regions[region].votes;
-        if let Some(old) = votes.iter().find(|vote| vote.epoch == epoch) {
-            new.first = old.first;
-            new.is_revocable &= old.is_revocable || !self.rules.on(Rule::R19Stays);
-            new.number = if self.rules.on(Rule::R19Highest) { number.max(old.number) } else { number };
-        }
-        votes.retain(|vote| vote.epoch != epoch && !vote.is_revocable);
-        votes.push(new);
-        votes.sort_by_key(|vote| vote.epoch);
+        Some(())
     }
 
     fn grant(&self, state: &mut State, number: usize, flag: Flag) {
         let epoch = state.registrations[number].epoch;
+        let region = state.epochs[epoch].region;
         close(&mut state.registrations[number]);
-        let votes = &mut state.regions[state.epochs[epoch].region].votes;
-        for vote in votes.iter_mut().filter(|vote| vote.epoch == epoch) {
-            vote.is_revocable &= !self.rules.on(Rule::R19Granted);
+        let redeemed = bridge::redeem(&state.regions[region].votes, state.vote_for(number, region));
+        if let Some(votes) = redeemed.filter(|_| self.rules.on(Rule::R19Granted)) {
+            state.regions[region].votes = votes;
         }
         add_grant(state, epoch, flag);
     }
@@ -137,6 +167,12 @@ impl World {
             state.log.push(Replica { record: None, ..latest });
         }
     }
+}
+
+/// A registration with the answer of its own region.
+fn begun(state: &State, epoch: usize, yes: Yes, quorum: Quorum) -> Registration {
+    let answers = std::array::from_fn(|region| (region == state.epochs[epoch].region).then_some(yes));
+    Registration { epoch, quorum: Some(quorum), answers, paused: None }
 }
 
 fn close(registration: &mut Registration) {

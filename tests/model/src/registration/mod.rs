@@ -3,10 +3,15 @@
 //! `state` has the logs, `voting` the decisions of a leader, `choices` the possible actions, `effects` what they do, and
 //! `properties` what has to hold. There are no leases: a region acts in an epoch for as long as some replica of it
 //! shows that. Nonces, responses and the conflict ledger are left to the model of the failover rules.
+//!
+//! The product decides ballots, stored votes, majorities and results, through `bridge`. `retry` runs its steps of a
+//! `Reserve` from region to region.
 
+mod bridge;
 mod choices;
 mod effects;
 mod properties;
+mod retry;
 mod rule;
 mod scenario;
 mod state;

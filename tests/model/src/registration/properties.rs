@@ -1,7 +1,9 @@
 //! What has to hold in every state of the model of registration.
 
+use holdfast::multi_region::electorate::Majority;
 use stateright::Property;
 
+use super::retry;
 use super::rule::Rule;
 use super::scenario::World;
 use super::state::{Flag, Grant, MAX_EPOCHS, MAX_REGIONS, Replica, Set, State, Status, Yes};
@@ -11,6 +13,7 @@ pub(super) fn all() -> Vec<Property<World>> {
     vec![
         Property::always("P1", one_unflagged_execution),
         Property::always("P5", retry_finds_a_home),
+        Property::always("P5 retry", retry::is_granted_everywhere),
         Property::always("P5 rivals", one_rival_wins),
         Property::always("P5 stream", |world, state| healed(world, state, Status::Settled).is_some()),
         Property::always("P8", new_key_is_unflagged),
@@ -38,14 +41,16 @@ fn healed(world: &World, state: &State, skipped: Status) -> Option<Replica> {
 fn retry_finds_a_home(world: &World, state: &State) -> bool {
     let Some(replica) = &healed(world, state, Status::Lost) else { return true };
     let voter = |region| Leader { state, rules: world.rules, region, position: state.log.len(), replica };
-    let is_agreed = |home| (0..state.regions.len()).all(|region| voter(region).vote(home, MAX_EPOCHS).is_ok());
+    let is_agreed =
+        |home| (0..state.regions.len()).all(|region| voter(region).ballot(home, MAX_EPOCHS, None).is_some());
     (0..world.bounds.homes.len()).any(is_agreed)
 }
 
 /// Without faults, and before any registration has ended, one of them can still get its majority.
 fn one_rival_wins(world: &World, state: &State) -> bool {
     let has_faults = state.epochs.len() > world.bounds.homes.len();
-    if has_faults || state.regions.len() > 3 || state.epochs.iter().any(|epoch| !epoch.stream.is_empty()) {
+    let is_paused = state.registrations.iter().any(|registration| registration.paused.is_some());
+    if has_faults || is_paused || state.regions.len() > 3 || state.epochs.iter().any(|epoch| !epoch.stream.is_empty()) {
         return true;
     }
     let can_win = |number: usize| {
@@ -53,10 +58,12 @@ fn one_rival_wins(world: &World, state: &State) -> bool {
         let (epoch, own) = (registration.epoch, &state.epochs[registration.epoch]);
         let agrees = |region: &usize| {
             registration.answers[*region].is_some()
-                || Leader::all(state, world.rules, *region).any(|voter| voter.vote(own.home, epoch).is_ok())
+                || Leader::all(state, world.rules, *region)
+                    .any(|voter| voter.ballot(own.home, epoch, Some(number)).is_some())
         };
         let agreed: Set = (0..state.regions.len()).filter(agrees).collect();
-        agreed.is_majority_of(own.voters) && state.regions[own.region].votes.iter().any(|vote| vote.epoch == epoch)
+        registration.quorum.is_some_and(|quorum| quorum.majority(agreed) == Majority::Full)
+            && state.regions[own.region].votes.iter().any(|vote| vote.epoch == epoch)
     };
     state.registrations.is_empty() || (0..state.registrations.len()).any(can_win)
 }
@@ -86,15 +93,15 @@ fn reports_absent(leader: &Leader<'_>, epoch: usize) -> bool {
     let mut answers = [None; MAX_REGIONS];
     for (region, answer) in answers.iter_mut().enumerate().take(state.regions.len()) {
         let read = |voter: Leader<'_>| {
-            voter.read(home, epoch).ok().or((!leader.on(Rule::R18LookupRefusal)).then_some(nothing))
+            voter.ballot(home, epoch, None).or((!leader.on(Rule::R18LookupRefusal)).then_some(nothing))
         };
         *answer = match region == leader.region {
-            true => leader.read(home, epoch).ok(),
+            true => leader.ballot(home, epoch, None),
             false if leader.on(Rule::R18Lookup) => {
                 Leader::all(state, leader.rules, region).filter_map(read).find(is_harmless)
             }
             false => Some(nothing),
         };
     }
-    answers[leader.region].is_some() && leader.decide(epoch, leader.quorum(epoch), &answers) == Some(Flag::Unflagged)
+    answers[leader.region].is_some() && leader.decide(epoch, leader.quorum(epoch), answers) == Some(Flag::Unflagged)
 }

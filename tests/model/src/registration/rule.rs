@@ -22,6 +22,20 @@ pub enum Rule {
     R18Lookup,
     /// A voter that would refuse its vote does not count for that quorum.
     R18LookupRefusal,
+    /// A call that reads the votes again takes a new number.
+    R18Renumber,
+    /// A call that has a quorum for a flagged grant follows no refusal.
+    R18StayFlagged,
+    /// A call that has the vote of another region insists on its home against the vote of a lost epoch.
+    R18Insist,
+    /// Such a call does not follow the vote for a failed registration of its own region.
+    R18StaySplit,
+    /// A region to which the vote of a lost epoch can send a call does not send it on for another.
+    R18OneHop,
+    /// A call takes the home for which its region registers the key already.
+    R18Join,
+    /// A registration that the replica shows as ended gets no vote.
+    R19Ended,
     /// A live vote for another home is a reason to refuse.
     R19Vote,
     /// So is a merged record of another home.
@@ -94,6 +108,13 @@ impl Rule {
         Rule::R18Current,
         Rule::R18Lookup,
         Rule::R18LookupRefusal,
+        Rule::R18Renumber,
+        Rule::R18StayFlagged,
+        Rule::R18Insist,
+        Rule::R18StaySplit,
+        Rule::R18OneHop,
+        Rule::R18Join,
+        Rule::R19Ended,
         Rule::R19Vote,
         Rule::R19Record,
         Rule::R19Regional,
@@ -127,7 +148,7 @@ impl Rule {
 }
 
 /// The rules that are on.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(super) struct Rules(u64);
 
 impl Rules {

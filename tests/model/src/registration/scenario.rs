@@ -11,6 +11,8 @@ use crate::search::{Report, Search, is_meant};
 const THREE: Set = Set(0b0111);
 const NOTHING: Budget = Budget {
     reserves: 0,
+    pauses: 0,
+    reverts: 0,
     ends: 0,
     drops: 0,
     releases: 0,
@@ -22,6 +24,8 @@ const NOTHING: Budget = Budget {
 };
 const PLENTY: Budget = Budget {
     reserves: 6,
+    pauses: 1,
+    reverts: 0,
     ends: 5,
     drops: 4,
     releases: 3,
@@ -141,6 +145,43 @@ impl Scenario {
             ..BASE
         },
         Scenario {
+            name: "vote-paused",
+            history: &["Pause 1", "Begin 1", "Vote 1 2", "Begin 0", "Vote 2 1"],
+            budget: Budget { reserves: 4, pauses: 1, takeovers: 1, losses: 1, ..NOTHING },
+            ..BASE
+        },
+        Scenario {
+            name: "vote-reverted",
+            history: &["Begin 0", "End 0", "Ship 0"],
+            budget: Budget { reserves: 3, reverts: 1, ends: 2, ..NOTHING },
+            ..BASE
+        },
+        Scenario {
+            name: "vote-newcomer",
+            regions: 4,
+            homes: &[0, 3],
+            next_voters: Set(0b1110),
+            history: &["Begin 0", "Vote 0 2", "Grant 0", "TakeOver 0 1", "DeclareLost 0", "Switchover 1"],
+            budget: Budget { reserves: 2, ends: 1, takeovers: 1, losses: 1, switchovers: 2, ..NOTHING },
+            ..BASE
+        },
+        Scenario {
+            name: "vote-four",
+            regions: 4,
+            next_voters: Set(0b1111),
+            history: &["Switchover 1", "TakeOver 0 1", "DeclareLost 0"],
+            budget: Budget { reserves: 2, takeovers: 1, losses: 1, switchovers: 1, ..NOTHING },
+            ..BASE
+        },
+        Scenario {
+            name: "vote-two-lost",
+            homes: &[0, 0],
+            candidates: THREE,
+            history: &["TakeOver 0 1", "TakeOver 1 2", "DeclareLost 0", "DeclareLost 1"],
+            budget: Budget { reserves: 2, takeovers: 2, losses: 2, ..NOTHING },
+            ..BASE
+        },
+        Scenario {
             name: "vote-random",
             homes: &[0, 1, 2],
             candidates: THREE,
@@ -193,6 +234,10 @@ impl Scenario {
     #[must_use]
     pub fn check_for(self, property: &'static str, steps: &[&str], without: &[Rule], states: usize) -> Report {
         self.search.run(World { only: Some(property), ..self.world(steps, without) }, states)
+    }
+
+    pub(super) fn is_random(self) -> bool {
+        self.search == Search::Random
     }
 
     fn world(self, steps: &[&str], without: &[Rule]) -> World {

@@ -6,6 +6,8 @@
 use std::fmt;
 use std::ops::Range;
 
+use holdfast::multi_region::electorate::Majority;
+
 pub(super) const MAX_REGIONS: usize = 4;
 pub(super) const MAX_EPOCHS: usize = 6;
 /// The home that the key had before its tenant was switched to registration.
@@ -32,10 +34,6 @@ impl Set {
 
     pub(super) fn subsets(self) -> impl Iterator<Item = Set> {
         (0..=self.0).rev().filter(move |bits| bits & !self.0 == 0).map(Set)
-    }
-
-    pub(super) fn is_majority_of(self, voters: Set) -> bool {
-        2 * (self.0 & voters.0).count_ones() > voters.0.count_ones()
     }
 }
 
@@ -76,9 +74,10 @@ pub(super) struct Epoch {
 }
 
 impl Epoch {
-    /// Whether the stream ends a registration up to a position.
-    pub(super) fn ends(&self, number: usize, up_to: usize) -> bool {
-        self.stream[..up_to].iter().any(|mutation| matches!(mutation, Mutation::Ended { below } if number < *below))
+    /// The first registration that the stream does not end up to a position.
+    pub(super) fn ended_below(&self, up_to: usize) -> usize {
+        let bound = |mutation: &Mutation| if let Mutation::Ended { below } = mutation { *below } else { 0 };
+        self.stream[..up_to].iter().map(bound).max().unwrap_or(0)
     }
 }
 
@@ -102,6 +101,7 @@ pub(super) struct Replica {
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(super) struct Vote {
+    pub(super) home: usize,
     pub(super) epoch: usize,
     /// The first registration that the vote has stood for without a break, and the last.
     pub(super) first: usize,
@@ -127,11 +127,26 @@ pub(super) struct Yes {
     pub(super) flags: bool,
 }
 
-/// The epochs whose voters a registration asks.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
+/// Which regions are enough for a registration. Each field has a bit for every set of regions.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(super) struct Quorum {
-    pub(super) required: Set,
-    pub(super) lost: Set,
+    full: u16,
+    except_lost: u16,
+}
+
+impl Quorum {
+    pub(super) fn new(majority: impl Fn(Set) -> Majority) -> Quorum {
+        let sets = |kind| (0..1 << MAX_REGIONS).filter(|set| majority(Set(*set)) == kind).map(|set| 1_u16 << set).sum();
+        Quorum { full: sets(Majority::Full), except_lost: sets(Majority::ExceptLost) }
+    }
+
+    pub(super) fn majority(self, agreed: Set) -> Majority {
+        match [self.full, self.except_lost].map(|sets| sets & 1 << agreed.0 != 0) {
+            [true, _] => Majority::Full,
+            [false, true] => Majority::ExceptLost,
+            [false, false] => Majority::Missing,
+        }
+    }
 }
 
 /// Its requests stay in the network for good: each may arrive at any time, any number of times, or never.
@@ -141,6 +156,15 @@ pub(super) struct Registration {
     /// `None` once it has been used or has ended.
     pub(super) quorum: Option<Quorum>,
     pub(super) answers: [Option<Yes>; MAX_REGIONS],
+    /// Set until its own vote is committed. No request is sent before.
+    pub(super) paused: Option<Read>,
+}
+
+/// What a leader has read before it proposes a vote.
+#[derive(Clone, PartialEq, Eq, Hash, Debug)]
+pub(super) struct Read {
+    pub(super) votes: Vec<Vote>,
+    pub(super) position: usize,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
@@ -166,6 +190,8 @@ pub(super) struct Grant {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(super) struct Budget {
     pub(super) reserves: u8,
+    pub(super) pauses: u8,
+    pub(super) reverts: u8,
     pub(super) ends: u8,
     pub(super) drops: u8,
     pub(super) releases: u8,
@@ -218,7 +244,14 @@ impl State {
 
     pub(super) fn has_ended(&self, number: usize) -> bool {
         let epoch = &self.epochs[self.registrations[number].epoch];
-        epoch.ends(number, epoch.stream.len())
+        number < epoch.ended_below(epoch.stream.len())
+    }
+
+    /// The vote of a region for a registration.
+    pub(super) fn vote_for(&self, number: usize, region: usize) -> Vote {
+        let epoch = self.registrations[number].epoch;
+        let requester = &self.epochs[epoch];
+        Vote { home: requester.home, epoch, first: number, number, is_revocable: requester.region == region }
     }
 }
 

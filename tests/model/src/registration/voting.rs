@@ -1,10 +1,17 @@
 //! What a leader decides from its region's log and its replica: votes, quorums, and the flag of a grant.
 //!
 //! A vote is a compare-and-set on the votes that its answer depends on, and apply checks the floor. So reading and
-//! committing are one step here, with any replica from the floor on.
+//! committing are one step here, with any replica from the floor on. Only `Pause` separates them.
+//!
+//! The product has no switches for its rules. Without a rule, the leader hides from the product what the rule needs,
+//! or overrides its answer.
 
+use holdfast::multi_region::electorate::{KeyMode, Majority};
+use holdfast::multi_region::state::EarlierEpochs;
+
+use super::bridge::{self, Epochs, Merged, Question};
 use super::rule::{Rule, Rules};
-use super::state::{FORMER_HOME, Flag, Quorum, Record, Replica, Set, State, Status, Vote, Yes};
+use super::state::{Flag, MAX_REGIONS, Quorum, Record, Replica, Set, State, Status, Vote, Yes};
 
 /// The leader of a region, with the replica that it reads.
 #[derive(Clone, Copy)]
@@ -14,14 +21,6 @@ pub(super) struct Leader<'a> {
     pub(super) region: usize,
     pub(super) position: usize,
     pub(super) replica: &'a Replica,
-}
-
-/// Why a voter refuses.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Refusal {
-    OtherHome,
-    LaterEpoch,
-    Rival,
 }
 
 impl<'a> Leader<'a> {
@@ -36,99 +35,76 @@ impl<'a> Leader<'a> {
         Leader::all(state, rules, state.epochs[epoch].region).filter(move |leader| state.acts(epoch, leader.replica))
     }
 
-    /// R19: the answer to a request for a vote, the region's own included.
-    pub(super) fn vote(&self, home: usize, epoch: usize) -> Result<Yes, Refusal> {
-        let yes = self.read(home, epoch)?;
-        let is_kept = |vote: &Vote| {
-            let own = self.state.epochs[vote.epoch].home;
-            let has_priority = !self.on(Rule::R19Revoke) || (self.on(Rule::R19Order) && own < home);
-            let is_running = self.state.acts(vote.epoch, self.replica) && !self.state.has_ended(vote.number);
-            vote.is_revocable && is_running && own != home && has_priority
-        };
-        if self.live_votes().any(|vote| is_kept(&vote)) { Err(Refusal::Rival) } else { Ok(yes) }
-    }
-
-    /// The same answer without a vote, as a `Lookup` gets it.
-    pub(super) fn read(&self, home: usize, epoch: usize) -> Result<Yes, Refusal> {
+    /// R19: the answer to a request for a vote, the region's own included, or without a number to an inquiry. `None` is
+    /// a refusal.
+    pub(super) fn ballot(&self, home: usize, epoch: usize, number: Option<usize>) -> Option<Yes> {
         let Leader { state, replica, .. } = *self;
-        let mut yes = self.read_records(home, epoch)?;
-        if self.on(Rule::R19LaterEpoch)
-            && state.epochs_of(home).any(|other| other > epoch && replica.status[other] != Status::NotBegun)
+        let mut votes = self.votes();
+        votes.retain(|vote| match replica.status[vote.epoch] {
+            _ if vote.home == home => vote.epoch <= epoch || self.on(Rule::R19LaterVote),
+            Status::Lost => self.on(Rule::R19LostFlags),
+            Status::NotBegun | Status::Current | Status::Ended | Status::Settled => self.on(Rule::R19Vote),
+        });
+        let runs = |own: &Vote| own.home != home && state.acts(own.epoch, replica) && !state.has_ended(own.number);
+        let has_rival = votes.iter().any(|vote| vote.is_revocable && runs(vote));
+        let has_other_record = state.regions[self.region].record.is_some_and(|record| record.home != home);
+        let merged = self.merged().filter(|merged| merged.home == home || self.on(Rule::R19Record));
+        if (has_rival && !self.on(Rule::R19Revoke))
+            || (has_other_record && !self.on(Rule::R19Regional))
+            || (merged.is_some_and(|merged| merged.has_run_elsewhere) && !self.on(Rule::R21Home))
         {
-            return Err(Refusal::LaterEpoch);
+            return None;
         }
-        for vote in self.live_votes() {
-            let is_same_home = state.epochs[vote.epoch].home == home;
-            if is_same_home && vote.epoch > epoch && self.on(Rule::R19LaterVote) {
-                return Err(Refusal::LaterEpoch);
+        let mut epochs = self.epochs_with_ends();
+        for (other, status) in epochs.status.iter_mut().enumerate().take(state.epochs.len()) {
+            if *status == Status::Lost && !self.on(Rule::R19LostYields) {
+                *status = Status::Ended;
             }
-            if vote.is_revocable {
-                continue;
-            }
-            if is_same_home {
-                yes.oldest = yes.oldest.min(vote.epoch);
-            } else if replica.status[vote.epoch] == Status::Lost && self.on(Rule::R19LostYields) {
-                yes.flags |= self.on(Rule::R19LostFlags);
-            } else if self.on(Rule::R19Vote) {
-                return Err(Refusal::OtherHome);
+            if !self.on(Rule::R19LaterEpoch) && state.epochs[other].home == home && other >= epoch {
+                *status = if other == epoch { Status::Current } else { Status::NotBegun };
             }
         }
-        Ok(yes)
-    }
-
-    pub(super) fn is_live(&self, vote: Vote) -> bool {
-        let epoch = &self.state.epochs[vote.epoch];
-        let merged = usize::from(self.replica.watermarks[vote.epoch]);
-        let is_running = !epoch.ends(vote.number, if self.on(Rule::R19Merged) { merged } else { epoch.stream.len() });
-        match self.replica.status[vote.epoch] {
-            Status::NotBegun => self.on(Rule::R19Ahead),
-            Status::Current | Status::Ended => is_running,
-            Status::Lost => is_running && self.on(Rule::R19Lost),
-            Status::Settled => false,
-        }
+        let number = number.map(|number| if self.on(Rule::R19Ended) { number } else { state.registrations.len() });
+        let is_running = has_rival && self.on(Rule::R19Order);
+        Question { home, epoch, number, epochs, merged, votes, is_running }.ballot()
     }
 
     /// R20: whether the key is registered in this epoch.
     pub(super) fn registers(&self, epoch: usize) -> bool {
-        let has_voters = |epoch: usize| self.state.epochs[epoch].voters != Set::EMPTY;
-        let is_switched = |former: usize| self.replica.status[former] == Status::Current && has_voters(former);
-        has_voters(epoch) && (self.state.epochs_of(FORMER_HOME).any(is_switched) || !self.on(Rule::R20Switch))
+        self.state.epochs[epoch].voters != Set::EMPTY
+            && (self.epochs().key_mode() != KeyMode::Fixed || !self.on(Rule::R20Switch))
     }
 
-    /// R20: whose voters a registration in this epoch needs.
+    /// R20: which regions a registration in this epoch needs.
     pub(super) fn quorum(&self, own: usize) -> Quorum {
-        let mut quorum = Quorum { required: Set::EMPTY.with(own), lost: Set::EMPTY };
-        for epoch in self.state.epoch_numbers().filter(|epoch| self.state.epochs[*epoch].voters != Set::EMPTY) {
-            match self.replica.status[epoch] {
-                Status::Current | Status::Ended if self.on(Rule::R20Every) => {
-                    quorum.required = quorum.required.with(epoch);
-                }
-                Status::Lost if self.on(Rule::R20Lost) => quorum.lost = quorum.lost.with(epoch),
-                Status::NotBegun | Status::Current | Status::Ended | Status::Lost | Status::Settled => {}
+        let mut epochs = self.epochs();
+        for epoch in self.state.epoch_numbers().filter(|epoch| *epoch != own) {
+            if !self.on(if epochs.status[epoch] == Status::Lost { Rule::R20Lost } else { Rule::R20Every }) {
+                epochs.voters[epoch] = 0;
             }
         }
-        quorum
+        epochs.quorum()
     }
 
     /// R18: the flag of a grant with these answers, by region. `None` if the key is not granted.
-    pub(super) fn decide(&self, epoch: usize, quorum: Quorum, answers: &[Option<Yes>]) -> Option<Flag> {
-        let agreed: Set = (0..answers.len()).filter(|region| answers[*region].is_some()).collect();
-        let has_majorities = |of: Set| of.iter().all(|epoch| agreed.is_majority_of(self.state.epochs[epoch].voters));
-        if !has_majorities(quorum.required) && self.on(Rule::R18Quorum) {
-            return None;
+    pub(super) fn decide(&self, epoch: usize, quorum: Quorum, answers: [Option<Yes>; MAX_REGIONS]) -> Option<Flag> {
+        let agreed: Set = (0..MAX_REGIONS).filter(|region| answers[*region].is_some()).collect();
+        let majority = if self.on(Rule::R18Quorum) { quorum.majority(agreed) } else { Majority::Full };
+        let mut known = bridge::won(majority, answers)?;
+        if !self.on(Rule::R18Oldest) {
+            known.oldest = answers[self.region]?.oldest;
         }
-        let mut known = Yes { oldest: if self.on(Rule::R18Current) { epoch } else { 0 }, flags: false };
-        for (region, yes) in answers.iter().enumerate().filter_map(|(region, yes)| Some((region, (*yes)?))) {
-            if region == self.region || self.on(Rule::R18Oldest) {
-                known.oldest = known.oldest.min(yes.oldest);
-            }
-            known.flags |= yes.flags;
+        if !self.on(Rule::R18Current) {
+            known.oldest = 0;
         }
         let flag = self.flag(epoch, known)?;
-        let is_former =
-            |epoch: usize| self.replica.status[epoch] == Status::Lost && self.state.epochs[epoch].voters == Set::EMPTY;
-        let has_former = self.on(Rule::R20Former) && self.state.epochs_of(FORMER_HOME).any(is_former);
-        Some(if has_former || !has_majorities(quorum.lost) { Flag::Unknowable } else { flag })
+        let mut epochs = self.epochs();
+        // The product also flags for an epoch without voters that has only ended, which backs this rule up.
+        if !self.on(Rule::R20Planned) {
+            epochs.status = epochs.status.map(|status| if status == Status::Ended { Status::Settled } else { status });
+        }
+        let has_former = self.on(Rule::R20Former) && epochs.key_mode() == KeyMode::Registered(EarlierEpochs::Lost);
+        Some(if has_former || (known.flags && majority == Majority::ExceptLost) { Flag::Unknowable } else { flag })
     }
 
     /// R6, with the key epoch that the voters gave. `None` if a record is of another home.
@@ -165,34 +141,56 @@ impl<'a> Leader<'a> {
             .collect()
     }
 
-    /// R19, R21: what the records say to a request.
-    pub(super) fn read_records(&self, home: usize, epoch: usize) -> Result<Yes, Refusal> {
-        let mut yes = Yes { oldest: epoch, flags: false };
-        let regional = self.state.regions[self.region].record;
-        if !self.on(Rule::R19Regional) && regional.is_some_and(|record| record.home != home) {
-            return Err(Refusal::OtherHome);
-        }
-        let Some(record) = self.replica.record else { return Ok(yes) };
-        if record.home != home {
-            return if self.on(Rule::R19Record) { Err(Refusal::OtherHome) } else { Ok(yes) };
-        }
-        for grant in record.grants.iter() {
-            if self.state.home_of(grant) == home {
-                yes.oldest = yes.oldest.min(self.state.grants[grant].epoch);
-            } else if self.on(Rule::R21Home) {
-                yes.flags |= !record.released.has(grant) && self.on(Rule::R21Flag);
-            } else {
-                return Err(Refusal::OtherHome);
-            }
-        }
-        Ok(yes)
+    /// What the merged record says.
+    pub(super) fn merged(&self) -> Option<Merged> {
+        let Record { home, grants, released } = self.replica.record?;
+        let is_own = |grant: &usize| self.state.home_of(*grant) == home;
+        let oldest = grants.iter().filter(is_own).map(|grant| self.state.grants[grant].epoch).min()?;
+        let has_run = grants.iter().any(|grant| !is_own(&grant) && !released.has(grant));
+        Some(Merged { home, oldest, has_run_elsewhere: has_run && self.on(Rule::R21Flag) })
     }
 
     pub(super) fn on(&self, rule: Rule) -> bool {
         self.rules.on(rule)
     }
 
-    pub(super) fn live_votes(&self) -> impl Iterator<Item = Vote> {
-        self.state.regions[self.region].votes.iter().copied().filter(|vote| self.is_live(*vote))
+    pub(super) fn live_votes(&self) -> Vec<Vote> {
+        self.epochs_with_ends().keeps(self.votes())
+    }
+
+    /// The epochs in the replica, without the ends of their registrations.
+    pub(super) fn epochs(&self) -> Epochs {
+        let mut epochs = Epochs { status: self.replica.status, ..Epochs::default() };
+        for (number, epoch) in self.state.epochs.iter().enumerate().filter(|(number, _)| self.is_unsettled(*number)) {
+            epochs.regions[number] = epoch.region as u8;
+            epochs.voters[number] = epoch.voters.0;
+        }
+        for (home, epoch) in epochs.homes.iter_mut().zip(&self.state.epochs) {
+            *home = epoch.home as u8;
+        }
+        epochs
+    }
+
+    fn epochs_with_ends(&self) -> Epochs {
+        let mut epochs = self.epochs();
+        for (number, epoch) in self.state.epochs.iter().enumerate().filter(|(number, _)| self.is_unsettled(*number)) {
+            let merged = usize::from(self.replica.watermarks[number]);
+            let up_to = if self.on(Rule::R19Merged) { merged } else { epoch.stream.len() };
+            epochs.ended_below[number] = epoch.ended_below(up_to) as u8;
+        }
+        epochs
+    }
+
+    fn is_unsettled(&self, epoch: usize) -> bool {
+        !matches!(self.replica.status[epoch], Status::NotBegun | Status::Settled)
+    }
+
+    fn votes(&self) -> Vec<Vote> {
+        let counts = |vote: &Vote| match self.replica.status[vote.epoch] {
+            Status::NotBegun => self.on(Rule::R19Ahead),
+            Status::Lost => self.on(Rule::R19Lost),
+            Status::Current | Status::Ended | Status::Settled => true,
+        };
+        self.state.regions[self.region].votes.iter().copied().filter(counts).collect()
     }
 }

@@ -1,0 +1,36 @@
+use super::*;
+use crate::ids::{Epoch, HomeId};
+use crate::multi_region::registration::{Registration, Vote};
+use crate::multi_region::vote_table::{CastVote, RegistrationCommand};
+use crate::region::fixture::{Fixture, key, test_deadline};
+
+/// The first call is slow: it reads the votes, and before its own is applied, that of the second call is cast and
+/// revoked. The vote that revokes it is no reason to refuse the first call, or a third.
+#[tokio::test]
+async fn a_late_vote_does_not_stand_for_a_revoked_registration() {
+    let node = Fixture::with_second_region().await;
+    let key = key("a");
+    let mut slow = node.region.keys().lead_key_call(&key, test_deadline()).await.unwrap();
+    let other = node.region.keys().lead_key_call(&key, test_deadline()).await.unwrap();
+    let voter = other.voter().unwrap();
+    let cast = |home: &HomeId, epoch, number, is_revocable| {
+        let vote =
+            Vote { registration: Registration { home: home.clone(), epoch, number }, first: number, is_revocable };
+        voter.propose(RegistrationCommand::Vote(CastVote { key: key.clone(), vote, expected: Vec::new(), read_at: 0 }))
+    };
+    let epoch = other.scope.epoch();
+    assert!(epoch > Epoch::FIRST);
+    // The fixture has no voters, so a registration fails after its own vote.
+    let (second, revoking, _first) = tokio::join!(
+        biased;
+        cast(&other.home, epoch, 2, true),
+        cast(&other.home, Epoch::FIRST, 9, false),
+        slow.register(&key, test_deadline()),
+    );
+    assert_eq!([second, revoking], [Ok(true), Ok(true)]);
+    let _third = slow.register(&key, test_deadline()).await;
+    let mut table = other.partition.group.votes(Clone::clone);
+    let own = |number| Registration { home: other.home.clone(), epoch, number };
+    assert!(!table.redeem(&key, &own(2)), "{table:?}");
+    assert!(table.redeem(&key, &own(3)), "{table:?}");
+}

@@ -1,0 +1,261 @@
+//! What the steps of a `Reserve` check and convert: the terms of its policy, admission, expiry, and the outcome that a
+//! reply stands for. `reserve` has their order.
+
+use std::time::Duration;
+
+use holdfast_client::keys::KeyKind;
+
+use crate::clock;
+use crate::ids::{Nonce, RecordKey, TenantId};
+use crate::limits;
+use crate::multi_region::attempt::{GrantName, GrantScope};
+use crate::multi_region::route::LocalReason;
+use crate::multi_region::state::EarlierEpochs;
+use crate::policy::{Consistency, FailMode};
+use crate::region::admission::quotas::{AdmissionDecision, KeyLimits};
+use crate::region::calls::{ClientGrant, ReserveCall, ReserveOutcome};
+use crate::region::failure::{Cause, Failure, InvalidInput, LONGEST_RETRY, RETRY, unexpected_reply};
+use crate::region::keys::KeyService;
+use crate::region::keys::leader_call::LeaderCall;
+use crate::region::keys::replays::GrantPolicy;
+use crate::region::keys::revalidation::{CallTimes, GrantValidity};
+use crate::region::keys::token_signer::GrantLocation;
+use crate::reservation::command::Doubt;
+use crate::reservation::record::GrantTerms;
+use crate::reservation::reply::Grant;
+use crate::reservation::{KeyReply, Record};
+use crate::time::LogTime;
+
+/// The terms and limits of a new grant.
+pub(super) struct ReserveTerms {
+    pub(super) policy: GrantPolicy,
+    limits: KeyLimits,
+    /// Why the policies cannot be read. Then no new grant is made.
+    policy_error: Option<Failure>,
+}
+
+impl KeyService {
+    /// The terms of a call. Policies that cannot be read refuse new grants, not replays.
+    pub(super) fn reserve_terms(&self, call: &ReserveCall) -> ReserveTerms {
+        let terms = self.config.with_effective_policy(&call.key.tenant, &call.endpoint, |policy, config| {
+            let lease_ms = call.lease_ms.unwrap_or(policy.terms.lease_ms);
+            let tenant = config.tenants.get(&call.key.tenant).map(|tenant| tenant.limits).unwrap_or_default();
+            let limits = KeyLimits { tenant, endpoint: policy.contract.limits.clone() };
+            let policy = GrantPolicy {
+                terms: GrantTerms { lease_ms, ..policy.terms },
+                consistency: policy.contract.consistency,
+                fails_open: policy.contract.fail == FailMode::Open,
+            };
+            ReserveTerms { policy, limits, policy_error: None }
+        });
+        terms.unwrap_or_else(|error| {
+            let terms = self.config.unnamed_severity().terms();
+            let policy = GrantPolicy { terms, consistency: Consistency::Local, fails_open: false };
+            ReserveTerms { policy, limits: KeyLimits::default(), policy_error: Some(error) }
+        })
+    }
+
+    /// The checks for a new grant.
+    pub(super) fn admit(
+        &self,
+        call: &ReserveCall,
+        served: &LeaderCall<'_>,
+        terms: &ReserveTerms,
+        is_new: bool,
+    ) -> Result<AdmissionDecision<'_>, Failure> {
+        if let Some(error) = &terms.policy_error {
+            return Err(error.clone());
+        }
+        served.recheck_scope(call, terms)?;
+        self.admit_grant(served, &call.key.tenant)?;
+        if is_new {
+            self.admission.admit_new_key(call, &self.config.cluster_config(), &terms.limits, served.partition)
+        } else {
+            Ok(AdmissionDecision::Admitted(None))
+        }
+    }
+
+    /// The checks for every new grant, which no other call needs: home lease, replication lag, free disk space, held
+    /// keys, cluster key.
+    pub(crate) fn admit_grant(&self, served: &LeaderCall<'_>, tenant: &TenantId) -> Result<(), Failure> {
+        if let Some(view) = served.lease_view() {
+            served.leader.admit(&served.home, served.scope.epoch(), view.replication_limits())?;
+        }
+        self.admission.check_room(&served.leader, tenant)?;
+        if self.tokens.current_key().is_none() {
+            return Err(Cause::NotApplied("the cluster key".to_owned()).definite());
+        }
+        Ok(())
+    }
+
+    /// Signs the token of a grant, and returns the grant as its client gets it.
+    pub(crate) fn issue_grant(
+        &self,
+        key: &RecordKey,
+        mut grant: Grant,
+        nonce: Option<&Nonce>,
+        left: GrantValidity,
+        served: &LeaderCall<'_>,
+    ) -> Result<ClientGrant, Failure> {
+        // Without the data of its checkpoint, the holder may repeat the steps before it.
+        let has_data = served.partition.decrypt_checkpoint(key, &mut grant.checkpoint);
+        grant.possible_duplicate |= !has_data.map_err(Failure::into_indefinite)?;
+        let partition = served.partition.id();
+        let location = GrantLocation { home: &served.home, region: &self.region, partition };
+        let token =
+            self.tokens.sign(key, &grant, nonce, &location).ok_or_else(|| unexpected_reply(&"no cluster key"))?;
+        let in_ms = |left: Duration| u32::try_from(left.as_millis()).unwrap_or(u32::MAX);
+        Ok(ClientGrant {
+            token,
+            fencing: grant.token,
+            start_within_ms: in_ms(left.start_within),
+            finish_within_ms: in_ms(left.finish_within),
+            lease_ms: grant.lease_ms,
+            attempt: grant.attempt,
+            checkpoint: grant.checkpoint,
+            possible_duplicate: grant.possible_duplicate,
+            repeated: grant.repeated,
+            fingerprint: grant.fingerprint,
+            endpoint: grant.endpoint,
+        })
+    }
+}
+
+impl LeaderCall<'_> {
+    /// What apply has to assume of earlier epochs.
+    pub(super) fn doubt(&self, terms: &ReserveTerms, past: EarlierEpochs) -> Doubt {
+        match past {
+            EarlierEpochs::Settled if !self.is_flagged => Doubt::Settled,
+            EarlierEpochs::Settled | EarlierEpochs::Lost => Doubt::Lost,
+            EarlierEpochs::Unsettled if terms.policy.fails_open => Doubt::UnsettledFailOpen,
+            EarlierEpochs::Unsettled => Doubt::UnsettledFailClosed,
+        }
+    }
+
+    /// Whether the key is at or below the global horizon: all regions have removed such keys, and this one may never
+    /// have had it. `tokens` are the grants in the merged record, read before this: either the record still existed, or
+    /// the horizon shows that it was removed.
+    pub(super) fn has_expired(
+        &self,
+        call: &ReserveCall,
+        record: Option<&Record>,
+        earlier_epochs: EarlierEpochs,
+        tokens: &[GrantName],
+    ) -> Result<bool, Failure> {
+        // A grant of an earlier, settled epoch without an answer does not count: other regions may have granted the key
+        // since, and removed it. The key is treated as if this record had been removed too.
+        let is_outdated = |own: &Record| {
+            own.answer.is_none()
+                && earlier_epochs == EarlierEpochs::Settled
+                && own.last_token().is_some_and(|last| last.epoch < self.scope.epoch())
+        };
+        match self.partition.shared_view(&self.home) {
+            Some(view) if tokens.is_empty() && record.is_none_or(is_outdated) => {
+                view.has_passed_horizon(&call.key, &self.home, &call.endpoint)
+            }
+            Some(_) | None => Ok(false),
+        }
+    }
+
+    /// Refuses a new `local` grant if the key is no longer `local`. The grant that this region answered for may have
+    /// ended while the call waited; the next grant may then belong to the acting region, or need the flag.
+    fn recheck_scope(&self, call: &ReserveCall, terms: &ReserveTerms) -> Result<(), Failure> {
+        if self.scope != GrantScope::Local {
+            return Ok(());
+        }
+        match self.partition.local_reason(call, &self.home, &terms.policy)? {
+            Some(LocalReason::Endpoint) => Ok(()),
+            Some(LocalReason::NoLeaseHolder) if self.is_flagged => Ok(()),
+            // The router routes the call again.
+            Some(LocalReason::NoLeaseHolder) | None => match self.partition.shared_view(&self.home) {
+                Some(view) => Err(Failure::OtherRegion { region: view.require_home(&self.home)?.acting }),
+                None => Err(Failure::NotLeader { leader: None }),
+            },
+        }
+    }
+
+    /// Converts a reply into the outcome for the caller. `known` are the grants that the merged record had at the
+    /// proposal. `None` if the key has to be read again.
+    pub(super) async fn convert_reply(
+        &self,
+        service: &KeyService,
+        call: &ReserveCall,
+        terms: &ReserveTerms,
+        known: &[GrantName],
+        reply: KeyReply,
+        times: CallTimes,
+    ) -> Result<Option<ReserveOutcome>, Failure> {
+        let outcome = match reply {
+            // The lease of this grant expires as usual.
+            KeyReply::Granted(grant) if !self.may_repeat(grant.token) => {
+                ReserveOutcome::InProgress { retry_after: self.retry_after(&call.key) }
+            }
+            KeyReply::Granted(grant) => {
+                let left = self.revalidate(&call.key, known, &grant, times).await?;
+                self.revalidate_scope(call, &terms.policy, &grant).await?;
+                let granted = service.issue_grant(&call.key, *grant, call.nonce.as_ref(), left, self)?;
+                ReserveOutcome::Granted(Box::new(granted))
+            }
+            KeyReply::Replay(answer) => {
+                if !self.partition.matches_merged_answer(&call.key, &answer.envelope)? {
+                    Box::pin(self.wait_until_replicated(times.until)).await?;
+                }
+                match self.partition.load_replay(&call.key, &answer)? {
+                    None => return Ok(None),
+                    Some(replay) => replay,
+                }
+            }
+            KeyReply::Mismatch => ReserveOutcome::Mismatch,
+            KeyReply::OtherMethod(method) => return Err(Failure::OtherMethod(method)),
+            KeyReply::InProgress => ReserveOutcome::InProgress { retry_after: self.retry_after(&call.key) },
+            KeyReply::OutcomeUnknown { attempt, mut checkpoint } => {
+                self.partition.decrypt_checkpoint(&call.key, &mut checkpoint)?;
+                // Under `global` the next region takes a grant that it lacks for void, and would grant the key (R12).
+                Box::pin(self.wait_until_replicated(times.until)).await?;
+                ReserveOutcome::OutcomeUnknown { attempt, checkpoint }
+            }
+            KeyReply::InDoubt => ReserveOutcome::InDoubt { retry_after: self.doubt_retry_after() },
+            KeyReply::Superseded { epoch } => ReserveOutcome::Superseded { epoch },
+            KeyReply::Expired => ReserveOutcome::Expired,
+            KeyReply::Limited(limit) => ReserveOutcome::Limited { limit, quota: None, retry_after: LONGEST_RETRY },
+            KeyReply::Raced => return Ok(None),
+            KeyReply::Void { open } => return Err(Cause::EpochChanged { open }.definite()),
+            other @ (KeyReply::Completed { .. }
+            | KeyReply::Released
+            | KeyReply::Extended { .. }
+            | KeyReply::Checkpointed
+            | KeyReply::Claimed(_)
+            | KeyReply::NotClaimable(_)
+            | KeyReply::Resolved(_)
+            | KeyReply::StaleToken(_)
+            | KeyReply::Lapsed
+            | KeyReply::Voided
+            | KeyReply::Ignored) => return Err(unexpected_reply(&other)),
+        };
+        Ok(Some(outcome))
+    }
+
+    /// When to retry a key in doubt. No node knows when the region returns, but the longer it has been away, the longer
+    /// it is likely to stay away: callers wait for a tenth of that time.
+    fn doubt_retry_after(&self) -> Duration {
+        let Some(view) = &self.partition.global_view else { return RETRY };
+        let state = view.replica.group().state();
+        let ended = state.global_homes.get(&self.home).into_iter().flat_map(|home| &home.ended);
+        let since = ended.filter(|ended| ended.lost.is_none()).map(|ended| ended.ended_at).min();
+        let away_ms = since.map_or(0, |since| state.log_time.unix_ms().saturating_sub(since.unix_ms()));
+        Duration::from_millis((away_ms / 10).min(limits::MAX_DOUBT_RETRY_MS)).max(RETRY)
+    }
+
+    fn retry_after(&self, key: &RecordKey) -> Duration {
+        let left = self.leader.grant_leases.time_left(key, clock::monotonic()).unwrap_or(RETRY);
+        left.clamp(Duration::from_millis(50), LONGEST_RETRY)
+    }
+}
+
+/// Refuses a tagged key whose time is too far ahead.
+pub(super) fn check_key_time(key: &RecordKey, log_time: LogTime) -> Result<(), InvalidInput> {
+    let KeyKind::Tagged(tagged) = key.key.kind() else { return Ok(()) };
+    let ahead_ms = tagged.unix_ms().saturating_sub(log_time.unix_ms());
+    let most_ms = limits::MAX_KEY_TIME_AHEAD_MS;
+    if ahead_ms > most_ms { Err(InvalidInput::KeyTimeAhead { ahead_ms, most_ms }) } else { Ok(()) }
+}
