@@ -35,6 +35,11 @@ pub(super) struct Regions {
 }
 
 impl Regions {
+    pub(super) fn new(world: World) -> anyhow::Result<Self> {
+        let clients = world.nodes().map(|node| Client::grpc(world.api(node)?)).collect::<anyhow::Result<_>>()?;
+        Ok(Self { world, clients })
+    }
+
     pub(super) fn at(&self, node: u64) -> anyhow::Result<&Client> {
         self.clients.get(usize::try_from(node)? - 1).with_context(|| format!("no node {node}"))
     }
@@ -150,8 +155,7 @@ where
         let trace = Trace::of(&format!("scenario-{seed}"))?;
         let ran = run(Setting { seed, ..setting.clone() }, trace, async move |world| {
             create_tenants(&world).await?;
-            let clients = world.nodes().map(|node| Client::grpc(world.api(node)?)).collect::<anyhow::Result<_>>()?;
-            let regions = Regions { world, clients };
+            let regions = Regions::new(world)?;
             regions.until_granted(regions.world.setting.founders.min(2).try_into()?, "eu").await?;
             grant_apart(&regions.world).await?;
             story(regions).await

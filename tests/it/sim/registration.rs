@@ -84,7 +84,7 @@ where
 }
 
 /// Waits until every founding node shows each home with its own region and no ended epoch.
-async fn until_all_are_up(world: &World) -> anyhow::Result<()> {
+pub(super) async fn until_all_are_up(world: &World) -> anyhow::Result<()> {
     for node in world.nodes().take(world.setting.founders) {
         harness::until("each region acts for its home", AGREEMENT_TIMEOUT, async || {
             let Ok(answer) = client::admin(world.api(node)?)?.homes(api::HomesRequest {}).await else {
