@@ -372,7 +372,8 @@ impl StartingNode {
         };
         let made = has_raft_state(&store, &identity)?;
         let founders = founders(&me, &settings.cluster_source, found.as_ref(), made);
-        let runs = runs::load(&store, &identity.disk)?;
+        let runs = runs::load(&store, &identity)?;
+        runs.set_new(found.is_none());
         let peers = Peers::with_runs(me, identity::facts(&identity), settings.peer_tls.clone(), runs);
         let cluster = Cluster::new(peers, made || founders.is_some());
         cluster.set_recorded_version(ClusterVersion(identity.version).max(ClusterVersion::FIRST));

@@ -9,9 +9,10 @@ use futures_util::future::join_all;
 use tokio::time::sleep;
 
 use crate::codec::pb;
+use crate::ids::{GroupId, PartitionId};
 use crate::node::{NodeError, hello, identity};
 use crate::peers::{Peers, RunTracker};
-use crate::raft::Group;
+use crate::raft::{Address, Group};
 use crate::region::Region;
 use crate::store::{Store, StoreError};
 use crate::telemetry::LogThrottle;
@@ -22,6 +23,8 @@ use crate::{clock, limits, platform};
 const CHECK_PERIOD: Duration = Duration::from_millis(500);
 /// How often the addresses of the nodes that a restore has left behind are tried.
 const GONE_PERIOD: Duration = Duration::from_secs(10);
+/// How long a directory counts as new. Later it has data of its own, and a call for another one does not stop the node.
+const NEW_PERIOD: Duration = Duration::from_secs(3_600);
 /// How often the log says that the file cannot be written.
 const NOTICE_PERIOD: Duration = Duration::from_secs(60);
 
@@ -32,9 +35,19 @@ pub(super) struct NodeRun {
     store: Arc<Store>,
 }
 
-/// Reads the runs of the data directory with the name `disk`.
-pub(super) fn load(store: &Store, disk: &str) -> Result<RunTracker, StoreError> {
-    Ok(RunTracker::new(disk, store.runs()?, store.log().end()))
+/// Reads the runs of a data directory. If they name no other node, as in a directory of a program before 0.4.0, the members
+/// are those of the stored state.
+pub(super) fn load(store: &Store, identity: &pb::Identity) -> Result<RunTracker, StoreError> {
+    let runs = RunTracker::new(&identity.disk, store.runs()?, store.log().end());
+    if runs.known_nodes().is_empty() {
+        let group = if identity.regions.is_empty() { GroupId::regional } else { GroupId::global };
+        let state = store.group(group(PartitionId(0))).state()?;
+        let mut members = state.and_then(|state| state.membership?.membership).unwrap_or_default().nodes;
+        members.retain(|member| member.node_id != identity.node_id && !member.disk.is_empty());
+        runs.inherit(members.iter().map(|member| (&Address::from(member).node(member.node_id)).into()).collect());
+        runs.set_members(members.into_iter().map(|member| member.disk).collect());
+    }
+    Ok(runs)
 }
 
 impl NodeRun {
@@ -70,8 +83,12 @@ impl NodeRun {
 
     /// Runs beside the groups, and stops them all once the directory is refused.
     pub(super) async fn watch(self, region: Arc<Region>) {
+        let age = async {
+            sleep(NEW_PERIOD).await;
+            self.peers.runs().set_new(false);
+        };
         let background =
-            async { tokio::join!(self.greet_members(), self.save_changes(&region), self.find_gone_nodes()) };
+            async { tokio::join!(age, self.greet_members(), self.save_changes(&region), self.find_gone_nodes()) };
         tokio::select! {
             biased;
             reason = self.peers.runs().until_refused() => {

@@ -52,6 +52,8 @@ struct State {
     member_disks: Vec<String>,
     /// For each peer, the number of the last run of this node that it has seen. Earlier runs need not be sent to it.
     introduced: BTreeMap<String, u64>,
+    /// Whether this process has recently created the directory.
+    is_new: bool,
 }
 
 impl RunTracker {
@@ -65,6 +67,7 @@ impl RunTracker {
             nodes: stored.nodes.into_iter().map(|node| (node.disk.clone(), node)).collect(),
             member_disks: stored.member_disks,
             introduced: BTreeMap::new(),
+            is_new: false,
         };
         Self { state: Mutex::new(state), log_end, refusal: watch::Sender::new(stored.refusal) }
     }
@@ -177,7 +180,7 @@ impl RunTracker {
         }
     }
 
-    /// Takes over the nodes that a member knows, when this node joins.
+    /// Takes over nodes from another source, such as the member at which this node joins.
     pub fn inherit(&self, nodes: Vec<KnownNode>) {
         let mut state = self.state();
         for node in nodes {
@@ -191,6 +194,11 @@ impl RunTracker {
     /// Sets the directories of the present members, which this node asks at its next start.
     pub fn set_members(&self, disks: Vec<String>) {
         self.state().member_disks = disks;
+    }
+
+    /// Sets whether this process has recently created the directory.
+    pub fn set_new(&self, is_new: bool) {
+        self.state().is_new = is_new;
     }
 
     /// Every other node that is or was a member, without its mark.
@@ -210,7 +218,7 @@ impl RunTracker {
     /// number. The only founder of a cluster asks no one before it creates one, also if it has merely lost its volume.
     pub(super) fn check_predecessor(&self, node_id: u64, meant_disk: &str) {
         let state = self.state();
-        if !meant_disk.is_empty() && meant_disk != state.disk && state.runs.len() == 1 && state.nodes.is_empty() {
+        if !meant_disk.is_empty() && meant_disk != state.disk && state.is_new && state.nodes.is_empty() {
             self.refuse(format!(
                 "node {node_id} lost its data directory: a running cluster knows it with another one. Mount its volume, or \
                  start it with a new node_id and --join (docs/operations/lost-disk.md)"

@@ -10,10 +10,10 @@ use holdfast_client::proto::v1::reserve_response::Outcome;
 use tokio::time::sleep;
 
 use super::mistakes::{OLDER_COPY, SEEN, run_unseen, start_as};
-use super::operator;
 use super::orders::{expect_replayed, order, under_load, uuid};
 use super::regions::{Regions, THREE, run_scenario_in};
-use super::world::{Setting, World};
+use super::world::{Setting, World, host};
+use super::{environment, operator};
 use crate::harness;
 use crate::key_calls::{AGREEMENT_TIMEOUT, ReserveCall};
 
@@ -53,6 +53,23 @@ fn two_older_copies_form_no_majority() -> anyhow::Result<()> {
         world.start(&[3]).await;
         regions.until_all_granted(3).await?;
         expect_replayed(&regions, &[3], &keys).await
+    })
+}
+
+#[test]
+fn a_copy_without_runs_asks_its_stored_members() -> anyhow::Result<()> {
+    run_scenario_in(&Setting::new(1, ONE_REGION), 1, async |regions| {
+        let world = &regions.world;
+        sleep(SEEN).await;
+        world.stop(1).await?;
+        erase_runs(world, &[1]).await?;
+        environment::block_calls(host(2), host(1));
+        environment::block_calls(host(3), host(1));
+        world.expect_refusal(1);
+        world.start(&[1]).await;
+        sleep(Duration::from_millis(100)).await;
+        ensure!(world.running(1).is_none(), "its groups have started");
+        world.until_refused(1, OLDER_COPY).await
     })
 }
 
