@@ -6,6 +6,7 @@ import asyncio
 import json
 import uuid
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any, cast
 
 import boto3
@@ -198,3 +199,18 @@ def test_the_example_for_sqs(sqs: Any, client: Client, store: str) -> None:
     crashed.extend(0.05)
     eventually(lambda: poll(client, sqs, queue, dead, pay) or length(queue) == 0)
     assert (paid, length(dead)) == ([(1, False), (2, True)], 5)
+
+
+def test_not_now_releases_only_its_own_key(client: Client) -> None:
+    busy = raising(hf.NotNow(7))
+    flags: list[bool] = []
+
+    def order(execution: Execution) -> Envelope:
+        flags.append(execution.possible_duplicate)
+        with ThreadPoolExecutor() as pool:
+            return pool.submit(client.run, "mail", REQUEST, busy).result().envelope
+
+    decisions = [client.consume("order", REQUEST, order, lease=600, wait=LIMIT / 2) for _ in range(3)]
+    assert flags == [False, True, True]
+    assert {(brief(decision), decision.delay) for decision in decisions} == {("later outcome_unknown", 7)}
+    assert client.run("mail", REQUEST, flag).envelope == Envelope.json(200, False)

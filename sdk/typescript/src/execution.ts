@@ -44,6 +44,8 @@ export class Execution {
   chosen: (DispositionOptions & { disposition: Disposition }) | undefined;
   /** @internal Work that outlives an execution must not send its keys. */
   hasEnded = false;
+  /** @internal The exception of a job is no failure: the work has stopped on purpose, and its retry need not wait. */
+  expectsRetry = false;
   readonly #grant: Grant;
 
   /** @internal */

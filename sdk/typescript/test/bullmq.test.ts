@@ -107,6 +107,22 @@ describe("BullMQ", { concurrency: true }, () => {
     assert.equal(runs, 1);
   });
 
+  test("the NotNow of an inner job flags the outer one, and uses no attempt", async () => {
+    const queue = openQueue("nested");
+    const busy = new NotNow(0);
+    const charges: boolean[] = [];
+    const mails: boolean[] = [];
+    const once = processor(client, { key: (job) => job.data, leaseMs: 600_000 }, async (_job, execution) => {
+      charges.push(execution.possibleDuplicate);
+      await client.run("mail", null, (inner) => mails.push(inner.possibleDuplicate) > 2 || Promise.reject(busy));
+    });
+    const worker = new Worker(queue.name, once, { connection });
+    atEnd(() => worker.close());
+    const job = await queue.add("charge", 7);
+    await eventually(() => job.isCompleted());
+    assert.deepEqual({ charges, mails }, { charges: [false, true, true], mails: [false, false, false] });
+  });
+
   test("waiting uses no attempt, an exception one, and a dead letter all", async () => {
     const queue = openQueue("endings");
     let waits = 0;

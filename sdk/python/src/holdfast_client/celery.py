@@ -12,6 +12,7 @@ from celery import Task
 from celery.exceptions import Reject, Retry
 from kombu.utils import json
 
+from ._core import jobs
 from ._core.runtime import log
 from ._functions import KeyedFunction, KeyFunction, RunOptions, check_options
 from .client import Client
@@ -64,7 +65,7 @@ def idempotent_task(
             if has_message and decision.action == "later" and decision.reason != "handler_failed":
                 _defer(task, decision)
             if decision.reason == "not_now":
-                raise decision.error or NotNow(decision.delay)
+                raise decision.error or jobs.spent(NotNow(decision.delay))
             # `NotNow` would tell an enclosing job that nothing was done.
             raise decision.error or HoldfastError("the task has left its outcome unknown: retry with the same key")
 

@@ -56,7 +56,10 @@ class NotExecutedError(HoldfastError):
 
 
 class NotNow(Exception):
-    """Raise it if a step or an effect cannot be completed now. The key is released, and a retry goes on there."""
+    """Raise it if a step or an effect cannot be completed now. The key is released, and a retry goes on there.
+
+    It releases one key. An enclosing job may have executed something, so its key lapses.
+    """
 
     def __init__(self, retry_after: float = 1.0) -> None:
         super().__init__(retry_after)

@@ -50,6 +50,7 @@ export class Client extends StoreClient {
   /**
    * Executes `effect` once for a key, for jobs and queues: reserves, starts, extends the lease, and stores the result.
    * If the effect throws `NotNow`, the key is released; after any other exception it lapses. Both are thrown on.
+   * The `NotNow` of a job within the effect releases only the inner key.
    *
    * @param request A JSON value that describes the job. The same key with another one is a `mismatch`.
    * @param effect Returns a JSON value. Every call gets it after a round trip through JSON.
@@ -84,9 +85,9 @@ export class Client extends StoreClient {
     handler: (execution: Execution) => Value | Promise<Value>,
     options: RunOptions = {},
   ): Promise<Decision<Value>> {
-    let hasBegun = false;
+    let begun: Execution | undefined;
     const effect = (execution: Execution) => {
-      hasBegun = true;
+      begun = execution;
       return handler(execution);
     };
     try {
@@ -95,7 +96,9 @@ export class Client extends StoreClient {
       const { status, value } = await this.run(key, payload, effect, { ...options, waitMs: options.waitMs ?? 0 });
       return { action: "acknowledge", reason: status, value };
     } catch (error) {
-      return hasBegun ? decisionAfterHandler(error) : decisionBeforeHandler(error);
+      return begun
+        ? decisionAfterHandler(error, begun.chosen?.disposition === "released")
+        : decisionBeforeHandler(error);
     }
   }
 

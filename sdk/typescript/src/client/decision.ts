@@ -34,9 +34,11 @@ export type LaterReason =
   | "handler_failed";
 
 /** Whatever a handler throws says nothing about its own key, not even the error of a job within it. */
-export function decisionAfterHandler(error: unknown): Decision<never> {
-  if (error instanceof NotNow)
-    return { action: "later", reason: "not_now", delayMs: Math.max(error.retryAfterMs, MIN_DELAY_MS), error };
+export function decisionAfterHandler(error: unknown, isReleased: boolean): Decision<never> {
+  if (error instanceof NotNow) {
+    const reason = isReleased ? "not_now" : "outcome_unknown";
+    return { action: "later", reason, delayMs: Math.max(error.retryAfterMs, MIN_DELAY_MS), error };
+  }
   return { action: "later", reason: "handler_failed", delayMs: MIN_DELAY_MS, error };
 }
 

@@ -16,6 +16,7 @@ import type { Completed, Denial, Envelope, HeaderLines } from "./types.js";
 
 export const JSON_HEADERS: HeaderLines = [["content-type", "application/json"]];
 const JOB_WAIT_MS = 10_000;
+const RELEASED_AT = Symbol.for("holdfast.releasedAt");
 
 /** Options of a job. */
 export interface RunOptions {
@@ -82,6 +83,7 @@ export async function execute(client: StoreClient, grant: Grant, options: RunOpt
   }
   const execution = new Execution(grant, client.log);
   const keepalive = new Keepalive(grant, options.workLimitMs ?? WORK_LIMIT_MS);
+  const startedAt = performance.now();
   try {
     const { status, response } = await runInScope({ execution }, () => work(execution));
     const complete = (envelope: Envelope) => completePersistently(grant, keepalive, envelope, options.retentionMs);
@@ -89,12 +91,27 @@ export async function execute(client: StoreClient, grant: Grant, options: RunOpt
     await release();
     return { status, response };
   } catch (error) {
-    if (error instanceof NotNow) await release();
+    if (error instanceof NotNow && trySpend(error, startedAt)) execution.setDisposition("released");
+    if (error instanceof NotNow || execution.expectsRetry) {
+      const { disposition, graceMs } = execution.chosen ?? {};
+      if (disposition === "released") await release();
+      else if (graceMs) await keepalive.stopAndHold(graceMs);
+      else await keepalive.stopAndLapse().catch(() => {});
+    }
     throw error;
   } finally {
     execution.hasEnded = true;
     keepalive.stop();
   }
+}
+
+/**
+ * Returns false if `error` has released another key while this job ran: it says nothing about what this one executed.
+ * A time also reaches an enclosing job in another async context, and lets a later job throw the same object.
+ */
+function trySpend(error: NotNow, startedAt: number): boolean {
+  if (Reflect.get(error, RELEASED_AT) >= startedAt) return false;
+  return Reflect.defineProperty(error, RELEASED_AT, { value: performance.now(), configurable: true });
 }
 
 async function store(

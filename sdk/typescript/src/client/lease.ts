@@ -16,6 +16,11 @@ const LONG_COMPLETION_PAUSE_MS = 5000;
 const MIN_EXTEND_PAUSE_MS = 5;
 const MIN_LEASE_MS = 50;
 const MAX_LEASE_MS = 3_600_000;
+/**
+ * Later attempts that fail are released, if they are flagged: a record keeps 64 attempts that lapsed and then refuses
+ * further ones, and the earlier ones flag every later grant anyway.
+ */
+const MAX_LAPSING_ATTEMPT = 32;
 
 /** Extends the lease of a started grant until it is stopped. Work beyond the limit loses its key, like a dead process. */
 export class Keepalive {
@@ -63,6 +68,7 @@ export class Keepalive {
   /** Stops, and cuts the lease to the shortest one, so that the attempt lapses at once. */
   async stopAndLapse(): Promise<Held> {
     this.stop();
+    if (this.#grant.possibleDuplicate && this.#grant.attempt > MAX_LAPSING_ATTEMPT) return this.#grant.release();
     // An extension in flight would lengthen the lease again.
     await this.#extending;
     return this.#grant.extend(MIN_LEASE_MS);

@@ -17,12 +17,6 @@ import type { HeldResponse, RunningWork } from "./exchange.js";
 import { storeRedirect } from "./redirects.js";
 import type { RequestContext } from "./request-context.js";
 
-/**
- * Later attempts that fail are released, if they are flagged: a record keeps 64 attempts that lapsed and then refuses
- * further ones, and the earlier ones flag every later grant anyway.
- */
-const MAX_LAPSING_ATTEMPT = 32;
-
 /** What became of the report of an outcome. */
 type Recorded =
   | { status: "executed"; expiresAt: Date; unavailable: Unavailable | undefined }
@@ -108,10 +102,8 @@ export class Completion {
 
   /** Lets a retry run at once. A Release says that nothing was executed, and a lapse flags the next attempt. */
   async #release(mayHaveExecuted: boolean): Promise<"released" | "unknown"> {
-    const grant = this.#grant;
-    const isFlaggedAnyway = grant.possibleDuplicate && grant.attempt > MAX_LAPSING_ATTEMPT;
     this.#keepalive.stop();
-    const ending = mayHaveExecuted && !isFlaggedAnyway ? this.#keepalive.stopAndLapse() : grant.release();
+    const ending = mayHaveExecuted ? this.#keepalive.stopAndLapse() : this.#grant.release();
     const result = await within(this.#context.shared.recordLimitMs, ending).catch(() => undefined);
     return result?.held ? "released" : "unknown";
   }

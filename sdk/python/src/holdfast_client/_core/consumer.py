@@ -22,11 +22,10 @@ _MESSAGE_ERRORS = ("body-too-large", "request-not-comparable")
 async def consume(
     store: Store, reservation: Reservation, handler: jobs.Effect, retention: float | None, work_limit: float
 ) -> Decision:
-    has_begun = False
+    begun: list[Execution] = []
 
     async def effect(execution: Execution) -> Envelope:
-        nonlocal has_begun
-        has_begun = True
+        begun.append(execution)
         return await handler(execution)
 
     try:
@@ -34,10 +33,10 @@ async def consume(
         _check_size(reservation.request)
         result = await jobs.run(store, reservation, effect, retention, work_limit)
     except NotNow as error:
-        return _later("not_now", error.retry_after, error)
+        return _later("not_now" if begun[0].disposition == "released" else "outcome_unknown", error.retry_after, error)
     except Exception as error:
         # What a handler raises says nothing about its own key, not even the error of a job within it.
-        return _later("handler_failed", _MIN_DELAY, error) if has_begun else _before_handler(error)
+        return _later("handler_failed", _MIN_DELAY, error) if begun else _before_handler(error)
     if result.status == "released" or result.status == "unknown":
         return Decision("later", "not_now" if result.status == "released" else "outcome_unknown", _MIN_DELAY)
     return Decision("acknowledge", result.status, envelope=result.envelope, error=result.error)

@@ -16,6 +16,8 @@ T = TypeVar("T")
 
 _MIN_PAUSE = 0.005
 _MIN_LEASE, _MAX_LEASE = 0.05, 3600.0
+# A record keeps 64 lapsed attempts, and is not granted after more. Those before this number flag every later grant.
+_MAX_LAPSED_FAILURES = 32
 
 
 class GrantState:
@@ -31,6 +33,11 @@ class GrantState:
         self.is_finished = False
         self._start_by = sent_at + min(granted.start_within, granted.finish_within)
         self._finish_by = sent_at + granted.finish_within
+
+    @property
+    def stays_flagged(self) -> bool:
+        """So many attempts have lapsed that this one is released instead. The next grant is flagged all the same."""
+        return self.granted.possible_duplicate and self.granted.attempt > _MAX_LAPSED_FAILURES
 
     def remaining(self) -> float:
         return max((self._finish_by if self.is_started else self._start_by) - self.runtime.now(), 0.0)

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import replace
 from typing import TypeAlias
+from weakref import WeakSet
 
 from .._http.envelopes import decode_envelope, encode_outcome, header
 from .._http.rules import MAX_BODY_BYTES, is_never_stored
@@ -19,6 +21,8 @@ from .store import Reservation, Store
 Effect: TypeAlias = Callable[[Execution], Awaitable[Envelope]]
 
 _GRACE_TIMEOUT = 5.0
+_RELEASED_AT = "_holdfast_released_at_ns"
+_expecting_retry: WeakSet[Execution] = WeakSet()
 
 
 async def run(
@@ -67,6 +71,22 @@ async def compensate(
             return compensations
 
 
+def expect_retry(execution: Execution) -> None:
+    """The work stops on purpose. Unless it has stated that it did nothing, its key lapses as soon as it ends."""
+    if execution.disposition != "released":
+        execution.disposition = "lapses"
+        _expecting_retry.add(execution)
+
+
+def spent(error: NotNow) -> NotNow:
+    """Marks a `NotNow` that has released a key, so that it releases no job that is running now.
+
+    A time also reaches an enclosing job in another thread, and lets a later job raise the same object.
+    """
+    setattr(error, _RELEASED_AT, time.perf_counter_ns())
+    return error
+
+
 async def _execute(
     store: Store, grant: GrantState, effect: Effect, retention: float | None, work_limit: float
 ) -> Result:
@@ -76,13 +96,17 @@ async def _execute(
         await grant.try_release()
         raise
     execution, keep_alive = Execution(grant, {}), KeepAlive(grant, work_limit)
+    started_ns = time.perf_counter_ns()
     try:
         with bound(EXECUTION, execution), bound(STEP, None):
             envelope = _checked(await effect(execution))
     except BaseException as error:
         # Unless the effect says otherwise, it is unknown what was executed: the lease expires, and the policy decides.
         keep_alive.stop()
-        if isinstance(error, NotNow):
+        if isinstance(error, NotNow) and getattr(error, _RELEASED_AT, 0) >= started_ns:
+            expect_retry(execution)
+        elif isinstance(error, NotNow):
+            spent(error)
             execution.disposition = "released"
         if isinstance(error, Exception):
             await _leave_unrecorded(grant, keep_alive, execution)
@@ -118,7 +142,13 @@ async def _leave_unrecorded(grant: GrantState, keep_alive: KeepAlive, execution:
     if execution.disposition == "released":
         keep_alive.stop()
         return await grant.try_release()
-    await keep_alive.stop_after(execution.grace, _GRACE_TIMEOUT)
+    if execution.grace or execution not in _expecting_retry:
+        await keep_alive.stop_after(execution.grace, _GRACE_TIMEOUT)
+    elif grant.stays_flagged:
+        keep_alive.stop()
+        await grant.try_release()
+    else:
+        await keep_alive.lapse_now(_GRACE_TIMEOUT)
     return False
 
 

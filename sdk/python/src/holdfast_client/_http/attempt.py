@@ -17,9 +17,6 @@ from .envelopes import Marks, Outcome, Unavailable, decode_envelope, header, wit
 from .problems import Refusal
 from .rules import REDIRECTS, is_failure
 
-# A record keeps 64 lapsed attempts, and is not granted after more. Those before this number flag every later grant.
-_MAX_LAPSED_FAILURES = 32
-
 
 def replay(stored: Replay, marks: Marks) -> Envelope | Refusal:
     response = decode_envelope(stored.envelope)
@@ -100,11 +97,11 @@ class Attempt:
         """Ends the execution without a record. Returns whether a retry is known to run at once."""
         self._grant.is_finished = True
         self.stop_extending()
-        limit, granted = self._shared.record_limit, self._grant.granted
+        limit = self._shared.record_limit
         if self.disposition(status) != "released":
             await self._keep_alive.stop_after(self.execution.grace, limit)
             return False
-        stays_flagged = granted.possible_duplicate and granted.attempt > _MAX_LAPSED_FAILURES
+        stays_flagged = self._grant.stays_flagged
         if self.has_failed(status) and self.endpoint.rules.given.on_failure is None and not stays_flagged:
             # A release would state that nothing was executed. After a lapse the next grant is a possible duplicate.
             return await self._keep_alive.lapse_now(limit)
