@@ -161,6 +161,17 @@ describe("a failure after a stored success is logged and counted", () => {
       assert.deepEqual(verdicts, ["executed", "failed-late"]);
       assert.deepEqual(logged.at(-1), ["the application failed after its response was stored", fields]);
     });
+
+    test(`${name}: a success is replayed if its handler throws at once`, async () => {
+      const { send } = slowCharge();
+      const verdicts: string[] = [];
+      const options: Options = { onVerdict: ({ verdict }) => verdicts.push(verdict) };
+      const address = await serve(await serverOf(options, () => assert.fail("no mail was sent")));
+      assert.equal(await send(address), "201 executed paid");
+      await eventually(() => verdicts.length > 1);
+      assert.deepEqual(verdicts, ["executed", "failed-late"]);
+      assert.equal(await send(address), "201 replayed paid");
+    });
   }
 });
 

@@ -85,7 +85,7 @@ for (const [name, express] of Object.entries({ express4, express5 })) {
       }
     });
 
-    test("an exception lets the key lapse, also before an error handler and directly after the response", async () => {
+    test("an exception lets the key lapse, also before an error handler, unless it follows the response", async () => {
       const app = express().set("env", "test").use(forExpress.idempotency(client));
       app.use((req, res) => {
         if (req.get("answer")) res.send("done");
@@ -95,7 +95,7 @@ for (const [name, express] of Object.entries({ express4, express5 })) {
         res.headersSent ? next(error) : void res.status(500).send("sorry");
       const address = await serve(createServer(app.use(forExpress.noteError, handler)));
       assert.equal(await shown(await post(address, newKey())), "500 unknown sorry");
-      assert.equal(await shown(await post(address, newKey(), { answer: "1" })), "200 unknown done");
+      assert.equal(await shown(await post(address, newKey(), { answer: "1" })), "200 executed done");
     });
 
     test("headers of earlier middleware are not stored, and named trailers are", async () => {

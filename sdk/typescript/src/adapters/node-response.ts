@@ -39,7 +39,6 @@ export class ResponseCapture implements HeldResponse {
   status = 0;
   headers: HeaderLines = [];
   isFromError = false;
-  hasFailedLate = false;
   /** Resolves when the application has begun its response; with `undefined` if it destroyed it instead. */
   readonly begun = deferred<HeldResponse | undefined>();
   /** Resolves when the response is no longer held back. */
@@ -59,6 +58,7 @@ export class ResponseCapture implements HeldResponse {
   #isSinglePiece = false;
   #isFlushed = false;
   #isCloseDeferred = false;
+  #hasFailedLate = false;
   #onLateFailure: (() => void) | undefined;
   /** The async context in which the application responded. Listeners of `finish` expect it. */
   #asyncContext: AsyncResource | undefined;
@@ -100,6 +100,7 @@ export class ResponseCapture implements HeldResponse {
 
   onLateFailure(listener: () => void): void {
     this.#onLateFailure = listener;
+    if (this.#hasFailedLate) listener();
   }
 
   tapBody(sink: Sink): Promise<TapEnd> {
@@ -152,8 +153,8 @@ export class ResponseCapture implements HeldResponse {
 
   /** Records an exception of the application, if it came after the end of the response. */
   failLate(): void {
-    if (this.#end !== "ended" || this.hasFailedLate) return;
-    this.hasFailedLate = true;
+    if (this.#end !== "ended" || this.#hasFailedLate) return;
+    this.#hasFailedLate = true;
     this.#onLateFailure?.();
   }
 

@@ -67,14 +67,18 @@ export class Completion {
     const limits = { budget: shared.responses, share, maxBytes: rules.maxResponseBytes, limitMs: shared.silenceMs };
     const body = await bufferResponse(response, limits, () => exchange.isCallerGone());
     const free = () => shared.responses.free(share);
-    const { status, headers } = response;
-    // What has failed after a success may be its commit.
-    const isWatched = status < 400 && !execution.chosen;
-    if (body === "failed" || (isWatched && response.hasFailedLate)) {
+    if (body === "failed") {
       free();
       return this.#leaveUnknown(response, "died");
     }
-    if (isWatched) response.onLateFailure?.(() => this.#reportLateFailure());
+    await this.#recordAndSend(response, body, free);
+    // What fails after a success may be its commit. The caller has the success, so retries get it too.
+    if (response.status < 400 && !execution.chosen) response.onLateFailure?.(() => this.#reportLateFailure());
+  }
+
+  async #recordAndSend(response: HeldResponse, body: Uint8Array | Unavailable, free: () => void): Promise<void> {
+    const { shared } = this.#context;
+    const { status, headers } = response;
     if (body === "size-exceeded") {
       const hash = createSha256();
       const marks = this.#context.marks({ status: "executed", unavailable: body });

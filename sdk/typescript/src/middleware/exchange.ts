@@ -59,9 +59,7 @@ export interface HeldResponse {
   readonly headers: HeaderLines;
   /** The application threw, and the framework made this response of the error. */
   readonly isFromError: boolean;
-  /** The application threw after the end of this response. */
-  readonly hasFailedLate?: boolean;
-  /** Calls `listener` if that happens from now on. */
+  /** Calls `listener` if the application has thrown after the end of this response, or when it does. */
   onLateFailure?(listener: () => void): void;
   /** The trailers, once the body has ended. */
   trailers(): HeaderLines;
