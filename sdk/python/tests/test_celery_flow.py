@@ -61,3 +61,13 @@ def test_not_now_of_an_inner_task_flags_the_outer_one(app: Any, base: Any) -> No
 
     with working(app):
         assert (result_of(charge.delay(7)), flags) == (False, [False, True])
+
+
+def test_a_result_that_celery_cannot_write(app: Any, base: Any) -> None:
+    results = [{7}]
+
+    @app.task(base=base, shared=False)
+    def charge(_order: int) -> object:
+        return results.pop()
+
+    assert charge(7) == charge(7) == {7}

@@ -139,8 +139,8 @@ def test_functions_that_are_refused(client: Client, store: str) -> None:
         client.idempotent("a", key=str)(client.list_keys)
     with pytest.raises(TypeError, match="unknown options"):
         cast(Any, client).idempotent("a", key=str, leese=1)
-    with pytest.raises(TypeError, match="was executed"):
-        client.idempotent("a", key=lambda: 1)(lambda: {1})()
+    with pytest.raises(TypeError, match="has not finished"):
+        client.idempotent("a", key=lambda: 1)(lambda: client.list_keys())()
 
 
 def test_a_store_that_does_not_start(monkeypatch: pytest.MonkeyPatch) -> None:

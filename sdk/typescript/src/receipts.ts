@@ -4,16 +4,16 @@
 import type { Pool, PoolClient } from "pg";
 import { Caller } from "./client/caller.js";
 import type { Grant } from "./client/grant.js";
-import { JSON_HEADERS, NoResultError } from "./client/job.js";
+import { NoResultError } from "./client/job.js";
 import { isEnvelopeRefused } from "./client/lease.js";
 import type { ClientOptions } from "./client/options.js";
+import { decodeResult, encodeResult } from "./client/results.js";
 import { StoreClient } from "./client/store-client.js";
 import type { Envelope, EnvelopeInit } from "./client/types.js";
 import type { Execution } from "./execution.js";
 import { MAX_BODY_BYTES } from "./http/rules.js";
 import { decodeEnvelope, encodeOutcome, toEnvelope } from "./http/stored-response.js";
 import { brand } from "./platform/brand.js";
-import { fromUtf8 } from "./platform/bytes.js";
 import * as table from "./receipt-table.js";
 
 export { SCHEMA } from "./receipt-table.js";
@@ -91,10 +91,7 @@ export async function transactJson<Value>(
   work: (db: PoolClient) => Promise<Value>,
   options: TransactOptions = {},
 ): Promise<Value> {
-  const respond = async (db: PoolClient) => {
-    return { status: 200, headers: JSON_HEADERS, body: JSON.stringify(await work(db)) ?? "null" };
-  };
-  return JSON.parse(fromUtf8((await transact(pool, execution, respond, options)).body));
+  return decodeResult(await transact(pool, execution, async (db) => encodeResult(await work(db)), options));
 }
 
 /** Which keys a worker decides on. */

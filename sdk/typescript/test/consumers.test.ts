@@ -96,3 +96,22 @@ test("the store for tests says why it does not start, and ends with its process"
   assert.match(stdout, /holdfast/);
   await eventually(() => readdirSync(folder).length === 0);
 });
+
+test("a result keeps its BigInt, Map and Set", async () => {
+  const lookalike = { $type: "bigint", value: "1" };
+  for (const [index, value] of [
+    2n ** 70n,
+    { lines: new Map([[1n, new Set(["a"])]]), lookalike },
+    lookalike,
+  ].entries()) {
+    assert.deepEqual(await client.run(`typed-${index}`, 1, () => value), { status: "executed", value });
+    assert.deepEqual(await client.run(`typed-${index}`, 1, never), { status: "replayed", value });
+  }
+});
+
+test("a result that cannot be stored completes its key", async () => {
+  const circular: Json = {};
+  circular.self = circular;
+  assert.equal((await client.run("circular", 1, () => circular)).value, circular);
+  assert.equal(shown(await client.consume("circular", 1, never)), "acknowledge replay_unavailable");
+});

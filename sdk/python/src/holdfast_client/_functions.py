@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import inspect
 import json
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, TypeAlias, TypedDict
 
+from . import _typed_json
+from ._core import jobs
+from ._core.runtime import log
+from ._http.envelopes import header
+from .errors import NotExecutedError
 from .keys import KeyPart, key_from_parts
-from .model import Digest, Envelope, Result
+from .model import Digest, Envelope, ReplayUnavailable
 
 KeyFunction: TypeAlias = Callable[..., KeyPart | tuple[KeyPart, ...]]
 
@@ -33,7 +39,7 @@ def check_options(key: object, payload: object, options: RunOptions) -> None:
 
 
 class KeyedFunction:
-    """`dumps` writes arguments and results as JSON."""
+    """`dumps` writes arguments as JSON."""
 
     def __init__(
         self,
@@ -61,19 +67,40 @@ class KeyedFunction:
         parts = self._key(*call.args, **call.kwargs)
         key = key_from_parts(self._name, *(parts if isinstance(parts, tuple) else [parts]))
         compared = self._payload(*call.args, **call.kwargs) if self._payload else passed
-        text = self._encode(compared, "has arguments that are not JSON: pass payload=, which returns what to compare")
+        try:
+            text = self._dumps(compared)
+        except (TypeError, ValueError) as error:
+            problem = "has arguments that are not JSON: pass payload=, which returns what to compare"
+            raise TypeError(f"{self._name} {problem}") from error
         return key, Digest(hashlib.sha256(json.dumps(json.loads(text), sort_keys=True).encode()).digest())
 
+
+class CallResult:
+    """The result of one call, on its way through the store. `codec` has `dumps` and `loads` for JSON."""
+
+    def __init__(self, name: str, codec: Any = json) -> None:
+        self._name = name
+        self._codec = codec
+        self._unstored: object = None
+
     def envelope(self, result: object) -> Envelope:
-        text = self._encode(result, "was executed, and its result cannot be stored: return a JSON value")
-        return Envelope(200, text.encode(), [("content-type", "application/json")])
+        """The function has had its effect, so a result of any type completes the key."""
+        if jobs.is_pending(result):
+            raise TypeError(f"{self._name} returned a {type(result).__name__} that has not finished: return its result")
+        for codec, content_type in ((self._codec, "application/json"), (_typed_json, _typed_json.CONTENT_TYPE)):
+            with contextlib.suppress(Exception):
+                return Envelope(200, codec.dumps(result).encode(), [("content-type", content_type)])
+        log.error("a result cannot be stored, so retries get none: name=%r type=%s", self._name, type(result).__name__)
+        self._unstored = result
+        return jobs.UNAVAILABLE
 
-    def result(self, result: Result) -> Any:
-        # An operator may have resolved the key without a body.
-        return result.envelope.parse_json() if result.envelope.body else None
-
-    def _encode(self, value: object, problem: str) -> str:
+    def value(self, envelope: Envelope) -> Any:
+        if envelope is jobs.UNAVAILABLE:
+            return self._unstored
+        if header(envelope.headers, "content-type") != _typed_json.CONTENT_TYPE:
+            # An operator may have resolved the key without a body.
+            return self._codec.loads(envelope.body) if envelope.body else None
         try:
-            return self._dumps(value)
-        except (TypeError, ValueError) as error:
-            raise TypeError(f"{self._name} {problem}") from error
+            return _typed_json.loads(envelope.body)
+        except Exception as error:
+            raise NotExecutedError(ReplayUnavailable(envelope.status)) from error

@@ -12,7 +12,7 @@ from ._base import STOP_TIMEOUT, WORK_LIMIT, BaseClient, BaseGrant
 from ._core import consumer, jobs
 from ._core.grant import GrantState
 from ._core.store import Reservation
-from ._functions import KeyedFunction, KeyFunction, RunOptions, check_options
+from ._functions import CallResult, KeyedFunction, KeyFunction, RunOptions, check_options
 from ._io.tasks import TaskRuntime
 from .errors import StoreError
 from .execution import Execution
@@ -121,7 +121,7 @@ class AsyncClient(BaseClient[TaskRuntime]):
         payload: Callable[..., object] | None = None,
         **options: Unpack[RunOptions],
     ) -> Callable[[Callable[P, Awaitable[T]]], Callable[P, Coroutine[Any, Any, T]]]:
-        """Decorates a function, so that it is called through `run`. Every call gets the first result, read from JSON.
+        """Decorates a function, so that it is called through `run`. Every call gets the first result, as it is stored.
 
         Args:
             name: The first part of every key. Under another name, all operations are new.
@@ -138,10 +138,13 @@ class AsyncClient(BaseClient[TaskRuntime]):
 
             @functools.wraps(function)
             async def once(*args: P.args, **kwargs: P.kwargs) -> T:
-                async def effect(_: Execution) -> Envelope:
-                    return keyed.envelope(await function(*args, **kwargs))
+                result = CallResult(name)
 
-                return keyed.result(await self.run(*keyed.identify(args, kwargs), effect, **options))
+                async def effect(_: Execution) -> Envelope:
+                    return result.envelope(await function(*args, **kwargs))
+
+                ran = await self.run(*keyed.identify(args, kwargs), effect, **options)
+                return result.value(ran.envelope)
 
             return once
 

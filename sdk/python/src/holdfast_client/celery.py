@@ -14,7 +14,7 @@ from kombu.utils import json
 
 from ._core import jobs
 from ._core.runtime import log
-from ._functions import KeyedFunction, KeyFunction, RunOptions, check_options
+from ._functions import CallResult, KeyedFunction, KeyFunction, RunOptions, check_options
 from .client import Client
 from .errors import HoldfastError, NotExecutedError, NotNow
 from .execution import current_execution
@@ -55,13 +55,14 @@ def idempotent_task(
             is_direct = task.request.called_directly or current_execution() is not None
             run = cast(Any, super()).__call__ if is_direct else task.run
             keyed = KeyedFunction(task.name, task.run, key, payload, _JSON.dumps)
+            result = CallResult(task.name, _JSON)
             decision = client.consume(
-                *keyed.identify(args, kwargs), lambda _: keyed.envelope(run(*args, **kwargs)), **options
+                *keyed.identify(args, kwargs), lambda _: result.envelope(run(*args, **kwargs)), **options
             )
             has_message = not (is_direct or task.request.is_eager)
             if decision.action == "acknowledge":
                 _check_withheld(task, decision.error, has_message=has_message)
-                return _JSON.loads(decision.envelope.body) if decision.envelope and decision.envelope.body else None
+                return result.value(decision.envelope) if decision.envelope else None
             if has_message and decision.action == "later" and decision.reason != "handler_failed":
                 _defer(task, decision)
             if decision.reason == "not_now":

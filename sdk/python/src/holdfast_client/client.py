@@ -13,7 +13,7 @@ from ._core import consumer, jobs
 from ._core.grant import GrantState
 from ._core.runtime import run_blocking
 from ._core.store import Reservation
-from ._functions import KeyedFunction, KeyFunction, RunOptions, check_options
+from ._functions import CallResult, KeyedFunction, KeyFunction, RunOptions, check_options
 from ._io.threads import ThreadRuntime
 from ._saga.attempt import as_async
 from .errors import StoreError
@@ -122,7 +122,7 @@ class Client(BaseClient[ThreadRuntime]):
         payload: Callable[..., object] | None = None,
         **options: Unpack[RunOptions],
     ) -> Callable[[Callable[P, T]], Callable[P, T]]:
-        """Decorates a function, so that it is called through `run`. Every call gets the first result, read from JSON.
+        """Decorates a function, so that it is called through `run`. Every call gets the first result, as it is stored.
 
         Args:
             name: The first part of every key. Under another name, all operations are new.
@@ -139,10 +139,13 @@ class Client(BaseClient[ThreadRuntime]):
 
             @functools.wraps(function)
             def once(*args: P.args, **kwargs: P.kwargs) -> T:
-                def effect(_: Execution) -> Envelope:
-                    return keyed.envelope(function(*args, **kwargs))
+                result = CallResult(name)
 
-                return keyed.result(self.run(*keyed.identify(args, kwargs), effect, **options))
+                def effect(_: Execution) -> Envelope:
+                    return result.envelope(function(*args, **kwargs))
+
+                ran = self.run(*keyed.identify(args, kwargs), effect, **options)
+                return result.value(ran.envelope)
 
             return once
 

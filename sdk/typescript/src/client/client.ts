@@ -2,12 +2,12 @@
 
 import { type Execution, runInScope } from "../execution.js";
 import { KeyError, type KeyPart, keyFromParts, parseKey } from "../keys.js";
-import { fromUtf8, utf8 } from "../platform/bytes.js";
 import type { Saga } from "../saga/saga.js";
 import { NotNow } from "../saga/signals.js";
 import { type Decision, decisionAfterHandler, decisionBeforeHandler } from "./decision.js";
 import { HoldfastError } from "./errors.js";
-import { execute, JSON_HEADERS, NoResultError, type RunOptions, runJob, type SagaRan } from "./job.js";
+import { execute, NoResultError, type RunOptions, runJob, type SagaRan, UNAVAILABLE } from "./job.js";
+import { decodeResult, encodeResult } from "./results.js";
 import { StoreClient } from "./store-client.js";
 import type { Conflict } from "./types.js";
 
@@ -53,7 +53,8 @@ export class Client extends StoreClient {
    * The `NotNow` of a job within the effect releases only the inner key.
    *
    * @param request A JSON value that describes the job. The same key with another one is a `mismatch`.
-   * @param effect Returns a JSON value. Every call gets it after a round trip through JSON.
+   * @param effect Returns a JSON value, which may contain BigInts, Maps and Sets. Every call gets it as it is stored.
+   * A result that cannot be stored goes to the first caller alone.
    * @throws {NoResultError | HoldfastError} The effect was not called.
    */
   async run<Value>(
@@ -62,14 +63,23 @@ export class Client extends StoreClient {
     effect: (execution: Execution) => Value | Promise<Value>,
     options: RunOptions = {},
   ): Promise<Ran<Value>> {
+    let result!: Value;
     const { status, response } = await runJob(this, key, request, options, async (execution) => {
-      const body = utf8(JSON.stringify(await effect(execution)) ?? "null");
+      result = await effect(execution);
       if (execution.chosen?.disposition === "released") throw new NotNow();
       if (execution.chosen?.disposition === "lapses") throw new Error("the effect has let its key lapse");
-      return { status: "completed", response: { status: 200, headers: JSON_HEADERS, body } };
+      try {
+        return { status: "completed", response: encodeResult(result) };
+      } catch (error) {
+        this.log("a result cannot be stored, so retries get none", { endpoint: options.endpoint, error: `${error}` });
+        return { status: "completed", response: UNAVAILABLE };
+      }
     });
     try {
-      return { status: status as Ran<Value>["status"], value: JSON.parse(fromUtf8(response.body)) };
+      return {
+        status: status as Ran<Value>["status"],
+        value: response === UNAVAILABLE ? result : decodeResult(response),
+      };
     } catch {
       throw new NoResultError({ outcome: "replay_unavailable" });
     }

@@ -14,7 +14,9 @@ import { completePersistently, isEnvelopeRefused, Keepalive, WORK_LIMIT_MS } fro
 import type { StoreClient } from "./store-client.js";
 import type { Completed, Denial, Envelope, HeaderLines } from "./types.js";
 
-export const JSON_HEADERS: HeaderLines = [["content-type", "application/json"]];
+const JSON_HEADERS: HeaderLines = [["content-type", "application/json"]];
+/** Completes a key without a result. Released clients know no other reason that fits. */
+export const UNAVAILABLE = encodeOutcome(200, "size-exceeded");
 const JOB_WAIT_MS = 10_000;
 const RELEASED_AT = Symbol.for("holdfast.releasedAt");
 
@@ -121,7 +123,7 @@ async function store(
   complete: (envelope: Envelope) => Promise<Completed>,
 ): Promise<SagaRan> {
   try {
-    const headers = response.headers.filter(([name]) => !isNeverStored(name));
+    const headers = response.headers.filter(([name]) => response === UNAVAILABLE || !isNeverStored(name));
     const outcome = () => encodeOutcome(response.status, "size-exceeded", hex(sha256(response.body)));
     const envelope = response.body.length > MAX_BODY_BYTES ? outcome() : { ...response, headers };
     const { recorded } = await complete(envelope).catch((error) => {

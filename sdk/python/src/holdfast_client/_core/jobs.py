@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
+from concurrent.futures import Future
 from dataclasses import replace
 from typing import TypeAlias
 from weakref import WeakSet
@@ -19,6 +20,9 @@ from .runtime import log
 from .store import Reservation, Store
 
 Effect: TypeAlias = Callable[[Execution], Awaitable[Envelope]]
+
+# Completes a key without a result. Released clients know no other reason that fits.
+UNAVAILABLE = encode_outcome(200, "size-exceeded", None)
 
 _GRACE_TIMEOUT = 5.0
 _RELEASED_AT = "_holdfast_released_at_ns"
@@ -71,6 +75,11 @@ async def compensate(
             return compensations
 
 
+def is_pending(result: object) -> bool:
+    """Whether a result stands for work that may not have happened yet, so that it must not complete a key."""
+    return isinstance(result, Awaitable | Future | Iterator | AsyncIterator)
+
+
 def expect_retry(execution: Execution) -> None:
     """The work stops on purpose. Unless it has stated that it did nothing, its key lapses as soon as it ends."""
     if execution.disposition != "released":
@@ -99,7 +108,8 @@ async def _execute(
     started_ns = time.perf_counter_ns()
     try:
         with bound(EXECUTION, execution), bound(STEP, None):
-            envelope = _checked(await effect(execution))
+            returned = await effect(execution)
+        envelope = _storable(returned)
     except BaseException as error:
         # Unless the effect says otherwise, it is unknown what was executed: the lease expires, and the policy decides.
         keep_alive.stop()
@@ -114,8 +124,12 @@ async def _execute(
     finally:
         grant.is_finished = True
     if execution.disposition in ("released", "lapses"):
-        return Result(envelope, "released" if await _leave_unrecorded(grant, keep_alive, execution) else "unknown")
-    return await _record(store, grant, keep_alive, envelope, retention)
+        result = Result(envelope, "released" if await _leave_unrecorded(grant, keep_alive, execution) else "unknown")
+    else:
+        result = await _record(store, grant, keep_alive, envelope, retention)
+    if envelope is not returned:
+        raise _not_an_envelope(returned)
+    return result
 
 
 async def _record(
@@ -152,10 +166,14 @@ async def _leave_unrecorded(grant: GrantState, keep_alive: KeepAlive, execution:
     return False
 
 
-def _checked(result: object) -> Envelope:
-    if not isinstance(result, Envelope):
-        raise TypeError(f"the effect returned {type(result).__name__}: return an Envelope, such as Envelope(204)")
-    return result
+def _storable(result: object) -> Envelope:
+    if is_pending(result):
+        raise _not_an_envelope(result)
+    return result if isinstance(result, Envelope) else UNAVAILABLE
+
+
+def _not_an_envelope(result: object) -> TypeError:
+    return TypeError(f"the effect returned {type(result).__name__}: return an Envelope, such as Envelope(204)")
 
 
 async def _recover_key(

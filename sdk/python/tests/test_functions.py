@@ -1,0 +1,78 @@
+"""Which results of a function are stored, and which of its calls are the same."""
+
+import enum
+from dataclasses import dataclass
+from datetime import date, datetime, time, timedelta, timezone
+from decimal import Decimal
+from typing import Any, NamedTuple, cast
+from uuid import UUID
+
+import pydantic
+import pytest
+from support import REQUEST, state_of
+
+from holdfast_client import Client, NotExecutedError
+
+
+class Currency(enum.Enum):
+    EUR = "eur"
+
+
+class Money(NamedTuple):
+    amount: Decimal
+    currency: Currency
+
+
+@dataclass(frozen=True, slots=True)
+class Charge:
+    id: UUID
+    money: Money
+
+
+class Invoice(pydantic.BaseModel):
+    total: Decimal
+    due: date
+    secret: pydantic.SecretStr | None = None
+
+
+def returning(client: Client, value: object) -> Any:
+    """Returns a function that fails if it is executed twice."""
+    values = [value]
+    return client.idempotent("f", key=lambda: 1)(lambda: values.pop())
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        Decimal("19.90"),
+        {"at": datetime(2030, 1, 2, tzinfo=timezone.utc), 7: (time(3), timedelta(1, 2, 3), b"\xff", {1})},
+        [Charge(UUID(int=7), Money(Decimal(1), Currency.EUR)), ["Decimal", "1"]],
+        Invoice(total=Decimal("0.10"), due=date(2030, 1, 2)),
+    ],
+)
+def test_a_result_keeps_its_type(client: Client, value: object) -> None:
+    function = returning(client, value)
+    assert repr(function()) == repr(function()) == repr(value)
+
+
+@pytest.mark.parametrize("value", [object(), Invoice(total=Decimal(1), due=date.min, secret=pydantic.SecretStr("s"))])
+def test_another_result_completes_its_key(client: Client, value: object, caplog: pytest.LogCaptureFixture) -> None:
+    function = returning(client, value)
+    assert function() is value
+    assert "cannot be stored" in caplog.text
+    with pytest.raises(NotExecutedError, match="ReplayUnavailable"):
+        function()
+
+
+def test_a_result_whose_class_has_changed(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    function = returning(client, Currency.EUR)
+    function()
+    monkeypatch.setitem(globals(), "Currency", pytest.fail)
+    with pytest.raises(NotExecutedError, match="ReplayUnavailable"):
+        function()
+
+
+def test_an_effect_without_an_envelope_completes_its_key(client: Client) -> None:
+    with pytest.raises(TypeError, match="return an Envelope"):
+        client.run("k", REQUEST, lambda _: cast(Any, None))
+    assert state_of(client, "k") == "completed"
