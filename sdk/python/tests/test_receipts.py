@@ -141,13 +141,36 @@ def test_a_commit_whose_reply_is_lost(shop: Shop, pair: Pair) -> None:
     check(shop, key, [service.call("http", key=key, fail_at=AFTER_COMMIT, again=True)])
 
 
-@pytest.mark.parametrize(("sql", "message"), [("SELECT 1/0", "division"), ("ROLLBACK", "ended its transaction")])
-def test_failed_work_leaves_no_receipt(shop: Shop, pair: Pair, sql: str, message: str) -> None:
+def test_failed_work_leaves_no_receipt(shop: Shop, pair: Pair) -> None:
     (service, other), key = pair, new_name()
-    result = service.call("http", key=key, sql=sql)
-    assert message in result["error"]
+    result = service.call("http", key=key, sql="SELECT 1/0")
+    assert "division" in result["error"]
     shop.lapse(key, result["token"])
     assert (other.call("recover")[key], shop.orders(key)) == ("released", [])
+
+
+@pytest.mark.parametrize(
+    "sql",
+    [
+        "COMMIT",
+        "COMMIT; SELECT 1/0",
+        "COMMIT; SELECT pg_terminate_backend(pg_backend_pid())",
+        "ROLLBACK; INSERT INTO orders (tenant, key) VALUES ('{}', '{}')",
+        "ROLLBACK; INSERT INTO orders (tenant, key) VALUES ('{}', '{}'); COMMIT; SELECT 1/0",
+    ],
+)
+def test_work_that_ends_its_transaction_is_not_repeated(shop: Shop, pair: Pair, sql: str) -> None:
+    service, other = pair
+    held = new_name()
+    regranted = new_name()
+    for key, endpoint in ((held, "hold"), (regranted, "regrant")):
+        shop.lapse(key, service.call("http", key=key, endpoint=endpoint, sql=sql.format(shop.tenant, key))["token"])
+    assert (other.call("recover")[held], state_of(shop.client, held)) == ("failed", "outcome_unknown")
+    assert "ended its transaction" in other.call("run", key=regranted, endpoint="regrant")["error"]
+    assert len(shop.orders(held)) == len(shop.orders(regranted)) == 1
+    # What the guide advises an operator who has undone the effect.
+    shop.db.execute("DELETE FROM holdfast_receipts WHERE key = %s AND status IS NULL", [held])
+    assert other.call("recover")[held] == "released"
 
 
 def test_the_work_has_its_own_settings(pair: Pair) -> None:

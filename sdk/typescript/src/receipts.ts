@@ -23,6 +23,9 @@ const LOCK_TRIES = 40;
 const LOCK_NOT_AVAILABLE = "55P03";
 const SERIALIZATION_FAILURE = "40001";
 const ISOLATION_LEVELS = ["read committed", "repeatable read", "serializable"] as const;
+const ENDED =
+  "the work ended its transaction or set application_name, so it may have written without a receipt: " +
+  "leave both to transact, and resolve the key as docs/guides/receipts.md says";
 
 /** Options of a transaction. */
 export interface TransactOptions {
@@ -60,26 +63,42 @@ export async function transact(
   const respond = async (db: PoolClient) => toEnvelope((await work(db)) ?? {});
   if (!execution) return withConnection(pool, (db) => transaction(db, options, () => respond(db)));
   const row = table.rowOf(execution);
+  let hasEnded = false;
   const execute = async (db: PoolClient) => {
     // This stops an attempt that was paused for so long that its fence is pruned.
     if (execution.remainingMs === 0) throw new FencedError();
-    const response = await respond(db);
-    const kept = decodeEnvelope(response);
-    if ("code" in kept) throw new TypeError("the work must return a response with valid headers");
-    const values = [...row.values, row.label, kept.status, JSON.stringify(kept.headers), kept.body];
-    if ((await db.query(table.WRITE, values)).rowCount) return response;
-    throw new Error("the work ended its transaction or set application_name: leave both to transact");
+    try {
+      const response = await respond(db);
+      const kept = decodeEnvelope(response);
+      if ("code" in kept) throw new TypeError("the work must return a response with valid headers");
+      const values = [...row.values, row.label, kept.status, JSON.stringify(kept.headers), kept.body];
+      if ((await db.query(table.WRITE, values)).rowCount) return response;
+    } catch (cause) {
+      // A transaction that is aborted or disconnected cannot commit.
+      hasEnded = await db.query(table.HAS_ENDED, [row.label]).then(
+        ({ rows }) => rows.length > 0,
+        () => false,
+      );
+      throw hasEnded ? new Error(ENDED, { cause }) : cause;
+    }
+    hasEnded = true;
+    throw new Error(ENDED);
   };
   try {
     const response = await withConnection(pool, async (db) => {
       const receipt = execution.possibleDuplicate ? await fence(db, row) : undefined;
-      return receipt ?? withLock(db, row, options, () => execute(db));
+      return receipt ?? withLock(db, row, table.ENTER, options, () => execute(db));
     });
     if (execution.chosen?.disposition === "lapses") execution.chosen = undefined;
     return response;
   } catch (error) {
     // The store accepts the response of an outdated attempt too. An error page must not displace the receipt.
-    if (execution.chosen?.disposition !== "released") execution.setDisposition("lapses", execution.chosen);
+    if (hasEnded || execution.chosen?.disposition !== "released") execution.setDisposition("lapses", execution.chosen);
+    if (hasEnded) {
+      await withConnection(pool, (db) => db.query(table.SEAL, row.values)).catch((failure) => {
+        execution.log("the row of work that ended its transaction may not be sealed", { error: failure });
+      });
+    }
     throw error;
   }
 }
@@ -205,18 +224,27 @@ export class ReceiptWorker {
 
 /** Returns the receipt. Without one, no earlier attempt has committed, and none will. */
 function fence(db: PoolClient, row: table.Row): Promise<Envelope | undefined> {
-  return withLock(db, row, {}, async () => undefined);
+  return withLock(db, row, table.LOCK, {}, async () => undefined);
 }
 
 /** Returns the receipt, or else runs `body` in a transaction that has written its token to the row. */
-async function withLock<T>(db: PoolClient, row: table.Row, options: TransactOptions, body: () => Promise<T>) {
+async function withLock<T>(
+  db: PoolClient,
+  row: table.Row,
+  lock: string,
+  options: TransactOptions,
+  body: () => Promise<T>,
+) {
   let hasLock = false;
   const attempt = async (): Promise<Envelope | T> => {
     const [own] = (await db.query(table.LABEL, [row.label])).rows;
-    hasLock = (await db.query(table.LOCK, [...row.values, own.timeout])).rowCount === 1;
+    const isSealed = async () => (await db.query(table.IS_SEALED, row.values.slice(0, 3))).rows.length > 0;
+    // A fence of another origin would replace the seal.
+    if (lock === table.LOCK && (await isSealed())) throw new Error(ENDED);
+    hasLock = (await db.query(lock, [...row.values, own.timeout])).rowCount === 1;
     if (hasLock) return body();
     const [receipt] = (await db.query(table.READ, row.values.slice(0, 3))).rows;
-    if (!receipt) throw new FencedError();
+    if (!receipt) throw (await isSealed()) ? new Error(ENDED) : new FencedError();
     return { status: receipt.status, headers: JSON.parse(receipt.headers), body: receipt.body };
   };
   for (let tries = 1; ; tries++) {

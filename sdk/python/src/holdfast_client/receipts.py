@@ -38,6 +38,10 @@ T = TypeVar("T")
 
 # Each waits 250 ms for the row.
 _LOCK_TRIES = 40
+_ENDED = (
+    "the work ended its transaction or set application_name, so it may have written without a receipt: "
+    "leave both to transact, and resolve the key as docs/guides/receipts.md says"
+)
 
 
 class FencedError(HoldfastError):
@@ -179,21 +183,37 @@ class _Session:
 
     async def fence(self, row: Row) -> Envelope | None:
         """Returns the receipt. Without one, no earlier attempt has committed, and none will."""
-        return await self.with_lock(row, as_async(lambda: None))
+        return await self.with_lock(row, table.LOCK, as_async(lambda: None))
 
-    async def with_lock(self, row: Row, body: Callable[[], Awaitable[T]]) -> Envelope | T:
+    async def has_ended(self, row: Row) -> bool:
+        """Whether failed work has left its transaction. One that is aborted or disconnected cannot commit."""
+        try:
+            return bool(await self.query(table.HAS_ENDED, row.label))
+        except Exception:
+            return False
+
+    async def seal(self, row: Row) -> None:
+        try:
+            await self.transaction(lambda: self.query(table.SEAL, *row.values))
+        except Exception as error:
+            log.error("the row of work that ended its transaction may not be sealed: %s", error)
+
+    async def with_lock(self, row: Row, lock: LiteralString, body: Callable[[], Awaitable[T]]) -> Envelope | T:
         """Returns the receipt, or else runs `body` in a transaction that has written its token to the row."""
         has_lock, tries = False, 0
 
         async def attempt() -> Envelope | T:
             nonlocal has_lock
             [(own_timeout, *_)] = await self.query(table.LABEL, row.label)
-            if await self.query(table.LOCK, *row.values, own_timeout):
+            # A fence of another origin would replace the seal.
+            if lock == table.LOCK and await self.query(table.IS_SEALED, *row.values[:3]):
+                raise RuntimeError(_ENDED)
+            if await self.query(lock, *row.values, own_timeout):
                 has_lock = True
                 return await body()
             for status, headers, content in await self.query(table.READ, *row.values[:3]):
                 return Envelope(status, content, json.loads(headers))
-            raise FencedError
+            raise RuntimeError(_ENDED) if await self.query(table.IS_SEALED, *row.values[:3]) else FencedError
 
         while True:
             try:
@@ -212,26 +232,36 @@ async def _transact(
     if execution is None:
         return await session.transaction(work)
     row = Row(execution)
+    has_ended = False
 
     async def execute() -> Envelope:
+        nonlocal has_ended
         # This stops an attempt that was paused for so long that its fence is pruned.
         if execution.remaining() == 0:
             raise FencedError
-        response = await work()
-        kept = _storable(response)
-        if not await session.query(
-            table.WRITE, *row.values, row.label, kept.status, json.dumps(kept.headers), kept.body
-        ):
-            raise RuntimeError("the work ended its transaction or set application_name: leave both to transact")
+        try:
+            response = await work()
+            kept = _storable(response)
+        except BaseException:
+            has_ended = await session.has_ended(row)
+            raise
+        values = (*row.values, row.label, kept.status, json.dumps(kept.headers), kept.body)
+        has_ended = not await session.query(table.WRITE, *values)
+        if has_ended:
+            raise RuntimeError(_ENDED)
         return response
 
     try:
         receipt = await session.fence(row) if execution.possible_duplicate else None
-        response = receipt or await session.with_lock(row, execute)
-    except BaseException:
+        response = receipt or await session.with_lock(row, table.ENTER, execute)
+    except BaseException as error:
         # The store accepts the response of an outdated attempt too. An error page must not displace the receipt.
-        if execution.disposition != "released":
+        if has_ended or execution.disposition != "released":
             execution.disposition = "lapses"
+        if has_ended:
+            await session.seal(row)
+            if isinstance(error, Exception) and error.args != (_ENDED,):
+                raise RuntimeError(_ENDED) from error
         raise
     if execution.disposition == "lapses":
         execution.disposition = None
