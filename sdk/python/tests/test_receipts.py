@@ -1,5 +1,6 @@
 """Receipts of both packages, against one PostgreSQL server. Each language recovers the attempts of the other."""
 
+import asyncio
 import base64
 import contextlib
 import json
@@ -8,6 +9,7 @@ import random
 import re
 import subprocess
 import sys
+import threading
 import time
 from collections import Counter
 from collections.abc import Iterator
@@ -17,6 +19,7 @@ from signal import alarm
 from types import SimpleNamespace
 from typing import Any, cast
 
+import fastapi
 import httpx
 import psycopg
 import pytest
@@ -37,8 +40,11 @@ from receipt_support import (
 )
 from support import LIMIT, PACKAGE, REQUEST, background, eventually, free_port, granted, new_name, state_of
 
-from holdfast_client import Checkpoint, Envelope, FencingToken, Request
+from holdfast_client import AsyncClient, Checkpoint, Envelope, Execution, FencingToken, Request, current_execution
 from holdfast_client import _receipt_table as table
+from holdfast_client._lost_context import warned_at
+from holdfast_client.asgi import IdempotencyMiddleware
+from holdfast_client.httpx import IdempotentTransport
 from holdfast_client.receipts import FencedError, transact
 
 Pair = tuple[Service, Service]
@@ -62,6 +68,11 @@ def shop(servers: Servers) -> Iterator[Shop]:
 @pytest.fixture(scope="module")
 def services(shop: Shop) -> Pair:
     return shop.service("python"), shop.service("typescript")
+
+
+@pytest.fixture(autouse=True)
+def without_earlier_warnings() -> None:
+    warned_at.clear()
 
 
 @pytest.fixture(params=LANGUAGES)
@@ -274,6 +285,64 @@ def test_no_work_runs_in_an_open_transaction_or_after_the_lease(shop: Shop) -> N
     execution.remaining = lambda: 0
     with pytest.raises(FencedError):
         transact(shop.db, execution, pytest.fail)
+
+
+def receipts_of(shop: Shop, key: str) -> list[int]:
+    return [status for (status,) in shop.db.execute("SELECT status FROM holdfast_receipts WHERE key = %s", [key])]
+
+
+def test_a_receipt_follows_work_into_an_executor(
+    shop: Shop, servers: Servers, caplog: pytest.LogCaptureFixture
+) -> None:
+    key = new_name()
+
+    def write() -> int:
+        return transact(shop.db, current_execution(), lambda: Envelope(201)).status
+
+    async def order() -> int:
+        return await asyncio.get_running_loop().run_in_executor(None, write)
+
+    async def main() -> None:
+        app = fastapi.FastAPI()
+        app.post("/")(order)
+        async with AsyncClient(servers.store) as client:
+            caller = httpx.AsyncClient(transport=httpx.ASGITransport(IdempotencyMiddleware(app, client)))
+            for headers in ({"idempotency-key": key}, {}):
+                assert (await caller.post("http://shop.test/", headers=headers)).json() == 201
+
+    # The request without a key runs beside an execution, and is not taken for a part of it.
+    beside = threading.Thread(target=lambda: asyncio.run(main()))
+    shop.client.run(new_name(), REQUEST, lambda _: beside.start() or beside.join() or Envelope(204))
+    assert (receipts_of(shop, key), caplog.text) == ([201], "")
+
+
+def test_work_in_an_executor_does_not_get_the_receipt_of_other_work(
+    shop: Shop, caplog: pytest.LogCaptureFixture
+) -> None:
+    def write(status: int) -> int:
+        return transact(shop.db, current_execution(), lambda: Envelope(status)).status
+
+    def effect(_: Execution) -> Envelope:
+        with ThreadPoolExecutor(1) as pool:
+            assert list(pool.map(write, (201, 202))) == [201, 202]
+        with pytest.raises(RuntimeError, match="one transaction"):
+            write(203)
+        return Envelope(204)
+
+    shop.client.run(new_name(), REQUEST, effect)
+    assert "writes no receipt" in caplog.text
+
+
+def test_a_thread_without_its_execution_is_reported(shop: Shop, caplog: pytest.LogCaptureFixture) -> None:
+    def work() -> None:
+        transact(shop.db, current_execution(), lambda: Envelope(201))
+        bank = httpx.MockTransport(lambda _: httpx.Response(201))
+        httpx.Client(transport=IdempotentTransport(bank)).post("http://bank.test/")
+
+    thread = threading.Thread(target=work)
+    shop.client.run(new_name(), REQUEST, lambda _: thread.start() or thread.join() or Envelope(204))
+    assert "writes no receipt" in caplog.text
+    assert "gets a random key" in caplog.text
 
 
 def test_the_guide_runs_as_written(servers: Servers, tmp_path: Path) -> None:

@@ -21,6 +21,7 @@ from ._http.recorder import Opening
 from ._http.request_body import RequestBody
 from ._http.request_count import RequestCount, is_bodiless
 from ._http.shadow import Shadow
+from ._lost_context import in_request
 from .async_client import AsyncClient
 from .execution import EXECUTION, STEP, bound
 from .model import Envelope
@@ -63,6 +64,14 @@ class IdempotencyMiddleware:
         self._engine = Engine(store_of(client), client.tenant if tenant is None else tenant, endpoint, options)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        with in_request():
+            return await self._handle(scope, receive, send)
+
+    async def settle(self, timeout: float = STOP_TIMEOUT) -> bool:
+        """Waits for executions in flight and their reports. The shutdown of the lifespan calls it."""
+        return await self._engine.shared.settle(timeout)
+
+    async def _handle(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] == "lifespan":
             return await self.app(scope, lambda: self._settle_at_shutdown(receive), send)
         if scope["type"] != "http" or self._engine.ignores(scope["method"]):
@@ -72,10 +81,6 @@ class IdempotencyMiddleware:
             return await self._serve(arrival, None, scope, receive, send)
         with contextlib.closing(ReadAhead(arrival, receive)) as ahead:
             await self._serve(arrival, await ahead.fill(), scope, ahead.receive, send)
-
-    async def settle(self, timeout: float = STOP_TIMEOUT) -> bool:
-        """Waits for executions in flight and their reports. The shutdown of the lifespan calls it."""
-        return await self._engine.shared.settle(timeout)
 
     async def _serve(
         self, arrival: Arrival, body: RequestBody | None, scope: Scope, receive: Receive, send: Send

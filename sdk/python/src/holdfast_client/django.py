@@ -34,6 +34,7 @@ from ._http.recorder import Opening, Recorder
 from ._http.request_body import RequestBody
 from ._http.request_count import RequestCount
 from ._http.shadow import Shadow
+from ._lost_context import in_request
 from .client import Client
 from .execution import EXECUTION, STEP, bound
 from .model import Envelope, Headers
@@ -63,6 +64,14 @@ class IdempotencyMiddleware:
         got_request_exception.connect(_on_exception)
 
     def __call__(self, request: HttpRequest) -> HttpResponseBase:
+        with in_request():
+            return self._handle(request)
+
+    def settle(self, timeout: float = STOP_TIMEOUT) -> bool:
+        """Waits for executions in flight and their reports. It is called when the interpreter exits."""
+        return run_blocking(self._engine.shared.settle(timeout))
+
+    def _handle(self, request: HttpRequest) -> HttpResponseBase:
         if self._engine.ignores(request.method or ""):
             return self._get_response(request)
         head = head_of(request.META, request.path.encode())
@@ -91,10 +100,6 @@ class IdempotencyMiddleware:
                 return _with_headers(response, decision.apply(list(response.items()), "unprotected"))
             assert decision is not None
             return to_response(decision)
-
-    def settle(self, timeout: float = STOP_TIMEOUT) -> bool:
-        """Waits for executions in flight and their reports. It is called when the interpreter exits."""
-        return run_blocking(self._engine.shared.settle(timeout))
 
     def _execute(self, attempt: Attempt, request: HttpRequest) -> HttpResponseBase:
         recorder = Recorder(attempt)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import weakref
 from collections.abc import Generator, Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass, field
@@ -19,6 +20,8 @@ T = TypeVar("T")
 TRACING_HEADERS = ("correlation-id", "traceparent", "tracestate")
 EXECUTION: ContextVar[Execution | None] = ContextVar("holdfast_execution", default=None)
 STEP: ContextVar[_StepScope | None] = ContextVar("holdfast_step", default=None)
+# Unlike a `WeakSet`, a set can be copied while other threads change it.
+_executions: set[weakref.ref[Execution]] = set()
 
 
 def current_execution() -> Execution | None:
@@ -30,6 +33,10 @@ def current_step() -> Step | None:
     """Returns the running step of a saga, or that of an enclosing `Execution.step`."""
     scope = STEP.get()
     return scope.step if scope and scope.is_running() else None
+
+
+def is_any_running() -> bool:
+    return any((execution := reference()) and not execution.is_finished for reference in _executions.copy())
 
 
 @contextlib.contextmanager
@@ -129,6 +136,7 @@ class Execution(GrantFacts):
         self._bridge = state.runtime.bridge()
         self.disposition: Disposition | None = None
         self.grace = 0.0
+        _executions.add(weakref.ref(self, _executions.discard))
 
     @property
     def is_finished(self) -> bool:

@@ -22,6 +22,7 @@ from ._core.caller import Call
 from ._core.runtime import log, run_blocking
 from ._http.envelopes import decode_envelope, encode_outcome
 from ._http.rules import MAX_BODY_BYTES
+from ._lost_context import current_submission, follow_thread_pools, warn_if_lost
 from ._receipt_table import SCHEMA, Row
 from ._saga.attempt import as_async
 from .client import Client, Grant
@@ -42,6 +43,10 @@ _ENDED = (
     "the work ended its transaction or set application_name, so it may have written without a receipt: "
     "leave both to transact, and resolve the key as docs/guides/receipts.md says"
 )
+# The attribute of an execution that says who uses its receipt: a `Submission`, or `None` for code that passes it.
+_OWNER = "_receipt_owner"
+
+follow_thread_pools()
 
 
 class FencedError(HoldfastError):
@@ -54,8 +59,9 @@ class FencedError(HoldfastError):
 def transact(connection: Connection[Any], execution: Execution | None, work: Callable[[], Envelope]) -> Envelope:
     """Commits what `work` writes together with its response, or returns the response that was committed before.
 
-    The connection must be outside a transaction. Without an execution no receipt is written. After an exception no
-    response is stored for the key, and it is safe to call this again, also if the outcome of the commit is unknown.
+    The connection must be outside a transaction. In a thread pool, `None` stands for the execution that submitted the
+    function. Without an execution no receipt is written. After an exception no response is stored for the key, and it
+    is safe to call this again, also if the outcome of the commit is unknown.
 
     Raises:
         FencedError: This attempt is outdated.
@@ -229,8 +235,25 @@ class _Session:
 async def _transact(
     session: _Session, execution: Execution | None, work: Callable[[], Awaitable[Envelope]]
 ) -> Envelope:
-    if execution is None:
-        return await session.transaction(work)
+    """A second `transact` returns the receipt of the first. Work that was given no execution must not be lost so."""
+    submission = None if execution else current_submission()
+    if submission and submission.execution and not submission.execution.is_finished:
+        execution = submission.execution
+    if execution and vars(execution).setdefault(_OWNER, submission) is submission:
+        try:
+            return await _with_receipt(session, execution, work)
+        except BaseException:
+            # The application may submit the work again.
+            vars(execution).pop(_OWNER, None)
+            raise
+    if execution and not submission:
+        execution.disposition = "lapses"
+        raise RuntimeError("a key has one transaction, and work in a thread pool has it: use transact for one of them")
+    warn_if_lost("transact writes no receipt")
+    return await session.transaction(work)
+
+
+async def _with_receipt(session: _Session, execution: Execution, work: Callable[[], Awaitable[Envelope]]) -> Envelope:
     row = Row(execution)
     has_ended = False
 

@@ -24,6 +24,7 @@ from ._http.recorder import Recorder
 from ._http.request_body import RequestBody
 from ._http.request_count import RequestCount
 from ._http.shadow import Shadow
+from ._lost_context import in_request
 from .client import Client
 from .model import Envelope
 
@@ -68,6 +69,14 @@ class IdempotencyMiddleware:
         atexit.register(self.settle)
 
     def __call__(self, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
+        with in_request():
+            return self._handle(environ, start_response)
+
+    def settle(self, timeout: float = STOP_TIMEOUT) -> bool:
+        """Waits for executions in flight and their reports. It is called when the interpreter exits."""
+        return run_blocking(self._engine.shared.settle(timeout))
+
+    def _handle(self, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
         if self._engine.ignores(environ["REQUEST_METHOD"]):
             return self.app(environ, start_response)
         path = (environ.get("SCRIPT_NAME", "") + environ.get("PATH_INFO", "")).encode("latin-1", "replace")
@@ -85,10 +94,6 @@ class IdempotencyMiddleware:
         with contextlib.ExitStack() as cleanup:
             serve = self._observe if admitted.endpoint.rules.stage == "observe" else self._protect
             return _Body(serve(admitted, environ, start_response, cleanup), cleanup.pop_all())
-
-    def settle(self, timeout: float = STOP_TIMEOUT) -> bool:
-        """Waits for executions in flight and their reports. It is called when the interpreter exits."""
-        return run_blocking(self._engine.shared.settle(timeout))
 
     def _protect(
         self, admitted: Admitted, environ: WSGIEnvironment, start: StartResponse, cleanup: contextlib.ExitStack

@@ -10,6 +10,7 @@ from collections.abc import Callable, Collection, Mapping, MutableMapping
 
 from .._core.retry import RetryBudget, RetryPolicy
 from .._core.runtime import PerProcess
+from .._lost_context import warn_if_lost
 from ..execution import current_execution, current_step
 
 _MAX_HOSTS = 1024
@@ -36,6 +37,8 @@ class Outgoing:
         elif (execution := current_execution()) and not execution.is_finished:
             added = execution.propagate(f"{method.upper()} {origin}{path}")
         else:
+            if has_key and "idempotency-key" not in headers:
+                warn_if_lost("an outgoing call gets a random key")
             added = {"idempotency-key": f'"{uuid.uuid4()}"'}
         for name, value in added.items():
             if has_key or name != "idempotency-key":

@@ -1,0 +1,87 @@
+"""Work in threads that lack the context variables of the request or job that started it.
+
+The middleware sets `EXECUTION` for every request, to `None` for one without a key. Where it is unset, the context is
+lost, or the code belongs to no request.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import contextvars
+import functools
+import math
+import time
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
+from dataclasses import dataclass
+from typing import Any
+
+from ._core.runtime import log
+from .execution import EXECUTION, Execution, bound, is_any_running
+
+_WARNING_PERIOD = 60.0
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Submission:
+    """One function that a request or job has passed to a thread pool."""
+
+    execution: Execution | None
+
+
+_SUBMISSION: contextvars.ContextVar[Submission | None] = contextvars.ContextVar("holdfast_submission", default=None)
+warned_at: dict[str, float] = {}
+
+
+def in_request() -> contextlib.AbstractContextManager[None]:
+    """Marks the context as that of a request, which may have no execution."""
+    return bound(EXECUTION, EXECUTION.get())
+
+
+def current_submission() -> Submission | None:
+    """Returns where the running function comes from, if a pool runs it without its context."""
+    return None if _has_context() else _SUBMISSION.get()
+
+
+def warn_if_lost(consequence: str) -> None:
+    """Logs once a minute that work without an execution may belong to one."""
+    if _has_context() or time.monotonic() - warned_at.get(consequence, -math.inf) < _WARNING_PERIOD:
+        return
+    submission = _SUBMISSION.get()
+    if submission.execution if submission else is_any_running():
+        warned_at[consequence] = time.monotonic()
+        log.warning(
+            "%s, because its thread has no execution: if it belongs to a protected request or job, "
+            "start it with asyncio.to_thread or contextvars.copy_context().run",
+            consequence,
+            stack_info=True,
+        )
+
+
+@functools.cache
+def follow_thread_pools() -> None:
+    """Wraps `ThreadPoolExecutor.submit`, which `run_in_executor` calls. Python has no hook for it.
+
+    The function gets no other context variable, so the application and its outgoing keys stay as they are.
+    """
+    pools: Any = ThreadPoolExecutor
+    original = pools.submit
+
+    @functools.wraps(original)
+    def submit(pool: object, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
+        origin = Submission(EXECUTION.get()) if _has_context() else _SUBMISSION.get()
+        # A pool of interpreters pickles its functions.
+        if origin is None or type(pool).__module__ == "concurrent.futures.interpreter":
+            return original(pool, function, *args, **kwargs)
+
+        def run() -> object:
+            with bound(_SUBMISSION, Submission(origin.execution)):
+                return function(*args, **kwargs)
+
+        return original(pool, run)
+
+    pools.submit = submit
+
+
+def _has_context() -> bool:
+    return EXECUTION in contextvars.copy_context()
