@@ -6,9 +6,11 @@ from collections.abc import Iterator
 from typing import Any, cast
 
 import celery
+import flask
 import pytest
 from celery.contrib.testing import worker
-from support import LIMIT, new_name
+from django.db import transaction
+from support import LIMIT, new_name, state_of
 
 from holdfast_client import Client, NotNow, current_execution
 from holdfast_client.celery import idempotent_task
@@ -71,3 +73,47 @@ def test_a_result_that_celery_cannot_write(app: Any, base: Any) -> None:
         return results.pop()
 
     assert charge(7) == charge(7) == {7}
+
+
+def test_the_task_class_of_flask_stays(app: Any, base: Any) -> None:
+    runs: list[bool] = []
+
+    class FlaskTask(celery.Task):
+        def __call__(self: Any, *args: object, **kwargs: object) -> object:
+            with flask.Flask("shop").app_context():
+                return self.run(*args, **kwargs)
+
+    class Cooperative(base):
+        def __call__(self, *args: object) -> object:
+            return cast(Any, super()).__call__(*args)
+
+    def charge(task: Any, _order: int) -> list[str]:
+        runs.append(is_flagged())
+        return [flask.current_app.name, task.request.id]
+
+    app.task_cls = FlaskTask
+    subclass = type("Subclass", (base,), {"__call__": FlaskTask.__call__})
+    bases = [subclass, base, Cooperative, type("Before", (FlaskTask, base), {}), type("After", (base, FlaskTask), {})]
+    options = {"bind": True, "shared": False, "autoretry_for": (OSError,)}
+    tasks = [app.task(name=each.__name__, base=each, **options)(charge) for each in bases]
+    with working(app):
+        for task in tasks:
+            first = task.delay(7)
+            assert result_of(first) == result_of(task.delay(7)) == task(7) == ["shop", first.id]
+            assert task.acks_late
+    assert runs == [False] * len(tasks)
+
+
+@pytest.mark.usefixtures("database")
+def test_the_task_class_of_django_stays(app: Any, base: Any, client: Client) -> None:
+    app.task_cls = "celery.contrib.django.task:DjangoTask"
+    app.conf.task_always_eager = True
+
+    @app.task(name="charge", base=base, shared=False)
+    def charge(_order: int) -> None:
+        pass
+
+    with transaction.atomic():
+        cast(Any, charge).delay_on_commit(7)
+        assert state_of(client, "charge:7") == "absent"
+    assert state_of(client, "charge:7") == "completed"

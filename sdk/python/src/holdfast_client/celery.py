@@ -5,7 +5,10 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable
+from contextvars import ContextVar
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NoReturn, cast
 
 from celery import Task
@@ -17,8 +20,8 @@ from ._core.runtime import log
 from ._functions import CallResult, KeyedFunction, KeyFunction, RunOptions, check_options
 from .client import Client
 from .errors import HoldfastError, NotExecutedError, NotNow
-from .execution import current_execution
-from .model import Decision, ReplayUnavailable
+from .execution import Execution, bound, current_execution
+from .model import Decision, Envelope, ReplayUnavailable
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -29,6 +32,8 @@ __all__ = ["idempotent_task"]
 _MAX_COUNTDOWN = 300.0
 # It also writes the times, decimals and UUIDs that Celery's messages may have.
 _JSON: Any = json
+# The task whose `__call__` has taken its key, so that its `run` must not take it again.
+_PROTECTED: ContextVar[object] = ContextVar("holdfast_task", default=None)
 
 
 def idempotent_task(
@@ -38,10 +43,12 @@ def idempotent_task(
 
     The arguments are those of `Client.idempotent`, and the name is that of the task. A message that has to wait is
     published again, and keeps its retries. An exception of the task, except `NotNow`, is left to Celery.
+    The task also has the task class of its application.
     """
     if not isinstance(client, Client):  # pyright: ignore[reportUnnecessaryIsInstance]
         raise TypeError(f"a Celery task needs a Client, and got {type(client).__name__}")
     check_options(key, payload, options)
+    protection = _Protection(client, key, payload, options)
 
     class IdempotentTask(Task):
         # By default Celery drops the message of a worker that dies.
@@ -49,28 +56,93 @@ def idempotent_task(
         reject_on_worker_lost = True
         dont_autoretry_for = (NotNow,)
 
+        @classmethod
+        def bind(cls, app: Any) -> Any:
+            if cls is not IdempotentTask and "__bound__" not in vars(cls):
+                _add_task_class(cls, app)
+                if cls.__call__ is not IdempotentTask.__call__:
+                    _protect_run(cls, protection)
+            return cast(Any, super()).bind(app)
+
         def __call__(self, *args: Any, **kwargs: Any) -> Any:
             task: Any = self
-            # A task that calls itself sees the request of the outer call.
-            is_direct = task.request.called_directly or current_execution() is not None
-            run = cast(Any, super()).__call__ if is_direct else task.run
-            keyed = KeyedFunction(task.name, task.run, key, payload, _JSON.dumps)
-            result = CallResult(task.name, _JSON)
-            decision = client.consume(
-                *keyed.identify(args, kwargs), lambda _: result.envelope(run(*args, **kwargs)), **options
-            )
-            has_message = not (is_direct or task.request.is_eager)
-            if decision.action == "acknowledge":
-                _check_withheld(task, decision.error, has_message=has_message)
-                return result.value(decision.envelope) if decision.envelope else None
-            if has_message and decision.action == "later" and decision.reason != "handler_failed":
-                _defer(task, decision)
-            if decision.reason == "not_now":
-                raise decision.error or jobs.spent(NotNow(decision.delay))
-            # `NotNow` would tell an enclosing job that nothing was done.
-            raise decision.error or HoldfastError("the task has left its outcome unknown: retry with the same key")
+            call = cast(Any, super()).__call__
+            # Celery's own `__call__` would hide the request of the message.
+            is_needed = _is_direct(task) or call.__func__ is not vars(Task)["__call__"]
+            return protection.call(task, call if is_needed else task.run, args, kwargs)
 
     return IdempotentTask
+
+
+@dataclass(frozen=True, slots=True)
+class _Protection:
+    """The arguments of `idempotent_task`."""
+
+    client: Client
+    key: KeyFunction
+    payload: Callable[..., object] | None
+    options: RunOptions
+
+    def call(self, task: Any, run: Callable[..., object], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        has_message = not (_is_direct(task) or task.request.is_eager)
+        keyed = KeyedFunction(task.name, task.run, self.key, self.payload, _JSON.dumps)
+        result = CallResult(task.name, _JSON)
+
+        def effect(_: Execution) -> Envelope:
+            with bound(_PROTECTED, task):
+                return result.envelope(run(*args, **kwargs))
+
+        decision = self.client.consume(*keyed.identify(args, kwargs), effect, **self.options)
+        if decision.action == "acknowledge":
+            _check_withheld(task, decision.error, has_message=has_message)
+            return result.value(decision.envelope) if decision.envelope else None
+        if has_message and decision.action == "later" and decision.reason != "handler_failed":
+            _defer(task, decision)
+        if decision.reason == "not_now":
+            raise decision.error or jobs.spent(NotNow(decision.delay))
+        # `NotNow` would tell an enclosing job that nothing was done.
+        raise decision.error or HoldfastError("the task has left its outcome unknown: retry with the same key")
+
+
+def _is_direct(task: Any) -> bool:
+    # A task that calls itself sees the request of the outer call.
+    return task.request.called_directly or current_execution() is not None
+
+
+def _add_task_class(task_class: Any, app: Any) -> None:
+    """Celery uses the class of the application only for a task without a base."""
+    own = app.Task
+    # Celery derives `app.Task` from `task_cls`, unless the application has assigned it.
+    if vars(own).get("abstract") and own.__name__ == "Task":
+        own = own.__base__
+    if own in task_class.__mro__:
+        return
+    # A base may itself be the class of the application, and a task has one key.
+    if any(base.__module__ == __name__ for base in own.__mro__):
+        return
+    task_class.__bases__ += (own,)
+    task_class.dont_autoretry_for = (*task_class.dont_autoretry_for, *getattr(own, "dont_autoretry_for", ()))
+
+
+def _protect_run(task_class: Any, protection: _Protection) -> None:
+    """For a class with a `__call__` of its own, which may call `run` and never reach that of the base."""
+    own_call = task_class.__call__
+
+    def call(task: Any, /, *args: Any, **kwargs: Any) -> Any:
+        run = task.run
+        # Celery adds `autoretry_for` to `run` after the binding, and that belongs inside the protection.
+        if not hasattr(run, "holdfast_protection"):
+
+            @functools.wraps(run)
+            def protected(*args: Any, **kwargs: Any) -> Any:
+                return run(*args, **kwargs) if _PROTECTED.get() is task else protection.call(task, run, args, kwargs)
+
+            vars(protected)["holdfast_protection"] = protection
+            task.run = protected
+        with bound(_PROTECTED, None):
+            return own_call(task, *args, **kwargs)
+
+    task_class.__call__ = call
 
 
 def _check_withheld(task: Any, error: BaseException | None, *, has_message: bool) -> None:
