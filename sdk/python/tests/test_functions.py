@@ -1,6 +1,8 @@
 """Which results of a function are stored, and which of its calls are the same."""
 
 import enum
+import hashlib
+import json
 from dataclasses import dataclass
 from datetime import date, datetime, time, timedelta, timezone
 from decimal import Decimal
@@ -10,8 +12,9 @@ from uuid import UUID
 import pydantic
 import pytest
 from support import REQUEST, state_of
+from werkzeug.datastructures import MultiDict
 
-from holdfast_client import Client, NotExecutedError
+from holdfast_client import Client, Digest, Envelope, NotExecutedError
 
 
 class Currency(enum.Enum):
@@ -76,3 +79,26 @@ def test_an_effect_without_an_envelope_completes_its_key(client: Client) -> None
     with pytest.raises(TypeError, match="return an Envelope"):
         client.run("k", REQUEST, lambda _: cast(Any, None))
     assert state_of(client, "k") == "completed"
+
+
+def as_released(client: Client, key: str, **arguments: object) -> object:
+    """Makes a call with the fingerprint of version 0.3.0."""
+    digest = Digest(hashlib.sha256(json.dumps(arguments, sort_keys=True).encode()).digest())
+    return client.run(key, digest, lambda _: Envelope.json(200, "old")).envelope.parse_json()
+
+
+def test_arguments_that_json_omits_are_compared(client: Client) -> None:
+    def key(order: int, *_: object) -> int:
+        return order
+
+    @client.idempotent("book", key=key)
+    def book(order: int, form: object, cls: str) -> str:
+        return "new"
+
+    form = MultiDict({"seat": ["1A", "1B"]})
+    assert book(1, form, "economy") == book(1, form.copy(), "economy") == "new"
+    for other in ((form, "first"), (MultiDict({"seat": ["1A", "9F"]}), "economy")):
+        with pytest.raises(NotExecutedError, match="Mismatch"):
+            book(1, *other)
+    assert as_released(client, "book:1", order=1, form=form) == "new"
+    assert as_released(client, "book:2", order=2, form=form) == book(2, form, "economy") == "old"

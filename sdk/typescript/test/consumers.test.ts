@@ -115,3 +115,35 @@ test("a result that cannot be stored completes its key", async () => {
   assert.equal((await client.run("circular", 1, () => circular)).value, circular);
   assert.equal(shown(await client.consume("circular", 1, never)), "acknowledge replay_unavailable");
 });
+
+test("arguments that JSON omits are compared", async () => {
+  const pay = client.idempotent("pay", (_id: number, _to: unknown) => "paid", { key: (id) => id });
+  const kinds = [
+    (iban: string) => new Map([["to", { iban }]]),
+    (iban: string) => ({ to: [new Set([new Set([iban])])] }),
+    (iban: string) => new URLSearchParams({ iban }),
+    (iban: string) => new TextEncoder().encode(iban).buffer,
+  ];
+  for (const [id, make] of kinds.entries()) {
+    assert.deepEqual([await pay(id, make("DE1")), await pay(id, make("DE1"))], ["paid", "paid"]);
+    await assert.rejects(pay(id, make("DE2")), { reason: { outcome: "mismatch" } });
+  }
+  await pay(8, { a: new Set([1n, { x: 1, y: 2 }]), b: new Set([2]) });
+  assert.equal(await pay(8, { b: new Set([2]), a: new Set([{ y: 2, x: 1 }, 1n]) }), "paid");
+  // Version 0.3.0 sends a Map as an empty object, and stores no digest.
+  await client.run("pay:9", [9, {}], () => "old");
+  assert.equal(await pay(9, new Map([[1, 2]])), "old");
+});
+
+test("an argument that cannot be compared is logged once", async (t) => {
+  class Account {
+    readonly #iban = "DE1";
+    toString = () => this.#iban;
+  }
+  const log = t.mock.method(client, "log", () => {});
+  for (const key of ["opaque-1", "opaque-2"]) await client.run(key, [new Account(), new Date(), {}, []], () => {});
+  assert.deepEqual(
+    log.mock.calls.map((call) => call.arguments[1]),
+    [{ type: "Account" }],
+  );
+});

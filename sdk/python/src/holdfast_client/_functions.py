@@ -6,7 +6,7 @@ import contextlib
 import hashlib
 import inspect
 import json
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, TypeAlias, TypedDict
 
 from . import _typed_json
@@ -64,15 +64,28 @@ class KeyedFunction:
         # Without the defaults, so that a new parameter does not turn retries into other requests.
         passed = {name: value for name, value in call.arguments.items() if name not in ("self", "cls")}
         call.apply_defaults()
+        # Only the first parameter is the receiver of a method.
+        namesakes = {name: value for name, value in list(call.arguments.items())[1:] if name in ("self", "cls")}
         parts = self._key(*call.args, **call.kwargs)
         key = key_from_parts(self._name, *(parts if isinstance(parts, tuple) else [parts]))
         compared = self._payload(*call.args, **call.kwargs) if self._payload else passed
         try:
-            text = self._dumps(compared)
+            digest = self._digest(compared)
         except (TypeError, ValueError) as error:
             problem = "has arguments that are not JSON: pass payload=, which returns what to compare"
             raise TypeError(f"{self._name} {problem}") from error
-        return key, Digest(hashlib.sha256(json.dumps(json.loads(text), sort_keys=True).encode()).digest())
+        omitted = [*_repeated_fields(compared), *(() if self._payload else namesakes.items())]
+        try:
+            omitted_digest = self._digest(omitted).hex() if omitted else None
+        except (TypeError, ValueError):
+            log.warning(
+                "an argument is not compared: pass payload=, which returns what to compare: name=%r", self._name
+            )
+            omitted_digest = None
+        return key, jobs.CallDigest(digest, omitted_digest)
+
+    def _digest(self, value: object) -> bytes:
+        return hashlib.sha256(json.dumps(json.loads(self._dumps(value)), sort_keys=True).encode()).digest()
 
 
 class CallResult:
@@ -104,3 +117,17 @@ class CallResult:
             return _typed_json.loads(envelope.body)
         except Exception as error:
             raise NotExecutedError(ReplayUnavailable(envelope.status)) from error
+
+
+def _repeated_fields(value: object) -> Iterator[object]:
+    """Yields the fields with several values in the forms of Django and Werkzeug, of which JSON has one value."""
+    members: Any = value
+    if isinstance(value, dict):
+        for name in sorted(members, key=str):
+            if not hasattr(members.__class__, "getlist"):
+                yield from _repeated_fields(members[name])
+            elif len(members.getlist(name)) > 1:
+                yield name, members.getlist(name)
+    elif isinstance(value, list | tuple):
+        for member in members:
+            yield from _repeated_fields(member)

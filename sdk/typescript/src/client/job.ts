@@ -11,6 +11,7 @@ import type { SagaEnd } from "../saga/attempt.js";
 import { NotNow } from "../saga/signals.js";
 import { type Grant, lateGrant } from "./grant.js";
 import { completePersistently, isEnvelopeRefused, Keepalive, WORK_LIMIT_MS } from "./lease.js";
+import { digestOfOmitted, OMITTED_HEADER } from "./omitted.js";
 import type { StoreClient } from "./store-client.js";
 import type { Completed, Denial, Envelope, HeaderLines } from "./types.js";
 
@@ -69,14 +70,24 @@ export async function runJob(
 ): Promise<SagaRan> {
   const { tenant = "default", endpoint = "default", leaseMs, waitMs = JOB_WAIT_MS, signal } = options;
   const request = { method: "POST", path: "/", headers: JSON_HEADERS, body: JSON.stringify(input) ?? "null" };
+  const omitted = digestOfOmitted(input, client.log);
+  const added: HeaderLines = omitted ? [[OMITTED_HEADER, omitted]] : [];
   const outcome = await client.reserve({ tenant, key, endpoint, request, leaseMs, waitMs, signal });
-  if (outcome.outcome === "granted") return execute(client, outcome.grant, options, work);
+  if (outcome.outcome === "granted") return execute(client, outcome.grant, options, work, added);
   if (outcome.outcome !== "replay") throw new NoResultError(outcome);
+  const [stored = omitted] = valuesOf(outcome.envelope.headers, OMITTED_HEADER);
+  if (stored !== omitted) throw new NoResultError({ outcome: "mismatch" });
   return replayed(outcome.envelope);
 }
 
 /** Runs `work` with the lease kept alive. Stores its response, or releases the key if it is suspended. */
-export async function execute(client: StoreClient, grant: Grant, options: RunOptions, work: Work): Promise<SagaRan> {
+export async function execute(
+  client: StoreClient,
+  grant: Grant,
+  options: RunOptions,
+  work: Work,
+  added: HeaderLines = [],
+): Promise<SagaRan> {
   // If a release fails, the lease expires.
   const release = () => grant.release().catch(() => {});
   if (!grant.tryStart()) {
@@ -88,7 +99,13 @@ export async function execute(client: StoreClient, grant: Grant, options: RunOpt
   const startedAt = performance.now();
   try {
     const { status, response } = await runInScope({ execution }, () => work(execution));
-    const complete = (envelope: Envelope) => completePersistently(grant, keepalive, envelope, options.retentionMs);
+    const complete = (envelope: Envelope) =>
+      completePersistently(
+        grant,
+        keepalive,
+        { ...envelope, headers: [...envelope.headers, ...added] },
+        options.retentionMs,
+      );
     if (status !== "suspended") return await store(client, grant, response, complete);
     await release();
     return { status, response };
@@ -146,5 +163,6 @@ function replayed(envelope: Envelope): SagaRan {
     const [withheld] = valuesOf(envelope.headers, "holdfast-withheld");
     throw new NoResultError({ outcome: "replay_unavailable", ...(withheld && { withheld }) });
   }
-  return { status: "replayed", response: { status: stored.status, headers: stored.headers, body: stored.body } };
+  const headers = stored.headers.filter(([name]) => name !== OMITTED_HEADER);
+  return { status: "replayed", response: { status: stored.status, headers, body: stored.body } };
 }

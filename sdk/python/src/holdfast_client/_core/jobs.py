@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from concurrent.futures import Future
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import TypeAlias
 from weakref import WeakSet
 
@@ -13,7 +13,18 @@ from .._http.envelopes import decode_envelope, encode_outcome, header
 from .._http.rules import MAX_BODY_BYTES, is_never_stored
 from ..errors import GrantExpiredError, HoldfastError, NotExecutedError, NotNow, StoreError
 from ..execution import EXECUTION, STEP, Execution, Step, bound, in_step
-from ..model import Compensation, Conflict, Envelope, Recovery, Replay, ReplayUnavailable, Result
+from ..model import (
+    Compensation,
+    Conflict,
+    Digest,
+    Envelope,
+    Headers,
+    Mismatch,
+    Recovery,
+    Replay,
+    ReplayUnavailable,
+    Result,
+)
 from .completion import Completion
 from .grant import GrantState, KeepAlive
 from .runtime import log
@@ -25,22 +36,37 @@ Effect: TypeAlias = Callable[[Execution], Awaitable[Envelope]]
 UNAVAILABLE = encode_outcome(200, "size-exceeded", None)
 
 _GRACE_TIMEOUT = 5.0
+_OMITTED = "omitted-arguments-sha256"
 _RELEASED_AT = "_holdfast_released_at_ns"
 _expecting_retry: WeakSet[Execution] = WeakSet()
+
+
+@dataclass(frozen=True, slots=True)
+class CallDigest(Digest):
+    """The fingerprint of a function's arguments. It is the same in all versions, which may share a key."""
+
+    omitted: str | None
+    """A digest of what the fingerprint omits. It is stored with the result, and compared at a replay."""
 
 
 async def run(
     store: Store, reservation: Reservation, effect: Effect, retention: float | None, work_limit: float
 ) -> Result:
     outcome = (await store.reserve(reservation)).outcome
+    omitted = reservation.request.omitted if isinstance(reservation.request, CallDigest) else None
     if isinstance(outcome, Replay):
+        if isinstance(reservation.request, CallDigest) and header(outcome.envelope.headers, _OMITTED) not in (
+            None,
+            omitted,
+        ):
+            raise NotExecutedError(Mismatch())
         if isinstance(stored := decode_envelope(outcome.envelope), Envelope):
             return Result(stored, "replayed")
         withheld = header(outcome.envelope.headers, "holdfast-withheld")
         raise NotExecutedError(ReplayUnavailable(outcome.envelope.status, withheld))
     if not isinstance(outcome, GrantState):
         raise NotExecutedError(outcome)
-    return await _execute(store, outcome, effect, retention, work_limit)
+    return await _execute(store, outcome, effect, retention, work_limit, [(_OMITTED, omitted)] if omitted else ())
 
 
 async def recover(
@@ -97,7 +123,7 @@ def spent(error: NotNow) -> NotNow:
 
 
 async def _execute(
-    store: Store, grant: GrantState, effect: Effect, retention: float | None, work_limit: float
+    store: Store, grant: GrantState, effect: Effect, retention: float | None, work_limit: float, added: Headers = ()
 ) -> Result:
     try:
         grant.start()
@@ -126,19 +152,20 @@ async def _execute(
     if execution.disposition in ("released", "lapses"):
         result = Result(envelope, "released" if await _leave_unrecorded(grant, keep_alive, execution) else "unknown")
     else:
-        result = await _record(store, grant, keep_alive, envelope, retention)
+        result = await _record(store, grant, keep_alive, envelope, retention, added)
     if envelope is not returned:
         raise _not_an_envelope(returned)
     return result
 
 
 async def _record(
-    store: Store, grant: GrantState, keep_alive: KeepAlive, envelope: Envelope, retention: float | None
+    store: Store, grant: GrantState, keep_alive: KeepAlive, envelope: Envelope, retention: float | None, added: Headers
 ) -> Result:
     """Raises no `StoreError`: the effect was executed, and a definite one would state the opposite."""
     # A node may close the connection of an oversized request before its refusal is read.
     unavailable = "size-exceeded" if len(envelope.body) > MAX_BODY_BYTES else None
     sent = encode_outcome(envelope.status, unavailable, None) if unavailable else envelope
+    sent = replace(sent, headers=[*sent.headers, *added])
     completion = Completion(store, grant, keep_alive, sent, retention, unavailable)
     try:
         recorded = await store.runtime.detach(completion.run, lambda _: None)
