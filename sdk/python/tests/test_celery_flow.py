@@ -9,10 +9,11 @@ import celery
 import flask
 import pytest
 from celery.contrib.testing import worker
+from celery.exceptions import Ignore, Reject
 from django.db import transaction
 from support import LIMIT, new_name, state_of
 
-from holdfast_client import Client, NotNow, current_execution
+from holdfast_client import Client, HoldfastError, NotNow, current_execution
 from holdfast_client.celery import idempotent_task
 
 
@@ -117,3 +118,60 @@ def test_the_task_class_of_django_stays(app: Any, base: Any, client: Client) -> 
         cast(Any, charge).delay_on_commit(7)
         assert state_of(client, "charge:7") == "absent"
     assert state_of(client, "charge:7") == "completed"
+
+
+def test_a_requested_retry_runs_at_once(app: Any, base: Any) -> None:
+    flags: dict[str, list[bool]] = {}
+
+    def work(task: Any, how: str) -> object:
+        flags.setdefault(how, []).append(is_flagged())
+        if len(flags[how]) > 1:
+            return "paid"
+        if how == "autoretry":
+            raise OSError
+        if how == "reject":
+            raise Reject(requeue=True)
+        if how == "replace":
+            return task.replace(task.si(how))
+        if how == "released":
+            cast(Any, current_execution()).disposition = "released"
+        task.retry(throw=how != "quiet")
+
+    charge = app.task(base=base, bind=True, shared=False, autoretry_for=(OSError,), default_retry_delay=0)(work)
+    with working(app):
+        charge.delay("quiet")
+        for how in ("retry", "autoretry", "reject", "replace", "released"):
+            assert result_of(charge.delay(how)) == "paid"
+        assert result_of(charge.delay("quiet")) == "paid"
+    assert charge.apply(["eager"]).result == "paid"
+    assert flags == {how: [False, how != "released"] for how in flags}
+
+
+def test_a_quiet_retry_completes_only_a_key_that_it_leaves(app: Any, base: Any, client: Client) -> None:
+    def work(task: Any, page: int) -> int:
+        task.retry([2], throw=False)
+        return page
+
+    export = app.task(name="export", base=base, bind=True, shared=False)(work)
+    assert [export.apply([page]).result for page in (1, 2)] == [1, 2]
+    assert [state_of(client, f"export:{page}") == "completed" for page in (1, 2)] == [True, False]
+
+
+def test_a_replaced_task_is_complete(app: Any, base: Any, client: Client) -> None:
+    def deliver(order: int) -> str:
+        return f"parcel {order}"
+
+    def work(task: Any, order: int) -> object:
+        return task.replace(ship.s(order))
+
+    ship = app.task(shared=False)(deliver)
+    charge = app.task(name="charge", base=base, bind=True, shared=False)(work)
+    with working(app):
+        first = charge.delay(7)
+        assert (result_of(first), state_of(client, "charge:7")) == ("parcel 7", "completed")
+    charge.push_request(id=first.id, called_directly=False)
+    with pytest.raises(Ignore):
+        charge(7)
+    charge.request.replaced_task_nesting = 2
+    with pytest.raises(HoldfastError, match="its own replacement"):
+        charge(7)

@@ -5,7 +5,7 @@ import { type ChildProcess, fork } from "node:child_process";
 import { writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { describe, test } from "node:test";
-import { type Job, Queue, Worker } from "bullmq";
+import { DelayedError, type Job, Queue, RateLimitError, WaitingChildrenError, Worker } from "bullmq";
 import { Redis } from "ioredis";
 import { processor } from "../src/adapters/bullmq.js";
 import { Client, NotNow } from "../src/index.js";
@@ -121,6 +121,32 @@ describe("BullMQ", { concurrency: true }, () => {
     const job = await queue.add("charge", 7);
     await eventually(() => job.isCompleted());
     assert.deepEqual({ charges, mails }, { charges: [false, true, true], mails: [false, false, false] });
+  });
+
+  test("a job that postpones itself does not wait for its lease", async () => {
+    const queue = openQueue("postponed");
+    const flags: Record<string, boolean[]> = { delayed: [], limited: [], parent: [], released: [] };
+    const once = processor(client, { key: (job: Job) => job.data, leaseMs: 600_000 }, async (job, execution, token) => {
+      if (flags[job.name]?.push(execution.possibleDuplicate) !== 1) return;
+      if (job.name === "limited") {
+        await queue.rateLimit(1);
+        throw new RateLimitError();
+      }
+      if (job.name === "parent") {
+        await queue.add("child", 7, { parent: { id: job.id ?? "", queue: job.queueQualifiedName } });
+        await job.moveToWaitingChildren(token ?? "");
+        throw new WaitingChildrenError();
+      }
+      if (job.name === "released") execution.setDisposition("released");
+      await job.moveToDelayed(Date.now(), token);
+      throw new DelayedError();
+    });
+    const worker = new Worker(queue.name, once, { connection, limiter: { max: 1000, duration: 1 } });
+    atEnd(() => worker.close());
+    const jobs = await queue.addBulk(Object.keys(flags).map((name) => ({ name, data: 7 })));
+    for (const job of jobs) await eventually(() => job.isCompleted());
+    const flagged = [false, true];
+    assert.deepEqual(flags, { delayed: flagged, limited: flagged, parent: flagged, released: [false, false] });
   });
 
   test("waiting uses no attempt, an exception one, and a dead letter all", async () => {

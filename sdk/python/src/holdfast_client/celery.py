@@ -10,14 +10,16 @@ from collections.abc import Callable
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NoReturn, cast
+from urllib.parse import quote
 
 from celery import Task
-from celery.exceptions import Reject, Retry
+from celery.exceptions import Ignore, Reject, Retry
 from kombu.utils import json
 
 from ._core import jobs
 from ._core.runtime import log
 from ._functions import CallResult, KeyedFunction, KeyFunction, RunOptions, check_options
+from ._http.envelopes import header
 from .client import Client
 from .errors import HoldfastError, NotExecutedError, NotNow
 from .execution import Execution, bound, current_execution
@@ -32,8 +34,11 @@ __all__ = ["idempotent_task"]
 _MAX_COUNTDOWN = 300.0
 # It also writes the times, decimals and UUIDs that Celery's messages may have.
 _JSON: Any = json
-# The task whose `__call__` has taken its key, so that its `run` must not take it again.
-_PROTECTED: ContextVar[object] = ContextVar("holdfast_task", default=None)
+# Seconds for which a retry waits for the attempt that requested it, which is about to end.
+_RETRY_WAIT = 1.0
+# In the stored response of a replaced task: the id of its message, and how many replacements led to it.
+_REPLACED = "celery-replaced"
+_ATTEMPT: ContextVar[_Attempt | None] = ContextVar("holdfast_task", default=None)
 
 
 def idempotent_task(
@@ -71,6 +76,21 @@ def idempotent_task(
             is_needed = _is_direct(task) or call.__func__ is not vars(Task)["__call__"]
             return protection.call(task, call if is_needed else task.run, args, kwargs)
 
+        def retry(self, *args: Any, **kwargs: Any) -> Any:
+            # It returns only with `throw=False`.
+            retry = cast(Any, super()).retry(*args, **kwargs)
+            if attempt := _attempt_of(self):
+                attempt.retry = retry
+            return retry
+
+        def replace(self, sig: Any) -> Any:
+            try:
+                return cast(Any, super()).replace(sig)
+            except Ignore:
+                if attempt := _attempt_of(self):
+                    attempt.replacement = sig
+                raise
+
     return IdempotentTask
 
 
@@ -88,20 +108,94 @@ class _Protection:
         keyed = KeyedFunction(task.name, task.run, self.key, self.payload, _JSON.dumps)
         result = CallResult(task.name, _JSON)
 
-        def effect(_: Execution) -> Envelope:
-            with bound(_PROTECTED, task):
-                return result.envelope(run(*args, **kwargs))
-
-        decision = self.client.consume(*keyed.identify(args, kwargs), effect, **self.options)
+        key, digest = keyed.identify(args, kwargs)
+        attempt = _Attempt(task, keyed, key, result)
+        options = self.options.copy()
+        if task.request.retries:
+            options.setdefault("wait", _RETRY_WAIT)
+        effect = functools.partial(attempt.execute, lambda: run(*args, **kwargs))
+        decision = self.client.consume(key, digest, effect, **options)
+        if attempt.signal:
+            raise attempt.signal
+        if attempt.is_continued:
+            return attempt.returned
         if decision.action == "acknowledge":
-            _check_withheld(task, decision.error, has_message=has_message)
-            return result.value(decision.envelope) if decision.envelope else None
+            if decision.envelope and not _was_replaced(task, decision.envelope):
+                return result.value(decision.envelope)
+            _check_withheld(task, decision.error or NotExecutedError(ReplayUnavailable(200)), has_message=has_message)
+            return None
         if has_message and decision.action == "later" and decision.reason != "handler_failed":
             _defer(task, decision)
         if decision.reason == "not_now":
             raise decision.error or jobs.spent(NotNow(decision.delay))
         # `NotNow` would tell an enclosing job that nothing was done.
         raise decision.error or HoldfastError("the task has left its outcome unknown: retry with the same key")
+
+
+@dataclass(slots=True)
+class _Attempt:
+    """One run of a task under its key, and what it has requested of Celery."""
+
+    task: Any
+    keyed: KeyedFunction
+    key: str
+    result: CallResult
+    retry: Any = None
+    replacement: Any = None
+    signal: Exception | None = None
+    returned: object = None
+    is_continued: bool = False
+
+    def execute(self, run: Callable[[], object], execution: Execution) -> Envelope:
+        try:
+            with bound(_ATTEMPT, self):
+                self.returned = run()
+        except (Retry, Ignore, Reject) as signal:
+            self.signal = signal
+            if self.replacement is not None and not self._may_have_key(self.replacement):
+                return Envelope(200, b"", [(_REPLACED, _position(self.task))])
+        else:
+            if not (self.retry and (self.returned is self.retry or self._may_have_key(self.retry.sig))):
+                return self.result.envelope(self.returned)
+        self.is_continued = True
+        jobs.expect_retry(execution)
+        return jobs.UNAVAILABLE
+
+    def _may_have_key(self, signature: Any) -> bool:
+        """Whether a signature may run this operation again, which a completed key would prevent."""
+        if signature["task"] != self.task.name:
+            return _names(signature, self.task.name)
+        try:
+            return self.keyed.identify(signature["args"], signature["kwargs"])[0] == self.key
+        except Exception:
+            return True
+
+
+def _attempt_of(task: object) -> _Attempt | None:
+    attempt = _ATTEMPT.get()
+    return attempt if attempt and attempt.task is task else None
+
+
+def _names(part: object, name: str) -> bool:
+    """Whether a chain, group or chord has a task of this name."""
+    if isinstance(part, dict):
+        members = cast(dict[str, object], part)
+        return members.get("task") == name or _names(list(members.values()), name)
+    return isinstance(part, list | tuple) and any(_names(item, name) for item in cast(list[object], part))
+
+
+def _position(task: Any) -> str:
+    return f"{quote(str(task.request.id))} {task.request.replaced_task_nesting or 0}"
+
+
+def _was_replaced(task: Any, stored: Envelope) -> bool:
+    """Raises for a message with the id of the replaced one: its result and its chain belong to the replacement."""
+    position = header(stored.headers, _REPLACED)
+    if position == _position(task):
+        raise Ignore("the task was replaced")
+    if position and position.split()[0] == _position(task).split()[0]:
+        raise HoldfastError("the task is complete, and its own replacement calls it: give each round its own key")
+    return position is not None
 
 
 def _is_direct(task: Any) -> bool:
@@ -135,11 +229,11 @@ def _protect_run(task_class: Any, protection: _Protection) -> None:
 
             @functools.wraps(run)
             def protected(*args: Any, **kwargs: Any) -> Any:
-                return run(*args, **kwargs) if _PROTECTED.get() is task else protection.call(task, run, args, kwargs)
+                return run(*args, **kwargs) if _attempt_of(task) else protection.call(task, run, args, kwargs)
 
             vars(protected)["holdfast_protection"] = protection
             task.run = protected
-        with bound(_PROTECTED, None):
+        with bound(_ATTEMPT, None):
             return own_call(task, *args, **kwargs)
 
     task_class.__call__ = call

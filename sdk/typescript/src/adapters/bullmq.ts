@@ -5,6 +5,10 @@ import { NoResultError } from "../client/job.js";
 import type { Execution } from "../execution.js";
 import { keyFromParts } from "../keys.js";
 
+/** With these a handler says that it has postponed its job. BullMQ knows a rate limit by its message. */
+const POSTPONING_ERRORS = ["DelayedError", "WaitingError", "WaitingChildrenError"];
+const RATE_LIMIT_MESSAGE = "bullmq:rateLimitExceeded";
+
 /** What the processor uses of a `Job` of BullMQ. */
 export interface QueueJob {
   readonly queueName: string;
@@ -37,7 +41,15 @@ export function processor<Job extends QueueJob, Value>(
     }
   };
   return async (job, token, signal) => {
-    const effect = (execution: Execution) => handler(job, execution, token, signal);
+    const effect = async (execution: Execution) => {
+      try {
+        return await handler(job, execution, token, signal);
+      } catch (error) {
+        const { name = "", message } = (error ?? {}) as Partial<Error>;
+        execution.expectsRetry = POSTPONING_ERRORS.includes(name) || message === RATE_LIMIT_MESSAGE;
+        throw error;
+      }
+    };
     const decision = await client.consume(keyOf(job), payload(job), effect, rest);
     if (decision.reason === "replay_unavailable" && decision.withheld) {
       const { reason: outcome, withheld } = decision;

@@ -1,7 +1,7 @@
 // The middleware for handlers that take a `Request` and return a `Response`.
 
 import type { StoreClient } from "../client/store-client.js";
-import { executionOf } from "../execution.js";
+import { type Execution, executionOf } from "../execution.js";
 import { Middleware } from "../middleware/middleware.js";
 import type { MiddlewareOptions, Settling } from "../middleware/options.js";
 import { WebExchange } from "./web-exchange.js";
@@ -38,11 +38,32 @@ export function idempotency(client: StoreClient, options: WebOptions = {}): WebM
         request,
         raw: request,
         rightOrder: "read the body inside the handler that idempotency(client) wraps, or read a clone of the request",
-        next: async () => ({ response: await handler(request, ...rest) }),
+        next: async () => {
+          try {
+            return { response: await handler(request, ...rest) };
+          } catch (error) {
+            return { response: responseOfNextError(error, executionOf(request)) };
+          }
+        },
       });
       const work = middleware.handle(exchange).catch((error) => exchange.fail(error));
       options.waitUntil?.(work);
       return (await exchange.result.promise).response;
     };
   return Object.assign(wrap, { settle: (limitMs?: number) => middleware.settle(limitMs) });
+}
+
+/** Returns the response that Next.js makes of what `redirect()` or `notFound()` throws. Throws any other error on. */
+function responseOfNextError(error: unknown, execution: Execution | undefined): Response {
+  const digest = (error as { digest?: unknown } | undefined)?.digest;
+  if (!execution || typeof digest !== "string") throw error;
+  const [, location, status] = /^NEXT_REDIRECT;\w+;(.*);(30\d);$/.exec(digest) ?? [];
+  if (location !== undefined) {
+    // Its status is 307 by default, which would release the key, but it does not show that nothing was executed.
+    if (!execution.chosen) execution.setDisposition("stored");
+    return new Response(null, { status: Number(status), headers: { location } });
+  }
+  const [, refusal] = /^NEXT_HTTP_ERROR_FALLBACK;(4\d\d)$/.exec(digest) ?? [];
+  if (!refusal) throw error;
+  return new Response(null, { status: Number(refusal) });
 }
