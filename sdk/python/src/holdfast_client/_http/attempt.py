@@ -12,7 +12,7 @@ from ..errors import StoreError
 from ..execution import TRACING_HEADERS, Execution
 from ..model import Disposition, Envelope, Headers, Replay
 from . import problems, redirects
-from .engine import Admitted
+from .engine import PASSED, Admitted
 from .envelopes import Marks, Outcome, Unavailable, decode_envelope, header, with_length
 from .problems import Refusal
 from .rules import REDIRECTS, is_failure
@@ -42,6 +42,7 @@ class Attempt:
         tracing = {name: header(admitted.head.headers, name) for name in TRACING_HEADERS}
         self.execution = Execution(grant, {name: value for name, value in tracing.items() if value is not None})
         self._shared = admitted.endpoint.shared
+        PASSED[self.execution] = [self._shared]
         self._admitted = admitted
         self._reservation = reservation
         self._grant = grant

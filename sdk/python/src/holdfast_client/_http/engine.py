@@ -7,11 +7,13 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Generic, TypeVar
+from weakref import WeakKeyDictionary
 
 from .._core.grant import KeepAlive
 from .._core.runtime import PerProcess, log
 from .._core.store import Reservation, Store
 from ..errors import StoreError
+from ..execution import Execution, current_execution
 from ..keys import scoped_key
 from ..model import Digest, Envelope, Replay, Request
 from . import problems
@@ -46,6 +48,9 @@ _MIN_REPORT_PERIOD, _MAX_REPORT_PERIOD = 0.1, 60.0
 _CHANGING_METHODS = ("POST", "PUT", "PATCH", "DELETE")
 # Deliveries of one event may differ, so only their ids are compared.
 _ANY_DELIVERY = Digest(bytes(32))
+
+# The middlewares that the request of an execution has passed.
+PASSED: WeakKeyDictionary[Execution, list[Shared]] = WeakKeyDictionary()
 
 
 class Slots:
@@ -266,9 +271,23 @@ class Engine(Generic[R]):
                 count.add_verdict("passed")
             return passing
         if isinstance(key, KeyHeader) and tenant is not None and (scoped := self._scoped(request, arrival, key)):
+            if self._join_outer(tenant, scoped.key):
+                return None
             return Admitted(endpoint, tenant, scoped, head, is_delivery=isinstance(arrival.source, Webhook))
         response = endpoint.refuse(key if isinstance(key, Refusal) else problems.TENANT_MISSING)
         return passing if endpoint.rules.stage == "observe" else response
+
+    def _join_outer(self, tenant: str, key: str) -> bool:
+        """Returns whether outer middleware holds this key for the request, which must not wait for itself."""
+        outer = current_execution()
+        if outer is None or outer.is_finished or (outer.tenant, outer.key) != (tenant, key):
+            return False
+        passed = PASSED.get(outer)
+        # What reaches a middleware for the second time is another request.
+        if passed is None or self.shared in passed:
+            return False
+        passed.append(self.shared)
+        return True
 
     def _admit(self, arrival: Arrival, found: FoundKey) -> FoundKey:
         rules, source = arrival.endpoint.rules, arrival.source
