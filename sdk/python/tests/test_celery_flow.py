@@ -175,3 +175,20 @@ def test_a_replaced_task_is_complete(app: Any, base: Any, client: Client) -> Non
     charge.request.replaced_task_nesting = 2
     with pytest.raises(HoldfastError, match="its own replacement"):
         charge(7)
+
+
+def test_a_chain_does_not_get_none_for_a_large_result(app: Any, base: Any) -> None:
+    def render(_order: int) -> str:
+        return "x" * 400_000
+
+    def measure(text: str | None) -> int:
+        return len(text or "")
+
+    first = app.task(base=base, shared=False)(render)
+    second = app.task(shared=False)(measure)
+    with working(app):
+        assert result_of((first.s(7) | second.s()).delay()) == 400_000
+        with pytest.raises(Exception, match="ReplayUnavailable"):
+            result_of((first.s(7) | second.s()).delay())
+        assert result_of((first.s(7) | second.si("own")).delay()) == 3
+        assert result_of(first.delay(7)) is None

@@ -102,3 +102,19 @@ def test_arguments_that_json_omits_are_compared(client: Client) -> None:
             book(1, *other)
     assert as_released(client, "book:1", order=1, form=form) == "new"
     assert as_released(client, "book:2", order=2, form=form) == book(2, form, "economy") == "old"
+
+
+def test_a_default_may_be_passed_or_omitted(client: Client) -> None:
+    def key(order: int, *_: object) -> int:
+        return order
+
+    @client.idempotent("pay", key=key)
+    def pay(order: int, currency: str = "EUR", parts: object = 1, clock: object = time) -> str:
+        return "new"
+
+    assert pay(1) == pay(1, "EUR") == pay(1, parts=1) == as_released(client, "pay:1", order=1) == "new"
+    assert pay(2, "EUR") == pay(2) == as_released(client, "pay:2", order=2, currency="EUR") == "new"
+    assert as_released(client, "pay:3", order=3, parts=1) == pay(3, "EUR") == "old"
+    for currency, parts in (("USD", 1), ("EUR", True)):
+        with pytest.raises(NotExecutedError, match="Mismatch"):
+            pay(1, currency, parts)

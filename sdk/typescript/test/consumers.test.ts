@@ -147,3 +147,10 @@ test("an argument that cannot be compared is logged once", async (t) => {
     [{ type: "Account" }],
   );
 });
+
+test("the parent of a job does not get undefined for a large result", async () => {
+  const render = processor(client, { key: (job) => job.data }, () => "x".repeat(400_000));
+  const job = { queueName: "orders", name: "render", data: 7, parentKey: "bull:orders:1", moveToDelayed: never };
+  await render(job);
+  await assert.rejects(render(job), /UnrecoverableError: .*replay_unavailable/);
+});

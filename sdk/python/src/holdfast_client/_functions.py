@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import hashlib
 import inspect
+import itertools
 import json
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, TypeAlias, TypedDict
@@ -18,6 +20,9 @@ from .keys import KeyPart, key_from_parts
 from .model import Digest, Envelope, ReplayUnavailable
 
 KeyFunction: TypeAlias = Callable[..., KeyPart | tuple[KeyPart, ...]]
+
+# The ways to write one call that are compared after a mismatch: all of them for up to ten defaults.
+_MAX_SPELLINGS = 1024
 
 
 class RunOptions(TypedDict, total=False):
@@ -55,6 +60,8 @@ class KeyedFunction:
             raise TypeError(f"{name} is a generator, which works after its call has returned: return a list")
         self._name = name
         self._signature = inspect.signature(function)
+        parameters = self._signature.parameters.values()
+        self._defaults = {each.name: each.default for each in parameters if each.default is not each.empty}
         self._key = key
         self._payload = payload
         self._dumps = dumps
@@ -82,7 +89,21 @@ class KeyedFunction:
                 "an argument is not compared: pass payload=, which returns what to compare: name=%r", self._name
             )
             omitted_digest = None
-        return key, jobs.CallDigest(digest, omitted_digest)
+        is_equivalent = functools.partial(self._is_equivalent, passed) if self._defaults and not self._payload else None
+        return key, jobs.CallDigest(digest, omitted_digest, is_equivalent)
+
+    def _is_equivalent(self, passed: dict[str, object], digest: bytes) -> bool:
+        optional: dict[str, object] = {}
+        for name, default in self._defaults.items():
+            # No call has passed a default that is not JSON.
+            with contextlib.suppress(TypeError, ValueError):
+                if self._digest(passed.get(name, default)) == self._digest(default):
+                    optional[name] = default
+        required = {name: value for name, value in passed.items() if name not in optional}
+        # Most calls pass almost none of the defaults, or almost all.
+        sizes = sorted(range(len(optional) + 1), key=lambda size: min(size, len(optional) - size))
+        choices = (dict(chosen) for size in sizes for chosen in itertools.combinations(optional.items(), size))
+        return any(self._digest(required | chosen) == digest for chosen in itertools.islice(choices, _MAX_SPELLINGS))
 
     def _digest(self, value: object) -> bytes:
         return hashlib.sha256(json.dumps(json.loads(self._dumps(value)), sort_keys=True).encode()).digest()

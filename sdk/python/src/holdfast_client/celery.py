@@ -122,7 +122,11 @@ class _Protection:
         if decision.action == "acknowledge":
             if decision.envelope and not _was_replaced(task, decision.envelope):
                 return result.value(decision.envelope)
-            _check_withheld(task, decision.error or NotExecutedError(ReplayUnavailable(200)), has_message=has_message)
+            error = decision.error or NotExecutedError(ReplayUnavailable(200))
+            # A caller or a following task would take `None` for the result. Any other message is done without one.
+            if not has_message or _passes_result_on(task.request):
+                raise error
+            log.warning("a task is replayed without its result: task=%r error=%s", task.name, error)
             return None
         if has_message and decision.action == "later" and decision.reason != "handler_failed":
             _defer(task, decision)
@@ -239,12 +243,16 @@ def _protect_run(task_class: Any, protection: _Protection) -> None:
     task_class.__call__ = call
 
 
-def _check_withheld(task: Any, error: BaseException | None, *, has_message: bool) -> None:
-    """A caller or a following task would take `None` for the result. Any other message is done without one."""
-    if isinstance(error, NotExecutedError) and isinstance(error.outcome, ReplayUnavailable) and error.outcome.withheld:
-        if not has_message or task.request.chain or task.request.callbacks or task.request.chord:
-            raise error
-        log.warning("a task is replayed without its result: task=%r withheld=%s", task.name, error.outcome.withheld)
+def _passes_result_on(request: Any) -> bool:
+    # Celery keeps a chain in reverse order. An immutable signature takes no result.
+    receivers = [*_listed(request.chain)[-1:], *_listed(request.callbacks), *_listed(request.chord)]
+    return not all(isinstance(each, dict) and cast(Any, each).get("immutable") for each in receivers)
+
+
+def _listed(signatures: object) -> list[object]:
+    if isinstance(signatures, list | tuple):
+        return list(cast(list[object], signatures))
+    return [signatures] if signatures else []
 
 
 def _defer(task: Any, decision: Decision) -> NoReturn:

@@ -51,10 +51,11 @@ export function processor<Job extends QueueJob, Value>(
       }
     };
     const decision = await client.consume(keyOf(job), payload(job), effect, rest);
-    if (decision.reason === "replay_unavailable" && decision.withheld) {
+    if (decision.reason === "replay_unavailable") {
       const { reason: outcome, withheld } = decision;
       // The parent in a flow would take the missing value for the result. Any other job is done without one.
-      if (job.parentKey) throw namedError("UnrecoverableError", new NoResultError({ outcome, withheld }));
+      if (job.parentKey)
+        throw namedError("UnrecoverableError", new NoResultError({ outcome, ...(withheld && { withheld }) }));
       client.log("a job is replayed without its result", { queue: job.queueName, withheld });
     }
     if (decision.action === "acknowledge") return decision.value;

@@ -47,18 +47,22 @@ class CallDigest(Digest):
 
     omitted: str | None
     """A digest of what the fingerprint omits. It is stored with the result, and compared at a replay."""
+    is_equivalent: Callable[[bytes], bool] | None
+    """Whether another fingerprint is that of the same call, with other defaults passed explicitly."""
 
 
 async def run(
     store: Store, reservation: Reservation, effect: Effect, retention: float | None, work_limit: float
 ) -> Result:
     outcome = (await store.reserve(reservation)).outcome
-    omitted = reservation.request.omitted if isinstance(reservation.request, CallDigest) else None
+    call = reservation.request if isinstance(reservation.request, CallDigest) else None
+    if call and call.is_equivalent and isinstance(outcome, Mismatch):
+        record = await store.lookup(reservation.tenant, reservation.key)
+        if record and call.is_equivalent(record.fingerprint):
+            outcome = (await store.reserve(replace(reservation, request=Digest(record.fingerprint)))).outcome
+    omitted = call.omitted if call else None
     if isinstance(outcome, Replay):
-        if isinstance(reservation.request, CallDigest) and header(outcome.envelope.headers, _OMITTED) not in (
-            None,
-            omitted,
-        ):
+        if call and header(outcome.envelope.headers, _OMITTED) not in (None, omitted):
             raise NotExecutedError(Mismatch())
         if isinstance(stored := decode_envelope(outcome.envelope), Envelope):
             return Result(stored, "replayed")
