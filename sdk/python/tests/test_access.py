@@ -176,3 +176,20 @@ def test_a_token_file_may_hold_a_long_jwt(tmp_path: Path) -> None:
     jwt = f"eyJh.{'b' * 8000}.{'c' * 86}"
     (tmp_path / "token").write_text(jwt)
     assert AccessToken.from_file(tmp_path / "token").header() == f"Bearer {jwt}"
+
+
+@pytest.mark.parametrize("outage", [None, (502, {}, b"")])
+def test_a_refusal_before_an_outage_stays_a_refusal(
+    make_client: MakeClient, tmp_path: Path, outage: support.Response | None
+) -> None:
+    file = tmp_path / "token"
+    file.write_text(UNKNOWN_TOKEN)
+
+    def respond(received: support.Received) -> support.Response | None:
+        if received.target != "/v1/reserve" or UNKNOWN_TOKEN not in received.headers["authorization"]:
+            return outage
+        file.write_text("hfat_" + "Q" * 43)
+        return 401, {}, b'{"code":"unauthenticated","detail":"","definite":true,"retryable":false}'
+
+    with support.server(respond) as node, pytest.raises(StoreError, match="unauthenticated"):
+        make_client(node, token_file=file, retry=ONCE).reserve("k", REQUEST)

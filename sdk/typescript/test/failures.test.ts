@@ -3,6 +3,7 @@
 import assert from "node:assert/strict";
 import { describe, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
+import { idempotency } from "../src/adapters/web.js";
 import { Client, type ClientOptions, parseKey } from "../src/index.js";
 import { deferred } from "../src/platform/timers.js";
 import { closedAddress, eventually, failureOf, GRANTED, problem, type Received, scriptedNode } from "./support.js";
@@ -200,4 +201,19 @@ test("invalid options are refused at once", () => {
     [{ nodes, tls: { caFile: process.argv[1] } }, /tls files are not usable/],
   ];
   for (const [options, message] of cases) assert.throws(() => new Client(options), message);
+});
+
+test("a refusal before an outage does not fail open", async () => {
+  const token = `hfat_${"A".repeat(43)}`;
+  for (const outage of [drop, ({ res }: Received) => void res.writeHead(502).end()]) {
+    const node = await scriptedNode((call) => {
+      if (call.path !== "/v1/reserve" || !call.req.headers.authorization?.endsWith(token)) return outage(call);
+      client.replaceToken(`hfat_${"Q".repeat(43)}`);
+      return problem(call.res, "unauthenticated", { retryable: false });
+    });
+    const client: Client = new Client({ nodes: [node.address], token, attempts: 1, log() {} });
+    const handler = idempotency(client, { reportTraffic: false, rules: { fail: "open" } })(() => new Response("paid"));
+    const request = new Request("http://shop.test/", { method: "POST", headers: { "idempotency-key": "k" } });
+    assert.match(await (await handler(request)).text(), /store-refused/);
+  }
 });

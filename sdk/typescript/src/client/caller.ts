@@ -7,7 +7,14 @@ import { sleep, within } from "../platform/timers.js";
 import { backoffMs, RetryBudget } from "../retry.js";
 import { AccessToken } from "./access-token.js";
 import { ClusterView, isTopology, type Member } from "./cluster-view.js";
-import { connectionFailure, failureOfResponse, HoldfastError, type SendFailure, UNKNOWN_ANSWER } from "./errors.js";
+import {
+  connectionFailure,
+  failureOfResponse,
+  HoldfastError,
+  isAccessDenied,
+  type SendFailure,
+  UNKNOWN_ANSWER,
+} from "./errors.js";
 import { NodeTransport } from "./node-transport.js";
 import { type ClientOptions, type Settings, settingsOf } from "./options.js";
 import { fetchTransport, type Transport } from "./transport.js";
@@ -101,6 +108,7 @@ export class Caller {
       if ("status" in result) return { ...result, sentAt, isFirstEffect, epoch: this.#observe(result, node) };
       signal?.throwIfAborted();
       isFirstEffect &&= result.definite;
+      if (isAccessDenied(result)) denied = result;
       if (result.code === "unauthenticated" && !hasChangedToken) {
         await within(deadline - now(), this.token.reload());
         hasChangedToken = this.token.header !== authorization;
@@ -109,8 +117,7 @@ export class Caller {
       }
       tried.add(node);
       const pauseMs = this.#pauseAfter(result, node, { partition, tried, resends: resends++, deadline, call });
-      // Another node that is down must not turn a refused certificate into an outage, which may fail open.
-      if (result.code === "unauthenticated") denied = result;
+      // A node that is down must not turn refused credentials into an outage, which may fail open.
       const failure = denied && result.unresponsive ? denied : result;
       if (pauseMs === undefined) throw new HoldfastError({ ...failure, definite: isFirstEffect });
       if (pauseMs > 0) await sleep(pauseMs, signal);

@@ -53,7 +53,7 @@ export const UNKNOWN_ANSWER: Failure = {
 };
 
 /** Whether the store works, and only other credentials help. */
-export function isAccessDenied(error: HoldfastError): boolean {
+export function isAccessDenied(error: Failure): boolean {
   return error.code === "unauthenticated" || error.code === "forbidden";
 }
 

@@ -111,6 +111,8 @@ class Caller:
                 failed = error
             definite &= failed.definite
             message = failed.message
+            if failed.is_access_denied:
+                denied = failed
             if failed.code == "unauthenticated" and settings.token and not has_changed_token:
                 if problem := settings.token.reload():
                     message += f" (the previous token was sent, because {problem})"
@@ -123,10 +125,8 @@ class Caller:
             if leader and partition is not None:
                 view.set_leader(partition, leader)
             pause = self._pause(call, failed, tried, deadline, names_leader=leader is not None)
-            # Another node that is down must not turn a refused certificate into an outage, which may fail open.
-            if failed.code == "unauthenticated":
-                denied = failed
-            elif denied and isinstance(failed, NodeError):
+            # A node that is down must not turn refused credentials into an outage, which may fail open.
+            if denied and denied is not failed and isinstance(failed, NodeError):
                 failed, message = denied, denied.message
             if pause is None:
                 raise StoreError(failed.code, message, definite, failed.retry_after) from failed.__cause__
