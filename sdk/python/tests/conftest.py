@@ -1,4 +1,5 @@
 import asyncio
+import contextlib
 import os
 import signal
 import subprocess
@@ -10,9 +11,11 @@ from typing import Any
 
 import django
 import pytest
+import receipt_support
 import support
 from django.conf import settings
 from django.db import connection
+from receipt_support import Servers, Shop
 
 from holdfast_client import AsyncClient, Client
 
@@ -91,3 +94,15 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
     subprocess.run(command, cwd=support.PACKAGE, check=True, capture_output=True)
     [file] = folder.iterdir()
     return file
+
+
+@pytest.fixture(scope="session")
+def servers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Servers]:
+    with receipt_support.servers(tmp_path_factory.mktemp("receipts")) as servers:
+        yield servers
+
+
+@pytest.fixture(scope="module")
+def shop(servers: Servers) -> Iterator[Shop]:
+    with contextlib.closing(Shop(servers)) as shop:
+        yield shop

@@ -24,7 +24,6 @@ import httpx
 import psycopg
 import pytest
 import receipt_faults
-import receipt_support
 from receipt_faults import LEVELS, check
 from receipt_support import (
     AFTER_COMMIT,
@@ -51,18 +50,6 @@ Pair = tuple[Service, Service]
 REPOSITORY = PACKAGE.parents[1]
 SOAK_OUT = os.environ.get("HOLDFAST_SOAK_OUT")
 NO_FENCE = ("(r.epoch, r.sequence) <= ($5, $6)", "true")
-
-
-@pytest.fixture(scope="module")
-def servers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Servers]:
-    with receipt_support.servers(tmp_path_factory.mktemp("receipts")) as servers:
-        yield servers
-
-
-@pytest.fixture(scope="module")
-def shop(servers: Servers) -> Iterator[Shop]:
-    with contextlib.closing(Shop(servers)) as shop:
-        yield shop
 
 
 @pytest.fixture(scope="module")

@@ -14,24 +14,27 @@ import type { Execution } from "./execution.js";
 import { MAX_BODY_BYTES } from "./http/rules.js";
 import { decodeEnvelope, encodeOutcome, toEnvelope } from "./http/stored-response.js";
 import { brand } from "./platform/brand.js";
+import {
+  type Database,
+  type DatabaseClient,
+  ISOLATION_LEVELS,
+  sqlStateOf,
+  type Transaction,
+  type TransactOptions,
+  withDatabase,
+} from "./receipt-database.js";
 import * as table from "./receipt-table.js";
 
+export type { DatabaseClient, TransactOptions } from "./receipt-database.js";
 export { SCHEMA } from "./receipt-table.js";
 
 /** Each waits 250 ms for the row. */
 const LOCK_TRIES = 40;
 const LOCK_NOT_AVAILABLE = "55P03";
 const SERIALIZATION_FAILURE = "40001";
-const ISOLATION_LEVELS = ["read committed", "repeatable read", "serializable"] as const;
 const ENDED =
   "the work ended its transaction or set application_name, so it may have written without a receipt: " +
   "leave both to transact, and resolve the key as docs/guides/receipts.md says";
-
-/** Options of a transaction. */
-export interface TransactOptions {
-  /** Default: that of the session. */
-  isolation?: (typeof ISOLATION_LEVELS)[number] | undefined;
-}
 
 /** A later attempt has taken over, or the lease has expired. The work was not called. */
 export class FencedError extends Error {
@@ -49,34 +52,41 @@ brand(FencedError, "FencedError");
  * Without an execution no receipt is written. After an exception no response is stored for the key, and it is safe to
  * call this again, also if the outcome of the commit is unknown.
  *
+ * @param database A pool of pg, Drizzle on such a pool, or a client of Prisma. The work gets its transaction.
  * @throws {FencedError} This attempt is outdated.
  */
-export async function transact(
-  pool: Pool,
+export async function transact<Handle = PoolClient>(
+  database: DatabaseClient<Handle>,
   execution: Execution | undefined,
-  work: (db: PoolClient) => Promise<Response | EnvelopeInit>,
+  work: (db: Handle) => Promise<Response | EnvelopeInit>,
   options: TransactOptions = {},
 ): Promise<Envelope> {
-  if (options.isolation !== undefined && !ISOLATION_LEVELS.includes(options.isolation)) {
-    throw new TypeError(`isolation is ${options.isolation}: write one of ${ISOLATION_LEVELS.join(", ")}`);
+  if (options.isolation !== undefined && !Object.hasOwn(ISOLATION_LEVELS, options.isolation)) {
+    throw new TypeError(`isolation is ${options.isolation}: write one of ${Object.keys(ISOLATION_LEVELS).join(", ")}`);
   }
-  const respond = async (db: PoolClient) => toEnvelope((await work(db)) ?? {});
-  if (!execution) return withConnection(pool, (db) => transaction(db, options, () => respond(db)));
+  const respond = async (db: Handle) => toEnvelope((await work(db)) ?? {});
+  if (!execution)
+    return withDatabase(database, async (db) => (await db.transaction(options, (tx) => tx.lend(respond))).result);
   const row = table.rowOf(execution);
   let hasEnded = false;
-  const execute = async (db: PoolClient) => {
+  const execute = async (tx: Transaction) => {
     // This stops an attempt that was paused for so long that its fence is pruned.
     if (execution.remainingMs === 0) throw new FencedError();
     try {
-      const response = await respond(db);
+      const { result: response, isUsed } = await tx.lend(respond);
+      if (!isUsed && response.status < 400)
+        execution.log(
+          "the work did not use its transaction: what it writes elsewhere has no receipt, and may be repeated",
+          { endpoint: row.endpoint },
+        );
       const kept = decodeEnvelope(response);
       if ("code" in kept) throw new TypeError("the work must return a response with valid headers");
       const values = [...row.values, row.label, kept.status, JSON.stringify(kept.headers), kept.body];
-      if ((await db.query(table.WRITE, values)).rowCount) return response;
+      if ((await tx.query(table.WRITE, values)).length > 0) return response;
     } catch (cause) {
       // A transaction that is aborted or disconnected cannot commit.
-      hasEnded = await db.query(table.HAS_ENDED, [row.label]).then(
-        ({ rows }) => rows.length > 0,
+      hasEnded = await tx.query(table.HAS_ENDED, [row.label]).then(
+        (rows) => rows.length > 0,
         () => false,
       );
       throw hasEnded ? new Error(ENDED, { cause }) : cause;
@@ -85,9 +95,9 @@ export async function transact(
     throw new Error(ENDED);
   };
   try {
-    const response = await withConnection(pool, async (db) => {
+    const response = await withDatabase(database, async (db) => {
       const receipt = execution.possibleDuplicate ? await fence(db, row) : undefined;
-      return receipt ?? withLock(db, row, table.ENTER, options, () => execute(db));
+      return receipt ?? withLock(db, row, table.ENTER, options, execute);
     });
     if (execution.chosen?.disposition === "lapses") execution.chosen = undefined;
     return response;
@@ -95,7 +105,7 @@ export async function transact(
     // The store accepts the response of an outdated attempt too. An error page must not displace the receipt.
     if (hasEnded || execution.chosen?.disposition !== "released") execution.setDisposition("lapses", execution.chosen);
     if (hasEnded) {
-      await withConnection(pool, (db) => db.query(table.SEAL, row.values)).catch((failure) => {
+      await withDatabase(database, (db) => db.query(table.SEAL, row.values)).catch((failure) => {
         execution.log("the row of work that ended its transaction may not be sealed", { error: failure });
       });
     }
@@ -104,13 +114,13 @@ export async function transact(
 }
 
 /** {@link transact} for the effect of `Client.run`: the work returns a JSON value. */
-export async function transactJson<Value>(
-  pool: Pool,
+export async function transactJson<Value, Handle = PoolClient>(
+  database: DatabaseClient<Handle>,
   execution: Execution,
-  work: (db: PoolClient) => Promise<Value>,
+  work: (db: Handle) => Promise<Value>,
   options: TransactOptions = {},
 ): Promise<Value> {
-  return decodeResult(await transact(pool, execution, async (db) => encodeResult(await work(db)), options));
+  return decodeResult(await transact(database, execution, async (db) => encodeResult(await work(db)), options));
 }
 
 /** Which keys a worker decides on. */
@@ -209,7 +219,7 @@ export class ReceiptWorker {
       const row = table.rowOf(grant);
       // The list and the record may be older than the claim.
       if (!this.#endpoints.has(row.endpoint) || grant.previousCheckpoint) return "skipped";
-      receipt = await withConnection(pool, (db) => fence(db, row));
+      receipt = await withDatabase(pool, (db) => fence(db, row));
     } finally {
       if (!receipt) await grant.release();
     }
@@ -223,68 +233,39 @@ export class ReceiptWorker {
 }
 
 /** Returns the receipt. Without one, no earlier attempt has committed, and none will. */
-function fence(db: PoolClient, row: table.Row): Promise<Envelope | undefined> {
+function fence(db: Database, row: table.Row): Promise<Envelope | undefined> {
   return withLock(db, row, table.LOCK, {}, async () => undefined);
 }
 
 /** Returns the receipt, or else runs `body` in a transaction that has written its token to the row. */
 async function withLock<T>(
-  db: PoolClient,
+  db: Database,
   row: table.Row,
   lock: string,
   options: TransactOptions,
-  body: () => Promise<T>,
+  body: (tx: Transaction) => Promise<T>,
 ) {
   let hasLock = false;
-  const attempt = async (): Promise<Envelope | T> => {
-    const [own] = (await db.query(table.LABEL, [row.label])).rows;
-    const isSealed = async () => (await db.query(table.IS_SEALED, row.values.slice(0, 3))).rows.length > 0;
+  const attempt = async (tx: Transaction): Promise<Envelope | T> => {
+    const [own] = await tx.query(table.LABEL, [row.label]);
+    const isSealed = async () => (await tx.query(table.IS_SEALED, row.values.slice(0, 3))).length > 0;
     // A fence of another origin would replace the seal.
     if (lock === table.LOCK && (await isSealed())) throw new Error(ENDED);
-    hasLock = (await db.query(lock, [...row.values, own.timeout])).rowCount === 1;
-    if (hasLock) return body();
-    const [receipt] = (await db.query(table.READ, row.values.slice(0, 3))).rows;
+    hasLock = (await tx.query(lock, [...row.values, own?.timeout])).length === 1;
+    if (hasLock) return body(tx);
+    const [receipt] = await tx.query(table.READ, row.values.slice(0, 3));
     if (!receipt) throw (await isSealed()) ? new Error(ENDED) : new FencedError();
     return { status: receipt.status, headers: JSON.parse(receipt.headers), body: receipt.body };
   };
   for (let tries = 1; ; tries++) {
     try {
-      return await transaction(db, options, attempt);
+      return await db.transaction(options, attempt);
     } catch (error) {
       if (hasLock || tries === LOCK_TRIES) throw error;
-      const { code } = error as { code?: string };
+      const code = sqlStateOf(error);
       if (code === LOCK_NOT_AVAILABLE) await db.query(table.TERMINATE, [row.label]);
       else if (code !== SERIALIZATION_FAILURE) throw error;
     }
-  }
-}
-
-async function transaction<T>(db: PoolClient, { isolation }: TransactOptions, body: () => Promise<T>): Promise<T> {
-  await db.query(isolation ? `BEGIN ISOLATION LEVEL ${isolation}` : "BEGIN");
-  try {
-    const result = await body();
-    if ((await db.query("COMMIT")).command === "COMMIT") return result;
-    throw new Error("the transaction was rolled back: let the error of a failed statement pass, or use a savepoint");
-  } catch (error) {
-    await db.query("ROLLBACK").catch(() => {});
-    throw error;
-  }
-}
-
-async function withConnection<T>(pool: Pool, use: (db: PoolClient) => Promise<T>): Promise<T> {
-  if (typeof pool?.totalCount !== "number") throw new TypeError("receipts take their own connection: pass a pg.Pool");
-  const db = await pool.connect();
-  // Without a listener, a session that a later attempt terminates would end the process. Its next query fails.
-  const ignore = () => {};
-  db.on("error", ignore);
-  try {
-    const result = await use(db);
-    db.off("error", ignore).release();
-    return result;
-  } catch (error) {
-    // After a timeout of the driver the transaction may still be open, so the connection is closed.
-    db.release(true);
-    throw error;
   }
 }
 

@@ -5,16 +5,15 @@ The protocol is described in docs/guides/receipts.md.
 
 from __future__ import annotations
 
+import inspect
 import json
 from collections.abc import Awaitable, Callable, Collection
 from dataclasses import dataclass
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
-from psycopg import AsyncConnection, AsyncRawCursor, Connection, RawCursor
+from psycopg import Connection
 from psycopg.errors import LockNotAvailable, SerializationFailure
-from psycopg.pq import TransactionStatus
-from psycopg.rows import tuple_row
 
 from . import _receipt_table as table
 from ._base import store_of
@@ -24,6 +23,7 @@ from ._http.envelopes import decode_envelope, encode_outcome
 from ._http.rules import MAX_BODY_BYTES
 from ._lost_context import current_submission, follow_thread_pools, warn_if_lost
 from ._receipt_table import SCHEMA, Row
+from ._receipts.database import Database, Psycopg
 from ._saga.attempt import as_async
 from .client import Client, Grant
 from .errors import HoldfastError, NotExecutedError, StoreError
@@ -56,26 +56,31 @@ class FencedError(HoldfastError):
         return "the attempt no longer holds its key, and wrote nothing: retry with the same key"
 
 
-def transact(connection: Connection[Any], execution: Execution | None, work: Callable[[], Envelope]) -> Envelope:
+def transact(connection: object, execution: Execution | None, work: Callable[[], Envelope]) -> Envelope:
     """Commits what `work` writes together with its response, or returns the response that was committed before.
 
-    The connection must be outside a transaction. In a thread pool, `None` stands for the execution that submitted the
-    function. Without an execution no receipt is written. After an exception no response is stored for the key, and it
-    is safe to call this again, also if the outcome of the commit is unknown.
+    `connection` is a `psycopg.Connection` outside a transaction, a `Session` of SQLAlchemy, or a connection of Django.
+    Within `Session.begin` or `atomic` the commit is the caller's, and no response is stored for the key before it.
+
+    In a thread pool, `None` stands for the execution that submitted the function. Without an execution no receipt is
+    written. After an exception no response is stored for the key, and it is safe to call this again, also if the
+    outcome of the commit is unknown.
 
     Raises:
         FencedError: This attempt is outdated.
     """
-    if not isinstance(connection, Connection):  # pyright: ignore[reportUnnecessaryIsInstance]
-        raise TypeError(f"transact got {type(connection).__name__}: pass a psycopg.Connection, or use atransact")
-    return run_blocking(_transact(_Session(connection), execution, as_async(work)))
+    return run_blocking(_transact(_Session(_database_of(connection)), execution, as_async(work)))
 
 
-async def atransact(
-    connection: AsyncConnection[Any], execution: Execution | None, work: Callable[[], Awaitable[Envelope]]
-) -> Envelope:
-    """`transact` for `async def`."""
-    return await _transact(_Session(connection), execution, work)
+async def atransact(connection: Any, execution: Execution | None, work: Callable[[], Awaitable[Envelope]]) -> Envelope:
+    """`transact` for `async def`, with a `psycopg.AsyncConnection` or an `AsyncSession` of SQLAlchemy."""
+    if hasattr(connection, "sync_session"):
+        from ._receipts.sqlalchemy import blocking
+
+        return await connection.run_sync(transact, execution, blocking(work))
+    if not hasattr(connection, "pgconn"):
+        raise TypeError(f"atransact got {type(connection).__name__}: pass a psycopg.AsyncConnection or an AsyncSession")
+    return await _transact(_Session(Psycopg(connection)), execution, work)
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,7 +117,7 @@ class ReceiptWorker:
 
     def recover(self, connection: Connection[Any]) -> list[ReceiptRecovery]:
         """Completes or releases the keys whose outcome is unknown. One pass: call it periodically."""
-        session, recoveries = _Session(connection), list[ReceiptRecovery]()
+        session, recoveries = _Session(Psycopg(connection)), list[ReceiptRecovery]()
         for listed in self._client.list_keys(tenant=self._tenant, state="outcome_unknown"):
             if listed.endpoint not in self._endpoints:
                 continue
@@ -129,7 +134,7 @@ class ReceiptWorker:
             raise ValueError("prune must hold no lock between statements: connect with autocommit=True")
         if not older_than >= 0:
             raise ValueError(f"older_than is {older_than}: write the retention of the keys, in seconds")
-        session, after, removed = _Session(connection), "", 0
+        session, after, removed = _Session(Psycopg(connection)), "", 0
         while page := run_blocking(session.query(table.LIST_OLD, self._tenant, after, older_than)):
             records = {key: self._client.lookup(key, tenant=self._tenant) for (key,) in page}
             finished = [key for key, record in records.items() if not record or record.state == "completed"]
@@ -163,29 +168,31 @@ class ReceiptWorker:
         return "released" if answer.value["outcome"] == "resolved" else "skipped"
 
 
+def _database_of(connection: Any) -> Database:
+    """An ORM is imported only by an application that uses it."""
+    if hasattr(connection, "in_atomic_block"):
+        from ._receipts.django import Django
+
+        return Django(connection.alias)
+    if hasattr(connection, "add_all") and not inspect.iscoroutinefunction(connection.flush):
+        from ._receipts.sqlalchemy import SqlAlchemy
+
+        return SqlAlchemy(connection)
+    if issubclass(connection.__class__, Connection):
+        return Psycopg(connection)
+    raise TypeError(
+        f"transact got {type(connection).__name__}: pass a psycopg.Connection, a Session of SQLAlchemy "
+        "or a connection of Django, or use atransact"
+    )
+
+
 class _Session:
-    """A connection of either kind. With a blocking one, no coroutine suspends."""
+    """The steps of the protocol on one database."""
 
-    def __init__(self, connection: Connection[Any] | AsyncConnection[Any]) -> None:
-        if connection.info.transaction_status in (TransactionStatus.INTRANS, TransactionStatus.INERROR):
-            raise ValueError("the connection is in a transaction: commit it first, or connect with autocommit=True")
-        self._connection = connection
-
-    async def query(self, statement: LiteralString, *values: object) -> list[tuple[Any, ...]]:
-        if isinstance(self._connection, Connection):
-            with RawCursor(self._connection, row_factory=tuple_row) as cursor:
-                return cursor.execute(statement, values).fetchall()
-        async with AsyncRawCursor(self._connection, row_factory=tuple_row) as async_cursor:
-            return await (await async_cursor.execute(statement, values)).fetchall()
-
-    async def transaction(self, body: Callable[[], Awaitable[T]]) -> T:
-        if isinstance(self._connection, Connection):
-            with self._connection.transaction():
-                return await body()
-        else:
-            async with self._connection.transaction():
-                return await body()
-        raise RuntimeError("the work raised psycopg.Rollback: return a response, or raise another exception")
+    def __init__(self, database: Database) -> None:
+        self.database = database
+        self.query = database.query
+        self.transaction = database.transaction
 
     async def fence(self, row: Row) -> Envelope | None:
         """Returns the receipt. Without one, no earlier attempt has committed, and none will."""
@@ -218,17 +225,27 @@ class _Session:
                 has_lock = True
                 return await body()
             for status, headers, content in await self.query(table.READ, *row.values[:3]):
-                return Envelope(status, content, json.loads(headers))
+                if self.database.is_joined:
+                    await self.query("SELECT set_config('lock_timeout', $1, true)", own_timeout)
+                return Envelope(status, bytes(content), json.loads(headers))
             raise RuntimeError(_ENDED) if await self.query(table.IS_SEALED, *row.values[:3]) else FencedError
 
         while True:
             try:
                 return await self.transaction(attempt)
-            except (LockNotAvailable, SerializationFailure) as error:
+            except Exception as error:
                 tries += 1
-                if has_lock or tries == _LOCK_TRIES:
+                # An ORM wraps the error of the driver.
+                causes = (error, error.__cause__)
+                is_locked = any(isinstance(cause, LockNotAvailable) for cause in causes)
+                is_outdated = any(isinstance(cause, SerializationFailure) for cause in causes)
+                # Only a new transaction gets a new snapshot.
+                if has_lock or tries == _LOCK_TRIES or not (is_locked or (is_outdated and not self.database.is_joined)):
                     raise
-                if isinstance(error, LockNotAvailable):
+                if self.database.is_joined:
+                    # A transaction keeps its first list of sessions, which may have gone on to other work.
+                    await self.query("SELECT pg_stat_clear_snapshot()")
+                if is_locked:
                     await self.transaction(lambda: self.query(table.TERMINATE, row.label))
 
 
@@ -250,7 +267,9 @@ async def _transact(
         execution.disposition = "lapses"
         raise RuntimeError("a key has one transaction, and work in a thread pool has it: use transact for one of them")
     warn_if_lost("transact writes no receipt")
-    return await session.transaction(work)
+    response = await session.transaction(work)
+    session.database.commit(lambda: None)
+    return response
 
 
 async def _with_receipt(session: _Session, execution: Execution, work: Callable[[], Awaitable[Envelope]]) -> Envelope:
@@ -275,7 +294,8 @@ async def _with_receipt(session: _Session, execution: Execution, work: Callable[
         return response
 
     try:
-        receipt = await session.fence(row) if execution.possible_duplicate else None
+        # In the caller's transaction a fence cannot be committed alone. The lock still lets only one attempt commit.
+        receipt = await session.fence(row) if execution.possible_duplicate and not session.database.is_joined else None
         response = receipt or await session.with_lock(row, table.ENTER, execute)
     except BaseException as error:
         # The store accepts the response of an outdated attempt too. An error page must not displace the receipt.
@@ -286,8 +306,15 @@ async def _with_receipt(session: _Session, execution: Execution, work: Callable[
             if isinstance(error, Exception) and error.args != (_ENDED,):
                 raise RuntimeError(_ENDED) from error
         raise
-    if execution.disposition == "lapses":
-        execution.disposition = None
+    # No response is stored before the commit, which may be the caller's.
+    chosen = execution.disposition
+    execution.disposition = "lapses"
+
+    def on_commit() -> None:
+        if execution.disposition == "lapses":
+            execution.disposition = None if chosen == "lapses" else chosen
+
+    session.database.commit(on_commit)
     return response
 
 

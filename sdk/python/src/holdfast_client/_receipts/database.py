@@ -1,0 +1,79 @@
+"""What receipts need of a database, and its implementation for psycopg."""
+
+from __future__ import annotations
+
+import abc
+import functools
+import re
+from collections.abc import Awaitable, Callable, Sequence
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from psycopg import AsyncConnection, AsyncRawCursor, Connection, RawCursor
+from psycopg.pq import TransactionStatus
+from psycopg.rows import tuple_row
+
+from .._core.runtime import log
+
+if TYPE_CHECKING:
+    from typing_extensions import LiteralString
+
+T = TypeVar("T")
+
+
+class Database(abc.ABC):
+    """A connection or a session. With a blocking one, no coroutine suspends."""
+
+    is_joined = False
+    """The caller has a transaction open, so `transaction` makes a savepoint."""
+
+    @abc.abstractmethod
+    async def query(self, statement: LiteralString, *values: object) -> list[tuple[Any, ...]]:
+        """Returns the rows of a statement whose parameters are `$1`, `$2` and so on."""
+
+    @abc.abstractmethod
+    async def transaction(self, body: Callable[[], Awaitable[T]]) -> T:
+        """Keeps what `body` writes if it returns, and undoes it if it raises."""
+
+    def commit(self, on_commit: Callable[[], None]) -> None:
+        """Calls `on_commit` once that is durable, which may be up to the caller."""
+        on_commit()
+
+
+class Psycopg(Database):
+    """A connection of either kind. It cannot join a transaction, because it does not report a commit."""
+
+    def __init__(self, connection: Connection[Any] | AsyncConnection[Any]) -> None:
+        if connection.info.transaction_status in (TransactionStatus.INTRANS, TransactionStatus.INERROR):
+            raise ValueError("the connection is in a transaction: commit it first, or connect with autocommit=True")
+        # Its handler of notices is the only trace that SQLAlchemy leaves on a connection.
+        handlers = getattr(connection, "_notice_handlers", ())
+        if any(str(getattr(handler, "__module__", "")).startswith("sqlalchemy.") for handler in handlers):
+            _warn_of_session()
+        self._connection = connection
+
+    async def query(self, statement: LiteralString, *values: object) -> list[tuple[Any, ...]]:
+        if isinstance(self._connection, Connection):
+            with RawCursor(self._connection, row_factory=tuple_row) as cursor:
+                return cursor.execute(statement, values).fetchall()
+        async with AsyncRawCursor(self._connection, row_factory=tuple_row) as async_cursor:
+            return await (await async_cursor.execute(statement, values)).fetchall()
+
+    async def transaction(self, body: Callable[[], Awaitable[T]]) -> T:
+        if isinstance(self._connection, Connection):
+            with self._connection.transaction():
+                return await body()
+        else:
+            async with self._connection.transaction():
+                return await body()
+        raise RuntimeError("the work raised psycopg.Rollback: return a response, or raise another exception")
+
+
+def with_names(statement: str, values: Sequence[object], form: str) -> tuple[str, dict[str, object]]:
+    """Returns a statement with named parameters, and their values. In `form`, `{}` stands for the name."""
+    text = re.sub(r"\$(\d+)", lambda number: form.format(f"p{number[1]}"), statement)
+    return text, {f"p{number}": value for number, value in enumerate(values, 1)}
+
+
+@functools.cache
+def _warn_of_session() -> None:
+    log.warning("receipts use a connection of SQLAlchemy, and miss what a session has not flushed: pass the Session")
