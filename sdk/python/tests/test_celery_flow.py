@@ -80,13 +80,16 @@ def test_the_task_class_of_flask_stays(app: Any, base: Any) -> None:
     runs: list[bool] = []
 
     class FlaskTask(celery.Task):
+        def __init__(self) -> None:
+            self.shop = flask.Flask("shop")
+
         def __call__(self: Any, *args: object, **kwargs: object) -> object:
-            with flask.Flask("shop").app_context():
+            with self.shop.app_context():
                 return self.run(*args, **kwargs)
 
     class Cooperative(base):
         def __call__(self, *args: object) -> object:
-            return cast(Any, super()).__call__(*args)
+            return base.__call__(self, *args)
 
     def charge(task: Any, _order: int) -> list[str]:
         runs.append(is_flagged())
@@ -115,7 +118,7 @@ def test_the_task_class_of_django_stays(app: Any, base: Any, client: Client) -> 
         pass
 
     with transaction.atomic():
-        cast(Any, charge).delay_on_commit(7)
+        charge.delay_on_commit(7)
         assert state_of(client, "charge:7") == "absent"
     assert state_of(client, "charge:7") == "completed"
 

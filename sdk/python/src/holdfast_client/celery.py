@@ -61,12 +61,16 @@ def idempotent_task(
         reject_on_worker_lost = True
         dont_autoretry_for = (NotNow,)
 
+        def __init_subclass__(cls, **keywords: Any) -> None:
+            super().__init_subclass__(**keywords)
+            # `app.task` makes a class for each function.
+            if vars(cls).get("_decorated"):
+                _add_task_class(cls, vars(cls)["app"])
+
         @classmethod
         def bind(cls, app: Any) -> Any:
-            if cls is not IdempotentTask and "__bound__" not in vars(cls):
-                _add_task_class(cls, app)
-                if cls.__call__ is not IdempotentTask.__call__:
-                    _protect_run(cls, protection)
+            if "__bound__" not in vars(cls) and cls.__call__ is not IdempotentTask.__call__:
+                _protect_run(cls, protection)
             return cast(Any, super()).bind(app)
 
         def __call__(self, *args: Any, **kwargs: Any) -> Any:
@@ -211,7 +215,7 @@ def _add_task_class(task_class: Any, app: Any) -> None:
     """Celery uses the class of the application only for a task without a base."""
     own = app.Task
     # Celery derives `app.Task` from `task_cls`, unless the application has assigned it.
-    if vars(own).get("abstract") and own.__name__ == "Task":
+    if "abstract" in own.__dict__ and own.__name__ == "Task":
         own = own.__base__
     if own in task_class.__mro__:
         return
