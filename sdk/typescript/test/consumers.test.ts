@@ -154,3 +154,11 @@ test("the parent of a job does not get undefined for a large result", async () =
   await render(job);
   await assert.rejects(render(job), /UnrecoverableError: .*replay_unavailable/);
 });
+
+test("a graph within a Set does not block the comparison", async (t) => {
+  const peers = Array.from({ length: 30 }, (): object[] => []);
+  for (const peer of peers) peer.push(...peers);
+  const log = t.mock.method(client, "log", () => {});
+  assert.equal((await client.run("graph", new Set(peers), () => {})).status, "executed");
+  assert.match(`${log.mock.calls[0]?.arguments[0]}`, /not compared/);
+});

@@ -6,6 +6,8 @@ import { hex } from "../platform/bytes.js";
 import { sha256 } from "../platform/sha256.js";
 
 export const OMITTED_HEADER = "omitted-arguments-sha256";
+/** A Map may lead to a graph of objects, whose paths are too many to visit. */
+const MAX_OMITTED_VALUES = 200_000;
 
 /** The prototypes that were logged. */
 const reported = new WeakSet<object>();
@@ -13,9 +15,11 @@ const reported = new WeakSet<object>();
 /** Returns `undefined` if JSON omits nothing that can be read. Logs each class whose content cannot be read, once. */
 export function digestOfOmitted(input: unknown, log: Log): string | undefined {
   const parts: string[] = [];
+  let omittedValues = 0;
   const ancestors = new Set<object>();
   /** Returns the texts of all values within `given`, if it is omitted. Otherwise adds its omitted parts to `parts`. */
   const visit = (given: unknown, path: string, isOmitted: boolean): string => {
+    if (isOmitted && ++omittedValues > MAX_OMITTED_VALUES) throw new RangeError(`over ${MAX_OMITTED_VALUES} values`);
     const value = hasToJson(given) ? given.toJSON("") : given;
     if (typeof value === "bigint") return `${value}n`;
     if (typeof value !== "object" || value === null) return isOmitted ? (JSON.stringify(value) ?? "") : "";
@@ -32,7 +36,12 @@ export function digestOfOmitted(input: unknown, log: Log): string | undefined {
     if (items) parts.push(`${JSON.stringify(path)}:{${texts.sort()}}`);
     return "";
   };
-  visit(input, "", false);
+  try {
+    visit(input, "", false);
+  } catch (error) {
+    log("what JSON omits of the arguments is not compared: set payload", { error: `${error}` });
+    return undefined;
+  }
   return parts.length > 0 ? hex(sha256(parts.sort().join())) : undefined;
 }
 
