@@ -118,3 +118,12 @@ def test_a_default_may_be_passed_or_omitted(client: Client) -> None:
     for currency, parts in (("USD", 1), ("EUR", True)):
         with pytest.raises(NotExecutedError, match="Mismatch"):
             pay(1, currency, parts)
+
+
+def test_a_response_has_the_usual_types_as_json() -> None:
+    charge = Charge(UUID(int=7), Money(Decimal("1.50"), Currency.EUR))
+    assert Envelope.json(200, [charge, time(3), Invoice(total=Decimal(1), due=date.min)]).parse_json() == [
+        {"id": str(charge.id), "money": ["1.50", "eur"]},
+        "03:00:00",
+        {"total": "1", "due": "0001-01-01", "secret": None},
+    ]

@@ -45,6 +45,23 @@ def loads(text: str | bytes) -> Any:
     return _decode(json.loads(text))
 
 
+def as_plain(value: Any) -> object:
+    """Converts a value for a response that any client reads, so its type is not kept."""
+    if isinstance(value, Decimal | UUID):
+        return str(value)
+    if isinstance(value, date | time):
+        return value.isoformat()
+    match _family(value.__class__):
+        case "enum":
+            return value.value
+        case "pydantic":
+            return value.model_dump(mode="json", by_alias=True)
+        case "dataclass":
+            return {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
+        case _:
+            raise TypeError(f"Object of type {type(value).__name__} is not JSON serializable")
+
+
 def _encode(value: Any) -> object:
     kind = value.__class__
     if family := _family(kind):

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal, NamedTuple, TypeAlias
+
+from ._typed_json import as_plain
 
 Headers: TypeAlias = Sequence[tuple[str, str]]
 """Header lines in order. One character of a value is one byte (ISO 8859-1)."""
@@ -35,9 +37,9 @@ Reason: TypeAlias = Literal[
 _JSON = (("content-type", "application/json"),)
 
 
-def compact_json(value: object) -> bytes:
+def compact_json(value: object, convert: Callable[[Any], object] | None = None) -> bytes:
     """Encodes a value as UTF-8 JSON without white space. Raises `TypeError` or `ValueError` if it is not JSON."""
-    return json.dumps(value, separators=(",", ":"), ensure_ascii=False, allow_nan=False).encode()
+    return json.dumps(value, separators=(",", ":"), ensure_ascii=False, allow_nan=False, default=convert).encode()
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,8 +81,8 @@ class Envelope:
 
     @classmethod
     def json(cls, status: int, value: object) -> Envelope:
-        """Creates a response of type `application/json`."""
-        return cls(status, compact_json(value), _JSON)
+        """Creates a response of type `application/json`. Decimals, UUIDs and times become strings, models objects."""
+        return cls(status, compact_json(value, as_plain), _JSON)
 
     def parse_json(self) -> Any:
         """Returns the value of a JSON body."""
