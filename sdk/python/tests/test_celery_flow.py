@@ -7,6 +7,7 @@ from typing import Any, cast
 
 import celery
 import flask
+import kombu
 import pytest
 from celery.contrib.testing import worker
 from celery.exceptions import Ignore, Reject
@@ -18,12 +19,20 @@ from holdfast_client.celery import idempotent_task
 
 
 @pytest.fixture
-def app() -> Iterator[Any]:
+def app(monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
+    drain_events = vars(kombu.Connection)["drain_events"]
+
+    def drain_briefly(connection: object, **_: object) -> object:
+        return drain_events(connection, timeout=0.02)
+
+    # A worker would take 2 s to notice a stop or a requeued message.
+    monkeypatch.setattr(kombu.Connection, "drain_events", drain_briefly)
     app: Any = celery.Celery(broker="memory://", backend="cache+memory://", set_as_current=False)
     app.conf.task_default_queue = new_name()
     app.conf.broker_transport_options = {"polling_interval": 0.01}
     app.conf.worker_hijack_root_logger = False
     app.conf.worker_prefetch_multiplier = 0
+    app.conf.worker_timer_precision = 0.02
     with app:
         yield app
 
@@ -35,7 +44,7 @@ def base(client: Client) -> Any:
 
 
 def working(app: Any) -> Any:
-    return cast(Any, worker).start_worker(app, perform_ping_check=False, shutdown_timeout=LIMIT)
+    return cast(Any, worker).start_worker(app, loglevel="warning", perform_ping_check=False, shutdown_timeout=LIMIT)
 
 
 def result_of(sent: Any) -> Any:
@@ -113,14 +122,14 @@ def test_the_task_class_of_django_stays(app: Any, base: Any, client: Client) -> 
     app.task_cls = "celery.contrib.django.task:DjangoTask"
     app.conf.task_always_eager = True
 
-    @app.task(name="charge", base=base, shared=False)
+    @app.task(name="bill", base=base, shared=False)
     def charge(_order: int) -> None:
         pass
 
     with transaction.atomic():
         charge.delay_on_commit(7)
-        assert state_of(client, "charge:7") == "absent"
-    assert state_of(client, "charge:7") == "completed"
+        assert state_of(client, "bill:7") == "absent"
+    assert state_of(client, "bill:7") == "completed"
 
 
 def test_a_requested_retry_runs_at_once(app: Any, base: Any) -> None:
@@ -168,10 +177,10 @@ def test_a_replaced_task_is_complete(app: Any, base: Any, client: Client) -> Non
         return task.replace(ship.s(order))
 
     ship = app.task(shared=False)(deliver)
-    charge = app.task(name="charge", base=base, bind=True, shared=False)(work)
+    charge = app.task(name="bill", base=base, bind=True, shared=False)(work)
     with working(app):
         first = charge.delay(7)
-        assert (result_of(first), state_of(client, "charge:7")) == ("parcel 7", "completed")
+        assert (result_of(first), state_of(client, "bill:7")) == ("parcel 7", "completed")
     charge.push_request(id=first.id, called_directly=False)
     with pytest.raises(Ignore):
         charge(7)
