@@ -1,4 +1,3 @@
-use super::*;
 use crate::ids::{Epoch, HomeId};
 use crate::multi_region::registration::{Registration, Vote};
 use crate::multi_region::vote_table::{CastVote, RegistrationCommand};
