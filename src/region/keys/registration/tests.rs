@@ -1,4 +1,4 @@
-use crate::ids::{Epoch, HomeId};
+use crate::ids::Epoch;
 use crate::multi_region::registration::{Registration, Vote};
 use crate::multi_region::vote_table::{CastVote, RegistrationCommand};
 use crate::region::fixture::{Fixture, key, test_deadline};
@@ -12,18 +12,20 @@ async fn a_late_vote_does_not_stand_for_a_revoked_registration() {
     let mut slow = node.region.keys().lead_key_call(&key, test_deadline()).await.unwrap();
     let other = node.region.keys().lead_key_call(&key, test_deadline()).await.unwrap();
     let voter = other.voter().unwrap();
-    let cast = |home: &HomeId, epoch, number, is_revocable| {
-        let vote =
-            Vote { registration: Registration { home: home.clone(), epoch, number }, first: number, is_revocable };
-        voter.propose(RegistrationCommand::Vote(CastVote { key: key.clone(), vote, expected: Vec::new(), read_at: 0 }))
+    let vote = |epoch, number, is_revocable| {
+        let registration = Registration { home: other.home.clone(), epoch, number };
+        Vote { registration, first: number, is_revocable }
+    };
+    let cast = |vote, expected| {
+        voter.propose(RegistrationCommand::Vote(CastVote { key: key.clone(), vote, expected, read_at: 0 }))
     };
     let epoch = other.scope.epoch();
     assert!(epoch > Epoch::FIRST);
     // The fixture has no voters, so a registration fails after its own vote.
     let (second, revoking, _first) = tokio::join!(
         biased;
-        cast(&other.home, epoch, 2, true),
-        cast(&other.home, Epoch::FIRST, 9, false),
+        cast(vote(epoch, 2, true), Vec::new()),
+        cast(vote(Epoch::FIRST, 9, false), vec![vote(epoch, 2, true)]),
         slow.register(&key, test_deadline()),
     );
     assert_eq!([second, revoking], [Ok(true), Ok(true)]);
