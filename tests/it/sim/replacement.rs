@@ -89,7 +89,8 @@ impl Replacement {
         });
         self.beside_a_cut(&self.remaining(), remove).await?;
         self.retry(&mut keys).await.context("the lost region is removed")?;
-        let to = self.remaining()[self.random.random_range(0..3)];
+        let index: usize = self.random.random_range(0..3);
+        let to = self.remaining().get(index).copied().context("three regions remain")?;
         insist("the home is moved", async || self.regions.move_home(at, old, to).await).await?;
         self.retry(&mut keys).await.with_context(|| format!("its home is moved to node {to}"))?;
         Ok(FaultCounts { given_up: 1, ..FaultCounts::default() })
