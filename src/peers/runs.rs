@@ -129,10 +129,13 @@ impl RunTracker {
     /// If one of the two is outdated. If it is this node, it refuses its directory.
     pub fn meet(&self, node_id: u64, disk: &str, theirs: &Introduction) -> Result<(), RunMismatch> {
         let mut state = self.state();
+        let known_run = theirs.seen.map_or(0, |mark| mark.number);
+        if let Some(introduced) = state.introduced.get_mut(disk) {
+            *introduced = known_run.min(*introduced);
+        }
         let seen = state.nodes.get(disk).and_then(|node| node.seen);
-        // The peer comes first, so that an outdated node stops no other. Its last run has no known end: messages of one
-        // run overtake each other.
-        if seen.is_some_and(|seen| lacks(&theirs.runs, u64::MAX, seen)) {
+        // The peer comes first, so that an outdated node stops no other.
+        if seen.is_some_and(|seen| !continues(&theirs.runs, seen)) {
             return Err(if theirs.refused { RunMismatch::PeerRefused } else { RunMismatch::PeerOutdated });
         }
         if let Some(mark) = theirs.seen.filter(|mark| lacks(&state.runs, self.log_end.get(), *mark)) {
@@ -152,7 +155,7 @@ impl RunTracker {
         if let Some(node) = state.nodes.get_mut(disk) {
             let marks = seen.into_iter().chain(last_mark(&theirs.runs, theirs.log_end));
             node.seen = marks.max_by_key(|mark| (mark.number, mark.log_end));
-            state.introduced.insert(disk.to_owned(), theirs.seen.map_or(0, |mark| mark.number));
+            state.introduced.insert(disk.to_owned(), known_run);
         }
         Ok(())
     }
@@ -284,6 +287,13 @@ impl From<KnownNode> for Node {
 
 fn last_mark(runs: &[Run], log_end: u64) -> Option<RunMark> {
     runs.last().map(|run| RunMark { number: run.number, id: run.id, log_end })
+}
+
+/// Whether the runs in an introduction continue from a mark. A sender that has omitted the run of the mark sends it once it
+/// has seen the mark. The last run has no known end, because the messages of one run overtake each other.
+fn continues(runs: &[Run], mark: RunMark) -> bool {
+    let is_omitted = runs.len() < limits::MAX_RUNS && runs.first().is_some_and(|first| first.number > mark.number);
+    !is_omitted && !lacks(runs, u64::MAX, mark)
 }
 
 /// Whether a directory with these runs and this end of its log has never been at `mark`. `false` if the mark is older

@@ -117,6 +117,17 @@ fn a_clone_of_the_whole_cluster_stops_no_original() {
 }
 
 #[test]
+fn a_peer_that_has_lost_a_mark_in_a_crash_gets_the_earlier_runs_again() {
+    let peer = founder("b");
+    let node = founder("a");
+    call(&node, &peer).unwrap();
+    let restarted = start_copy(&peer, 2);
+    let node = start_copy(&node, 2);
+    call(&node, &peer).and(call(&peer, &node)).unwrap();
+    assert_eq!(call(&restarted, &node).and(call(&node, &restarted)), Ok(()));
+}
+
+#[test]
 fn runs_are_bounded_and_sent_once() {
     let peer = founder("b");
     let node = founder("a");
