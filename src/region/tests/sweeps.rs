@@ -90,6 +90,10 @@ async fn a_sweep_finds_what_may_go_behind_what_has_to_stay() {
     // Home `eu` has an unsettled epoch, and an opaque key may belong to it. The last key is of another home.
     let settled = [(eu().home(), Epoch(2))];
     wait_past_expiry(partition).await;
-    maintenance::sweep(partition, &settled, partition.group.state().log_time.unix_ms(), &Semaphore::new(1)).await;
+    // The node's own maintenance resets the position of sweeps once. That can end a pass early, and the next continues.
+    let deadline = test_deadline();
+    while record_count(partition) > 3 * SWEEP && clock::monotonic() < deadline {
+        maintenance::sweep(partition, &settled, partition.group.state().log_time.unix_ms(), &Semaphore::new(1)).await;
+    }
     assert_eq!(record_count(partition), 3 * SWEEP);
 }
