@@ -114,7 +114,7 @@ impl<'a> ReserveRun<'a> {
                 Step::Read(mut served) => {
                     let found = match self.call.wait.is_zero() {
                         true => self.read(&served).await,
-                        false => self.read_or_wait(&mut served).await,
+                        false => Box::pin(self.read_or_wait(&mut served)).await,
                     };
                     self.conclude(served, found).await?
                 }
@@ -194,7 +194,7 @@ impl<'a> ReserveRun<'a> {
         match preview {
             Some(reply) if is_final || self.confirmed.is_some() => {
                 let led_at = self.confirmed.unwrap_or_else(clock::monotonic);
-                self.respond(served, reply, &tokens, led_at).await
+                Box::pin(self.respond(served, reply, &tokens, led_at)).await
             }
             Some(_) => Box::pin(self.confirm(served)).await,
             None if call.only_compares && !is_bound => Err(Failure::OtherMethod(FingerprintMethod::OPAQUE)),
