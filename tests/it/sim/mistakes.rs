@@ -57,7 +57,7 @@ impl Plan {
         let nodes = (1..).zip(setting.regions.clone()).filter(|(node, _)| setting.witness != Some(*node));
         let (victim, region) = *nodes.collect::<Vec<_>>().choose(&mut random).context("no nodes")?;
         let is_alone = setting.regions.iter().filter(|other| **other == region).count() == 1;
-        let mistake = match MISTAKES[usize::try_from(setting.seed)? % MISTAKES.len()] {
+        let mistake = match *MISTAKES.get(usize::try_from(setting.seed)? % MISTAKES.len()).context("no mistakes")? {
             // The only node of a region accepts completions by itself, and they are lost with the copy. `outdated_data`
             // has that case.
             Mistake::RevertUnseen if is_alone => Mistake::Revert,
