@@ -198,6 +198,8 @@ pub(super) async fn wait_for_membership(cluster: Arc<Cluster>, founders: Vec<Fou
     while !cluster.is_created() {
         tokio::time::sleep(QUERY_PERIOD).await;
         match query_founders(cluster.peers(), &founders).await {
+            // Founders may be replaced as soon as the region exists.
+            _ if cluster.is_created() => break,
             Err(error) => return Some(error.to_string()),
             Ok(answers) => match decide(cluster.peers().me(), &founders, &answers) {
                 BootstrapStep::Refuse(why) => return Some(why),
