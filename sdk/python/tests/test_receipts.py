@@ -171,6 +171,18 @@ def test_work_that_ends_its_transaction_is_not_repeated(shop: Shop, pair: Pair, 
     assert other.call("recover")[held] == "released"
 
 
+@pytest.mark.parametrize("do", ["run", "async"])
+def test_work_writes_nothing_after_its_rollback(shop: Shop, pair: Pair, do: str) -> None:
+    key = new_name()
+    # The lost session stands for a crash: it leaves no chance to seal the row.
+    write = f"""INSERT INTO orders (tenant, key) VALUES ('{shop.tenant}', '{key}'); COMMIT;
+        SELECT pg_terminate_backend(pg_backend_pid())"""
+    result = pair[0].call(do, key=key, sql="ROLLBACK", next_sql=write)
+    assert shop.orders(key) == []
+    assert "ended its transaction" in result["error"]
+    assert "order" in pair[0].call(do, key=new_name(), sql="SAVEPOINT s; ROLLBACK TO s", next_sql="SELECT 1")
+
+
 def test_the_work_has_its_own_settings(pair: Pair) -> None:
     settings = "(current_setting('lock_timeout'), current_setting('transaction_isolation'))"
     sql = f"SELECT 1 / ({settings} = ('0', 'serializable'))::int"

@@ -158,7 +158,32 @@ def test_work_that_commits_its_session_is_not_repeated(alchemy: Orm, rolls_back:
 
     for _ in range(2):
         alchemy.crash_after(effect)
-    assert alchemy.count() == 1
+    assert alchemy.count() == (0 if rolls_back else 1)
+
+
+def test_work_writes_nothing_after_a_statement_that_rolls_back(orm: Orm) -> None:
+    def send(statement: str) -> None:
+        if isinstance(orm.db, Session):
+            orm.db.flush()
+            orm.db.execute(sqlalchemy.text(statement))
+        else:
+            orm.db.cursor().execute(statement)
+
+    def work() -> Envelope:
+        send("ROLLBACK")
+        response = orm.work()
+        send("COMMIT")
+        return response
+
+    def effect(execution: Execution) -> None:
+        with pytest.raises(RuntimeError, match="ended its transaction"):
+            transact(orm.db, execution, work)
+
+    orm.crash_after(effect)
+    with pytest.raises(RuntimeError, match="ended its transaction"):
+        orm.run(orm.order)
+    assert orm.count() == 0
+    assert (orm.order(None).status, orm.count()) == (201, 1)
 
 
 def test_a_failed_flush_leaves_the_key_to_its_retry(alchemy: Orm) -> None:

@@ -1,6 +1,7 @@
 // The transactions in which receipts are written: those of pg, Drizzle and Prisma. None of them is imported.
 
-import type { Pool, PoolClient, QueryResultRow } from "pg";
+import type { Connection, Pool, PoolClient, QueryResultRow } from "pg";
+import { type Guard, guardOfPool, guardOfPrisma, refuseWrite, withGuard } from "./receipt-guard.js";
 
 /** Each level, with its name in Prisma. */
 export const ISOLATION_LEVELS = {
@@ -32,10 +33,20 @@ interface PrismaQueries {
 
 type Query = (statement: string, values: unknown[]) => Promise<QueryResultRow[]>;
 
+/** Learns what the work does, while it runs. */
+export interface Observer {
+  onUse(): void;
+  /** The work has ended the transaction, and its connection is closed. */
+  onEnd(): void;
+  /** For a plain pool. With an ORM such a write is refused. */
+  onWriteBeside(): undefined;
+}
+
 export interface Transaction {
   query: Query;
-  /** Calls `work` with the handle of the transaction, and reports whether it has used that. */
-  lend<T>(work: (handle: never) => Promise<T>): Promise<{ result: T; isUsed: boolean }>;
+  handle: unknown;
+  /** Calls `work` with the handle, and guards against writes outside the transaction. */
+  lend<T>(work: (handle: never) => Promise<T>, observer: Observer): Promise<T>;
 }
 
 export interface Database {
@@ -49,11 +60,16 @@ export async function withDatabase<Handle, T>(
   client: DatabaseClient<Handle>,
   use: (db: Database) => Promise<T>,
 ): Promise<T> {
-  if (isPool(client)) return withConnection(client, (connection) => use(ofConnection(connection)));
-  const { $client, $connect } = (client ?? {}) as { $client?: unknown; $connect?: unknown };
-  if (isPool($client)) return use(ofDrizzle(client as Drizzle<Handle>, $client));
-  if ($connect) return use(ofPrisma(client as Prisma<Handle>));
-  throw new TypeError("receipts take their own connection: pass a pg.Pool, Drizzle on such a pool, or a PrismaClient");
+  // A job within the work of another has a receipt of its own.
+  return withGuard(undefined, async () => {
+    if (isPool(client)) return withConnection(client, (connection) => use(ofConnection(client, connection)));
+    const { $client, $connect } = (client ?? {}) as { $client?: unknown; $connect?: unknown };
+    if (isPool($client)) return use(ofDrizzle(client as Drizzle<Handle>, $client));
+    if ($connect) return use(ofPrisma(client as Prisma<Handle>));
+    throw new TypeError(
+      "receipts take their own connection: pass a pg.Pool, Drizzle on such a pool, or a PrismaClient",
+    );
+  });
 }
 
 /** The code of PostgreSQL in an error of pg or of Prisma. */
@@ -67,10 +83,11 @@ function isPool(value: unknown): value is Pool {
   return typeof (value as Pool | undefined)?.totalCount === "number";
 }
 
-function ofConnection(connection: PoolClient): Database {
+function ofConnection(pool: Pool, connection: PoolClient): Database {
+  const tx = onConnection(connection, connection, (observer) => guardOfPool(pool, connection, observer.onWriteBeside));
   return {
     query: queryOf(connection),
-    transaction: (options, body) => transaction(connection, options, () => body(onConnection(connection, connection))),
+    transaction: (options, body) => transaction(connection, options, () => body(tx)),
   };
 }
 
@@ -82,7 +99,7 @@ function ofDrizzle<Handle>(db: Drizzle<Handle>, pool: Pool): Database {
         const connection = (tx as { session: { client: PoolClient } }).session.client;
         // The listener stays, because Drizzle uses the connection after this function has returned.
         connection.off("error", ignoreError).on("error", ignoreError);
-        return body(onConnection(connection, tx));
+        return body(onConnection(connection, tx, () => guardOfPool(pool, connection, refuseWrite)));
       };
       return db.transaction(run, isolation && { isolationLevel: isolation }) as Promise<T>;
     },
@@ -102,30 +119,40 @@ function ofPrisma<Handle>(prisma: Prisma<Handle>): Database {
 function onPrisma(tx: PrismaQueries): Transaction {
   return {
     query: async (statement, values) => (await tx.$queryRawUnsafe(statement, ...values)) as QueryResultRow[],
-    async lend(work) {
-      let isUsed = false;
+    handle: tx,
+    async lend(work, observer) {
       const get = (target: object, name: string | symbol) => {
-        isUsed = true;
+        observer.onUse();
         return Reflect.get(target, name);
       };
-      const result = await work(new Proxy(tx, { get }) as never);
-      return { result, isUsed };
+      return withGuard(await guardOfPrisma(tx), () => work(new Proxy(tx, { get }) as never));
     },
   };
 }
 
-function onConnection(connection: PoolClient, handle: unknown): Transaction {
+function onConnection(connection: PoolClient, handle: unknown, guardOf: (observer: Observer) => Guard): Transaction {
+  // The native binding of pg has none.
+  const messages: Connection | undefined = connection.connection;
   return {
     query: queryOf(connection),
-    async lend(work) {
-      let isUsed = false;
-      const note = () => {
-        isUsed = true;
+    handle,
+    async lend(work, observer) {
+      // After a rollback no row shows that the work has begun, so a crash would hide whatever it writes next.
+      const closeIfIdle = ({ status }: { status: string }) => {
+        if (status !== "I") return;
+        observer.onEnd();
+        connection.end().catch(ignoreError);
       };
+      // It precedes the listener of pg, which sends the next statement.
+      messages?.prependListener("readyForQuery", closeIfIdle);
       // pg emits it when its statements have ended.
-      connection.on("drain", note);
-      const result = await work(handle as never).finally(() => connection.off("drain", note));
-      return { result, isUsed };
+      connection.on("drain", observer.onUse);
+      try {
+        return await withGuard(guardOf(observer), () => work(handle as never));
+      } finally {
+        connection.off("drain", observer.onUse);
+        messages?.off("readyForQuery", closeIfIdle);
+      }
     },
   };
 }

@@ -18,6 +18,7 @@ import {
   type Database,
   type DatabaseClient,
   ISOLATION_LEVELS,
+  type Observer,
   sqlStateOf,
   type Transaction,
   type TransactOptions,
@@ -35,6 +36,8 @@ const SERIALIZATION_FAILURE = "40001";
 const ENDED =
   "the work ended its transaction or set application_name, so it may have written without a receipt: " +
   "leave both to transact, and resolve the key as docs/guides/receipts.md says";
+const UNUSED = "the work did not use its transaction: what it writes elsewhere has no receipt, and may be repeated";
+const BESIDE = "the work writes beside its transaction: that has no receipt, and may be repeated";
 
 /** A later attempt has taken over, or the lease has expired. The work was not called. */
 export class FencedError extends Error {
@@ -65,52 +68,8 @@ export async function transact<Handle = PoolClient>(
     throw new TypeError(`isolation is ${options.isolation}: write one of ${Object.keys(ISOLATION_LEVELS).join(", ")}`);
   }
   const respond = async (db: Handle) => toEnvelope((await work(db)) ?? {});
-  if (!execution)
-    return withDatabase(database, async (db) => (await db.transaction(options, (tx) => tx.lend(respond))).result);
-  const row = table.rowOf(execution);
-  let hasEnded = false;
-  const execute = async (tx: Transaction) => {
-    // This stops an attempt that was paused for so long that its fence is pruned.
-    if (execution.remainingMs === 0) throw new FencedError();
-    try {
-      const { result: response, isUsed } = await tx.lend(respond);
-      if (!isUsed && response.status < 400)
-        execution.log(
-          "the work did not use its transaction: what it writes elsewhere has no receipt, and may be repeated",
-          { endpoint: row.endpoint },
-        );
-      const kept = decodeEnvelope(response);
-      if ("code" in kept) throw new TypeError("the work must return a response with valid headers");
-      const values = [...row.values, row.label, kept.status, JSON.stringify(kept.headers), kept.body];
-      if ((await tx.query(table.WRITE, values)).length > 0) return response;
-    } catch (cause) {
-      // A transaction that is aborted or disconnected cannot commit.
-      hasEnded = await tx.query(table.HAS_ENDED, [row.label]).then(
-        (rows) => rows.length > 0,
-        () => false,
-      );
-      throw hasEnded ? new Error(ENDED, { cause }) : cause;
-    }
-    hasEnded = true;
-    throw new Error(ENDED);
-  };
-  try {
-    const response = await withDatabase(database, async (db) => {
-      const receipt = execution.possibleDuplicate ? await fence(db, row) : undefined;
-      return receipt ?? withLock(db, row, table.ENTER, options, execute);
-    });
-    if (execution.chosen?.disposition === "lapses") execution.chosen = undefined;
-    return response;
-  } catch (error) {
-    // The store accepts the response of an outdated attempt too. An error page must not displace the receipt.
-    if (hasEnded || execution.chosen?.disposition !== "released") execution.setDisposition("lapses", execution.chosen);
-    if (hasEnded) {
-      await withDatabase(database, (db) => db.query(table.SEAL, row.values)).catch((failure) => {
-        execution.log("the row of work that ended its transaction may not be sealed", { error: failure });
-      });
-    }
-    throw error;
-  }
+  if (!execution) return withDatabase(database, (db) => db.transaction(options, (tx) => respond(tx.handle as Handle)));
+  return withReceipt(database, execution, respond, options);
 }
 
 /** {@link transact} for the effect of `Client.run`: the work returns a JSON value. */
@@ -229,6 +188,69 @@ export class ReceiptWorker {
     const verdict = { verdict: "not_executed", actor: this.#name, reason: "fenced, and there is no receipt" };
     const request = () => ({ path: "/v1/resolve", body: { ...route, fencing, ...verdict } });
     return (await this.#caller.call({ route, request })).message.outcome === "resolved" ? "released" : "skipped";
+  }
+}
+
+async function withReceipt<Handle>(
+  database: DatabaseClient<Handle>,
+  execution: Execution,
+  respond: (db: Handle) => Promise<Envelope>,
+  options: TransactOptions,
+): Promise<Envelope> {
+  const row = table.rowOf(execution);
+  let hasEnded = false;
+  let isUsed = false;
+  let hasWrittenBeside = false;
+  const observer: Observer = {
+    onUse() {
+      isUsed = true;
+    },
+    onEnd() {
+      hasEnded = true;
+    },
+    onWriteBeside() {
+      if (!hasWrittenBeside) execution.log(BESIDE, { endpoint: row.endpoint });
+      hasWrittenBeside = true;
+    },
+  };
+  const execute = async (tx: Transaction) => {
+    // This stops an attempt that was paused for so long that its fence is pruned.
+    if (execution.remainingMs === 0) throw new FencedError();
+    try {
+      const response = await tx.lend(respond, observer);
+      if (!isUsed && response.status < 400) execution.log(UNUSED, { endpoint: row.endpoint });
+      const kept = decodeEnvelope(response);
+      if ("code" in kept) throw new TypeError("the work must return a response with valid headers");
+      const values = [...row.values, row.label, kept.status, JSON.stringify(kept.headers), kept.body];
+      if ((await tx.query(table.WRITE, values)).length > 0) return response;
+    } catch (cause) {
+      // A transaction that is aborted or disconnected cannot commit.
+      hasEnded ||= await tx.query(table.HAS_ENDED, [row.label]).then(
+        (rows) => rows.length > 0,
+        () => false,
+      );
+      throw cause;
+    }
+    hasEnded = true;
+    throw new Error("the receipt was not written");
+  };
+  try {
+    const response = await withDatabase(database, async (db) => {
+      const receipt = execution.possibleDuplicate ? await fence(db, row) : undefined;
+      return receipt ?? withLock(db, row, table.ENTER, options, execute);
+    });
+    if (execution.chosen?.disposition === "lapses") execution.chosen = undefined;
+    return response;
+  } catch (error) {
+    // The store accepts the response of an outdated attempt too. An error page must not displace the receipt.
+    if (hasEnded || execution.chosen?.disposition !== "released") execution.setDisposition("lapses", execution.chosen);
+    if (hasEnded) {
+      await withDatabase(database, (db) => db.query(table.SEAL, row.values)).catch((failure) => {
+        execution.log("the row of work that ended its transaction may not be sealed", { error: failure });
+      });
+      throw new Error(ENDED, { cause: error });
+    }
+    throw error;
   }
 }
 

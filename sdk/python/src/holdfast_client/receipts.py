@@ -276,16 +276,22 @@ async def _with_receipt(session: _Session, execution: Execution, work: Callable[
     row = Row(execution)
     has_ended = False
 
+    def refuse() -> None:
+        nonlocal has_ended
+        has_ended = True
+        raise RuntimeError(_ENDED)
+
     async def execute() -> Envelope:
         nonlocal has_ended
         # This stops an attempt that was paused for so long that its fence is pruned.
         if execution.remaining() == 0:
             raise FencedError
         try:
-            response = await work()
+            with session.database.guard(refuse):
+                response = await work()
             kept = _storable(response)
         except BaseException:
-            has_ended = await session.has_ended(row)
+            has_ended = has_ended or await session.has_ended(row)
             raise
         values = (*row.values, row.label, kept.status, json.dumps(kept.headers), kept.body)
         has_ended = not await session.query(table.WRITE, *values)

@@ -39,6 +39,7 @@ const pool = new pg.Pool({ connectionString, Client: Connection }).on("error", c
 async function work(db) {
   const { rows } = await db.query(ORDER, [tenant, command.key, command.item]);
   if (command.sql) await db.query(command.sql);
+  if (command.next_sql) await db.query(command.next_sql);
   return { order: rows[0].id };
 }
 

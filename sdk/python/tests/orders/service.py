@@ -62,8 +62,9 @@ def order() -> Envelope:
 
         def work() -> Envelope:
             [(number,)] = db.execute(ORDER, command).fetchall()
-            if "sql" in command:
-                db.execute(command["sql"])
+            for name in ("sql", "next_sql"):
+                if name in command:
+                    db.execute(command[name])
             response = Envelope.json(200, {"order": number})
             body = response.body + b" " * command.get("padding", 0)
             return Envelope(200, body, [*response.headers, ("set-cookie", "secret")])
@@ -79,6 +80,9 @@ async def order_async() -> Envelope:
 
         async def work() -> Envelope:
             [(number,)] = await (await db.execute(ORDER, command)).fetchall()
+            for name in ("sql", "next_sql"):
+                if name in command:
+                    await db.execute(command[name])
             return Envelope.json(200, {"order": number})
 
         return await atransact(db, current_execution(), work)

@@ -2,6 +2,7 @@
 // addresses of a store that holds lapsed keys, and of a database.
 
 import assert from "node:assert/strict";
+import { AsyncResource } from "node:async_hooks";
 import { after, test } from "node:test";
 import { PrismaPg } from "@prisma/adapter-pg";
 import { drizzle } from "drizzle-orm/node-postgres";
@@ -97,12 +98,75 @@ test("Drizzle's transaction on a bare connection holds the key", async () => {
   assert.equal(await recover(execution), "failed");
 });
 
-test("work that bypasses its transaction is logged", async () => {
+test("work that never uses its transaction is logged", async () => {
   for (const database of [pool, prisma, db]) {
     logged.length = 0;
-    await run(newKey(), (execution) => transactJson<unknown, unknown>(database, execution, () => prisma.order.create({ data: { key: "bypass" } })));
+    await run(newKey(), (execution) => transactJson<unknown, unknown>(database, execution, () => prisma.order.count()));
     assert.match(logged.join(), /did not use its transaction/);
   }
+});
+
+const extended = prisma.$extends({ query: { $allOperations: ({ args, query }) => query(args) } });
+const writesBeside: Record<string, [Order, (key: string) => unknown]> = {
+  "a model of Prisma": [withPrisma, (key) => prisma.order.create({ data: { key } })],
+  "an extension of Prisma": [withPrisma, (key) => extended.order.createMany({ data: [{ key }] })],
+  "a raw query of Prisma": [withPrisma, (key) => prisma.$queryRaw`WITH new AS (INSERT INTO orders (key) VALUES (${key})) SELECT 1`],
+  "a batch of Prisma": [withPrisma, (key) => prisma.$transaction([prisma.order.count(), prisma.order.create({ data: { key } })])],
+  "another transaction of Prisma": [withPrisma, (key) => prisma.$transaction((other) => other.order.create({ data: { key } }))],
+  Drizzle: [withDrizzle, (key) => db.insert(orders).values({ key })],
+  "another transaction of Drizzle": [withDrizzle, (key) => db.transaction((other) => other.insert(orders).values({ key }))],
+};
+for (const [name, [order, write]] of Object.entries(writesBeside)) {
+  test(`a write beside the transaction is refused: ${name}`, async () => {
+    const isRefusal = (error: Error) => /beside its transaction/.test(`${error} ${error.cause}`);
+    const execution = await abandoned((execution) => assert.rejects(order(execution, () => write(execution.key)), isRefusal));
+    assert.deepEqual([await recover(execution), await idsOf(execution.key)], ["released", []]);
+  });
+
+  test(`reads, other requests and later writes pass: ${name}`, async () => {
+    const key = newKey();
+    const otherRequest = AsyncResource.bind(async () => await write(key));
+    let later = crash as () => Promise<unknown>;
+    await run(key, (execution) =>
+      order(execution, async () => {
+        await Promise.all([idsOf(key), db.select().from(orders).for("update"), otherRequest()]);
+        later = AsyncResource.bind(async () => await write(key));
+      }),
+    );
+    await later();
+    assert.equal((await idsOf(key)).length, 3);
+  });
+}
+
+test("an extended client of Prisma writes in a nested transaction", async () => {
+  const key = newKey();
+  const { value } = await run(key, (execution) =>
+    transactJson(extended, execution, (tx) => tx.$transaction(async (nested) => (await nested.order.create({ data: { key } })).id)),
+  );
+  assert.deepEqual([value], await idsOf(key));
+});
+
+test("a write of Prisma beside the transaction of its pool is logged", async () => {
+  logged.length = 0;
+  const key = newKey();
+  await run(key, (execution) =>
+    transactJson(pool, execution, async (connection) => {
+      await connection.query("SELECT 1");
+      await prisma.order.create({ data: { key } });
+    }),
+  );
+  assert.match(logged.join(), /beside its transaction/);
+  assert.equal((await idsOf(key)).length, 1);
+});
+
+test("work writes nothing after a statement that rolls back", async () => {
+  const key = newKey();
+  const inPrisma = (execution: Execution) =>
+    transactJson(prisma, execution, (tx) => tx.$executeRaw`ROLLBACK`.then(() => tx.order.create({ data: { key } })));
+  const inDrizzle = (execution: Execution) =>
+    transactJson(db, execution, (tx) => tx.execute("ROLLBACK").then(() => tx.insert(orders).values({ key }).returning()));
+  for (const effect of [inPrisma, inDrizzle]) await assert.rejects(run(newKey(), effect), /its transaction/);
+  assert.deepEqual(await idsOf(key), []);
 });
 
 test("a transaction that is already open is refused", async () => {

@@ -5,7 +5,8 @@ from __future__ import annotations
 import abc
 import functools
 import re
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Generator, Sequence
+from contextlib import AbstractContextManager, contextmanager
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from psycopg import AsyncConnection, AsyncRawCursor, Connection, RawCursor
@@ -33,6 +34,13 @@ class Database(abc.ABC):
     @abc.abstractmethod
     async def transaction(self, body: Callable[[], Awaitable[T]]) -> T:
         """Keeps what `body` writes if it returns, and undoes it if it raises."""
+
+    @abc.abstractmethod
+    def guard(self, refuse: Callable[[], None]) -> AbstractContextManager[None]:
+        """Within it, `refuse` is called before each statement once the current transaction has ended.
+
+        After a rollback no row shows that the work has begun, so a crash would hide whatever it writes next.
+        """
 
     def commit(self, on_commit: Callable[[], None]) -> None:
         """Calls `on_commit` once that is durable, which may be up to the caller."""
@@ -66,6 +74,33 @@ class Psycopg(Database):
             async with self._connection.transaction():
                 return await body()
         raise RuntimeError("the work raised psycopg.Rollback: return a response, or raise another exception")
+
+    def guard(self, refuse: Callable[[], None]) -> AbstractContextManager[None]:
+        return guard_connection(self._connection, refuse)
+
+
+@contextmanager
+def guard_connection(connection: Any, refuse: Callable[[], None]) -> Generator[None]:
+    """`Database.guard` for a connection of psycopg, which sends everything through its method `wait`."""
+    wait = connection.wait
+
+    def guarded_wait(*args: object, **options: object) -> object:
+        if is_idle(connection):
+            refuse()
+        return wait(*args, **options)
+
+    connection.wait = guarded_wait
+    try:
+        yield
+    finally:
+        del connection.wait
+        # The application had replaced it too.
+        if connection.wait != wait:
+            connection.wait = wait
+
+
+def is_idle(connection: Any) -> bool:
+    return connection.info.transaction_status == TransactionStatus.IDLE
 
 
 def with_names(statement: str, values: Sequence[object], form: str) -> tuple[str, dict[str, object]]:

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextlib import AbstractContextManager
 from typing import Any, TypeVar
 
 from django.db import connections, transaction
 
-from .database import Database, with_names
+from .database import Database, guard_connection, with_names
 
 T = TypeVar("T")
 
@@ -37,6 +38,9 @@ class Django(Database):
                 return await body()
         finally:
             setattr(self._connection, _IS_WORKING, False)
+
+    def guard(self, refuse: Callable[[], None]) -> AbstractContextManager[None]:
+        return guard_connection(self._connection.connection, refuse)
 
     def commit(self, on_commit: Callable[[], None]) -> None:
         self._connection.on_commit(on_commit)

@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Generator
 from typing import Any, TypeVar
 
-from sqlalchemy import event, text
+from sqlalchemy import Connection, event, text
 from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.orm import Session, SessionTransactionOrigin, scoped_session
 from sqlalchemy.util import await_only
 
-from .database import Database, with_names
+from .database import Database, is_idle, with_names
 
 T = TypeVar("T")
 
@@ -42,10 +42,40 @@ class SqlAlchemy(Database):
             if session.get_transaction() is not self._outer:
                 session.commit()
         except BaseException:
-            with contextlib.suppress(SQLAlchemyError):
+            try:
                 (savepoint if session.get_transaction() is self._outer else session).rollback()
+            except SQLAlchemyError:
+                # A statement has ended the transaction with its savepoint. The seal needs a session that works.
+                with contextlib.suppress(SQLAlchemyError):
+                    session.rollback()
             raise
         return result
+
+    @contextlib.contextmanager
+    def guard(self, refuse: Callable[[], None]) -> Generator[None]:
+        """A session that has rolled back returns its connection to the pool, and may take another."""
+        session = self._session
+        transaction = session.get_transaction()
+        own = session.connection()
+
+        def check(connection: Connection, *_: object) -> None:
+            if session.get_transaction() is not transaction:
+                refuse()
+            if connection is own and is_idle(own.connection.driver_connection):
+                refuse()
+
+        def listen(target: object, name: str, listener: Callable[..., None]) -> None:
+            if not event.contains(target, name, listener):
+                event.listen(target, name, listener)
+                listeners.callback(event.remove, target, name, listener)
+
+        def on_begin(_session: object, _transaction: object, connection: Connection) -> None:
+            listen(connection, "before_cursor_execute", check)
+
+        with contextlib.ExitStack() as listeners:
+            listen(own, "before_cursor_execute", check)
+            listen(session, "after_begin", on_begin)
+            yield
 
     def commit(self, on_commit: Callable[[], None]) -> None:
         session = self._session
