@@ -25,6 +25,15 @@ _PATIENCE_S = 30
 #: The same with a planted bug, where failures are expected.
 _PLANTED_PATIENCE_S = 7
 _MODIFIERS = ("as", "expect", "until", "client", "of")
+#: The states of a key after each ending, while a long lease would still last.
+_STATES = {
+    "stored": ["completed"],
+    "released": ["released"],
+    "failed": ["lapsed", "outcome_unknown"],
+    "lapses": ["held"],
+}
+#: Time in which a lease that was wrongly cut short would end.
+_LAPSE_S = 0.4
 
 
 class Case:
@@ -96,12 +105,15 @@ class Case:
                 self._effects.gates[argument].set()
             case "record":
                 await self._await_record(argument, step.get("of", self._id))
+            case "ending":
+                await asyncio.sleep(_LAPSE_S if argument == "lapses" else 0)
+                await self._await_record({"state": {"@one_of": _STATES[argument]}}, step.get("of", self._id))
             case "let_pass_ms":
                 await asyncio.sleep(argument / 1000)
             case "warm":
                 await self._warm(argument)
             case "seed":
-                await self._seed(argument)
+                await self._seed(argument, step.get("of", self._id))
             case "apply":
                 await self._bench.store.apply(argument)
             case "exits":
@@ -186,11 +198,11 @@ class Case:
 
         await self._poll(has_reached_all, lambda: f"only {len(warmed.pids)} processes execute requests")
 
-    async def _seed(self, written: Object) -> None:
+    async def _seed(self, written: Object, name: str) -> None:
         """Acts as an earlier attempt of another implementation, directly at the store."""
         known_members(written, ("fingerprint", "checkpoint", "then", "envelope"))
         request = build_request(self._fill(self._defaults), self._id)
-        key = {"tenant": self._tenant, "key": self._id}
+        key = {"tenant": self._tenant, "key": name}
         described = {"method": request.method, "path": request.target, "headers": wire.JSON}
         body = {"body_base64": base64.b64encode(request.body).decode()}
         compared = (
@@ -243,7 +255,12 @@ class Case:
                 digest = sha256(b"holdfast scope v1\0" + scope.encode())
                 return f"hf1.@{digest[:32]}."
             case ["signed", body]:
-                return f"sha256={hmac.digest(b'conformance', body.encode(), 'sha256').hex()}"
+                return self._variable(f"signed_with:conformance:{body}")
+            case ["signed_with", arguments]:
+                secret, body = arguments.encode().split(b":", 1)
+                return f"sha256={hmac.digest(secret, body, 'sha256').hex()}"
+            case ["executed_key"]:
+                return self._effects.reports[-1]["execution"]["key"]
             case ["child", step]:
                 return child_key(self._id, step)
             case ["sha256", effect]:

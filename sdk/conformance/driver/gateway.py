@@ -29,7 +29,10 @@ def settings(port: int, nodes: list[str], upstream_port: int, mounts: dict[str, 
         route |= {"endpoint_by_path": "endpoint" not in options}
         route |= {option: options[option] for option in _ROUTE_OPTIONS if option in options}
         route |= {option: f"{options[f'{option}_ms']}ms" for option in _ROUTE_DURATIONS if f"{option}_ms" in options}
-        if webhook := options.get("webhook"):
+        webhook = options.get("webhook", {})
+        if "receiver" in webhook:
+            route["webhook"] = webhook
+        elif webhook:
             file = folder / f"{name}-{port}.secret"
             file.write_text("\n".join(webhook["secrets"]))
             route["webhook"] = {"sender": webhook["sender"], "secret_file": str(file)}

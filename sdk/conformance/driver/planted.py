@@ -135,6 +135,15 @@ def _first_key_only(request: Request) -> None:
     request.set_header("idempotency-key", (request.header("idempotency-key") or "").split(",")[0])
 
 
+def _without_owner(name: str, call: Object) -> None:
+    if name == "reserve" and call["key"].startswith("child."):
+        call["key"] = secrets.token_hex(8)
+
+
+def _id_with_host(request: Request) -> None:
+    request.set_header("x-github-delivery", f"{request.header('x-github-delivery')}-{request.header('host')}")
+
+
 def _as_own_saga(name: str, reply: Object) -> None:
     for listed in reply.get("keys", []):
         listed["checkpoint_name"] = "saga:order"
@@ -295,4 +304,15 @@ BUGS: dict[str, Bug] = {
     "scope-missing": _header("falls back to a shared scope", "conformance-caller", lambda name: name or "anonymous"),
     "webhook": _call("keeps an id for the policy's retention", "complete", lambda call: call.pop("retention_ms", None)),
     "webhook-forged": _request("does not verify the body", body=b"[1]"),
+    "webhook-receivers": Bug("writes no owner record", call=_without_owner),
+    "webhook-one-receiver": Bug("gives each host name its own keys", request=_id_with_host),
+    "webhook-without-owner": _header("has other keys than version 0.3", "x-github-delivery", lambda sent: f"{sent}-2"),
+    "webhook-outcome": _stored("answers a handled event with 409", lambda stored: stored.update(status=409)),
+    "webhook-unverified": LOSES_THE_DUPLICATE_FLAG,
+    "endings-of-requests": _skipped("waits for the lease after an exception", "extend"),
+    "endings-of-webhooks": _skipped("waits for the lease after a 4xx", "extend"),
+    "endings-of-jobs": _forgets("releases the key of a job that has returned"),
+    "job-repeated": LOSES_THE_DUPLICATE_FLAG,
+    "endings-of-messages": _forgets("releases the key of a message that was handled"),
+    "message-repeated": LOSES_THE_DUPLICATE_FLAG,
 }

@@ -13,7 +13,10 @@ from .wire import Request
 
 _SCENARIO = ("rule", "says", "except", "each", "request", "handler", "saga", "steps", "effects", "incident")
 _REQUEST = ("method", "path", "key", "tenant", "headers", "body", "json", "chunked", "sent_bytes")
-_ANSWER = ("status", "headers", "body", "chunks", "break", "checkpoint", "throw", "fate")
+_ANSWER = ("status", "headers", "body", "chunks", "break", "checkpoint", "throw", "fate", "not_now")
+
+#: The table of endings, by its parts.
+ENDINGS: Object = json.loads((SUITE / "vectors" / "endings.json").read_text())
 
 
 @dataclass(frozen=True)
@@ -79,7 +82,7 @@ def build_request(written: Object, case: str) -> Request:
 def build_answer(written: Object, mark: str, path_of_gate: Callable[[str], str]) -> tuple[Object, bytes]:
     """Returns the answer to a handler, and the whole body that it sends. `mark` makes the body unique."""
     known_members(written, _ANSWER)
-    answer = {name: written[name] for name in ("break", "checkpoint", "throw", "fate") if name in written}
+    answer = {name: written[name] for name in ("break", "checkpoint", "throw", "fate", "not_now") if name in written}
     answer["status"] = written.get("status", 201)
     answer["headers"] = _header_lines({"content-type": "application/json", **written.get("headers", {})})
     if "chunks" not in written:
@@ -115,7 +118,9 @@ def _header_lines(headers: Object) -> list[tuple[str, str]]:
     return lines
 
 
-def _variants(each: list[Object] | dict[str, list[Any]]) -> list[Object]:
+def _variants(each: str | list[Object] | dict[str, list[Any]]) -> list[Object]:
+    if isinstance(each, str):
+        return ENDINGS[each]
     if isinstance(each, list):
         return each
     variants: list[Object] = [{}]
