@@ -18,7 +18,8 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse, Response, StreamingResponse
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from holdfast_client import AsyncClient, AsyncSaga, AsyncSteps, Envelope, Step, StoreError, current_execution
+from holdfast_client import AsyncClient, AsyncSaga, AsyncSteps, Envelope, Execution, Step, StoreError, current_execution
+from holdfast_client import Request as Payload
 from holdfast_client.asgi import IdempotencyMiddleware
 
 
@@ -57,6 +58,8 @@ class Service:
         app.add_route("/ready", lambda _: Response())
         app.add_route("/bare", self._bare, ["POST"])
         app.add_route("/recover", self._recover, ["POST"])
+        app.add_route("/run/{policy}", self._job, ["POST"])
+        app.add_route("/consume/{policy}", self._job, ["POST"])
         self._middleware: list[IdempotencyMiddleware] = []
         for name, mount in self._config["mounts"].items():
             app.mount(f"/{name}", self._mount(mount))
@@ -130,6 +133,27 @@ class Service:
             yield scripted.decoded(chunk, "base64")
         if script.get("break"):
             raise RuntimeError("the script breaks the body")
+
+    async def _job(self, request: Request) -> Response:
+        body = await request.body()
+        path = request.url.path
+        key = request.headers["idempotency-key"]
+        payload = Payload.json(body.decode())
+        options: Json = {"tenant": self._tenant(request.scope), "endpoint": f"POST {path}", "wait": 0}
+
+        async def work(execution: Execution) -> Envelope:
+            report = scripted.effect(request.headers.get("conformance-case"), "POST", path, body)
+            script = await self._ask("/effect", report)
+            execution.disposition = script.get("fate")
+            if script.get("not_now") == "inner":
+                await self._client.run(f"{key}-inner", payload, scripted.not_now, **options)
+            return scripted.job_result(script)
+
+        call = self._client.run if path.startswith("/run/") else self._client.consume
+        try:
+            return JSONResponse({"done": scripted.is_done(await call(key, payload, work, **options))})
+        except Exception:
+            return JSONResponse({"done": False})
 
     async def _run_saga(self, request: Request) -> Response:
         response = await self._saga.run(await request.json())

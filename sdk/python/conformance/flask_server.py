@@ -59,9 +59,13 @@ def mounted(service: Service, mount: Json) -> flask.Flask:
 
 
 def serve(target: str, config: Json) -> None:
+    def job(**_route: str) -> Json:
+        return service.job(flask.request.environ, flask.request.get_data())
+
     service, app = Service(config), flask.Flask(target)
     app.get("/ready", endpoint="ready")(lambda: "")
     app.post("/bare")(bare)
     app.post("/recover")(lambda: service.recover(service.tenant(flask.request.environ)))
+    app.post("/<any(run, consume):kind>/<policy>")(job)
     mounts = {f"/{name}": mounted(service, mount) for name, mount in config["mounts"].items()}
     service.serve(DispatcherMiddleware(app, dict(mounts)))

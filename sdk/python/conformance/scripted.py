@@ -4,18 +4,21 @@ import base64
 import hashlib
 import os
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import Any, NoReturn
 
 from holdfast_client import (
     BodyKey,
     Checkpoint,
+    Decision,
     Envelope,
     HeaderKey,
     NotNow,
     Options,
     Refused,
+    Result,
     Rules,
     Step,
+    UnverifiedWebhook,
     Webhook,
     current_execution,
 )
@@ -57,8 +60,8 @@ def options(mount: Json, header: Callable[[Any, str], str | None]) -> Options:
     chosen = Options(rules=rules, **{name: given[name] for name in _OPTIONS if name in given})
     if key := mount.get("key"):
         chosen["key"] = HeaderKey(**key) if "header" in key else BodyKey(**key)
-    if "webhook" in mount:
-        chosen["webhook"] = Webhook(**mount["webhook"])
+    if webhook := mount.get("webhook"):
+        chosen["webhook"] = Webhook(**webhook) if "sender" in webhook else UnverifiedWebhook(**webhook)
     if "scope_header" in mount:
         chosen["scope"] = lambda request: header(request, mount["scope_header"])
     return chosen
@@ -94,6 +97,22 @@ def decide(script: Json) -> None:
         raise RuntimeError("the script raises")
     if execution := current_execution():
         execution.disposition = script.get("fate")
+
+
+def not_now(_execution: object) -> NoReturn:
+    raise NotNow
+
+
+def job_result(script: Json) -> Envelope:
+    if script.get("not_now") == "own":
+        raise NotNow
+    if script.get("throw"):
+        raise RuntimeError("the script raises")
+    return Envelope(204)
+
+
+def is_done(result: Result | Decision) -> bool:
+    return result.action == "acknowledge" if isinstance(result, Decision) else result.status in ("executed", "replayed")
 
 
 def decoded(fields: Mapping[str, str], name: str) -> bytes:

@@ -13,7 +13,7 @@ import scripted
 from gunicorn.app.base import BaseApplication  # pyright: ignore[reportMissingTypeStubs]
 from scripted import Json
 
-from holdfast_client import Client, Envelope, Saga, Step, Steps, StoreError, current_execution
+from holdfast_client import Client, Envelope, Execution, Request, Saga, Step, Steps, StoreError, current_execution
 
 
 class Service:
@@ -37,6 +37,26 @@ class Service:
             execution.checkpoint(checkpoint)
         scripted.decide(script)
         return script, self._chunks(script) if "chunks" in script else scripted.decoded(script, "body_base64")
+
+    def job(self, environ: Json, body: bytes) -> Json:
+        path: str = environ["RAW_URI"]
+        key: str = environ["HTTP_IDEMPOTENCY_KEY"]
+        payload = Request.json(body.decode())
+        options: Json = {"tenant": self.tenant(environ), "endpoint": f"POST {path}", "wait": 0}
+
+        def work(execution: Execution) -> Envelope:
+            report = scripted.effect(environ.get("HTTP_CONFORMANCE_CASE"), "POST", path, body)
+            script = json.loads(self._ask("/effect", report))
+            execution.disposition = script.get("fate")
+            if script.get("not_now") == "inner":
+                self.client.run(f"{key}-inner", payload, scripted.not_now, **options)
+            return scripted.job_result(script)
+
+        call = self.client.run if path.startswith("/run/") else self.client.consume
+        try:
+            return {"done": scripted.is_done(call(key, payload, work, **options))}
+        except Exception:
+            return {"done": False}
 
     def recover(self, tenant: str | None) -> Json:
         return {found.key: found.status for found in self.client.recover([self.saga], "conformance", tenant=tenant)}

@@ -204,3 +204,24 @@ def test_a_chain_does_not_get_none_for_a_large_result(app: Any, base: Any) -> No
             result_of((first.s(7) | second.s()).delay())
         assert result_of((first.s(7) | second.si("own")).delay()) == 3
         assert result_of(first.delay(7)) is None
+
+
+def test_a_duplicate_in_another_queue_is_reported(app: Any, base: Any, caplog: pytest.LogCaptureFixture) -> None:
+    billing = new_name()
+    mail = new_name()
+    app.conf.task_queues = {billing: {"routing_key": billing}, mail: {"routing_key": mail}}
+
+    @app.task(base=base, shared=False)
+    def handle(_event: int) -> str:
+        return new_name()
+
+    @app.task(base=base, shared=False)
+    def audit(_event: int) -> str:
+        return new_name()
+
+    with working(app):
+        first = result_of(handle.apply_async([7], queue=billing))
+        assert result_of(audit.apply_async([7], queue=billing)) != first
+        for queue in (billing, mail):
+            assert result_of(handle.apply_async([7], queue=queue)) == first
+            assert ("another application or queue" in caplog.text) == (queue == mail)

@@ -13,7 +13,7 @@ from support import PACKAGE
 
 import holdfast_client as hf
 from holdfast_client import keys
-from holdfast_client._http import admission, envelopes, problems
+from holdfast_client._http import admission, envelopes, problems, webhooks
 from holdfast_client._http.rules import UNKNOWN_CONTRACT, EffectiveRules
 from holdfast_client._saga.attempt import as_async
 
@@ -34,10 +34,11 @@ def each(name: str, member: str) -> pytest.MarkDecorator:
 def rules_of(fields: Json) -> EffectiveRules:
     given = dict(fields)
     severity = given.pop("severity")
+    webhook = given.pop("webhook", None)
     hours = {"critical": 168, "high": 72, "medium": 24, "low": 1}[severity]
     on_lapse = given.pop("on_lapse", "hold" if severity == "critical" else "regrant")
     contract = dataclasses.replace(UNKNOWN_CONTRACT, on_lapse=on_lapse, retention=hours * 3600)
-    return EffectiveRules(hf.Rules(**given), contract)
+    return EffectiveRules(hf.Rules(**given), contract, webhook)
 
 
 def lines(headers: Iterable[Any]) -> list[tuple[str, str]]:
@@ -167,6 +168,32 @@ def test_admission(case: Json) -> None:
     assert (found is not None and rules.stage == "observe") == (case["admission"] == "observe")
     assert [getattr(found, name, None) for name in ("key", "code")] == [case.get("key"), case.get("code")]
     assert getattr(found, "detail", None) == case.get("detail")
+
+
+@each("endings", "statuses")
+def test_endings(case: Json) -> None:
+    rules = rules_of(case["rules"])
+    for status in range(100, 600):
+        disposition = rules.disposition(status)
+        has_failed = disposition == "released" and rules.is_failure(status) and not rules.given.on_failure
+        assert any(first <= status <= last for first, last in case["failed" if has_failed else disposition]), status
+
+
+@each("receivers", "marks")
+def test_marks_of_receivers(case: Json) -> None:
+    head = admission.Head("POST", case["path"] + "?try=2", [("host", case["host"])])
+    assert hf.Webhook(case["sender"], case["secrets"]).mark(head, case["key"]).hex() == case["mark"]
+
+
+@each("receivers", "comparisons")
+def test_comparisons_of_receivers(case: Json) -> None:
+    assert webhooks.compare_marks(bytes.fromhex(case["mine"]), bytes.fromhex(case["theirs"])) == case["result"]
+
+
+@each("receivers", "keys")
+def test_keys_of_receivers(case: Json) -> None:
+    key = list(webhooks.Receiver(case["scope"], case["key"], b"").candidate_keys())[int(case["number"]) - 1]
+    assert (key, webhooks.owner_key(key)) == (case["scoped"], case["owner"])
 
 
 @each("statuses", "cases")

@@ -11,14 +11,18 @@ export async function listen({ client, config, script }) {
     await c.req.arrayBuffer();
     return c.json({ ok: true }, 201);
   };
+  const describe = async (c) => ({
+    name: c.req.header("conformance-case"),
+    method: c.req.method,
+    target: c.env.incoming.url,
+    body: Buffer.from(await c.req.arrayBuffer()),
+  });
+  const job = (kind) => async (c) => {
+    const tenant = script.tenant(c.req.header("conformance-tenant"));
+    return c.json({ done: await script.job(kind, c.req.header("idempotency-key"), tenant, await describe(c)) });
+  };
   const scripted = async (c) => {
-    const { status, headers, body } = await script.effect({
-      name: c.req.header("conformance-case"),
-      method: c.req.method,
-      target: c.env.incoming.url,
-      body: Buffer.from(await c.req.arrayBuffer()),
-      execution: executionOf(c),
-    });
+    const { status, headers, body } = await script.effect({ ...(await describe(c)), execution: executionOf(c) });
     const content = Buffer.isBuffer(body) ? body : ReadableStream.from(body);
     return new Response([204, 205, 304].includes(status) ? null : content, { status, headers });
   };
@@ -26,6 +30,7 @@ export async function listen({ client, config, script }) {
   const app = new Hono();
   app.get("/ready", (c) => c.body(null));
   app.post("/bare", bare);
+  for (const kind of ["run", "consume"]) app.post(`/${kind}/:policy`, job(kind));
   app.post("/recover", async (c) => c.json(await script.recover(script.tenant(c.req.header("conformance-tenant")))));
   const middlewares = Object.entries(config.mounts).map(([name, mount]) => {
     const middleware = idempotency(

@@ -48,8 +48,34 @@ export class Script {
   }
 
   /** Reports an execution, and returns `status`, `headers`, and as `body` a buffer or an iterator of chunks. */
-  async effect({ name, method, target, body, execution }) {
-    const answer = await this.#driver("/effect", {
+  async effect({ execution, ...request }) {
+    const answer = await this.#report(request, execution);
+    if (answer.checkpoint) await execution.checkpoint(answer.checkpoint.name, answer.checkpoint.data);
+    if (answer.throw) throw new Error("the script throws");
+    if (answer.fate) execution?.setDisposition(answer.fate);
+    const { status, headers } = answer;
+    return { status, headers, body: answer.chunks ? this.#chunks(answer) : Buffer.from(answer.body_base64, "base64") };
+  }
+
+  /** `kind` is `run` or `consume`. Returns whether the job is done. */
+  async job(kind, key, tenant, request) {
+    const options = { tenant, endpoint: `POST ${request.target}`, waitMs: 0 };
+    const payload = request.body.toString();
+    const notNow = () => Promise.reject(new NotNow());
+    const work = async (execution) => {
+      const answer = await this.#report(request, execution);
+      if (answer.fate) execution.setDisposition(answer.fate);
+      if (answer.not_now === "own") await notNow();
+      if (answer.not_now === "inner") await this.client.run(`${key}-inner`, payload, notNow, options);
+      if (answer.throw) throw new Error("the script throws");
+      return "done";
+    };
+    const { action, status } = await this.client[kind](key, payload, work, options).catch(() => ({}));
+    return action === "acknowledge" || status === "executed" || status === "replayed";
+  }
+
+  #report({ name, method, target, body }, execution) {
+    return this.#driver("/effect", {
       case: name ?? null,
       pid: process.pid,
       method,
@@ -57,11 +83,6 @@ export class Script {
       body_sha256: createHash("sha256").update(body).digest("hex"),
       execution: execution ? describe(execution) : null,
     });
-    if (answer.checkpoint) await execution.checkpoint(answer.checkpoint.name, answer.checkpoint.data);
-    if (answer.throw) throw new Error("the script throws");
-    if (answer.fate) execution?.setDisposition(answer.fate);
-    const { status, headers } = answer;
-    return { status, headers, body: answer.chunks ? this.#chunks(answer) : Buffer.from(answer.body_base64, "base64") };
   }
 
   async *#chunks(answer) {

@@ -12,7 +12,7 @@ export { currentExecution, type DispositionOptions, type Execution, executionOf 
 export { endpointName } from "./http/headers.js";
 export type { KeyOptions } from "./http/key-source.js";
 export type { Disposition, RuleOptions } from "./http/rules.js";
-export type { WebhookOptions } from "./http/webhook.js";
+export type { UnverifiedWebhookOptions, WebhookOptions } from "./http/webhook.js";
 export { childKey, KeyError, type KeyPart, keyFromParts, parseKey, scopedKey, type TaggedKey } from "./keys.js";
 export type { Log } from "./log.js";
 export type { MiddlewareOptions, RequestEvent, Settling, Verdict } from "./middleware/options.js";

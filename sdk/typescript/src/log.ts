@@ -12,3 +12,12 @@ export function guardedLog(log: Log | undefined): Log {
     console.error(`holdfast: ${message}`, fields);
   };
 }
+
+/** Passes each message on only the first time. */
+export function onceEach(log: Log): Log {
+  const logged = new Set<string>();
+  return (message, fields) => {
+    if (!logged.has(message)) log(message, fields);
+    logged.add(message);
+  };
+}

@@ -149,6 +149,24 @@ describe("BullMQ", { concurrency: true }, () => {
     assert.deepEqual(flags, { delayed: flagged, limited: flagged, parent: flagged, released: [false, false] });
   });
 
+  test("a job runs in each queue, and a duplicate under another prefix is reported", async () => {
+    const logged: string[] = [];
+    const logging = new Client({ nodes: [store.address], log: (message) => void logged.push(message) });
+    let runs = 0;
+    const once = processor(logging, { key: (job: Job) => job.data }, () => ++runs);
+    const deliver = async (prefix: string, name: string) => {
+      const queue = new Queue(name, { connection, prefix });
+      atEnd(() => queue.close());
+      return once(await queue.add("handle", 7));
+    };
+    assert.equal(await deliver("billing", "events"), 1);
+    assert.equal(await deliver("billing", "audits"), 2);
+    for (const prefix of ["billing", "mail"]) {
+      assert.equal(await deliver(prefix, "events"), 1);
+      assert.equal(logged.join().includes("another queue"), prefix === "mail");
+    }
+  });
+
   test("waiting uses no attempt, an exception one, and a dead letter all", async () => {
     const queue = openQueue("endings");
     let waits = 0;

@@ -8,8 +8,9 @@ import { admit, readKey } from "../src/http/admission.js";
 import { describedHeaders, marksOf, productOf, withMarks } from "../src/http/headers.js";
 import { keySourceOf } from "../src/http/key-source.js";
 import { problemResponse, refusalOfDenial } from "../src/http/refusals.js";
-import { dispositionOf, resolveRules } from "../src/http/rules.js";
+import { dispositionOf, isFailure, resolveRules } from "../src/http/rules.js";
 import { decodeEnvelope, encodeOutcome, encodeResponse } from "../src/http/stored-response.js";
+import { Webhook, withWebhookDefaults } from "../src/http/webhook.js";
 import {
   childKey,
   type Envelope,
@@ -24,6 +25,7 @@ import {
   scopedKey,
 } from "../src/index.js";
 import { formatTag, keyFromHeader, mintTag, partitionOf } from "../src/keys.js";
+import { compareMarks, ownerKey, receiverKey } from "../src/middleware/receivers.js";
 import { type Json, readJson, textOf } from "./support.js";
 
 const vectors = (name: string) => readJson(`sdk/conformance/vectors/${name}.json`);
@@ -155,6 +157,33 @@ test("what becomes of each status", async () => {
       const holds = ranges[dispositionOf(status, rules)].some(([from, to]: Json) => from <= status && status <= to);
       assert.ok(holds, `status ${status}`);
     }
+  });
+});
+
+test("the ending of each status", async () => {
+  await each(vectors("endings").statuses, ({ rules: { severity, on_failure: onFailure, webhook }, ...ranges }) => {
+    const options = { severity, onFailure };
+    const rules = resolveRules(undefined, webhook ? withWebhookDefaults(options) : options, webhook);
+    for (let status = 100; status < 600; status++) {
+      const disposition = dispositionOf(status, rules);
+      const hasFailed = disposition === "released" && isFailure(status, rules) && !rules.isFailureClean;
+      const holds = ranges[hasFailed ? "failed" : disposition].some(
+        ([from, to]: Json) => from <= status && status <= to,
+      );
+      assert.ok(holds, `status ${status}`);
+    }
+  });
+});
+
+test("receivers", async () => {
+  const { marks, comparisons, keys } = vectors("receivers");
+  await each(marks, ({ host, path, key, mark, ...webhook }) => {
+    const found = new Webhook(webhook).mark({ host, target: `${path}?try=2` }, key);
+    assert.equal(Buffer.from(found).toString("hex"), mark);
+  });
+  await each(comparisons, ({ mine, theirs, result }) => assert.equal(compareMarks(mine, theirs), result));
+  await each(keys, ({ scope, key, number, scoped, owner }) => {
+    assert.deepEqual([receiverKey(scope, key, number), ownerKey(scoped)], [scoped, owner]);
   });
 });
 

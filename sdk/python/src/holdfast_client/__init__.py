@@ -8,7 +8,7 @@ from ._core.retry import RetryPolicy
 from ._http.key_sources import BodyKey, HeaderKey
 from ._http.options import Options, RequestEvent
 from ._http.rules import Rules
-from ._http.webhooks import Webhook
+from ._http.webhooks import UnverifiedWebhook, Webhook
 from .async_client import AsyncClient, AsyncGrant
 from .client import Client, Grant
 from .credentials import AccessToken, Tls
@@ -101,6 +101,7 @@ __all__ = [
     "StoreError",
     "Superseded",
     "Tls",
+    "UnverifiedWebhook",
     "Webhook",
     "child_key",
     "current_execution",

@@ -8,7 +8,7 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable
 from contextvars import ContextVar
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, NoReturn, cast
 from urllib.parse import quote
 
@@ -38,6 +38,12 @@ _JSON: Any = json
 _RETRY_WAIT = 1.0
 # In the stored response of a replaced task: the id of its message, and how many replacements led to it.
 _REPLACED = "celery-replaced"
+# In a stored result: the application and the routing key of the message that was executed.
+_ROUTE = "celery-route"
+_OTHER_ROUTE = (
+    "a task came again in another application or queue, and counts as a duplicate: "
+    "if both have to run, give each its own name or key: task=%r route=%r first=%r"
+)
 _ATTEMPT: ContextVar[_Attempt | None] = ContextVar("holdfast_task", default=None)
 
 
@@ -113,7 +119,7 @@ class _Protection:
         result = CallResult(task.name, _JSON)
 
         key, digest = keyed.identify(args, kwargs)
-        attempt = _Attempt(task, keyed, key, result)
+        attempt = _Attempt(task, keyed, key, result, _route(task) if has_message else None)
         options = self.options.copy()
         if task.request.retries:
             options.setdefault("wait", _RETRY_WAIT)
@@ -125,6 +131,7 @@ class _Protection:
             return attempt.returned
         if decision.action == "acknowledge":
             if decision.envelope and not _was_replaced(task, decision.envelope):
+                _warn_of_other_route(task, attempt.route, decision.envelope)
                 return result.value(decision.envelope)
             error = decision.error or NotExecutedError(ReplayUnavailable(200))
             # A caller or a following task would take `None` for the result. Any other message is done without one.
@@ -148,6 +155,7 @@ class _Attempt:
     keyed: KeyedFunction
     key: str
     result: CallResult
+    route: str | None
     retry: Any = None
     replacement: Any = None
     signal: Exception | None = None
@@ -164,10 +172,15 @@ class _Attempt:
                 return Envelope(200, b"", [(_REPLACED, _position(self.task))])
         else:
             if not (self.retry and (self.returned is self.retry or self._may_have_key(self.retry.sig))):
-                return self.result.envelope(self.returned)
+                return self._with_route(self.result.envelope(self.returned))
         self.is_continued = True
         jobs.expect_retry(execution)
         return jobs.UNAVAILABLE
+
+    def _with_route(self, result: Envelope) -> Envelope:
+        if self.route is None or result is jobs.UNAVAILABLE:
+            return result
+        return replace(result, headers=[*result.headers, (_ROUTE, self.route)])
 
     def _may_have_key(self, signature: Any) -> bool:
         """Whether a signature may run this operation again, which a completed key would prevent."""
@@ -190,6 +203,18 @@ def _names(part: object, name: str) -> bool:
         members = cast(dict[str, object], part)
         return members.get("task") == name or _names(list(members.values()), name)
     return isinstance(part, list | tuple) and any(_names(item, name) for item in cast(list[object], part))
+
+
+def _route(task: Any) -> str:
+    delivery: dict[str, object] = task.request.delivery_info or {}
+    return quote(f"{task.app.main}/{delivery.get('routing_key')}")
+
+
+def _warn_of_other_route(task: Any, route: str | None, stored: Envelope) -> None:
+    """The key has no queue: a task that is sent again with another priority is still the same operation."""
+    first = header(stored.headers, _ROUTE)
+    if route and first and route != first:
+        log.warning(_OTHER_ROUTE, task.name, route, first)
 
 
 def _position(task: Any) -> str:

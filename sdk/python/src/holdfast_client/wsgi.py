@@ -120,7 +120,11 @@ class IdempotencyMiddleware:
         recorder, held, binding = Recorder(attempt), _HeldResponse(), Binding(attempt.execution)
         cleanup.callback(lambda: run_blocking(recorder.close()))
         environ[_ON_EXCEPTION] = recorder.note_exception
-        result = binding.run(self.app, environ, held.start)
+        try:
+            result = binding.run(self.app, environ, held.start)
+        except Exception:
+            recorder.note_exception()
+            raise
         pump = ResponsePump(recorder, held.chunks(result), binding)
         if close := getattr(result, "close", None):
             cleanup.callback(pump.run, close)
@@ -134,7 +138,8 @@ class IdempotencyMiddleware:
             return raising(error)
         if not held.status:
             raise RuntimeError("the application did not call start_response before its body")
-        attempt.has_raised |= held.has_raised
+        if held.error is not None:
+            attempt.note_exception(held.error)
         opening = pump.open(int(held.status[:3]), held.headers, may_block=not isinstance(result, list | tuple))
         if opening.is_replay:
             return _respond(opening.response, start)
@@ -164,14 +169,16 @@ class _HeldResponse:
     def __init__(self) -> None:
         self.status = ""
         self.headers: list[tuple[str, str]] = []
-        self.has_raised = False
+        self.error: BaseException | None = None
         self._is_final = False
         self._queue: deque[bytes] = deque()
 
     def start(self, status: str, headers: list[tuple[str, str]], exc_info: Any = None, /) -> Callable[[bytes], object]:
         if exc_info and self._is_final:
             raise exc_info[1]
-        self.status, self.headers, self.has_raised = status, headers, exc_info is not None
+        self.status = status
+        self.headers = headers
+        self.error = exc_info[1] if exc_info else None
         return self._write
 
     def chunks(self, result: Iterable[bytes]) -> Iterator[bytes]:

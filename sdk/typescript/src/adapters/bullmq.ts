@@ -12,6 +12,7 @@ const RATE_LIMIT_MESSAGE = "bullmq:rateLimitExceeded";
 /** What the processor uses of a `Job` of BullMQ. */
 export interface QueueJob {
   readonly queueName: string;
+  readonly queueQualifiedName?: string | undefined;
   readonly name: string;
   // biome-ignore lint/suspicious/noExplicitAny: the default of BullMQ, for handlers that name no type
   readonly data: any;
@@ -50,7 +51,7 @@ export function processor<Job extends QueueJob, Value>(
         throw error;
       }
     };
-    const decision = await client.consume(keyOf(job), payload(job), effect, rest);
+    const decision = await client.consume(keyOf(job), payload(job), effect, { ...rest, queue: job.queueQualifiedName });
     if (decision.reason === "replay_unavailable") {
       const { reason: outcome, withheld } = decision;
       // The parent in a flow would take the missing value for the result. Any other job is done without one.

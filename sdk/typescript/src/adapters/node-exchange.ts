@@ -40,7 +40,9 @@ const restored = new WeakSet<Readable>();
 export class NodeExchange<Request extends object> implements Exchange<Request> {
   readonly request: Request;
   readonly method: string;
+  readonly host: string;
   readonly target: string;
+  thrown: unknown;
   headers: HeaderLines = [];
   readonly rightOrder: string;
   readonly #framework: NodeFramework<Request>;
@@ -57,6 +59,7 @@ export class NodeExchange<Request extends object> implements Exchange<Request> {
     this.#framework = framework;
     this.request = framework.request;
     this.method = req.method ?? "";
+    this.host = String(req.headers[":authority"] ?? req.headers.host ?? "");
     // A target may be an absolute URL (RFC 9112 section 3.2.2), and is routed by its path then.
     this.target = framework.target.replace(/^https?:\/\/[^/?]*\/?/i, "/");
     this.rightOrder = framework.rightOrder;
@@ -171,7 +174,8 @@ export class NodeExchange<Request extends object> implements Exchange<Request> {
   }
 
   /** Records an exception of the application. Resolves when nothing of the response is held back any more. */
-  fail(): Promise<void> | undefined {
+  fail(error: unknown): Promise<void> | undefined {
+    this.thrown = error;
     const capture = this.#capture;
     if (capture?.status === 0) capture.isFromError = true;
     if (!capture || capture.status === 0) return undefined;
@@ -192,6 +196,7 @@ export class NodeExchange<Request extends object> implements Exchange<Request> {
     } catch (error) {
       // Frameworks catch the exceptions of handlers; a plain server does not.
       this.#framework.log("the handler threw", { error });
+      this.thrown = error;
       this.failLate();
       this.#framework.res.destroy();
     }

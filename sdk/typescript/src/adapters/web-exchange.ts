@@ -15,7 +15,7 @@ export interface WebFramework<Subject> {
   raw: Request;
   rightOrder: string;
   /** Calls the rest of the application. `earlier` are the response headers that were set before the middleware. */
-  next(): Promise<{ response: Response; isFromError?: boolean; earlier?: Headers }>;
+  next(): Promise<{ response: Response; thrown?: unknown; earlier?: Headers }>;
   /** Returns the body from the framework's copy, if earlier middleware has read it and there is one. */
   keptBody?: (() => Promise<ArrayBuffer>) | undefined;
   /** That copy is a parsed value, as in early versions of Hono 4. */
@@ -30,7 +30,9 @@ const clones = new WeakMap<Request, Request>();
 export class WebExchange<Subject extends object> implements Exchange<Subject> {
   readonly request: Subject;
   readonly method: string;
+  readonly host: string;
   readonly target: string;
+  thrown: unknown;
   readonly headers: HeaderLines;
   readonly rightOrder: string;
   /** The response for the caller, or the exception of the application. `isOwn`: it is not the application's. */
@@ -43,6 +45,7 @@ export class WebExchange<Subject extends object> implements Exchange<Subject> {
     this.#framework = framework;
     this.request = framework.request;
     this.method = raw.method;
+    this.host = raw.headers.get("host") ?? raw.url.split("/")[2] ?? "";
     this.target = raw.url.replace(/^[a-z]+:\/\/[^/]*|#.*$/gi, "");
     this.headers = [...raw.headers];
     this.rightOrder = framework.rightOrder;
@@ -92,15 +95,14 @@ export class WebExchange<Subject extends object> implements Exchange<Subject> {
   async execute(execution: Execution | undefined): Promise<HeldResponse | undefined> {
     attachExecution(execution, this.request, this.#framework.raw);
     try {
-      const {
-        response,
-        isFromError = false,
-        earlier,
-      } = await runInScope(execution && { execution }, () => this.#framework.next());
+      const { response, thrown, earlier } = await runInScope(execution && { execution }, () => this.#framework.next());
+      this.thrown = thrown;
+      const isFromError = thrown !== undefined;
       const send = (marked: Response) => this.result.resolve({ response: marked });
       this.#held = new HeldWebResponse(response, { isFromError, earlier, send, signal: this.#framework.raw.signal });
       return this.#held;
     } catch (error) {
+      this.thrown = error;
       this.fail(error);
       return undefined;
     }

@@ -49,8 +49,8 @@ export interface Compensation {
 export class Client extends StoreClient {
   /**
    * Executes `effect` once for a key, for jobs and queues: reserves, starts, extends the lease, and stores the result.
-   * If the effect throws `NotNow`, the key is released; after any other exception it lapses. Both are thrown on.
-   * The `NotNow` of a job within the effect releases only the inner key.
+   * If the effect throws `NotNow` or has chosen `released`, the key is released; after any other exception it lapses.
+   * Both are thrown on. The `NotNow` of a job within the effect releases only the inner key.
    *
    * @param request A JSON value that describes the job. The same key with another one is a `mismatch`.
    * @param effect Returns a JSON value, which may contain BigInts, Maps and Sets. Every call gets it as it is stored.

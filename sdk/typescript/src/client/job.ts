@@ -20,6 +20,9 @@ const JSON_HEADERS: HeaderLines = [["content-type", "application/json"]];
 export const UNAVAILABLE = encodeOutcome(200, "size-exceeded");
 const JOB_WAIT_MS = 10_000;
 const RELEASED_AT = Symbol.for("holdfast.releasedAt");
+const QUEUE_HEADER = "job-queue";
+const OTHER_QUEUE =
+  "a job came again in another queue, and counts as a duplicate: if both have to run, give each its own tenant or key";
 
 /** Options of a job. */
 export interface RunOptions {
@@ -37,6 +40,8 @@ export interface RunOptions {
   workLimitMs?: number | undefined;
   /** Stops the wait for the grant. An effect that has begun is not stopped. */
   signal?: AbortSignal | undefined;
+  /** @internal The full name of the queue, of which the key has only a part. It is stored with the result. */
+  queue?: string | undefined;
 }
 
 /** The result of a saga that runs as a job. After `suspended`, run it again with the same key. */
@@ -72,11 +77,15 @@ export async function runJob(
   const request = { method: "POST", path: "/", headers: JSON_HEADERS, body: JSON.stringify(input) ?? "null" };
   const omitted = digestOfOmitted(input, client.log);
   const added: HeaderLines = omitted ? [[OMITTED_HEADER, omitted]] : [];
+  const queue = options.queue && encodeURI(options.queue);
+  if (queue) added.push([QUEUE_HEADER, queue]);
   const outcome = await client.reserve({ tenant, key, endpoint, request, leaseMs, waitMs, signal });
   if (outcome.outcome === "granted") return execute(client, outcome.grant, options, work, added);
   if (outcome.outcome !== "replay") throw new NoResultError(outcome);
   const [stored = omitted] = valuesOf(outcome.envelope.headers, OMITTED_HEADER);
   if (stored !== omitted) throw new NoResultError({ outcome: "mismatch" });
+  const [first = queue] = valuesOf(outcome.envelope.headers, QUEUE_HEADER);
+  if (queue && first !== queue) client.log(OTHER_QUEUE, { queue, first });
   return replayed(outcome.envelope);
 }
 
@@ -111,12 +120,10 @@ export async function execute(
     return { status, response };
   } catch (error) {
     if (error instanceof NotNow && trySpend(error, startedAt)) execution.setDisposition("released");
-    if (error instanceof NotNow || execution.expectsRetry) {
-      const { disposition, graceMs } = execution.chosen ?? {};
-      if (disposition === "released") await release();
-      else if (graceMs) await keepalive.stopAndHold(graceMs);
-      else await keepalive.stopAndLapse().catch(() => {});
-    }
+    const { disposition, graceMs } = execution.chosen ?? {};
+    if (disposition === "released") await release();
+    else if (graceMs) await keepalive.stopAndHold(graceMs);
+    else if (error instanceof NotNow || execution.expectsRetry) await keepalive.stopAndLapse().catch(() => {});
     throw error;
   } finally {
     execution.hasEnded = true;

@@ -66,9 +66,10 @@ export class Keepalive {
   }
 
   /** Stops, and cuts the lease to the shortest one, so that the attempt lapses at once. */
-  async stopAndLapse(): Promise<Held> {
+  async stopAndLapse({ mayRelease = true } = {}): Promise<Held> {
     this.stop();
-    if (this.#grant.possibleDuplicate && this.#grant.attempt > MAX_LAPSING_ATTEMPT) return this.#grant.release();
+    if (mayRelease && this.#grant.possibleDuplicate && this.#grant.attempt > MAX_LAPSING_ATTEMPT)
+      return this.#grant.release();
     // An extension in flight would lengthen the lease again.
     await this.#extending;
     return this.#grant.extend(MIN_LEASE_MS);

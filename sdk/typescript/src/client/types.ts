@@ -160,6 +160,8 @@ export interface KeyFacts {
 
 /** The record of a key. */
 export interface KeyRecord extends KeyFacts {
+  /** @internal In hex. */
+  fingerprint: string;
   checkpoint: Checkpoint | undefined;
   envelope: Envelope | undefined;
   completedAt: Date | undefined;

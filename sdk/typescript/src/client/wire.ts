@@ -121,6 +121,7 @@ export function record(message: Message): KeyRecord {
   };
   return {
     ...keyFacts(message),
+    fingerprint: text(message.fingerprint),
     checkpoint: optional(message.checkpoint, checkpoint),
     envelope: optional(message.envelope, envelope),
     completedAt: optional(message.completed_at_unix_ms, date),

@@ -5,10 +5,16 @@ import { type FoundKey, readKey } from "./admission.js";
 import { isHeaderName, singleValueOf } from "./headers.js";
 import { isPointer, readMembers } from "./json-members.js";
 import { invalidKey } from "./refusals.js";
-import { type Delivery, Webhook, type WebhookOptions } from "./webhook.js";
+import {
+  type Delivery,
+  standardPrefix,
+  type UnverifiedWebhookOptions,
+  Webhook,
+  type WebhookOptions,
+} from "./webhook.js";
 
 const MAX_MEMBERS = 8;
-const ID_HEADERS = { github: "x-github-delivery", standard: "webhook-id" };
+const ID_PLACE = "the id of the delivery";
 
 /** A header, or a name for the kind of operation with 1 to 8 JSON Pointers into the body, such as `/order/id`. */
 export type KeyOptions =
@@ -23,13 +29,20 @@ export interface KeySource {
   /** Where the key belongs, for the caller of a request without one. */
   place: string;
   needsBody: boolean;
+  /** Only if the middleware verifies the signature. */
   webhook?: Webhook;
   read(request: SourceRequest): FoundKey;
 }
 
 /** `undefined` stands for the header of the profile. Throws a `TypeError` if an option is invalid. */
-export function keySourceOf(key: KeyOptions | undefined, webhook: WebhookOptions | undefined): KeySource | undefined {
-  if (key === undefined) return webhook === undefined ? undefined : fromWebhook(new Webhook(webhook));
+export function keySourceOf(
+  key: KeyOptions | undefined,
+  webhook: WebhookOptions | UnverifiedWebhookOptions | undefined,
+): KeySource | undefined {
+  if (key === undefined) {
+    if (webhook === undefined) return undefined;
+    return "receiver" in webhook ? fromUnverified(webhook) : fromWebhook(new Webhook(webhook));
+  }
   if (webhook !== undefined)
     throw new TypeError("both key and webhook are set: omit key, the id of a delivery is its key");
   const { header, name, members } = key;
@@ -59,13 +72,28 @@ function fromBody(name: string, members: readonly string[]): KeySource {
 
 function fromWebhook(webhook: Webhook): KeySource {
   const { sender } = webhook;
-  const source = { place: "the id of the delivery", needsBody: true, webhook };
+  const source = { place: ID_PLACE, needsBody: true, webhook };
   if (sender === "stripe") return { ...fromBody(sender, ["/id"]), ...source };
   const read = ({ headers }: SourceRequest) => {
-    const id = singleValueOf(headers, ID_HEADERS[sender]);
+    const id = singleValueOf(headers, sender === "github" ? "x-github-delivery" : `${standardPrefix(headers)}-id`);
     return id ? bareKey(sender, [id]) : undefined;
   };
   return { ...source, read };
+}
+
+function fromUnverified({ receiver, header, members, sender, secrets }: UnverifiedWebhookOptions): KeySource {
+  if (sender !== undefined || secrets !== undefined)
+    throw new TypeError("a webhook with a receiver is not verified: omit receiver, or sender and secrets");
+  const hasReceiver = typeof receiver === "string" && receiver !== "";
+  if (hasReceiver && header === undefined && Array.isArray(members))
+    return { ...fromBody(receiver, members), place: ID_PLACE };
+  if (!hasReceiver || members !== undefined || typeof header !== "string" || !isHeaderName(header))
+    throw new TypeError('webhook is not valid: pass { receiver: "shop" } with header: "x-id" or members: ["/id"]');
+  const read = ({ headers }: SourceRequest) => {
+    const id = singleValueOf(headers, header.toLowerCase());
+    return id ? bareKey(receiver, [id]) : undefined;
+  };
+  return { place: ID_PLACE, needsBody: false, read };
 }
 
 function bareKey(name: string, values: string[]): FoundKey {

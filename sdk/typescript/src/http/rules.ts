@@ -53,8 +53,8 @@ export interface RuleOptions {
   /** What the store's policy does with a key whose lease expired. */
   onLapse?: Contract["onLapse"] | undefined;
   /**
-   * What follows a 5xx or a 408 that is not stored. `release` says that nothing was executed. Default: under `regrant`
-   * the retry is executed at once, as a possible duplicate; under `hold`, `lapse`.
+   * What follows a 5xx, a 408 or a webhook's 4xx that is not stored. `release` says that nothing was executed.
+   * Default: under `regrant` the retry is executed at once, as a possible duplicate; under `hold`, `lapse`.
    */
   onFailure?: "release" | "lapse" | undefined;
   /** `locked` answers `in-progress` with 423, for clients that never retry a 409. Default: `conflict`. */
@@ -82,10 +82,13 @@ export interface RuleOptions {
 type Resolved<T> = { [Name in keyof T]-?: NonNullable<T[Name]> };
 type LeftToStore = "leaseMs" | "retentionMs" | "statuses";
 
-export type Rules = Resolved<Omit<RuleOptions, "severity" | "onLapse" | LeftToStore>> &
+export type Rules = Resolved<Omit<RuleOptions, "severity" | LeftToStore>> &
   Pick<RuleOptions, LeftToStore> & {
     /** Whether the application has said that a failure executes nothing. */
     isFailureClean: boolean;
+    /** Whether the application has said that its work may go on after a failure. */
+    keepsLease: boolean;
+    webhook: "signed" | "unverified" | undefined;
     /** The greatest age of a request that says when it was first sent (OASIS). */
     windowMs: number;
     /** The request headers that the store compares; `undefined` without a contract. */
@@ -111,17 +114,21 @@ export function checkRuleOptions(options: RuleOptions): void {
   }
 }
 
-export function resolveRules(contract: Contract | undefined, options: RuleOptions): Rules {
+export function resolveRules(contract: Contract | undefined, options: RuleOptions, webhook?: Rules["webhook"]): Rules {
   const policy = contract ?? SEVERITIES[options.severity ?? "high"];
   const stage = options.stage ?? contract?.stage ?? "optional";
   const retentionMs = clamp(options.retentionMs, 1000, 400 * 24 * HOUR_MS);
   const workLimitMs = options.workLimitMs ?? WORK_LIMIT_MS;
+  const onLapse = options.onLapse ?? policy.onLapse;
   return {
     stage,
     profile: options.profile ?? "default",
     fail: stage === "strict" ? "closed" : (options.fail ?? policy.fail),
-    onFailure: options.onFailure ?? ((options.onLapse ?? policy.onLapse) === "hold" ? "lapse" : "release"),
+    onLapse,
+    onFailure: options.onFailure ?? (onLapse === "hold" ? "lapse" : "release"),
     isFailureClean: options.onFailure === "release",
+    keepsLease: options.onFailure === "lapse",
+    webhook,
     inFlight: options.inFlight ?? "conflict",
     leaseMs: clamp(options.leaseMs, 50, HOUR_MS),
     retentionMs,
@@ -139,17 +146,20 @@ export function resolveRules(contract: Contract | undefined, options: RuleOption
 }
 
 /**
- * A 4xx that is not stored means that nothing was executed, and so does a redirect of the request itself. After a
- * failure the rules decide. A success that is not stored never releases the key.
+ * After a failure the rules decide. Any other 4xx that is not stored means that nothing was executed, and so does a
+ * redirect of the request itself. A success that is not stored never releases the key.
  */
 export function dispositionOf(status: number, rules: Rules): Disposition {
   if (isStored(status, rules)) return "stored";
-  if (isFailure(status)) return rules.onFailure === "release" ? "released" : "lapses";
+  if (isFailure(status, rules)) return rules.onFailure === "release" ? "released" : "lapses";
   return isRedirect(status) || (status >= 400 && status <= 499) ? "released" : "lapses";
 }
 
-/** Whether a status leaves open what was executed. Timeout middleware answers 408 after the handler has begun. */
-export function isFailure(status: number): boolean {
+/** Whether a status that is not stored leaves open what was executed. */
+export function isFailure(status: number, { webhook }: Rules): boolean {
+  // A sender retries after any status, so handlers choose theirs freely. But a forgery must not hold an id.
+  if (webhook && status >= 400 && status <= 499) return webhook === "signed" || (status !== 401 && status !== 403);
+  // Timeout middleware answers 408 after the handler has begun.
   return status === 408 || (status >= 500 && status <= 599);
 }
 

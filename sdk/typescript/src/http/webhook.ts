@@ -1,8 +1,8 @@
 // The signatures of webhooks: Stripe, GitHub and Standard Webhooks. `key-source.ts` reads their ids.
 
 import type { HeaderLines } from "../client/types.js";
-import { base64, fromBase64, hex, utf8 } from "../platform/bytes.js";
-import { hmacSha256 } from "../platform/sha256.js";
+import { base64, concat, fromBase64, hex, utf8 } from "../platform/bytes.js";
+import { hmacSha256, sha256 } from "../platform/sha256.js";
 import { singleValueOf } from "./headers.js";
 import type { Refusal } from "./refusals.js";
 import { MAX_BODY_BYTES, type RuleOptions } from "./rules.js";
@@ -13,14 +13,28 @@ const TOLERANCE_S = 300;
 /** Longer than any of the senders delivers an event again. */
 const RETENTION_MS = 31 * 24 * 3_600_000;
 const SUCCESSES = Array.from({ length: 100 }, (_, index) => 200 + index);
+/** A mark is a fingerprint, which has up to 64 bytes: one part for the address, and one for each secret. */
+const PART_BYTES = 8;
+const MAX_MARKED_SECRETS = 7;
 
 /** Who signs the deliveries of a webhook. */
 export interface WebhookOptions {
-  /** `standard` is any sender that follows Standard Webhooks. */
+  /** `standard` is any sender that follows Standard Webhooks, also with the headers of Svix. */
   sender: (typeof SENDERS)[number];
   /** As the sender shows them. A signature by any of them counts, so a secret can be rotated. */
   secrets: readonly string[];
 }
+
+/**
+ * A webhook of any sender. The application checks the signature, and answers a wrong one with 401. The id of a delivery
+ * is in `header`, or in the 1 to 8 `members` of its JSON body.
+ */
+export type UnverifiedWebhookOptions = {
+  /** The first part of every key. Two receivers of the same events need different names. */
+  receiver: string;
+  sender?: never;
+  secrets?: never;
+} & ({ header: string; members?: never } | { members: readonly string[]; header?: never });
 
 export interface Delivery {
   headers: HeaderLines;
@@ -55,6 +69,19 @@ export class Webhook {
     if (/^\d+$/.test(time) && Math.abs(Math.floor(nowUnixMs / 1000) - Number(time)) <= TOLERANCE_S) return undefined;
     return refusal(`the signed time is over ${TOLERANCE_S} s from now: check the clock of the receiver`);
   }
+
+  /** What identifies the receiver of the event with the key `sent`. */
+  mark({ host, target }: { host: string; target: string }, sent: string): Uint8Array {
+    const address = sha256(host.toLowerCase() + target.split("?", 1)[0]);
+    const message = utf8(`holdfast receiver v1\0${sent}`);
+    const secrets = this.#secrets.slice(0, MAX_MARKED_SECRETS).map((secret) => hmacSha256(secret, message));
+    return concat([address, ...secrets].map((part) => part.subarray(0, PART_BYTES)));
+  }
+}
+
+/** The id has to come from the same set of headers as its signature. */
+export function standardPrefix(headers: HeaderLines): "webhook" | "svix" {
+  return singleValueOf(headers, "webhook-signature") ? "webhook" : "svix";
 }
 
 /** A sender retries whatever is no success, so nothing else is stored. */
@@ -80,8 +107,10 @@ function claimsOf(sender: WebhookOptions["sender"], headers: HeaderLines) {
     case "github":
       return { prefix: "", signatures: hexItems("x-hub-signature-256", "sha256="), encode: hex };
     case "standard": {
-      const [id, time] = [singleValueOf(headers, "webhook-id"), singleValueOf(headers, "webhook-timestamp")];
-      const signatures = items("webhook-signature", " ", "v1,").map((item) => item.replace(/=?$/, "="));
+      const names = standardPrefix(headers);
+      const id = singleValueOf(headers, `${names}-id`);
+      const time = singleValueOf(headers, `${names}-timestamp`);
+      const signatures = items(`${names}-signature`, " ", "v1,").map((item) => item.replace(/=?$/, "="));
       return { prefix: `${id}.${time}.`, time, signatures, encode: base64 };
     }
   }

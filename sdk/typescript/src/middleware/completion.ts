@@ -17,6 +17,10 @@ import type { HeldResponse, RunningWork } from "./exchange.js";
 import { storeRedirect } from "./redirects.js";
 import type { RequestContext } from "./request-context.js";
 
+/** Errors with these names or statuses end the wait for a handler, which may run on. */
+const TIMEOUT_ERRORS = ["TimeoutError", "AbortError"];
+const TIMEOUT_STATUSES = [503, 504];
+
 /** What became of the report of an outcome. */
 type Recorded =
   | { status: "executed"; expiresAt: Date; unavailable: Unavailable | undefined }
@@ -39,13 +43,17 @@ export class Completion {
   /** Resolves when the outcome is recorded, or will not be. The caller may have its response long before. */
   async finish(response: HeldResponse | undefined, execution: Execution): Promise<void> {
     const { exchange, rules, shared } = this.#context;
-    if (!response) return this.#context.report("died");
+    if (!response) {
+      this.#context.report("died");
+      return this.#endAfterException(execution);
+    }
     const { chosen } = execution;
     const disposition = chosen?.disposition ?? dispositionOf(response.status, rules);
     // After an exception it is unknown what was executed. One that became a 4xx is the refusal of a request.
     const hasDied = !chosen && response.isFromError && response.status >= 500;
-    const hasFailed = !chosen && disposition !== "stored" && isFailure(response.status);
+    const hasFailed = !chosen && disposition !== "stored" && isFailure(response.status, rules);
     const work = hasDied || hasFailed ? await exchange.runningWork?.() : undefined;
+    if (hasDied && !work && !TIMEOUT_STATUSES.includes(response.status)) await this.#endAfterException(execution);
     if (hasDied || work) this.#leaveUnknown(response, hasDied ? "died" : "unknown");
     if (work) return this.#follow(work, !hasDied && disposition === "released");
     if (hasDied) return;
@@ -112,6 +120,16 @@ export class Completion {
     return result?.held ? "released" : "unknown";
   }
 
+  /** The retry of a handler that has ended need not wait for the lease. */
+  async #endAfterException({ chosen }: Execution): Promise<void> {
+    const { exchange, rules, shared } = this.#context;
+    const hasEnded = exchange.thrown !== undefined && !TIMEOUT_ERRORS.includes((exchange.thrown as Error)?.name);
+    if (chosen?.graceMs) return this.#keepalive.stopAndHold(chosen.graceMs);
+    if (!hasEnded || rules.keepsLease || chosen?.disposition === "lapses") return;
+    const lapsing = this.#keepalive.stopAndLapse({ mayRelease: rules.onLapse === "regrant" });
+    await within(shared.recordLimitMs, lapsing).catch(() => {});
+  }
+
   #leaveUnknown(response: HeldResponse, verdict: "died" | "unknown"): void {
     this.#context.report(verdict);
     this.#context.detach(response.forward(this.#context.marks({ status: "unknown" })));
@@ -146,7 +164,7 @@ export class Completion {
     if (!arrived) return;
     const disposition = dispositionOf(arrived.status, rules);
     if (disposition === "released")
-      this.#context.report(await this.#release(isFailure(arrived.status) && !rules.isFailureClean));
+      this.#context.report(await this.#release(isFailure(arrived.status, rules) && !rules.isFailureClean));
     if (disposition === "stored") this.#reportRecord(await this.#record(...this.#encode(arrived)));
   }
 

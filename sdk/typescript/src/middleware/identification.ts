@@ -37,6 +37,6 @@ export async function identify(
   if (unverified) return { unverified };
   const found = source.read(request);
   if (!isKeyUsed) return { found, admitted: admit(head, rules) };
-  const mayPass = rules.stage === "optional" && !webhook;
+  const mayPass = rules.stage === "optional" && !rules.webhook;
   return { found, admitted: found ?? (mayPass ? undefined : { code: "key-missing", place }) };
 }

@@ -9,6 +9,7 @@ import { DEFAULT_PAGES, OVERLOADED, type Refusal } from "../http/refusals.js";
 import { checkRuleOptions, resolveRules } from "../http/rules.js";
 import { withWebhookDefaults } from "../http/webhook.js";
 import { scopedKey } from "../keys.js";
+import { onceEach } from "../log.js";
 import { now } from "../platform/clock.js";
 import { untilGivenUp, within } from "../platform/timers.js";
 import { checkAtLeast } from "../retry.js";
@@ -19,6 +20,7 @@ import type { Exchange } from "./exchange.js";
 import { type Identification, identify } from "./identification.js";
 import type { MiddlewareOptions, RequestEvent, Settling } from "./options.js";
 import { ProtectedRequest } from "./protected-request.js";
+import type { Receiver } from "./receivers.js";
 import { RequestContext, type Shared } from "./request-context.js";
 import { RequestCount } from "./request-count.js";
 import { observe } from "./shadow.js";
@@ -33,6 +35,10 @@ const MIN_REPORT_PERIOD_MS = 100;
 const MAX_REPORT_PERIOD_MS = 60_000;
 /** They are counted even if they are not protected. */
 const CHANGING_METHODS = ["POST", "PUT", "PATCH", "DELETE"];
+const CREDENTIALS = ["authorization", "cookie", "x-api-key", "api-key"];
+const UNSCOPED =
+  "requests have credentials, but their keys have no scope: " +
+  "a caller who sends another's key and request gets that response; set scope";
 
 /** A request that passes several middlewares is counted by the first one. */
 const counted = new WeakSet<object>();
@@ -76,7 +82,7 @@ export class Middleware<Request extends object> implements Settling {
     this.#contracts = new ContractCache(client);
     const budgets = { requests: new MemoryBudget(maxBufferedBytes), responses: new MemoryBudget(maxBufferedBytes) };
     const report = (event: RequestEvent) => this.#report(event);
-    this.#shared = { client, comparesKeysOnly: !!options.webhook, pages, challenge, ...times, ...budgets, report };
+    this.#shared = { client, pages, challenge, ...times, ...budgets, report, warnOnce: onceEach(client.log) };
   }
 
   /**
@@ -139,23 +145,36 @@ export class Middleware<Request extends object> implements Settling {
       return exchange.pass();
     }
     if ("code" in admitted) return this.#turnDown(context, admitted);
-    const key = tenant && (await this.#storedKey(request, context.endpoint, admitted.key));
-    if (!tenant || !key) return this.#turnDown(context, { code: "tenant-missing" });
+    const scope = tenant && (await this.#scopeOf(request, context.endpoint));
+    if (!tenant || scope === "") return this.#turnDown(context, { code: "tenant-missing" });
     const consumed = context.checkBody();
     if (consumed) return this.#turnDown(context, consumed);
     context.keyLine = admitted.line;
-    await (rules.stage === "observe" ? this.#observe(context, tenant, key) : this.#protect(context, tenant, key));
+    const sent = admitted.key;
+    const key = scope ? scopedKey(scope, sent) : sent;
+    if (rules.stage === "observe") return this.#observe(context, tenant, key);
+    if (!scope) this.#warnOfCredentials(context);
+    const mark = this.#source?.webhook?.mark(exchange, sent);
+    await this.#protect(context, tenant, key, scope && mark ? { scope, sent, mark } : undefined);
   }
 
-  /** The key within its scope; `undefined` if the request needs a scope and has none. */
-  async #storedKey(request: Request, endpoint: string, key: string): Promise<string | undefined> {
+  #warnOfCredentials({ endpoint, exchange, rules }: RequestContext): void {
+    if (typeof this.#options.tenant === "function") return;
+    for (const [header] of exchange.headers) {
+      if (CREDENTIALS.includes(header) && !rules.comparedHeaders?.includes(header))
+        this.#shared.warnOnce(UNSCOPED, { endpoint, header });
+    }
+  }
+
+  /** `undefined` if keys have no scope; empty if the request needs one and has none. */
+  async #scopeOf(request: Request, endpoint: string): Promise<string | undefined> {
     const { scope: scopeOf, webhook } = this.#options;
-    if (!scopeOf) return webhook ? scopedKey(endpoint, key) : key;
+    if (!scopeOf) return webhook ? endpoint : undefined;
     const scope = (await scopeOf(request)) ?? "";
     // All objects would have the same text, and so share their keys.
     if (typeof scope !== "string")
       throw new TypeError(`the result of scope has the type ${typeof scope}: return a string`);
-    return scope ? scopedKey(webhook ? `${endpoint} ${scope}` : scope, key) : undefined;
+    return scope && webhook ? `${endpoint} ${scope}` : scope;
   }
 
   async #contextOf(exchange: Exchange<Request>, isMethodProtected: boolean) {
@@ -168,7 +187,8 @@ export class Middleware<Request extends object> implements Settling {
     if (options !== rulesOf) checkRuleOptions(options);
     const needsContract = tenant && options.stage !== "off" && (isMethodProtected || options.profile === "oasis");
     const contract = needsContract ? await this.#contracts.get(tenant, endpoint) : undefined;
-    const rules = resolveRules(contract, this.#source?.webhook ? withWebhookDefaults(options) : options);
+    const webhook = this.#options.webhook && (this.#source?.webhook ? "signed" : "unverified");
+    const rules = resolveRules(contract, webhook ? withWebhookDefaults(options) : options, webhook);
     return { tenant, context: new RequestContext(this.#shared, exchange, endpoint, rules) };
   }
 
@@ -190,12 +210,12 @@ export class Middleware<Request extends object> implements Settling {
     this.#observed--;
   }
 
-  async #protect(context: RequestContext, tenant: string, key: string): Promise<void> {
+  async #protect(context: RequestContext, tenant: string, key: string, receiver: Receiver | undefined): Promise<void> {
     const { rules } = context;
     const compared = await context.bufferBody();
     if ("code" in compared) return context.refuse(compared);
     if (this.#protected.size >= this.#limits.maxProtected) return context.refuse(OVERLOADED);
-    const request = new ProtectedRequest(context, context.reserveCall(tenant, key, compared));
+    const request = new ProtectedRequest(context, context.reserveCall(tenant, key, compared), receiver);
     const running = request.run().catch((error) => this.#logDefect(error));
     // A handler that never responds has lost its key long before this limit, and must not keep its place for ever.
     const ended = untilGivenUp(rules.waitMs + rules.workLimitMs + 2 * COMPLETION_LIMIT_MS, running);

@@ -4,7 +4,7 @@ import type { ResponseStatus } from "../http/headers.js";
 import type { KeyOptions } from "../http/key-source.js";
 import type { Refusal } from "../http/refusals.js";
 import type { RuleOptions, Rules } from "../http/rules.js";
-import type { WebhookOptions } from "../http/webhook.js";
+import type { UnverifiedWebhookOptions, WebhookOptions } from "../http/webhook.js";
 
 /**
  * The result of a request: its `Idempotency-Status`, the code of its refusal, or one of these. `no-key`: executed
@@ -37,8 +37,8 @@ export interface MiddlewareOptions<Request> {
   scope?: ((request: Request) => string | null | undefined | Promise<string | null | undefined>) | undefined;
   /** Where a request has its key. Default: the header of the profile, such as `Idempotency-Key`. */
   key?: KeyOptions | undefined;
-  /** Verifies the signature of each delivery, and takes its id as the key. It excludes `key`. */
-  webhook?: WebhookOptions | undefined;
+  /** Takes the id of each delivery as its key, and verifies the signature of a `sender`. It excludes `key`. */
+  webhook?: WebhookOptions | UnverifiedWebhookOptions | undefined;
   /** The name that selects the policy. Requests are compared by it. Default: method and path, without the query. */
   endpoint?: string | ((request: Request) => string) | undefined;
   /** Overrides of the store's contract, for all endpoints or for each request. */

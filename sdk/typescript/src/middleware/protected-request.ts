@@ -10,18 +10,21 @@ import { Execution } from "../execution.js";
 import { type Refusal, refusalOfDenial, refusalOfError } from "../http/refusals.js";
 import { within } from "../platform/timers.js";
 import { Completion } from "./completion.js";
+import { KeySearch, type Receiver } from "./receivers.js";
 import { findRedirect } from "./redirects.js";
 import type { RequestContext } from "./request-context.js";
 
 export class ProtectedRequest {
   readonly #context: RequestContext;
-  readonly #reserve: Reserve;
+  readonly #receiver: Receiver | undefined;
+  #reserve: Reserve;
   #keepalive: Keepalive | undefined;
   #isAbandoned = false;
 
-  constructor(context: RequestContext, reserve: Reserve) {
+  constructor(context: RequestContext, reserve: Reserve, receiver: Receiver | undefined) {
     this.#context = context;
     this.#reserve = reserve;
+    this.#receiver = receiver;
   }
 
   /** Resolves when the outcome is recorded, or will not be. The caller may have its response long before. */
@@ -29,11 +32,24 @@ export class ProtectedRequest {
     const context = this.#context;
     let outcome: Outcome;
     try {
-      outcome = await context.shared.client.reserve(this.#reserve);
+      // A receiver does not wait for the attempt of another.
+      outcome = await context.shared.client.reserve(this.#receiver ? { ...this.#reserve, waitMs: 0 } : this.#reserve);
     } catch (error) {
       if (!(error instanceof HoldfastError)) throw error;
       if (error.code === "request-not-comparable") return this.#redirectOrRefuse(refusalOfError(error), error);
       return this.#withoutStore(error);
+    }
+    if (this.#receiver) {
+      try {
+        const found = await new KeySearch(context, this.#receiver).run(this.#reserve, outcome);
+        if (!found) return context.refuse({ code: "key-reused" });
+        this.#reserve = found.reserve;
+        outcome = found.outcome;
+      } catch (error) {
+        if (!(error instanceof HoldfastError)) throw error;
+        // The event may have been handled, so it is not executed even where the rules fail open.
+        return context.refuse(refusalOfError(error), error);
+      }
     }
     context.setEpoch(outcome.epoch);
     if (outcome.outcome === "granted") return this.#execute(outcome.grant);

@@ -6,6 +6,8 @@ import { describedHeaders, type MarkFacts, type Marks, marksOf, productOf, withM
 import { OVERLOADED, problemResponse, type Refusal } from "../http/refusals.js";
 import type { Rules } from "../http/rules.js";
 import { decodeEnvelope } from "../http/stored-response.js";
+import type { Log } from "../log.js";
+import { EMPTY } from "../platform/bytes.js";
 import { bufferRequest, type ComparedBody, type MemoryBudget } from "./buffering.js";
 import type { Exchange } from "./exchange.js";
 import type { RequestEvent, Verdict } from "./options.js";
@@ -16,8 +18,6 @@ const ZERO_DIGEST = new Uint8Array(32);
 /** What all requests of a middleware share. */
 export interface Shared {
   client: StoreClient;
-  /** Requests with one key count as the same. A sender may change the body of a webhook between deliveries. */
-  comparesKeysOnly: boolean;
   pages: string;
   challenge: string | undefined;
   requestLimitMs: number;
@@ -26,6 +26,8 @@ export interface Shared {
   requests: MemoryBudget;
   responses: MemoryBudget;
   report(event: RequestEvent): void;
+  /** Logs each message only the first time. */
+  warnOnce: Log;
 }
 
 export class RequestContext {
@@ -81,7 +83,8 @@ export class RequestContext {
     const { method, target: path, headers: all } = this.exchange;
     const { comparedHeaders, leaseMs, waitMs } = this.rules;
     const call = { tenant, key, endpoint: this.endpoint, leaseMs, waitMs, clientVersion: productOf(all) };
-    if (this.shared.comparesKeysOnly) return { ...call, digest: ZERO_DIGEST };
+    // A sender may change the body of a webhook between deliveries.
+    if (this.rules.webhook) return { ...call, digest: ZERO_DIGEST };
     const headers =
       describedHeaders(all, comparedHeaders) ??
       all.filter(([name]) => (comparedHeaders ?? ["content-type"]).includes(name));
@@ -102,11 +105,15 @@ export class RequestContext {
   /** Sends a stored response. Returns the refusal instead, if it cannot be sent. */
   replay(replay: Replay): Refusal | undefined {
     const { envelope, expiresAt } = replay;
-    const stored = decodeEnvelope(envelope);
+    const decoded = decodeEnvelope(envelope);
+    const unavailable = "reason" in decoded ? decoded.reason : undefined;
+    // A sender reads only the status, and would retry a refusal for days.
+    const isHandled = unavailable && this.rules.webhook && envelope.status >= 200 && envelope.status <= 299;
+    const stored = isHandled ? { status: envelope.status, headers: [], body: EMPTY } : decoded;
     if ("code" in stored) return stored;
     const [{ responses }, share] = [this.shared, { bytes: 0 }];
     if (!responses.take(share, stored.body.length)) return OVERLOADED;
-    const marks = this.marks({ status: "replayed", expiresAt });
+    const marks = this.marks({ status: "replayed", expiresAt, unavailable });
     this.report("replayed", undefined, replay);
     const sending = this.exchange.respond({ ...stored, headers: withMarks(stored.headers, marks) });
     this.detach(sending.finally(() => responses.free(share)));

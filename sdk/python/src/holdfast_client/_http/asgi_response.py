@@ -69,7 +69,9 @@ class Outgoing:
                 await self._caller.send(message)
             elif message["type"] == START:
                 # Starlette answers an exception with 500 while it handles that exception.
-                self._attempt.has_raised = message["status"] == 500 and sys.exc_info()[1] is not None
+                self._attempt.has_raised = False
+                if message["status"] == 500 and (error := sys.exc_info()[1]) is not None:
+                    self._attempt.note_exception(error)
                 self._last = None
                 await self._open(await self._recorder.start(message["status"], decode(message), is_running=True))
             elif not self._hold_for_dependencies(message):

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import concurrent.futures
 import hashlib
 
 from .._core.completion import Completion, Recorded
@@ -15,7 +17,10 @@ from . import problems, redirects
 from .engine import PASSED, Admitted
 from .envelopes import Marks, Outcome, Unavailable, decode_envelope, header, with_length
 from .problems import Refusal
-from .rules import REDIRECTS, is_failure
+from .rules import REDIRECTS
+
+# They are one class from Python 3.11 on.
+_TIMEOUTS = (TimeoutError, asyncio.TimeoutError, concurrent.futures.TimeoutError)
 
 
 def replay(stored: Replay, marks: Marks) -> Envelope | Refusal:
@@ -23,7 +28,11 @@ def replay(stored: Replay, marks: Marks) -> Envelope | Refusal:
     if response is None:
         return problems.store_refused("the response that is stored for the key is not a valid http response")
     if isinstance(response, Outcome):
-        return problems.replay_unavailable(response)
+        if not (marks.rules.webhook and 200 <= response.status <= 299):
+            return problems.replay_unavailable(response)
+        # A sender reads only the status, and would retry a refusal for days.
+        headers = marks.apply((), "replayed", stored.expires_at_unix_ms, response.reason)
+        return with_length(Envelope(response.status, b"", headers))
     headers = marks.apply(response.headers, "replayed", stored.expires_at_unix_ms)
     return with_length(Envelope(response.status, response.body, headers))
 
@@ -39,6 +48,7 @@ class Attempt:
         self.is_partial = is_partial
         self.has_raised = False
         """The framework has turned an exception of the application into a response."""
+        self._has_timed_out = False
         tracing = {name: header(admitted.head.headers, name) for name in TRACING_HEADERS}
         self.execution = Execution(grant, {name: value for name, value in tracing.items() if value is not None})
         self._shared = admitted.endpoint.shared
@@ -60,7 +70,13 @@ class Attempt:
 
     def has_failed(self, status: int) -> bool:
         """Whether a response is a failure that is not stored, and the application has not said what was executed."""
-        return is_failure(status) and self.execution.disposition is None and self.disposition(status) != "stored"
+        is_failure = self.endpoint.rules.is_failure(status)
+        return is_failure and self.execution.disposition is None and self.disposition(status) != "stored"
+
+    def note_exception(self, error: BaseException | None) -> None:
+        self.has_raised = True
+        causes = (error, getattr(error, "__context__", None))
+        self._has_timed_out |= any(isinstance(cause, _TIMEOUTS) for cause in causes)
 
     def report_late_failure(self) -> None:
         """The application raised after its response was recorded. Retries get it, though a commit may have failed."""
@@ -76,11 +92,13 @@ class Attempt:
         """The response is complete. What the application does from now on is outside of the execution."""
         self._grant.is_finished = True
 
-    def die(self) -> None:
-        """The application failed without a response. The lease expires, and the policy decides."""
+    async def die(self) -> None:
+        """The application failed without a response. The key lapses, and the policy decides."""
         self._grant.is_finished = True
         self.stop_extending()
         self.endpoint.report("died")
+        if self.has_raised:
+            await self._end_after_exception()
 
     def stop_extending(self) -> None:
         self._keep_alive.stop()
@@ -99,6 +117,9 @@ class Attempt:
         self._grant.is_finished = True
         self.stop_extending()
         limit = self._shared.record_limit
+        if self.has_raised and status >= 500:
+            await self._end_after_exception()
+            return False
         if self.disposition(status) != "released":
             await self._keep_alive.stop_after(self.execution.grace, limit)
             return False
@@ -131,6 +152,18 @@ class Attempt:
             return response
         self.endpoint.report("unrecorded", result if isinstance(result, StoreError) else None)
         return self.marks.apply(headers, "unrecorded", None, unavailable)
+
+    async def _end_after_exception(self) -> None:
+        """The retry need not wait for the lease, unless work may go on: a timeout does not stop a thread."""
+        rules = self.endpoint.rules
+        limit = self._shared.record_limit
+        may_go_on = self._has_timed_out or self.execution.grace or self.execution.disposition == "lapses"
+        if may_go_on or rules.given.on_failure == "lapse":
+            await self._keep_alive.stop_after(self.execution.grace, limit)
+        elif self._grant.stays_flagged and rules.regrants:
+            await self._grant.try_release(limit)
+        else:
+            await self._keep_alive.lapse_now(limit)
 
     async def _complete_in_time(self, completion: Completion) -> Recorded | Replay | StoreError:
         """The first call is made in place, which saves a thread. Retries outlive the caller's time limit."""

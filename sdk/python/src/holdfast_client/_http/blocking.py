@@ -200,7 +200,7 @@ class ResponsePump:
 
     def begin(self) -> None:
         """Waits for the first byte. Until then the head may change, and an exception replaces it (PEP 3333)."""
-        first = self._binding.run(next, filter(None, self._chunks), b"")
+        first = self.run(next, filter(None, self._chunks), b"")
         self._chunks = itertools.chain([first], self._chunks) if first else iter(())
 
     def open(self, status: int, headers: Headers, *, may_block: bool) -> Opening:

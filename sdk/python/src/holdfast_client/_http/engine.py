@@ -6,7 +6,7 @@ import threading
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Generic, TypeVar
+from typing import Generic, TypeAlias, TypeVar
 from weakref import WeakKeyDictionary
 
 from .._core.grant import KeepAlive
@@ -36,10 +36,11 @@ from .options import Options, RequestEvent
 from .problems import Refusal
 from .request_body import RequestBody
 from .request_count import RequestCount
-from .rules import EffectiveRules, Rules, with_webhook_defaults
-from .webhooks import Webhook
+from .rules import EffectiveRules, Rules, WebhookKind
+from .webhooks import Receiver, UnverifiedWebhook, Webhook
 
 R = TypeVar("R")
+KeySource: TypeAlias = HeaderKey | BodyKey | Webhook | UnverifiedWebhook
 
 _LAST_EXTENSION_LIMIT = 2.0
 # The periods of traffic reports that the store accepts.
@@ -48,6 +49,11 @@ _MIN_REPORT_PERIOD, _MAX_REPORT_PERIOD = 0.1, 60.0
 _CHANGING_METHODS = ("POST", "PUT", "PATCH", "DELETE")
 # Deliveries of one event may differ, so only their ids are compared.
 _ANY_DELIVERY = Digest(bytes(32))
+_CREDENTIALS = ("authorization", "cookie", "x-api-key", "api-key")
+_UNSCOPED = (
+    "requests have credentials, but their keys have no scope: "
+    "a caller who sends another's key and request gets that response; set scope: endpoint=%r header=%s"
+)
 
 # The middlewares that the request of an execution has passed.
 PASSED: WeakKeyDictionary[Execution, list[Shared]] = WeakKeyDictionary()
@@ -86,6 +92,12 @@ class Shared:
         self.running: set[KeepAlive] = set()
         period = options.get("report_period", _MAX_REPORT_PERIOD)
         self.reporter = store.reporters.get(period) if options.get("report_traffic", True) else None
+        self._warnings: set[str] = set()
+
+    def warn_once(self, message: str, *fields: object) -> None:
+        if message not in self._warnings:
+            self._warnings.add(message)
+            log.warning(message, *fields)
 
     async def settle(self, timeout: float) -> bool:
         """Waits for executions and their reports. Those that are left keep their keys for their work limit."""
@@ -143,11 +155,13 @@ class Arrival:
     endpoint: Endpoint
     tenant: str | None
     head: Head
-    source: HeaderKey | BodyKey | Webhook | None
+    source: KeySource | None
     uses_key: bool
 
     @property
     def needs_body(self) -> bool:
+        if isinstance(self.source, UnverifiedWebhook):
+            return self.uses_key and self.source.body_key is not None
         # The application relies on a signature, so no policy may switch its check off.
         return isinstance(self.source, Webhook) or (self.uses_key and isinstance(self.source, BodyKey))
 
@@ -165,9 +179,11 @@ class Arrival:
                 return read_key(self.head.headers, self.endpoint.rules.key_header)
             case HeaderKey():
                 return self.source.read(self.head)
-            case BodyKey():
+            case (BodyKey() as source) | UnverifiedWebhook(body_key=BodyKey() as source):
                 most = self.endpoint.rules.given.max_request_bytes
-                return body and (body.refusal or self.source.read(body.body, most))
+                return body and (body.refusal or source.read(body.body, most))
+            case UnverifiedWebhook():
+                return self.source.read_header(self.head.headers)
             case Webhook():
                 return body and self.source.read(self.head.headers, body.body)
 
@@ -175,18 +191,21 @@ class Arrival:
 class Admitted:
     """A request with a valid key and a tenant, to be protected or observed."""
 
-    def __init__(self, endpoint: Endpoint, tenant: str, key: KeyHeader, head: Head, *, is_delivery: bool) -> None:
-        self._is_delivery = is_delivery
+    def __init__(self, endpoint: Endpoint, tenant: str, key: KeyHeader, head: Head, receiver: Receiver | None) -> None:
         self.endpoint = endpoint
         self.tenant = tenant
         self.key = key
         self.head = head
+        self.receiver = receiver
+
+    def may_have_key(self, key: str) -> bool:
+        return key in self.receiver.candidate_keys() if self.receiver else key == self.key.key
 
     def reservation(self, key: str, body: bytes | bytearray, wait: float) -> Reservation | Refusal:
         """`body` has more than `max_request_bytes` if the request is longer than what is compared."""
         head, rules = self.head, self.endpoint.rules
         headers, most = described_headers(head.headers, rules.fingerprint_headers), rules.given.max_request_bytes
-        if self._is_delivery:
+        if rules.webhook:
             request = _ANY_DELIVERY
         elif headers is None:
             return problems.NOT_COMPARABLE
@@ -238,12 +257,10 @@ class Engine(Generic[R]):
         given = self._rules if isinstance(self._rules, Rules) else self._rules(tenant, name)
         webhook = self._webhook(request) if callable(self._webhook) else self._webhook
         source = _checked_source(webhook or (self._key(request) if callable(self._key) else self._key))
-        if isinstance(source, Webhook):
-            given = with_webhook_defaults(given)
         is_protected = head.method in self._methods
         needs_contract = given.stage != "off" and (is_protected or given.profile == "oasis")
         contract = await shared.contracts.get(tenant, name) if needs_contract and tenant is not None else None
-        rules = EffectiveRules(given, contract)
+        rules = EffectiveRules(given, contract, _webhook_kind(source))
         return Arrival(Endpoint(shared, name, rules), tenant, head, source, is_protected and rules.stage != "off")
 
     def classify(
@@ -270,17 +287,24 @@ class Engine(Generic[R]):
             elif count:
                 count.add_verdict("passed")
             return passing
-        if isinstance(key, KeyHeader) and tenant is not None and (scoped := self._scoped(request, arrival, key)):
-            if self._join_outer(tenant, scoped.key):
-                return None
-            return Admitted(endpoint, tenant, scoped, head, is_delivery=isinstance(arrival.source, Webhook))
+        if (
+            isinstance(key, KeyHeader)
+            and tenant is not None
+            and (admitted := self._scoped(request, arrival, tenant, key))
+        ):
+            return None if self._join_outer(admitted) else admitted
         response = endpoint.refuse(key if isinstance(key, Refusal) else problems.TENANT_MISSING)
         return passing if endpoint.rules.stage == "observe" else response
 
-    def _join_outer(self, tenant: str, key: str) -> bool:
+    def _join_outer(self, admitted: Admitted) -> bool:
         """Returns whether outer middleware holds this key for the request, which must not wait for itself."""
         outer = current_execution()
-        if outer is None or outer.is_finished or (outer.tenant, outer.key) != (tenant, key):
+        if (
+            outer is None
+            or outer.is_finished
+            or outer.tenant != admitted.tenant
+            or not admitted.may_have_key(outer.key)
+        ):
             return False
         passed = PASSED.get(outer)
         # What reaches a middleware for the second time is another request.
@@ -293,18 +317,40 @@ class Engine(Generic[R]):
         rules, source = arrival.endpoint.rules, arrival.source
         if source is None or not arrival.uses_key:
             return admit(arrival.head, rules, self._methods, time.time())
-        may_pass = rules.stage == "optional" and not isinstance(source, Webhook)
+        may_pass = rules.stage == "optional" and not rules.webhook
         return found or (None if may_pass else problems.key_missing(source.place))
 
-    def _scoped(self, request: R, arrival: Arrival, sent: KeyHeader) -> KeyHeader | None:
+    def _scoped(self, request: R, arrival: Arrival, tenant: str, sent: KeyHeader) -> Admitted | None:
         """Returns `None` if the request lacks its scope."""
         scope = self._scope(request) if self._scope else None
         if self._scope and not scope:
             return None
-        if isinstance(arrival.source, Webhook):
+        if arrival.endpoint.rules.webhook:
             # A sender delivers one event to several endpoints, and each has to run.
             scope = " ".join(filter(None, (arrival.endpoint.name, scope)))
-        return sent if scope is None else KeyHeader(scoped_key(scope, sent.key), sent.line)
+        if scope is None:
+            self._warn_of_credentials(arrival)
+            return Admitted(arrival.endpoint, tenant, sent, arrival.head, None)
+        source = arrival.source
+        receiver = (
+            Receiver(scope, sent.key, source.mark(arrival.head, sent.key)) if isinstance(source, Webhook) else None
+        )
+        scoped = KeyHeader(scoped_key(scope, sent.key), sent.line)
+        return Admitted(arrival.endpoint, tenant, scoped, arrival.head, receiver)
+
+    def _warn_of_credentials(self, arrival: Arrival) -> None:
+        endpoint = arrival.endpoint
+        if not isinstance(self._tenant, str) or endpoint.rules.stage == "observe":
+            return
+        for name, _ in arrival.head.headers:
+            if name in _CREDENTIALS and name not in (endpoint.rules.fingerprint_headers or ()):
+                endpoint.shared.warn_once(_UNSCOPED, endpoint.name, name)
+
+
+def _webhook_kind(source: object) -> WebhookKind | None:
+    if isinstance(source, Webhook):
+        return "signed"
+    return "unverified" if isinstance(source, UnverifiedWebhook) else None
 
 
 def _check_key_options(scope: object, key: object, webhook: object) -> None:
@@ -313,11 +359,11 @@ def _check_key_options(scope: object, key: object, webhook: object) -> None:
     for source in (key, webhook):
         if not callable(source):
             _checked_source(source)
-    if key is not None and isinstance(webhook, Webhook):
+    if key is not None and _webhook_kind(webhook):
         raise ValueError("both key and webhook are set: omit key, the id of a delivery is its key")
 
 
-def _checked_source(source: object) -> HeaderKey | BodyKey | Webhook | None:
-    if source is None or isinstance(source, HeaderKey | BodyKey | Webhook):
+def _checked_source(source: object) -> KeySource | None:
+    if source is None or isinstance(source, KeySource):
         return source
     raise TypeError(f"key or webhook is a {type(source).__name__}: pass HeaderKey(...), BodyKey(...) or Webhook(...)")

@@ -9,7 +9,7 @@ from typing import Any, TypedDict
 from ..errors import StoreError
 from .key_sources import BodyKey, HeaderKey
 from .rules import Rules, Stage
-from .webhooks import Webhook
+from .webhooks import UnverifiedWebhook, Webhook
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,8 +35,8 @@ class Options(TypedDict, total=False):
     """A function of the request that names the authenticated caller, who then has keys of its own."""
     key: HeaderKey | BodyKey | Callable[[Any], HeaderKey | BodyKey | None] | None
     """Where the key is, or a function of the request that returns that. Default: the header of the profile."""
-    webhook: Webhook | Callable[[Any], Webhook | None] | None
-    """Who signs all requests, or a function of the request that returns that. `key` applies to other requests."""
+    webhook: Webhook | UnverifiedWebhook | Callable[[Any], Webhook | UnverifiedWebhook | None] | None
+    """Who sends all requests, or a function of the request that returns that. `key` applies to other requests."""
     methods: Collection[str]
     """The methods that are protected. Default: POST and PATCH."""
     pages: str

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 
 from .._core.grant import GrantState
 from .._core.store import Reservation
@@ -14,6 +15,7 @@ from .engine import Admitted
 from .envelopes import Marks
 from .memory import Share
 from .problems import Refusal
+from .receivers import KeySearch
 from .request_body import RequestBody
 
 
@@ -35,12 +37,20 @@ class ProtectedRequest(RequestBody):
         reservation = self.refusal or admitted.reservation(admitted.key.key, self.body, endpoint.rules.given.wait)
         if isinstance(reservation, Refusal):
             return endpoint.refuse(reservation)
+        # A receiver does not wait for the attempt of another.
+        first = replace(reservation, wait=0.0) if admitted.receiver else reservation
         try:
-            reserved = await shared.store.reserve_in_place(reservation)
+            reserved = await shared.store.reserve_in_place(first)
         except StoreError as error:
             if error.code == problems.NOT_COMPARABLE.code:
                 return await self._redirect_or_refuse(reservation, problems.NOT_COMPARABLE, None, error)
             return self._without_store(error, is_caller_gone=is_caller_gone())
+        if admitted.receiver:
+            try:
+                reservation, reserved = await KeySearch(endpoint, admitted.receiver).run(reservation, reserved)
+            except StoreError as error:
+                # The event may have been handled, so it is not executed even where the rules fail open.
+                return endpoint.refuse(problems.of_error(error), error=error)
         outcome = reserved.outcome
         if isinstance(outcome, GrantState):
             return await self._start(reservation, outcome, reserved.epoch, is_caller_gone=is_caller_gone())

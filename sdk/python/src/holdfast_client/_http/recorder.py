@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import sys
 from dataclasses import dataclass
 from typing import Literal
 
@@ -110,8 +111,9 @@ class Recorder:
         self._is_stored = self._has_raised = self._has_whole_body = False
 
     def note_exception(self) -> None:
-        """The application has raised an exception that it did not handle."""
-        self._has_raised = self._attempt.has_raised = True
+        """The application has raised an exception that it did not handle. It is the current one."""
+        self._has_raised = True
+        self._attempt.note_exception(sys.exc_info()[1])
         self._report_late_failure()
 
     async def close(self) -> None:
@@ -119,7 +121,7 @@ class Recorder:
         try:
             if self._state == "new":
                 self._state = "done"
-                self._attempt.die()
+                await self._attempt.die()
             await self.end()
             await self._end_overflow(None)
             if self._state == "outlasted":

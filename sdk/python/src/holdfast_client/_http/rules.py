@@ -12,6 +12,7 @@ from ..model import Contract, Disposition
 T = TypeVar("T")
 Stage: TypeAlias = Literal["off", "observe", "optional", "required", "strict"]
 Profile: TypeAlias = Literal["default", "ietf", "stripe", "oasis"]
+WebhookKind: TypeAlias = Literal["signed", "unverified"]
 
 MAX_BODY_BYTES = 1024 * 1024
 REDIRECTS = (307, 308)
@@ -77,11 +78,6 @@ def is_never_stored(name: str) -> bool:
     return name in _NEVER_STORED or name.startswith(_OWN_PREFIXES)
 
 
-def is_failure(status: int) -> bool:
-    """Whether a status leaves open what was executed. Timeout middleware answers 408 after the handler has begun."""
-    return status == 408 or 500 <= status <= 599
-
-
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Rules:
     """Overrides of the store's policy for an endpoint; `None` leaves a value to it. Raises `ValueError`.
@@ -90,9 +86,9 @@ class Rules:
         stage: Which requests are protected.
         profile: The conventions of the clients.
         fail: Whether requests are refused (`closed`) or executed (`open`) while the store is unavailable.
-        on_failure: What happens to the key after a 5xx or 408. `release` states that nothing was executed; with `lapse`
-            the lease expires. Default: under `on_lapse = "regrant"` the retry runs at once, as a possible duplicate;
-            else `lapse`.
+        on_failure: What happens to the key after a 5xx, a 408, or a webhook's 4xx. `release` states that nothing was
+            executed; with `lapse` the lease expires. Default: under `on_lapse = "regrant"` the retry runs at once, as
+            a possible duplicate; else `lapse`.
         in_flight: The status of `in-progress`: 409 (`conflict`) or 423 (`locked`).
         lease: Seconds that an attempt may go without an extension.
         retention: Seconds for which a response is kept.
@@ -137,9 +133,13 @@ class Rules:
 class EffectiveRules:
     """What applies to one request. `contract` is `None` while it is unknown."""
 
-    def __init__(self, rules: Rules, contract: Contract | None) -> None:
+    def __init__(self, rules: Rules, contract: Contract | None, webhook: WebhookKind | None = None) -> None:
+        if webhook:
+            rules = _with_webhook_defaults(rules)
         known = contract or UNKNOWN_CONTRACT
         self.given = rules
+        self.webhook = webhook
+        self.regrants = known.on_lapse == "regrant"
         self.stage: Stage = rules.stage or known.stage
         self.profile: Profile = rules.profile
         self.key_header = "repeatability-request-id" if rules.profile == "oasis" else "idempotency-key"
@@ -147,7 +147,7 @@ class EffectiveRules:
         self.window = _first(rules.retention, known.retention)
         self.max_response_bytes = _first(rules.max_response_bytes, known.max_body_bytes)
         self.fingerprint_headers = contract.fingerprint_headers if contract else None
-        self._releases_failures = rules.on_failure == "release" if rules.on_failure else known.on_lapse == "regrant"
+        self._releases_failures = rules.on_failure == "release" if rules.on_failure else self.regrants
         of_profile = _STRIPE_STATUSES if rules.profile == "stripe" else _DEFAULT_STATUSES
         self._statuses = _first(rules.statuses, _first(known.statuses, of_profile))
         self._headers = known.headers if rules.headers is None else {name.lower() for name in rules.headers}
@@ -156,16 +156,24 @@ class EffectiveRules:
         """Returns what happens to a key whose request was answered with this status."""
         if status in self._statuses:
             return "stored"
-        if is_failure(status):
+        if self.is_failure(status):
             return "released" if self._releases_failures else "lapses"
         return "released" if status in REDIRECTS or 400 <= status <= 499 else "lapses"
+
+    def is_failure(self, status: int) -> bool:
+        """Whether a status that is not stored leaves open what was executed."""
+        if self.webhook and 400 <= status <= 499:
+            # A sender retries after any status, so handlers choose theirs freely. But a forgery must not hold an id.
+            return self.webhook == "signed" or status not in (401, 403)
+        # Timeout middleware answers 408 after the handler has begun.
+        return status == 408 or 500 <= status <= 599
 
     def stores_header(self, name: str) -> bool:
         # A body cannot be read without its type and encoding.
         return (name in ("content-type", "content-encoding") or name in self._headers) and not is_never_stored(name)
 
 
-def with_webhook_defaults(rules: Rules) -> Rules:
+def _with_webhook_defaults(rules: Rules) -> Rules:
     """A sender retries whatever is no success, and none delivers an event again after 31 days."""
     return replace(
         rules,

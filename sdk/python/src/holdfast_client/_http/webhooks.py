@@ -1,30 +1,37 @@
-"""Webhooks: how each sender signs a delivery, and where it puts its id."""
+"""Webhooks: how each sender signs a delivery, where it puts its id, and what tells its receivers apart."""
 
 from __future__ import annotations
 
 import base64
+import hashlib
 import hmac
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
 from typing import Literal
 
+from ..keys import child_key, scoped_key
 from ..model import Headers
-from .admission import FoundKey
+from .admission import FoundKey, Head
 from .key_sources import BodyKey, bare_key
 from .problems import Refusal
+from .rules import HEADER_NAME
 
 # Seconds between a signed time and the clock, as in the senders' own libraries.
 _TOLERANCE = 300
 _UNIX_TIME = re.compile(r"[0-9]{1,19}")
 _STRIPE_ID = BodyKey("stripe", ["/id"])
-_ID_HEADERS = {"github": "x-github-delivery", "standard": "webhook-id"}
+_MAX_RECEIVERS = 8
+# A mark is a fingerprint, which has up to 64 bytes: one part for the address, and one for each secret.
+_PART_BYTES = 8
+_MAX_MARKED_SECRETS = 7
 
 
 class Webhook:
     """The key is the id of a signed delivery. Any other request is refused, at every stage. Raises `ValueError`.
 
     Args:
-        sender: `standard` is any sender that follows Standard Webhooks.
+        sender: `standard` is any sender that follows Standard Webhooks, also with the headers of Svix.
         secrets: As the sender shows them. A signature by any of them counts, so a secret can be rotated.
     """
 
@@ -55,8 +62,16 @@ class Webhook:
         """Returns the key of a verified delivery."""
         if self._sender == "stripe":
             return _STRIPE_ID.read(body, len(body))
-        raw = _single(headers, _ID_HEADERS[self._sender]).encode("latin-1")
-        return bare_key(self._sender, raw.decode(errors="surrogateescape")) if raw else None
+        name = "x-github-delivery" if self._sender == "github" else f"{_standard_prefix(headers)}-id"
+        return _header_key(self._sender, headers, name)
+
+    def mark(self, head: Head, sent: str) -> bytes:
+        """Returns what identifies the receiver of the event with this key."""
+        host = _single(head.headers, "host").encode("latin-1", "replace").lower()
+        address = hashlib.sha256(host + head.target.partition("?")[0].encode()).digest()
+        message = b"holdfast receiver v1\0" + sent.encode()
+        secrets = [hmac.digest(key, message, "sha256") for key in self._keys[:_MAX_MARKED_SECRETS]]
+        return b"".join(part[:_PART_BYTES] for part in (address, *secrets))
 
     def _claims(self, headers: Headers) -> tuple[str, str | None, list[bytes]]:
         """Returns what is signed before the body, the signed time if the sender has one, and the signatures."""
@@ -70,8 +85,76 @@ class Webhook:
         if self._sender == "stripe":
             time = next(iter(items("stripe-signature", ",", "t=")), "")
             return f"{time}.", time, [*map(_from_hex, items("stripe-signature", ",", "v1="))]
-        identifier, time = _single(headers, "webhook-id"), _single(headers, "webhook-timestamp")
-        return f"{identifier}.{time}.", time, [*map(_from_base64, items("webhook-signature", " ", "v1,"))]
+        prefix = _standard_prefix(headers)
+        identifier = _single(headers, f"{prefix}-id")
+        time = _single(headers, f"{prefix}-timestamp")
+        return f"{identifier}.{time}.", time, [*map(_from_base64, items(f"{prefix}-signature", " ", "v1,"))]
+
+
+class UnverifiedWebhook:
+    """The rules of a webhook for any sender. The application checks the signature, and answers a wrong one with 401.
+
+    Pass either `header` or `members`. Raises `ValueError`.
+
+    Args:
+        receiver: The first part of every key. Two receivers of the same events need different names.
+        header: The header with the id of a delivery.
+        members: 1 to 8 JSON Pointers to the members of the body that make up the id.
+    """
+
+    place = Webhook.place
+
+    def __init__(self, receiver: str, *, header: str | None = None, members: Sequence[str] | None = None) -> None:
+        if not receiver or (header is None) == (members is None):
+            raise ValueError('pass a receiver, and either header or members: UnverifiedWebhook("shop", header="x-id")')
+        if header is not None and not HEADER_NAME.fullmatch(header):
+            raise ValueError(f"{header!r} is not a header name: write one such as x-event-id")
+        self._receiver = receiver
+        self._header = (header or "").lower()
+        self.body_key = None if members is None else BodyKey(receiver, members)
+
+    def read_header(self, headers: Headers) -> FoundKey:
+        return _header_key(self._receiver, headers, self._header)
+
+
+@dataclass(frozen=True, slots=True)
+class Receiver:
+    """Who has got a signed delivery. `sent` is the key of the event, without its scope."""
+
+    scope: str
+    sent: str
+    mark: bytes
+
+    def candidate_keys(self) -> Iterator[str]:
+        yield scoped_key(self.scope, self.sent)
+        for number in range(2, _MAX_RECEIVERS + 1):
+            yield scoped_key(f"#{number} {self.scope}", self.sent)
+
+
+def owner_key(key: str) -> str:
+    return child_key(key, "holdfast receiver")
+
+
+def compare_marks(mine: bytes, theirs: bytes) -> Literal["same", "assumed", "other"]:
+    """One receiver may change its address or its secrets, so two differ only if both do."""
+    shares_secret = bool(_secrets_of(mine) & _secrets_of(theirs))
+    if mine[:_PART_BYTES] == theirs[:_PART_BYTES]:
+        return "same" if shares_secret else "assumed"
+    return "assumed" if shares_secret else "other"
+
+
+def _secrets_of(mark: bytes) -> set[bytes]:
+    return {mark[at : at + _PART_BYTES] for at in range(_PART_BYTES, len(mark), _PART_BYTES)}
+
+
+def _standard_prefix(headers: Headers) -> str:
+    """The id has to come from the same set of headers as its signature."""
+    return "webhook" if _single(headers, "webhook-signature") else "svix"
+
+
+def _header_key(name: str, headers: Headers, header: str) -> FoundKey:
+    raw = _single(headers, header).encode("latin-1")
+    return bare_key(name, raw.decode(errors="surrogateescape")) if raw else None
 
 
 def _signing_key(sender: str, secret: object) -> bytes:
