@@ -27,7 +27,7 @@ programs = HOLDFAST_BIN='$(abspath $(BUILDS))/$(1)/holdfast' HOLDFAST_EXAMPLES='
 # Chromium aborts requests when the machine's addresses change, as they do in test-machine. So browsers share a lock that it takes alone.
 addresses = flock --close --$(1) '$(BUILDS)/addresses.lock'
 
-.PHONY: help setup setup-build dev run image deb dist manifests test test-system programs test-machine test-sdk test-deploy test-console test-governance test-frameworks soak soak-sdk soak-deploy soak-console soak-governance screenshots chaos sim fuzz bench compare lint lint-rust lint-others fmt
+.PHONY: help setup setup-build dev run image deb dist manifests test test-system programs test-machine test-sdk test-deploy test-console test-governance test-frameworks soak soak-sdk soak-released soak-deploy soak-console soak-governance screenshots chaos sim fuzz bench compare lint lint-rust lint-others fmt
 
 help: ## Lists the targets.
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-16s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -105,7 +105,7 @@ soak: ## Runs the long tests (minutes to hours each). ARGS filter by name.
 	@mkdir -p '$(SOAK_OUT)'
 	@echo 'soak: figures and logs go to $(SOAK_OUT)'
 	HOLDFAST_SOAK_OUT='$(SOAK_OUT)' $(CARGO) nextest run --release --locked --workspace --profile soak --no-tests=warn $(ARGS)
-	$(if $(ARGS),,$(MAKE) test-frameworks soak-console soak-governance soak-deploy)
+	$(if $(ARGS),,$(MAKE) test-frameworks soak-released soak-console soak-governance soak-deploy)
 
 soak-deploy: ## Tests the chart in a real control plane (needs micromamba), the files of a release in a new system and `cargo install` (an hour), and measures traces. ARGS are pytest's.
 	@scripts/setup build system image deb soak
@@ -126,6 +126,9 @@ soak-sdk: ## Kills services, store nodes, sagas and workers at random, and measu
 	$(if $(ARGS),,HOLDFAST_SOAK_OUT='$(abspath $(SOAK_OUT))' $(call programs,release) sdk/python/check test -k 'test_celery or test_random_kills')
 	$(if $(ARGS),,HOLDFAST_SOAK_OUT='$(abspath $(SOAK_OUT))' $(call programs,release) sdk/typescript/check test bullmq)
 	$(if $(ARGS),,HOLDFAST_SOAK_OUT='$(abspath $(SOAK_OUT))' $(call programs,release) sdk/java/check test Kafka)
+
+soak-released: programs ## Runs the SDK tests and guides of each release against today's packages. ARGS select: --release 0.3.0 --suite go.
+	$(call programs,debug) $(call addresses,shared) tests/released/sdk/check soak $(ARGS)
 
 soak-console: ## Shows every page in every state, loses nodes and regions, and measures the console's cost.
 	@scripts/setup build system
@@ -177,6 +180,7 @@ lint-others: site
 	tests/deploy/check lint
 	tests/console/check lint
 	tests/governance/check lint
+	tests/released/sdk/check lint
 	actionlint .github/workflows/*.yml
 
 fmt: ## Formats the sources.
