@@ -46,7 +46,7 @@ func (c *Client) Do(ctx context.Context, op Operation, effect func(context.Conte
 	}
 	// That one call of the effect did nothing must not read as if the whole operation did nothing.
 	if inner, ok := errors.AsType[*Error](err); ok && inner.Definite && disposition != Release {
-		err = &Error{inner.Code, "within the effect: " + err.Error(), false, inner.Retryable, inner.RetryAfter, err}
+		err = &Error{inner.Code, "within the effect: " + err.Error(), false, inner.Retryable, inner.RetryAfter, err, false}
 	}
 	return Result{response, verdict}, err
 }

@@ -33,7 +33,8 @@ type Error struct {
 	Retryable  bool
 	RetryAfter time.Duration
 
-	cause error
+	cause   error
+	refused bool // The call was rejected, so the store is not unavailable.
 }
 
 func (e *Error) Error() string { return "holdfast: " + e.Code + ": " + e.Message }
@@ -55,7 +56,7 @@ func errorOf(ctx context.Context, f *rpc.Failure) error {
 	if f == nil {
 		return nil
 	}
-	return &Error{f.Code, f.Message, f.Definite, f.Retryable, f.RetryAfter, ctx.Err()}
+	return &Error{f.Code, f.Message, f.Definite, f.Retryable, f.RetryAfter, ctx.Err(), f.Refused}
 }
 
 func hasCode(err error, codes ...string) bool {

@@ -179,7 +179,7 @@ func refusalOf(err error) *Refusal {
 	case e.Code == "grant-late":
 		return storeUnavailable("the grant arrived after its start deadline", 0)
 	// These are no outage, even if an earlier send of the call had no answer.
-	case e.isAccessDenied(), e.Code == "answer-unknown", e.Definite && !e.Retryable:
+	case e.refused, e.Code == "answer-unknown":
 		return storeRefused(e.Code)
 	default:
 		return storeUnavailable("the store did not respond ("+e.Code+")", max(e.RetryAfter, time.Second))

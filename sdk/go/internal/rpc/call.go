@@ -99,8 +99,13 @@ func (c *Cluster) resend(caller context.Context, r route, send func(context.Cont
 		if failure == nil {
 			return nil
 		}
+		refused := failure.isRefusal()
 		definite = definite && failure.Definite
 		failure = failure.withDefinite(definite)
+		failure.Refused = refused
+		if failure.Refused {
+			denied = failure
+		}
 		// A caller that leaves says nothing about the node.
 		if caller.Err() != nil {
 			return failure
@@ -114,14 +119,12 @@ func (c *Cluster) resend(caller context.Context, r route, send func(context.Cont
 		}
 		tried = append(tried, to.node)
 		pause := c.noteFailure(r, tried, failure)
-		// Another node that is down must not turn refused credentials into an outage, which may fail open.
-		if failure.Code == "unauthenticated" {
-			denied = failure
-		} else if denied != nil && failure.unresponsive {
-			failure = denied.withDefinite(definite)
-		}
 		if !failure.Retryable || len(tried) >= c.config.Attempts || !retry.Fits(ctx, pause) || !c.Budget.Spend() ||
 			!retry.Sleep(ctx, pause) {
+			// Another node that is down must not turn refused credentials into an outage, which may fail open.
+			if denied != nil && failure.unresponsive {
+				return denied.withDefinite(definite)
+			}
 			return failure
 		}
 	}

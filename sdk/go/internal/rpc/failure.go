@@ -18,12 +18,19 @@ type Failure struct {
 	Definite      bool
 	Retryable     bool
 	RetryAfter    time.Duration
+	// Refused means that a node or a proxy rejects the call. That is no outage, even if another send had no answer.
+	Refused bool
 
 	leader       uint64
 	unresponsive bool
 }
 
 func (f *Failure) Error() string { return f.Code + ": " + f.Message }
+
+// isRefusal judges the failure of one send.
+func (f *Failure) isRefusal() bool {
+	return f.Code == "unauthenticated" || f.Code == "forbidden" || f.Definite && !f.Retryable
+}
 
 func (f *Failure) withDefinite(definite bool) *Failure {
 	changed := *f
