@@ -15,6 +15,7 @@ import (
 	"time"
 
 	pb "holdfast.invalid/holdfast/holdfastv1"
+	"holdfast.invalid/holdfast/internal/advice"
 	"holdfast.invalid/holdfast/internal/retry"
 	"holdfast.invalid/holdfast/internal/rpc"
 	"holdfast.invalid/holdfast/internal/traffic"
@@ -42,7 +43,8 @@ type Config struct {
 	SendTimeout, Timeout time.Duration
 	// ReportPeriod is how often middleware reports its traffic: 100 ms to the default of 1 min. Negative: never.
 	ReportPeriod time.Duration
-	// Logger gets failures that no caller sees. Default: [slog.Default].
+	// Logger gets failures that no caller sees, and warnings about a use that weakens the protection.
+	// Default: [slog.Default].
 	Logger *slog.Logger
 }
 
@@ -51,6 +53,7 @@ type Client struct {
 	cluster   *rpc.Cluster
 	tenant    string
 	log       *slog.Logger
+	advice    advice.Log
 	reporter  *traffic.Reporter // Nil if traffic is not reported.
 	contracts contracts
 	tasks     tasks
@@ -78,6 +81,7 @@ func NewClient(config Config) (*Client, error) {
 	}
 	c := &Client{cluster: cluster, tenant: cmp.Or(config.Tenant, "default"), log: cmp.Or(config.Logger, slog.Default())}
 	c.contracts.client = c
+	c.advice.Logger = c.log
 	if config.ReportPeriod >= 0 {
 		c.reporter = &traffic.Reporter{
 			Program: program, Period: cmp.Or(config.ReportPeriod, time.Minute), Logger: c.log,

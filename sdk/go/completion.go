@@ -8,6 +8,7 @@ import (
 
 	pb "holdfast.invalid/holdfast/holdfastv1"
 	"holdfast.invalid/holdfast/internal/retry"
+	"holdfast.invalid/holdfast/internal/running"
 )
 
 const (
@@ -151,14 +152,14 @@ func (e *Execution) leave(d Disposition, timeout time.Duration) (Verdict, error)
 	return Released, nil
 }
 
-// guard calls work, and then died if work panics or ends its goroutine. The panic goes on with its own stack.
-func guard(work, died func()) {
+// run calls work, and then died if work panics or ends its goroutine. The panic goes on with its own stack.
+func (e *Execution) run(ctx context.Context, work func(context.Context), died func()) {
 	returned := false
 	defer func() {
 		if !returned {
 			died()
 		}
 	}()
-	work()
+	running.Run(ctx, &e.grant.client.advice, work)
 	returned = true
 }

@@ -4,13 +4,15 @@ import (
 	"cmp"
 	"context"
 	"errors"
+
+	"holdfast.invalid/holdfast/internal/running"
 )
 
 // Do calls effect once for the key of an operation, or returns the stored response. It extends the lease meanwhile.
 //
 // If effect is not called, the error is that of [Client.Reserve] or [Grant.Start]. An error of effect is returned with a
 // verdict: with [ErrNotNow] the key is released, after any other error or a panic it lapses. The ErrNotNow of a Do
-// within effect, with its context, releases only the inner key.
+// within effect, on its goroutine or with its context, releases only the inner key.
 //
 // Once effect has succeeded Do returns no error, even if ctx has ended. If the store does not confirm the response
 // within 5 s, the verdict is [Unrecorded], and the client retries for five minutes.
@@ -29,10 +31,10 @@ func (c *Client) Do(ctx context.Context, op Operation, effect func(context.Conte
 		return Result{}, err
 	}
 	var response Response
-	guard(func() { response, err = effect(e.attach(ctx), e) }, func() { e.leave(Lapse, 0) })
+	e.run(e.attach(ctx), func(ctx context.Context) { response, err = effect(ctx, e) }, func() { e.leave(Lapse, 0) })
 	disposition := cmp.Or(e.Disposition(), Store)
 	if _, inner := errors.AsType[innerNotNow](err); errors.Is(err, ErrNotNow) && !inner {
-		if disposition = Release; FromContext(ctx) != nil {
+		if disposition = Release; FromContext(ctx) != nil || running.IsOnStack() {
 			err = innerNotNow{err}
 		}
 	} else if err == nil && disposition == Store {

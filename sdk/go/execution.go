@@ -7,6 +7,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"holdfast.invalid/holdfast/internal/running"
 	"holdfast.invalid/holdfast/keys"
 )
 
@@ -46,14 +47,15 @@ type step struct {
 
 type stepKey struct{}
 
-// FromContext returns the execution of a request or job, or nil if it runs unprotected.
+// FromContext returns the execution of a request or job, or nil if it runs unprotected. ctx may be a *gin.Context.
 func FromContext(ctx context.Context) *Execution { return stepOf(ctx).execution }
 
 // WithStep names one call of another service: a [Transport] sends the step's child key. Within another step the key is
-// a child of that step's key. Without an execution it returns ctx.
+// a child of that step's key. Without an execution it returns ctx, and logs a warning if ctx may have lost one.
 func WithStep(ctx context.Context, name string) context.Context {
 	outer := stepOf(ctx)
 	if outer.execution == nil {
+		running.WarnIfLost(ctx, "a step gets no child key, because its context has no execution: pass that of the request or job")
 		return ctx
 	}
 	return context.WithValue(ctx, stepKey{}, step{outer.execution, keys.Child(outer.key, name)})
@@ -124,6 +126,6 @@ func (e *Execution) headers(key string) http.Header {
 }
 
 func stepOf(ctx context.Context) step {
-	s, _ := ctx.Value(stepKey{}).(step)
+	s, _ := running.Value(ctx, stepKey{}).(step)
 	return s
 }

@@ -93,7 +93,7 @@ func (x *exchange) protectCall(ctx context.Context, body []byte, marks http.Head
 	}
 	ctx, cancel := execution.shield(ctx)
 	defer cancel()
-	guard(func() { reply, err = handler(ctx) }, func() { x.die(execution) })
+	execution.run(ctx, func(ctx context.Context) { reply, err = handler(ctx) }, func() { x.die(execution) })
 	ended := statusOf(err)
 	if disposition := cmp.Or(execution.Disposition(), x.dispositionOfCode(ended.Code())); disposition != Store {
 		x.leave(marks, execution, disposition)

@@ -2,12 +2,14 @@ package holdfast
 
 import (
 	"cmp"
+	"context"
 	"net/http"
 	"slices"
 	"strings"
 
 	pb "holdfast.invalid/holdfast/holdfastv1"
 	"holdfast.invalid/holdfast/internal/memory"
+	"holdfast.invalid/holdfast/internal/running"
 )
 
 // Middleware executes a request with a key once, and gives every retry the first response. It belongs after
@@ -43,7 +45,7 @@ func (m *Middleware) Handler(next http.Handler) http.Handler {
 			return
 		}
 		x := m.arrive(original)
-		r := original.WithContext(original.Context())
+		r := original.WithContext(running.MarkRequest(original.Context()))
 		// The server removes the files of a form, and outer middleware reads the route, only from its own request.
 		defer func() { original.MultipartForm, original.Pattern = r.MultipartForm, r.Pattern }()
 		var body requestBody
@@ -105,9 +107,11 @@ func (x *exchange) protectHTTP(w http.ResponseWriter, r *http.Request, next http
 	default:
 		ctx, cancel := execution.shield(r.Context())
 		defer cancel()
-		*r = *r.WithContext(ctx)
 		recorder := newRecorder(x, execution, wrapper{w, ctx})
-		guard(func() { next.ServeHTTP(recorder, r) }, recorder.abort)
+		execution.run(ctx, func(ctx context.Context) {
+			*r = *r.WithContext(ctx)
+			next.ServeHTTP(recorder, r)
+		}, recorder.abort)
 		recorder.finish()
 	}
 	return nil

@@ -15,6 +15,7 @@ import (
 
 	"holdfast.invalid/holdfast/internal/lru"
 	"holdfast.invalid/holdfast/internal/retry"
+	"holdfast.invalid/holdfast/internal/running"
 	"holdfast.invalid/holdfast/keys"
 )
 
@@ -100,7 +101,8 @@ func (t *Transport) base() http.RoundTripper {
 
 func withOperationHeaders(original *http.Request) *http.Request {
 	var added http.Header
-	switch s := stepOf(original.Context()); {
+	s := stepOf(original.Context())
+	switch {
 	case s.execution == nil:
 		added = http.Header{keyHeader: {keys.Quote(keys.New())}}
 	case s.key != s.execution.Key:
@@ -118,10 +120,15 @@ func withOperationHeaders(original *http.Request) *http.Request {
 		added.Del(keyHeader)
 	}
 	r := original.Clone(original.Context())
+	generated := added.Get(keyHeader)
 	for name, values := range r.Header {
 		added[http.CanonicalHeaderKey(name)] = values
 	}
 	r.Header = added
+	if s.execution == nil && generated != "" && generated == added.Get(keyHeader) {
+		running.WarnIfLost(r.Context(),
+			"an outgoing call gets a random key, because its context has no execution: pass that of the request or job, or set a key")
+	}
 	return r
 }
 

@@ -10,12 +10,20 @@ import (
 	"errors"
 
 	"holdfast.invalid/holdfast"
+	"holdfast.invalid/holdfast/internal/running"
 )
 
 const (
 	// Each try waits 250 ms for the row.
 	lockTries                              = 40
 	lockNotAvailable, serializationFailure = "55P03", "40001"
+)
+
+// How the call that has the receipt of an execution has found it.
+const (
+	unused int32 = iota
+	usedDirectly
+	usedThroughGin
 )
 
 // ErrFenced means that a later attempt has taken over, or that the lease has expired. The work was not called.
@@ -25,17 +33,38 @@ var ErrFenced = errors.New("receipts: the attempt no longer holds its key, and w
 type Work func(*sql.Tx) (holdfast.Response, error)
 
 // Transact commits what work writes together with its response, or returns the response that was committed before.
-// options may be nil. If ctx has no execution, no receipt is written.
+// options may be nil. If ctx has no execution, no receipt is written, and a warning is logged if it may have lost one.
 //
 // After an error the key lapses, whatever the handler answers, unless it sets [holdfast.Release]. It is safe to call
 // Transact again, also if the outcome of the commit is unknown.
 func Transact(ctx context.Context, db *sql.DB, options *sql.TxOptions, work Work) (holdfast.Response, error) {
 	execution := holdfast.FromContext(ctx)
 	if execution == nil {
+		running.WarnIfLost(ctx, "a transaction gets no receipt, because its context has no execution: pass that of the request or job")
 		return inTransaction(ctx, db, options, work)
+	}
+	handler, throughGin := running.Of(ctx)
+	user := usedDirectly
+	if throughGin {
+		user = usedThroughGin
+	}
+	isFirst := handler.Receipt.CompareAndSwap(unused, user)
+	// Programs for 0.3.0 may pass a *gin.Context for any number of transactions, and none of them must be skipped.
+	switch {
+	case throughGin && (!isFirst || handler.Ended.Load()):
+		handler.Advice.WithStack("a transaction gets no receipt, because its request has ended or has one: a key has one transaction")
+		return inTransaction(ctx, db, options, work)
+	case !isFirst && handler.Receipt.Load() == usedThroughGin:
+		execution.SetDisposition(holdfast.Lapse)
+		return holdfast.Response{}, errors.New("receipts: a key has one transaction, and a call with a *gin.Context has it: use Transact once")
+	case !isFirst:
+		handler.Advice.WithStack("a second transaction of a request or job gets the receipt of the first, and its work is not called")
 	}
 	committed := false
 	defer func() {
+		if isFirst && !committed {
+			handler.Receipt.Store(unused)
+		}
 		// The store accepts the response of an outdated attempt too. An error page must not displace the receipt.
 		if d := execution.Disposition(); !committed && d != holdfast.Release {
 			execution.SetDisposition(holdfast.Lapse)
