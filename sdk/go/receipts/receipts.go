@@ -5,9 +5,11 @@
 package receipts
 
 import (
+	"cmp"
 	"context"
 	"database/sql"
 	"errors"
+	"fmt"
 
 	"holdfast.invalid/holdfast"
 	"holdfast.invalid/holdfast/internal/running"
@@ -29,7 +31,7 @@ const (
 // ErrFenced means that a later attempt has taken over, or that the lease has expired. The work was not called.
 var ErrFenced = errors.New("receipts: the attempt no longer holds its key, and wrote nothing: retry with the same key")
 
-// Work writes the effect of an operation and returns its response. It must not end the transaction.
+// Work writes the effect of an operation and returns its response. It must not end the transaction: see [ErrSealed].
 type Work func(*sql.Tx) (holdfast.Response, error)
 
 // Transact commits what work writes together with its response, or returns the response that was committed before.
@@ -77,7 +79,7 @@ func Transact(ctx context.Context, db *sql.DB, options *sql.TxOptions, work Work
 	return response, err
 }
 
-func execute(ctx context.Context, db *sql.DB, options *sql.TxOptions, e *holdfast.Execution, work Work) (holdfast.Response, error) {
+func execute(ctx context.Context, db *sql.DB, options *sql.TxOptions, e *holdfast.Execution, work Work) (_ holdfast.Response, err error) {
 	r, err := rowOf(e.Attempt)
 	if err != nil {
 		return holdfast.Response{}, err
@@ -87,30 +89,50 @@ func execute(ctx context.Context, db *sql.DB, options *sql.TxOptions, e *holdfas
 			return receipt, err
 		}
 	}
-	return r.withLock(ctx, db, options, func(tx *sql.Tx) (holdfast.Response, error) {
+	state := intact
+	// This runs after a panic too, and when the connection of the work is back in the pool.
+	defer func() {
+		if !r.sealIfEnded(ctx, db, state) {
+			return
+		}
+		e.SetDisposition(holdfast.Lapse)
+		if err != ErrSealed {
+			// The cause is not wrapped: an ErrNotNow must not release the key.
+			err = fmt.Errorf("%w (%v)", ErrSealed, err)
+		}
+	}()
+	return r.withLock(ctx, db, options, enterSQL, func(tx *sql.Tx) (holdfast.Response, error) {
 		// This stops an attempt that was paused for so long that its fence is pruned.
 		if e.Remaining() == 0 {
 			return holdfast.Response{}, ErrFenced
 		}
+		written := false
+		defer func() {
+			if !written {
+				state = r.stateOf(ctx, tx)
+			}
+		}()
 		response, err := work(tx)
-		if err != nil {
-			return response, err
+		if err == nil {
+			err = r.write(ctx, tx, response)
 		}
-		return response, r.write(ctx, tx, response)
+		written = err == nil
+		return response, err
 	})
 }
 
 // fence commits the token alone. If it finds no receipt, no earlier attempt has committed, and none will.
 func (r row) fence(ctx context.Context, db *sql.DB) (receipt holdfast.Response, found bool, err error) {
-	receipt, err = r.withLock(ctx, db, nil, func(*sql.Tx) (holdfast.Response, error) { return holdfast.Response{}, nil })
+	receipt, err = r.withLock(ctx, db, nil, lockSQL, func(*sql.Tx) (holdfast.Response, error) { return holdfast.Response{}, nil })
 	return receipt, receipt.Status != 0, err
 }
 
-// withLock returns the receipt, or else runs work in a transaction that has written its token to the row.
-func (r row) withLock(ctx context.Context, db *sql.DB, options *sql.TxOptions, work Work) (holdfast.Response, error) {
+// withLock returns the receipt, or else runs work in a transaction that has written its token to the row. statement
+// is lockSQL or enterSQL.
+func (r row) withLock(ctx context.Context, db *sql.DB, options *sql.TxOptions, statement string, work Work) (holdfast.Response, error) {
 	for try, locked := 1, false; ; try++ {
 		response, err := inTransaction(ctx, db, options, func(tx *sql.Tx) (holdfast.Response, error) {
-			switch err := r.lock(ctx, tx); {
+			switch err := r.lock(ctx, tx, statement); {
 			case errors.Is(err, sql.ErrNoRows):
 				return r.read(ctx, tx)
 			case err != nil:
@@ -132,19 +154,25 @@ func (r row) withLock(ctx context.Context, db *sql.DB, options *sql.TxOptions, w
 	}
 }
 
-func (r row) lock(ctx context.Context, tx *sql.Tx) error {
+func (r row) lock(ctx context.Context, tx *sql.Tx, statement string) error {
 	var ownTimeout string
 	if err := tx.QueryRowContext(ctx, labelSQL, r.label).Scan(&ownTimeout, new(any), new(any)); err != nil {
 		return err
 	}
-	return tx.QueryRowContext(ctx, lockSQL, append(r.values[:], ownTimeout)...).Scan(new(any))
+	// A fence of another origin would replace the seal.
+	if statement == lockSQL {
+		if err := r.checkSeal(ctx, tx); err != nil {
+			return err
+		}
+	}
+	return tx.QueryRowContext(ctx, statement, append(r.values[:], ownTimeout)...).Scan(new(any))
 }
 
 func (r row) read(ctx context.Context, tx *sql.Tx) (receipt holdfast.Response, err error) {
 	var header string
 	err = tx.QueryRowContext(ctx, readSQL, r.values[:3]...).Scan(&receipt.Status, &header, &receipt.Body)
 	if errors.Is(err, sql.ErrNoRows) {
-		return receipt, ErrFenced
+		return receipt, cmp.Or(r.checkSeal(ctx, tx), ErrFenced)
 	}
 	if err == nil {
 		receipt.Header, err = decodeHeader(header)
@@ -163,7 +191,7 @@ func (r row) write(ctx context.Context, tx *sql.Tx, response holdfast.Response) 
 	values := append(r.values[:], r.label, kept.Status, encodeHeader(kept.Header), kept.Body)
 	err = tx.QueryRowContext(ctx, writeSQL, values...).Scan(new(any))
 	if errors.Is(err, sql.ErrNoRows) {
-		return errors.New("receipts: the work ended its transaction or set application_name: leave both to Transact")
+		return ErrSealed
 	}
 	return err
 }

@@ -42,6 +42,25 @@ const lockSQL = `INSERT INTO holdfast_receipts AS r (tenant, key, fingerprint, o
   WHERE r.status IS NULL AND (r.origin <> $4 OR (r.epoch, r.sequence) <= ($5, $6))
   RETURNING set_config('lock_timeout', $7, true)`
 
+// lockSQL for a transaction that runs the work. It seals the row: the epoch is raised above that of any grant. If the
+// work commits before there is a receipt, the row therefore stops all later attempts and workers.
+const enterSQL = `INSERT INTO holdfast_receipts AS r (tenant, key, fingerprint, origin, epoch, sequence)
+  VALUES ($1, $2, $3, $4, $5 + 5e19, $6)
+  ON CONFLICT (tenant, key, fingerprint) DO UPDATE SET origin = $4, epoch = $5 + 5e19, sequence = $6, written_at = now()
+  WHERE r.status IS NULL AND r.epoch < 5e19 AND (r.origin <> $4 OR (r.epoch, r.sequence) <= ($5, $6))
+  RETURNING set_config('lock_timeout', $7, true)`
+
+// For work that has rolled the seal back, and may have written more afterwards.
+const sealSQL = `INSERT INTO holdfast_receipts AS r (tenant, key, fingerprint, origin, epoch, sequence)
+  VALUES ($1, $2, $3, $4, $5 + 5e19, $6)
+  ON CONFLICT (tenant, key, fingerprint) DO UPDATE SET epoch = $5 + 5e19 WHERE r.status IS NULL RETURNING 1`
+
+const isSealedSQL = `SELECT 1 FROM holdfast_receipts
+  WHERE (tenant, key, fingerprint) = ($1, $2, $3) AND status IS NULL AND epoch >= 5e19`
+
+// The name of a transaction ends with it.
+const hasEndedSQL = `SELECT 1 WHERE current_setting('application_name') <> $1`
+
 const readSQL = `SELECT status, headers::text, body FROM holdfast_receipts
   WHERE (tenant, key, fingerprint) = ($1, $2, $3) AND status IS NOT NULL`
 

@@ -13,7 +13,7 @@ import (
 
 func TestStatementsAreThoseOfThePythonPackage(t *testing.T) {
 	python := string(check.Must(os.ReadFile("../../python/src/holdfast_client/_receipt_table.py")))
-	for _, statement := range []string{Schema, labelSQL, lockSQL, readSQL, writeSQL, terminateSQL} {
+	for _, statement := range []string{Schema, labelSQL, lockSQL, enterSQL, sealSQL, isSealedSQL, hasEndedSQL, readSQL, writeSQL, terminateSQL} {
 		if !strings.Contains(python, `"""`+statement+`"""`) {
 			t.Errorf("it lacks %s", statement)
 		}
