@@ -29,7 +29,7 @@ func (b *requestBody) buffer(x *exchange, w http.ResponseWriter, r *http.Request
 		r.Body = http.NoBody
 	}
 	// A deadline is set only to end a read, so that the server's own stays in force. An observed request goes on.
-	interrupted, mayInterrupt := false, x.stage() != StageObserve || x.Key.isWebhook()
+	interrupted, mayInterrupt := false, x.stage() != StageObserve || x.Key.isSigned()
 	interrupt := func() {
 		interrupted = mayInterrupt && http.NewResponseController(w).SetReadDeadline(time.Unix(1, 0)) == nil
 	}

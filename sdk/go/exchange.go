@@ -31,6 +31,8 @@ type exchange struct {
 	keyless   bool // The request names no key, valid or not.
 	observed  bool
 	key, line string // The key in the store, empty if the request passes, and the key as it was sent.
+	sent      string // The key without its scope.
+	scope     string // Empty if the key has none.
 
 	call      reserveCall
 	epoch     string
@@ -68,7 +70,7 @@ func (x *exchange) path() string {
 
 // needsBody reports whether classify does. The application relies on a signature, so no policy switches its check off.
 func (x *exchange) needsBody() bool {
-	return x.Key.isWebhook() || x.Key.needsBody && x.protects(x.method)
+	return x.Key.isSigned() || x.Key.needsBody && x.protects(x.method)
 }
 
 // classify sets the key of a request that is protected or observed, and reports the verdict of any other. unread says
@@ -78,7 +80,7 @@ func (x *exchange) classify(r *http.Request, body []byte, unread *Refusal) *Refu
 	if unread == nil {
 		found.refusal = x.verify(body)
 	}
-	unverified := x.Key.isWebhook() && found.refusal != nil
+	unverified := x.Key.isSigned() && found.refusal != nil
 	if found.refusal == nil {
 		found = x.findKey(x.header, body)
 	}
@@ -91,6 +93,7 @@ func (x *exchange) classify(r *http.Request, body []byte, unread *Refusal) *Refu
 	x.observed = x.stage() == StageObserve
 	if found = x.admit(x.method, x.header, found, time.Now()); found.key != "" {
 		x.line = found.line
+		x.sent = found.key
 		x.key, found.refusal = x.scoped(r, found.key)
 	}
 	switch {
@@ -107,7 +110,7 @@ func (x *exchange) classify(r *http.Request, body []byte, unread *Refusal) *Refu
 }
 
 func (x *exchange) verify(body []byte) *Refusal {
-	if !x.Key.isWebhook() {
+	if !x.Key.isSigned() {
 		return nil
 	}
 	if len(body) > x.MaxRequestBytes {
@@ -131,7 +134,8 @@ func (x *exchange) scoped(r *http.Request, key string) (string, *Refusal) {
 	if scopes == nil {
 		return key, nil
 	}
-	key, err := keys.Scoped(strings.Join(scopes, " "), key)
+	x.scope = strings.Join(scopes, " ")
+	key, err := keys.Scoped(x.scope, key)
 	if err != nil {
 		return "", keyInvalid("%v", err)
 	}
@@ -209,6 +213,11 @@ func (x *exchange) report(verdict Verdict, err error) {
 		}
 	}()
 	x.OnVerdict(Event{x.source.Endpoint, x.stage(), verdict, err})
+}
+
+// warn logs a mistake in the use of the middleware, once.
+func (x *exchange) warn(message string, fields ...any) {
+	x.m.advice.Once(message, append(fields, "endpoint", x.source.Endpoint)...)
 }
 
 func (x *exchange) count(verdict Verdict) {

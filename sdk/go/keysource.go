@@ -28,11 +28,13 @@ var (
 
 // KeySource says where the key of a request is. [NewMiddleware] reports one that was made of invalid arguments.
 type KeySource struct {
-	place     string // For the message of key-missing.
-	needsBody bool
-	read      func(header http.Header, body []byte) foundKey
-	verify    func(header http.Header, body []byte, now time.Time) *Refusal
-	err       error
+	place      string // For the message of key-missing.
+	needsBody  bool
+	read       func(header http.Header, body []byte) foundKey
+	verify     func(header http.Header, body []byte, now time.Time) *Refusal
+	secrets    []string // Those with which verify checks a signature.
+	unverified bool     // A webhook whose signature the application checks.
+	err        error
 }
 
 // HeaderKey takes the key from another header. Idempotency-Key is then ignored.
@@ -62,7 +64,9 @@ func BodyKey(name string, members ...string) KeySource {
 	}
 }
 
-func (s KeySource) isWebhook() bool { return s.verify != nil }
+func (s KeySource) isWebhook() bool { return s.isSigned() || s.unverified }
+
+func (s KeySource) isSigned() bool { return s.verify != nil }
 
 // readBodyKey does not take an unreadable body for one without a key: the application may be able to read it.
 func readBodyKey(name string, members []string, body []byte) foundKey {

@@ -8,6 +8,7 @@ import (
 	"strings"
 
 	pb "holdfast.invalid/holdfast/holdfastv1"
+	"holdfast.invalid/holdfast/internal/advice"
 	"holdfast.invalid/holdfast/internal/memory"
 	"holdfast.invalid/holdfast/internal/running"
 )
@@ -19,6 +20,7 @@ type Middleware struct {
 	options             *Options
 	requests, responses memory.Budget
 	protected, observed slots
+	advice              advice.Log
 }
 
 // NewMiddleware returns an error only for invalid options.
@@ -28,7 +30,7 @@ func NewMiddleware(client *Client, options Options) (*Middleware, error) {
 	}
 	o := options.withDefaults()
 	return &Middleware{
-		client: client, options: o,
+		client: client, options: o, advice: advice.Log{Logger: client.log},
 		requests: memory.Budget{Limit: o.MaxBufferedBytes}, responses: memory.Budget{Limit: o.MaxBufferedBytes},
 		protected: make(slots, o.MaxProtected), observed: make(slots, o.MaxObserved),
 	}, nil
@@ -119,7 +121,12 @@ func (x *exchange) protectHTTP(w http.ResponseWriter, r *http.Request, next http
 
 func (x *exchange) replayHTTP(w http.ResponseWriter, replay *pb.Replay) *Refusal {
 	response, refusal := decode(replay.Envelope)
-	if refusal != nil {
+	switch {
+	case refusal == nil:
+	// A sender reads only the status, and would retry a refusal for days.
+	case x.Key.isWebhook() && refusal.outcome != nil && refusal.outcome.Status/100 == 2:
+		response = Response{Status: refusal.outcome.Status, Header: http.Header{}}
+	default:
 		return x.refuse(refusal)
 	}
 	var share memory.Share

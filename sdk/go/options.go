@@ -58,8 +58,8 @@ type Options struct {
 	// Stage, Lease and Retention replace those of the policy.
 	Stage            Stage
 	Lease, Retention time.Duration
-	// OnFailure is [Release] or [Lapse], for a 5xx or 408. By default the retry runs at once as a possible duplicate,
-	// unless the policy holds lapsed keys.
+	// OnFailure is [Release] or [Lapse], for a 5xx, a 408, or the 4xx of a webhook. By default the retry runs at once
+	// as a possible duplicate, unless the policy holds lapsed keys.
 	OnFailure Disposition
 
 	// Wait is how long a request waits for a running attempt of its key. Default: 10 s. Negative: not at all.

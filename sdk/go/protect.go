@@ -17,8 +17,7 @@ func (x *exchange) reserve(caller context.Context, body []byte) (*Execution, *pb
 		return nil, nil, x.refuse(refusal)
 	}
 	defer x.m.client.tasks.add(nil)()
-	// The call outlives its caller, so that a grant is released and does not lapse.
-	d := x.m.client.reserve(context.Background(), x.call)
+	d, mayFailOpen := x.decide()
 	x.epoch = d.epoch
 	if d.replay != nil {
 		return nil, d.replay, nil
@@ -28,8 +27,7 @@ func (x *exchange) reserve(caller context.Context, body []byte) (*Execution, *pb
 		case code == CodeKeyReused || code == CodeNotComparable:
 			replay, refusal := x.recallRedirect(caller, d.err)
 			return nil, replay, refusal
-		// A store that rejects the call is not unavailable: failing open would execute every retry.
-		case code != "store-unavailable" || !x.failsOpen():
+		case !mayFailOpen || !x.failsOpenAfter(d.err):
 			return nil, nil, x.refuse(d.err)
 		}
 	}
@@ -52,11 +50,22 @@ func (x *exchange) reserve(caller context.Context, body []byte) (*Execution, *pb
 	return execution, nil, nil
 }
 
+// decide outlives the caller of the request, so that a grant is released and does not lapse.
+func (x *exchange) decide() (d decision, mayFailOpen bool) {
+	if x.Key.isSigned() {
+		return x.reserveDelivery()
+	}
+	return x.m.client.reserve(context.Background(), x.call), true
+}
+
 // replayed reports a replay, and marks its header.
 func (x *exchange) replayed(header http.Header, replay *pb.Replay) {
 	x.completed = time.UnixMilli(int64(replay.CompletedAtUnixMs))
 	x.report(Replayed, nil)
-	x.mark(header, Replayed, completion{expires: time.UnixMilli(int64(replay.ExpiresAtUnixMs))})
+	x.mark(header, Replayed, completion{
+		expires:     time.UnixMilli(int64(replay.ExpiresAtUnixMs)),
+		unavailable: valueOf(replay.Envelope, unavailableHeader),
+	})
 }
 
 // recorded reports an execution whose caller gets its own response, and marks the header of that.
@@ -102,7 +111,7 @@ func (x *exchange) mark(header http.Header, verdict Verdict, done completion) {
 // request that follows it takes the key for another address. A retry at the first address then differs from that.
 func (x *exchange) redirectCall() reserveCall {
 	call := x.call
-	call.key, call.wait = keys.Child(x.key, "redirect "+x.path()), 0
+	call.key, call.wait = keys.Child(call.key, "redirect "+x.path()), 0
 	return call
 }
 

@@ -32,6 +32,11 @@ func (r rules) stage() Stage { return cmp.Or(r.Stage, Stage(r.contract.Stage)) }
 
 func (r rules) failsOpen() bool { return r.contract.Fail == "open" && r.stage() != StageStrict }
 
+// failsOpenAfter is false for a store that rejects a call: failing open would execute every retry.
+func (r rules) failsOpenAfter(err error) bool {
+	return r.failsOpen() && refusalOf(err).Code == "store-unavailable"
+}
+
 func (r rules) protects(method string) bool {
 	return r.stage() != StageOff && slices.Contains(r.Methods, method)
 }
@@ -68,6 +73,12 @@ func (r rules) dispositionOfStatus(status int) Disposition {
 		return Store
 	// Timeout middleware answers 408 after the handler has begun.
 	case status == http.StatusRequestTimeout || status/100 == 5:
+		return r.dispositionOfFailure()
+	// The application refuses a signature, and a forgery must not hold the id of an event.
+	case r.Key.unverified && (status == http.StatusUnauthorized || status == http.StatusForbidden):
+		return Release
+	// A sender retries after any status, so none states that nothing was executed.
+	case r.Key.isWebhook() && status/100 == 4:
 		return r.dispositionOfFailure()
 	case keepsMethod(status) || status/100 == 4:
 		return Release

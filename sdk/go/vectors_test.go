@@ -96,6 +96,7 @@ func (v vector) rules() rules {
 		Stage: Stage(given.text("stage")), Profile: Profile(given.text("profile") + v.text("profile")),
 		Locked: given["in_flight"] == "locked", Pages: v.text("pages"),
 		OnFailure: map[any]Disposition{"release": Release, "lapse": Lapse}[given["on_failure"]],
+		Key:       map[any]KeySource{"signed": GitHubWebhook("s"), "unverified": UnverifiedWebhookBody("r", "/id")}[given["webhook"]],
 	}.withDefaults(), contract}
 }
 
@@ -147,6 +148,23 @@ func TestKeyVectors(t *testing.T) {
 	})
 }
 
+var senders = map[any]func(...string) KeySource{"stripe": StripeWebhook, "github": GitHubWebhook, "standard": StandardWebhook}
+
+func TestReceiverVectors(t *testing.T) {
+	each(t, "receivers", "marks", func(t *testing.T, v vector) {
+		source := senders[v["sender"]](as[[]string](v["secrets"])...)
+		check.Equal(t, hex.EncodeToString(markOf(v.text("host"), v.text("path"), source.secrets, v.text("key"))), v.text("mark"))
+	})
+	each(t, "receivers", "comparisons", func(t *testing.T, v vector) {
+		mark := func(name string) receiverMark { return check.Must(hex.DecodeString(v.text(name))) }
+		check.Equal(t, string(mark("mine").compare(mark("theirs"))), v.text("result"))
+	})
+	each(t, "receivers", "keys", func(t *testing.T, v vector) {
+		key := check.Must(receiverKey(v.text("scope"), v.text("key"), int(v.number("number"))))
+		check.Equal(t, []any{key, keys.Child(key, ownerStep)}, []any{v["scoped"], v["owner"]})
+	})
+}
+
 func TestKeySourceVectors(t *testing.T) {
 	each(t, "key-sources", "parts", func(t *testing.T, v vector) {
 		parts := as[[]string](v["parts"])
@@ -160,7 +178,6 @@ func TestKeySourceVectors(t *testing.T) {
 		source := BodyKey(v.text("name"), as[[]string](v["members"])...)
 		check.Equal(t, source.read(nil, []byte(v.text("body"))).result(), v.text("result"))
 	})
-	senders := map[any]func(...string) KeySource{"stripe": StripeWebhook, "github": GitHubWebhook, "standard": StandardWebhook}
 	each(t, "key-sources", "webhooks", func(t *testing.T, v vector) {
 		source, header, body := senders[v["sender"]](as[[]string](v["secrets"])...), v.header("headers"), []byte(v.text("body"))
 		found := cmp.Or(foundKey{refusal: source.verify(header, body, v.time("now_unix_ms"))}, source.read(header, body))
@@ -213,8 +230,13 @@ func TestAdmissionVectors(t *testing.T) {
 }
 
 func TestStatusVectors(t *testing.T) {
-	names := map[Disposition]string{Store: "stored", Release: "released", lapseNow: "released", Lapse: "lapses"}
-	each(t, "statuses", "cases", func(t *testing.T, v vector) {
+	checkStatuses(t, "statuses", "cases", "released")
+	checkStatuses(t, "endings", "statuses", "failed")
+}
+
+func checkStatuses(t *testing.T, file, member, failed string) {
+	names := map[Disposition]string{Store: "stored", Release: "released", lapseNow: failed, Lapse: "lapses"}
+	each(t, file, member, func(t *testing.T, v vector) {
 		r := v.rules()
 		for _, name := range names {
 			for _, span := range as[[][2]int](v[name]) {

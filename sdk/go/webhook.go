@@ -33,7 +33,7 @@ func GitHubWebhook(secrets ...string) KeySource {
 	})
 }
 
-// StandardWebhook is like [StripeWebhook], for senders that follow Standard Webhooks.
+// StandardWebhook is like [StripeWebhook], for senders that follow Standard Webhooks, also with the header names of Svix.
 func StandardWebhook(secrets ...string) KeySource {
 	var decoded []string
 	for _, secret := range secrets {
@@ -43,10 +43,45 @@ func StandardWebhook(secrets ...string) KeySource {
 		}
 		decoded = append(decoded, string(key))
 	}
-	return webhook(decoded, idInHeader("standard", "Webhook-Id"), func(header http.Header) claims {
-		id, at := single(header, "Webhook-Id"), single(header, "Webhook-Timestamp")
-		return claims{id + "." + at + ".", &at, labelled(single(header, "Webhook-Signature"), " ", "v1,"), decodeBase64}
+	read := func(header http.Header, body []byte) foundKey {
+		return idInHeader("standard", standardPrefix(header)+"Id")(header, body)
+	}
+	return webhook(decoded, read, func(header http.Header) claims {
+		prefix := standardPrefix(header)
+		id := single(header, prefix+"Id")
+		at := single(header, prefix+"Timestamp")
+		return claims{id + "." + at + ".", &at, labelled(single(header, prefix+"Signature"), " ", "v1,"), decodeBase64}
 	})
+}
+
+// UnverifiedWebhookHeader applies the rules of a webhook to any sender that has the id of a delivery in a header. The
+// application checks the signature: before the middleware, or behind it with the answer 401 or 403. Each service that
+// gets the same events needs another name as receiver.
+func UnverifiedWebhookHeader(receiver, header string) KeySource {
+	source := HeaderKey(header)
+	source.read = idInHeader(receiver, header)
+	return unverifiedWebhook(receiver, source)
+}
+
+// UnverifiedWebhookBody is like [UnverifiedWebhookHeader], for an id of 1 to 8 members of the body, as in [BodyKey].
+func UnverifiedWebhookBody(receiver string, members ...string) KeySource {
+	return unverifiedWebhook(receiver, BodyKey(receiver, members...))
+}
+
+func unverifiedWebhook(receiver string, source KeySource) KeySource {
+	if receiver == "" {
+		return KeySource{err: errors.New(`holdfast: the webhook has no receiver: name this service, such as "billing"`)}
+	}
+	source.unverified = true
+	return source
+}
+
+// standardPrefix selects one set of headers, so that the id is always the signed one.
+func standardPrefix(header http.Header) string {
+	if single(header, "Webhook-Signature") == "" {
+		return "Svix-"
+	}
+	return "Webhook-"
 }
 
 // claims is what the headers of a delivery state.
@@ -78,7 +113,7 @@ func webhook(secrets []string, read func(http.Header, []byte) foundKey, claimsOf
 		}
 		return nil
 	}
-	return KeySource{place: "the id of the delivery", needsBody: true, read: read, verify: verify}
+	return KeySource{place: "the id of the delivery", needsBody: true, read: read, verify: verify, secrets: secrets}
 }
 
 func (c claims) isSignedBy(secret string, body []byte) bool {

@@ -36,8 +36,8 @@ type mount struct {
 		Members      []string
 	}
 	Webhook struct {
-		Sender  string
-		Secrets []string
+		Sender, Receiver, Header string
+		Secrets, Members         []string
 	}
 	InFlight        string `json:"in_flight"`
 	OnFailure       string `json:"on_failure"`
@@ -113,6 +113,10 @@ func (m mount) options(tenant string) holdfast.Options {
 		o.Key = holdfast.BodyKey(m.Key.Name, m.Key.Members...)
 	case m.Webhook.Sender != "":
 		o.Key = webhooks[m.Webhook.Sender](m.Webhook.Secrets...)
+	case m.Webhook.Header != "":
+		o.Key = holdfast.UnverifiedWebhookHeader(m.Webhook.Receiver, m.Webhook.Header)
+	case m.Webhook.Members != nil:
+		o.Key = holdfast.UnverifiedWebhookBody(m.Webhook.Receiver, m.Webhook.Members...)
 	}
 	return o
 }
