@@ -141,6 +141,8 @@ func (e *Execution) leave(d Disposition, timeout time.Duration) (Verdict, error)
 	switch {
 	case d == Release, d == lapseNow && e.PossibleDuplicate && e.Number > maxLapsedFailures:
 		err = e.grant.Release(ctx)
+	case d == holdNow:
+		return Unknown, e.renewal.endWith(ctx, minLease)
 	case d == lapseNow:
 		err = e.renewal.endWith(ctx, minLease)
 	default:

@@ -25,6 +25,8 @@ const (
 	Lapse
 	// lapseNow is Lapse without the wait. A release would not flag the next attempt as a possible duplicate.
 	lapseNow
+	// holdNow is lapseNow under a policy that holds lapsed keys, where a release never stands in for it.
+	holdNow
 )
 
 // Execution is a started attempt whose lease is extended, and whose outcome is recorded, for the application. It is safe

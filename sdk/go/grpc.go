@@ -6,6 +6,7 @@ import (
 	"encoding/base64"
 	"net/http"
 	"net/url"
+	"slices"
 	"strconv"
 	"strings"
 
@@ -42,7 +43,7 @@ func (m *Middleware) Unary(ctx context.Context, request any, info *grpc.UnarySer
 		s.receive(body, true)
 		s.run(func() Disposition {
 			reply, err = handler(ctx, request)
-			return x.dispositionOfCode(statusOf(err).Code())
+			return x.dispositionOfCall(statusOf(err))
 		})
 		return reply, err
 	}
@@ -95,7 +96,7 @@ func (x *exchange) protectCall(ctx context.Context, body []byte, marks http.Head
 	defer cancel()
 	execution.run(ctx, func(ctx context.Context) { reply, err = handler(ctx) }, func() { x.die(execution) })
 	ended := statusOf(err)
-	if disposition := cmp.Or(execution.Disposition(), x.dispositionOfCode(ended.Code())); disposition != Store {
+	if disposition := cmp.Or(execution.Disposition(), x.dispositionOfCall(ended)); disposition != Store {
 		x.leave(marks, execution, disposition)
 		return reply, err
 	}
@@ -112,6 +113,20 @@ func (x *exchange) protectCall(ctx context.Context, body []byte, marks http.Head
 	}
 	x.recorded(marks, done)
 	return reply, err
+}
+
+func (r rules) dispositionOfCall(ended *status.Status) Disposition {
+	disposition := r.dispositionOfCode(ended.Code())
+	// The handler passes on the refusal of a service that it has called. That says nothing about its own effects.
+	if disposition == Release && slices.ContainsFunc(ended.Details(), isRefusalInfo) {
+		return r.dispositionOfFailure()
+	}
+	return disposition
+}
+
+func isRefusalInfo(detail any) bool {
+	info, ok := detail.(*errdetails.ErrorInfo)
+	return ok && info.Domain == "holdfast"
 }
 
 func (r rules) dispositionOfCode(code codes.Code) Disposition {

@@ -87,8 +87,19 @@ func (x *exchange) leave(header http.Header, e *Execution, d Disposition) {
 
 // die ends an execution that has no response.
 func (x *exchange) die(e *Execution) {
-	e.leave(Lapse, 0)
-	x.report("died", nil)
+	_, err := e.leave(x.dispositionOfDeath(e.Disposition()), x.RecordTimeout)
+	x.report("died", err)
+}
+
+// leaveUnanswered ends an execution whose error is answered outside the middleware, with a status that stays unseen.
+func (x *exchange) leaveUnanswered(header http.Header, e *Execution) {
+	if e.Disposition() == Release {
+		x.leave(header, e, Release)
+		return
+	}
+	_, err := e.leave(x.dispositionOfDeath(e.Disposition()), x.RecordTimeout)
+	x.report(Unknown, err)
+	x.mark(header, Unknown, completion{})
 }
 
 // mark writes the headers that say what happened to the key. They replace those of the application.

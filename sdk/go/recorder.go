@@ -40,6 +40,9 @@ type recorder struct {
 	execution *Execution
 	live      http.Header // What the handler changes. Timers never touch it.
 
+	outerBefore      progress
+	expectsErrorPage bool
+
 	mu      sync.Mutex
 	state   recorderState
 	status  int
@@ -57,8 +60,11 @@ type recorder struct {
 }
 
 func newRecorder(x *exchange, execution *Execution, w wrapper) *recorder {
-	return &recorder{wrapper: w, x: x, execution: execution, live: w.Header().Clone()}
+	return &recorder{wrapper: w, x: x, execution: execution, live: w.Header().Clone(), outerBefore: w.outerProgress()}
 }
+
+// ExpectErrorPage is called by holdfastgin after a handler that has left its error to outer middleware.
+func (r *recorder) ExpectErrorPage() { r.expectsErrorPage = true }
 
 func (r *recorder) Header() http.Header {
 	r.mu.Lock()
@@ -148,9 +154,21 @@ func (r *recorder) finish() {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	defer r.close()
+	switch outer := r.outerProgress(); {
+	case r.status != 0:
+	// The response has gone to the framework's own writer. It is not the empty 200 that this one has seen.
+	case outer != r.outerBefore && outer.status >= http.StatusOK:
+		r.x.warn("a response was written past the middleware, and is not replayed: in Gin, use holdfastgin and no HandleContext")
+		r.state = outlasting
+		r.status = outer.status
+		r.header = r.ResponseWriter.Header().Clone()
 	// A handler that has given up, or whose error is still to be answered, has not succeeded.
-	if r.status == 0 && (r.ctx.Err() != nil || r.isInsideEcho()) {
+	case r.ctx.Err() != nil:
 		r.x.leave(r.live, r.execution, cmp.Or(r.execution.Disposition(), Lapse))
+		r.setOuterHeader(r.live)
+		return
+	case r.expectsErrorPage || r.isInsideEcho():
+		r.x.leaveUnanswered(r.live, r.execution)
 		r.setOuterHeader(r.live)
 		return
 	}
@@ -187,6 +205,10 @@ func (r *recorder) abort() {
 	}
 	if r.state == holding || r.state == outlasting {
 		r.x.die(r.execution)
+		// Echo takes the dropped response for sent and writes no error page, so the server would send an empty 200.
+		if r.state == holding && r.status != 0 && r.isInsideEcho() {
+			r.ResponseWriter.WriteHeader(http.StatusInternalServerError)
+		}
 		return
 	}
 	if r.state == hashing {

@@ -94,6 +94,18 @@ func (r rules) dispositionOfFailure() Disposition {
 	return cmp.Or(r.OnFailure, Lapse)
 }
 
+// dispositionOfDeath is that of a handler that has ended without a response that counts. chosen is what it had set.
+func (r rules) dispositionOfDeath(chosen Disposition) Disposition {
+	switch {
+	case chosen == Lapse || r.OnFailure == Lapse:
+		return Lapse
+	case r.contract.OnLapse == "regrant":
+		return lapseNow
+	default:
+		return holdNow
+	}
+}
+
 // keepsMethod reports whether a status is a redirect that a client follows with the same request.
 func keepsMethod(status int) bool {
 	return status == http.StatusTemporaryRedirect || status == http.StatusPermanentRedirect

@@ -33,8 +33,7 @@ func (w wrapper) controller() *http.ResponseController {
 // only after all middleware has returned, so there a handler that writes nothing has not answered 200.
 func (w wrapper) isInsideEcho() bool {
 	for outer := w.ResponseWriter; outer != nil; {
-		t := reflect.TypeOf(outer)
-		if t.Kind() == reflect.Pointer && strings.HasPrefix(t.Elem().PkgPath(), "github.com/labstack/echo") {
+		if isFrom(outer, "github.com/labstack/echo") {
 			return true
 		}
 		wrapping, ok := outer.(interface{ Unwrap() http.ResponseWriter })
@@ -44,6 +43,30 @@ func (w wrapper) isInsideEcho() bool {
 		outer = wrapping.Unwrap()
 	}
 	return false
+}
+
+// progress is what the writer of a framework such as Gin says about its response.
+type progress struct {
+	status  int
+	written bool
+}
+
+// outerProgress returns the zero value if the outer writer says nothing.
+func (w wrapper) outerProgress() progress {
+	outer, ok := w.ResponseWriter.(interface {
+		Status() int
+		Written() bool
+	})
+	if !ok {
+		return progress{}
+	}
+	return progress{outer.Status(), outer.Written()}
+}
+
+// isFrom reports whether value points to a type of a module, without a dependency on that.
+func isFrom(value any, module string) bool {
+	t := reflect.TypeOf(value)
+	return t != nil && t.Kind() == reflect.Pointer && strings.HasPrefix(t.Elem().PkgPath(), module)
 }
 
 // statusWriter passes a response on as it comes, and notes its status.

@@ -2,9 +2,11 @@ package main
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"crypto/sha256"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"io"
 	"net/http"
@@ -21,6 +23,7 @@ type script struct {
 	Checkpoint   *struct{ Name, Data string }
 	Throw, Break bool
 	Fate         string
+	NotNow       string `json:"not_now"`
 	Status       int
 	Headers      [][2]string
 	Body         []byte `json:"body_base64"`
@@ -48,12 +51,7 @@ func scripted(driver string) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		ctx := r.Context()
 		execution := holdfast.FromContext(ctx)
-		report := must(json.Marshal(object{
-			"case": r.Header.Get("Conformance-Case"), "pid": os.Getpid(), "method": r.Method, "target": r.RequestURI,
-			"body_sha256": fmt.Sprintf("%x", sha256.Sum256(must(io.ReadAll(r.Body)))), "execution": describe(execution),
-		}))
-		var s script
-		check(json.Unmarshal(call(ctx, http.MethodPost, driver+"/effect", report), &s))
+		s := report(driver, r, must(io.ReadAll(r.Body)), execution)
 		if s.Checkpoint != nil {
 			check(execution.Checkpoint(ctx, s.Checkpoint.Name, []byte(s.Checkpoint.Data)))
 		}
@@ -82,6 +80,50 @@ func scripted(driver string) http.HandlerFunc {
 			panic(http.ErrAbortHandler)
 		}
 	}
+}
+
+// job runs the script of the driver with Do.
+func job(client *holdfast.Client, c config) http.HandlerFunc {
+	return func(w http.ResponseWriter, r *http.Request) {
+		body := must(io.ReadAll(r.Body))
+		op := holdfast.Operation{
+			Tenant: cmp.Or(r.Header.Get("Conformance-Tenant"), c.Tenant), Key: r.Header.Get("Idempotency-Key"),
+			Endpoint: "POST " + r.URL.Path, Request: string(body),
+		}
+		result, err := client.Do(r.Context(), op, func(ctx context.Context, e *holdfast.Execution) (holdfast.Response, error) {
+			s := report(c.Driver, r, body, e)
+			e.SetDisposition(dispositions[s.Fate])
+			switch {
+			case s.NotNow == "own":
+				return notNow(ctx, e)
+			case s.NotNow == "inner":
+				inner := op
+				inner.Key += "-inner"
+				result, err := client.Do(ctx, inner, notNow)
+				return result.Response, err
+			case s.Throw:
+				return holdfast.Response{}, errors.New("the script says so")
+			default:
+				return holdfast.JSON(http.StatusOK, true)
+			}
+		})
+		done := err == nil && (result.Verdict == holdfast.Executed || result.Verdict == holdfast.Replayed)
+		must(holdfast.JSON(http.StatusOK, object{"done": done})).ServeHTTP(w, r)
+	}
+}
+
+func notNow(context.Context, *holdfast.Execution) (holdfast.Response, error) {
+	return holdfast.Response{}, holdfast.ErrNotNow
+}
+
+// report sends an execution to the driver, which answers with what to do.
+func report(driver string, r *http.Request, body []byte, execution *holdfast.Execution) (s script) {
+	effect := must(json.Marshal(object{
+		"case": r.Header.Get("Conformance-Case"), "pid": os.Getpid(), "method": r.Method, "target": r.RequestURI,
+		"body_sha256": fmt.Sprintf("%x", sha256.Sum256(body)), "execution": describe(execution),
+	}))
+	check(json.Unmarshal(call(r.Context(), http.MethodPost, driver+"/effect", effect), &s))
+	return s
 }
 
 func describe(e *holdfast.Execution) object {
