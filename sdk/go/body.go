@@ -49,6 +49,9 @@ func (b *requestBody) buffer(x *exchange, w http.ResponseWriter, r *http.Request
 	}
 	x.m.requests.Keep(&b.share)
 	b.end(cmp.Or(refusal, refusalOfRead(r, len(b.bytes), err)), func() {})
+	if r.ContentLength < 0 && len(b.bytes) == 0 && err == io.EOF {
+		x.warn("a request body of unknown length is empty: if it was read before the middleware, all such bodies count as the same")
+	}
 	if interrupted && r.ProtoMajor == 1 {
 		w.Header().Set("Connection", "close")
 	}

@@ -73,8 +73,8 @@ func (x *exchange) needsBody() bool {
 	return x.Key.isSigned() || x.Key.needsBody && x.protects(x.method)
 }
 
-// classify sets the key of a request that is protected or observed, and reports the verdict of any other. unread says
-// why the body is incomplete.
+// classify sets the key of a request that is protected or observed, and reports the verdict of any other, unless an outer
+// middleware does. unread says why the body is incomplete.
 func (x *exchange) classify(r *http.Request, body []byte, unread *Refusal) *Refusal {
 	found := foundKey{refusal: unread}
 	if unread == nil {
@@ -84,17 +84,26 @@ func (x *exchange) classify(r *http.Request, body []byte, unread *Refusal) *Refu
 	if found.refusal == nil {
 		found = x.findKey(x.header, body)
 	}
-	if x.keyless = found == (foundKey{}); x.counts != nil {
-		x.counts.AddRequest(x.source, !x.keyless, keys.IsChild(found.key))
+	x.keyless = found == (foundKey{})
+	isChild := keys.IsChild(found.key)
+	if !unverified {
+		x.observed = x.stage() == StageObserve
+		found = x.admit(x.method, x.header, found, time.Now())
 	}
-	if unverified {
-		return x.refuse(found.refusal)
-	}
-	x.observed = x.stage() == StageObserve
-	if found = x.admit(x.method, x.header, found, time.Now()); found.key != "" {
+	if found.key != "" {
 		x.line = found.line
 		x.sent = found.key
 		x.key, found.refusal = x.scoped(r, found.key)
+	}
+	if outer := x.holder(r.Context()); outer != nil {
+		if outer.source.Endpoint != x.source.Endpoint {
+			x.warn("an outer middleware holds the key, so the policy of this endpoint does not apply", "outer", outer.source.Endpoint)
+		}
+		x.key = ""
+		return nil
+	}
+	if x.counts != nil {
+		x.counts.AddRequest(x.source, !x.keyless, isChild)
 	}
 	switch {
 	case found.refusal != nil && !x.observed:
@@ -105,6 +114,8 @@ func (x *exchange) classify(r *http.Request, body []byte, unread *Refusal) *Refu
 		x.report("no-key", nil)
 	case x.key == "":
 		x.count("passed")
+	case !x.observed:
+		x.checkMounting(r)
 	}
 	return nil
 }

@@ -34,6 +34,8 @@ const (
 type Execution struct {
 	Attempt
 	grant       *Grant
+	request     *exchange  // Nil for a job.
+	outer       *Execution // That of outer middleware, or nil.
 	tracing     http.Header
 	disposition atomic.Int32
 	renewal     *renewal
@@ -98,6 +100,15 @@ func (g *Grant) execute(workLimit time.Duration, caller http.Header) (*Execution
 	e.renewal = renew(g, workLimit)
 	e.settled = g.client.tasks.add(e.renewal.extendToLimit)
 	return e, nil
+}
+
+func (e *Execution) hasEnded() bool {
+	select {
+	case <-e.ended:
+		return true
+	default:
+		return false
+	}
 }
 
 func (e *Execution) attach(ctx context.Context) context.Context {

@@ -24,17 +24,21 @@ import (
 //
 // The functions of [Options] get a POST to the full method, with the call's context, and its metadata as headers.
 func (m *Middleware) Unary(ctx context.Context, request any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (reply any, err error) {
-	body, err := frame(request)
-	if err != nil {
-		return nil, status.Errorf(codes.Internal, "holdfast: %v", err)
-	}
+	body, unframed := frame(request)
 	r := requestOfCall(ctx, info.FullMethod)
 	x := m.arrive(r)
 	switch refusal := x.classify(r, body, nil); {
 	case refusal != nil:
 		return nil, refusal.grpcError()
+	// The message of another codec cannot be compared, which matters only if the call is to be protected.
+	case unframed != nil && x.key != "" && !x.observed:
+		x.report(CodeNotComparable, nil)
+		return nil, status.Errorf(codes.Internal, "holdfast: %v", unframed)
+	case unframed != nil && x.key != "":
+		x.report("unseen", nil)
+		return handler(ctx, request)
 	case x.key == "":
-		if compare := x.comparison(); compare != nil {
+		if compare := x.comparison(); compare != nil && unframed == nil {
 			compare(body, true)
 		}
 		return handler(ctx, request)

@@ -14,7 +14,8 @@ import (
 )
 
 // Middleware executes a request with a key once, and gives every retry the first response. It belongs after
-// authentication, so that replays are authenticated too, and before anything that reads the body.
+// authentication, so that replays are authenticated too, and before anything that reads the body. If several find
+// the same tenant and key in a request, the first one applies.
 type Middleware struct {
 	client              *Client
 	options             *Options

@@ -47,6 +47,8 @@ func (x *exchange) reserve(caller context.Context, body []byte) (*Execution, *pb
 	if err != nil {
 		return nil, nil, x.refuse(err)
 	}
+	execution.request = x
+	execution.outer = FromContext(caller)
 	return execution, nil, nil
 }
 

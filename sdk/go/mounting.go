@@ -1,0 +1,39 @@
+package holdfast
+
+import (
+	"context"
+	"net/http"
+	"slices"
+	"strings"
+)
+
+var credentialHeaders = []string{"authorization", "cookie", "x-api-key", "api-key"}
+
+// holder returns the outer middleware's exchange that holds this key for this request, or nil. A request must not wait
+// for itself.
+func (x *exchange) holder(ctx context.Context) *exchange {
+	for e := FromContext(ctx); e != nil && e.request != nil && !e.hasEnded(); e = e.outer {
+		outer := e.request
+		if outer.key == x.key && outer.source.Tenant == x.source.Tenant && outer.method == x.method && outer.target == x.target {
+			return outer
+		}
+	}
+	return nil
+}
+
+// checkMounting warns of options under which a protected request may get the response of another.
+func (x *exchange) checkMounting(r *http.Request) {
+	if x.Endpoint != nil && strings.HasSuffix(r.Pattern, "/*") && strings.HasSuffix(x.source.Endpoint, r.Pattern) {
+		x.warn("the endpoint is named by a wildcard, so all routes below it share one policy and their webhook events: " +
+			"in a subrouter of chi, mount the middleware with With or Group")
+	}
+	if x.scope != "" || x.Tenant != nil {
+		return
+	}
+	for _, name := range credentialHeaders {
+		if x.header.Get(name) != "" && !slices.Contains(x.contract.FingerprintHeaders, name) {
+			x.warn("requests have credentials, but their keys have no scope: "+
+				"a caller who sends another's key and request gets that response; set Scope", "header", name)
+		}
+	}
+}
