@@ -4,6 +4,8 @@ import (
 	"bytes"
 	"context"
 	"errors"
+	"net/http"
+	"slices"
 	"time"
 
 	pb "holdfast.invalid/holdfast/holdfastv1"
@@ -57,6 +59,10 @@ func (c completion) result(own Response) Result {
 
 func (g *Grant) complete(ctx context.Context, envelope *pb.Envelope) completion {
 	request := &pb.CompleteRequest{Tenant: g.Tenant, Key: g.Key, Token: g.Token, Envelope: envelope}
+	if g.omitted != "" {
+		headers := append(slices.Clone(envelope.Headers), &pb.Header{Name: omittedHeader, Value: []byte(g.omitted)})
+		request.Envelope = &pb.Envelope{Status: envelope.Status, Headers: headers, Body: envelope.Body}
+	}
 	if g.retention != 0 {
 		request.RetentionMs = new(uint64(g.retention.Milliseconds()))
 	}
@@ -64,7 +70,12 @@ func (g *Grant) complete(ctx context.Context, envelope *pb.Envelope) completion 
 	done := completion{err: err, unavailable: valueOf(envelope, unavailableHeader)}
 	if done.unavailable == "" && hasCode(err, "envelope-too-large", "envelope-invalid", "body-too-large", "input-invalid") {
 		// The limits of a node may be lower than those of the policy. The outcome alone always fits.
-		return g.complete(ctx, encodeOutcome(int(envelope.Status), sizeExceeded, ""))
+		g.client.log.Warn("the store refuses a response, so retries learn only that it was executed", "error", err)
+		status := int(envelope.Status)
+		if status < 100 || status > 599 {
+			status = http.StatusOK
+		}
+		return g.complete(ctx, encodeOutcome(status, sizeExceeded, ""))
 	}
 	if err != nil {
 		return done

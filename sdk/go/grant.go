@@ -63,6 +63,7 @@ type Grant struct {
 	client      *Client
 	retention   time.Duration
 	traceparent string
+	omitted     string // The value of omittedHeader, or empty.
 
 	mu                sync.Mutex
 	startBy, finishBy time.Time

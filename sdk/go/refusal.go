@@ -82,6 +82,10 @@ func keyMissing(place string) *Refusal {
 		"send a new key for each operation, and the same one for its retries%s", place)
 }
 
+func keyReused() *Refusal {
+	return refuse(CodeKeyReused, "the key was used for another request: use a new key for a new operation")
+}
+
 func keyExpired() *Refusal {
 	return refuse(CodeKeyExpired, "the key is older than the retention, so it is unknown whether it was executed "+
 		"before. The request was not executed now")
@@ -140,7 +144,7 @@ func limited(l *pb.Limited) *Refusal {
 func errorOfOutcome(response *pb.ReserveResponse) error {
 	switch outcome := response.GetOutcome().(type) {
 	case *pb.ReserveResponse_Mismatch:
-		return refuse(CodeKeyReused, "the key was used for another request: use a new key for a new operation")
+		return keyReused()
 	case *pb.ReserveResponse_InProgress:
 		return refuse(CodeInProgress, "the same request is being executed: retry with the same key to get its response").
 			after(duration(outcome.InProgress.GetRetryAfterMs()))

@@ -13,6 +13,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "holdfast.invalid/holdfast/holdfastv1"
+	"holdfast.invalid/holdfast/internal/omitted"
 	"holdfast.invalid/holdfast/internal/rpc"
 )
 
@@ -21,9 +22,10 @@ type Operation struct {
 	Tenant string // Default: that of the client.
 	Key    string
 	// Request is what the key is used for: a [Digest], or any other value, which the store compares by its JSON. A
-	// key that was used for another request is refused.
+	// key that was used for another request is refused. A struct without exported fields is compared by its texts and
+	// numbers when a response is replayed. Any other field that JSON omits is not compared, and is logged once.
 	Request any
-	// Endpoint selects the policy. Default: "default".
+	// Endpoint selects the policy, and is no part of the key. Default: "default".
 	Endpoint string
 	// Lease and Retention replace those of the policy.
 	Lease, Retention time.Duration
@@ -55,6 +57,11 @@ func (c *Client) Reserve(ctx context.Context, op Operation) (Reservation, error)
 	if ctx.Err() != nil {
 		return Reservation{}, abandoned(ctx, true)
 	}
+	digest, uncompared := omitted.Find(op.Request)
+	if len(uncompared) > 0 {
+		c.advice.OnceEach("the JSON of a request omits fields, so requests that differ in them count as the same: "+
+			"export them, or pass another value as Request", "fields", uncompared)
+	}
 	decided := make(chan decision)
 	c.tasks.start(func() {
 		d := c.reserve(context.Background(), call)
@@ -70,15 +77,38 @@ func (c *Client) Reserve(ctx context.Context, op Operation) (Reservation, error)
 	case <-ctx.Done():
 		return Reservation{}, abandoned(ctx, false)
 	case d := <-decided:
+		if d.grant != nil {
+			d.grant.omitted = digest
+		}
 		if d.replay == nil {
 			return Reservation{Grant: d.grant}, d.err
 		}
+		if stored := valueOf(d.replay.Envelope, omittedHeader); stored != "" && digest != "" && stored != digest {
+			return Reservation{}, keyReused()
+		}
+		c.checkEndpoint(call)
 		response, refusal := decode(d.replay.Envelope)
 		if refusal != nil {
 			return Reservation{}, refusal
 		}
 		return Reservation{Replay: &response}, nil
 	}
+}
+
+// checkEndpoint warns if a replay is that of another endpoint, as when two consumers use the id of one message as their
+// key. It samples one replay a minute, in the background.
+func (c *Client) checkEndpoint(call reserveCall) {
+	if !c.advice.TakeTurn("replay at " + call.endpoint) {
+		return
+	}
+	c.tasks.start(func() {
+		ctx, cancel := context.WithTimeout(context.Background(), defaultRecordTimeout)
+		defer cancel()
+		if record, err := c.Lookup(ctx, call.tenant, call.key); err == nil && record.Endpoint != call.endpoint {
+			c.log.Warn("a job got the response of another endpoint, and was not executed: if both have to run, name each in its key",
+				"endpoint", call.endpoint, "other", record.Endpoint)
+		}
+	})
 }
 
 func (op Operation) encode(tenant string) (reserveCall, error) {

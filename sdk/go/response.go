@@ -21,6 +21,10 @@ const (
 	trailerPrefix     = "holdfast-trailer-"
 )
 
+// It has the digest of what the JSON of a job's request omits. The fingerprint cannot have it: all versions of this
+// module have to compute the same one.
+const omittedHeader = "holdfast-unexported-sha256"
+
 // Why a body is not stored.
 const sizeExceeded, streaming = "size-exceeded", "streaming"
 
