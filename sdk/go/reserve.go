@@ -25,7 +25,7 @@ type Operation struct {
 	// key that was used for another request is refused. A struct without exported fields is compared by its texts and
 	// numbers when a response is replayed. Any other field that JSON omits is not compared, and is logged once.
 	Request any
-	// Endpoint selects the policy, and is no part of the key. Default: "default".
+	// Endpoint selects the policy. It is compared with the request, unless that is a Digest. Default: "default".
 	Endpoint string
 	// Lease and Retention replace those of the policy.
 	Lease, Retention time.Duration
@@ -96,9 +96,9 @@ func (c *Client) Reserve(ctx context.Context, op Operation) (Reservation, error)
 }
 
 // checkEndpoint warns if a replay is that of another endpoint, as when two consumers use the id of one message as their
-// key. It samples one replay a minute, in the background.
+// key. Only a Digest allows that. It samples one replay a minute, in the background.
 func (c *Client) checkEndpoint(call reserveCall) {
-	if !c.advice.TakeTurn("replay at " + call.endpoint) {
+	if call.fingerprint.GetDigest() == nil || !c.advice.TakeTurn("replay at " + call.endpoint) {
 		return
 	}
 	c.tasks.start(func() {

@@ -104,7 +104,7 @@ func textOf(v reflect.Value) string {
 	var items []string
 	switch {
 	case v.Kind() == reflect.String:
-		return fmt.Sprintf("%q", v.String())
+		return fmt.Sprintf("%+q", v.String())
 	case v.Kind() == reflect.Bool:
 		return fmt.Sprint(v.Bool())
 	case v.CanInt():
