@@ -42,6 +42,9 @@ func NewMiddleware(client *Client, options Options) (*Middleware, error) {
 // The context of a protected request has the caller's values, but not its deadline. It ends with the caller's only once
 // the outcome is known or the work limit has passed.
 func (m *Middleware) Handler(next http.Handler) http.Handler {
+	if isFrom(next, "github.com/gin-gonic/gin") {
+		m.advice.Once("the middleware wraps a Gin engine, so a panic that the engine recovers may be stored as a success: use holdfastgin")
+	}
 	return http.HandlerFunc(func(w http.ResponseWriter, original *http.Request) {
 		if isSafe(original.Method) && !slices.Contains(m.options.Methods, original.Method) {
 			next.ServeHTTP(w, original)

@@ -5,6 +5,7 @@ go 1.26.0
 
 require (
 	github.com/bufbuild/protocompile v0.14.1
+	github.com/gin-contrib/gzip v1.0.1
 	github.com/gin-gonic/gin v1.10.1
 	github.com/go-chi/chi/v5 v5.5.0
 	github.com/jackc/pgx/v5 v5.13.0
@@ -14,6 +15,7 @@ require (
 	google.golang.org/grpc v1.85.0
 	google.golang.org/protobuf v1.36.12
 	holdfast.invalid/holdfast v0.0.0
+	holdfast.invalid/holdfast/holdfastgin v0.0.0
 )
 
 require (
@@ -54,11 +56,14 @@ require (
 	golang.org/x/sync v0.23.0 // indirect
 	golang.org/x/sys v0.48.0 // indirect
 	golang.org/x/text v0.42.0 // indirect
+	golang.org/x/time v0.15.0 // indirect
 	golang.org/x/tools v0.51.0 // indirect
 	gopkg.in/yaml.v3 v3.0.1 // indirect
 	honnef.co/go/tools v0.8.2 // indirect
 )
 
 replace holdfast.invalid/holdfast => ../
+
+replace holdfast.invalid/holdfast/holdfastgin => ../holdfastgin
 
 tool honnef.co/go/tools/cmd/staticcheck

@@ -40,6 +40,9 @@ type Work func(*sql.Tx) (holdfast.Response, error)
 // After an error the key lapses, whatever the handler answers, unless it sets [holdfast.Release]. It is safe to call
 // Transact again, also if the outcome of the commit is unknown.
 func Transact(ctx context.Context, db *sql.DB, options *sql.TxOptions, work Work) (holdfast.Response, error) {
+	// Goroutines of database/sql watch the context beyond this call, when Gin may reuse its own for another request.
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
 	execution := holdfast.FromContext(ctx)
 	if execution == nil {
 		running.WarnIfLost(ctx, "a transaction gets no receipt, because its context has no execution: pass that of the request or job")
