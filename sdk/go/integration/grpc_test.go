@@ -127,3 +127,39 @@ func TestCallsShareTheirKeysWithTonic(t *testing.T) {
 		check.Equal(t, invoke(t.Context(), c.second, "Charge", key, c.account), fmt.Sprintf(c.want, "replayed"))
 	}
 }
+
+func TestTheRefusalOfAnotherServiceDoesNotReleaseACall(t *testing.T) {
+	m := protection(store.Client(t), holdfast.Options{Wait: -1})
+	busy := serveCharges(t, m, nil)
+	conn := serveCharges(t, m, func(ctx context.Context, message any) (any, error) {
+		if e := holdfast.FromContext(ctx); e.Number > 1 {
+			return &pb.Header{Name: fmt.Sprint("flagged: ", e.PossibleDuplicate)}, nil
+		}
+		return nil, busy.Invoke(metadata.AppendToOutgoingContext(ctx, "idempotency-key", "k"), "/shop.v1.Charges/Charge", message, &pb.Header{})
+	})
+	check.Equal(t, invoke(t.Context(), conn, "Charge", "k", "a"), "Aborted [released] in-progress")
+	var retried string
+	check.Eventually(t, func() bool {
+		retried = invoke(t.Context(), conn, "Charge", "k", "a")
+		return retried != "Aborted [] in-progress"
+	})
+	check.Equal(t, retried, "OK [executed] flagged: true")
+}
+
+func TestAMessageOfAnotherCodecFailsOnlyWithAKey(t *testing.T) {
+	m := protection(store.Client(t), holdfast.Options{})
+	for want, md := range map[codes.Code]metadata.MD{codes.OK: nil, codes.Internal: metadata.Pairs("idempotency-key", "k")} {
+		_, err := m.Unary(metadata.NewIncomingContext(t.Context(), md), "json", &grpc.UnaryServerInfo{FullMethod: "/shop.v1.Charges/Charge"},
+			func(_ context.Context, message any) (any, error) { return message, nil })
+		check.Equal(t, status.Code(err), want)
+	}
+}
+
+func TestANestedInterceptorPasses(t *testing.T) {
+	m := protection(store.Client(t), holdfast.Options{Wait: -1})
+	conn := serveCharges(t, m, func(ctx context.Context, message any) (any, error) {
+		return m.Unary(ctx, message, &grpc.UnaryServerInfo{FullMethod: "/shop.v1.Charges/Charge"},
+			func(_ context.Context, message any) (any, error) { return message, nil })
+	})
+	check.Equal(t, invoke(t.Context(), conn, "Charge", "k", "a"), "OK [executed] a")
+}

@@ -33,6 +33,7 @@ func TestTheGuideWorksInANewProject(t *testing.T) {
 	for _, file := range regexp.MustCompile("(?s)```go\n// (\\w+\\.go)\n(.*?)```").FindAllStringSubmatch(guide, -1) {
 		check.OK(t, os.WriteFile(filepath.Join(project, file[1]), []byte(local.Replace(file[2])), 0o600))
 	}
+	shell(project, "mv gin.go gin.later")
 	scripts := regexp.MustCompile("(?s)```sh\n(.*?)```").FindAllStringSubmatch(guide, -1)
 	printed := shell(project, "go mod init shop\n"+scripts[0][1]+"go build; go test -vet=off -v; go mod graph")
 	check.Equal(t, strings.Contains(printed, "--- PASS: TestRefund"), true)
@@ -46,4 +47,6 @@ func TestTheGuideWorksInANewProject(t *testing.T) {
 	check.Equal(t, []string{answers[0][1], answers[1][1], answers[1][2]}, []string{"executed", "replayed", answers[0][2]})
 	check.OK(t, server.Process.Signal(syscall.SIGTERM))
 	check.OK(t, server.Wait())
+
+	shell(project, "mv gin.later gin.go\n"+scripts[2][1]+"go build")
 }

@@ -30,7 +30,6 @@ type outerWriter struct{ http.ResponseWriter }
 func (w outerWriter) Unwrap() http.ResponseWriter { return w.ResponseWriter }
 
 func TestRouters(t *testing.T) {
-	gin.SetMode(gin.ReleaseMode)
 	var charges atomic.Int32
 	charge := func(r *http.Request) string { return fmt.Sprint(holdfast.FromContext(r.Context()).Key, charges.Add(1)) }
 	echoWith := func(used ...echo.MiddlewareFunc) http.Handler {

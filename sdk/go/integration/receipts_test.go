@@ -60,6 +60,7 @@ type shop struct {
 	client  *holdfast.Client
 	worker  *receipts.Worker
 	address string
+	logs    *journal
 }
 
 func TestReceipts(t *testing.T) {
@@ -76,11 +77,19 @@ func TestReceipts(t *testing.T) {
 			"the worker completes and prunes":         shop.workerCompletesAndPrunes,
 			"the worker spares what it cannot decide": shop.workerSpares,
 			"a worker in Python reads the receipt":    shop.pythonCompletes,
+			"work calls Commit":                       sealedBy(commitsItself),
+			"work sends COMMIT":                       sealedBy(sends("COMMIT", nil)),
+			"work sends ROLLBACK":                     sealedBy(sends("ROLLBACK", nil)),
+			"work sends ROLLBACK and fails":           sealedBy(sends("ROLLBACK", holdfast.ErrNotNow)),
+			"work sends ROLLBACK and panics":          shop.panicIsSealed,
+			"work calls Rollback and fails":           shop.rollbackIsNotSealed,
+			"a Gin context has the execution":         shop.ginContextHasReceipt,
+			"a lost execution is logged":              shop.lostExecutionIsLogged,
 		} {
 			t.Run(driver+"/"+name, func(t *testing.T) {
-				client := store.Client(t)
+				client, logs := logging(t)
 				worker := &receipts.Worker{Client: client, DB: db, Name: "test", Endpoints: []string{"POST /held"}, Since: time.Unix(0, 0)}
-				test(shop{t, db, &sql.TxOptions{Isolation: level}, client, worker, address})
+				test(shop{t, db, &sql.TxOptions{Isolation: level}, client, worker, address, logs})
 			})
 		}
 	}

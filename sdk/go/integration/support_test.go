@@ -9,6 +9,7 @@ import (
 	"fmt"
 	"io"
 	"log"
+	"log/slog"
 	"net"
 	"net/http"
 	"net/http/httptest"
@@ -22,6 +23,8 @@ import (
 	"syscall"
 	"testing"
 	"time"
+
+	"github.com/gin-gonic/gin"
 
 	"holdfast.invalid/holdfast"
 	"holdfast.invalid/holdfast/holdfasttest"
@@ -39,6 +42,9 @@ var store *holdfasttest.Store
 
 func TestMain(m *testing.M) {
 	log.SetOutput(io.Discard)
+	gin.SetMode(gin.ReleaseMode)
+	gin.DefaultWriter = io.Discard
+	gin.DefaultErrorWriter = io.Discard
 	store = check.Must(holdfasttest.Start())
 	defer store.Close()
 	file := filepath.Join(store.DataDir, "..", "policies.toml")
@@ -88,6 +94,29 @@ func connect(t *testing.T, config holdfast.Config) *holdfast.Client {
 	client := check.Must(holdfast.NewClient(config))
 	t.Cleanup(func() { client.Close() })
 	return client
+}
+
+// journal has what a client has logged.
+type journal struct {
+	mu   sync.Mutex
+	text strings.Builder
+}
+
+func (j *journal) Write(p []byte) (int, error) {
+	j.mu.Lock()
+	defer j.mu.Unlock()
+	return j.text.Write(p)
+}
+
+func (j *journal) count(text string) int {
+	j.mu.Lock()
+	defer j.mu.Unlock()
+	return strings.Count(j.text.String(), text)
+}
+
+func logging(t *testing.T) (*holdfast.Client, *journal) {
+	logs := &journal{}
+	return connect(t, holdfast.Config{Nodes: []string{store.Address}, Logger: slog.New(slog.NewTextHandler(logs, nil))}), logs
 }
 
 func job(key string) holdfast.Operation { return holdfast.Operation{Key: key, Request: 7} }
@@ -140,8 +169,10 @@ func request(ctx context.Context, address, key string) *http.Request {
 }
 
 // post returns the status, and verdict and body or the code of a problem.
-func post(address, key string) string {
-	response, err := http.DefaultClient.Do(request(context.Background(), address, key))
+func post(address, key string) string { return send(request(context.Background(), address, key)) }
+
+func send(r *http.Request) string {
+	response, err := http.DefaultClient.Do(r)
 	if err != nil {
 		return "broken"
 	}

@@ -1,0 +1,160 @@
+package integration
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"net/http"
+	"testing"
+	"time"
+
+	"github.com/gin-contrib/gzip"
+	"github.com/gin-gonic/gin"
+
+	"holdfast.invalid/holdfast"
+	"holdfast.invalid/holdfast/holdfastgin"
+	"holdfast.invalid/holdfast/internal/check"
+	"holdfast.invalid/holdfast/keys"
+)
+
+type userKey struct{}
+
+// inGin has a lease for which no retry can wait.
+func inGin(client *holdfast.Client, options holdfast.Options) gin.HandlerFunc {
+	options.Lease = time.Hour
+	return holdfastgin.Middleware(protection(client, options))
+}
+
+func renderGinErrors(c *gin.Context) {
+	if c.Next(); len(c.Errors) > 0 {
+		c.String(502, "failed")
+	}
+}
+
+func TestAFailureInGinIsNeitherStoredNorSentAsASuccess(t *testing.T) {
+	protect := inGin(store.Client(t), holdfast.Options{})
+	compress := gzip.Gzip(gzip.BestSpeed)
+	panics := func(*gin.Context) { panic("bug") }
+	panicsLate := func(c *gin.Context) {
+		c.String(201, "paid")
+		panic("the commit failed")
+	}
+	addsError := func(c *gin.Context) {
+		c.Status(201)
+		c.Error(io.EOF)
+	}
+	for name, test := range map[string]struct {
+		chain gin.HandlersChain
+		fail  gin.HandlerFunc
+		first string
+	}{
+		"after the response":    {gin.HandlersChain{protect}, panicsLate, "500"},
+		"under gzip":            {gin.HandlersChain{compress, protect}, panics, "500"},
+		"late under gzip":       {gin.HandlersChain{compress, protect}, panicsLate, "500"},
+		"with gzip inside":      {gin.HandlersChain{protect, compress}, panics, "500"},
+		"mounted twice":         {gin.HandlersChain{protect, protect}, panicsLate, "500"},
+		"error rendered late":   {gin.HandlersChain{renderGinErrors, protect}, addsError, "502 unknown failed"},
+		"error rendered inside": {gin.HandlersChain{protect, renderGinErrors}, addsError, "502 released failed"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			engine := gin.Default()
+			engine.Use(test.chain...).POST("/", func(c *gin.Context) {
+				if e := holdfast.FromContext(c); e.Number == 1 {
+					test.fail(c)
+				} else {
+					c.String(201, "flagged: %v", e.PossibleDuplicate)
+				}
+			})
+			address := serve(t, engine)
+			key := keys.New()
+			for _, want := range []string{test.first, "201 executed flagged: true", "201 replayed flagged: true"} {
+				check.Equal(t, post(address, key), want)
+			}
+		})
+	}
+}
+
+func TestGinBehavesTheSameWithAndWithoutTheMiddleware(t *testing.T) {
+	handlers := map[string]gin.HandlerFunc{
+		"json":     func(c *gin.Context) { c.JSON(201, gin.H{"a": 1}) },
+		"status":   func(c *gin.Context) { c.Status(202) },
+		"redirect": func(c *gin.Context) { c.Redirect(303, "/json") },
+		"abort":    func(c *gin.Context) { c.AbortWithStatus(403) },
+		"bind":     func(c *gin.Context) { c.BindJSON(new(int)) },
+		"error":    func(c *gin.Context) { c.Error(io.EOF) },
+		"event":    func(c *gin.Context) { c.SSEvent("paid", 1) },
+		"stream": func(c *gin.Context) {
+			c.Stream(func(w io.Writer) bool { return check.Must(io.WriteString(w, "a")) == 0 })
+		},
+		"value": func(c *gin.Context) {
+			c.Request = c.Request.WithContext(context.WithValue(c.Request.Context(), userKey{}, 7))
+		},
+		"no route":  nil,
+		"forwarded": nil,
+	}
+	for name, handler := range behaviours {
+		handlers[name] = gin.WrapF(handler)
+	}
+	start := func(used ...gin.HandlerFunc) func(string) []any {
+		seen := make(chan string, 1)
+		engine := gin.New()
+		engine.Use(func(c *gin.Context) {
+			isFirst := c.Request.Method == "POST" && c.Request.URL.EscapedPath() == c.Request.RequestURI
+			if c.Next(); isFirst {
+				ctx := c.Request.Context()
+				seen <- fmt.Sprint(c.Writer.Status(), c.Writer.Size(), ctx.Value(userKey{}), c.FullPath() == "/value" && ctx.Err() != nil)
+			}
+		}, gin.Recovery(), renderGinErrors).Use(used...)
+		for name, handler := range handlers {
+			if handler != nil {
+				engine.POST(name, handler)
+			}
+		}
+		engine.POST("forwarded", func(c *gin.Context) {
+			c.Request.URL.Path = "/json"
+			engine.HandleContext(c)
+		})
+		address := serve(t, engine)
+		return func(name string) []any {
+			got := observe(http.DefaultClient, address+"/"+name, keys.New())
+			got.Verdict = ""
+			return []any{got, check.Receive(t, seen)}
+		}
+	}
+	bare := start()
+	for _, stage := range []holdfast.Stage{holdfast.StageStrict, holdfast.StageObserve, holdfast.StageOff} {
+		wrapped := start(inGin(store.Client(t), holdfast.Options{Stage: stage}))
+		for name := range handlers {
+			t.Run(fmt.Sprint(name, " ", stage), func(t *testing.T) { check.Equal(t, wrapped(name), bare(name)) })
+		}
+	}
+}
+
+func TestGinScopesKeysByItsOwnAuthentication(t *testing.T) {
+	client, logs := logging(t)
+	engine := gin.Default()
+	engine.Use(gin.BasicAuth(gin.Accounts{"ann": "1", "bob": "1"}), inGin(client, holdfast.Options{
+		Scope: func(r *http.Request) string { return holdfastgin.Context(r).GetString(gin.AuthUserKey) },
+	}))
+	engine.POST("/", func(c *gin.Context) {
+		// This drops the values of the request's context.
+		c.Request = c.Request.WithContext(context.WithValue(c, userKey{}, 7))
+		c.String(201, "%s %d", c.GetString(gin.AuthUserKey), holdfast.FromContext(c.Request.Context()).Number)
+	})
+	address := serve(t, engine)
+	for _, c := range [][2]string{{"ann", "201 executed ann 1"}, {"bob", "201 executed bob 1"}, {"ann", "201 replayed ann 1"}, {"eve", "401"}} {
+		r := request(t.Context(), address, "k")
+		r.SetBasicAuth(c[0], "1")
+		check.Equal(t, send(r), c[1])
+	}
+	check.Equal(t, logs.count("WARN"), 0)
+}
+
+func TestARecoveryThatHidesPanicsIsLogged(t *testing.T) {
+	client, logs := logging(t)
+	protection(client, holdfast.Options{}).Handler(gin.Default())
+	engine := gin.New()
+	engine.POST("/", inGin(client, holdfast.Options{}), gin.Recovery())
+	check.Equal(t, post(serve(t, engine), "k"), "200 executed")
+	check.Equal(t, []int{logs.count("use holdfastgin"), logs.count("mount gin.Recovery before")}, []int{1, 1})
+}

@@ -1,0 +1,89 @@
+package integration
+
+import (
+	"context"
+	"math/big"
+	"sync"
+	"testing"
+	"time"
+
+	"holdfast.invalid/holdfast"
+	pb "holdfast.invalid/holdfast/holdfastv1"
+	"holdfast.invalid/holdfast/internal/check"
+)
+
+type money struct {
+	cents    int
+	currency string
+}
+
+func TestRequestsThatDifferInWhatJSONLosesAreAMismatch(t *testing.T) {
+	type order struct {
+		sync.Mutex
+		At     time.Time
+		Header *pb.Header
+		Prices map[string][]money
+	}
+	client, logs := logging(t)
+	for key, requestOf := range map[string]func(int) any{
+		"unexported": func(n int) any { return money{n, "EUR"} },
+		"nested": func(n int) any {
+			return &order{Header: &pb.Header{}, Prices: map[string][]money{"a": {{n, "EUR"}}, "b": {{1, "EUR"}}}}
+		},
+		"big":   func(n int) any { return *big.NewInt(int64(n)) },
+		"bytes": func(n int) any { return string([]byte{0xf0 + byte(n)}) },
+		"id":    func(n int) any { return int64(1)<<62 + int64(n) },
+	} {
+		t.Run(key, func(t *testing.T) {
+			pay := func(n int) (holdfast.Result, error) {
+				return client.Do(t.Context(), holdfast.Operation{Key: key, Request: requestOf(n)}, respond("paid"))
+			}
+			check.Equal(t, outcome(pay(7)), "executed paid")
+			check.Equal(t, outcome(pay(8)), "key-reused")
+			check.Equal(t, outcome(pay(7)), "replayed paid")
+			check.Equal(t, len(check.Must(pay(7)).Header), 0)
+		})
+	}
+	check.Equal(t, logs.count("WARN"), 0)
+}
+
+// 0.3.0 treats money like an empty struct.
+func TestUnexportedFieldsDoNotChangeTheFingerprint(t *testing.T) {
+	client := store.Client(t)
+	for key, requests := range map[string][]any{"old-first": {struct{}{}, money{7, "EUR"}}, "new-first": {money{7, "EUR"}, struct{}{}}} {
+		for i, want := range []string{"executed paid", "replayed paid"} {
+			check.Equal(t, outcome(client.Do(t.Context(), holdfast.Operation{Key: key, Request: requests[i]}, respond("paid"))), want)
+		}
+	}
+}
+
+func TestFieldsThatAreNotComparedAreLoggedAtTheFirstCall(t *testing.T) {
+	type message struct {
+		Cents      int
+		IBAN       string `json:"-"`
+		deliveries int
+	}
+	client, logs := logging(t)
+	for i, want := range []string{"executed paid", "replayed paid"} {
+		check.Equal(t, outcome(client.Do(t.Context(), holdfast.Operation{Key: "k", Request: message{7, "DE", i}}, respond("paid"))), want)
+		check.Equal(t, logs.count("integration.message.IBAN integration.message.deliveries"), 1)
+	}
+}
+
+func TestAReplayAcrossEndpointsIsLogged(t *testing.T) {
+	client, logs := logging(t)
+	for _, endpoint := range []string{"billing", "billing", "mail"} {
+		check.Must(client.Do(t.Context(), holdfast.Operation{Key: "k", Request: holdfast.Digest{1}, Endpoint: endpoint}, respond("done")))
+	}
+	check.OK(t, client.Close())
+	check.Equal(t, []int{logs.count("WARN"), logs.count("endpoint=mail other=billing")}, []int{1, 1})
+}
+
+func TestAResultThatCannotBeStoredCompletesItsKey(t *testing.T) {
+	client, logs := logging(t)
+	check.Equal(t, outcome(client.Do(t.Context(), job("k"), func(context.Context, *holdfast.Execution) (holdfast.Response, error) {
+		return holdfast.JSON(1, 7)
+	})), "executed 7")
+	check.Equal(t, logs.count("the store refuses a response"), 1)
+	check.Equal(t, outcome(client.Do(t.Context(), job("k"), nil)), "replay-unavailable")
+}

@@ -1,0 +1,167 @@
+package integration
+
+import (
+	"crypto/hmac"
+	"crypto/sha256"
+	"fmt"
+	"io"
+	"net/http"
+	"testing"
+	"time"
+
+	"github.com/gin-gonic/gin"
+	"github.com/go-chi/chi/v5"
+	"github.com/labstack/echo/v4"
+	"github.com/labstack/echo/v4/middleware"
+
+	"holdfast.invalid/holdfast"
+	"holdfast.invalid/holdfast/internal/check"
+	"holdfast.invalid/holdfast/keys"
+)
+
+func TestOfNestedMiddlewareTheFirstApplies(t *testing.T) {
+	client, logs := logging(t)
+	outer := protection(client, holdfast.Options{Wait: -1})
+	scoped := protection(client, holdfast.Options{Scope: func(*http.Request) string { return "ann" }})
+	named := protection(client, holdfast.Options{Wait: -1, Endpoint: func(*http.Request) string { return "POST /held" }})
+	router := chi.NewRouter()
+	router.Use(outer.Handler)
+	router.With(outer.Handler, scoped.Handler, named.Handler).Handle("/pay", holdfast.Response{Status: 201})
+	router.Post("/batch", func(w http.ResponseWriter, r *http.Request) {
+		outer.Handler(holdfast.Response{}).ServeHTTP(w, request(r.Context(), "/other", "b"))
+	})
+	address := serve(t, router)
+	check.Equal(t, post(address+"/pay", "k"), "201 executed")
+	check.Equal(t, post(address+"/pay", "k"), "201 replayed")
+	check.Equal(t, logs.count("the policy of this endpoint does not apply"), 1)
+	check.Equal(t, post(address+"/batch", "b"), "409 released key-reused")
+}
+
+func TestCredentialsWithoutAScopeAreLoggedOnce(t *testing.T) {
+	caller := func(*http.Request) string { return "ann" }
+	for _, c := range []struct {
+		options  holdfast.Options
+		header   string
+		warnings int
+	}{
+		{holdfast.Options{}, "X-Api-Key", 1},
+		{holdfast.Options{}, "X-Other", 0},
+		{holdfast.Options{Scope: caller}, "X-Api-Key", 0},
+		{holdfast.Options{Tenant: caller}, "X-Api-Key", 0},
+	} {
+		client, logs := logging(t)
+		address := serve(t, protection(client, c.options).Handler(holdfast.Response{}))
+		for range 2 {
+			r := request(t.Context(), address, keys.New())
+			r.Header.Set(c.header, "sk_live")
+			check.Equal(t, send(r), "200 executed")
+		}
+		check.Equal(t, []int{logs.count("header=x-api-key"), logs.count("sk_live")}, []int{c.warnings, 0})
+	}
+}
+
+func deliver(t *testing.T, address, secret string) string {
+	mac := hmac.New(sha256.New, []byte(secret))
+	check.Must(io.Copy(mac, request(t.Context(), address, "").Body))
+	r := request(t.Context(), address, "")
+	r.Header.Set("X-GitHub-Delivery", "event")
+	r.Header.Set("X-Hub-Signature-256", fmt.Sprintf("sha256=%x", mac.Sum(nil)))
+	return send(r)
+}
+
+func TestReceiversInASubrouterOfChi(t *testing.T) {
+	client, logs := logging(t)
+	m := protection(client, holdfast.Options{
+		Key: holdfast.GitHubWebhook("s"), Endpoint: func(r *http.Request) string { return r.Method + " " + r.Pattern },
+	})
+	routes := func(router chi.Router) {
+		router.Use(m.Handler)
+		router.Handle("/billing", holdfast.Response{})
+		router.Handle("/mail", holdfast.Response{})
+	}
+	router := chi.NewRouter()
+	router.Route("/group", func(sub chi.Router) { sub.Group(routes) })
+	router.Route("/use", routes)
+	address := serve(t, router)
+	check.Equal(t, deliver(t, address+"/group/billing", "s"), "200 executed")
+	check.Equal(t, deliver(t, address+"/group/mail", "s"), "200 executed")
+	check.Equal(t, logs.count("WARN"), 0)
+
+	check.Equal(t, deliver(t, address+"/use/billing", "s"), "200 executed")
+	check.Equal(t, logs.count("named by a wildcard"), 1)
+	check.Equal(t, deliver(t, address+"/use/mail", "s"), "200 replayed")
+	check.Equal(t, logs.count("counts as a duplicate"), 1)
+}
+
+func TestEightReceiversShareAnEndpointName(t *testing.T) {
+	client := store.Client(t)
+	for number := 1; number <= 9; number++ {
+		secret := fmt.Sprint(number)
+		m := protection(client, holdfast.Options{Key: holdfast.GitHubWebhook(secret)})
+		address := serve(t, m.Handler(holdfast.Response{Body: []byte(secret)}))
+		wants := []string{"200 executed " + secret, "200 replayed " + secret}
+		if number == 9 {
+			wants = []string{"409 key-reused"}
+		}
+		for _, want := range wants {
+			check.Equal(t, deliver(t, address, secret), want)
+		}
+	}
+}
+
+func TestAnEventWithoutAnOwnerRecordIsReplayed(t *testing.T) {
+	client := store.Client(t)
+	released := holdfast.Operation{Key: check.Must(keys.Scoped("POST /", "github:event")), Request: make(holdfast.Digest, sha256.Size)}
+	check.Must(client.Do(t.Context(), released, respond("earlier")))
+	m := protection(client, holdfast.Options{Key: holdfast.GitHubWebhook("s")})
+	check.Equal(t, deliver(t, serve(t, m.Handler(holdfast.Response{})), "s"), "200 replayed earlier")
+}
+
+func TestAResponsePastTheMiddlewareIsNotStoredAsAnEmptySuccess(t *testing.T) {
+	client, logs := logging(t)
+	m := protection(client, holdfast.Options{})
+	engine := gin.New()
+	engine.Use(func(c *gin.Context) {
+		m.Handler(http.HandlerFunc(func(http.ResponseWriter, *http.Request) { c.Next() })).ServeHTTP(c.Writer, c.Request)
+		c.Abort()
+	})
+	engine.POST("/fail", func(c *gin.Context) { c.String(502, "down") })
+	engine.POST("/pay", func(c *gin.Context) { c.String(201, "paid") })
+	address := serve(t, engine)
+	for _, c := range [][2]string{{"fail", "502 down"}, {"fail", "502 down"}, {"pay", "201 paid"}, {"pay", "409 replay-unavailable"}} {
+		check.Equal(t, post(address+"/"+c[0], c[0]), c[1])
+	}
+	check.Equal(t, logs.count("past the middleware"), 1)
+}
+
+func TestEchoSendsNoSuccessThatIsNotStored(t *testing.T) {
+	e := echo.New()
+	e.Logger.SetOutput(io.Discard)
+	e.Use(middleware.Recover(), echo.WrapMiddleware(protection(store.Client(t), holdfast.Options{Lease: time.Hour}).Handler))
+	e.POST("/", func(c echo.Context) error {
+		execution := holdfast.FromContext(c.Request().Context())
+		switch execution.Number {
+		case 1:
+			defer panic("the commit failed")
+		case 2:
+			return io.EOF
+		}
+		return c.String(201, fmt.Sprint("flagged: ", execution.PossibleDuplicate))
+	})
+	address := serve(t, e)
+	for _, want := range []string{"500", `500 unknown {"message":"Internal Server Error"}`, "201 executed flagged: true"} {
+		check.Equal(t, post(address, "k"), want)
+	}
+}
+
+func TestAConsumedChunkedBodyIsLogged(t *testing.T) {
+	client, logs := logging(t)
+	protected := protection(client, holdfast.Options{}).Handler(holdfast.Response{})
+	r := request(t.Context(), serve(t, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		io.Copy(io.Discard, r.Body)
+		protected.ServeHTTP(w, r)
+	})), "k")
+	r.ContentLength = -1
+	check.Equal(t, send(r), "200 executed")
+	check.Equal(t, logs.count("of unknown length is empty"), 1)
+}
