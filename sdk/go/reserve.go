@@ -98,7 +98,7 @@ func (c *Client) Reserve(ctx context.Context, op Operation) (Reservation, error)
 // checkEndpoint warns if a replay is that of another endpoint, as when two consumers use the id of one message as their
 // key. Only a Digest allows that. It samples one replay a minute, in the background.
 func (c *Client) checkEndpoint(call reserveCall) {
-	if call.fingerprint.GetDigest() == nil || !c.advice.TakeTurn("replay at " + call.endpoint) {
+	if call.fingerprint.GetDigest() == nil || !c.advice.TakeTurn("replay at "+call.endpoint) {
 		return
 	}
 	c.tasks.start(func() {

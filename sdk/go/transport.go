@@ -125,11 +125,28 @@ func withOperationHeaders(original *http.Request) *http.Request {
 		added[http.CanonicalHeaderKey(name)] = values
 	}
 	r.Header = added
-	if s.execution == nil && generated != "" && generated == added.Get(keyHeader) {
+	switch {
+	case generated == "" || generated != added.Get(keyHeader) || r.Response != nil:
+	case s.execution == nil:
 		running.WarnIfLost(r.Context(),
 			"an outgoing call gets a random key, because its context has no execution: pass that of the request or job, or set a key")
+	case s.key == s.execution.Key:
+		separateRepeatedCall(r)
 	}
 	return r
+}
+
+// separateRepeatedCall gives a random key to the second call of a URL with a *gin.Context. Programs for 0.3.0, which
+// found no execution there, rely on each such call being executed.
+func separateRepeatedCall(r *http.Request) {
+	work, throughGin := running.Of(r.Context())
+	if !throughGin {
+		return
+	}
+	if _, isRepeated := work.Calls.LoadOrStore(r.Header.Get(keyHeader), nil); isRepeated {
+		work.Advice.WithStack("an outgoing call gets a random key, because its request has called this url before: name each call with WithStep")
+		r.Header.Set(keyHeader, keys.Quote(keys.New()))
+	}
 }
 
 func isTemporary(response *http.Response) bool {

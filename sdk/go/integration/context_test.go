@@ -35,6 +35,18 @@ func TestAGinContextGivesChildKeys(t *testing.T) {
 	check.Equal(t, post(address, "k"), "200 executed "+keys.Quote(keys.Child("k", "charge"))+" true")
 }
 
+func TestTwoCallsOfOneURLWithAGinContextBothRun(t *testing.T) {
+	call := outgoingKey(t)
+	client, logs := logging(t)
+	engine := gin.New()
+	engine.POST("/", func(c *gin.Context) {
+		first := call(c)
+		c.String(200, "same key: %v", call(c) == first)
+	})
+	check.Equal(t, post(serve(t, protection(client, holdfast.Options{}).Handler(engine)), "k"), "200 executed same key: false")
+	check.Equal(t, logs.count("name each call with WithStep"), 1)
+}
+
 func TestALostExecutionIsLoggedAndARequestWithoutAKeyIsNot(t *testing.T) {
 	call := outgoingKey(t)
 	charge := func(ctx context.Context) { call(holdfast.WithStep(ctx, "charge")) }

@@ -26,6 +26,8 @@ type Work struct {
 	Ended  atomic.Bool
 	// Receipt says which call has the one receipt of the key. Its values are those of the package receipts.
 	Receipt atomic.Int32
+	// Calls has the child keys of the outgoing calls that had a *gin.Context and named no step.
+	Calls sync.Map
 }
 
 type (
