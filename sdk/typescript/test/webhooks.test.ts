@@ -12,7 +12,7 @@ import Stripe from "stripe";
 import { idempotency } from "../src/adapters/express.js";
 import { Client, keyFromParts, newKey, scopedKey } from "../src/index.js";
 import { type Handler, resultOf, SERVICES } from "./services.js";
-import { type Json, serve, start, startStore, storeBinary, temporaryFolder } from "./support.js";
+import { eventually, type Json, serve, start, startStore, storeBinary, temporaryFolder } from "./support.js";
 
 const store = await startStore();
 const client = new Client({ nodes: [store.address], log() {} });
@@ -90,6 +90,8 @@ for (const [name, receiver] of Object.entries(receivers)) {
       const record = await client.lookup("default", scopedKey("POST /hook", keyFromParts(sender, id)));
       assert.equal(Math.round((Number(record?.expiresAt) - Date.now()) / 86_400_000), 31);
       assert.equal(await send(await delivery(sender, id, { note: "refuse" }), "/other"), "released");
+      const refused = scopedKey("POST /other", keyFromParts(sender, id));
+      await eventually(async () => (await client.lookup("default", refused))?.state === "lapsed");
       const racing = await Promise.all([send(genuine, "/other"), send(genuine, "/other")]);
       assert.match(racing.sort().join(), /^executed,(in-progress|replayed)$/);
       assert.equal(bodies.length, 3);
