@@ -29,7 +29,7 @@
 //! ```
 //!
 //! Reading order: `types` (requests and outcomes), `call` (one call with its resends), `grant`, the queries
-//! (`key_queries`, `contract`, `conflicts`), `traffic`; below them `lease_keepalive`,
+//! (`key_queries`, `contract`, `conflicts`), `traffic`; below them `lease_keepalive`, `recent_completions`,
 //! `cluster_view` (the cached topology), `node`, `session`, `access_token`; and the pure `retry` and `routing`.
 
 mod access_token;
@@ -45,6 +45,7 @@ mod key_queries;
 #[cfg(any(feature = "saga", feature = "tower"))]
 pub(crate) mod lease_keepalive;
 mod node;
+mod recent_completions;
 mod renamed;
 mod retry;
 mod routing;
@@ -65,6 +66,7 @@ use self::clock::Moment;
 use self::cluster_view::ClusterView;
 use self::error::SendError;
 use self::grant::{GrantDeadlines, GrantId};
+use self::recent_completions::RecentCompletions;
 use self::retry::Backoff;
 use self::types::from_millis;
 use crate::http::Quota;
@@ -162,7 +164,9 @@ struct Inner {
     /// Notified when a response shows that a leader has changed.
     stale: Arc<Notify>,
     runtime: tokio::runtime::Handle,
-    /// The tasks that refresh the view and the access token.
+    /// `None` if the client knows no other region.
+    recent: Option<RecentCompletions>,
+    /// The tasks that refresh the view and the access token, and repeat completions.
     refresh_tasks: Mutex<JoinSet<()>>,
     /// Calls that continue without their caller.
     background: Mutex<JoinSet<()>>,
@@ -178,6 +182,7 @@ impl Client {
     fn new(settings: Settings, known: ClusterView) -> Self {
         let inner = Inner {
             settings,
+            recent: known.nodes(Moment::now()).iter().any(|node| node.far).then(RecentCompletions::default),
             view: Mutex::new(known),
             stale: Arc::new(Notify::new()),
             runtime: tokio::runtime::Handle::current(),
@@ -190,6 +195,9 @@ impl Client {
         tasks.spawn(upkeep);
         if let Some(token) = inner.settings.auth.0.clone() {
             tasks.spawn(token.reload_periodically());
+        }
+        if inner.recent.is_some() {
+            tasks.spawn(recent_completions::repeat_after_failovers(Arc::downgrade(&inner)));
         }
         drop(tasks);
         Self(inner)

@@ -6,6 +6,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use http::{HeaderMap, HeaderValue};
+use prost::Message as _;
 
 use super::call::CallOptions;
 use super::clock::Moment;
@@ -42,6 +43,9 @@ pub struct Grant {
     start_by: Moment,
     finish_by: Mutex<Moment>,
     stage: AtomicU8,
+    /// Whether a saga has run under this grant.
+    #[cfg(feature = "saga")]
+    pub(crate) has_saga: std::sync::atomic::AtomicBool,
 }
 
 /// The fields that every call of a grant sends.
@@ -99,6 +103,8 @@ impl Grant {
             start_by: until.start_by.min(until.finish_by),
             finish_by: Mutex::new(until.finish_by),
             stage: AtomicU8::new(UNSTARTED),
+            #[cfg(feature = "saga")]
+            has_saga: false.into(),
         }
     }
 
@@ -243,9 +249,10 @@ impl Grant {
         self.advance(STARTED);
         let GrantId { tenant, key, token, partition: _ } = self.id.clone();
         let envelope = Some(envelope.into_message());
-        let call = Call::Complete(v1::CompleteRequest { tenant, key, token, envelope, retention_ms });
-        let answered = self.client.call(call, self.call_options()).await?;
-        let Answer::Complete(v1::CompleteResponse { outcome: Some(outcome), .. }) = answered.response else {
+        let request = v1::CompleteRequest { tenant, key, token, envelope, retention_ms };
+        let kept = self.client.0.recent.as_ref().map(|recent| (recent, request.encode_to_vec()));
+        let answered = self.client.call(Call::Complete(request), self.call_options()).await?;
+        let Answer::Complete(v1::CompleteResponse { outcome: Some(outcome), epoch }) = answered.response else {
             return Err(unknown_outcome());
         };
         let v1::complete_response::Outcome::Completed(completed) = outcome;
@@ -256,6 +263,14 @@ impl Grant {
             Ok(v1::Recorded::Unspecified) | Err(_) => return Err(unknown_outcome()),
         };
         self.advance(FINISHED);
+        // Only its own region completes a `local` grant, which has epoch 0.
+        if let Some((recent, request)) = kept
+            && self.fencing.epoch > 0
+            && let Some(epoch) = epoch
+            && recorded != Recorded::Late
+        {
+            recent.keep(request, epoch, completed.expires_at_unix_ms);
+        }
         Ok(Completed { recorded, expires_at_unix_ms: completed.expires_at_unix_ms })
     }
 

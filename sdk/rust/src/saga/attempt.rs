@@ -2,6 +2,7 @@
 //! saga is complete, suspended or undone. Completing or releasing the key is left to the layer and to `jobs`.
 
 use std::panic::AssertUnwindSafe;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -85,6 +86,13 @@ pub(super) async fn run(
     caller: HeaderMap,
     input: Result<Box<RawValue>, String>,
 ) -> SagaResponse {
+    if grant.has_saga.swap(true, Ordering::Relaxed) {
+        tracing::warn!(
+            saga = saga.name(),
+            "a request runs a second saga, which replaces the checkpoint of the first and shares the keys of its \
+             steps: run each with run_saga, under a child key"
+        );
+    }
     let ended = run_to_end(saga, grant, caller, input).await;
     ended.unwrap_or_else(|Suspension { cause, retry_after }| SagaResponse::suspended(cause, retry_after, &saga.pages))
 }
