@@ -3,6 +3,8 @@
 use std::collections::BTreeSet;
 use std::sync::LazyLock;
 
+use holdfast_client::http::RECEIVERS_ENDPOINT;
+
 use super::Evidence;
 use super::evidence::{Scope, Stored};
 use super::exercises::DRILL_ENDPOINT;
@@ -53,7 +55,7 @@ impl<'a> Subject<'a> {
     /// Those of these endpoints that are in scope and can be judged.
     pub(super) fn select(evidence: &'a Evidence, ids: impl IntoIterator<Item = EndpointId>) -> Vec<Self> {
         // No gateway reports drills, so a policy for them would never be measured.
-        let is_judged = |id: &EndpointId| ![OTHER, DRILL_ENDPOINT].contains(&id.endpoint.as_str());
+        let is_judged = |id: &EndpointId| ![OTHER, DRILL_ENDPOINT, RECEIVERS_ENDPOINT].contains(&id.endpoint.as_str());
         let ids = ids.into_iter().filter(|id| evidence.scope.contains(id) && is_judged(id));
         ids.map(|id| Self::new(evidence, id)).collect()
     }

@@ -17,6 +17,8 @@ mod disposition;
 mod key_header;
 mod key_source;
 mod profile;
+#[cfg(feature = "tower")]
+pub(crate) mod receiver;
 mod refusal;
 mod renamed;
 mod request_digest;
@@ -60,6 +62,9 @@ pub use self::webhook::WebhookSender;
 /// the middleware of other languages returns.
 pub const SERVICE_CODES: &[&str] =
     &["saga-suspended", "saga-refused", "compensation-failed", "body-consumed", "signature-invalid"];
+
+/// The endpoint of the records that say which receiver of a webhook owns a key. No request has this name.
+pub const RECEIVERS_ENDPOINT: &str = "(webhook receivers)";
 
 /// Maximum length of an endpoint name, in bytes.
 const MAX_ENDPOINT_BYTES: usize = 256;

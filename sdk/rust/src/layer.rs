@@ -20,6 +20,7 @@
 //! ```
 //!
 //! Reading order: `service` (classifies and buffers a request), `comparison` (what the store gets of it),
+//! `receivers` (whose key a webhook's event has),
 //! `protected_request` (from the store's outcome to the end of the execution), `completion` (stores and returns the
 //! response) with `late_response` and `completion_retry`;
 //! below them `body`, `buffering`, `memory_budget` and `tasks`. `shadow` implements
@@ -41,12 +42,14 @@ mod in_flight;
 mod late_response;
 mod memory_budget;
 mod protected_request;
+mod receivers;
 mod redirect;
 mod renamed;
 mod service;
 mod shadow;
 mod tasks;
 mod traffic;
+mod warnings;
 
 use std::fmt;
 use std::pin::Pin;
@@ -68,6 +71,7 @@ use self::in_flight::InFlightExecutions;
 use self::memory_budget::MemoryBudget;
 use self::tasks::TaskSet;
 use self::traffic::Reporter;
+use self::warnings::Warnings;
 use crate::client::Client;
 use crate::http::Rules;
 
@@ -89,6 +93,8 @@ type RulesOf = Arc<dyn Fn(&Subject<'_>) -> Arc<Rules> + Send + Sync>;
 struct Shared {
     client: Client,
     tenant: FromHead<Option<String>>,
+    /// Whether the tenant is the same for all requests.
+    has_one_tenant: bool,
     scope: Option<FromHead<Option<String>>>,
     endpoint: FromHead<String>,
     rules: RulesOf,
@@ -98,6 +104,7 @@ struct Shared {
     /// The challenge of a 401, if it is not the default.
     challenge: Option<HeaderValue>,
     on_event: Option<EventCallback>,
+    warnings: Warnings,
     request_limit: Duration,
     buffer_idle_timeout: Duration,
     record_limit: Duration,

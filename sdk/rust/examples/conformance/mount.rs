@@ -47,6 +47,8 @@ pub(crate) struct MountOptions {
 #[derive(serde::Deserialize)]
 #[serde(untagged)]
 enum KeyOptions {
+    UnverifiedHeader { receiver: String, header: String },
+    UnverifiedJson { receiver: String, members: Vec<String> },
     Header { header: String },
     Json { name: String, members: Vec<String> },
     Webhook { sender: Option<String>, secrets: Vec<String> },
@@ -127,6 +129,10 @@ impl KeyOptions {
     fn source(&self) -> anyhow::Result<KeySource> {
         let senders = [WebhookSender::Stripe, WebhookSender::GitHub, WebhookSender::Standard];
         Ok(match self {
+            Self::UnverifiedHeader { receiver, header } => {
+                KeySource::unverified_webhook_header(receiver, header.parse()?)?
+            }
+            Self::UnverifiedJson { receiver, members } => KeySource::unverified_webhook_json(receiver, members)?,
             Self::Header { header } => KeySource::header(header.parse()?),
             Self::Json { name, members } => KeySource::json(name, members)?,
             Self::Webhook { sender, secrets } => {

@@ -136,6 +136,7 @@ impl Client {
                 has_changed_token = settings.auth.generation() != token_generation;
                 if has_changed_token {
                     earlier = combined_certainty(earlier, failed.certainty);
+                    denied = Some(failed);
                     continue;
                 }
             }
@@ -143,11 +144,11 @@ impl Client {
             failed.leader = failed.leader.filter(|_| !picked.far);
             let resends = u32::try_from(tried.len()).unwrap_or(u32::MAX);
             tried.push(picked.serial);
-            // Another node that is down must not turn a refused certificate into an outage, which may fail open.
+            // Another node that is down must not turn refused credentials into an outage, which may fail open.
             if failed.code == codes::UNAUTHENTICATED {
                 denied = Some(failed.clone());
             } else if let Some(refusal) = denied.as_ref().filter(|_| failed.node_unresponsive) {
-                failed = SendError { certainty: failed.certainty, ..refusal.clone() };
+                failed = SendError { code: refusal.code.clone(), message: refusal.message.clone(), ..failed };
             }
             match self.0.decide_retry(&failed, partition, resends, &tried, deadline) {
                 RetryDecision::Fail => return Err(failed.into_error(earlier)),

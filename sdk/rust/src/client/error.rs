@@ -60,6 +60,7 @@ pub struct Error {
     message: String,
     certainty: Certainty,
     retry_after: Option<Duration>,
+    may_be_outage: bool,
 }
 
 impl Error {
@@ -86,6 +87,24 @@ impl Error {
     #[must_use]
     pub fn retry_after(&self) -> Option<Duration> {
         self.retry_after
+    }
+
+    /// False if the store has refused the call, or has shown that the key is in use.
+    #[cfg(feature = "tower")]
+    pub(crate) fn may_be_outage(&self) -> bool {
+        self.may_be_outage
+    }
+
+    /// Marks the error of a call that followed a response for the same request.
+    #[cfg(feature = "tower")]
+    pub(crate) fn without_failing_open(self) -> Self {
+        Self { may_be_outage: false, ..self }
+    }
+
+    /// The error of a step that the store may permit later.
+    #[cfg(feature = "tower")]
+    pub(crate) fn unavailable(message: String) -> Self {
+        SendError::connection_error("store-unavailable", Certainty::Definite, message).into_error(Certainty::Definite)
     }
 
     /// The error of a grant that can no longer be started.
@@ -202,7 +221,16 @@ impl SendError {
             (Certainty::Definite, Certainty::Definite) => Certainty::Definite,
             (Certainty::Indefinite, _) | (_, Certainty::Indefinite) => Certainty::Indefinite,
         };
-        Error { code: self.code, message: self.message, certainty, retry_after: self.retry_after }
+        // An earlier send without a response makes the call indefinite, but does not turn its refusal into an outage.
+        let is_final = self.retry_after.is_none() && self.certainty == Certainty::Definite;
+        let is_refused = (is_final && self.code != codes::UNREACHABLE) || self.code == codes::ANSWER_UNKNOWN;
+        Error {
+            code: self.code,
+            message: self.message,
+            certainty,
+            retry_after: self.retry_after,
+            may_be_outage: !is_refused,
+        }
     }
 }
 

@@ -86,7 +86,7 @@ fn decide(arrived: &RequestHead<'_>, body: ComparedBody<'_>, rules: &Rules) -> R
     }
     match (key, rules.stage()) {
         (Some(key), _) => Ok(Some(key)),
-        (None, _) if rules.key_source().as_webhook().is_some() => Err(Refusal::KeyMissing),
+        (None, _) if rules.key_source().is_webhook() => Err(Refusal::KeyMissing),
         (None, Stage::Off | Stage::Optional) => Ok(None),
         (None, Stage::Observe | Stage::Required | Stage::Strict) => Err(Refusal::KeyMissing),
     }

@@ -48,6 +48,9 @@ pub(crate) enum Ending {
 /// 15.4.8). After a 5xx the request may have been executed, and so after a 408, with which timeout middleware cuts a
 /// handler short: [`Rules::with_on_failure`] decides. Any other status below 400 that the rules do not store lets the
 /// lease expire.
+///
+/// At a webhook a 4xx counts as a 5xx: the sender delivers again after any status, so none states that nothing was
+/// executed. Only an application that verifies signatures itself releases the key, with 401 or 403.
 #[must_use]
 pub fn disposition(status: StatusCode, rules: &Rules) -> Disposition {
     Ending::of_status(status, rules).disposition()
@@ -64,7 +67,10 @@ impl Ending {
         if rules.stores_status(status) {
             return Self::Stored;
         }
+        let source = rules.key_source();
         match status.as_u16() {
+            401 | 403 if source.as_webhook().is_none() => Self::Released,
+            400..=499 if source.is_webhook() => Self::of_failure(rules),
             408 | 500..=599 => Self::of_failure(rules),
             307 | 308 | 400..=499 => Self::Released,
             _ => Self::Lapses,
@@ -78,6 +84,24 @@ impl Ending {
             Meaning::Precondition | Meaning::NotExecuted => Self::Released,
             Meaning::Failure if rules.profile().stores_failures() => Self::Stored,
             Meaning::Failure => Self::of_failure(rules),
+        }
+    }
+
+    /// The ending of a call whose handler is known to have run, whatever the code states.
+    #[cfg(feature = "tower")]
+    pub(crate) fn of_late_code(code: Code, rules: &Rules) -> Self {
+        match Self::of_code(code, rules) {
+            Self::Released => Self::of_failure(rules),
+            ending @ (Self::Stored | Self::Failed | Self::Lapses) => ending,
+        }
+    }
+
+    /// The ending of a handler that has panicked. It has stated nothing, so its key is never released.
+    #[cfg(feature = "tower")]
+    pub(crate) fn of_panic(rules: &Rules) -> Self {
+        match rules.on_failure() {
+            OnFailure::Lapse if rules.has_own_on_failure() => Self::Lapses,
+            OnFailure::Lapse | OnFailure::Release => Self::Failed,
         }
     }
 
@@ -111,7 +135,9 @@ impl From<Disposition> for Ending {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{Profile, Severity};
+    use serde_json::Value;
+
+    use super::super::{KeySource, Profile, Severity, WebhookSender};
     use super::*;
 
     fn of(status: u16, rules: &Rules) -> Disposition {
@@ -146,6 +172,31 @@ mod tests {
         assert_eq!(endings(&high), [Ending::Failed; 3]);
         assert_eq!(endings(&high.with_on_failure(OnFailure::Release)), [Ending::Released; 3]);
         assert_eq!(endings(&Rules::of(Severity::Critical)), [Ending::Lapses; 3]);
+    }
+
+    #[test]
+    fn every_status_ends_as_the_table_of_endings_says() {
+        let table: Value = serde_json::from_str(include_str!("../../../conformance/vectors/endings.json")).unwrap();
+        for case in table["statuses"].as_array().unwrap() {
+            let written = &case["rules"];
+            let severity = if written["severity"] == "critical" { Severity::Critical } else { Severity::High };
+            let rules = Rules::of(severity).with_key_source(match written["webhook"].as_str() {
+                Some("signed") => KeySource::webhook(WebhookSender::GitHub, &["secret"]).unwrap(),
+                Some(_) => KeySource::unverified_webhook_json("billing", &["/id"]).unwrap(),
+                None => KeySource::default(),
+            });
+            let rules = match written["on_failure"].as_str() {
+                Some("release") => rules.with_on_failure(OnFailure::Release),
+                Some(_) => rules.with_on_failure(OnFailure::Lapse),
+                None => rules,
+            };
+            for status in 100..600 {
+                let ending = Ending::of_status(StatusCode::from_u16(status).unwrap(), &rules);
+                let name = format!("{ending:?}").to_lowercase();
+                let ranges: Vec<(u16, u16)> = serde_json::from_value(case[&name].clone()).unwrap();
+                assert!(ranges.iter().any(|&(low, high)| (low..=high).contains(&status)), "{written}: {status} {name}");
+            }
+        }
     }
 
     #[test]

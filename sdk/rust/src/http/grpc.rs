@@ -41,6 +41,17 @@ pub fn status(fields: &HeaderMap) -> Option<Code> {
     fields.get(STATUS).map(|value| Code::from_bytes(value.as_bytes()))
 }
 
+/// Returns true if the status in these headers or trailers is a refusal of Holdfast. A handler that passes one on has
+/// run: only its call of another service has not.
+#[cfg(feature = "tower")]
+pub(crate) fn is_passed_on_refusal(fields: &HeaderMap) -> bool {
+    use prost::Message as _;
+    use tonic_types::RpcStatusExt as _;
+    let details = super::single_header(fields, "grpc-status-details-bin").and_then(super::webhook::from_base64);
+    let status = details.and_then(|details| tonic_types::Status::decode(details.as_slice()).ok());
+    status.and_then(|status| status.get_details_error_info()).is_some_and(|info| info.domain == "holdfast")
+}
+
 /// What the status code of a call implies about its execution.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Meaning {

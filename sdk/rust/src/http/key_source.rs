@@ -33,6 +33,14 @@ enum Source {
         members: Vec<String>,
     },
     Webhook(Webhook),
+    UnverifiedHeader {
+        receiver: String,
+        header: HeaderName,
+    },
+    UnverifiedJson {
+        receiver: String,
+        members: Vec<String>,
+    },
 }
 
 impl KeySource {
@@ -48,15 +56,7 @@ impl KeySource {
     /// # Errors
     /// If the name is empty, or there are not 1 to 8 valid pointers.
     pub fn json<S: AsRef<str>>(name: &str, members: &[S]) -> Result<Self, KeySourceError> {
-        if name.is_empty() || !(1..=MAX_MEMBERS).contains(&members.len()) {
-            return Err(KeySourceError(format!(
-                "a key from the body needs a name and 1 to {MAX_MEMBERS} members, such as refund and /order/id"
-            )));
-        }
-        let members: Vec<String> = members.iter().map(|member| member.as_ref().to_owned()).collect();
-        for member in &members {
-            Pointer::parse(member).map_err(|error| KeySourceError(error.to_string()))?;
-        }
+        let members = checked_members(name, members)?;
         Ok(Self(Source::Json { name: name.to_owned(), members }))
     }
 
@@ -70,6 +70,35 @@ impl KeySource {
         Ok(Self(Source::Webhook(webhook)))
     }
 
+    /// The rules of a webhook for any sender, whose deliveries have their id in this header. **The application verifies
+    /// the signature,** and answers a forgery with 401 or 403. `receiver` is part of the key, and tells services apart
+    /// that get the same events.
+    ///
+    /// # Errors
+    /// If `receiver` is empty.
+    pub fn unverified_webhook_header(receiver: &str, header: HeaderName) -> Result<Self, KeySourceError> {
+        Ok(Self(Source::UnverifiedHeader { receiver: checked_receiver(receiver)?, header }))
+    }
+
+    /// Like [`KeySource::unverified_webhook_header`], for an id in these members of a JSON body.
+    ///
+    /// # Errors
+    /// If `receiver` is empty, or there are not 1 to 8 valid pointers.
+    pub fn unverified_webhook_json<S: AsRef<str>>(receiver: &str, members: &[S]) -> Result<Self, KeySourceError> {
+        let receiver = checked_receiver(receiver)?;
+        let members = checked_members(&receiver, members)?;
+        Ok(Self(Source::UnverifiedJson { receiver, members }))
+    }
+
+    /// Whether requests are deliveries of a webhook, which the layer or the application verifies.
+    pub(crate) fn is_webhook(&self) -> bool {
+        match self.0 {
+            Source::Webhook(_) | Source::UnverifiedHeader { .. } | Source::UnverifiedJson { .. } => true,
+            Source::Profile | Source::Header(_) | Source::Json { .. } => false,
+        }
+    }
+
+    /// The sender and its secrets, if the layer verifies the deliveries.
     pub(crate) fn as_webhook(&self) -> Option<&Webhook> {
         if let Source::Webhook(webhook) = &self.0 { Some(webhook) } else { None }
     }
@@ -80,7 +109,10 @@ impl KeySource {
         match &self.0 {
             Source::Profile => Some(profile.key_header()),
             Source::Header(name) => Some(name.clone()),
-            Source::Json { .. } | Source::Webhook(_) => None,
+            Source::Json { .. }
+            | Source::Webhook(_)
+            | Source::UnverifiedHeader { .. }
+            | Source::UnverifiedJson { .. } => None,
         }
     }
 
@@ -88,8 +120,10 @@ impl KeySource {
     pub(super) fn place(&self) -> Option<String> {
         match &self.0 {
             Source::Profile => None,
-            Source::Header(name) => Some(format!("the header {name}")),
-            Source::Json { members, .. } => Some(format!("{} of the JSON body", members.join(", "))),
+            Source::Header(name) | Source::UnverifiedHeader { header: name, .. } => Some(format!("the header {name}")),
+            Source::Json { members, .. } | Source::UnverifiedJson { members, .. } => {
+                Some(format!("{} of the JSON body", members.join(", ")))
+            }
             Source::Webhook(_) => Some("the id of the delivery".to_owned()),
         }
     }
@@ -105,7 +139,11 @@ impl KeySource {
         let key = match &self.0 {
             Source::Profile => return from_header(&profile.key_header()),
             Source::Header(name) => return from_header(name),
-            Source::Json { name, members } => from_json(name, members, body)?,
+            Source::Json { name, members } | Source::UnverifiedJson { receiver: name, members } => {
+                from_json(name, members, body)?
+            }
+            Source::UnverifiedHeader { receiver, header } => super::single_header(headers, header.as_str())
+                .and_then(|id| IdempotencyKey::from_parts(receiver, &[id])),
             Source::Webhook(Webhook { sender, .. }) => match sender.id_in(headers) {
                 Some(id) => IdempotencyKey::from_parts(sender.as_str(), &[id]),
                 None => from_json(sender.as_str(), &["/id"], body)?,
@@ -114,6 +152,26 @@ impl KeySource {
         let Some(key) = key else { return Ok(None) };
         let line = HeaderValue::from_str(key.as_str()).map_err(|error| invalid(error.to_string()))?;
         Ok(Some(KeyHeader { key, line }))
+    }
+}
+
+fn checked_members<S: AsRef<str>>(name: &str, members: &[S]) -> Result<Vec<String>, KeySourceError> {
+    if name.is_empty() || !(1..=MAX_MEMBERS).contains(&members.len()) {
+        return Err(KeySourceError(format!(
+            "a key from the body needs a name and 1 to {MAX_MEMBERS} members, such as refund and /order/id"
+        )));
+    }
+    let members: Vec<String> = members.iter().map(|member| member.as_ref().to_owned()).collect();
+    for member in &members {
+        Pointer::parse(member).map_err(|error| KeySourceError(error.to_string()))?;
+    }
+    Ok(members)
+}
+
+fn checked_receiver(receiver: &str) -> Result<String, KeySourceError> {
+    match receiver.is_empty() {
+        true => Err(KeySourceError("the receiver is empty: name the service, such as billing".to_owned())),
+        false => Ok(receiver.to_owned()),
     }
 }
 

@@ -227,7 +227,7 @@ impl Rules {
     /// days, and a request may have 1 MiB.
     #[must_use]
     pub fn with_key_source(mut self, key_source: KeySource) -> Self {
-        if key_source.as_webhook().is_some() {
+        if key_source.is_webhook() {
             self =
                 self.with_statuses(200..300).with_retention(WEBHOOK_RETENTION).with_max_request_bytes(MAX_BODY_BYTES);
         }
@@ -473,6 +473,12 @@ impl Rules {
     #[cfg(feature = "tower")]
     pub(crate) fn may_compare_header(&self, name: &str) -> bool {
         self.fingerprint_headers.as_ref().is_none_or(|names| names.contains(name))
+    }
+
+    /// Returns true if requests are known to be compared by this header.
+    #[cfg(feature = "tower")]
+    pub(crate) fn compares_header(&self, name: &str) -> bool {
+        self.selection.headers().iter().chain(self.fingerprint_headers.iter().flatten()).any(|header| header == name)
     }
 
     /// Returns true if a response with this status is stored.

@@ -26,7 +26,7 @@ pub enum WebhookSender {
     Stripe,
     /// GitHub.
     GitHub,
-    /// Any sender that follows the specification Standard Webhooks.
+    /// Any sender that follows the specification Standard Webhooks, also with the header names of Svix.
     Standard,
 }
 
@@ -34,7 +34,7 @@ pub enum WebhookSender {
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct Webhook {
     pub(super) sender: WebhookSender,
-    keys: Vec<Vec<u8>>,
+    pub(super) keys: Vec<Vec<u8>>,
 }
 
 /// What the headers of a delivery claim.
@@ -62,7 +62,10 @@ impl WebhookSender {
         match self {
             Self::Stripe => None,
             Self::GitHub => Some(text(headers, "x-github-delivery")),
-            Self::Standard => Some(text(headers, "webhook-id")),
+            Self::Standard => {
+                let [id, _, _] = standard_names(headers);
+                Some(text(headers, id))
+            }
         }
     }
 
@@ -81,8 +84,10 @@ impl WebhookSender {
                 Signed { prefix: String::new(), unix_s: None, signatures }
             }
             Self::Standard => {
-                let (id, time) = (text(headers, "webhook-id"), text(headers, "webhook-timestamp"));
-                let signatures = items("webhook-signature", ' ', "v1,").filter_map(from_base64).collect();
+                let [id, time, signature] = standard_names(headers);
+                let id = text(headers, id);
+                let time = text(headers, time);
+                let signatures = items(signature, ' ', "v1,").filter_map(from_base64).collect();
                 Signed { prefix: format!("{id}.{time}."), unix_s: Some(time), signatures }
             }
         }
@@ -134,15 +139,23 @@ impl fmt::Debug for Webhook {
     }
 }
 
+/// The headers with id, time and signature. Both sets are never mixed, so that the id is always the signed one.
+fn standard_names(headers: &HeaderMap) -> [&'static str; 3] {
+    match text(headers, "webhook-signature").is_empty() {
+        true => ["svix-id", "svix-timestamp", "svix-signature"],
+        false => ["webhook-id", "webhook-timestamp", "webhook-signature"],
+    }
+}
+
 fn text<'a>(headers: &'a HeaderMap, name: &str) -> &'a str {
     super::single_header(headers, name).unwrap_or_default()
 }
 
-fn from_base64(text: &str) -> Option<Vec<u8>> {
+pub(super) fn from_base64(text: &str) -> Option<Vec<u8>> {
     BASE64_STANDARD_NO_PAD.decode(text.trim_end_matches('=')).ok()
 }
 
-fn from_hex(text: &str) -> Option<Vec<u8>> {
+pub(super) fn from_hex(text: &str) -> Option<Vec<u8>> {
     let (pairs, []) = text.as_bytes().as_chunks() else { return None };
     let digit = |byte: u8| char::from(byte).to_digit(16);
     pairs.iter().map(|&[high, low]| u8::try_from(digit(high)? << 4 | digit(low)?).ok()).collect()

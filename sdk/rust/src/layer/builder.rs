@@ -12,6 +12,7 @@ use super::in_flight::InFlightExecutions;
 use super::memory_budget::{self, MemoryBudget};
 use super::tasks::{self, TaskSet};
 use super::traffic::{REPORT_PERIOD, ReportSettings, Reporter};
+use super::warnings::Warnings;
 use super::{IdempotencyLayer, Shared, Subject};
 use crate::client::{Client, Error};
 use crate::http::{Rules, endpoint_name};
@@ -33,6 +34,7 @@ impl Builder {
         let shared = Shared {
             client,
             tenant: Arc::new(|_| Some("default".to_owned())),
+            has_one_tenant: true,
             scope: None,
             endpoint: Arc::new(|parts| endpoint_name(parts.method.as_str(), parts.uri.path())),
             rules: Arc::new(move |_| Arc::clone(&rules)),
@@ -41,6 +43,7 @@ impl Builder {
             pages: "/errors/".to_owned(),
             challenge: None,
             on_event: None,
+            warnings: Warnings::new(),
             request_limit: REQUEST_TIMEOUT,
             buffer_idle_timeout: BUFFER_IDLE_TIMEOUT,
             record_limit: RECORD_TIMEOUT,
@@ -55,15 +58,18 @@ impl Builder {
     }
 
     /// Sets the tenant of all keys. Default: `default`.
-    pub fn tenant(self, tenant: impl Into<String>) -> Self {
+    pub fn tenant(mut self, tenant: impl Into<String>) -> Self {
         let tenant = tenant.into();
-        self.tenant_of(move |_| Some(tenant.clone()))
+        self.0.tenant = Arc::new(move |_| Some(tenant.clone()));
+        self.0.has_one_tenant = true;
+        self
     }
 
     /// Sets the function that returns the tenant of a request. Derive it from the authenticated caller, never from a
     /// value that a client may choose. A request without a tenant is refused (`tenant-missing`).
     pub fn tenant_of(mut self, tenant: impl Fn(&Parts) -> Option<String> + Send + Sync + 'static) -> Self {
         self.0.tenant = Arc::new(tenant);
+        self.0.has_one_tenant = false;
         self
     }
 

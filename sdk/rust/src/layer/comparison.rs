@@ -63,7 +63,7 @@ impl ReserveInput {
     /// a gateway, and a digest cannot be compared with that, the call is repeated with the request itself.
     pub(super) async fn reserve(&self, endpoint: &Arc<Endpoint>, wait: Duration) -> Result<ReserveResponse, Error> {
         let client = &endpoint.shared.client;
-        if endpoint.rules.key_source().as_webhook().is_some() {
+        if endpoint.rules.key_source().is_webhook() {
             // Deliveries of one event differ in times and counters, so only the id counts.
             return client.reserve_with_details(self.call(endpoint, wait).digest(vec![0; 32])).await;
         }
@@ -76,9 +76,11 @@ impl ReserveInput {
         let digest = self.compared.digest(endpoint).await;
         match client.reserve_with_details(self.call(endpoint, wait).digest(digest.to_vec())).await {
             Err(error) if error.code() == NOT_COMPARABLE => {
-                let is_understood =
-                    self.compared.length == ComparedLength::Whole || client.supports_partial_requests().await?;
-                client.reserve_with_details(described().filter(|_| is_understood).ok_or(error)?).await
+                // The key is in use, so an outage from here on must not execute the request.
+                let is_understood = self.compared.length == ComparedLength::Whole
+                    || client.supports_partial_requests().await.map_err(Error::without_failing_open)?;
+                let reserve = described().filter(|_| is_understood).ok_or(error)?;
+                client.reserve_with_details(reserve).await.map_err(Error::without_failing_open)
             }
             response => response,
         }

@@ -24,10 +24,10 @@ use super::redirect;
 use super::service::Endpoint;
 use crate::client::clock::Moment;
 use crate::client::lease_keepalive::{extend_to, with_keepalive};
-use crate::client::{Envelope, Grant, Held};
+use crate::client::{Envelope, Error, Grant, Held};
 use crate::http::{
-    Disposition, Ending, Grace, ResponseHeaders, Status, TriedBefore, Unavailable, encode_outcome, encode_response,
-    grpc,
+    Disposition, Ending, Grace, OnLapse, ResponseHeaders, Rules, Status, TriedBefore, Unavailable, encode_outcome,
+    encode_response, grpc,
 };
 
 /// The shortest lease of the store. The attempt of a failed request lapses after it, which flags the next one.
@@ -77,7 +77,10 @@ impl ExecutedRequest {
             (Some(chosen), _) => Some(chosen),
             (None, false) => Some(Ending::of_status(parts.status, &self.endpoint.rules)),
             // A call that fails at once has its status in the headers, any other call in the trailers.
-            (None, true) => grpc::status(&parts.headers).map(|code| Ending::of_code(code, &self.endpoint.rules)),
+            (None, true) => grpc::status(&parts.headers).map(|code| match grpc::is_passed_on_refusal(&parts.headers) {
+                true => Ending::of_late_code(code, &self.endpoint.rules),
+                false => Ending::of_code(code, &self.endpoint.rules),
+            }),
         };
         match ending {
             Some(Ending::Stored) | None => self.buffer_and_store(parts, body, chosen, is_grpc, caller).await,
@@ -164,7 +167,11 @@ impl ExecutedRequest {
             (None, true) => {
                 let code = trailers.as_ref().and_then(grpc::status).or_else(|| grpc::status(&parts.headers));
                 // Clients treat a call without a status as failed.
-                Ending::of_code(code.unwrap_or(Code::Unknown), &self.endpoint.rules)
+                let code = code.unwrap_or(Code::Unknown);
+                match body.is_empty() && !trailers.as_ref().is_some_and(grpc::is_passed_on_refusal) {
+                    true => Ending::of_code(code, &self.endpoint.rules),
+                    false => Ending::of_late_code(code, &self.endpoint.rules),
+                }
             }
         };
         let unavailable = self.unavailable.or_else(|| self.progress.has_continued().then_some(Unavailable::Streaming));
@@ -208,7 +215,7 @@ impl ExecutedRequest {
         let code = ended.and_then(|ended| ended.code);
         let ending = match (chosen, code, is_grpc) {
             (Some(chosen), _, _) => chosen,
-            (None, Some(code), true) => Ending::of_code(code, &self.endpoint.rules),
+            (None, Some(code), true) => Ending::of_late_code(code, &self.endpoint.rules),
             (None, _, _) => Ending::Stored,
         };
         match ending {
@@ -299,9 +306,8 @@ impl ExecutedRequest {
                 tokio::time::timeout(self.endpoint.shared.record_limit, self.extend_for_grace()).await;
             return Status::Unknown;
         }
-        let is_flagged_anyway = self.grant.possible_duplicate() && self.grant.attempt() > MAX_LAPSING_ATTEMPT;
-        let releasing = match ending == Ending::Failed && !is_flagged_anyway {
-            true => Either::Left(self.grant.extend(SHORTEST_LEASE)),
+        let releasing = match ending == Ending::Failed {
+            true => Either::Left(end_as_failed(&self.grant, &self.endpoint.rules)),
             false => Either::Right(self.grant.release()),
         };
         match tokio::time::timeout(self.endpoint.shared.record_limit, releasing).await {
@@ -353,6 +359,15 @@ impl ExecutedRequest {
         let (key, profile, epoch) = (&self.question.key, self.endpoint.rules.profile(), self.epoch.as_deref());
         ResponseHeaders { status, key, profile, expires_at_unix_ms, epoch, unavailable }.write(&mut parts.headers);
         parts.extensions.insert(Verdict::Answered(status));
+    }
+}
+
+/// Ends the lease of an attempt that may have had its effect, so that the policy applies to the next one at once.
+pub(super) async fn end_as_failed(grant: &Grant, rules: &Rules) -> Result<Held, Error> {
+    let is_flagged_anyway = grant.possible_duplicate() && grant.attempt() > MAX_LAPSING_ATTEMPT;
+    match is_flagged_anyway && rules.on_lapse() == OnLapse::Regrant {
+        true => grant.release().await,
+        false => grant.extend(SHORTEST_LEASE).await,
     }
 }
 

@@ -23,6 +23,8 @@ use crate::keys::IdempotencyKey;
 #[derive(Clone, Debug)]
 pub struct Execution {
     pub(crate) grant: Arc<Grant>,
+    /// The key of the request. A later receiver of a webhook's event is granted another one.
+    pub(super) requested: IdempotencyKey,
 }
 
 impl Execution {

@@ -6,7 +6,7 @@ use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Buf;
+use bytes::{Buf, Bytes};
 use futures_util::FutureExt as _;
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, header};
 use http_body::Body;
@@ -15,14 +15,16 @@ use tower_service::Service;
 
 use super::body::{LayerBody, RequestProgress};
 use super::comparison::{NOT_COMPARABLE, ReserveInput};
-use super::completion::ExecutedRequest;
+use super::completion::{ExecutedRequest, end_as_failed};
 use super::in_flight::RunningExecution;
+use super::receivers::Delivery;
 use super::service::{Endpoint, OVERLOAD_RETRY_MS};
 use super::{Execution, Verdict, redirect};
 use crate::client::clock::Moment;
 use crate::client::lease_keepalive::with_keepalive;
 use crate::client::{Certainty, Error, Grant, Outcome, Replay, ReserveResponse, codes};
-use crate::http::{FailMode, Refusal, ResponseHeaders, Status, Stored, Unavailable, decode_envelope};
+use crate::http::{Ending, FailMode, Refusal, ResponseHeaders, Rules, Status, Stored, Unavailable, decode_envelope};
+use crate::keys::IdempotencyKey;
 
 /// The result for the caller: the response, the service's error, or the panic of the application.
 pub(super) type CallerResult<R, E> = Result<Result<Response<LayerBody<R>>, E>, Box<dyn Any + Send>>;
@@ -34,6 +36,8 @@ const MIN_RETRY_AFTER: Duration = Duration::from_secs(1);
 pub(super) struct ProtectedRequest<S, B: Body> {
     pub(super) endpoint: Arc<Endpoint>,
     pub(super) input: ReserveInput,
+    /// Set for a signed webhook.
+    pub(super) delivery: Option<Box<Delivery>>,
     pub(super) inner: S,
     pub(super) request: Request<LayerBody<B>>,
     pub(super) unavailable: Option<Unavailable>,
@@ -48,8 +52,12 @@ where
     R: Body<Data: Buf> + 'static,
 {
     /// Reserves the key, executes the request if it is granted, records the outcome, and answers the caller.
-    pub(super) async fn run(self, answer: oneshot::Sender<CallerResult<R, S::Error>>) {
-        let reserved = self.input.reserve(&self.endpoint, self.endpoint.rules.wait()).await;
+    pub(super) async fn run(mut self, answer: oneshot::Sender<CallerResult<R, S::Error>>) {
+        let requested = self.input.key.key.clone();
+        let reserved = match &self.delivery {
+            Some(delivery) => Box::pin(delivery.reserve(&self.endpoint, &mut self.input)).await,
+            None => self.input.reserve(&self.endpoint, self.endpoint.rules.wait()).await,
+        };
         let reserved = match redirect::is_of_another_request(&reserved) {
             false => reserved,
             true => match Box::pin(redirect::recall(&self.endpoint, &self.input)).await {
@@ -67,7 +75,7 @@ where
             self.endpoint.note_replay(replay);
         }
         let refusal = match outcome {
-            Outcome::Granted(grant) => return self.execute(grant, epoch, answer).await,
+            Outcome::Granted(grant) => return self.execute(grant, requested, epoch, answer).await,
             Outcome::Replay(replay) => match replay_response(&self.endpoint, &self.input, replay, epoch.as_deref()) {
                 Ok(response) => {
                     self.endpoint.report(Verdict::Answered(Status::Replayed), None);
@@ -101,15 +109,11 @@ where
     /// Handles a failed Reserve call: executes the request unprotected, or refuses it.
     async fn handle_store_error(mut self, error: &Error, answer: oneshot::Sender<CallerResult<R, S::Error>>) {
         let refusal = refusal_of(error);
-        // If the store rejects the call, it is not unavailable. Failing open would execute every retry, because all of
-        // them are rejected.
         let is_refused = !matches!(refusal, Refusal::StoreUnavailable { .. });
-        // The client releases a late grant as unstarted, so the request must not be executed.
-        let is_late = error.code() == codes::GRANT_LATE;
         if !is_refused && answer.is_closed() {
             return self.endpoint.report(Verdict::CallerGone, Some(error));
         }
-        if is_refused || is_late || self.endpoint.rules.fail() == FailMode::Closed {
+        if !fails_open(error, &self.endpoint.rules) {
             return self.refuse(&refusal, Some(error), None, answer);
         }
         self.endpoint.note(|facts| facts.is_unprotected = true);
@@ -136,6 +140,7 @@ where
     async fn execute(
         mut self,
         grant: Grant,
+        requested: IdempotencyKey,
         epoch: Option<String>,
         answer: oneshot::Sender<CallerResult<R, S::Error>>,
     ) {
@@ -161,7 +166,7 @@ where
             until,
             work_after_stop: left_work,
         });
-        self.request.extensions_mut().insert(Execution { grant: Arc::clone(&grant) });
+        self.request.extensions_mut().insert(Execution { grant: Arc::clone(&grant), requested });
         let execution = AssertUnwindSafe(async { self.inner.call(self.request).await }).catch_unwind();
         match with_keepalive(&grant, until, execution).await {
             Ok(Ok(response)) => {
@@ -184,12 +189,16 @@ where
                     let _later = executed.finish(late, no_caller).await;
                 }
             }
-            // It is unknown what was executed: the lease expires, and the policy decides.
+            // After a timeout or a broken connection the work may continue: the lease expires, and the policy decides.
             Ok(Err(failed)) => {
                 self.endpoint.report(Verdict::Died, None);
                 let _gone = answer.send(Ok(Err(failed)));
             }
             Err(panic) => {
+                if Ending::of_panic(&self.endpoint.rules) == Ending::Failed {
+                    let failing = Box::pin(end_as_failed(&grant, &self.endpoint.rules));
+                    let _lapses = tokio::time::timeout(shared.record_limit, failing).await;
+                }
                 self.endpoint.report(Verdict::Died, None);
                 let _gone = answer.send(Err(panic));
             }
@@ -204,8 +213,14 @@ pub(super) fn replay_response<R: Body>(
     replay: Replay,
     epoch: Option<&str>,
 ) -> Result<Response<LayerBody<R>>, Refusal> {
-    let stored = match decode_envelope(replay.envelope) {
-        Some(Stored::Whole(stored)) => *stored,
+    let (stored, unavailable) = match decode_envelope(replay.envelope) {
+        Some(Stored::Whole(stored)) => (*stored, None),
+        // A sender needs only the status, and would repeat a refused delivery for days.
+        Some(Stored::Outcome { status, why, .. })
+            if status.is_success() && endpoint.rules.key_source().is_webhook() =>
+        {
+            (crate::http::Response { status, headers: HeaderMap::new(), body: Bytes::new(), trailers: None }, Some(why))
+        }
         Some(Stored::Outcome { status, why, sha256 }) => {
             return Err(Refusal::ReplayUnavailable { why, status, sha256 });
         }
@@ -230,7 +245,7 @@ pub(super) fn replay_response<R: Body>(
         profile: endpoint.rules.profile(),
         expires_at_unix_ms: Some(replay.expires_at_unix_ms),
         epoch,
-        unavailable: None,
+        unavailable,
     };
     mark.write(response.headers_mut());
     response.extensions_mut().insert(Verdict::Answered(Status::Replayed));
@@ -241,6 +256,15 @@ pub(super) fn replay_response<R: Body>(
 fn trailer_header(trailers: &HeaderMap) -> Option<HeaderValue> {
     let names: Vec<&str> = trailers.keys().map(HeaderName::as_str).collect();
     HeaderValue::try_from(names.join(", ")).ok().filter(|_| !names.is_empty())
+}
+
+/// Returns whether a request is executed although a call failed with this error.
+pub(super) fn fails_open(error: &Error, rules: &Rules) -> bool {
+    // If the store rejects the call, it is not unavailable. Failing open would execute every retry, because all of them
+    // are rejected.
+    let is_outage = error.may_be_outage() && matches!(refusal_of(error), Refusal::StoreUnavailable { .. });
+    // The client releases a late grant as unstarted, so the request must not be executed.
+    is_outage && error.code() != codes::GRANT_LATE && rules.fail() == FailMode::Open
 }
 
 /// Converts an error of the store into a refusal. Internal details, such as addresses and settings, are omitted; they

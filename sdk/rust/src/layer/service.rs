@@ -16,8 +16,9 @@ use super::body::{BodyObserver, LayerBody, RequestProgress};
 use super::comparison::{ComparedLength, ComparedRequest, ReserveInput};
 use super::memory_budget::{EvictionSignal, MemoryShare};
 use super::protected_request::ProtectedRequest;
+use super::receivers::Delivery;
 use super::traffic::CountedRequest;
-use super::{Shared, Verdict, buffering, shadow};
+use super::{Execution, Shared, Verdict, buffering, shadow};
 use crate::client::Error;
 use crate::client::clock::wall_unix_ms;
 use crate::http::{
@@ -104,20 +105,24 @@ impl Endpoint {
         source.as_webhook().is_some() || (has_key && source.header_name(self.rules.profile()).is_none())
     }
 
-    /// Puts a key into its caller's scope, if there are scopes. That of a webhook also names the endpoint, since a sender
-    /// delivers one event to several, and each has to run.
-    fn scoped(&self, sent: KeyHeader, parts: &Parts) -> Result<KeyHeader, Refusal> {
+    /// The scope of a request's key, if there are scopes; empty if the caller is unknown. That of a webhook also names
+    /// the endpoint, since a sender delivers one event to several, and each has to run.
+    pub(super) fn scope(&self, parts: &Parts) -> Option<String> {
         let caller = match (&self.shared.scope, self.rules.scope_header()) {
             (Some(scope_of), _) => Some(scope_of(parts).unwrap_or_default()),
             (None, Some(name)) => Some(single_header(&parts.headers, name.as_str()).unwrap_or_default().to_owned()),
             (None, None) => None,
         };
-        let scope = match (caller, self.rules.key_source().as_webhook()) {
-            (None, None) => return Ok(sent),
-            (None, Some(_)) => self.name.clone(),
-            (Some(caller), Some(_)) if !caller.is_empty() => format!("{} {caller}", self.name),
-            (Some(caller), _) => caller,
-        };
+        match (caller, self.rules.key_source().is_webhook()) {
+            (None, true) => Some(self.name.clone()),
+            (Some(caller), true) if !caller.is_empty() => Some(format!("{} {caller}", self.name)),
+            (caller, _) => caller,
+        }
+    }
+
+    /// Puts a key into its scope.
+    fn scoped(&self, sent: KeyHeader, parts: &Parts) -> Result<KeyHeader, Refusal> {
+        let Some(scope) = self.scope(parts) else { return Ok(sent) };
         Ok(KeyHeader { key: sent.key.scoped(&scope).ok_or(Refusal::TenantMissing)?, ..sent })
     }
 
@@ -185,10 +190,7 @@ where
             let (seen, (body, _memory)) = (seen.and_then(|key| endpoint.scoped(key, &parts)), body.passed_on());
             shadow::observe(endpoint, seen, inner, Request::from_parts(parts, body)).await
         }
-        Admission::Protect(key) => match endpoint.scoped(key, &parts) {
-            Ok(key) => protect(endpoint, key, inner, parts, body).await,
-            Err(refusal) => Ok(endpoint.refuse(&refusal)),
-        },
+        Admission::Protect(sent) => protect(endpoint, sent, inner, parts, body).await,
     }
 }
 
@@ -209,8 +211,8 @@ where
 
 async fn protect<S, B, R>(
     endpoint: Arc<Endpoint>,
-    key: KeyHeader,
-    inner: S,
+    sent: KeyHeader,
+    mut inner: S,
     parts: Parts,
     body: RequestBody<B>,
 ) -> Result<Response<LayerBody<R>>, S::Error>
@@ -222,6 +224,19 @@ where
     let Some(tenant) = endpoint.tenant.clone() else {
         return Ok(endpoint.refuse(&Refusal::TenantMissing));
     };
+    let delivery = Delivery::of(&endpoint, &sent.key, &parts).map(Box::new);
+    let key = match endpoint.scoped(sent, &parts) {
+        Ok(key) => key,
+        Err(refusal) => return Ok(endpoint.refuse(&refusal)),
+    };
+    // An enclosing layer holds this key, so a Reserve would wait for the request itself.
+    if parts.extensions.get::<Execution>().is_some_and(|outer| outer.tenant() == tenant && outer.requested == key.key) {
+        let (body, _memory) = body.passed_on();
+        return pass_through(&mut inner, parts, body).await;
+    }
+    if endpoint.shared.has_one_tenant && !key.key.is_scoped() {
+        endpoint.shared.warnings.check_credentials(&endpoint.name, &parts.headers, &endpoint.rules);
+    }
     let trace = trace_context(&parts);
     let prepared = match body {
         RequestBody::Read(prepared) => *prepared,
@@ -233,8 +248,15 @@ where
     let PreparedRequest { body, compared, memory: taken, unavailable, passed } = prepared;
     let request = Request::from_parts(parts, body);
     let question = ReserveInput { tenant, key, compared, _taken: Some(taken) };
-    let job =
-        ProtectedRequest { endpoint: Arc::clone(&endpoint), input: question, inner, request, unavailable, passed };
+    let job = ProtectedRequest {
+        endpoint: Arc::clone(&endpoint),
+        input: question,
+        delivery,
+        inner,
+        request,
+        unavailable,
+        passed,
+    };
     let (answer, answered) = oneshot::channel();
     if !endpoint.shared.tasks.spawn(trace::scope(trace, job.run(answer))) {
         return Ok(endpoint.refuse(&Refusal::GatewayOverloaded { retry_after_ms: OVERLOAD_RETRY_MS }));

@@ -6,6 +6,7 @@ mod comparison;
 mod executions;
 mod grpc;
 mod responses;
+mod routers;
 mod sagas;
 mod stages;
 mod traffic;

@@ -53,3 +53,33 @@ async fn a_replaced_token_delivers_an_outcome_that_was_refused() -> anyhow::Resu
     ensure!(bench.region.stored("k").is_some());
     Ok(())
 }
+
+#[tokio::test]
+async fn an_unknown_tenant_does_not_fail_open_after_a_lost_send() -> anyhow::Result<()> {
+    let bench = bench(AccessToken::new(&token('a'))?).await?;
+    let runs = count();
+    bench.region.fault(1, Fault::ResetsConnection);
+    bench.region.fault(2, Fault::TenantUnknown);
+    let refused = bench.send(counting(&runs, 201), post("k", "{}")).await?;
+    ensure!(refused.status == 503 && ran(&runs) == 0, "{}", refused.head());
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_refused_token_does_not_fail_open_if_its_replacement_gets_no_response() -> anyhow::Result<()> {
+    let file = tempfile::NamedTempFile::new()?;
+    std::fs::write(&file, token('a'))?;
+    let bench = bench(AccessToken::from_file(file.path())?).await?;
+    let runs = count();
+    bench.region.require_token(&token('b'));
+    bench.region.fault(1, Fault::ResetsConnection);
+    bench.region.fault(2, Fault::ResetsConnection);
+    let sent = bench.region.tokens().len();
+    std::fs::write(&file, token('b'))?;
+    let response = bench.send(counting(&runs, 201), post("k", "{}")).await?;
+    // If the periodic reload was first, nothing was refused, and this is an outage.
+    let was_refused = bench.region.tokens().split_off(sent).contains(&token('a'));
+    ensure!(ran(&runs) == usize::from(!was_refused), "{}", response.head());
+    ensure!(bench.region.reserves().iter().any(|(node, _)| *node == 2), "the new token is sent to the other node too");
+    Ok(())
+}

@@ -241,3 +241,32 @@ async fn a_conversation_is_not_held_up() -> anyhow::Result<()> {
     ensure!(bench.take_results().await == "executed");
     Ok(())
 }
+
+#[tokio::test]
+async fn a_call_that_has_sent_messages_is_not_released_by_its_code() -> anyhow::Result<()> {
+    for messages in [1, 2] {
+        let bench = Bench::new(rules()).await?;
+        let app = move |_: AppRequest| {
+            let sent = (0..messages).map(|_| data(message("paid")));
+            let frames = sent.chain([trailers(Code::ResourceExhausted, "no")]).collect();
+            std::future::ready(answer(200, &GRPC, pieces(frames)))
+        };
+        bench.send(app, call("k", pieces(vec![data(message("pay all"))]))).await?;
+        bench.layer.settle().await;
+        ensure!(bench.region.releases() == 0 && !bench.region.holds("k"), "{messages} messages");
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn the_refusal_of_another_service_does_not_release_the_key() -> anyhow::Result<()> {
+    let bench = Bench::new(rules()).await?;
+    let body = || pieces(vec![data(message("charge"))]);
+    bench.region.hold("downstream");
+    let in_progress = status(&bench.send(unary(&count(), Code::Ok), call("downstream", body())).await?)?;
+    ensure!(in_progress.code() == Code::Aborted);
+    let app = move |_: AppRequest| std::future::ready(in_progress.clone().into_http::<Body>());
+    bench.send(app, call("k", body())).await?;
+    ensure!(bench.region.releases() == 0 && !bench.region.holds("k"));
+    Ok(())
+}

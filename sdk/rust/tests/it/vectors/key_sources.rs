@@ -14,7 +14,7 @@ const SIGNED_AT_S: u64 = 1_800_000_000;
 const SECRET: &str = "whsec_aG9sZGZhc3QgdGVzdCB2ZWN0b3Jz";
 const EVENT: &str = r#"{"id":"evt_1"}"#;
 /// Headers of [`EVENT`], signed with Python's `hmac`.
-const DELIVERIES: [(WebhookSender, &[(&str, &str)]); 3] = [
+const DELIVERIES: [(WebhookSender, &[(&str, &str)]); 4] = [
     (
         WebhookSender::Stripe,
         &[(
@@ -35,6 +35,14 @@ const DELIVERIES: [(WebhookSender, &[(&str, &str)]); 3] = [
             ("webhook-signature", "v1,AAAA v1,EB5pgqy/pRP/tGQKfwOLPqFA5Kl9woUGn0wcnxm6Hn8="),
             ("webhook-id", "evt_1"),
             ("webhook-timestamp", "1800000000"),
+        ],
+    ),
+    (
+        WebhookSender::Standard,
+        &[
+            ("svix-signature", "v1,AAAA v1,EB5pgqy/pRP/tGQKfwOLPqFA5Kl9woUGn0wcnxm6Hn8="),
+            ("svix-id", "evt_1"),
+            ("svix-timestamp", "1800000000"),
         ],
     ),
 ];
