@@ -233,9 +233,11 @@ A request with an Idempotency-Key is executed once, and every retry gets the fir
 
   curl -i {scheme}://{address}/ -X POST -H 'Idempotency-Key: order-1' -d 'hello'
 
+{after_failure}
 Press Ctrl-C to stop.
 ",
         version = env!("CARGO_PKG_VERSION"),
+        after_failure = gateway.after_failure(),
         scheme = gateway.scheme(),
         address = gateway.local_addr(),
         admin = gateway.admin_addr(),

@@ -4,7 +4,7 @@
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
-use holdfast_client::http::{OnLapse, Rules, Stage};
+use holdfast_client::http::{OnFailure, OnLapse, Rules, Stage};
 use holdfast_client::proto::v1;
 
 use super::effective_rules::rules;
@@ -71,6 +71,22 @@ impl StorePolicies {
 impl ConfigSnapshot {
     fn new(settings: Arc<Settings>, table: Arc<RouteTable>, policies: Arc<StorePolicies>) -> Self {
         Self { settings, table, policies, rules_cache: Mutex::default() }
+    }
+
+    /// Says what happens to a retry after the upstream has failed.
+    pub(super) fn after_failure(&self) -> String {
+        const HELD: &str = "After a 5xx or a timeout the key is held: no retry runs until its outcome is resolved.\n";
+        const REPEATED: &str = "After a 5xx or a timeout a retry RUNS AGAIN, with the header Holdfast-Possible-Duplicate.\n\
+            If the service does not read it, hold such keys with the severity critical: in a policy, or with --severity.\n";
+        let is_critical = matches!(self.policies.default_severity.parse(), Ok(Severity::Critical));
+        let mut text = if is_critical { HELD } else { REPEATED }.to_owned();
+        if self.policies.revision.is_none() || !self.policies.sources.is_empty() {
+            text.push_str("That is the default: the store's policy for an endpoint decides, by its on_lapse.\n");
+        }
+        if self.settings.route.iter().any(|route| route.on_failure == Some(OnFailure::Release)) {
+            text.push_str("On routes with on_failure = \"release\" a retry after a 5xx runs again, without a flag.\n");
+        }
+        text
     }
 
     /// Returns the rules for an endpoint on this route.

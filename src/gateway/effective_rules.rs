@@ -29,6 +29,7 @@ pub(super) fn rules(
         .with_stage(route.stage.unwrap_or(contract.stage))
         .with_fail(route.fail.unwrap_or(contract.fail))
         .with_on_lapse(contract.on_lapse)
+        .with_fingerprint_headers(contract.selection.headers())
         .with_profile(route.profile)
         .with_in_flight(route.in_flight)
         .with_window(Duration::from_millis(contract.retention_ms))

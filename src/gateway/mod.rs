@@ -253,6 +253,12 @@ impl Gateway {
         self.shared.config.snapshot().table.upstreams()
     }
 
+    /// Says what happens to a retry after the upstream has failed, for the start's banner.
+    #[must_use]
+    pub fn after_failure(&self) -> String {
+        self.shared.config.snapshot().after_failure()
+    }
+
     /// Shuts down gracefully: stops accepting requests and waits for those in flight (up to `drain`), then for
     /// executions whose callers have gone (up to `settle`, plus 2 s to extend the leases of those that are aborted, and
     /// to send the last traffic report), then closes WebSockets.

@@ -1,6 +1,6 @@
 //! The settings of a route that say where its keys come from, and whose they are.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use holdfast_client::http::{KeySource, Rules, WebhookSender};
 use http::HeaderName;
@@ -21,12 +21,15 @@ pub struct KeySettings {
     members: Option<Vec<String>>,
 }
 
-/// Who signs the requests of a route.
+/// Who signs the requests of a route. Or, if the upstream verifies them, who receives them and where their id is.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Deserialize, serde::Serialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct WebhookSettings {
-    sender: WebhookSender,
-    secret_file: PathBuf,
+    sender: Option<WebhookSender>,
+    secret_file: Option<PathBuf>,
+    receiver: Option<String>,
+    header: Option<String>,
+    members: Option<Vec<String>>,
 }
 
 /// These settings, validated and with their secrets.
@@ -74,14 +77,26 @@ impl KeySettings {
 
 impl WebhookSettings {
     fn source(&self) -> Result<KeySource, String> {
-        let text = files::read_text(&self.secret_file, MAX_SECRETS_BYTES).map_err(|error| error.to_string())?;
-        let secrets: Vec<&str> = text.split(['\r', '\n']).map(str::trim).filter(|line| !line.is_empty()).collect();
-        // Anybody can guess a comment, so it must not count as a secret.
-        if secrets.iter().any(|line| line.starts_with('#')) {
-            return Err(format!("{}: a line begins with #: write only secrets", self.secret_file.display()));
-        }
-        KeySource::webhook(self.sender, &secrets).map_err(|why| format!("{}: {why}", self.secret_file.display()))
+        let unverified = match (self.sender, &self.secret_file, &self.receiver, &self.header, &self.members) {
+            (Some(sender), Some(file), None, None, None) => return signed_source(sender, file),
+            (None, None, Some(receiver), Some(header), None) => {
+                KeySource::unverified_webhook_header(receiver, header_name(header)?)
+            }
+            (None, None, Some(receiver), None, Some(members)) => KeySource::unverified_webhook_json(receiver, members),
+            _ => return Err("write either sender and secret_file, or receiver with header or members".to_owned()),
+        };
+        unverified.map_err(|error| error.to_string())
     }
+}
+
+fn signed_source(sender: WebhookSender, secret_file: &Path) -> Result<KeySource, String> {
+    let text = files::read_text(secret_file, MAX_SECRETS_BYTES).map_err(|error| error.to_string())?;
+    let secrets: Vec<&str> = text.split(['\r', '\n']).map(str::trim).filter(|line| !line.is_empty()).collect();
+    // Anybody can guess a comment, so it must not count as a secret.
+    if secrets.iter().any(|line| line.starts_with('#')) {
+        return Err(format!("{}: a line begins with #: write only secrets", secret_file.display()));
+    }
+    KeySource::webhook(sender, &secrets).map_err(|why| format!("{}: {why}", secret_file.display()))
 }
 
 fn header_name(text: &str) -> Result<HeaderName, String> {
@@ -115,6 +130,9 @@ mod tests {
             ("key = { name = 'a', members = [] }", "1 to 8 members"),
             ("key = { name = 'a', members = ['id'] }", "pointer"),
             ("key = { header = 'holdfast-id' }", "removes"),
+            ("webhook = { sender = 'github' }", "sender and secret_file"),
+            ("webhook = { sender = 'github', receiver = 'a', header = 'b' }", "either sender"),
+            ("webhook = { receiver = '', header = 'x-id' }", "receiver is empty"),
             ("scope_header = 'a b'", "not a header name"),
             (&format!("key = {{ header = 'a' }}\n{valid}"), "remove key"),
             (&webhook("empty", "\n"), "is empty"),

@@ -192,7 +192,9 @@ pub struct RouteSettings {
     pub scope_header: Option<String>,
 
     /// [Verifies deliveries](../guides/keys.md#webhooks) of `stripe`, `github` or `standard`, and takes their id as the
-    /// key: `{ sender = "stripe", secret_file = "stripe.secret" }`. The file has one secret a line; SIGHUP reads it again
+    /// key: `{ sender = "stripe", secret_file = "stripe.secret" }`. The file has one secret a line; SIGHUP reads it
+    /// again. For [another sender](../guides/keys.md#other-senders), which the upstream verifies:
+    /// `{ receiver = "billing", header = "x-event-id" }`, or with `members`
     pub webhook: Option<WebhookSettings>,
 
     /// Rollout stage: `off`, `observe`, `optional`, `required` or `strict`

@@ -343,3 +343,58 @@ async fn a_scope_that_a_proxy_has_added_to_the_clients_own_is_refused() -> anyho
     ensure!(code(&twice) == "tenant-missing" && upstream.effects() == 0, "{twice:?}");
     gateway.stop().await
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_banner_says_whether_a_failed_charge_runs_again() -> anyhow::Result<()> {
+    for (severity, banner, effects) in [("high", "a retry RUNS AGAIN", 2), ("critical", "the key is held", 1)] {
+        let place = TestFolder::new()?;
+        let upstream = Upstream::start(|_, _| Behaviour::Answer(answer("500 Failed", &[], ""))).await?;
+        let settings = file(upstream.address, "lease = \"2s\"");
+        let gateway = Gateway::configured(&place, &settings, &["--severity", severity]).await?;
+        gateway.charge("order-1", "{}").await?;
+        let retry = gateway.charge("order-1", "{}").await?;
+        ensure!(upstream.arrived().len() == effects, "{severity}: {retry:?}");
+        ensure!(gateway.output().contains(banner), "{}", gateway.output());
+        gateway.stop().await?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn credentials_without_a_scope_are_reported_once() -> anyhow::Result<()> {
+    for (route, warnings) in [("", 1), ("scope_header = \"x-user\"", 0)] {
+        let place = TestFolder::new()?;
+        let upstream = Upstream::counting().await?;
+        let gateway = Gateway::configured(&place, &file(upstream.address, route), &[]).await?;
+        for _ in 0..2 {
+            gateway.send("POST /v1/charges", &["idempotency-key: k", "x-api-key: sk_1", "x-user: 7"], "{}").await?;
+        }
+        let output = gateway.output();
+        ensure!(output.matches("keys have no scope").count() == warnings && !output.contains("sk_1"), "{output}");
+        gateway.stop().await?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_event_does_not_run_again_after_its_secret_was_replaced() -> anyhow::Result<()> {
+    let place = TestFolder::new()?;
+    let upstream = Upstream::counting().await?;
+    let secret_file = place.root().join("secret");
+    let data = place.root().join("data");
+    let route = format!("webhook = {{ sender = 'github', secret_file = '{}' }}", secret_file.display());
+    let settings = file(upstream.address, &route);
+    for (secret, signature) in [
+        ("old", "419f84c3dfb1dabfe377f5a34859584b8faa83144c2a3b2b72a8c4ded4e293a6"),
+        ("new", "56fde440898b2046eee6f58816ea81c5780d6bd5d34d1ce41b99d54edacbc4b8"),
+    ] {
+        std::fs::write(&secret_file, secret)?;
+        let gateway = Gateway::configured(&place, &settings, &["--data-dir", &data.to_string_lossy()]).await?;
+        let signature = format!("x-hub-signature-256: sha256={signature}");
+        let response = gateway.send("POST /webhook", &["x-github-delivery: 1", &signature], "{}").await?;
+        ensure!(response.body == b"effect 1", "{response:?}");
+        ensure!(gateway.output().contains("counts as a duplicate") == (secret == "new"), "{}", gateway.output());
+        gateway.stop().await?;
+    }
+    Ok(())
+}
