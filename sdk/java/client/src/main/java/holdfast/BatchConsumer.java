@@ -1,18 +1,22 @@
 package holdfast;
 
+import static java.nio.charset.StandardCharsets.UTF_8;
 import static java.util.Objects.requireNonNull;
 
 import holdfast.internal.Deadline;
 import holdfast.internal.RecentMap;
 import holdfast.internal.Store;
 import holdfast.internal.Tasks;
+import holdfast.internal.Warnings;
 import java.lang.System.Logger.Level;
+import java.net.URLEncoder;
 import java.time.Duration;
 import java.util.HashSet;
 import java.util.List;
 import java.util.Queue;
 import java.util.Set;
 import java.util.concurrent.ConcurrentLinkedQueue;
+import java.util.concurrent.ExecutionException;
 import java.util.concurrent.Semaphore;
 import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.function.BiConsumer;
@@ -29,9 +33,14 @@ public final class BatchConsumer<M> {
     /** Reserves in flight at a time. The store commits those that arrive together with one write. */
     private static final int MAX_CONCURRENT_CALLS = 32;
 
+    private static final String GROUP = "consumer-group";
     private static final int MAX_BLOCKED_KEYS = 1024;
     /** So that no message spins between a log and its consumer. */
     private static final Duration PAUSE = Duration.ofSeconds(1);
+    /** The pause doubles with each failure of a handler, up to this. */
+    private static final Duration MAX_PAUSE = Duration.ofSeconds(30);
+    /** With their pauses they take half an hour, so a short outage of another service causes no dead letter. */
+    private static final int DEFAULT_MAX_FAILURES = 64;
     /** For all unused grants of a batch. Those that are left lapse. */
     private static final Duration RELEASE_LIMIT = Duration.ofSeconds(15);
     /** Every delivery of the message gets them. */
@@ -43,6 +52,13 @@ public final class BatchConsumer<M> {
     private final BiConsumer<M, Exception> deadLetter;
     /** Whether the last delivery of a key had to wait. */
     private final RecentMap<String, Boolean> blocked = new RecentMap<>(MAX_BLOCKED_KEYS);
+    /** The store's count of attempts includes the grants that were released unused. */
+    private final RecentMap<String, Failures> failures = new RecentMap<>(MAX_BLOCKED_KEYS);
+
+    private final int maxFailures;
+
+    /** How often the handler has failed for a key, and how it did last. */
+    private record Failures(int count, Exception last) {}
 
     /** Executes one message. After an exception it is delivered again, and flagged or held when its lease has ended. */
     @FunctionalInterface
@@ -63,6 +79,23 @@ public final class BatchConsumer<M> {
             Function<M, Reservation> identify,
             Handler<M> handler,
             BiConsumer<M, Exception> deadLetter) {
+        this(client, identify, handler, deadLetter, DEFAULT_MAX_FAILURES);
+    }
+
+    /**
+     * @param maxFailures after so many runs in this consumer that have thrown or stored nothing, a message goes to
+     *     {@code deadLetter} with the last exception. Default: 64.
+     */
+    public BatchConsumer(
+            HoldfastClient client,
+            Function<M, Reservation> identify,
+            Handler<M> handler,
+            BiConsumer<M, Exception> deadLetter,
+            int maxFailures) {
+        if (maxFailures < 1) {
+            throw new IllegalArgumentException("maxFailures is " + maxFailures + ": write at least 1");
+        }
+        this.maxFailures = maxFailures;
         this.client = requireNonNull(client);
         this.identify = requireNonNull(identify);
         this.handler = requireNonNull(handler);
@@ -71,13 +104,25 @@ public final class BatchConsumer<M> {
 
     /** Runs the handler in this thread. It logs what is thrown, also an {@link Error}, and throws nothing. */
     public Progress consume(List<M> messages) {
-        List<Delivery> batch = messages.stream().map(Delivery::new).toList();
+        return consume(messages, null);
+    }
+
+    /**
+     * Also logs a message that another consumer group has executed. The group may be null.
+     *
+     * @hidden
+     */
+    public Progress consume(List<M> messages, String group) {
+        List<Header> marks = group == null ? List.of() : List.of(new Header(GROUP, URLEncoder.encode(group, UTF_8)));
+        var handled = new Envelope(204, marks, new byte[0]);
+        List<Delivery> batch =
+                messages.stream().map(message -> new Delivery(message, handled)).toList();
         int done = 0;
         try {
             // The keys behind a message that still waits are not reserved and released at every delivery.
             if (!batch.isEmpty() && Boolean.TRUE.equals(blocked.put(batch.get(0).key(), false))) {
                 if (!batch.get(0).settle()) {
-                    return new Progress(0, PAUSE);
+                    return new Progress(0, batch.get(0).pause());
                 }
                 done++;
             }
@@ -93,7 +138,8 @@ public final class BatchConsumer<M> {
             while (done < batch.size() && batch.get(done).settle()) {
                 done++;
             }
-            return new Progress(done, done == batch.size() ? Duration.ZERO : PAUSE);
+            return new Progress(
+                    done, done == batch.size() ? Duration.ZERO : batch.get(done).pause());
         } finally {
             Deadline limit = Deadline.in(RELEASE_LIMIT);
             inParallel(
@@ -135,12 +181,14 @@ public final class BatchConsumer<M> {
 
     private final class Delivery {
         final M message;
+        final Envelope handled;
         Reservation reservation;
         Store.Reserved reserved;
         Throwable failure;
         boolean hasBegun;
 
-        Delivery(M message) {
+        Delivery(M message, Envelope handled) {
+            this.handled = handled;
             this.message = message;
             try {
                 reservation = identify.apply(message).withWaitFor(Duration.ZERO);
@@ -174,12 +222,16 @@ public final class BatchConsumer<M> {
         boolean settle() {
             try {
                 if (runOrGiveUp()) {
+                    failures.remove(key());
                     return true;
                 }
             } catch (Throwable e) {
                 // An Error too: a caller that survives it could poll on, and commit past this message.
                 if (e instanceof InterruptedException) {
                     Thread.currentThread().interrupt();
+                }
+                if (hasBegun) {
+                    countFailure(e);
                 }
                 if (!hasBegun && e instanceof NotExecutedException refused) {
                     boolean isUsual = refused.outcome() instanceof Outcome.InProgress;
@@ -192,7 +244,27 @@ public final class BatchConsumer<M> {
             return false;
         }
 
+        Duration pause() {
+            int count = hasBegun ? failureCount() : 0;
+            double doubled = Math.scalb((double) PAUSE.toMillis(), Math.max(count - 1, 0));
+            return count >= maxFailures ? PAUSE : Duration.ofMillis(Math.min((long) doubled, MAX_PAUSE.toMillis()));
+        }
+
+        private int failureCount() {
+            return failures.get(key()).map(Failures::count).orElse(0);
+        }
+
+        private void countFailure(Throwable error) {
+            Exception last = error instanceof Exception exception ? exception : new ExecutionException(error);
+            failures.put(key(), new Failures(failureCount() + 1, last));
+        }
+
         private boolean runOrGiveUp() throws Throwable {
+            Failures failed = failures.get(key()).orElse(null);
+            if (failed != null && failed.count() >= maxFailures) {
+                deadLetter.accept(message, failed.last());
+                return true;
+            }
             try {
                 return run();
             } catch (RuntimeException e) {
@@ -212,6 +284,16 @@ public final class BatchConsumer<M> {
             }
         }
 
+        /** A group that was renamed has to skip what it has executed, so this cannot be refused. */
+        private void checkGroup(Envelope stored) {
+            String own = handled.header(GROUP).orElse(null);
+            String first = stored.header(GROUP).orElse(own);
+            if (own != null && !own.equals(first)) {
+                Warnings.warn("a message is skipped, because another consumer group has executed its key: if both have "
+                        + "to run, give their keys different names: group=" + own + " first=" + first);
+            }
+        }
+
         private boolean run() throws Throwable {
             if (failure != null) {
                 throw failure;
@@ -223,12 +305,17 @@ public final class BatchConsumer<M> {
             Result result = client.run(reservation, reserved, execution -> {
                 hasBegun = true;
                 handler.handle(message, execution);
-                return Envelope.of(204);
+                return handled;
             });
+            checkGroup(result.envelope());
             return switch (result.status()) {
                 case EXECUTED, REPLAYED -> true;
                 // After an unrecorded one the store is away, and each further message would wait a whole deadline.
-                case UNRECORDED, RELEASED, UNKNOWN -> false;
+                case UNRECORDED -> false;
+                case RELEASED, UNKNOWN -> {
+                    countFailure(new IllegalStateException("the handler has left its key " + result.status()));
+                    yield false;
+                }
             };
         }
     }

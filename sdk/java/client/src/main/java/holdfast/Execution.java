@@ -1,6 +1,8 @@
 package holdfast;
 
+import holdfast.internal.ExecutionState;
 import holdfast.internal.Grant;
+import holdfast.internal.ThreadContext;
 import java.time.Duration;
 import java.util.LinkedHashMap;
 import java.util.List;
@@ -9,11 +11,11 @@ import java.util.Optional;
 
 /** The running attempt of a protected request, method or message. Its lease is renewed, and its outcome recorded. */
 public final class Execution {
-    private static final ThreadLocal<Execution> CURRENT = new ThreadLocal<>();
     private static final List<String> TRACING_HEADERS = List.of("correlation-id", "traceparent", "tracestate");
 
     private final Grant grant;
     private final List<Header> requestHeaders;
+    private final ExecutionState state = new ExecutionState();
     private volatile Disposition disposition;
 
     /** Ends a {@link #bind}. */
@@ -30,14 +32,12 @@ public final class Execution {
 
     /** Returns the execution of this thread. Empty if the work is unprotected. */
     public static Optional<Execution> current() {
-        return Optional.ofNullable(CURRENT.get());
+        return ThreadContext.own();
     }
 
     /** Makes this the execution of the calling thread, for work that was handed to it. */
     public Binding bind() {
-        Execution outer = CURRENT.get();
-        CURRENT.set(this);
-        return () -> CURRENT.set(outer);
+        return ThreadContext.enter(this);
     }
 
     public String tenant() {
@@ -56,7 +56,7 @@ public final class Execution {
 
     /** Whether an earlier attempt may have been executed. If so, look for its effect first. */
     public boolean isPossibleDuplicate() {
-        return grant.facts().isPossibleDuplicate();
+        return grant.facts().isPossibleDuplicate() || state.isRepeated();
     }
 
     /** For the target of the effect, which refuses a token below one that it has seen for the key. */
@@ -109,5 +109,10 @@ public final class Execution {
     /** @hidden */
     public Grant grant() {
         return grant;
+    }
+
+    /** @hidden */
+    public ExecutionState state() {
+        return state;
     }
 }

@@ -10,13 +10,16 @@ import holdfast.internal.Deadline;
 import holdfast.internal.Envelopes;
 import holdfast.internal.Grant;
 import holdfast.internal.Store;
+import holdfast.internal.ThreadContext;
 import holdfast.internal.TokenFile;
+import holdfast.internal.Warnings;
 import java.nio.file.Path;
 import java.security.NoSuchAlgorithmException;
 import java.time.Duration;
 import java.util.List;
 import java.util.Locale;
 import java.util.Optional;
+import java.util.concurrent.CompletableFuture;
 import java.util.function.Supplier;
 import java.util.stream.Stream;
 import javax.net.ssl.SSLContext;
@@ -139,14 +142,44 @@ public final class HoldfastClient implements AutoCloseable {
         var execution = new Execution(grant, List.of());
         Envelope envelope;
         try (var binding = execution.bind()) {
-            envelope = requireNonNull(effect.execute(execution), "the effect returned null: return Envelope.of(204)");
+            envelope = effect.execute(execution);
         } catch (Throwable e) {
+            if (execution.disposition().orElse(null) == Disposition.RELEASED
+                    || execution.state().isSpent(e)) {
+                ThreadContext.ownOrSubmitter().ifPresent(outer -> outer.state().markSpent(e));
+            }
             leaveUnrecorded(execution);
             throw e;
         }
+        if (envelope == null) {
+            // The effect has run to its end, and must not run again.
+            settle(execution, Envelopes.statusOnly(200, Envelopes.SIZE_EXCEEDED, null));
+            throw new NullPointerException("the effect returned null: return Envelope.of(204)");
+        }
+        return settle(execution, envelope);
+    }
+
+    private Result settle(Execution execution, Envelope envelope) {
         if (execution.disposition().orElse(Disposition.STORED) != Disposition.STORED) {
             return new Result(envelope, leaveUnrecorded(execution));
         }
+        CompletableFuture<Boolean> commit = execution.state().commit().orElse(null);
+        if (commit == null) {
+            return complete(execution.grant(), envelope);
+        }
+        commit.thenAccept(hasCommitted -> {
+            if (hasCommitted) {
+                complete(execution.grant(), envelope);
+            } else {
+                Warnings.warnWithStack(
+                        "a result is not stored, because the transaction of its caller has not committed");
+                execution.grant().lapseNow(false, Deadline.in(deadline));
+            }
+        });
+        return new Result(envelope, Result.Status.EXECUTED);
+    }
+
+    private Result complete(Grant grant, Envelope envelope) {
         Completion.Report report = grant.complete(envelope, Deadline.in(deadline));
         return Optional.ofNullable(report.first())
                 .flatMap(first -> Envelopes.replayable(first.envelope()))
@@ -155,12 +188,17 @@ public final class HoldfastClient implements AutoCloseable {
                         envelope, report.expiresAt() == null ? Result.Status.UNRECORDED : Result.Status.EXECUTED));
     }
 
-    private static Result.Status leaveUnrecorded(Execution execution) {
+    private Result.Status leaveUnrecorded(Execution execution) {
         if (execution.disposition().orElse(null) == Disposition.RELEASED
                 && execution.grant().release(null)) {
             return Result.Status.RELEASED;
         }
-        execution.grant().lapse();
+        if (execution.state().expectsRetry() && execution.disposition().orElse(null) != Disposition.LAPSES) {
+            execution.grant().lapseNow(false, Deadline.in(deadline));
+        } else {
+            // The lease paces the redeliveries of work that keeps failing.
+            execution.grant().lapse();
+        }
         return Result.Status.UNKNOWN;
     }
 

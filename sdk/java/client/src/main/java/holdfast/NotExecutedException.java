@@ -7,11 +7,24 @@ public final class NotExecutedException extends RuntimeException {
     private final transient Outcome outcome;
 
     public NotExecutedException(Outcome outcome) {
-        super("the effect was not executed by this call: " + outcome);
+        super("the effect was not executed by this call: " + outcome + advice(outcome));
         this.outcome = outcome;
     }
 
     public Outcome outcome() {
         return outcome;
+    }
+
+    private static String advice(Outcome outcome) {
+        if (outcome instanceof Outcome.Mismatch) {
+            return ". The key was used with another payload: use a new key for a new operation";
+        }
+        if (outcome instanceof Outcome.ReplayUnavailable) {
+            return ". An earlier call has executed it, and its result is not available: do not repeat it";
+        }
+        if (outcome instanceof Outcome.Unknown) {
+            return ". An earlier call may have executed it: look for the effect, and resolve the key";
+        }
+        return "";
     }
 }

@@ -10,6 +10,7 @@ import holdfast.support.Waiting;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.concurrent.CountDownLatch;
+import java.util.stream.Stream;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.extension.ExtendWith;
 
@@ -100,6 +101,21 @@ class BatchConsumerTest {
         }
         assertThat(effects).containsExactly("a");
         assertThat(dead).isEmpty();
+    }
+
+    @Test
+    void aMessageThatKeepsReleasingItsKeyBacksOffAndIsADeadLetterInTheEnd(HoldfastClient client) {
+        var consumer = new BatchConsumer<String>(
+                client,
+                Jobs::job,
+                (key, execution) -> execution.setDisposition(Disposition.RELEASED),
+                (key, error) -> dead.add(error.getMessage()));
+        assertThat(Stream.generate(() -> consumer.consume(List.of("a")).pause().toSeconds())
+                        .limit(64))
+                .startsWith(1L, 2L, 4L, 8L, 16L, 30L, 30L);
+        assertThat(dead).isEmpty();
+        assertThat(consumer.consume(List.of("a")).done()).isOne();
+        assertThat(dead).containsExactly("the handler has left its key RELEASED");
     }
 
     private static String failAt(String failing, String key) {

@@ -85,6 +85,12 @@ class ClientTest {
     }
 
     @Test
+    void anEffectThatReturnsNullStillCompletesItsKey(HoldfastClient client) {
+        assertThatThrownBy(() -> client.run(job("a"), execution -> null)).hasMessageContaining("returned null");
+        assertThat(refusal(client, job("a"))).isEqualTo(new Outcome.ReplayUnavailable(200));
+    }
+
+    @Test
     void aMintedKeyHasTheEpochThatTheClientHasSeen(HoldfastClient client) throws Exception {
         Store.Reserved reserved = client.store().reserve(job());
         reserved.grant().release(null);

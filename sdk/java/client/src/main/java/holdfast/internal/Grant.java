@@ -134,9 +134,13 @@ public final class Grant {
         }
     }
 
-    /** Ends the lease, so that a retry is flagged without a wait. Returns whether the store has confirmed that. */
-    public boolean lapseNow(Deadline limit) {
-        if (facts.isPossibleDuplicate() && facts.attempt() > MAX_LAPSED_FAILURES) {
+    /**
+     * Ends the lease, so that a retry is flagged or held without a wait. Returns whether the store has confirmed that.
+     *
+     * @param regrants whether the policy is known to grant a lapsed key again
+     */
+    public boolean lapseNow(boolean regrants, Deadline limit) {
+        if (regrants && facts.isPossibleDuplicate() && facts.attempt() > MAX_LAPSED_FAILURES) {
             return release(limit);
         }
         lapse();

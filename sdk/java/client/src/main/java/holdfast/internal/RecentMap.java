@@ -2,6 +2,7 @@ package holdfast.internal;
 
 import java.util.LinkedHashMap;
 import java.util.Map;
+import java.util.Optional;
 import java.util.function.Supplier;
 
 /** A map that forgets the entry that was used longest ago. It is safe for all threads. */
@@ -20,6 +21,14 @@ public final class RecentMap<K, V> {
             entries.remove(entries.keySet().iterator().next());
         }
         return previous;
+    }
+
+    public synchronized Optional<V> get(K key) {
+        return Optional.ofNullable(entries.get(key));
+    }
+
+    public synchronized void remove(K key) {
+        entries.remove(key);
     }
 
     public synchronized V getOrCreate(K key, Supplier<V> create) {

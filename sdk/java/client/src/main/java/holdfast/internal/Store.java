@@ -15,6 +15,7 @@ import java.util.Set;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.atomic.AtomicInteger;
+import java.util.function.Function;
 
 /** The calls of the store's API, and the grants that are open. Every call may throw a {@link StoreException}. */
 public final class Store {
@@ -81,9 +82,14 @@ public final class Store {
     }
 
     public Optional<KeyRecord> lookup(String owner, String key, Deadline limit) {
+        return lookup(owner, key, limit, Wire::keyRecord);
+    }
+
+    /** Returns a part of a key's record. The limit may be null. */
+    public <T> Optional<T> lookup(String owner, String key, Deadline limit, Function<Json, T> read) {
         var call = new Call("keys", "/" + Call.escape(owner) + "/" + Call.escape(key), null, owner, key, limit);
         try {
-            return Optional.of(caller.call(call, answer -> Wire.keyRecord(answer.json())));
+            return Optional.of(caller.call(call, answer -> read.apply(answer.json())));
         } catch (StoreException e) {
             if (e.code().equals("key-unknown")) {
                 return Optional.empty();
@@ -125,7 +131,8 @@ public final class Store {
     private Grant open(Call call, Caller.Answer answer, Duration retention, Duration workLimit) {
         var grant = new Grant(this, call, answer, retention, workLimit);
         open.add(grant);
-        grant.ended.thenRun(() -> open.remove(grant));
+        ThreadContext.OPEN_GRANTS.incrementAndGet();
+        grant.ended.thenRun(() -> open.remove(grant)).thenRun(ThreadContext.OPEN_GRANTS::decrementAndGet);
         grant.scheduleRenewal();
         return grant;
     }

@@ -6,7 +6,9 @@ import holdfast.Envelope;
 import holdfast.internal.Bytes;
 import holdfast.internal.Grant;
 import holdfast.internal.Json;
+import holdfast.internal.Tasks;
 import holdfast.internal.Wire;
+import java.lang.System.Logger.Level;
 import java.sql.Connection;
 import java.sql.PreparedStatement;
 import java.sql.ResultSet;
@@ -24,6 +26,8 @@ final class ReceiptRow {
 
     private static final String LOCK_NOT_AVAILABLE = "55P03";
     private static final String SERIALIZATION_FAILURE = "40001";
+    private static final String ENDED = "the work ended its transaction or set application_name, so it may have "
+            + "written without a receipt: leave both to transact, and resolve the key as docs/guides/receipts.md says";
 
     /** Other sessions see the name while the transaction is open. LOCK restores the application's lock_timeout. */
     private static final String LABEL = """
@@ -36,9 +40,34 @@ final class ReceiptRow {
             INSERT INTO holdfast_receipts AS r (tenant, key, fingerprint, origin, epoch, sequence)
             VALUES (?, ?, ?, ?, ?::numeric, ?::numeric) ON CONFLICT (tenant, key, fingerprint) DO UPDATE
             SET origin = excluded.origin, epoch = excluded.epoch, sequence = excluded.sequence, written_at = now()
-            WHERE r.status IS NULL
+            WHERE r.status IS NULL AND r.epoch < 5e19
             AND (r.origin <> excluded.origin OR (r.epoch, r.sequence) <= (excluded.epoch, excluded.sequence))
             RETURNING set_config('lock_timeout', ?, true)""";
+
+    /**
+     * LOCK for a transaction that runs the work. It seals the row: the epoch is raised above that of any grant. If the
+     * work commits before there is a receipt, the row therefore stops all later attempts and workers.
+     */
+    private static final String ENTER = """
+            INSERT INTO holdfast_receipts AS r (tenant, key, fingerprint, origin, epoch, sequence)
+            VALUES (?, ?, ?, ?, ?::numeric + 5e19, ?::numeric) ON CONFLICT (tenant, key, fingerprint) DO UPDATE
+            SET origin = excluded.origin, epoch = excluded.epoch, sequence = excluded.sequence, written_at = now()
+            WHERE r.status IS NULL AND r.epoch < 5e19
+            AND (r.origin <> excluded.origin OR (r.epoch, r.sequence) <= (excluded.epoch - 5e19, excluded.sequence))
+            RETURNING set_config('lock_timeout', ?, true)""";
+
+    /** For work that has rolled the seal back, and may have committed more afterwards. */
+    private static final String SEAL = """
+            INSERT INTO holdfast_receipts AS r (tenant, key, fingerprint, origin, epoch, sequence)
+            VALUES (?, ?, ?, ?, ?::numeric + 5e19, ?::numeric) ON CONFLICT (tenant, key, fingerprint) DO UPDATE
+            SET epoch = excluded.epoch WHERE r.status IS NULL RETURNING 1""";
+
+    private static final String IS_SEALED = """
+            SELECT 1 FROM holdfast_receipts
+            WHERE (tenant, key, fingerprint) = (?, ?, ?) AND status IS NULL AND epoch >= 5e19""";
+
+    /** The name of a transaction ends with it. */
+    private static final String HAS_ENDED = "SELECT 1 WHERE current_setting('application_name') <> ?";
 
     private static final String READ = """
             SELECT json_build_object('status', status, 'headers', headers,
@@ -64,6 +93,8 @@ final class ReceiptRow {
     /** The name of its transactions: 23 characters for the row, 8 for the origin, 32 for the fencing token. */
     private final String label;
 
+    private boolean hasEnded;
+
     ReceiptRow(Transactions transactions, Grant.Facts grant) {
         this.transactions = transactions;
         TokenClaims claims = TokenClaims.parse(grant.token());
@@ -84,30 +115,45 @@ final class ReceiptRow {
 
     /** Returns the receipt. After null no earlier attempt has committed, and none will. */
     Envelope fence() throws SQLException {
-        return withLock(connection -> null);
+        return withLock(LOCK, connection -> null);
     }
 
     /** Returns the receipt, or else runs the work in a transaction that has written its token to the row. */
-    Envelope withLock(Transactions.Work<Envelope> work) throws SQLException {
-        var hasLock = new AtomicBoolean();
-        for (int tries = 1; ; tries++) {
-            try {
-                return transactions.run(connection -> {
-                    String ownTimeout = query(connection, LABEL, label).get(0);
-                    hasLock.set(!query(connection, LOCK, valuesAnd(ownTimeout)).isEmpty());
-                    return hasLock.get() ? work.apply(connection) : read(connection);
-                });
-            } catch (SQLException e) {
-                boolean isLocked = LOCK_NOT_AVAILABLE.equals(e.getSQLState());
-                if (hasLock.get()
-                        || tries == LOCK_TRIES
-                        || !(isLocked || SERIALIZATION_FAILURE.equals(e.getSQLState()))) {
-                    throw e;
-                }
-                if (isLocked) {
-                    transactions.run(connection -> query(connection, TERMINATE, label));
-                }
+    Envelope execute(Transactions.Work<Envelope> work) throws SQLException {
+        try {
+            return withLock(ENTER, work);
+        } catch (SQLException | RuntimeException e) {
+            if (hasEnded && !ENDED.equals(e.getMessage())) {
+                throw new IllegalStateException(ENDED, e);
             }
+            throw e;
+        } finally {
+            if (hasEnded) {
+                seal();
+            }
+        }
+    }
+
+    /** Whether the work is known to have left its transaction, and so may have committed without a receipt. */
+    boolean hasEnded() {
+        return hasEnded;
+    }
+
+    /** Finds out whether failed work has left its transaction. */
+    void checkTransaction(Connection connection) {
+        try {
+            hasEnded |= !query(connection, HAS_ENDED, label).isEmpty();
+        } catch (SQLException e) {
+            Tasks.LOG.log(Level.DEBUG, "the transaction is aborted or disconnected, and cannot commit", e);
+        }
+    }
+
+    /** Rolls the work back, and locks the row again for whatever the work writes next. */
+    void restart(Connection connection) throws SQLException {
+        checkTransaction(connection);
+        connection.rollback();
+        if (hasEnded || !lock(connection, ENTER)) {
+            throw new FencedException();
         }
     }
 
@@ -115,8 +161,8 @@ final class ReceiptRow {
         String headers = new String(Json.write(receipt.headers()), UTF_8);
         if (query(connection, WRITE, valuesAnd(label, receipt.status(), headers, receipt.body()))
                 .isEmpty()) {
-            throw new IllegalStateException(
-                    "the work ended its transaction or set application_name: leave both to transact");
+            hasEnded = true;
+            throw new IllegalStateException(ENDED);
         }
     }
 
@@ -135,8 +181,47 @@ final class ReceiptRow {
         }
     }
 
+    private void seal() {
+        try {
+            transactions.run(connection -> query(connection, SEAL, values.toArray()));
+        } catch (SQLException | RuntimeException e) {
+            Tasks.LOG.log(Level.ERROR, "the row of work that ended its transaction may not be sealed", e);
+        }
+    }
+
+    private boolean lock(Connection connection, String statement) throws SQLException {
+        String ownTimeout = query(connection, LABEL, label).get(0);
+        return !query(connection, statement, valuesAnd(ownTimeout)).isEmpty();
+    }
+
+    private Envelope withLock(String statement, Transactions.Work<Envelope> work) throws SQLException {
+        var hasLock = new AtomicBoolean();
+        for (int tries = 1; ; tries++) {
+            try {
+                return transactions.run(connection -> {
+                    hasLock.set(lock(connection, statement));
+                    return hasLock.get() ? work.apply(connection) : read(connection);
+                });
+            } catch (SQLException e) {
+                boolean isLocked = LOCK_NOT_AVAILABLE.equals(e.getSQLState());
+                if (hasLock.get()
+                        || tries == LOCK_TRIES
+                        || !(isLocked || SERIALIZATION_FAILURE.equals(e.getSQLState()))) {
+                    throw e;
+                }
+                if (isLocked) {
+                    transactions.run(connection -> query(connection, TERMINATE, label));
+                }
+            }
+        }
+    }
+
     private Envelope read(Connection connection) throws SQLException {
-        List<String> receipts = query(connection, READ, values.subList(0, 3).toArray());
+        Object[] id = values.subList(0, 3).toArray();
+        List<String> receipts = query(connection, READ, id);
+        if (receipts.isEmpty() && !query(connection, IS_SEALED, id).isEmpty()) {
+            throw new IllegalStateException(ENDED);
+        }
         if (receipts.isEmpty()) {
             throw new FencedException();
         }

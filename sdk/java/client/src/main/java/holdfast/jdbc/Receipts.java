@@ -6,9 +6,10 @@ import holdfast.Disposition;
 import holdfast.Envelope;
 import holdfast.Execution;
 import holdfast.internal.Envelopes;
+import holdfast.internal.ThreadContext;
+import holdfast.internal.Warnings;
 import java.sql.Connection;
 import java.sql.SQLException;
-import java.util.Optional;
 
 /** Commits a response together with its effect, so that the attempt after a crash knows what happened. */
 public final class Receipts {
@@ -38,18 +39,42 @@ public final class Receipts {
      * Commits what the work writes together with its response, or returns the response that was committed before. After
      * an exception no response is stored for the key, and it is safe to call this again.
      *
-     * @param execution null for an unprotected request, which gets a transaction without a receipt
+     * @param execution null for an unprotected request, which gets a transaction without a receipt. In a task of one of
+     *     Spring's executors, null stands for the execution that has submitted it.
      * @throws FencedException if this attempt is outdated
      */
     public Envelope transact(Execution execution, Transactions.Work<Envelope> work) throws SQLException {
         if (execution == null) {
-            return transactions.run(work);
+            return withoutExecution(work);
         }
+        if (!execution.state().takeReceipt(execution)) {
+            execution.setDisposition(Disposition.LAPSES);
+            throw new IllegalStateException(
+                    "a key has one transaction, and a task in an executor has it: use transact for one of them");
+        }
+        return withReceipt(execution, work);
+    }
+
+    /**
+     * A second transaction of a key gets the receipt of the first. Work that names no execution must not be lost so.
+     */
+    private Envelope withoutExecution(Transactions.Work<Envelope> work) throws SQLException {
+        Execution submitter = ThreadContext.submitter().orElse(null);
+        if (submitter != null
+                && !submitter.grant().isFinished()
+                && submitter.state().takeReceipt(new Object())) {
+            return withReceipt(submitter, work);
+        }
+        ThreadContext.warnIfLost("transact writes no receipt");
+        return transactions.run(work);
+    }
+
+    private Envelope withReceipt(Execution execution, Transactions.Work<Envelope> work) throws SQLException {
+        var row = new ReceiptRow(transactions, execution.grant().facts());
         try {
-            var row = new ReceiptRow(transactions, execution.grant().facts());
             Envelope receipt = execution.isPossibleDuplicate() ? row.fence() : null;
             if (receipt == null) {
-                receipt = row.withLock(connection -> execute(connection, row, execution, work));
+                receipt = row.execute(connection -> execute(connection, row, execution, work));
             }
             if (execution.disposition().orElse(null) == Disposition.LAPSES) {
                 execution.setDisposition(null);
@@ -57,27 +82,29 @@ public final class Receipts {
             return receipt;
         } catch (Throwable e) {
             // The store accepts the response of an outdated attempt too. An error page must not displace the receipt.
-            if (execution.disposition().orElse(null) != Disposition.RELEASED) {
+            if (row.hasEnded() || execution.disposition().orElse(null) != Disposition.RELEASED) {
                 execution.setDisposition(Disposition.LAPSES);
             }
+            // The application may submit the work again.
+            execution.state().returnReceipt();
             throw e;
         }
     }
 
-    private static Envelope execute(
+    private Envelope execute(
             Connection connection, ReceiptRow row, Execution execution, Transactions.Work<Envelope> work)
             throws SQLException {
         // This stops an attempt that was paused for so long that its fence is pruned.
         if (execution.remaining().isZero()) {
             throw new FencedException();
         }
-        Envelope response = work.apply(connection);
-        Envelope kept =
-                Optional.ofNullable(response).flatMap(Envelopes::replayable).orElse(null);
-        if (kept == null || kept.status() < 200 || kept.status() > 599) {
-            throw new IllegalArgumentException("the work must return a status of 200 to 599 and valid headers");
+        var guarded = new WorkConnection(connection, row);
+        Envelope response = guarded.run(work);
+        if (transactions instanceof OwnTransactions && !guarded.isUsed() && response.status() < 300) {
+            Warnings.warnWithStack("the work of a receipt has not used its connection, and what it writes on another "
+                    + "one can be repeated: use its argument, or SpringTransactions");
         }
-        row.write(connection, kept);
+        row.write(connection, Envelopes.replayable(response).orElseThrow());
         return response;
     }
 }

@@ -16,25 +16,6 @@ public interface Transactions {
 
     /** Takes a connection for each transaction. */
     static Transactions of(DataSource source) {
-        return new Transactions() {
-            @Override
-            public <T> T run(Work<T> work) throws SQLException {
-                try (Connection connection = source.getConnection()) {
-                    connection.setAutoCommit(false);
-                    try {
-                        T result = work.apply(connection);
-                        connection.commit();
-                        return result;
-                    } catch (Throwable e) {
-                        try {
-                            connection.rollback();
-                        } catch (SQLException failed) {
-                            e.addSuppressed(failed);
-                        }
-                        throw e;
-                    }
-                }
-            }
-        };
+        return new OwnTransactions(source);
     }
 }

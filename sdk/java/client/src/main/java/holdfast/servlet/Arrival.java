@@ -61,10 +61,10 @@ final class Arrival {
         boolean needsContract = tenant != null
                 && options.stage != Stage.OFF
                 && (options.methods.contains(head.method()) || options.profile == Profile.OASIS);
-        rules = new Rules(
-                options,
-                needsContract ? shared.contracts().get(tenant, endpoint) : Contract.UNKNOWN,
-                source instanceof Webhook);
+        rules = Rules.of(options, needsContract ? shared.contracts().get(tenant, endpoint) : Contract.UNKNOWN, source);
+        if (needsContract) {
+            shared.checks().checkContextPath(request, tenant, endpoint);
+        }
     }
 
     /** Returns true if the application is to run. Otherwise the request has been answered. */
@@ -76,9 +76,10 @@ final class Arrival {
                 verdict.report(Admission.usesKey(head, rules) ? "no-key" : "passed");
                 return true;
             }
-            Reservation reservation = reservation(key);
+            String scope = scope();
+            Reservation reservation = reservation(key, scope);
             if (!verdict.isObserved()) {
-                return protect(reservation, key);
+                return joinsOuterFilter(reservation) || protect(reservation, scope, key);
             }
             var shadow = new Shadow(shared, rules, verdict);
             exchange.observeWith(shadow);
@@ -89,11 +90,16 @@ final class Arrival {
             if (refusal.problem == Problem.BODY_CONSUMED) {
                 Tasks.LOG.log(Level.ERROR, "a filter in front has read the body: change the order of the filters");
             }
-            if (!verdict.isObserved()) {
+            if (verdict.isObserved()) {
+                return true;
+            }
+            if (body.hasOversizedParts()) {
+                response.sendError(HttpServletResponse.SC_REQUEST_ENTITY_TOO_LARGE);
+            } else {
                 body.rethrowPartsError();
                 Responses.send(response, refusal.response(options, epoch));
             }
-            return verdict.isObserved();
+            return false;
         }
     }
 
@@ -149,16 +155,24 @@ final class Arrival {
         }
     }
 
-    private Reservation reservation(SentKey sent) throws Refusal {
+    /** Returns null if callers share the key. */
+    private String scope() throws Refusal {
         boolean needsScope = options.needsScope.test(request);
         String scope = needsScope ? options.scope.apply(request) : null;
         if (tenant == null || (needsScope && (scope == null || scope.isEmpty()))) {
             throw Refusal.tenantMissing();
         }
+        if (!needsScope && !options.hasChosenSharing && !rules.isWebhook()) {
+            shared.checks().checkAnonymous(head, endpoint, rules.contract());
+        }
         if (rules.isWebhook()) {
             // A sender delivers one event to several endpoints, and each has to run.
             scope = scope == null ? endpoint : endpoint + " " + scope;
         }
+        return scope;
+    }
+
+    private Reservation reservation(SentKey sent, String scope) throws Refusal {
         String key = scope == null ? sent.key() : Keys.scoped(scope, sent.key());
         return new Reservation(
                 key,
@@ -186,14 +200,25 @@ final class Arrival {
                 isPartial);
     }
 
-    private boolean protect(Reservation reservation, SentKey key) throws Refusal, IOException {
-        var redirects = new Redirects(shared.store(), reservation, head, rules);
-        Store.Reserved reserved;
-        try {
-            reserved = shared.store().reserve(reservation, verdict.source().product(), null);
-        } catch (StoreException e) {
-            return withoutOutcome(e, redirects, new Marks(rules, key.line(), null));
+    /** A request must not wait for itself. Under two keys, the outer filter would replay what the inner tells apart. */
+    private boolean joinsOuterFilter(Reservation reservation) {
+        Execution outer = IdempotencyFilter.execution(request).orElse(null);
+        if (outer != null && !(outer.tenant().equals(tenant) && outer.key().equals(reservation.key()))) {
+            throw new IllegalStateException("two idempotency filters match this request: give them different paths");
         }
+        return outer != null;
+    }
+
+    private boolean protect(Reservation reservation, String scope, SentKey key) throws Refusal, IOException {
+        Receivers.Own own;
+        try {
+            own = reserve(reservation, scope, key);
+        } catch (StoreException e) {
+            return withoutOutcome(
+                    e, new Redirects(shared.store(), reservation, head, rules), new Marks(rules, key.line(), null));
+        }
+        var redirects = new Redirects(shared.store(), own.reservation(), head, rules);
+        Store.Reserved reserved = own.reserved();
         epoch = reserved.epoch();
         var marks = new Marks(rules, key.line(), epoch);
         if (reserved.outcome() instanceof Outcome.Replay stored) {
@@ -216,6 +241,22 @@ final class Arrival {
         return false;
     }
 
+    private Receivers.Own reserve(Reservation reservation, String scope, SentKey key) throws Refusal {
+        String product = verdict.source().product();
+        if (!(source instanceof Webhook webhook)) {
+            return new Receivers.Own(reservation, shared.store().reserve(reservation, product, null));
+        }
+        var mark = ReceiverMark.of(webhook, host(), request.getRequestURI(), key.key());
+        return new Receivers(shared, rules, mark, product).reserve(reservation, scope, key.key());
+    }
+
+    /** Under HTTP/2 a container shows the authority only in its parts. */
+    private String host() {
+        int port = request.getServerPort();
+        return Header.first(head.headers(), "host")
+                .orElseGet(() -> request.getServerName() + (port == (request.isSecure() ? 443 : 80) ? "" : ":" + port));
+    }
+
     private boolean withoutOutcome(StoreException error, Redirects redirects, Marks marks) throws Refusal, IOException {
         Refusal refusal = Refusal.of(error);
         if (refusal.problem == Problem.REQUEST_NOT_COMPARABLE) {
@@ -233,14 +274,19 @@ final class Arrival {
     }
 
     private void replay(Outcome.Replay stored, Marks marks) throws Refusal, IOException {
-        Envelope envelope = Envelopes.replayable(stored.envelope()).orElseThrow(() -> Refusal.of(stored.envelope()));
+        String unavailable = stored.envelope().header(Envelopes.UNAVAILABLE).orElse(null);
+        // The sender of a webhook needs only the status, and would repeat a refused delivery for days.
+        Envelope envelope =
+                rules.isWebhook() && unavailable != null && stored.envelope().status() / 100 == 2
+                        ? Envelope.of(stored.envelope().status())
+                        : Envelopes.replayable(stored.envelope()).orElseThrow(() -> Refusal.of(stored.envelope()));
         var memory = new MemoryShare(shared.responseBytes());
         if (!memory.tryTake(envelope.body().length)) {
             throw Refusal.overloaded();
         }
         try {
             verdict.replayed(stored);
-            marks.set(response, "replayed", stored.expiresAt(), null);
+            marks.set(response, "replayed", stored.expiresAt(), unavailable);
             Responses.send(response, envelope);
         } finally {
             memory.free();

@@ -23,6 +23,7 @@ final class Attempt {
     private final boolean isPartial;
     private final Deadline workEnd;
     private volatile boolean isOutlived;
+    private volatile boolean hasFailed;
 
     Attempt(Execution execution, Marks marks, Verdict verdict, Redirects redirects, boolean isPartial) {
         this.execution = execution;
@@ -51,8 +52,13 @@ final class Attempt {
         isOutlived = true;
     }
 
+    /** The handler has thrown, so the status of the response does not say what was executed. */
+    void markFailed() {
+        hasFailed = true;
+    }
+
     boolean stores(int status) {
-        return disposition(status) == Disposition.STORED;
+        return ending(status) == Ending.STORED;
     }
 
     /** A request that was compared only in part must not get the response of another with the same beginning. */
@@ -79,18 +85,7 @@ final class Attempt {
     /** Ends the execution without a record, and marks the response unless that is null. */
     void giveUp(int status, List<Header> headers, HttpServletResponse response) {
         Deadline limit = Deadline.in(rules.options().recordLimit);
-        Grant grant = execution.grant();
-        boolean isReleased = false;
-        if (disposition(status) != Disposition.RELEASED) {
-            grant.lapse();
-        } else if (Rules.isFailure(status)
-                && execution.disposition().isEmpty()
-                && rules.options().onFailure == OnFailure.POLICY) {
-            // A release would state that nothing was executed. After a lapse the next grant is a possible duplicate.
-            isReleased = grant.lapseNow(limit);
-        } else {
-            isReleased = grant.release(limit);
-        }
+        boolean isReleased = end(ending(status), limit);
         verdict.report(isReleased ? "released" : "unknown");
         if (response == null) {
             return;
@@ -102,12 +97,36 @@ final class Attempt {
     }
 
     /** The application has failed without a response. Whatever it stated before, the policy decides. */
-    void die() {
-        execution.grant().lapse();
+    void die(boolean workMayContinue) {
+        end(workMayContinue ? Ending.LAPSES : endingAfterException(), Deadline.in(rules.options().recordLimit));
         verdict.report("died");
     }
 
-    private Disposition disposition(int status) {
-        return isOutlived ? Disposition.LAPSES : execution.disposition().orElse(rules.disposition(status));
+    /** Returns whether a retry can run at once. */
+    private boolean end(Ending ending, Deadline limit) {
+        Grant grant = execution.grant();
+        boolean regrants = rules.contract().regrants();
+        return switch (ending) {
+            case RELEASED -> grant.release(limit);
+            case FAILED -> grant.lapseNow(regrants, limit) && regrants;
+            // A response that has begun to pass can no longer be stored.
+            case LAPSES, STORED -> {
+                grant.lapse();
+                yield false;
+            }
+        };
+    }
+
+    private Ending ending(int status) {
+        return isOutlived || hasFailed
+                ? endingAfterException()
+                : execution.disposition().map(Ending::of).orElse(rules.ending(status));
+    }
+
+    private Ending endingAfterException() {
+        boolean waits = isOutlived
+                || rules.options().onFailure == OnFailure.LAPSE
+                || execution.disposition().orElse(null) == Disposition.LAPSES;
+        return waits ? Ending.LAPSES : Ending.FAILED;
     }
 }

@@ -67,7 +67,12 @@ final class BufferedBody extends ServletInputStream {
         }
     }
 
-    /** Leaves the answer to parts that are malformed or too large to the container, which knows its status. */
+    /** Tomcat 10 would answer 500 for its own exception. */
+    boolean hasOversizedParts() {
+        return partsError != null && partsError.getCause().getClass().getName().endsWith("LimitExceededException");
+    }
+
+    /** Leaves the answer to parts that are malformed to the container, which knows its status. */
     void rethrowPartsError() {
         if (partsError != null) {
             throw partsError;

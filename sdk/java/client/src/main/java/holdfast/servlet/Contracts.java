@@ -29,6 +29,10 @@ final class Contracts {
         this.caller = caller;
     }
 
+    static Call query(String tenant, String endpoint) {
+        return Call.get("contract", "?tenant=" + Call.escape(tenant) + "&endpoint=" + Call.escape(endpoint));
+    }
+
     Contract get(String tenant, String endpoint) {
         Entry entry = entries.getOrCreate(List.of(tenant, endpoint), Entry::new);
         if (entry.renewAt.hasPassed()) {
@@ -54,7 +58,7 @@ final class Contracts {
         }
 
         private void fetch(String tenant, String endpoint) {
-            Call call = Call.get("contract", "?tenant=" + Call.escape(tenant) + "&endpoint=" + Call.escape(endpoint));
+            Call call = query(tenant, endpoint);
             try {
                 contract = caller.call(call.until(Deadline.in(FETCH_LIMIT)), answer -> Contract.of(answer.json()));
             } catch (StoreException e) {

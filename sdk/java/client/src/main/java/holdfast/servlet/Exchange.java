@@ -12,21 +12,29 @@ import jakarta.servlet.ServletResponse;
 import jakarta.servlet.http.HttpServletResponse;
 import java.io.IOException;
 import java.lang.System.Logger.Level;
+import java.util.Objects;
 import java.util.Optional;
+import java.util.concurrent.CancellationException;
 import java.util.concurrent.atomic.AtomicInteger;
+import java.util.stream.Stream;
 
 /**
  * Runs the application for a request through all its dispatches, and tells its recorder or shadow when it has ended.
  */
 final class Exchange implements AsyncListener {
+    /** The causes of an exception can form a cycle. */
+    private static final int MAX_CAUSES = 16;
+
     private final HttpServletResponse response;
+    private final Options options;
     private final MemoryShare requestMemory;
     private final AtomicInteger asyncStarts = new AtomicInteger();
     private Attempt attempt;
     private Recorder recorder;
     private Shadow shadow;
 
-    Exchange(HttpServletResponse response, MemoryShare requestMemory) {
+    Exchange(HttpServletResponse response, Options options, MemoryShare requestMemory) {
+        this.options = options;
         this.response = response;
         this.requestMemory = requestMemory;
     }
@@ -38,6 +46,16 @@ final class Exchange implements AsyncListener {
 
     void observeWith(Shadow observer) {
         shadow = observer;
+    }
+
+    Options options() {
+        return options;
+    }
+
+    void markFailed() {
+        if (attempt != null) {
+            attempt.markFailed();
+        }
     }
 
     MemoryShare requestMemory() {
@@ -56,11 +74,11 @@ final class Exchange implements AsyncListener {
     void dispatch(ServletRequest request, ServletResponse passed, FilterChain chain)
             throws IOException, ServletException {
         int startsBefore = asyncStarts.get();
-        try (var binding = attempt == null ? null : attempt.execution().bind()) {
+        try (var binding = IdempotencyFilter.bind(request)) {
             chain.doFilter(request, passed);
         } catch (Throwable e) {
             if (recorder != null) {
-                recorder.fail();
+                recorder.fail(asyncStarts.get() != startsBefore || request.isAsyncStarted() || isAbandonedWait(e));
             }
             end(null);
             boolean isOfForm =
@@ -120,7 +138,7 @@ final class Exchange implements AsyncListener {
     @Override
     public void onComplete(AsyncEvent event) {
         if (recorder != null) {
-            recorder.abandon();
+            recorder.abandon(true);
         }
         end(null);
     }
@@ -128,6 +146,15 @@ final class Exchange implements AsyncListener {
     @Override
     public void onStartAsync(AsyncEvent event) {
         // Each start adds this listener anew.
+    }
+
+    /** Whether the handler has stopped waiting for work in another thread or service, which may continue. */
+    private static boolean isAbandonedWait(Throwable error) {
+        return Stream.iterate(error, Objects::nonNull, Throwable::getCause)
+                .limit(MAX_CAUSES)
+                .anyMatch(cause -> cause instanceof InterruptedException
+                        || cause instanceof CancellationException
+                        || cause.getClass().getName().endsWith("TimeoutException"));
     }
 
     private void finish() throws IOException {

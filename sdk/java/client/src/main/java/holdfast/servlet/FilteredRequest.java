@@ -2,6 +2,7 @@ package holdfast.servlet;
 
 import static java.nio.charset.StandardCharsets.ISO_8859_1;
 
+import holdfast.internal.ThreadContext;
 import jakarta.servlet.AsyncContext;
 import jakarta.servlet.ServletInputStream;
 import jakarta.servlet.ServletRequest;
@@ -97,6 +98,8 @@ final class FilteredRequest extends HttpServletRequestWrapper {
         InvocationHandler handler = (proxy, method, arguments) -> {
             if (method.getName().equals("complete")) {
                 exchange.completeAsync();
+            } else if (method.getName().equals("start")) {
+                arguments[0] = ThreadContext.follow((Runnable) arguments[0]);
             }
             try {
                 return method.getName().equals("equals") ? proxy == arguments[0] : method.invoke(context, arguments);
@@ -116,7 +119,9 @@ final class FilteredRequest extends HttpServletRequestWrapper {
             parameters = new LinkedHashMap<>();
             try {
                 String form = new String(body.readNBytes(Forms.MAX_BYTES + 1), ISO_8859_1);
-                Forms.parse(form, Charset.forName(body.encoding()))
+                // Tomcat 10 skips a malformed parameter, and Tomcat 11 refuses its request.
+                boolean skipsMalformed = getServletContext().getServerInfo().startsWith("Apache Tomcat/10.");
+                Forms.parse(form, Charset.forName(body.encoding()), skipsMalformed)
                         .forEach((name, values) -> parameters.put(name, values.toArray(String[]::new)));
             } catch (IOException | IllegalArgumentException e) {
                 formError = new Forms.InvalidFormException(e);

@@ -30,6 +30,8 @@ final class Forms {
     private static final int MAX_PARAMETERS = 10_000;
     private static final Pattern BOUNDARY = Pattern.compile("(?i);\\s*boundary=(?:\"([^\"]*)\"|([^;\\s]+))");
 
+    private static final Pattern BAD_ESCAPE = Pattern.compile("%(?!\\p{XDigit}{2})");
+
     private Forms() {}
 
     /** The application has requested the parameters of a form that is malformed or too long. */
@@ -43,6 +45,10 @@ final class Forms {
 
     /** Returns the parameters in their order. Throws {@link IllegalArgumentException}. */
     static Map<String, List<String>> parse(String form, Charset charset) {
+        return parse(form, charset, false);
+    }
+
+    static Map<String, List<String>> parse(String form, Charset charset, boolean skipsMalformed) {
         String[] pairs = form.split("&", MAX_PARAMETERS + 1);
         if (form.length() > MAX_BYTES || pairs.length > MAX_PARAMETERS) {
             throw new IllegalArgumentException("the form has over 2 MiB or 10,000 parameters");
@@ -50,7 +56,8 @@ final class Forms {
         Map<String, List<String>> parameters = new LinkedHashMap<>();
         for (String pair : pairs) {
             String[] parts = pair.split("=", 2);
-            if (!parts[0].isEmpty()) {
+            if (!parts[0].isEmpty()
+                    && !(skipsMalformed && BAD_ESCAPE.matcher(pair).find())) {
                 parameters
                         .computeIfAbsent(decode(parts[0], charset), name -> new ArrayList<>())
                         .add(parts.length == 1 ? "" : decode(parts[1], charset));
@@ -61,7 +68,7 @@ final class Forms {
 
     /** Encodes the parameters of a request again, without those of its query, which come first. */
     static byte[] encode(Map<String, String[]> parameters, String query, Charset charset) {
-        Map<String, List<String>> ofQuery = parse(query == null ? "" : query, UTF_8);
+        Map<String, List<String>> ofQuery = parse(query == null ? "" : query, UTF_8, true);
         var form = new StringJoiner("&");
         parameters.forEach((name, values) -> {
             for (int i = ofQuery.getOrDefault(name, List.of()).size(); i < values.length; i++) {

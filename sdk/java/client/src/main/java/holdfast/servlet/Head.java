@@ -47,6 +47,12 @@ record Head(String method, String target, List<Header> headers) {
         return Header.values(headers, name);
     }
 
+    /** A repeated header counts as missing: the application might read another line than the verified one. */
+    String single(String name) {
+        List<String> lines = values(name);
+        return lines.size() == 1 ? lines.get(0) : "";
+    }
+
     /** The first product of {@code User-Agent}, such as {@code acme-pay/2.3.1}, or an empty text. */
     String product() {
         Matcher agent = PRODUCT.matcher(Header.first(headers, "user-agent").orElse(""));

@@ -47,6 +47,13 @@ final class HeldResponse extends HttpServletResponseWrapper {
         return !hasLength && !isClosed && !isNonBlocking;
     }
 
+    /** Whether a caller takes a body of this length for complete, whatever happens to the connection afterwards. */
+    boolean isWhole(int bodyBytes) {
+        return isClosed
+                || getStatus() == SC_NO_CONTENT
+                || String.valueOf(bodyBytes).equals(getHeader("content-length"));
+    }
+
     boolean isNonBlocking() {
         return isNonBlocking;
     }

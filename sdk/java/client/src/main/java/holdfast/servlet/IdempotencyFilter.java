@@ -4,9 +4,11 @@ import static java.util.Objects.requireNonNull;
 
 import holdfast.Execution;
 import holdfast.HoldfastClient;
+import holdfast.Outcome;
 import holdfast.internal.Bounds;
 import holdfast.internal.Envelopes;
 import holdfast.internal.Store;
+import holdfast.internal.ThreadContext;
 import jakarta.servlet.DispatcherType;
 import jakarta.servlet.Filter;
 import jakarta.servlet.FilterChain;
@@ -21,6 +23,7 @@ import java.util.Arrays;
 import java.util.Locale;
 import java.util.Optional;
 import java.util.Set;
+import java.util.UUID;
 import java.util.concurrent.Semaphore;
 import java.util.function.Function;
 import java.util.stream.Collectors;
@@ -36,17 +39,21 @@ public final class IdempotencyFilter implements Filter {
     public static final Set<DispatcherType> DISPATCHER_TYPES =
             Set.of(DispatcherType.REQUEST, DispatcherType.ASYNC, DispatcherType.ERROR);
 
+    /** The attribute with the exchange that has the execution of a request, if any filter has one. */
     private static final String EXCHANGE = Exchange.class.getName();
     /** Each takes one of the client's background threads. Further requests count as unseen. */
     private static final int MAX_OBSERVED = 128;
 
     private final Shared shared;
+    /** The attribute with this filter's exchange. Several filters may match one request. */
+    private final String ownExchange = EXCHANGE + "." + UUID.randomUUID();
 
     /** What the requests of one filter share. */
     record Shared(
             Store store,
             Options options,
             Contracts contracts,
+            SetupChecks checks,
             Semaphore requestBytes,
             Semaphore responseBytes,
             Semaphore observed) {}
@@ -56,6 +63,7 @@ public final class IdempotencyFilter implements Filter {
                 store,
                 options,
                 new Contracts(store.caller()),
+                new SetupChecks(store.caller()),
                 new Semaphore(options.maxBufferedBytes),
                 new Semaphore(options.maxBufferedBytes),
                 new Semaphore(MAX_OBSERVED));
@@ -70,24 +78,48 @@ public final class IdempotencyFilter implements Filter {
         return request.getAttribute(EXCHANGE) instanceof Exchange exchange ? exchange.execution() : Optional.empty();
     }
 
+    /**
+     * Marks the calling thread as working for a request, which may have no execution.
+     *
+     * @hidden
+     */
+    public static Execution.Binding bind(ServletRequest request) {
+        return ThreadContext.enter(execution(request).or(Execution::current).orElse(null));
+    }
+
+    /**
+     * Answers a request in whose handler a job has found a mismatch. The handler may have had other effects before, so
+     * the request's own key ends as after an exception.
+     *
+     * @hidden
+     */
+    public static void sendMismatch(ServletRequest request, HttpServletResponse response) throws IOException {
+        Options options = new Options();
+        if (request.getAttribute(EXCHANGE) instanceof Exchange exchange) {
+            exchange.markFailed();
+            options = exchange.options();
+        }
+        Responses.send(response, Refusal.of(new Outcome.Mismatch()).response(options, null));
+    }
+
     @Override
     public void doFilter(ServletRequest request, ServletResponse response, FilterChain chain)
             throws IOException, ServletException {
-        var exchange = (Exchange) request.getAttribute(EXCHANGE);
+        var exchange = (Exchange) request.getAttribute(ownExchange);
         DispatcherType type = request.getDispatcherType();
         if (type == DispatcherType.REQUEST
                 && request instanceof HttpServletRequest http
+                && exchange == null
                 && !ignores(http.getMethod())) {
-            if (exchange != null) {
-                throw new ServletException("two idempotency filters match this request: give them different paths");
-            }
             begin(http, (HttpServletResponse) response, chain);
         } else if (type == DispatcherType.ASYNC && exchange != null) {
             exchange.dispatch(request, response, chain);
         } else if (type == DispatcherType.ERROR && exchange != null) {
             exchange.dispatchError(request, (HttpServletResponse) response, chain);
         } else {
-            chain.doFilter(request, response);
+            try (var binding = bind(request)) {
+                chain.doFilter(request, response);
+            }
         }
     }
 
@@ -97,9 +129,12 @@ public final class IdempotencyFilter implements Filter {
 
     private void begin(HttpServletRequest request, HttpServletResponse response, FilterChain chain)
             throws IOException, ServletException {
-        var exchange = new Exchange(response, new MemoryShare(shared.requestBytes()));
+        var exchange = new Exchange(response, shared.options(), new MemoryShare(shared.requestBytes()));
         var body = new BufferedBody(request);
-        request.setAttribute(EXCHANGE, exchange);
+        request.setAttribute(ownExchange, exchange);
+        if (execution(request).isEmpty()) {
+            request.setAttribute(EXCHANGE, exchange);
+        }
         boolean runs = false;
         try {
             runs = new Arrival(shared, request, body, exchange).admit();
@@ -126,10 +161,14 @@ public final class IdempotencyFilter implements Filter {
         /** Finds the tenant of a request. With null, one with a key gets 401. Default: that of the client. */
         public Builder tenant(Function<HttpServletRequest, String> tenant) {
             options.tenant = requireNonNull(tenant);
+            options.hasChosenSharing = true;
             return this;
         }
 
-        /** Finds the name that selects the policy. Default: method and path, such as {@code POST /charges}. */
+        /**
+         * Finds the name that selects the policy. Default: method and path with any context path, such as {@code POST
+         * /charges}.
+         */
         public Builder endpoint(Function<HttpServletRequest, String> endpoint) {
             options.endpoint = requireNonNull(endpoint);
             return this;
@@ -148,6 +187,7 @@ public final class IdempotencyFilter implements Filter {
         /** Lets all callers of a tenant share their keys, and so their responses. */
         public Builder sharedKeys() {
             options.needsScope = request -> false;
+            options.hasChosenSharing = true;
             return this;
         }
 

@@ -9,9 +9,7 @@ public abstract class KeySource {
 
     /** Another header. Do not name one that a proxy generates for each try. */
     public static KeySource header(String name) {
-        if (!Envelopes.HEADER_NAME.matcher(name).matches()) {
-            throw new IllegalArgumentException("'" + name + "' is not a header name: write one such as x-order-id");
-        }
+        checkHeader(name);
         return new KeySource() {
             @Override
             SentKey read(Head head, byte[] body, int maxBytes) throws Refusal {
@@ -40,9 +38,23 @@ public abstract class KeySource {
         return new Webhook(Webhook.Sender.GITHUB, List.of(secrets));
     }
 
-    /** As {@link #stripeWebhook}, for a sender that follows Standard Webhooks. */
+    /** As {@link #stripeWebhook}, for a sender that follows Standard Webhooks, or Svix. */
     public static KeySource standardWebhook(String... secrets) {
         return new Webhook(Webhook.Sender.STANDARD, List.of(secrets));
+    }
+
+    /**
+     * The id of an event of any sender, in a header. The application has to verify the signature, and to answer a
+     * forgery with 401 or 403. Each receiver of the same events needs a name of its own.
+     */
+    public static KeySource unverifiedWebhookHeader(String receiver, String header) {
+        checkHeader(header);
+        return new UnverifiedWebhook(receiver, header, null);
+    }
+
+    /** As {@link #unverifiedWebhookHeader}, for an id in 1 to 8 members of a JSON body. */
+    public static KeySource unverifiedWebhookBody(String receiver, String... members) {
+        return new UnverifiedWebhook(receiver, null, List.of(members));
     }
 
     /** Returns null if the request has no key. */
@@ -50,4 +62,10 @@ public abstract class KeySource {
 
     /** Completes the sentence "The key is". */
     abstract String place();
+
+    private static void checkHeader(String name) {
+        if (!Envelopes.HEADER_NAME.matcher(name).matches()) {
+            throw new IllegalArgumentException("'" + name + "' is not a header name: write one such as x-order-id");
+        }
+    }
 }

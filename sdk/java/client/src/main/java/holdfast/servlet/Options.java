@@ -28,6 +28,9 @@ final class Options implements Cloneable {
     Duration recordLimit = Duration.ofSeconds(5);
     Integer maxRequestBytes;
     int maxBufferedBytes = 256 << 20;
+    /** Whether the application has decided which callers share their keys. */
+    boolean hasChosenSharing;
+
     boolean answersLocked;
     boolean reportsTraffic = true;
     String pages = "/errors/";

@@ -167,21 +167,28 @@ final class Recorder {
     }
 
     /** The application has thrown. A caller gets what it would have got by now without the filter. */
-    void fail() {
+    void fail(boolean workMayContinue) {
         quietly(() -> {
-            if (state == State.BUFFERING && held.isCommitted() && !held.hasError()) {
+            if (state != State.BUFFERING || !held.isCommitted() || held.hasError()) {
+                return;
+            }
+            if (held.isWhole(buffer.size()) && attempt.stores(target.getStatus())) {
+                finish();
+                // The container would otherwise replace the response by its error page.
+                target.getOutputStream().close();
+            } else {
                 beginStream();
             }
         });
-        abandon();
+        abandon(workMayContinue);
     }
 
     /** Ends what is left without touching the response, which may belong to another request by now. */
-    void abandon() {
+    void abandon(boolean workMayContinue) {
         quietly(() -> {
             if (state == State.BUFFERING || state == State.OUTLASTING) {
                 enter(State.ENDED);
-                attempt.die();
+                attempt.die(workMayContinue);
             }
             endPassing(null);
         });

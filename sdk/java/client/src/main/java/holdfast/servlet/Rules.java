@@ -8,7 +8,7 @@ import java.util.Objects;
 import java.util.Set;
 
 /** What applies to one request: the contract of its endpoint, with the overrides of the filter. */
-record Rules(Options options, Contract contract, boolean isWebhook) {
+record Rules(Options options, Contract contract, boolean isWebhook, boolean isUnverified) {
     /** The client sends the same key again: later, or after it has done what is requested. */
     private static final Set<Integer> UNSTORED =
             Set.of(307, 308, 401, 402, 403, 407, 408, 409, 411, 412, 415, 417, 421, 423, 425, 426, 428, 429, 431);
@@ -17,9 +17,15 @@ record Rules(Options options, Contract contract, boolean isWebhook) {
 
     private static final int DEFAULT_REQUEST_BYTES = 256 << 10;
 
-    /** Whether a status leaves open what was executed. */
-    static boolean isFailure(int status) {
-        return status == 408 || status / 100 == 5;
+    /** For a request, or for a webhook whose signature the filter verifies. */
+    Rules(Options options, Contract contract, boolean isWebhook) {
+        this(options, contract, isWebhook, false);
+    }
+
+    static Rules of(Options options, Contract contract, KeySource source) {
+        return source instanceof UnverifiedWebhook
+                ? new Rules(options, contract, true, true)
+                : new Rules(options, contract, source instanceof Webhook);
     }
 
     static boolean isRedirect(int status) {
@@ -52,20 +58,40 @@ record Rules(Options options, Contract contract, boolean isWebhook) {
                 options.maxRequestBytes, isWebhook ? Envelopes.MAX_BODY_BYTES : DEFAULT_REQUEST_BYTES);
     }
 
-    Disposition disposition(int status) {
+    Ending ending(int status) {
         if (stores(status)) {
-            return Disposition.STORED;
+            return Ending.STORED;
         }
-        boolean releasesFailures =
-                options.onFailure == OnFailure.POLICY ? contract.regrants() : options.onFailure == OnFailure.RELEASE;
-        boolean releases = isFailure(status) ? releasesFailures : isRedirect(status) || status / 100 == 4;
-        return releases ? Disposition.RELEASED : Disposition.LAPSES;
+        if (!isFailure(status)) {
+            return isRedirect(status) || status / 100 == 4 ? Ending.RELEASED : Ending.LAPSES;
+        }
+        return switch (options.onFailure) {
+            case POLICY -> contract.regrants() ? Ending.FAILED : Ending.LAPSES;
+            case RELEASE -> Ending.RELEASED;
+            case LAPSE -> Ending.LAPSES;
+        };
+    }
+
+    /** The ending as a caller sees it: a key that has failed is free for the retry. */
+    Disposition disposition(int status) {
+        return switch (ending(status)) {
+            case STORED -> Disposition.STORED;
+            case RELEASED, FAILED -> Disposition.RELEASED;
+            case LAPSES -> Disposition.LAPSES;
+        };
     }
 
     boolean stores(Header header) {
         // A body cannot be read without its type and encoding.
         return (Head.describesBody(header) || contract.headers().contains(header.name()))
                 && !Envelopes.isNeverStored(header.name());
+    }
+
+    /** Whether a status leaves open what was executed. The sender of a webhook retries after any, so none is proof. */
+    private boolean isFailure(int status) {
+        // A forgery must not hold the id of a real event.
+        boolean refusesSignature = isUnverified && (status == 401 || status == 403);
+        return status == 408 || status / 100 == 5 || (isWebhook && status / 100 == 4 && !refusesSignature);
     }
 
     private boolean stores(int status) {

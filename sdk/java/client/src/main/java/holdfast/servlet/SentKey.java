@@ -1,7 +1,10 @@
 package holdfast.servlet;
 
+import static java.nio.charset.StandardCharsets.ISO_8859_1;
+
 import holdfast.InvalidKeyException;
 import holdfast.Keys;
+import holdfast.internal.Bytes;
 import java.util.List;
 
 /** The key of a request, and the header value that responses echo. */
@@ -16,6 +19,15 @@ record SentKey(String key, String line) {
             return lines.isEmpty() ? null : new SentKey(Keys.fromHeader(lines.get(0)), lines.get(0));
         } catch (InvalidKeyException e) {
             throw Refusal.keyInvalid(e.getMessage());
+        }
+    }
+
+    /** Returns null for an empty id. One character of the id is one byte. */
+    static SentKey ofDelivery(String name, String id) throws Refusal {
+        try {
+            return id.isEmpty() ? null : ofParts(name, Bytes.strictUtf8(id.getBytes(ISO_8859_1)));
+        } catch (IllegalArgumentException e) {
+            throw Refusal.keyInvalid("the id of the delivery is not UTF-8");
         }
     }
 

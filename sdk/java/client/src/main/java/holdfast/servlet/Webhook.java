@@ -3,7 +3,6 @@ package holdfast.servlet;
 import static java.nio.charset.StandardCharsets.ISO_8859_1;
 import static java.nio.charset.StandardCharsets.UTF_8;
 
-import holdfast.internal.Bytes;
 import java.security.GeneralSecurityException;
 import java.security.MessageDigest;
 import java.time.Instant;
@@ -77,14 +76,24 @@ final class Webhook extends KeySource {
     SentKey read(Head head, byte[] body, int maxBytes) throws Refusal {
         return switch (sender) {
             case STRIPE -> stripeId.read(head, body, maxBytes);
-            case GITHUB -> key("github", single(head, "x-github-delivery"));
-            case STANDARD -> key("standard", single(head, "webhook-id"));
+            case GITHUB -> SentKey.ofDelivery("github", head.single("x-github-delivery"));
+            case STANDARD -> SentKey.ofDelivery("standard", head.single(standardPrefix(head) + "id"));
         };
     }
 
     @Override
     String place() {
         return "the id of the delivery";
+    }
+
+    /** Returns a MAC of the text under each secret. */
+    List<byte[]> macs(String text) {
+        return keys.stream().map(key -> sign(key, text, new byte[0])).toList();
+    }
+
+    /** Svix sends the same headers under its own name. The two sets are never mixed. */
+    private static String standardPrefix(Head head) {
+        return head.single("webhook-signature").isEmpty() ? "svix-" : "webhook-";
     }
 
     private Claims claims(Head head) {
@@ -97,11 +106,12 @@ final class Webhook extends KeySource {
                 yield new Claims(time + ".", time, items(head, "stripe-signature", ",", "v1="));
             }
             case STANDARD -> {
-                String time = single(head, "webhook-timestamp");
+                String prefix = standardPrefix(head);
+                String time = head.single(prefix + "timestamp");
                 yield new Claims(
-                        single(head, "webhook-id") + "." + time + ".",
+                        head.single(prefix + "id") + "." + time + ".",
                         time,
-                        items(head, "webhook-signature", " ", "v1,"));
+                        items(head, prefix + "signature", " ", "v1,"));
             }
         };
     }
@@ -116,26 +126,12 @@ final class Webhook extends KeySource {
         }
     }
 
-    private static SentKey key(String name, String id) throws Refusal {
-        try {
-            return id.isEmpty() ? null : SentKey.ofParts(name, Bytes.strictUtf8(id.getBytes(ISO_8859_1)));
-        } catch (IllegalArgumentException e) {
-            throw Refusal.keyInvalid("the id of the delivery is not UTF-8");
-        }
-    }
-
     private static List<String> items(Head head, String name, String separator, String label) {
-        return Arrays.stream(single(head, name).split(separator))
+        return Arrays.stream(head.single(name).split(separator))
                 .map(String::strip)
                 .filter(item -> item.startsWith(label))
                 .map(item -> item.substring(label.length()))
                 .toList();
-    }
-
-    /** A repeated header counts as missing: the application might read another line than the verified one. */
-    private static String single(Head head, String name) {
-        List<String> lines = head.values(name);
-        return lines.size() == 1 ? lines.get(0) : "";
     }
 
     private static byte[] sign(SecretKeySpec key, String prefix, byte[] body) {

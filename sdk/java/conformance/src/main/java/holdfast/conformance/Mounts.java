@@ -49,7 +49,7 @@ record Mounts(Json config, HoldfastClient client) implements ServletContextIniti
         }
     }
 
-    private String tenant(HttpServletRequest request) {
+    String tenant(HttpServletRequest request) {
         String named = request.getHeader("conformance-tenant");
         return named == null ? config.get("tenant").text() : named.equals("-") ? null : named;
     }
@@ -85,6 +85,12 @@ record Mounts(Json config, HoldfastClient client) implements ServletContextIniti
     private static KeySource keySource(Json value) {
         if ("github".equals(value.get("sender").value())) {
             return KeySource.githubWebhook(texts(value.get("secrets")));
+        }
+        if (value.get("receiver").value() instanceof String receiver) {
+            return value.get("header").isNull()
+                    ? KeySource.unverifiedWebhookBody(receiver, texts(value.get("members")))
+                    : KeySource.unverifiedWebhookHeader(
+                            receiver, value.get("header").text());
         }
         return value.get("header").isNull()
                 ? KeySource.body(value.get("name").text(), texts(value.get("members")))

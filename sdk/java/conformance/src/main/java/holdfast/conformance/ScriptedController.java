@@ -2,10 +2,15 @@ package holdfast.conformance;
 
 import static java.nio.charset.StandardCharsets.UTF_8;
 
+import holdfast.BatchConsumer;
 import holdfast.Checkpoint;
 import holdfast.Disposition;
 import holdfast.Envelope;
 import holdfast.Execution;
+import holdfast.Fingerprint;
+import holdfast.HoldfastClient;
+import holdfast.Reservation;
+import holdfast.Result;
 import holdfast.internal.Bytes;
 import holdfast.internal.Json;
 import holdfast.internal.Wire;
@@ -17,7 +22,9 @@ import java.io.InputStream;
 import java.net.HttpURLConnection;
 import java.net.Proxy;
 import java.net.URI;
+import java.util.List;
 import java.util.Map;
+import java.util.concurrent.atomic.AtomicBoolean;
 import org.springframework.web.bind.annotation.GetMapping;
 import org.springframework.web.bind.annotation.PostMapping;
 import org.springframework.web.bind.annotation.RequestMapping;
@@ -29,8 +36,12 @@ class ScriptedController {
     private static final int DRIVER_LIMIT_MS = 120_000;
 
     private final String driver;
+    private final HoldfastClient client;
+    private final Mounts mounts;
 
-    ScriptedController(Json config) {
+    ScriptedController(Json config, HoldfastClient client, Mounts mounts) {
+        this.client = client;
+        this.mounts = mounts;
         driver = config.get("driver").text();
     }
 
@@ -45,10 +56,37 @@ class ScriptedController {
         Responses.send(response, Envelope.json(201, "{\"ok\":true}"));
     }
 
+    @PostMapping("/run/*")
+    void run(HttpServletRequest request, HttpServletResponse response) throws IOException {
+        byte[] body = request.getInputStream().readAllBytes();
+        boolean isDone;
+        try {
+            Result result = client.run(job(request, body), execution -> work(request, body, execution));
+            isDone = result.status() == Result.Status.EXECUTED || result.status() == Result.Status.REPLAYED;
+        } catch (RuntimeException e) {
+            isDone = false;
+        }
+        sendDone(response, isDone);
+    }
+
+    @PostMapping("/consume/*")
+    void consume(HttpServletRequest request, HttpServletResponse response) throws IOException {
+        var isDead = new AtomicBoolean();
+        var consumer = new BatchConsumer<byte[]>(
+                client,
+                body -> job(request, body),
+                (body, execution) -> work(request, body, execution),
+                (body, error) -> isDead.set(true));
+        int done = consumer.consume(List.of(request.getInputStream().readAllBytes()))
+                .done();
+        sendDone(response, done == 1 && !isDead.get());
+    }
+
     @RequestMapping("/**")
     void scripted(HttpServletRequest request, HttpServletResponse response) throws IOException {
         Execution execution = Execution.current().orElse(null);
-        Json script = Json.parse(callDriver("/effect", Json.write(report(request, execution))));
+        byte[] body = request.getInputStream().readAllBytes();
+        Json script = Json.parse(callDriver("/effect", Json.write(report(request, body, execution))));
         Json checkpoint = script.get("checkpoint");
         if (!checkpoint.isNull()) {
             execution.checkpoint(new Checkpoint(
@@ -74,14 +112,39 @@ class ScriptedController {
         failIf(script.get("break"));
     }
 
-    private static Map<String, Object> report(HttpServletRequest request, Execution execution) throws IOException {
+    private Reservation job(HttpServletRequest request, byte[] body) {
+        return Reservation.of(request.getHeader("idempotency-key"), Fingerprint.of(body))
+                .withTenant(mounts.tenant(request))
+                .withEndpoint("POST " + request.getRequestURI());
+    }
+
+    private Envelope work(HttpServletRequest request, byte[] body, Execution execution) throws IOException {
+        Json script = Json.parse(callDriver("/effect", Json.write(report(request, body, execution))));
+        execution.setDisposition(script.get("fate").orNull(fate -> fate.constant(Disposition.class)));
+        if ("own".equals(script.get("not_now").value())) {
+            releaseAndThrow(execution);
+        } else if ("inner".equals(script.get("not_now").value())) {
+            client.run(job(request, body).withKey(execution.key() + "-inner"), ScriptedController::releaseAndThrow);
+        }
+        failIf(script.get("throw"));
+        return Envelope.of(204);
+    }
+
+    private static Envelope releaseAndThrow(Execution execution) {
+        execution.setDisposition(Disposition.RELEASED);
+        throw new IllegalStateException("the script does nothing now");
+    }
+
+    private static void sendDone(HttpServletResponse response, boolean isDone) throws IOException {
+        Responses.send(response, Envelope.json(200, "{\"done\":" + isDone + "}"));
+    }
+
+    private static Map<String, Object> report(HttpServletRequest request, byte[] body, Execution execution) {
         String query = request.getQueryString();
         var report = Json.object("pid", ProcessHandle.current().pid(), "method", request.getMethod());
         report.put("case", request.getHeader("conformance-case"));
         report.put("target", request.getRequestURI() + (query == null ? "" : "?" + query));
-        report.put(
-                "body_sha256",
-                Bytes.hex(Bytes.sha256().digest(request.getInputStream().readAllBytes())));
+        report.put("body_sha256", Bytes.hex(Bytes.sha256().digest(body)));
         report.put("execution", execution == null ? null : describe(execution));
         return report;
     }

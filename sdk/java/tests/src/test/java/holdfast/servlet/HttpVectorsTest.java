@@ -149,6 +149,45 @@ class HttpVectorsTest {
     }
 
     @Test
+    void endings() throws IOException {
+        each("endings", "statuses", v -> {
+            Rules plain = rules(v.get("rules"));
+            String webhook = text(v.get("rules"), "webhook");
+            var rules = new Rules(plain.options(), plain.contract(), webhook != null, "unverified".equals(webhook));
+            for (Ending expected : Ending.values()) {
+                for (List<Integer> range :
+                        v.get(expected.name().toLowerCase(Locale.ROOT)).list(ends -> ends.list(Json::integer))) {
+                    assertThat(IntStream.rangeClosed(range.get(0), range.get(1)))
+                            .allMatch(status -> rules.ending(status) == expected);
+                }
+            }
+        });
+    }
+
+    @Test
+    void receivers() throws IOException {
+        each("receivers", "marks", v -> {
+            var webhook = new Webhook(
+                    v.get("sender").constant(Webhook.Sender.class),
+                    v.get("secrets").list(Json::text));
+            assertThat(ReceiverMark.of(webhook, text(v, "host"), text(v, "path"), text(v, "key"))
+                            .hex())
+                    .isEqualTo(text(v, "mark"));
+        });
+        each(
+                "receivers",
+                "comparisons",
+                v -> assertThat(new ReceiverMark(text(v, "mine")).compare(new ReceiverMark(text(v, "theirs"))))
+                        .isEqualTo(v.get("result").constant(ReceiverMark.Likeness.class)));
+        each("receivers", "keys", v -> {
+            String key = Receivers.key(
+                    text(v, "scope"), text(v, "key"), v.get("number").integer());
+            assertThat(key).isEqualTo(text(v, "scoped"));
+            assertThat(Receivers.ownerKey(key)).isEqualTo(text(v, "owner"));
+        });
+    }
+
+    @Test
     void problems() throws IOException {
         each("problems", "cases", v -> {
             if (!v.get("gateway_only").bool()) {

@@ -1,0 +1,129 @@
+package holdfast.servlet;
+
+import holdfast.Envelope;
+import holdfast.Keys;
+import holdfast.Outcome;
+import holdfast.Reservation;
+import holdfast.StoreException;
+import holdfast.internal.Deadline;
+import holdfast.internal.Grant;
+import holdfast.internal.Store;
+import holdfast.internal.Tasks;
+import java.lang.System.Logger.Level;
+import java.time.Duration;
+
+/**
+ * Finds the key of one receiver of a signed event. Receivers with the same endpoint name take numbered keys in the
+ * order of their arrival. An owner record, whose fingerprint is a {@link ReceiverMark}, says whose each key is.
+ */
+record Receivers(IdempotencyFilter.Shared shared, Rules rules, ReceiverMark mark, String product) {
+    private static final int MAX_RECEIVERS = 8;
+    private static final String OWNER_ENDPOINT = "(webhook receivers)";
+
+    /** The reservation of this receiver, and its outcome. */
+    record Own(Reservation reservation, Store.Reserved reserved) {}
+
+    static String key(String scope, String event, int number) {
+        return Keys.scoped(number == 1 ? scope : "#" + number + " " + scope, event);
+    }
+
+    static String ownerKey(String key) {
+        return Keys.child(key, "holdfast receiver");
+    }
+
+    /** Only the first call throws {@link StoreException}. After it the event is known, and must not fail open. */
+    Own reserve(Reservation first, String scope, String event) throws Refusal {
+        Store.Reserved ofFirst = send(first.withWaitFor(Duration.ZERO));
+        try {
+            for (int number = 1; number <= MAX_RECEIVERS; number++) {
+                Reservation candidate = first.withKey(key(scope, event, number));
+                Store.Reserved reserved = number == 1 ? ofFirst : send(candidate.withWaitFor(Duration.ZERO));
+                boolean isOwn = keepIfOwn(candidate, reserved);
+                if (isOwn
+                        && reserved.outcome() instanceof Outcome.InProgress
+                        && !candidate.waitFor().isZero()) {
+                    reserved = send(candidate);
+                    isOwn = keepIfOwn(candidate, reserved);
+                }
+                if (isOwn) {
+                    return new Own(candidate, reserved);
+                }
+            }
+        } catch (StoreException e) {
+            Tasks.LOG.log(Level.WARNING, "the receiver of an event was not determined: {0}", e.getMessage());
+            throw Refusal.of(e);
+        }
+        throw Refusal.of(new Outcome.Mismatch());
+    }
+
+    /** Returns whether the key is this receiver's. Otherwise, and after an error, a grant is released. */
+    private boolean keepIfOwn(Reservation candidate, Store.Reserved reserved) {
+        Grant grant = reserved.grant();
+        if (grant == null) {
+            Outcome outcome = reserved.outcome();
+            boolean isUsed = outcome instanceof Outcome.Replay
+                    || outcome instanceof Outcome.InProgress
+                    || outcome instanceof Outcome.Unknown;
+            return !isUsed || matchesOwner(candidate);
+        }
+        boolean isOwn = false;
+        try {
+            // An earlier attempt that may have run without an owner record could be that of any receiver.
+            boolean isUnused = grant.facts().attempt() == 1 || !grant.facts().isPossibleDuplicate();
+            isOwn = (isUnused && becomeOwner(candidate)) || matchesOwner(candidate);
+        } catch (StoreException e) {
+            isOwn = rules.failsOpen() && Refusal.of(e).problem == Problem.STORE_UNAVAILABLE;
+            if (!isOwn) {
+                throw e;
+            }
+        } finally {
+            if (!isOwn) {
+                grant.release(Deadline.in(rules.options().recordLimit));
+            }
+        }
+        return isOwn;
+    }
+
+    /** Returns false if there is an owner record that has to be compared. */
+    private boolean becomeOwner(Reservation candidate) {
+        Store.Reserved owner = send(Reservation.of(ownerKey(candidate.key()), mark.fingerprint())
+                .withTenant(candidate.tenant())
+                .withEndpoint(OWNER_ENDPOINT)
+                .withRetention(candidate.retention()));
+        if (owner.grant() != null) {
+            owner.grant().complete(Envelope.of(204), Deadline.in(rules.options().recordLimit));
+            return true;
+        }
+        Outcome outcome = owner.outcome();
+        if (outcome instanceof Outcome.Replay) {
+            return true;
+        }
+        if (outcome instanceof Outcome.Mismatch
+                || outcome instanceof Outcome.InProgress
+                || outcome instanceof Outcome.Unknown) {
+            return false;
+        }
+        throw new StoreException(
+                Refusal.of(outcome).problem.code, "the owner record was not granted", true, Duration.ZERO);
+    }
+
+    /** A key without an owner record is one of version 0.3, which all receivers share. */
+    private boolean matchesOwner(Reservation candidate) {
+        ReceiverMark.Likeness likeness = shared.store()
+                .lookup(
+                        candidate.tenant(),
+                        ownerKey(candidate.key()),
+                        null,
+                        record -> new ReceiverMark(record.get("fingerprint").text()))
+                .map(mark::compare)
+                .orElse(ReceiverMark.Likeness.SAME);
+        if (likeness == ReceiverMark.Likeness.ASSUMED) {
+            shared.checks().reportAssumedReceiver(candidate.endpoint());
+        }
+        return likeness != ReceiverMark.Likeness.OTHER;
+    }
+
+    private Store.Reserved send(Reservation reservation) {
+        return shared.store().reserve(reservation, product, null);
+    }
+}

@@ -1,0 +1,103 @@
+package holdfast.servlet;
+
+import holdfast.Header;
+import holdfast.StoreException;
+import holdfast.internal.Caller;
+import holdfast.internal.Deadline;
+import holdfast.internal.Json;
+import holdfast.internal.RecentMap;
+import holdfast.internal.Tasks;
+import holdfast.internal.Warnings;
+import jakarta.servlet.http.HttpServletRequest;
+import java.lang.System.Logger.Level;
+import java.time.Duration;
+import java.util.List;
+import java.util.Objects;
+import java.util.concurrent.atomic.AtomicBoolean;
+import java.util.regex.Pattern;
+
+/** Logs what a request shows of a filter that protects less than its application expects. */
+final class SetupChecks {
+    private static final Pattern CREDENTIAL_HEADER = Pattern.compile(
+            "authorization|cookie|.*(api|access|auth|secret|subscription|merchant|client)[-_]?(key|token|secret)|(x-)?token");
+    private static final int MAX_ENDPOINTS = 1024;
+    /** Policies change while a service runs. */
+    private static final Duration POLICY_CHECK_PERIOD = Duration.ofMinutes(1);
+
+    private final Caller caller;
+    private final RecentMap<List<String>, Deadline> nextPolicyCheck = new RecentMap<>(MAX_ENDPOINTS);
+    private final AtomicBoolean isCheckingPolicy = new AtomicBoolean();
+    private final AtomicBoolean hasReportedCredentials = new AtomicBoolean();
+    private final AtomicBoolean hasReportedReceiver = new AtomicBoolean();
+
+    SetupChecks(Caller caller) {
+        this.caller = caller;
+    }
+
+    /** For a request that has a key, no principal, and neither a scope nor a tenant of its own. */
+    void checkAnonymous(Head head, String endpoint, Contract contract) {
+        if (hasReportedCredentials.get()) {
+            return;
+        }
+        List<String> compared = Objects.requireNonNullElse(contract.fingerprintHeaders(), List.of());
+        for (Header header : head.headers()) {
+            if (CREDENTIAL_HEADER.matcher(header.name()).matches()
+                    && !compared.contains(header.name())
+                    && !hasReportedCredentials.getAndSet(true)) {
+                Tasks.LOG.log(
+                        Level.WARNING,
+                        "requests have credentials, but their keys have no scope: a caller who sends "
+                                + "another's key and request gets that response; set scope: endpoint=" + endpoint
+                                + " header=" + header.name());
+            }
+        }
+    }
+
+    void reportAssumedReceiver(String endpoint) {
+        if (!hasReportedReceiver.getAndSet(true)) {
+            Tasks.LOG.log(
+                    Level.WARNING,
+                    "an event came again with another address or other secrets, and counts as a duplicate: "
+                            + "if these are two receivers, give each its own endpoint name: endpoint=" + endpoint);
+        }
+    }
+
+    /** Looks in the background for a policy that names an endpoint without the context path. */
+    void checkContextPath(HttpServletRequest request, String tenant, String endpoint) {
+        String prefix = request.getMethod() + " " + request.getContextPath();
+        if (request.getContextPath().isEmpty() || !endpoint.startsWith(prefix + "/")) {
+            return;
+        }
+        List<String> id = List.of(tenant, endpoint);
+        if (nextPolicyCheck.getOrCreate(id, Deadline::now).hasPassed() && isCheckingPolicy.compareAndSet(false, true)) {
+            nextPolicyCheck.put(id, Deadline.in(POLICY_CHECK_PERIOD));
+            String withinContext = request.getMethod() + " " + endpoint.substring(prefix.length());
+            caller.tasks().run(() -> comparePolicies(tenant, endpoint, withinContext));
+        }
+    }
+
+    private void comparePolicies(String tenant, String endpoint, String withinContext) {
+        try {
+            String meant = policy(tenant, withinContext);
+            if (meant == null) {
+                return;
+            }
+            String ofAnyPath = policy(tenant, endpoint.split(" ")[0] + " /(any)");
+            if (!meant.equals(ofAnyPath) && Objects.equals(policy(tenant, endpoint), ofAnyPath)) {
+                Warnings.warn("a policy does not apply, because the name of an endpoint includes the context path: "
+                        + "add it to the policy's endpoints: policy=" + meant);
+            }
+        } catch (StoreException e) {
+            Tasks.LOG.log(Level.DEBUG, "the policy of an endpoint was not checked", e);
+        } finally {
+            isCheckingPolicy.set(false);
+        }
+    }
+
+    /** Returns null if no policy names the endpoint. */
+    private String policy(String tenant, String endpoint) {
+        return caller.call(
+                Contracts.query(tenant, endpoint),
+                answer -> answer.json().get("policy").orNull(Json::text));
+    }
+}
