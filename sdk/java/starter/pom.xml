@@ -15,9 +15,15 @@
       <artifactId>holdfast-client</artifactId>
       <version>${project.version}</version>
     </dependency>
+    <!-- Spring Boot 3 and 4 both have it, so the application's version selects Jackson 2 or 3. -->
     <dependency>
       <groupId>org.springframework.boot</groupId>
-      <artifactId>spring-boot-starter-jackson</artifactId>
+      <artifactId>spring-boot-starter-json</artifactId>
+    </dependency>
+    <dependency>
+      <groupId>com.fasterxml.jackson.core</groupId>
+      <artifactId>jackson-databind</artifactId>
+      <optional>true</optional>
     </dependency>
     <dependency>
       <groupId>org.springframework</groupId>

@@ -21,8 +21,7 @@ final class CallableBinding implements WebMvcConfigurer, CallableProcessingInter
 
     @Override
     public <T> void preProcess(NativeWebRequest request, Callable<T> task) {
-        IdempotencyFilter.execution(request.getNativeRequest(ServletRequest.class))
-                .ifPresent(execution -> binding.set(execution.bind()));
+        binding.set(IdempotencyFilter.bind(request.getNativeRequest(ServletRequest.class)));
     }
 
     @Override

@@ -1,14 +1,17 @@
 package holdfast.spring;
 
 import holdfast.HoldfastClient;
+import holdfast.internal.Tasks;
 import holdfast.servlet.IdempotencyFilter;
 import io.micrometer.core.instrument.MeterRegistry;
+import java.lang.System.Logger.Level;
 import java.nio.file.Path;
 import java.util.EnumSet;
 import java.util.concurrent.atomic.AtomicReference;
 import java.util.function.Supplier;
 import javax.net.ssl.SSLContext;
 import org.springframework.aop.config.AopConfigUtils;
+import org.springframework.beans.factory.BeanFactory;
 import org.springframework.beans.factory.ObjectProvider;
 import org.springframework.beans.factory.config.BeanDefinition;
 import org.springframework.beans.factory.support.BeanDefinitionRegistry;
@@ -24,13 +27,16 @@ import org.springframework.context.annotation.Bean;
 import org.springframework.context.annotation.Configuration;
 import org.springframework.context.annotation.Import;
 import org.springframework.context.annotation.ImportBeanDefinitionRegistrar;
+import org.springframework.context.annotation.Lazy;
 import org.springframework.context.annotation.Role;
 import org.springframework.core.Ordered;
 import org.springframework.core.annotation.Order;
+import org.springframework.core.env.Environment;
 import org.springframework.core.type.AnnotationMetadata;
+import org.springframework.kafka.event.KafkaEvent;
 import org.springframework.util.Assert;
+import org.springframework.web.servlet.HandlerExceptionResolver;
 import org.springframework.web.servlet.config.annotation.WebMvcConfigurer;
-import tools.jackson.databind.json.JsonMapper;
 
 /** The client, {@link Idempotent}, metrics and the filter. Without nodes the start fails: nothing runs unprotected. */
 @AutoConfiguration
@@ -67,9 +73,18 @@ public final class HoldfastAutoConfiguration {
 
     @Bean
     @Role(BeanDefinition.ROLE_INFRASTRUCTURE)
-    static IdempotentAdvisor holdfastIdempotentAdvisor(
-            ObjectProvider<HoldfastClient> client, ObjectProvider<JsonMapper> mapper) {
-        return new IdempotentAdvisor(client, mapper);
+    static IdempotentAdvisor holdfastIdempotentAdvisor(BeanFactory beans) {
+        return new IdempotentAdvisor(beans);
+    }
+
+    @Bean
+    static AdviceOrder holdfastAdviceOrder() {
+        return new AdviceOrder();
+    }
+
+    @Bean
+    static ExecutorBinding holdfastExecutors() {
+        return new ExecutorBinding();
     }
 
     @Bean
@@ -132,6 +147,38 @@ public final class HoldfastAutoConfiguration {
         @Bean
         WebMvcConfigurer holdfastCallables() {
             return new CallableBinding();
+        }
+
+        @Bean
+        @ConditionalOnWebApplication(type = ConditionalOnWebApplication.Type.SERVLET)
+        HandlerExceptionResolver holdfastMismatches() {
+            return new MismatchResolver();
+        }
+    }
+
+    /** An application that has not requested the filter may use only methods and listeners, and so still starts. */
+    @Configuration(proxyBeanMethods = false)
+    @Lazy(false)
+    @ConditionalOnWebApplication(type = ConditionalOnWebApplication.Type.REACTIVE)
+    @ConditionalOnBooleanProperty(name = "holdfast.filter.enabled", matchIfMissing = true)
+    static class WebFlux {
+        private static final String UNPROTECTED =
+                "the filter cannot protect the requests of WebFlux: put `holdfast gateway` "
+                        + "in front of the service, and set holdfast.filter.enabled=false";
+
+        WebFlux(Environment environment) {
+            Assert.state(!environment.containsProperty("holdfast.filter.enabled"), UNPROTECTED);
+            Tasks.LOG.log(Level.ERROR, UNPROTECTED);
+        }
+    }
+
+    @Configuration(proxyBeanMethods = false)
+    @ConditionalOnClass(KafkaEvent.class)
+    static class Kafka {
+        @Bean
+        @Lazy(false)
+        ListenerContainers holdfastListenerContainers() {
+            return new ListenerContainers();
         }
     }
 }

@@ -7,6 +7,7 @@ import holdfast.Keys;
 import holdfast.RetryPolicy;
 import holdfast.internal.RecentMap;
 import holdfast.internal.RetryBudget;
+import holdfast.internal.ThreadContext;
 import java.io.IOException;
 import java.io.InterruptedIOException;
 import java.net.ConnectException;
@@ -15,6 +16,7 @@ import java.net.http.HttpConnectTimeoutException;
 import java.time.Duration;
 import java.util.Map;
 import java.util.Objects;
+import java.util.Optional;
 import java.util.Set;
 import java.util.UUID;
 import org.springframework.http.HttpHeaders;
@@ -28,7 +30,8 @@ import org.springframework.http.client.ClientHttpResponse;
  * Gives each POST and PATCH of a {@code RestClient} a key, and sends it again within a retry budget. Use it only for
  * services that honour keys.
  *
- * <p>Within an {@link Execution} the key is a child key, the same in every attempt. Elsewhere it is random.
+ * <p>Within an {@link Execution} the key is a child key, the same in every attempt. So is that of a call with a
+ * {@link #STEP} in a task that the execution has passed to one of Spring's executors. Elsewhere it is random.
  */
 public final class IdempotencyKeyInterceptor implements ClientHttpRequestInterceptor {
     /**
@@ -61,7 +64,7 @@ public final class IdempotencyKeyInterceptor implements ClientHttpRequestInterce
         String origin = request.getURI().getScheme() + "://"
                 + request.getURI().getRawAuthority().replaceFirst(".*@", "");
         addHeaders(request, origin);
-        if (!request.getHeaders().containsHeader(KEY)) {
+        if (request.getHeaders().getFirst(KEY) == null) {
             return next.execute(request, body);
         }
         RetryBudget budget = budgets.getOrCreate(origin, () -> new RetryBudget(retry));
@@ -107,11 +110,16 @@ public final class IdempotencyKeyInterceptor implements ClientHttpRequestInterce
                 .getOrDefault(
                         STEP,
                         request.getMethod() + " " + origin + request.getURI().getRawPath());
-        Map<String, String> headers = Execution.current()
-                .map(execution -> execution.headers(step.toString()))
+        // Tasks that call one URL in parallel would share the default step, and all but one would be replayed.
+        Optional<Execution> parent =
+                request.getAttributes().containsKey(STEP) ? ThreadContext.ownOrSubmitter() : Execution.current();
+        if (parent.isEmpty() && needsKey && request.getHeaders().getFirst(KEY) == null) {
+            ThreadContext.warnIfLost("an outgoing call gets a random key");
+        }
+        Map<String, String> headers = parent.map(execution -> execution.headers(step.toString()))
                 .orElseGet(() -> Map.of(KEY, Keys.toHeader(UUID.randomUUID().toString())));
         headers.forEach((name, value) -> {
-            if ((needsKey || !name.equals(KEY)) && !request.getHeaders().containsHeader(name)) {
+            if ((needsKey || !name.equals(KEY)) && request.getHeaders().getFirst(name) == null) {
                 request.getHeaders().set(name, value);
             }
         });
@@ -122,9 +130,9 @@ public final class IdempotencyKeyInterceptor implements ClientHttpRequestInterce
         String advice = headers.getFirst("stripe-should-retry");
         // A stored response is the same for every retry.
         boolean isStored = "executed".equals(headers.getFirst("idempotency-status"))
-                || headers.containsHeader("idempotent-replayed");
+                || headers.getFirst("idempotent-replayed") != null;
         boolean isTemporary = RETRIED_STATUSES.contains(status)
-                || ((status == 409 || status == 423) && headers.containsHeader(HttpHeaders.RETRY_AFTER));
+                || ((status == 409 || status == 423) && headers.getFirst(HttpHeaders.RETRY_AFTER) != null);
         if (status < 400 || !(advice == null ? isTemporary && !isStored : advice.equalsIgnoreCase("true"))) {
             return null;
         }

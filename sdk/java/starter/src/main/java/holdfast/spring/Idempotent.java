@@ -9,9 +9,10 @@ import java.lang.annotation.Target;
 /**
  * Executes a method of a bean once for each key. Later calls get its result, which is stored as JSON.
  *
- * <p>The advice runs outside {@code @Transactional}, so a result is stored only after its commit. A call from inside a
- * transaction is refused. As with all Spring advice, a call from the same bean is not protected. A call throws what
- * {@link holdfast.HoldfastClient#run} throws.
+ * <p>The advice runs inside the retries and fallbacks of Spring and Resilience4j, and outside {@code @Transactional},
+ * so a result is stored only after its commit. A call that would join its caller's transaction is refused, except in a
+ * listener that runs after a commit. As with all Spring advice, a call from the same bean is not protected. A call
+ * throws what {@link holdfast.HoldfastClient#run} throws.
  */
 @Documented
 @Retention(RetentionPolicy.RUNTIME)
@@ -35,6 +36,9 @@ public @interface Idempotent {
     /** How long the lease is renewed. */
     long workLimitMillis() default 300_000;
 
-    /** Exceptions which mean that nothing was executed. After any other, the next call is flagged or held. */
+    /**
+     * Exceptions which mean that nothing was executed. After any other, and after one that has released the key of an
+     * inner call, the next call is flagged or held.
+     */
     Class<? extends Throwable>[] releaseFor() default {};
 }

@@ -1,46 +1,46 @@
 package holdfast.spring;
 
-import holdfast.HoldfastClient;
-import java.lang.reflect.Method;
 import java.util.Map;
 import java.util.concurrent.ConcurrentHashMap;
-import java.util.function.Supplier;
 import org.aopalliance.intercept.MethodInterceptor;
 import org.springframework.aop.Pointcut;
 import org.springframework.aop.PointcutAdvisor;
+import org.springframework.aop.ProxyMethodInvocation;
 import org.springframework.aop.support.AopUtils;
 import org.springframework.aop.support.annotation.AnnotationMatchingPointcut;
-import org.springframework.beans.factory.ObjectProvider;
+import org.springframework.beans.factory.BeanFactory;
 import org.springframework.core.MethodClassKey;
 import org.springframework.core.Ordered;
-import org.springframework.util.function.SingletonSupplier;
-import tools.jackson.databind.json.JsonMapper;
 
-/** Applies {@link Idempotent}: inside method security, outside transactions. */
+/**
+ * Applies {@link Idempotent}: inside method security, outside transactions. {@link AdviceOrder} moves it inside
+ * retries.
+ */
 final class IdempotentAdvisor implements PointcutAdvisor, Ordered {
-    private final Supplier<HoldfastClient> client;
-    private final Supplier<JsonMapper> mapper;
-    private final Map<MethodClassKey, IdempotentMethod> methods = new ConcurrentHashMap<>();
+    static final Pointcut POINTCUT = new AnnotationMatchingPointcut(null, Idempotent.class, true);
 
-    IdempotentAdvisor(ObjectProvider<HoldfastClient> client, ObjectProvider<JsonMapper> mapper) {
-        // An advisor is created before other beans may be.
-        this.client = SingletonSupplier.of(() -> client.getObject());
-        this.mapper = SingletonSupplier.of(() -> mapper.getIfUnique(JsonMapper::shared));
+    private final BeanFactory beans;
+    private final Map<MethodClassKey, MethodJob> jobs = new ConcurrentHashMap<>();
+
+    IdempotentAdvisor(BeanFactory beans) {
+        this.beans = beans;
     }
 
     @Override
     public Pointcut getPointcut() {
-        return new AnnotationMatchingPointcut(null, Idempotent.class, true);
+        return POINTCUT;
     }
 
     @Override
     public MethodInterceptor getAdvice() {
         return invocation -> {
             Class<?> type = AopUtils.getTargetClass(invocation.getThis());
-            Method method = invocation.getMethod();
-            return methods.computeIfAbsent(
-                            new MethodClassKey(method, type), absent -> new IdempotentMethod(method, type))
-                    .invoke(invocation, client.get(), mapper.get());
+            var id = new MethodClassKey(invocation.getMethod(), type);
+            // An advisor is created before other beans may be, and their creation may call a protected method.
+            if (!jobs.containsKey(id)) {
+                jobs.putIfAbsent(id, new MethodJob(new IdempotentMethod(invocation.getMethod(), type), beans));
+            }
+            return jobs.get(id).invoke((ProxyMethodInvocation) invocation);
         };
     }
 

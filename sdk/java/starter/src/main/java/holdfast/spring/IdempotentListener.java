@@ -3,12 +3,18 @@ package holdfast.spring;
 import holdfast.BatchConsumer;
 import holdfast.HoldfastClient;
 import holdfast.Reservation;
+import holdfast.internal.Tasks;
+import holdfast.internal.Warnings;
+import java.time.Duration;
 import java.util.List;
 import java.util.function.BiConsumer;
 import java.util.function.Function;
 import org.apache.kafka.clients.consumer.ConsumerRecord;
+import org.apache.kafka.common.TopicPartition;
 import org.springframework.kafka.listener.BatchAcknowledgingMessageListener;
+import org.springframework.kafka.listener.MessageListenerContainer;
 import org.springframework.kafka.support.Acknowledgment;
+import org.springframework.kafka.support.KafkaUtils;
 import org.springframework.transaction.support.TransactionSynchronizationManager;
 
 /**
@@ -17,6 +23,7 @@ import org.springframework.transaction.support.TransactionSynchronizationManager
  */
 public final class IdempotentListener<K, V> implements BatchAcknowledgingMessageListener<K, V> {
     private final BatchConsumer<ConsumerRecord<K, V>> consumer;
+    private final Tasks tasks;
 
     /** Takes the arguments of {@link BatchConsumer}. */
     public IdempotentListener(
@@ -25,6 +32,18 @@ public final class IdempotentListener<K, V> implements BatchAcknowledgingMessage
             BatchConsumer.Handler<ConsumerRecord<K, V>> handler,
             BiConsumer<ConsumerRecord<K, V>, Exception> deadLetter) {
         consumer = new BatchConsumer<>(client, identify, handler, deadLetter);
+        tasks = client.store().caller().tasks();
+    }
+
+    /** With a limit for the failures of one record, as in {@link BatchConsumer}. */
+    public IdempotentListener(
+            HoldfastClient client,
+            Function<ConsumerRecord<K, V>, Reservation> identify,
+            BatchConsumer.Handler<ConsumerRecord<K, V>> handler,
+            BiConsumer<ConsumerRecord<K, V>, Exception> deadLetter,
+            int maxFailures) {
+        consumer = new BatchConsumer<>(client, identify, handler, deadLetter, maxFailures);
+        tasks = client.store().caller().tasks();
     }
 
     /** Pass the records of the poll unfiltered: an index of this list tells the container what to commit. */
@@ -35,11 +54,30 @@ public final class IdempotentListener<K, V> implements BatchAcknowledgingMessage
             throw new AssertionError(
                     "an IdempotentListener needs a container with the ack mode MANUAL and no transactions");
         }
-        BatchConsumer.Progress progress = consumer.consume(records);
+        BatchConsumer.Progress progress = consumer.consume(records, KafkaUtils.getConsumerGroupId());
         if (progress.done() == records.size()) {
             acknowledgment.acknowledge();
         } else {
-            acknowledgment.nack(progress.done(), progress.pause());
+            // The container reads all records from this index again. A pause of its own would stop all partitions.
+            boolean isPaused = pausePartition(records.get(progress.done()), progress.pause());
+            acknowledgment.nack(progress.done(), isPaused ? Duration.ZERO : progress.pause());
         }
+    }
+
+    private boolean pausePartition(ConsumerRecord<K, V> waiting, Duration pause) {
+        var partition = new TopicPartition(waiting.topic(), waiting.partition());
+        MessageListenerContainer container =
+                ListenerContainers.current(partition).orElse(null);
+        if (container == null) {
+            Warnings.warn("one record pauses all partitions of its consumer, because the container publishes no "
+                    + "events: make it a bean, or use @KafkaListener");
+            return false;
+        }
+        // A pause that the application has requested is the application's to end.
+        if (!container.isPartitionPauseRequested(partition)) {
+            container.pausePartition(partition);
+            tasks.later(pause, () -> container.resumePartition(partition));
+        }
+        return true;
     }
 }

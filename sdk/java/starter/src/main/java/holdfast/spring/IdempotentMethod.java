@@ -1,29 +1,20 @@
 package holdfast.spring;
 
-import holdfast.Disposition;
-import holdfast.Envelope;
 import holdfast.Execution;
-import holdfast.Fingerprint;
-import holdfast.HoldfastClient;
 import holdfast.Keys;
-import holdfast.Reservation;
-import holdfast.Result;
-import holdfast.internal.Envelopes;
-import holdfast.internal.Tasks;
+import holdfast.internal.Warnings;
+import java.lang.reflect.AnnotatedElement;
 import java.lang.reflect.Method;
 import java.lang.reflect.Modifier;
-import java.lang.reflect.ParameterizedType;
 import java.lang.reflect.Type;
-import java.time.Duration;
 import java.util.Arrays;
 import java.util.List;
 import java.util.concurrent.Callable;
 import java.util.concurrent.CompletionStage;
 import java.util.concurrent.Flow;
 import java.util.concurrent.Future;
-import java.util.concurrent.atomic.AtomicReference;
 import java.util.stream.BaseStream;
-import org.aopalliance.intercept.MethodInvocation;
+import java.util.stream.Stream;
 import org.springframework.aop.support.AopUtils;
 import org.springframework.context.expression.MethodBasedEvaluationContext;
 import org.springframework.core.DefaultParameterNameDiscoverer;
@@ -35,13 +26,9 @@ import org.springframework.core.annotation.AnnotatedElementUtils;
 import org.springframework.core.annotation.MergedAnnotations;
 import org.springframework.expression.Expression;
 import org.springframework.expression.spel.standard.SpelExpressionParser;
-import org.springframework.transaction.support.TransactionSynchronizationManager;
 import org.springframework.util.ClassUtils;
-import tools.jackson.databind.json.JsonMapper;
 
-/**
- * A call of an {@link Idempotent} method as a job: key and fingerprint from its arguments, its result as a response.
- */
+/** The checked declaration of an {@link Idempotent} method, and the key and payload of its calls. */
 final class IdempotentMethod {
     private static final SpelExpressionParser PARSER = new SpelExpressionParser();
     private static final ParameterNameDiscoverer NAMES = new DefaultParameterNameDiscoverer();
@@ -54,6 +41,7 @@ final class IdempotentMethod {
     private final List<Expression> key;
     private final Expression payload;
     private final Expression scope;
+    private final boolean isRetried;
 
     IdempotentMethod(Method declared, Class<?> type) {
         method = AopUtils.getMostSpecificMethod(declared, type);
@@ -62,6 +50,10 @@ final class IdempotentMethod {
         key = Arrays.stream(options.key()).map(PARSER::parseExpression).toList();
         payload = options.payload().isEmpty() ? null : PARSER.parseExpression(options.payload());
         scope = options.scope().isEmpty() ? null : PARSER.parseExpression(options.scope());
+        isRetried = Stream.<AnnotatedElement>of(method, type)
+                .flatMap(element ->
+                        MergedAnnotations.from(element, MergedAnnotations.SearchStrategy.TYPE_HIERARCHY).stream())
+                .anyMatch(each -> each.getType().getSimpleName().matches("Retry|Retryable"));
         Class<?> result = method.getReturnType();
         refuseIf(options.name().isEmpty() || key.isEmpty(), "has no name or no key");
         refuseIf(
@@ -81,66 +73,45 @@ final class IdempotentMethod {
                 "is a Kafka listener, whose error handler commits a record in progress: use IdempotentListener");
     }
 
-    Object invoke(MethodInvocation invocation, HoldfastClient client, JsonMapper mapper) throws Throwable {
-        refuseIf(
-                TransactionSynchronizationManager.isActualTransactionActive(),
-                "is called in a transaction, which could roll back after the result is stored: call it outside");
-        var returned = new AtomicReference<>();
-        Result result = client.run(reservation(invocation.getArguments(), mapper), execution -> {
-            returned.set(proceed(invocation, execution));
-            return envelope(returned.get(), mapper);
-        });
-        if (result.status() != Result.Status.REPLAYED) {
-            return returned.get();
-        }
-        byte[] body = result.envelope().body();
-        // An operator may have resolved the key without a body.
-        return body.length == 0 || resultType == void.class
-                ? null
-                : mapper.readValue(body, mapper.constructType(resultType));
+    Idempotent options() {
+        return options;
     }
 
-    private Object proceed(MethodInvocation invocation, Execution execution) throws Throwable {
-        try {
-            return invocation.proceed();
-        } catch (Throwable e) {
-            if (execution.disposition().isEmpty()
-                    && Arrays.stream(options.releaseFor()).anyMatch(type -> type.isInstance(e))) {
-                execution.setDisposition(Disposition.RELEASED);
-            }
-            throw e;
-        }
+    /** Whether it has the annotation for retries of Spring, Spring Retry or Resilience4j. */
+    boolean isRetried() {
+        return isRetried;
     }
 
-    private Envelope envelope(Object result, JsonMapper mapper) {
-        try {
-            // The declared type keeps the type ids of the items of a collection.
-            var writer = resultType instanceof ParameterizedType
-                    ? mapper.writerFor(mapper.constructType(resultType))
-                    : mapper.writer();
-            return Envelope.json(200, writer.writeValueAsString(result));
-        } catch (RuntimeException e) {
-            // The method was executed, so its key is completed in any case.
-            Tasks.LOG.log(System.Logger.Level.ERROR, "a result is not stored, because it cannot be written as JSON", e);
-            return Envelopes.statusOnly(200, Envelopes.STREAMING, null);
-        }
+    Type resultType() {
+        return resultType;
     }
 
-    private Reservation reservation(Object[] arguments, JsonMapper mapper) {
+    String key(Object[] arguments) {
         var context = new MethodBasedEvaluationContext(null, method, arguments, NAMES);
         String own = Keys.of(
                 options.name(), key.stream().map(part -> part.getValue(context)).toArray());
-        Object compared = payload == null ? arguments : payload.getValue(context);
-        refuseIf(compared == null, "has the payload null, which would make all calls equal: check the expression");
-        return Reservation.of(
-                        scope == null ? own : Keys.scoped(scope.getValue(context, String.class), own),
-                        Fingerprint.ofJson(mapper.writeValueAsString(compared)))
-                .withEndpoint(options.name())
-                .withWaitFor(Duration.ofMillis(options.waitMillis()))
-                .withWorkLimit(Duration.ofMillis(options.workLimitMillis()));
+        return scope == null ? own : Keys.scoped(scope.getValue(context, String.class), own);
     }
 
-    private void refuseIf(boolean condition, String problem) {
+    Object payload(Object[] arguments) {
+        Object compared = payload == null
+                ? arguments
+                : payload.getValue(new MethodBasedEvaluationContext(null, method, arguments, NAMES));
+        refuseIf(compared == null, "has the payload null, which would make all calls equal: check the expression");
+        return compared;
+    }
+
+    /** An exception releases one key: that of the innermost job. */
+    boolean statesNoEffect(Throwable error, Execution execution) {
+        return Arrays.stream(options.releaseFor()).anyMatch(type -> type.isInstance(error))
+                && !execution.state().isSpent(error);
+    }
+
+    void warn(String problem) {
+        Warnings.warn("@Idempotent " + ClassUtils.getQualifiedMethodName(method) + " " + problem);
+    }
+
+    void refuseIf(boolean condition, String problem) {
         if (condition) {
             throw new IllegalStateException("@Idempotent " + ClassUtils.getQualifiedMethodName(method) + " " + problem);
         }

@@ -6,7 +6,7 @@ import java.sql.Connection;
 import java.sql.SQLException;
 import javax.sql.DataSource;
 import org.springframework.jdbc.datasource.DataSourceUtils;
-import org.springframework.transaction.support.TransactionSynchronizationManager;
+import org.springframework.transaction.TransactionDefinition;
 import org.springframework.transaction.support.TransactionTemplate;
 import org.springframework.util.Assert;
 
@@ -23,11 +23,9 @@ public final class SpringTransactions implements Transactions {
 
     @Override
     public <T> T run(Transactions.Work<T> work) throws SQLException {
-        Assert.state(
-                !TransactionSynchronizationManager.isActualTransactionActive(),
-                "a receipt commits its own transaction: call transact outside @Transactional");
+        TransactionTemplate own = ownTransaction();
         try {
-            return template.execute(status -> {
+            return own.execute(status -> {
                 Connection connection = DataSourceUtils.getConnection(source);
                 try {
                     Assert.state(!connection.getAutoCommit(), "the transaction manager is not that of the data source");
@@ -47,5 +45,19 @@ public final class SpringTransactions implements Transactions {
             }
             throw e;
         }
+    }
+
+    private TransactionTemplate ownTransaction() {
+        CallerTransaction caller = CallerTransaction.find();
+        if (caller == CallerTransaction.NONE
+                || template.getPropagationBehavior() == TransactionDefinition.PROPAGATION_REQUIRES_NEW) {
+            return template;
+        }
+        Assert.state(
+                caller == CallerTransaction.FINISHED,
+                "a receipt commits its own transaction: call transact outside @Transactional");
+        var own = new TransactionTemplate(template.getTransactionManager(), template);
+        own.setPropagationBehavior(TransactionDefinition.PROPAGATION_REQUIRES_NEW);
+        return own;
     }
 }

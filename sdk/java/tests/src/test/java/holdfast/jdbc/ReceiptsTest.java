@@ -11,11 +11,14 @@ import holdfast.Envelope;
 import holdfast.Execution;
 import holdfast.Fingerprint;
 import holdfast.HoldfastClient;
+import holdfast.KeyRecord;
 import holdfast.Reservation;
 import holdfast.Result;
 import holdfast.internal.Grant;
+import holdfast.internal.Logged;
 import holdfast.junit.DevStore;
 import holdfast.junit.HoldfastExtension;
+import holdfast.spring.HoldfastAutoConfiguration;
 import holdfast.spring.SpringTransactions;
 import holdfast.support.Jobs;
 import holdfast.support.Postgres;
@@ -35,8 +38,16 @@ import org.junit.jupiter.api.AfterAll;
 import org.junit.jupiter.api.AfterEach;
 import org.junit.jupiter.api.BeforeAll;
 import org.junit.jupiter.api.Test;
+import org.junit.jupiter.api.extension.RegisterExtension;
 import org.junit.jupiter.api.io.TempDir;
+import org.junit.jupiter.params.ParameterizedTest;
+import org.junit.jupiter.params.provider.CsvSource;
+import org.postgresql.PGConnection;
+import org.springframework.boot.WebApplicationType;
+import org.springframework.boot.builder.SpringApplicationBuilder;
+import org.springframework.jdbc.datasource.SingleConnectionDataSource;
 import org.springframework.jdbc.support.JdbcTransactionManager;
+import org.springframework.scheduling.concurrent.ThreadPoolTaskExecutor;
 import org.springframework.transaction.support.TransactionTemplate;
 
 class ReceiptsTest {
@@ -44,6 +55,9 @@ class ReceiptsTest {
     private static DevStore holding;
     private static Transactions transactions;
     private static Receipts receipts;
+
+    @RegisterExtension
+    final Logged logged = new Logged();
 
     private final HoldfastClient client = HoldfastClient.builder(holding.address())
             .tenant("t" + UUID.randomUUID())
@@ -175,6 +189,90 @@ class ReceiptsTest {
                 assertThat(e).hasMessageContaining("unknown format");
             }
         });
+    }
+
+    @ParameterizedTest
+    @CsvSource({"BEGIN, false", "BEGIN, true", "ROLLBACK, false", "ROLLBACK, true"})
+    void workThatCommitsByItselfHoldsItsKey(String first, boolean fails) throws Exception {
+        Execution attempt = Jobs.begin(client, job);
+        assertThatThrownBy(() -> receipts.transact(attempt, connection -> {
+                    connection.createStatement().execute(first);
+                    insert(connection);
+                    connection.createStatement().execute("COMMIT");
+                    if (fails) {
+                        attempt.setDisposition(Disposition.RELEASED);
+                        throw new SQLException("of the work");
+                    }
+                    return PAID;
+                }))
+                .hasMessageContaining("ended its transaction");
+        assertThat(attempt.disposition()).contains(Disposition.LAPSES);
+        assertThatThrownBy(() -> order(attempt)).hasMessageContaining("ended its transaction");
+        Jobs.expire(client, attempt);
+        assertThat(worker.recover()).containsValue(ReceiptWorker.Recovery.FAILED);
+        assertThat(Jobs.state(client, job.key())).isEqualTo(KeyRecord.State.OUTCOME_UNKNOWN);
+        assertThat(postgres.orders(job.key())).isOne();
+    }
+
+    @Test
+    void aLibraryCannotCommitTheConnectionOfTheWork() throws Exception {
+        client.run(job, execution -> {
+            assertThatThrownBy(() -> receipts.transact(execution, connection -> {
+                        insert(connection);
+                        var library = new TransactionTemplate(
+                                new JdbcTransactionManager(new SingleConnectionDataSource(connection, true)));
+                        return library.execute(status -> PAID);
+                    }))
+                    .hasStackTraceContaining("must not commit");
+            return order(execution);
+        });
+        assertThat(postgres.orders(job.key())).isOne();
+    }
+
+    @Test
+    void whatFollowsARollbackIsCommittedWithTheReceipt() throws Exception {
+        client.run(job, execution -> {
+            receipts.transact(execution, connection -> {
+                assertThat(connection).isInstanceOf(PGConnection.class);
+                insert(connection);
+                connection.rollback();
+                return insert(connection);
+            });
+            return order(execution);
+        });
+        assertThat(postgres.orders(job.key())).isOne();
+        assertThat(logged.text()).isEmpty();
+    }
+
+    @Test
+    void workOnAnotherConnectionIsLogged() throws Exception {
+        client.run(
+                job,
+                execution -> receipts.transact(execution, connection -> {
+                    postgres.jdbc().update("INSERT INTO orders (item) VALUES (?)", job.key());
+                    return PAID;
+                }));
+        assertThat(logged.text()).contains("has not used its connection");
+    }
+
+    @Test
+    void theFirstTaskOfAnExecutorWritesTheReceiptAndNoOtherIsSkipped() throws Exception {
+        try (var context = new SpringApplicationBuilder(ThreadPoolTaskExecutor.class, HoldfastAutoConfiguration.class)
+                .web(WebApplicationType.NONE)
+                .run("--holdfast.nodes=" + holding.address())) {
+            var executor = context.getBean(ThreadPoolTaskExecutor.class);
+            Execution crashed = Jobs.begin(client, job);
+            try (var binding = crashed.bind()) {
+                executor.submit(() -> order(Execution.current().orElse(null))).get();
+                assertThat(logged.text()).isEmpty();
+                executor.submit(() -> order(Execution.current().orElse(null))).get();
+            }
+            Jobs.expire(client, crashed);
+            assertThat(worker.recover()).containsValue(ReceiptWorker.Recovery.COMPLETED);
+            assertThat(postgres.orders(job.key())).isEqualTo(2);
+            assertThat(logged.text()).contains("transact writes no receipt");
+            assertThatThrownBy(() -> order(crashed)).hasMessageContaining("a key has one transaction");
+        }
     }
 
     private Envelope order(Execution execution) throws SQLException {

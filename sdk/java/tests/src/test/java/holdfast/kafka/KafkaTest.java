@@ -3,10 +3,14 @@ package holdfast.kafka;
 import static holdfast.support.Waiting.eventually;
 import static org.assertj.core.api.Assertions.assertThat;
 
+import holdfast.Disposition;
 import holdfast.Execution;
 import holdfast.HoldfastClient;
 import holdfast.internal.Json;
+import holdfast.internal.Logged;
 import holdfast.junit.HoldfastExtension;
+import holdfast.spring.HoldfastAutoConfiguration;
+import holdfast.spring.IdempotentListener;
 import holdfast.support.Jobs;
 import holdfast.support.Program;
 import holdfast.support.Seeded;
@@ -19,6 +23,7 @@ import java.util.Comparator;
 import java.util.List;
 import java.util.Map;
 import java.util.Random;
+import java.util.concurrent.CopyOnWriteArrayList;
 import java.util.concurrent.Future;
 import java.util.concurrent.TimeUnit;
 import java.util.stream.Collectors;
@@ -27,6 +32,7 @@ import org.apache.kafka.clients.admin.NewTopic;
 import org.apache.kafka.clients.consumer.OffsetAndMetadata;
 import org.apache.kafka.clients.producer.KafkaProducer;
 import org.apache.kafka.clients.producer.ProducerRecord;
+import org.apache.kafka.common.serialization.StringDeserializer;
 import org.apache.kafka.common.serialization.StringSerializer;
 import org.junit.jupiter.api.AfterAll;
 import org.junit.jupiter.api.AfterEach;
@@ -35,7 +41,16 @@ import org.junit.jupiter.api.BeforeEach;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.Timeout;
 import org.junit.jupiter.api.extension.ExtendWith;
+import org.junit.jupiter.api.extension.RegisterExtension;
 import org.junit.jupiter.api.io.TempDir;
+import org.springframework.context.ConfigurableApplicationContext;
+import org.springframework.context.annotation.AnnotationConfigApplicationContext;
+import org.springframework.kafka.core.DefaultKafkaConsumerFactory;
+import org.springframework.kafka.event.ConsumerPartitionPausedEvent;
+import org.springframework.kafka.event.ConsumerPausedEvent;
+import org.springframework.kafka.listener.ConcurrentMessageListenerContainer;
+import org.springframework.kafka.listener.ContainerProperties;
+import org.springframework.kafka.listener.MessageListenerContainer;
 
 /** Two consumers are killed, paused and replaced while they work. Every tenth payment is produced twice. */
 @ExtendWith(HoldfastExtension.class)
@@ -45,6 +60,9 @@ class KafkaTest {
     private static final int PAYMENTS_PER_ROUND = 400;
     private static final List<String> SIGNALS = List.of("KILL", "STOP", "KILL", "TERM", "KILL");
     private static Broker broker;
+
+    @RegisterExtension
+    final Logged logged = new Logged();
 
     private final Random random = new Random(Seeded.SEED);
     private final List<Program> consumers = new ArrayList<>();
@@ -111,6 +129,74 @@ class KafkaTest {
     void plantedBugsAreFound() throws Exception {
         run(1, true);
         assertThat(violations()).contains("0 is lost").anyMatch(each -> each.endsWith("ran twice without a flag"));
+    }
+
+    @Test
+    void aRecordThatWaitsOrFailsStopsOnlyItsPartition() throws Exception {
+        Execution other = Jobs.begin(client, Jobs.job("poison"));
+        List<String> events = new CopyOnWriteArrayList<>();
+        var listener = new IdempotentListener<String, String>(
+                client,
+                record -> Jobs.job(record.value()),
+                (record, execution) -> {
+                    events.add(record.value());
+                    if (record.value().equals("poison")) {
+                        execution.setDisposition(Disposition.RELEASED);
+                        throw new IOException("refused");
+                    }
+                },
+                (record, error) -> events.add("dead: " + error.getMessage()),
+                2);
+        List<Class<?>> pauses = new CopyOnWriteArrayList<>();
+        try (var context = listen(listener, client.tenant())) {
+            context.addApplicationListener(event -> pauses.add(event.getClass()));
+            send(0, "poison");
+            send(0, "behind");
+            eventually(
+                    "the record waits",
+                    () -> pauses.contains(ConsumerPartitionPausedEvent.class)
+                            || pauses.contains(ConsumerPausedEvent.class));
+            send(1, "beside");
+            eventually("the other partition is committed", () -> committed() == 1);
+            other.grant().release(null);
+            eventually("all records are committed", () -> committed() == 3);
+        }
+        assertThat(pauses).doesNotContain(ConsumerPausedEvent.class);
+        assertThat(events).containsExactly("beside", "poison", "poison", "dead: refused", "behind");
+    }
+
+    @Test
+    void aRecordThatAnotherGroupHasExecutedIsLogged() throws Exception {
+        var listener = new IdempotentListener<String, String>(
+                client, record -> Jobs.job(record.value()), (record, execution) -> {}, (record, error) -> {});
+        send(0, "order");
+        try (var billing = listen(listener, "billing");
+                var mail = listen(listener, "mail")) {
+            eventually("a group is told", () -> logged.text().contains("another consumer group"));
+        }
+        assertThat(logged.text()).contains("=billing", "=mail");
+    }
+
+    private ConfigurableApplicationContext listen(IdempotentListener<String, String> listener, String group) {
+        var properties = new ContainerProperties(client.tenant());
+        properties.setGroupId(group);
+        properties.setAckMode(ContainerProperties.AckMode.MANUAL);
+        properties.setMessageListener(listener);
+        var factory = new DefaultKafkaConsumerFactory<>(
+                Map.of("bootstrap.servers", broker.address(), "auto.offset.reset", "earliest"),
+                new StringDeserializer(),
+                new StringDeserializer());
+        var context = new AnnotationConfigApplicationContext();
+        context.register(HoldfastAutoConfiguration.class);
+        context.registerBean(
+                MessageListenerContainer.class, () -> new ConcurrentMessageListenerContainer<>(factory, properties));
+        context.refresh();
+        return context;
+    }
+
+    private void send(int partition, String value) throws Exception {
+        producer.send(new ProducerRecord<>(client.tenant(), partition, value, value))
+                .get();
     }
 
     private void run(int rounds, boolean hasBugs) throws Exception {

@@ -15,15 +15,15 @@ import java.io.UncheckedIOException;
 import java.time.Duration;
 import java.util.List;
 import org.apache.kafka.clients.consumer.ConsumerRecord;
+import org.springframework.boot.SpringBootVersion;
 import org.springframework.boot.WebApplicationType;
 import org.springframework.boot.autoconfigure.ImportAutoConfiguration;
 import org.springframework.boot.builder.SpringApplicationBuilder;
-import org.springframework.boot.kafka.autoconfigure.KafkaAutoConfiguration;
 import org.springframework.kafka.annotation.KafkaListener;
 import org.springframework.kafka.support.Acknowledgment;
 
 /** The consumer that is killed. Its effect is a line in the file {@code effects}. */
-@ImportAutoConfiguration({KafkaAutoConfiguration.class, HoldfastAutoConfiguration.class})
+@ImportAutoConfiguration(HoldfastAutoConfiguration.class)
 final class PaymentService {
     /** Plants two bugs: a record in progress is committed, and a key depends on the delivery. */
     private static final boolean HAS_BUGS = Boolean.getBoolean("bugs");
@@ -38,8 +38,10 @@ final class PaymentService {
                 (record, error) -> append("dead", record.value()));
     }
 
-    public static void main(String[] args) {
-        new SpringApplicationBuilder(PaymentService.class)
+    public static void main(String[] args) throws ClassNotFoundException {
+        String module = SpringBootVersion.getVersion().startsWith("3.") ? "autoconfigure.kafka" : "kafka.autoconfigure";
+        Class<?> kafka = Class.forName("org.springframework.boot." + module + ".KafkaAutoConfiguration");
+        new SpringApplicationBuilder(PaymentService.class, kafka)
                 .web(WebApplicationType.NONE)
                 .properties(
                         "spring.kafka.listener.ack-mode=manual",

@@ -1,24 +1,35 @@
 package holdfast.spring;
 
+import static holdfast.support.Waiting.eventually;
 import static org.assertj.core.api.Assertions.assertThat;
 import static org.assertj.core.api.Assertions.assertThatThrownBy;
 
+import holdfast.Execution;
 import holdfast.HoldfastClient;
 import holdfast.InvalidKeyException;
 import holdfast.KeyRecord;
 import holdfast.NotExecutedException;
+import holdfast.internal.Logged;
+import holdfast.jdbc.Receipts;
 import holdfast.junit.HoldfastExtension;
 import holdfast.support.Jobs;
 import holdfast.support.Postgres;
+import java.io.IOException;
 import java.math.BigDecimal;
 import java.nio.file.Path;
+import java.util.ArrayList;
 import java.util.List;
+import java.util.concurrent.Callable;
 import java.util.concurrent.CompletableFuture;
+import java.util.function.Consumer;
+import java.util.function.Function;
+import java.util.stream.Stream;
 import org.junit.jupiter.api.AfterAll;
 import org.junit.jupiter.api.Assertions;
 import org.junit.jupiter.api.BeforeAll;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.extension.ExtendWith;
+import org.junit.jupiter.api.extension.RegisterExtension;
 import org.junit.jupiter.api.io.TempDir;
 import org.springframework.boot.WebApplicationType;
 import org.springframework.boot.builder.SpringApplicationBuilder;
@@ -26,8 +37,18 @@ import org.springframework.context.ConfigurableApplicationContext;
 import org.springframework.context.annotation.Bean;
 import org.springframework.jdbc.support.JdbcTransactionManager;
 import org.springframework.kafka.annotation.KafkaListener;
+import org.springframework.retry.annotation.Backoff;
+import org.springframework.retry.annotation.EnableRetry;
+import org.springframework.retry.annotation.Retryable;
+import org.springframework.transaction.TransactionDefinition;
+import org.springframework.transaction.TransactionStatus;
 import org.springframework.transaction.annotation.EnableTransactionManagement;
+import org.springframework.transaction.annotation.Propagation;
 import org.springframework.transaction.annotation.Transactional;
+import org.springframework.transaction.event.TransactionalEventListener;
+import org.springframework.transaction.support.TransactionSynchronization;
+import org.springframework.transaction.support.TransactionSynchronizationManager;
+import org.springframework.transaction.support.TransactionTemplate;
 
 @ExtendWith(HoldfastExtension.class)
 class IdempotentTest {
@@ -35,8 +56,12 @@ class IdempotentTest {
     private static ConfigurableApplicationContext context;
     private static Orders orders;
 
+    @RegisterExtension
+    final Logged logged = new Logged();
+
     record Item(String name, BigDecimal price) {}
 
+    @EnableRetry
     @EnableTransactionManagement
     static class Database {
         @Bean
@@ -54,9 +79,40 @@ class IdempotentTest {
             return List.of(item);
         }
 
+        @Retryable(backoff = @Backoff(1), maxAttempts = 2)
+        @Transactional(propagation = Propagation.REQUIRES_NEW)
+        @Idempotent(name = "apart", key = "#name", releaseFor = IOException.class)
+        void placeApart(String name, Callable<?> more) throws Exception {
+            postgres.jdbc().update("INSERT INTO orders (item) VALUES (?)", name);
+            more.call();
+        }
+
+        @TransactionalEventListener
+        void afterCommit(Runnable event) {
+            event.run();
+        }
+
         @Idempotent(name = "gift", key = "#number", scope = "#user")
         void give(String user, int number) {
             postgres.jdbc().update("INSERT INTO orders (item) VALUES ('gift')");
+        }
+    }
+
+    static class Careless {
+        private Careless self;
+
+        @Idempotent(name = "paid", key = "1")
+        void bill() {}
+
+        @Idempotent(name = "paid", key = "1")
+        void mail() {}
+
+        void direct() {
+            bill();
+        }
+
+        void throughProxy() {
+            self.bill();
         }
     }
 
@@ -135,6 +191,96 @@ class IdempotentTest {
         assertThatThrownBy(() -> run(Listening.class)).hasMessageContaining("use IdempotentListener");
     }
 
+    @Test
+    void callsPastTheProxyAndSharedNamesAreLoggedAtTheStart() {
+        run(Careless.class).close();
+        assertThat(logged.text())
+                .contains("bill is not protected when [direct]", "has the same name")
+                .hasLineCount(2);
+    }
+
+    @Test
+    void aNewTransactionOutlastsThatOfItsCaller() throws Exception {
+        inNewTransaction(status -> {
+            Assertions.assertDoesNotThrow(() -> orders.placeApart("desk", () -> null));
+            status.setRollbackOnly();
+        });
+        orders.placeApart("desk", Assertions::fail);
+        assertThat(postgres.orders("desk")).isOne();
+    }
+
+    @Test
+    void eachRetryHasItsOwnTransactionAndAttempt() throws Exception {
+        orders.placeApart("sofa", () -> 1 / (Execution.current().orElseThrow().attempt() - 1));
+        assertThat(postgres.orders("sofa")).isOne();
+    }
+
+    @Test
+    void listenersRunAndCommitAfterACommit() {
+        List<Integer> committed = new ArrayList<>();
+        Function<String, Runnable> listener = name -> () -> {
+            place(name, () -> {});
+            committed.add(
+                    CompletableFuture.supplyAsync(() -> postgres.orders(name)).join());
+        };
+        inNewTransaction(status -> Stream.of("cup", "mug", "cup").map(listener).forEach(context::publishEvent));
+        assertThat(committed).containsExactly(1, 1, 1);
+        assertThat(state("mug")).isEqualTo(KeyRecord.State.COMPLETED);
+    }
+
+    @Test
+    void inTheTransactionOfAListenerAResultWaitsForTheCommit() throws Exception {
+        Runnable commits = () -> inNewTransaction(status -> place("fork", () -> {}));
+        Runnable rollsBack = () -> inNewTransaction(status -> {
+            place("knife", () -> {});
+            status.setRollbackOnly();
+        });
+        inNewTransaction(status -> List.of(commits, rollsBack).forEach(context::publishEvent));
+        assertThat(List.of(postgres.orders("fork"), postgres.orders("knife"))).containsExactly(1, 0);
+        assertThat(state("fork")).isEqualTo(KeyRecord.State.COMPLETED);
+        eventually("the key lapses", () -> state("knife") == KeyRecord.State.LAPSED);
+    }
+
+    @Test
+    void aListenerWritesAReceipt(HoldfastClient client) {
+        var receipts = new Receipts(new SpringTransactions(
+                new TransactionTemplate(context.getBean(JdbcTransactionManager.class)), postgres.source()));
+        Runnable listener = () -> Assertions.assertDoesNotThrow(() ->
+                client.run(Jobs.job("a"), execution -> receipts.transact(execution, connection -> Jobs.PAID)));
+        inNewTransaction(status -> context.publishEvent(listener));
+        assertThat(postgres.jdbc().queryForList("SELECT status FROM holdfast_receipts", Integer.class))
+                .containsExactly(201);
+    }
+
+    @Test
+    void aListedExceptionAfterTheCommitReleasesNothing() {
+        var failing = new TransactionSynchronization() {
+            @Override
+            public void afterCommit() {
+                throw new IllegalArgumentException("no address");
+            }
+        };
+        assertThatThrownBy(() -> place("ink", () -> TransactionSynchronizationManager.registerSynchronization(failing)))
+                .hasMessage("no address");
+        assertThat(postgres.orders("ink")).isOne();
+        assertThat(state("ink")).isIn(KeyRecord.State.HELD, KeyRecord.State.LAPSED);
+    }
+
+    @Test
+    void aListedExceptionThatCommitsIsLogged() {
+        assertThatThrownBy(() -> orders.placeApart("bed", () -> {
+                    throw new IOException();
+                }))
+                .isInstanceOf(IOException.class);
+        assertThat(logged.text()).contains("name it in rollbackFor");
+    }
+
+    private static void inNewTransaction(Consumer<TransactionStatus> work) {
+        var template = new TransactionTemplate(context.getBean(JdbcTransactionManager.class));
+        template.setPropagationBehavior(TransactionDefinition.PROPAGATION_REQUIRES_NEW);
+        template.executeWithoutResult(work);
+    }
+
     private static List<Item> place(String name, Runnable more) {
         return orders.place(new Item(name, new BigDecimal("1.50")), more);
     }
@@ -143,7 +289,7 @@ class IdempotentTest {
         return Jobs.state(context.getBean(HoldfastClient.class), "order:" + name);
     }
 
-    private static ConfigurableApplicationContext run(Class<?>... beans) {
+    static ConfigurableApplicationContext run(Class<?>... beans) {
         return new SpringApplicationBuilder(beans)
                 .sources(HoldfastAutoConfiguration.class)
                 .web(WebApplicationType.NONE)

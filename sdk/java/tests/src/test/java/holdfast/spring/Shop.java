@@ -74,7 +74,7 @@ class Shop implements WebMvcConfigurer {
     }
 
     @Bean
-    SecurityFilterChain security(HttpSecurity http) {
+    SecurityFilterChain security(HttpSecurity http) throws Exception {
         // On one route a parameter is read early, as the CSRF check does.
         return http.csrf(csrf -> csrf.requireCsrfProtectionMatcher(
                         request -> request.getRequestURI().equals("/checked") && request.getParameter("a") == null))
