@@ -37,11 +37,24 @@ public final class HoldfastExtension implements BeforeAllCallback, ParameterReso
 
     @Override
     public Object resolveParameter(ParameterContext parameter, ExtensionContext context) {
-        return context.getStore(ExtensionContext.Namespace.create(HoldfastExtension.class))
-                .computeIfAbsent(
-                        context.getUniqueId(),
-                        id -> HoldfastClient.builder(store().address())
-                                .tenant("test-" + UUID.randomUUID())
-                                .build());
+        ExtensionContext.Store values = context.getStore(ExtensionContext.Namespace.create(HoldfastExtension.class));
+        TestClient own = values.get(context.getUniqueId(), TestClient.class);
+        if (own == null) {
+            own = new TestClient(HoldfastClient.builder(store().address())
+                    .tenant("test-" + UUID.randomUUID())
+                    .build());
+            values.put(context.getUniqueId(), own);
+        }
+        return own.client();
+    }
+
+    /** The JUnit 5 of Spring Boot 3 closes only the older of these interfaces. */
+    @SuppressWarnings("deprecation")
+    private record TestClient(HoldfastClient client)
+            implements AutoCloseable, ExtensionContext.Store.CloseableResource {
+        @Override
+        public void close() {
+            client.close();
+        }
     }
 }
