@@ -18,8 +18,8 @@ import java.util.regex.Pattern;
 
 /** Logs what a request shows of a filter that protects less than its application expects. */
 final class SetupChecks {
-    private static final Pattern CREDENTIAL_HEADER = Pattern.compile(
-            "authorization|cookie|.*(api|access|auth|secret|subscription|merchant|client)[-_]?(key|token|secret)|(x-)?token");
+    private static final Pattern CREDENTIAL_HEADER = Pattern.compile("authorization|cookie|"
+            + ".*(api|access|auth|secret|subscription|merchant|client)[-_]?(key|token|secret)|(x-)?token");
     private static final int MAX_ENDPOINTS = 1024;
     /** Policies change while a service runs. */
     private static final Duration POLICY_CHECK_PERIOD = Duration.ofMinutes(1);

@@ -75,8 +75,8 @@ final class MethodJob {
                     ? CallerTransaction.proceedOutside(managers.iterator(), invocation)
                     : invocation.proceed();
             if (runs.hasThrown()) {
-                method.warn(
-                        "has thrown, and the fallback of advice inside its protection is stored: give that advice @Order(0)");
+                method.warn("has thrown, and the fallback of advice inside its protection is stored: "
+                        + "give that advice @Order(0)");
             }
             return result;
         } catch (Throwable e) {

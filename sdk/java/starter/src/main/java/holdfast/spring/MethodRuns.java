@@ -66,8 +66,8 @@ final class MethodRuns implements TransactionSynchronization {
     private Object run(MethodInvocation invocation) throws Throwable {
         if (state != State.NOTHING_EXECUTED) {
             execution.state().markRepeated();
-            method.warn(
-                    "is run again by advice inside its protection, which no policy can hold: give that advice @Order(0)");
+            method.warn("is run again by advice inside its protection, which no policy can hold: "
+                    + "give that advice @Order(0)");
         }
         Object result;
         try {

@@ -172,7 +172,7 @@ class KafkaTest {
         send(0, "order");
         try (var billing = listen(listener, "billing");
                 var mail = listen(listener, "mail")) {
-            eventually("a group is told", () -> logged.text().contains("another consumer group"));
+            eventually("a group logs the skip", () -> logged.text().contains("another consumer group"));
         }
         assertThat(logged.text()).contains("=billing", "=mail");
     }
