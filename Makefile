@@ -113,8 +113,9 @@ soak-deploy: ## Tests the chart in a real control plane (needs micromamba), the 
 	$(CARGO) build --release --locked --bin holdfast
 	HOLDFAST_SOAK_OUT='$(SOAK_OUT)' $(call programs,release) tests/deploy/check soak $(ARGS)
 
-test-frameworks: programs ## Tests the TypeScript middleware in NestJS, Next.js and on function platforms, receipts with Prisma, and checks the Rust client for macOS and Windows.
+test-frameworks: programs ## Tests the TypeScript middleware in NestJS, Next.js and on function platforms, receipts with Prisma, Java on Spring Boot 3, and checks the Rust client for macOS and Windows.
 	$(call programs,debug) sdk/typescript/check frameworks
+	$(call programs,debug) sdk/java/check frameworks
 	rustup target add $(CLIENT_TARGETS)
 	$(CARGO) clippy --locked --package holdfast-client --features saga,tower $(CLIENT_TARGETS:%=--target %) -- -D warnings
 
