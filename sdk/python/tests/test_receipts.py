@@ -286,6 +286,17 @@ def test_no_work_runs_in_an_open_transaction_or_after_the_lease(shop: Shop) -> N
         transact(shop.db, execution, pytest.fail)
 
 
+def test_work_in_a_pipeline_is_not_taken_for_ended(shop: Shop) -> None:
+    def work() -> Envelope:
+        shop.db.cursor().executemany("SELECT %s", [[1], [2]])
+        [(status,)] = shop.db.execute("SELECT 201")
+        return Envelope(status)
+
+    for mode in (contextlib.nullcontext, shop.db.pipeline):
+        with mode():
+            assert transact(shop.db, attempt(new_name(), "1.1"), work).status == 201
+
+
 def receipts_of(shop: Shop, key: str) -> list[int]:
     return [status for (status,) in shop.db.execute("SELECT status FROM holdfast_receipts WHERE key = %s", [key])]
 
