@@ -118,7 +118,7 @@ mod tests {
 
     /// The defaults of a severity, with the time that a route's upstream may continue after the gateway has stopped.
     fn defaults(severity: sdk::Severity) -> Rules {
-        Rules::of(severity).with_work_after_stop(Duration::from_secs(120))
+        Rules::of(severity).with_work_after_stop(Duration::from_secs(120)).with_fingerprint_headers(["content-type"])
     }
 
     fn stored(rules: &Rules, status: u16) -> bool {
