@@ -17,7 +17,7 @@ use crate::peer_proto::v1::{Facts, HelloReply, Node};
 use crate::peers::{self, Peers};
 use crate::raft::{Address, NodeId};
 use crate::router::cluster::Cluster;
-use crate::router::quorum_rules::lost_data_directory;
+use crate::router::quorum_rules::{lost_data_directory, lost_data_directory_in};
 use crate::telemetry::LogThrottle;
 
 /// How often the other nodes are queried.
@@ -143,10 +143,10 @@ pub(super) async fn check_all_regions(peers: &Peers, founders: &[Founder]) -> Re
         }
         let known = answers.values().flat_map(|answer| &answer.global_members).find(|node| node.node_id == me.node_id);
         match known {
-            Some(known) if known.disk != me.disk => return Err(NodeError::Refused(lost_data_directory(me.node_id))),
+            Some(known) if known.disk != me.disk => return Err(lost_disk(me, founders, &answers)),
             Some(_) => return Ok(()),
             None if answers.values().any(|answer| exists_without(me, answer)) => {
-                return Err(NodeError::Refused(lost_data_directory(me.node_id)));
+                return Err(lost_disk(me, founders, &answers));
             }
             None if answers.len().saturating_add(1) >= founders.len() => return Ok(()),
             None => {}
@@ -156,6 +156,17 @@ pub(super) async fn check_all_regions(peers: &Peers, founders: &[Founder]) -> Re
         tracing::info!(?silent, "waiting for these nodes to create the cluster");
         tokio::time::sleep(QUERY_PERIOD).await;
     }
+}
+
+/// The refusal of a founder that was a member with another data directory.
+fn lost_disk(me: &Node, founders: &[Founder], answers: &BTreeMap<NodeId, HelloReply>) -> NodeError {
+    let reported = answers.values().flat_map(|answer| &answer.global_members);
+    let mut members: Vec<_> = reported.map(|node| (node.node_id, node.region.as_str())).collect();
+    if members.is_empty() {
+        // The nodes that have replied are still starting.
+        members.extend(founders.iter().map(|founder| (founder.node_id, founder.region.as_str())));
+    }
+    NodeError::Refused(lost_data_directory_in(me.node_id, &me.region, &members))
 }
 
 /// Whether a reply that does not list this founder as a member shows that the cluster exists: it has other members, or

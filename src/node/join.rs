@@ -15,7 +15,7 @@ use crate::peer_proto::v1::{Facts, HelloReply, JoinRequest, Node};
 use crate::peers::{self, Peers};
 use crate::raft::{Address, Membership, NodeId};
 use crate::router::cluster::Cluster;
-use crate::router::quorum_rules::{lost_data_directory, node_id_in_use, node_id_was_used};
+use crate::router::quorum_rules::{lost_data_directory_in, node_id_in_use, node_id_was_used};
 use crate::telemetry::LogThrottle;
 use crate::tls::PortTls;
 
@@ -55,7 +55,14 @@ pub(super) async fn learn_settings(join: &JoinSettings, node_id: NodeId, tls: &P
                         None if was_used => Err(NodeError::Refused(node_id_was_used(node_id))),
                         None => check_settings(join, facts, address),
                         Some(other) if other.region != facts.region => Err(NodeError::Refused(node_id_in_use(other))),
-                        Some(_) => Err(NodeError::Refused(lost_data_directory(node_id))),
+                        Some(_) => {
+                            let all = reply.global_members.iter().map(|node| (node.node_id, node.region.as_str()));
+                            Err(NodeError::Refused(lost_data_directory_in(
+                                node_id,
+                                &facts.region,
+                                &Vec::from_iter(all),
+                            )))
+                        }
                     };
                 }
                 Ok(_) => log_delay(&mut notices, address, "it is not in a cluster yet"),

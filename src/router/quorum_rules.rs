@@ -91,6 +91,19 @@ pub(crate) fn lost_data_directory(node_id: u64) -> String {
     )
 }
 
+/// The same for a node of `region`, in a cluster whose global group has the `members`, each with its region. The only
+/// node of a region cannot be replaced, because no other has the region's data.
+pub(crate) fn lost_data_directory_in(node_id: u64, region: &str, members: &[(u64, &str)]) -> String {
+    let others = || members.iter().filter(|(other, _)| *other != node_id);
+    if others().next().is_none() || others().any(|(_, of)| *of == region) {
+        return lost_data_directory(node_id);
+    }
+    format!(
+        "node {node_id} lost its data directory, and was the only node of region {region}, so no node can replace it: \
+         declare the region lost and add another, as docs/operations/lost-disk.md describes"
+    )
+}
+
 /// The instructions for a new node whose number a former member has had.
 pub(crate) fn node_id_was_used(node_id: u64) -> String {
     format!("a former member has had the number {node_id}: start this node with a node_id that was never used")
