@@ -34,6 +34,26 @@ pub fn amount(number: u64, noun: &str) -> String {
     format!("{} {noun}{}", count(number), if number == 1 { "" } else { "s" })
 }
 
+/// A duration in its largest unit, rounded down.
+#[must_use]
+pub fn duration(ms: u64) -> String {
+    let units = [(86_400_000, 2, "days"), (3_600_000, 2, "h"), (60_000, 2, "min"), (1_000, 1, "s")];
+    let unit = units.into_iter().find(|(size, least, _)| ms >= size * least);
+    unit.map_or_else(|| format!("{ms} ms"), |(size, _, name)| format!("{} {name}", count(ms / size)))
+}
+
+/// A count with its noun, which gets an `s` unless the count is 1.
+#[must_use]
+pub fn counted(count: impl TryInto<u64>, noun: &str) -> String {
+    amount(count.try_into().unwrap_or(u64::MAX), noun)
+}
+
+/// Items, separated by commas.
+#[must_use]
+pub fn listed(items: impl IntoIterator<Item: ToString>) -> String {
+    items.into_iter().map(|item| item.to_string()).collect::<Vec<_>>().join(", ")
+}
+
 /// A text as one word of a shell's command, in quotes if it needs them.
 #[must_use]
 pub fn shell_word(text: &str) -> String {
@@ -56,6 +76,12 @@ pub fn first_of(names: &[String]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn durations_have_one_unit() {
+        let shown = [999, 1_000, 119_999, 120_000, 7_200_000, 400 * 86_400_000].map(duration);
+        assert_eq!(shown, ["999 ms", "1 s", "119 s", "2 min", "2 h", "400 days"]);
+    }
 
     #[test]
     fn amounts_look_as_documented() {

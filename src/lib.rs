@@ -14,6 +14,7 @@ pub mod gateway;
 pub mod global_groups;
 pub mod governance;
 pub mod hashing;
+pub mod health;
 pub mod humanize;
 pub mod ids;
 pub mod issuers;

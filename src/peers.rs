@@ -23,6 +23,7 @@ use tonic::{Request, Status};
 pub use self::runs::{RunMismatch, RunTracker};
 use crate::clock::{self, Monotonic};
 use crate::cluster_config::version::ClusterVersion;
+use crate::health::Contact;
 use crate::limits;
 use crate::peer_proto::v1::peer_client::PeerClient;
 use crate::peer_proto::v1::{Facts, Node};
@@ -343,6 +344,26 @@ impl Peers {
         if let Some(peer) = self.states.write().unwrap_or_else(PoisonError::into_inner).get_mut(&node_id) {
             peer.link.record(silent);
         }
+    }
+
+    /// Records the state of a peer that has replied to a periodic query.
+    pub fn record_state(&self, node_id: u64, contact: Contact) {
+        if let Some(peer) = self.states.write().unwrap_or_else(PoisonError::into_inner).get_mut(&node_id) {
+            peer.link.contact = contact;
+        }
+    }
+
+    /// What the last periodic query has shown of a peer.
+    #[must_use]
+    pub fn contact(&self, node_id: u64) -> Contact {
+        self.read_peer(node_id, |peer| Some(peer.link.contact.clone())).unwrap_or_default()
+    }
+
+    /// Whether any peer did not reply to the last query, or was still starting.
+    #[must_use]
+    pub fn has_absent_peer(&self) -> bool {
+        let states = self.states.read().unwrap_or_else(PoisonError::into_inner);
+        states.values().any(|peer| matches!(peer.link.contact, Contact::Silent | Contact::Starting))
     }
 
     /// Whether a peer did not reply to the last query. It may be reachable all the same, by its own calls.

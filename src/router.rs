@@ -324,7 +324,22 @@ pub async fn serve_forwarded<C: Call>(region: &Region, call: &C, until: Monotoni
 fn with_leader_hint(region: &Region, partition: PartitionId, failure: Failure, named: Option<NodeId>) -> CallError {
     let leader = named.or_else(|| region.group(partition).and_then(|group| group.leader().leader));
     let leader = leader.filter(|leader| *leader != region.node_id());
-    CallError { failure, leader: leader.map(|leader| region.leader_node(leader)) }
+    CallError {
+        failure: with_missing_majority(region, failure),
+        leader: leader.map(|leader| region.leader_node(leader)),
+    }
+}
+
+/// Names the majority that this node lacks. The step at which a call fails without one is only a symptom.
+fn with_missing_majority(region: &Region, failure: Failure) -> Failure {
+    if let Failure::Unavailable { certainty, cause } = &failure
+        && !matches!(cause, Cause::Stopped { .. })
+        && let Some(missing) = region.health().missing_majority()
+    {
+        let cause = Cause::other(format!("{missing}; {cause}"), cause.retry_after());
+        return Failure::Unavailable { certainty: *certainty, cause };
+    }
+    failure
 }
 
 /// The failure of a call that reached no node which serves the partition. Nothing was done.

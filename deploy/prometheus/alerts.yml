@@ -11,6 +11,42 @@
 groups:
   - name: holdfast
     rules:
+      - alert: HoldfastNewKeysRefused
+        expr: holdfast_findings{kind="new_keys_refused"} > 0
+        for: 30s
+        labels:
+          severity: page
+        annotations:
+          summary: "new keys are refused at {{ $labels.instance }}"
+          description: "Their requests do not run. `holdfast ctl status` at that node names the cause."
+          runbook_url: https://holdfast.example/docs/operations/health.md#new-keys-are-refused
+
+      - alert: HoldfastNoRedundancy
+        expr: >-
+          max by (cluster_id) (
+            holdfast_findings{kind="no_redundancy"} * on (job, instance) group_left (cluster_id) holdfast_node_info
+          ) > 0
+        for: 10m
+        labels:
+          severity: ticket
+        annotations:
+          summary: "one more loss would leave cluster {{ $labels.cluster_id }} without a majority"
+          description: "`holdfast ctl status` names the nodes or links that are missing. Restart nothing else until they are back."
+          runbook_url: https://holdfast.example/docs/operations/health.md#the-next-loss-would-stop-new-keys
+
+      - alert: HoldfastNotInForce
+        expr: >-
+          max by (cluster_id, kind) (
+            holdfast_findings{kind=~"severity_differs|change_pending"} * on (job, instance) group_left (cluster_id) holdfast_node_info
+          ) > 0
+        for: 15m
+        labels:
+          severity: ticket
+        annotations:
+          summary: "cluster {{ $labels.cluster_id }} does not do what is configured: {{ $labels.kind }}"
+          description: "Keys may be protected less than intended. `holdfast ctl status` names the nodes or homes."
+          runbook_url: https://holdfast.example/docs/operations/health.md#something-is-configured-but-not-in-force
+
       - alert: HoldfastNodeDown
         expr: up{job="holdfast"} == 0
         for: 1m

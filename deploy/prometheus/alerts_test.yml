@@ -388,3 +388,48 @@ tests:
               description: "A call has failed or a partition has stopped, to prevent a wrong answer. The log names the invariant."
               runbook_url: https://holdfast.example/docs/operations/stopped-partition.md#broken-invariants
       - { alertname: HoldfastInvariantBroken, eval_time: 90m, exp_alerts: [] }
+
+  - name: findings of a node fire once they have lasted
+    interval: 15s
+    input_series:
+      - series: holdfast_node_info{job="holdfast", instance="eu-1", cluster_id="pay", region="eu", node_id="1", version="1"}
+        values: 1x80
+      - series: holdfast_findings{job="holdfast", instance="eu-1", kind="new_keys_refused"}
+        values: 0 1 1 0 1x76
+      - series: holdfast_findings{job="holdfast", instance="eu-1", kind="no_redundancy"}
+        values: 0 1 1 0 1x76
+      - series: holdfast_findings{job="holdfast", instance="eu-1", kind="severity_differs"}
+        values: 0 1 1 0 1x76
+      - series: holdfast_findings{job="holdfast", instance="eu-1", kind="change_pending"}
+        values: 0 1 1 0x77
+    alert_rule_test:
+      - eval_time: 30s
+        alertname: HoldfastNewKeysRefused
+      - eval_time: 17m
+        alertname: HoldfastNewKeysRefused
+        exp_alerts:
+          - exp_labels: { severity: page, job: holdfast, instance: eu-1, kind: new_keys_refused }
+            exp_annotations:
+              summary: "new keys are refused at eu-1"
+              description: "Their requests do not run. `holdfast ctl status` at that node names the cause."
+              runbook_url: https://holdfast.example/docs/operations/health.md#new-keys-are-refused
+      - eval_time: 30s
+        alertname: HoldfastNoRedundancy
+      - eval_time: 17m
+        alertname: HoldfastNoRedundancy
+        exp_alerts:
+          - exp_labels: { severity: ticket, cluster_id: pay }
+            exp_annotations:
+              summary: "one more loss would leave cluster pay without a majority"
+              description: "`holdfast ctl status` names the nodes or links that are missing. Restart nothing else until they are back."
+              runbook_url: https://holdfast.example/docs/operations/health.md#the-next-loss-would-stop-new-keys
+      - eval_time: 30s
+        alertname: HoldfastNotInForce
+      - eval_time: 17m
+        alertname: HoldfastNotInForce
+        exp_alerts:
+          - exp_labels: { severity: ticket, cluster_id: pay, kind: severity_differs }
+            exp_annotations:
+              summary: "cluster pay does not do what is configured: severity_differs"
+              description: "Keys may be protected less than intended. `holdfast ctl status` names the nodes or homes."
+              runbook_url: https://holdfast.example/docs/operations/health.md#something-is-configured-but-not-in-force

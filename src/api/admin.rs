@@ -12,6 +12,7 @@ use super::decode;
 use super::encode;
 use super::error::{ApiError, Code};
 use super::grpc::{GrpcResult, Services};
+use super::health;
 use super::regions;
 use super::registration;
 use super::upgrade;
@@ -130,8 +131,9 @@ impl Admin for Services {
     }
 
     async fn homes(&self, _request: Request<v1::HomesRequest>) -> GrpcResult<v1::HomesResponse> {
-        let homes = self.router.region().homes().statuses().into_iter().map(encode::home).collect();
-        Ok(Response::new(v1::HomesResponse { homes, exposure: registration::exposure(self) }))
+        let homes: Vec<_> = self.router.region().homes().statuses().into_iter().map(encode::home).collect();
+        let remote_leases = health::remote_leases(self.router.region(), &homes);
+        Ok(Response::new(v1::HomesResponse { homes, exposure: registration::exposure(self), remote_leases }))
     }
 
     async fn streams(&self, _request: Request<v1::StreamsRequest>) -> GrpcResult<v1::StreamsResponse> {

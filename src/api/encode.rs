@@ -23,6 +23,7 @@ pub(super) fn status(status: Status) -> v1::StatusResponse {
         free_disk_bytes: status.free_disk_bytes,
         refusing: status.refusing.unwrap_or_default(),
         commit: telemetry::commit().to_owned(),
+        health: Some(super::health::encode(status.health)),
     }
 }
 

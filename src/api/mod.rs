@@ -23,6 +23,7 @@ pub mod error;
 mod forward;
 pub(crate) mod governance;
 pub(crate) mod grpc;
+mod health;
 pub mod health_port;
 mod http;
 mod key_reads;

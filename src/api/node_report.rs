@@ -1,6 +1,5 @@
 //! What a node reports of itself to the consoles of all nodes. The figures are those of its metrics and its status.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::api::encode;
@@ -12,9 +11,6 @@ use crate::router::cluster::Cluster;
 use crate::telemetry::metrics::{Outcome, readings};
 use crate::{clock, limits, platform};
 
-/// A leader that no majority has acknowledged for this long is cut off: the threshold of the alert.
-const CUT_OFF_AFTER: Duration = Duration::from_secs(5);
-
 /// The report of this node. `None` until its groups have started.
 pub(crate) async fn own_report(cluster: &Cluster, with_clients: bool) -> Option<NodeReport> {
     let (region, uptime) = (cluster.region()?, cluster.uptime());
@@ -25,13 +21,7 @@ pub(crate) async fn own_report(cluster: &Cluster, with_clients: bool) -> Option<
 }
 
 fn read(region: &Region, with_clients: bool) -> NodeReport {
-    let (mut behind, mut cut_off_partitions) = (BTreeMap::new(), 0);
-    for gauges in region.groups().map(crate::raft::Group::gauges) {
-        for (peer, entries) in gauges.lag {
-            behind.entry(peer).and_modify(|most: &mut u64| *most = entries.max(*most)).or_insert(entries);
-        }
-        cut_off_partitions += u32::from(gauges.quorum_ack_age.is_some_and(|age| age > CUT_OFF_AFTER));
-    }
+    let vitals = region.health().vitals();
     let homes = region.homes().statuses().into_iter().map(|status| HomeReport {
         home: status.name.to_string(),
         partition: status.partition.0.into(),
@@ -40,19 +30,18 @@ fn read(region: &Region, with_clients: bool) -> NodeReport {
         unshipped_ms: status.replication_lag.map_or(0, |(_, age)| millis(age)),
     });
     let readings::Totals { calls, duplicates_prevented, overloads, indefinite, reserve_durations } = readings::totals();
-    let (certificate_remaining_s, tls_files_invalid) = readings::tls_state();
     NodeReport {
         status: Some(encode::status(region.admin().status())),
         min_free_disk_bytes: region.disk().least_bytes(),
-        behind: behind.into_iter().collect(),
-        cut_off_partitions,
-        voters: region.groups().take(1).flat_map(|group| group.members().voters).collect(),
+        behind: vitals.behind,
+        cut_off_partitions: vitals.partitions.iter().map(|partition| u32::from(partition.cut_off)).sum(),
+        voters: vitals.voters,
         clock_unix_ms: clock::wall_unix_ms(),
         homes: homes.collect(),
         quota_shares: quota_shares(region).into_iter().collect(),
         backup_age_ms: region.backups().age_ms(),
-        certificate_remaining_s,
-        tls_files_invalid,
+        certificate_remaining_s: vitals.certificate_remaining_s,
+        tls_files_invalid: vitals.tls_files_invalid,
         totals: Some(Totals { calls, duplicates_prevented, overloads, indefinite, reserve_durations }),
         clients: if with_clients { client_counts() } else { Vec::new() },
         ..NodeReport::default()

@@ -118,7 +118,11 @@ impl v1::peer_server::Peer for PeerService {
     type ForwardStream = ReplyStream<v1::ForwardReply>;
 
     async fn hello(&self, request: Request<v1::HelloRequest>) -> Result<Response<v1::HelloReply>, Status> {
-        Ok(Response::new(self.cluster.peers().introduce(request.metadata(), self.cluster.hello())))
+        let mut reply = self.cluster.peers().introduce(request.metadata(), self.cluster.hello());
+        if reply.introduction.is_some() {
+            reply.vitals = self.cluster.region().map(|region| region.health().vitals());
+        }
+        Ok(Response::new(reply))
     }
 
     async fn report(&self, request: Request<v1::ReportRequest>) -> Result<Response<v1::NodeReport>, Status> {

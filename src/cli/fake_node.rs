@@ -414,7 +414,7 @@ impl Admin for FakeAdmin {
         let (tenants, critical_endpoints) = (vec!["acme".to_owned()], vec![refunds]);
         let exposure =
             Some(v1::Exposure { tenants_without_home: true, tenants, critical_endpoints, endpoints_unknown: false });
-        Ok(Response::new(v1::HomesResponse { homes, exposure }))
+        Ok(Response::new(v1::HomesResponse { homes, exposure, ..Default::default() }))
     }
 
     async fn streams(&self, _: Request<v1::StreamsRequest>) -> RpcResult<v1::StreamsResponse> {

@@ -12,9 +12,11 @@ use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, timeout};
 
 use super::history::{Client, History, SAMPLE_MS};
+use super::unmatched_policies::{self, UnmatchedPolicies};
 use crate::api::grpc::Services;
 use crate::api::node_report::own_report;
 use crate::api::{conflicts, encode};
+use crate::health::Judgement;
 use crate::peer_proto::v1::{Node, NodeReport, ReportRequest};
 use crate::region::Region;
 use crate::router::cluster::Cluster;
@@ -40,8 +42,10 @@ pub(super) struct Sample {
     /// Open conflicts, counted up to a limit. `None` if they cannot be read.
     pub(super) conflicts: Option<usize>,
     pub(super) oldest_conflict_endpoint: Option<String>,
-    /// The credentials that expire, each with its seconds until then.
-    pub(super) credentials_remaining_s: Vec<(String, i64)>,
+    /// This node's judgement, from just before it asked for the reports.
+    pub(super) health: Judgement,
+    /// The active policies that apply to no call of `clients`.
+    pub(super) unmatched_policies: UnmatchedPolicies,
     /// Refusals for overload, and indefinite failures, in the last minute.
     pub(super) overloads: u64,
     pub(super) indefinite: u64,
@@ -60,7 +64,7 @@ pub(super) enum Contact {
     Reported(Box<NodeReport>),
     /// It runs, but has sent no report: it is starting or slow, or its program is older than the console.
     NoReport,
-    /// Nothing is received from it.
+    /// It does not answer this node.
     Down,
 }
 
@@ -118,14 +122,6 @@ impl Sample {
     }
 }
 
-/// Whether most voters of a region run. Without any report, all of its nodes count as voters.
-pub(super) fn has_majority(nodes: &[&SampledNode]) -> bool {
-    let reported = nodes.iter().find_map(|node| node.report()).map(|report| &report.voters);
-    let is_voter = |node: &&&SampledNode| reported.is_none_or(|voters| voters.contains(&node.node.node_id));
-    let voters = || nodes.iter().filter(is_voter);
-    2 * voters().filter(|node| !node.is_down()).count() > voters().count()
-}
-
 /// Keeps the latest sample, and the history.
 #[derive(Default)]
 pub(super) struct Sampler {
@@ -154,7 +150,8 @@ impl Sampler {
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;
-            let sample = self.sample(services).await;
+            let mut sample = self.sample(services).await;
+            sample.unmatched_policies = self.unmatched_policies(services, &sample).await;
             self.latest.send_replace(Some(Arc::new(sample)));
         }
     }
@@ -171,8 +168,9 @@ impl Sampler {
             .filter(|node| node.region.is_empty())
             .for_each(|node| node.region = region.name().to_string());
         let with_clients = self.is_watched.swap(false, Ordering::Relaxed) || self.history().needs_clients();
+        let health = region.health().judgement();
         let asked = members.into_values().map(async |node| {
-            let contact = ask(cluster, node.node_id, with_clients).await;
+            let contact = ask(cluster, &health, node.node_id, with_clients).await;
             SampledNode { node, contact }
         });
         let mut nodes = join_all(asked).await;
@@ -182,11 +180,23 @@ impl Sampler {
         let (overloads, indefinite) = history.failures_of_last_minute();
         let before = self.latest.borrow().as_ref().filter(|_| !with_clients).map(|last| last.clients_at_unix_ms);
         let (clients, clients_at_unix_ms) = (history.clients(), before.unwrap_or(at_unix_ms));
-        Sample { at_unix_ms, nodes, clients, clients_at_unix_ms, overloads, indefinite, ..local }
+        Sample { at_unix_ms, nodes, clients, clients_at_unix_ms, overloads, indefinite, health, ..local }
+    }
+
+    /// Compares the policies with the calls of a sample, unless those are the ones of the sample before.
+    async fn unmatched_policies(&self, services: &Services, sample: &Sample) -> UnmatchedPolicies {
+        let before = self.latest.borrow().clone();
+        if let Some(before) = before.filter(|before| Arc::ptr_eq(&before.clients, &sample.clients)) {
+            return before.unmatched_policies.clone();
+        }
+        let region = Arc::clone(services.router.region());
+        let clients = Arc::clone(&sample.clients);
+        let find = move || Some(unmatched_policies::find(&region.config().policy_set().ok()?, &clients));
+        platform::run_blocking(find).await.ok().flatten().unwrap_or_default()
     }
 }
 
-async fn ask(cluster: &Cluster, node_id: u64, with_clients: bool) -> Contact {
+async fn ask(cluster: &Cluster, health: &Judgement, node_id: u64, with_clients: bool) -> Contact {
     let peers = cluster.peers();
     let reported = |report| Contact::Reported(Box::new(report));
     if node_id == peers.me().node_id {
@@ -195,22 +205,15 @@ async fn ask(cluster: &Cluster, node_id: u64, with_clients: bool) -> Contact {
     let Some(mut client) = peers.client(node_id) else { return Contact::NoReport };
     match timeout(PEER_TIMEOUT, client.report(ReportRequest { with_clients })).await {
         Ok(Ok(report)) => reported(report.into_inner()),
-        // The node itself has answered.
-        Ok(Err(status)) if [tonic::Code::Unimplemented, tonic::Code::Aborted].contains(&status.code()) => {
-            Contact::NoReport
-        }
-        Ok(Err(_)) | Err(_) if peers.is_reachable(node_id) => Contact::NoReport,
-        Ok(Err(_)) | Err(_) => Contact::Down,
+        Ok(Err(_)) | Err(_) if health.silent_nodes.contains(&node_id) => Contact::Down,
+        Ok(Err(_)) | Err(_) => Contact::NoReport,
     }
 }
 
 /// The part of a sample that this node has applied itself.
 fn read_local(region: &Region) -> Sample {
     let oldest = conflicts::oldest(region, "", 1).unwrap_or_default().pop();
-    let config = region.cluster_config();
-    let remaining = config.credentials.remaining_s(clock::wall_unix_ms());
     Sample {
-        credentials_remaining_s: remaining.map(|(name, seconds)| (name.to_string(), seconds)).collect(),
         oldest_conflict_endpoint: oldest.map(|conflict| conflict.endpoint).filter(|endpoint| !endpoint.is_empty()),
         homes: region.homes().statuses().into_iter().map(encode::home).collect(),
         conflicts: region.conflicts().count_open(limits::MAX_COUNTED_CONFLICTS).ok(),

@@ -6,6 +6,7 @@ use maud::{Markup, Render, html};
 
 use super::visit::link;
 use crate::humanize;
+pub(super) use crate::humanize::{counted, duration, listed};
 
 /// How much something needs an operator, worst first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -87,23 +88,6 @@ pub(super) fn time(unix_ms: u64) -> Markup {
     html! {
         time datetime=(at.format("%Y-%m-%dT%H:%M:%SZ")) { span { (at.format("%Y-%m-%d")) } " " span { (at.format("%H:%M:%S UTC")) } }
     }
-}
-
-/// A duration in its largest unit, rounded down.
-pub(super) fn duration(ms: u64) -> String {
-    let units = [(86_400_000, 2, "days"), (3_600_000, 2, "h"), (60_000, 2, "min"), (1_000, 1, "s")];
-    let unit = units.into_iter().find(|(size, least, _)| ms >= size * least);
-    unit.map_or_else(|| format!("{ms} ms"), |(size, _, name)| format!("{} {name}", humanize::count(ms / size)))
-}
-
-/// A count with its noun, which gets an `s` unless the count is 1.
-pub(super) fn counted(count: impl TryInto<u64>, noun: &str) -> String {
-    humanize::amount(count.try_into().unwrap_or(u64::MAX), noun)
-}
-
-/// Items, separated by commas.
-pub(super) fn listed(items: impl IntoIterator<Item: ToString>) -> String {
-    items.into_iter().map(|item| item.to_string()).collect::<Vec<_>>().join(", ")
 }
 
 /// A cell with plain text.
@@ -192,16 +176,5 @@ pub(super) fn facts(pairs: impl IntoIterator<Item = (&'static str, Markup)>) -> 
         dl.facts {
             @for (name, value) in pairs.into_iter().filter(|(_, value)| !value.0.is_empty()) { div { dt { (name) } dd { (value) } } }
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn durations_have_one_unit() {
-        let shown = [999, 1_000, 119_999, 120_000, 7_200_000, 400 * 86_400_000].map(duration);
-        assert_eq!(shown, ["999 ms", "1 s", "119 s", "2 min", "2 h", "400 days"]);
     }
 }

@@ -8,7 +8,7 @@
 //! | `runs` | refuses a directory that went back in time or runs twice |
 //! | `bootstrap`, `join` | creates a cluster, or joins one |
 //! | `region_bootstrap`, `expansion` | adds a region to a cluster; prepares a single-region cluster for a second one |
-//! | `leader_balancer`, `peer_monitor` | distributes Raft leaders; monitors the other members |
+//! | `leader_balancer`, `peer_monitor`, `peer_vitals` | distributes Raft leaders; monitors the other members; keeps their state |
 //! | `catch_up` | keeps a node from being ready until it has caught up |
 //! | `protection` | encrypts and erases in the background |
 //! | `hello` | asks other nodes for their identity and state |
@@ -24,6 +24,7 @@ mod identity;
 mod join;
 mod leader_balancer;
 mod peer_monitor;
+mod peer_vitals;
 mod protection;
 mod region_bootstrap;
 mod rejoin;

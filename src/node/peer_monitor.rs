@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 
 use crate::node::bootstrap::first_difference;
-use crate::node::{NodeError, hello};
+use crate::node::{NodeError, hello, peer_vitals};
 use crate::peer_proto::v1::HelloReply;
 use crate::raft::{Group, Membership, NodeId};
 use crate::router::cluster::Cluster;
@@ -42,6 +42,7 @@ pub(super) async fn monitor_members(cluster: Arc<Cluster>) -> String {
         }
         met.extend(hellos.keys());
         record_replies(&cluster, &others, &hellos);
+        peer_vitals::record(cluster.peers(), &hellos).await;
         report_other_severity(&cluster, &hellos, &mut notices);
         hellos.insert(me, cluster.hello());
         without_us = if is_removed(me, &memberships, &hellos) { without_us.saturating_add(1) } else { 0 };
@@ -64,6 +65,7 @@ pub(super) async fn monitor_other_regions(cluster: Arc<Cluster>) {
         let others: BTreeSet<NodeId> = nodes.filter(|id| cluster.peers().is_in_other_region(*id)).collect();
         let hellos = query_members(&cluster, &others).await;
         record_replies(&cluster, &others, &hellos);
+        peer_vitals::record(cluster.peers(), &hellos).await;
         report_other_severity(&cluster, &hellos, &mut notices);
     }
 }

@@ -3,6 +3,8 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use crate::health::Contact;
+
 /// The number of round trips that are kept, and how many make a measurement: the first may include a connection's setup.
 const KEPT_ROUND_TRIPS: usize = 10;
 const MIN_ROUND_TRIPS: usize = 3;
@@ -12,6 +14,8 @@ const MIN_ROUND_TRIPS: usize = 3;
 pub(super) struct Link {
     /// The peer did not reply to the last query.
     pub(super) is_silent: bool,
+    /// What the last query has shown of its state.
+    pub(super) contact: Contact,
     /// The nodes that did not reply to the peer, according to its last reply.
     reported: Vec<u64>,
     /// Those of them that the reply before named too. A single report may be about a node that has restarted since.
@@ -26,6 +30,9 @@ impl Link {
         let reported = reply.unwrap_or_default().to_vec();
         self.confirmed = reported.iter().copied().filter(|node_id| self.reported.contains(node_id)).collect();
         (self.is_silent, self.reported) = (reply.is_none(), reported);
+        if self.is_silent {
+            self.contact = Contact::Silent;
+        }
     }
 
     /// Records the duration of a query that got a reply.

@@ -132,6 +132,9 @@ pub enum Cause {
     /// This node has not yet applied what others know.
     #[error("this node does not know {0} yet: retry")]
     NotApplied(String),
+    /// This node has crashed, and has not applied its log again.
+    #[error("this node has restarted, and does not know yet which entries of its log are committed: retry")]
+    NotRecovered,
     /// The key's home has begun another epoch while the call was handled.
     #[error("the key's home has changed its epoch (open here: {}): retry", epoch_name(*.open))]
     EpochChanged {
@@ -196,7 +199,7 @@ impl Cause {
     pub const fn retry_after(&self) -> Duration {
         match self {
             Self::NotReplicated | Self::GrantNotReturned(_) => Duration::from_millis(100),
-            Self::NotApplied(_) => Duration::from_millis(200),
+            Self::NotApplied(_) | Self::NotRecovered => Duration::from_millis(200),
             Self::Starting(_)
             | Self::EpochChanged { .. }
             | Self::Unassigned(_)

@@ -253,6 +253,7 @@ impl Cluster {
             // These depend on the caller: see `Peers::introduce`.
             introduction: None,
             known_nodes: Vec::new(),
+            vitals: None,
         }
     }
 

@@ -17,7 +17,7 @@ use crate::peer_proto::v1::operate::What;
 use crate::peer_proto::v1::operated::What as Done;
 use crate::peer_proto::v1::{ControlPosition, ForwardAnswer, ForwardCall};
 use crate::region::Region;
-use crate::region::failure::{CallError, Failure, InvalidInput};
+use crate::region::failure::{CallError, Cause, Failure, InvalidInput};
 use crate::traffic::Report;
 
 /// Proposes a change of the cluster configuration.
@@ -150,6 +150,10 @@ impl Router {
     pub async fn require_tenant(&self, tenant: &TenantId, until: Monotonic) -> Result<(), CallError> {
         if self.region.config().knows_tenant(tenant) {
             return Ok(());
+        }
+        if !self.region.config().is_recovered() && self.region.health().missing_majority().is_some() {
+            // The tenant may be in the log, of which nothing is applied again until a majority is back.
+            return Err(self.call_error(PartitionId(0), Cause::NotRecovered.definite(), None));
         }
         self.catch_up_config(until).await?;
         match self.region.config().knows_tenant(tenant) {

@@ -154,7 +154,10 @@ impl Router {
         self.remote_leaders.set(region, partition, is_silent.then(|| LastContact::Silent(clock::monotonic())));
         let pause = RETRY_PAUSE.min(until.since(clock::monotonic()));
         if pause < RETRY_PAUSE {
-            let outlook = self.region.cluster_config().failover.outlook();
+            let outlook = match self.region.health().missing_majority() {
+                Some(_) => "another region can take over only with a majority",
+                None => self.region.cluster_config().failover.outlook(),
+            };
             let reason = match declined {
                 None => format!("region {region} serves the key, but none of its nodes responds: {outlook}"),
                 Some(Declined::NoLeader) => {

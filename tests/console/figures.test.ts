@@ -111,7 +111,7 @@ test("Regions equals ctl homes", async () => {
     const regions = page
       .rows("Acts for")
       .map((row) => [row.Region, row["Acts for"], row["In doubt if it were lost now"]]);
-    assert.deepEqual(sorted(regions), ["ap | ap | nothing", "eu | eu | nothing", "us | us | nothing"]);
+    assert.deepEqual(sorted(regions), ["ap | ap | 0 held keys", "eu | eu | 0 held keys", "us | us | 9 held keys"]);
   });
 });
 

@@ -126,13 +126,14 @@ async fn a_replaced_node_is_replaced_in_the_global_groups() -> anyhow::Result<()
         for home in REGIONS {
             until_granted(cluster, 4, home).await?;
         }
-        // Each node has the home lease of the partitions that it leads. Every node shows all of them.
+        // Each node has the home lease of the partitions that it leads. Every node shows those of all regions.
         harness::until("the home lease of each partition is shown", DEADLINE, async || {
             let Ok(listing) = cluster.ctl(2, &["homes", "--output", "json"]).await else { return Ok(None) };
             let listing: Value = serde_json::from_str(&listing)?;
             let homes = listing.get("homes").and_then(Value::as_array).context("no homes")?;
             let left_ms = homes.iter().filter_map(|home| home.get("lease_left_ms")?.as_u64());
-            Ok((left_ms.filter(|left_ms| *left_ms > 0).count() == usize::from(PARTITIONS)).then_some(()))
+            Ok((left_ms.filter(|left_ms| *left_ms > 0).count() == REGIONS.len() * usize::from(PARTITIONS))
+                .then_some(()))
         })
         .await?;
         cluster.kill(1)?;

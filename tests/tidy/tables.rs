@@ -16,7 +16,7 @@ pub(crate) const LAYERS: &[&[&str]] = &[
     &["raft"],
     &["state_machine"],
     &["peers"],
-    &["reconciliation"],
+    &["reconciliation", "health"],
     &["store", "capacity", "backup", "encryption", "governance"],
     &["codec"],
     &["multi_region"],

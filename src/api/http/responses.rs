@@ -6,6 +6,8 @@ pub(super) mod convert;
 use serde::Serialize;
 use utoipa::ToSchema;
 
+use crate::api::health::HealthAnswer;
+
 /// The outcome of Reserve.
 #[derive(Debug, Serialize, ToSchema)]
 #[serde(tag = "outcome", rename_all = "snake_case")]
@@ -379,9 +381,11 @@ pub(super) struct StatusAnswer {
     groups: Vec<GroupStatus>,
     /// Free bytes on the data disk.
     free_disk_bytes: u64,
-    /// Why the node makes no new grants. Absent if it does.
+    /// Why some or all new keys are refused at this node, or its disk is too full to grant any.
     #[serde(skip_serializing_if = "Option::is_none")]
     refusing: Option<String>,
+    /// The health of the cluster, as this node sees it.
+    health: HealthAnswer,
 }
 
 /// The status of a group.

@@ -124,12 +124,40 @@ async fn wait_for_move(
 
 /// Prints the acting region of each home. Exits with 1 if keys are in doubt, or a home has no lease.
 pub(super) async fn show(node: &NodeConnection, output: Output) -> Result<Exit, CommandError> {
-    let v1::HomesResponse { homes, exposure } = node.response(node.admin().homes(v1::HomesRequest {}).await)?;
+    let v1::HomesResponse { mut homes, exposure, remote_leases } =
+        node.response(node.admin().homes(v1::HomesRequest {}).await)?;
+    add_remote_leases(&mut homes, &remote_leases);
     let homes = complete_homes(node, homes).await?;
+    if homes.is_empty() && has_several_regions(node).await? {
+        let text = "this node knows no acting region yet: the cluster is starting, or the node has reached no majority of \
+            the regions since its start. See `holdfast ctl status`\n";
+        output.print(text, &json!({ "homes": [], "exposure": null }))?;
+        return Ok(Exit::Failed);
+    }
     let note = exposure.as_ref().map(exposure_text).unwrap_or_default();
     let document = json!({ "homes": homes_document(&homes), "exposure": exposure.as_ref().map(exposure_document) });
     output.print(&format!("{}{note}", text(&homes)), &document)?;
     Ok(if homes.iter().any(needs_attention) { Exit::Failed } else { Exit::Ok })
+}
+
+/// Whether the cluster was created with several regions, or a second one has joined.
+async fn has_several_regions(node: &NodeConnection) -> Result<bool, CommandError> {
+    let regions = node.response(node.admin().regions(v1::RegionsRequest {}).await)?.regions;
+    let is_member =
+        |region: &&v1::RegionStatus| region.state() == v1::RegionState::Serves && region.missing_ids.is_empty();
+    Ok(regions.iter().filter(is_member).count() > 1)
+}
+
+fn add_remote_leases(homes: &mut [v1::HomeStatus], leases: &[v1::RemoteLease]) {
+    for status in homes {
+        if let Some(lease) =
+            leases.iter().find(|lease| lease.partition == status.partition && lease.home == status.home)
+        {
+            status.lease_left_ms = lease.lease_left_ms;
+            status.unshipped = lease.unshipped;
+            status.unshipped_ms = lease.unshipped_ms;
+        }
+    }
 }
 
 fn needs_attention(home: &v1::HomeStatus) -> bool {
@@ -217,7 +245,7 @@ fn text(homes: &[v1::HomeStatus]) -> String {
             left_ms => format!("{left_ms} ms"),
         };
         let unshipped = match home.unshipped {
-            // Another region acts, or the node that has the number was not reached.
+            // The node that has the number was not reached.
             0 if home.lease_left_ms == 0 => "-".to_owned(),
             0 => "0".to_owned(),
             changes => format!("{changes} for {} ms", home.unshipped_ms),

@@ -7,6 +7,7 @@ mod cluster;
 pub(in crate::cli) mod conflicts;
 mod data;
 mod groups;
+mod health;
 mod homes;
 mod key;
 mod key_list;
@@ -83,7 +84,7 @@ enum CtlCommand {
 
 #[derive(Debug, clap::Subcommand)]
 enum NodeCommand {
-    /// Show the state of a node and its partitions; exits with 1 unless all of them serve and new keys are granted
+    /// Show the health of the cluster as a node sees it, and its partitions; exits with 1 if new keys are refused there, or it has a stopped partition, a held clock or a full disk
     Status,
     /// Show or list keys, or resolve one whose outcome is unknown
     #[command(subcommand)]

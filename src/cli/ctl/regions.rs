@@ -7,6 +7,7 @@ use serde_json::json;
 
 use crate::cli::client::NodeConnection;
 use crate::cli::ctl::actor_args::SignatureArgs;
+use crate::cli::ctl::health;
 use crate::cli::exit::{CommandError, Exit};
 use crate::cli::output::{self, Output};
 use crate::clock;
@@ -134,7 +135,8 @@ pub(super) async fn run(node: &NodeConnection, output: Output, regions: Regions)
     let (text, document) = match regions.change {
         None => {
             let response = node.response(admin.regions(v1::RegionsRequest {}).await)?;
-            (text(&response), document(&response))
+            let status = node.response(admin.status(v1::StatusRequest {}).await)?;
+            (text(&response, &status), document(&response, &status))
         }
         Some(RegionCommand::Add { named: RegionArgs { region, signed }, nodes, witness }) => {
             let (signature, is_new) = (Some(signed.signature()?), !nodes.is_empty());
@@ -269,11 +271,21 @@ fn state_name(region: &v1::RegionStatus) -> &'static str {
     }
 }
 
-fn document(response: &v1::RegionsResponse) -> serde_json::Value {
+/// What a region is configured to do, or why it does not.
+fn state_text(region: &v1::RegionStatus, status: &v1::StatusResponse) -> String {
+    match (state_name(region), health::condition(status, &region.name)) {
+        (state, None | Some("answers")) => state.to_owned(),
+        ("serves" | "votes", Some(condition)) => condition.to_owned(),
+        (state, Some(condition)) => format!("{state}, {condition}"),
+    }
+}
+
+fn document(response: &v1::RegionsResponse, status: &v1::StatusResponse) -> serde_json::Value {
     let region = |region: &v1::RegionStatus| {
         json!({
             "name": region.name,
             "state": state_name(region),
+            "condition": health::condition(status, &region.name),
             "witness": region.witness,
             "nodes": region.node_ids,
             "voters": region.voter_ids,
@@ -285,6 +297,7 @@ fn document(response: &v1::RegionsResponse) -> serde_json::Value {
     let bounds = response.bounds;
     json!({
         "regions": response.regions.iter().map(region).collect::<Vec<_>>(),
+        "health": health::document(status),
         "failover": failover_mode(response.manual_failover),
         "home_lease_ms": bounds.map(|bounds| bounds.home_lease_ms),
         "max_unshipped_changes": bounds.map(|bounds| bounds.max_unshipped_changes),
@@ -292,12 +305,12 @@ fn document(response: &v1::RegionsResponse) -> serde_json::Value {
     })
 }
 
-fn text(response: &v1::RegionsResponse) -> String {
+fn text(response: &v1::RegionsResponse, status: &v1::StatusResponse) -> String {
     let list = |nodes: &[u64]| if nodes.is_empty() { "-".to_owned() } else { list(nodes) };
     let rows = response.regions.iter().map(|region| {
         [
             region.name.clone(),
-            state_name(region).to_owned(),
+            state_text(region, status),
             list(&region.node_ids),
             list(&region.voter_ids),
             list(&region.missing_ids),
@@ -310,5 +323,5 @@ fn text(response: &v1::RegionsResponse) -> String {
     };
     let bounds = response.bounds.as_ref().map(bounds_text).unwrap_or_default();
     let manual = if response.manual_failover { MANUAL_FAILOVER_NOTE } else { "" };
-    format!("{regions}{bounds}{manual}")
+    format!("{regions}{bounds}{manual}\n{}{}", health::summary(status), health::findings(status))
 }

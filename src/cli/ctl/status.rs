@@ -4,13 +4,14 @@ use holdfast_client::proto::v1;
 use serde_json::json;
 
 use crate::cli::client::NodeConnection;
+use crate::cli::ctl::health;
 use crate::cli::exit::{CommandError, Exit};
 use crate::cli::output::{self, Output};
 
 /// The state of a group that serves requests, as the API writes it.
 const SERVING: &str = "serving";
 
-/// Prints the status of the node. Exits with 1 unless all groups serve and new keys are granted.
+/// Prints the status of the node. Exits with 1 unless it judges itself as well.
 pub(super) async fn run(node: &NodeConnection, output: Output) -> Result<Exit, CommandError> {
     let status = node.response(node.admin().status(v1::StatusRequest {}).await)?;
     output.print(&text(&status), &document(&status))?;
@@ -18,13 +19,17 @@ pub(super) async fn run(node: &NodeConnection, output: Output) -> Result<Exit, C
 }
 
 fn is_healthy(status: &v1::StatusResponse) -> bool {
+    if let Some(health) = &status.health {
+        return health.well;
+    }
+    // A node before 0.4.0 makes no judgement.
     status.refusing.is_empty() && status.groups.iter().all(|group| group.state == SERVING && !group.clock_held)
 }
 
 fn text(status: &v1::StatusResponse) -> String {
-    let grants = if status.refusing.is_empty() { "accepted" } else { &status.refusing };
+    let summary = health::summary(status);
     let mut text = format!(
-        "node         {} in region {}\nversion      {}\ncommit       {}\ncluster      {}\nfree disk    {}\nnew grants   {grants}\n\n",
+        "node         {} in region {}\nversion      {}\ncommit       {}\ncluster      {}\nfree disk    {}\n{summary}\n",
         status.node_id,
         status.region,
         status.version,
@@ -73,7 +78,7 @@ fn text(status: &v1::StatusResponse) -> String {
             ));
         }
     }
-    text
+    text + &health::findings(status)
 }
 
 /// The leader, if the node knows it.
@@ -93,6 +98,7 @@ fn document(status: &v1::StatusResponse) -> serde_json::Value {
         "free_disk_bytes": status.free_disk_bytes,
         "refusing": (!status.refusing.is_empty()).then_some(&status.refusing),
         "well": is_healthy(status),
+        "health": health::document(status),
         "groups": groups,
     })
 }

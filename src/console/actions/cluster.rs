@@ -11,9 +11,9 @@ use crate::api::error::ApiError;
 use crate::cluster_config::audit::AuditAction;
 use crate::console::layout::Refusal;
 use crate::console::pages::acting_regions;
-use crate::console::sampler::has_majority;
 use crate::console::visit::Visit;
 use crate::console::widgets::{cell, counted, duration, facts, listed, runbook_link, time};
+use crate::health::RegionCondition;
 
 /// Clocks that differ by more do not show the same time.
 const MAX_CLOCK_DIFFERENCE_MS: u64 = 60_000;
@@ -32,9 +32,8 @@ pub(super) fn move_form(visit: &Visit<'_>) -> Result<Form, Refusal> {
             "once the home lease has expired. " (runbook_link("move-a-home", "Runbook"))
         }
     };
-    let nodes = visit.sample.regions();
-    let remark = |region: &str| match nodes.get(region) {
-        Some(nodes) if !has_majority(nodes) => " (does not serve)",
+    let remark = |region: &str| match visit.sample.health.regions.get(region) {
+        Some(condition) if *condition != RegionCondition::Answers => " (does not serve)",
         Some(_) | None if region == acting => " (acts now)",
         Some(_) | None => "",
     };

@@ -3,11 +3,12 @@
 use maud::{Markup, html};
 
 use crate::console::chart::{Line, chart};
-use crate::console::findings::{Finding, findings};
+use crate::console::findings::{LinkedFinding, findings};
 use crate::console::history::{MINUTE, Point, SAMPLE_MS, quantile_ms};
 use crate::console::layout::Page;
 use crate::console::visit::Visit;
 use crate::console::widgets::{Level, badge, counted, duration, listed, notice, runbook_link, user};
+use crate::health::{Judgement, NewKeys};
 use crate::humanize;
 
 /// The most values in a line. An hour has six samples for each.
@@ -22,7 +23,8 @@ pub(super) fn page(visit: &Visit<'_>) -> Page {
     let is_old = backlog.is_complete && sample.at_unix_ms.saturating_sub(backlog.at_unix_ms) > 60_000;
     unknown.extend(is_old.then(|| "the unknown outcomes of the last minute".to_owned()));
     unknown.extend(sample.conflicts.is_none().then(|| "the conflicts".to_owned()));
-    let urgent = found.iter().filter(|finding| finding.kind.level == Level::Urgent).count();
+    unknown.extend((sample.health.new_keys == NewKeys::Unknown).then(|| "the state of all leaders".to_owned()));
+    let urgent = found.iter().filter(|finding| finding.kind.is_urgent).count();
     let needs = |count| format!("{} {}", counted(count, "finding"), if count == 1 { "needs" } else { "need" });
     let (level, headline) = match (urgent, found.len(), unknown.is_empty()) {
         (0, 0, true) => (Level::Good, "All is well. Nothing needs you.".to_owned()),
@@ -37,6 +39,7 @@ pub(super) fn page(visit: &Visit<'_>) -> Page {
     };
     let body = html! {
         div.headline { (notice(level, headline)) }
+        (verdicts(&sample.health))
         @if !unknown.is_empty() { p.hint { "This node has not been able to read " (listed(&unknown)) " yet." } }
         @if !found.is_empty() { ol.findings { @for finding in &found { (finding_item(finding)) } } }
         (calls(&visit.console.sampler.history().points()))
@@ -44,15 +47,26 @@ pub(super) fn page(visit: &Visit<'_>) -> Page {
     Page { body, ..Page::of_section("", "Is everything well?", "holdfast ctl status".to_owned(), sample.at_unix_ms) }
 }
 
-fn finding_item(finding: &Finding) -> Markup {
-    let Finding { kind, summary, advice, page } = finding;
+/// What a new key gets at this node, and what further loss the cluster would survive.
+pub(super) fn verdicts(health: &Judgement) -> Markup {
     html! {
-        li class=(kind.level.class()) {
+        p.hint {
+            "New keys at this node: " strong { (health.new_keys.name()) } ". "
+            @if let Some(survival) = &health.survival { "The cluster survives: " (survival.text) "." }
+        }
+    }
+}
+
+fn finding_item(finding: &LinkedFinding) -> Markup {
+    let LinkedFinding { kind, summary, advice, page } = finding;
+    let level = if kind.is_urgent { Level::Urgent } else { Level::Warning };
+    html! {
+        li class=(level.class()) {
             h2 { (user(summary)) }
             p { (advice) }
             p.links {
-                (badge(kind.level, if kind.level == Level::Urgent { "urgent" } else { "not urgent" }))
-                code { (kind.alert) }
+                (badge(level, if kind.is_urgent { "urgent" } else { "not urgent" }))
+                @if !kind.alert.is_empty() { code { (kind.alert) } }
                 a href=(page) { "Details" }
                 (runbook_link(kind.runbook, "Runbook"))
             }

@@ -72,7 +72,7 @@ pub(super) async fn page(visit: &Visit<'_>) -> Result<Page, Refusal> {
     let body = html! {
         @if shown != active { (notice(Level::Neutral, html! { "This is an earlier revision. Revision " (active) " is active." })) }
         h2 { "Revision " (shown) }
-        (policies(visit, &analysis.set))
+        (policies(visit, &analysis.set, shown == active))
         p.hint { (defaults) }
         h2 { "What the lint says" }
         (findings(visit, &analysis.findings))
@@ -120,7 +120,8 @@ fn targets(all: &[Target]) -> Markup {
     }
 }
 
-fn policies(visit: &Visit<'_>, set: &PolicySet) -> Markup {
+fn policies(visit: &Visit<'_>, set: &PolicySet, is_active: bool) -> Markup {
+    let unmatched = Some(&visit.sample.unmatched_policies).filter(|unmatched| is_active && !unmatched.is_empty());
     let all: Vec<_> = set.policies().iter().collect();
     let (shown, pager) = visit.window("from", &all);
     let rows = shown.iter().map(|(policy_name, policy)| {
@@ -133,6 +134,12 @@ fn policies(visit: &Visit<'_>, set: &PolicySet) -> Markup {
             cell(as_in_policies(contract.on_lapse)),
             cell(duration(contract.retention_ms)),
             html! { @if let Some(owner) = &policy.document.owner { (user(owner)) } },
+            html! {
+                @if let Some(similar) = unmatched.and_then(|unmatched| unmatched.get(*policy_name)) {
+                    (badge(Level::Warning, "none matches"))
+                    @if let Some(endpoint) = similar { div.hint { "Some arrive on " (name(endpoint)) } }
+                }
+            },
         ]
     });
     let columns = [
@@ -143,8 +150,12 @@ fn policies(visit: &Visit<'_>, set: &PolicySet) -> Markup {
         Text("After the lease"),
         Text("Retention"),
         Optional("Owner"),
+        Optional("Requests"),
     ];
-    html! { (table(columns, rows, "This revision has no policy.")) (pager) }
+    html! {
+        (table(columns, rows, "This revision has no policy.")) (pager)
+        @if unmatched.is_some() { p.hint { "Requests are the Reserve calls since the start of the nodes that answer." } }
+    }
 }
 
 fn findings(visit: &Visit<'_>, all: &[lint::Finding]) -> Markup {

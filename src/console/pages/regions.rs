@@ -7,10 +7,11 @@ use maud::{Markup, html};
 
 use crate::api::{regions, registration};
 use crate::console::layout::Page;
-use crate::console::sampler::{Sample, has_majority};
+use crate::console::sampler::Sample;
 use crate::console::visit::{Visit, link};
 use crate::console::widgets::Column::{Number, Optional, Text};
 use crate::console::widgets::{Level, badge, cell, counted, duration, listed, runbook_link, table, time};
+use crate::health::RegionCondition;
 use crate::humanize;
 
 pub(super) fn page(visit: &Visit<'_>) -> Page {
@@ -33,8 +34,10 @@ pub(super) fn page(visit: &Visit<'_>) -> Page {
         @if !homes.is_empty() {
             p.hint {
                 "Failover is " strong { @if registered.manual_failover { "manual" } @else { "automatic" } } ". "
-                "Changes reach the other regions after a moment. Until then, the loss of their region would put them in doubt."
+                "The loss of a region puts in doubt the keys that it holds, the changes that it has not replicated, and "
+                "any other key that it may have granted and that has no response elsewhere."
             }
+            (super::now::verdicts(&sample.health))
             (exposure(registration::exposure(&visit.console.services)))
             h2 { "Homes" }
             (table(home_columns, homes.iter().map(|(home, partitions)| home_row(visit, home, partitions)), ""))
@@ -46,9 +49,7 @@ pub(super) fn page(visit: &Visit<'_>) -> Page {
 
 /// What the loss of a region would mean for new untagged keys.
 fn exposure(exposure: Option<v1::Exposure>) -> Markup {
-    let Some(exposure) = exposure else {
-        return html! { p.hint { "New untagged keys would still be granted if a region were lost now." } };
-    };
+    let Some(exposure) = exposure else { return Markup::default() };
     let without_home = exposure.tenants_without_home.then(|| "all tenants without a home".to_owned());
     let tenants: Vec<_> = without_home.into_iter().chain(exposure.tenants).collect();
     let endpoints: Vec<_> = exposure.critical_endpoints.into_iter().map(|exposed| exposed.endpoint).collect();
@@ -76,14 +77,12 @@ pub(in crate::console) fn acting_regions(acting: impl IntoIterator<Item: AsRef<s
 fn region_row(sample: &Sample, region: &v1::RegionStatus) -> [Markup; 5] {
     let nodes: Vec<_> = sample.nodes.iter().filter(|sampled| sampled.node.region == region.name).collect();
     let running = nodes.iter().filter(|node| !node.is_down()).count();
-    let state = match region.state() {
+    let fault = sample.health.regions.get(&region.name).filter(|condition| **condition != RegionCondition::Answers);
+    let state = match fault {
         _ if nodes.is_empty() => badge(Level::Neutral, "is being added"),
-        _ if running == 0 => badge(Level::Urgent, "no answer"),
-        _ if !has_majority(&nodes) => badge(Level::Urgent, "no majority"),
-        v1::RegionState::Drains => badge(Level::Neutral, "drains"),
-        v1::RegionState::Serves | v1::RegionState::Removed | v1::RegionState::Unspecified => {
-            badge(Level::Good, if region.witness { "witness" } else { "serves" })
-        }
+        Some(condition) => badge(Level::Urgent, condition.name()),
+        None if region.state() == v1::RegionState::Drains => badge(Level::Neutral, "drains"),
+        None => badge(Level::Good, if region.witness { "witness" } else { "serves" }),
     };
     let acts: Vec<_> = sample.homes.iter().filter(|status| status.acting == region.name).collect();
     let homes: std::collections::BTreeSet<_> = acts.iter().map(|status| &status.home).collect();
@@ -96,12 +95,16 @@ fn region_row(sample: &Sample, region: &v1::RegionStatus) -> [Markup; 5] {
         let (changes, age_ms) = lags.get(&(status.home.as_str(), status.partition))?;
         Some((sum + changes, if status.global { oldest } else { oldest.max(*age_ms) }))
     });
+    let held =
+        counted(nodes.iter().flat_map(|node| node.groups()).map(|group| group.held_keys).sum::<u64>(), "held key");
     let at_risk = match lag {
         _ if running == 0 && !nodes.is_empty() => cell("see the homes below"),
         _ if acts.iter().all(|status| status.global) => cell("nothing"),
         None => badge(Level::Warning, "not known"),
-        Some((0, _)) => cell("nothing"),
-        Some((changes, age_ms)) => html! { (counted(changes, "change")) " of the last " (duration(age_ms)) },
+        Some((0, _)) => cell(held),
+        Some((changes, age_ms)) => {
+            html! { (held) ", and " (counted(changes, "change")) " of the last " (duration(age_ms)) }
+        }
     };
     let homes = if homes.is_empty() { "no home".to_owned() } else { listed(homes) };
     [html! { strong { (region.name) } }, state, html! { (running) " of " (nodes.len()) }, cell(homes), at_risk]

@@ -1,4 +1,5 @@
-//! Whether a node can answer calls for every partition: it serves the partition, or reaches its leader.
+//! The probes of a node: whether it is ready, and whether it serves every partition or reaches its leader. They do not
+//! say whether new keys are granted: `health_facts` leads to that judgement.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;

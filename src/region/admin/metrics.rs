@@ -6,6 +6,7 @@ use std::fmt::Display;
 use crate::cluster_config::command::TenantLimits;
 use crate::cluster_config::regions::Failover;
 use crate::cluster_config::usage::Usage;
+use crate::health::kinds;
 use crate::ids::TenantId;
 use crate::raft::{Gauges, Leadership, LogProgress, Membership, NodeId};
 use crate::region::Region;
@@ -39,6 +40,7 @@ impl NodeGauges<'_> {
     pub fn write(self, page: &mut Page) {
         let groups: Vec<GroupValues<'_>> = self.region.partitions.iter().map(read_group).collect();
         self.write_node(page);
+        self.write_health(page);
         self.write_peers(page, &groups);
         self.write_roles(page, &groups);
         self.write_tenants(page);
@@ -64,6 +66,19 @@ impl NodeGauges<'_> {
         let age_ms = self.region.backups().age_ms();
         if age_ms.is_some() || self.region.backups().are_needed() {
             samples.value(&[], seconds(age_ms));
+        }
+    }
+
+    fn write_health(self, page: &mut Page) {
+        let judgement = self.region.health().judgement();
+        let mut samples = page.metric(&t::FINDINGS);
+        for kind in kinds::OF_CLUSTER {
+            samples.value(&[&kind.name], judgement.findings.iter().filter(|finding| finding.kind == kind).count());
+        }
+        let mut samples = page.metric(&t::SURVIVES_LOSS);
+        if let Some(survival) = judgement.survival {
+            samples.value(&[&"node"], u8::from(survival.node));
+            samples.value(&[&"region"], u8::from(survival.region));
         }
     }
 

@@ -6,6 +6,7 @@ pub mod evidence;
 pub mod expansion;
 mod exposure;
 pub mod health;
+pub(crate) mod health_facts;
 pub mod homes;
 mod lost_epochs;
 pub mod metrics;

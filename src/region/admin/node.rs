@@ -22,6 +22,8 @@ impl NodeAdmin<'_> {
     /// Status of this node and its groups.
     #[must_use]
     pub fn status(self) -> Status {
+        let health = self.region.health().judgement();
+        let of_disk = || self.region.disk().check().err().map(|failure| failure.to_string());
         Status {
             cluster_id: self.region.settings.group.cluster_id.clone(),
             node_id: self.region.settings.group.node_id,
@@ -34,7 +36,8 @@ impl NodeAdmin<'_> {
                 .map(|one| group_status(self.region.settings.group.node_id, one))
                 .collect(),
             free_disk_bytes: self.region.disk().free_bytes(),
-            refusing: self.region.disk().check().err().map(|failure| failure.to_string()),
+            refusing: health.new_keys.refusal().map(str::to_owned).or_else(of_disk),
+            health,
         }
     }
 

@@ -1,5 +1,6 @@
 //! The status of a node and its groups, for operators.
 
+use crate::health::Judgement;
 use crate::ids::{PartitionId, RegionName};
 use crate::raft::{Leadership, Membership};
 use crate::time::LogTime;
@@ -19,8 +20,10 @@ pub struct Status {
     pub groups: Vec<GroupStatus>,
     /// Free bytes on the data disk.
     pub free_disk_bytes: u64,
-    /// Why no new grants are made. `None` if they are.
+    /// Why some or all new keys are refused here, or the disk is too full to grant any.
     pub refusing: Option<String>,
+    /// The health of the cluster, as the node sees it.
+    pub health: Judgement,
 }
 
 /// Whether a group serves.

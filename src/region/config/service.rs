@@ -156,7 +156,11 @@ impl ConfigService {
             Some(home) => Some(home),
             None => Box::pin(self.wait_for_config(until, |_| known())).await,
         };
-        Ok(home.ok_or_else(|| not_applied(format!("tenant {}", key.tenant)))??)
+        let unknown = || match self.homes.is_recovered() {
+            true => not_applied(format!("tenant {}", key.tenant)),
+            false => Cause::NotRecovered.definite(),
+        };
+        Ok(home.ok_or_else(unknown)??)
     }
 
     /// The severity whose defaults apply to endpoints that no policy names.

@@ -240,6 +240,12 @@ table! {
         SNAPSHOT_DURATION = Histogram(TRANSFER_DURATIONS), "holdfast_snapshot_duration_seconds" ["direction"]
             "Duration of a snapshot transfer, from the first byte until the snapshot is installed or the transfer has failed.";
     }
+    "Health" {
+        FINDINGS = Gauge, "holdfast_findings" ["kind"]
+            "The findings of each kind that holdfast ctl status shows at this node, at most 5. new_keys_refused is 1 while some or all new keys are refused here.";
+        SURVIVES_LOSS = Gauge, "holdfast_survives_loss" ["kind"]
+            "1 if new keys would still be granted after the further loss of any one node or region, as kind says. Absent until this node has asked all others.";
+    }
     "Storage" {
         PARTITION_SERVING = Gauge, "holdfast_partition_serving" ["partition"]
             "1 while this node serves the partition, 0 once it has stopped, until a restart.";

@@ -1,8 +1,16 @@
 //! Counts what a node has noticed that could otherwise have led to a silent duplicate. Each kind has an alert.
 
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
 use super::catalog;
 use super::exposition::Page;
 use super::instruments::Counter;
+use crate::clock::{self, Monotonic};
+use crate::platform;
+
+/// For how long a hazard is a finding, as in its alert.
+const RECENT: Duration = Duration::from_secs(3_600);
 
 /// What a node has noticed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,6 +30,26 @@ pub fn count_hazard(hazard: Hazard) {
         Hazard::OutdatedNode => OUTDATED_NODES.increment(),
         Hazard::BrokenInvariant => BROKEN_INVARIANTS.increment(),
     }
+    // Simulated nodes share a process, and each would report the hazards of all.
+    if platform::simulated_machine().is_none() {
+        *last_counted(hazard) = Some(clock::monotonic());
+    }
+}
+
+/// Whether a hazard was counted in the last hour.
+#[must_use]
+pub fn is_recent_hazard(hazard: Hazard) -> bool {
+    last_counted(hazard).is_some_and(|at| clock::monotonic().since(at) < RECENT)
+}
+
+fn last_counted(hazard: Hazard) -> MutexGuard<'static, Option<Monotonic>> {
+    static OUTDATED_NODE: Mutex<Option<Monotonic>> = Mutex::new(None);
+    static BROKEN_INVARIANT: Mutex<Option<Monotonic>> = Mutex::new(None);
+    let last = match hazard {
+        Hazard::OutdatedNode => &OUTDATED_NODE,
+        Hazard::BrokenInvariant => &BROKEN_INVARIANT,
+    };
+    last.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 pub(super) fn write(page: &mut Page) {

@@ -28,7 +28,7 @@ pub use gateway::{
     count_gateway_request, count_gateway_retry_success, count_response_defect, count_retry_budget_exhausted,
     count_upstream_failure, count_upstream_try, write_gateway,
 };
-pub use hazards::{Hazard, count_hazard};
+pub use hazards::{Hazard, count_hazard, is_recent_hazard};
 pub use instruments::{Counter, Histogram};
 pub use label_sets::OTHER;
 pub use recorders::{

@@ -9,6 +9,7 @@
 //! | `leases`, `unknown_outcomes`, `quotas`, `nodes`, `queries`, `held_clock` | scenarios, mostly of one region |
 //! | `scenarios`, `failover`, `hidden_keys`, `local_grants`, `registration`, `bursts`, `growth`, `erasure` | scenarios of several regions |
 //! | `outdated_data`, `mistakes` | older copies of disks and reused numbers: scenarios, and at random after the faults of a seed |
+//! | `health` | the judgement of each node, compared with what new keys get there |
 //! | `replacement` | an operator replaces a lost region, beside random cuts |
 //! | `liveness`, `timers`, `recovery` | partial faults that are never repaired; the duration of a failover; restores |
 //! | `seeds`, `fault_schedule`, `operations`, `checker` | random faults: their plan, the calls of `services`, the check of the result |
@@ -21,6 +22,7 @@ mod erasure;
 mod failover;
 mod fault_schedule;
 mod growth;
+mod health;
 mod held_clock;
 mod hidden_keys;
 mod leases;

@@ -228,6 +228,7 @@ impl From<status::Status> for StatusAnswer {
             groups: status.groups.into_iter().map(GroupStatus::from).collect(),
             free_disk_bytes: status.free_disk_bytes,
             refusing: status.refusing,
+            health: status.health.into(),
         }
     }
 }

@@ -1,0 +1,60 @@
+//! The one judgement of health. [`judge`] is a function of the [`Facts`] that a node has, without I/O or clocks.
+//! `region::admin::health_facts` collects them; status, console, metrics and error messages only show the result.
+//!
+//! | file | question |
+//! |---|---|
+//! | `new_keys` | Can this node get a new key granted now? |
+//! | `survival` | What further loss would the cluster survive? |
+//! | `findings`, `kinds` | What is wrong, and what is configured but not in force? |
+//!
+//! Not here: readiness, which depends on no other node, and what clients do, of which the console keeps a history.
+
+mod facts;
+mod findings;
+pub mod kinds;
+mod new_keys;
+mod survival;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+pub use self::facts::{Contact, Facts, HomeFacts, NodeFacts, Nodes, PartitionFacts, RegionCondition};
+pub use self::findings::Finding;
+pub use self::new_keys::NewKeys;
+pub use self::survival::Survival;
+
+/// The health of a cluster, as one of its nodes sees it.
+#[derive(Clone, Debug, Default)]
+pub struct Judgement {
+    /// What a new key gets at this node.
+    pub new_keys: NewKeys,
+    /// `None` until this node has asked all others.
+    pub survival: Option<Survival>,
+    /// What needs an operator, worst first.
+    pub findings: Vec<Finding>,
+    /// The regions that have nodes.
+    pub regions: BTreeMap<String, RegionCondition>,
+    /// The nodes that do not answer this one.
+    pub silent_nodes: BTreeSet<u64>,
+    /// No new key is known to be refused, and this node has no stopped partition, held clock or full disk.
+    pub is_well: bool,
+}
+
+/// Judges the health of a cluster.
+#[must_use]
+pub fn judge(facts: &Facts) -> Judgement {
+    let nodes = &facts.nodes;
+    let new_keys = new_keys::judge(facts);
+    let has_own_fault = nodes.vitals(nodes.me).is_some_and(|own| {
+        own.disk_full || own.partitions.iter().any(|partition| partition.clock_held || !partition.stopped.is_empty())
+    });
+    Judgement {
+        survival: survival::judge(facts, &new_keys),
+        findings: findings::find(facts, &new_keys),
+        regions: nodes.regions().into_iter().map(|region| (region.to_owned(), nodes.condition(region))).collect(),
+        silent_nodes: nodes.all.keys().copied().filter(|node_id| nodes.is_silent(*node_id)).collect(),
+        is_well: new_keys.refusal().is_none() && !has_own_fault,
+        new_keys,
+    }
+}
