@@ -116,8 +116,8 @@ pub(super) fn clock_form(visit: &Visit<'_>) -> Result<Form, Refusal> {
             ("Held in", cell(counted(held.len(), "partition"))),
         ]))
         p {
-            "Log time will jump ahead by " (duration(jump_ms)) ", and never goes back. Before version 13 of the cluster, "
-            "records lose that much of their retention, and retries of them may run a second time. " (runbook_link("held-clock", "Runbook"))
+            "Log time will jump ahead by " (duration(jump_ms)) ", and never goes back. "
+            "The skipped time does not count toward the retention of records. " (runbook_link("held-clock", "Runbook"))
         }
     };
     Ok(Form {
