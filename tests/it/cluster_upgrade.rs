@@ -168,8 +168,8 @@ async fn replace_program(cluster: &mut Cluster, node: u64, program: &Path) -> an
 
 /// Upgrades a cluster under load: one node returns to the released program, another one is killed on the way. After the
 /// upgrade is finished, the released program refuses the data.
-async fn upgrade_under_load(config: ClusterConfig) -> anyhow::Result<()> {
-    let (seed, released, current) = (harness::seed(97)?, released_program("0.1.0")?, harness::binary()?);
+async fn upgrade_under_load(config: ClusterConfig, from: &str) -> anyhow::Result<()> {
+    let (seed, released, current) = (harness::seed(97)?, released_program(from)?, harness::binary()?);
     cluster::with_cluster(config.program(&released), async |cluster| {
         let work = RunningWorkload::start(cluster, OnLapse::Regrant, seed);
         let mut nemesis = NodeNemesis::new(seed);
@@ -206,7 +206,7 @@ async fn soak_a_region_is_upgraded_under_load() -> anyhow::Result<()> {
     if soak::out().is_none() {
         return Ok(());
     }
-    upgrade_under_load(ClusterConfig::default()).await
+    upgrade_under_load(ClusterConfig::default(), "0.1.0").await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -214,7 +214,15 @@ async fn soak_three_regions_are_upgraded_under_load() -> anyhow::Result<()> {
     if soak::out().is_none() {
         return Ok(());
     }
-    upgrade_under_load(ClusterConfig::default().one_node_each(REGIONS)).await
+    upgrade_under_load(ClusterConfig::default().one_node_each(REGIONS), "0.1.0").await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn soak_three_regions_of_the_last_release_are_upgraded_under_load() -> anyhow::Result<()> {
+    if soak::out().is_none() {
+        return Ok(());
+    }
+    upgrade_under_load(ClusterConfig::default().one_node_each(REGIONS), "0.3.0").await
 }
 
 /// Untagged keys from before a switch to registration: completed ones with their responses, and held ones.
