@@ -293,6 +293,21 @@ pub struct FencingToken {
     pub sequence: u64,
 }
 
+impl FencingToken {
+    /// The token of a grant that an epoch may have made without replicating it (R22). Positions begin at 1, so it is
+    /// before every real token of the epoch.
+    #[must_use]
+    pub const fn presumed(epoch: Epoch) -> Self {
+        Self { epoch, sequence: 0 }
+    }
+
+    /// Whether it is the presumed token of an epoch.
+    #[must_use]
+    pub const fn is_presumed(self) -> bool {
+        self.sequence == 0
+    }
+}
+
 impl fmt::Display for FencingToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}.{}", self.epoch, self.sequence)

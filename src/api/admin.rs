@@ -9,6 +9,7 @@ use super::backup;
 use super::config;
 use super::conflicts;
 use super::decode;
+use super::doubt;
 use super::encode;
 use super::error::{ApiError, Code};
 use super::grpc::{GrpcResult, Services};
@@ -180,6 +181,10 @@ impl Admin for Services {
         let v1::MoveHomeRequest { signature, home, region } = signed(request);
         config::move_home(self, signature, (&home, &region)).await?;
         Ok(Response::new(v1::MoveHomeResponse {}))
+    }
+
+    async fn keys_in_doubt(&self, request: Request<v1::KeysInDoubtRequest>) -> GrpcResult<v1::KeysInDoubtResponse> {
+        Ok(Response::new(doubt::list(&self.router, &request.get_ref().after).await?))
     }
 
     async fn declare_lost(&self, request: Request<v1::DeclareLostRequest>) -> GrpcResult<v1::DeclareLostResponse> {

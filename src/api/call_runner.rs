@@ -174,6 +174,10 @@ async fn serve_operation(region: &Region, operate: Operate, options: CallOptions
             let voted = region.keys().vote(request, until).await;
             operated::What::Ballot(voted.map_err(|failure| CallError { failure, leader: None })?)
         }
+        Some(operate::What::ListVotes(request)) => {
+            let listed = region.keys().list_votes(request, until).await;
+            operated::What::Votes(listed.map_err(|failure| CallError { failure, leader: None })?)
+        }
         Some(operate::What::ControlPosition(ControlPosition {})) => {
             operated::What::Position(serve_forwarded(region, &ConfigPositionCall, until).await?)
         }

@@ -18,6 +18,7 @@ pub(crate) mod conflicts;
 mod credentials;
 pub(crate) mod decode;
 mod dispatch;
+mod doubt;
 pub(crate) mod encode;
 pub mod error;
 mod forward;

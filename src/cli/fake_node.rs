@@ -474,6 +474,12 @@ impl Admin for FakeAdmin {
         Ok(Response::new(v1::MoveHomeResponse {}))
     }
 
+    async fn keys_in_doubt(&self, _: Request<v1::KeysInDoubtRequest>) -> RpcResult<v1::KeysInDoubtResponse> {
+        let [tenant, key, endpoint, region] = ["shop", "order-7", "POST /v1/charges", "eu"].map(str::to_owned);
+        let keys = vec![v1::KeyInDoubt { tenant, key, endpoint, region, holds: true, ..Default::default() }];
+        Ok(Response::new(v1::KeysInDoubtResponse { keys, ..Default::default() }))
+    }
+
     async fn declare_lost(&self, _: Request<v1::DeclareLostRequest>) -> RpcResult<v1::DeclareLostResponse> {
         Ok(Response::new(v1::DeclareLostResponse { epochs: 4 }))
     }

@@ -8,6 +8,7 @@ mod client;
 mod ctl;
 mod demo;
 mod dev;
+mod doubt_list;
 mod drill;
 mod exit;
 #[cfg(test)]

@@ -222,7 +222,8 @@ fn checkpoint_bytes(kind: &CommandKind) -> usize {
         | CommandKind::Claim { .. }
         | CommandKind::Resolve { .. }
         | CommandKind::Lapse { .. }
-        | CommandKind::Void { .. } => 0,
+        | CommandKind::Void { .. }
+        | CommandKind::Presume(_) => 0,
     }
 }
 
@@ -451,6 +452,7 @@ fn kind_to(kind: &CommandKind, envelope: &Bytes) -> pb::key_command::Kind {
             To::Lapse(pb::Lapse { token: Some(token_to(*token)), lease_revision: *lease_revision })
         }
         CommandKind::Void { token } => To::Void(token_to(*token)),
+        CommandKind::Presume(presume) => To::Presume(registration::presume_to(presume)),
     }
 }
 
@@ -568,6 +570,7 @@ fn kind_from(kind: pb::key_command::Kind, names: &mut NameCache) -> Result<(Comm
         From::Lapse(lapse) => {
             plain(CommandKind::Lapse { token: token_from(lapse.token, WHAT)?, lease_revision: lapse.lease_revision })
         }
+        From::Presume(presume) => plain(CommandKind::Presume(Box::new(registration::presume_from(presume)?))),
         From::Void(token) => plain(CommandKind::Void { token: token_from(Some(token), WHAT)? }),
     })
 }

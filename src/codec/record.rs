@@ -293,6 +293,7 @@ fn kind_to(kind: EventKind) -> pb::EventKind {
         EventKind::Claimed => pb::EventKind::Claimed,
         EventKind::Resolved => pb::EventKind::Resolved,
         EventKind::Adopted => pb::EventKind::Adopted,
+        EventKind::Presumed => pb::EventKind::Presumed,
     }
 }
 
@@ -309,6 +310,7 @@ fn event_from(event: pb::Event) -> Result<HistoryEvent, CodecError> {
         Ok(pb::EventKind::Claimed) => EventKind::Claimed,
         Ok(pb::EventKind::Resolved) => EventKind::Resolved,
         Ok(pb::EventKind::Adopted) => EventKind::Adopted,
+        Ok(pb::EventKind::Presumed) => EventKind::Presumed,
         Ok(pb::EventKind::Unspecified) | Err(_) => return Err(CodecError::Field { what: WHAT, field: "event" }),
     };
     Ok(HistoryEvent {

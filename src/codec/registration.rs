@@ -3,12 +3,17 @@
 use bytes::Bytes;
 
 use crate::cluster_config::registration::RegistrationSwitches;
-use crate::codec::record::{home_from, record_key_from, token_from, token_to};
+use crate::codec::record::{
+    endpoint_from, fingerprint_from, fingerprint_to, home_from, record_key_from, terms_from, terms_to, token_from,
+    token_to,
+};
 use crate::codec::{CodecError, decode_message, encode_message, pb, required};
 use crate::ids::{Epoch, RecordKey, TenantId};
 use crate::multi_region::registration::{Registration, Vote};
 use crate::multi_region::vote_table::{CastVote, DropVotes, RegistrationCommand};
+use crate::reservation::presume::{Intent, Presume};
 use crate::reservation::record::Homing;
+use crate::time::LogTime;
 
 const WHAT: &str = "a registration";
 
@@ -127,15 +132,44 @@ pub(crate) fn registration_from(message: pb::Registration) -> Result<Registratio
     Ok(Registration { home: home_from(&message.home, WHAT)?, epoch: Epoch(message.epoch), number: message.number })
 }
 
-fn vote_to(vote: &Vote) -> pb::KeyVote {
+pub(crate) fn vote_to(vote: &Vote) -> pb::KeyVote {
     pb::KeyVote {
         registration: Some(registration_to(&vote.registration)),
         revocable: vote.is_revocable,
         first: vote.first,
+        intent: vote.intent.as_ref().map(intent_to),
     }
 }
 
-fn vote_from(vote: pb::KeyVote) -> Result<Vote, CodecError> {
+pub(crate) fn vote_from(vote: pb::KeyVote) -> Result<Vote, CodecError> {
     let registration = registration_from(required(vote.registration, WHAT, "registration")?)?;
-    Ok(Vote { registration, first: vote.first, is_revocable: vote.revocable })
+    let intent = vote.intent.map(intent_from).transpose()?;
+    Ok(Vote { registration, first: vote.first, is_revocable: vote.revocable, intent })
+}
+
+pub(crate) fn intent_to(intent: &Intent) -> pb::Intent {
+    pb::Intent {
+        fingerprint: Some(fingerprint_to(&intent.fingerprint)),
+        endpoint: intent.endpoint.as_str().to_owned(),
+        terms: Some(terms_to(&intent.terms)),
+        at_unix_ms: intent.at.unix_ms(),
+    }
+}
+
+pub(crate) fn intent_from(message: pb::Intent) -> Result<Intent, CodecError> {
+    Ok(Intent {
+        fingerprint: fingerprint_from(message.fingerprint, WHAT)?,
+        endpoint: endpoint_from(&message.endpoint, WHAT)?,
+        terms: terms_from(message.terms, WHAT)?,
+        at: LogTime::from_unix_ms(message.at_unix_ms),
+    })
+}
+
+pub(super) fn presume_to(presume: &Presume) -> pb::Presume {
+    pb::Presume { epoch: presume.epoch.0, intent: Some(intent_to(&presume.intent)), may_run: presume.may_run }
+}
+
+pub(super) fn presume_from(message: pb::Presume) -> Result<Presume, CodecError> {
+    let intent = intent_from(required(message.intent, WHAT, "intent")?)?;
+    Ok(Presume { epoch: Epoch(message.epoch), intent, may_run: message.may_run })
 }

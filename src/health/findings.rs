@@ -213,7 +213,7 @@ fn of_homes(found: &mut Findings, facts: &Facts) {
     for (home, region) in in_doubt.collect::<BTreeSet<_>>() {
         let summary = format!("Keys of home {home} are in doubt: region {region} may have granted them");
         let advice = "Their requests are refused, also new untagged keys with a fixed home, unless the endpoint fails open. \
-            Bring the region back if you can, and else declare it lost.";
+            `holdfast ctl doubt` lists them. Bring the region back if you can, and else declare it lost.";
         found.add(&kinds::KEYS_IN_DOUBT, summary, advice);
     }
     for (home, age_ms) in unshipped_ms.into_iter().filter(|(_, age_ms)| *age_ms > MAX_UNSHIPPED_MS) {

@@ -218,6 +218,39 @@ impl MergedRecord {
     /// So at most one of all unflagged grants that may have been executed is not listed.
     #[must_use]
     pub fn losers(&self) -> Losers {
+        match self.attempts.iter().any(|attempt| attempt.token.fencing.is_presumed()) {
+            true => self.without_presumed().losing_grants(),
+            false => self.losing_grants(),
+        }
+    }
+
+    /// The record in which no presumed grant stands beside the real one that it stood for: the two are one execution,
+    /// and to compensate either would undo it (R22). A verdict on the presumed grant counts for the real one.
+    fn without_presumed(&self) -> Self {
+        let answered = self.answer().map(|(token, _)| token);
+        let mut record = self.clone();
+        record.attempts.retain(|attempt| !attempt.token.fencing.is_presumed());
+        let is_completed = |attempt: &ReplicatedAttempt| !attempt.completions().is_empty();
+        for verdict in self.attempts.iter().filter(|one| one.token.fencing.is_presumed() && is_completed(one)) {
+            let is_meant = |real: &&mut ReplicatedAttempt| {
+                let is_of_its_time = real.token.fencing.epoch <= verdict.token.fencing.epoch;
+                real.token.region == verdict.token.region && is_of_its_time && real.may_have_run()
+            };
+            match record.attempts.iter_mut().filter(is_meant).max_by_key(|real| is_completed(real)) {
+                Some(real) if answered == Some(&verdict.token) || !is_completed(real) => {
+                    real.phase = verdict.phase.clone();
+                }
+                Some(_) => {}
+                None => {
+                    let place = record.attempts.partition_point(|known| known.token < verdict.token);
+                    record.attempts.insert(place, verdict.clone());
+                }
+            }
+        }
+        record
+    }
+
+    fn losing_grants(&self) -> Losers {
         let winner = self.winner();
         let won = |attempt: &ReplicatedAttempt| winner.as_ref().is_some_and(|winner| winner.token == attempt.token);
         let above = |attempt: &ReplicatedAttempt| winner.as_ref().is_some_and(|winner| winner.token < attempt.token);
@@ -257,7 +290,7 @@ impl MergedRecord {
     /// The terms of the record: the strongest of all grants.
     #[must_use]
     pub fn terms(&self) -> Option<GrantTerms> {
-        self.attempts.iter().map(|attempt| attempt.terms).reduce(strongest_terms)
+        self.attempts.iter().map(|attempt| attempt.terms).reduce(GrantTerms::strongest)
     }
 
     /// The endpoint of the highest grant.
@@ -302,7 +335,7 @@ pub fn join_attempts(one: ReplicatedAttempt, other: ReplicatedAttempt) -> Replic
         token: one.token,
         number: one.number.max(other.number),
         endpoint: one.endpoint.max(other.endpoint),
-        terms: strongest_terms(one.terms, other.terms),
+        terms: one.terms.strongest(other.terms),
         fingerprint: one.fingerprint.max(other.fingerprint),
         nonce: one.nonce.max(other.nonce),
         flagged: match (one.flagged, other.flagged) {
@@ -310,15 +343,6 @@ pub fn join_attempts(one: ReplicatedAttempt, other: ReplicatedAttempt) -> Replic
             (one, other) => one.or(other),
         },
         phase: later_phase(one.phase, other.phase),
-    }
-}
-
-fn strongest_terms(one: GrantTerms, other: GrantTerms) -> GrantTerms {
-    let kept = one.at_least(other);
-    GrantTerms {
-        policy_revision: one.policy_revision.max(other.policy_revision),
-        lease_ms: one.lease_ms.max(other.lease_ms),
-        ..kept
     }
 }
 

@@ -12,10 +12,11 @@
 //! | [`storage`] | which rows a decision reads, and which it writes |
 //! | [`regional_epoch`], [`outbox`], [`backfill`] | in a region: opens and seals epochs, imports grants, produces mutations |
 //! | [`registration`], [`vote_table`], [`electorate`], [`poll`] | how an opaque key gets its home: ballots, stored votes, majorities, the result |
+//! | [`doubt`] | which keys an ended epoch puts in doubt, and which grant is presumed once it is lost |
 //! | [`steps`], [`placement`], [`route`] | a `Reserve`: its next step, the home of its key, and who may grant it |
 //! | [`controller`], [`home_lease`], [`key_resolution`] | the leader's next step for a home, the length of its lease, and how it reads a key |
 //!
-//! The rules R1 to R21 are in docs/reference/protocol.md.
+//! The rules R1 to R22 are in docs/reference/protocol.md.
 //!
 //! This module has no clock, randomness, storage or logging. The wait of a failover candidate and the check of a lease
 //! before a response belong to `region/`. The home of a key is not checked against its tenant, which is stored in
@@ -27,6 +28,7 @@ pub mod command;
 mod compensation;
 pub mod conflicts;
 pub mod controller;
+pub mod doubt;
 pub mod electorate;
 mod failover;
 pub mod home_lease;

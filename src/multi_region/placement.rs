@@ -57,7 +57,7 @@ impl KeyPast {
     /// What a call with this past asks the voters, in an epoch of its home.
     #[must_use]
     pub const fn request(&self, home: HomeId, epoch: Epoch, purpose: Purpose) -> VoteRequest {
-        VoteRequest { home, epoch, purpose, insists: self.key_epoch.is_some() || self.has_lost_vote }
+        VoteRequest { home, epoch, purpose, insists: self.key_epoch.is_some() || self.has_lost_vote, intent: None }
     }
 }
 

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use crate::ids::{HomeId, RegionName};
 use crate::multi_region::electorate::Majority;
 use crate::multi_region::placement::{KeyPast, may_follow_lost};
-use crate::multi_region::registration::{Agreement, Ballot, KeyKnowledge, Origin, Purpose, VoteRequest, is_lost};
+use crate::multi_region::registration::{Agreement, Ballot, KeyKnowledge, Origin, Purpose, Vote, VoteRequest, is_lost};
 use crate::multi_region::state::EarlierEpochs;
 
 /// The result of asking the regions once.
@@ -65,6 +65,8 @@ impl VoteResult {
 pub struct Tally {
     /// The regions that have agreed.
     pub agreed: BTreeSet<RegionName>,
+    /// The votes that they have for other epochs (R22).
+    pub earlier_votes: Vec<Vote>,
     /// What they know of the key, taken together.
     known: Agreement,
     /// The refusal that says best where the key is.
@@ -161,7 +163,7 @@ mod tests {
         tally.count(&ap, Ballot::Ended);
         tally.count(&us, Ballot::Yes(Agreement::default()));
         let purpose = Purpose::Register { number: 1 };
-        let asked = VoteRequest { home: eu.home(), epoch: Epoch::FIRST, purpose, insists: false };
+        let asked = VoteRequest { home: eu.home(), epoch: Epoch::FIRST, purpose, insists: false, intent: None };
         let known = KeyKnowledge { votes: &[], homes: &BTreeMap::new(), merged: &MergedTrace::default() };
         assert_eq!(tally.result(Majority::Full, &eu, &asked, &known), VoteResult::Failed(VoteFailure::Ended));
     }

@@ -12,6 +12,7 @@ use std::collections::BTreeMap;
 use crate::ids::{Epoch, HomeId};
 use crate::multi_region::merge::MergedRecord;
 use crate::multi_region::state::Home;
+use crate::reservation::presume::Intent;
 
 /// The request of an acting region to grant a key once.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -45,6 +46,8 @@ pub struct Vote {
     pub first: u64,
     /// It is the region's own, and has granted nothing. A grant needs this vote, so the region may take it back.
     pub is_revocable: bool,
+    /// What its registrations were for (R22). `None` before version 13 of the cluster.
+    pub intent: Option<Intent>,
 }
 
 /// Where a key may have been granted: what a tagged key says of itself.
@@ -67,6 +70,8 @@ pub struct VoteRequest {
     pub purpose: Purpose,
     /// The requester has a reason to stay in that home, so the vote of a lost epoch must not send it to another.
     pub insists: bool,
+    /// What the requester is about to grant.
+    pub intent: Option<Intent>,
 }
 
 /// Why a region is asked.
@@ -87,7 +92,7 @@ impl VoteRequest {
     pub fn vote(&self, is_own: bool) -> Option<Vote> {
         let Purpose::Register { number } = self.purpose else { return None };
         let registration = Registration { home: self.home.clone(), epoch: self.epoch, number };
-        Some(Vote { registration, first: number, is_revocable: is_own })
+        Some(Vote { registration, first: number, is_revocable: is_own, intent: self.intent.clone() })
     }
 }
 
@@ -170,6 +175,13 @@ impl KeyKnowledge<'_> {
             let Registration { home, epoch, number } = &vote.registration;
             *number >= ended_below(self.homes, home, *epoch)
         })
+    }
+
+    /// The votes that a region sends with its `Yes`: those for grants that the requester may have to presume (R22).
+    #[must_use]
+    pub fn earlier_votes(&self, asked: &VoteRequest) -> Vec<Vote> {
+        let is_other = |voted: &Registration| voted.home != asked.home || voted.epoch != asked.epoch;
+        self.live_votes().filter(|vote| !vote.is_revocable && is_other(&vote.registration)).cloned().collect()
     }
 
     /// Every trace of a grant, with whether it is a vote of a lost epoch: the merged record first, then the votes.

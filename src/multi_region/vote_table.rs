@@ -4,9 +4,14 @@
 //! has read: the key's votes, and the position of its replica.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
 
 use crate::ids::{Epoch, FencingToken, HomeId, RecordKey};
 use crate::multi_region::registration::{Registration, Vote};
+use crate::reservation::presume::Intent;
+
+/// Keys with some of their votes, in ascending order.
+pub type VotePage = Vec<(RecordKey, Vec<Vote>)>;
 
 /// A command of the regional log that belongs to registration.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -75,6 +80,17 @@ impl VoteTable {
         self.votes.get(key).map_or(&[], Vec::as_slice)
     }
 
+    /// The first `limit` keys after `after` that have a vote for one of these epochs.
+    #[must_use]
+    pub fn page(&self, epochs: &[(HomeId, Epoch)], after: Option<&RecordKey>, limit: usize) -> VotePage {
+        let is_wanted = |vote: &&Vote| {
+            epochs.iter().any(|(home, epoch)| *home == vote.registration.home && *epoch == vote.registration.epoch)
+        };
+        let keys = self.votes.range((after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded));
+        let keys = keys.filter(|(_, votes)| votes.iter().any(|vote| is_wanted(&vote))).take(limit);
+        keys.map(|(key, votes)| (key.clone(), votes.iter().filter(is_wanted).cloned().collect())).collect()
+    }
+
     /// The position of the global log from which on a replica and these votes together know every grant.
     #[must_use]
     pub const fn floor(&self) -> u64 {
@@ -102,6 +118,7 @@ impl VoteTable {
             Some(vote) => {
                 vote.registration.number = vote.registration.number.max(new.number);
                 vote.is_revocable &= cast.vote.is_revocable;
+                vote.intent = vote.intent.take().into_iter().chain(cast.vote.intent.clone()).reduce(Intent::join);
             }
             None => votes.push(cast.vote.clone()),
         }

@@ -6,7 +6,8 @@
 //! | lapsed, outcome unknown | `release` if [`Coverage::check`] allows it | `complete` |
 //! | released | matches | `complete`, by a seal |
 //! | none | | `complete`, by a seal |
-//! | held, with a checkpoint, of another endpoint, in doubt | `look` | `look` |
+//! | listed as in doubt | `look` | `complete` |
+//! | held, with a checkpoint, of another endpoint, no answer | `look` | `look` |
 //!
 //! A key with several effects gets `compensate` too.
 
@@ -194,6 +195,10 @@ impl Case {
         const SEAL: &str = "completing seals it, so that a retry is refused";
         let record = match found {
             Found::Record(record) => record,
+            Found::InDoubt(_) => {
+                let reason = "it ran, and its region did not replicate a response".to_owned();
+                return Some((Finding::Unrecorded, Action::Complete, reason));
+            }
             Found::Unanswered(_) if self.listed.is_some_and(|listed| listed.is_completed) => return None,
             Found::Unanswered(why) => {
                 let finding = if self.listed.is_some() { Finding::Unrecorded } else { Finding::UnknownKey };
@@ -227,6 +232,7 @@ impl Case {
         let record = match found {
             Found::Record(record) => record,
             Found::Nothing => return look("its record has just expired"),
+            Found::InDoubt(_) => return look("it is in doubt until its region is back or declared lost"),
             Found::Unanswered(why) => return look(why),
         };
         match record.state {
@@ -253,7 +259,10 @@ impl Case {
             key: self.key.clone(),
             finding,
             state: found.state_name().to_owned(),
-            grant: if let Found::Record(record) = found { Some(record.grant) } else { None },
+            grant: match found {
+                Found::Record(KeyRecord { grant, .. }) | Found::InDoubt(grant) => Some(*grant),
+                Found::Nothing | Found::Unanswered(_) => None,
+            },
             effects: self.effects.join(" | "),
             response: if action == Action::Complete { self.response.clone().or_else(named) } else { None },
             reason,

@@ -12,7 +12,9 @@ pub enum Found {
     Record(KeyRecord),
     /// It has none, or only one in a region that was lost.
     Nothing,
-    /// There is no answer, for this reason. Keys in doubt have none.
+    /// An unreachable region may have made this grant, which can be resolved as executed.
+    InDoubt(Grant),
+    /// There is no answer, for this reason.
     Unanswered(String),
 }
 
@@ -50,6 +52,7 @@ impl Found {
     pub const fn state_name(&self) -> &'static str {
         match self {
             Self::Unanswered(_) => "",
+            Self::InDoubt(_) => "in_doubt",
             Self::Nothing => "absent",
             Self::Record(record) => match record.state {
                 RecordState::Absent => "absent",

@@ -40,6 +40,8 @@ pub fn next<'a>(line: &'a Line, found: &Found, binding: &Binding) -> Step<'a> {
     let record = match found {
         Found::Record(record) => record,
         Found::Unanswered(why) => return Step::Skip(why.clone()),
+        Found::InDoubt(grant) if completes => return Step::Resolve(*grant, response),
+        Found::InDoubt(_) => return Step::Skip("the key is in doubt".to_owned()),
         // After the loss of a region, a released key is reported like this too.
         Found::Nothing if completes => return Step::Seal,
         Found::Nothing => return Step::Skip("the key has no record any more".to_owned()),

@@ -1,6 +1,7 @@
 //! Commands on one key, and the context from the log entry that they are decided in.
 
 use crate::ids::{Digest, EndpointName, Epoch, FencingToken, Fingerprint, Nonce};
+use crate::reservation::presume::Presume;
 use crate::reservation::record::{Checkpoint, GrantTerms};
 use crate::time::LogTime;
 
@@ -137,6 +138,8 @@ pub enum CommandKind {
         /// The token of the grant.
         token: FencingToken,
     },
+    /// Records a grant that an ended epoch may have made. From version 13 of the cluster.
+    Presume(Box<Presume>),
 }
 
 impl CommandKind {
@@ -146,6 +149,7 @@ impl CommandKind {
         match self {
             Self::Reserve(_) | Self::Claim { .. } => None,
             Self::Complete(complete) => Some(complete.token),
+            Self::Presume(presume) => Some(FencingToken::presumed(presume.epoch)),
             Self::Release { token }
             | Self::Extend { token, .. }
             | Self::Checkpoint { token, .. }

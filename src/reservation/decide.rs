@@ -6,7 +6,7 @@ use crate::limits;
 use crate::reservation::command::{CommandKind, Doubt, KeyCommand, KeyContext, Reserve};
 use crate::reservation::record::{Attempt, Checkpoint, EventKind, OnLapse, Phase, Record};
 use crate::reservation::reply::{Grant, KeyDecision, KeyReply, Limit};
-use crate::reservation::{complete, invariants, settle};
+use crate::reservation::{complete, invariants, presume, settle};
 
 /// Decides a command from the key's record and the entry's context alone, so every replica gets the same result at any
 /// time.
@@ -34,6 +34,7 @@ pub fn decide(record: Option<&Record>, command: &KeyCommand, context: &KeyContex
         }
         CommandKind::Lapse { token, lease_revision } => settle::lapse(record, *token, *lease_revision, context),
         CommandKind::Void { token } => settle::void(record, *token, context),
+        CommandKind::Presume(presumed) => presume::presume(record, presumed, context),
     };
     invariants::assert_decision(record, &decision, context);
     decision
@@ -55,7 +56,7 @@ fn void_epoch(record: Option<&Record>, command: &KeyCommand, context: &KeyContex
 /// 2. key epoch later than the open one: `Superseded`; a `local` key is granted whatever its key epoch is
 /// 3. absent and at or below the endpoint's horizon: `Expired`
 /// 4. held: `Mismatch`, else the same grant for the same nonce, else `InProgress`
-/// 5. lapsed under `hold`: `OutcomeUnknown`
+/// 5. lapsed under `hold`: `OutcomeUnknown`, or `Mismatch` if a grant of the key is presumed
 /// 6. lapsed under `regrant`, or released with a checkpoint: `Mismatch` (a request that may have been executed, even in
 ///    part, stays bound to its key)
 ///
@@ -129,7 +130,9 @@ fn reply_if_completed(record: &Record, reserve: &Reserve) -> Option<KeyReply> {
 /// Returns the reply for a key that is held or may have been executed; `None` if it may be granted.
 fn reply_if_unavailable(record: &Record, reserve: &Reserve) -> Option<KeyReply> {
     let current = record.current_attempt()?;
+    let is_presumed = record.attempts.iter().any(|attempt| attempt.token.is_presumed());
     let differs = match compare(&current.fingerprint, &reserve.fingerprint) {
+        _ if is_presumed && presume::is_for_unknown_request(current) => None,
         Comparison::Same => None,
         Comparison::Other => Some(KeyReply::Mismatch),
         Comparison::OtherMethod(method) => Some(KeyReply::OtherMethod(method)),
@@ -144,6 +147,7 @@ fn reply_if_unavailable(record: &Record, reserve: &Reserve) -> Option<KeyReply> 
         }
         Phase::Held { .. } => Some(KeyReply::InProgress),
         Phase::Lapsed | Phase::Completed { .. } => match record.terms.on_lapse {
+            OnLapse::Hold if differs.is_some() && is_presumed => differs,
             OnLapse::Hold => {
                 Some(KeyReply::OutcomeUnknown { attempt: current.number, checkpoint: record.checkpoint.clone() })
             }

@@ -2,8 +2,9 @@
 //!
 //! Reading order: [`record`] (the stored state), [`command`] (the commands), [`reply`] (the replies),
 //! [`decide`](mod@decide) (Reserve and its precedence), [`complete`] (records outcomes), [`settle`] (ends, extends or
-//! takes over grants), [`import`] (adds grants of other regions), [`sweep`] (decides when a record is removed),
-//! [`summary`] (what lists show of a record), [`invariants`] (what every change of a record keeps).
+//! takes over grants), [`import`] (adds grants of other regions), [`presume`] (adds one that they may have made),
+//! [`sweep`] (decides when a record is removed), [`summary`] (what lists show of a record),
+//! [`invariants`] (what every change of a record keeps).
 //!
 //! Deliberately absent: clocks, randomness, storage, logging. Time and positions come from the log entry; a refusal is
 //! a value. Leases are not counted here: the region counts them and proposes a [`CommandKind::Lapse`].
@@ -13,6 +14,7 @@ pub mod complete;
 pub mod decide;
 pub mod import;
 pub mod invariants;
+pub mod presume;
 pub mod record;
 pub mod reply;
 pub mod settle;

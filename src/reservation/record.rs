@@ -30,6 +30,16 @@ impl GrantTerms {
         };
         Self { on_lapse, retention_ms: self.retention_ms.max(before.retention_ms), ..self }
     }
+
+    /// The terms that keep the promises of both, in either order.
+    #[must_use]
+    pub fn strongest(self, other: Self) -> Self {
+        Self {
+            policy_revision: self.policy_revision.max(other.policy_revision),
+            lease_ms: self.lease_ms.max(other.lease_ms),
+            ..self.at_least(other)
+        }
+    }
 }
 
 /// The phase of a grant. Merging keeps the later one in this order.
@@ -138,6 +148,8 @@ pub enum EventKind {
     Resolved,
     /// A completion had a valid token that was not in the record.
     Adopted,
+    /// A region that cannot be reached may have made a grant.
+    Presumed,
 }
 
 /// An event in a key's history.

@@ -149,6 +149,8 @@ pub enum KeyReply {
     Lapsed,
     /// A grant that was returned to no client was revoked.
     Voided,
+    /// A grant that an ended epoch may have made was recorded.
+    Presumed,
     /// An internal command arrived too late and changed nothing.
     Ignored,
 }

@@ -191,6 +191,7 @@ fn event(event: HistoryEvent) -> v1::Event {
         EventKind::Claimed => "claimed",
         EventKind::Resolved => "resolved",
         EventKind::Adopted => "adopted",
+        EventKind::Presumed => "presumed",
     };
     v1::Event {
         at_unix_ms: event.at.unix_ms(),

@@ -25,6 +25,21 @@ impl GroupStore {
         })
     }
 
+    /// The first `limit` keys of an index after `after`, of all tenants.
+    ///
+    /// # Errors
+    /// If the disk fails or stored data is damaged.
+    pub fn indexed_keys(
+        &self,
+        index: KeyedRows,
+        after: Option<&RecordKey>,
+        limit: usize,
+    ) -> Result<Vec<RecordKey>, StoreError> {
+        let (first, end) = index.all();
+        let start = after.map_or(first, |key| index.of_tenant(&key.tenant, key.key.as_str()).0);
+        self.rows((start, end), limit, |key, _| require_parsed(index.parse(key), "a record"))
+    }
+
     /// The first `limit` selected keys after `after` that have a record. `None` selects all.
     ///
     /// # Errors

@@ -69,6 +69,7 @@ every!(REPLIES, reply: KeyReply, {
     KeyReply::StaleToken(RecordState::Completed) => "stale token: completed",
     KeyReply::Lapsed => "lapsed",
     KeyReply::Voided => "voided",
+    KeyReply::Presumed => "presumed",
     KeyReply::Ignored => "ignored",
 });
 
@@ -93,6 +94,7 @@ every!(EVENTS, event: EventKind, {
     EventKind::Claimed => "claimed",
     EventKind::Resolved => "resolved",
     EventKind::Adopted => "adopted",
+    EventKind::Presumed => "presumed",
 });
 
 every!(STATES, state: RecordState, {
@@ -192,6 +194,7 @@ fn random_lives_meet_every_answer() {
     let seen = crate::properties::replies(5_000);
     // 64 attempts of one key take longer than a random history.
     let too_long = "limited: attempts";
-    let names = seen.iter().map(reply).chain([too_long]);
+    // A grant is presumed only between regions, where the model and the simulation check it.
+    let names = seen.iter().map(reply).chain([too_long, "presumed"]);
     complete("reply", REPLIES, NEVER, names);
 }

@@ -1,4 +1,4 @@
-//! Frozen bytes of what version 12 of a cluster adds for registration and for restores.
+//! Frozen bytes of what version 12 of a cluster adds for registration and for restores, and version 13 for presumed grants.
 
 use std::fmt::Write as _;
 
@@ -19,7 +19,8 @@ use holdfast::multi_region::{GlobalCommand, Home, MergedRecord};
 use holdfast::reservation::Record;
 use holdfast::reservation::command::{CommandKind, Doubt, KeyCommand, Reserve};
 use holdfast::reservation::import::Import;
-use holdfast::reservation::record::{Homing, OnLapse, StoredHome};
+use holdfast::reservation::presume::{Intent, Presume};
+use holdfast::reservation::record::{EventKind, Homing, OnLapse, StoredHome};
 use holdfast::time::LogTime;
 
 use crate::golden_bytes::{frozen, frozen_text, hex, versioned};
@@ -41,7 +42,7 @@ fn signature() -> Signature {
 fn votes() -> Vec<Vote> {
     let vote = |home, first, is_revocable| {
         let registration = Registration { home: region(home).home(), epoch: Epoch(3), number: 300 };
-        Vote { registration, first, is_revocable }
+        Vote { registration, first, is_revocable, intent: None }
     };
     vec![vote("eu", 300, false), vote("us", 298, true)]
 }
@@ -103,6 +104,30 @@ fn global_operations() -> Vec<LogOperation> {
 fn operations() {
     let batch = Batch { clock_unix_ms: AT, operations: [regional_operations(), global_operations()].concat() };
     frozen("batch-v1-registration", &batch, &batch::encode(&batch), |from| batch::decode(Bytes::copy_from_slice(from)));
+}
+
+#[test]
+fn presumed_grants() {
+    let at = LogTime::from_unix_ms(AT);
+    let terms = samples::terms(OnLapse::Hold);
+    let intent = Intent { fingerprint: samples::request(), endpoint: samples::endpoint(), terms, at };
+    let vote = Vote { intent: Some(intent.clone()), ..votes().remove(0) };
+    let cast = RegistrationCommand::Vote(CastVote { key: samples::key(), vote, expected: Vec::new(), read_at: 70 });
+    let kind = CommandKind::Presume(Box::new(Presume { epoch: Epoch(2), intent, may_run: true }));
+    let presume = KeyOperation {
+        key: samples::key(),
+        home: eu(),
+        homing: Homing::Registered,
+        registration: None,
+        command: KeyCommand { epoch: Epoch(3), kind },
+        envelope: Bytes::new(),
+    };
+    let operations = vec![LogOperation::Registration(Box::new(cast)), LogOperation::Key(Box::new(presume))];
+    let batch = Batch { clock_unix_ms: AT, operations };
+    frozen("batch-v1-presumed", &batch, &batch::encode(&batch), |from| batch::decode(Bytes::copy_from_slice(from)));
+    let mut presumed = samples::minimal_record();
+    presumed.add_event(at, EventKind::Presumed, samples::token(0), "");
+    frozen("record-v1-presumed", &presumed, &record::encode(&presumed), record::decode);
 }
 
 #[test]

@@ -67,6 +67,7 @@ pub(crate) fn reply(reply: &KeyReply) -> String {
         KeyReply::StaleToken(at) => format!("stale-token {}", state(*at)),
         KeyReply::Lapsed => "lapsed".to_owned(),
         KeyReply::Voided => "voided".to_owned(),
+        KeyReply::Presumed => "presumed".to_owned(),
         KeyReply::Ignored => "ignored".to_owned(),
     }
 }
@@ -161,6 +162,7 @@ pub(crate) fn event(event: &HistoryEvent) -> String {
         EventKind::Claimed => "claimed",
         EventKind::Resolved => "resolved",
         EventKind::Adopted => "adopted",
+        EventKind::Presumed => "presumed",
     };
     let detail = if event.detail.is_empty() { String::new() } else { format!(" ({})", event.detail) };
     format!("  + {kind} {} at {}{detail}\n", event.token, event.at.unix_ms())

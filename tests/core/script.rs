@@ -16,6 +16,7 @@
 //! resolve key=a token=1.1 executed=e actor=w reason=r, or without executed: it was not executed
 //! lapse key=a token=1.1 revision=0
 //! void key=a token=1.1
+//! presume key=a of=1 fp=A,B at=50 ended=yes  a grant of that epoch, for one of these requests; and its terms
 //! churn key=a times=64                       repeats reserve and lapse under regrant; shows the last reply
 //! sweep                                      every key, in order
 //! show key=a                                 the whole history
@@ -30,6 +31,7 @@ use std::fmt::Write as _;
 
 use holdfast::ids::{EndpointName, Epoch, FencingToken};
 use holdfast::reservation::command::{ClaimScope, Complete, Doubt, KeyFacts, KeyVerdict, Reserve};
+use holdfast::reservation::presume::{Intent, Presume};
 use holdfast::reservation::record::{Checkpoint, GrantTerms, OnLapse};
 use holdfast::reservation::sweep::SweepDecision;
 use holdfast::reservation::{CommandKind, KeyCommand};
@@ -243,6 +245,15 @@ impl Arguments {
         self.text("nonce").map(|name| nonce(&name))
     }
 
+    fn presume(&mut self, endpoint: &EndpointName) -> Presume {
+        let terms = self.terms();
+        let at = LogTime::from_unix_ms(self.number("at").unwrap_or(0));
+        let intent = |request| Intent { fingerprint: fingerprint(request), endpoint: endpoint.clone(), terms, at };
+        let requests = self.request();
+        let intent = requests.split(',').map(intent).reduce(Intent::join).expect("a text has a part");
+        Presume { epoch: Epoch(self.number("of").unwrap_or(1)), intent, may_run: self.text("ended").is_none() }
+    }
+
     fn kind(&mut self, at: &EndpointName, last: Option<FencingToken>) -> CommandKind {
         match self.command.clone().as_str() {
             "reserve" => CommandKind::Reserve(Box::new(Reserve {
@@ -293,6 +304,7 @@ impl Arguments {
                 reason: self.text("reason").unwrap_or_else(|| "checked".to_owned()).into(),
             },
             "lapse" => CommandKind::Lapse { token: self.token(), lease_revision: self.small("revision").unwrap_or(0) },
+            "presume" => CommandKind::Presume(Box::new(self.presume(at))),
             "void" => CommandKind::Void { token: self.token() },
             other => panic!("{}: no such command: {other}", self.place),
         }

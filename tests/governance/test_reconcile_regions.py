@@ -3,19 +3,23 @@
 import itertools
 import json
 import threading
-from concurrent.futures import ThreadPoolExecutor
+import time
+import uuid
+from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
 from nodes import SIGNED, Node
-from reconciling import ENDPOINT, Shop
+from reconciling import ENDPOINT, MARGIN, Shop
 from support.processes import Processes
 from support.waiting import wait_until
 from support.web import free_port
 
 REGIONS = ["eu", "us", "ap"]
 MAX_PAYMENTS = 4_000
+ORDERS_A_SECOND = 200
+CHARGE_SECONDS = 0.1
 
 
 def start_regions(holdfast: Path, processes: Processes, folder: Path) -> list[Node]:
@@ -81,9 +85,9 @@ def test_it_finds_what_was_planted_and_nothing_else(holdfast: Path, processes: P
         for client in clients:
             client.result()
 
-    # While the keys of the lost region are in doubt, none of them is sealed.
+    # No region has a vote on these keys, so they are not in doubt, and can be sealed.
     us.write_effects([*bank.items(), *((f"lost-{at}", f"ch_{at}") for at in range(20))])
-    assert {action for key, _, action in us.reconcile() if key.startswith("lost-")} == {"complete", "look"}
+    assert {action for key, _, action in us.reconcile() if key.startswith("lost-")} == {"complete"}
 
     # Clients retry until they have a response, also for the keys whose records the region took with it.
     us.node.run("ctl", "region", "lost", "eu", *SIGNED)
@@ -109,3 +113,66 @@ def test_it_finds_what_was_planted_and_nothing_else(holdfast: Path, processes: P
     assert ap.apply()[0] == {"already_done": 20, "for_people": 40}
     assert ap.reconcile() == for_people
     assert not any(ap.reserve(key)["outcome"] == "granted" for key in unrecorded + unknown)
+
+
+@pytest.mark.soak
+def test_it_settles_the_orders_of_a_destroyed_region(holdfast: Path, processes: Processes, tmp_path: Path) -> None:
+    eu, us, ap = (Shop(node, tmp_path) for node in start_regions(holdfast, processes, tmp_path))
+    policy = tmp_path / "policy.toml"
+    policy.write_text(f'[policy.charge]\nendpoints = ["{ENDPOINT}"]\nseverity = "critical"\n')
+    eu.node.run("ctl", "policy", "apply", policy, *SIGNED)
+    keys = [str(uuid.uuid4()) for _ in range(5 * ORDERS_A_SECOND)]
+    bank: dict[str, str] = {}
+
+    def attempt(shop: Shop, key: str) -> str:
+        """An unchanged service, which cannot read a flag."""
+        answer = shop.try_post("reserve", key, endpoint=ENDPOINT, fingerprint="aa", lease_ms=5_000)
+        if answer and answer["outcome"] == "granted":
+            assert key not in bank, f"{key} runs twice"
+            bank[key] = f"ch_{key}"
+            time.sleep(CHARGE_SECONDS)
+            shop.try_post("complete", key, token=answer["token"], envelope={"status": 201})
+        return answer["outcome"] if answer else ""
+
+    def send_all(shop: Shop, pool: ThreadPoolExecutor) -> list[Future[str]]:
+        begun = time.monotonic()
+        sent: list[Future[str]] = []
+        for at, key in enumerate(keys):
+            time.sleep(max(0, begun + at / ORDERS_A_SECOND - time.monotonic()))
+            sent.append(pool.submit(attempt, shop, key))
+        return sent
+
+    with ThreadPoolExecutor(100) as pool:
+        send_all(eu, pool)
+        eu.reserve(uncharged := str(uuid.uuid4()), lease_ms=5_000)
+        eu.node.process.kill()
+    keys.append(uncharged)
+    wait_until("a failover", lambda: all(region != "eu" for shop in (us, ap) for _, region in acting(shop.node)))
+
+    doubt = json.loads(us.node.run("ctl", "doubt", "--keys", "--output", "json", check=False).stdout)
+    listed = {key["key"] for key in doubt["keys"]}
+    unanswered = {key for key in list(bank) if attempt(ap, key) != "replay"}
+    assert unanswered
+    assert listed & bank.keys() == unanswered
+    dry_run = json.loads(ap.node.run("ctl", "region", "lost", "eu", "--dry-run", "--output", "json").stdout)
+    assert [(row["once_lost"], row["keys"]) for row in dry_run["endpoints"]] == [("outcome_unknown", len(listed))]
+
+    us.write_effects(bank.items())
+    assert {key for key, _, action in us.reconcile() if action == "complete"} == unanswered
+    assert us.apply()[0]["changed"] == len(unanswered)
+    assert us.apply()[0]["already_done"] == len(unanswered)
+
+    us.node.run("ctl", "region", "lost", "eu", *SIGNED)
+    held = listed - unanswered
+    wait_until("unknown outcomes", lambda: us.states("outcome_unknown").keys() == held)
+    us.write_effects(bank.items(), complete=True)
+    # The time of a replicated grant is not known, so the file does not prove that it had no effect.
+    presumed = held & {key["key"] for key in doubt["keys"] if key["fencing"]["sequence"] == 0}
+    assert us.reconcile(*MARGIN) == {(key, "no_effect", "release" if key in presumed else "look") for key in held}
+    assert us.apply("--confirm-releases", str(len(presumed)))[0].get("changed", 0) == len(presumed)
+    for key in held - presumed:
+        us.node.run("ctl", "key", "resolve", us.tenant, key, "--not-executed", *SIGNED)
+
+    with ThreadPoolExecutor(100) as pool:
+        assert {retry.result() for retry in send_all(ap, pool)} == {"replay", "granted"}
+    assert bank.keys() == set(keys)

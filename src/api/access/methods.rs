@@ -53,6 +53,7 @@ const TABLE: &[(&str, Rule)] = &[
     ("/holdfast.v1.Admin/Audit", Needs(View)),
     ("/holdfast.v1.Admin/Homes", Needs(View)),
     ("/holdfast.v1.Admin/Streams", Needs(View)),
+    ("/holdfast.v1.Admin/KeysInDoubt", Needs(View)),
     ("/holdfast.v1.Admin/Regions", Needs(View)),
     ("/holdfast.v1.Admin/Upgrade", Needs(View)),
     ("/holdfast.v1.Admin/RotateClusterKey", Needs(Operate)),

@@ -6,6 +6,7 @@ mod backup;
 mod cluster;
 pub(in crate::cli) mod conflicts;
 mod data;
+mod doubt;
 mod groups;
 mod health;
 mod homes;
@@ -115,8 +116,8 @@ enum NodeCommand {
     Home(homes::HomeCommand),
     /// Show how far the changes of each region are replicated to all others, as the queried node knows it
     Streams,
-    /// Show which ended epochs keep keys in doubt, and how such keys are handled; exits with 1 while keys are held back
-    Doubt,
+    /// Count or list the keys that an unreachable region may have granted; exits with 1 until it returns or is declared lost
+    Doubt(doubt::Doubt),
     /// Show the open conflicts; exits with 1 if there are any.
     ///
     /// A conflict is an execution of a key, certain or possible, beside the one whose response all retries get. A
@@ -196,7 +197,7 @@ fn run_on_node(common: &CommonArgs, question: NodeCommand) -> Result<Exit, Comma
         NodeCommand::Clock(ClockSubcommand::Accept(signed)) => cluster::accept_clock(&node, output, signed).await,
         NodeCommand::Homes => homes::show(&node, output).await,
         NodeCommand::Streams => streams::show(&node, output).await,
-        NodeCommand::Doubt => streams::doubt(&node, output).await,
+        NodeCommand::Doubt(flags) => doubt::show(&node, output, flags).await,
         NodeCommand::Conflicts => conflicts::list(&node, output).await,
         NodeCommand::Conflict(conflict) => conflicts::take_or_close(&node, output, conflict).await,
         NodeCommand::Home(home) => homes::run(&node, output, home).await,

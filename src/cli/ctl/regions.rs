@@ -1,4 +1,4 @@
-//! `holdfast ctl region`: lists, adds, drains and removes regions, and declares one lost.
+//! `holdfast ctl region`: lists, adds, drains and removes regions. `doubt` declares one lost.
 
 use std::time::Duration;
 
@@ -7,6 +7,7 @@ use serde_json::json;
 
 use crate::cli::client::NodeConnection;
 use crate::cli::ctl::actor_args::SignatureArgs;
+use crate::cli::ctl::doubt;
 use crate::cli::ctl::health;
 use crate::cli::exit::{CommandError, Exit};
 use crate::cli::output::{self, Output};
@@ -63,9 +64,9 @@ enum RegionCommand {
     Remove(RegionArgs),
     /// Declare a region lost that will not return with its data.
     ///
-    /// Keys that it may have granted are granted again, flagged as possible duplicates. Double executions that are
-    /// found later are listed as conflicts.
-    Lost(RegionArgs),
+    /// Under `hold`, the outcome of its keys in doubt becomes unknown. Other keys that it may have granted are granted
+    /// again, flagged as possible duplicates. Double executions that are found later are listed as conflicts.
+    Lost(doubt::Lost),
     /// Set whether the homes of a lost region fail over automatically, or when an operator moves them
     Failover {
         /// `automatic`: the next region takes over; `manual`: only the one that `holdfast ctl home move` names. Both
@@ -151,11 +152,7 @@ pub(super) async fn run(node: &NodeConnection, output: Output, regions: Regions)
             let text = format!("region {region} is removed from the cluster: its nodes stop by themselves\n");
             (text, json!({ "region": region }))
         }
-        Some(RegionCommand::Lost(RegionArgs { region, signed })) => {
-            let request = v1::DeclareLostRequest { signature: Some(signed.signature()?), region: region.clone() };
-            let epochs = node.response(admin.declare_lost(request).await)?.epochs;
-            (lost_text(&region, epochs), json!({ "region": region, "epochs": epochs }))
-        }
+        Some(RegionCommand::Lost(lost)) => return doubt::declare_lost(node, output, lost).await,
         Some(RegionCommand::Failover { how, signed }) => {
             let manual = how == FailoverMode::Manual;
             let request = v1::SetFailoverRequest { signature: Some(signed.signature()?), manual };
@@ -232,18 +229,6 @@ fn added_text(region: &str, is_new: bool, to_restart: &[u64]) -> String {
 
 fn list(nodes: &[u64]) -> String {
     nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
-}
-
-fn lost_text(region: &str, epochs: u32) -> String {
-    match epochs {
-        0 => format!(
-            "region {region} has no epoch in doubt. If it is draining, its `local` keys no longer delay its removal\n"
-        ),
-        _ => format!(
-            "{epochs} epochs of region {region} are declared lost: keys that they may have granted are granted again, \
-             flagged as possible duplicates\n"
-        ),
-    }
 }
 
 const fn failover_mode(is_manual: bool) -> &'static str {

@@ -26,7 +26,7 @@ Examples:
       --body-file answer.json --header content-type:application/json \\
       --actor ada --reason 'the bank has charge ch_7, ticket 812'
 
-The command exits with 1 and changes nothing if the key was granted again in the meantime.")]
+The command exits with 1 and changes nothing if the key was granted again in the meantime. A key in doubt can only be resolved as executed.")]
 pub(super) struct Resolve {
     #[command(flatten)]
     name: KeyArgs,
@@ -112,7 +112,14 @@ fn body(path: &Path) -> Result<Vec<u8>, CommandError> {
 
 /// Looks up the key, and prints on stderr which attempt the verdict is about.
 async fn last_fencing(node: &NodeConnection, name: &KeyArgs) -> Result<v1::FencingToken, CommandError> {
-    let found = key::lookup(node, name).await?;
+    let found = match key::lookup(node, name).await {
+        // The key may be in doubt. No grant has this token, so the verdict changes no other key.
+        Err(error) if error.exit == Exit::Unavailable => {
+            output::emit_stderr(&format!("the verdict applies only if the key is in doubt: {}", error.line()));
+            return Ok(v1::FencingToken::default());
+        }
+        found => found?,
+    };
     let record = key::require_record(name, &found)?;
     let state = record_format::state(record.state);
     let fencing =

@@ -63,6 +63,7 @@ fn commands_end_as_documented() -> anyhow::Result<()> {
         (&sound, words("streams"), Exit::Ok),
         (&sound, words("streams --output json"), Exit::Ok),
         (&sound, words("doubt"), Exit::Failed),
+        (&sound, words("doubt --keys"), Exit::Failed),
         (&sound, words("doubt --output json"), Exit::Failed),
         (&sound, words("region"), Exit::Ok),
         (&sound, words("region --output json"), Exit::Ok),

@@ -1,9 +1,12 @@
 //! The calls of a reconciliation to a node, for one endpoint of a tenant.
 
+use std::collections::BTreeMap;
+
 use holdfast_client::proto::v1;
 use tonic::{Code, Status};
 
 use crate::cli::client::{NodeConnection, error_code};
+use crate::cli::doubt_list::DoubtList;
 use crate::cli::exit::CommandError;
 use crate::ids::{EndpointName, IdempotencyKey, TenantId};
 use crate::limits;
@@ -24,6 +27,8 @@ pub(super) struct Store {
     partitions: u32,
     /// Empty in a single-region cluster.
     homes: Vec<v1::HomeStatus>,
+    /// The keys in doubt of the endpoint.
+    in_doubt: BTreeMap<String, v1::KeyInDoubt>,
 }
 
 /// The outcome of a change: nothing, or the reason why it was certainly not made.
@@ -38,7 +43,19 @@ impl Store {
         let v1::StatusResponse { cluster_id: cluster, partitions, .. } =
             node.response(node.admin().status(v1::StatusRequest {}).await)?;
         let homes = node.response(node.admin().homes(v1::HomesRequest {}).await)?.homes;
-        Ok(Self { node, tenant: tenant.to_string(), endpoint: endpoint.to_string(), cluster, partitions, homes })
+        let listed = if homes.is_empty() { DoubtList::default() } else { DoubtList::read(&node).await? };
+        let own =
+            listed.keys.into_iter().filter(|key| key.tenant == tenant.as_str() && key.endpoint == endpoint.as_str());
+        let in_doubt = own.map(|key| (key.key.clone(), key)).collect();
+        Ok(Self {
+            node,
+            tenant: tenant.to_string(),
+            endpoint: endpoint.to_string(),
+            cluster,
+            partitions,
+            homes,
+            in_doubt,
+        })
     }
 
     /// Whether an ended epoch may have grants that are not replicated.
@@ -56,6 +73,9 @@ impl Store {
         &self,
         mut each: impl FnMut(&str, Listed) -> anyhow::Result<()>,
     ) -> Result<(), CommandError> {
+        for (key, listed) in &self.in_doubt {
+            each(key, Listed { is_completed: false, is_released: false, changed_ms: listed.seen_at_unix_ms })?;
+        }
         let mut request = v1::ListKeysRequest {
             tenant: self.tenant.clone(),
             endpoint: self.endpoint.clone(),
@@ -64,7 +84,7 @@ impl Store {
         };
         loop {
             let page = self.node.response(self.node.queries().list_keys(request.clone()).await)?;
-            for key in &page.keys {
+            for key in page.keys.iter().filter(|key| !self.in_doubt.contains_key(&key.key)) {
                 let (is_completed, is_released) =
                     (key.state() == v1::KeyState::Completed, key.state() == v1::KeyState::Released);
                 each(&key.key, Listed { is_completed, is_released, changed_ms: key.changed_at_unix_ms })?;
@@ -103,7 +123,7 @@ impl Store {
         let request = v1::LookupRequest { tenant: self.tenant.clone(), key: key.to_owned() };
         let found = match self.node.reservations().lookup(request).await {
             Err(status) if error_code(&status) == "grant-unknown" => return Ok(Found::Nothing),
-            Err(status) if is_about_key(&status) => return Ok(Found::Unanswered(refusal(&status))),
+            Err(status) if is_about_key(&status) => return Ok(self.without_answer(key, &status)),
             answer => self.node.response(answer)?,
         };
         let Some(record) = found.record else { return Ok(Found::Nothing) };
@@ -117,15 +137,31 @@ impl Store {
             v1::KeyState::Completed => RecordState::Completed,
         };
         let v1::FencingToken { epoch, sequence } = record.fencing.unwrap_or_default();
+        // The event of a presumed grant has the time before which the lost region hid none. A replicated grant beside it
+        // has no event, and may be much older.
+        let is_presumed = sequence == 0;
         Ok(Found::Record(KeyRecord {
             state,
             grant: Grant { epoch, sequence },
             is_seal: record.fingerprint == SEAL_FINGERPRINT,
             has_failed: record.envelope.as_ref().is_some_and(|envelope| envelope.status >= 400),
             has_checkpoint: record.checkpoint.is_some(),
-            lifetime: lifetime(&record).filter(|_| found.epoch.is_some_and(|place| self.knows_all_grants(key, &place))),
+            lifetime: lifetime(&record)
+                .filter(|_| is_presumed || found.epoch.is_some_and(|place| self.knows_all_grants(key, &place))),
             endpoint: record.endpoint,
         }))
+    }
+
+    /// What is known of a key whose lookup was refused.
+    fn without_answer(&self, key: &str, status: &Status) -> Found {
+        match self.in_doubt.get(key) {
+            Some(listed) if listed.has_checkpoint => Found::Unanswered("it is in doubt, with a checkpoint".to_owned()),
+            Some(listed) => {
+                let v1::FencingToken { epoch, sequence } = listed.fencing.unwrap_or_default();
+                Found::InDoubt(Grant { epoch, sequence })
+            }
+            None => Found::Unanswered(refusal(status)),
+        }
     }
 
     /// Reserves a key with the fingerprint of a seal.
@@ -212,10 +248,12 @@ fn refusal(status: &Status) -> String {
 
 /// The time from the first grant to the last event, if the history has every grant. Those of other regions it lacks.
 fn lifetime(record: &v1::Record) -> Option<Period> {
-    let grants = record.history.iter().filter(|event| matches!(event.kind.as_str(), "granted" | "claimed")).count();
+    let grants =
+        record.history.iter().filter(|event| matches!(event.kind.as_str(), "granted" | "presumed" | "claimed")).count();
     let is_whole = record.history_dropped == 0 && u32::try_from(grants) == Ok(record.attempt);
     let (first, last) = (record.history.first()?, record.history.last()?);
-    (is_whole && first.kind == "granted").then_some(Period { from_ms: first.at_unix_ms, to_ms: last.at_unix_ms })
+    (is_whole && matches!(first.kind.as_str(), "granted" | "presumed"))
+        .then_some(Period { from_ms: first.at_unix_ms, to_ms: last.at_unix_ms })
 }
 
 fn envelope(response: &Response) -> v1::Envelope {

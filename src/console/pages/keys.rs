@@ -59,7 +59,7 @@ pub(super) async fn page(visit: &Visit<'_>) -> Page {
         (refusal.notice())
         @if has_doubt && refusal.status.is_server_error() {
             p {
-                "A key that is in doubt can be shown and resolved when its region is back or declared lost. "
+                "A key that is in doubt can be shown when its region is back or declared lost. If it ran, resolve it under To do. "
                 (runbook_link("lost-region", "Runbook"))
             }
         }

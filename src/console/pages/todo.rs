@@ -1,4 +1,4 @@
-//! To do: unknown outcomes and open conflicts, oldest first.
+//! To do: keys in doubt, unknown outcomes and open conflicts, oldest first.
 
 use holdfast_client::proto::v1;
 use maud::{Markup, html};
@@ -18,7 +18,8 @@ use crate::{humanize, limits};
 pub(super) async fn page(visit: &Visit<'_>) -> Result<Page, Refusal> {
     let backlog = visit.console.backlog.latest();
     let mut command = "holdfast ctl key list TENANT --state outcome_unknown".to_owned();
-    let mut body = unknown_outcomes(visit, &backlog);
+    let mut body = super::doubt::section(visit).await;
+    body.0.push_str(&unknown_outcomes(visit, &backlog).0);
     if !visit.region.is_single_region() {
         command.push_str("; holdfast ctl conflicts");
         body.0.push_str(&open_conflicts(visit).await?.0);

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
+use std::sync::atomic::Ordering;
 
 use crate::cluster_config::command::TenantLimits;
 use crate::cluster_config::regions::Failover;
@@ -131,6 +132,11 @@ impl NodeGauges<'_> {
         each(&t::EPOCHS_IN_DOUBT, &|status| Some(in_doubt(status) as f64));
         each(&t::UNSHIPPED_CHANGES, &|status| status.replication_lag.map(|(changes, _)| changes as f64));
         each(&t::UNSHIPPED_AGE, &|status| status.replication_lag.map(|(_, age)| age.as_secs_f64()));
+        let mut samples = page.metric(&t::KEYS_IN_DOUBT);
+        for partition in self.region.partitions.iter().filter(|partition| partition.global_view.is_some()) {
+            let counted = partition.slot.leader().map(|leader| leader.keys_in_doubt.load(Ordering::Relaxed));
+            counted.into_iter().for_each(|keys| samples.value(&[&partition.id()], keys));
+        }
         let mut samples = page.metric(&t::UNSHIPPED_LOCAL_CHANGES);
         for partition in self.region.partitions.iter().filter(|partition| partition.slot.is_serving()) {
             for home in &self.region.config.homes.all() {

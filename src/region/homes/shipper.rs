@@ -28,8 +28,8 @@ const OUTBOX_POLL: Duration = Duration::from_millis(500);
 /// at once. A batch costs a millisecond or two of CPU time that calls need, and the pause adds little to the round trip
 /// between regions.
 const BATCH_PAUSE: Duration = Duration::from_millis(200);
-/// The pause while a call waits for replication, for each batch in flight. So a single client never waits for others,
-/// and with many clients there is room for the next batch as long as a round trip takes at most 120 ms.
+/// The pause while a call or a response waits for replication, for each batch in flight. So a single client never waits
+/// for others, and with many clients there is room for the next batch as long as a round trip takes at most 120 ms.
 const URGENT_PAUSE: Duration = Duration::from_micros(500);
 /// Pause after a batch that failed.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
@@ -110,6 +110,7 @@ impl HomeController {
         let (mut truncated_at, mut due, mut last) = (clock::monotonic(), clock::monotonic(), clock::monotonic());
         let (mut in_flight, mut refusals) = (FuturesOrdered::new(), Refusals::default());
         let mut sent: Option<(StreamId, u64)> = None;
+        let mut served_hurries = 0;
         let watchers = &self.partition.slot.watchers;
         let written = match streams {
             StreamKind::Epochs => &*watchers.applied,
@@ -119,13 +120,14 @@ impl HomeController {
             let mut applied = std::pin::pin!(written.notified());
             // Enabled before the check, so that no change in between is missed.
             applied.as_mut().enable();
-            let mut urgent = std::pin::pin!(self.leader.lags.waiter_added.notified());
+            let mut urgent = std::pin::pin!(self.leader.lags.urgent.notified());
             urgent.as_mut().enable();
             let now = clock::monotonic();
             let mut is_idle = false;
-            if now >= due.max(last.plus(self.batch_pause(streams, in_flight.len())))
+            if now >= due.max(last.plus(self.batch_pause(streams, in_flight.len(), served_hurries)))
                 && in_flight.len() < limits::MAX_SHIPMENTS_IN_FLIGHT
             {
+                served_hurries = self.leader.lags.hurries();
                 match self.next_batch(streams, &mut truncated_at, sent.as_ref()).await {
                     Ok(Some((batch, is_all))) => {
                         sent = Some((batch.command.stream.clone(), batch.last()));
@@ -146,7 +148,7 @@ impl HomeController {
                 }
             }
             let is_full = in_flight.len() >= limits::MAX_SHIPMENTS_IN_FLIGHT;
-            let next = due.max(last.plus(self.batch_pause(streams, in_flight.len())));
+            let next = due.max(last.plus(self.batch_pause(streams, in_flight.len(), served_hurries)));
             let wait = if is_idle || is_full { OUTBOX_POLL } else { next.since(clock::monotonic()) };
             tokio::select! {
                 Some(ended) = in_flight.next() => {
@@ -172,11 +174,11 @@ impl HomeController {
         }
     }
 
-    /// The pause between two batches while `in_flight` others are sent. No call waits for the replication of `local`
-    /// grants.
-    fn batch_pause(&self, streams: StreamKind, in_flight: usize) -> Duration {
+    /// The pause between two batches while `in_flight` others are sent. `served_hurries` counts the responses that
+    /// the last batch had to take. No call waits for the replication of `local` grants.
+    fn batch_pause(&self, streams: StreamKind, in_flight: usize, served_hurries: u64) -> Duration {
         match streams {
-            StreamKind::Epochs if self.leader.lags.has_waiters() => {
+            StreamKind::Epochs if self.leader.lags.has_waiters() || self.leader.lags.hurries() != served_hurries => {
                 URGENT_PAUSE.saturating_mul(u32::try_from(in_flight).unwrap_or(u32::MAX))
             }
             StreamKind::Epochs | StreamKind::Local => BATCH_PAUSE,

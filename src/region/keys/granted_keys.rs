@@ -185,6 +185,9 @@ impl KeyService {
         };
         let reply = served.propose(&call.key, CommandKind::Complete(Box::new(complete)), bytes).await?;
         let KeyReply::Completed { recorded, expires_at } = reply else { return Err(reply_error(&reply)) };
+        if served.lease_view().is_some() {
+            served.leader.lags.hurry(self.partitions.len(), clock::monotonic());
+        }
         served.wait_until_replicated(until).await?;
         Ok(Located { outcome: CompleteOutcome { recorded, expires_at }, location: served.location() })
     }
@@ -335,9 +338,14 @@ impl KeyService {
         let frees = matches!(call.verdict, OperatorVerdict::NotExecuted);
         if frees && (known.earlier_epochs == EarlierEpochs::Unsettled || !served.confirm_sole_acting(until).await) {
             return Err(region_unreachable(
-                "an unreachable region may have extended the grant: resolve it when that region is back",
+                "an unreachable region may have granted the key, or extended its grant: it can be released once that \
+                 region is back or declared lost",
             ));
         }
+        let fencing = match known.earlier_epochs {
+            EarlierEpochs::Unsettled => served.presume_executed(&call.key, call.fencing).await?,
+            EarlierEpochs::Settled | EarlierEpochs::Lost => call.fencing,
+        };
         self.resolve_key_consistency(&mut served, &call.key)?;
         let (verdict, bytes) = match &call.verdict {
             OperatorVerdict::NotExecuted => (KeyVerdict::NotExecuted, Bytes::new()),
@@ -353,11 +361,18 @@ impl KeyService {
         // counts as stale.
         let last = FencingToken { epoch: served.scope.epoch(), sequence: u64::MAX };
         let is_shared = served.partition.shared_view(&served.home).is_some();
-        let token = if is_shared { call.fencing } else { call.fencing.min(last) };
+        let token = if is_shared { fencing } else { fencing.min(last) };
         let kind = CommandKind::Resolve { token, verdict, actor, reason };
         #[expect(clippy::wildcard_enum_match_arm, reason = "every other reply is an error")]
         let outcome = match served.propose(&call.key, kind, bytes).await? {
             KeyReply::Resolved(state) => ResolveOutcome::Resolved(state),
+            KeyReply::StaleToken(_) if known.answer_record.is_some() => {
+                ResolveOutcome::StaleToken(RecordState::Completed)
+            }
+            KeyReply::StaleToken(RecordState::Absent) => {
+                check_reportable(RecordState::Absent, known.earlier_epochs)?;
+                ResolveOutcome::StaleToken(RecordState::Absent)
+            }
             KeyReply::StaleToken(state) => ResolveOutcome::StaleToken(state),
             reply => return Err(reply_error(&reply)),
         };

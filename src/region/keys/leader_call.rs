@@ -14,8 +14,10 @@ use crate::codec::batch::{ImportOperation, KeyOperation, LogOperation};
 use crate::ids::{EndpointName, Epoch, FencingToken, HomeId, RecordKey, TenantId};
 use crate::limits;
 use crate::multi_region::attempt::{GrantName, GrantScope};
+use crate::multi_region::doubt::Precaution;
 use crate::multi_region::key_resolution::Resolution;
 use crate::multi_region::placement::{KeyPast, Placement};
+use crate::multi_region::registration::Vote;
 use crate::multi_region::state::EarlierEpochs;
 use crate::multi_region::vote_table::RegistrationCommand;
 use crate::policy::Consistency;
@@ -46,6 +48,8 @@ pub(crate) struct LeaderCall<'a> {
     pub(crate) past: KeyPast,
     /// The registration that permits the call one grant of a registered key (R18).
     pub(crate) registration: Option<RunningRegistration>,
+    /// The votes that the regions of its quorum have for other epochs (R22).
+    pub(crate) earlier_votes: Vec<Vote>,
     /// The home's epoch in this region, or `local`.
     pub(crate) scope: GrantScope,
     /// A new grant warns of a possible duplicate in any case (R17).
@@ -82,6 +86,7 @@ impl<'a> LeaderCall<'a> {
             home,
             past,
             registration: None,
+            earlier_votes: Vec::new(),
             scope,
             is_flagged: false,
             is_global: false,
@@ -189,8 +194,8 @@ impl<'a> LeaderCall<'a> {
         written.map_or(0, |written| written.next.saturating_sub(1))
     }
 
-    /// Reads the global state of a key. If the regional record lacks something, imports it and returns `None`: the
-    /// caller reads the record again.
+    /// Reads the global state of a key. If the regional record lacks something, imports or presumes it and returns
+    /// `None`: the caller reads the record again.
     pub(crate) async fn read_key(&self, key: &RecordKey, own: Option<&Record>) -> Result<Option<KeyView>, Failure> {
         let partition = self.partition;
         if self.scope != GrantScope::Local
@@ -211,6 +216,7 @@ impl<'a> LeaderCall<'a> {
             Box::pin(self.discard(key, own)).await?;
             return Ok(None);
         }
+        let homes = (!self.earlier_votes.is_empty()).then(|| view.replica.group().homes());
         let KeyResolution { resolution, tokens } = match self.scope {
             GrantScope::Local => view.read_local_key((key, self.past.key_epoch), &self.home, own)?,
             GrantScope::Epoch(epoch) => view.read_key((key, self.past.key_epoch), (&self.home, epoch), own)?,
@@ -218,7 +224,16 @@ impl<'a> LeaderCall<'a> {
         Ok(Some(match resolution {
             Resolution::UseRegional(past) => {
                 let is_answered = own.is_some_and(Record::is_answered);
-                let earlier_epochs = if is_answered { past } else { past.max(self.past.hidden) };
+                let precaution = homes.map(|homes| self.precaution(key, &homes, own, &tokens)).transpose()?;
+                let earlier_epochs = match precaution {
+                    Some(Precaution::Presume(presume)) => {
+                        Box::pin(self.presume(key, presume)).await?;
+                        return Ok(None);
+                    }
+                    Some(Precaution::Wait) => EarlierEpochs::Unsettled,
+                    Some(Precaution::None) | None if is_answered => past,
+                    Some(Precaution::None) | None => past.max(self.past.hidden),
+                };
                 KeyView { answer_record: None, earlier_epochs, tokens }
             }
             Resolution::Replay(record) => {
@@ -348,7 +363,7 @@ impl<'a> LeaderCall<'a> {
 
 /// Converts the failure of an import. An indefinite one becomes `NotLeader`: nothing of the call itself was done, so
 /// the next leader can start it again.
-fn import_failure(failure: Failure) -> Failure {
+pub(super) fn import_failure(failure: Failure) -> Failure {
     let is_lost = matches!(failure, Failure::Unavailable { certainty: Certainty::Indefinite, .. });
     if is_lost { Failure::NotLeader { leader: None } } else { failure }
 }

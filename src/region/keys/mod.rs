@@ -7,12 +7,14 @@
 //! | `placement`, `routing`, `local_grants` | the home of a call, and the node that serves it |
 //! | `leader_call`, `replays` | reads and proposals on the leader; responses of completed keys |
 //! | `registration`, `voter` | collects the votes of the regions; votes |
+//! | `presumed_grants` | records the grants that an unreachable region may have made |
 //! | `revalidation`, `token_signer` | the last checks of a grant, and its token |
 
 mod granted_keys;
 pub(super) mod leader_call;
 mod local_grants;
 pub(super) mod placement;
+mod presumed_grants;
 mod registration;
 pub(super) mod replays;
 mod reserve;

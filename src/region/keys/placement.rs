@@ -86,7 +86,8 @@ impl Partition {
         }
     }
 
-    fn place_fixed(&self, key: &RecordKey, home: HomeId) -> Placement {
+    /// Places a key that is not registered.
+    pub(crate) fn place_fixed(&self, key: &RecordKey, home: HomeId) -> Placement {
         let is_stored = key.time_ms().is_none()
             && self.shared_view(&home).is_some()
             && self.homes.cluster_config().version.has_registration();

@@ -22,7 +22,9 @@ use crate::region::keys::leader_call::LeaderCall;
 use crate::region::keys::placement::KeyTraces;
 use crate::region::keys::voter::Voter;
 use crate::region::partition::global_view::GlobalView;
-use crate::region::partition::remote_voters::request_to;
+use crate::region::partition::remote_voters::{VoterReply, request_to};
+use crate::reservation::presume::Intent;
+use crate::reservation::record::OnLapse;
 use crate::telemetry::metrics::Overload;
 
 impl LeaderCall<'_> {
@@ -39,26 +41,37 @@ impl LeaderCall<'_> {
     ///
     /// # Errors
     /// If this region cannot vote. It is definite: votes grant nothing.
-    pub(crate) async fn ask_for_votes(&mut self, key: &RecordKey, until: Monotonic) -> Result<VoteResult, Failure> {
+    pub(crate) async fn ask_for_votes(
+        &mut self,
+        key: &RecordKey,
+        intent: Option<Intent>,
+        until: Monotonic,
+    ) -> Result<VoteResult, Failure> {
         let traces = self.voter()?.read(key)?;
         let unused = self.partition.group.state().home(&self.home).registrations.end;
         let running = self.leader.registrations.begin(&self.home, self.scope.epoch(), unused);
         // The numbers of a term that is over are in no order with those of the next.
         self.check_term()?;
         let purpose = Purpose::Register { number: running.registration.number };
-        let result = self.poll(key, traces, purpose, until).await.map_err(into_definite)?;
+        let holds = intent.as_ref().is_some_and(|intent| intent.terms.on_lapse == OnLapse::Hold);
+        let request = VoteRequest { intent, ..self.request(purpose) };
+        let result = self.poll(key, traces, request, until).await.map_err(into_definite)?;
         result.add_to(&mut self.past);
         self.registration = matches!(result, VoteResult::Won(_)).then_some(running);
+        if holds && self.registration.is_some() {
+            self.catch_up_with_voters(until).await?;
+        }
         Ok(result)
     }
 
-    /// Registers the key in the call's home, for a call that has consulted the voters.
+    /// Registers the key in the call's home, for a `Claim` that has consulted the voters.
     ///
     /// # Errors
     /// If no quorum agrees. It is definite.
     pub(crate) async fn register(&mut self, key: &RecordKey, until: Monotonic) -> Result<(), Failure> {
+        let intent = self.intent_of_claim(key)?;
         for _ in 0..limits::MAX_RESERVE_RETRIES {
-            let end = match self.ask_for_votes(key, until).await? {
+            let end = match self.ask_for_votes(key, intent.clone(), until).await? {
                 VoteResult::Won(_) => return Ok(()),
                 VoteResult::Insist | VoteResult::Outdated => continue,
                 VoteResult::Elsewhere(origin) => DeadEnd::Votes(VoteFailure::Split(origin.home)),
@@ -79,7 +92,7 @@ impl LeaderCall<'_> {
         self.confirm_read().await?;
         for _ in 0..limits::MAX_RESERVE_RETRIES {
             let traces = self.voter()?.read(key)?;
-            let result = self.poll(key, traces, Purpose::Inquire, until).await?;
+            let result = self.poll(key, traces, self.request(Purpose::Inquire), until).await?;
             result.add_to(&mut self.past);
             match result {
                 VoteResult::Won(_) | VoteResult::Failed(_) => return Ok(None),
@@ -93,21 +106,21 @@ impl LeaderCall<'_> {
 
     /// Collects the ballots: that of this region from `traces`, and if it agrees those of the others.
     async fn poll(
-        &self,
+        &mut self,
         key: &RecordKey,
         mut traces: KeyTraces,
-        purpose: Purpose,
+        request: VoteRequest,
         until: Monotonic,
     ) -> Result<VoteResult, Failure> {
         let voter = self.voter()?;
         let me = &voter.view.own_region;
-        let request = self.past.request(self.home.clone(), self.scope.epoch(), purpose);
         let Some(ballot) = voter.vote(key, &traces, &request, true).await? else { return Ok(VoteResult::Outdated) };
         let mut tally = Tally::default();
         tally.count(me, ballot);
         if tally.agreed.is_empty() {
             return Ok(tally.result(Majority::Missing, me, &request, &traces.knowledge()));
         }
+        tally.earlier_votes = traces.knowledge().earlier_votes(&request);
         // The homes that the own vote rests on: an epoch that they do not name has its grants in the merged record.
         let homes = &traces.global.global_homes;
         homes.get(&self.home).and_then(|home| home.voting_in(request.epoch)).ok_or_else(|| self.epoch_changed())?;
@@ -118,7 +131,15 @@ impl LeaderCall<'_> {
             // A grant may have been merged during the round trip.
             traces.merged = MergedTrace::of(self.partition.merged_record(key)?.as_ref());
         }
-        Ok(tally.result(majority, me, &request, &traces.knowledge()))
+        let result = tally.result(majority, me, &request, &traces.knowledge());
+        if matches!(result, VoteResult::Won(_)) {
+            self.earlier_votes = tally.earlier_votes;
+        }
+        Ok(result)
+    }
+
+    fn request(&self, purpose: Purpose) -> VoteRequest {
+        self.past.request(self.home.clone(), self.scope.epoch(), purpose)
     }
 
     fn voter(&self) -> Result<Voter<'_>, Failure> {
@@ -170,7 +191,10 @@ impl GlobalView {
                 }
             }
             match tokio::time::timeout(until.since(clock::monotonic()), asked.next()).await {
-                Ok(Some((region, Some(ballot)))) => tally.count(region, ballot),
+                Ok(Some((region, Some(VoterReply { ballot, earlier_votes })))) => {
+                    tally.count(region, ballot);
+                    tally.earlier_votes.extend(earlier_votes);
+                }
                 Ok(Some((_, None))) => {}
                 Ok(None) | Err(_) => return majority,
             }

@@ -28,6 +28,7 @@ use crate::region::keys::revalidation::CallTimes;
 use crate::region::keys::routing::{Routed, Serving};
 use crate::region::partition::Partition;
 use crate::reservation::command::CommandKind;
+use crate::reservation::presume::Intent;
 use crate::reservation::{KeyReply, Record};
 use crate::telemetry::metrics::{self, Overload};
 
@@ -230,7 +231,13 @@ impl<'a> ReserveRun<'a> {
     /// Asks the regions for their votes.
     async fn ask(&mut self, served: &mut LeaderCall<'_>) -> Result<Found, Failure> {
         self.confirmed = None;
-        let result = served.ask_for_votes(&self.call.key, self.until).await?;
+        let intent = self.service.config.cluster_config().version.has_presumed_grants().then(|| Intent {
+            fingerprint: self.call.fingerprint.clone(),
+            endpoint: self.call.endpoint.clone(),
+            terms: self.terms.policy.terms,
+            at: self.partition.group.state().log_time,
+        });
+        let result = served.ask_for_votes(&self.call.key, intent, self.until).await?;
         Ok(Continue(Finding::Voted(result)))
     }
 

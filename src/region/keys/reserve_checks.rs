@@ -230,6 +230,7 @@ impl LeaderCall<'_> {
             | KeyReply::StaleToken(_)
             | KeyReply::Lapsed
             | KeyReply::Voided
+            | KeyReply::Presumed
             | KeyReply::Ignored) => return Err(unexpected_reply(&other)),
         };
         Ok(Some(outcome))

@@ -124,6 +124,7 @@ impl<'a, 'h> Applied<'a, 'h> {
             home: self.home.clone(),
             past,
             registration: None,
+            earlier_votes: Vec::new(),
             scope,
             is_flagged,
             is_global,

@@ -17,7 +17,7 @@ use crate::region::keys::placement::KeyTraces;
 use crate::region::leader::PartitionLeader;
 use crate::region::partition::Partition;
 use crate::region::partition::global_view::GlobalView;
-use crate::region::partition::remote_voters::{ballot_to, request_from};
+use crate::region::partition::remote_voters::{VoteQuery, VoterReply, page_to, query_from, reply_to, request_from};
 use crate::state_machine::OperationReply;
 use crate::telemetry::metrics::Overload;
 
@@ -44,8 +44,24 @@ impl KeyService {
         let leader = partition.wait_for_leader(until).await?;
         let view = partition.global_view.as_ref();
         let view = view.ok_or_else(|| Cause::NotApplied("the other regions".to_owned()).definite())?;
-        let ballot = Voter { partition, view, leader: &leader }.answer(&key, &request).await?;
-        Ok(ballot_to(&ballot))
+        let reply = Voter { partition, view, leader: &leader }.answer(&key, &request).await?;
+        Ok(reply_to(&reply))
+    }
+
+    /// Returns a page of this region's votes to another, if this node leads the partition.
+    ///
+    /// # Errors
+    /// If it does not by `until`.
+    pub async fn list_votes(
+        &self,
+        request: wire::ListVotesRequest,
+        until: Monotonic,
+    ) -> Result<wire::VotePage, Failure> {
+        let VoteQuery { partition, epochs, after } = query_from(request).map_err(|error| unexpected_reply(&error))?;
+        let partition = self.partitions.by_id(partition)?;
+        partition.wait_for_leader(until).await?;
+        partition.group.confirm_read().await.map_err(from_propose_error)?;
+        Ok(page_to(&partition.group.votes(|table| table.page(&epochs, after.as_ref(), limits::DOUBT_PAGE_KEYS))))
     }
 
     /// The number of keys on which this region has a vote, in all partitions, as this node has applied.
@@ -57,13 +73,16 @@ impl KeyService {
 
 impl Voter<'_> {
     /// Answers the request of another region. An inquiry commits nothing, so the leader confirms that it leads.
-    async fn answer(&self, key: &RecordKey, request: &VoteRequest) -> Result<Ballot, Failure> {
+    async fn answer(&self, key: &RecordKey, request: &VoteRequest) -> Result<VoterReply, Failure> {
         if request.purpose == Purpose::Inquire {
             self.partition.group.confirm_read().await.map_err(from_propose_error)?;
         }
         for _ in 0..limits::MAX_RESERVE_RETRIES {
-            if let Some(ballot) = self.vote(key, &self.read(key)?, request, false).await? {
-                return Ok(ballot);
+            let traces = self.read(key)?;
+            if let Some(ballot) = self.vote(key, &traces, request, false).await? {
+                let agrees = matches!(ballot, Ballot::Yes(_));
+                let earlier_votes = if agrees { traces.knowledge().earlier_votes(request) } else { Vec::new() };
+                return Ok(VoterReply { ballot, earlier_votes });
             }
         }
         Err(overloaded(Overload::Races))

@@ -11,7 +11,7 @@ pub(super) mod switchovers;
 
 use std::future::Future;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use tokio::sync::watch;
 
@@ -47,6 +47,8 @@ pub(crate) struct PartitionLeader {
     pub(crate) replication_spans: ReplicationSpans,
     /// Planned switchovers of homes, and the calls that they wait for.
     pub(crate) switchovers: Switchovers,
+    /// The keys that wait for an unreachable region, at the last count.
+    pub(crate) keys_in_doubt: AtomicUsize,
 }
 
 impl PartitionLeader {

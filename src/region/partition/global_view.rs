@@ -168,10 +168,11 @@ impl GlobalView {
             reading @ (Resolution::NeedsImport(_) | Resolution::Replay(_) | Resolution::UseRegional(_)) => reading,
         };
         // Own grants that are not replicated yet count as known, since they may be merged before the revalidation:
-        // those from the time as a single region, and `local` ones.
+        // those from the time as a single region, `local` ones and presumed ones.
         let is_pending = row.is_backfill_pending(self.single_region_until);
         let pending = own.into_iter().flat_map(|own| &own.attempts);
-        let pending = pending.filter(|attempt| is_pending || attempt.token.epoch == LOCAL_EPOCH);
+        let pending =
+            pending.filter(|attempt| is_pending || attempt.token.epoch == LOCAL_EPOCH || attempt.token.is_presumed());
         let pending = pending.map(|attempt| GrantName::new(attempt.token, &self.own_region));
         let replicated = merged.into_iter().flat_map(|record| record.attempts).map(|attempt| attempt.token);
         Ok(KeyResolution { resolution: reading, tokens: replicated.chain(pending).collect() })

@@ -21,7 +21,7 @@ use crate::region::keys::voter;
 use crate::region::leader::grant_leases::GrantLeases;
 use crate::region::leader::{PartitionLeader, TermGuard, run_while_leading};
 use crate::region::partition::Partition;
-use crate::region::partition::maintenance;
+use crate::region::partition::{doubt_watch, maintenance};
 use crate::reservation::Record;
 use crate::store::StoreError;
 use crate::time::LogTime;
@@ -90,6 +90,7 @@ impl Region {
         tasks.spawn(maintenance::maintain(partition.clone(), accepts_clock_jump, turn));
         if let Some(view) = &partition.global_view {
             tasks.spawn(voter::clean_up_votes(partition.clone(), Arc::clone(view), Arc::clone(&leader)));
+            tasks.spawn(doubt_watch::watch(partition.clone(), Arc::clone(view), Arc::clone(&leader)));
         }
         let mut homes = BTreeSet::new();
         loop {

@@ -1,5 +1,6 @@
 //! One partition of the region on this node: its groups, this node's part in it, and what it proposes.
 
+mod doubt_watch;
 pub(super) mod global_view;
 pub(super) mod leader_startup;
 pub(super) mod maintenance;

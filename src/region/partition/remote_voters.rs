@@ -6,11 +6,14 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use crate::clock::{self, Monotonic};
-use crate::codec::CodecError;
-use crate::codec::registration::{key_from, key_to, registration_from, registration_to};
+use crate::codec::registration::{
+    intent_from, intent_to, key_from, key_to, registration_from, registration_to, vote_from, vote_to,
+};
+use crate::codec::{CodecError, pb};
 use crate::ids::{Epoch, HomeId, PartitionId, RecordKey, RegionName};
 use crate::limits;
-use crate::multi_region::registration::{Agreement, Ballot, Origin, Purpose, Registration, VoteRequest};
+use crate::multi_region::registration::{Agreement, Ballot, Origin, Purpose, Registration, Vote, VoteRequest};
+use crate::multi_region::vote_table::VotePage;
 use crate::peer_proto::v1::{
     self as wire, ForwardAnswer, ForwardCall, KeyVoteRequest, Operate, ballot, operate, operated,
 };
@@ -21,9 +24,23 @@ use crate::raft::{Membership, NodeId};
 /// Pause before the nodes of a region are asked again, if none of them leads.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// Upper bound for the size of a request, in bytes.
-const REQUEST_BYTES: usize = 512;
+const REQUEST_BYTES: usize = 1024;
 /// The message of an inquiry has no number, which protobuf reads as this one.
 const NO_NUMBER: u64 = 0;
+
+/// What a region replies to a request for its vote.
+pub(crate) struct VoterReply {
+    pub(crate) ballot: Ballot,
+    /// With a `Yes`, its live votes for other epochs (R22).
+    pub(crate) earlier_votes: Vec<Vote>,
+}
+
+/// Asks for the next page of a region's votes in some epochs.
+pub(crate) struct VoteQuery {
+    pub(crate) partition: PartitionId,
+    pub(crate) epochs: Vec<(HomeId, Epoch)>,
+    pub(crate) after: Option<RecordKey>,
+}
 
 /// The regions that this node asks for votes.
 pub(crate) struct RemoteVoters {
@@ -42,15 +59,43 @@ impl RemoteVoters {
         self.leaders.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Asks a region, whose nodes are among the `members` of the partition's global group. `None` if it has not
-    /// answered by `until`, and at once if none of its nodes accepts a connection.
+    /// Asks a region for its vote on a key. `None` as in [`Self::call`].
     pub(crate) async fn ask(
         &self,
-        (region, partition): (&RegionName, PartitionId),
+        voter: (&RegionName, PartitionId),
         members: &Membership,
         request: &KeyVoteRequest,
         until: Monotonic,
-    ) -> Option<Ballot> {
+    ) -> Option<VoterReply> {
+        let answer = self.call(voter, members, || operate::What::KeyVote(request.clone()), until).await;
+        let Some(operated::What::Ballot(message)) = answer else { return None };
+        let ballot = ballot_from(&message)?;
+        Some(VoterReply { ballot, earlier_votes: votes_from(message.earlier_votes)? })
+    }
+
+    /// Asks a region for a page of its votes. `None` as in [`Self::call`].
+    pub(crate) async fn list_votes(
+        &self,
+        region: &RegionName,
+        members: &Membership,
+        query: &VoteQuery,
+        until: Monotonic,
+    ) -> Option<VotePage> {
+        let request = || operate::What::ListVotes(query_to(query));
+        let answer = self.call((region, query.partition), members, request, until).await;
+        let Some(operated::What::Votes(page)) = answer else { return None };
+        page.keys.into_iter().map(|key| Some((key_from(key.name).ok()?, votes_from(key.votes)?))).collect()
+    }
+
+    /// Calls a region, whose nodes are among the `members` of the partition's global group. `None` if it has not
+    /// answered by `until`, and at once if none of its nodes accepts a connection.
+    async fn call(
+        &self,
+        (region, partition): (&RegionName, PartitionId),
+        members: &Membership,
+        request: impl Fn() -> operate::What,
+        until: Monotonic,
+    ) -> Option<operated::What> {
         let place = (region.clone(), partition);
         loop {
             let nodes = members.nodes.iter().filter(|(_, at)| at.region == region.as_str());
@@ -59,12 +104,12 @@ impl RemoteVoters {
             while !left.is_empty() {
                 let leader = self.leaders().get(&place).and_then(|leader| left.iter().position(|node| node == leader));
                 let node_id = left.remove(leader.unwrap_or_default());
-                let answer = self.send(node_id, request, until).await;
+                let answer = self.send(node_id, request(), until).await;
                 is_up |= answer.as_ref().err() != Some(&ForwardError::NotSent);
                 let ForwardAnswer { operated, not_leader, .. } = answer.unwrap_or_default();
-                if let Some(operated::What::Ballot(ballot)) = operated.and_then(|operated| operated.what) {
+                if let Some(reply) = operated.and_then(|operated| operated.what) {
                     self.leaders().insert(place, node_id);
-                    return ballot_from(&ballot);
+                    return Some(reply);
                 }
                 // Stored at once: the caller stops waiting as soon as other regions have voted.
                 if let Some(named) = not_leader.map(|named| named.leader_node_id).or(left.first().copied()) {
@@ -81,10 +126,10 @@ impl RemoteVoters {
     async fn send(
         &self,
         node_id: NodeId,
-        request: &KeyVoteRequest,
+        request: operate::What,
         until: Monotonic,
     ) -> Result<ForwardAnswer, ForwardError> {
-        let operate = Some(Operate { what: Some(operate::What::KeyVote(request.clone())) });
+        let operate = Some(Operate { what: Some(request) });
         let call = ForwardCall { call: Some(Default::default()), operate, ..ForwardCall::default() };
         let until = until.min(clock::monotonic().plus(Duration::from_millis(limits::VOTE_TIMEOUT_MS)));
         self.streams.forward(node_id, call, REQUEST_BYTES, until).await
@@ -97,28 +142,70 @@ pub(crate) fn request_to(key: &RecordKey, request: &VoteRequest) -> KeyVoteReque
         Purpose::Inquire => NO_NUMBER,
     };
     let registration = registration_to(&Registration { home: request.home.clone(), epoch: request.epoch, number });
-    KeyVoteRequest { key: Some(key_to(key)), registration: Some(registration), following: request.insists }
+    KeyVoteRequest {
+        key: Some(key_to(key)),
+        registration: Some(registration),
+        following: request.insists,
+        intent: request.intent.as_ref().map(intent_to),
+    }
 }
 
 pub(crate) fn request_from(message: KeyVoteRequest) -> Result<(RecordKey, VoteRequest), CodecError> {
     let Registration { home, epoch, number } = registration_from(message.registration.unwrap_or_default())?;
     let purpose = if number == NO_NUMBER { Purpose::Inquire } else { Purpose::Register { number } };
-    Ok((key_from(message.key)?, VoteRequest { home, epoch, purpose, insists: message.following }))
+    let intent = message.intent.map(intent_from).transpose()?;
+    Ok((key_from(message.key)?, VoteRequest { home, epoch, purpose, insists: message.following, intent }))
 }
 
-pub(crate) fn ballot_to(ballot: &Ballot) -> wire::Ballot {
+fn query_to(query: &VoteQuery) -> wire::ListVotesRequest {
+    let epoch = |(home, epoch): &(HomeId, Epoch)| {
+        registration_to(&Registration { home: home.clone(), epoch: *epoch, number: NO_NUMBER })
+    };
+    wire::ListVotesRequest {
+        partition: query.partition.0.into(),
+        epochs: query.epochs.iter().map(epoch).collect(),
+        after: query.after.as_ref().map(key_to),
+    }
+}
+
+pub(crate) fn query_from(message: wire::ListVotesRequest) -> Result<VoteQuery, CodecError> {
+    let epoch = |message| registration_from(message).map(|Registration { home, epoch, .. }| (home, epoch));
+    Ok(VoteQuery {
+        partition: PartitionId(u16::try_from(message.partition).unwrap_or(u16::MAX)),
+        epochs: message.epochs.into_iter().map(epoch).collect::<Result<_, _>>()?,
+        after: message.after.map(|name| key_from(Some(name))).transpose()?,
+    })
+}
+
+pub(crate) fn page_to(page: &VotePage) -> wire::VotePage {
+    let keys = page.iter().map(|(key, votes)| wire::vote_page::Key {
+        name: Some(key_to(key)),
+        votes: votes.iter().map(vote_to).collect(),
+    });
+    wire::VotePage { keys: keys.collect() }
+}
+
+fn votes_from(votes: Vec<pb::KeyVote>) -> Option<Vec<Vote>> {
+    votes.into_iter().map(|vote| vote_from(vote).ok()).collect()
+}
+
+pub(crate) fn reply_to(reply: &VoterReply) -> wire::Ballot {
+    wire::Ballot { earlier_votes: reply.earlier_votes.iter().map(vote_to).collect(), ..ballot_to(&reply.ballot) }
+}
+
+fn ballot_to(ballot: &Ballot) -> wire::Ballot {
     let refusal = |kind: ballot::Kind, origin: &Origin| wire::Ballot {
         kind: kind.into(),
         home: origin.home.to_string(),
         key_epoch: origin.key_epoch.0,
-        flagged: false,
+        ..wire::Ballot::default()
     };
     match ballot {
         Ballot::Yes(Agreement { key_epoch, is_flagged }) => wire::Ballot {
             kind: ballot::Kind::Yes.into(),
-            home: String::new(),
             key_epoch: key_epoch.map_or(0, |epoch| epoch.0),
             flagged: *is_flagged,
+            ..wire::Ballot::default()
         },
         Ballot::Taken(origin) => refusal(ballot::Kind::Taken, origin),
         Ballot::Rival(origin) => refusal(ballot::Kind::Rival, origin),

@@ -173,6 +173,8 @@ table! {
             "1 while failover is manual: the homes of a lost region wait until an operator moves them.";
         EPOCHS_IN_DOUBT = Gauge, "holdfast_epochs_in_doubt" ["home" "partition"]
             "Ended epochs whose grants may not all be replicated: keys of that age are in doubt.";
+        KEYS_IN_DOUBT = Gauge, "holdfast_keys_in_doubt" ["partition"]
+            "Known keys that wait for an unreachable region, as `holdfast ctl doubt` lists them. The leader of the partition in each region counts all of them, every 5 s.";
         UNSHIPPED_CHANGES = Gauge, "holdfast_unshipped_changes" ["home" "partition"]
             "Mutations that are not replicated to other regions yet: as many keys would be in doubt if this region were lost now. Only the node that replicates them reports it.";
         UNSHIPPED_AGE = Gauge, "holdfast_unshipped_age_seconds" ["home" "partition"]

@@ -101,7 +101,7 @@ fn request(arguments: &mut Arguments) -> VoteRequest {
     let number = |at: usize| parts[at].parse().expect("a number");
     let purpose = if parts.len() > 2 { Purpose::Register { number: number(2) } } else { Purpose::Inquire };
     let insists = arguments.text("insists").is_some_and(|text| text == "yes");
-    VoteRequest { home: region(parts[0]).home(), epoch: Epoch(number(1)), purpose, insists }
+    VoteRequest { home: region(parts[0]).home(), epoch: Epoch(number(1)), purpose, insists, intent: None }
 }
 
 fn votes(table: &VoteTable, key: &RecordKey) -> String {
@@ -127,7 +127,7 @@ fn vote_lists(homes: &[&str]) -> Vec<Vec<Vote>> {
         let short: Vec<_> = lists.iter().filter(|list| list.len() < 2).cloned().collect();
         for (number, is_revocable) in [(1, false), (1, true), (2, false), (2, true)] {
             let registration = Registration { home: region(home).home(), epoch, number };
-            let vote = [Vote { registration, first: 1, is_revocable }];
+            let vote = [Vote { intent: None, registration, first: 1, is_revocable }];
             lists.extend(short.iter().map(|list| [list.as_slice(), &vote].concat()));
         }
     }
@@ -157,7 +157,7 @@ fn a_vote_is_stored_only_if_its_ballot_would_be_the_same_at_the_commit() {
     let (key, homes, lists) = (record_key("k"), homes.into(), vote_lists(&HOMES));
     for epoch in [Epoch(1), Epoch(2)] {
         let purpose = Purpose::Register { number: 3 };
-        let request = VoteRequest { home: region("eu").home(), epoch, purpose, insists: false };
+        let request = VoteRequest { home: region("eu").home(), epoch, purpose, insists: false, intent: None };
         let merged = &MergedTrace::default();
         let agreement = |votes| match (KeyKnowledge { votes, homes: &homes, merged }).ballot(&request, |_| true) {
             Ballot::Yes(yes) => Some((yes.key_epoch.unwrap_or(epoch), yes.is_flagged)),

@@ -26,6 +26,7 @@ impl FactLog {
         let stale = KeyReply::StaleToken(self.state());
         match &command.kind {
             CommandKind::Reserve(_) => stale,
+            CommandKind::Presume(_) => unreachable!("a random history has one region"),
             CommandKind::Complete(complete) => self.complete(complete, context),
             CommandKind::Release { token } => {
                 if runs(*token) || self.ran_out_last(*token) || self.is_released(*token) {

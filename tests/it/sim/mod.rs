@@ -17,6 +17,7 @@
 mod bursts;
 mod checker;
 mod disk;
+mod doubt;
 mod environment;
 mod erasure;
 mod failover;

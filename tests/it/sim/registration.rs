@@ -31,26 +31,26 @@ use crate::scopes::scoped;
 use crate::{client, clock, harness, http, policies, soak};
 
 /// The round trip between two regions.
-const ROUND_TRIP: Duration = Duration::from_millis(80);
+pub(super) const ROUND_TRIP: Duration = Duration::from_millis(80);
 /// The round trip where round trips are counted: longer than the slowest syncs of one call together.
 pub(super) const LONG_ROUND_TRIP: Duration = Duration::from_millis(200);
 /// Longer than replication takes, and the end of the registrations with it.
-const REPLICATED: Duration = Duration::from_secs(3);
+pub(super) const REPLICATED: Duration = Duration::from_secs(3);
 /// A lease that ends during a failover.
-const SHORT_LEASE_MS: u32 = 3_000;
+pub(super) const SHORT_LEASE_MS: u32 = 3_000;
 /// Timeout of a call to a region that may be down.
 const PATIENCE: Duration = Duration::from_secs(3);
 
 /// How a region is lost.
 #[derive(Clone, Copy, Debug)]
-enum Loss {
+pub(super) enum Loss {
     Killed,
     CutOff,
 }
 
 impl Loss {
     /// Loses a region, and all messages that are on their way from it or to it.
-    async fn begin(self, world: &World, node: u64) {
+    pub(super) async fn begin(self, world: &World, node: u64) {
         world.note(format!("node {node} is {self:?}"));
         world.links(&[node], turmoil::partition);
         if let Self::Killed = self {
@@ -59,7 +59,7 @@ impl Loss {
         }
     }
 
-    async fn end(self, world: &World, node: u64) {
+    pub(super) async fn end(self, world: &World, node: u64) {
         match self {
             Self::Killed => world.start(&[node]).await,
             Self::CutOff => world.links(&[node], turmoil::repair),
@@ -109,7 +109,7 @@ async fn lookup(world: &World, node: u64, key: &str) -> anyhow::Result<Result<Op
 }
 
 /// Waits until another region acts for the home of a lost one, according to `node`.
-async fn until_taken_over(regions: &Regions, node: u64, lost: u64) -> anyhow::Result<()> {
+pub(super) async fn until_taken_over(regions: &Regions, node: u64, lost: u64) -> anyhow::Result<()> {
     let home = regions.world.region(lost).context("no such node")?;
     harness::until("another region acts", AGREEMENT_TIMEOUT, async || {
         Ok((regions.acting(node, home).await? != lost).then_some(()))

@@ -91,6 +91,10 @@ rules_carry! {
     record_that_stays_with_a_vote: R21Voted, "vote-old-record", "P1", [];
     record_that_stays_with_a_merged_one: R21Merged, "vote-lost", "P1", ["Begin 0", "Vote 0 2", "Grant 0", "End 0", "Ship 0"];
     floor_after_a_discard: R21Floor, "vote-old-record", "P1", [];
+    presumed_grant: R22Presume, "vote-hold", "P10", [];
+    votes_of_the_quorum: R22Voters, "vote-hold", "P10", [];
+    wait_in_another_home: R22OtherHome, "vote-hold", "P10", [];
+    replica_that_has_caught_up: R22CatchUp, "vote-hold", "P10", [];
 }
 
 #[test]

@@ -14,7 +14,7 @@ async fn a_late_vote_does_not_stand_for_a_revoked_registration() {
     let voter = other.voter().unwrap();
     let vote = |epoch, number, is_revocable| {
         let registration = Registration { home: other.home.clone(), epoch, number };
-        Vote { registration, first: number, is_revocable }
+        Vote { registration, first: number, is_revocable, intent: None }
     };
     let cast = |vote, expected| {
         voter.propose(RegistrationCommand::Vote(CastVote { key: key.clone(), vote, expected, read_at: 0 }))

@@ -79,7 +79,8 @@ impl Question {
                 KeyKnowledge { votes: &votes, homes: &asked.epochs.to_homes(), merged: &merged_to(asked.merged) };
             let request = request(asked.home, asked.epoch, asked.number);
             let Ballot::Yes(agreement) = known.ballot(&request, |_| asked.is_running) else { return None };
-            Some(yes_from(agreement, asked.epoch))
+            let earlier = known.earlier_votes(&request).into_iter().map(|vote| number_from(vote.registration.number));
+            Some(Yes { earlier: earlier.collect(), ..yes_from(agreement, asked.epoch) })
         };
         CACHE.with(|cache| cache.get(self, answer))
     }
@@ -219,24 +220,24 @@ fn number_to(number: usize) -> u64 {
     number as u64 + 1
 }
 
-fn number_from(number: u64) -> usize {
+pub(super) fn number_from(number: u64) -> usize {
     number as usize - 1
 }
 
 fn request(home: usize, epoch: usize, number: Option<usize>) -> VoteRequest {
     let purpose = number.map_or(Purpose::Inquire, |number| Purpose::Register { number: number_to(number) });
-    VoteRequest { home: HOMES[home].clone(), epoch: epoch_to(epoch), purpose, insists: true }
+    VoteRequest { home: HOMES[home].clone(), epoch: epoch_to(epoch), purpose, insists: true, intent: None }
 }
 
 fn yes_from(agreement: Agreement, asked: usize) -> Yes {
     let oldest = agreement.key_epoch.map_or(asked, |known| number_from(known.0).min(asked));
-    Yes { oldest, flags: agreement.is_flagged }
+    Yes { oldest, flags: agreement.is_flagged, earlier: Set::EMPTY, read_at: 0 }
 }
 
-fn vote_to(vote: &Vote) -> registration::Vote {
+pub(super) fn vote_to(vote: &Vote) -> registration::Vote {
     let home = HOMES[vote.home].clone();
     let registration = Registration { home, epoch: epoch_to(vote.epoch), number: number_to(vote.number) };
-    registration::Vote { registration, first: number_to(vote.first), is_revocable: vote.is_revocable }
+    registration::Vote { registration, first: number_to(vote.first), is_revocable: vote.is_revocable, intent: None }
 }
 
 fn votes_to(votes: &[Vote]) -> Vec<registration::Vote> {

@@ -3,6 +3,7 @@
 use std::fmt;
 
 use super::bridge;
+use super::holding;
 use super::rule::Rule;
 use super::scenario::World;
 use super::state::{FORMER_HOME, Flag, MAX_EPOCHS, MAX_REGIONS, Quorum, Replica, Set, State, Status, Vote, Yes};
@@ -54,6 +55,11 @@ pub(super) enum Action {
     GrantFixed {
         epoch: usize,
         flag: Flag,
+    },
+    /// The acting region records a grant that a lost epoch may have made.
+    Presume {
+        epoch: usize,
+        lost: usize,
     },
     /// Ends this registration and the earlier ones of its epoch.
     End {
@@ -127,6 +133,7 @@ impl World {
                 reserves(&leader, epoch, steps);
                 reused_numbers(&leader, epoch, steps);
                 grants(&leader, epoch, steps);
+                holding::presumptions(&leader, epoch).for_each(|action| offer(&leader, action, steps));
                 key_calls(&leader, epoch, steps);
                 removals(&leader, epoch, steps);
             }
@@ -202,7 +209,9 @@ fn reserves(leader: &Leader<'_>, epoch: usize, steps: &mut Vec<Step>) {
     }
     let is_fixed = own.home == FORMER_HOME && (own.voters == Set::EMPTY || !leader.on(Rule::R20Fixed));
     let is_exempt = leader.replica.record.is_some() && !leader.on(Rule::R18Every);
-    if let (true, Some(flag)) = (is_fixed || is_exempt, leader.flag(epoch, Yes { oldest: 0, flags: false })) {
+    if let (true, Some(flag)) =
+        (is_fixed || is_exempt, leader.flag(epoch, Yes { oldest: 0, flags: false, earlier: Set::EMPTY, read_at: 0 }))
+    {
         offer(leader, Action::GrantFixed { epoch, flag }, steps);
     }
 }
@@ -247,7 +256,9 @@ fn grants(leader: &Leader<'_>, epoch: usize, steps: &mut Vec<Step>) {
         for received in agreed.subsets().filter(|received| received.has(leader.region)) {
             let answers: [_; MAX_REGIONS] =
                 std::array::from_fn(|region| registration.answers[region].filter(|_| received.has(region)));
-            if let Some(flag) = leader.decide(epoch, quorum, answers) {
+            if let Some(flag) = leader.decide(epoch, quorum, answers)
+                && holding::may_grant(leader, epoch, answers)
+            {
                 offer(leader, Action::Grant { registration: number, flag }, steps);
             }
         }
@@ -293,7 +304,11 @@ fn key_calls(leader: &Leader<'_>, epoch: usize, steps: &mut Vec<Step>) {
         if state.left.late_completes > 0 && grant.is_expired {
             offer(leader, Action::CompleteLate { grant: number, epoch }, steps);
         }
-        if state.left.releases > 0 && !grant.is_expired && leader.executed(home).has(number) {
+        if state.left.releases > 0
+            && !grant.is_expired
+            && leader.executed(home).has(number)
+            && holding::may_release(state, grant)
+        {
             offer(leader, Action::Release { grant: number, epoch }, steps);
         }
     }

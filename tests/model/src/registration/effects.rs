@@ -42,6 +42,10 @@ impl World {
                 state.left.reserves -= 1;
                 add_grant(state, epoch, flag);
             }
+            Action::Presume { epoch, lost } => {
+                commit(state, epoch, Mutation::Granted(last.grants.len()));
+                state.grants.push(Grant { epoch: lost, flag: Flag::Presumed, is_released: false, is_expired: false });
+            }
             Action::End { registration } => self.end(state, registration),
             Action::Drop { region, epochs, floor } => {
                 state.left.drops -= 1;

@@ -18,16 +18,22 @@ pub(super) fn all() -> Vec<Property<World>> {
         Property::always("P5 stream", |world, state| healed(world, state, Status::Settled).is_some()),
         Property::always("P8", new_key_is_unflagged),
         Property::always("P9", no_false_absent),
+        Property::always("P10", one_execution_under_hold),
     ]
 }
 
 /// A grant of the key's present life that its holder may have executed.
-fn may_execute(grant: &Grant) -> bool {
-    !grant.is_released && !grant.is_expired
+pub(super) fn may_execute(grant: &Grant) -> bool {
+    !grant.is_released && !grant.is_expired && grant.flag != Flag::Presumed
 }
 
 fn one_unflagged_execution(_: &World, state: &State) -> bool {
     state.grants.iter().filter(|grant| may_execute(grant) && grant.flag == Flag::Unflagged).count() <= 1
+}
+
+fn one_execution_under_hold(_: &World, state: &State) -> bool {
+    !state.holds
+        || state.grants.iter().filter(|grant| may_execute(grant) && grant.flag != Flag::Unknowable).count() <= 1
 }
 
 /// The global group once every epoch is settled, except those with the status `skipped`.
@@ -88,7 +94,7 @@ fn reports_absent(leader: &Leader<'_>, epoch: usize) -> bool {
     if has_record || !leader.registers(epoch) {
         return false;
     }
-    let nothing = Yes { oldest: epoch, flags: false };
+    let nothing = Yes { oldest: epoch, flags: false, earlier: Set::EMPTY, read_at: 0 };
     let is_harmless = |yes: &Yes| !yes.flags && !leader.is_in_doubt(epoch, yes.oldest);
     let mut answers = [None; MAX_REGIONS];
     for (region, answer) in answers.iter_mut().enumerate().take(state.regions.len()) {

@@ -1,6 +1,6 @@
 //! The rules of registration that a check can switch off, one by one.
 
-/// A part of R18 to R21 that can be switched off. Each name begins with the number of its rule in
+/// A part of R18 to R22 that can be switched off. Each name begins with the number of its rule in
 /// docs/reference/protocol.md.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Rule {
@@ -94,6 +94,14 @@ pub enum Rule {
     R21Merged,
     /// Discarding it raises the floor.
     R21Floor,
+    /// A key with a vote of a lost epoch of its home gets a presumed grant before any other.
+    R22Presume,
+    /// The votes of the whole quorum count for that, not only those of the acting region.
+    R22Voters,
+    /// Under `hold`, a key with such a vote is not granted in another home.
+    R22OtherHome,
+    /// If the key epoch has ended, the leader catches up with the global group after the votes.
+    R22CatchUp,
 }
 
 impl Rule {
@@ -144,6 +152,10 @@ impl Rule {
         Rule::R21Voted,
         Rule::R21Merged,
         Rule::R21Floor,
+        Rule::R22Presume,
+        Rule::R22Voters,
+        Rule::R22OtherHome,
+        Rule::R22CatchUp,
     ];
 }
 

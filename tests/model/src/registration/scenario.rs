@@ -43,6 +43,7 @@ const BASE: Scenario = Scenario {
     homes: &[0, 1],
     candidates: Set(0b0011),
     is_switched: true,
+    holds: false,
     next_voters: THREE,
     history: &[],
     budget: NOTHING,
@@ -60,6 +61,8 @@ pub struct Scenario {
     pub(super) candidates: Set,
     /// Whether the former home has voters from the start.
     is_switched: bool,
+    /// Whether the endpoint has `on_lapse = "hold"`.
+    holds: bool,
     /// The voters that a planned switchover names.
     pub(super) next_voters: Set,
     /// Steps that have happened when the search begins. They count against the budget.
@@ -182,6 +185,21 @@ impl Scenario {
             ..BASE
         },
         Scenario {
+            name: "vote-hold",
+            holds: true,
+            history: &["Begin 0", "Vote 0 2", "Grant 0", "TakeOver 0 1"],
+            budget: Budget { reserves: 3, ends: 1, releases: 2, takeovers: 1, losses: 1, ..NOTHING },
+            ..BASE
+        },
+        Scenario {
+            name: "vote-random-hold",
+            holds: true,
+            candidates: THREE,
+            budget: Budget { reserves: 4, expiries: 0, switchovers: 0, ..PLENTY },
+            search: Search::Random,
+            ..BASE
+        },
+        Scenario {
             name: "vote-random",
             homes: &[0, 1, 2],
             candidates: THREE,
@@ -268,6 +286,7 @@ impl Scenario {
             grants: Vec::new(),
             sweep: None,
             left: self.budget,
+            holds: self.holds,
         }
     }
 }

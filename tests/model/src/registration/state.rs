@@ -125,6 +125,10 @@ pub(super) struct Yes {
     pub(super) oldest: usize,
     /// Whether another home may have granted the key.
     pub(super) flags: bool,
+    /// Under `hold`, the registrations of other epochs for which it has a live vote.
+    pub(super) earlier: Set,
+    /// Under `hold`, the position of its replica.
+    pub(super) read_at: u8,
 }
 
 /// Which regions are enough for a registration. Each field has a bit for every set of regions.
@@ -174,6 +178,8 @@ pub(super) enum Flag {
     Suspected,
     /// A lost epoch may hide any key: it is from before the switch, or too few of its voters answered.
     Unknowable,
+    /// No client has the grant: it stands for those that its epoch may hide.
+    Presumed,
 }
 
 /// What became of a grant. Only the properties and the holder know all of this.
@@ -214,6 +220,8 @@ pub(super) struct State {
     /// A global `Sweep` in flight: the epoch that proposed it, and the grants that had expired.
     pub(super) sweep: Option<(usize, Set)>,
     pub(super) left: Budget,
+    /// Whether the endpoint has `on_lapse = "hold"`, and fails closed.
+    pub(super) holds: bool,
 }
 
 impl State {

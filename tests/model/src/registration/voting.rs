@@ -66,7 +66,8 @@ impl<'a> Leader<'a> {
         }
         let number = number.map(|number| if self.on(Rule::R19Ended) { number } else { state.registrations.len() });
         let is_running = has_rival && self.on(Rule::R19Order);
-        Question { home, epoch, number, epochs, merged, votes, is_running }.ballot()
+        let yes = Question { home, epoch, number, epochs, merged, votes, is_running }.ballot()?;
+        Some(if state.holds { Yes { read_at: self.position as u8, ..yes } } else { Yes { earlier: Set::EMPTY, ..yes } })
     }
 
     /// R20: whether the key is registered in this epoch.
@@ -171,7 +172,7 @@ impl<'a> Leader<'a> {
         epochs
     }
 
-    fn epochs_with_ends(&self) -> Epochs {
+    pub(super) fn epochs_with_ends(&self) -> Epochs {
         let mut epochs = self.epochs();
         for (number, epoch) in self.state.epochs.iter().enumerate().filter(|(number, _)| self.is_unsettled(*number)) {
             let merged = usize::from(self.replica.watermarks[number]);
