@@ -1,6 +1,7 @@
 //! `holdfast drill` passes on correct nodes. Behind a proxy that changes a node's answers, the steps for the violated
 //! guarantee fail.
 
+use std::io::{BufRead as _, BufReader};
 use std::net::SocketAddr;
 use std::process::{Command, ExitStatus, Stdio};
 
@@ -109,6 +110,31 @@ async fn a_home_moves_and_returns_while_customers_pay() -> anyhow::Result<()> {
             Ok((ended.code() == Some(2) && output.contains("POST /drill is `local`")).then_some(()))
         })
         .await
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn payments_in_flight_are_settled_when_their_region_is_killed() -> anyhow::Result<()> {
+    cluster::with_cluster(ClusterConfig::default().one_node_each(REGIONS), async |cluster| {
+        for home in REGIONS {
+            until_granted(cluster, 2, home).await?;
+        }
+        let addresses = format!("{},{}", cluster.addresses(1)?.api, cluster.addresses(2)?.api);
+        let mut running =
+            command(&addresses, &["--outage", "eu"]).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
+        let mut prompts = BufReader::new(running.stderr.take().context("no stderr")?).lines().map_while(Result::ok);
+        let is_asked = tokio::task::block_in_place(|| prompts.any(|line| line.contains("disconnect region eu now")));
+        cluster.kill(1)?;
+        let run = tokio::task::spawn_blocking(move || running.wait_with_output()).await??;
+        let output = String::from_utf8_lossy(&run.stdout);
+        ensure!(is_asked && run.status.success(), "{}: {output}", run.status);
+        ensure!(
+            output.contains("1 completed in another region") && output.contains("in doubt and resolved"),
+            "{output}"
+        );
+        ensure!(prompts.next().is_none(), "the drill is not in the audit log");
+        Ok(())
     })
     .await
 }

@@ -3,10 +3,11 @@
 //! It calls exactly the given nodes and does not retry on others, because a client that fails over would hide the
 //! problems that a drill should find. Each call has a time limit.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::num::NonZeroU16;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use holdfast_client::client::FencingToken;
@@ -38,11 +39,15 @@ const SERVE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The nodes under test, and the bank.
 pub(super) struct Deployment {
     nodes: Vec<NodeConnection>,
+    /// The region of each node.
+    regions: Vec<String>,
     tenant: TenantId,
     partitions: NonZeroU16,
     epochs: Vec<v1::Epoch>,
     orders: AtomicU64,
     pub(super) bank: Bank,
+    /// The payments of an outage, by the name of their outcome.
+    outcomes: Mutex<BTreeMap<&'static str, u64>>,
 }
 
 /// A payment that must be charged once.
@@ -93,9 +98,12 @@ impl Deployment {
     ) -> Result<Self, StepFailure> {
         let credentials = credentials.load()?;
         let (mut nodes, mut clusters) = (Vec::new(), BTreeSet::new());
+        let mut regions = Vec::new();
         for address in addresses {
             let node = NodeConnection::open(address, &credentials, RESPONSE_TIMEOUT).await?;
-            clusters.insert(node.response(node.admin().status(v1::StatusRequest {}).await)?.cluster_id);
+            let status = node.response(node.admin().status(v1::StatusRequest {}).await)?;
+            clusters.insert(status.cluster_id);
+            regions.push(status.region);
             nodes.push(node);
         }
         if clusters.len() > 1 {
@@ -111,7 +119,16 @@ impl Deployment {
         let partitions =
             partitions.ok_or_else(|| StepFailure::unavailable("the node did not return its partitions"))?;
         let (tenant, orders) = (tenant.clone(), AtomicU64::new(0));
-        Ok(Self { nodes, tenant, partitions, epochs, orders, bank: Bank::default() })
+        Ok(Self {
+            nodes,
+            regions,
+            tenant,
+            partitions,
+            epochs,
+            orders,
+            bank: Bank::default(),
+            outcomes: Mutex::default(),
+        })
     }
 
     /// The number of nodes. Indexes start at 0 and wrap around.
@@ -121,6 +138,20 @@ impl Deployment {
 
     pub(super) fn node(&self, at: usize) -> Result<&NodeConnection, StepFailure> {
         self.nodes.iter().cycle().nth(at).ok_or_else(no_address)
+    }
+
+    /// The index of the first node whose region is wanted.
+    pub(super) fn find_node(&self, is_wanted: impl Fn(&str) -> bool) -> Option<usize> {
+        self.regions.iter().position(|region| is_wanted(region))
+    }
+
+    /// Counts a payment with this outcome, for the report.
+    pub(super) fn count(&self, outcome: &'static str) {
+        *self.outcomes.lock().unwrap_or_else(PoisonError::into_inner).entry(outcome).or_default() += 1;
+    }
+
+    pub(super) fn outcomes(&self) -> BTreeMap<&'static str, u64> {
+        self.outcomes.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Creates a payment whose key is a random UUID, as most clients send.
@@ -147,6 +178,15 @@ impl Deployment {
 
     /// Reserves a payment at a node.
     pub(super) async fn reserve(&self, at: usize, payment: &Payment) -> Result<DrillOutcome, StepFailure> {
+        self.try_reserve(at, payment).await?.ok_or_else(|| {
+            StepFailure::unavailable(
+                "in doubt: an unreachable region may have granted the key, see docs/operations/lost-region.md",
+            )
+        })
+    }
+
+    /// Reserves a payment at a node. `None` if it is in doubt.
+    pub(super) async fn try_reserve(&self, at: usize, payment: &Payment) -> Result<Option<DrillOutcome>, StepFailure> {
         let (node, sent) = (self.node(at)?, clock::monotonic());
         // The caller computes the digest, so another amount is another request under every policy.
         let digest = format!("{} for order {}", payment.amount, payment.order).into_bytes().into();
@@ -160,7 +200,7 @@ impl Deployment {
             lease_ms: u32::try_from(payment.lease.as_millis()).ok(),
             ..v1::ReserveRequest::default()
         };
-        match node.response(node.reservations().reserve(request).await)?.outcome {
+        let outcome = match node.response(node.reservations().reserve(request).await)?.outcome {
             // Epoch 0 means a `local` grant. Each region makes those independently, so two of them may charge.
             Some(Outcome::Granted(grant)) if fencing(&grant).epoch == 0 => {
                 // Concurrent requests would wait for its lease. If the release fails, the lease ends the grant.
@@ -182,9 +222,7 @@ impl Deployment {
             Some(Outcome::Mismatch(_)) => Ok(DrillOutcome::Mismatch),
             Some(Outcome::InProgress(_)) => Ok(DrillOutcome::InProgress),
             Some(Outcome::OutcomeUnknown(_)) => Ok(DrillOutcome::OutcomeUnknown),
-            Some(Outcome::InDoubt(_)) => Err(StepFailure::unavailable(
-                "in doubt: an unreachable region may have granted the key, see docs/operations/lost-region.md",
-            )),
+            Some(Outcome::InDoubt(_)) => return Ok(None),
             Some(Outcome::Superseded(_)) => {
                 Err(StepFailure::unavailable(format!("the region of {} is behind", node.address)))
             }
@@ -193,7 +231,29 @@ impl Deployment {
             )),
             Some(Outcome::Limited(limited)) => Err(self.limit_error(&limited.limit)),
             None => Err(unknown_outcome()),
-        }
+        };
+        outcome.map(Some)
+    }
+
+    /// Records that a payment in doubt was charged. The retry that follows shows whether that had its effect.
+    pub(super) async fn resolve_in_doubt(
+        &self,
+        at: usize,
+        payment: &Payment,
+        receipt: &v1::Envelope,
+        signature: &v1::Signature,
+    ) -> StepResult {
+        let node = self.node(at)?;
+        let request = v1::ResolveRequest {
+            tenant: self.tenant.to_string(),
+            key: payment.key.clone(),
+            fencing: Some(v1::FencingToken::default()),
+            verdict: Some(v1::resolve_request::Verdict::Executed(receipt.clone())),
+            actor: signature.actor.clone(),
+            reason: signature.reason.clone(),
+        };
+        node.response(node.reservations().resolve(request).await)?;
+        Ok(())
     }
 
     /// Claims a payment whose outcome is unknown.

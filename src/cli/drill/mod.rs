@@ -1,13 +1,14 @@
 //! `holdfast drill`: verifies the guarantees of a deployment in production.
 //!
 //! It runs a payments service with a simulated bank in a tenant of its own, so a duplicate charge costs nothing.
-//! Reading order: `steps` (the checks), `failover` (the optional check), `deployment` (calls to the store), `report`
-//! (results).
+//! Reading order: `steps` (the checks), `failover` and `outage` (the optional ones), `deployment` (calls to the store),
+//! `report` (results).
 //!
-//! Deliberately absent: faults. They are tested on machines that are not in production.
+//! Deliberately absent: faults. The drill causes none, and declares no region lost.
 
 mod deployment;
 mod failover;
+mod outage;
 mod report;
 mod steps;
 
@@ -42,6 +43,7 @@ Examples:
   holdfast drill
   holdfast drill --address 10.0.0.1:7400,10.0.0.2:7400,10.1.0.4:7400
   holdfast drill --failover eu --to us --reason 'before the maintenance in eu'
+  holdfast drill --address 10.0.0.1:7400,10.1.0.4:7400 --outage eu
   holdfast drill --every 1h --metrics-file /var/lib/node_exporter/holdfast-drill.prom
 
 Exits with 0 if every step that ran has passed, and with 1 if the store violated a guarantee. There is no result if it \
@@ -65,6 +67,11 @@ pub(crate) struct Drill {
     /// Region that the home moves to
     #[arg(long, value_name = "REGION", requires = "failover")]
     to: Option<String>,
+
+    /// Also rehearse the sudden loss of this region: the drill keeps payments in flight there until you stop or
+    /// disconnect it, and then settles them in the other regions
+    #[arg(long, value_name = "REGION", conflicts_with_all = ["failover", "every"])]
+    outage: Option<String>,
 
     /// Repeat the drill at this interval, such as 1h, until Ctrl-C
     #[arg(long, value_name = "TIME", value_parser = period)]
@@ -166,6 +173,7 @@ async fn run_drill(flags: &Drill, signature: &v1::Signature) -> Result<DrillRepo
         ended_at_unix_ms: clock::wall_unix_ms(),
         took: clock::monotonic().since(begun),
         steps,
+        payments: store.as_ref().map(Deployment::outcomes).unwrap_or_default(),
     };
     output::emit(&if is_json { report.document() } else { report.summary() })?;
     if let Some(store) = &store {
@@ -187,18 +195,23 @@ async fn run_step(flags: &Drill, signature: &v1::Signature, store: &mut Option<D
         Step::Payload => steps::payload(store).await,
         Step::AtOnce => steps::at_once(store).await,
         Step::Crash => steps::crash(store).await,
-        Step::Failover => match (&flags.failover, &flags.to) {
-            (Some(home), Some(to)) => failover::failover(store, home, to, signature).await,
-            (None, _) | (_, None) => Err(StepFailure::Skipped("not requested")),
+        Step::Failover => match (flags.failover.as_ref().zip(flags.to.as_ref()), &flags.outage) {
+            (Some((home, to)), _) => failover::failover(store, home, to, signature).await,
+            (None, Some(region)) => outage::outage(store, region, signature).await,
+            (None, None) => Err(StepFailure::Skipped("not requested")),
         },
     }
 }
 
 /// Adds the result to the audit log. A failure to do so does not change the result.
 async fn record_result(flags: &Drill, signature: &v1::Signature, store: &Deployment, verdict: String) {
-    let Ok(node) = store.node(0) else { return };
     let (signature, tenant) = (Some(signature.clone()), flags.tenant.to_string());
     let request = v1::NoteDrillRequest { signature, tenant, verdict };
+    // The region of an outage is still down.
+    let Ok(node) = store.node(store.find_node(|region| Some(region) != flags.outage.as_deref()).unwrap_or_default())
+    else {
+        return;
+    };
     if let Err(problem) = node.response(node.admin().note_drill(request).await) {
         output::emit_stderr(&format!("holdfast: the drill is not in the audit log: {}", problem.line()));
     }

@@ -2,6 +2,7 @@
 //!
 //! Pure functions. `docs/operations/drills.md` shows each format.
 
+use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::time::Duration;
 
@@ -70,6 +71,8 @@ pub(super) struct DrillReport {
     pub(super) ended_at_unix_ms: u64,
     pub(super) took: Duration,
     pub(super) steps: Vec<CompletedStep>,
+    /// The payments of an outage, by the name of their outcome.
+    pub(super) payments: BTreeMap<&'static str, u64>,
 }
 
 impl CompletedStep {
@@ -138,7 +141,13 @@ impl DrillReport {
     pub(super) fn summary(&self) -> String {
         let (passed, took) = (self.steps_with("passed").len(), self.took.as_secs_f64());
         let runbook = if self.exit() == Exit::Ok { "" } else { "What to do: docs/operations/drills.md\n" };
-        format!("\n{}. {passed} of {} steps passed in {took:.1} s\n{runbook}", self.verdict(), self.steps.len())
+        let line = |(outcome, count): (&&str, &u64)| format!("{count:>12} {}\n", outcome.replace('_', " "));
+        let payments: String = self.payments.iter().map(line).collect();
+        format!(
+            "{payments}\n{}. {passed} of {} steps passed in {took:.1} s\n{runbook}",
+            self.verdict(),
+            self.steps.len()
+        )
     }
 
     /// The JSON document, in one line.
@@ -158,7 +167,8 @@ impl DrillReport {
             "took_ms": millis(self.took),
             "steps": self.steps.iter().map(step).collect::<Vec<_>>(),
         });
-        format!("{document}\n")
+        let payments = if self.payments.is_empty() { json!({}) } else { json!({ "payments": self.payments }) };
+        format!("{}\n", output::merge_json(document, payments))
     }
 
     /// Metrics for the textfile collector of Prometheus' node exporter.
@@ -211,6 +221,7 @@ mod tests {
             Step::ALL.into_iter().zip(verdicts).map(|(step, verdict)| CompletedStep { step, verdict, took }).collect();
         let addresses = vec!["http://10.0.0.1:7400".to_owned(), "http://10.1.0.4:7400".to_owned()];
         DrillReport {
+            payments: BTreeMap::new(),
             tenant: "drill".to_owned(),
             addresses,
             ended_at_unix_ms: 1_790_000_000_000,

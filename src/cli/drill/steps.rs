@@ -57,7 +57,7 @@ impl Step {
             Self::Payload => "every address refuses another request with the same key",
             Self::AtOnce => "concurrent requests result in one charge",
             Self::Crash => "the attempt after a crash is flagged, and fences the first",
-            Self::Failover => "a home moves and returns, and every call succeeds",
+            Self::Failover => "another region takes over, and no payment is lost or doubled",
         }
     }
 }
@@ -150,7 +150,7 @@ pub(super) async fn crash(store: &Deployment) -> StepResult {
 }
 
 /// Expects the first grant of a new key.
-fn expect_first_grant(outcome: DrillOutcome, payment: &Payment) -> Result<v1::Granted, StepFailure> {
+pub(super) fn expect_first_grant(outcome: DrillOutcome, payment: &Payment) -> Result<v1::Granted, StepFailure> {
     if let DrillOutcome::Granted(grant) = &outcome
         && grant.attempt == 1
         && (payment.may_be_flagged || !grant.possible_duplicate)
