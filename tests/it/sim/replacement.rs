@@ -203,10 +203,12 @@ fn every_key_gets_an_answer_after_a_region_is_replaced() -> anyhow::Result<()> {
     (first..first + u64::from(harness::number("SEEDS", SEEDS)?)).try_for_each(simulate)
 }
 
-/// The region cannot discard its record of the lost home, since it has a vote of the lost epoch.
+/// The region cannot discard its record of the lost home, since it has a vote of the lost epoch. From version 13 on a
+/// presumed grant usually keeps the key in that home.
 #[test]
 fn a_region_that_acts_for_both_homes_of_a_key_replays_it() -> anyhow::Result<()> {
-    run_scenario_in(&Setting { founders: 3, ..Setting::new(1, &["eu", "us", "ap", "sa"]) }, 1, async |regions| {
+    let setting = Setting { founders: 3, version: ClusterVersion(12), ..Setting::new(1, &["eu", "us", "ap", "sa"]) };
+    run_scenario_in(&setting, 1, async |regions| {
         let random = SeededRng::new(regions.world.setting.seed);
         let mut replacement = Replacement { regions, random, lost: 1, voter: 2, unaware: 3 };
         let keys = replacement.lose_region().await?;
@@ -223,7 +225,7 @@ fn a_region_that_acts_for_both_homes_of_a_key_replays_it() -> anyhow::Result<()>
         key_calls::complete(regions.at(SPARE)?, &key, &second, &receipt()).await?;
         regions.until_replayed(&key, &receipt()).await?;
         key_calls::complete(regions.at(2)?, &key, &first, &receipt()).await?;
-        regions.move_home(2, "sa", 2).await?;
+        insist("us acts for the new home", async || regions.move_home(2, "sa", 2).await).await?;
         regions.until_replayed(&key, &receipt()).await
     })
 }
