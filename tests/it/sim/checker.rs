@@ -6,6 +6,7 @@
 //! that were granted as `local`, for which the checker's findings are ignored.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use holdfast::policy::Severity;
 
@@ -48,6 +49,9 @@ pub(super) struct RunRecord<'a> {
     pub(super) ledger: Option<&'a Ledger>,
     /// A region was declared lost, so its grants may have been made again.
     pub(super) is_given_up: bool,
+    /// What was acknowledged in this time may be lost with a destroyed region (the exception of P3). Any node may have
+    /// forwarded the call there.
+    pub(super) unreplicated_ns: Range<u64>,
 }
 
 /// All broken promises, with one or more lines each.
@@ -162,7 +166,7 @@ impl RunRecord<'_> {
             };
             let is_kept = answers.get(&op.key) == Some(&envelope)
                 || ledger.get(&op.key).is_some_and(|named| named.ran.contains(&envelope));
-            if !is_kept {
+            if !is_kept && !self.unreplicated_ns.contains(&op.returned_ns) {
                 found.push((EffectRule::OutcomeLost, op.key, format!("that of {token:?}")));
             }
         }
@@ -192,7 +196,7 @@ mod planted {
     }
 
     fn laws(severity: Severity, books: &EffectLog, ledger: &Ledger) -> Vec<EffectRule> {
-        let case = RunRecord { books, severity, ledger: Some(ledger), is_given_up: false };
+        let case = RunRecord { books, severity, ledger: Some(ledger), is_given_up: false, unreplicated_ns: 0..0 };
         case.check_effects().into_iter().map(|(law, _, _)| law).collect()
     }
 
@@ -265,6 +269,13 @@ mod planted {
             Op { key: KEY, call, answer, invoked_ns, returned_ns, node: 1, seen: None, position: None, epoch: None }
         }));
         assert_eq!(laws(Severity::High, &books, &Ledger::new()), [EffectRule::OutcomeLost]);
+        for (unreplicated_ns, losses) in [(0..2, 1), (2..3, 0), (3..9, 1)] {
+            let empty = Ledger::new();
+            let ledger = Some(&empty);
+            let case =
+                RunRecord { books: &books, severity: Severity::High, ledger, is_given_up: true, unreplicated_ns };
+            assert_eq!(case.check_effects().len(), losses, "only the last moments of a destroyed region are excused");
+        }
         let named = LedgerEntry { ran: BTreeSet::from([lost]), ..LedgerEntry::default() };
         assert_eq!(laws(Severity::High, &books, &Ledger::from([(KEY, named)])), []);
     }

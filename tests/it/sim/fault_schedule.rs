@@ -84,7 +84,7 @@ pub(super) struct FaultSchedule {
 }
 
 /// How often the events had an effect on the cluster.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct FaultCounts {
     /// Homes that another region took over because their lease had ended.
     pub(super) takeovers: usize,
@@ -92,6 +92,8 @@ pub(super) struct FaultCounts {
     pub(super) restarts: usize,
     /// Epochs that an operator declared lost.
     pub(super) given_up: u32,
+    /// The last moments of a region that was destroyed, in which it could not replicate. Empty if there was none.
+    pub(super) unreplicated_ns: Range<u64>,
 }
 
 fn ms(random: &mut SeededRng, range: Range<u64>) -> Duration {

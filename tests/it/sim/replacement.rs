@@ -1,6 +1,7 @@
 //! An operator declares a region lost and replaces it, under load and beside cuts. Every key has to get an answer
 //! afterwards (P5). A seed determines which region is lost, who has voted on its last keys, and the cuts.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
@@ -37,6 +38,8 @@ const SPARE: u64 = 4;
 const LAST_KEYS: usize = 9;
 /// The lease of their grants.
 const LEASE_MS: u32 = 3_000;
+/// The time in which a region replicates a change: a beat, and a round trip.
+const REPLICATION_NS: u64 = 350_000_000;
 /// Deadline for a step of the operator.
 const STEP: Duration = Duration::from_secs(120);
 /// Deadline for the answer to a key, from the end of the cuts.
@@ -72,7 +75,7 @@ impl Replacement {
         let at = self.voter;
         let old = world.region(self.lost).context("no such node")?;
         let new = world.region(SPARE).context("no such node")?;
-        let mut keys = self.lose_region().await?;
+        let (mut keys, unreplicated_ns) = self.lose_region().await?;
         let add = async {
             insist("the region is lost", async || declare_lost(world, at, old).await).await?;
             insist("the region is added", async || operator::add(world, at, new).await.map(drop)).await
@@ -93,18 +96,20 @@ impl Replacement {
         let to = self.remaining().get(index).copied().context("three regions remain")?;
         insist("the home is moved", async || self.regions.move_home(at, old, to).await).await?;
         self.retry(&mut keys).await.with_context(|| format!("its home is moved to node {to}"))?;
-        Ok(FaultCounts { given_up: 1, ..FaultCounts::default() })
+        Ok(FaultCounts { given_up: 1, unreplicated_ns, ..FaultCounts::default() })
     }
 
     const fn remaining(&self) -> [u64; 3] {
         [self.voter, self.unaware, SPARE]
     }
 
-    /// Destroys a region right after its first grant of some keys, and returns them.
-    async fn lose_region(&mut self) -> anyhow::Result<Vec<LastKey>> {
+    /// Destroys a region right after its first grant of some keys. Returns them, and the time whose acknowledgements may
+    /// be lost with it.
+    async fn lose_region(&mut self) -> anyhow::Result<(Vec<LastKey>, Range<u64>)> {
         let world = &self.regions.world;
         until_all_are_up(world).await?;
         sleep(Duration::from_millis(self.random.random_range(0..1_000))).await;
+        let cut_ns = clock::now_ns();
         turmoil::partition(host(self.lost), host(self.unaware));
         let client = self.regions.at(self.lost)?;
         let calls = (0..LAST_KEYS).map(async |_| {
@@ -121,7 +126,7 @@ impl Replacement {
         let links = if self.random.random() { turmoil::repair } else { turmoil::partition };
         world.links(&[self.lost], links);
         world.retire(self.lost);
-        Ok(keys)
+        Ok((keys, cut_ns - REPLICATION_NS..clock::now_ns() + 1))
     }
 
     /// Cuts the link between two of these nodes for a while, during a step of the operator or after it.
@@ -203,6 +208,12 @@ fn every_key_gets_an_answer_after_a_region_is_replaced() -> anyhow::Result<()> {
     (first..first + u64::from(harness::number("SEEDS", SEEDS)?)).try_for_each(simulate)
 }
 
+/// With this seed, a service completes a key in the lost region after the first cut.
+#[test]
+fn a_response_that_is_destroyed_with_its_region_breaks_no_promise() -> anyhow::Result<()> {
+    simulate(1_798_530_008)
+}
+
 /// The region cannot discard its record of the lost home, since it has a vote of the lost epoch. From version 13 on a
 /// presumed grant usually keeps the key in that home.
 #[test]
@@ -211,7 +222,7 @@ fn a_region_that_acts_for_both_homes_of_a_key_replays_it() -> anyhow::Result<()>
     run_scenario_in(&setting, 1, async |regions| {
         let random = SeededRng::new(regions.world.setting.seed);
         let mut replacement = Replacement { regions, random, lost: 1, voter: 2, unaware: 3 };
-        let keys = replacement.lose_region().await?;
+        let (keys, _) = replacement.lose_region().await?;
         let (key, first) = keys.into_iter().find_map(|(key, grant)| Some((key, grant?))).context("no grant")?;
         let regions = &replacement.regions;
         let world = &regions.world;

@@ -172,14 +172,16 @@ async fn work_in(
         let ledger = ledger(world, &books).await?;
         conflicts = ledger.as_ref().map_or(0, Ledger::len);
         let (severity, ledger) = (world.setting.severity, ledger.as_ref());
-        broken = check(&RunRecord { books: &books, severity, ledger, is_given_up: marks.given_up > 0 });
+        let unreplicated_ns = marks.unreplicated_ns.clone();
+        broken =
+            check(&RunRecord { books: &books, severity, ledger, is_given_up: marks.given_up > 0, unreplicated_ns });
         if broken.is_empty() {
             break;
         }
         sleep(Duration::from_secs(1)).await;
     }
     ensure!(broken.is_empty(), "{} broken promises:\n{}", broken.len(), broken.join("\n"));
-    let FaultCounts { takeovers, restarts, given_up: _ } = marks;
+    let FaultCounts { takeovers, restarts, .. } = marks;
     harness::report(&format!("  {keys} keys, {} calls, {} effects", books.history.ops.len(), books.effects.len()));
     Ok(Coverage { takeovers, restarts, doubt: books.doubts, tail: books.hidden, conflicts })
 }
