@@ -11,7 +11,7 @@ use crate::state_machine::OperationReply;
 use crate::time::LogTime;
 use crate::{clock, limits};
 
-/// How long a partition sweeps before it checks its snapshots again.
+/// The longest time of one pass of sweeps.
 const SWEEP_BUDGET: Duration = Duration::from_secs(2);
 /// How long a single sweep may delay the calls of a partition: about as long as the disk does.
 const SWEEP_TARGET: Duration = Duration::from_millis(2);
