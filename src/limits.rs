@@ -163,6 +163,9 @@ pub const MAX_STREAMS_LISTED: usize = 20_000;
 pub const MAX_SELECTIONS: usize = 4_096;
 /// Tenants: each node keeps all of them in memory.
 pub const MAX_TENANTS: usize = 10_000;
+
+/// Length of the id of another cluster, in bytes. It is stored with a tenant, and is part of messages.
+pub const CLUSTER_ID_BYTES: RangeInclusive<usize> = 1..=128;
 /// Credentials: each node keeps all of them in memory.
 pub const MAX_CREDENTIALS: usize = 10_000;
 /// Tenants that one credential names: every call of its holder searches them.

@@ -14,6 +14,7 @@ use super::encode;
 use super::error::{ApiError, Code};
 use super::grpc::{GrpcResult, Services};
 use super::health;
+use super::queries;
 use super::regions;
 use super::registration;
 use super::upgrade;
@@ -181,6 +182,13 @@ impl Admin for Services {
         let v1::MoveHomeRequest { signature, home, region } = signed(request);
         config::move_home(self, signature, (&home, &region)).await?;
         Ok(Response::new(v1::MoveHomeResponse {}))
+    }
+
+    async fn summarize_keys(
+        &self,
+        request: Request<v1::SummarizeKeysRequest>,
+    ) -> GrpcResult<v1::SummarizeKeysResponse> {
+        Ok(Response::new(queries::summarize_keys(&self.router, request.into_inner()).await?))
     }
 
     async fn keys_in_doubt(&self, request: Request<v1::KeysInDoubtRequest>) -> GrpcResult<v1::KeysInDoubtResponse> {

@@ -23,6 +23,7 @@ use crate::cluster_config::audit::{AuditAction, AuditEntry};
 use crate::cluster_config::command::{ConfigChange, ConfigCommand, LimitChange, LimitChanges, Signature, TenantLimits};
 use crate::cluster_config::regions::RegionState;
 use crate::cluster_config::state::{Revision, Tenant};
+use crate::cluster_config::tenant_move::TenantMove;
 use crate::cluster_config::usage::Usage;
 use crate::ids::{EndpointName, HomeId, PartitionId, RegionName, TenantId};
 use crate::limits;
@@ -232,17 +233,40 @@ pub(super) async fn create_tenant(
         .await
 }
 
-/// Changes the limits of a tenant, closes it, or opens it again.
+/// Changes the limits of a tenant, closes it, opens it again, or records a step of its move.
 pub(super) async fn change_tenant(
     services: &Services,
     request: v1::ChangeTenantRequest,
 ) -> Result<v1::TenantResponse, ApiError> {
-    let v1::ChangeTenantRequest { signature, tenant, limits, closed } = request;
+    let v1::ChangeTenantRequest { signature, tenant, limits, closed, last_move } = request;
     let signature = required_signature(signature)?;
     let name = decode::tenant(&tenant)?;
-    let limits = parse_limit_changes(limits.unwrap_or_default())?;
-    let kind = ConfigChange::ChangeTenant { name: name.clone(), closed, limits };
+    let kind = match last_move {
+        None => {
+            let limits = parse_limit_changes(limits.unwrap_or_default())?;
+            ConfigChange::ChangeTenant { name: name.clone(), closed, limits }
+        }
+        Some(_) if limits.is_some() || closed.is_some() => return Err(invalid_move("send it without other changes")),
+        Some(part) => ConfigChange::MoveTenant { name: name.clone(), part: parse_move(services, part).await? },
+    };
     propose_tenant_change(services, signature, &name, kind).await
+}
+
+async fn parse_move(services: &Services, part: v1::TenantMove) -> Result<TenantMove, ApiError> {
+    let v1::TenantMove { id, primary, other_cluster } = part;
+    if !limits::CLUSTER_ID_BYTES.contains(&other_cluster.len()) || other_cluster.contains(char::is_control) {
+        return Err(invalid_move("send the cluster_id from the status of the other cluster"));
+    }
+    services.router.catch_up_config(default_deadline()).await?;
+    let version = services.router.region().cluster_config().version;
+    if !version.has_tenant_moves() {
+        return Err(invalid_request(InvalidInput::NeedsUpgrade { version, lacks: "moves of tenants" }));
+    }
+    Ok(TenantMove { id, is_primary: primary, other_cluster })
+}
+
+fn invalid_move(advice: &str) -> ApiError {
+    ApiError::Input { code: Code::InputInvalid, field: "last_move", detail: format!("last_move is invalid: {advice}") }
 }
 
 async fn propose_tenant_change(
@@ -351,6 +375,11 @@ fn tenant_message(services: &Services, name: &TenantId, tenant: &Tenant, with_en
         bytes: total.bytes,
         endpoints: largest_endpoints(by_endpoint),
         registered: !region.is_single_region() && switches.since(name, tenant.home.is_some()).is_some(),
+        last_move: tenant.last_move.clone().map(|part| v1::TenantMove {
+            id: part.id,
+            primary: part.is_primary,
+            other_cluster: part.other_cluster,
+        }),
     }
 }
 

@@ -16,7 +16,7 @@ use self::validate::invalid;
 use super::error::{ApiError, Code};
 use crate::clock::Monotonic;
 use crate::cluster_config::Signature;
-use crate::ids::{EndpointName, FencingToken, Fingerprint, FingerprintMethod, TenantId};
+use crate::ids::{EndpointName, FencingToken, Fingerprint, FingerprintMethod, RecordKey, TenantId};
 use crate::limits;
 use crate::region::calls::{
     CheckpointCall, ClaimCall, CompleteCall, ExtendCall, GrantCall, LookupCall, OperatorVerdict, ReleaseCall,
@@ -145,6 +145,11 @@ pub(crate) fn endpoint(name: &str) -> Result<EndpointName, ApiError> {
 
 fn grant(tenant: &str, key: &str, token: String) -> Result<GrantCall, ApiError> {
     Ok(GrantCall { key: validate::record_key(tenant, key)?, token: validate::token(token)? })
+}
+
+/// Parses a key of a tenant.
+pub(super) fn record_key(tenant: &str, key: &str) -> Result<RecordKey, ApiError> {
+    validate::record_key(tenant, key)
 }
 
 /// Parses a Reserve.

@@ -471,7 +471,7 @@ fn failure_code(failure: &Failure) -> Code {
         Failure::Invalid(InvalidInput::Token(_) | InvalidInput::TokenForAnotherKey) => Code::TokenInvalid,
         Failure::Invalid(InvalidInput::UnknownHome { .. } | InvalidInput::KeyTimeAhead { .. }) => Code::KeyInvalid,
         Failure::Invalid(InvalidInput::TenantUnknown { .. }) => Code::TenantUnknown,
-        Failure::Invalid(InvalidInput::TenantClosed { .. }) => Code::TenantClosed,
+        Failure::Invalid(InvalidInput::TenantClosed { .. } | InvalidInput::TenantMove { .. }) => Code::TenantClosed,
         Failure::Invalid(InvalidInput::Tenant(_)) => Code::TenantRefused,
         Failure::Invalid(InvalidInput::Policies(_)) => Code::PoliciesRefused,
         Failure::Invalid(InvalidInput::ClusterKeyIsNew { .. } | InvalidInput::NeedsUpgrade { .. }) => {
@@ -498,7 +498,10 @@ fn failure_field(failure: &Failure) -> Option<&'static str> {
         Failure::Invalid(InvalidInput::Token(_) | InvalidInput::TokenForAnotherKey) => Some("token"),
         Failure::Invalid(InvalidInput::UnknownHome { .. } | InvalidInput::KeyTimeAhead { .. }) => Some("key"),
         Failure::Invalid(
-            InvalidInput::TenantUnknown { .. } | InvalidInput::TenantClosed { .. } | InvalidInput::Tenant(_),
+            InvalidInput::TenantUnknown { .. }
+            | InvalidInput::TenantClosed { .. }
+            | InvalidInput::TenantMove { .. }
+            | InvalidInput::Tenant(_),
         ) => Some("tenant"),
         Failure::Invalid(InvalidInput::Policies(_)) => Some("sources"),
         // Errors that only the leader detects.

@@ -124,6 +124,22 @@ impl Queries for QueryService {
     }
 }
 
+/// Returns the summaries of some keys of a tenant, for an operator.
+pub(super) async fn summarize_keys(
+    router: &Router,
+    request: v1::SummarizeKeysRequest,
+) -> Result<v1::SummarizeKeysResponse, ApiError> {
+    let v1::SummarizeKeysRequest { tenant, keys } = request;
+    let most = *limits::LIST_KEYS.end();
+    if keys.len() > most as usize {
+        return Err(invalid("keys", format!("there are {} keys: send at most {most}", keys.len())));
+    }
+    known_tenant(router, &tenant).await?;
+    let keys = keys.iter().map(|key| decode::record_key(&tenant, key)).collect::<Result<_, _>>()?;
+    let found = router.summarize_keys(keys, default_deadline()).await?;
+    Ok(v1::SummarizeKeysResponse { keys: found.into_iter().map(summary_message).collect() })
+}
+
 /// Returns a page of a tenant's keys, for a caller that may list them.
 pub(crate) async fn list_keys(router: &Router, request: v1::ListKeysRequest) -> Result<v1::ListKeysResponse, ApiError> {
     let v1::ListKeysRequest { tenant, state, unfinished, endpoint, after, limit } = request;

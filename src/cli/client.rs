@@ -27,7 +27,7 @@ use tonic_types::StatusExt as _;
 use crate::cli::exit::{CommandError, Exit};
 use crate::limits;
 
-pub(crate) use self::credentials::{AccessArgs, Credentials, connect_error};
+pub(crate) use self::credentials::{AccessArgs, Credentials, TargetAccessArgs, connect_error};
 
 /// Time limit for a connection. A node on the same continent needs less than a tenth of it.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);

@@ -253,6 +253,7 @@ fn example_tenant() -> v1::Tenant {
         home: "eu".to_owned(),
         made_at_unix_ms: 1_790_000_000_000,
         closed: false,
+        last_move: None,
         limits: Some(v1::TenantLimits { max_keys: Some(1_000), ..v1::TenantLimits::default() }),
         keys: 12,
         bytes: 34_567,
@@ -318,7 +319,7 @@ impl Admin for FakeAdmin {
     }
 
     async fn change_tenant(&self, request: Request<v1::ChangeTenantRequest>) -> RpcResult<v1::TenantResponse> {
-        let v1::ChangeTenantRequest { tenant, limits, closed, signature } = request.into_inner();
+        let v1::ChangeTenantRequest { tenant, limits, closed, signature, last_move: _ } = request.into_inner();
         require_signature(signature.as_ref())?;
         if tenant != "acme" {
             return Err(Status::not_found("there is no such tenant"));
@@ -472,6 +473,10 @@ impl Admin for FakeAdmin {
 
     async fn move_home(&self, _: Request<v1::MoveHomeRequest>) -> RpcResult<v1::MoveHomeResponse> {
         Ok(Response::new(v1::MoveHomeResponse {}))
+    }
+
+    async fn summarize_keys(&self, _: Request<v1::SummarizeKeysRequest>) -> RpcResult<v1::SummarizeKeysResponse> {
+        Err(Status::unimplemented("moves are tested with real nodes"))
     }
 
     async fn keys_in_doubt(&self, _: Request<v1::KeysInDoubtRequest>) -> RpcResult<v1::KeysInDoubtResponse> {

@@ -16,6 +16,8 @@ pub enum AuditAction {
     CloseTenant,
     /// A closed tenant was reopened.
     ReopenTenant,
+    /// The cluster became the primary or the secondary of a tenant.
+    MoveTenant,
     /// An operator recorded the outcome of a key.
     ResolveKey,
     /// A new cluster key was added, which signs tokens.
@@ -87,12 +89,13 @@ pub struct AuditEntry {
 
 impl AuditAction {
     /// All actions.
-    pub const ALL: [Self; 30] = [
+    pub const ALL: [Self; 31] = [
         Self::SetPolicies,
         Self::CreateTenant,
         Self::SetTenantLimits,
         Self::CloseTenant,
         Self::ReopenTenant,
+        Self::MoveTenant,
         Self::ResolveKey,
         Self::RotateClusterKey,
         Self::AcceptClock,
@@ -129,6 +132,7 @@ impl AuditAction {
             Self::SetTenantLimits => "set-tenant-limits",
             Self::CloseTenant => "close-tenant",
             Self::ReopenTenant => "reopen-tenant",
+            Self::MoveTenant => "move-tenant",
             Self::ResolveKey => "resolve-key",
             Self::RotateClusterKey => "rotate-cluster-key",
             Self::AcceptClock => "accept-clock",

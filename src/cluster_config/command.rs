@@ -5,6 +5,7 @@ use crate::cluster_config::credentials::Credential;
 use crate::cluster_config::protection::ProtectionChange;
 use crate::cluster_config::regions::{self, Failover, Regions};
 use crate::cluster_config::replication_limits::ReplicationLimitChanges;
+use crate::cluster_config::tenant_move::TenantMove;
 use crate::cluster_config::version::ClusterVersion;
 use crate::ids::{CredentialName, Digest, HomeId, PolicyName, RegionName, TenantId};
 
@@ -143,6 +144,13 @@ pub enum ConfigChange {
         /// The changes of its limits.
         limits: LimitChanges,
     },
+    /// Makes this cluster the primary or the secondary of a tenant.
+    MoveTenant {
+        /// Its name.
+        name: TenantId,
+        /// The part of this cluster.
+        part: TenantMove,
+    },
     /// Adds, drains or removes a region.
     ChangeRegion {
         /// Its name.
@@ -207,6 +215,7 @@ impl ConfigCommand {
             | ConfigChange::Protection(_)
             | ConfigChange::RevokeCredential(_)
             | ConfigChange::ChangeTenant { .. }
+            | ConfigChange::MoveTenant { .. }
             | ConfigChange::SetFailover(_)
             | ConfigChange::SetBounds(_)
             | ConfigChange::EnableRegistration { .. }

@@ -16,6 +16,7 @@ use crate::cluster_config::regions::{self, Failover, Regions};
 use crate::cluster_config::registration::RegistrationSwitches;
 use crate::cluster_config::replication_limits::ReplicationLimitChanges;
 use crate::cluster_config::state::{ClusterConfig, Revision, RevisionPolicy, Tenant};
+use crate::cluster_config::tenant_move::TenantMove;
 use crate::cluster_config::version::ClusterVersion;
 use crate::ids::{CredentialName, HomeId, PolicyName, RegionName, TenantId};
 use crate::limits;
@@ -126,6 +127,7 @@ pub fn decide(state: &ClusterConfig, command: &ConfigCommand, now: LogTime) -> C
         }
         ConfigChange::CreateTenant { name, home, limits } => create_tenant(state, name, home.as_ref(), *limits, now),
         ConfigChange::ChangeTenant { name, closed, limits } => change_tenant(state, name, *closed, limits),
+        ConfigChange::MoveTenant { name, part } => move_tenant(state, name, part),
         ConfigChange::ChangeRegion { name, change, made } => change_region(state, name, change, made),
         ConfigChange::SetFailover(failover) => set_failover(state, *failover),
         ConfigChange::SetBounds(changes) => set_bounds(state, changes),
@@ -247,10 +249,10 @@ fn create_tenant(
     limits: TenantLimits,
     now: LogTime,
 ) -> ConfigDecision {
-    let tenant = Tenant { home: home.cloned(), created_at: now, closed: false, limits };
+    let tenant = Tenant { home: home.cloned(), created_at: now, closed: false, limits, last_move: None };
     match state.tenants.get(name) {
         // A resend.
-        Some(known) if *known == (Tenant { created_at: known.created_at, ..tenant.clone() }) => {
+        Some(known) if known.home == tenant.home && known.limits == limits && !known.closed => {
             return ConfigDecision::unchanged(ConfigReply::Tenant);
         }
         Some(_) => return ConfigDecision::unchanged(ConfigReply::TenantExists),
@@ -285,6 +287,15 @@ fn change_tenant(
     };
     let detail = describe_limit_changes(known.limits, limits);
     put_tenant(state, name, tenant, action, [String::new(), detail])
+}
+
+fn move_tenant(state: &ClusterConfig, name: &TenantId, part: &TenantMove) -> ConfigDecision {
+    let Some(known) = state.tenants.get(name) else { return ConfigDecision::unchanged(ConfigReply::TenantUnknown) };
+    if known.last_move.as_ref() == Some(part) {
+        return ConfigDecision::unchanged(ConfigReply::Tenant);
+    }
+    let tenant = Tenant { last_move: Some(part.clone()), ..known.clone() };
+    put_tenant(state, name, tenant, AuditAction::MoveTenant, [String::new(), part.to_string()])
 }
 
 fn put_tenant(

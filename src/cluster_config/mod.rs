@@ -8,6 +8,7 @@
 //! | [`fingerprint_selection`] | which parts of a request a fingerprint covers |
 //! | [`credentials`], [`access`] | who may call; roles and their permissions |
 //! | [`protection`], [`erasures`] | wrapped keys, and erasures; their list, for restores |
+//! | [`tenant_move`] | who gets grants while a tenant is in two clusters |
 //! | [`version`] | which operations and rules the nodes use |
 //! | [`usage`] | stored keys and bytes of each endpoint |
 //! | [`audit`] | who decided what |
@@ -26,6 +27,7 @@ pub mod regions;
 pub mod registration;
 pub mod replication_limits;
 pub mod state;
+pub mod tenant_move;
 pub mod usage;
 pub mod version;
 

@@ -12,6 +12,7 @@ use crate::cluster_config::protection::Protection;
 use crate::cluster_config::regions::{Failover, Regions};
 use crate::cluster_config::registration::RegistrationSwitches;
 use crate::cluster_config::replication_limits::ReplicationLimits;
+use crate::cluster_config::tenant_move::TenantMove;
 use crate::cluster_config::version::ClusterVersion;
 use crate::ids::{Digest, HomeId, PolicyName, TenantId};
 use crate::time::LogTime;
@@ -47,6 +48,8 @@ pub struct Tenant {
     pub closed: bool,
     /// Its limits.
     pub limits: TenantLimits,
+    /// Its last move to or from another cluster, finished or not.
+    pub last_move: Option<TenantMove>,
 }
 
 /// Which tenants may have keys.

@@ -9,7 +9,7 @@
 //! | 10 | 0.1.0 | |
 //! | 11 | 0.2.0 | fingerprints of version 2, unless the settings name another; credentials; log segments; signed reviews; claims of lapsed and released keys; audit entries of the console; reports of traffic |
 //! | 12 | 0.3.0 | the role and the audit action `backup`; registration of untagged keys; home leases below 9 s; restores of several regions; scoped keys; response filters; roles for JWTs; encryption and erasure |
-//! | 13 | 0.4.0 | an accepted jump of the clock shortens no retention; presumed grants; the time of an erasure in its audit entry |
+//! | 13 | 0.4.0 | an accepted jump of the clock shortens no retention; presumed grants; the time of an erasure in its audit entry; moves of tenants |
 
 use std::fmt;
 
@@ -130,6 +130,12 @@ impl ClusterVersion {
     /// Whether votes say what they are for, so that the grants of a lost region can be presumed.
     #[must_use]
     pub const fn has_presumed_grants(self) -> bool {
+        self.0 >= 13
+    }
+
+    /// Whether every node stores the move of a tenant, and refuses callers by it.
+    #[must_use]
+    pub const fn has_tenant_moves(self) -> bool {
         self.0 >= 13
     }
 

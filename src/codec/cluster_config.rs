@@ -9,6 +9,7 @@ use crate::cluster_config::command::{
 use crate::cluster_config::regions::{self, Failover, RegionEntry, RegionState, Regions};
 use crate::cluster_config::replication_limits::{ReplicationLimitChanges, ReplicationLimits};
 use crate::cluster_config::state::{Revision, RevisionPolicy, Tenant};
+use crate::cluster_config::tenant_move::TenantMove;
 use crate::cluster_config::usage::Usage;
 use crate::cluster_config::version::ClusterVersion;
 use crate::codec::record::{digest_from, digest_to};
@@ -40,7 +41,7 @@ pub(crate) fn command_to(command: &ConfigCommand) -> pb::ControlCommand {
         }),
         ConfigChange::CreateTenant { name, home, limits } => {
             let (made_at, limits) = (LogTime::default(), *limits);
-            let tenant = Tenant { home: home.clone(), created_at: made_at, closed: false, limits };
+            let tenant = Tenant { home: home.clone(), created_at: made_at, closed: false, limits, last_move: None };
             To::PutTenant(pb::PutTenant { create: true, tenant: Some(tenant_to(name, &tenant)) })
         }
         ConfigChange::ChangeTenant { name, closed, limits } => To::ChangeTenant(pb::ChangeTenant {
@@ -49,6 +50,9 @@ pub(crate) fn command_to(command: &ConfigCommand) -> pb::ControlCommand {
             all_limits: None,
             limits: (*limits != LimitChanges::default()).then(|| changes_to(limits)),
         }),
+        ConfigChange::MoveTenant { name, part } => {
+            To::MoveTenant(pb::MoveTenant { name: name.to_string(), part: Some(move_to(part)) })
+        }
         ConfigChange::ChangeRegion { name, change, made } => To::ChangeRegion(change_region_to(name, change, made)),
         ConfigChange::SetFailover(failover) => To::SetFailover(failover_to(*failover)),
         ConfigChange::SetBounds(changes) => To::SetBounds(pb::BoundChanges {
@@ -89,6 +93,10 @@ pub(crate) fn command_from(command: pb::ControlCommand) -> Result<ConfigCommand,
                 },
             }
         }
+        From::MoveTenant(pb::MoveTenant { name, part }) => ConfigChange::MoveTenant {
+            name: TenantId::parse(&name).map_err(|_| CodecError::Field { what: COMMAND, field: "name" })?,
+            part: move_from(required(part, COMMAND, "part")?),
+        },
         From::ChangeTenant(change) => ConfigChange::ChangeTenant {
             name: TenantId::parse(&change.name).map_err(|_| CodecError::Field { what: COMMAND, field: "name" })?,
             closed: change.closed,
@@ -256,6 +264,7 @@ fn tenant_to(name: &TenantId, tenant: &Tenant) -> pb::Tenant {
         made_at_unix_ms: tenant.created_at.unix_ms(),
         closed: tenant.closed,
         limits: Some(limits_to(tenant.limits)),
+        last_move: tenant.last_move.as_ref().map(move_to),
     }
 }
 
@@ -270,8 +279,17 @@ fn tenant_from(tenant: pb::Tenant) -> Result<(TenantId, Tenant), CodecError> {
         created_at: LogTime::from_unix_ms(tenant.made_at_unix_ms),
         closed: tenant.closed,
         limits: limits_from(tenant.limits.unwrap_or_default()),
+        last_move: tenant.last_move.map(move_from),
     };
     Ok((TenantId::parse(&tenant.name).map_err(|_| refused("name"))?, made))
+}
+
+fn move_to(part: &TenantMove) -> pb::TenantMove {
+    pb::TenantMove { id: part.id, primary: part.is_primary, other_cluster: part.other_cluster.clone() }
+}
+
+fn move_from(part: pb::TenantMove) -> TenantMove {
+    TenantMove { id: part.id, is_primary: part.primary, other_cluster: part.other_cluster }
 }
 
 fn change_region_to(name: &RegionName, change: &regions::RegionChange, made: &Regions) -> pb::ChangeRegion {

@@ -3,7 +3,7 @@
 use holdfast_client::client::{AccessToken, BearerAuth, Builder};
 use holdfast_client::tls::{ClientTls, TlsConnector};
 
-use super::settings::{ClientTlsSettings, InvalidSettings, ListenerTlsMode, RouteSettings, Settings};
+use super::settings::{ClientTlsSettings, ClusterSettings, InvalidSettings, ListenerTlsMode, RouteSettings, Settings};
 use crate::tls::{PortTls, TlsFiles, TlsMode, TrustedCallers};
 
 /// The port for clients, in logs and metrics.
@@ -22,7 +22,7 @@ impl StoreCredentials {
     ///
     /// # Errors
     /// The mistakes of `store_tls` and `token_file`.
-    pub(super) fn load(settings: &Settings) -> Result<Self, InvalidSettings> {
+    pub(super) fn load(settings: &ClusterSettings) -> Result<Self, InvalidSettings> {
         let is_https = settings.nodes.iter().chain(&settings.elsewhere).any(|node| node.starts_with("https://"));
         let tls = settings.store_tls.clone().or_else(|| is_https.then(ClientTlsSettings::default));
         let tls = tls.map(load_client_tls).transpose().map_err(|why| format!("store_tls: {why}"));

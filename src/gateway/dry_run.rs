@@ -54,7 +54,8 @@ pub fn check_settings(settings: Settings, overrides: &Overrides) -> Result<Valid
     let mut wrong = validation::find_mistakes(&settings);
     wrong.extend(TenantId::parse(&settings.tenant).err().map(|error| InvalidSettings(format!("tenant: {error}"))));
     wrong.extend(credentials::listener_tls(&settings).err());
-    let credentials = StoreCredentials::load(&settings).map_err(|mistake| wrong.push(mistake)).unwrap_or_default();
+    let credentials =
+        StoreCredentials::load(&settings.cluster()).map_err(|mistake| wrong.push(mistake)).unwrap_or_default();
     let nodes = PolicyFetcher::new(&settings, &credentials);
     wrong.extend(nodes.and_then(|_| build_layer(&settings, &credentials)).err());
     // The table stops at the first mistake, which may be in the list already.

@@ -6,7 +6,7 @@
 //! `reload`; `dry_run` (checks settings without a start). Pure functions: `route_table` with `route`,
 //! `default_endpoint` and `load_balancer`, `effective_rules`, `retry_budget`, `header_filter`, `execution_headers`,
 //! `recent_failures`. `body` has the body types, and `upstream_timer` measures the upstream's time.
-//! `credentials` reads certificates and the access token, also when a route is created.
+//! `credentials` reads certificates and the access token, also when a route is created; `store_client` uses them.
 //!
 //! Not included: authentication of clients other than by certificate, changes of bodies, and decisions about keys,
 //! which the store makes.
@@ -33,6 +33,7 @@ mod route;
 mod route_keys;
 mod route_table;
 pub mod settings;
+mod store_client;
 mod tunnel;
 mod upstream_client;
 mod upstream_timer;
@@ -43,7 +44,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use holdfast_client::client::{Client, OnDrop, codes};
+use holdfast_client::client::codes;
 use holdfast_client::http::{MAX_BODY_BYTES, Stage};
 use holdfast_client::layer::{Builder, IdempotencyLayer, Verdict};
 use http::Method;
@@ -70,9 +71,7 @@ pub use self::header_filter::Forwarded;
 
 /// Maximum number of connections to the admin listener.
 const MAX_ADMIN_CONNECTIONS: usize = 64;
-/// Time limit of a call to the store, including resends. A client waits for it.
-const STORE_DEADLINE: Duration = Duration::from_secs(5);
-/// Shortest time between two log messages about refused credentials.
+/// Shortest time between two log messages about refused credentials, or a refused tenant.
 const LOG_WINDOW: Duration = Duration::from_secs(10);
 /// Shortest time between two log messages about failed traffic reports.
 const REPORT_LOG_WINDOW: Duration = Duration::from_secs(600);
@@ -170,7 +169,8 @@ impl Gateway {
     pub async fn start(start: GatewayConfig) -> Result<Self, GatewayError> {
         let GatewayConfig { settings, file, overrides } = start;
         let settings = overrides.apply(settings);
-        let (tls, credentials) = (credentials::listener_tls(&settings)?, StoreCredentials::load(&settings)?);
+        let tls = credentials::listener_tls(&settings)?;
+        let credentials = StoreCredentials::load(&settings.cluster())?;
         let scheme = if tls.mode() == TlsMode::Off { "http" } else { "https" };
         let (listener, address) = bind(settings.listen).await?;
         let (admin_listener, admin_address) = bind(settings.admin_listen).await?;
@@ -284,15 +284,7 @@ impl Gateway {
 
 /// Builds the layer from the settings.
 fn build_layer(settings: &Settings, credentials: &StoreCredentials) -> Result<IdempotencyLayer, InvalidSettings> {
-    let client = credentials
-        .configure(Client::builder())
-        .nodes(settings.nodes.iter().cloned())
-        .fallback_nodes(settings.elsewhere.iter().cloned())
-        .deadline(STORE_DEADLINE)
-        .on_drop(OnDrop::ReleaseUnstarted)
-        .client_version(concat!("holdfast-gateway/", env!("CARGO_PKG_VERSION")))
-        .connect_lazy()
-        .map_err(|error| InvalidSettings(format!("nodes: {}", error.message())))?;
+    let client = store_client::connect(settings, credentials)?;
     let method = |text: &String| {
         text.parse::<Method>()
             .map_err(|_| InvalidSettings(format!("protect: {text:?} is not a method: write one such as POST")))
@@ -324,6 +316,11 @@ fn build_layer(settings: &Settings, credentials: &StoreCredentials) -> Result<Id
                 && let Some(count) = refusals.lock().unwrap_or_else(PoisonError::into_inner).count()
             {
                 tracing::error!(%error, count, "the store refuses the gateway's credentials: check token_file");
+            }
+            if let Some(error) = event.error.filter(|error| matches!(error.code(), "tenant-closed" | "tenant-unknown"))
+                && let Some(count) = refusals.lock().unwrap_or_else(PoisonError::into_inner).count()
+            {
+                tracing::error!(%error, count, "the store refuses the gateway's tenant");
             }
             if event.stage == Stage::Observe {
                 let (endpoint, verdict) = (event.endpoint, event.verdict.as_str());

@@ -52,6 +52,13 @@ pub struct Settings {
     /// File with the access token for the store, of the role `service`. A changed file is used within a second
     pub token_file: Option<PathBuf>,
 
+    /// The new cluster, while the [tenant moves](../guides/several-clusters.md#move-a-tenant): a table with its `nodes`,
+    /// `elsewhere`, `store_tls` and `token_file`. A request is executed only if both clusters grant it
+    pub move_to: Option<ClusterSettings>,
+
+    /// The id of that move, which `holdfast ctl tenant move` prints
+    pub move_id: Option<u32>,
+
     /// The tenant that the keys belong to
     pub tenant: String,
 
@@ -237,6 +244,16 @@ pub struct RouteSettings {
     pub max_response_bytes: Option<usize>,
 }
 
+/// How a cluster is reached. The fields mean the same as in [`Settings`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, serde::Deserialize, serde::Serialize, schemars::JsonSchema)]
+#[serde(deny_unknown_fields, default)]
+pub struct ClusterSettings {
+    pub(super) nodes: Vec<String>,
+    pub(super) elsewhere: Vec<String>,
+    pub(super) store_tls: Option<ClientTlsSettings>,
+    pub(super) token_file: Option<PathBuf>,
+}
+
 /// Which connections `listen` accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Deserialize, serde::Serialize, schemars::JsonSchema)]
 #[serde(rename_all = "lowercase")]
@@ -310,6 +327,8 @@ impl Default for Settings {
             nodes: vec!["127.0.0.1:7400".to_owned()],
             elsewhere: Vec::new(),
             store_tls: None,
+            move_to: None,
+            move_id: None,
             token_file: None,
             tenant: "default".to_owned(),
             protect: vec!["POST".to_owned(), "PATCH".to_owned()],
@@ -348,6 +367,16 @@ impl Default for RetrySettings {
 }
 
 impl Settings {
+    /// The cluster that has the tenant's keys and policies.
+    pub(super) fn cluster(&self) -> ClusterSettings {
+        ClusterSettings {
+            nodes: self.nodes.clone(),
+            elsewhere: self.elsewhere.clone(),
+            store_tls: self.store_tls.clone(),
+            token_file: self.token_file.clone(),
+        }
+    }
+
     /// Parses the text of a settings file; `name` is used in messages.
     ///
     /// # Errors
@@ -384,6 +413,8 @@ impl Settings {
             ("tls_client_ca", self.tls_client_ca != new.tls_client_ca),
             ("store_tls", self.store_tls != new.store_tls),
             ("token_file", self.token_file != new.token_file),
+            ("move_to", self.move_to != new.move_to),
+            ("move_id", self.move_id != new.move_id),
             ("tenant", self.tenant != new.tenant),
             ("protect", self.protect != new.protect),
             ("report_traffic", self.report_traffic != new.report_traffic),

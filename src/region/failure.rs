@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crate::cluster_config::tenant_move::MoveRefusal;
 use crate::cluster_config::version::ClusterVersion;
 use crate::ids::{Epoch, FingerprintMethod, HomeId, PartitionId, RegionName};
 use crate::raft::ProposeError;
@@ -283,6 +284,14 @@ pub enum InvalidInput {
     TenantClosed {
         /// The tenant.
         tenant: String,
+    },
+    /// The tenant is closed for this caller, because of a move.
+    #[error("tenant {tenant} {refusal}")]
+    TenantMove {
+        /// The tenant.
+        tenant: String,
+        /// Why.
+        refusal: MoveRefusal,
     },
     /// The policies are invalid.
     #[error("{0}")]

@@ -1,9 +1,14 @@
 //! Pages of a tenant's keys, ordered by partition and key. Any node serves them from its own replicas, after it has
 //! caught up with the leader of each partition.
 
+use std::collections::BTreeSet;
+
+use futures_util::future::try_join_all;
+
 use super::Router;
+use super::call::Subject;
 use crate::clock::{self, Monotonic};
-use crate::ids::PartitionId;
+use crate::ids::{PartitionId, RecordKey};
 use crate::limits;
 use crate::region::failure::CallError;
 use crate::region::queries::lists::KeyScan;
@@ -22,6 +27,16 @@ pub struct KeyPage {
 }
 
 impl Router {
+    /// Returns the summaries of those of the keys that have a record.
+    ///
+    /// # Errors
+    /// As [`Router::list_keys`].
+    pub async fn summarize_keys(&self, keys: Vec<RecordKey>, until: Monotonic) -> Result<Vec<KeySummary>, CallError> {
+        let partitions: BTreeSet<_> = keys.iter().map(|key| Subject::Key(key).partition(self.region())).collect();
+        try_join_all(partitions.into_iter().map(|partition| self.catch_up_partition(partition, until))).await?;
+        self.region().key_queries().summarize(keys, until).await.map_err(|failure| CallError { failure, leader: None })
+    }
+
     /// Returns up to `limit` keys, from where `scan` begins.
     ///
     /// # Errors

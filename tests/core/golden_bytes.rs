@@ -334,6 +334,8 @@ fn every_file_is_read() {
         "batch-v1-claims.hex",
         "batch-v1-clock-jump.hex",
         "state-v1-clock-jump.hex",
+        "batch-v1-tenant-move.hex",
+        "tenant-v1-move.hex",
         "batch-v1-control-2.hex",
         "batch-v1-control-3.hex",
         "batch-v1-control.hex",

@@ -20,6 +20,7 @@ mod golden_clock_jumps;
 mod golden_protection;
 mod golden_registration;
 mod golden_runs;
+mod golden_tenant_moves;
 mod golden_traffic;
 mod invariants;
 mod multi_region;

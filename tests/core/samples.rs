@@ -380,7 +380,7 @@ pub(crate) fn identity() -> pb::Identity {
     }
 }
 
-fn signature() -> Signature {
+pub(crate) fn signature() -> Signature {
     Signature { actor: "ada".into(), reason: "ticket 812".into() }
 }
 
@@ -550,7 +550,8 @@ pub(crate) fn revision() -> (u32, Revision, Vec<PolicySource>) {
 
 pub(crate) fn kept_tenant() -> (TenantId, Tenant) {
     let home = Some(HomeId::parse("eu-1").expect("a home"));
-    let tenant = Tenant { home, created_at: LogTime::from_unix_ms(AT), closed: true, limits: tenant_limits() };
+    let tenant =
+        Tenant { home, created_at: LogTime::from_unix_ms(AT), closed: true, limits: tenant_limits(), last_move: None };
     (TenantId::parse("acme").expect("a tenant"), tenant)
 }
 

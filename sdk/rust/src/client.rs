@@ -28,8 +28,8 @@
 //! # }
 //! ```
 //!
-//! Reading order: `types` (requests and outcomes), `call` (one call with its resends), `grant`, the queries
-//! (`key_queries`, `contract`, `conflicts`), `traffic`; below them `lease_keepalive`, `recent_completions`,
+//! Reading order: `types` (requests and outcomes), `call` (one call with its resends), `grant`, `tenant_move`, the
+//! queries (`key_queries`, `contract`, `conflicts`), `traffic`; below them `lease_keepalive`, `recent_completions`,
 //! `cluster_view` (the cached topology), `node`, `session`, `access_token`; and the pure `retry` and `routing`.
 
 mod access_token;
@@ -50,6 +50,7 @@ mod renamed;
 mod retry;
 mod routing;
 mod session;
+mod tenant_move;
 #[cfg(feature = "tower")]
 mod traffic;
 mod types;
@@ -135,6 +136,7 @@ struct Settings {
     backoff: Backoff,
     on_drop: OnDrop,
     client_version: String,
+    move_to: Option<tenant_move::MoveTo>,
     auth: BearerAuth,
     /// If it is set, all connections use TLS.
     #[cfg(feature = "tls")]
@@ -231,8 +233,16 @@ impl Client {
     }
 
     async fn reserve_now(&self, reserve: Reserve) -> Result<ReserveResponse, Error> {
+        match &self.0.settings.move_to {
+            None => self.reserve_here(reserve, &[]).await,
+            Some(new) => Box::pin(tenant_move::reserve(self, new, reserve)).await,
+        }
+    }
+
+    /// Reserves a key in this client's own cluster.
+    async fn reserve_here(&self, reserve: Reserve, nonce_prefix: &[u8]) -> Result<ReserveResponse, Error> {
         let Reserve { mut request, wait } = reserve;
-        request.nonce = self.nonce().to_vec().into();
+        request.nonce = [nonce_prefix, &self.nonce()].concat().into();
         if request.client_version.is_empty() {
             request.client_version.clone_from(&self.0.settings.client_version);
         }
@@ -355,6 +365,13 @@ impl Client {
     /// # Errors
     /// If no node responds.
     pub async fn lookup(&self, tenant: &str, key: &str) -> Result<Option<v1::Record>, Error> {
+        match &self.0.settings.move_to {
+            None => self.lookup_here(tenant, key).await,
+            Some(new) => Box::pin(tenant_move::lookup(self, new, tenant, key)).await,
+        }
+    }
+
+    async fn lookup_here(&self, tenant: &str, key: &str) -> Result<Option<v1::Record>, Error> {
         let call = Call::Lookup(v1::LookupRequest { tenant: tenant.to_owned(), key: key.to_owned() });
         let sending = CallOptions { partition: self.partition(tenant, key), wait: Duration::ZERO };
         let Answer::Lookup(v1::LookupResponse { record, .. }) = self.call(call, sending).await?.response else {
@@ -383,6 +400,9 @@ impl Client {
     pub async fn settle(&self) {
         loop {
             let mut tasks = std::mem::take(&mut *self.0.background());
+            if let Some(new) = self.0.settings.move_to.as_ref().filter(|_| tasks.is_empty()) {
+                tasks = std::mem::take(&mut *new.client.0.background());
+            }
             if tasks.is_empty() {
                 return;
             }

@@ -37,6 +37,9 @@ use self::derived::without_scope;
 /// Maximum length of a key in bytes. It fits a header line and an index row, and other idempotency APIs have the same
 /// limit.
 pub const MAX_KEY_BYTES: usize = 255;
+/// The beginning of the nonce of a caller that reserves its key in both clusters of a moving tenant. The id of the
+/// move follows, in four big-endian bytes.
+pub const BOTH_CLUSTERS_NONCE: &[u8] = b"holdfast-both:";
 
 /// Maximum length of a home's name in bytes. It keeps tagged keys under 100 bytes.
 pub const MAX_HOME_BYTES: usize = 32;

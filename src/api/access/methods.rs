@@ -63,6 +63,7 @@ const TABLE: &[(&str, Rule)] = &[
     ("/holdfast.v1.Admin/Snapshot", Needs(Operate)),
     ("/holdfast.v1.Admin/ApplyPolicies", Needs(Operate)),
     ("/holdfast.v1.Admin/CreateTenant", Needs(Operate)),
+    ("/holdfast.v1.Admin/SummarizeKeys", Needs(Operate)),
     ("/holdfast.v1.Admin/ChangeTenant", Needs(Operate)),
     ("/holdfast.v1.Admin/DeclareLost", Needs(Operate)),
     ("/holdfast.v1.Admin/AddRegion", Needs(Operate)),

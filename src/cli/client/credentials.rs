@@ -40,6 +40,42 @@ pub(crate) struct AccessArgs {
     token_file: Option<PathBuf>,
 }
 
+/// The same flags for a second cluster. They have no variables, so that it never gets the token of the first.
+#[derive(Debug, clap::Args)]
+pub(crate) struct TargetAccessArgs {
+    /// As --tls-ca, for the new cluster
+    #[arg(long, value_name = "FILE")]
+    to_tls_ca: Option<PathBuf>,
+
+    /// As --tls-cert, for the new cluster
+    #[arg(long, value_name = "FILE")]
+    to_tls_cert: Option<PathBuf>,
+
+    /// As --tls-key, for the new cluster
+    #[arg(long, value_name = "FILE")]
+    to_tls_key: Option<PathBuf>,
+
+    /// As --tls-server-name, for the new cluster
+    #[arg(long, value_name = "NAME")]
+    to_tls_server_name: Option<String>,
+
+    /// As --token-file, for the new cluster
+    #[arg(long, value_name = "FILE")]
+    to_token_file: Option<PathBuf>,
+}
+
+impl From<TargetAccessArgs> for AccessArgs {
+    fn from(flags: TargetAccessArgs) -> Self {
+        Self {
+            tls_ca: flags.to_tls_ca,
+            tls_cert: flags.to_tls_cert,
+            tls_key: flags.to_tls_key,
+            tls_server_name: flags.to_tls_server_name,
+            token_file: flags.to_token_file,
+        }
+    }
+}
+
 /// What the flags and their files hold.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Credentials {

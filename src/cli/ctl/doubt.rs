@@ -121,7 +121,7 @@ async fn rehearse(node: &NodeConnection, output: Output, region: &str) -> Result
     output.print(&text, &output::merge_json(document, list_document(&list)))
 }
 
-fn ended_epochs(homes: &[v1::HomeStatus]) -> Vec<Ended<'_>> {
+pub(super) fn ended_epochs(homes: &[v1::HomeStatus]) -> Vec<Ended<'_>> {
     let all = homes.iter().flat_map(|home| home.ended.iter().map(move |ended| (home, ended)));
     all.filter(|(_, ended)| !ended.global).collect()
 }

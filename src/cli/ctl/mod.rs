@@ -73,7 +73,7 @@ enum CtlCommand {
     /// Check, explain, compare, apply and show policies
     #[command(subcommand)]
     Policy(policy::PolicyCommand),
-    /// Create, limit, close and show tenants
+    /// Create, limit, close, move and show tenants
     #[command(subcommand)]
     Tenant(tenant::TenantCommand),
     /// Write a backup of a running node to stdout, as a tar file

@@ -1,6 +1,8 @@
 //! `holdfast ctl tenant`: manages tenants, with their limits and usage.
 
+mod cluster_move;
 mod format;
+mod key_comparison;
 
 use holdfast_client::proto::v1;
 use serde_json::Value;
@@ -64,7 +66,17 @@ Examples:
     /// Refuse new keys of a tenant; its existing keys are served as before
     Close(TenantArgs),
     /// Accept new keys of a closed tenant again
-    Reopen(TenantArgs),
+    Reopen {
+        #[command(flatten)]
+        named: TenantArgs,
+
+        /// If the other cluster of a move is lost for good: grant without it. Keys that only it has are executed
+        /// again, WITHOUT a flag
+        #[arg(long)]
+        accept_duplicates: bool,
+    },
+    /// Move a tenant from this cluster to another one, while it is in use
+    Move(cluster_move::Move),
     /// List the tenants, with their limits and usage
     List,
     /// Show a tenant, with its limits, and its usage by endpoint
@@ -145,7 +157,11 @@ pub(super) async fn run(node: &NodeConnection, output: Output, tenant: TenantCom
         TenantCommand::Close(named) => {
             change(node, named, v1::ChangeTenantRequest { closed: Some(true), ..Default::default() }).await?
         }
-        TenantCommand::Reopen(named) => {
+        TenantCommand::Move(flags) => return Box::pin(cluster_move::run(node, output, flags)).await,
+        TenantCommand::Reopen { named, accept_duplicates: true } => {
+            Some(cluster_move::force_primary(node, named).await?)
+        }
+        TenantCommand::Reopen { named, accept_duplicates: false } => {
             change(node, named, v1::ChangeTenantRequest { closed: Some(false), ..Default::default() }).await?
         }
         TenantCommand::List => {

@@ -35,6 +35,9 @@ pub(super) async fn page(visit: &Visit<'_>) -> Result<Page, Refusal> {
             html! {
                 a href=(link("endpoints", &[("tenant", id.as_str())])) { (name(id.as_str())) }
                 @if tenant.is_some_and(|tenant| tenant.closed) { " " span.tag { "closed" } }
+                @if tenant.and_then(|tenant| tenant.last_move.as_ref()).is_some_and(|part| !part.is_primary) {
+                    " " span.tag { "secondary" }
+                }
                 @if tenant.is_none() { " " span.tag { "not registered" } }
             },
             quota(*share),

@@ -282,6 +282,7 @@ impl KeyService {
         // Before the call is forwarded: a leader of an older program would ignore `include_released`.
         let scope = self.claim_scope(call)?;
         let mut served = self.lead_key_call(&call.key, until).await?;
+        self.check_move(&call.key, call.nonce.as_ref())?;
         if let Err(refused) = self.admit_grant(&served, &call.key) {
             if !served.wait_for_lease(until).await {
                 return Err(refused);

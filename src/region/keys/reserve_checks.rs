@@ -6,6 +6,7 @@ use std::time::Duration;
 use holdfast_client::keys::KeyKind;
 
 use crate::clock;
+use crate::cluster_config::tenant_move;
 use crate::encryption::Vault;
 use crate::ids::{Nonce, RecordKey};
 use crate::limits;
@@ -73,6 +74,7 @@ impl KeyService {
         if let Some(error) = &terms.policy_error {
             return Err(error.clone());
         }
+        self.check_move(&call.key, call.nonce.as_ref())?;
         served.recheck_scope(call, terms)?;
         self.admit_grant(served, &call.key)?;
         // After the home lease, so that a region that is cut off says so, and before the rates, which count the key.
@@ -84,6 +86,14 @@ impl KeyService {
         } else {
             Ok(AdmissionDecision::Admitted(None))
         }
+    }
+
+    /// Refuses a grant if the move of its tenant does not allow this caller.
+    pub(super) fn check_move(&self, key: &RecordKey, nonce: Option<&Nonce>) -> Result<(), InvalidInput> {
+        let config = self.config.cluster_config();
+        let last_move = config.tenants.get(&key.tenant).and_then(|tenant| tenant.last_move.as_ref());
+        tenant_move::check_caller(last_move, nonce)
+            .map_err(|refusal| InvalidInput::TenantMove { tenant: key.tenant.to_string(), refusal })
     }
 
     /// Takes a place among the grants in the making, unless they are delayed too much.

@@ -68,13 +68,37 @@ pub struct KeyQueries<'a> {
 }
 
 impl KeyQueries<'_> {
-    /// Checks up to `limit` keys. Scans run one at a time, with pauses that leave the processors to calls on keys.
+    /// Checks up to `limit` keys.
     ///
     /// # Errors
     /// If the store cannot be read, or other scans take the time up to `until`.
     pub async fn scan(self, scan: &KeyScan, limit: usize, until: Monotonic) -> Result<ScannedKeys, Failure> {
         let partition = self.region.partitions.by_id(scan.partition)?.clone();
         partition.check_running()?;
+        let scan = scan.clone();
+        self.read_in_turn(until, move || partition.scan_keys(&scan, limit)).await
+    }
+
+    /// Returns the summaries of those of the keys that have a record.
+    ///
+    /// # Errors
+    /// As [`KeyQueries::scan`].
+    pub async fn summarize(self, keys: Vec<RecordKey>, until: Monotonic) -> Result<Vec<KeySummary>, Failure> {
+        let partitions = self.region.partitions.clone();
+        let summary = move |key: RecordKey| {
+            let partition = partitions.of(&key)?;
+            partition.check_running()?;
+            Ok(partition.summary(partition.candidate(key)?, &KeyFilter::default()))
+        };
+        self.read_in_turn(until, move || keys.into_iter().map(summary).filter_map(Result::transpose).collect()).await
+    }
+
+    /// Reads of many keys run one at a time, with pauses that leave the processors to calls on keys.
+    async fn read_in_turn<T: Send + 'static>(
+        self,
+        until: Monotonic,
+        read: impl FnOnce() -> Result<T, Failure> + Send + 'static,
+    ) -> Result<T, Failure> {
         let turn = async {
             let next_read = Arc::clone(&self.region.next_list_read).lock_owned().await;
             let pause = next_read.since(clock::monotonic());
@@ -84,11 +108,11 @@ impl KeyQueries<'_> {
             next_read
         };
         let turn = tokio::time::timeout(until.since(clock::monotonic()), turn).await;
-        let (mut next_read, scan) = (turn.map_err(|_| overloaded(Overload::Lists))?, scan.clone());
+        let mut next_read = turn.map_err(|_| overloaded(Overload::Lists))?;
         // The work owns the lock, so a caller that disconnects does not shorten the pause.
         let scanned = platform::run_blocking(move || {
             let begun = clock::monotonic();
-            let scanned = partition.scan_keys(&scan, limit);
+            let scanned = read();
             let now = clock::monotonic();
             *next_read = now.plus(now.since(begun).saturating_mul(limits::LIST_PAUSE_FACTOR).min(MAX_PAUSE));
             scanned
@@ -133,16 +157,25 @@ impl Partition {
         let is_full = candidates.len() >= limit;
         let last = candidates.last().filter(|_| is_full).map(|last| last.key.key.as_str().to_owned());
         let checked = candidates.len();
-        let summary = |Candidate { key, own, merged }| {
-            let (record, replicated_at) = match (merged, &self.global_view) {
-                (Some(merged), Some(view)) => {
-                    (listed_record(own, &merged, &view.own_region, key.time_ms())?, merged.changed_at)
-                }
-                _ => (own?, LogTime::default()),
-            };
-            scan.filter.matches(&record).then(|| KeySummary::of(key.key.as_str(), &record, replicated_at))?
+        let keys = candidates.into_iter().filter_map(|candidate| self.summary(candidate, &scan.filter)).collect();
+        Ok(ScannedKeys { keys, last, checked })
+    }
+
+    fn summary(&self, candidate: Candidate, filter: &KeyFilter) -> Option<KeySummary> {
+        let Candidate { key, own, merged } = candidate;
+        let (record, replicated_at) = match (merged, &self.global_view) {
+            (Some(merged), Some(view)) => {
+                (listed_record(own, &merged, &view.own_region, key.time_ms())?, merged.changed_at)
+            }
+            _ => (own?, LogTime::default()),
         };
-        Ok(ScannedKeys { keys: candidates.into_iter().filter_map(summary).collect(), last, checked })
+        filter.matches(&record).then(|| KeySummary::of(key.key.as_str(), &record, replicated_at))?
+    }
+
+    fn candidate(&self, key: RecordKey) -> Result<Candidate, Failure> {
+        let own = self.read(self.group.record(&key))?;
+        let merged = self.global_view.as_ref().map(|view| view.read(view.replica.record(&key)));
+        Ok(Candidate { merged: merged.transpose()?.flatten(), own, key })
     }
 
     /// The first `limit` keys that have a row in the regional or the global group, with their records.
@@ -161,16 +194,12 @@ impl Partition {
             }
         }
         let candidate = |(key, own, merged): (RecordKey, Option<Bytes>, Option<Bytes>)| {
-            let own = self.read(match index {
-                Some(_) => self.group.record(&key),
-                None => own.map(|bytes| codec::record::decode(&bytes)).transpose().map_err(Into::into),
-            })?;
-            let merged = self.global_view.as_ref().map(|view| {
-                view.read(match index {
-                    Some(_) => view.replica.record(&key),
-                    None => merged.map(codec::multi_region::decode_record).transpose().map_err(Into::into),
-                })
-            });
+            if index.is_some() {
+                return self.candidate(key);
+            }
+            let own = self.read(own.map(|bytes| codec::record::decode(&bytes)).transpose().map_err(Into::into))?;
+            let merged = merged.map(codec::multi_region::decode_record).transpose().map_err(Into::into);
+            let merged = self.global_view.as_ref().map(|view| view.read(merged));
             Ok(Candidate { merged: merged.transpose()?.flatten(), own, key })
         };
         rows.into_values().take(limit).map(candidate).collect()

@@ -8,6 +8,7 @@ use super::cluster_view::{ClusterView, url};
 use super::error::{Certainty, Error, SendError, codes};
 use super::node::Node;
 use super::retry::{Backoff, RetryBudget, RetryBudgetRules};
+use super::tenant_move::MoveTo;
 use super::{AccessToken, BearerAuth, Client, OnDrop, Settings, Transport};
 #[cfg(feature = "tls")]
 use crate::tls::{ClientTls, TlsConnector};
@@ -43,6 +44,7 @@ impl Default for Builder {
                 backoff: Backoff { base: Duration::from_millis(100), cap: Duration::from_secs(5) },
                 on_drop: OnDrop::Lapse,
                 client_version: String::new(),
+                move_to: None,
                 auth: BearerAuth::default(),
                 #[cfg(feature = "tls")]
                 tls: None,
@@ -152,6 +154,14 @@ impl Builder {
     /// Name and version of this client in the metrics of the store, such as `acme-pay/2.3.1`.
     pub fn client_version(mut self, version: impl Into<String>) -> Self {
         self.settings.client_version = version.into();
+        self
+    }
+
+    /// Reserves and completes every key also in the cluster of `new`, while the tenant moves there
+    /// (docs/guides/several-clusters.md). `holdfast ctl tenant move` prints the `id`. Claims, queries and
+    /// [`Grant::token`](super::Grant::token) concern this client's own cluster only.
+    pub fn move_to(mut self, id: u32, new: Client) -> Self {
+        self.settings.move_to = Some(MoveTo { id, client: new });
         self
     }
 

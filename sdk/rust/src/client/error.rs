@@ -98,9 +98,13 @@ impl Error {
     }
 
     /// Marks the error of a call that followed a response for the same request.
-    #[cfg(feature = "tower")]
     pub(crate) fn without_failing_open(self) -> Self {
         Self { may_be_outage: false, ..self }
+    }
+
+    /// The same error, for a call of which another part may have had an effect.
+    pub(super) fn into_indefinite(self) -> Self {
+        Self { certainty: Certainty::Indefinite, ..self }
     }
 
     /// The error of a step that the store may permit later.

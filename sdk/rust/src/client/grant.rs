@@ -11,6 +11,7 @@ use prost::Message as _;
 use super::call::CallOptions;
 use super::clock::Moment;
 use super::error::{Error, SendError};
+use super::tenant_move::{held_in_both, in_both};
 use super::types::{Checkpoint, Completed, Envelope, FencingToken, Held, KeyState, Recorded, from_millis, millis};
 use super::{Client, OnDrop};
 use crate::http::FENCING_TOKEN;
@@ -43,6 +44,8 @@ pub struct Grant {
     start_by: Moment,
     finish_by: Mutex<Moment>,
     stage: AtomicU8,
+    /// The grant of the same key in the cluster to which the tenant moves.
+    second: Option<Box<Self>>,
     /// Whether a saga has run under this grant.
     #[cfg(feature = "saga")]
     pub(crate) has_saga: std::sync::atomic::AtomicBool,
@@ -103,9 +106,24 @@ impl Grant {
             start_by: until.start_by.min(until.finish_by),
             finish_by: Mutex::new(until.finish_by),
             stage: AtomicU8::new(UNSTARTED),
+            second: None,
             #[cfg(feature = "saga")]
             has_saga: false.into(),
         }
+    }
+
+    /// Combines the grants of two clusters into one, which has the warnings of both and the shorter times.
+    pub(super) fn joined_with(mut self, mut second: Self) -> Self {
+        self.possible_duplicate |= second.possible_duplicate;
+        // One of two different checkpoints is outdated, and the steps after it may have run.
+        self.possible_duplicate |=
+            self.checkpoint.is_some() && second.checkpoint.is_some() && self.checkpoint != second.checkpoint;
+        self.checkpoint = self.checkpoint.take().or(second.checkpoint.take());
+        self.attempt = self.attempt.max(second.attempt);
+        self.lease = self.lease.min(second.lease);
+        self.start_by = self.start_by.min(second.start_by);
+        self.second = Some(Box::new(second));
+        self
     }
 
     /// The tenant.
@@ -202,7 +220,8 @@ impl Grant {
     }
 
     fn finish_by(&self) -> Moment {
-        *self.finish_by.lock().unwrap_or_else(PoisonError::into_inner)
+        let own = *self.finish_by.lock().unwrap_or_else(PoisonError::into_inner);
+        self.second.as_ref().map_or(own, |second| own.min(second.finish_by()))
     }
 
     /// Marks the grant as started. Call it right before the effect. From then on a dropped grant is never released
@@ -215,6 +234,9 @@ impl Grant {
             return Err(GrantExpired);
         }
         self.advance(STARTED);
+        if let Some(second) = &self.second {
+            second.advance(STARTED);
+        }
         Ok(())
     }
 
@@ -245,6 +267,15 @@ impl Grant {
     }
 
     async fn send_complete(&self, envelope: Envelope, retention_ms: Option<u64>) -> Result<Completed, Error> {
+        let Some(second) = &self.second else { return self.complete_here(envelope, retention_ms).await };
+        let copy = envelope.clone();
+        let both =
+            Box::pin(in_both(self.complete_here(copy, retention_ms), second.complete_here(envelope, retention_ms)));
+        let (old, new) = both.await?;
+        Ok(if new.recorded == Recorded::Late { new } else { old })
+    }
+
+    async fn complete_here(&self, envelope: Envelope, retention_ms: Option<u64>) -> Result<Completed, Error> {
         // A response implies that the effect was executed.
         self.advance(STARTED);
         let GrantId { tenant, key, token, partition: _ } = self.id.clone();
@@ -279,6 +310,13 @@ impl Grant {
     /// # Errors
     /// If the store did not confirm.
     pub async fn release(&self) -> Result<Held, Error> {
+        match &self.second {
+            None => self.release_here().await,
+            Some(second) => Box::pin(held_in_both(self.release_here(), second.release_here())).await,
+        }
+    }
+
+    async fn release_here(&self) -> Result<Held, Error> {
         let GrantId { tenant, key, token, partition: _ } = self.id.clone();
         let call = Call::Release(v1::ReleaseRequest { tenant, key, token });
         let answered = self.client.call(call, self.call_options()).await?;
@@ -298,6 +336,13 @@ impl Grant {
     /// # Errors
     /// If the store did not confirm. Assume that the lease was not extended.
     pub async fn extend(&self, lease: Duration) -> Result<Held, Error> {
+        match &self.second {
+            None => self.extend_here(lease).await,
+            Some(second) => Box::pin(held_in_both(self.extend_here(lease), second.extend_here(lease))).await,
+        }
+    }
+
+    async fn extend_here(&self, lease: Duration) -> Result<Held, Error> {
         let GrantId { tenant, key, token, partition: _ } = self.id.clone();
         let call = Call::Extend(v1::ExtendRequest { tenant, key, token, lease_ms: millis(lease) });
         let answered = self.client.call(call, self.call_options()).await?;
@@ -326,6 +371,16 @@ impl Grant {
     /// # Errors
     /// If the store did not confirm.
     pub async fn checkpoint(&self, checkpoint: Checkpoint) -> Result<Held, Error> {
+        match &self.second {
+            None => self.checkpoint_here(checkpoint).await,
+            Some(second) => {
+                Box::pin(held_in_both(self.checkpoint_here(checkpoint.clone()), second.checkpoint_here(checkpoint)))
+                    .await
+            }
+        }
+    }
+
+    async fn checkpoint_here(&self, checkpoint: Checkpoint) -> Result<Held, Error> {
         let GrantId { tenant, key, token, partition: _ } = self.id.clone();
         let Checkpoint { name, data } = checkpoint;
         let checkpoint = Some(v1::CheckpointData { name, data });

@@ -18,9 +18,10 @@ pub(super) fn text(tenant: &v1::Tenant) -> String {
     let rate = |limit: Option<u64>| {
         limit.map_or_else(|| "no limit".to_owned(), |limit| format!("{} per second", output::count(limit)))
     };
+    let (state, meaning) = state(tenant);
     let lines = [
         ("tenant", tenant.tenant.clone()),
-        ("state", state(tenant).to_owned()),
+        ("state", format!("{state}{meaning}")),
         ("home", home.to_owned()),
         ("created", output::rfc3339(tenant.made_at_unix_ms)),
         ("keys", keys),
@@ -53,7 +54,7 @@ pub(super) fn list_text(answer: &v1::ListTenantsResponse) -> String {
         let limit = |limit: Option<u64>, shown: fn(u64) -> String| limit.map_or_else(|| "-".to_owned(), shown);
         [
             tenant.tenant.clone(),
-            if tenant.closed { "closed" } else { "open" }.to_owned(),
+            state(tenant).0.to_owned(),
             if tenant.home.is_empty() || tenant.registered { "-".to_owned() } else { tenant.home.clone() },
             output::count(tenant.keys),
             limit(limits.max_keys, output::count),
@@ -88,6 +89,7 @@ fn line(tenant: &v1::Tenant) -> Value {
         "registered": tenant.registered,
         "made_at_unix_ms": tenant.made_at_unix_ms,
         "closed": tenant.closed,
+        "secondary": tenant.last_move.as_ref().is_some_and(|part| !part.primary),
         "limits": {
             "max_keys": limits.max_keys,
             "max_bytes": limits.max_bytes,
@@ -99,8 +101,15 @@ fn line(tenant: &v1::Tenant) -> Value {
     })
 }
 
-const fn state(tenant: &v1::Tenant) -> &'static str {
-    if tenant.closed { "closed: no new keys" } else { "open" }
+/// The name of the state, and what follows it where there is room.
+fn state(tenant: &v1::Tenant) -> (&'static str, String) {
+    match &tenant.last_move {
+        _ if tenant.closed => ("closed", ": no new keys".to_owned()),
+        Some(v1::TenantMove { primary: false, other_cluster, .. }) => {
+            ("secondary", format!(": grants only to callers that also ask cluster {other_cluster}"))
+        }
+        Some(_) | None => ("open", String::new()),
+    }
 }
 
 fn limit_suffix(limit: Option<u64>, shown: fn(u64) -> String) -> String {
@@ -129,6 +138,7 @@ mod tests {
             registered: false,
             made_at_unix_ms: 1_790_000_000_000,
             closed: true,
+            last_move: None,
             limits: Some(v1::TenantLimits {
                 max_keys: Some(5_000_000),
                 max_bytes: Some(10 << 30),
