@@ -303,6 +303,7 @@ fn build_layer(settings: &Settings, credentials: &StoreCredentials) -> Result<Id
         .methods(methods)
         .pages(settings.pages.as_str())
         .compare_in_store()
+        .rules_follow_store()
         .max_buffered_bytes(settings.max_held_bytes)
         .report_traffic(settings.report_traffic)
         .report_period(settings.report_period.duration())

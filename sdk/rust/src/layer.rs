@@ -107,7 +107,7 @@ struct Shared {
     challenge: Option<HeaderValue>,
     on_event: Option<EventCallback>,
     warnings: Warnings,
-    /// Set if the rules are fixed, and say `hold`.
+    /// `None` if the rules come from the store.
     hold_check: Option<HoldCheck>,
     request_limit: Duration,
     buffer_idle_timeout: Duration,

@@ -16,7 +16,7 @@ use super::traffic::{REPORT_PERIOD, ReportSettings, Reporter};
 use super::warnings::Warnings;
 use super::{IdempotencyLayer, Shared, Subject};
 use crate::client::{Client, Error};
-use crate::http::{OnLapse, Rules, endpoint_name};
+use crate::http::{Rules, endpoint_name};
 
 /// Default time limit for receiving the body of a request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -45,7 +45,7 @@ impl Builder {
             challenge: None,
             on_event: None,
             warnings: Warnings::new(),
-            hold_check: None,
+            hold_check: Some(HoldCheck::new()),
             request_limit: REQUEST_TIMEOUT,
             buffer_idle_timeout: BUFFER_IDLE_TIMEOUT,
             record_limit: RECORD_TIMEOUT,
@@ -100,16 +100,20 @@ impl Builder {
     ///
     /// If they hold keys and the store's policy for an endpoint does not, its first request logs a warning.
     pub fn rules(mut self, rules: Rules) -> Self {
-        self.0.hold_check = (rules.on_lapse() == OnLapse::Hold).then(HoldCheck::new);
         let rules = Arc::new(rules);
         self.0.rules = Arc::new(move |_| Arc::clone(&rules));
         self
     }
 
     /// Sets the function that returns the rules of a request, by its tenant and endpoint. It is called for every
-    /// request, so the rules may change at run time.
+    /// request, so the rules may change at run time. They are checked like those of [`Builder::rules`].
     pub fn rules_of(mut self, rules: impl Fn(&Subject<'_>) -> Arc<Rules> + Send + Sync + 'static) -> Self {
         self.0.rules = Arc::new(rules);
+        self
+    }
+
+    /// Omits the check of [`Builder::rules`], for a program that takes its rules from the store's policies.
+    pub fn rules_follow_store(mut self) -> Self {
         self.0.hold_check = None;
         self
     }

@@ -12,6 +12,19 @@ use super::{Bench, count, counting, post, ran, until};
 
 #[tokio::test]
 async fn rules_that_hold_are_reported_once_if_the_store_does_not() -> anyhow::Result<()> {
+    expect_one_warning(Bench::new).await
+}
+
+#[tokio::test]
+async fn rules_of_a_function_are_checked_too() -> anyhow::Result<()> {
+    expect_one_warning(async |rules| {
+        let rules = Arc::new(rules);
+        Bench::with(Rules::default(), |builder| builder.rules_of(move |_| Arc::clone(&rules))).await
+    })
+    .await
+}
+
+async fn expect_one_warning(start: impl AsyncFn(Rules) -> anyhow::Result<Bench>) -> anyhow::Result<()> {
     let warnings = count();
     let _counting = tracing::subscriber::set_default(CountedWarnings(Arc::clone(&warnings), "holdfast_client::layer"));
     // The layers stay, so that no check is aborted.
@@ -20,7 +33,7 @@ async fn rules_that_hold_are_reported_once_if_the_store_does_not() -> anyhow::Re
         [(Severity::Critical, "hold"), (Severity::High, "regrant"), (Severity::Critical, "regrant")]
     {
         ensure!(ran(&warnings) == 0, "a layer that agrees with the store was reported");
-        let bench = Bench::new(Rules::of(severity)).await?;
+        let bench = start(Rules::of(severity)).await?;
         let contract = v1::Contract {
             severity: "high".to_owned(),
             stage: "optional".to_owned(),
