@@ -222,7 +222,7 @@ pub struct RouteSettings {
     /// Lease of a grant: it lapses if the attempt neither ends nor extends it in this time
     pub lease: Option<Span>,
 
-    /// How long a stored response is kept
+    /// How long a stored response is kept, if that is longer than the policy's retention
     pub retention: Option<Span>,
 
     /// How long a request waits for a running attempt of its key

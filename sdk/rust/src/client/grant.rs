@@ -258,7 +258,7 @@ impl Grant {
         self.send_complete(envelope, None).await
     }
 
-    /// Like [`Grant::complete`], and keeps the record for `retention` instead of the time in the policy.
+    /// Like [`Grant::complete`], and keeps the record for `retention` if that is longer than the time in the policy.
     ///
     /// # Errors
     /// If the store did not confirm. If that is definite, nothing was recorded.
