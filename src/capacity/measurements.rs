@@ -39,7 +39,7 @@ pub const IN_FLIGHT_BYTES: u64 = 128 * MIB;
 /// time.
 pub const APPLY_S: f64 = 91e-6 * 0.3;
 /// The rate at which a node writes a snapshot, in bytes per second.
-pub const SNAPSHOT_BYTES_PER_S: f64 = (41 * MIB) as f64;
+pub const SNAPSHOT_BYTES_PER_S: f64 = (65 * MIB) as f64;
 /// Recommended maximum size of a partition: a new node receives it whole, and its sender needs room for a copy.
 pub const MAX_PARTITION_BYTES: u64 = 30 * 1024 * MIB;
 /// Recommended minimum number of partitions that each node leads, so that those of a failed node are spread over the
@@ -185,6 +185,6 @@ mod tests {
         let share = flat.split("applying takes ").nth(1).map(number);
         let applying = cycle.unwrap_or_default() * 1e-6 * share.unwrap_or_default() / 100.0;
         assert!((APPLY_S - applying).abs() < 1e-9, "{applying}");
-        assert!(flat.contains(&format!("written at {} MiB/s", SNAPSHOT_BYTES_PER_S / MIB as f64)));
+        assert!(flat.contains(&format!("written at about {} MiB/s", SNAPSHOT_BYTES_PER_S / MIB as f64)));
     }
 }
