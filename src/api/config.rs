@@ -253,7 +253,7 @@ pub(super) async fn change_tenant(
 }
 
 async fn parse_move(services: &Services, part: v1::TenantMove) -> Result<TenantMove, ApiError> {
-    let v1::TenantMove { id, primary, other_cluster } = part;
+    let v1::TenantMove { id, primary, other_cluster, revision } = part;
     if !limits::CLUSTER_ID_BYTES.contains(&other_cluster.len()) || other_cluster.contains(char::is_control) {
         return Err(invalid_move("send the cluster_id from the status of the other cluster"));
     }
@@ -262,7 +262,7 @@ async fn parse_move(services: &Services, part: v1::TenantMove) -> Result<TenantM
     if !version.has_tenant_moves() {
         return Err(invalid_request(InvalidInput::NeedsUpgrade { version, lacks: "moves of tenants" }));
     }
-    Ok(TenantMove { id, is_primary: primary, other_cluster })
+    Ok(TenantMove { id, is_primary: primary, other_cluster, revision })
 }
 
 fn invalid_move(advice: &str) -> ApiError {
@@ -293,10 +293,10 @@ async fn propose_tenant_change(
         ConfigReply::LimitReached { what, most } => {
             Err(invalid_request(InvalidInput::Tenant(format!("there are already {most} {what}, which is the maximum"))))
         }
+        ConfigReply::Refused { why } => Err(invalid_request(InvalidInput::Tenant(why))),
         other @ (ConfigReply::OtherRevision { .. }
         | ConfigReply::Policies { .. }
         | ConfigReply::Done
-        | ConfigReply::Refused { .. }
         | ConfigReply::Noted) => Err(unexpected_reply(&other)),
     }
 }
@@ -379,6 +379,7 @@ fn tenant_message(services: &Services, name: &TenantId, tenant: &Tenant, with_en
             id: part.id,
             primary: part.is_primary,
             other_cluster: part.other_cluster,
+            revision: part.revision,
         }),
     }
 }

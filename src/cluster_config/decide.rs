@@ -50,7 +50,7 @@ pub enum ConfigReply {
     Tenant,
     /// The regions, the credentials or the common settings of all nodes are as requested.
     Done,
-    /// The change of a region, a credential or a common setting is refused.
+    /// The change of a region, a credential, a move or a common setting is refused.
     Refused {
         /// Why, and what to do.
         why: String,
@@ -293,6 +293,14 @@ fn move_tenant(state: &ClusterConfig, name: &TenantId, part: &TenantMove) -> Con
     let Some(known) = state.tenants.get(name) else { return ConfigDecision::unchanged(ConfigReply::TenantUnknown) };
     if known.last_move.as_ref() == Some(part) {
         return ConfigDecision::unchanged(ConfigReply::Tenant);
+    }
+    let current = known.last_move.as_ref().map_or(0, |last| last.revision);
+    if part.revision.checked_sub(1) != Some(current) {
+        let why = format!(
+            "another command has changed the move of tenant {name} since this one began: see `holdfast ctl tenant \
+             list` in both clusters before you repeat it"
+        );
+        return ConfigDecision::unchanged(ConfigReply::Refused { why });
     }
     let tenant = Tenant { last_move: Some(part.clone()), ..known.clone() };
     put_tenant(state, name, tenant, AuditAction::MoveTenant, [String::new(), part.to_string()])

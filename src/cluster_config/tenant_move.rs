@@ -18,6 +18,9 @@ pub struct TenantMove {
     pub is_primary: bool,
     /// The id of the other cluster.
     pub other_cluster: String,
+    /// Counts the changes in this cluster, from 1, so that a command cannot act on a role that it read before another
+    /// command ran.
+    pub revision: u64,
 }
 
 /// Why a caller gets no grant. The text follows the name of the tenant.

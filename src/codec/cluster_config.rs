@@ -285,11 +285,16 @@ fn tenant_from(tenant: pb::Tenant) -> Result<(TenantId, Tenant), CodecError> {
 }
 
 fn move_to(part: &TenantMove) -> pb::TenantMove {
-    pb::TenantMove { id: part.id, primary: part.is_primary, other_cluster: part.other_cluster.clone() }
+    pb::TenantMove {
+        id: part.id,
+        primary: part.is_primary,
+        other_cluster: part.other_cluster.clone(),
+        revision: part.revision,
+    }
 }
 
 fn move_from(part: pb::TenantMove) -> TenantMove {
-    TenantMove { id: part.id, is_primary: part.primary, other_cluster: part.other_cluster }
+    TenantMove { id: part.id, is_primary: part.primary, other_cluster: part.other_cluster, revision: part.revision }
 }
 
 fn change_region_to(name: &RegionName, change: &regions::RegionChange, made: &Regions) -> pb::ChangeRegion {

@@ -10,7 +10,7 @@ use crate::samples;
 
 #[test]
 fn the_move_of_a_tenant_keeps_its_bytes() {
-    let part = |is_primary| TenantMove { id: 0x0102_0304, is_primary, other_cluster: "pay-2".to_owned() };
+    let part = |is_primary| TenantMove { id: 0x0102_0304, is_primary, other_cluster: "pay-2".to_owned(), revision: 5 };
     let (name, mut tenant) = samples::kept_tenant();
     let kind = ConfigChange::MoveTenant { name: name.clone(), part: part(true) };
     let command = ConfigCommand { signature: samples::signature(), kind };

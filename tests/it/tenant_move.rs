@@ -2,11 +2,14 @@
 //! mistakes that would repeat an effect.
 
 use std::cell::Cell;
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{bail, ensure};
 use futures_util::future::try_join_all;
 use holdfast_client::client::{Checkpoint, Claim, Client, Envelope, Grant, Outcome, Reserve};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::{TcpListener, TcpStream};
 use tokio::process::Command;
 
 use crate::gateway_fixture::route;
@@ -58,11 +61,49 @@ async fn expect_refused(service: &Upstream, gateway: &GatewayProcess, key: &str)
 
 /// Runs `ctl tenant move`, and expects a text in its output.
 async fn move_tenant(from: &Node, to: &Node, flags: &str, expected: &str) -> anyhow::Result<String> {
-    let words = format!("ctl --address {} tenant move shop --to {} {flags} {SIGNED}", from.address(), to.address());
+    run_move(from, to.address(), &format!("{flags} {SIGNED}"), expected).await
+}
+
+async fn run_move(from: &Node, to: SocketAddr, flags: &str, expected: &str) -> anyhow::Result<String> {
+    let words = format!("ctl --address {} tenant move shop --to {to} {flags}", from.address());
     let run = Command::new(harness::binary()?).args(words.split_whitespace()).output().await?;
     let output = String::from_utf8([run.stdout, run.stderr].concat())?;
     ensure!(output.contains(expected) && run.status.success() == output.contains("Next, "), "{words}: {output}");
     Ok(output)
+}
+
+/// Runs `--finish`, and delays its change of the new cluster until `meanwhile` is done. Expects that it is refused.
+async fn overtake_finish(
+    from: &Node,
+    to: &Node,
+    meanwhile: impl AsyncFnOnce() -> anyhow::Result<String>,
+) -> anyhow::Result<()> {
+    // Only a change carries the reason.
+    const REASON: &str = "is-overtaken";
+    let listener = TcpListener::bind("127.0.0.1:0").await?;
+    let proxy = async {
+        let (mut from_command, mut to_command) = listener.accept().await?.0.into_split();
+        let (mut from_node, mut to_node) = TcpStream::connect(to.address()).await?.into_split();
+        let requests = async {
+            let mut received = Vec::new();
+            let mut passed = 0;
+            while !String::from_utf8_lossy(&received).contains(REASON) {
+                to_node.write_all(received.split_at(passed).1).await?;
+                passed = received.len();
+                ensure!(from_command.read_buf(&mut received).await? > 0, "the command ended before its change");
+            }
+            meanwhile().await?;
+            to_node.write_all(received.split_at(passed).1).await?;
+            let _closed = tokio::io::copy(&mut from_command, &mut to_node).await;
+            Ok(())
+        };
+        tokio::select! {
+            result = requests => result,
+            _ = tokio::io::copy(&mut from_node, &mut to_command) => Ok(()),
+        }
+    };
+    let flags = format!("--finish --actor me --reason {REASON}");
+    tokio::try_join!(proxy, run_move(from, listener.local_addr()?, &flags, "another command has changed")).map(drop)
 }
 
 /// Begins a move, and returns its id.
@@ -186,6 +227,23 @@ async fn a_move_finishes_under_load_once_the_earlier_keys_have_expired() -> anyh
     ensure!(ctl(source, "tenant list", 0)?.contains("secondary"));
     ensure!(ctl(source, "audit --action move-tenant", 0)?.contains("secondary, with cluster"));
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_finish_that_is_overtaken_makes_no_second_primary() -> anyhow::Result<()> {
+    let Clusters { old, new, source, target, service, .. } = &Clusters::start().await?;
+    begin(source, target).await?;
+    let go_back = async || move_tenant(target, source, "--finish", "has moved").await;
+    overtake_finish(source, target, go_back).await?;
+
+    // Afterwards both clusters have the roles that the delayed command has read, but later revisions.
+    let there_and_back = async || {
+        move_tenant(source, target, "--finish", "has moved").await?;
+        go_back().await
+    };
+    overtake_finish(source, target, there_and_back).await?;
+    expect_once(service, &[old], "paid").await?;
+    expect_refused(service, new, "paid").await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -62,12 +62,14 @@ enum Role {
 pub(super) async fn run(node: &NodeConnection, output: Output, flags: Move) -> Result<Exit, CommandError> {
     let Move { named: TenantArgs { tenant, signed }, to, finish: is_finish, access } = flags;
     let signature = signed.signature()?;
-    let old = Cluster::read(node.clone(), &tenant, &signature).await?;
+    // The new cluster is read first. A command in the other direction that has already changed it has then also read
+    // the old cluster before this one does, so that the change of the old cluster by this command stops it.
     let new = async {
         let node = NodeConnection::open(&to, &AccessArgs::from(access).load()?, RESPONSE_TIMEOUT).await?;
         Cluster::read(node, &tenant, &signature).await
     };
     let new = new.await.map_err(|failed| in_context(failed, "the new cluster (its flags begin with --to)"))?;
+    let old = Cluster::read(node.clone(), &tenant, &signature).await?;
     if old.id == new.id {
         return Err(CommandError::usage(anyhow!(
             "both nodes have the cluster_id {}: set --to to a cluster with another one",
@@ -121,6 +123,10 @@ async fn begin(old: &Cluster<'_>, new: &Cluster<'_>) -> Result<(), CommandError>
         )
         .into());
     }
+    if old.role_with(new) == Some(Role::Primary) && new.role_with(old) == Some(Role::Secondary) {
+        // New revisions would stop a running --finish.
+        return new.reopen().await;
+    }
     match &new.tenant {
         None => new.create(known.limits).await?,
         Some(there) if there.keys > 0 && !there.closed && there.last_move.as_ref().is_none_or(|part| part.primary) => {
@@ -151,7 +157,10 @@ async fn finish(old: &Cluster<'_>, new: &Cluster<'_>) -> Result<(), CommandError
         new.set_role(Role::Primary, &old.id).await.map(drop)
     };
     handover.await.map_err(|failed| {
-        in_context(failed, "only callers with move_to get grants until --finish succeeds, in either direction")
+        in_context(
+            failed,
+            "callers without move_to may get no grants until a --finish has succeeded, in either direction",
+        )
     })
 }
 
@@ -178,6 +187,10 @@ fn move_id(one: &str, other: &str) -> u32 {
     let digest: [u8; 32] = Sha256::digest(format!("{}\n{}", one.min(other), one.max(other))).into();
     let [a, b, c, d, ..] = digest;
     u32::from_be_bytes([a, b, c, d])
+}
+
+fn move_revision(tenant: &v1::Tenant) -> u64 {
+    tenant.last_move.as_ref().map_or(0, |part| part.revision)
 }
 
 fn in_context(failed: CommandError, context: &'static str) -> CommandError {
@@ -217,17 +230,25 @@ impl<'a> Cluster<'a> {
         self.change(v1::ChangeTenantRequest { closed: Some(false), ..Default::default() }).await
     }
 
-    /// Sets the role and reads it back, because a node of an earlier release ignores it without an error.
+    /// Sets the role, unless another command has set one since this one began. Reads it back, because a node of an
+    /// earlier release ignores it without an error.
     async fn set_role(&self, role: Role, other: &str) -> Result<v1::Tenant, CommandError> {
+        let revision = self.tenant.as_ref().map_or(0, move_revision) + 1;
         let last_move = Some(v1::TenantMove {
             id: move_id(&self.id, other),
             primary: role == Role::Primary,
             other_cluster: other.to_owned(),
+            revision,
         });
         self.change(v1::ChangeTenantRequest { last_move: last_move.clone(), ..Default::default() }).await?;
-        let stored = read_tenant(&self.node, self.name).await?.filter(|tenant| tenant.last_move == last_move);
-        Ok(stored
-            .ok_or_else(|| anyhow!("the node at {} has not stored the move: upgrade its cluster", self.node.address))?)
+        let address = &self.node.address;
+        match read_tenant(&self.node, self.name).await? {
+            Some(stored) if stored.last_move == last_move => Ok(stored),
+            Some(stored) if move_revision(&stored) > revision => {
+                Err(anyhow!("another command has changed the move at {address}: see `holdfast ctl tenant list`").into())
+            }
+            _ => Err(anyhow!("the node at {address} has not stored the move: upgrade its cluster").into()),
+        }
     }
 
     async fn change(&self, change: v1::ChangeTenantRequest) -> Result<(), CommandError> {
