@@ -124,6 +124,10 @@ impl Admin for Services {
         Ok(Response::new(config::change_tenant(self, signed(request)).await?))
     }
 
+    async fn move_tenant(&self, request: Request<v1::MoveTenantRequest>) -> GrpcResult<v1::TenantResponse> {
+        Ok(Response::new(config::move_tenant(self, signed(request)).await?))
+    }
+
     async fn list_tenants(&self, request: Request<v1::ListTenantsRequest>) -> GrpcResult<v1::ListTenantsResponse> {
         Ok(Response::new(config::tenants(self, request.into_inner()).await?))
     }

@@ -233,40 +233,43 @@ pub(super) async fn create_tenant(
         .await
 }
 
-/// Changes the limits of a tenant, closes it, opens it again, or records a step of its move.
+/// Changes the limits of a tenant, closes it, or opens it again.
 pub(super) async fn change_tenant(
     services: &Services,
     request: v1::ChangeTenantRequest,
 ) -> Result<v1::TenantResponse, ApiError> {
-    let v1::ChangeTenantRequest { signature, tenant, limits, closed, last_move } = request;
+    let v1::ChangeTenantRequest { signature, tenant, limits, closed } = request;
     let signature = required_signature(signature)?;
     let name = decode::tenant(&tenant)?;
-    let kind = match last_move {
-        None => {
-            let limits = parse_limit_changes(limits.unwrap_or_default())?;
-            ConfigChange::ChangeTenant { name: name.clone(), closed, limits }
-        }
-        Some(_) if limits.is_some() || closed.is_some() => return Err(invalid_move("send it without other changes")),
-        Some(part) => ConfigChange::MoveTenant { name: name.clone(), part: parse_move(services, part).await? },
-    };
+    let limits = parse_limit_changes(limits.unwrap_or_default())?;
+    let kind = ConfigChange::ChangeTenant { name: name.clone(), closed, limits };
     propose_tenant_change(services, signature, &name, kind).await
 }
 
-async fn parse_move(services: &Services, part: v1::TenantMove) -> Result<TenantMove, ApiError> {
-    let v1::TenantMove { id, primary, other_cluster, revision } = part;
-    if !limits::CLUSTER_ID_BYTES.contains(&other_cluster.len()) || other_cluster.contains(char::is_control) {
-        return Err(invalid_move("send the cluster_id from the status of the other cluster"));
-    }
+/// Makes this cluster the primary or the secondary of a tenant.
+pub(super) async fn move_tenant(
+    services: &Services,
+    request: v1::MoveTenantRequest,
+) -> Result<v1::TenantResponse, ApiError> {
+    let v1::MoveTenantRequest { signature, tenant, part } = request;
+    let signature = required_signature(signature)?;
+    let name = decode::tenant(&tenant)?;
+    let part = parse_move(part.unwrap_or_default())?;
     services.router.catch_up_config(default_deadline()).await?;
     let version = services.router.region().cluster_config().version;
     if !version.has_tenant_moves() {
         return Err(invalid_request(InvalidInput::NeedsUpgrade { version, lacks: "moves of tenants" }));
     }
-    Ok(TenantMove { id, is_primary: primary, other_cluster, revision })
+    propose_tenant_change(services, signature, &name, ConfigChange::MoveTenant { name: name.clone(), part }).await
 }
 
-fn invalid_move(advice: &str) -> ApiError {
-    ApiError::Input { code: Code::InputInvalid, field: "last_move", detail: format!("last_move is invalid: {advice}") }
+fn parse_move(part: v1::TenantMove) -> Result<TenantMove, ApiError> {
+    let v1::TenantMove { id, primary, other_cluster, revision } = part;
+    if !limits::CLUSTER_ID_BYTES.contains(&other_cluster.len()) || other_cluster.contains(char::is_control) {
+        let detail = "other_cluster is invalid: send the cluster_id from the status of the other cluster".to_owned();
+        return Err(ApiError::Input { code: Code::InputInvalid, field: "part", detail });
+    }
+    Ok(TenantMove { id, is_primary: primary, other_cluster, revision })
 }
 
 async fn propose_tenant_change(

@@ -319,7 +319,7 @@ impl Admin for FakeAdmin {
     }
 
     async fn change_tenant(&self, request: Request<v1::ChangeTenantRequest>) -> RpcResult<v1::TenantResponse> {
-        let v1::ChangeTenantRequest { tenant, limits, closed, signature, last_move: _ } = request.into_inner();
+        let v1::ChangeTenantRequest { tenant, limits, closed, signature } = request.into_inner();
         require_signature(signature.as_ref())?;
         if tenant != "acme" {
             return Err(Status::not_found("there is no such tenant"));
@@ -473,6 +473,10 @@ impl Admin for FakeAdmin {
 
     async fn move_home(&self, _: Request<v1::MoveHomeRequest>) -> RpcResult<v1::MoveHomeResponse> {
         Ok(Response::new(v1::MoveHomeResponse {}))
+    }
+
+    async fn move_tenant(&self, _: Request<v1::MoveTenantRequest>) -> RpcResult<v1::TenantResponse> {
+        Err(Status::unimplemented("moves are tested with real nodes"))
     }
 
     async fn summarize_keys(&self, _: Request<v1::SummarizeKeysRequest>) -> RpcResult<v1::SummarizeKeysResponse> {

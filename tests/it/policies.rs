@@ -310,7 +310,6 @@ async fn only_created_tenants_are_served_and_the_audit_has_their_creator() -> an
         tenant: TENANT.to_owned(),
         limits: None,
         closed: Some(closed),
-        last_move: None,
     };
     admin(address)?.change_tenant(close(true)).await?;
     let refused = ReserveCall::new("b", 1).refused(&client).await?;

@@ -32,7 +32,7 @@ macro_rules! signed_requests {
 signed_requests! {
     AcceptClockRequest AddRegionRequest ApplyPoliciesRequest ChangeMembersRequest ChangeTenantRequest
     CreateCredentialRequest CreateTenantRequest DeclareLostRequest DrainRegionRequest EnableRegistrationRequest
-    FinishUpgradeRequest MoveHomeRequest NoteDrillRequest RemoveRegionRequest RevokeCredentialRequest
-    RotateClusterKeyRequest SetBoundsRequest SetFailoverRequest SetHomeConsistencyRequest SignReviewRequest
-    EraseRequest RotateDataKeysRequest
+    EraseRequest FinishUpgradeRequest MoveHomeRequest MoveTenantRequest NoteDrillRequest RemoveRegionRequest
+    RevokeCredentialRequest RotateClusterKeyRequest RotateDataKeysRequest SetBoundsRequest SetFailoverRequest
+    SetHomeConsistencyRequest SignReviewRequest
 }

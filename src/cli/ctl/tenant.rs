@@ -158,9 +158,7 @@ pub(super) async fn run(node: &NodeConnection, output: Output, tenant: TenantCom
             change(node, named, v1::ChangeTenantRequest { closed: Some(true), ..Default::default() }).await?
         }
         TenantCommand::Move(flags) => return Box::pin(cluster_move::run(node, output, flags)).await,
-        TenantCommand::Reopen { named, accept_duplicates: true } => {
-            Some(cluster_move::force_primary(node, named).await?)
-        }
+        TenantCommand::Reopen { named, accept_duplicates: true } => cluster_move::force_primary(node, named).await?,
         TenantCommand::Reopen { named, accept_duplicates: false } => {
             change(node, named, v1::ChangeTenantRequest { closed: Some(false), ..Default::default() }).await?
         }

@@ -103,7 +103,10 @@ pub(super) async fn run(node: &NodeConnection, output: Output, flags: Move) -> R
 }
 
 /// Makes a secondary the primary without asking the other cluster.
-pub(super) async fn force_primary(node: &NodeConnection, named: TenantArgs) -> Result<v1::Tenant, CommandError> {
+pub(super) async fn force_primary(
+    node: &NodeConnection,
+    named: TenantArgs,
+) -> Result<Option<v1::Tenant>, CommandError> {
     let signature = named.signed.signature()?;
     let cluster = Cluster::read(node.clone(), &named.tenant, &signature).await?;
     let Some(part) = &cluster.registered()?.last_move else {
@@ -189,10 +192,6 @@ fn move_id(one: &str, other: &str) -> u32 {
     u32::from_be_bytes([a, b, c, d])
 }
 
-fn move_revision(tenant: &v1::Tenant) -> u64 {
-    tenant.last_move.as_ref().map_or(0, |part| part.revision)
-}
-
 fn in_context(failed: CommandError, context: &'static str) -> CommandError {
     CommandError { error: failed.error.context(context), ..failed }
 }
@@ -227,34 +226,30 @@ impl<'a> Cluster<'a> {
     }
 
     async fn reopen(&self) -> Result<(), CommandError> {
-        self.change(v1::ChangeTenantRequest { closed: Some(false), ..Default::default() }).await
+        let signature = Some(self.signature.clone());
+        let request =
+            v1::ChangeTenantRequest { signature, tenant: self.name.to_string(), closed: Some(false), limits: None };
+        self.node.response(self.node.admin().change_tenant(request).await).map(drop)
     }
 
-    /// Sets the role, unless another command has set one since this one began. Reads it back, because a node of an
-    /// earlier release ignores it without an error.
-    async fn set_role(&self, role: Role, other: &str) -> Result<v1::Tenant, CommandError> {
-        let revision = self.tenant.as_ref().map_or(0, move_revision) + 1;
-        let last_move = Some(v1::TenantMove {
+    /// Sets the role, unless another command has set one since this one began.
+    async fn set_role(&self, role: Role, other: &str) -> Result<Option<v1::Tenant>, CommandError> {
+        let last_move = self.tenant.as_ref().and_then(|tenant| tenant.last_move.as_ref());
+        let part = Some(v1::TenantMove {
             id: move_id(&self.id, other),
             primary: role == Role::Primary,
             other_cluster: other.to_owned(),
-            revision,
+            revision: last_move.map_or(0, |last| last.revision) + 1,
         });
-        self.change(v1::ChangeTenantRequest { last_move: last_move.clone(), ..Default::default() }).await?;
-        let address = &self.node.address;
-        match read_tenant(&self.node, self.name).await? {
-            Some(stored) if stored.last_move == last_move => Ok(stored),
-            Some(stored) if move_revision(&stored) > revision => {
-                Err(anyhow!("another command has changed the move at {address}: see `holdfast ctl tenant list`").into())
-            }
-            _ => Err(anyhow!("the node at {address} has not stored the move: upgrade its cluster").into()),
-        }
-    }
-
-    async fn change(&self, change: v1::ChangeTenantRequest) -> Result<(), CommandError> {
         let signature = Some(self.signature.clone());
-        let request = v1::ChangeTenantRequest { signature, tenant: self.name.to_string(), ..change };
-        self.node.response(self.node.admin().change_tenant(request).await).map(drop)
+        let request = v1::MoveTenantRequest { signature, tenant: self.name.to_string(), part };
+        let answer = self.node.admin().move_tenant(request).await;
+        if answer.as_ref().is_err_and(|status| status.code() == tonic::Code::Unimplemented) {
+            return Err(anyhow!("the node at {} cannot move tenants: upgrade its cluster", self.node.address).into());
+        }
+        self.node.response(answer)?;
+        // This waits until the node has applied the change.
+        read_tenant(&self.node, self.name).await
     }
 }
 
