@@ -37,7 +37,7 @@ export async function eventually<T>(look: () => T | Promise<T>, limitMs = WAIT_L
       if (found) return found;
       last = found;
     } catch (error) {
-      last = error;
+      last = error instanceof Error && error.cause ? `${error} (${error.cause})` : error;
     }
   }
   return assert.fail(`this did not become true in ${limitMs} ms: ${look}\nlast result: ${last}`);

@@ -22,7 +22,9 @@ export function holdfast(...args: string[]): Promise<{ code: number; stdout: str
   });
 }
 
-const takenPorts = new Set<number>();
+/** Browsers and `fetch` refuse to connect to it: it is a "bad port" of the Fetch standard. */
+const BLOCKED_PORT = 10_080;
+const takenPorts = new Set([BLOCKED_PORT]);
 
 /** Returns `HOST:PORT` below the ephemeral ports, so that no connection takes it while a node is stopped. */
 export async function freeAddress(): Promise<string> {
