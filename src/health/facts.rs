@@ -214,6 +214,13 @@ impl Nodes {
         reports.filter(|(_, report)| report.leads).max_by_key(|(_, report)| report.term)
     }
 
+    /// Whether a partition is just getting a new leader in a region that has its majority. Calls wait for that leader.
+    /// Any node's report counts, because each is from another moment.
+    pub(super) fn is_leader_changing(&self, region: &str, partition: usize) -> bool {
+        let mut reports = self.of_region(region).filter_map(|node_id| self.partition(node_id, partition));
+        reports.any(|report| report.leader_changing) && self.condition(region) == RegionCondition::Answers
+    }
+
     fn contact(&self, node_id: u64) -> &Contact {
         self.all.get(&node_id).map_or(&Contact::Unasked, |node| &node.contact)
     }

@@ -100,6 +100,7 @@ fn of_region(found: &mut Findings, facts: &Facts, region: &str) {
     }
     let is_led = |partition: &usize| {
         nodes.leader_in(region, *partition).is_some()
+            || nodes.is_leader_changing(region, *partition)
             || region == nodes.own_region() && facts.has_new_leader(*partition)
     };
     let partitions = facts.partitions.len();

@@ -12,7 +12,7 @@ use crate::peer_proto::v1::PartitionVitals;
 pub enum NewKeys {
     /// Every new key is granted.
     Granted,
-    /// None is known to be refused, but a leader has not reported its state.
+    /// None is known to be refused, but a leader is changing, or has not reported its state.
     #[default]
     Unknown,
     /// Those of some partitions or homes are refused. With the cause of the first.
@@ -119,7 +119,9 @@ impl Routes<'_> {
                 Err(Obstacle::Refused(format!("other regions lack too many changes of home {name}")))
             }
             Some(held) if held.has_lease => Ok(node_id),
-            Some(_) | None => Err(Obstacle::Refused(format!("region {region} has no lease of home {name}"))),
+            Some(_) | None => {
+                Err(self.refused_unless_changing(region, format!("region {region} has no lease of home {name}")))
+            }
         }
     }
 
@@ -128,11 +130,13 @@ impl Routes<'_> {
         let nodes = &self.facts.nodes;
         let (node_id, led) = self.reached_leader(region)?;
         let vitals = nodes.vitals(node_id).ok_or(Obstacle::Unknown)?;
-        let cause = if !can_commit(led) {
+        if !can_commit(led) {
             let why = if led.cut_off { "no majority acknowledges it" } else { "it is starting, or its disk stalls" };
             let of_leader = || format!("node {node_id} leads partition {}, but {why}", self.number);
-            nodes.missing_majority_in(region).unwrap_or_else(of_leader)
-        } else if vitals.recovering {
+            let cause = nodes.missing_majority_in(region).unwrap_or_else(of_leader);
+            return Err(self.refused_unless_changing(region, cause));
+        }
+        let cause = if vitals.recovering {
             recovering(node_id)
         } else if vitals.lacks_root_key {
             format!(
@@ -152,7 +156,7 @@ impl Routes<'_> {
         let nodes = &self.facts.nodes;
         let unreached = || {
             let no_leader = || format!("node {} reaches no leader of partition {} in {region}", nodes.me, self.number);
-            Obstacle::Refused(nodes.missing_majority_in(region).unwrap_or_else(no_leader))
+            self.refused_unless_changing(region, nodes.missing_majority_in(region).unwrap_or_else(no_leader))
         };
         // In its own region a node begins with the leader that it knows, unless its group has stopped.
         let own = nodes.partition(nodes.me, self.number).filter(|own| own.stopped.is_empty());
@@ -184,12 +188,22 @@ impl Routes<'_> {
         let missing = listed(short.iter().filter(|region| !votes(region)));
         Err(Obstacle::Refused(format!("untagged keys need the votes of a majority of the regions, and lack {missing}")))
     }
+
+    /// The obstacle for a cause that every change of the leader in this region has for a moment.
+    fn refused_unless_changing(&self, region: &str, cause: String) -> Obstacle {
+        if self.facts.nodes.is_leader_changing(region, self.number) {
+            Obstacle::Unknown
+        } else {
+            Obstacle::Refused(cause)
+        }
+    }
 }
 
 /// Whether a region may answer the node `asking`. That node may reach a leader which the judging node does not.
 fn may_vote(nodes: &Nodes, region: &str, partition: usize, asking: u64) -> bool {
     let mut reached = nodes.of_region(region).filter(|node_id| !nodes.cannot_call(asking, *node_id));
-    reached.any(|node_id| nodes.partition(node_id, partition).is_none_or(can_commit))
+    let is_changing = nodes.is_leader_changing(region, partition);
+    reached.any(|node_id| is_changing || nodes.partition(node_id, partition).is_none_or(can_commit))
 }
 
 fn can_commit(partition: &PartitionVitals) -> bool {

@@ -137,6 +137,33 @@ fn what_is_not_known_is_neither_granted_nor_refused() {
 }
 
 #[test]
+fn a_change_of_the_leader_excuses_its_own_steps_and_no_fault() {
+    let during_change = |plant: Plant| {
+        let mut facts = healthy();
+        group(&mut facts, 2).leader_changing = true;
+        plant(&mut facts);
+        judge(&facts)
+    };
+    let steps: [Plant; 3] = [
+        |facts| group(facts, 1).leads = false,
+        |facts| group(facts, 1).stalled = true,
+        |facts| lease(facts).has_lease = false,
+    ];
+    for judgement in steps.map(during_change) {
+        assert!(judgement.new_keys == NewKeys::Unknown && judgement.findings.is_empty(), "{judgement:?}");
+    }
+    let faults: [Plant; 4] = [
+        |facts| stop(facts, &[1, 3]),
+        |facts| vitals(facts, 1).disk_full = true,
+        |facts| lease(facts).too_far_behind = true,
+        |facts| group(facts, 4).stalled = true,
+    ];
+    for judgement in faults.map(during_change) {
+        assert!(judgement.new_keys.refusal().is_some(), "{judgement:?}");
+    }
+}
+
+#[test]
 fn a_fault_that_stops_no_key_makes_only_its_own_node_unwell() {
     assert!(judged(|facts| vitals(facts, 3).disk_full = true).is_well);
     assert!(!judged(|facts| vitals(facts, 2).disk_full = true).is_well);

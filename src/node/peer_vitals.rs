@@ -58,6 +58,7 @@ fn from_report(report: NodeReport) -> Option<Vitals> {
             leads,
             cut_off: leads && report.cut_off_partitions > 0,
             stalled: false,
+            leader_changing: false,
             stopped: group.reason,
             clock_held: group.clock_held,
         }

@@ -21,7 +21,7 @@ use crate::limits;
 use crate::peers::Peers;
 use crate::raft::ProposeError;
 use crate::raft::entry_applier::EntryApplier;
-use crate::raft::group::Leadership;
+use crate::raft::leadership::Leadership;
 use crate::raft::proposal_scope::after_scope;
 use crate::raft::shared_batch::{Backlog, BatchWriter, Proposal, SharedBatch};
 use crate::raft::types::{LoggedBatch, NodeId, Types};

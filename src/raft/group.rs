@@ -22,6 +22,7 @@ use crate::multi_region::vote_table::VoteTable;
 use crate::peers::Peers;
 use crate::raft::batcher::Batcher;
 use crate::raft::entry_applier::EntryApplier;
+use crate::raft::leadership::Leadership;
 use crate::raft::linearizable_reads::LinearizableReads;
 use crate::raft::log_compaction::CompactionProgress;
 use crate::raft::log_store::GroupLog;
@@ -73,17 +74,6 @@ pub struct GroupSettings {
     pub region: RegionName,
     /// The initial voters, this node among them. If empty, the node waits until it is added to the group.
     pub founders: BTreeMap<NodeId, Address>,
-}
-
-/// The leader of a group, as this node knows it.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Leadership {
-    /// The Raft term.
-    pub term: u64,
-    /// The leader, if one is known.
-    pub leader: Option<NodeId>,
-    /// Whether this node is the leader.
-    pub leads: bool,
 }
 
 /// The members of a group.

@@ -15,9 +15,10 @@ use crate::ids::{GroupId, RegionName};
 use crate::peers::Peers;
 use crate::raft::ProposeError;
 use crate::raft::entry_applier::EntryApplier;
-use crate::raft::group::{Group, Leadership, Membership};
+use crate::raft::group::{Group, Membership};
+use crate::raft::leadership::Leadership;
 use crate::raft::types::{Address, Leader, NodeId, Types};
-use crate::telemetry;
+use crate::{clock, telemetry};
 
 type Configuration = openraft::Membership<NodeId, Address>;
 
@@ -35,15 +36,13 @@ pub(super) async fn publish_changes(
 ) {
     let mut metrics = raft.server_metrics();
     let mut counted = None;
+    let mut now = Leadership::default();
     loop {
-        let (now, members) = {
+        let members = {
             let metrics = metrics.borrow_watched();
-            let now = Leadership {
-                term: metrics.vote.leader_id.term,
-                leader: metrics.current_leader,
-                leads: metrics.state.is_leader(),
-            };
-            (now, members_of(metrics.membership_config.membership(), metrics.committed_membership_config.membership()))
+            now.observe(metrics.vote.leader_id.term, metrics.current_leader, clock::monotonic());
+            now.leads = metrics.state.is_leader();
+            members_of(metrics.membership_config.membership(), metrics.committed_membership_config.membership())
         };
         if *membership.borrow() != members {
             // Only on a change: while one group knows a node's new address and another does not, they must not

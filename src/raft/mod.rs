@@ -15,6 +15,7 @@ mod entry_compression;
 mod gauges;
 mod group;
 mod heartbeat;
+mod leadership;
 mod linearizable_reads;
 mod log_compaction;
 mod log_store;
@@ -38,7 +39,8 @@ mod timers;
 mod types;
 
 pub use gauges::Gauges;
-pub use group::{Group, GroupSettings, Leadership, LogProgress, Membership};
+pub use group::{Group, GroupSettings, LogProgress, Membership};
+pub use leadership::Leadership;
 pub use log_thread::{LogHandle, LogThread};
 pub use proposal_scope::propose_together;
 pub use quorum_recovery::RecoveredGroup;

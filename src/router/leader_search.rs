@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     fn leader(term: u64, leader: Option<NodeId>) -> Leadership {
-        Leadership { term, leader, leads: leader == Some(1) }
+        Leadership { term, leader, leads: leader == Some(1), ..Leadership::default() }
     }
 
     fn soon() -> Monotonic {

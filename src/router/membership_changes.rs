@@ -338,7 +338,7 @@ mod tests {
     fn a_member_is_counted_over_all_groups() {
         let nodes = BTreeMap::from([(1, Address::default()), (2, Address::default()), (3, Address::default())]);
         let members = Membership { voters: [1, 2].into(), nodes, ..Membership::default() };
-        let led = |leader| Leadership { term: 1, leader: Some(leader), leads: leader == 1 };
+        let led = |leader| Leadership { term: 1, leader: Some(leader), leads: leader == 1, ..Leadership::default() };
         let groups = vec![(members.clone(), led(1)), (members, led(2))];
         let mut hellos = BTreeMap::from([(1, hello(0, 100, &[(2, 90), (3, 40)]))]);
         let learner = member(3, &groups, &hellos);

@@ -12,7 +12,7 @@ pub(super) fn summary(status: &v1::StatusResponse) -> String {
     };
     let grants = match health.new_keys.as_str() {
         "granted" => "accepted".to_owned(),
-        "unknown" => "not known: a leader has not reported its state".to_owned(),
+        "unknown" => "not known: a leader is changing, or has not reported its state".to_owned(),
         refused => format!("{refused}: {refusing}"),
     };
     let survives = if health.survives.is_empty() { "not known yet" } else { &health.survives };

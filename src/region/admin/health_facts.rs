@@ -158,6 +158,7 @@ fn partition_vitals(partition: &Partition) -> PartitionVitals {
         leads,
         cut_off: leads && group.gauges().quorum_ack_age.is_some_and(|age| age > CUT_OFF_AFTER),
         stalled: leads && (is_disk_stalled || !partition.slot.is_serving()),
+        leader_changing: leadership.is_changing(clock::monotonic()),
         stopped: group.stop_reason().or_else(of_global).unwrap_or_default().to_owned(),
         clock_held: partition.is_clock_held(),
         homes: home_vitals(partition),

@@ -117,7 +117,7 @@ mod tests {
     #[test]
     fn a_node_is_what_leader_and_voters_make_it() {
         let members = Membership { voters: [1, 2].into(), ..Membership::default() };
-        let led = |leader| Leadership { term: 1, leader, leads: leader == Some(1) };
+        let led = |leader| Leadership { term: 1, leader, leads: leader == Some(1), ..Leadership::default() };
         let of = |node, leader| Role::of(node, led(leader), &members, false);
         assert_eq!(of(1, Some(1)), Role::Leader);
         assert_eq!(of(1, Some(2)), Role::Follower);

@@ -242,8 +242,14 @@ mod tests {
                 tokio::task::yield_now().await;
             }
         };
-        let set =
-            |term, leads| sender.send_replace(Leadership { term, leader: Some(if leads { 1 } else { 2 }), leads });
+        let set = |term, leads| {
+            sender.send_replace(Leadership {
+                term,
+                leader: Some(if leads { 1 } else { 2 }),
+                leads,
+                ..Leadership::default()
+            })
+        };
         set(1, false);
         set(2, true);
         wait(&["lead 2"]).await;

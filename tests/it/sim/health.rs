@@ -1,5 +1,5 @@
 //! Once a state has lasted 15 s, the judgement of each node agrees with what new keys get there: an untagged key and a
-//! tagged one of each home, in every partition.
+//! tagged one of each home, in every partition. A planned change of a leader is at no moment judged as a fault.
 
 use std::num::NonZeroU16;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use holdfast_client::proto::v1::reserve_response::Outcome;
 use tokio::time::{sleep, timeout};
 
 use super::nodes::{leaders, three_nodes};
-use super::orders::{expect_replayed, order, receipt, uuid};
+use super::orders::{expect_replayed, order, receipt, under_load, uuid};
 use super::regions::{PRESENT, Regions, THREE, run_scenario_in};
 use super::world::{Setting, World, host};
 use super::{environment, operator};
@@ -178,6 +178,39 @@ fn soak_a_leader_in_one_of_several_regions_is_cut_off() -> anyhow::Result<()> {
         return Ok(());
     }
     under_each_cut(&Setting::new(1, &["eu", "eu", "eu", "us", "us", "us", "ap", "ap", "ap"]))
+}
+
+/// Hands the first partition to a node, and judges at every node until the balancer has handed it back.
+async fn transfer_and_judge(world: &World, to_node_id: u64) -> anyhow::Result<()> {
+    let transfer = async {
+        let request = api::TransferLeadershipRequest { partition: Some(0), to_node_id };
+        client::admin(world.api(1)?)?.transfer_leadership(request).await?;
+        anyhow::Ok(())
+    };
+    let judge = async {
+        for _ in 0..2_000 {
+            for node in world.nodes() {
+                let health = world.running(node).context("a node has stopped")?.health().judgement();
+                ensure!(health.is_well && health.findings.is_empty(), "node {node}: {health:#?}");
+            }
+            sleep(Duration::from_millis(5)).await;
+        }
+        Ok(())
+    };
+    tokio::try_join!(transfer, judge)?;
+    ensure!(leaders(world, 1).await?.first() == Some(&1), "the partition has not returned");
+    Ok(())
+}
+
+#[test]
+fn a_transfer_of_a_leader_refuses_no_key_and_causes_no_finding() -> anyhow::Result<()> {
+    for setting in [three_nodes(), Setting::new(1, &["eu", "eu", "eu", "us", "us", "us", "ap", "ap", "ap"])] {
+        in_cluster(&setting, async |regions| {
+            expect(&regions, &[1], GRANTED).await?;
+            under_load(&regions, &[3], transfer_and_judge(&regions.world, 2)).await.map(drop)
+        })?;
+    }
+    Ok(())
 }
 
 #[test]
