@@ -45,10 +45,11 @@ test("a peer that is stopped delays no page, and is named", async () => {
     }),
     meanwhile(),
   ]);
-  assert.deepEqual(
-    (await visitor.page("nodes")).rows("State").map((row) => row.State),
-    ["serves", "serves", "no answer"],
-  );
+  // The sample that names the node may be from before the election of its successor.
+  await passes(async () => {
+    const states = (await visitor.page("nodes")).rows("State").map((row) => row.State);
+    assert.deepEqual(states, ["serves", "serves", "no answer"]);
+  });
 });
 
 test("more than 16 pages at a time get 503 with Retry-After", async () => {
