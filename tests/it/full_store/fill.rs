@@ -24,8 +24,10 @@ use crate::{client, clock};
 /// The keys of a fill. Each follows from its number, so none has to be remembered.
 pub(super) struct Fill {
     pub(super) keys: u32,
-    /// How many of them expire in a second, in random order. `None`: none for a day.
-    pub(super) expiries_per_s: Option<f64>,
+    /// When the first of them expires.
+    pub(super) first_expiry_unix_ms: u64,
+    /// How many expire in a second from then on, in random order.
+    pub(super) expiries_per_s: f64,
 }
 
 /// The ascending numbers of a partition's keys, for three levels of pointers. As in a store that has grown, each level
@@ -33,7 +35,12 @@ pub(super) struct Fill {
 type Levels = [Vec<u32>; 3];
 
 impl Fill {
-    /// Adds the keys, which begin to expire at once. The directory counts as scrubbed at `scrubbed_unix_ms`.
+    /// Keys of which none expires for a day.
+    pub(super) fn lasting(keys: u32) -> Self {
+        Self { keys, first_expiry_unix_ms: clock::wall_unix_ms() + 86_400_000, expiries_per_s: 1_000.0 }
+    }
+
+    /// Adds the keys. The directory counts as scrubbed at `scrubbed_unix_ms`.
     pub(super) fn write(&self, data: &Path, scrubbed_unix_ms: u64) -> anyhow::Result<()> {
         let identity = store::read_identity(data)?.context("no data directory")?;
         let count = PartitionCount::new(identity.partitions.try_into()?).context("no partitions")?;
@@ -47,8 +54,7 @@ impl Fill {
             let levels = partitions.get_mut(usize::from(partition));
             levels.and_then(|levels| levels.get_mut(level)).context("no such level")?.push(number);
         }
-        let first_expiry_ms = clock::wall_unix_ms();
-        in_parallel(&store, &partitions, |group, levels| self.write_records(group, levels, first_expiry_ms))?;
+        in_parallel(&store, &partitions, |group, levels| self.write_records(group, levels))?;
         Ok(store.close(true)?)
     }
 
@@ -74,7 +80,7 @@ impl Fill {
         RecordKey { tenant: TenantId::parse(TENANT).expect("the name is valid"), key }
     }
 
-    fn write_records(&self, group: &GroupStore, levels: &Levels, first_expiry_ms: u64) -> anyhow::Result<()> {
+    fn write_records(&self, group: &GroupStore, levels: &Levels) -> anyhow::Result<()> {
         let home = HomeId::parse("local")?;
         let endpoint = EndpointName::parse(ENDPOINT)?;
         let terms = Severity::High.terms();
@@ -83,8 +89,8 @@ impl Fill {
         for numbers in levels {
             group.bulk_load(numbers.iter().map(|&number| {
                 let earlier_keys = expiry_rank(number) * f64::from(self.keys);
-                let left_s = self.expiries_per_s.map_or(86_400.0, |rate| earlier_keys / rate);
-                let at = LogTime::from_unix_ms(first_expiry_ms + (left_s * 1e3) as u64);
+                let left_s = earlier_keys / self.expiries_per_s;
+                let at = LogTime::from_unix_ms(self.first_expiry_unix_ms + (left_s * 1e3) as u64);
                 expiries.push((at, number));
                 (keys::record(&self.key(number)), encode_pointer(at).to_vec())
             }))?;

@@ -24,7 +24,7 @@ async fn soak_a_large_partition_is_replaced_and_restored() -> anyhow::Result<()>
     let Some(out) = soak::out() else { return Ok(()) };
     let mut figures = Figures::new(&out.join("large-partition.txt"))?;
     let keys = (f64::from(harness::number("SOAK_KEYS", FULL_KEYS)?) * SHARE_OF_KEYS) as u32;
-    let fill = Fill { keys, expiries_per_s: None };
+    let fill = Fill::lasting(keys);
     let first = Site::create(1, |command| command).await?;
     first.fill(&fill, clock::wall_unix_ms(), &mut figures)?;
     let mut old = first.command.run().await?;

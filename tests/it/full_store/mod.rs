@@ -53,14 +53,16 @@ async fn soak_a_full_store_serves_beside_its_background_work() -> anyhow::Result
         load::lasting(&site.command.run().await?, None, time / 2).await?
     };
     figures.note(format!("empty, at full speed: {empty}"))?;
-    // As many keys expire as arrive if the aim is met. Those that expire during the fill are a backlog on top.
-    let fill = Fill { keys, expiries_per_s: Some(empty.orders_per_s() * SPEED_AIM) };
+    // As many keys expire as arrive if the aim is met. Keys that expired during the fill would be a backlog on top.
+    let first_expiry_unix_ms = time_to_fill_ms(keys).await? + clock::wall_unix_ms();
+    let fill = Fill { keys, first_expiry_unix_ms, expiries_per_s: empty.orders_per_s() * SPEED_AIM };
     let site = Site::create(PARTITIONS, as_planned).await?;
     site.fill(&fill, scrubbed_unix_ms, &mut figures)?;
 
     let mut node = site.command.run().await?;
     fill.check(&node).await?;
-    figures.note(format!("warming up: {}", load::lasting(&node, None, time / 2).await?))?;
+    let until_expiry = Duration::from_millis(first_expiry_unix_ms.saturating_sub(clock::wall_unix_ms()));
+    figures.note(format!("warming up: {}", load::lasting(&node, None, until_expiry + time / 2).await?))?;
     let full = load::lasting(&node, None, time).await?;
     figures.note(format!("full, at full speed: {full}"))?;
     ensure!(full.expiries_per_s() > 0.0, "no key expires");
@@ -95,6 +97,15 @@ async fn soak_a_full_store_serves_beside_its_background_work() -> anyhow::Result
     let scrub = async { until(time, async || Ok(node.output().contains("a scrub is complete"))).await.map(drop) };
     figures.beside("a scrub", &load::during(&node, half, scrub).await?, &alone)?;
     node.stop().await
+}
+
+/// Estimates how long a fill takes, from a small one.
+async fn time_to_fill_ms(keys: u32) -> anyhow::Result<u64> {
+    const DIVISOR: u32 = 25;
+    let site = Site::create(PARTITIONS, |command| command).await?;
+    let began = clock::now();
+    Fill::lasting(keys / DIVISOR).write(site.place.data(), clock::wall_unix_ms())?;
+    Ok(((clock::now() - began) * DIVISOR).as_millis().try_into()?)
 }
 
 /// The plan for one node with this many records.
