@@ -35,7 +35,7 @@ fn generate_messages() -> Result<(), Box<dyn Error>> {
     tonic_prost_build::configure()
         .bytes(".")
         .btree_map(".")
-        .extern_path(".holdfast.log.v1", "crate::codec::pb")
+        .extern_path(".holdfast.log.v1", "crate::storage::codec::pb")
         .extern_path(".holdfast.v1", "holdfast_client::proto::v1")
         .compile_fds(protox::compile([peer], [&root])?)?;
     Ok(())

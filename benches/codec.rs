@@ -6,12 +6,12 @@ use std::hint::black_box;
 
 use bytes::Bytes;
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
-use holdfast::codec::batch::{self, Batch, KeyOperation, LogOperation};
-use holdfast::codec::token::{self, Claims, ClusterKey};
-use holdfast::codec::{pb, record};
-use holdfast::ids::{HomeId, IdempotencyKey, PartitionId, RecordKey, RegionName, TenantId};
-use holdfast::reservation::record::Homing;
-use holdfast::time::LogTime;
+use holdfast::base::ids::{HomeId, IdempotencyKey, PartitionId, RecordKey, RegionName, TenantId};
+use holdfast::base::time::LogTime;
+use holdfast::rules::reservation::record::Homing;
+use holdfast::storage::codec::batch::{self, Batch, KeyOperation, LogOperation};
+use holdfast::storage::codec::token::{self, Claims, ClusterKey};
+use holdfast::storage::codec::{pb, record};
 
 /// Operations in the batch: about what a hundred clients produce for one log entry.
 const BATCH_OPERATIONS: usize = 64;

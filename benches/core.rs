@@ -6,7 +6,7 @@ mod subject;
 use std::hint::black_box;
 
 use criterion::{Criterion, criterion_group, criterion_main};
-use holdfast::reservation::{KeyReply, decide};
+use holdfast::rules::reservation::{KeyReply, decide};
 
 fn decisions(criterion: &mut Criterion) {
     let (reserve, complete, context) = (subject::reserve(), subject::complete(), subject::context());

@@ -5,9 +5,9 @@ use std::hint::black_box;
 use std::time::Duration;
 
 use criterion::{Criterion, criterion_group, criterion_main};
-use holdfast::clock;
-use holdfast::ids::{EndpointName, TenantId};
-use holdfast::telemetry::metrics::{self, Change, Method, Outcome, ReserveLabels};
+use holdfast::base::clock;
+use holdfast::base::ids::{EndpointName, TenantId};
+use holdfast::base::telemetry::metrics::{self, Change, Method, Outcome, ReserveLabels};
 
 fn measure(criterion: &mut Criterion) {
     let tenant = TenantId::parse("acme").expect("the tenant is valid");

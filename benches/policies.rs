@@ -3,8 +3,8 @@
 use std::hint::black_box;
 
 use criterion::{Criterion, criterion_group, criterion_main};
-use holdfast::ids::{EndpointName, TenantId};
-use holdfast::policy::set::{PolicySet, Source};
+use holdfast::base::ids::{EndpointName, TenantId};
+use holdfast::rules::policy::set::{PolicySet, Source};
 
 /// `count` policies: half for an endpoint and a path, half for an endpoint of one tenant.
 fn policies(count: usize) -> PolicySet {

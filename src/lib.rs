@@ -1,41 +1,26 @@
 //! Holdfast, a multi-region replicated idempotency store.
+//!
+//! Each of these uses only those after it: [`cli`], [`node`], [`serving`], [`router`], [`region`], [`consensus`],
+//! [`reports`], [`storage`], [`rules`], [`base`]. docs/ARCHITECTURE.md explains them.
 
-pub mod api;
-pub mod backup;
-pub mod capacity;
+pub mod base;
 pub mod cli;
-pub mod clock;
-pub mod cluster_config;
-pub mod codec;
-pub mod console;
-pub mod encryption;
-pub mod files;
-pub mod gateway;
-pub mod global_groups;
-pub mod governance;
-pub mod hashing;
-pub mod health;
-pub mod humanize;
-pub mod ids;
-pub mod issuers;
-pub mod limits;
-pub mod multi_region;
+pub mod consensus;
 pub mod node;
-pub mod peer_proto;
-pub mod peers;
-pub mod platform;
-pub mod policy;
-pub mod raft;
-pub mod reconciliation;
 pub mod region;
-pub mod reservation;
+pub mod reports;
 pub mod router;
-pub mod server;
-mod settings;
-pub mod state_machine;
-pub mod store;
-pub mod telemetry;
-pub mod time;
-pub mod tls;
-pub mod traffic;
-pub mod wan_simulator;
+pub mod rules;
+pub mod serving;
+pub mod storage;
+
+// The paths of released versions.
+#[doc(hidden)]
+pub use self::{
+    base::{clock, files, hashing, humanize, ids, limits, peer_proto, platform, telemetry, time, tls, wan_simulator},
+    consensus::{global_groups, peers, raft, state_machine},
+    reports::{capacity, governance, health, reconciliation},
+    rules::{cluster_config, multi_region, policy, reservation, traffic},
+    serving::{api, console, gateway, issuers, server},
+    storage::{backup, codec, encryption, store},
+};

@@ -18,7 +18,7 @@ const COMMIT: &str = match option_env!("HOLDFAST_COMMIT") {
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() {
-    holdfast::telemetry::set_commit(COMMIT);
+    holdfast::base::telemetry::set_commit(COMMIT);
     let code = holdfast::cli::main(std::env::args_os());
     let _closed = std::io::stdout().flush();
     // Exit handlers are skipped. RocksDB's would destroy its mutexes, and a thread that still opens or drops the

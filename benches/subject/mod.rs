@@ -1,10 +1,10 @@
 //! Data for the benchmarks: the usual life of one key, with realistic names and sizes.
 
-use holdfast::ids::{Digest, EndpointName, Epoch, FencingToken, Fingerprint, Nonce};
-use holdfast::policy::Severity;
-use holdfast::reservation::command::{Complete, Doubt, KeyFacts, Reserve};
-use holdfast::reservation::{CommandKind, KeyCommand, KeyContext, Record, decide};
-use holdfast::time::LogTime;
+use holdfast::base::ids::{Digest, EndpointName, Epoch, FencingToken, Fingerprint, Nonce};
+use holdfast::base::time::LogTime;
+use holdfast::rules::policy::Severity;
+use holdfast::rules::reservation::command::{Complete, Doubt, KeyFacts, Reserve};
+use holdfast::rules::reservation::{CommandKind, KeyCommand, KeyContext, Record, decide};
 
 /// The fencing token of the grant.
 pub(crate) const TOKEN: FencingToken = FencingToken { epoch: Epoch::FIRST, sequence: 1_234_567 };

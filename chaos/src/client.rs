@@ -4,7 +4,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use holdfast::platform;
+use holdfast::base::platform;
 use holdfast_client::proto::v1 as api;
 use holdfast_client::proto::v1::admin_client::AdminClient;
 use holdfast_client::proto::v1::reservations_client::ReservationsClient;

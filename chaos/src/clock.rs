@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use holdfast::clock::{Monotonic, monotonic};
+use holdfast::base::clock::{Monotonic, monotonic};
 
 /// The monotonic clock, which is the same for all threads.
 pub fn now() -> Duration {
@@ -16,5 +16,5 @@ pub fn now_ns() -> u64 {
 
 /// Wall-clock time in milliseconds since the Unix epoch, for tagged keys.
 pub fn wall_unix_ms() -> u64 {
-    holdfast::clock::wall_unix_ms()
+    holdfast::base::clock::wall_unix_ms()
 }

@@ -15,7 +15,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
-use holdfast::wan_simulator::{LinkProperties, WanProxy};
+use holdfast::base::wan_simulator::{LinkProperties, WanProxy};
 use tokio::sync::watch;
 
 use crate::harness;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use clap::ValueEnum as _;
-use holdfast::platform;
+use holdfast::base::platform;
 use holdfast_client::client::FencingToken;
 use holdfast_client::proto::v1 as api;
 use rand::Rng as _;

@@ -25,8 +25,8 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Response, Status};
 use tonic_types::StatusExt as _;
 
+use crate::base::limits;
 use crate::cli::exit::{CommandError, Exit};
-use crate::limits;
 
 pub(crate) use self::address_list::AddressList;
 pub(crate) use self::credentials::{AccessArgs, Credentials, TargetAccessArgs, connect_error};
@@ -290,7 +290,7 @@ mod tests {
         for bad in ["", "127.0.0.1", "unix:", "http://a:1/v1", "ftp://a:1", "a b:1"] {
             assert!(bad.parse::<Address>().is_err(), "{bad}");
         }
-        assert_eq!(Address::DEFAULT, format!("http://{}", crate::settings::DEFAULT_LISTEN));
+        assert_eq!(Address::DEFAULT, format!("http://{}", crate::cli::settings::DEFAULT_LISTEN));
     }
 
     #[tokio::test]

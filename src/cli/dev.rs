@@ -9,20 +9,20 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 
-use crate::api::AuthMode;
+use crate::base::humanize;
+use crate::base::limits;
+use crate::base::telemetry;
 use crate::cli::exit::{CommandError, Exit};
 use crate::cli::node_process::serve;
 use crate::cli::output;
+use crate::cli::settings::resolve::{self, ResolvedSettings};
+use crate::cli::settings::{DEFAULT_LISTEN, Settings};
 use crate::cli::trace_flags::TraceFlags;
-use crate::cluster_config::state::AllowedTenants;
-use crate::console::ConsoleMode;
-use crate::humanize;
-use crate::limits;
 use crate::node::ADMIN_SOCKET;
-use crate::policy::Severity;
-use crate::settings::resolve::{self, ResolvedSettings};
-use crate::settings::{DEFAULT_LISTEN, Settings};
-use crate::telemetry;
+use crate::rules::cluster_config::state::AllowedTenants;
+use crate::rules::policy::Severity;
+use crate::serving::api::AuthMode;
+use crate::serving::console::ConsoleMode;
 
 /// Flags of `holdfast dev`.
 #[derive(Debug, clap::Args)]
@@ -235,7 +235,7 @@ impl TemporaryDir {
     /// # Errors
     /// When the system refuses it.
     pub(crate) fn create() -> Result<Self, CommandError> {
-        let name = format!("holdfast-dev-{}-{:x}", std::process::id(), crate::clock::wall_unix_ms());
+        let name = format!("holdfast-dev-{}-{:x}", std::process::id(), crate::base::clock::wall_unix_ms());
         let path = std::env::temp_dir().join(name);
         // `create` fails if the path exists, so a directory that another user made is never used.
         std::fs::DirBuilder::new()

@@ -3,21 +3,21 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use crate::api::health_port::NodeHealth;
+use crate::base::telemetry::traces::{Source, TraceSettings};
+use crate::base::telemetry::{self, LogFormat};
 use crate::cli::dev::DevData;
 use crate::cli::exit::{CommandError, Exit};
 use crate::cli::node_process::{Signals, node_start_error, run_server, start_traces};
 use crate::cli::output;
+use crate::cli::settings::Settings;
 use crate::cli::trace_flags::TraceFlags;
-use crate::console::ConsoleMode;
-use crate::gateway::dry_run::{self, ValidatedSettings};
-use crate::gateway::{self, GatewayConfig, GatewayError, Overrides};
 use crate::node::Node;
 use crate::node::settings::NodeSettings;
-use crate::policy::Severity;
-use crate::settings::Settings;
-use crate::telemetry::traces::{Source, TraceSettings};
-use crate::telemetry::{self, LogFormat};
+use crate::rules::policy::Severity;
+use crate::serving::api::health_port::NodeHealth;
+use crate::serving::console::ConsoleMode;
+use crate::serving::gateway::dry_run::{self, ValidatedSettings};
+use crate::serving::gateway::{self, GatewayConfig, GatewayError, Overrides};
 
 /// Flags of `holdfast gateway`.
 #[derive(Debug, clap::Args)]

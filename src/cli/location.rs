@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 
 use tokio::runtime::Handle;
 
-use crate::backup::bucket::Bucket;
 use crate::cli::exit::CommandError;
+use crate::storage::backup::bucket::Bucket;
 
 /// Where backups are. A URL is checked when it is opened, since an error of the parser would print it with any password.
 #[derive(Clone, Debug)]

@@ -29,6 +29,7 @@ mod reference_docs;
 mod reinstate;
 mod restore;
 mod server;
+mod settings;
 mod setup;
 mod trace_flags;
 
@@ -38,9 +39,8 @@ use std::sync::LazyLock;
 
 use clap::{CommandFactory as _, FromArgMatches as _};
 
+use crate::base::telemetry;
 use crate::node::settings::RegionFile;
-use crate::settings;
-use crate::telemetry;
 
 use exit::{CommandError, Exit};
 

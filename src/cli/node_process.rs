@@ -8,15 +8,15 @@ use tokio::runtime::Handle;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::timeout;
 
-use crate::api::health_port::{self, NodeHealth};
+use crate::base::limits;
+use crate::base::platform;
+use crate::base::telemetry::traces::{Exporter, Source, TraceSettings};
 use crate::cli::exit::{CommandError, Exit};
-use crate::limits;
+use crate::cli::settings::resolve::ProcessSettings;
 use crate::node::settings::NodeSettings;
 use crate::node::{Node, NodeError};
-use crate::platform;
-use crate::settings::resolve::ProcessSettings;
-use crate::store::StoreError;
-use crate::telemetry::traces::{Exporter, Source, TraceSettings};
+use crate::serving::api::health_port::{self, NodeHealth};
+use crate::storage::store::StoreError;
 
 /// How long a shutdown may take besides lingering and draining.
 const SHUTDOWN_MARGIN: Duration = Duration::from_millis(limits::SHUTDOWN_MARGIN_MS);

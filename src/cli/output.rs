@@ -4,8 +4,8 @@ use std::io::{self, Write as _};
 
 use chrono::{DateTime, SecondsFormat, Utc};
 
+pub(crate) use crate::base::humanize::{bytes, count};
 use crate::cli::exit::{CommandError, Exit};
-pub(crate) use crate::humanize::{bytes, count};
 
 /// The output format of a command.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]

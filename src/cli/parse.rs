@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use holdfast_client::proto::v1;
 
-use crate::clock;
-use crate::time::Span;
+use crate::base::clock;
+use crate::base::time::Span;
 
 /// The longest duration that is accepted: no run needs more than a week.
 const MAX_DURATION: Duration = Duration::from_secs(7 * 24 * 3_600);

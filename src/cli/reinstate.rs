@@ -4,14 +4,14 @@ use std::path::PathBuf;
 
 use anyhow::anyhow;
 
+use crate::base::limits::{MAX_ACTOR_BYTES, MAX_REASON_BYTES};
 use crate::cli::ctl::actor_args::SignatureArgs;
 use crate::cli::exit::{CommandError, Exit};
 use crate::cli::node_process::node_start_error;
 use crate::cli::output;
 use crate::cli::restore::accepts_connections;
-use crate::cluster_config::Signature;
-use crate::limits::{MAX_ACTOR_BYTES, MAX_REASON_BYTES};
 use crate::node::reinstatement::FormerNode;
+use crate::rules::cluster_config::Signature;
 
 /// Flags of `holdfast reinstate`.
 #[derive(Debug, clap::Args)]

@@ -13,20 +13,20 @@ use anyhow::anyhow;
 use tokio::runtime::Handle;
 use tokio::task::block_in_place;
 
-use crate::api::health_port::{self, NodeHealth};
-use crate::backup;
+use crate::base::humanize::shell_word;
+use crate::base::limits;
+use crate::base::time::Span;
 use crate::cli::ctl::actor_args::ActorArgs;
 use crate::cli::exit::{CommandError, Exit};
 use crate::cli::location::Location;
 use crate::cli::node_process::{node_start_error, run_server};
 use crate::cli::output;
-use crate::cluster_config::Signature;
-use crate::humanize::shell_word;
-use crate::limits;
+use crate::consensus::raft::{Address, NodeId};
 use crate::node::NodeError;
 use crate::node::restore::RestoreSource;
-use crate::raft::{Address, NodeId};
-use crate::time::Span;
+use crate::rules::cluster_config::Signature;
+use crate::serving::api::health_port::{self, NodeHealth};
+use crate::storage::backup;
 
 /// Time limit for a connection to a node that should no longer run.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);

@@ -2,14 +2,14 @@
 
 use std::path::PathBuf;
 
+use crate::base::telemetry;
+use crate::base::tls::TlsError;
 use crate::cli::exit::{CommandError, Exit};
 use crate::cli::node_process::serve;
 use crate::cli::output;
+use crate::cli::settings::resolve::ResolvedSettings;
+use crate::cli::settings::{Settings, validate};
 use crate::node::settings::{ClusterSource, NodeSettings};
-use crate::settings::resolve::ResolvedSettings;
-use crate::settings::{Settings, validate};
-use crate::telemetry;
-use crate::tls::TlsError;
 
 /// Flags of `holdfast server`.
 #[derive(Debug, clap::Args)]

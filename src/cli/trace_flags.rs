@@ -1,8 +1,8 @@
 //! The flags for traces of the commands that have no settings of a node: `dev` and `gateway`.
 
+use crate::base::telemetry::traces::{SampleRatio, TraceSettings};
 use crate::cli::exit::CommandError;
-use crate::settings::resolve::trace_settings;
-use crate::telemetry::traces::{SampleRatio, TraceSettings};
+use crate::cli::settings::resolve::trace_settings;
 
 /// Where traces go, and how many.
 #[derive(Debug, clap::Args)]

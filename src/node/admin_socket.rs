@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use tokio::net::UnixSocket;
 
-use crate::platform::Listener;
+use crate::base::platform::Listener;
 
 /// The name of the socket in the data directory.
 pub const ADMIN_SOCKET: &str = "admin.sock";

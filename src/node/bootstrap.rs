@@ -8,17 +8,17 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::cluster_config::state::AllowedTenants;
-use crate::codec::pb::KnownNode;
+use crate::base::peer_proto::v1::{Facts, HelloReply, Node};
+use crate::base::telemetry::LogThrottle;
+use crate::consensus::peers::{self, Peers};
+use crate::consensus::raft::{Address, NodeId};
 use crate::node::region_bootstrap::reports_region_removed;
 use crate::node::settings::Founder;
 use crate::node::{NodeError, hello};
-use crate::peer_proto::v1::{Facts, HelloReply, Node};
-use crate::peers::{self, Peers};
-use crate::raft::{Address, NodeId};
 use crate::router::cluster::Cluster;
 use crate::router::quorum_rules::{lost_data_directory, lost_data_directory_in};
-use crate::telemetry::LogThrottle;
+use crate::rules::cluster_config::state::AllowedTenants;
+use crate::storage::codec::pb::KnownNode;
 
 /// How often the other nodes are queried.
 const QUERY_PERIOD: Duration = Duration::from_millis(500);
@@ -271,7 +271,7 @@ mod tests {
     }
 
     fn founder(node_id: NodeId, peer: &str) -> Founder {
-        let region = crate::ids::RegionName::parse("eu").unwrap();
+        let region = crate::base::ids::RegionName::parse("eu").unwrap();
         Founder { node_id, peer: peer.to_owned(), api: String::new(), region }
     }
 

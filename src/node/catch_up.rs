@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 
-use crate::clock;
-use crate::cluster_config::version::ClusterVersion;
-use crate::global_groups::{GlobalGroups, Replica};
+use crate::base::clock;
+use crate::consensus::global_groups::{GlobalGroups, Replica};
 use crate::region::Region;
 use crate::router::{self, Router};
+use crate::rules::cluster_config::version::ClusterVersion;
 
 /// Pause after a try that failed.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);

@@ -10,17 +10,17 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::clock;
-use crate::cluster_config::version::ClusterVersion;
+use crate::base::clock;
+use crate::base::peer_proto::v1::{HelloReply, Node};
+use crate::base::platform;
+use crate::base::telemetry::LogThrottle;
+use crate::consensus::peers::PROTOCOL_EXPANDABLE;
+use crate::consensus::raft::{Address, Membership, NodeId};
 use crate::node::{join, peer_monitor};
-use crate::peer_proto::v1::{HelloReply, Node};
-use crate::peers::PROTOCOL_EXPANDABLE;
-use crate::platform;
-use crate::raft::{Address, Membership, NodeId};
 use crate::region::Region;
 use crate::router::cluster::Cluster;
-use crate::store;
-use crate::telemetry::LogThrottle;
+use crate::rules::cluster_config::version::ClusterVersion;
+use crate::storage::store;
 
 /// How often to check for the next step.
 const CHECK_PERIOD: Duration = Duration::from_secs(1);
@@ -153,9 +153,9 @@ async fn create_global_groups(region: &Region, is_turn: bool) -> Result<(), Stri
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ids::PartitionId;
-    use crate::peer_proto::v1::Facts;
-    use crate::peers::PROTOCOL;
+    use crate::base::ids::PartitionId;
+    use crate::base::peer_proto::v1::Facts;
+    use crate::consensus::peers::PROTOCOL;
     use crate::region::fixture::{Fixture, add_region_command, test_deadline};
 
     fn node(node_id: NodeId, peer: &str) -> Node {

@@ -6,9 +6,9 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::time::timeout;
 
-use crate::peer_proto::v1::{HelloReply, HelloRequest};
-use crate::peers::Client;
-use crate::raft::NodeId;
+use crate::base::peer_proto::v1::{HelloReply, HelloRequest};
+use crate::consensus::peers::Client;
+use crate::consensus::raft::NodeId;
 
 /// How long a reply may take.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(2);

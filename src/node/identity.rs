@@ -4,12 +4,12 @@
 use rand::TryRngCore as _;
 use rand::rngs::OsRng;
 
-use crate::cluster_config::state::AllowedTenants;
-use crate::codec::pb;
+use crate::base::peer_proto::v1::Facts;
+use crate::consensus::peers;
 use crate::node::settings::{ClusterShape, ClusterSource, JoinSettings, NodeSettings};
-use crate::peer_proto::v1::Facts;
-use crate::peers;
-use crate::store::StoreError;
+use crate::rules::cluster_config::state::AllowedTenants;
+use crate::storage::codec::pb;
+use crate::storage::store::StoreError;
 
 /// The identity that the node expects of its data directory. Opening a directory with another one fails.
 ///
@@ -106,7 +106,7 @@ pub(super) fn secret() -> std::io::Result<[u8; 32]> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ids::{PartitionCount, RegionName};
+    use crate::base::ids::{PartitionCount, RegionName};
 
     fn shape(tenants: Option<AllowedTenants>) -> ClusterShape {
         let region = RegionName::parse("eu").unwrap();

@@ -7,17 +7,17 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 
+use crate::base::peer_proto::v1::{Facts, HelloReply, JoinRequest, Node};
+use crate::base::telemetry::LogThrottle;
+use crate::base::tls::PortTls;
+use crate::consensus::peers::{self, Peers};
+use crate::consensus::raft::{Address, Membership, NodeId};
 use crate::node::bootstrap::first_difference;
 use crate::node::region_bootstrap::region_to_create;
 use crate::node::settings::{ClusterSource, JoinSettings};
 use crate::node::{NodeError, hello, member_search};
-use crate::peer_proto::v1::{Facts, HelloReply, JoinRequest, Node};
-use crate::peers::{self, Peers};
-use crate::raft::{Address, Membership, NodeId};
 use crate::router::cluster::Cluster;
 use crate::router::quorum_rules::{lost_data_directory_in, node_id_in_use, node_id_was_used};
-use crate::telemetry::LogThrottle;
-use crate::tls::PortTls;
 
 /// How often a member is asked again.
 const RETRY_PERIOD: Duration = Duration::from_secs(1);
@@ -154,7 +154,7 @@ async fn update_memberships(cluster: &Arc<Cluster>) {
     loop {
         tokio::time::sleep(RETRY_PERIOD).await;
         let Some(region) = cluster.region() else { return };
-        let memberships: Vec<_> = region.all_groups().map(crate::raft::Group::members).collect();
+        let memberships: Vec<_> = region.all_groups().map(crate::consensus::raft::Group::members).collect();
         let moved = memberships.iter().any(|members| members.nodes.get(&me.node_id).is_some_and(|known| *known != at));
         if !moved {
             return;

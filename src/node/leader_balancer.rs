@@ -13,12 +13,12 @@ use futures_util::future::join_all;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use crate::clock::{self, Monotonic};
-use crate::ids::{GroupId, PartitionId};
-use crate::limits;
+use crate::base::clock::{self, Monotonic};
+use crate::base::ids::{GroupId, PartitionId};
+use crate::base::limits;
+use crate::consensus::raft::{Group, NodeId};
 use crate::node::leader_fitness::{Unfit, unfit_voters};
 use crate::node::peer_monitor;
-use crate::raft::{Group, NodeId};
 use crate::router::cluster::Cluster;
 use crate::router::quorum_rules::GroupView;
 

@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::health::{Contact, Nodes};
-use crate::ids::GroupId;
-use crate::raft::NodeId;
+use crate::base::ids::GroupId;
+use crate::consensus::raft::NodeId;
+use crate::reports::health::{Contact, Nodes};
 
 /// The voters that should not lead a group, each with the reason.
 pub(super) type Unfit = BTreeMap<NodeId, &'static str>;

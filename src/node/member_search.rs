@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 
+use crate::base::peer_proto::v1::Node;
 use crate::node::hello;
 use crate::node::settings::ClusterSource;
-use crate::peer_proto::v1::Node;
 use crate::router::cluster::Cluster;
 
 /// The pause between two searches.

@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 
+use crate::base::peer_proto::v1::HelloReply;
+use crate::base::telemetry::LogThrottle;
+use crate::consensus::raft::{Group, Membership, NodeId};
 use crate::node::bootstrap::first_difference;
 use crate::node::{NodeError, hello, peer_vitals};
-use crate::peer_proto::v1::HelloReply;
-use crate::raft::{Group, Membership, NodeId};
 use crate::router::cluster::Cluster;
-use crate::telemetry::LogThrottle;
 
 /// How often the other members are queried.
 const QUERY_PERIOD: Duration = Duration::from_secs(1);
@@ -141,8 +141,8 @@ pub(super) async fn query_members(cluster: &Cluster, others: &BTreeSet<NodeId>) 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::peer_proto::v1::{Lead, Matched};
-    use crate::raft::Address;
+    use crate::base::peer_proto::v1::{Lead, Matched};
+    use crate::consensus::raft::Address;
 
     fn leads(partition: u32, members: &[NodeId]) -> HelloReply {
         let matched = members.iter().map(|node_id| Matched { node_id: *node_id, index: 1 }).collect();

@@ -7,12 +7,12 @@ use std::sync::Arc;
 use futures_util::future::join_all;
 use tokio::time::timeout;
 
-use crate::health::Contact;
+use crate::base::peer_proto::v1::{HelloReply, HomeVitals, NodeReport, PartitionVitals, ReportRequest, Vitals};
+use crate::consensus::peers::Peers;
+use crate::consensus::raft::NodeId;
 use crate::node::hello;
-use crate::peer_proto::v1::{HelloReply, HomeVitals, NodeReport, PartitionVitals, ReportRequest, Vitals};
-use crate::peers::Peers;
-use crate::raft::NodeId;
 use crate::region::admin::health_facts::disk_vitals;
+use crate::reports::health::Contact;
 
 /// Programs that know this version of a cluster send vitals, once their groups have started.
 const VERSION_WITH_VITALS: u32 = 13;

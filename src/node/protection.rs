@@ -15,12 +15,12 @@ use std::time::Duration;
 
 use tokio::task::JoinSet;
 
-use crate::clock;
-use crate::raft::Group;
+use crate::base::clock;
+use crate::consensus::raft::Group;
 use crate::region::Region;
 use crate::router::cluster::Cluster;
 use crate::router::{self, Router};
-use crate::store::Store;
+use crate::storage::store::Store;
 
 /// How often the tasks look for work, and repeat a step that failed.
 const POLL: Duration = Duration::from_millis(500);

@@ -8,18 +8,18 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::clock;
-use crate::cluster_config::command::{ConfigChange, ConfigCommand};
-use crate::cluster_config::regions::{RegionChange, RegionState, Regions};
-use crate::cluster_config::{ConfigReply, Signature};
-use crate::codec::cluster_config::region_from;
-use crate::ids::RegionName;
+use crate::base::clock;
+use crate::base::ids::RegionName;
+use crate::base::peer_proto::v1::{HelloReply, Node};
+use crate::base::telemetry::LogThrottle;
+use crate::consensus::raft::{Address, NodeId};
 use crate::node::hello;
-use crate::peer_proto::v1::{HelloReply, Node};
-use crate::raft::{Address, NodeId};
 use crate::region::Region;
 use crate::router::cluster::Cluster;
-use crate::telemetry::LogThrottle;
+use crate::rules::cluster_config::command::{ConfigChange, ConfigCommand};
+use crate::rules::cluster_config::regions::{RegionChange, RegionState, Regions};
+use crate::rules::cluster_config::{ConfigReply, Signature};
+use crate::storage::codec::cluster_config::region_from;
 
 /// How often the state is checked.
 const CHECK_PERIOD: Duration = Duration::from_secs(1);
@@ -200,8 +200,8 @@ pub(super) fn region_to_create(name: &str, node_id: NodeId, hello: &HelloReply) 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster_config::regions::RegionEntry;
-    use crate::codec::cluster_config::region_to;
+    use crate::rules::cluster_config::regions::RegionEntry;
+    use crate::storage::codec::cluster_config::region_to;
 
     fn node(node_id: NodeId, region: &str, disk: &str) -> Node {
         Node { node_id, region: region.to_owned(), disk: disk.to_owned(), ..Node::default() }

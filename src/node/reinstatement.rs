@@ -6,14 +6,14 @@
 use std::path::Path;
 use std::time::Duration;
 
-use crate::cluster_config::audit::AuditAction;
-use crate::cluster_config::{ConfigChange, ConfigCommand, Signature};
-use crate::codec::pb;
+use crate::consensus::peers;
 use crate::node::runs::NodeRun;
 use crate::node::{NodeError, restore};
-use crate::peers;
 use crate::router::Router;
-use crate::store::Store;
+use crate::rules::cluster_config::audit::AuditAction;
+use crate::rules::cluster_config::{ConfigChange, ConfigCommand, Signature};
+use crate::storage::codec::pb;
+use crate::storage::store::Store;
 
 /// The pause after an audit entry that was not committed. The node may be the first of its majority to start.
 const RETRY_PERIOD: Duration = Duration::from_secs(1);

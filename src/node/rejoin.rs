@@ -6,15 +6,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::api::health_port::NodeHealth;
-use crate::codec::pb;
+use crate::base::peer_proto::v1::{Facts, HelloReply, Node};
+use crate::base::telemetry::LogThrottle;
+use crate::consensus::peers::Peers;
+use crate::consensus::raft::{Group, Membership, NodeId};
 use crate::node::hello;
 use crate::node::settings::{ClusterSource, JoinSettings, NodeSettings, OnLostDisk};
-use crate::peer_proto::v1::{Facts, HelloReply, Node};
-use crate::peers::Peers;
-use crate::raft::{Group, Membership, NodeId};
 use crate::router::cluster::Cluster;
-use crate::telemetry::LogThrottle;
+use crate::serving::api::health_port::NodeHealth;
+use crate::storage::codec::pb;
 
 /// How often the node asks for a member, and to take the vote of the old one. That is refused until it has caught up.
 const RETRY_PERIOD: Duration = Duration::from_secs(1);
@@ -200,7 +200,7 @@ fn earlier_number(groups: &[Membership], configured: NodeId, me: &Node) -> Optio
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::Address;
+    use crate::consensus::raft::Address;
 
     fn reply(members: &[NodeId]) -> HelloReply {
         let node = |node_id: &NodeId| Node { node_id: *node_id, ..Node::default() };

@@ -10,26 +10,26 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use crate::clock;
-use crate::cluster_config::audit::AuditAction;
-use crate::cluster_config::erasures::ErasureList;
-use crate::cluster_config::protection::{KeySelection, ProtectionChange, RootKeyId, Stage};
-use crate::cluster_config::regions::{RegionChange, RegionEntry, RegionState, Regions, is_created};
-use crate::cluster_config::version::ClusterVersion;
-use crate::cluster_config::{ClusterConfig, ConfigChange, ConfigCommand, Signature};
-use crate::codec::batch::{GlobalOperation, LogOperation};
-use crate::codec::pb;
-use crate::ids::{Epoch, GroupId, HomeId, PartitionId, RegionName};
-use crate::limits;
-use crate::multi_region::GlobalCommand;
-use crate::multi_region::command::AdoptRestored;
-use crate::multi_region::regional_epoch::EpochCommand;
+use crate::base::clock;
+use crate::base::ids::{Epoch, GroupId, HomeId, PartitionId, RegionName};
+use crate::base::limits;
+use crate::base::time::{LogTime, Span};
+use crate::consensus::raft::{self, Address, NodeId};
 use crate::node::identity::random_name;
 use crate::node::{NodeError, partitions, upgrade};
-use crate::policy::Severity;
-use crate::raft::{self, Address, NodeId};
-use crate::store::{self, LogBatch, Store, StoreError, StoreSettings};
-use crate::time::{LogTime, Span};
+use crate::rules::cluster_config::audit::AuditAction;
+use crate::rules::cluster_config::erasures::ErasureList;
+use crate::rules::cluster_config::protection::{KeySelection, ProtectionChange, RootKeyId, Stage};
+use crate::rules::cluster_config::regions::{RegionChange, RegionEntry, RegionState, Regions, is_created};
+use crate::rules::cluster_config::version::ClusterVersion;
+use crate::rules::cluster_config::{ClusterConfig, ConfigChange, ConfigCommand, Signature};
+use crate::rules::multi_region::GlobalCommand;
+use crate::rules::multi_region::command::AdoptRestored;
+use crate::rules::multi_region::regional_epoch::EpochCommand;
+use crate::rules::policy::Severity;
+use crate::storage::codec::batch::{GlobalOperation, LogOperation};
+use crate::storage::codec::pb;
+use crate::storage::store::{self, LogBatch, Store, StoreError, StoreSettings};
 
 /// Memory for a database that is opened briefly: few reads, and its log is written to tables.
 const SETTINGS: StoreSettings =

@@ -8,17 +8,17 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::time::sleep;
 
-use crate::codec::pb;
-use crate::ids::{GroupId, PartitionId};
+use crate::base::ids::{GroupId, PartitionId};
+use crate::base::telemetry::LogThrottle;
+use crate::base::telemetry::metrics::{self, Hazard};
+use crate::base::{clock, limits, platform};
+use crate::consensus::peers::{Newness, Peers, RunTracker};
+use crate::consensus::raft::{Address, Group};
 use crate::node::settings::ClusterSource;
 use crate::node::{NodeError, hello, identity};
-use crate::peers::{Newness, Peers, RunTracker};
-use crate::raft::{Address, Group};
 use crate::region::Region;
-use crate::store::{Store, StoreError};
-use crate::telemetry::LogThrottle;
-use crate::telemetry::metrics::{self, Hazard};
-use crate::{clock, limits, platform};
+use crate::storage::codec::pb;
+use crate::storage::store::{Store, StoreError};
 
 /// How soon a new member, or a new run of one, is stored.
 const CHECK_PERIOD: Duration = Duration::from_millis(500);

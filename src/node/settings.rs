@@ -5,16 +5,16 @@ use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
-use crate::api::AuthMode;
-use crate::cluster_config::state::AllowedTenants;
-use crate::cluster_config::version::ClusterVersion;
-use crate::console::ConsoleMode;
-use crate::encryption::RootKeys;
-use crate::ids::{HomeId, PartitionCount, RegionName};
-use crate::issuers::IssuerSettings;
-use crate::peer_proto::v1::Facts;
-use crate::policy::Severity;
-use crate::tls::PortTls;
+use crate::base::ids::{HomeId, PartitionCount, RegionName};
+use crate::base::peer_proto::v1::Facts;
+use crate::base::tls::PortTls;
+use crate::rules::cluster_config::state::AllowedTenants;
+use crate::rules::cluster_config::version::ClusterVersion;
+use crate::rules::policy::Severity;
+use crate::serving::api::AuthMode;
+use crate::serving::console::ConsoleMode;
+use crate::serving::issuers::IssuerSettings;
+use crate::storage::encryption::RootKeys;
 
 /// The settings of a node.
 #[derive(Clone, Debug)]

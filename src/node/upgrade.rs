@@ -5,12 +5,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::cluster_config::version::ClusterVersion;
-use crate::codec::pb;
+use crate::base::platform;
 use crate::node::NodeError;
-use crate::platform;
 use crate::router::cluster::Cluster;
-use crate::store::{Store, StoreError};
+use crate::rules::cluster_config::version::ClusterVersion;
+use crate::storage::codec::pb;
+use crate::storage::store::{Store, StoreError};
 
 /// How often the applied configuration is compared with the recorded version.
 const CHECK_PERIOD: Duration = Duration::from_millis(250);

@@ -6,12 +6,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::ids::PartitionId;
-use crate::raft::Group;
+use crate::base::ids::PartitionId;
+use crate::base::telemetry::metrics::{self, Hazard};
+use crate::base::{clock, platform};
+use crate::consensus::raft::Group;
 use crate::region::admin::verdicts::{Contradiction, ResolvedKeys};
 use crate::router::{self, Router};
-use crate::telemetry::metrics::{self, Hazard};
-use crate::{clock, platform};
 
 /// How often the next keys are checked.
 const CHECK_PERIOD: Duration = Duration::from_secs(1);

@@ -6,12 +6,12 @@ use bytes::Bytes;
 
 use holdfast_client::http::Quota;
 
-use crate::clock::Monotonic;
-use crate::codec::pb;
-use crate::ids::{EndpointName, Epoch, FencingToken, Fingerprint, HomeId, Nonce, PartitionId, RecordKey};
-use crate::reservation::record::{Checkpoint, HistoryEvent, Record, RecordState};
-use crate::reservation::reply::{CompletionResult, Limit};
-use crate::time::LogTime;
+use crate::base::clock::Monotonic;
+use crate::base::ids::{EndpointName, Epoch, FencingToken, Fingerprint, HomeId, Nonce, PartitionId, RecordKey};
+use crate::base::time::LogTime;
+use crate::rules::reservation::record::{Checkpoint, HistoryEvent, Record, RecordState};
+use crate::rules::reservation::reply::{CompletionResult, Limit};
+use crate::storage::codec::pb;
 
 /// A response envelope: the first response, which every retry gets.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use crate::cluster_config::tenant_move::MoveRefusal;
-use crate::cluster_config::version::ClusterVersion;
-use crate::ids::{Epoch, FingerprintMethod, HomeId, PartitionId, RegionName};
-use crate::raft::ProposeError;
-use crate::store::StoreError;
-use crate::telemetry::metrics::{self, Overload};
+use crate::base::ids::{Epoch, FingerprintMethod, HomeId, PartitionId, RegionName};
+use crate::base::telemetry::metrics::{self, Overload};
+use crate::consensus::raft::ProposeError;
+use crate::rules::cluster_config::tenant_move::MoveRefusal;
+use crate::rules::cluster_config::version::ClusterVersion;
+use crate::storage::store::StoreError;
 
 /// Retry time after a failure that may be temporary.
 pub(super) const RETRY: Duration = Duration::from_millis(500);

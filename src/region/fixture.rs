@@ -9,28 +9,28 @@ use futures_util::{StreamExt as _, stream};
 use tempfile::TempDir;
 use tokio::task::JoinSet;
 
-use crate::clock::{self, Monotonic};
-use crate::cluster_config;
-use crate::cluster_config::regions::{RegionChange, RegionEntry, RegionState, Regions};
-use crate::cluster_config::version::ClusterVersion;
-use crate::codec::batch::{Batch, GlobalOperation, KeyOperation, LogOperation};
-use crate::codec::{self, pb};
-use crate::ids::{
+use crate::base::clock::{self, Monotonic};
+use crate::base::ids::{
     EndpointName, Epoch, Fingerprint, IdempotencyKey, Nonce, PartitionCount, PartitionId, RecordKey, RegionName,
     TenantId,
 };
-use crate::multi_region;
-use crate::multi_region::attempt::LOCAL_EPOCH;
-use crate::peer_proto::v1;
-use crate::peers::Peers;
-use crate::policy::Severity;
-use crate::raft::{Address, GroupSettings, LogThread};
+use crate::base::peer_proto::v1;
+use crate::base::time::LogTime;
+use crate::consensus::peers::Peers;
+use crate::consensus::raft::{Address, GroupSettings, LogThread};
 use crate::region::calls::{Envelope, ReserveCall};
 use crate::region::{Region, RegionSettings};
-use crate::reservation::command::{CommandKind, Complete, Doubt, KeyCommand, Reserve};
-use crate::reservation::record::Homing;
-use crate::store::{Store, StoreSettings};
-use crate::time::LogTime;
+use crate::rules::cluster_config;
+use crate::rules::cluster_config::regions::{RegionChange, RegionEntry, RegionState, Regions};
+use crate::rules::cluster_config::version::ClusterVersion;
+use crate::rules::multi_region;
+use crate::rules::multi_region::attempt::LOCAL_EPOCH;
+use crate::rules::policy::Severity;
+use crate::rules::reservation::command::{CommandKind, Complete, Doubt, KeyCommand, Reserve};
+use crate::rules::reservation::record::Homing;
+use crate::storage::codec::batch::{Batch, GlobalOperation, KeyOperation, LogOperation};
+use crate::storage::codec::{self, pb};
+use crate::storage::store::{Store, StoreSettings};
 
 /// Number of the leader that the test simulates.
 pub(crate) const LEADER: u64 = 2;
@@ -194,7 +194,7 @@ impl Fixture {
             initial_version: ClusterVersion::FIRST,
             scrub_interval: Duration::MAX,
             accept_clock_jump: false,
-            root_keys: crate::encryption::RootKeys::default(),
+            root_keys: crate::storage::encryption::RootKeys::default(),
             generate_secret: || Ok([7; 32]),
             group: GroupSettings {
                 node_id: 1,
@@ -310,7 +310,7 @@ pub(crate) fn complete_operation(name: &str) -> LogOperation {
     let call = reserve(name);
     let (bytes, digest) = codec::record::encode_envelope(&envelope().to_stored());
     let complete = Complete {
-        token: crate::ids::FencingToken { epoch: Epoch::FIRST, sequence: 1 },
+        token: crate::base::ids::FencingToken { epoch: Epoch::FIRST, sequence: 1 },
         fingerprint: call.fingerprint,
         endpoint: call.endpoint,
         nonce: call.nonce,

@@ -35,13 +35,13 @@ use tokio::sync::{Mutex, Semaphore};
 use tokio::task::JoinSet;
 
 pub use self::settings::RegionSettings;
-use crate::clock::{self, Monotonic};
-use crate::global_groups::{GlobalGroups, Replica};
-use crate::ids::{GroupId, PartitionCount, PartitionId, RecordKey, RegionName};
-use crate::limits;
-use crate::peer_proto::v1::ProtectionReport;
-use crate::peers::Peers;
-use crate::raft::{Group, GroupSettings, LogHandle};
+use crate::base::clock::{self, Monotonic};
+use crate::base::ids::{GroupId, PartitionCount, PartitionId, RecordKey, RegionName};
+use crate::base::limits;
+use crate::base::peer_proto::v1::ProtectionReport;
+use crate::consensus::global_groups::{GlobalGroups, Replica};
+use crate::consensus::peers::Peers;
+use crate::consensus::raft::{Group, GroupSettings, LogHandle};
 use crate::region::admin::evidence::ReportState;
 use crate::region::admission::fair_share::FairSemaphore;
 use crate::region::calls::KeyLocation;
@@ -54,7 +54,7 @@ use crate::region::leader::LeaderSlot;
 use crate::region::partition::global_view::GlobalView;
 use crate::region::partition::remote_voters::RemoteVoters;
 use crate::region::partition::{Partition, Partitions};
-use crate::store::{Store, StoreError};
+use crate::storage::store::{Store, StoreError};
 
 /// How often a start checks whether a partition has stopped.
 const STOP_POLL: Duration = Duration::from_millis(200);

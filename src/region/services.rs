@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use crate::cluster_config::ClusterConfig;
 use crate::region::Region;
 use crate::region::admin::audit::AuditLogs;
 use crate::region::admin::backups::Backups;
@@ -21,6 +20,7 @@ use crate::region::config::service::ConfigService;
 use crate::region::keys::KeyService;
 use crate::region::queries::conflicts::Conflicts;
 use crate::region::queries::lists::KeyQueries;
+use crate::rules::cluster_config::ClusterConfig;
 
 impl Region {
     /// Serves calls on keys.

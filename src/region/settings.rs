@@ -1,11 +1,11 @@
 //! What the partitions of a node are started with.
 
-use crate::cluster_config::state::AllowedTenants;
-use crate::cluster_config::version::ClusterVersion;
-use crate::encryption::RootKeys;
-use crate::ids::{Epoch, HomeId, PartitionCount, RegionName};
-use crate::policy::Severity;
-use crate::raft::GroupSettings;
+use crate::base::ids::{Epoch, HomeId, PartitionCount, RegionName};
+use crate::consensus::raft::GroupSettings;
+use crate::rules::cluster_config::state::AllowedTenants;
+use crate::rules::cluster_config::version::ClusterVersion;
+use crate::rules::policy::Severity;
+use crate::storage::encryption::RootKeys;
 
 /// Settings of a region.
 #[derive(Clone, Debug)]

@@ -21,21 +21,21 @@ use super::keys::leader_call::LeaderCall;
 use super::keys::revalidation::CallTimes;
 use super::leader::PartitionLeader;
 use super::partition::Partition;
-use crate::clock;
-use crate::cluster_config;
-use crate::cluster_config::command::{LimitChanges, TenantLimits};
-use crate::codec::batch::LogOperation;
-use crate::codec::token::ClusterKey;
-use crate::codec::{self, pb};
-use crate::ids::{EndpointName, Epoch, FencingToken, Fingerprint, Nonce};
-use crate::limits;
-use crate::multi_region::attempt::{GrantScope, LOCAL_EPOCH};
-use crate::multi_region::placement::Placement;
-use crate::reservation::record::Homing;
-use crate::reservation::record::{Record, RecordState};
-use crate::reservation::reply::Grant;
-use crate::telemetry::metrics::{self, Page};
-use crate::time::LogTime;
+use crate::base::clock;
+use crate::base::ids::{EndpointName, Epoch, FencingToken, Fingerprint, Nonce};
+use crate::base::limits;
+use crate::base::telemetry::metrics::{self, Page};
+use crate::base::time::LogTime;
+use crate::rules::cluster_config;
+use crate::rules::cluster_config::command::{LimitChanges, TenantLimits};
+use crate::rules::multi_region::attempt::{GrantScope, LOCAL_EPOCH};
+use crate::rules::multi_region::placement::Placement;
+use crate::rules::reservation::record::Homing;
+use crate::rules::reservation::record::{Record, RecordState};
+use crate::rules::reservation::reply::Grant;
+use crate::storage::codec::batch::LogOperation;
+use crate::storage::codec::token::ClusterKey;
+use crate::storage::codec::{self, pb};
 
 fn first(fixture: &Fixture) -> &Partition {
     fixture.region.partitions.first().unwrap()
@@ -325,7 +325,7 @@ async fn only_a_node_with_every_cluster_key_calls_a_token_invalid() {
     let granting = super::keys::token_signer::GrantLocation {
         home: node.region.config.homes.hashed().first().unwrap(),
         region: &node.region.settings.region,
-        partition: crate::ids::PartitionId(0),
+        partition: crate::base::ids::PartitionId(0),
     };
     node.region.keys().reserve(&reserve("b"), test_deadline()).await.unwrap();
     let text = ahead.sign(&key("b"), &grant_of(&node, "b"), None, &granting).unwrap();
@@ -345,7 +345,7 @@ async fn a_follower_knows_its_leader_and_reports_when_it_is_unreachable() {
     assert_eq!(topology.nodes.keys().copied().collect::<Vec<_>>(), vec![1, LEADER]);
     let report = node.region.health().problems().unwrap();
     assert!(report.contains("node 2"), "{report}");
-    let known = crate::peer_proto::v1::Node { node_id: LEADER, peer: "127.0.0.1:9".into(), ..Default::default() };
+    let known = crate::base::peer_proto::v1::Node { node_id: LEADER, peer: "127.0.0.1:9".into(), ..Default::default() };
     node.peers.update_peer(&known);
     node.peers.record_clock(LEADER, clock::wall_unix_ms());
     assert_eq!(node.region.health().problems(), None);
@@ -395,7 +395,7 @@ async fn a_state_from_before_usage_was_counted_is_counted_and_nothing_is_left_of
     let seen = group.usages(Clone::clone);
     // As a version without these counters would have left it: an outdated count, and a state without the mark that they
     // are kept.
-    let mut batch = crate::store::GroupBatch::default();
+    let mut batch = crate::storage::store::GroupBatch::default();
     let gone = EndpointName::parse("gone").unwrap();
     batch.put_usage(&key("a").tenant, &gone, cluster_config::usage::Usage { keys: 9, bytes: 9 });
     let state = family.state().unwrap().unwrap();
@@ -404,7 +404,7 @@ async fn a_state_from_before_usage_was_counted_is_counted_and_nothing_is_left_of
     family.write(batch).unwrap();
     assert_ne!(family.usages().unwrap(), seen);
     node.region.shutdown().await;
-    crate::state_machine::StateReader::open(family.clone()).unwrap();
+    crate::consensus::state_machine::StateReader::open(family.clone()).unwrap();
     assert_eq!(family.usages().unwrap(), seen);
     assert!(family.state().unwrap().unwrap().usage_counted, "so the next start does not count again");
 }

@@ -4,16 +4,18 @@ use std::time::Duration;
 
 use super::call::{Call, Subject};
 use super::{Router, call_deadline};
-use crate::clock::{self, Monotonic};
-use crate::cluster_config::Signature;
-use crate::codec::cluster_config::signature_to;
-use crate::ids::PartitionId;
-use crate::peer_proto::v1::operate::What;
-use crate::peer_proto::v1::operated::What as Done;
-use crate::peer_proto::v1::{AcceptClock, ForwardAnswer, ForwardCall, Operate, PartitionPosition, RotateClusterKey};
+use crate::base::clock::{self, Monotonic};
+use crate::base::ids::PartitionId;
+use crate::base::peer_proto::v1::operate::What;
+use crate::base::peer_proto::v1::operated::What as Done;
+use crate::base::peer_proto::v1::{
+    AcceptClock, ForwardAnswer, ForwardCall, Operate, PartitionPosition, RotateClusterKey,
+};
+use crate::base::time::LogTime;
 use crate::region::Region;
 use crate::region::failure::{CallError, Failure};
-use crate::time::LogTime;
+use crate::rules::cluster_config::Signature;
+use crate::storage::codec::cluster_config::signature_to;
 
 /// Adds a new cluster key and makes it the current one.
 #[derive(Clone, Debug)]

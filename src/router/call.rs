@@ -14,9 +14,9 @@ use super::proto_convert::{
     checkpoint, checkpoint_response, claim_response, complete_response, envelope, extend_response, fencing,
     lookup_response, release_response, reserve_response, resolve_response,
 };
-use crate::clock::{self, Monotonic};
-use crate::ids::{Nonce, PartitionId, RecordKey};
-use crate::peer_proto::v1::{ForwardAnswer, ForwardCall};
+use crate::base::clock::{self, Monotonic};
+use crate::base::ids::{Nonce, PartitionId, RecordKey};
+use crate::base::peer_proto::v1::{ForwardAnswer, ForwardCall};
 use crate::region::Region;
 use crate::region::calls::{
     CheckpointCall, ClaimCall, CompleteCall, Envelope, ExtendCall, LookupCall, OperatorVerdict, ReleaseCall,

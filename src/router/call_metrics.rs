@@ -6,13 +6,13 @@ use holdfast_client::proto::v1::session_answer::Answer;
 
 use super::call::{Call, Subject};
 use super::key_response::KeyResponse;
-use crate::clock::{self, Monotonic};
-use crate::peer_proto::v1::ForwardAnswer;
-use crate::peers::forward_stream::ForwardError;
+use crate::base::clock::{self, Monotonic};
+use crate::base::peer_proto::v1::ForwardAnswer;
+use crate::base::telemetry::metrics::{self, Direction, Forwarded, Outcome, ReserveLabels};
+use crate::base::telemetry::traces::Span;
+use crate::consensus::peers::forward_stream::ForwardError;
 use crate::region::Region;
 use crate::region::failure::{CallError, Certainty, Failure};
-use crate::telemetry::metrics::{self, Direction, Forwarded, Outcome, ReserveLabels};
-use crate::telemetry::traces::Span;
 
 /// Counts a client's call by its result, and ends its span.
 pub(super) fn count_call<C: Call<Answer: KeyResponse>>(

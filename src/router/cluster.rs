@@ -10,22 +10,22 @@ use std::time::Duration;
 
 use tokio::sync::Mutex;
 
-use crate::clock::{self, Monotonic};
-use crate::cluster_config::regions::RegionState;
-use crate::cluster_config::version::ClusterVersion;
-use crate::codec::cluster_config::region_to;
-use crate::codec::pb::RegisteredRegion;
-use crate::ids::{GroupId, PartitionId, RegionName};
-use crate::multi_region::state::Home;
-use crate::peer_proto::v1;
-use crate::peer_proto::v1::change_members_reply::Outcome;
-use crate::peer_proto::v1::change_members_request::Change as Wire;
-use crate::peers::{self, Peers};
-use crate::raft::{Address, Group, Membership, ProposeError};
+use crate::base::clock::{self, Monotonic};
+use crate::base::ids::{GroupId, PartitionId, RegionName};
+use crate::base::peer_proto::v1;
+use crate::base::peer_proto::v1::change_members_reply::Outcome;
+use crate::base::peer_proto::v1::change_members_request::Change as Wire;
+use crate::base::telemetry;
+use crate::consensus::peers::{self, Peers};
+use crate::consensus::raft::{Address, Group, Membership, ProposeError};
 use crate::region::Region;
 use crate::router::quorum_rules::{self, GroupView, RegionLoad};
 use crate::router::region_membership::{RegionRemoval, expanded_voters};
-use crate::telemetry;
+use crate::rules::cluster_config::regions::RegionState;
+use crate::rules::cluster_config::version::ClusterVersion;
+use crate::rules::multi_region::state::Home;
+use crate::storage::codec::cluster_config::region_to;
+use crate::storage::codec::pb::RegisteredRegion;
 
 /// This node as a member of its region. The peer service uses it to reply before the groups have started.
 pub struct Cluster {

@@ -7,18 +7,18 @@ use std::time::Duration;
 use super::admin_calls::operator_message;
 use super::call::{Call, Subject};
 use super::{Router, call_deadline};
-use crate::clock::{self, Monotonic};
-use crate::cluster_config::{ConfigCommand, ConfigReply};
-use crate::codec::cluster_config::command_to;
-use crate::codec::traffic::report_to;
-use crate::global_groups::config_wire::decode_reply;
-use crate::ids::{PartitionId, TenantId};
-use crate::peer_proto::v1::operate::What;
-use crate::peer_proto::v1::operated::What as Done;
-use crate::peer_proto::v1::{ControlPosition, ForwardAnswer, ForwardCall};
+use crate::base::clock::{self, Monotonic};
+use crate::base::ids::{PartitionId, TenantId};
+use crate::base::peer_proto::v1::operate::What;
+use crate::base::peer_proto::v1::operated::What as Done;
+use crate::base::peer_proto::v1::{ControlPosition, ForwardAnswer, ForwardCall};
+use crate::consensus::global_groups::config_wire::decode_reply;
 use crate::region::Region;
 use crate::region::failure::{CallError, Cause, Failure, InvalidInput};
-use crate::traffic::Report;
+use crate::rules::cluster_config::{ConfigCommand, ConfigReply};
+use crate::rules::traffic::Report;
+use crate::storage::codec::cluster_config::command_to;
+use crate::storage::codec::traffic::report_to;
 
 /// Proposes a change of the cluster configuration.
 #[derive(Clone, Debug)]

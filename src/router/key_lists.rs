@@ -7,12 +7,12 @@ use futures_util::future::try_join_all;
 
 use super::Router;
 use super::call::Subject;
-use crate::clock::{self, Monotonic};
-use crate::ids::{PartitionId, RecordKey};
-use crate::limits;
+use crate::base::clock::{self, Monotonic};
+use crate::base::ids::{PartitionId, RecordKey};
+use crate::base::limits;
 use crate::region::failure::CallError;
 use crate::region::queries::lists::KeyScan;
-use crate::reservation::summary::KeySummary;
+use crate::rules::reservation::summary::KeySummary;
 
 /// Keys that one scan checks at most: about 2 ms.
 const MAX_SCAN_KEYS: usize = 1_000;

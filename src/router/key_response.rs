@@ -3,7 +3,7 @@
 use holdfast_client::proto::v1;
 use holdfast_client::proto::v1::session_answer::Answer;
 
-use crate::telemetry::metrics::{Method, Outcome, Retry};
+use crate::base::telemetry::metrics::{Method, Outcome, Retry};
 
 /// The response of a call on a key, as its client receives it.
 pub trait KeyResponse: Send {

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-use crate::clock::{self, Monotonic};
-use crate::limits;
-use crate::raft::{Leadership, NodeId};
+use crate::base::clock::{self, Monotonic};
+use crate::base::limits;
+use crate::consensus::raft::{Leadership, NodeId};
 
 /// How long to wait for a change of the leader before the last one is asked again. Doubles each time.
 const FIRST_PAUSE: Duration = Duration::from_millis(50);

@@ -8,11 +8,11 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use crate::clock;
-use crate::ids::{GroupId, PartitionId};
-use crate::peer_proto::v1;
-use crate::peer_proto::v1::change_members_reply::Outcome;
-use crate::raft::{Group, Leadership, Membership};
+use crate::base::clock;
+use crate::base::ids::{GroupId, PartitionId};
+use crate::base::peer_proto::v1;
+use crate::base::peer_proto::v1::change_members_reply::Outcome;
+use crate::consensus::raft::{Group, Leadership, Membership};
 use crate::router::cluster::{Change, ChangeError, Cluster, VoterChange};
 use crate::router::quorum_rules::node_id_in_use;
 
@@ -326,7 +326,7 @@ fn entries_behind(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::Address;
+    use crate::consensus::raft::Address;
 
     /// The reply of a node that leads one partition, with the positions up to which members have replicated it.
     fn hello(partition: u32, last: u64, matched: &[(u64, u64)]) -> v1::HelloReply {

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use crate::cluster_config::version::ClusterVersion;
-use crate::peer_proto::v1;
+use crate::base::peer_proto::v1;
 use crate::router::cluster::Cluster;
+use crate::rules::cluster_config::version::ClusterVersion;
 
 /// What a node reports about its program.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -7,15 +7,15 @@ use super::admin_calls::operator_message;
 use super::call::{Call, Subject};
 use super::cluster::Cluster;
 use super::{Router, call_deadline};
-use crate::clock::{self, Monotonic};
-use crate::cluster_config::protection::Progress;
-use crate::codec::payload::{KeyRewrite, rewrites_to};
-use crate::ids::GroupId;
-use crate::peer_proto::v1::operate::What;
-use crate::peer_proto::v1::operated::What as Done;
-use crate::peer_proto::v1::{ForwardAnswer, ForwardCall, ProtectionReport, RewriteRequest};
+use crate::base::clock::{self, Monotonic};
+use crate::base::ids::GroupId;
+use crate::base::peer_proto::v1::operate::What;
+use crate::base::peer_proto::v1::operated::What as Done;
+use crate::base::peer_proto::v1::{ForwardAnswer, ForwardCall, ProtectionReport, RewriteRequest};
 use crate::region::Region;
 use crate::region::failure::{CallError, Failure};
+use crate::rules::cluster_config::protection::Progress;
+use crate::storage::codec::payload::{KeyRewrite, rewrites_to};
 
 /// Replaces payloads in a group.
 #[derive(Clone, Debug)]

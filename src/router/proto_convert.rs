@@ -8,16 +8,16 @@ use bytes::Bytes;
 use holdfast_client::http::Quota;
 use holdfast_client::proto::v1;
 
-use crate::ids::FencingToken;
-use crate::policy::response_filter::COOKIE_HEADERS;
+use crate::base::ids::FencingToken;
+use crate::base::time::LogTime;
 use crate::region::calls::{
     ClaimOutcome, ClientGrant, CompleteOutcome, Envelope, GrantOutcome, KeyDetails, KeyLocation, Located, Replay,
     ReserveOutcome, ResolveOutcome,
 };
 use crate::region::failure::LONGEST_RETRY;
-use crate::reservation::record::{Checkpoint, EventKind, HistoryEvent, RecordState};
-use crate::reservation::reply::{CompletionResult, Limit};
-use crate::time::LogTime;
+use crate::rules::policy::response_filter::COOKIE_HEADERS;
+use crate::rules::reservation::record::{Checkpoint, EventKind, HistoryEvent, RecordState};
+use crate::rules::reservation::reply::{CompletionResult, Limit};
 
 pub(super) fn reserve_response(located: Located<ReserveOutcome>) -> v1::ReserveResponse {
     use v1::reserve_response::Outcome;

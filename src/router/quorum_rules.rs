@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::ids::PartitionId;
-use crate::limits;
-use crate::peer_proto::v1::Node;
+use crate::base::ids::PartitionId;
+use crate::base::limits;
+use crate::base::peer_proto::v1::Node;
 
 /// The state of a group, as its leader has it.
 #[derive(Clone, Debug)]

@@ -8,15 +8,15 @@ use std::sync::Arc;
 
 use tokio::time::timeout;
 
-use crate::cluster_config::regions::{RegionEntry, RegionState, Regions, is_created};
-use crate::ids::{GroupId, HomeId, PartitionId, RegionName};
-use crate::multi_region::Home;
-use crate::multi_region::electorate::Voting;
-use crate::peer_proto::v1;
-use crate::raft::{Group, Membership};
+use crate::base::ids::{GroupId, HomeId, PartitionId, RegionName};
+use crate::base::peer_proto::v1;
+use crate::consensus::raft::{Group, Membership};
 use crate::router::cluster::{Change, ChangeError, Cluster, VoterChange};
 use crate::router::membership_changes::HELLO_TIMEOUT;
 use crate::router::quorum_rules::{GroupView, survives_region_loss};
+use crate::rules::cluster_config::regions::{RegionEntry, RegionState, Regions, is_created};
+use crate::rules::multi_region::Home;
+use crate::rules::multi_region::electorate::Voting;
 
 /// The removal of all nodes of a region from a group.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -331,10 +331,10 @@ impl Cluster {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ids::{Epoch, PartitionId};
-    use crate::multi_region::electorate::Electorate;
-    use crate::multi_region::state::UnsettledEpoch;
-    use crate::time::LogTime;
+    use crate::base::ids::{Epoch, PartitionId};
+    use crate::base::time::LogTime;
+    use crate::rules::multi_region::electorate::Electorate;
+    use crate::rules::multi_region::state::UnsettledEpoch;
 
     fn region(name: &str) -> RegionName {
         RegionName::parse(name).unwrap()

@@ -11,10 +11,10 @@ use holdfast_client::proto::v1::session_answer::Answer;
 use super::call::Call;
 use super::key_response::epoch_mut;
 use super::{NextHop, Router, hop_after_error, read_answer};
-use crate::clock::{self, Monotonic};
-use crate::ids::{PartitionId, RegionName};
-use crate::peer_proto::v1::ForwardAnswer;
-use crate::raft::NodeId;
+use crate::base::clock::{self, Monotonic};
+use crate::base::ids::{PartitionId, RegionName};
+use crate::base::peer_proto::v1::ForwardAnswer;
+use crate::consensus::raft::NodeId;
 use crate::region::failure::{CallError, Cause};
 
 /// Pause after no node of a region has replied. The region may be lost, and another may take over.

@@ -13,16 +13,16 @@ use tonic::transport::server::TcpIncoming;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::*;
-use crate::clock;
-use crate::ids::Epoch;
-use crate::multi_region::GlobalCommand;
-use crate::multi_region::command::Adopt;
-use crate::peer_proto::v1 as wire;
-use crate::peer_proto::v1::peer_server::{Peer, PeerServer};
+use crate::base::clock;
+use crate::base::ids::Epoch;
+use crate::base::peer_proto::v1 as wire;
+use crate::base::peer_proto::v1::peer_server::{Peer, PeerServer};
 use crate::region::calls::{ClaimCall, GrantCall, LookupCall, ReleaseCall};
 use crate::region::fixture::{
     Fixture, LEADER, complete_operation, eu, grant_operation, in_ms, key, open_operation, reserve, test_deadline,
 };
+use crate::rules::multi_region::GlobalCommand;
+use crate::rules::multi_region::command::Adopt;
 
 /// The response of a fake leader to the next call.
 #[derive(Clone, Debug)]
@@ -512,11 +512,15 @@ async fn operator_calls_go_to_the_leader_too() {
         ScriptedReply::Operated(log_time),
     ])
     .await;
-    assert_eq!(bench.router.rotate_cluster_key(crate::cluster_config::Signature::default(), false).await.unwrap(), 4);
-    let failed = bench.router.rotate_cluster_key(crate::cluster_config::Signature::default(), false).await.unwrap_err();
+    assert_eq!(
+        bench.router.rotate_cluster_key(crate::rules::cluster_config::Signature::default(), false).await.unwrap(),
+        4
+    );
+    let failed =
+        bench.router.rotate_cluster_key(crate::rules::cluster_config::Signature::default(), false).await.unwrap_err();
     assert_eq!(certainty(&failed), Some(Certainty::Indefinite), "{failed:?}");
     assert_eq!(
-        bench.router.accept_clock(&crate::cluster_config::Signature::default()).await.unwrap(),
-        vec![crate::time::LogTime::from_unix_ms(1_234)]
+        bench.router.accept_clock(&crate::rules::cluster_config::Signature::default()).await.unwrap(),
+        vec![crate::base::time::LogTime::from_unix_ms(1_234)]
     );
 }

@@ -5,10 +5,10 @@
 
 use std::collections::BTreeSet;
 
-use holdfast::reservation::command::Doubt;
-use holdfast::reservation::record::{EventKind, OnLapse, Phase, Record, RecordState};
-use holdfast::reservation::reply::{CompletionResult, Grant, KeyReply};
-use holdfast::reservation::sweep::SweepDecision;
+use holdfast::rules::reservation::command::Doubt;
+use holdfast::rules::reservation::record::{EventKind, OnLapse, Phase, Record, RecordState};
+use holdfast::rules::reservation::reply::{CompletionResult, Grant, KeyReply};
+use holdfast::rules::reservation::sweep::SweepDecision;
 
 use crate::scripts::traces;
 

@@ -8,15 +8,15 @@ use std::fs;
 use std::path::PathBuf;
 
 use bytes::Bytes;
-use holdfast::backup::{self, ArchiveWriter, Manifest};
-use holdfast::cluster_config::command::{LimitChanges, TenantLimits};
-use holdfast::cluster_config::regions::Failover;
-use holdfast::cluster_config::usage::Usage;
-use holdfast::cluster_config::version::ClusterVersion;
-use holdfast::codec::token::{ClusterKey, TokenError, mint, verify};
-use holdfast::codec::{batch, cluster_config, credentials, decode_message, encode_message, keys, pb, record};
-use holdfast::ids::{Digest, GroupId, TenantId};
-use holdfast::time::LogTime;
+use holdfast::base::ids::{Digest, GroupId, TenantId};
+use holdfast::base::time::LogTime;
+use holdfast::rules::cluster_config::command::{LimitChanges, TenantLimits};
+use holdfast::rules::cluster_config::regions::Failover;
+use holdfast::rules::cluster_config::usage::Usage;
+use holdfast::rules::cluster_config::version::ClusterVersion;
+use holdfast::storage::backup::{self, ArchiveWriter, Manifest};
+use holdfast::storage::codec::token::{ClusterKey, TokenError, mint, verify};
+use holdfast::storage::codec::{batch, cluster_config, credentials, decode_message, encode_message, keys, pb, record};
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 

@@ -1,7 +1,7 @@
 //! Frozen bytes of what version 13 of a cluster adds for jumps of the clock.
 
-use holdfast::codec::batch::{self, Batch, LogOperation};
-use holdfast::codec::{self, pb};
+use holdfast::storage::codec::batch::{self, Batch, LogOperation};
+use holdfast::storage::codec::{self, pb};
 
 use crate::golden_bytes::frozen;
 

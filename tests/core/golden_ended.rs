@@ -1,9 +1,9 @@
 //! Frozen bytes of what version 14 of a cluster adds: records that are stored by their expiry.
 
-use holdfast::codec::ended::{AttachedAnswer, EndedRow, decode_pointer, encode_pointer};
-use holdfast::codec::keys::by_expiry;
-use holdfast::ids::{Digest, IdempotencyKey, RecordKey, TenantId};
-use holdfast::time::LogTime;
+use holdfast::base::ids::{Digest, IdempotencyKey, RecordKey, TenantId};
+use holdfast::base::time::LogTime;
+use holdfast::storage::codec::ended::{AttachedAnswer, EndedRow, decode_pointer, encode_pointer};
+use holdfast::storage::codec::keys::by_expiry;
 
 const DIGEST: Digest = Digest([0xdd; 32]);
 

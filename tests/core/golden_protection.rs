@@ -4,15 +4,15 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use holdfast::cluster_config::protection::{KeySelection, Progress, ProtectionChange};
-use holdfast::cluster_config::{ClusterConfig, ConfigChange, ConfigCommand, Signature, decide};
-use holdfast::codec::batch::{self, Batch, LogOperation};
-use holdfast::codec::payload::{self, KeyRewrite};
-use holdfast::codec::token::ClusterKey;
-use holdfast::codec::{pb, protection};
-use holdfast::encryption::{KeyMaker, RootKeys, StoredPayload, Vault};
-use holdfast::ids::{IdempotencyKey, RecordKey};
-use holdfast::time::LogTime;
+use holdfast::base::ids::{IdempotencyKey, RecordKey};
+use holdfast::base::time::LogTime;
+use holdfast::rules::cluster_config::protection::{KeySelection, Progress, ProtectionChange};
+use holdfast::rules::cluster_config::{ClusterConfig, ConfigChange, ConfigCommand, Signature, decide};
+use holdfast::storage::codec::batch::{self, Batch, LogOperation};
+use holdfast::storage::codec::payload::{self, KeyRewrite};
+use holdfast::storage::codec::token::ClusterKey;
+use holdfast::storage::codec::{pb, protection};
+use holdfast::storage::encryption::{KeyMaker, RootKeys, StoredPayload, Vault};
 
 use crate::golden_bytes::{frozen, frozen_text, hex};
 use crate::samples;

@@ -3,25 +3,25 @@
 use std::fmt::Write as _;
 
 use bytes::Bytes;
-use holdfast::cluster_config::regions::{RegionChange, Regions};
-use holdfast::cluster_config::registration::RegistrationSwitches;
-use holdfast::cluster_config::{ConfigChange, ConfigCommand, Signature};
-use holdfast::codec::batch::{self, Batch, GlobalOperation, ImportOperation, KeyOperation, LogOperation};
-use holdfast::codec::keys::{self, RecordRow};
-use holdfast::codec::{multi_region, record, registration};
-use holdfast::ids::{Epoch, HomeId, RegionName, TenantId};
-use holdfast::multi_region::command::{Adopt, AdoptRestored, KeyChange, StreamChange, TakeOver, TakeOverCause};
-use holdfast::multi_region::electorate::{Electorate, Voting};
-use holdfast::multi_region::registration::{Registration, Vote};
-use holdfast::multi_region::state::{EpochLoss, LossCause, UnsettledEpoch};
-use holdfast::multi_region::vote_table::{CastVote, DropVotes, RegistrationCommand};
-use holdfast::multi_region::{GlobalCommand, Home, MergedRecord};
-use holdfast::reservation::Record;
-use holdfast::reservation::command::{CommandKind, Doubt, KeyCommand, Reserve};
-use holdfast::reservation::import::Import;
-use holdfast::reservation::presume::{Intent, Presume};
-use holdfast::reservation::record::{EventKind, Homing, OnLapse, StoredHome};
-use holdfast::time::LogTime;
+use holdfast::base::ids::{Epoch, HomeId, RegionName, TenantId};
+use holdfast::base::time::LogTime;
+use holdfast::rules::cluster_config::regions::{RegionChange, Regions};
+use holdfast::rules::cluster_config::registration::RegistrationSwitches;
+use holdfast::rules::cluster_config::{ConfigChange, ConfigCommand, Signature};
+use holdfast::rules::multi_region::command::{Adopt, AdoptRestored, KeyChange, StreamChange, TakeOver, TakeOverCause};
+use holdfast::rules::multi_region::electorate::{Electorate, Voting};
+use holdfast::rules::multi_region::registration::{Registration, Vote};
+use holdfast::rules::multi_region::state::{EpochLoss, LossCause, UnsettledEpoch};
+use holdfast::rules::multi_region::vote_table::{CastVote, DropVotes, RegistrationCommand};
+use holdfast::rules::multi_region::{GlobalCommand, Home, MergedRecord};
+use holdfast::rules::reservation::Record;
+use holdfast::rules::reservation::command::{CommandKind, Doubt, KeyCommand, Reserve};
+use holdfast::rules::reservation::import::Import;
+use holdfast::rules::reservation::presume::{Intent, Presume};
+use holdfast::rules::reservation::record::{EventKind, Homing, OnLapse, StoredHome};
+use holdfast::storage::codec::batch::{self, Batch, GlobalOperation, ImportOperation, KeyOperation, LogOperation};
+use holdfast::storage::codec::keys::{self, RecordRow};
+use holdfast::storage::codec::{multi_region, record, registration};
 
 use crate::golden_bytes::{frozen, frozen_text, hex, versioned};
 use crate::multi_region::world::{attempt, region, token};
@@ -194,7 +194,8 @@ fn global_rows_and_mutations() {
     };
     frozen("home-v1-voting", &home, &multi_region::encode_home(&home), |from| multi_region::decode_home(from.to_vec()));
 
-    let attempts = vec![attempt(token(1, 7, "eu"), false, holdfast::multi_region::attempt::ReplicatedPhase::Lapsed)];
+    let attempts =
+        vec![attempt(token(1, 7, "eu"), false, holdfast::rules::multi_region::attempt::ReplicatedPhase::Lapsed)];
     let merged = MergedRecord { attempts: attempts.clone(), is_registered: true, ..MergedRecord::new(eu()) };
     let decode = |from: &[u8]| multi_region::decode_record(from.to_vec());
     frozen("merged-v1-registered", &merged, &multi_region::encode_record(&merged), decode);

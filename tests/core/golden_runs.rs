@@ -1,6 +1,6 @@
 //! Frozen bytes of the file `runs`.
 
-use holdfast::codec::{self, pb};
+use holdfast::storage::codec::{self, pb};
 
 use crate::golden_bytes::frozen;
 

@@ -1,9 +1,9 @@
 //! Frozen bytes of what version 13 of a cluster adds for moves of tenants.
 
-use holdfast::cluster_config::tenant_move::TenantMove;
-use holdfast::cluster_config::{ConfigChange, ConfigCommand};
-use holdfast::codec::batch::{self, Batch, LogOperation};
-use holdfast::codec::cluster_config::{decode_tenant, encode_tenant};
+use holdfast::rules::cluster_config::tenant_move::TenantMove;
+use holdfast::rules::cluster_config::{ConfigChange, ConfigCommand};
+use holdfast::storage::codec::batch::{self, Batch, LogOperation};
+use holdfast::storage::codec::cluster_config::{decode_tenant, encode_tenant};
 
 use crate::golden_bytes::frozen;
 use crate::samples;

@@ -4,12 +4,12 @@ use std::fmt::Write as _;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use holdfast::codec::batch::{self, Batch, LogOperation};
-use holdfast::codec::keys::traffic as keys;
-use holdfast::codec::traffic as codec;
-use holdfast::ids::ReporterId;
-use holdfast::time::LogTime;
-use holdfast::traffic::{ClientCounts, Counts, Day, EndpointId, Report, Reporter, TrafficState};
+use holdfast::base::ids::ReporterId;
+use holdfast::base::time::LogTime;
+use holdfast::rules::traffic::{ClientCounts, Counts, Day, EndpointId, Report, Reporter, TrafficState};
+use holdfast::storage::codec::batch::{self, Batch, LogOperation};
+use holdfast::storage::codec::keys::traffic as keys;
+use holdfast::storage::codec::traffic as codec;
 
 use crate::golden_bytes::{frozen, frozen_text, hex, versioned};
 use crate::samples::{self, AT};

@@ -2,14 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use holdfast::codec;
-use holdfast::ids::{Digest, FencingToken, Fingerprint, Nonce};
-use holdfast::limits;
-use holdfast::reservation::KeyDecision;
-use holdfast::reservation::command::{ClaimScope, CommandKind, Doubt, KeyCommand, KeyContext, KeyVerdict};
-use holdfast::reservation::record::{Checkpoint, EventKind, OnLapse, Phase, Record, RecordState, StoredAnswer};
-use holdfast::reservation::reply::{CompletionResult, Grant, KeyReply};
-use holdfast::reservation::sweep::SweepDecision;
+use holdfast::base::ids::{Digest, FencingToken, Fingerprint, Nonce};
+use holdfast::base::limits;
+use holdfast::rules::reservation::KeyDecision;
+use holdfast::rules::reservation::command::{ClaimScope, CommandKind, Doubt, KeyCommand, KeyContext, KeyVerdict};
+use holdfast::rules::reservation::record::{Checkpoint, EventKind, OnLapse, Phase, Record, RecordState, StoredAnswer};
+use holdfast::rules::reservation::reply::{CompletionResult, Grant, KeyReply};
+use holdfast::rules::reservation::sweep::SweepDecision;
+use holdfast::storage::codec;
 
 use crate::render;
 use crate::world::{Applied, Core, World};

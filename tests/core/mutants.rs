@@ -1,13 +1,13 @@
 //! Planted bugs: the core with one rule broken, and the check that has to detect it. If a mutant survives, a check no
 //! longer works.
 
-use holdfast::ids::Epoch;
-use holdfast::reservation::command::{CommandKind, Doubt, KeyCommand, KeyContext, KeyFacts};
-use holdfast::reservation::decide;
-use holdfast::reservation::record::{EventKind, OnLapse, Phase, Record, RecordState};
-use holdfast::reservation::reply::{CompletionResult, KeyDecision, KeyReply};
-use holdfast::reservation::sweep::SweepDecision;
-use holdfast::time::LogTime;
+use holdfast::base::ids::Epoch;
+use holdfast::base::time::LogTime;
+use holdfast::rules::reservation::command::{CommandKind, Doubt, KeyCommand, KeyContext, KeyFacts};
+use holdfast::rules::reservation::decide;
+use holdfast::rules::reservation::record::{EventKind, OnLapse, Phase, Record, RecordState};
+use holdfast::rules::reservation::reply::{CompletionResult, KeyDecision, KeyReply};
+use holdfast::rules::reservation::sweep::SweepDecision;
 
 use crate::properties::{CASES, Check, search};
 use crate::world::{CORE, Core, sweep};
@@ -394,7 +394,7 @@ caught! {
 }
 
 /// The command with a changed `Reserve`.
-fn reserving(command: &KeyCommand, change: impl Fn(&mut holdfast::reservation::command::Reserve)) -> KeyCommand {
+fn reserving(command: &KeyCommand, change: impl Fn(&mut holdfast::rules::reservation::command::Reserve)) -> KeyCommand {
     let mut command = command.clone();
     if let CommandKind::Reserve(reserve) = &mut command.kind {
         change(reserve);

@@ -14,10 +14,10 @@
 
 use std::fmt::Write as _;
 
-use holdfast::ids::{EndpointName, PolicyName, TenantId};
-use holdfast::policy::diff::{self, Change};
-use holdfast::policy::lint::{Code, lint};
-use holdfast::policy::set::{PolicyMatch, PolicySet, Source};
+use holdfast::base::ids::{EndpointName, PolicyName, TenantId};
+use holdfast::rules::policy::diff::{self, Change};
+use holdfast::rules::policy::lint::{Code, lint};
+use holdfast::rules::policy::set::{PolicyMatch, PolicySet, Source};
 use serde_json::Value;
 
 use crate::scripts;

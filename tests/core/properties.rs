@@ -3,10 +3,10 @@
 //! The seed is fixed, so the same code gives the same run. `SEED` and `CASES` select others, and a failure prints the
 //! command that repeats it.
 
-use holdfast::ids::Epoch;
-use holdfast::reservation::record::{Phase, Record};
-use holdfast::reservation::reply::KeyReply;
-use holdfast::reservation::sweep::SweepDecision;
+use holdfast::base::ids::Epoch;
+use holdfast::rules::reservation::record::{Phase, Record};
+use holdfast::rules::reservation::reply::KeyReply;
+use holdfast::rules::reservation::sweep::SweepDecision;
 use proptest::strategy::{Strategy as _, ValueTree as _};
 use proptest::test_runner::{Config, RngAlgorithm, TestCaseError, TestError, TestRng, TestRunner};
 
@@ -159,7 +159,7 @@ impl Partition {
     fn judge(
         &mut self,
         key: &str,
-        command: &holdfast::reservation::KeyCommand,
+        command: &holdfast::rules::reservation::KeyCommand,
         applied: &Applied,
     ) -> Result<(), String> {
         match self.check {

@@ -1,8 +1,8 @@
 //! Invalid records are refused when they are read: a damaged one must neither give an answer nor count as a new key.
 
-use holdfast::codec::{CodecError, record};
-use holdfast::ids::Digest;
-use holdfast::reservation::record::{Attempt, Phase, Record};
+use holdfast::base::ids::Digest;
+use holdfast::rules::reservation::record::{Attempt, Phase, Record};
+use holdfast::storage::codec::{CodecError, record};
 use proptest::prelude::*;
 use proptest::sample::Index;
 use proptest::test_runner::RngSeed;

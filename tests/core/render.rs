@@ -2,11 +2,11 @@
 
 use std::fmt::Write as _;
 
-use holdfast::ids::Digest;
-use holdfast::reservation::record::{Attempt, Checkpoint, EventKind, HistoryEvent, Phase, RecordState};
-use holdfast::reservation::reply::{CompletionResult, Grant};
-use holdfast::reservation::sweep::SweepDecision;
-use holdfast::reservation::{KeyReply, Record};
+use holdfast::base::ids::Digest;
+use holdfast::rules::reservation::record::{Attempt, Checkpoint, EventKind, HistoryEvent, Phase, RecordState};
+use holdfast::rules::reservation::reply::{CompletionResult, Grant};
+use holdfast::rules::reservation::sweep::SweepDecision;
+use holdfast::rules::reservation::{KeyReply, Record};
 
 use crate::world::Applied;
 

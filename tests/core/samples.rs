@@ -1,28 +1,30 @@
 //! Samples of every stored format: with every field set, and the smallest ones.
 
 use bytes::Bytes;
-use holdfast::cluster_config;
-use holdfast::cluster_config::Signature;
-use holdfast::cluster_config::access::Role;
-use holdfast::cluster_config::audit::{AuditAction, AuditEntry};
-use holdfast::cluster_config::command::{LimitChange, LimitChanges, PolicySource, PolicySummary, TenantLimits};
-use holdfast::cluster_config::credentials::{Credential, IssuedName, Proof, TenantScope};
-use holdfast::cluster_config::regions::{self, Failover, RegionEntry, RegionState, Regions};
-use holdfast::cluster_config::replication_limits::{ReplicationLimitChanges, ReplicationLimits};
-use holdfast::cluster_config::state::{Revision, RevisionPolicy, Tenant};
-use holdfast::cluster_config::version::ClusterVersion;
-use holdfast::codec::batch::{Batch, GlobalOperation, KeyOperation, LogOperation};
-use holdfast::codec::pb;
-use holdfast::codec::token::Claims;
-use holdfast::ids::{
+use holdfast::base::ids::{
     CertificateName, ClaimValue, CredentialName, Digest, EndpointName, Epoch, FencingToken, Fingerprint, HomeId,
     IdempotencyKey, IssuerName, Nonce, PartitionId, PolicyName, RecordKey, RegionName, TenantId,
 };
-use holdfast::reservation::command::{ClaimScope, CommandKind, Complete, Doubt, KeyCommand, KeyVerdict, Reserve};
-use holdfast::reservation::record::{
+use holdfast::base::time::LogTime;
+use holdfast::rules::cluster_config;
+use holdfast::rules::cluster_config::Signature;
+use holdfast::rules::cluster_config::access::Role;
+use holdfast::rules::cluster_config::audit::{AuditAction, AuditEntry};
+use holdfast::rules::cluster_config::command::{LimitChange, LimitChanges, PolicySource, PolicySummary, TenantLimits};
+use holdfast::rules::cluster_config::credentials::{Credential, IssuedName, Proof, TenantScope};
+use holdfast::rules::cluster_config::regions::{self, Failover, RegionEntry, RegionState, Regions};
+use holdfast::rules::cluster_config::replication_limits::{ReplicationLimitChanges, ReplicationLimits};
+use holdfast::rules::cluster_config::state::{Revision, RevisionPolicy, Tenant};
+use holdfast::rules::cluster_config::version::ClusterVersion;
+use holdfast::rules::reservation::command::{
+    ClaimScope, CommandKind, Complete, Doubt, KeyCommand, KeyVerdict, Reserve,
+};
+use holdfast::rules::reservation::record::{
     Attempt, Checkpoint, EventKind, GrantTerms, HistoryEvent, Homing, OnLapse, Phase, Record, StoredAnswer,
 };
-use holdfast::time::LogTime;
+use holdfast::storage::codec::batch::{Batch, GlobalOperation, KeyOperation, LogOperation};
+use holdfast::storage::codec::pb;
+use holdfast::storage::codec::token::Claims;
 
 /// The time of everything here, in milliseconds since the Unix epoch.
 pub(crate) const AT: u64 = 1_700_000_000_000;
@@ -317,7 +319,8 @@ pub(crate) fn vote() -> pb::Vote {
 /// An entry of each kind: blank, a batch, a membership.
 pub(crate) fn entries() -> [pb::Entry; 3] {
     use pb::entry::Payload;
-    let batch = holdfast::codec::batch::encode(&Batch { clock_unix_ms: AT, operations: vec![LogOperation::Tick] });
+    let batch =
+        holdfast::storage::codec::batch::encode(&Batch { clock_unix_ms: AT, operations: vec![LogOperation::Tick] });
     let entry = |index, payload| pb::Entry { log_id: Some(log_id(index)), payload: Some(payload) };
     [
         entry(4, Payload::Blank(pb::Blank {})),
@@ -448,7 +451,8 @@ pub(crate) fn regions_batch() -> Batch {
     let mut operations: Vec<LogOperation> = changes.into_iter().map(changed).collect();
     let home = HomeId::parse("eu-1").expect("a home");
     for may in [true, false] {
-        let command = holdfast::multi_region::GlobalCommand::LetAct { home: home.clone(), region: name.clone(), may };
+        let command =
+            holdfast::rules::multi_region::GlobalCommand::LetAct { home: home.clone(), region: name.clone(), may };
         operations.push(LogOperation::Global(Box::new(GlobalOperation { command, envelopes: Vec::new() })));
     }
     Batch { clock_unix_ms: AT, operations }

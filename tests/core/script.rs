@@ -29,13 +29,13 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-use holdfast::ids::{EndpointName, Epoch, FencingToken};
-use holdfast::reservation::command::{ClaimScope, Complete, Doubt, KeyFacts, KeyVerdict, Reserve};
-use holdfast::reservation::presume::{Intent, Presume};
-use holdfast::reservation::record::{Checkpoint, GrantTerms, OnLapse};
-use holdfast::reservation::sweep::SweepDecision;
-use holdfast::reservation::{CommandKind, KeyCommand};
-use holdfast::time::LogTime;
+use holdfast::base::ids::{EndpointName, Epoch, FencingToken};
+use holdfast::base::time::LogTime;
+use holdfast::rules::reservation::command::{ClaimScope, Complete, Doubt, KeyFacts, KeyVerdict, Reserve};
+use holdfast::rules::reservation::presume::{Intent, Presume};
+use holdfast::rules::reservation::record::{Checkpoint, GrantTerms, OnLapse};
+use holdfast::rules::reservation::sweep::SweepDecision;
+use holdfast::rules::reservation::{CommandKind, KeyCommand};
 
 use crate::render;
 use crate::world::{Applied, CORE, World, endpoint, envelope, fingerprint, nonce};
@@ -122,7 +122,7 @@ fn sweep(world: &mut World, trace: &mut Trace) -> String {
     text
 }
 
-fn show(record: &holdfast::reservation::Record) -> String {
+fn show(record: &holdfast::rules::reservation::Record) -> String {
     let mut text = render::record(record);
     let _ = writeln!(text, "  {} events dropped, {} kept", record.history_dropped, record.history.len());
     record.history.iter().for_each(|event| text.push_str(&render::event(event)));
@@ -241,7 +241,7 @@ impl Arguments {
         self.text("fp").unwrap_or_else(|| "A".to_owned())
     }
 
-    fn nonce(&mut self) -> Option<holdfast::ids::Nonce> {
+    fn nonce(&mut self) -> Option<holdfast::base::ids::Nonce> {
         self.text("nonce").map(|name| nonce(&name))
     }
 

@@ -3,10 +3,10 @@
 
 use std::collections::BTreeMap;
 
-use holdfast::ids::{Epoch, FencingToken, Fingerprint};
-use holdfast::reservation::command::{ClaimScope, Complete, Doubt, KeyFacts, KeyVerdict, Reserve};
-use holdfast::reservation::record::{Checkpoint, GrantTerms, OnLapse};
-use holdfast::reservation::{CommandKind, KeyCommand};
+use holdfast::base::ids::{Epoch, FencingToken, Fingerprint};
+use holdfast::rules::reservation::command::{ClaimScope, Complete, Doubt, KeyFacts, KeyVerdict, Reserve};
+use holdfast::rules::reservation::record::{Checkpoint, GrantTerms, OnLapse};
+use holdfast::rules::reservation::{CommandKind, KeyCommand};
 use proptest::prelude::*;
 
 use crate::world::{OPAQUE, World, endpoint, envelope, fingerprint, nonce};

@@ -3,11 +3,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use holdfast::ids::{Digest, EndpointName, Epoch, Fingerprint, Nonce};
-use holdfast::reservation::command::KeyFacts;
-use holdfast::reservation::sweep::{self, SweepDecision};
-use holdfast::reservation::{KeyCommand, KeyContext, KeyDecision, Record, decide};
-use holdfast::time::LogTime;
+use holdfast::base::ids::{Digest, EndpointName, Epoch, Fingerprint, Nonce};
+use holdfast::base::time::LogTime;
+use holdfast::rules::reservation::command::KeyFacts;
+use holdfast::rules::reservation::sweep::{self, SweepDecision};
+use holdfast::rules::reservation::{KeyCommand, KeyContext, KeyDecision, Record, decide};
 
 /// The functions under test, which planted bugs can replace.
 #[derive(Clone, Copy)]

@@ -6,12 +6,12 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, ensure};
 use futures_util::stream;
-use holdfast::cluster_config::version::ClusterVersion;
-use holdfast::cluster_config::{ConfigChange, ConfigCommand, Signature};
-use holdfast::peer_proto::v1 as wire;
-use holdfast::peers::Peers;
+use holdfast::base::peer_proto::v1 as wire;
+use holdfast::consensus::peers::Peers;
 use holdfast::router::call::Call as _;
 use holdfast::router::config_calls::ConfigChangeCall;
+use holdfast::rules::cluster_config::version::ClusterVersion;
+use holdfast::rules::cluster_config::{ConfigChange, ConfigCommand, Signature};
 use holdfast_client::proto::v1 as api;
 use holdfast_client::proto::v1::reserve_response::Outcome;
 use rand::Rng as _;

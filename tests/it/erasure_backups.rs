@@ -5,10 +5,10 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context as _, ensure};
-use holdfast::backup::backups_in;
-use holdfast::cluster_config::erasures::ErasureList;
-use holdfast::ids::key_in_scope;
-use holdfast::limits::MAX_UNFINISHED_CLEANUPS;
+use holdfast::base::ids::key_in_scope;
+use holdfast::base::limits::MAX_UNFINISHED_CLEANUPS;
+use holdfast::rules::cluster_config::erasures::ErasureList;
+use holdfast::storage::backup::backups_in;
 use serde_json::{Value, json};
 
 use crate::client::Client;

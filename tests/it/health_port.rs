@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{bail, ensure};
-use holdfast::limits::SHUTDOWN_MARGIN_MS;
+use holdfast::base::limits::SHUTDOWN_MARGIN_MS;
 use holdfast_client::proto::v1::reserve_response::Outcome;
 use rustix::process::Signal;
 use tokio::io::AsyncWriteExt as _;

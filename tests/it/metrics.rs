@@ -8,7 +8,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, ensure};
-use holdfast::telemetry::metrics::catalog;
+use holdfast::base::telemetry::metrics::catalog;
 use holdfast_client::proto::v1 as api;
 use serde_json::{Value, json};
 

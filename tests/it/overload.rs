@@ -102,7 +102,7 @@ async fn a_full_queue_refuses_early_and_keeps_what_it_accepted() -> anyhow::Resu
     ));
     // How many more than the assured ones arrive before the first of them is late depends on the machine.
     ensure!(
-        count >= holdfast::limits::ASSURED_GRANTS_STEP / usize::from(PARTITIONS.get()),
+        count >= holdfast::base::limits::ASSURED_GRANTS_STEP / usize::from(PARTITIONS.get()),
         "only {count} of {} were accepted",
         called.len()
     );

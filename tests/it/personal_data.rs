@@ -5,7 +5,7 @@ use std::fs;
 use std::process::Command;
 
 use anyhow::{Context as _, ensure};
-use holdfast::ids::key_in_scope;
+use holdfast::base::ids::key_in_scope;
 use holdfast_client::proto::v1::Recorded;
 
 use crate::backup::back_up;

@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
-use holdfast::cluster_config::version::ClusterVersion;
+use holdfast::rules::cluster_config::version::ClusterVersion;
 use rand::Rng as _;
 use tokio::sync::watch;
 use tokio::task::JoinSet;

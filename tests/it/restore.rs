@@ -5,13 +5,13 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, bail, ensure};
-use holdfast::cluster_config::Signature;
-use holdfast::cluster_config::version::ClusterVersion;
-use holdfast::codec::pb;
-use holdfast::ids::PartitionCount;
+use holdfast::base::ids::PartitionCount;
 use holdfast::node::restore::RestoreSource;
-use holdfast::policy::Severity;
-use holdfast::store::{self, Store, StoreSettings};
+use holdfast::rules::cluster_config::Signature;
+use holdfast::rules::cluster_config::version::ClusterVersion;
+use holdfast::rules::policy::Severity;
+use holdfast::storage::codec::pb;
+use holdfast::storage::store::{self, Store, StoreSettings};
 use holdfast_client::proto::v1 as api;
 use holdfast_client::proto::v1::admin_client::AdminClient;
 

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use hdrhistogram::Histogram;
-use holdfast::clock::{Pacer, monotonic};
-use holdfast::wan_simulator::WanProxy;
+use holdfast::base::clock::{Pacer, monotonic};
+use holdfast::base::wan_simulator::WanProxy;
 use holdfast_client::proto::v1::reserve_response::Outcome;
 use serde_json::Value;
 use tempfile::TempDir;

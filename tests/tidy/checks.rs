@@ -2,13 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::layers::Module;
 use crate::source::{
-    children_folder, code, declared_modules, is_root, module_of, own_module, paths, starts, test_modules, tokens,
+    absolute, children_folder, code, declared_modules, is_root, module_of, paths, starts, test_modules, tokens,
     without_tests,
 };
 use crate::tables::{
-    FOREIGN, IMPURE_PATHS, IMPURE_WORDS, LAYERS, LEAVES, MACHINE_PATHS, MARKS, MAX_LINES, PURE, PURE_ELSEWHERE, WORDS,
-    WORDS_EXEMPT,
+    FOLDERS, FOREIGN, IMPURE_PATHS, IMPURE_WORDS, MACHINE_PATHS, MARKS, MAX_LINES, PURE_ELSEWHERE, WORDS, WORDS_EXEMPT,
 };
 use crate::text::{anchors, contains_word, links, numbered, resolve, without_urls};
 
@@ -16,55 +16,38 @@ use crate::text::{anchors, contains_word, links, numbered, resolve, without_urls
 pub(crate) type Tree = BTreeMap<String, String>;
 
 pub(crate) fn imports(path: &str, text: &str) -> Vec<String> {
-    let Some(module) = module_of(path) else { return Vec::new() };
-    let from = module.first().map_or("", String::as_str);
-    let mut found = Vec::new();
-    for (line, used) in paths(&tokens(&code(text))) {
-        let Some(to) = own_module(&used, &module) else { continue };
-        if to != from && known(&to) && !allowed(from, &to) {
-            found.push(format!(
-                "{path}:{line}: `{from}` uses `{to}`, which does not stand below it: move the code to the layer it belongs to, \
-                 or hand the value in (docs/ARCHITECTURE.md, the module map)"
-            ));
-        }
-    }
-    found
-}
-
-fn allowed(from: &str, to: &str) -> bool {
-    let last = LAYERS.len() - 1;
-    match (layer(from), layer(to)) {
-        (Some(from), Some(to)) => from < to || (from == last && to == last),
-        (Some(_), None) => !PURE.contains(&from),
-        (None, Some(to)) => to == last,
-        (None, None) => true,
-    }
-}
-
-fn layer(module: &str) -> Option<usize> {
-    LAYERS.iter().position(|layer| layer.contains(&module))
-}
-
-fn known(module: &str) -> bool {
-    layer(module).is_some() || LEAVES.contains(&module)
-}
-
-pub(crate) fn unknown_modules(lib: &str) -> Vec<String> {
-    declared_modules(lib)
-        .into_iter()
-        .filter(|name| !known(name))
-        .map(|name| {
+    let Some((module, from)) = module_of(path).zip(Module::of_file(path)) else { return Vec::new() };
+    let finding = |(line, used): (usize, Vec<String>)| {
+        let used = absolute(&used, &module)?;
+        let Some(to) = Module::at(&used) else {
+            let first = used.first()?;
+            let Module { folder, name, .. } = Module::all().find(|module| module.name == first)?;
+            return Some(format!("{path}:{line}: `crate::{name}` is a former path: write `crate::{folder}::{name}`"));
+        };
+        (!from.may_import(to)).then(|| {
             format!(
-                "src/lib.rs: the module `{name}` has no layer: give it one in tests/tidy/tables.rs and docs/ARCHITECTURE.md"
+                "{path}:{line}: `{}` uses `{}`, which is not below it or not pure: move the code to the folder it belongs \
+                 to, or hand the value in (docs/ARCHITECTURE.md, the module map)",
+                from.name, to.name
             )
         })
-        .collect()
+    };
+    paths(&tokens(&code(text))).into_iter().filter_map(finding).collect()
+}
+
+pub(crate) fn unknown_module(path: &str) -> Vec<String> {
+    let is_root = path == "src/main.rs" || FOLDERS.iter().any(|(folder, _)| path == format!("src/{folder}/mod.rs"));
+    match !is_root && module_of(path).is_some_and(|module| Module::at(&module).is_none()) {
+        true => vec![format!(
+            "{path}:1: its module has no layer: give it one in tests/tidy/tables.rs and docs/ARCHITECTURE.md"
+        )],
+        false => Vec::new(),
+    }
 }
 
 pub(crate) fn purity(path: &str, text: &str) -> Vec<String> {
-    let module = module_of(path).unwrap_or_default();
-    let inside = PURE.iter().find(|name| module.first().is_some_and(|module| module == *name));
-    let Some(pure) = inside.or_else(|| PURE_ELSEWHERE.iter().find(|place| path.starts_with(**place))) else {
+    let inside = Module::of_file(path).filter(|module| module.is_pure()).map(|module| module.name);
+    let Some(pure) = inside.or_else(|| PURE_ELSEWHERE.iter().copied().find(|place| path.starts_with(place))) else {
         return Vec::new();
     };
     let tokens = tokens(&code(without_tests(text)));
@@ -81,8 +64,7 @@ pub(crate) fn purity(path: &str, text: &str) -> Vec<String> {
 }
 
 pub(crate) fn foreign(path: &str, text: &str) -> Vec<String> {
-    let Some(module) = module_of(path) else { return Vec::new() };
-    let from = module.first().map_or("", String::as_str);
+    let Some(Module { name: from, .. }) = Module::of_file(path) else { return Vec::new() };
     let mut found = Vec::new();
     for (line, used) in paths(&tokens(&code(text))) {
         for (name, modules) in FOREIGN {

@@ -6,6 +6,7 @@
 
 mod checks;
 mod circles;
+mod layers;
 mod planted;
 mod released;
 mod source;
@@ -104,7 +105,7 @@ fn any(_: &str) -> bool {
 #[test]
 fn imports_run_one_way() {
     hold_in_production(checks::imports);
-    report(checks::unknown_modules(repository().get("src/lib.rs").map_or("", String::as_str)));
+    hold_in_production(|path, _| checks::unknown_module(path));
 }
 
 #[test]

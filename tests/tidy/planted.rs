@@ -16,15 +16,18 @@ fn finds(found: &[String], expected: &[&str]) {
 
 #[test]
 fn an_import_upwards() {
-    let text = "use crate::ids::Epoch;\nuse crate::{limits, region::Region};\nfn f() { super::super::node::x() }\n";
+    let text = "use crate::base::ids::Epoch;\nuse crate::{base::limits, region::Region};\nfn f() { super::super::super::node::x() }\n";
     finds(
-        &checks::imports("src/store/log.rs", text),
-        &["src/store/log.rs:2: `store` uses `region`", ":3: `store` uses `node`"],
+        &checks::imports("src/storage/store/log.rs", text),
+        &["src/storage/store/log.rs:2: `store` uses `region`", ":3: `store` uses `node`"],
     );
     finds(&checks::imports("src/node.rs", text), &[]);
-    finds(&checks::imports("src/api/http.rs", "use crate::gateway::Route;"), &["`api` uses `gateway`"]);
-    finds(&checks::imports("src/ids.rs", "use crate::limits;"), &[]);
-    finds(&checks::imports("src/limits.rs", "use crate::codec::FORMAT;"), &["`limits` uses `codec`"]);
+    finds(
+        &checks::imports("src/serving/api/http.rs", "use crate::serving::gateway::Route;"),
+        &["`api` uses `gateway`"],
+    );
+    finds(&checks::imports("src/base/ids.rs", "use crate::base::limits;"), &[]);
+    finds(&checks::imports("src/base/limits.rs", "use crate::storage::codec::FORMAT;"), &["`limits` uses `codec`"]);
 }
 
 #[test]
@@ -32,7 +35,10 @@ fn files_in_a_circle() {
     let tree = |files: &[(&str, &str)]| -> Tree {
         files.iter().map(|(path, text)| ((*path).to_owned(), (*text).to_owned())).collect()
     };
-    let calls = ("src/region/calls.rs", "use crate::region::leader::{self, leases::Lease};\nuse crate::raft::Group;");
+    let calls = (
+        "src/region/calls.rs",
+        "use crate::region::leader::{self, leases::Lease};\nuse crate::consensus::raft::Group;",
+    );
     let leader = ("src/region/leader.rs", "use crate::region::leader::leases::Lease;");
     let leases = (
         "src/region/leader/leases.rs",
@@ -47,28 +53,39 @@ fn files_in_a_circle() {
 }
 
 #[test]
-fn a_leaf_in_a_pure_module_and_a_leaf_that_climbs() {
+fn an_impure_import_in_a_pure_module() {
+    finds(&checks::imports("src/reports/capacity/disk.rs", "use crate::storage::store;"), &["`capacity` uses `store`"]);
     finds(
-        &checks::imports("src/reservation/decide.rs", "use crate::clock::monotonic;"),
+        &checks::imports("src/rules/reservation/decide.rs", "use crate::base::clock::monotonic;"),
         &["`reservation` uses `clock`"],
     );
-    finds(&checks::imports("src/raft/group.rs", "use crate::clock::monotonic;"), &[]);
-    finds(&checks::imports("src/clock.rs", "use crate::raft::Group;"), &["`clock` uses `raft`"]);
+    finds(&checks::imports("src/consensus/raft/group.rs", "use crate::base::clock::monotonic;"), &[]);
+    finds(&checks::imports("src/base/clock.rs", "use crate::consensus::raft::Group;"), &["`clock` uses `raft`"]);
 }
 
 #[test]
 fn what_stands_in_comments_and_literals_is_no_import() {
     let text = "// crate::node\n/* a /* crate::node */ */ const A: &str = \"crate::node\";\nlet b = r#\"\" crate::node\"#; let c = '\"'; let d = \"\";";
-    finds(&checks::imports("src/store/mod.rs", text), &[]);
+    finds(&checks::imports("src/storage/store/mod.rs", text), &[]);
     finds(
-        &checks::imports("src/store/mod.rs", "fn f<'a>(x: &'a u8) { crate::node::go('\\'', 'x') }"),
+        &checks::imports("src/storage/store/mod.rs", "fn f<'a>(x: &'a u8) { crate::node::go('\\'', 'x') }"),
         &["`store` uses `node`"],
     );
 }
 
 #[test]
 fn a_module_without_a_layer() {
-    finds(&checks::unknown_modules("pub mod ids;\nmod helpers;\n"), &["`helpers` has no layer"]);
+    for path in ["src/helpers.rs", "src/rules/helpers.rs", "src/rules/store/mod.rs"] {
+        finds(&checks::unknown_module(path), &["has no layer"]);
+    }
+    for path in ["src/lib.rs", "src/rules/mod.rs", "src/rules/policy/set.rs", "src/node/join.rs", "tests/it/x.rs"] {
+        finds(&checks::unknown_module(path), &[]);
+    }
+}
+
+#[test]
+fn an_import_by_a_former_path() {
+    finds(&checks::imports("src/rules/policy/set.rs", "use crate::store::Store;"), &["write `crate::storage::store`"]);
 }
 
 #[test]
@@ -83,7 +100,7 @@ fn impurity() {
         "use std::{fmt, fs::File};",
     ];
     for text in planted {
-        assert!(!checks::purity("src/reservation/decide.rs", text).is_empty(), "not found: {text}");
+        assert!(!checks::purity("src/rules/reservation/decide.rs", text).is_empty(), "not found: {text}");
         finds(&checks::purity("src/region/mod.rs", text), &[]);
     }
     finds(
@@ -91,17 +108,17 @@ fn impurity() {
         &["`sdk/rust/src/fingerprint`, which is pure"],
     );
     finds(&checks::purity("sdk/rust/src/client.rs", "use std::fs;"), &[]);
-    finds(&checks::purity("src/codec/keys.rs", "//! no async here\nuse std::fmt;\nlet tracing = 1;\n"), &[]);
+    finds(&checks::purity("src/storage/codec/keys.rs", "//! no async here\nuse std::fmt;\nlet tracing = 1;\n"), &[]);
     let in_tests = "fn f() {}\n\n#[cfg(test)]\nmod tests {\n    use std::fs;\n}\n";
-    finds(&checks::purity("src/codec/keys.rs", in_tests), &[]);
+    finds(&checks::purity("src/storage/codec/keys.rs", in_tests), &[]);
 }
 
 #[test]
 fn a_foreign_crate_in_the_wrong_place() {
     finds(&checks::foreign("src/region/mod.rs", "use rocksdb::DB;"), &["`rocksdb` in `region`; only store"]);
     finds(&checks::foreign("src/region/mod.rs", "use rocksdb;"), &["`rocksdb` in `region`"]);
-    finds(&checks::foreign("src/store/mod.rs", "use rocksdb::{DB, Options};"), &[]);
-    finds(&checks::foreign("src/store/mod.rs", "fn f() -> openraft::Vote {}"), &["`openraft` in `store`"]);
+    finds(&checks::foreign("src/storage/store/mod.rs", "use rocksdb::{DB, Options};"), &[]);
+    finds(&checks::foreign("src/storage/store/mod.rs", "fn f() -> openraft::Vote {}"), &["`openraft` in `store`"]);
     finds(
         &checks::foreign("src/cli/ctl.rs", "use tonic::transport::{Channel, Server};"),
         &["`tonic::transport::Server` in `cli`"],

@@ -10,14 +10,13 @@ pub(crate) fn module_of(path: &str) -> Option<Vec<String>> {
     (inside != "lib").then(|| inside.split('/').map(str::to_owned).collect())
 }
 
-/// The top-level module of this crate that a path leads to.
-pub(crate) fn own_module(used: &[String], module: &[String]) -> Option<String> {
+/// The path from the root of this crate, for a path that is used in `module` and may lead out of it.
+pub(crate) fn absolute(used: &[String], module: &[String]) -> Option<Vec<String>> {
     match used.first().map(String::as_str) {
-        Some("crate" | "holdfast") => used.get(1).cloned(),
+        Some("crate" | "holdfast") => Some(used.get(1..)?.to_vec()),
         Some("super") => {
             let up = used.iter().take_while(|part| *part == "super").count();
-            let base = module.get(..module.len().checked_sub(up)?)?;
-            base.iter().chain(used.iter().skip(up)).next().cloned()
+            Some([module.get(..module.len().checked_sub(up)?)?, used.get(up..)?].concat())
         }
         Some(_) | None => None,
     }

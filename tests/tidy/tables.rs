@@ -1,56 +1,35 @@
-//! The rules: layers of the module map, pure modules, users of each dependency, forbidden words.
+//! The rules: the order of folders and modules, pure modules, users of each dependency, forbidden words.
 
-/// A module may import from lower layers only. Modules of the last layer may also import each other.
-pub(crate) const LAYERS: &[&[&str]] = &[
-    &["main"],
-    &["cli"],
-    &["settings"],
-    &["node"],
-    &["console"],
-    &["api", "gateway"],
-    &["issuers"],
-    &["server"],
-    &["router"],
-    &["region"],
-    &["global_groups"],
-    &["raft"],
-    &["state_machine"],
-    &["peers"],
-    &["reconciliation", "health"],
-    &["store", "capacity", "backup", "encryption", "governance"],
-    &["codec"],
-    &["multi_region"],
-    &["cluster_config"],
-    &["policy", "traffic"],
-    &["reservation"],
-    &["ids", "time", "limits", "humanize"],
+/// The folders of `src/`, each with the layers of its modules. A module may import from later folders, and from later
+/// layers of its own. A module with the name of its folder stands for all files there that have no other.
+pub(crate) const FOLDERS: &[(&str, &[&[&str]])] = &[
+    ("cli", &[&["cli"], &["settings"]]),
+    ("node", &[&["node"]]),
+    ("serving", &[&["console"], &["api", "gateway"], &["issuers"], &["server"]]),
+    ("router", &[&["router"]]),
+    ("region", &[&["region"]]),
+    ("consensus", &[&["global_groups"], &["raft"], &["state_machine"], &["peers"]]),
+    ("reports", &[&["reconciliation", "health"], &["capacity", "governance"]]),
+    ("storage", &[&["store", "backup", "encryption"], &["codec"]]),
+    ("rules", &[&["multi_region"], &["cluster_config"], &["policy", "traffic"], &["reservation"]]),
+    (
+        BASE,
+        &[
+            &["clock", "files", "hashing", "platform", "telemetry", "tls", "wan_simulator", "peer_proto"],
+            &["ids", "time", "limits", "humanize"],
+        ],
+    ),
 ];
 
-/// Modules outside the layers. They import the last layer and each other only. All modules except pure ones may import
-/// them.
-pub(crate) const LEAVES: &[&str] =
-    &["clock", "files", "hashing", "platform", "telemetry", "tls", "wan_simulator", "peer_proto"];
+/// The folder in which the modules of one layer may import each other.
+pub(crate) const BASE: &str = "base";
 
 /// Modules whose files import each other in one direction, so that a reader can begin with any of them.
 pub(crate) const ACYCLIC: &[&str] = &["region"];
 
-/// Modules without I/O, clocks, randomness and shared state.
-pub(crate) const PURE: &[&str] = &[
-    "reservation",
-    "policy",
-    "cluster_config",
-    "multi_region",
-    "codec",
-    "capacity",
-    "encryption",
-    "governance",
-    "reconciliation",
-    "traffic",
-    "ids",
-    "time",
-    "limits",
-    "humanize",
-];
+/// Folders and modules without I/O, clocks, randomness and shared state. They import only each other.
+pub(crate) const PURE: &[&str] =
+    &["rules", "codec", "capacity", "encryption", "governance", "reconciliation", "ids", "time", "limits", "humanize"];
 /// Pure files outside `src/`, as prefixes of their paths.
 pub(crate) const PURE_ELSEWHERE: &[&str] = &["sdk/rust/src/keys", "sdk/rust/src/fingerprint", "sdk/rust/src/http"];
 /// Words that pure modules may not use.
@@ -112,9 +91,9 @@ pub(crate) const FOREIGN: &[(&str, &[&str])] = &[
     ("tonic_reflection", &["api"]),
     ("utoipa", &["api"]),
     ("prost", &["codec", "api", "cli"]),
-    ("clap", &["cli", "main", "settings"]),
+    ("clap", &["cli", "settings"]),
     // `settings` has it in its tests.
-    ("anyhow", &["cli", "main", "settings"]),
+    ("anyhow", &["cli", "settings"]),
     ("rustix::time::clock_gettime", &["clock"]),
     ("holdfast_client::proto", &["api", "console", "gateway", "cli", "router", "peers"]),
 ];

@@ -9,7 +9,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use bytes::Bytes;
-use holdfast::limits::DEFAULT_UNSHIPPED_AGE_MS;
+use holdfast::base::limits::DEFAULT_UNSHIPPED_AGE_MS;
 use holdfast_client::client::FencingToken;
 
 use super::effect_log::{Effect, EffectLog, Order, OrderKind, OrderLog, is_local_grant};

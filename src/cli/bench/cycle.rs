@@ -4,10 +4,10 @@ use std::cell::{Cell, RefCell};
 
 use holdfast_client::client::{Client, Error, Grant, Outcome, Recorded};
 
+use crate::base::clock::{Monotonic, monotonic};
 use crate::cli::bench::dataset::Dataset;
 use crate::cli::bench::schedule::{CycleStart, Schedule};
 use crate::cli::bench::stats::{Operation, Stats};
-use crate::clock::{Monotonic, monotonic};
 
 /// State that the clients of one thread share. They all run on that thread, so it needs no locks.
 #[derive(Debug)]

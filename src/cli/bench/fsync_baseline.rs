@@ -8,8 +8,8 @@ use std::time::Duration;
 use anyhow::Context as _;
 use hdrhistogram::Histogram;
 
+use crate::base::clock::monotonic;
 use crate::cli::bench::stats::{histogram, microseconds};
-use crate::clock::monotonic;
 
 /// Size of an append in bytes: a small batch of the log, in whole pages.
 const APPEND_BYTES: usize = 4_096;

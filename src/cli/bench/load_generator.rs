@@ -10,6 +10,7 @@ use anyhow::{Context as _, anyhow};
 use holdfast_client::client::{Client, codes};
 use tokio::task::{JoinSet, LocalSet};
 
+use crate::base::clock::monotonic;
 use crate::cli::bench::BenchPlan;
 use crate::cli::bench::cycle::{self, CycleResult, ThreadState};
 use crate::cli::bench::dataset::Dataset;
@@ -17,7 +18,6 @@ use crate::cli::bench::schedule::{Schedule, share_of_thread};
 use crate::cli::bench::stats::{Operation, Stats};
 use crate::cli::client::{NodeConnection, access_advice};
 use crate::cli::exit::CommandError;
-use crate::clock::monotonic;
 
 /// Pause of a closed-loop client after a failure, so that a node that is down is not flooded.
 const FAILURE_PAUSE: Duration = Duration::from_millis(10);

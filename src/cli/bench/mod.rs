@@ -25,12 +25,12 @@ use std::time::Duration;
 use anyhow::anyhow;
 use holdfast_client::client::Transport;
 
+use crate::base::ids::TenantId;
+use crate::base::limits;
 use crate::cli::client::{Address, CommonArgs, Credentials};
 use crate::cli::exit::{CommandError, Exit};
 use crate::cli::output;
 use crate::cli::parse;
-use crate::ids::TenantId;
-use crate::limits;
 
 /// Default number of clients for each connection: enough to fill its frames, few enough for its flow control.
 const CLIENTS_PER_CONNECTION: usize = 64;

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use tokio::sync::Mutex;
 
+use crate::base::clock::{Monotonic, Pacer, monotonic};
 use crate::cli::bench::Pacing;
-use crate::clock::{Monotonic, Pacer, monotonic};
 
 /// The start of a cycle.
 #[derive(Clone, Copy, Debug)]

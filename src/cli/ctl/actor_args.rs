@@ -5,8 +5,8 @@ use std::path::Path;
 use anyhow::anyhow;
 use holdfast_client::proto::v1;
 
+use crate::base::files;
 use crate::cli::exit::CommandError;
-use crate::files;
 
 /// Flags of changes to the cluster, which need a reason.
 #[derive(Debug, clap::Args)]

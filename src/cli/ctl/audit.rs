@@ -14,7 +14,7 @@ use crate::cli::client::NodeConnection;
 use crate::cli::exit::{CommandError, Exit};
 use crate::cli::output::{self, Output};
 use crate::cli::parse;
-use crate::cluster_config::audit::AuditAction;
+use crate::rules::cluster_config::audit::AuditAction;
 use resume::LastSequences;
 
 /// Which entries are shown.

@@ -14,13 +14,13 @@ use tokio::runtime::Handle;
 use tonic::{Response, Streaming};
 
 use super::{CHANGE_TIMEOUT, with_node};
-use crate::backup::bucket::{BackupRun, StoredBackup, StreamReader};
-use crate::backup::{self, BackupFolder};
+use crate::base::{clock, limits};
 use crate::cli::client::{CommonArgs, NodeConnection};
 use crate::cli::exit::{CommandError, Exit};
 use crate::cli::location::{BucketUrl, Location};
 use crate::cli::{output, parse};
-use crate::{clock, limits};
+use crate::storage::backup::bucket::{BackupRun, StoredBackup, StreamReader};
+use crate::storage::backup::{self, BackupFolder};
 
 /// Flags of `holdfast ctl backup`.
 #[derive(Debug, clap::Args)]

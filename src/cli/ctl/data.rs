@@ -7,14 +7,14 @@ use holdfast_client::proto::v1;
 use holdfast_client::proto::v1::erase_request::Keys;
 use serde_json::json;
 
+use crate::base::humanize::listed;
+use crate::base::ids::key_in_scope;
+use crate::base::limits;
 use crate::cli::client::NodeConnection;
 use crate::cli::ctl::actor_args::SignatureArgs;
 use crate::cli::exit::{CommandError, Exit};
 use crate::cli::output::{Output, columns, emit, rfc3339};
-use crate::cluster_config::protection::Stage;
-use crate::humanize::listed;
-use crate::ids::key_in_scope;
-use crate::limits;
+use crate::rules::cluster_config::protection::Stage;
 
 /// Commands for stored responses.
 #[derive(Debug, clap::Subcommand)]

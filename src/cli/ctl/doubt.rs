@@ -8,6 +8,7 @@ use anyhow::anyhow;
 use holdfast_client::proto::v1;
 use serde_json::json;
 
+use crate::base::humanize;
 use crate::cli::client::NodeConnection;
 use crate::cli::ctl::actor_args::ActorArgs;
 use crate::cli::ctl::key::KeyArgs;
@@ -15,8 +16,7 @@ use crate::cli::ctl::{health, record_format};
 use crate::cli::doubt_list::DoubtList;
 use crate::cli::exit::{CommandError, Exit};
 use crate::cli::output::{self, Output};
-use crate::health::RegionCondition;
-use crate::humanize;
+use crate::reports::health::RegionCondition;
 
 const RUNBOOK: &str = "docs/operations/lost-region.md";
 /// Time limit for the search of one key, which only explains the result of another call.

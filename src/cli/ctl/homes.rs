@@ -9,13 +9,13 @@ use serde_json::json;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
+use crate::base::clock;
+use crate::base::time::Span;
 use crate::cli::client::NodeConnection;
 use crate::cli::ctl::actor_args::SignatureArgs;
 use crate::cli::ctl::registration::{exposure_document, exposure_text};
 use crate::cli::exit::{CommandError, Exit};
 use crate::cli::output::{self, Output};
-use crate::clock;
-use crate::time::Span;
 
 /// Polling interval while a home moves.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);

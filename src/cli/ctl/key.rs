@@ -28,7 +28,7 @@ pub(super) struct KeyArgs {
 impl KeyArgs {
     /// The key as it is stored.
     pub(super) fn stored_key(&self) -> String {
-        crate::ids::key_in_scope(&self.key, self.scope.as_deref().unwrap_or_default())
+        crate::base::ids::key_in_scope(&self.key, self.scope.as_deref().unwrap_or_default())
     }
 }
 

@@ -3,11 +3,11 @@
 use holdfast_client::proto::v1;
 use serde_json::json;
 
+use crate::base::limits;
 use crate::cli::client::NodeConnection;
 use crate::cli::ctl::record_format;
 use crate::cli::exit::{CommandError, Exit};
 use crate::cli::output::{self, Output};
-use crate::limits;
 
 const STATES: [&str; 7] = ["in_progress", "lapsed", "outcome_unknown", "released", "completed", "unfinished", "held"];
 

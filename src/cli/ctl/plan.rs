@@ -1,4 +1,4 @@
-//! `holdfast ctl plan capacity`: the disks, memory and partitions that a workload needs. `crate::capacity` does the
+//! `holdfast ctl plan capacity`: the disks, memory and partitions that a workload needs. `crate::reports::capacity` does the
 //! calculation; this module reads the workload and formats the result.
 
 mod from_metrics;
@@ -13,16 +13,16 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 
-use crate::capacity::workload::Workload;
-use crate::capacity::{self, workload_file as plan_file};
+use crate::base::files;
+use crate::base::limits;
+use crate::base::time::Span;
 use crate::cli::client::{AccessArgs, CommonArgs};
 use crate::cli::exit::{CommandError, Exit};
 use crate::cli::output;
 use crate::cli::parse;
-use crate::files;
-use crate::limits;
-use crate::policy::lint::Level;
-use crate::time::Span;
+use crate::reports::capacity::workload::Workload;
+use crate::reports::capacity::{self, workload_file as plan_file};
+use crate::rules::policy::lint::Level;
 
 use from_metrics::{Assumptions, ObservedWorkload};
 use metric_sources::MetricSource;

@@ -8,16 +8,16 @@ pub(in crate::cli) mod revisions;
 
 use std::path::PathBuf;
 
+use crate::base::ids::{EndpointName, TenantId};
 use crate::cli::client::{CommonArgs, RESPONSE_TIMEOUT};
 use crate::cli::ctl::with_node;
 use crate::cli::exit::{CommandError, Exit};
 use crate::cli::output::Output;
-use crate::ids::{EndpointName, TenantId};
-use crate::policy::Severity;
-use crate::policy::document::Document;
-use crate::policy::lint::{self, Level};
-use crate::policy::set::{PolicyMatch, PolicySet};
-use crate::policy::{diff, schema};
+use crate::rules::policy::Severity;
+use crate::rules::policy::document::Document;
+use crate::rules::policy::lint::{self, Level};
+use crate::rules::policy::set::{PolicyMatch, PolicySet};
+use crate::rules::policy::{diff, schema};
 
 use fetched_policies::FetchedPolicies;
 use format::ExplainQuery;

@@ -5,14 +5,14 @@ use std::time::Duration;
 use holdfast_client::proto::v1;
 use serde_json::json;
 
+use crate::base::clock;
+use crate::base::time::Span;
 use crate::cli::client::NodeConnection;
 use crate::cli::ctl::actor_args::SignatureArgs;
 use crate::cli::ctl::doubt;
 use crate::cli::ctl::health;
 use crate::cli::exit::{CommandError, Exit};
 use crate::cli::output::{self, Output};
-use crate::clock;
-use crate::time::Span;
 
 /// Polling interval while a region drains.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);

@@ -3,12 +3,12 @@
 use holdfast_client::proto::v1;
 use serde_json::json;
 
+use crate::base::humanize;
+use crate::base::ids::TenantId;
 use crate::cli::client::NodeConnection;
 use crate::cli::ctl::actor_args::SignatureArgs;
 use crate::cli::exit::{CommandError, Exit};
 use crate::cli::output::Output;
-use crate::humanize;
-use crate::ids::TenantId;
 
 /// Commands for registration.
 #[derive(Debug, clap::Subcommand)]

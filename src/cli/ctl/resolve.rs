@@ -6,6 +6,7 @@ use anyhow::{Context as _, anyhow};
 use holdfast_client::proto::v1;
 use serde_json::json;
 
+use crate::base::limits;
 use crate::cli::client::NodeConnection;
 use crate::cli::ctl::actor_args::ActorArgs;
 use crate::cli::ctl::key::{self, KeyArgs};
@@ -13,7 +14,6 @@ use crate::cli::ctl::{doubt, record_format};
 use crate::cli::exit::{CommandError, Exit};
 use crate::cli::output::{self, Output};
 use crate::cli::parse;
-use crate::limits;
 
 /// Flags of `holdfast ctl key resolve`.
 #[derive(Debug, clap::Args)]

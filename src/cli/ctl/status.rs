@@ -3,12 +3,12 @@
 use holdfast_client::proto::v1;
 use serde_json::json;
 
-use crate::api::MAX_ABSENCE_HEADER;
+use crate::base::humanize;
 use crate::cli::client::NodeConnection;
 use crate::cli::ctl::health;
 use crate::cli::exit::{CommandError, Exit};
 use crate::cli::output::{self, Output};
-use crate::humanize;
+use crate::serving::api::MAX_ABSENCE_HEADER;
 
 /// The state of a group that serves requests, as the API writes it.
 const SERVING: &str = "serving";

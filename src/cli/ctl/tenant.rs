@@ -7,13 +7,13 @@ mod key_comparison;
 use holdfast_client::proto::v1;
 use serde_json::Value;
 
+use crate::base::ids::{HomeId, TenantId};
+use crate::base::limits;
 use crate::cli::client::NodeConnection;
 use crate::cli::ctl::actor_args::SignatureArgs;
 use crate::cli::exit::{CommandError, Exit};
 use crate::cli::output::Output;
 use crate::cli::parse;
-use crate::ids::{HomeId, TenantId};
-use crate::limits;
 
 /// Commands for tenants.
 #[derive(Debug, clap::Subcommand)]

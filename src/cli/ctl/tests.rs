@@ -11,7 +11,7 @@ fn commands_end_as_documented() -> anyhow::Result<()> {
     let body = dir.path().join("body");
     std::fs::write(&body, b"{}")?;
     let large = dir.path().join("large");
-    std::fs::write(&large, vec![0; crate::limits::MAX_ENVELOPE_BODY_BYTES + 1])?;
+    std::fs::write(&large, vec![0; crate::base::limits::MAX_ENVELOPE_BODY_BYTES + 1])?;
     let (body, large) = (body.display().to_string(), large.display().to_string());
     let resolve = |rest: &[&str]| {
         let mut arguments = vec!["key", "resolve", "demo", "unknown", "--actor", "me", "--reason", "checked"];

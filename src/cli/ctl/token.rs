@@ -6,15 +6,15 @@ use holdfast_client::proto::v1::create_credential_request::Proof;
 use rand::TryRngCore as _;
 use serde_json::{Value, json};
 
+use crate::base::clock;
+use crate::base::ids::Digest;
+use crate::base::time::Span;
 use crate::cli::client::NodeConnection;
 use crate::cli::ctl::actor_args::OptionalSignatureArgs;
 use crate::cli::exit::{CommandError, Exit};
 use crate::cli::output::{self, Output};
-use crate::clock;
-use crate::cluster_config::access::Role;
-use crate::cluster_config::credentials::format_token;
-use crate::ids::Digest;
-use crate::time::Span;
+use crate::rules::cluster_config::access::Role;
+use crate::rules::cluster_config::credentials::format_token;
 
 /// Commands for credentials.
 #[derive(Debug, clap::Subcommand)]

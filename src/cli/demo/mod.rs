@@ -16,12 +16,12 @@ use tokio::task::JoinSet;
 
 use self::regions::{NAMES, SHOP, wait_for};
 use self::shop::{CheckResult, Shop};
+use crate::base::clock::{self, Monotonic};
+use crate::base::time::Span;
 use crate::cli::dev::TemporaryDir;
 use crate::cli::exit::{CommandError, Exit};
 use crate::cli::node_process::Signals;
 use crate::cli::output;
-use crate::clock::{self, Monotonic};
-use crate::time::Span;
 
 /// Time under load before the region is killed, after the failover, and after the region has returned.
 const BEFORE_FAILURE: Duration = Duration::from_secs(8);

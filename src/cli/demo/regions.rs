@@ -9,10 +9,10 @@ use std::time::Duration;
 use anyhow::{Context as _, anyhow, bail, ensure};
 use holdfast_client::proto::v1;
 
+use crate::base::clock;
+use crate::base::limits;
+use crate::base::wan_simulator::WanProxy;
 use crate::cli::client::{Credentials, NodeConnection};
-use crate::clock;
-use crate::limits;
-use crate::wan_simulator::WanProxy;
 
 /// The regions. Each is also a home.
 pub(super) const NAMES: [&str; 3] = ["eu", "us", "ap"];

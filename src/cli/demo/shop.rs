@@ -20,8 +20,8 @@ use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 
 use super::regions::{NAMES, SHOP, Site};
+use crate::base::clock::{self, Monotonic};
 use crate::cli::mock_bank::{Bank, OrderNumber};
-use crate::clock::{self, Monotonic};
 
 /// Time that a customer waits for an answer before a retry.
 const CALL_TIMEOUT: Duration = Duration::from_millis(1_500);

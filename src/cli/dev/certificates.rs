@@ -13,7 +13,7 @@ use rcgen::{
     KeyUsagePurpose,
 };
 
-use crate::clock;
+use crate::base::clock;
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// Some clients refuse a certificate that is valid for over 825 days.

@@ -20,11 +20,11 @@ use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 
 use super::report::{StepFailure, StepResult};
+use crate::base::clock;
+use crate::base::ids::TenantId;
 use crate::cli::client::{AccessArgs, Address, NodeConnection, RESPONSE_TIMEOUT};
 use crate::cli::mock_bank::{Bank, OrderNumber};
-use crate::clock;
-use crate::governance::exercises::DRILL_ENDPOINT;
-use crate::ids::TenantId;
+use crate::reports::governance::exercises::DRILL_ENDPOINT;
 
 /// The client name in requests, for metrics.
 const CLIENT: &str = concat!("holdfast-drill/", env!("CARGO_PKG_VERSION"));

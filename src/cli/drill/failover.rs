@@ -9,8 +9,8 @@ use holdfast_client::proto::v1;
 use super::deployment::{Deployment, PAUSE};
 use super::report::{StepFailure, StepResult};
 use super::steps::{LEASE, expect_one_charge, expect_replay};
+use crate::base::clock;
 use crate::cli::exit::Exit;
-use crate::clock;
 
 /// The number of concurrent customers, and the maximum number of payments of each: a light load that ends.
 const CUSTOMERS: usize = 4;

@@ -21,14 +21,14 @@ use holdfast_client::proto::v1;
 use self::deployment::Deployment;
 use self::report::{CompletedStep, DrillReport, StepFailure, StepResult};
 use self::steps::Step;
+use crate::base::clock;
+use crate::base::ids::TenantId;
 use crate::cli::client::{AccessArgs, Address};
 use crate::cli::ctl::actor_args::ActorArgs;
 use crate::cli::exit::{CommandError, Exit};
 use crate::cli::node_process::{Signals, exit_interrupted};
 use crate::cli::output::{self, Output};
 use crate::cli::parse;
-use crate::clock;
-use crate::ids::TenantId;
 
 /// Minimum interval of repeated drills, since each one leaves some keys for the retention of the tenant's policy.
 const MIN_PERIOD: Duration = Duration::from_secs(60);

@@ -10,10 +10,10 @@ use holdfast_client::proto::v1;
 use super::deployment::{Deployment, PAUSE, Payment};
 use super::report::{StepFailure, StepResult};
 use super::steps::{LEASE, expect_first_grant, expect_one_charge, expect_replay};
+use crate::base::clock;
 use crate::cli::doubt_list::DoubtList;
 use crate::cli::exit::Exit;
 use crate::cli::output;
-use crate::clock;
 
 /// The number of concurrent customers. With their pauses they make up to 3,000 payments while the drill waits.
 const CUSTOMERS: usize = 4;

@@ -12,7 +12,7 @@ use serde_json::json;
 use super::steps::Step;
 use crate::cli::exit::{CommandError, Exit};
 use crate::cli::output;
-use crate::governance::exercises::WITH_FAILOVER;
+use crate::reports::governance::exercises::WITH_FAILOVER;
 
 /// Version of the JSON document. It increases when a field changes its meaning or is removed.
 const DOCUMENT_VERSION: u32 = 1;

@@ -7,7 +7,7 @@ use holdfast_client::proto::v1;
 
 use super::deployment::{Deployment, DrillOutcome, PAUSE, Payment, fencing};
 use super::report::{StepFailure, StepResult};
-use crate::clock;
+use crate::base::clock;
 
 /// The lease of a charge: longer than any pause of a healthy machine.
 pub(super) const LEASE: Duration = Duration::from_secs(10);

@@ -14,7 +14,7 @@ use std::io::{self, BufRead};
 use anyhow::{Context as _, bail};
 use serde_json::Value;
 
-use crate::limits;
+use crate::base::limits;
 
 /// The methods that change something.
 const METHODS: [&str; 4] = ["POST", "PUT", "PATCH", "DELETE"];

@@ -13,12 +13,12 @@ use holdfast_client::proto::v1;
 
 use super::templates::Templates;
 use super::{access_log, openapi};
+use crate::base::limits;
 use crate::cli::exit::CommandError;
 use crate::cli::output::{count, emit_stderr};
-use crate::gateway::endpoint_for;
-use crate::governance::evidence::Listed;
-use crate::limits;
-use crate::traffic::OTHER;
+use crate::reports::governance::evidence::Listed;
+use crate::rules::traffic::OTHER;
+use crate::serving::gateway::endpoint_for;
 
 /// The first byte of gzip (RFC 1952), with which no text begins.
 const GZIP_MARK: u8 = 0x1f;

@@ -14,15 +14,15 @@ use holdfast_client::proto::v1;
 use serde_json::json;
 
 use self::listed::ListedFiles;
+use crate::base::ids::{EndpointName, TenantId};
+use crate::base::limits;
 use crate::cli::client::{AccessArgs, Address, AddressList, CommonArgs, NodeConnection, RESPONSE_TIMEOUT};
 use crate::cli::ctl::actor_args::SignatureArgs;
 use crate::cli::ctl::with_node;
 use crate::cli::exit::{CommandError, Exit};
 use crate::cli::output::{self, Output};
-use crate::governance::exercises::REVIEWS;
-use crate::governance::quarter::Quarter;
-use crate::ids::{EndpointName, TenantId};
-use crate::limits;
+use crate::reports::governance::exercises::REVIEWS;
+use crate::reports::governance::quarter::Quarter;
 
 /// Time limit for a report: the node computes it, and has its own limit for sending it.
 const REPORT_TIMEOUT: Duration = Duration::from_millis(3 * limits::REPORT_SEND_MS);

@@ -11,7 +11,7 @@ use serde::de::{Error as _, IgnoredAny, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 use serde_saphyr::{DuplicateKeyPolicy, NonFiniteFloatPolicy};
 
-use crate::limits;
+use crate::base::limits;
 
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase", expecting = "an OpenAPI document")]

@@ -6,6 +6,8 @@ use anyhow::Context as _;
 use holdfast_client::proto::v1;
 use serde_json::Value;
 
+use crate::base::ids::{EndpointName, IdempotencyKey, PolicyName, TenantId};
+use crate::base::{clock, limits};
 use crate::cli::client::NodeConnection;
 use crate::cli::ctl::audit::MergedEntries;
 use crate::cli::ctl::conflicts;
@@ -13,11 +15,9 @@ use crate::cli::ctl::policy::fetched_policies::FetchedPolicies;
 use crate::cli::ctl::policy::revisions;
 use crate::cli::exit::CommandError;
 use crate::cli::governance;
-use crate::cluster_config::audit::AuditAction;
-use crate::ids::{EndpointName, IdempotencyKey, PolicyName, TenantId};
-use crate::policy::document::CompletePolicy;
-use crate::traffic::Day;
-use crate::{clock, limits};
+use crate::rules::cluster_config::audit::AuditAction;
+use crate::rules::policy::document::CompletePolicy;
+use crate::rules::traffic::Day;
 
 /// A part of the facts, or why it could not be read.
 pub(super) type Part<T> = Result<T, String>;

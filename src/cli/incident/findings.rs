@@ -6,9 +6,9 @@
 use holdfast_client::proto::v1;
 
 use super::facts::{Facts, KeyFacts};
+use crate::base::time::Span;
 use crate::cli::ctl::record_format::{self, fencing};
 use crate::cli::output::rfc3339;
-use crate::time::Span;
 
 /// Something that stands out for one key.
 #[derive(Debug)]

@@ -6,12 +6,12 @@ use serde_json::Value;
 use super::facts::{Audit, Clients, Facts, KeyFacts, Part, PolicyThen};
 use super::findings::{Finding, Kind};
 use super::scenario;
+use crate::base::limits;
+use crate::base::time::Span;
 use crate::cli::ctl::record_format::{self, fencing};
 use crate::cli::output::rfc3339;
-use crate::governance::render::markdown_text;
-use crate::limits;
-use crate::policy::document::value_text;
-use crate::time::Span;
+use crate::reports::governance::render::markdown_text;
+use crate::rules::policy::document::value_text;
 
 /// Returns the whole file.
 pub(super) fn write(facts: &Facts, findings: &[Finding<'_>], scenarios: &[String]) -> String {

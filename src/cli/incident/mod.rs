@@ -17,11 +17,11 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, anyhow};
 use serde_json::json;
 
+use crate::base::ids::{IdempotencyKey, TenantId};
+use crate::base::limits;
 use crate::cli::client::{CommonArgs, RESPONSE_TIMEOUT};
 use crate::cli::ctl::with_node;
 use crate::cli::exit::{CommandError, Exit};
-use crate::ids::{IdempotencyKey, TenantId};
-use crate::limits;
 
 /// Flags of `holdfast incident`.
 #[derive(Debug, clap::Args)]

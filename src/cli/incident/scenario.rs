@@ -8,9 +8,9 @@ use std::collections::BTreeSet;
 use serde_json::{Value, json};
 
 use super::findings::{Finding, Kind};
-use crate::ids::TenantId;
-use crate::policy::document::CompletePolicy;
-use crate::reservation::record::OnLapse;
+use crate::base::ids::TenantId;
+use crate::rules::policy::document::CompletePolicy;
+use crate::rules::reservation::record::OnLapse;
 
 /// The fields of a policy that decide whether a key is granted again.
 const POLICY_FIELDS: [&str; 3] = ["on_lapse", "response.statuses", "response.skip_statuses"];

@@ -7,9 +7,9 @@ use serde_json::{Value, json};
 
 use super::facts::{Audit, Facts, KeyFacts, PolicyThen, revision_at};
 use super::{findings, markdown, scenario};
-use crate::ids::{IdempotencyKey, TenantId};
-use crate::policy::Severity;
-use crate::policy::document::Document;
+use crate::base::ids::{IdempotencyKey, TenantId};
+use crate::rules::policy::Severity;
+use crate::rules::policy::document::Document;
 
 /// A completed key with events such as `granted 1.7`, a second apart. Its name is also its fingerprint.
 fn key(name: &str, history: &str, severity: Severity) -> KeyFacts {

@@ -12,14 +12,14 @@ use holdfast_client::proto::v1;
 use super::lines;
 use super::sorter::{Sorted, Sorter};
 use super::store::Store;
+use crate::base::{clock, limits};
 use crate::cli::client::RESPONSE_TIMEOUT;
 use crate::cli::exit::CommandError;
 use crate::cli::output;
-use crate::reconciliation::BadLine;
-use crate::reconciliation::plan::{Action, Binding, Line, PlanFile};
-use crate::reconciliation::step::{self, Step};
-use crate::reconciliation::summary::{Applied, Progress};
-use crate::{clock, limits};
+use crate::reports::reconciliation::BadLine;
+use crate::reports::reconciliation::plan::{Action, Binding, Line, PlanFile};
+use crate::reports::reconciliation::step::{self, Step};
+use crate::reports::reconciliation::summary::{Applied, Progress};
 
 /// Interval at which a seal is looked up until its lease has expired.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);

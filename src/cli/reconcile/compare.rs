@@ -14,18 +14,18 @@ use tempfile::NamedTempFile;
 use super::lines;
 use super::sorter::{NO_ROOM, Sorted, Sorter};
 use super::store::Store;
+use crate::base::ids::{EndpointName, TenantId};
+use crate::base::time::Span;
+use crate::base::{clock, limits};
 use crate::cli::exit::CommandError;
-use crate::governance::Document;
-use crate::ids::{EndpointName, TenantId};
-use crate::reconciliation::Period;
-use crate::reconciliation::decide::{Case, Coverage, Fact, Scope, Triage};
-use crate::reconciliation::effects::{EffectsFile, FileFacts};
-use crate::reconciliation::lookalikes::Lookalikes;
-use crate::reconciliation::plan::{Action, Binding, Line};
-use crate::reconciliation::record::Found;
-use crate::reconciliation::summary::Planned;
-use crate::time::Span;
-use crate::{clock, limits};
+use crate::reports::governance::Document;
+use crate::reports::reconciliation::Period;
+use crate::reports::reconciliation::decide::{Case, Coverage, Fact, Scope, Triage};
+use crate::reports::reconciliation::effects::{EffectsFile, FileFacts};
+use crate::reports::reconciliation::lookalikes::Lookalikes;
+use crate::reports::reconciliation::plan::{Action, Binding, Line};
+use crate::reports::reconciliation::record::Found;
+use crate::reports::reconciliation::summary::Planned;
 
 /// What to compare.
 pub(super) struct Comparison<'a> {

@@ -1,6 +1,6 @@
 //! Splits a JSON array of any length into the texts of its objects. It leaves their syntax to the reader of each.
 
-use crate::limits;
+use crate::base::limits;
 
 /// Takes the bytes of a file, one at a time.
 #[derive(Debug, Default)]

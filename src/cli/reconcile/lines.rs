@@ -11,9 +11,9 @@ use encoding_rs::{UTF_16BE, UTF_16LE, WINDOWS_1252};
 use encoding_rs_io::DecodeReaderBytesBuilder;
 
 use super::json_array::{JsonArray, is_array};
+use crate::base::limits;
 use crate::cli::exit::CommandError;
-use crate::limits;
-use crate::reconciliation::BadLine;
+use crate::reports::reconciliation::BadLine;
 
 /// The bytes by which a JSON array is recognized.
 const BEGINNING_BYTES: u64 = 1024;

@@ -1,5 +1,5 @@
 //! `holdfast reconcile`: compares a file of effects with the store and writes a plan, or applies one. The decisions are
-//! in [`crate::reconciliation`].
+//! in [`crate::reports::reconciliation`].
 
 mod apply;
 mod compare;
@@ -16,17 +16,17 @@ use holdfast_client::proto::v1;
 use self::apply::Plan;
 use self::compare::Comparison;
 use self::store::Store;
+use crate::base::ids::{EndpointName, TenantId};
+use crate::base::time::Span;
+use crate::base::{clock, limits};
 use crate::cli::client::{AccessArgs, Address, AddressList, RESPONSE_TIMEOUT};
 use crate::cli::ctl::actor_args::ActorArgs;
 use crate::cli::exit::{CommandError, Exit};
 use crate::cli::{output, parse};
-use crate::governance::Document;
-use crate::governance::render::{self, Format};
-use crate::ids::{EndpointName, TenantId};
-use crate::reconciliation::effects::EffectsFile;
-use crate::reconciliation::{Period, plan};
-use crate::time::Span;
-use crate::{clock, limits};
+use crate::reports::governance::Document;
+use crate::reports::governance::render::{self, Format};
+use crate::reports::reconciliation::effects::EffectsFile;
+use crate::reports::reconciliation::{Period, plan};
 
 const COMPARE: &str = "Make a plan";
 const APPLY: &str = "Apply a plan";

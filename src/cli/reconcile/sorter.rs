@@ -13,7 +13,7 @@ use anyhow::{Context as _, ensure};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::limits;
+use crate::base::limits;
 
 /// The context of a failure to write a temporary file.
 pub(super) const NO_ROOM: &str = "cannot write a temporary file: set TMPDIR to a directory with more room";

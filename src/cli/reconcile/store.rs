@@ -5,17 +5,17 @@ use std::collections::BTreeMap;
 use holdfast_client::proto::v1;
 use tonic::{Code, Status};
 
+use crate::base::ids::{EndpointName, IdempotencyKey, TenantId};
+use crate::base::limits;
 use crate::cli::client::{NodeConnection, error_code};
 use crate::cli::doubt_list::DoubtList;
 use crate::cli::exit::CommandError;
-use crate::ids::{EndpointName, IdempotencyKey, TenantId};
-use crate::limits;
-use crate::reconciliation::Period;
-use crate::reconciliation::decide::Listed;
-use crate::reconciliation::effects::Response;
-use crate::reconciliation::record::{Found, Grant, KeyRecord};
-use crate::reconciliation::step::SEAL_FINGERPRINT;
-use crate::reservation::record::RecordState;
+use crate::reports::reconciliation::Period;
+use crate::reports::reconciliation::decide::Listed;
+use crate::reports::reconciliation::effects::Response;
+use crate::reports::reconciliation::record::{Found, Grant, KeyRecord};
+use crate::reports::reconciliation::step::SEAL_FINGERPRINT;
+use crate::rules::reservation::record::RecordState;
 
 /// A node, with what it said about the cluster when the run began.
 pub(super) struct Store {

@@ -5,12 +5,12 @@ use std::path::Path;
 
 use anyhow::{Context as _, bail};
 
-use crate::backup::bucket::{Bucket, BucketError};
-use crate::backup::{self, Manifest};
+use crate::base::{files, limits};
 use crate::cli::output::{self, rfc3339};
-use crate::cluster_config::erasures::ErasureList;
 use crate::node::restore::{RestoreSource, RestoredRegion};
-use crate::{files, limits};
+use crate::rules::cluster_config::erasures::ErasureList;
+use crate::storage::backup::bucket::{Bucket, BucketError};
+use crate::storage::backup::{self, Manifest};
 
 /// Adds the erasures of a list, of a backup, or of the later lists and backups in a folder.
 pub(super) fn add_erasures(source: &mut RestoreSource, path: &Path) -> anyhow::Result<()> {

@@ -5,11 +5,11 @@ use std::io::{self, Read};
 
 use anyhow::{Context as _, bail};
 
-use crate::backup::backups_in;
-use crate::backup::bucket::{Bucket, BucketError};
 use crate::cli::exit::CommandError;
 use crate::cli::location::Location;
 use crate::cli::output;
+use crate::storage::backup::backups_in;
+use crate::storage::backup::bucket::{Bucket, BucketError};
 
 pub(super) fn open(backup: &Location) -> Result<Box<dyn Read>, CommandError> {
     match backup {

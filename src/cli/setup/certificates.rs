@@ -13,8 +13,8 @@ use rcgen::{
 
 use super::node_folder::{CA, CERTIFICATE, KEY, REQUEST};
 use super::secret_files::{read, write};
-use crate::ids::Digest;
-use crate::{clock, limits};
+use crate::base::ids::Digest;
+use crate::base::{clock, limits};
 
 /// The file with the key of the CA. Only the cluster folder has it.
 pub(super) const CA_KEY: &str = "ca.key";

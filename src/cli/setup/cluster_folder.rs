@@ -15,11 +15,11 @@ use super::certificates::{self, CA_KEY, Signer};
 use super::company_ca::CompanyCa;
 use super::node_folder::{CA, CERTIFICATE, NodeEntry, Origin, REGION_FILE, REQUEST, ROOT_KEY, SETTINGS};
 use super::secret_files::{create_folder, read, read_toml, write};
+use crate::base::limits;
 use crate::cli::exit::CommandError;
 use crate::cli::output;
-use crate::encryption::RootKeys;
-use crate::limits;
-use crate::settings::{MAX_JOIN, region_file};
+use crate::cli::settings::{MAX_JOIN, region_file};
+use crate::storage::encryption::RootKeys;
 
 /// The file with the [`Manifest`]. It marks a folder as a cluster folder.
 pub(super) const MANIFEST: &str = "setup.toml";

@@ -11,8 +11,8 @@ use x509_parser::prelude::{X509Certificate, X509Version, parse_x509_certificate}
 
 use super::certificates::{read_der, read_public};
 use super::node_folder::CA;
+use crate::base::clock;
 use crate::cli::output;
-use crate::clock;
 
 /// The bytes that fill a line of PEM.
 const PEM_LINE_BYTES: usize = 48;

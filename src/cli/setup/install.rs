@@ -13,11 +13,11 @@ use super::certificates::{CA_KEY, read_public};
 use super::cluster_folder::MANIFEST;
 use super::node_folder::{CA, CERTIFICATE, INSTALLED, KEY, REGION_FILE, REQUEST, ROOT_KEY, SETTINGS};
 use super::secret_files::{Readers, read, read_toml, write_for};
+use crate::base::tls::host_of;
 use crate::cli::exit::CommandError;
+use crate::cli::settings::Settings;
+use crate::cli::settings::resolve::resolve;
 use crate::node::settings::NodeSettings;
-use crate::settings::Settings;
-use crate::settings::resolve::resolve;
-use crate::tls::host_of;
 
 const TLS_FILES: [&str; 3] = [CA, KEY, CERTIFICATE];
 /// The files that are written once. The settings come last: they mark the node as installed, and let its unit start.

@@ -22,10 +22,10 @@ use tokio_rustls::rustls::pki_types::{DnsName, ServerName};
 use self::cluster_folder::ClusterFolder;
 use self::install::Machine;
 use self::node_folder::NodeEntry;
+use crate::base::tls::host_of;
 use crate::cli::exit::{CommandError, Exit};
 use crate::cli::output;
-use crate::settings::region_file::host_port;
-use crate::tls::host_of;
+use crate::cli::settings::region_file::host_port;
 
 /// The commands of `holdfast setup`.
 #[derive(Debug, clap::Subcommand)]

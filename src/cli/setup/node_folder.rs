@@ -7,9 +7,9 @@ use anyhow::{Context as _, anyhow};
 use toml::Value;
 
 use super::secret_files::read_toml;
+use crate::base::tls::host_of;
+use crate::cli::settings::{Settings, listen_address, region_file};
 use crate::node::settings::Founder;
-use crate::settings::{Settings, listen_address, region_file};
-use crate::tls::host_of;
 
 /// Where the files are on the node's machine, as the systemd unit expects it.
 pub(super) const INSTALLED: &str = "/etc/holdfast";

@@ -9,8 +9,8 @@ use std::path::Path;
 use anyhow::{Context as _, bail};
 use serde::de::DeserializeOwned;
 
-use crate::files::{self, lenient_toml};
-use crate::limits;
+use crate::base::files::{self, lenient_toml};
+use crate::base::limits;
 
 /// Who may read a file besides its owner.
 #[derive(Clone, Copy)]

@@ -10,9 +10,9 @@ use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair}
 use x509_parser::prelude::{FromDer as _, X509CertificationRequest};
 
 use super::*;
+use crate::base::limits;
+use crate::cli::settings::Settings;
 use crate::cli::{Cli, Command};
-use crate::limits;
-use crate::settings::Settings;
 
 /// Node 3 has an address that is reserved for documentation, so it is on another machine.
 const REGION: &str = r#"cluster_id = "pay"

@@ -6,14 +6,14 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::{POLL, StepError};
-use crate::cluster_config::protection::{Progress, ProtectionChange, RootKeyId, Stage};
-use crate::humanize::listed;
-use crate::limits;
+use crate::base::humanize::listed;
+use crate::base::limits;
+use crate::consensus::state_machine::GroupState;
 use crate::region::admin::protection::{own_command, own_signature};
 use crate::router::Router;
 use crate::router::cluster::Cluster;
 use crate::router::protection::NodeProtection;
-use crate::state_machine::GroupState;
+use crate::rules::cluster_config::protection::{Progress, ProtectionChange, RootKeyId, Stage};
 
 /// The nodes that are not known to have a new root key as their first.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -9,14 +9,14 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use super::{POLL, StepError};
-use crate::cluster_config::protection::{KeySelection, Protection, Stage};
-use crate::codec::batch::LogOperation;
-use crate::ids::RecordKey;
-use crate::raft::Group;
+use crate::base::ids::RecordKey;
+use crate::base::{clock, platform};
+use crate::consensus::raft::Group;
 use crate::region::admin::protection::{Payloads, RewritePage};
 use crate::router::Router;
 use crate::router::protection::RewriteCall;
-use crate::{clock, platform};
+use crate::rules::cluster_config::protection::{KeySelection, Protection, Stage};
+use crate::storage::codec::batch::LogOperation;
 
 /// How long a follower leaves a replacement to the leader.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(2);

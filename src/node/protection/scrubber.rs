@@ -6,11 +6,11 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use super::{POLL, StepError};
-use crate::codec::pb;
-use crate::raft::Group;
+use crate::base::{clock, limits, platform};
+use crate::consensus::raft::Group;
 use crate::router::Router;
-use crate::store::{ScrubPoint, Store};
-use crate::{clock, limits, platform};
+use crate::storage::codec::pb;
+use crate::storage::store::{ScrubPoint, Store};
 
 /// The interval divided by this is the pause before each try of a scrub. Followers that run get the entries meanwhile.
 const GRACE_DIVISOR: u32 = 100;

@@ -1,10 +1,10 @@
 //! Reads the audit logs, as this node has applied them.
 
-use crate::cluster_config::audit::AuditEntry;
-use crate::ids::PartitionId;
-use crate::raft::Group;
+use crate::base::ids::PartitionId;
+use crate::consensus::raft::Group;
 use crate::region::Region;
 use crate::region::failure::{Failure, unexpected_reply};
+use crate::rules::cluster_config::audit::AuditEntry;
 
 /// The audit logs of the partitions.
 #[derive(Clone, Copy)]

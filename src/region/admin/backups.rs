@@ -4,13 +4,13 @@ use std::sync::Arc;
 
 use futures_util::future::try_join_all;
 
-use crate::clock::{self, Monotonic};
-use crate::cluster_config::regions::{RegionState, is_created};
-use crate::ids::RegionName;
-use crate::platform;
+use crate::base::clock::{self, Monotonic};
+use crate::base::ids::RegionName;
+use crate::base::platform;
 use crate::region::Region;
 use crate::region::failure::{Failure, from_propose_error, storage_failure, unexpected_reply};
-use crate::store::LiveCopy;
+use crate::rules::cluster_config::regions::{RegionState, is_created};
+use crate::storage::store::LiveCopy;
 
 /// Backups of this node.
 #[derive(Clone, Copy)]

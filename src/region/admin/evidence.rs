@@ -7,17 +7,17 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::governance::cadence;
-use crate::governance::evidence::{Evidence, Scope, Stored};
-use crate::governance::exercises::{DRILL_ENDPOINT, ExerciseLog};
-use crate::ids::TenantId;
-use crate::raft::Group;
+use crate::base::ids::TenantId;
+use crate::base::telemetry::metrics::{Overload, Page, catalog};
+use crate::base::{clock, limits};
+use crate::consensus::raft::Group;
 use crate::region::Region;
 use crate::region::failure::{Cause, Failure, LONGEST_RETRY, overloaded};
-use crate::store::StoreError;
-use crate::telemetry::metrics::{Overload, Page, catalog};
-use crate::traffic::{Day, EndpointId};
-use crate::{clock, limits};
+use crate::reports::governance::cadence;
+use crate::reports::governance::evidence::{Evidence, Scope, Stored};
+use crate::reports::governance::exercises::{DRILL_ENDPOINT, ExerciseLog};
+use crate::rules::traffic::{Day, EndpointId};
+use crate::storage::store::StoreError;
 
 /// What a node keeps between reports.
 pub(crate) struct ReportState {

@@ -8,17 +8,17 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 
-use crate::clock::Monotonic;
-use crate::codec::batch::LogOperation;
-use crate::global_groups::GlobalGroups;
-use crate::ids::{HomeId, PartitionId};
-use crate::limits;
-use crate::multi_region::Home;
-use crate::raft::{Address, NodeId};
+use crate::base::clock::Monotonic;
+use crate::base::ids::{HomeId, PartitionId};
+use crate::base::limits;
+use crate::consensus::global_groups::GlobalGroups;
+use crate::consensus::raft::{Address, NodeId};
 use crate::region::Region;
 use crate::region::failure::{Failure, from_propose_error, storage_failure};
 use crate::region::partition::Partition;
-use crate::store::StoredRow;
+use crate::rules::multi_region::Home;
+use crate::storage::codec::batch::LogOperation;
+use crate::storage::store::StoredRow;
 
 /// The way from a single region to several.
 #[derive(Clone, Copy)]

@@ -3,14 +3,14 @@
 
 use std::time::Duration;
 
-use crate::clock;
-use crate::cluster_config::registration::Exposure;
-use crate::ids::HomeId;
-use crate::multi_region::controller::may_switch_over;
-use crate::multi_region::electorate::{KeyMode, key_mode};
-use crate::policy::pattern::Target;
+use crate::base::clock;
+use crate::base::ids::HomeId;
 use crate::region::admin::homes::HomeAdmin;
 use crate::region::admin::homes::HomeStatus;
+use crate::rules::cluster_config::registration::Exposure;
+use crate::rules::multi_region::controller::may_switch_over;
+use crate::rules::multi_region::electorate::{KeyMode, key_mode};
+use crate::rules::policy::pattern::Target;
 
 /// How long a switch waits until all homes have followed: some round trips between regions, and the end of running
 /// calls.

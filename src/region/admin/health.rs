@@ -4,8 +4,8 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use crate::limits;
-use crate::raft::{Group, Membership, NodeId};
+use crate::base::limits;
+use crate::consensus::raft::{Group, Membership, NodeId};
 use crate::region::Region;
 use crate::region::partition::Partition;
 
@@ -110,7 +110,7 @@ fn replaced_voter(members: &Membership, me: NodeId) -> Option<NodeId> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::Address;
+    use crate::consensus::raft::Address;
 
     #[test]
     fn a_replacement_waits_until_the_lost_node_has_no_vote() {

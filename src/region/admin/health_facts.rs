@@ -5,17 +5,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::cluster_config::regions::{Failover, may_act};
-use crate::health::{self, Contact, Facts, HomeFacts, Judgement, NodeFacts, Nodes, PartitionFacts};
-use crate::ids::HomeId;
-use crate::multi_region::electorate::{KeyMode, key_mode};
-use crate::peer_proto::v1::{HomeVitals, PartitionVitals, Vitals};
-use crate::raft::{Group, Membership};
+use crate::base::ids::HomeId;
+use crate::base::peer_proto::v1::{HomeVitals, PartitionVitals, Vitals};
+use crate::base::telemetry::metrics::{self, Hazard, readings};
+use crate::base::{clock, limits};
+use crate::consensus::raft::{Group, Membership};
 use crate::region::admin::health::Health;
 use crate::region::admin::homes::HomeStatus;
 use crate::region::partition::Partition;
-use crate::telemetry::metrics::{self, Hazard, readings};
-use crate::{clock, limits};
+use crate::reports::health::{self, Contact, Facts, HomeFacts, Judgement, NodeFacts, Nodes, PartitionFacts};
+use crate::rules::cluster_config::regions::{Failover, may_act};
+use crate::rules::multi_region::electorate::{KeyMode, key_mode};
 
 /// A leader that no majority has acknowledged for this long is cut off: the threshold of the alert.
 const CUT_OFF_AFTER: Duration = Duration::from_secs(5);

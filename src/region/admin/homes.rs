@@ -4,19 +4,19 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::clock::{self, Monotonic};
-use crate::cluster_config::Signature;
-use crate::codec::batch::{GlobalOperation, LogOperation};
-use crate::global_groups::GlobalGroups;
-use crate::ids::{HomeId, IdError, PartitionId, RegionName};
-use crate::multi_region::attempt::LOCAL_EPOCH;
-use crate::multi_region::state::{Home, MergedStream, StreamId};
-use crate::multi_region::{GlobalCommand, controller};
-use crate::peer_proto::v1::WantRequest;
+use crate::base::clock::{self, Monotonic};
+use crate::base::ids::{HomeId, IdError, PartitionId, RegionName};
+use crate::base::peer_proto::v1::WantRequest;
+use crate::consensus::global_groups::GlobalGroups;
 use crate::region::Region;
 use crate::region::failure::{Cause, Failure, from_propose_error};
 use crate::region::partition::Partition;
 use crate::region::partition::global_view::GlobalView;
+use crate::rules::cluster_config::Signature;
+use crate::rules::multi_region::attempt::LOCAL_EPOCH;
+use crate::rules::multi_region::state::{Home, MergedStream, StreamId};
+use crate::rules::multi_region::{GlobalCommand, controller};
+use crate::storage::codec::batch::{GlobalOperation, LogOperation};
 
 /// How often `set_global` checks whether all partitions have changed.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);

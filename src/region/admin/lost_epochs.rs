@@ -1,12 +1,12 @@
 //! How long a region that is declared lost may hide keys: for the longest retention that was in force (R4).
 
-use crate::limits;
-use crate::platform;
-use crate::raft::{Group, longest_retention_of};
+use crate::base::limits;
+use crate::base::platform;
+use crate::base::time::LogTime;
+use crate::consensus::raft::{Group, longest_retention_of};
 use crate::region::admin::homes::HomeAdmin;
 use crate::region::failure::{Failure, storage_failure, unexpected_reply};
-use crate::store::StoreError;
-use crate::time::LogTime;
+use crate::storage::store::StoreError;
 
 impl HomeAdmin<'_> {
     /// The longest retention that a key of a lost region may have, in milliseconds. `None` in a cluster whose version

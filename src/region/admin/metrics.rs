@@ -4,20 +4,20 @@ use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::sync::atomic::Ordering;
 
-use crate::cluster_config::command::TenantLimits;
-use crate::cluster_config::regions::Failover;
-use crate::cluster_config::usage::Usage;
-use crate::health::kinds;
-use crate::ids::TenantId;
-use crate::raft::{Gauges, Group, Leadership, LogProgress, Membership, NodeId};
+use crate::base::ids::TenantId;
+use crate::base::telemetry::metrics::catalog as t;
+use crate::base::telemetry::metrics::{self, Page};
+use crate::base::{clock, limits};
+use crate::consensus::raft::{Gauges, Group, Leadership, LogProgress, Membership, NodeId};
 use crate::region::Region;
 use crate::region::admin::homes::HomeStatus;
 use crate::region::admin::status::Role;
 use crate::region::partition::Partition;
-use crate::store::GroupSizes;
-use crate::telemetry::metrics::catalog as t;
-use crate::telemetry::metrics::{self, Page};
-use crate::{clock, limits};
+use crate::reports::health::kinds;
+use crate::rules::cluster_config::command::TenantLimits;
+use crate::rules::cluster_config::regions::Failover;
+use crate::rules::cluster_config::usage::Usage;
+use crate::storage::store::GroupSizes;
 
 /// The values of one group, read once for all its metrics.
 struct GroupValues<'a> {

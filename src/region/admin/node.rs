@@ -1,16 +1,16 @@
 //! Reads this node's status, rotates the cluster key, and accepts a jump of the clock.
 
-use crate::clock::Monotonic;
-use crate::cluster_config::Signature;
-use crate::codec::batch::LogOperation;
-use crate::ids::PartitionId;
-use crate::limits;
-use crate::raft::NodeId;
+use crate::base::clock::Monotonic;
+use crate::base::ids::PartitionId;
+use crate::base::limits;
+use crate::base::time::LogTime;
+use crate::consensus::raft::NodeId;
 use crate::region::Region;
 use crate::region::admin::status::{GroupState, GroupStatus, Role, Status};
 use crate::region::failure::{Failure, InvalidInput, config_being_copied, from_propose_error, unexpected_reply};
 use crate::region::partition::Partition;
-use crate::time::LogTime;
+use crate::rules::cluster_config::Signature;
+use crate::storage::codec::batch::LogOperation;
 
 /// This node's status, and the decisions of operators on its clock and the cluster key.
 #[derive(Clone, Copy)]

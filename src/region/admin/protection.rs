@@ -3,20 +3,20 @@
 
 use std::sync::{MutexGuard, PoisonError};
 
-use crate::clock::{self, Monotonic};
-use crate::cluster_config::erasures::ErasureList;
-use crate::cluster_config::protection::{KeySelection, KeyringChange, ProtectionChange, RootKeyId};
-use crate::cluster_config::{ConfigChange, ConfigCommand, Signature};
-use crate::codec::batch::LogOperation;
-use crate::codec::payload::KeyRewrite;
-use crate::encryption::{KeyMaker, RootKeys, VaultError};
-use crate::ids::{GroupId, PartitionId, RecordKey};
-use crate::peer_proto::v1::ProtectionReport;
-use crate::raft::Group;
+use crate::base::clock::{self, Monotonic};
+use crate::base::ids::{GroupId, PartitionId, RecordKey};
+use crate::base::peer_proto::v1::ProtectionReport;
+use crate::base::time::LogTime;
+use crate::base::{limits, platform};
+use crate::consensus::raft::Group;
 use crate::region::Region;
 use crate::region::failure::{Cause, Failure, LONGEST_RETRY, from_propose_error, storage_failure, unexpected_reply};
-use crate::time::LogTime;
-use crate::{limits, platform};
+use crate::rules::cluster_config::erasures::ErasureList;
+use crate::rules::cluster_config::protection::{KeySelection, KeyringChange, ProtectionChange, RootKeyId};
+use crate::rules::cluster_config::{ConfigChange, ConfigCommand, Signature};
+use crate::storage::codec::batch::LogOperation;
+use crate::storage::codec::payload::KeyRewrite;
+use crate::storage::encryption::{KeyMaker, RootKeys, VaultError};
 
 /// Encryption and erasure on this node.
 #[derive(Clone, Copy)]

@@ -3,10 +3,10 @@
 
 use std::collections::BTreeSet;
 
-use crate::cluster_config::regions::{RegionEntry, RegionState, Regions, may_act};
-use crate::ids::RegionName;
-use crate::raft::Membership;
+use crate::base::ids::RegionName;
+use crate::consensus::raft::Membership;
 use crate::region::Region;
+use crate::rules::cluster_config::regions::{RegionEntry, RegionState, Regions, may_act};
 
 /// The state of a region.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -1,9 +1,9 @@
 //! The status of a node and its groups, for operators.
 
-use crate::health::Judgement;
-use crate::ids::{PartitionId, RegionName};
-use crate::raft::{Leadership, Membership};
-use crate::time::LogTime;
+use crate::base::ids::{PartitionId, RegionName};
+use crate::base::time::LogTime;
+use crate::consensus::raft::{Leadership, Membership};
+use crate::reports::health::Judgement;
 
 /// The status of a node.
 #[derive(Clone, Debug)]

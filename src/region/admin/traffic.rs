@@ -4,11 +4,11 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::clock::{self, Monotonic};
-use crate::limits;
+use crate::base::clock::{self, Monotonic};
+use crate::base::limits;
 use crate::region::Region;
 use crate::region::failure::{Cause, Failure, InvalidInput, LONGEST_RETRY, storage_failure};
-use crate::traffic::{Day, Report, TrafficSummary};
+use crate::rules::traffic::{Day, Report, TrafficSummary};
 
 /// The traffic that gateways and middleware report.
 #[derive(Clone, Copy)]

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use crate::cluster_config::usage::Usage;
-use crate::ids::{EndpointName, TenantId};
-use crate::limits;
+use crate::base::ids::{EndpointName, TenantId};
+use crate::base::limits;
 use crate::region::Region;
+use crate::rules::cluster_config::usage::Usage;
 
 /// What tenants have stored, over all partitions.
 #[derive(Clone, Copy)]

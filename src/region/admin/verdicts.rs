@@ -3,15 +3,15 @@
 
 use std::collections::VecDeque;
 
-use crate::cluster_config::audit::{AuditAction, AuditEntry};
-use crate::cluster_config::{ConfigChange, ConfigCommand, Signature};
-use crate::ids::{IdempotencyKey, PartitionId, RecordKey, TenantId};
-use crate::limits;
-use crate::multi_region::verdicts::{self, Evidence};
+use crate::base::ids::{IdempotencyKey, PartitionId, RecordKey, TenantId};
+use crate::base::limits;
 use crate::region::Region;
 use crate::region::failure::{Failure, storage_failure};
 use crate::region::partition::Partition;
-use crate::reservation::Record;
+use crate::rules::cluster_config::audit::{AuditAction, AuditEntry};
+use crate::rules::cluster_config::{ConfigChange, ConfigCommand, Signature};
+use crate::rules::multi_region::verdicts::{self, Evidence};
+use crate::rules::reservation::Record;
 
 /// Keys of a partition that one step checks. Each costs two reads.
 const KEYS_PER_STEP: usize = 64;

@@ -24,13 +24,13 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use crate::clock::Monotonic;
-use crate::hashing::KeyedHasher;
-use crate::ids::Fingerprint;
-use crate::limits;
+use crate::base::clock::Monotonic;
+use crate::base::hashing::KeyedHasher;
+use crate::base::ids::Fingerprint;
+use crate::base::limits;
+use crate::base::telemetry::metrics;
 use crate::region::admission::rate_limit::RateSubject;
 use crate::region::calls::ReserveOutcome;
-use crate::telemetry::metrics;
 
 /// The length of a window. Each client has its own windows.
 const WINDOW_MS: u64 = 60_000;

@@ -5,9 +5,9 @@ use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use crate::hashing::KeyedHasher;
-use crate::ids::TenantId;
-use crate::limits;
+use crate::base::hashing::KeyedHasher;
+use crate::base::ids::TenantId;
+use crate::base::limits;
 
 /// Whether a tenant that has taken `own` of `most` places may take one more, while all tenants together have taken
 /// `all`.

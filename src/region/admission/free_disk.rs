@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::region::failure::Failure;
-use crate::store::Store;
+use crate::storage::store::Store;
 
 /// The free space on the data disk, as it was last measured.
 pub struct FreeDisk {

@@ -18,14 +18,14 @@ use self::overload::{Saturation, Shedding};
 use self::quotas::{AdmissionDecision, CurrentUsage, KeyLimits, NewKey, PendingKeyGuard, Quotas};
 use self::rate_limit::{KeyRateLimiter, PartitionShare};
 use self::tenant_demand::TenantDemand;
-use crate::cluster_config::ClusterConfig;
-use crate::ids::TenantId;
+use crate::base::ids::TenantId;
+use crate::base::telemetry::metrics::{self, Overload};
+use crate::base::{clock, limits};
 use crate::region::calls::ReserveCall;
 use crate::region::failure::{Failure, InvalidInput};
 use crate::region::leader::PartitionLeader;
 use crate::region::partition::{Partition, Partitions};
-use crate::telemetry::metrics::{self, Overload};
-use crate::{clock, limits};
+use crate::rules::cluster_config::ClusterConfig;
 
 /// The limits of one node on new grants.
 pub(crate) struct Admission {

@@ -10,9 +10,9 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use crate::clock::Monotonic;
-use crate::limits;
-use crate::policy::Severity;
+use crate::base::clock::Monotonic;
+use crate::base::limits;
+use crate::rules::policy::Severity;
 
 /// The time over which the rate of grants is averaged, in seconds.
 const RATE_WINDOW_S: f64 = 1.0;

@@ -14,14 +14,14 @@ use std::time::Duration;
 
 use holdfast_client::http::Quota;
 
-use crate::cluster_config::command::TenantLimits;
-use crate::cluster_config::usage::Usage;
-use crate::ids::{EndpointName, IdempotencyKey, RecordKey, TenantId};
-use crate::limits;
-use crate::policy::document::Limits;
+use crate::base::ids::{EndpointName, IdempotencyKey, RecordKey, TenantId};
+use crate::base::limits;
+use crate::base::telemetry::metrics;
 use crate::region::admission::rate_limit::{self, KeyRate};
-use crate::reservation::reply::Limit;
-use crate::telemetry::metrics;
+use crate::rules::cluster_config::command::TenantLimits;
+use crate::rules::cluster_config::usage::Usage;
+use crate::rules::policy::document::Limits;
+use crate::rules::reservation::reply::Limit;
 
 /// When a client may retry after a quota refused its key. Room comes when records expire.
 const QUOTA_RETRY_AFTER: Duration = Duration::from_secs(60);

@@ -33,12 +33,12 @@ use std::hash::{BuildHasher as _, RandomState};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use crate::clock::Monotonic;
-use crate::ids::{EndpointName, PartitionCount, TenantId};
-use crate::limits;
+use crate::base::clock::Monotonic;
+use crate::base::ids::{EndpointName, PartitionCount, TenantId};
+use crate::base::limits;
+use crate::base::telemetry::LogThrottle;
 use crate::region::admission::rate_limit::bucket::{Bucket, BucketEmpty, Quota};
-use crate::reservation::reply::Limit;
-use crate::telemetry::LogThrottle;
+use crate::rules::reservation::reply::Limit;
 
 /// The shortest time between two sweeps, which drop full buckets. To check the largest possible number takes some
 /// milliseconds.
@@ -205,7 +205,7 @@ impl KeyRateLimiter {
         Self { hasher: RandomState::new(), table: Mutex::new(table) }
     }
 
-    /// Counts a new key, if every cap allows it. `now` is a reading of [`crate::clock::monotonic`]; an earlier one than
+    /// Counts a new key, if every cap allows it. `now` is a reading of [`crate::base::clock::monotonic`]; an earlier one than
     /// another thread's counts as that one.
     ///
     /// # Errors

@@ -7,9 +7,9 @@
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use crate::hashing::KeyedHasher;
-use crate::ids::TenantId;
-use crate::limits;
+use crate::base::hashing::KeyedHasher;
+use crate::base::ids::TenantId;
+use crate::base::limits;
 
 /// The new grants that each tenant has asked of this node in about the last second.
 #[derive(Debug, Default)]

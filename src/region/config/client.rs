@@ -8,17 +8,17 @@ use std::sync::Arc;
 
 use tokio::sync::Notify;
 
-use crate::clock::{self, Monotonic};
-use crate::cluster_config::regions::RegionChange;
-use crate::cluster_config::{self, ClusterConfig};
-use crate::codec::batch::LogOperation;
-use crate::ids::PartitionId;
-use crate::raft::Group;
+use crate::base::clock::{self, Monotonic};
+use crate::base::ids::PartitionId;
+use crate::consensus::raft::Group;
 use crate::region::config::owner::ConfigOwner;
 use crate::region::failure::{Cause, Failure, config_being_copied, from_propose_error, unexpected_reply};
 use crate::region::partition::Partition;
 use crate::region::partition::global_view::GlobalView;
-use crate::traffic::Report;
+use crate::rules::cluster_config::regions::RegionChange;
+use crate::rules::cluster_config::{self, ClusterConfig};
+use crate::rules::traffic::Report;
+use crate::storage::codec::batch::LogOperation;
 
 /// Why a restored cluster of an older version gets no second region: that one would not flag the keys that this one may
 /// have forgotten.

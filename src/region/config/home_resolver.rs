@@ -5,12 +5,12 @@ use std::sync::{Arc, OnceLock};
 
 use holdfast_client::keys::{self, KeyKind};
 
-use crate::cluster_config::ClusterConfig;
-use crate::cluster_config::regions::RegionEntry;
-use crate::cluster_config::state::AllowedTenants;
-use crate::ids::{HomeId, RecordKey};
+use crate::base::ids::{HomeId, RecordKey};
 use crate::region::config::owner::ConfigOwner;
 use crate::region::failure::InvalidInput;
+use crate::rules::cluster_config::ClusterConfig;
+use crate::rules::cluster_config::regions::RegionEntry;
+use crate::rules::cluster_config::state::AllowedTenants;
 
 /// The homes that the cluster was created with, in order, and which tenants may have keys.
 pub(crate) struct HomeResolver {

@@ -6,15 +6,15 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::time::{sleep, timeout};
 
-use crate::clock;
-use crate::cluster_config::version::ClusterVersion;
-use crate::cluster_config::{ConfigChange, ConfigCommand, Signature};
-use crate::codec::batch::LogOperation;
-use crate::peer_proto::v1::{HelloReply, HelloRequest};
-use crate::raft::{NodeId, ProposeError};
+use crate::base::clock;
+use crate::base::peer_proto::v1::{HelloReply, HelloRequest};
+use crate::consensus::raft::{NodeId, ProposeError};
 use crate::region::Region;
 use crate::region::failure::{Cause, Failure};
 use crate::region::partition::Partition;
+use crate::rules::cluster_config::version::ClusterVersion;
+use crate::rules::cluster_config::{ConfigChange, ConfigCommand, Signature};
+use crate::storage::codec::batch::LogOperation;
 
 /// Maximum wait for the founders. All of them were running a moment ago, when the groups were created.
 const FOUNDERS_TIMEOUT: Duration = Duration::from_secs(10);

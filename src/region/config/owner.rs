@@ -1,7 +1,7 @@
 //! Which group decides the cluster configuration: the regional group of partition 0 in a single-region cluster, else the
 //! global group of partition 0.
 
-use crate::raft::Group;
+use crate::consensus::raft::Group;
 
 /// This node's replicas of the groups that may decide the configuration. Cheap to clone.
 #[derive(Clone)]

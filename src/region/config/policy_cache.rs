@@ -5,18 +5,18 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
 use holdfast_client::fingerprint::Selection;
 
-use crate::cluster_config::ClusterConfig;
-use crate::cluster_config::fingerprint_selection::BUILT_IN;
-use crate::ids::{EndpointName, PolicyName, TenantId};
-use crate::multi_region::state::ConsistencyRevision;
-use crate::policy::Severity;
-use crate::policy::consistency_rules::ConsistencyRules;
-use crate::policy::contract::Contract;
-use crate::policy::document::{CompletePolicy, Document};
-use crate::policy::path_policy::NamedEndpoint;
-use crate::policy::set::{PolicySet, Source};
+use crate::base::ids::{EndpointName, PolicyName, TenantId};
 use crate::region::failure::{Cause, Failure, LONGEST_RETRY};
-use crate::reservation::record::GrantTerms;
+use crate::rules::cluster_config::ClusterConfig;
+use crate::rules::cluster_config::fingerprint_selection::BUILT_IN;
+use crate::rules::multi_region::state::ConsistencyRevision;
+use crate::rules::policy::Severity;
+use crate::rules::policy::consistency_rules::ConsistencyRules;
+use crate::rules::policy::contract::Contract;
+use crate::rules::policy::document::{CompletePolicy, Document};
+use crate::rules::policy::path_policy::NamedEndpoint;
+use crate::rules::policy::set::{PolicySet, Source};
+use crate::rules::reservation::record::GrantTerms;
 
 /// Earlier revisions that stay parsed. Few grants outlast more changes.
 const KEPT_REVISIONS: usize = 4;
@@ -203,7 +203,7 @@ impl PolicyCache {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::policy::Consistency;
+    use crate::rules::policy::Consistency;
 
     /// Nodes of another region may have another default severity, and may grant the same key.
     #[test]

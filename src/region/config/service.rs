@@ -6,16 +6,8 @@ use std::time::Duration;
 use holdfast_client::fingerprint::{FINGERPRINT_VERSION, FINGERPRINT_VERSION_2, Selection};
 use holdfast_client::keys::KeyKind;
 
-use crate::clock::{self, Monotonic};
-use crate::cluster_config::fingerprint_selection::{BUILT_IN, SelectionSpec};
-use crate::cluster_config::regions::{RegionEntry, RegionState};
-use crate::cluster_config::state::{AllowedTenants, Revision};
-use crate::cluster_config::{self, ClusterConfig};
-use crate::ids::{EndpointName, FingerprintMethod, HomeId, PolicyName, RecordKey, TenantId};
-use crate::policy::Severity;
-use crate::policy::contract::Contract;
-use crate::policy::path_policy::{NamedEndpoint, terms_at_path};
-use crate::policy::set::PolicySet;
+use crate::base::clock::{self, Monotonic};
+use crate::base::ids::{EndpointName, FingerprintMethod, HomeId, PolicyName, RecordKey, TenantId};
 use crate::region::calls::ReserveCall;
 use crate::region::config::client::ConfigClient;
 use crate::region::config::home_resolver::HomeResolver;
@@ -24,6 +16,14 @@ use crate::region::config::vault_cache::VaultCache;
 use crate::region::failure::{Cause, Failure, InvalidInput, unexpected_reply};
 use crate::region::partition::Partition;
 use crate::region::settings::RegionSettings;
+use crate::rules::cluster_config::fingerprint_selection::{BUILT_IN, SelectionSpec};
+use crate::rules::cluster_config::regions::{RegionEntry, RegionState};
+use crate::rules::cluster_config::state::{AllowedTenants, Revision};
+use crate::rules::cluster_config::{self, ClusterConfig};
+use crate::rules::policy::Severity;
+use crate::rules::policy::contract::Contract;
+use crate::rules::policy::path_policy::{NamedEndpoint, terms_at_path};
+use crate::rules::policy::set::PolicySet;
 
 /// How long a call waits for this node to apply a tenant or a selection that other nodes know.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(2);

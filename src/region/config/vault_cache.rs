@@ -2,8 +2,8 @@
 
 use std::sync::{Arc, PoisonError, RwLock};
 
-use crate::cluster_config::ClusterConfig;
-use crate::encryption::{RootKeys, Vault};
+use crate::rules::cluster_config::ClusterConfig;
+use crate::storage::encryption::{RootKeys, Vault};
 
 /// This node's root keys, and the last vault that was made with them.
 pub(crate) struct VaultCache {

@@ -7,15 +7,15 @@
 
 use bytes::Bytes;
 
-use crate::clock;
-use crate::codec::multi_region::encode_mutation;
-use crate::ids::{Epoch, RecordKey};
-use crate::limits;
-use crate::multi_region::backfill::{is_merged, mutations_from_record};
-use crate::multi_region::command::StreamChange;
-use crate::raft::{ProposeError, Urgency};
+use crate::base::clock;
+use crate::base::ids::{Epoch, RecordKey};
+use crate::base::limits;
+use crate::consensus::raft::{ProposeError, Urgency};
 use crate::region::homes::controller::{BackfillProgress, HomeController, read_error};
-use crate::reservation::Record;
+use crate::rules::multi_region::backfill::{is_merged, mutations_from_record};
+use crate::rules::multi_region::command::StreamChange;
+use crate::rules::reservation::Record;
+use crate::storage::codec::multi_region::encode_mutation;
 
 /// Records that are read together, or fewer if their responses do not fit into one batch: some milliseconds between two
 /// renewals of the home lease. Also the number of horizons that are sent together.
@@ -129,13 +129,13 @@ fn fitting_records(envelopes: impl Iterator<Item = u64>) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ids::{EndpointName, TenantId};
-    use crate::multi_region::GlobalCommand;
-    use crate::multi_region::command::Adopt;
+    use crate::base::ids::{EndpointName, TenantId};
     use crate::region::admin::homes::propose_home_command;
     use crate::region::fixture::{Fixture, eu, open_operation, test_deadline};
     use crate::region::leader::PartitionLeader;
-    use crate::store::{GroupBatch, GroupStore};
+    use crate::rules::multi_region::GlobalCommand;
+    use crate::rules::multi_region::command::Adopt;
+    use crate::storage::store::{GroupBatch, GroupStore};
 
     /// All horizons at once could take longer than the home lease.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

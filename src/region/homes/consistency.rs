@@ -9,15 +9,15 @@
 use std::collections::HashMap;
 use std::sync::{Arc, MutexGuard, PoisonError};
 
-use crate::ids::{EndpointName, HomeId, TenantId};
-use crate::multi_region::attempt::LOCAL_EPOCH;
-use crate::multi_region::state::{ConsistencyRevision, HomeConsistency};
-use crate::policy::Consistency;
+use crate::base::ids::{EndpointName, HomeId, TenantId};
 use crate::region::failure::Failure;
 use crate::region::homes::controller::HomeController;
 use crate::region::partition::Partition;
 use crate::region::partition::global_view::{CachedConsistency, GlobalView};
-use crate::store::StoreError;
+use crate::rules::multi_region::attempt::LOCAL_EPOCH;
+use crate::rules::multi_region::state::{ConsistencyRevision, HomeConsistency};
+use crate::rules::policy::Consistency;
+use crate::storage::store::StoreError;
 
 impl GlobalView {
     /// The recorded consistency of a home's endpoints. Read once for each epoch, since it changes only with one.

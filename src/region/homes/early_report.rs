@@ -2,16 +2,16 @@
 //! their keys are in doubt until then. The steps are the usual ones (R2, R5), decided from a preview. The acting region
 //! settles the epoch, and the outbox stays until this node has applied that it is merged.
 
-use crate::clock;
-use crate::codec::batch::LogOperation;
-use crate::global_groups::Preview;
-use crate::multi_region::attempt::LOCAL_EPOCH;
-use crate::multi_region::controller::epoch_to_seal;
-use crate::multi_region::regional_epoch::EpochCommand;
-use crate::multi_region::state::{MergedStream, StreamId};
-use crate::raft::{ProposeError, Urgency};
+use crate::base::clock;
+use crate::consensus::global_groups::Preview;
+use crate::consensus::raft::{ProposeError, Urgency};
 use crate::region::homes::controller::{HomeController, read_error};
 use crate::region::homes::shipper::MERGE_TIMEOUT;
+use crate::rules::multi_region::attempt::LOCAL_EPOCH;
+use crate::rules::multi_region::controller::epoch_to_seal;
+use crate::rules::multi_region::regional_epoch::EpochCommand;
+use crate::rules::multi_region::state::{MergedStream, StreamId};
+use crate::storage::codec::batch::LogOperation;
 
 impl HomeController {
     /// Seals an ended epoch, or sends the rest of the ended ones and the `local` grants.

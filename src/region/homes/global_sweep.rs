@@ -5,22 +5,22 @@
 
 use std::time::Duration;
 
-use crate::ids::{Epoch, RecordKey};
-use crate::multi_region::GlobalCommand;
-use crate::multi_region::attempt::GrantScope;
-use crate::multi_region::command::Sweep;
-use crate::multi_region::placement::Placement;
-use crate::multi_region::regional_epoch::RegionalHomeState;
-use crate::multi_region::state::{EarlierEpochs, Home};
-use crate::raft::ProposeError;
+use crate::base::ids::{Epoch, RecordKey};
+use crate::base::time::LogTime;
+use crate::base::{clock, limits, platform};
+use crate::consensus::raft::ProposeError;
 use crate::region::failure::Failure;
 use crate::region::homes::controller::{HomeController, read_error};
 use crate::region::homes::sweep_cursor::SweepCursor;
 use crate::region::keys::leader_call::LeaderCall;
-use crate::reservation::record::Homing;
-use crate::store::StoreError;
-use crate::time::LogTime;
-use crate::{clock, limits, platform};
+use crate::rules::multi_region::GlobalCommand;
+use crate::rules::multi_region::attempt::GrantScope;
+use crate::rules::multi_region::command::Sweep;
+use crate::rules::multi_region::placement::Placement;
+use crate::rules::multi_region::regional_epoch::RegionalHomeState;
+use crate::rules::multi_region::state::{EarlierEpochs, Home};
+use crate::rules::reservation::record::Homing;
+use crate::storage::store::StoreError;
 
 /// Maximum time for sweeping a home before other steps are checked again.
 const SWEEP_SLICE: Duration = Duration::from_millis(500);

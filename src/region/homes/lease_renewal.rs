@@ -6,15 +6,15 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
-use crate::clock::{self, Monotonic};
-use crate::codec::batch::{GlobalOperation, LogOperation};
-use crate::ids::Epoch;
-use crate::multi_region::GlobalCommand;
-use crate::multi_region::command::RenewLease;
-use crate::multi_region::home_lease::{LeaseBasis, renewal_interval_ms};
-use crate::multi_region::state::Home;
-use crate::raft::{ProposeError, Urgency};
+use crate::base::clock::{self, Monotonic};
+use crate::base::ids::Epoch;
+use crate::consensus::raft::{ProposeError, Urgency};
 use crate::region::homes::controller::{HomeController, STEP_TIMEOUT};
+use crate::rules::multi_region::GlobalCommand;
+use crate::rules::multi_region::command::RenewLease;
+use crate::rules::multi_region::home_lease::{LeaseBasis, renewal_interval_ms};
+use crate::rules::multi_region::state::Home;
+use crate::storage::codec::batch::{GlobalOperation, LogOperation};
 
 /// The pause after a renewal that failed.
 const RETRY: Duration = Duration::from_millis(50);

@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use crate::clock::{BEAT, Monotonic};
-use crate::raft::Urgency;
+use crate::base::clock::{BEAT, Monotonic};
+use crate::consensus::raft::Urgency;
 use crate::region::leader::replication_lag::ShipDemand;
 
 /// The pause while a call or a response waits for replication, for each batch in flight. So a single client never waits

@@ -6,23 +6,23 @@ use bytes::Bytes;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesOrdered;
 
-use crate::clock::{self, Monotonic};
-use crate::codec::batch::{GlobalOperation, LogOperation};
-use crate::codec::multi_region::decode_mutation;
-use crate::codec::payload::to_shipped;
-use crate::ids::{Epoch, HomeId};
-use crate::limits;
-use crate::multi_region::GlobalCommand;
-use crate::multi_region::attempt::LOCAL_EPOCH;
-use crate::multi_region::command::{Mutation, Ship, StreamChange};
-use crate::multi_region::state::{MergedStream, StreamId};
-use crate::raft::{ProposeError, Urgency};
+use crate::base::clock::{self, Monotonic};
+use crate::base::ids::{Epoch, HomeId};
+use crate::base::limits;
+use crate::consensus::raft::{ProposeError, Urgency};
 use crate::region::homes::controller::HomeController;
 use crate::region::homes::ship_schedule::ShipSchedule;
 use crate::region::leader::PartitionLeader;
 use crate::region::leader::replication_lag::ShipDemand;
 use crate::region::partition::Partition;
-use crate::store::StoreError;
+use crate::rules::multi_region::GlobalCommand;
+use crate::rules::multi_region::attempt::LOCAL_EPOCH;
+use crate::rules::multi_region::command::{Mutation, Ship, StreamChange};
+use crate::rules::multi_region::state::{MergedStream, StreamId};
+use crate::storage::codec::batch::{GlobalOperation, LogOperation};
+use crate::storage::codec::multi_region::decode_mutation;
+use crate::storage::codec::payload::to_shipped;
+use crate::storage::store::StoreError;
 
 /// Maximum time until a batch is merged. Then it is sent again.
 pub(super) const MERGE_TIMEOUT: Duration = Duration::from_secs(5);

@@ -1,12 +1,12 @@
 //! Checks that what the global group has merged of a stream is a prefix of what this region has written (R2). If it is
 //! not, the region has forgotten grants, and its new ones would count as replicated without being sent.
 
-use crate::clock;
-use crate::multi_region::state::{MergedStream, StreamId};
-use crate::raft::ProposeError;
+use crate::base::clock;
+use crate::consensus::raft::ProposeError;
+use crate::consensus::state_machine::report_broken;
 use crate::region::homes::controller::{HomeController, STEP_TIMEOUT};
-use crate::state_machine::report_broken;
-use crate::store::StoreError;
+use crate::rules::multi_region::state::{MergedStream, StreamId};
+use crate::storage::store::StoreError;
 
 impl HomeController {
     /// How far the global group has merged a stream of this region. Stops the partition if the region has not written

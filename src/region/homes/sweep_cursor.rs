@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use crate::clock::Monotonic;
-use crate::time::LogTime;
+use crate::base::clock::Monotonic;
+use crate::base::time::LogTime;
 
 /// Pause between two rounds of sweeping: this long for each record that was read and stays, within the two bounds
 /// below.

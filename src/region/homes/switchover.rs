@@ -8,15 +8,15 @@
 
 use std::time::Duration;
 
-use crate::clock;
-use crate::ids::Epoch;
-use crate::multi_region::GlobalCommand;
-use crate::multi_region::command::{TakeOver, TakeOverCause};
-use crate::multi_region::regional_epoch::{self, RegionalHomeState};
-use crate::multi_region::state::Home;
-use crate::raft::ProposeError;
+use crate::base::clock;
+use crate::base::ids::Epoch;
+use crate::consensus::raft::ProposeError;
 use crate::region::homes::controller::HomeController;
 use crate::region::leader::switchovers::NextEpoch;
+use crate::rules::multi_region::GlobalCommand;
+use crate::rules::multi_region::command::{TakeOver, TakeOverCause};
+use crate::rules::multi_region::regional_epoch::{self, RegionalHomeState};
+use crate::rules::multi_region::state::Home;
 
 /// Maximum wait for running calls on the home's keys. Then the switchover fails.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);

@@ -5,18 +5,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::clock::{self, Monotonic};
-use crate::codec;
-use crate::codec::token::Claims;
-use crate::encryption::Vault;
-use crate::ids::{EndpointName, FencingToken, RecordKey, TenantId};
-use crate::limits;
-use crate::multi_region::attempt::{GrantName, GrantScope};
-use crate::multi_region::placement::Placement;
-use crate::multi_region::poll::VoteFailure;
-use crate::multi_region::state::EarlierEpochs;
-use crate::multi_region::steps::DeadEnd;
-use crate::policy::Consistency;
+use crate::base::clock::{self, Monotonic};
+use crate::base::ids::{EndpointName, FencingToken, RecordKey, TenantId};
+use crate::base::limits;
 use crate::region::calls::{
     CheckpointCall, ClaimCall, ClaimOutcome, CompleteCall, CompleteOutcome, ExtendCall, GrantCall, GrantOutcome,
     KeyDetails, Located, LookupCall, OperatorVerdict, ReleaseCall, ResolveCall, ResolveOutcome,
@@ -28,10 +19,19 @@ use crate::region::keys::registration::give_up;
 use crate::region::keys::replays::check_reportable;
 use crate::region::keys::revalidation::CallTimes;
 use crate::region::keys::token_signer::VerifyError;
-use crate::reservation::KeyReply;
-use crate::reservation::command::{ClaimScope, CommandKind, Complete, KeyVerdict};
-use crate::reservation::record::{GrantTerms, Homing, RecordState};
-use crate::reservation::reply::CompletionResult;
+use crate::rules::multi_region::attempt::{GrantName, GrantScope};
+use crate::rules::multi_region::placement::Placement;
+use crate::rules::multi_region::poll::VoteFailure;
+use crate::rules::multi_region::state::EarlierEpochs;
+use crate::rules::multi_region::steps::DeadEnd;
+use crate::rules::policy::Consistency;
+use crate::rules::reservation::KeyReply;
+use crate::rules::reservation::command::{ClaimScope, CommandKind, Complete, KeyVerdict};
+use crate::rules::reservation::record::{GrantTerms, Homing, RecordState};
+use crate::rules::reservation::reply::CompletionResult;
+use crate::storage::codec;
+use crate::storage::codec::token::Claims;
+use crate::storage::encryption::Vault;
 
 /// Maximum wait for a cluster key that this node has not applied yet.
 const KEY_TIMEOUT: Duration = Duration::from_secs(2);

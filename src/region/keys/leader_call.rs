@@ -9,18 +9,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::clock::Monotonic;
-use crate::codec::batch::{ImportOperation, KeyOperation, LogOperation};
-use crate::ids::{EndpointName, Epoch, FencingToken, HomeId, RecordKey, TenantId};
-use crate::limits;
-use crate::multi_region::attempt::{GrantName, GrantScope};
-use crate::multi_region::doubt::Precaution;
-use crate::multi_region::key_resolution::Resolution;
-use crate::multi_region::placement::{KeyPast, Placement};
-use crate::multi_region::registration::Vote;
-use crate::multi_region::state::EarlierEpochs;
-use crate::multi_region::vote_table::RegistrationCommand;
-use crate::policy::Consistency;
+use crate::base::clock::Monotonic;
+use crate::base::ids::{EndpointName, Epoch, FencingToken, HomeId, RecordKey, TenantId};
+use crate::base::limits;
+use crate::base::telemetry::metrics::Overload;
+use crate::base::telemetry::traces::{self, Span, SpanKind};
+use crate::consensus::state_machine::OperationReply;
 use crate::region::calls::KeyLocation;
 use crate::region::failure::{
     Cause, Certainty, Failure, RETRY, from_propose_error, overloaded, storage_failure, unexpected_reply,
@@ -30,12 +24,18 @@ use crate::region::leader::registrations::RunningRegistration;
 use crate::region::leader::switchovers::InFlightPermit;
 use crate::region::partition::Partition;
 use crate::region::partition::global_view::{GlobalView, KeyResolution};
-use crate::reservation::command::{CommandKind, KeyCommand};
-use crate::reservation::import::Import;
-use crate::reservation::{KeyReply, Record};
-use crate::state_machine::OperationReply;
-use crate::telemetry::metrics::Overload;
-use crate::telemetry::traces::{self, Span, SpanKind};
+use crate::rules::multi_region::attempt::{GrantName, GrantScope};
+use crate::rules::multi_region::doubt::Precaution;
+use crate::rules::multi_region::key_resolution::Resolution;
+use crate::rules::multi_region::placement::{KeyPast, Placement};
+use crate::rules::multi_region::registration::Vote;
+use crate::rules::multi_region::state::EarlierEpochs;
+use crate::rules::multi_region::vote_table::RegistrationCommand;
+use crate::rules::policy::Consistency;
+use crate::rules::reservation::command::{CommandKind, KeyCommand};
+use crate::rules::reservation::import::Import;
+use crate::rules::reservation::{KeyReply, Record};
+use crate::storage::codec::batch::{ImportOperation, KeyOperation, LogOperation};
 
 /// A call on one key, on the leader of its partition.
 pub(crate) struct LeaderCall<'a> {

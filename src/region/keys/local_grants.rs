@@ -9,17 +9,17 @@
 //! acting region. A region cannot hold a key that another region grants, so endpoints with `on_lapse = "hold"` have no
 //! `local` keys. An endpoint that fails open has some while its home has no lease holder.
 
-use crate::clock::{self, Monotonic};
-use crate::ids::{HomeId, RecordKey};
-use crate::multi_region::attempt::LOCAL_EPOCH;
-use crate::multi_region::state::StreamId;
-use crate::multi_region::{key_resolution, merge};
-use crate::policy::FailMode;
+use crate::base::clock::{self, Monotonic};
+use crate::base::ids::{HomeId, RecordKey};
 use crate::region::calls::ReserveCall;
 use crate::region::failure::{Cause, Failure, RETRY, from_propose_error};
 use crate::region::keys::KeyService;
 use crate::region::partition::Partition;
-use crate::reservation::Record;
+use crate::rules::multi_region::attempt::LOCAL_EPOCH;
+use crate::rules::multi_region::state::StreamId;
+use crate::rules::multi_region::{key_resolution, merge};
+use crate::rules::policy::FailMode;
+use crate::rules::reservation::Record;
 
 impl KeyService {
     /// Checks a redirect to another region: this region may have granted the key as `local`. Only its leader, after a

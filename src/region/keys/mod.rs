@@ -28,9 +28,9 @@ pub(super) mod voter;
 use std::sync::Arc;
 
 use self::token_signer::TokenSigner;
-use crate::ids::RegionName;
-use crate::peers::Peers;
-use crate::raft::NodeId;
+use crate::base::ids::RegionName;
+use crate::consensus::peers::Peers;
+use crate::consensus::raft::NodeId;
 use crate::region::admission::Admission;
 use crate::region::admission::client_anomalies::AnomalyDetector;
 use crate::region::config::service::ConfigService;

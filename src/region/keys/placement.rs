@@ -3,16 +3,16 @@
 
 use std::sync::Arc;
 
-use crate::ids::{HomeId, RecordKey};
-use crate::multi_region::electorate::{KeyMode, key_mode};
-use crate::multi_region::placement::{KeyPast, PlaceView, Placement, RegionalTrace};
-use crate::multi_region::registration::{KeyKnowledge, MergedTrace, Origin, Vote};
-use crate::multi_region::state::EarlierEpochs;
+use crate::base::ids::{HomeId, RecordKey};
+use crate::consensus::state_machine::GroupState;
 use crate::region::failure::{Cause, Failure};
 use crate::region::partition::Partition;
 use crate::region::partition::global_view::GlobalView;
-use crate::reservation::record::Homing;
-use crate::state_machine::GroupState;
+use crate::rules::multi_region::electorate::{KeyMode, key_mode};
+use crate::rules::multi_region::placement::{KeyPast, PlaceView, Placement, RegionalTrace};
+use crate::rules::multi_region::registration::{KeyKnowledge, MergedTrace, Origin, Vote};
+use crate::rules::multi_region::state::EarlierEpochs;
+use crate::rules::reservation::record::Homing;
 
 /// What this node knows of a registered key, in the order in which it was read.
 pub(crate) struct KeyTraces {

@@ -5,18 +5,18 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use crate::clock::Monotonic;
-use crate::ids::{FencingToken, HomeId, RecordKey};
-use crate::limits;
-use crate::multi_region::Home;
-use crate::multi_region::attempt::GrantName;
-use crate::multi_region::doubt::{GatheredVotes, GrantInDoubt, KnownGrants, Precaution};
-use crate::multi_region::key_resolution::listed_record;
-use crate::multi_region::state::EarlierEpochs;
+use crate::base::clock::Monotonic;
+use crate::base::ids::{FencingToken, HomeId, RecordKey};
+use crate::base::limits;
 use crate::region::failure::{Cause, Failure, InvalidInput};
 use crate::region::keys::leader_call::{LeaderCall, import_failure, region_unreachable};
-use crate::reservation::presume::{Intent, Presume};
-use crate::reservation::{CommandKind, Record};
+use crate::rules::multi_region::Home;
+use crate::rules::multi_region::attempt::GrantName;
+use crate::rules::multi_region::doubt::{GatheredVotes, GrantInDoubt, KnownGrants, Precaution};
+use crate::rules::multi_region::key_resolution::listed_record;
+use crate::rules::multi_region::state::EarlierEpochs;
+use crate::rules::reservation::presume::{Intent, Presume};
+use crate::rules::reservation::{CommandKind, Record};
 
 impl LeaderCall<'_> {
     /// Applies what the global group has committed, if an ended epoch may have granted the key. A voter that has merged

@@ -9,23 +9,23 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 
-use crate::clock::{self, Monotonic};
-use crate::ids::RecordKey;
-use crate::limits;
-use crate::multi_region::attempt::GrantScope;
-use crate::multi_region::electorate::{Majority, Quorum};
-use crate::multi_region::poll::{Tally, VoteFailure, VoteResult};
-use crate::multi_region::registration::{MergedTrace, Origin, Purpose, VoteRequest};
-use crate::multi_region::steps::DeadEnd;
+use crate::base::clock::{self, Monotonic};
+use crate::base::ids::RecordKey;
+use crate::base::limits;
+use crate::base::telemetry::metrics::Overload;
 use crate::region::failure::{Cause, Certainty, Failure, RETRY, overloaded};
 use crate::region::keys::leader_call::LeaderCall;
 use crate::region::keys::placement::KeyTraces;
 use crate::region::keys::voter::Voter;
 use crate::region::partition::global_view::GlobalView;
 use crate::region::partition::remote_voters::{VoterReply, request_to};
-use crate::reservation::presume::Intent;
-use crate::reservation::record::OnLapse;
-use crate::telemetry::metrics::Overload;
+use crate::rules::multi_region::attempt::GrantScope;
+use crate::rules::multi_region::electorate::{Majority, Quorum};
+use crate::rules::multi_region::poll::{Tally, VoteFailure, VoteResult};
+use crate::rules::multi_region::registration::{MergedTrace, Origin, Purpose, VoteRequest};
+use crate::rules::multi_region::steps::DeadEnd;
+use crate::rules::reservation::presume::Intent;
+use crate::rules::reservation::record::OnLapse;
 
 impl LeaderCall<'_> {
     /// Whether a new grant needs a registration that the call does not have.

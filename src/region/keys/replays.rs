@@ -2,23 +2,23 @@
 
 use holdfast_client::http::{Unavailable, encode_outcome};
 
-use crate::ids::{Digest, Epoch, RecordKey};
-use crate::limits;
-use crate::multi_region::attempt::GrantName;
-use crate::multi_region::state::EarlierEpochs;
-use crate::multi_region::verdicts;
-use crate::policy::Consistency;
-use crate::policy::response_filter::WITHHELD;
-use crate::reconciliation::step::SEAL_FINGERPRINT;
+use crate::base::ids::{Digest, Epoch, RecordKey};
+use crate::base::limits;
+use crate::base::telemetry::metrics::Overload;
 use crate::region::calls::{Envelope, KeyDetails, Replay, ReserveCall, ReserveOutcome};
 use crate::region::failure::{Failure, overloaded};
 use crate::region::keys::leader_call::{LeaderCall, region_unreachable};
 use crate::region::partition::Partition;
-use crate::reservation::command::{CommandKind, Doubt, KeyCommand, Reserve};
-use crate::reservation::record::{GrantTerms, RecordState, StoredAnswer};
-use crate::reservation::{KeyReply, Record};
-use crate::store::StoreError;
-use crate::telemetry::metrics::Overload;
+use crate::reports::reconciliation::step::SEAL_FINGERPRINT;
+use crate::rules::multi_region::attempt::GrantName;
+use crate::rules::multi_region::state::EarlierEpochs;
+use crate::rules::multi_region::verdicts;
+use crate::rules::policy::Consistency;
+use crate::rules::policy::response_filter::WITHHELD;
+use crate::rules::reservation::command::{CommandKind, Doubt, KeyCommand, Reserve};
+use crate::rules::reservation::record::{GrantTerms, RecordState, StoredAnswer};
+use crate::rules::reservation::{KeyReply, Record};
+use crate::storage::store::StoreError;
 
 /// Terms of a new grant, by the policy of its endpoint.
 #[derive(Clone, Copy, Debug)]

@@ -6,13 +6,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::clock::{self, Monotonic};
-use crate::ids::{FingerprintMethod, HomeId};
-use crate::limits;
-use crate::multi_region::attempt::GrantName;
-use crate::multi_region::placement::Placement;
-use crate::multi_region::registration::Origin;
-use crate::multi_region::steps::{Event, Finding, Progress, Step};
+use crate::base::clock::{self, Monotonic};
+use crate::base::ids::{FingerprintMethod, HomeId};
+use crate::base::limits;
+use crate::base::telemetry::metrics::{self, Overload};
 use crate::region::admission::client_anomalies::KeyUse;
 use crate::region::admission::fair_share::FairPermit;
 use crate::region::admission::overload::GrantPermit;
@@ -28,10 +25,13 @@ use crate::region::keys::reserve_checks::{ReserveTerms, check_key_time};
 use crate::region::keys::revalidation::CallTimes;
 use crate::region::keys::routing::{Routed, Serving};
 use crate::region::partition::Partition;
-use crate::reservation::command::CommandKind;
-use crate::reservation::presume::Intent;
-use crate::reservation::{KeyReply, Record};
-use crate::telemetry::metrics::{self, Overload};
+use crate::rules::multi_region::attempt::GrantName;
+use crate::rules::multi_region::placement::Placement;
+use crate::rules::multi_region::registration::Origin;
+use crate::rules::multi_region::steps::{Event, Finding, Progress, Step};
+use crate::rules::reservation::command::CommandKind;
+use crate::rules::reservation::presume::Intent;
+use crate::rules::reservation::{KeyReply, Record};
 
 /// The end of a step: the response of the call, or what decides its next step.
 type Stepped<'a> = ControlFlow<Located<ReserveOutcome>, Event<LeaderCall<'a>, Proposal>>;

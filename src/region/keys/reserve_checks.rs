@@ -5,15 +5,11 @@ use std::time::Duration;
 
 use holdfast_client::keys::KeyKind;
 
-use crate::clock;
-use crate::cluster_config::tenant_move;
-use crate::encryption::Vault;
-use crate::ids::{Nonce, RecordKey, TenantId};
-use crate::limits;
-use crate::multi_region::attempt::{GrantName, GrantScope};
-use crate::multi_region::route::LocalReason;
-use crate::multi_region::state::EarlierEpochs;
-use crate::policy::{Consistency, FailMode, Severity};
+use crate::base::clock;
+use crate::base::ids::{Nonce, RecordKey, TenantId};
+use crate::base::limits;
+use crate::base::telemetry::metrics::Overload;
+use crate::base::time::LogTime;
 use crate::region::admission::overload::GrantPermit;
 use crate::region::admission::quotas::{AdmissionDecision, KeyLimits};
 use crate::region::calls::{ClientGrant, ReserveCall, ReserveOutcome};
@@ -23,12 +19,16 @@ use crate::region::keys::leader_call::LeaderCall;
 use crate::region::keys::replays::{GrantPolicy, is_sealed};
 use crate::region::keys::revalidation::{CallTimes, GrantValidity};
 use crate::region::keys::token_signer::GrantLocation;
-use crate::reservation::command::Doubt;
-use crate::reservation::record::GrantTerms;
-use crate::reservation::reply::Grant;
-use crate::reservation::{KeyReply, Record};
-use crate::telemetry::metrics::Overload;
-use crate::time::LogTime;
+use crate::rules::cluster_config::tenant_move;
+use crate::rules::multi_region::attempt::{GrantName, GrantScope};
+use crate::rules::multi_region::route::LocalReason;
+use crate::rules::multi_region::state::EarlierEpochs;
+use crate::rules::policy::{Consistency, FailMode, Severity};
+use crate::rules::reservation::command::Doubt;
+use crate::rules::reservation::record::GrantTerms;
+use crate::rules::reservation::reply::Grant;
+use crate::rules::reservation::{KeyReply, Record};
+use crate::storage::encryption::Vault;
 
 /// The terms and limits of a new grant.
 pub(super) struct ReserveTerms {

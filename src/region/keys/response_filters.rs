@@ -3,14 +3,14 @@
 
 use holdfast_client::client;
 
-use crate::cluster_config::ClusterConfig;
-use crate::codec::pb;
-use crate::codec::token::Claims;
-use crate::ids::{EndpointName, RecordKey, TenantId};
-use crate::policy::response_filter;
+use crate::base::ids::{EndpointName, RecordKey, TenantId};
 use crate::region::calls::{CompleteCall, Envelope};
 use crate::region::failure::{Cause, Failure};
 use crate::region::keys::KeyService;
+use crate::rules::cluster_config::ClusterConfig;
+use crate::rules::policy::response_filter;
+use crate::storage::codec::pb;
+use crate::storage::codec::token::Claims;
 
 impl KeyService {
     /// What is stored of the response of a completion.

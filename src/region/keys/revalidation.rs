@@ -4,17 +4,17 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::clock::{self, Monotonic};
-use crate::ids::RecordKey;
-use crate::multi_region::attempt::{GrantName, GrantScope};
-use crate::multi_region::route::LocalReason;
+use crate::base::clock::{self, Monotonic};
+use crate::base::ids::RecordKey;
 use crate::region::calls::ReserveCall;
 use crate::region::failure::{Cause, Failure};
 use crate::region::keys::leader_call::LeaderCall;
 use crate::region::keys::replays::GrantPolicy;
 use crate::region::leader::grant_leases::GrantCheck;
-use crate::reservation::command::CommandKind;
-use crate::reservation::reply::Grant;
+use crate::rules::multi_region::attempt::{GrantName, GrantScope};
+use crate::rules::multi_region::route::LocalReason;
+use crate::rules::reservation::command::CommandKind;
+use crate::rules::reservation::reply::Grant;
 
 /// Validity of a grant, counted from when the call was received.
 #[derive(Clone, Copy, Debug)]

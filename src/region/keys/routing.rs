@@ -7,15 +7,9 @@ mod tests;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::clock::{self, Monotonic};
-use crate::ids::{Epoch, HomeId, RecordKey, RegionName};
-use crate::multi_region::attempt::{GrantScope, LOCAL_EPOCH};
-use crate::multi_region::placement::{KeyPast, Placement};
-use crate::multi_region::route::{
-    Deployment, KeyFacts, LocalReason, NodeRole, ReserveFacts, Route, RouteView, SharedHome, local_reason,
-    may_follower_answer, route_reserve, route_served,
-};
-use crate::policy::Consistency;
+use crate::base::clock::{self, Monotonic};
+use crate::base::ids::{Epoch, HomeId, RecordKey, RegionName};
+use crate::consensus::state_machine::GlobalHomes;
 use crate::region::calls::{ReserveCall, ReserveOutcome};
 use crate::region::failure::{Cause, Failure};
 use crate::region::keys::leader_call::LeaderCall;
@@ -23,7 +17,13 @@ use crate::region::keys::replays::GrantPolicy;
 use crate::region::leader::PartitionLeader;
 use crate::region::leader::switchovers::InFlightPermit;
 use crate::region::partition::Partition;
-use crate::state_machine::GlobalHomes;
+use crate::rules::multi_region::attempt::{GrantScope, LOCAL_EPOCH};
+use crate::rules::multi_region::placement::{KeyPast, Placement};
+use crate::rules::multi_region::route::{
+    Deployment, KeyFacts, LocalReason, NodeRole, ReserveFacts, Route, RouteView, SharedHome, local_reason,
+    may_follower_answer, route_reserve, route_served,
+};
+use crate::rules::policy::Consistency;
 
 /// How often a call looks again while it waits for the home's epoch to open here. The global group, which may be ahead
 /// or behind, does not notify it.

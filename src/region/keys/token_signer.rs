@@ -4,10 +4,10 @@ use std::sync::{Arc, PoisonError, RwLock};
 
 use holdfast_client::keys;
 
-use crate::codec::token::{self, Claims, ClusterKey, TokenError};
-use crate::ids::{HomeId, Nonce, PartitionId, RecordKey, RegionName};
+use crate::base::ids::{HomeId, Nonce, PartitionId, RecordKey, RegionName};
 use crate::region::failure::InvalidInput;
-use crate::reservation::reply::Grant;
+use crate::rules::reservation::reply::Grant;
+use crate::storage::codec::token::{self, Claims, ClusterKey, TokenError};
 
 /// The valid cluster keys, the current one first.
 #[derive(Default)]
@@ -93,8 +93,8 @@ pub(crate) struct GrantLocation<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ids::{EndpointName, Epoch, FencingToken, Fingerprint, IdempotencyKey, TenantId};
-    use crate::time::LogTime;
+    use crate::base::ids::{EndpointName, Epoch, FencingToken, Fingerprint, IdempotencyKey, TenantId};
+    use crate::base::time::LogTime;
 
     fn stored(id: u32) -> ClusterKey {
         ClusterKey { id, secret: [u8::try_from(id).unwrap(); 32], created_at: LogTime::default() }

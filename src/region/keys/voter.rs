@@ -4,13 +4,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::clock::{self, Monotonic};
-use crate::codec::batch::LogOperation;
-use crate::ids::RecordKey;
-use crate::limits;
-use crate::multi_region::registration::{Ballot, Purpose, Registration, VoteRequest, ended_below};
-use crate::multi_region::vote_table::{CastVote, RegistrationCommand};
-use crate::peer_proto::v1::{self as wire, KeyVoteRequest};
+use crate::base::clock::{self, Monotonic};
+use crate::base::ids::RecordKey;
+use crate::base::limits;
+use crate::base::peer_proto::v1::{self as wire, KeyVoteRequest};
+use crate::base::telemetry::metrics::Overload;
+use crate::consensus::state_machine::OperationReply;
 use crate::region::failure::{Cause, Failure, from_propose_error, overloaded, unexpected_reply};
 use crate::region::keys::KeyService;
 use crate::region::keys::placement::KeyTraces;
@@ -18,8 +17,9 @@ use crate::region::leader::PartitionLeader;
 use crate::region::partition::Partition;
 use crate::region::partition::global_view::GlobalView;
 use crate::region::partition::remote_voters::{VoteQuery, VoterReply, page_to, query_from, reply_to, request_from};
-use crate::state_machine::OperationReply;
-use crate::telemetry::metrics::Overload;
+use crate::rules::multi_region::registration::{Ballot, Purpose, Registration, VoteRequest, ended_below};
+use crate::rules::multi_region::vote_table::{CastVote, RegistrationCommand};
+use crate::storage::codec::batch::LogOperation;
 
 /// How often a leader ends registrations and drops votes. Each takes one entry, however many there are.
 const CLEANUP_INTERVAL: Duration = Duration::from_millis(500);

@@ -10,11 +10,11 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 
-use crate::clock::Monotonic;
-use crate::hashing::KeyedHasher;
-use crate::ids::{FencingToken, RecordKey, TenantId};
+use crate::base::clock::Monotonic;
+use crate::base::hashing::KeyedHasher;
+use crate::base::ids::{FencingToken, RecordKey, TenantId};
 use crate::region::admission::fair_share::{self, TenantCounts};
-use crate::reservation::record::ActiveGrant;
+use crate::rules::reservation::record::ActiveGrant;
 
 /// A time, and a number that orders the leases that end at the same time.
 type Due = (Monotonic, u64);
@@ -251,7 +251,7 @@ impl GrantLeases {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ids::{Epoch, IdempotencyKey, TenantId};
+    use crate::base::ids::{Epoch, IdempotencyKey, TenantId};
 
     fn key(name: &str) -> RecordKey {
         RecordKey { tenant: TenantId::parse("acme").unwrap(), key: IdempotencyKey::parse(name).unwrap() }
@@ -434,7 +434,7 @@ mod tests {
             let name = format!("order-018f7a2e-4b7c-{number:012}-9c4e-5d6f7a8b9c0d");
             leases.apply(&key(&name), Some(holding(number, 30_000, 0)), at(number));
         }
-        let (each, expected) = (resident().saturating_sub(before) / KEYS, crate::limits::HELD_KEY_BYTES);
+        let (each, expected) = (resident().saturating_sub(before) / KEYS, crate::base::limits::HELD_KEY_BYTES);
         assert!((expected * 3 / 4..=expected * 5 / 4).contains(&each), "{each} bytes a held key");
     }
 }

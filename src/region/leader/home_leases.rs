@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 
-use crate::clock::{self, Monotonic};
-use crate::ids::{Epoch, HomeId};
+use crate::base::clock::{self, Monotonic};
+use crate::base::ids::{Epoch, HomeId};
 
 /// Maximum wait for the first home lease of an epoch or a term. Calls wait until as long after the end of a lease.
 const LEASE_TIMEOUT: Duration = Duration::from_secs(2);

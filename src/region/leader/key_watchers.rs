@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use tokio::sync::Notify;
 
-use crate::hashing::KeyedHasher;
-use crate::ids::RecordKey;
-use crate::state_machine::ChangedKey;
+use crate::base::hashing::KeyedHasher;
+use crate::base::ids::RecordKey;
+use crate::consensus::state_machine::ChangedKey;
 
 const NOTIFIERS: usize = 256;
 

@@ -15,10 +15,10 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use tokio::sync::watch;
 
-use crate::clock;
-use crate::cluster_config::replication_limits::ReplicationLimits;
-use crate::ids::{Epoch, HomeId};
-use crate::raft::Leadership;
+use crate::base::clock;
+use crate::base::ids::{Epoch, HomeId};
+use crate::consensus::raft::Leadership;
+use crate::consensus::state_machine::{ApplyHooks, ChangedKey};
 use crate::region::admission::overload::GrantGate;
 use crate::region::failure::{Cause, Failure};
 use crate::region::leader::grant_leases::GrantLeases;
@@ -28,7 +28,7 @@ use crate::region::leader::registrations::Registrations;
 use crate::region::leader::replication_lag::{ReplicationLag, ReplicationLags};
 use crate::region::leader::replication_spans::ReplicationSpans;
 use crate::region::leader::switchovers::Switchovers;
-use crate::state_machine::{ApplyHooks, ChangedKey};
+use crate::rules::cluster_config::replication_limits::ReplicationLimits;
 
 /// The state of one term.
 #[derive(Default)]

@@ -3,8 +3,8 @@
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use crate::ids::{Epoch, HomeId};
-use crate::multi_region::registration::Registration;
+use crate::base::ids::{Epoch, HomeId};
+use crate::rules::multi_region::registration::Registration;
 
 /// The running registrations of a partition. Cheap to clone.
 #[derive(Clone, Debug, Default)]

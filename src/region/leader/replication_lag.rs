@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 
-use crate::clock::{self, Monotonic};
-use crate::ids::{Epoch, HomeId};
-use crate::limits;
+use crate::base::clock::{self, Monotonic};
+use crate::base::ids::{Epoch, HomeId};
+use crate::base::limits;
 
 /// The mean time between two batches of a region that leave early for a response. A batch takes every node of the
 /// cluster a millisecond or two, so these take up to a twentieth of a core.

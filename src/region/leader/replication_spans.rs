@@ -2,9 +2,9 @@
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use crate::ids::{Epoch, HomeId};
-use crate::limits;
-use crate::telemetry::traces::Span;
+use crate::base::ids::{Epoch, HomeId};
+use crate::base::limits;
+use crate::base::telemetry::traces::Span;
 
 /// A change that the global group does not have yet.
 struct PendingChange {

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::clock::Monotonic;
-use crate::ids::{Epoch, HomeId, RegionName};
-use crate::multi_region::electorate::Electorate;
-use crate::multi_region::state::{ConsistencyRevision, Home};
+use crate::base::clock::Monotonic;
+use crate::base::ids::{Epoch, HomeId, RegionName};
+use crate::rules::multi_region::electorate::Electorate;
+use crate::rules::multi_region::state::{ConsistencyRevision, Home};
 
 /// How long a request counts.
 const REQUEST_TTL: Duration = Duration::from_secs(2);

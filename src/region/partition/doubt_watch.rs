@@ -7,18 +7,18 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 
-use crate::clock;
-use crate::limits;
-use crate::multi_region::attempt::GrantScope;
-use crate::multi_region::doubt::hiding_epochs;
-use crate::multi_region::placement::Placement;
-use crate::multi_region::state::EarlierEpochs;
+use crate::base::clock;
+use crate::base::limits;
 use crate::region::failure::Failure;
 use crate::region::keys::leader_call::LeaderCall;
 use crate::region::leader::PartitionLeader;
 use crate::region::partition::Partition;
 use crate::region::partition::global_view::GlobalView;
 use crate::region::queries::doubt::KeyInDoubt;
+use crate::rules::multi_region::attempt::GrantScope;
+use crate::rules::multi_region::doubt::hiding_epochs;
+use crate::rules::multi_region::placement::Placement;
+use crate::rules::multi_region::state::EarlierEpochs;
 
 /// How often the ended epochs are checked for a change.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);

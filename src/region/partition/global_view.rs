@@ -7,21 +7,21 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use crate::clock::{self, Monotonic};
-use crate::cluster_config::replication_limits::ReplicationLimits;
-use crate::global_groups::{GlobalGroups, Replica};
-use crate::ids::{EndpointName, Epoch, FencingToken, HomeId, PartitionId, RecordKey, RegionName};
-use crate::multi_region::attempt::{GrantName, GrantScope, LOCAL_EPOCH};
-use crate::multi_region::key_resolution::{self, KeySources, Resolution};
-use crate::multi_region::regional_epoch::missing_import;
-use crate::multi_region::state::{EarlierEpochs, Home, HomeConsistency, StreamId};
-use crate::multi_region::{controller, merge};
+use crate::base::clock::{self, Monotonic};
+use crate::base::ids::{EndpointName, Epoch, FencingToken, HomeId, PartitionId, RecordKey, RegionName};
+use crate::consensus::global_groups::{GlobalGroups, Replica};
 use crate::region::failure::{Cause, Failure, RETRY, storage_failure};
 use crate::region::partition::remote_voters::RemoteVoters;
-use crate::reservation::Record;
-use crate::reservation::import::Import;
-use crate::reservation::record::StoredAnswer;
-use crate::store::StoreError;
+use crate::rules::cluster_config::replication_limits::ReplicationLimits;
+use crate::rules::multi_region::attempt::{GrantName, GrantScope, LOCAL_EPOCH};
+use crate::rules::multi_region::key_resolution::{self, KeySources, Resolution};
+use crate::rules::multi_region::regional_epoch::missing_import;
+use crate::rules::multi_region::state::{EarlierEpochs, Home, HomeConsistency, StreamId};
+use crate::rules::multi_region::{controller, merge};
+use crate::rules::reservation::Record;
+use crate::rules::reservation::import::Import;
+use crate::rules::reservation::record::StoredAnswer;
+use crate::storage::store::StoreError;
 
 /// The global state as one partition reads it.
 pub(crate) struct GlobalView {

@@ -7,12 +7,11 @@ use std::time::Duration;
 
 use tokio::task::JoinSet;
 
-use crate::clock;
-use crate::cluster_config::protection::ProtectionChange;
-use crate::codec::batch::LogOperation;
-use crate::ids::{Epoch, HomeId, PartitionId};
-use crate::platform;
-use crate::raft::ProposeError;
+use crate::base::clock;
+use crate::base::ids::{Epoch, HomeId, PartitionId};
+use crate::base::platform;
+use crate::base::time::LogTime;
+use crate::consensus::raft::ProposeError;
 use crate::region::Region;
 use crate::region::admin::protection::own_command;
 use crate::region::homes::controller::HomeController;
@@ -22,9 +21,10 @@ use crate::region::leader::grant_leases::GrantLeases;
 use crate::region::leader::{PartitionLeader, TermGuard, run_while_leading};
 use crate::region::partition::Partition;
 use crate::region::partition::{doubt_watch, maintenance};
-use crate::reservation::Record;
-use crate::store::StoreError;
-use crate::time::LogTime;
+use crate::rules::cluster_config::protection::ProtectionChange;
+use crate::rules::reservation::Record;
+use crate::storage::codec::batch::LogOperation;
+use crate::storage::store::StoreError;
 
 /// Maximum wait for the global group to accept a cluster key.
 const CLUSTER_KEY_TIMEOUT: Duration = Duration::from_secs(2);

@@ -6,17 +6,17 @@ use std::time::Duration;
 
 use tokio::sync::Semaphore;
 
-use crate::clock::{self, Monotonic};
-use crate::codec::batch::LogOperation;
-use crate::ids::{Epoch, HomeId};
-use crate::multi_region::attempt::GrantScope;
+use crate::base::clock::{self, Monotonic};
+use crate::base::ids::{Epoch, HomeId};
 use crate::region::Region;
 use crate::region::keys::leader_call::LeaderCall;
 use crate::region::leader::PartitionLeader;
 use crate::region::leader::grant_leases::{ExpiredLease, GrantLeases};
 use crate::region::partition::Partition;
 use crate::region::partition::sweeper::Sweeper;
-use crate::reservation::command::CommandKind;
+use crate::rules::multi_region::attempt::GrantScope;
+use crate::rules::reservation::command::CommandKind;
+use crate::storage::codec::batch::LogOperation;
 
 /// How often a partition checks for work.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_millis(500);

@@ -11,12 +11,10 @@ pub(super) mod sweeper;
 use std::ops::Deref;
 use std::sync::Arc;
 
-use crate::clock::{self, Monotonic};
-use crate::cluster_config::{ConfigCommand, ConfigReply, Signature};
-use crate::codec::batch::LogOperation;
-use crate::ids::{Epoch, HomeId, PartitionCount, PartitionId, RecordKey};
-use crate::multi_region::route::{Deployment, NodeRole};
-use crate::raft::Group;
+use crate::base::clock::{self, Monotonic};
+use crate::base::ids::{Epoch, HomeId, PartitionCount, PartitionId, RecordKey};
+use crate::consensus::raft::Group;
+use crate::consensus::state_machine::OperationReply;
 use crate::region::admission::fair_share::FairSemaphore;
 use crate::region::calls::KeyLocation;
 use crate::region::config::home_resolver::HomeResolver;
@@ -26,8 +24,10 @@ use crate::region::failure::{
 };
 use crate::region::leader::{LeaderSlot, PartitionLeader};
 use crate::region::partition::global_view::GlobalView;
-use crate::state_machine::OperationReply;
-use crate::store::StoreError;
+use crate::rules::cluster_config::{ConfigCommand, ConfigReply, Signature};
+use crate::rules::multi_region::route::{Deployment, NodeRole};
+use crate::storage::codec::batch::LogOperation;
+use crate::storage::store::StoreError;
 
 /// All partitions, in their order. Cheap to clone.
 #[derive(Clone)]

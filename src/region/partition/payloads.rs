@@ -3,21 +3,21 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use crate::clock::Monotonic;
-use crate::cluster_config::protection::KeySelection;
-use crate::codec::batch::LogOperation;
-use crate::codec::payload::{self, KeyRewrite, Replacement, Slot};
-use crate::codec::pb;
-use crate::encryption::{StoredPayload, Vault, VaultError};
-use crate::ids::{Digest, RecordKey};
-use crate::multi_region::MergedRecord;
-use crate::raft::Group;
+use crate::base::clock::Monotonic;
+use crate::base::ids::{Digest, RecordKey};
+use crate::base::time::LogTime;
+use crate::consensus::raft::Group;
 use crate::region::calls::Envelope;
 use crate::region::failure::{Cause, Failure, LONGEST_RETRY, from_propose_error};
 use crate::region::partition::Partition;
-use crate::reservation::Record;
-use crate::reservation::record::{Checkpoint, EventKind};
-use crate::time::LogTime;
+use crate::rules::cluster_config::protection::KeySelection;
+use crate::rules::multi_region::MergedRecord;
+use crate::rules::reservation::Record;
+use crate::rules::reservation::record::{Checkpoint, EventKind};
+use crate::storage::codec::batch::LogOperation;
+use crate::storage::codec::payload::{self, KeyRewrite, Replacement, Slot};
+use crate::storage::codec::pb;
+use crate::storage::encryption::{StoredPayload, Vault, VaultError};
 
 impl Partition {
     /// Calls `then` with the current vault. Damaged bytes stop the partition, like any others.
@@ -79,7 +79,7 @@ impl Partition {
             let stored = StoredPayload::envelope(digest, bytes);
             rewrite.replacements.extend(self.with_vault(|vault| vault.replacement(key, &stored, completed_at))?);
             // The rest follows when the key is read again.
-            if rewrite.weight() >= crate::limits::MAX_BATCH_BYTES {
+            if rewrite.weight() >= crate::base::limits::MAX_BATCH_BYTES {
                 break;
             }
         }
@@ -110,7 +110,7 @@ impl Partition {
                     protected,
                 });
             }
-            if rewrite.weight() >= crate::limits::MAX_BATCH_BYTES {
+            if rewrite.weight() >= crate::base::limits::MAX_BATCH_BYTES {
                 break;
             }
         }

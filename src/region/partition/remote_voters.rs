@@ -5,21 +5,21 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use crate::clock::{self, Monotonic};
-use crate::codec::registration::{
-    intent_from, intent_to, key_from, key_to, registration_from, registration_to, vote_from, vote_to,
-};
-use crate::codec::{CodecError, pb};
-use crate::ids::{Epoch, HomeId, PartitionId, RecordKey, RegionName};
-use crate::limits;
-use crate::multi_region::registration::{Agreement, Ballot, Origin, Purpose, Registration, Vote, VoteRequest};
-use crate::multi_region::vote_table::VotePage;
-use crate::peer_proto::v1::{
+use crate::base::clock::{self, Monotonic};
+use crate::base::ids::{Epoch, HomeId, PartitionId, RecordKey, RegionName};
+use crate::base::limits;
+use crate::base::peer_proto::v1::{
     self as wire, ForwardAnswer, ForwardCall, KeyVoteRequest, Operate, ballot, operate, operated,
 };
-use crate::peers::Peers;
-use crate::peers::forward_stream::{ForwardError, PeerStreams};
-use crate::raft::{Membership, NodeId};
+use crate::consensus::peers::Peers;
+use crate::consensus::peers::forward_stream::{ForwardError, PeerStreams};
+use crate::consensus::raft::{Membership, NodeId};
+use crate::rules::multi_region::registration::{Agreement, Ballot, Origin, Purpose, Registration, Vote, VoteRequest};
+use crate::rules::multi_region::vote_table::VotePage;
+use crate::storage::codec::registration::{
+    intent_from, intent_to, key_from, key_to, registration_from, registration_to, vote_from, vote_to,
+};
+use crate::storage::codec::{CodecError, pb};
 
 /// Pause before the nodes of a region are asked again, if none of them leads.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);

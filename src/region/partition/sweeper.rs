@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use tokio::sync::Semaphore;
 
-use crate::codec::batch::LogOperation;
-use crate::ids::{Epoch, HomeId};
+use crate::base::ids::{Epoch, HomeId};
+use crate::base::time::LogTime;
+use crate::base::{clock, limits};
+use crate::consensus::state_machine::OperationReply;
 use crate::region::partition::Partition;
-use crate::state_machine::OperationReply;
-use crate::time::LogTime;
-use crate::{clock, limits};
+use crate::storage::codec::batch::LogOperation;
 
 /// The longest time of one pass of sweeps.
 const SWEEP_BUDGET: Duration = Duration::from_secs(2);

@@ -7,17 +7,17 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::clock::{self, Monotonic};
-use crate::cluster_config::Signature;
-use crate::ids::{Digest, EndpointName, PartitionId, RecordKey, TenantId};
-use crate::multi_region::GlobalCommand;
-use crate::multi_region::command::AcknowledgeTasks;
-use crate::multi_region::conflicts::{LedgerEntry, Subject, Task, TaskId, TaskState, TaskVerdict};
+use crate::base::clock::{self, Monotonic};
+use crate::base::ids::{Digest, EndpointName, PartitionId, RecordKey, TenantId};
+use crate::base::time::LogTime;
 use crate::region::Region;
 use crate::region::admin::homes::propose_home_command;
 use crate::region::calls::Envelope;
 use crate::region::failure::{Failure, from_propose_error, unexpected_reply};
-use crate::time::LogTime;
+use crate::rules::cluster_config::Signature;
+use crate::rules::multi_region::GlobalCommand;
+use crate::rules::multi_region::command::AcknowledgeTasks;
+use crate::rules::multi_region::conflicts::{LedgerEntry, Subject, Task, TaskId, TaskState, TaskVerdict};
 
 /// How often the ledgers are read again while they have no new entry.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -45,7 +45,7 @@ pub struct Conflicts<'a> {
 }
 
 impl<'a> Conflicts<'a> {
-    fn global_replica(self, partition: PartitionId) -> Option<&'a crate::global_groups::Replica> {
+    fn global_replica(self, partition: PartitionId) -> Option<&'a crate::consensus::global_groups::Replica> {
         self.region.global()?.replica(partition)
     }
 
@@ -128,7 +128,7 @@ impl<'a> Conflicts<'a> {
 
     fn details(
         self,
-        replica: &crate::global_groups::Replica,
+        replica: &crate::consensus::global_groups::Replica,
         id: TaskId,
         task: Task,
     ) -> Result<ConflictDetails, Failure> {

@@ -8,20 +8,20 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 
-use crate::clock::{self, Monotonic};
-use crate::codec::keys::KeyedRows;
-use crate::ids::{Epoch, HomeId, PartitionId, RecordKey, RegionName};
-use crate::limits::{self, DOUBT_PAGE_KEYS};
-use crate::multi_region::doubt::{GatheredVotes, GrantInDoubt, hiding_epochs};
-use crate::multi_region::registration::Vote;
-use crate::multi_region::state::{EarlierEpochs, LossCause};
-use crate::multi_region::vote_table::VotePage;
-use crate::platform;
+use crate::base::clock::{self, Monotonic};
+use crate::base::ids::{Epoch, HomeId, PartitionId, RecordKey, RegionName};
+use crate::base::limits::{self, DOUBT_PAGE_KEYS};
+use crate::base::platform;
 use crate::region::failure::{Failure, unexpected_reply};
 use crate::region::partition::Partition;
 use crate::region::partition::global_view::GlobalView;
 use crate::region::partition::remote_voters::VoteQuery;
 use crate::region::queries::lists::KeyQueries;
+use crate::rules::multi_region::doubt::{GatheredVotes, GrantInDoubt, hiding_epochs};
+use crate::rules::multi_region::registration::Vote;
+use crate::rules::multi_region::state::{EarlierEpochs, LossCause};
+use crate::rules::multi_region::vote_table::VotePage;
+use crate::storage::codec::keys::KeyedRows;
 
 /// A key in doubt.
 #[derive(Clone, Debug)]

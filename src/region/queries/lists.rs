@@ -9,23 +9,23 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::clock::{self, Monotonic};
-use crate::codec;
-use crate::codec::keys::KeyedRows;
-use crate::ids::{PartitionId, RecordKey, TenantId};
-use crate::limits;
-use crate::multi_region::key_resolution::listed_record;
-use crate::multi_region::merge::MergedRecord;
-use crate::platform;
-use crate::raft::Group;
+use crate::base::clock::{self, Monotonic};
+use crate::base::ids::{PartitionId, RecordKey, TenantId};
+use crate::base::limits;
+use crate::base::platform;
+use crate::base::telemetry::metrics::Overload;
+use crate::base::time::LogTime;
+use crate::consensus::raft::Group;
 use crate::region::Region;
 use crate::region::failure::{Failure, overloaded, unexpected_reply};
 use crate::region::partition::Partition;
-use crate::reservation::Record;
-use crate::reservation::record::RecordState;
-use crate::reservation::summary::{KeyFilter, KeySummary};
-use crate::telemetry::metrics::Overload;
-use crate::time::LogTime;
+use crate::rules::multi_region::key_resolution::listed_record;
+use crate::rules::multi_region::merge::MergedRecord;
+use crate::rules::reservation::Record;
+use crate::rules::reservation::record::RecordState;
+use crate::rules::reservation::summary::{KeyFilter, KeySummary};
+use crate::storage::codec;
+use crate::storage::codec::keys::KeyedRows;
 
 /// The longest pause after a scan, so that one that waited for a slow disk does not stop lists for long.
 const MAX_PAUSE: Duration = Duration::from_millis(250);

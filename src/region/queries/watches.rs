@@ -4,14 +4,14 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
-use crate::clock::{self, Monotonic};
-use crate::ids::{PartitionId, TenantId};
-use crate::limits;
+use crate::base::clock::{self, Monotonic};
+use crate::base::ids::{PartitionId, TenantId};
+use crate::base::limits;
+use crate::base::telemetry::metrics::Overload;
+use crate::consensus::state_machine::PositionGone;
 use crate::region::failure::{Cause, Failure, RETRY, overloaded};
 use crate::region::queries::lists::KeyQueries;
-use crate::reservation::summary::KeySummary;
-use crate::state_machine::PositionGone;
-use crate::telemetry::metrics::Overload;
+use crate::rules::reservation::summary::KeySummary;
 
 /// How often a waiting call reads the feeds. Waking it for every log entry would cost calls on keys more.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);

@@ -4,8 +4,8 @@ use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 
 use super::*;
-use crate::cluster_config::command::PolicySource;
-use crate::ids::{IdempotencyKey, RecordKey, TenantId};
+use crate::base::ids::{IdempotencyKey, RecordKey, TenantId};
+use crate::rules::cluster_config::command::PolicySource;
 
 /// A call of another tenant.
 fn of_another(name: &str) -> ReserveCall {
@@ -123,7 +123,7 @@ async fn a_full_queue_refuses_an_operation_and_commits_those_before_it() {
         }
         assert!(accepted.len() <= limits::MAX_QUEUED_OPERATIONS);
     };
-    assert_eq!(refusal, Err(crate::raft::ProposeError::Overloaded));
+    assert_eq!(refusal, Err(crate::consensus::raft::ProposeError::Overloaded));
     assert_eq!(group.gauges().queued_operations, limits::MAX_QUEUED_OPERATIONS);
     futures_util::future::try_join_all(accepted).await.unwrap();
 }

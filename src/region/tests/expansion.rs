@@ -1,20 +1,20 @@
 //! A single-region cluster that gets a second region: it creates the global groups and replicates its records to them.
 
 use super::*;
-use crate::cluster_config::access::Role;
-use crate::cluster_config::credentials::{Credential, Proof, TenantScope};
-use crate::cluster_config::regions::Failover;
-use crate::cluster_config::replication_limits::ReplicationLimitChanges;
-use crate::ids::{CredentialName, Digest, PartitionId, RegionName};
-use crate::multi_region::GlobalCommand;
-use crate::multi_region::attempt::LOCAL_EPOCH;
-use crate::multi_region::command::{Adopt, TakeOver, TakeOverCause};
-use crate::multi_region::regional_epoch;
-use crate::multi_region::route::Deployment;
-use crate::multi_region::state::{ConsistencyRevision, Home};
-use crate::policy::{Consistency, Severity};
+use crate::base::ids::{CredentialName, Digest, PartitionId, RegionName};
 use crate::region::fixture::add_region_command;
 use crate::region::keys::replays::GrantPolicy;
+use crate::rules::cluster_config::access::Role;
+use crate::rules::cluster_config::credentials::{Credential, Proof, TenantScope};
+use crate::rules::cluster_config::regions::Failover;
+use crate::rules::cluster_config::replication_limits::ReplicationLimitChanges;
+use crate::rules::multi_region::GlobalCommand;
+use crate::rules::multi_region::attempt::LOCAL_EPOCH;
+use crate::rules::multi_region::command::{Adopt, TakeOver, TakeOverCause};
+use crate::rules::multi_region::regional_epoch;
+use crate::rules::multi_region::route::Deployment;
+use crate::rules::multi_region::state::{ConsistencyRevision, Home};
+use crate::rules::policy::{Consistency, Severity};
 
 fn us() -> RegionName {
     RegionName::parse("us").unwrap()

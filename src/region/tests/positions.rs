@@ -1,6 +1,6 @@
 //! Log positions that backups and lists wait for.
 
-use crate::ids::PartitionId;
+use crate::base::ids::PartitionId;
 use crate::region::failure::Failure;
 use crate::region::fixture::{Fixture, grant_operation, in_ms, open_operation, test_deadline};
 

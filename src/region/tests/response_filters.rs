@@ -1,12 +1,12 @@
 //! What a policy omits of a response is not stored, by a completion or by a verdict.
 
 use super::*;
-use crate::cluster_config::ConfigChange;
-use crate::cluster_config::command::PolicySource;
-use crate::cluster_config::version::ClusterVersion;
 use crate::region::calls::{OperatorVerdict, ResolveCall};
-use crate::reservation::command::CommandKind;
-use crate::reservation::reply::CompletionResult;
+use crate::rules::cluster_config::ConfigChange;
+use crate::rules::cluster_config::command::PolicySource;
+use crate::rules::cluster_config::version::ClusterVersion;
+use crate::rules::reservation::command::CommandKind;
+use crate::rules::reservation::reply::CompletionResult;
 
 const POLICY: &str = "[policy.a]\nendpoints = [\"default\"]\nseverity = \"critical\"\n\
                       response = { leave_out = [\"/name\"], leave_out_headers = [\"X-Name\"] }\n";

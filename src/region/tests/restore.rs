@@ -3,9 +3,9 @@
 use holdfast_client::keys::TaggedKey;
 
 use super::*;
-use crate::ids::{IdempotencyKey, RecordKey};
+use crate::base::ids::{IdempotencyKey, RecordKey};
+use crate::base::time::LogTime;
 use crate::region::fixture::{add_region_command, eu};
-use crate::time::LogTime;
 
 /// Does what a restore does: opens an epoch that hides earlier grants up to a time.
 async fn open_restored_epoch(node: &Fixture, epoch: u64, hides_until_ms: u64) {

@@ -5,13 +5,13 @@ use holdfast_client::keys::TaggedKey;
 use tokio::sync::Semaphore;
 
 use super::*;
-use crate::ids::RecordKey;
-use crate::policy::Severity;
+use crate::base::ids::RecordKey;
 use crate::region::fixture::eu;
 use crate::region::partition::sweeper::Sweeper;
-use crate::reservation::KeyReply;
-use crate::reservation::command::{CommandKind, Doubt, Reserve};
-use crate::reservation::record::GrantTerms;
+use crate::rules::policy::Severity;
+use crate::rules::reservation::KeyReply;
+use crate::rules::reservation::command::{CommandKind, Doubt, Reserve};
+use crate::rules::reservation::record::GrantTerms;
 
 const SWEEP: u64 = limits::MAX_RECORDS_PER_SWEEP as u64;
 

@@ -5,10 +5,10 @@ use std::ops::Range;
 use rand::{Rng as _, SeedableRng as _};
 
 use super::*;
-use crate::cluster_config::version::ClusterVersion;
-use crate::ids::{ReporterId, TenantId};
+use crate::base::ids::{ReporterId, TenantId};
 use crate::region::fixture::add_region_command;
-use crate::traffic::{ClientCounts, Counts, Day, EndpointId, Report, TrafficRows as _, TrafficSummary};
+use crate::rules::cluster_config::version::ClusterVersion;
+use crate::rules::traffic::{ClientCounts, Counts, Day, EndpointId, Report, TrafficRows as _, TrafficSummary};
 
 const ALL_DAYS: Range<Day> = Day(0)..Day(u32::MAX);
 

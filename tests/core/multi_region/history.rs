@@ -6,20 +6,20 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use holdfast::cluster_config::Signature;
-use holdfast::ids::{Epoch, FencingToken, HomeId, RecordKey};
-use holdfast::multi_region::attempt::{
+use holdfast::base::ids::{Epoch, FencingToken, HomeId, RecordKey};
+use holdfast::base::time::LogTime;
+use holdfast::rules::cluster_config::Signature;
+use holdfast::rules::multi_region::attempt::{
     CommitPosition, Completion, GrantName, LOCAL_EPOCH, ReplicatedAttempt, ReplicatedPhase,
 };
-use holdfast::multi_region::command::{
+use holdfast::rules::multi_region::command::{
     AcknowledgeTasks, Adopt, KeyChange, Mutation, RenewLease, ReportRestore, Ship, StreamChange, Sweep, TakeOver,
     TakeOverCause,
 };
-use holdfast::multi_region::conflicts::{TaskId, TaskVerdict};
-use holdfast::multi_region::state::{StreamId, next_chain_hash};
-use holdfast::multi_region::{DecisionLimits, GlobalCommand, GlobalContext, GlobalDecision, MergedRecord};
-use holdfast::policy::Consistency;
-use holdfast::time::LogTime;
+use holdfast::rules::multi_region::conflicts::{TaskId, TaskVerdict};
+use holdfast::rules::multi_region::state::{StreamId, next_chain_hash};
+use holdfast::rules::multi_region::{DecisionLimits, GlobalCommand, GlobalContext, GlobalDecision, MergedRecord};
+use holdfast::rules::policy::Consistency;
 use holdfast_client::keys::TaggedKey;
 use proptest::prelude::{Strategy, any, prop_oneof};
 
@@ -230,7 +230,7 @@ impl History {
         Applied { before, command, context: self.context, decision }
     }
 
-    fn home_row(&self) -> &holdfast::multi_region::state::Home {
+    fn home_row(&self) -> &holdfast::rules::multi_region::state::Home {
         self.world.homes.get(&home()).expect("the home was adopted")
     }
 

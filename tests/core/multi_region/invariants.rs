@@ -2,14 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use holdfast::ids::{Digest, Epoch, RecordKey, RegionName};
-use holdfast::multi_region::attempt::{GrantName, LOCAL_EPOCH, ReplicatedAttempt, ReplicatedPhase};
-use holdfast::multi_region::command::{Ship, StreamChange, TakeOverCause};
-use holdfast::multi_region::conflicts::{Conflict, ConflictEvent, Subject, TaskId, TaskState, TaskVerdict};
-use holdfast::multi_region::reply::SweepResult;
-use holdfast::multi_region::state::{Home, StreamId, UnsettledEpoch};
-use holdfast::multi_region::{DecisionLimits, GlobalCommand, GlobalRefusal, GlobalReply, MergedRecord};
-use holdfast::policy::Consistency;
+use holdfast::base::ids::{Digest, Epoch, RecordKey, RegionName};
+use holdfast::rules::multi_region::attempt::{GrantName, LOCAL_EPOCH, ReplicatedAttempt, ReplicatedPhase};
+use holdfast::rules::multi_region::command::{Ship, StreamChange, TakeOverCause};
+use holdfast::rules::multi_region::conflicts::{Conflict, ConflictEvent, Subject, TaskId, TaskState, TaskVerdict};
+use holdfast::rules::multi_region::reply::SweepResult;
+use holdfast::rules::multi_region::state::{Home, StreamId, UnsettledEpoch};
+use holdfast::rules::multi_region::{DecisionLimits, GlobalCommand, GlobalRefusal, GlobalReply, MergedRecord};
+use holdfast::rules::policy::Consistency;
 use holdfast_client::keys::KeyKind;
 use proptest::strategy::{Strategy as _, ValueTree as _};
 use proptest::test_runner::{Config, RngAlgorithm, TestCaseError, TestError, TestRng, TestRunner};

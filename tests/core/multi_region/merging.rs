@@ -3,14 +3,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use holdfast::ids::{Digest, Epoch};
-use holdfast::multi_region::attempt::{
+use holdfast::base::ids::{Digest, Epoch};
+use holdfast::base::time::LogTime;
+use holdfast::rules::multi_region::attempt::{
     CheckpointUpdate, CommitPosition, Completion, GrantName, ReplicatedAttempt, ReplicatedPhase,
 };
-use holdfast::multi_region::merge::{Losers, Winner};
-use holdfast::multi_region::{DecisionLimits, MergedRecord};
-use holdfast::reservation::record::Checkpoint;
-use holdfast::time::LogTime;
+use holdfast::rules::multi_region::merge::{Losers, Winner};
+use holdfast::rules::multi_region::{DecisionLimits, MergedRecord};
+use holdfast::rules::reservation::record::Checkpoint;
 use proptest::prelude::{Just, Strategy, any, prop_oneof};
 use proptest::sample::{Index, select};
 use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};

@@ -1,12 +1,12 @@
 //! Planted bugs: the core with one rule broken, and the invariant that has to detect it. If a mutant survives, a check
 //! no longer works.
 
-use holdfast::ids::Epoch;
-use holdfast::multi_region::attempt::ReplicatedPhase;
-use holdfast::multi_region::command::{Ship, TakeOverCause};
-use holdfast::multi_region::conflicts::{ConflictEvent, TaskState, TaskVerdict};
-use holdfast::multi_region::state::{GroupRow, StreamId};
-use holdfast::multi_region::{
+use holdfast::base::ids::Epoch;
+use holdfast::rules::multi_region::attempt::ReplicatedPhase;
+use holdfast::rules::multi_region::command::{Ship, TakeOverCause};
+use holdfast::rules::multi_region::conflicts::{ConflictEvent, TaskState, TaskVerdict};
+use holdfast::rules::multi_region::state::{GroupRow, StreamId};
+use holdfast::rules::multi_region::{
     DecisionLimits, GlobalCommand, GlobalContext, GlobalDecision, GlobalRefusal, GlobalReply, MergedRecord, RowWrite,
 };
 

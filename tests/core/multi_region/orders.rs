@@ -3,14 +3,14 @@
 
 use std::collections::BTreeSet;
 
-use holdfast::cluster_config::Signature;
-use holdfast::ids::{Epoch, RegionName};
-use holdfast::multi_region::attempt::{LOCAL_EPOCH, ReplicatedAttempt, ReplicatedPhase};
-use holdfast::multi_region::command::{Adopt, KeyChange, Mutation, StreamChange, TakeOver, TakeOverCause};
-use holdfast::multi_region::conflicts::{Subject, TaskId};
-use holdfast::multi_region::state::StreamId;
-use holdfast::multi_region::{DecisionLimits, GlobalCommand, GlobalContext, GlobalReply};
-use holdfast::time::LogTime;
+use holdfast::base::ids::{Epoch, RegionName};
+use holdfast::base::time::LogTime;
+use holdfast::rules::cluster_config::Signature;
+use holdfast::rules::multi_region::attempt::{LOCAL_EPOCH, ReplicatedAttempt, ReplicatedPhase};
+use holdfast::rules::multi_region::command::{Adopt, KeyChange, Mutation, StreamChange, TakeOver, TakeOverCause};
+use holdfast::rules::multi_region::conflicts::{Subject, TaskId};
+use holdfast::rules::multi_region::state::StreamId;
+use holdfast::rules::multi_region::{DecisionLimits, GlobalCommand, GlobalContext, GlobalReply};
 use proptest::prelude::{Strategy, any};
 
 use crate::multi_region::history::{home, part};

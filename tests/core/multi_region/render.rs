@@ -2,17 +2,17 @@
 
 use std::fmt::Write as _;
 
-use holdfast::ids::{Digest, RecordKey};
-use holdfast::multi_region::attempt::{Completion, ReplicatedAttempt, ReplicatedPhase};
-use holdfast::multi_region::conflicts::{
+use holdfast::base::ids::{Digest, RecordKey};
+use holdfast::rules::multi_region::attempt::{Completion, ReplicatedAttempt, ReplicatedPhase};
+use holdfast::rules::multi_region::conflicts::{
     ConflictEvent, LedgerEntry, Subject, Task, TaskState, TaskVerdict, WithdrawalReason,
 };
-use holdfast::multi_region::merge::Winner;
-use holdfast::multi_region::reply::{RetainReason, SweepResult};
-use holdfast::multi_region::state::{EpochLoss, Home, LossCause, MergedStream, StreamId};
-use holdfast::multi_region::{GlobalDecision, GlobalReply, MergedRecord, RowWrite};
-use holdfast::policy::Consistency;
-use holdfast::policy::pattern::Target;
+use holdfast::rules::multi_region::merge::Winner;
+use holdfast::rules::multi_region::reply::{RetainReason, SweepResult};
+use holdfast::rules::multi_region::state::{EpochLoss, Home, LossCause, MergedStream, StreamId};
+use holdfast::rules::multi_region::{GlobalDecision, GlobalReply, MergedRecord, RowWrite};
+use holdfast::rules::policy::Consistency;
+use holdfast::rules::policy::pattern::Target;
 
 /// The reply on one line, then the changed rows.
 pub(crate) fn decision(decision: &GlobalDecision) -> String {

@@ -1,12 +1,12 @@
 //! The core, with a check that all commands and decisions are the same after encoding and decoding, as on their way
 //! through a log and a store.
 
-use holdfast::codec::batch::{self, Batch, GlobalOperation, LogOperation};
-use holdfast::codec::multi_region::{
+use holdfast::rules::multi_region::{GlobalCommand, GlobalContext, GlobalDecision, RowWrite};
+use holdfast::storage::codec::batch::{self, Batch, GlobalOperation, LogOperation};
+use holdfast::storage::codec::multi_region::{
     decode_entry, decode_group, decode_home, decode_home_consistency, decode_record, decode_stream, decode_task,
     encode_entry, encode_group, encode_home, encode_home_consistency, encode_record, encode_stream, encode_task,
 };
-use holdfast::multi_region::{GlobalCommand, GlobalContext, GlobalDecision, RowWrite};
 
 use crate::multi_region::world::{World, core};
 

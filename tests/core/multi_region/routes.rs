@@ -21,14 +21,14 @@
 
 use std::collections::BTreeMap;
 
-use holdfast::ids::{Epoch, RegionName};
-use holdfast::multi_region::Home;
-use holdfast::multi_region::attempt::GrantScope;
-use holdfast::multi_region::route::{
+use holdfast::base::ids::{Epoch, RegionName};
+use holdfast::rules::multi_region::Home;
+use holdfast::rules::multi_region::attempt::GrantScope;
+use holdfast::rules::multi_region::route::{
     Deployment, KeyFacts, NodeRole, ReserveFacts, Route, RouteView, SharedHome, route_reserve,
 };
-use holdfast::policy::Consistency;
-use holdfast::reservation::record::OnLapse;
+use holdfast::rules::policy::Consistency;
+use holdfast::rules::reservation::record::OnLapse;
 
 use crate::script::Arguments;
 use crate::scripts;

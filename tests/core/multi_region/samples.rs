@@ -3,31 +3,31 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use holdfast::cluster_config::Signature;
-use holdfast::codec::batch::{Batch, GlobalOperation, ImportOperation, LogOperation};
-use holdfast::ids::{Digest, Epoch, HomeId};
-use holdfast::multi_region::attempt::{
+use holdfast::base::ids::{Digest, Epoch, HomeId};
+use holdfast::base::time::LogTime;
+use holdfast::rules::cluster_config::Signature;
+use holdfast::rules::multi_region::attempt::{
     CheckpointUpdate, CommitPosition, Completion, GrantName, LOCAL_EPOCH, ReplicatedAttempt, ReplicatedPhase,
 };
-use holdfast::multi_region::command::{
+use holdfast::rules::multi_region::command::{
     AcknowledgeTasks, Adopt, KeyChange, Mutation, RenewLease, ReportRestore, Ship, StreamChange, Sweep, TakeOver,
     TakeOverCause,
 };
-use holdfast::multi_region::conflicts::{
+use holdfast::rules::multi_region::conflicts::{
     Conflict, ConflictEvent, LedgerEntry, Subject, Task, TaskId, TaskState, TaskVerdict, WithdrawalReason,
 };
-use holdfast::multi_region::merge::Winner;
-use holdfast::multi_region::state::{
+use holdfast::rules::multi_region::merge::Winner;
+use holdfast::rules::multi_region::state::{
     ConsistencyRevision, EpochLoss, GroupRow, Home, HomeConsistency, LossCause, MergedStream, StreamId, UnsettledEpoch,
 };
-use holdfast::multi_region::{GlobalCommand, MergedRecord, regional_epoch};
-use holdfast::policy::Consistency;
-use holdfast::policy::consistency_rules::ConsistencyRules;
-use holdfast::policy::pattern::{Pattern, Target};
-use holdfast::reservation::import::Import;
-use holdfast::reservation::record::Homing;
-use holdfast::reservation::record::OnLapse;
-use holdfast::time::LogTime;
+use holdfast::rules::multi_region::{GlobalCommand, MergedRecord, regional_epoch};
+use holdfast::rules::policy::Consistency;
+use holdfast::rules::policy::consistency_rules::ConsistencyRules;
+use holdfast::rules::policy::pattern::{Pattern, Target};
+use holdfast::rules::reservation::import::Import;
+use holdfast::rules::reservation::record::Homing;
+use holdfast::rules::reservation::record::OnLapse;
+use holdfast::storage::codec::batch::{Batch, GlobalOperation, ImportOperation, LogOperation};
 
 use crate::multi_region::world::{mutation, region, token};
 use crate::samples::{AT, endpoint, full_record, key, point, request, tenant, terms};

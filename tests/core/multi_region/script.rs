@@ -37,23 +37,23 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use bytes::Bytes;
-use holdfast::cluster_config::Signature;
-use holdfast::ids::{Digest, Epoch, HomeId, RecordKey, RegionName};
-use holdfast::multi_region::attempt::{
+use holdfast::base::ids::{Digest, Epoch, HomeId, RecordKey, RegionName};
+use holdfast::base::time::LogTime;
+use holdfast::rules::cluster_config::Signature;
+use holdfast::rules::multi_region::attempt::{
     CheckpointUpdate, CommitPosition, Completion, GrantName, ReplicatedAttempt, ReplicatedPhase,
 };
-use holdfast::multi_region::command::{
+use holdfast::rules::multi_region::command::{
     AcknowledgeTasks, Adopt, AdoptRestored, KeyChange, Mutation, RenewLease, ReportRestore, Ship, StreamChange, Sweep,
     TakeOver, TakeOverCause,
 };
-use holdfast::multi_region::conflicts::{TaskId, TaskVerdict};
-use holdfast::multi_region::electorate::Electorate;
-use holdfast::multi_region::state::{StreamId, next_chain_hash};
-use holdfast::multi_region::vote_table::VoteTable;
-use holdfast::multi_region::{DecisionLimits, GlobalCommand, GlobalContext, GlobalDecision, GlobalReply};
-use holdfast::policy::Consistency;
-use holdfast::reservation::record::{Checkpoint, OnLapse};
-use holdfast::time::LogTime;
+use holdfast::rules::multi_region::conflicts::{TaskId, TaskVerdict};
+use holdfast::rules::multi_region::electorate::Electorate;
+use holdfast::rules::multi_region::state::{StreamId, next_chain_hash};
+use holdfast::rules::multi_region::vote_table::VoteTable;
+use holdfast::rules::multi_region::{DecisionLimits, GlobalCommand, GlobalContext, GlobalDecision, GlobalReply};
+use holdfast::rules::policy::Consistency;
+use holdfast::rules::reservation::record::{Checkpoint, OnLapse};
 use holdfast_client::keys::TaggedKey;
 use sha2::{Digest as _, Sha256};
 

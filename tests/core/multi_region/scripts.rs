@@ -1,9 +1,9 @@
 //! Checks that every file of `tests/scripts/home` has the current replies, and that together they have every reply.
 
-use holdfast::multi_region::GlobalRefusal;
-use holdfast::multi_region::GlobalReply;
-use holdfast::multi_region::conflicts::{ConflictEvent, TaskState, TaskVerdict, WithdrawalReason};
-use holdfast::multi_region::reply::{RetainReason, SweepResult, TaskRefusal};
+use holdfast::rules::multi_region::GlobalRefusal;
+use holdfast::rules::multi_region::GlobalReply;
+use holdfast::rules::multi_region::conflicts::{ConflictEvent, TaskState, TaskVerdict, WithdrawalReason};
+use holdfast::rules::multi_region::reply::{RetainReason, SweepResult, TaskRefusal};
 
 use crate::coverage::{complete, every};
 use crate::multi_region::script::run;

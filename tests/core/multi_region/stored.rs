@@ -4,20 +4,20 @@
 use std::fmt::{Debug, Write as _};
 
 use bytes::Bytes;
-use holdfast::codec::batch;
-use holdfast::codec::multi_region::{
+use holdfast::base::ids::{Digest, Epoch};
+use holdfast::base::time::LogTime;
+use holdfast::rules::multi_region::attempt::ReplicatedPhase;
+use holdfast::rules::multi_region::command::{GlobalCommand, Mutation, Ship, StreamChange};
+use holdfast::rules::multi_region::conflicts::TaskId;
+use holdfast::rules::multi_region::state::StreamId;
+use holdfast::rules::multi_region::{DecisionLimits, MergedRecord};
+use holdfast::storage::codec::batch;
+use holdfast::storage::codec::multi_region::{
     decode_entry, decode_group, decode_home, decode_home_consistency, decode_mutation, decode_outbox, decode_record,
     decode_stream, decode_task, encode_entry, encode_group, encode_home, encode_home_consistency, encode_mutation,
     encode_outbox, encode_record, encode_stream, encode_task,
 };
-use holdfast::codec::{CodecError, encode_message, keys, pb};
-use holdfast::ids::{Digest, Epoch};
-use holdfast::multi_region::attempt::ReplicatedPhase;
-use holdfast::multi_region::command::{GlobalCommand, Mutation, Ship, StreamChange};
-use holdfast::multi_region::conflicts::TaskId;
-use holdfast::multi_region::state::StreamId;
-use holdfast::multi_region::{DecisionLimits, MergedRecord};
-use holdfast::time::LogTime;
+use holdfast::storage::codec::{CodecError, encode_message, keys, pb};
 use proptest::prelude::any;
 use proptest::sample::{Index, select};
 use sha2::{Digest as _, Sha256};
@@ -234,5 +234,5 @@ fn unknown_values_are_refused() {
 }
 
 fn opened<M: prost::Message + Default>(bytes: Vec<u8>) -> M {
-    holdfast::codec::decode_message("a row", bytes).expect("a row is a protobuf message")
+    holdfast::storage::codec::decode_message("a row", bytes).expect("a row is a protobuf message")
 }

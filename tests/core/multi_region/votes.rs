@@ -13,14 +13,14 @@
 //! mode since=2 revision=3      how a key of the fixed home eu gets its home; without `since` its tenant is not switched
 //! ```
 
-use holdfast::ids::{Epoch, RecordKey};
-use holdfast::multi_region::electorate::{Electorate, KeyMode, Majority, Quorum, Voting, key_mode};
-use holdfast::multi_region::registration::{
+use holdfast::base::ids::{Epoch, RecordKey};
+use holdfast::base::time::LogTime;
+use holdfast::rules::multi_region::electorate::{Electorate, KeyMode, Majority, Quorum, Voting, key_mode};
+use holdfast::rules::multi_region::registration::{
     Ballot, KeyKnowledge, MergedTrace, Purpose, Registration, Vote, VoteRequest, ended_below,
 };
-use holdfast::multi_region::state::{EarlierEpochs, EpochLoss, Home, LossCause};
-use holdfast::multi_region::vote_table::{CastVote, VoteTable};
-use holdfast::time::LogTime;
+use holdfast::rules::multi_region::state::{EarlierEpochs, EpochLoss, Home, LossCause};
+use holdfast::rules::multi_region::vote_table::{CastVote, VoteTable};
 
 use crate::multi_region::routes::home;
 use crate::multi_region::world::{World, record_key, region};

@@ -3,19 +3,23 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 
-use holdfast::codec::multi_region::{decode_mutation, encode_mutation};
-use holdfast::ids::{
+use holdfast::base::ids::{
     Digest, EndpointName, Epoch, FencingToken, HomeId, IdempotencyKey, RecordKey, RegionName, TenantId,
 };
-use holdfast::multi_region::attempt::{GrantName, ReplicatedAttempt, ReplicatedPhase};
-use holdfast::multi_region::command::{Mutation, StreamChange};
-use holdfast::multi_region::conflicts::{LedgerEntry, Task, TaskId};
-use holdfast::multi_region::state::{ConsistencyRevision, GroupRow, Home, HomeConsistency, MergedStream, StreamId};
-use holdfast::multi_region::{GlobalCommand, GlobalContext, GlobalDecision, MergedRecord, RowReader, RowWrite, decide};
-use holdfast::policy::Consistency;
-use holdfast::policy::consistency_rules::ConsistencyRules;
-use holdfast::policy::pattern::{Pattern, Target};
-use holdfast::reservation::record::{GrantTerms, OnLapse};
+use holdfast::rules::multi_region::attempt::{GrantName, ReplicatedAttempt, ReplicatedPhase};
+use holdfast::rules::multi_region::command::{Mutation, StreamChange};
+use holdfast::rules::multi_region::conflicts::{LedgerEntry, Task, TaskId};
+use holdfast::rules::multi_region::state::{
+    ConsistencyRevision, GroupRow, Home, HomeConsistency, MergedStream, StreamId,
+};
+use holdfast::rules::multi_region::{
+    GlobalCommand, GlobalContext, GlobalDecision, MergedRecord, RowReader, RowWrite, decide,
+};
+use holdfast::rules::policy::Consistency;
+use holdfast::rules::policy::consistency_rules::ConsistencyRules;
+use holdfast::rules::policy::pattern::{Pattern, Target};
+use holdfast::rules::reservation::record::{GrantTerms, OnLapse};
+use holdfast::storage::codec::multi_region::{decode_mutation, encode_mutation};
 
 use crate::world::{endpoint, fingerprint};
 

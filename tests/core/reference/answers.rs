@@ -1,12 +1,12 @@
 //! The replies of the reference, and the facts that it records for them.
 
-use holdfast::ids::{Digest, EndpointName, FencingToken, Fingerprint, Nonce};
-use holdfast::limits;
-use holdfast::reservation::command::{
+use holdfast::base::ids::{Digest, EndpointName, FencingToken, Fingerprint, Nonce};
+use holdfast::base::limits;
+use holdfast::rules::reservation::command::{
     ClaimScope, CommandKind, Complete, Doubt, KeyCommand, KeyContext, KeyVerdict, Reserve,
 };
-use holdfast::reservation::record::RecordState;
-use holdfast::reservation::reply::{CompletionResult, Grant, KeyReply, Limit};
+use holdfast::rules::reservation::record::RecordState;
+use holdfast::rules::reservation::reply::{CompletionResult, Grant, KeyReply, Limit};
 
 use super::{Fact, FactKind, FactLog, GrantEnd, GrantFacts, later_of};
 

@@ -6,12 +6,12 @@ mod answers;
 
 use std::collections::BTreeMap;
 
-use holdfast::ids::{Digest, EndpointName, FencingToken, Fingerprint, Nonce};
-use holdfast::limits;
-use holdfast::reservation::command::{KeyCommand, KeyContext, KeyVerdict};
-use holdfast::reservation::record::{Checkpoint, EventKind, GrantTerms, OnLapse, RecordState, StoredAnswer};
-use holdfast::reservation::reply::KeyReply;
-use holdfast::time::LogTime;
+use holdfast::base::ids::{Digest, EndpointName, FencingToken, Fingerprint, Nonce};
+use holdfast::base::limits;
+use holdfast::base::time::LogTime;
+use holdfast::rules::reservation::command::{KeyCommand, KeyContext, KeyVerdict};
+use holdfast::rules::reservation::record::{Checkpoint, EventKind, GrantTerms, OnLapse, RecordState, StoredAnswer};
+use holdfast::rules::reservation::reply::KeyReply;
 
 /// A grant, however it was made.
 #[derive(Clone)]

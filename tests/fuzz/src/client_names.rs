@@ -2,9 +2,9 @@
 
 use std::num::NonZeroU16;
 
-use holdfast::codec::token::{ClusterKey, mint, verify};
-use holdfast::policy::pattern::Pattern;
-use holdfast::time::{LogTime, Span};
+use holdfast::base::time::{LogTime, Span};
+use holdfast::rules::policy::pattern::Pattern;
+use holdfast::storage::codec::token::{ClusterKey, mint, verify};
 use holdfast_client::keys::{IdempotencyKey, KeyKind, partition};
 
 /// The cluster key of the tokens in `tests/golden`.

@@ -6,8 +6,8 @@
 
 use std::slice::Iter;
 
-use holdfast::reservation::command::Doubt;
-use holdfast::reservation::record::{GrantTerms, OnLapse};
+use holdfast::rules::reservation::command::Doubt;
+use holdfast::rules::reservation::record::{GrantTerms, OnLapse};
 
 use crate::multi_region::history::{self, REGIONS, What};
 use crate::multi_region::invariants::{self, AMPLE, TIGHT};

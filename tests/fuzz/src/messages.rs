@@ -2,7 +2,7 @@
 //! body. Lines end with a line feed only, so that messages can be edited as text.
 
 use bytes::Bytes;
-use holdfast::ids::EndpointName;
+use holdfast::base::ids::EndpointName;
 use holdfast_client::fingerprint::{Request, Selection, fingerprint_v1, fingerprint_v2};
 use holdfast_client::http::{
     Admission, ComparedBody, KeySource, Profile, RequestHead, Response, Rules, Stage, Stored, admit, admit_with_body,

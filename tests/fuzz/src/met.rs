@@ -1,8 +1,8 @@
 //! Bytes that a node receives from the network, from any sender.
 
-use holdfast::api::refusals;
-use holdfast::peer_proto::v1::AppendRequest;
-use holdfast::raft::{PeerMessageError, count_append_entries};
+use holdfast::base::peer_proto::v1::AppendRequest;
+use holdfast::consensus::raft::{PeerMessageError, count_append_entries};
+use holdfast::serving::api::refusals;
 use prost::Message as _;
 
 /// Checks a call about a key, as JSON or as a gRPC message.

@@ -4,13 +4,13 @@
 use std::fmt::Debug;
 
 use bytes::Bytes;
-use holdfast::backup;
-use holdfast::codec::keys::{self, global};
-use holdfast::codec::{
+use holdfast::base::ids::Digest;
+use holdfast::storage::backup;
+use holdfast::storage::codec::keys::{self, global};
+use holdfast::storage::codec::{
     CodecError, batch, cluster_config, credentials, decode_message, encode_message, multi_region, payload, pb,
     protection, record, registration, traffic,
 };
-use holdfast::ids::Digest;
 use prost::Message;
 
 /// Decodes the bytes as a row of every column family, as everything that is stored beside the logs, and as a backup.
@@ -18,7 +18,10 @@ use prost::Message;
 /// # Panics
 /// If a decoded value changes when it is written again.
 pub fn rows(bytes: &[u8]) {
-    assert!(holdfast::store::fuzz_log_segment(bytes) <= bytes.len().div_ceil(512) as u64, "a record takes a sector");
+    assert!(
+        holdfast::storage::store::fuzz_log_segment(bytes) <= bytes.len().div_ceil(512) as u64,
+        "a record takes a sector"
+    );
     let bytes = &Bytes::copy_from_slice(bytes);
     again(bytes, |from| record::decode(&from), |record| record::encode(record).into());
     again(bytes, cluster_config::decode_revision, |(number, revision, sources)| {
@@ -59,7 +62,7 @@ pub fn rows(bytes: &[u8]) {
         |from| record::decode_envelope(from.clone(), &Digest::of(&from)),
         |read| record::encode_envelope(read).0,
     );
-    if let Ok(Some(row)) = holdfast::codec::ended::EndedRow::decode(bytes) {
+    if let Ok(Some(row)) = holdfast::storage::codec::ended::EndedRow::decode(bytes) {
         let mut written = Vec::new();
         row.encode_to(&mut written);
         assert_eq!(written, *bytes);

@@ -2,16 +2,16 @@
 
 use std::fmt::Write as _;
 
-use holdfast::capacity;
+use holdfast::base::ids::{EndpointName, PolicyName, TenantId};
 use holdfast::cli::region_file;
-use holdfast::cluster_config::fingerprint_selection::SelectionSpec;
-use holdfast::gateway::settings::Settings;
-use holdfast::ids::{EndpointName, PolicyName, TenantId};
 use holdfast::node::settings::RegionFile;
-use holdfast::policy::diff::diff_within;
-use holdfast::policy::document::Document;
-use holdfast::policy::lint::lint;
-use holdfast::policy::set::{PolicySet, Source};
+use holdfast::reports::capacity;
+use holdfast::rules::cluster_config::fingerprint_selection::SelectionSpec;
+use holdfast::rules::policy::diff::diff_within;
+use holdfast::rules::policy::document::Document;
+use holdfast::rules::policy::lint::lint;
+use holdfast::rules::policy::set::{PolicySet, Source};
+use holdfast::serving::gateway::settings::Settings;
 use holdfast_client::client::Envelope;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -110,7 +110,7 @@ pub fn settings(bytes: &[u8]) {
 /// The region file with these settings.
 fn region_text(plan: &RegionFile) -> String {
     let shape = &plan.cluster_shape;
-    let homes: Vec<&str> = shape.homes.iter().map(holdfast::ids::HomeId::as_str).collect();
+    let homes: Vec<&str> = shape.homes.iter().map(holdfast::base::ids::HomeId::as_str).collect();
     let (name, partitions) = (&plan.cluster_id, shape.partitions.get());
     let mut text = format!("cluster_id = {name:?}\npartitions = {partitions}\nhomes = {homes:?}\n");
     if let Some(tenants) = shape.tenants {

@@ -73,7 +73,7 @@ impl Method {
     async fn cell(&self, address: SocketAddr, token: Option<&str>) -> anyhow::Result<&'static str> {
         let (own, other) = (self.call(address, token, "acme").await?, self.call(address, token, "other").await?);
         Ok(match (own.as_str(), other.as_str()) {
-            ("path-unknown", _) => bail!("{self:?} has no row in src/api/access/methods.rs"),
+            ("path-unknown", _) => bail!("{self:?} has no row in src/serving/api/access/methods.rs"),
             ("unauthenticated", "unauthenticated") => "401",
             ("forbidden", "forbidden") => "403",
             ("unauthenticated" | "forbidden" | "body-invalid", _) => bail!("{self:?}: {own}, and {other} for another"),

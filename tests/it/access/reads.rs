@@ -4,7 +4,7 @@ use std::path::Path;
 
 use anyhow::ensure;
 use futures_util::future::try_join_all;
-use holdfast::ids::Digest;
+use holdfast::base::ids::Digest;
 use holdfast_client::proto::v1 as api;
 use holdfast_client::proto::v1::reservations_client::ReservationsClient;
 use holdfast_client::proto::v1::session_call::Call;

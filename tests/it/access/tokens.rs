@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use anyhow::{anyhow, bail, ensure};
-use holdfast::policy::set::{PolicySet, Source};
+use holdfast::rules::policy::set::{PolicySet, Source};
 use holdfast_client::proto::v1 as api;
 use holdfast_client::proto::v1::reserve_response::Outcome;
 use holdfast_client::proto::v1::session_answer::Answer;

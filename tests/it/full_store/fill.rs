@@ -4,14 +4,14 @@
 use std::path::Path;
 
 use anyhow::{Context as _, anyhow, ensure};
-use holdfast::capacity::key_footprint::{KeyFootprint, KeyRequest};
-use holdfast::cluster_config::usage::Usage;
-use holdfast::codec::ended::{AttachedAnswer, EndedRow, encode_pointer};
-use holdfast::codec::{keys, pb, record};
-use holdfast::ids::{EndpointName, GroupId, HomeId, IdempotencyKey, PartitionCount, RecordKey, TenantId};
-use holdfast::policy::Severity;
-use holdfast::store::{self, GroupBatch, GroupStore, Store, StoreSettings};
-use holdfast::time::LogTime;
+use holdfast::base::ids::{EndpointName, GroupId, HomeId, IdempotencyKey, PartitionCount, RecordKey, TenantId};
+use holdfast::base::time::LogTime;
+use holdfast::reports::capacity::key_footprint::{KeyFootprint, KeyRequest};
+use holdfast::rules::cluster_config::usage::Usage;
+use holdfast::rules::policy::Severity;
+use holdfast::storage::codec::ended::{AttachedAnswer, EndedRow, encode_pointer};
+use holdfast::storage::codec::{keys, pb, record};
+use holdfast::storage::store::{self, GroupBatch, GroupStore, Store, StoreSettings};
 use holdfast_client::proto::v1 as api;
 use holdfast_client::proto::v1::reservations_client::ReservationsClient;
 use rand::{Rng as _, RngCore as _};

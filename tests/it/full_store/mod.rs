@@ -17,8 +17,8 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{anyhow, ensure};
-use holdfast::capacity::{CapacityPlan, workload_file};
-use holdfast::humanize::bytes;
+use holdfast::base::humanize::bytes;
+use holdfast::reports::capacity::{CapacityPlan, workload_file};
 use holdfast_client::proto::v1 as api;
 use holdfast_client::proto::v1::admin_client::AdminClient;
 use tokio::process::Command;

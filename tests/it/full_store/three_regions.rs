@@ -5,7 +5,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::ensure;
-use holdfast::humanize::bytes;
+use holdfast::base::humanize::bytes;
 use holdfast_client::proto::v1 as api;
 use tokio::process::Command;
 

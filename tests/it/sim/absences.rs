@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
-use holdfast::ids::PartitionId;
-use holdfast::raft::Group;
+use holdfast::base::ids::PartitionId;
+use holdfast::consensus::raft::Group;
 use holdfast::region::Region;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::sleep;

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use holdfast::consensus::raft::Group;
 use holdfast::node::settings::ClusterSource;
-use holdfast::raft::Group;
 use tokio::time::sleep;
 
 use super::orders::{expect_replayed, order, uuid};

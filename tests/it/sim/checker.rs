@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use holdfast::policy::Severity;
+use holdfast::rules::policy::Severity;
 
 use super::services::{Effect, EffectLog};
 use crate::checker::{self, Rule, Violation, multi_region};

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use futures_util::future::{join_all, try_join_all};
-use holdfast::limits::DOUBT_PAGE_KEYS;
-use holdfast::policy::Severity;
+use holdfast::base::limits::DOUBT_PAGE_KEYS;
+use holdfast::rules::policy::Severity;
 use holdfast_client::proto::v1 as api;
 use holdfast_client::proto::v1::claim_response::Outcome as Claimed;
 use holdfast_client::proto::v1::queries_client::QueriesClient;

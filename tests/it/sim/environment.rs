@@ -15,7 +15,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use holdfast::platform::{Duplex, SimulatedConnections, SimulatedMachine, simulate};
+use holdfast::base::platform::{Duplex, SimulatedConnections, SimulatedMachine, simulate};
 use hyper_util::rt::TokioIo;
 use rand::{Rng as _, RngCore as _};
 use tokio::io::{AsyncRead, ReadBuf};

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use futures_util::future::try_join_all;
-use holdfast::cluster_config::version::ClusterVersion;
-use holdfast::cluster_config::{ConfigChange, ConfigReply};
+use holdfast::rules::cluster_config::version::ClusterVersion;
+use holdfast::rules::cluster_config::{ConfigChange, ConfigReply};
 use holdfast_client::keys::{self, IdempotencyKey};
 use tokio::time::{sleep, timeout};
 

@@ -6,8 +6,8 @@ use std::ops::Range;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use holdfast::cluster_config::state::AllowedTenants;
-use holdfast::policy::Severity;
+use holdfast::rules::cluster_config::state::AllowedTenants;
+use holdfast::rules::policy::Severity;
 use holdfast_client::proto::v1 as api;
 use rand::Rng as _;
 use tokio::time::{sleep, timeout};

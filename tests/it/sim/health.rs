@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use futures_util::future::{join_all, try_join_all};
-use holdfast::cluster_config::state::AllowedTenants;
-use holdfast::cluster_config::version::ClusterVersion;
-use holdfast::policy::Severity;
+use holdfast::rules::cluster_config::state::AllowedTenants;
+use holdfast::rules::cluster_config::version::ClusterVersion;
+use holdfast::rules::policy::Severity;
 use holdfast_client::keys::{self, IdempotencyKey};
 use holdfast_client::proto::v1 as api;
 use holdfast_client::proto::v1::reserve_response::Outcome;
@@ -321,7 +321,7 @@ fn a_restarted_survivor_replays_or_names_the_missing_majority() -> anyhow::Resul
             let key = uuid();
             order(regions.at(2)?, &key).await?;
             regions.until_replayed(&key, &receipt()).await?;
-            sleep(Duration::from_millis(2 * holdfast::limits::SAVE_MARKS_MS)).await;
+            sleep(Duration::from_millis(2 * holdfast::base::limits::SAVE_MARKS_MS)).await;
             regions.world.crash(&[1, 3]).await;
             match has_crashed {
                 true => regions.world.crash(&[2]).await,

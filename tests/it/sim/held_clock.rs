@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::ensure;
-use holdfast::cluster_config::version::ClusterVersion;
+use holdfast::rules::cluster_config::version::ClusterVersion;
 use holdfast_client::proto::v1 as api;
 use tokio::time::sleep;
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::ensure;
-use holdfast::policy::Severity;
+use holdfast::rules::policy::Severity;
 use holdfast_client::proto::v1 as api;
 use holdfast_client::proto::v1::claim_response::Outcome as Claimed;
 use holdfast_client::proto::v1::reserve_response::Outcome;

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
-use holdfast::policy::Severity;
+use holdfast::rules::policy::Severity;
 use holdfast_client::proto::v1 as api;
 use holdfast_client::proto::v1::reserve_response::Outcome;
 use tokio::time::sleep;

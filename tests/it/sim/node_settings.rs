@@ -4,13 +4,13 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use holdfast::api::AuthMode;
-use holdfast::encryption::RootKeys;
-use holdfast::ids::{PartitionCount, RegionName};
+use holdfast::base::ids::{PartitionCount, RegionName};
+use holdfast::base::tls::PortTls;
 use holdfast::node::settings::{
     ClusterShape, ClusterSource, Founder, JoinSettings, NodeSettings, OnLostDisk, RegionFile,
 };
-use holdfast::tls::PortTls;
+use holdfast::serving::api::AuthMode;
+use holdfast::storage::encryption::RootKeys;
 use turmoil::Sim;
 
 use super::world::{Setting, host};
@@ -58,7 +58,7 @@ pub(super) fn settings(
     };
     Ok(NodeSettings {
         // Its reports have the counters of the process, which differ between two runs of a seed.
-        console: holdfast::console::ConsoleMode::Off,
+        console: holdfast::serving::console::ConsoleMode::Off,
         console_hosts: Vec::new(),
         issuers: Vec::new(),
         data_dir,

@@ -5,7 +5,7 @@ use std::fs;
 use std::time::Duration;
 
 use anyhow::ensure;
-use holdfast::ids::{Epoch, HomeId, PartitionId};
+use holdfast::base::ids::{Epoch, HomeId, PartitionId};
 use holdfast::node::settings::OnLostDisk;
 use holdfast_client::proto::v1::reserve_response::Outcome;
 use tokio::time::sleep;
@@ -149,7 +149,7 @@ fn meet_a_leader_without_committed_entries(loses_power: bool) -> anyhow::Result<
         let keys = order_after_copy(&regions, &[1]).await?;
         world.links(&[2], turmoil::partition);
         if loses_power {
-            sleep(Duration::from_millis(2 * holdfast::limits::SAVE_MARKS_MS)).await;
+            sleep(Duration::from_millis(2 * holdfast::base::limits::SAVE_MARKS_MS)).await;
             world.crash(&[2]).await;
             world.start(&[2]).await;
         }
@@ -181,7 +181,7 @@ fn the_log_refuses_the_number_of_a_founder_that_no_member_remembers() -> anyhow:
         world.stop(2).await?;
         erase_runs(world, &[2]).await?;
         // A sole member purges its log on every second beat. After that, a new node gets no entry of the founder.
-        holdfast::clock::beat(2 * holdfast::clock::BEAT).await;
+        holdfast::base::clock::beat(2 * holdfast::base::clock::BEAT).await;
         world.start(&[2]).await;
         world.join_at(3, 2)?;
         start_as(world, 3, 1, "another node has had the number 1").await?;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{bail, ensure};
 use futures_util::future::try_join_all;
-use holdfast::cluster_config::state::AllowedTenants;
+use holdfast::rules::cluster_config::state::AllowedTenants;
 use holdfast_client::proto::v1::reserve_response::Outcome;
 use tokio::time::{sleep, timeout};
 

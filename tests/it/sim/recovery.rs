@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{bail, ensure};
-use holdfast::cluster_config::version::ClusterVersion;
+use holdfast::rules::cluster_config::version::ClusterVersion;
 use holdfast_client::proto::v1 as api;
 use holdfast_client::proto::v1::reserve_response::Outcome;
 use tokio::time::sleep;

@@ -4,9 +4,9 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
-use holdfast::cluster_config::state::AllowedTenants;
-use holdfast::limits::FAILBACK_AFTER_MS;
-use holdfast::policy::Severity;
+use holdfast::base::limits::FAILBACK_AFTER_MS;
+use holdfast::rules::cluster_config::state::AllowedTenants;
+use holdfast::rules::policy::Severity;
 use holdfast_client::proto::v1 as api;
 use holdfast_client::proto::v1::reservations_client::ReservationsClient;
 use holdfast_client::proto::v1::reserve_response::Outcome;

@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use futures_util::future::try_join_all;
-use holdfast::cluster_config::state::AllowedTenants;
-use holdfast::cluster_config::version::ClusterVersion;
-use holdfast::cluster_config::{ConfigChange, ConfigReply};
-use holdfast::ids::TenantId;
+use holdfast::base::ids::TenantId;
+use holdfast::rules::cluster_config::state::AllowedTenants;
+use holdfast::rules::cluster_config::version::ClusterVersion;
+use holdfast::rules::cluster_config::{ConfigChange, ConfigReply};
 use holdfast_client::proto::v1 as api;
 use holdfast_client::proto::v1::reservations_client::ReservationsClient;
 use holdfast_client::proto::v1::reserve_response::Outcome;

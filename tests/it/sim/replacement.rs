@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use futures_util::future::{join_all, try_join_all};
-use holdfast::cluster_config::state::AllowedTenants;
-use holdfast::cluster_config::version::ClusterVersion;
+use holdfast::rules::cluster_config::state::AllowedTenants;
+use holdfast::rules::cluster_config::version::ClusterVersion;
 use holdfast_client::proto::v1::Granted;
 use holdfast_client::proto::v1::reserve_response::Outcome;
 use rand::Rng as _;

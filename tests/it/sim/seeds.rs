@@ -11,7 +11,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
-use holdfast::cluster_config::state::AllowedTenants;
+use holdfast::rules::cluster_config::state::AllowedTenants;
 use holdfast_client::proto::v1 as api;
 use holdfast_client::proto::v1::reservations_client::ReservationsClient;
 use tokio::task::JoinSet;

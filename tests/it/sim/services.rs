@@ -11,8 +11,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
-use holdfast::cluster_config::state::AllowedTenants;
-use holdfast::policy::Severity;
+use holdfast::rules::cluster_config::state::AllowedTenants;
+use holdfast::rules::policy::Severity;
 use holdfast_client::keys::{IdempotencyKey, TaggedKey};
 use rand::Rng as _;
 use tokio::task::JoinSet;

@@ -3,9 +3,9 @@
 use std::fs;
 
 use anyhow::ensure;
-use holdfast::cluster_config::Signature;
 use holdfast::node::reinstatement::FormerNode;
 use holdfast::node::settings::ClusterSource;
+use holdfast::rules::cluster_config::Signature;
 use tokio::time::sleep;
 
 use super::mistakes::SEEN;

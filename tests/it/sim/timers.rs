@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
-use holdfast::cluster_config::version::ClusterVersion;
+use holdfast::rules::cluster_config::version::ClusterVersion;
 use rand::Rng as _;
 use tokio::time::sleep;
 

@@ -1,7 +1,7 @@
 //! Critical keys: after its lease has expired, a key is held until it is completed, claimed or resolved.
 
 use anyhow::{Context as _, ensure};
-use holdfast::policy::Severity;
+use holdfast::rules::policy::Severity;
 use holdfast_client::proto::v1 as api;
 use holdfast_client::proto::v1::claim_response::Outcome as ClaimOutcome;
 use holdfast_client::proto::v1::reserve_response::Outcome;

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use holdfast::policy::Severity;
+use holdfast::rules::policy::Severity;
 use holdfast_client::proto::v1 as api;
 use tokio::sync::watch;
 use tokio::task::JoinSet;

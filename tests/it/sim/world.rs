@@ -15,16 +15,16 @@ use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, ensure};
 use futures_util::future::LocalBoxFuture;
-use holdfast::api::health_port::NodeHealth;
-use holdfast::cluster_config::erasures::ErasureList;
-use holdfast::cluster_config::state::AllowedTenants;
-use holdfast::cluster_config::version::ClusterVersion;
-use holdfast::cluster_config::{ConfigChange, ConfigCommand, ConfigReply, Signature};
-use holdfast::limits::RETENTION_MS;
+use holdfast::base::limits::RETENTION_MS;
 use holdfast::node::Node;
 use holdfast::node::restore::RestoreSource;
 use holdfast::node::settings::{ClusterSource, JoinSettings, NodeSettings};
-use holdfast::policy::Severity;
+use holdfast::rules::cluster_config::erasures::ErasureList;
+use holdfast::rules::cluster_config::state::AllowedTenants;
+use holdfast::rules::cluster_config::version::ClusterVersion;
+use holdfast::rules::cluster_config::{ConfigChange, ConfigCommand, ConfigReply, Signature};
+use holdfast::rules::policy::Severity;
+use holdfast::serving::api::health_port::NodeHealth;
 use rand::Rng as _;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot, watch};
@@ -217,7 +217,7 @@ impl World {
         if let Some(Process { runtime, health, .. }) = self.processes.borrow().get(&node)
             && let Some(region) = health.region()
         {
-            let until = || holdfast::clock::monotonic().plus(CONFIG_TIMEOUT);
+            let until = || holdfast::base::clock::monotonic().plus(CONFIG_TIMEOUT);
             proposal.spawn_on(async move { region.config().change(command, until()).await }, runtime);
         }
         let reply = proposal.join_next().await.with_context(|| format!("node {node} does not run"))??;

@@ -1,12 +1,12 @@
-//! Who may grant the key, by what the leader of a region knows (R5, R13, R17). `holdfast::multi_region::route` decides.
+//! Who may grant the key, by what the leader of a region knows (R5, R13, R17). `holdfast::rules::multi_region::route` decides.
 
-use holdfast::ids::Epoch;
-use holdfast::multi_region::attempt::GrantScope;
-use holdfast::multi_region::route::{
+use holdfast::base::ids::Epoch;
+use holdfast::rules::multi_region::attempt::GrantScope;
+use holdfast::rules::multi_region::route::{
     Deployment, KeyFacts, NodeRole, ReserveFacts, Route, RouteView, SharedHome, route_reserve,
 };
-use holdfast::policy::Consistency;
-use holdfast::reservation::record::OnLapse;
+use holdfast::rules::policy::Consistency;
+use holdfast::rules::reservation::record::OnLapse;
 
 use crate::product::{Cache, NAMES, home};
 use crate::rule::{Rule, Rules};

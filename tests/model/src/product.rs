@@ -6,8 +6,8 @@ use std::hash::Hash;
 use std::sync::LazyLock;
 
 use ahash::AHashMap;
-use holdfast::ids::{Epoch, RegionName};
-use holdfast::multi_region::Home;
+use holdfast::base::ids::{Epoch, RegionName};
+use holdfast::rules::multi_region::Home;
 
 /// A cache is emptied at this many answers, which bounds the memory of a long search.
 const MAX_ANSWERS: usize = 1 << 16;

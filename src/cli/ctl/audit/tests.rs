@@ -91,6 +91,6 @@ fn entries_that_are_not_selected_are_omitted() -> anyhow::Result<()> {
 #[test]
 fn the_help_says_how_much_is_kept() {
     let help = <Audit as clap::Args>::augment_args(clap::Command::new("audit")).render_long_help().to_string();
-    let kept = format!("keeps the last {}", output::count(crate::limits::MAX_AUDIT_ENTRIES));
+    let kept = format!("keeps the last {}", output::count(crate::base::limits::MAX_AUDIT_ENTRIES));
     assert!(help.replace('\n', " ").contains(&kept), "{help}");
 }

@@ -5,16 +5,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::capacity::endpoint_load::ROWS_PER_RECORD;
-use crate::capacity::workload::{EndpointWorkload, Workload};
-use crate::capacity::workload_file;
+use crate::base::ids::{EndpointName, PartitionCount};
+use crate::base::limits;
+use crate::base::telemetry::metrics::{OTHER, catalog};
+use crate::base::time::Span;
 use crate::cli::ctl::plan::metric_sources::MetricSample;
 use crate::cli::ctl::plan::prometheus_text::{MetricsPage, Sample};
-use crate::ids::{EndpointName, PartitionCount};
-use crate::limits;
-use crate::policy::Severity;
-use crate::telemetry::metrics::{OTHER, catalog};
-use crate::time::Span;
+use crate::reports::capacity::endpoint_load::ROWS_PER_RECORD;
+use crate::reports::capacity::workload::{EndpointWorkload, Workload};
+use crate::reports::capacity::workload_file;
+use crate::rules::policy::Severity;
 
 const DAY_S: f64 = 86_400.0;
 

@@ -17,13 +17,13 @@ use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use tower::ServiceExt as _;
 
+use crate::base::clock;
+use crate::base::files;
+use crate::base::limits;
 use crate::cli::client::{Credentials, access_advice, connect_error};
 use crate::cli::ctl::plan::prometheus_text::MetricsPage;
 use crate::cli::exit::CommandError;
 use crate::cli::output;
-use crate::clock;
-use crate::files;
-use crate::limits;
 
 /// The source of a page.
 #[derive(Clone, Debug, PartialEq, Eq)]

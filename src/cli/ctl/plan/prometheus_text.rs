@@ -160,7 +160,7 @@ mod tests {
 
     #[test]
     fn a_page_that_a_node_writes_is_read_back() {
-        use crate::telemetry::metrics::{Page as Written, catalog};
+        use crate::base::telemetry::metrics::{Page as Written, catalog};
         let mut page = Written::default();
         page.metric(&catalog::APPLIED_RECORDS).value(&[&"a\"c\\me", &"POST /v1/{x}\n", &"created"], 7);
         let read = MetricsPage::parse(&page.finish()).unwrap();

@@ -4,14 +4,14 @@ use std::fmt::Write as _;
 
 use serde_json::{Value, json};
 
-use crate::capacity::endpoint_load::EndpointLoad;
-use crate::capacity::measurements::PERFORMANCE;
-use crate::capacity::workload::{EndpointWorkload, Workload};
-use crate::capacity::{CapacityPlan, SizeBreakdown};
+use crate::base::time::Span;
+use crate::base::{humanize, limits};
 use crate::cli::ctl::plan::from_metrics::ObservedWorkload;
 use crate::cli::output::{bytes, count, merge_json, table};
-use crate::time::Span;
-use crate::{humanize, limits};
+use crate::reports::capacity::endpoint_load::EndpointLoad;
+use crate::reports::capacity::measurements::PERFORMANCE;
+use crate::reports::capacity::workload::{EndpointWorkload, Workload};
+use crate::reports::capacity::{CapacityPlan, SizeBreakdown};
 
 /// Formats the plan for people.
 pub(super) fn text(workload: &Workload, plan: &CapacityPlan, observed: Option<&ObservedWorkload>) -> String {

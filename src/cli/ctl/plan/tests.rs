@@ -8,8 +8,8 @@ use std::net::TcpListener;
 use super::metric_sources::MetricSample;
 use super::prometheus_text::MetricsPage;
 use super::*;
+use crate::base::telemetry::metrics::{Page as Written, catalog};
 use crate::cli::golden_files;
-use crate::telemetry::metrics::{Page as Written, catalog};
 
 const EXAMPLE: &str = include_str!("../../../../deploy/capacity/payments.toml");
 const START_S: u64 = 1_795_000_000;

@@ -8,15 +8,15 @@ use serde_json::{Value, json};
 
 use super::fetched_policies::FetchedPolicies;
 use super::{files, format};
+use crate::base::ids::PolicyName;
 use crate::cli::client::{CommonArgs, RESPONSE_TIMEOUT};
 use crate::cli::ctl::actor_args::{ActorArgs, MISSING_ACTOR};
 use crate::cli::ctl::with_node;
 use crate::cli::exit::{CommandError, Exit};
 use crate::cli::output::{self, Output};
-use crate::ids::PolicyName;
-use crate::policy::diff::Change;
-use crate::policy::lint::{self, Finding, Level};
-use crate::policy::set::PolicyError;
+use crate::rules::policy::diff::Change;
+use crate::rules::policy::lint::{self, Finding, Level};
+use crate::rules::policy::set::PolicyError;
 
 /// What is applied, and what it may do.
 #[derive(Debug, clap::Args)]

@@ -4,12 +4,12 @@ use anyhow::{Context as _, anyhow};
 use holdfast_client::proto::v1;
 
 use super::files;
+use crate::base::ids::PolicyName;
 use crate::cli::client::NodeConnection;
 use crate::cli::exit::{CommandError, Exit};
-use crate::ids::PolicyName;
-use crate::policy::Severity;
-use crate::policy::diff::{self, Change};
-use crate::policy::set::PolicySet;
+use crate::rules::policy::Severity;
+use crate::rules::policy::diff::{self, Change};
+use crate::rules::policy::set::PolicySet;
 
 /// The policies of a revision, as a node returned them.
 #[derive(Debug)]

@@ -5,11 +5,11 @@ use std::path::PathBuf;
 use anyhow::anyhow;
 use holdfast_client::proto::v1;
 
+use crate::base::clock;
+use crate::base::limits;
 use crate::cli::exit::CommandError;
-use crate::clock;
-use crate::limits;
-use crate::policy::exemption;
-use crate::policy::set::{PolicyError, PolicySet, Source};
+use crate::rules::policy::exemption;
+use crate::rules::policy::set::{PolicyError, PolicySet, Source};
 
 /// Reads the texts of files. `-` is standard input.
 ///
@@ -19,8 +19,8 @@ pub(super) fn read(files: &[PathBuf]) -> Result<Vec<v1::PolicySource>, CommandEr
     let most = u64::try_from(limits::MAX_POLICY_FILE_BYTES).unwrap_or(u64::MAX);
     let read = |path: &PathBuf| {
         let text = match path.as_os_str() == "-" {
-            true => crate::files::read_text_from(std::io::stdin(), path, most),
-            false => crate::files::read_text(path, most),
+            true => crate::base::files::read_text_from(std::io::stdin(), path, most),
+            false => crate::base::files::read_text(path, most),
         };
         let text = text.map_err(CommandError::usage)?;
         Ok(v1::PolicySource { name: path.display().to_string(), text })

@@ -2,14 +2,14 @@
 
 use serde_json::{Value, json};
 
+use crate::base::ids::{EndpointName, PolicyName, TenantId};
 use crate::cli::output;
-use crate::ids::{EndpointName, PolicyName, TenantId};
-use crate::policy::Severity;
-use crate::policy::diff::Change;
-use crate::policy::document::value_text;
-use crate::policy::lint::{Finding, Level};
-use crate::policy::pattern::Target;
-use crate::policy::set::{PolicyError, PolicyMatch, Rule, ValueSource};
+use crate::rules::policy::Severity;
+use crate::rules::policy::diff::Change;
+use crate::rules::policy::document::value_text;
+use crate::rules::policy::lint::{Finding, Level};
+use crate::rules::policy::pattern::Target;
+use crate::rules::policy::set::{PolicyError, PolicyMatch, Rule, ValueSource};
 
 /// The endpoint to explain.
 pub(super) struct ExplainQuery<'a> {

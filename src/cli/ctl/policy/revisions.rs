@@ -6,13 +6,13 @@ use serde_json::{Value, json};
 
 use super::fetched_policies::FetchedPolicies;
 use super::files;
+use crate::base::ids::PolicyName;
 use crate::cli::client::NodeConnection;
 use crate::cli::ctl::record_format;
 use crate::cli::exit::{CommandError, Exit};
 use crate::cli::output::{self, Output};
-use crate::ids::PolicyName;
-use crate::policy::document::Document;
-use crate::policy::set::PolicySet;
+use crate::rules::policy::document::Document;
+use crate::rules::policy::set::PolicySet;
 
 /// Which policies are shown.
 #[derive(Debug, clap::Args)]

@@ -6,9 +6,9 @@ use serde_json::Value;
 
 use super::format::*;
 use super::*;
+use crate::base::limits;
 use crate::cli::golden_files;
-use crate::limits;
-use crate::policy::set::PolicyError;
+use crate::rules::policy::set::PolicyError;
 
 /// Policies with a finding of each level.
 const UNWISE: &str = "\

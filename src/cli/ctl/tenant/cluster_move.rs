@@ -7,12 +7,12 @@ use serde_json::json;
 use sha2::{Digest as _, Sha256};
 
 use super::{TenantArgs, key_comparison};
+use crate::base::ids::{EndpointName, TenantId};
 use crate::cli::client::{AccessArgs, Address, NodeConnection, RESPONSE_TIMEOUT, TargetAccessArgs, error_code};
 use crate::cli::ctl::policy::fetched_policies::FetchedPolicies;
 use crate::cli::exit::{CommandError, Exit};
 use crate::cli::output::Output;
-use crate::ids::{EndpointName, TenantId};
-use crate::policy::diff;
+use crate::rules::policy::diff;
 
 /// Flags of `holdfast ctl tenant move`.
 #[derive(Debug, clap::Args)]

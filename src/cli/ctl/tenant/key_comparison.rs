@@ -7,12 +7,12 @@ use std::time::Duration;
 use anyhow::anyhow;
 use holdfast_client::proto::v1::{self, KeyState, KeySummary};
 
+use crate::base::ids::TenantId;
+use crate::base::limits;
 use crate::cli::client::NodeConnection;
 use crate::cli::ctl::{doubt, record_format};
 use crate::cli::exit::{CommandError, Exit};
 use crate::cli::output;
-use crate::ids::TenantId;
-use crate::limits;
 
 /// How often a key that differs is read again, in six seconds: a caller changes the clusters one after the other.
 const REREADS: u32 = 8;

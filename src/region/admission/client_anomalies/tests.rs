@@ -3,12 +3,12 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use super::{AnomalyDetector, AnomalyKind, KeyUse, MISMATCHES, MonitoredClient, STORM_KEYS, USUAL_STORMS, WINDOW_MS};
-use crate::clock::Monotonic;
-use crate::ids::{EndpointName, Epoch, FencingToken, Fingerprint, TenantId};
+use crate::base::clock::Monotonic;
+use crate::base::ids::{EndpointName, Epoch, FencingToken, Fingerprint, TenantId};
+use crate::base::telemetry::metrics::{self, Page};
 use crate::region::admission::rate_limit::RateSubject;
 use crate::region::calls::{ClientGrant, ReserveOutcome};
-use crate::reservation::reply::Limit;
-use crate::telemetry::metrics::{self, Page};
+use crate::rules::reservation::reply::Limit;
 
 fn request(number: u64) -> Fingerprint {
     Fingerprint { version: 1, selection: 1, digest: number.to_be_bytes().into() }

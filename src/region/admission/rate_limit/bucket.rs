@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use crate::clock::Monotonic;
-use crate::limits;
+use crate::base::clock::Monotonic;
+use crate::base::limits;
 use crate::region::admission::rate_limit::PartitionShare;
 
 /// A rate as one node applies it.

@@ -7,8 +7,8 @@ use proptest::prelude::*;
 use super::{
     KeyRate, KeyRateLimiter, PartitionShare, RateCap, RateCaps, RateExceeded, RateSubject, SWEEP_EVERY, TableLimits,
 };
-use crate::clock::Monotonic;
-use crate::ids::{EndpointName, PartitionCount, TenantId};
+use crate::base::clock::Monotonic;
+use crate::base::ids::{EndpointName, PartitionCount, TenantId};
 
 const SECOND: u64 = 1_000_000_000;
 const FEW: TableLimits = TableLimits { tenants: 20, names: 40, endpoints_per_tenant: 3, clients_per_tenant: 10 };

@@ -1,7 +1,7 @@
-use crate::ids::Epoch;
-use crate::multi_region::registration::{Registration, Vote};
-use crate::multi_region::vote_table::{CastVote, RegistrationCommand};
+use crate::base::ids::Epoch;
 use crate::region::fixture::{Fixture, key, test_deadline};
+use crate::rules::multi_region::registration::{Registration, Vote};
+use crate::rules::multi_region::vote_table::{CastVote, RegistrationCommand};
 
 /// The first call is slow: it reads the votes, and before its own is applied, that of the second call is cast and
 /// revoked. The vote that revokes it is no reason to refuse the first call, or a third.

@@ -1,8 +1,8 @@
 //! The only region of a cluster is joined by another at any time, and replicates its earlier grants at some point
 //! afterwards. The other region may take over before that.
 
-use holdfast::multi_region::backfill::mutations_from_record;
-use holdfast::multi_region::controller::epoch_to_backfill;
+use holdfast::rules::multi_region::backfill::mutations_from_record;
+use holdfast::rules::multi_region::controller::epoch_to_backfill;
 use proptest::test_runner::{Config, RngAlgorithm, TestCaseError, TestRng, TestRunner};
 
 use super::*;

@@ -16,21 +16,21 @@ pub(crate) mod properties;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use holdfast::cluster_config::Signature;
-use holdfast::ids::{Digest, Epoch, FencingToken, Nonce, RecordKey};
-use holdfast::multi_region::attempt::{CommitPosition, GrantName, ReplicatedAttempt};
-use holdfast::multi_region::command::{Adopt, Mutation, StreamChange, TakeOver, TakeOverCause};
-use holdfast::multi_region::key_resolution::{self, KeySources, Resolution};
-use holdfast::multi_region::outbox::mutation_for;
-use holdfast::multi_region::regional_epoch::{self, RegionalHomeState, missing_import};
-use holdfast::multi_region::state::{EarlierEpochs, Home, StreamId};
-use holdfast::multi_region::{DecisionLimits, GlobalCommand, GlobalContext, MergedRecord};
-use holdfast::reservation::command::{Complete, Doubt, Reserve};
-use holdfast::reservation::import::import;
-use holdfast::reservation::record::{GrantTerms, OnLapse};
-use holdfast::reservation::reply::CompletionResult;
-use holdfast::reservation::{self, CommandKind, KeyReply};
-use holdfast::time::LogTime;
+use holdfast::base::ids::{Digest, Epoch, FencingToken, Nonce, RecordKey};
+use holdfast::base::time::LogTime;
+use holdfast::rules::cluster_config::Signature;
+use holdfast::rules::multi_region::attempt::{CommitPosition, GrantName, ReplicatedAttempt};
+use holdfast::rules::multi_region::command::{Adopt, Mutation, StreamChange, TakeOver, TakeOverCause};
+use holdfast::rules::multi_region::key_resolution::{self, KeySources, Resolution};
+use holdfast::rules::multi_region::outbox::mutation_for;
+use holdfast::rules::multi_region::regional_epoch::{self, RegionalHomeState, missing_import};
+use holdfast::rules::multi_region::state::{EarlierEpochs, Home, StreamId};
+use holdfast::rules::multi_region::{DecisionLimits, GlobalCommand, GlobalContext, MergedRecord};
+use holdfast::rules::reservation::command::{Complete, Doubt, Reserve};
+use holdfast::rules::reservation::import::import;
+use holdfast::rules::reservation::record::{GrantTerms, OnLapse};
+use holdfast::rules::reservation::reply::CompletionResult;
+use holdfast::rules::reservation::{self, CommandKind, KeyReply};
 use proptest::prelude::{Strategy, prop_oneof};
 
 use crate::multi_region::history::{home, part};

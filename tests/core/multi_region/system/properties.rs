@@ -1,9 +1,9 @@
 //! Invariants of two regions with a global group, the search for a history that violates them, and proof that the
 //! search detects each rule that is switched off.
 
-use holdfast::multi_region::attempt::ReplicatedPhase;
-use holdfast::multi_region::conflicts::{Conflict, Subject};
-use holdfast::reservation::command::ClaimScope;
+use holdfast::rules::multi_region::attempt::ReplicatedPhase;
+use holdfast::rules::multi_region::conflicts::{Conflict, Subject};
+use holdfast::rules::reservation::command::ClaimScope;
 use proptest::test_runner::{Config, RngAlgorithm, TestCaseError, TestError, TestRng, TestRunner};
 
 use super::*;

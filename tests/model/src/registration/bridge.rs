@@ -5,16 +5,16 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::LazyLock;
 
-use holdfast::cluster_config::Signature;
-use holdfast::ids::{Epoch, HomeId, IdempotencyKey, RecordKey, TenantId};
-use holdfast::multi_region::electorate::{self, Electorate, KeyMode, Majority, Voting};
-use holdfast::multi_region::poll::{Tally, VoteResult};
-use holdfast::multi_region::registration::{
+use holdfast::base::ids::{Epoch, HomeId, IdempotencyKey, RecordKey, TenantId};
+use holdfast::base::time::LogTime;
+use holdfast::rules::cluster_config::Signature;
+use holdfast::rules::multi_region::electorate::{self, Electorate, KeyMode, Majority, Voting};
+use holdfast::rules::multi_region::poll::{Tally, VoteResult};
+use holdfast::rules::multi_region::registration::{
     self, Agreement, Ballot, KeyKnowledge, MergedTrace, Origin, Purpose, Registration, VoteRequest, ended_below,
 };
-use holdfast::multi_region::state::{EpochLoss, Home, LossCause, UnsettledEpoch};
-use holdfast::multi_region::vote_table::{CastVote, VoteTable};
-use holdfast::time::LogTime;
+use holdfast::rules::multi_region::state::{EpochLoss, Home, LossCause, UnsettledEpoch};
+use holdfast::rules::multi_region::vote_table::{CastVote, VoteTable};
 
 use super::state::{FORMER_HOME, MAX_EPOCHS, MAX_REGIONS, Quorum, Set, Status, Vote, Yes};
 use crate::product::{self, Cache, NAMES};

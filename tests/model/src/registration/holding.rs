@@ -3,12 +3,12 @@
 //!
 //! P10 needs the home lease, which the rest of the model does without: here an epoch that has ended grants nothing.
 
-use holdfast::ids::{EndpointName, FencingToken, Fingerprint};
-use holdfast::multi_region::doubt::{GatheredVotes, KnownGrants, Precaution};
-use holdfast::multi_region::registration;
-use holdfast::reservation::presume::Intent;
-use holdfast::reservation::record::{GrantTerms, OnLapse};
-use holdfast::time::LogTime;
+use holdfast::base::ids::{EndpointName, FencingToken, Fingerprint};
+use holdfast::base::time::LogTime;
+use holdfast::rules::multi_region::doubt::{GatheredVotes, KnownGrants, Precaution};
+use holdfast::rules::multi_region::registration;
+use holdfast::rules::reservation::presume::Intent;
+use holdfast::rules::reservation::record::{GrantTerms, OnLapse};
 
 use super::bridge::{self, HOMES};
 use super::choices::Action;

@@ -1,6 +1,6 @@
 //! What has to hold in every state of the model of registration.
 
-use holdfast::multi_region::electorate::Majority;
+use holdfast::rules::multi_region::electorate::Majority;
 use stateright::Property;
 
 use super::retry;

@@ -6,16 +6,16 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use holdfast::ids::{Epoch, HomeId, RegionName};
-use holdfast::multi_region::electorate::{KeyMode, Majority, Quorum};
-use holdfast::multi_region::placement::{PlaceView, Placement, RegionalTrace};
-use holdfast::multi_region::poll::{Tally, VoteFailure, VoteResult};
-use holdfast::multi_region::registration::{Ballot, KeyKnowledge, MergedTrace, Origin, Purpose, VoteRequest};
-use holdfast::multi_region::route::{Deployment, NodeRole, Route, RouteView, SharedHome, route_served};
-use holdfast::multi_region::state::{EarlierEpochs, Home};
-use holdfast::multi_region::steps::{Event, Finding, Progress, Step};
-use holdfast::multi_region::vote_table::{CastVote, VoteTable};
-use holdfast::policy::Consistency;
+use holdfast::base::ids::{Epoch, HomeId, RegionName};
+use holdfast::rules::multi_region::electorate::{KeyMode, Majority, Quorum};
+use holdfast::rules::multi_region::placement::{PlaceView, Placement, RegionalTrace};
+use holdfast::rules::multi_region::poll::{Tally, VoteFailure, VoteResult};
+use holdfast::rules::multi_region::registration::{Ballot, KeyKnowledge, MergedTrace, Origin, Purpose, VoteRequest};
+use holdfast::rules::multi_region::route::{Deployment, NodeRole, Route, RouteView, SharedHome, route_served};
+use holdfast::rules::multi_region::state::{EarlierEpochs, Home};
+use holdfast::rules::multi_region::steps::{Event, Finding, Progress, Step};
+use holdfast::rules::multi_region::vote_table::{CastVote, VoteTable};
+use holdfast::rules::policy::Consistency;
 
 use super::bridge::{self, Epochs, HOMES, KEY, Merged};
 use super::rule::{Rule, Rules};

@@ -6,7 +6,7 @@
 use std::fmt;
 use std::ops::Range;
 
-use holdfast::multi_region::electorate::Majority;
+use holdfast::rules::multi_region::electorate::Majority;
 
 pub(super) const MAX_REGIONS: usize = 4;
 pub(super) const MAX_EPOCHS: usize = 6;

@@ -6,8 +6,8 @@
 //! The product has no switches for its rules. Without a rule, the leader hides from the product what the rule needs,
 //! or overrides its answer.
 
-use holdfast::multi_region::electorate::{KeyMode, Majority};
-use holdfast::multi_region::state::EarlierEpochs;
+use holdfast::rules::multi_region::electorate::{KeyMode, Majority};
+use holdfast::rules::multi_region::state::EarlierEpochs;
 
 use super::bridge::{self, Epochs, Merged, Question};
 use super::rule::{Rule, Rules};

@@ -1,0 +1,295 @@
+//! Sockets, threads, blocking work and the limit of open files: the parts of the operating system that a simulation
+//! replaces.
+//!
+//! [`simulate`] replaces the real machine with a simulated one on the current thread. All nodes on that thread then run
+//! as its tasks, in an order that a seed determines ([ADR 0016](../../docs/adr/0016-simulation.md)).
+//!
+//! Clocks are in [`crate::base::clock`]. Files are not simulated: RocksDB uses real ones.
+
+mod machine;
+
+use std::cell::Cell;
+use std::fmt::Debug;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::task::{Context, Poll, Wake};
+use std::time::Duration;
+
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::{TcpListener, TcpSocket, TcpStream, UnixListener};
+use tokio::sync::mpsc;
+use tokio::task::JoinHandle;
+use tonic::transport::{Channel, Endpoint};
+
+pub use self::machine::{Machine, Memory};
+use crate::base::limits;
+
+/// A simulated machine.
+pub trait SimulatedMachine: Sync {
+    /// The time since its start.
+    fn uptime(&self) -> Duration;
+    /// The duration of the next disk sync.
+    fn next_sync_duration(&self) -> Duration;
+    /// Listens on an address and returns its connections. The address is free again once the receiver is dropped.
+    ///
+    /// # Errors
+    /// If the address is in use.
+    fn listen(&self, address: SocketAddr) -> io::Result<SimulatedConnections>;
+    /// Creates a channel that connects on first use.
+    fn channel(&self, endpoint: &Endpoint) -> Channel;
+}
+
+/// Incoming simulated connections, each with the address of its client.
+pub type SimulatedConnections = mpsc::Receiver<(Box<dyn Duplex>, SocketAddr)>;
+
+/// A connection, in both directions.
+pub trait Duplex: AsyncRead + AsyncWrite + Debug + Send + Unpin {}
+
+impl<S: AsyncRead + AsyncWrite + Debug + Send + Unpin> Duplex for S {}
+
+thread_local! {
+    static SIMULATED: Cell<Option<&'static dyn SimulatedMachine>> = const { Cell::new(None) };
+}
+
+/// Runs everything on this thread on a simulated machine from now on.
+pub fn simulate(machine: &'static dyn SimulatedMachine) {
+    SIMULATED.set(Some(machine));
+}
+
+/// The simulated machine of this thread, if there is one.
+pub(crate) fn simulated_machine() -> Option<&'static dyn SimulatedMachine> {
+    SIMULATED.get()
+}
+
+/// Raises the limit of open files to the maximum that the system allows. The usual soft limit of 1,024 is too low for
+/// connections and tables.
+///
+/// # Errors
+/// If the system refuses. The limit stays as it is.
+pub fn raise_open_file_limit() -> io::Result<()> {
+    let limit = getrlimit(Resource::Nofile);
+    setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit })?;
+    Ok(())
+}
+
+/// How many files this process may have open.
+#[must_use]
+pub fn open_file_limit() -> u64 {
+    getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
+}
+
+/// Runs blocking work on a separate thread. In a simulation it is a task.
+#[expect(clippy::disallowed_methods, reason = "the caller awaits the task, as on a real machine")]
+pub fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
+    match simulated_machine() {
+        None => tokio::task::spawn_blocking(work),
+        Some(_) => tokio::spawn(async move { work() }),
+    }
+}
+
+/// Long-running work on its own thread.
+#[derive(Debug)]
+pub enum DedicatedTask {
+    /// A thread of a real machine.
+    Thread(std::thread::JoinHandle<()>),
+    /// A task of a simulated machine.
+    Task(JoinHandle<()>),
+}
+
+impl DedicatedTask {
+    /// Starts the work. It may wait for channels, but not use anything that needs a Tokio runtime.
+    ///
+    /// # Errors
+    /// If the system cannot start a thread.
+    #[expect(clippy::disallowed_methods, reason = "the owner joins the task")]
+    pub fn start(name: &str, work: impl Future<Output = ()> + Send + 'static) -> io::Result<Self> {
+        if simulated_machine().is_some() {
+            return Ok(Self::Task(tokio::spawn(work)));
+        }
+        let thread = std::thread::Builder::new().name(name.to_owned()).spawn(move || block_on(work))?;
+        Ok(Self::Thread(thread))
+    }
+
+    /// Waits until the work has ended. Returns `false` if it panicked.
+    pub async fn join(self) -> bool {
+        match self {
+            Self::Thread(thread) => matches!(run_blocking(move || thread.join()).await, Ok(Ok(()))),
+            Self::Task(task) => task.await.is_ok(),
+        }
+    }
+}
+
+/// Wakes the thread that runs a future.
+struct ThreadWaker(std::thread::Thread);
+
+impl Wake for ThreadWaker {
+    fn wake(self: Arc<Self>) {
+        self.0.unpark();
+    }
+}
+
+/// Runs a future to completion on this thread.
+fn block_on(work: impl Future<Output = ()>) {
+    let waker = Arc::new(ThreadWaker(std::thread::current())).into();
+    let mut work = pin!(work);
+    while work.as_mut().poll(&mut Context::from_waker(&waker)).is_pending() {
+        std::thread::park();
+    }
+}
+
+/// Waits for the duration of a disk sync on a simulated machine. Returns at once on a real one.
+pub async fn simulate_sync_delay() {
+    if let Some(machine) = simulated_machine() {
+        tokio::time::sleep(machine.next_sync_duration()).await;
+    }
+}
+
+/// Creates a channel that connects on first use, and again after the connection broke.
+#[must_use]
+pub fn channel(endpoint: &Endpoint) -> Channel {
+    match simulated_machine() {
+        None => endpoint.connect_lazy(),
+        Some(machine) => machine.channel(endpoint),
+    }
+}
+
+/// Stands for the addresses of both ends of a Unix socket.
+const UNIX_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
+
+/// A listening socket.
+#[derive(Debug)]
+pub enum Listener {
+    /// A socket of a real machine.
+    Tcp(TcpListener),
+    /// A Unix socket.
+    Unix(UnixListener),
+    /// A socket of a simulated machine.
+    Simulated(SimulatedConnections, SocketAddr),
+}
+
+impl Listener {
+    /// Listens on an address.
+    ///
+    /// # Errors
+    /// If the address does not belong to this machine or is in use.
+    pub async fn bind(address: SocketAddr) -> io::Result<Self> {
+        match simulated_machine() {
+            None => {
+                let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
+                socket.set_reuseaddr(true)?;
+                socket.bind(address)?;
+                socket.listen(limits::LISTEN_BACKLOG).map(Self::Tcp)
+            }
+            Some(machine) => Ok(Self::Simulated(machine.listen(address)?, address)),
+        }
+    }
+
+    /// The address of the socket.
+    ///
+    /// # Errors
+    /// If the system does not return it.
+    pub fn local_addr(&self) -> io::Result<SocketAddr> {
+        match self {
+            Self::Tcp(listener) => listener.local_addr(),
+            Self::Unix(_) => Ok(UNIX_ADDRESS),
+            Self::Simulated(_, address) => Ok(*address),
+        }
+    }
+
+    /// Waits for the next connection, and returns it with the client's address. Cancelling the wait loses no
+    /// connection.
+    ///
+    /// # Errors
+    /// If accepting fails. A later call may succeed.
+    pub async fn accept(&mut self) -> io::Result<(Stream, SocketAddr)> {
+        match self {
+            Self::Tcp(listener) => listener.accept().await.map(|(stream, peer)| (Stream::Tcp(stream), peer)),
+            Self::Unix(listener) => Ok((Stream::Other(Box::new(listener.accept().await?.0)), UNIX_ADDRESS)),
+            Self::Simulated(connections, _) => {
+                let (stream, peer) = connections.recv().await.ok_or(io::ErrorKind::NetworkDown)?;
+                Ok((Stream::Other(stream), peer))
+            }
+        }
+    }
+}
+
+impl From<TcpListener> for Listener {
+    fn from(listener: TcpListener) -> Self {
+        Self::Tcp(listener)
+    }
+}
+
+/// An accepted connection.
+#[derive(Debug)]
+pub enum Stream {
+    /// A TCP connection of a real machine.
+    Tcp(TcpStream),
+    /// A connection with TLS, over a Unix socket, or of a simulated machine.
+    Other(Box<dyn Duplex>),
+}
+
+impl Stream {
+    /// Disables Nagle's algorithm, so that small messages are sent at once.
+    ///
+    /// # Errors
+    /// If the system refuses. Small messages may then be delayed.
+    pub fn set_nodelay(&self) -> io::Result<()> {
+        match self {
+            Self::Tcp(stream) => stream.set_nodelay(true),
+            Self::Other(_) => Ok(()),
+        }
+    }
+}
+
+impl AsyncRead for Stream {
+    fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        match self.get_mut() {
+            Self::Tcp(stream) => Pin::new(stream).poll_read(context, into),
+            Self::Other(stream) => Pin::new(stream).poll_read(context, into),
+        }
+    }
+}
+
+impl AsyncWrite for Stream {
+    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        match self.get_mut() {
+            Self::Tcp(stream) => Pin::new(stream).poll_write(context, bytes),
+            Self::Other(stream) => Pin::new(stream).poll_write(context, bytes),
+        }
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        slices: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        match self.get_mut() {
+            Self::Tcp(stream) => Pin::new(stream).poll_write_vectored(context, slices),
+            Self::Other(stream) => Pin::new(stream).poll_write_vectored(context, slices),
+        }
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        match self {
+            Self::Tcp(stream) => stream.is_write_vectored(),
+            Self::Other(stream) => stream.is_write_vectored(),
+        }
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        match self.get_mut() {
+            Self::Tcp(stream) => Pin::new(stream).poll_flush(context),
+            Self::Other(stream) => Pin::new(stream).poll_flush(context),
+        }
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        match self.get_mut() {
+            Self::Tcp(stream) => Pin::new(stream).poll_shutdown(context),
+            Self::Other(stream) => Pin::new(stream).poll_shutdown(context),
+        }
+    }
+}

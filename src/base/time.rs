@@ -1,0 +1,164 @@
+//! Durations and log time. This module reads no clock: callers pass the readings of `clock`.
+
+use core::time::Duration;
+use std::fmt;
+use std::str::FromStr;
+
+/// Log time: milliseconds since the Unix epoch as a group's log counts them. It never goes back, and its jumps are
+/// limited. It decides when records and lost epochs expire, never how long a lease runs.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct LogTime(u64);
+
+impl LogTime {
+    /// Log time at `unix_ms` milliseconds since the Unix epoch.
+    #[must_use]
+    pub const fn from_unix_ms(unix_ms: u64) -> Self {
+        Self(unix_ms)
+    }
+
+    /// Milliseconds since the Unix epoch.
+    #[must_use]
+    pub const fn unix_ms(self) -> u64 {
+        self.0
+    }
+
+    /// This time plus a duration. Saturates at the largest value.
+    #[must_use]
+    pub const fn plus_ms(self, ms: u64) -> Self {
+        Self(self.0.saturating_add(ms))
+    }
+}
+
+impl fmt::Display for LogTime {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} ms", self.0)
+    }
+}
+
+/// A duration: a whole number and its unit, such as `500ms`, `30s`, `2m`, `1h` or `7d`. Each field has its own bounds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, schemars::JsonSchema)]
+#[serde(into = "String")]
+#[schemars(try_from = "String", extend("pattern" = "^[0-9]+(ms|s|m|h|d)$"))]
+pub struct Span(u64);
+
+/// The units with their lengths in milliseconds, longest first.
+const UNITS: [(&str, u64); 5] = [("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1_000), ("ms", 1)];
+
+impl Span {
+    /// Creates a duration from milliseconds.
+    #[must_use]
+    pub const fn from_ms(ms: u64) -> Self {
+        Self(ms)
+    }
+
+    /// The duration in milliseconds.
+    #[must_use]
+    pub const fn ms(self) -> u64 {
+        self.0
+    }
+
+    /// The duration in the type of the standard library.
+    #[must_use]
+    pub const fn duration(self) -> Duration {
+        Duration::from_millis(self.0)
+    }
+}
+
+impl FromStr for Span {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
+        let (number, unit) = text.split_at(digits);
+        if unit.is_empty() && !number.is_empty() {
+            return Err(format!("{text} has no unit: write {text}s or {text}ms"));
+        }
+        let Some((_, ms_each)) = UNITS.into_iter().find(|(name, _)| *name == unit) else {
+            return Err(format!("{unit:?} is not a unit of time: write for example 500ms, 10s, 2m, 1h or 7d"));
+        };
+        let number: u64 = number
+            .parse()
+            .map_err(|_| format!("{text:?} has no whole number before its unit: write for example 10s"))?;
+        Ok(Self(number.saturating_mul(ms_each)))
+    }
+}
+
+impl<'de> serde::Deserialize<'de> for Span {
+    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_str(SpanVisitor)
+    }
+}
+
+/// Deserializes a duration from its text.
+struct SpanVisitor;
+
+impl serde::de::Visitor<'_> for SpanVisitor {
+    type Value = Span;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a duration with its unit, in quotes, such as \"30s\"")
+    }
+
+    fn visit_str<E: serde::de::Error>(self, text: &str) -> Result<Span, E> {
+        text.parse().map_err(E::custom)
+    }
+}
+
+impl From<Span> for String {
+    fn from(span: Span) -> Self {
+        span.to_string()
+    }
+}
+
+impl fmt::Display for Span {
+    /// Uses the longest unit in which the duration is a whole number.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let whole = UNITS.into_iter().find(|(_, ms_each)| self.0 >= *ms_each && self.0.is_multiple_of(*ms_each));
+        let (unit, ms_each) = whole.unwrap_or(("ms", 1));
+        write!(f, "{}{unit}", self.0 / ms_each)
+    }
+}
+
+/// The effect of a clock reading on log time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Advance {
+    /// The new log time: the later of the old one and the clock.
+    To(LogTime),
+    /// The clock is too far ahead. Log time stops until an operator accepts the jump.
+    Held,
+}
+
+/// Advances log time to a clock reading, which is in milliseconds since the Unix epoch. The first reading of a new log
+/// is always accepted; later ones may be ahead by at most [`crate::base::limits::MAX_CLOCK_JUMP_MS`], unless `accepted`.
+#[must_use]
+pub fn advance(log_time: LogTime, clock_unix_ms: u64, accepted: bool) -> Advance {
+    let jump = clock_unix_ms.saturating_sub(log_time.unix_ms());
+    if jump > crate::base::limits::MAX_CLOCK_JUMP_MS && log_time != LogTime::default() && !accepted {
+        return Advance::Held;
+    }
+    Advance::To(log_time.max(LogTime::from_unix_ms(clock_unix_ms)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_span_parses_what_it_displays() {
+        for text in ["0ms", "1ms", "1500ms", "30s", "90s", "2m", "1h", "25h", "7d"] {
+            assert_eq!(text.parse::<Span>().map(|span| span.to_string()), Ok(text.to_owned()));
+        }
+        assert_eq!("72h".parse::<Span>().map(|span| span.to_string()), Ok("3d".to_owned()));
+        assert_eq!("18446744073709551615d".parse(), Ok(Span::from_ms(u64::MAX)));
+    }
+
+    #[test]
+    fn log_time_never_goes_back_and_is_held_after_a_jump() {
+        let noon = LogTime::from_unix_ms(1_000_000_000);
+        assert_eq!(advance(LogTime::default(), 1_000_000_000, false), Advance::To(noon), "the first reading counts");
+        assert_eq!(advance(noon, 999, false), Advance::To(noon));
+        assert_eq!(advance(noon, 1_000_000_000 + 3_600_000, false), Advance::To(noon.plus_ms(3_600_000)));
+        assert_eq!(advance(noon, 1_000_000_000 + 3_600_001, false), Advance::Held);
+        assert_eq!(advance(noon, 1_000_000_000 + 3_600_001, true), Advance::To(noon.plus_ms(3_600_001)));
+    }
+}

@@ -1,0 +1,112 @@
+//! Holds back the messages that only tell a follower what is committed.
+//!
+//! openraft sends such a notice after every commit, which doubles the messages of an entry. The leader answers calls
+//! without it, and the next entry says the same. So a notice waits for that entry, as long as the follower's readers can
+//! do without what was committed.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use futures_util::stream::{self, BoxStream};
+use futures_util::{Stream, StreamExt as _};
+use openraft::EntryPayload;
+use openraft::raft::AppendEntriesRequest;
+use tokio::time::timeout;
+
+use crate::base::clock::{self, BEAT};
+use crate::consensus::raft::types::{LogEntry, Types};
+use crate::storage::codec::batch::LogOperation;
+
+/// How much later a follower may apply the change of a key. Until it has, it forwards replays to the leader.
+const KEY_PATIENCE: Duration = Duration::from_millis(10);
+
+type Request = AppendEntriesRequest<Types>;
+
+/// The requests of `input`, without the notices that another request follows in time.
+pub(super) fn hold_back(input: impl Stream<Item = Request> + Send + Unpin + 'static) -> BoxStream<'static, Request> {
+    let next = |(mut input, mut unannounced): (_, Unannounced)| async move {
+        let request = unannounced.next_request(&mut input).await?;
+        Some((request, (input, unannounced)))
+    };
+    stream::unfold((input.fuse(), Unannounced::default()), next).boxed()
+}
+
+/// The index and the patience of each entry that was sent, but not announced as committed.
+#[derive(Default)]
+struct Unannounced(VecDeque<(u64, Duration)>);
+
+impl Unannounced {
+    async fn next_request(&mut self, input: &mut (impl Stream<Item = Request> + Unpin)) -> Option<Request> {
+        let mut request = input.next().await?;
+        while let Some(period) = self.patience_with(&request)
+            && let Ok(Some(later)) = timeout(clock::until_beat(period), input.next()).await
+        {
+            request = later;
+        }
+        self.0.extend(request.entries.iter().map(|entry| (entry.log_id.index, patience(entry))));
+        let committed = request.leader_commit.map(|entry| entry.index);
+        self.0.retain(|(index, _)| Some(*index) > committed);
+        Some(request)
+    }
+
+    /// How long a request may wait. `None` if it has to leave at once.
+    fn patience_with(&self, request: &Request) -> Option<Duration> {
+        let committed = request.leader_commit.filter(|_| request.entries.is_empty())?.index;
+        let announced = self.0.iter().filter(|(index, _)| *index <= committed);
+        announced.map(|(_, patience)| *patience).min().filter(|patience| !patience.is_zero())
+    }
+}
+
+/// How much later a follower may apply an entry. Only the leader decides by votes. A call may be waiting on the follower
+/// for any operation that concerns no key.
+fn patience(entry: &LogEntry) -> Duration {
+    let EntryPayload::Normal(logged) = &entry.payload else { return Duration::ZERO };
+    let of_operation = |operation: &LogOperation| {
+        if matches!(operation, LogOperation::Registration(_)) {
+            BEAT
+        } else if matches!(operation, LogOperation::Key(_)) {
+            KEY_PATIENCE
+        } else {
+            Duration::ZERO
+        }
+    };
+    logged.batch.operations.iter().map(of_operation).min().unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+    use openraft::vote::RaftLeaderId as _;
+
+    use super::*;
+    use crate::consensus::raft::types::{EntryId, Leader, Vote};
+
+    /// A request that announces entry 1 as committed, and has these entries.
+    fn request(indexes: &[u64]) -> Request {
+        let leader_id = Leader::new(1, 1);
+        let id = |index| EntryId::new(leader_id.to_committed(), index);
+        Request {
+            vote: Vote { leader_id, committed: true },
+            prev_log_id: Some(id(1)),
+            entries: indexes
+                .iter()
+                .map(|index| LogEntry { log_id: id(*index), payload: EntryPayload::Blank })
+                .collect(),
+            leader_commit: Some(id(1)),
+        }
+    }
+
+    /// The number of entries in what is sent next, after an entry 1 with this patience.
+    async fn next_entries(patience: Duration, requests: &[&[u64]]) -> usize {
+        let mut input = stream::iter(requests.iter().map(|indexes| request(indexes))).chain(stream::pending());
+        Unannounced([(1, patience)].into()).next_request(&mut input).await.unwrap().entries.len()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_notice_waits_for_the_next_entry_as_long_as_its_entries_allow() {
+        assert_eq!(next_entries(BEAT, &[&[], &[2]]).now_or_never(), Some(1));
+        assert_eq!(next_entries(Duration::ZERO, &[&[], &[2]]).now_or_never(), Some(0));
+        assert_eq!(next_entries(BEAT, &[&[]]).now_or_never(), None);
+        assert_eq!(timeout(BEAT, next_entries(BEAT, &[&[]])).await, Ok(0));
+    }
+}

@@ -1,0 +1,188 @@
+//! Measured constants, and the pages that document them. Tests compare them with those pages, and the sizes with a real
+//! store.
+
+const MIB: u64 = 1024 * 1024;
+
+/// The page that documents most of these figures.
+pub const GUIDE: &str = "docs/guides/capacity.md";
+/// The page that documents the speeds.
+pub const PERFORMANCE: &str = "docs/reference/performance.md";
+
+/// The fraction that compression leaves of records, keys and index rows: names repeat, digests and nonces do not.
+pub const RECORD_COMPRESSION: f64 = 0.75;
+/// Size of tables and blob files relative to live data, while records come and go and compaction keeps up.
+pub const SPACE_AMPLIFICATION: f64 = 1.4;
+/// Tables of new writes that wait for compaction. For all partitions together, each is as large as the write buffers
+/// (RocksDB's `level0_file_num_compaction_trigger`).
+pub const LEVEL0_TABLES: u64 = crate::base::limits::LEVEL0_TABLES;
+/// Size relative to live data while a node writes at full speed, so that compaction falls behind.
+pub const SPACE_AT_FULL_SPEED: f64 = 2.5;
+/// Maximum input of one compaction, in bytes: 25 tables of 64 MiB (RocksDB's `max_compaction_bytes`).
+pub const COMPACTION_BYTES: u64 = 25 * 64 * MIB;
+/// Bytes of a block's entry in the index of its table: a key prefix that separates it from the next block, and its
+/// position.
+pub const INDEX_ENTRY_BYTES: f64 = 28.0;
+
+/// Resident memory of an idle node in bytes, without its partitions.
+pub const IDLE_NODE_BYTES: u64 = 80 * MIB;
+/// Resident memory of an idle partition in bytes: consensus, its tasks, its column family.
+pub const IDLE_PARTITION_BYTES: u64 = 9 * MIB / 4;
+/// Bytes of operations in progress and of the allocator's reserve: the peak of a busy node with ten million records,
+/// less everything else that is listed here.
+pub const IN_FLIGHT_BYTES: u64 = 128 * MIB;
+
+/// Seconds that a partition needs to apply one cycle, which it does sequentially: 30 % of a cycle's 91 us of processor
+/// time.
+pub const APPLY_S: f64 = 91e-6 * 0.3;
+/// The rate at which a node writes a snapshot, in bytes per second.
+pub const SNAPSHOT_BYTES_PER_S: f64 = (65 * MIB) as f64;
+/// Recommended maximum size of a partition: a new node receives it whole, and its sender needs room for a copy.
+pub const MAX_PARTITION_BYTES: u64 = 30 * 1024 * MIB;
+/// Recommended minimum number of partitions that each node leads, so that those of a failed node are spread over the
+/// others.
+pub const MIN_LED_PARTITIONS: u64 = 4;
+/// Recommended minimum size of the write buffers for each partition: smaller tables are compacted more often.
+pub const MIN_BUFFER_BYTES: u64 = 3 * MIB;
+
+/// Cores that an idle partition takes on each node of three regions of three nodes.
+pub const IDLE_PARTITION_CORES: f64 = 0.003;
+/// Processor time of such a node for a key of any region at full load, in milliseconds.
+pub const REPLICATED_KEY_MS: f64 = 0.25;
+/// How often a response crosses the WAN among such nodes, for each of the six that are in other regions.
+pub const WAN_COPIES_PER_NODE: f64 = 6.8 / 6.0;
+
+/// Size of the bodies with which the speeds below were measured.
+pub const MEASURED_BODY_BYTES: u64 = 512;
+/// Calls of a measured cycle: Reserve, Complete, and a replay for a fifth of the keys.
+pub const MEASURED_CALLS: f64 = 2.2;
+
+/// The measured speed of one node or of a region of three: 256 clients on the same 2 cores and one disk.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct MeasuredThroughput {
+    /// The number of nodes.
+    pub nodes: u64,
+    /// Whether the clients used sessions.
+    pub sessions: bool,
+    /// What was measured.
+    pub row: &'static str,
+    /// Cycles per second.
+    pub cycles_per_s: u64,
+}
+
+/// Orders per second of one node with an empty store.
+const EMPTY_STORE_ORDERS_PER_S: u64 = 21_309;
+/// The same with a full one, which also compacts, and removes expired keys.
+const FULL_STORE_ORDERS_PER_S: u64 = 5_537;
+
+/// All measured speeds, of empty stores.
+pub const SPEEDS: [MeasuredThroughput; 4] = [
+    MeasuredThroughput { nodes: 1, sessions: true, row: "one node, sessions, 256 clients", cycles_per_s: 13_873 },
+    MeasuredThroughput {
+        nodes: 1,
+        sessions: false,
+        row: "one node, single requests, 256 clients",
+        cycles_per_s: 5_059,
+    },
+    MeasuredThroughput { nodes: 3, sessions: true, row: "three nodes, sessions, 256 clients", cycles_per_s: 6_454 },
+    MeasuredThroughput {
+        nodes: 3,
+        sessions: false,
+        row: "three nodes, single requests, 256 clients",
+        cycles_per_s: 1_635,
+    },
+];
+
+impl MeasuredThroughput {
+    /// Returns the measurement that is closest to a region of `nodes` nodes: that of three, if there are several.
+    #[must_use]
+    pub fn closest(nodes: u64, sessions: bool) -> Self {
+        let [one_sessions, one, three_sessions, three] = SPEEDS;
+        match (nodes, sessions) {
+            (0 | 1, true) => one_sessions,
+            (0 | 1, false) => one,
+            (_, true) => three_sessions,
+            (_, false) => three,
+        }
+    }
+
+    /// The speed that remains if each of the nodes, which shared their cores, also does the work of a full store.
+    #[must_use]
+    pub fn with_full_store(self) -> Self {
+        let seconds_each = |per_s: u64| (per_s as f64).recip();
+        let extra_s = seconds_each(FULL_STORE_ORDERS_PER_S) - seconds_each(EMPTY_STORE_ORDERS_PER_S);
+        let cycle_s = seconds_each(self.cycles_per_s) + extra_s * self.nodes as f64;
+        Self { cycles_per_s: cycle_s.recip() as u64, ..self }
+    }
+
+    /// Calls per second.
+    #[must_use]
+    pub fn operations_per_s(&self) -> f64 {
+        self.cycles_per_s as f64 * MEASURED_CALLS
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::humanize::count;
+
+    const PAGE: &str = include_str!("../../../docs/reference/performance.md");
+
+    /// The number at the beginning of a text from the page.
+    fn number(text: &str) -> f64 {
+        text.split([' ', ',']).next().and_then(|number| number.parse().ok()).unwrap_or_default()
+    }
+
+    #[test]
+    fn speeds_are_those_of_the_page() {
+        for speed in SPEEDS {
+            let figure = format!(" {} ", count(speed.cycles_per_s));
+            assert!(PAGE.contains(&figure), "{PERFORMANCE} lacks{figure}: update `SPEEDS`");
+            assert_eq!(MeasuredThroughput::closest(speed.nodes, speed.sessions), speed);
+        }
+        for orders in [EMPTY_STORE_ORDERS_PER_S, FULL_STORE_ORDERS_PER_S] {
+            assert!(PAGE.contains(&format!("| {} |", count(orders))), "{PERFORMANCE} lacks {orders}");
+        }
+        assert!(PAGE.contains("2.2 operations") && PAGE.contains("512-byte bodies"));
+        assert_eq!(MeasuredThroughput::closest(5, true), MeasuredThroughput::closest(3, true));
+    }
+
+    #[test]
+    fn figures_are_those_of_the_guide() {
+        use crate::base::humanize::bytes;
+        use crate::base::limits;
+        let guide = include_str!("../../../docs/guides/capacity.md");
+        let rows = [
+            ("compressed size of records, keys and indexes, over their original size", RECORD_COMPRESSION.to_string()),
+            ("size of tables and blob files, over their live data", SPACE_AMPLIFICATION.to_string()),
+            ("the same at full throughput", SPACE_AT_FULL_SPEED.to_string()),
+            ("maximum size of one compaction", bytes(COMPACTION_BYTES)),
+            ("bytes of a block's entry in an index", INDEX_ENTRY_BYTES.to_string()),
+            ("memory of an idle node, without its partitions", bytes(IDLE_NODE_BYTES)),
+            ("memory of an idle partition", bytes(IDLE_PARTITION_BYTES)),
+            ("memory of operations in flight, and of the allocator's reserve", bytes(IN_FLIGHT_BYTES)),
+            ("memory of a key in progress", bytes(limits::HELD_KEY_BYTES)),
+            ("memory of a connection under load", bytes(limits::CONNECTION_BYTES)),
+            ("maximum size of a partition", bytes(MAX_PARTITION_BYTES)),
+            ("minimum number of partitions that each node leads", MIN_LED_PARTITIONS.to_string()),
+            ("minimum size of write buffers per partition", bytes(MIN_BUFFER_BYTES)),
+        ];
+        for (figure, value) in &rows {
+            assert!(guide.contains(&format!("| {figure} | {value} |\n")), "{GUIDE} has no row | {figure} | {value} |");
+        }
+        let table = guide.split("| figure | value |").nth(1).unwrap_or_default();
+        assert_eq!(table.lines().filter(|line| line.starts_with("| ")).count(), rows.len());
+    }
+
+    #[test]
+    fn times_are_those_of_the_page() {
+        let flat = PAGE.replace('\n', " ");
+        assert!(flat.contains(&format!("{IDLE_PARTITION_CORES} cores for each partition")));
+        assert!(flat.contains(&format!("{REPLICATED_KEY_MS} ms for each key")));
+        let cycle = flat.split("| **Holdfast** | ").nth(1).and_then(|row| row.split(" | ").nth(5)).map(number);
+        let share = flat.split("applying takes ").nth(1).map(number);
+        let applying = cycle.unwrap_or_default() * 1e-6 * share.unwrap_or_default() / 100.0;
+        assert!((APPLY_S - applying).abs() < 1e-9, "{applying}");
+        assert!(flat.contains(&format!("written at about {} MiB/s", SNAPSHOT_BYTES_PER_S / MIB as f64)));
+    }
+}

@@ -1,0 +1,102 @@
+//! Chooses the number of partitions. It is fixed when a cluster is created, so the expected growth is included.
+
+use crate::base::humanize::{bytes, count};
+use crate::base::ids::PartitionCount;
+use crate::base::limits;
+use crate::reports::capacity::endpoint_load::{EndpointLoad, round_up};
+use crate::reports::capacity::measurements::{self, GUIDE, PERFORMANCE};
+use crate::reports::capacity::workload::Workload;
+
+/// The number of partitions, and the reasons for it.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Partitions {
+    /// The number.
+    pub count: u64,
+    /// Whether the plan chose the number. Otherwise the workload specifies it.
+    pub is_chosen: bool,
+    /// The number that each reason requires.
+    pub needs: Vec<PartitionNeed>,
+}
+
+/// A reason for a number of partitions.
+#[derive(Clone, Debug, PartialEq, serde::Serialize)]
+pub struct PartitionNeed {
+    /// The name of the reason.
+    pub name: &'static str,
+    /// The minimum number.
+    pub count: u64,
+    /// The explanation.
+    pub why: String,
+    /// The file or page that documents it.
+    pub source: &'static str,
+}
+
+impl Partitions {
+    /// Chooses the next power of two of the largest need, unless the workload specifies the number.
+    pub(super) fn choose(carried: &[EndpointLoad], workload: &Workload) -> Self {
+        let mut needs = needs(carried, workload);
+        if workload.partitions.is_some() {
+            // The default is only a recommendation for new clusters.
+            needs.retain(|need| need.name != DEFAULT);
+        }
+        let most = u64::from(*limits::PARTITIONS.end());
+        let needed = needs.iter().map(|need| need.count).max().unwrap_or(1);
+        let chosen = needed.checked_next_power_of_two().unwrap_or(u64::MAX).min(most);
+        let settled = workload.partitions.map(PartitionCount::get).map(|count| u64::from(count.get()));
+        Self { count: settled.unwrap_or(chosen), is_chosen: settled.is_none(), needs }
+    }
+
+    /// The largest need that the number of partitions does not meet.
+    pub(super) fn unmet(&self) -> Option<&PartitionNeed> {
+        self.needs.iter().filter(|need| need.count > self.count).max_by_key(|need| need.count)
+    }
+}
+
+/// The need that applies to every new cluster.
+const DEFAULT: &str = "default";
+
+fn needs(carried: &[EndpointLoad], workload: &Workload) -> Vec<PartitionNeed> {
+    let growth = workload.growth;
+    // A global group stores and applies the keys of all regions.
+    let total = |of: fn(&EndpointLoad) -> f64| carried.iter().map(of).sum::<f64>() * workload.regions as f64;
+    let state = total(|endpoint| endpoint.table_bytes() + endpoint.blob_bytes());
+    let peak = total(|endpoint| endpoint.peak_per_s);
+    let grown = peak * growth;
+    let microseconds = measurements::APPLY_S * 1e6;
+    vec![
+        PartitionNeed {
+            name: DEFAULT,
+            count: u64::from(limits::DEFAULT_PARTITIONS),
+            why: "more cannot be added later, but each takes processor time even when idle".to_owned(),
+            source: "docs/adr/0003-fixed-partitions.md",
+        },
+        PartitionNeed {
+            name: "leaders",
+            count: workload.nodes.saturating_mul(measurements::MIN_LED_PARTITIONS),
+            why: format!(
+                "{} led by each node: if it fails, all others take some of them",
+                measurements::MIN_LED_PARTITIONS
+            ),
+            source: GUIDE,
+        },
+        PartitionNeed {
+            name: "applying",
+            count: round_up(grown * measurements::APPLY_S / (1.0 - workload.headroom)).max(1),
+            why: format!(
+                "{} keys/s after {growth}-fold growth: a partition applies one at a time, in {microseconds:.0} us each",
+                count(round_up(grown))
+            ),
+            source: PERFORMANCE,
+        },
+        PartitionNeed {
+            name: "size",
+            count: round_up(state * growth / measurements::MAX_PARTITION_BYTES as f64).max(1),
+            why: format!(
+                "{} of records after {growth}-fold growth: at most {} in a partition, which new nodes receive whole",
+                bytes(round_up(state * growth)),
+                bytes(measurements::MAX_PARTITION_BYTES)
+            ),
+            source: GUIDE,
+        },
+    ]
+}

@@ -1,0 +1,88 @@
+//! Compares an operator's verdict on a key with what its service has reported, in this region or another.
+//!
+//! A verdict stays in force whatever becomes known, because retries may have received it. This module changes no state.
+
+use std::collections::BTreeSet;
+
+use crate::base::ids::{Digest, FencingToken};
+use crate::rules::multi_region::{Home, MergedRecord};
+use crate::rules::reservation::record::{EventKind, HistoryEvent, Phase, Record, StoredAnswer};
+
+/// What speaks against a verdict.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Evidence {
+    /// The verdict was "not executed", and one of the grants that it released was completed.
+    Executed,
+    /// The verdict was "executed", and the region in doubt has returned without a grant that may have run.
+    NotExecuted,
+    /// The verdict was "executed", and other responses were reported.
+    OtherResponses {
+        /// The response of the verdict.
+        verdict: StoredAnswer,
+        /// The others.
+        reported: BTreeSet<Digest>,
+    },
+}
+
+/// Returns the token of the first verdict in a regional record that something speaks against, and what that is. `home` is
+/// that of the merged record, and has to be read before it.
+#[must_use]
+pub fn evidence(own: &Record, merged: Option<&MergedRecord>, home: Option<&Home>) -> Option<(FencingToken, Evidence)> {
+    let completions = completions(own, merged);
+    let answering =
+        own.history.iter().rposition(|event| [EventKind::Resolved, EventKind::Completed].contains(&event.kind));
+    let mut verdicts = own.history.iter().enumerate().filter(|(_, event)| event.kind == EventKind::Resolved);
+    verdicts.find_map(|(place, &HistoryEvent { token, .. })| {
+        let Some(verdict) = own.answer.filter(|_| Some(place) == answering) else {
+            let was_released =
+                |grant: FencingToken| grant <= token || token.is_presumed() && grant.epoch == token.epoch;
+            return completions.iter().any(|(grant, _)| was_released(*grant)).then_some((token, Evidence::Executed));
+        };
+        let reported: BTreeSet<Digest> =
+            completions.iter().map(|(_, envelope)| *envelope).filter(|other| *other != verdict.envelope).collect();
+        if !reported.is_empty() {
+            return Some((token, Evidence::OtherResponses { verdict, reported }));
+        }
+        is_unexecuted(own, verdict.token, merged?, home?).then_some((token, Evidence::NotExecuted))
+    })
+}
+
+/// Adds a history to the record of an answer from another region, if that answer is a verdict on a key in doubt or has
+/// displaced this region's own: the events of this region, and the answer.
+#[must_use]
+pub fn with_history(mut answered: Record, own: Option<Record>) -> Record {
+    let is_displacing = own.as_ref().is_some_and(|own| own.answer.is_some());
+    let Some(answer) = answered.answer.filter(|answer| is_displacing || answer.token.is_presumed()) else {
+        return answered;
+    };
+    if let Some(own) = own {
+        answered.history = own.history;
+        answered.history_dropped = own.history_dropped;
+    }
+    let kind = if answer.token.is_presumed() { EventKind::Resolved } else { EventKind::Completed };
+    answered.add_event(answer.completed_at, kind, answer.token, "in another region; retries get this response");
+    answered.history.sort_by_key(|event| event.at);
+    answered
+}
+
+/// The completed grants with their responses. The tokens of `local` grants in other regions cannot be compared with a
+/// verdict's, and the conflict ledger has those.
+fn completions(own: &Record, merged: Option<&MergedRecord>) -> Vec<(FencingToken, Digest)> {
+    let replicated = merged.into_iter().flat_map(MergedRecord::completions).filter(|(name, _)| name.region.is_none());
+    let mut all: Vec<_> = replicated.map(|(name, completion)| (name.fencing, completion.envelope)).collect();
+    for attempt in &own.attempts {
+        if let Phase::Completed { envelopes, .. } = &attempt.phase {
+            all.extend(envelopes.iter().map(|envelope| (attempt.token, *envelope)));
+        }
+    }
+    all
+}
+
+/// Whether all grants of the key are known by now, and none but the presumed one of the verdict may have run.
+fn is_unexecuted(own: &Record, verdict: FencingToken, merged: &MergedRecord, home: &Home) -> bool {
+    // A lost epoch that is retired looks settled, but leaves a horizon.
+    let first_ms = own.history.first().map(|event| event.at.unix_ms());
+    let is_all_known = home.is_settled(verdict.epoch) && home.horizon_ms < first_ms && merged.not_kept.is_empty();
+    let may_have_run = merged.attempts.iter().any(|one| one.token.fencing != verdict && one.may_have_run());
+    verdict.is_presumed() && is_all_known && !may_have_run
+}

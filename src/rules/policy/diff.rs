@@ -1,0 +1,236 @@
+//! Compares two sets of policies by their effect on endpoints, not by their text.
+//!
+//! Evaluates every pattern of either side, and every overlap of two patterns, as an endpoint in both sets, for each
+//! tenant that either names. So a new policy shows which endpoints it takes from others, a removed one what its
+//! endpoints fall back to, and one that is only moved or renamed shows no change.
+
+use std::collections::BTreeSet;
+
+use serde_json::Value;
+
+use crate::base::ids::{EndpointName, PolicyName, TenantId};
+use crate::rules::policy::contract::Contract;
+use crate::rules::policy::document::CompletePolicy;
+use crate::rules::policy::pattern::{Pattern, Target};
+use crate::rules::policy::set::{Policy, PolicySet};
+
+/// A difference for some endpoints that move from one policy to another, or whose policy changes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Change {
+    /// The old policy; `None` if none matched, so that the defaults applied.
+    pub from: Option<PolicyName>,
+    /// The new policy; `None` if none matches, so that the defaults apply.
+    pub to: Option<PolicyName>,
+    /// The endpoints, as names and patterns.
+    pub targets: Vec<Target>,
+    /// The fields that differ. Never empty.
+    pub fields: Vec<FieldChange>,
+}
+
+/// The effective value of one field on both sides. Null: no value.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FieldChange {
+    /// The field.
+    pub field: &'static str,
+    /// The old value.
+    pub before: Value,
+    /// The new value.
+    pub now: Value,
+    /// The guarantee is weakened: keys that are granted from now on get less than earlier ones.
+    pub shortens: bool,
+}
+
+/// Returns all differences for endpoints, ordered by policy.
+#[must_use]
+pub fn diff(old: &PolicySet, new: &PolicySet) -> Vec<Change> {
+    diff_within(old, new, usize::MAX).unwrap_or_default()
+}
+
+/// Like [`diff`]; returns `None` if more than `most` pairs of endpoint and tenant would have to be compared.
+#[must_use]
+pub fn diff_within(old: &PolicySet, new: &PolicySet, most: usize) -> Option<Vec<Change>> {
+    let (old_rules, new_rules) = (old.rules(), new.rules());
+    let rules = || old_rules.iter().chain(&new_rules);
+    let mut patterns: BTreeSet<Pattern> = rules().map(|rule| rule.target.pattern.clone()).collect();
+    // `None`, which sorts first, stands for all tenants that no policy names.
+    let tenants: BTreeSet<Option<&TenantId>> =
+        rules().map(|rule| rule.target.tenant.as_ref()).chain(std::iter::once(None)).collect();
+    for rule in &old_rules {
+        patterns.extend(new_rules.iter().flat_map(|other| rule.target.pattern.overlap(&other.target.pattern)));
+        if patterns.len().saturating_mul(tenants.len()) > most {
+            return None;
+        }
+    }
+    let mut changes: Vec<Change> = Vec::new();
+    for (pattern, tenant) in patterns.iter().flat_map(|pattern| tenants.iter().map(move |tenant| (pattern, *tenant))) {
+        let endpoint: &EndpointName = &pattern.sample();
+        let (before, now) = (old.find(tenant, endpoint), new.find(tenant, endpoint));
+        let name = |named: Option<(&PolicyName, &Policy)>| named.map(|(name, _)| name.clone());
+        let (from, to) = (name(before), name(now));
+        let as_for_all = || from == name(old.find(None, endpoint)) && to == name(new.find(None, endpoint));
+        if tenant.is_some() && as_for_all() {
+            continue;
+        }
+        let target = Target { tenant: tenant.cloned(), pattern: pattern.clone() };
+        // The two policies determine the fields, so targets with the same pair share one change.
+        if let Some(change) = changes.iter_mut().find(|change| change.from == from && change.to == to) {
+            change.targets.push(target);
+            continue;
+        }
+        let fields = fields(old.complete_policy(before), new.complete_policy(now));
+        if !fields.is_empty() {
+            changes.push(Change { from, to, targets: vec![target], fields });
+        }
+    }
+    changes.sort_by(|a, b| (&a.from, &a.to).cmp(&(&b.from, &b.to)));
+    Some(changes)
+}
+
+fn fields(before: &CompletePolicy, now: &CompletePolicy) -> Vec<FieldChange> {
+    let shortened = shortened(&before.contract, &now.contract);
+    let pairs = before.document.values().into_iter().zip(now.document.values());
+    pairs
+        .filter(|((_, before), (_, now))| before != now)
+        .map(|((field, before), (_, now))| FieldChange { field, before, now, shortens: shortened.contains(&field) })
+        .collect()
+}
+
+/// Returns the fields in which `now` guarantees less than `before`, in display order.
+#[must_use]
+pub fn shortened(before: &Contract, now: &Contract) -> Vec<&'static str> {
+    let fewer = |before: Option<u64>, now: Option<u64>| now.is_some_and(|now| before.is_none_or(|before| now < before));
+    let (omitted, omits) = (&before.response_filter, &now.response_filter);
+    // Any change weakens either replays or the protection of data, unless nothing is stored anyway.
+    let has_replays = !omitted.outcome_only || !omits.outcome_only;
+    let is_kept = |member| omitted.members.contains(member) && omits.members.contains(member);
+    let checks = [
+        // Severities are ordered from the worst.
+        ("severity", now.severity > before.severity),
+        ("stage", now.stage < before.stage),
+        ("consistency", now.consistency < before.consistency),
+        ("fail", now.fail < before.fail),
+        ("on_lapse", now.on_lapse < before.on_lapse),
+        ("lease", now.lease_ms < before.lease_ms),
+        ("retention", now.retention_ms < before.retention_ms),
+        ("response.statuses", !now.statuses.is_superset(&before.statuses)),
+        ("response.headers", !now.headers.is_superset(&before.headers)),
+        ("response.max_body_bytes", now.max_body_bytes < before.max_body_bytes),
+        ("response.outcome_only", omitted.outcome_only != omits.outcome_only),
+        ("response.leave_out", has_replays && !omitted.members.iter().chain(&omits.members).all(is_kept)),
+        ("response.leave_out_headers", has_replays && omitted.headers != omits.headers),
+        ("limits.keys_per_second", fewer(before.limits.keys_per_second, now.limits.keys_per_second)),
+        (
+            "limits.keys_per_second_per_client",
+            fewer(before.limits.keys_per_second_per_client, now.limits.keys_per_second_per_client),
+        ),
+        ("limits.max_keys", fewer(before.limits.max_keys, now.limits.max_keys)),
+        ("limits.max_bytes", fewer(before.limits.max_bytes, now.limits.max_bytes)),
+    ];
+    checks.into_iter().filter(|(_, shorter)| *shorter).map(|(field, _)| field).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::rules::policy::document::FIELDS;
+    use crate::rules::policy::set::Source;
+
+    fn set(text: &str) -> PolicySet {
+        PolicySet::parse(&[Source { name: "t", text }]).expect("valid policies")
+    }
+
+    fn changes_between(old: &str, new: &str) -> Vec<String> {
+        let change = |change: Change| {
+            let name = |name: Option<PolicyName>| name.map_or_else(|| "-".to_owned(), |name| name.to_string());
+            let targets: Vec<String> = change.targets.iter().map(ToString::to_string).collect();
+            let fields: Vec<String> = change
+                .fields
+                .iter()
+                .map(|field| {
+                    format!("{} {} {}{}", field.field, field.before, field.now, if field.shortens { " !" } else { "" })
+                })
+                .collect();
+            format!("{} {} [{}] {}", name(change.from), name(change.to), targets.join(", "), fields.join("; "))
+                .replace('"', "")
+        };
+        diff(&set(old), &set(new)).into_iter().map(change).collect()
+    }
+
+    #[test]
+    fn what_endpoints_get_is_compared() {
+        let a = "[policy.a]\nendpoints = [\"x\", \"y*\"]\nseverity = \"high\"\n";
+        let critical = "[policy.c]\nendpoints = [\"xy\", \"x*\"]\nseverity = \"critical\"\n";
+        let cases: [(&str, &str, &[&str]); 10] = [
+            (&format!("{a}response.leave_out = [\"/iban\"]"), a, &["a a [x, y*] response.leave_out [/iban] null !"]),
+            // Reordered lines, a new policy name and an explicit default change nothing.
+            (a, "[policy.b]\nseverity = \"high\"\nlease = \"30s\"\nendpoints = [\"y*\", \"x\"]\n", &[]),
+            (a, &a.replace("high\"", "high\"\nretention = \"1d\""), &["a a [x, y*] retention 3d 1d !"]),
+            (&a.replace("high\"", "high\"\nretention = \"1d\""), a, &["a a [x, y*] retention 1d 3d"]),
+            // An endpoint without a policy gets the defaults, which are the same here.
+            (a, "", &[]),
+            (
+                "[policy.a]\nendpoints = [\"x\"]\nseverity = \"critical\"\n",
+                "",
+                &["a - [x] severity critical high !; on_lapse hold regrant !; retention 7d 3d !"],
+            ),
+            (
+                a,
+                &format!(
+                    "{a}[policy.t]\nendpoints = [\"x\"]\ntenants = [\"acme\"]\nseverity = \"high\"\nowner = \"o\"\n"
+                ),
+                &["a t [x of acme] owner null o"],
+            ),
+            // A more specific policy takes endpoints from others, even if its own pattern keeps its guarantees.
+            (
+                critical,
+                &format!("{critical}[policy.t]\nendpoints = [\"*\"]\ntenants = [\"acme\"]\nseverity = \"high\"\n"),
+                &["c t [x* of acme, xy of acme] severity critical high !; on_lapse hold regrant !; retention 7d 3d !"],
+            ),
+            (
+                critical,
+                &format!("{critical}[policy.p]\nendpoints = [\"*zz\"]\nseverity = \"high\"\n"),
+                &["c p [x*zz] severity critical high !; on_lapse hold regrant !; retention 7d 3d !"],
+            ),
+            (
+                a,
+                &a.replace("high\"", "high\"\nresponse.statuses = [\"2xx\"]\nlimits.max_keys = 5"),
+                &["a a [x, y*] response.statuses [2xx,3xx,4xx] [2xx] !; limits.max_keys null 5 !"],
+            ),
+        ];
+        for (old, new, expected) in cases {
+            assert_eq!(changes_between(old, new), expected, "{old}\n->\n{new}");
+        }
+    }
+
+    #[test]
+    fn overlaps_of_two_patterns_are_compared_too() {
+        let old = "[policy.p]\nendpoints = [\"ab*\"]\nseverity = \"low\"\n\
+                   [policy.q]\nendpoints = [\"*bcd\"]\nseverity = \"critical\"\n";
+        // Endpoints with text in between keep their policy; `abcd` does not.
+        let changes = changes_between(old, &old.replace("*bcd", "ab*bcd"));
+        let [defaults, low] = &changes[..] else { panic!("{changes:?}") };
+        assert!(defaults.starts_with("q - [*bcd] severity critical high !"), "{defaults}");
+        assert!(low.starts_with("q p [abcd] severity critical low !"), "{low}");
+    }
+
+    #[test]
+    fn what_shortens_is_a_field() {
+        let weak = "[policy.a]\nendpoints = [\"x\"]\nseverity = \"low\"\nstage = \"off\"\nlease = \"1s\"\n\
+                    response = { statuses = [\"200\"], headers = [], max_body_bytes = 1, outcome_only = true, \
+                    leave_out = [\"/a\"], leave_out_headers = [\"a\"] }\n\
+                    limits = { keys_per_second = 1, keys_per_second_per_client = 1, max_keys = 1, max_bytes = 1024 }\n";
+        let strong = "[policy.a]\nendpoints = [\"x\"]\nseverity = \"critical\"\n";
+        let all = diff(&set(strong), &set(weak));
+        let shorter: Vec<&str> = all
+            .iter()
+            .flat_map(|change| &change.fields)
+            .filter(|field| field.shortens)
+            .map(|field| field.field)
+            .collect();
+        assert_eq!(shorter.len(), 17, "{shorter:?}");
+        assert!(shorter.iter().all(|field| FIELDS.contains(field)));
+        let back = diff(&set(weak), &set(strong)).into_iter().flat_map(|change| change.fields);
+        let stores_more: Vec<&str> = back.filter(|field| field.shortens).map(|field| field.field).collect();
+        assert_eq!(stores_more, ["response.outcome_only", "response.leave_out", "response.leave_out_headers"]);
+    }
+}

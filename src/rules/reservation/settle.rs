@@ -1,0 +1,227 @@
+//! The commands that end, extend or take over a grant: Release, Extend, Checkpoint, Claim, Resolve, and the leader's
+//! own Lapse and Void. [`complete`](super::complete) records outcomes.
+//!
+//! The grants that each command accepts, while the key has no answer:
+//!
+//! * Release: the current grant ([`Record::current_attempt`]), also if its lease has expired, since its holder knows
+//!   that nothing was executed; and, without a change, a released grant that the record still has, so that a resend
+//!   gets the same reply. Earlier grants that may have executed stay: the key's outcome remains unknown, or its
+//!   next grant is flagged.
+//! * Extend, Checkpoint: the running grant.
+//! * Claim: names no grant. The key's state is in the claim's scope, or the same nonce claimed the running grant.
+//! * Resolve: the last grant, if the lease of the current one has expired. A repeated verdict finds the key resolved,
+//!   and is refused as stale with the resulting state: the operator has to check whether that is the intended one.
+//! * Lapse: the running grant, in the lease that has expired.
+//! * Void: the running grant in its first lease. An extended one was returned to a client.
+//!
+//! For any other grant, a command of a client or an operator is `StaleToken` or `NotClaimable`, and one of the leader
+//! is `Ignored`.
+
+use crate::base::ids::{Digest, FencingToken, Nonce};
+use crate::base::limits;
+use crate::rules::reservation::command::{ClaimScope, KeyContext, KeyVerdict};
+use crate::rules::reservation::complete::{expiry, set_answer};
+use crate::rules::reservation::decide::{add_attempt, may_have_executed, next_number, next_token, same_grant};
+use crate::rules::reservation::record::{Attempt, Checkpoint, EventKind, Phase, Record, RecordState};
+use crate::rules::reservation::reply::{KeyDecision, KeyReply, Limit};
+
+/// The operator, and the reason of the decision.
+pub(super) struct OperatorSignature<'a> {
+    pub(super) actor: &'a str,
+    pub(super) reason: &'a str,
+}
+
+/// The state of the key, for a refusal.
+pub(super) fn state_of(record: Option<&Record>) -> RecordState {
+    record.map_or(RecordState::Absent, Record::state)
+}
+
+/// Returns a copy of the record to change, if the token is that of the running grant.
+fn running_record(record: Option<&Record>, token: FencingToken) -> Result<Record, KeyDecision> {
+    match record {
+        Some(record) if record.active_grant().is_some_and(|holding| holding.token == token) => Ok(record.clone()),
+        Some(_) | None => Err(KeyDecision::unchanged(KeyReply::StaleToken(state_of(record)))),
+    }
+}
+
+/// Sets the phase of a grant.
+fn set_phase(record: &mut Record, token: FencingToken, phase: Phase, context: &KeyContext) {
+    if let Some(attempt) = record.attempts.iter_mut().find(|attempt| attempt.token == token) {
+        attempt.phase = phase;
+    }
+    record.set_position(context);
+}
+
+/// Releases a grant: its holder confirms that nothing was executed, possibly after the lease has expired. This does not
+/// cover earlier grants.
+pub(super) fn release(record: Option<&Record>, token: FencingToken, context: &KeyContext) -> KeyDecision {
+    let stale = KeyDecision::unchanged(KeyReply::StaleToken(state_of(record)));
+    let Some(record) = record.filter(|record| !record.is_answered()) else { return stale };
+    let is_current = record.current_attempt().is_some_and(|current| current.token == token);
+    let attempt = record.attempts.iter().find(|attempt| attempt.token == token);
+    match attempt.map(|attempt| &attempt.phase) {
+        Some(Phase::Released) => KeyDecision::unchanged(KeyReply::Released),
+        Some(Phase::Held { .. } | Phase::Lapsed) if is_current => {
+            KeyDecision::changed(KeyReply::Released, release_grant(record, token, EventKind::Released, context))
+        }
+        Some(Phase::Held { .. } | Phase::Lapsed | Phase::Completed { .. }) | None => stale,
+    }
+}
+
+fn release_grant(record: &Record, token: FencingToken, event: EventKind, context: &KeyContext) -> Record {
+    let mut next = record.clone();
+    set_phase(&mut next, token, Phase::Released, context);
+    next.add_event(context.now, event, token, "");
+    set_idle_expiry(&mut next, context);
+    next
+}
+
+/// Sets the expiry of a record without an answer. One that is held or whose outcome is unknown does not expire.
+pub(super) fn set_idle_expiry(record: &mut Record, context: &KeyContext) {
+    record.idle_expires_at = match record.state() {
+        RecordState::Released | RecordState::Lapsed => Some(expiry(record.terms.retention_ms, context)),
+        RecordState::Absent | RecordState::Held | RecordState::OutcomeUnknown | RecordState::Completed => None,
+    };
+}
+
+/// Restarts the running grant's lease.
+pub(super) fn extend(record: Option<&Record>, token: FencingToken, lease_ms: u32, context: &KeyContext) -> KeyDecision {
+    let mut next = match running_record(record, token) {
+        Ok(next) => next,
+        Err(refused) => return refused,
+    };
+    let lease_revision = next.active_grant().map_or(0, |holding| holding.lease_revision.saturating_add(1));
+    set_phase(&mut next, token, Phase::Held { lease_ms, lease_revision }, context);
+    next.add_event(context.now, EventKind::Extended, token, "");
+    KeyDecision::changed(KeyReply::Extended { lease_ms }, next)
+}
+
+/// Stores a checkpoint for the running grant.
+pub(super) fn checkpoint(
+    record: Option<&Record>,
+    token: FencingToken,
+    checkpoint: &Checkpoint,
+    context: &KeyContext,
+) -> KeyDecision {
+    let mut next = match running_record(record, token) {
+        Ok(next) => next,
+        Err(refused) => return refused,
+    };
+    next.add_event(context.now, EventKind::Checkpointed, token, &checkpoint.name);
+    next.set_checkpoint(Some(checkpoint.clone()), context);
+    next.set_position(context);
+    KeyDecision::changed(KeyReply::Checkpointed, next)
+}
+
+/// Claims a key: makes a new grant for the same request, flagged.
+pub(super) fn claim(
+    record: Option<&Record>,
+    scope: ClaimScope,
+    nonce: Option<&Nonce>,
+    lease_ms: Option<u32>,
+    worker: &str,
+    context: &KeyContext,
+) -> KeyDecision {
+    let not_claimable = KeyDecision::unchanged(KeyReply::NotClaimable(state_of(record)));
+    let Some((record, last)) = record.and_then(|record| record.last().map(|last| (record, last))) else {
+        return not_claimable;
+    };
+    if nonce.is_some()
+        && last.nonce.as_ref() == nonce
+        && !record.is_answered()
+        && let Some(grant) = same_grant(record, last, true)
+    {
+        return KeyDecision::unchanged(KeyReply::Claimed(Box::new(grant)));
+    }
+    if record.claim_scope().is_none_or(|needed| scope < needed) {
+        return not_claimable;
+    }
+    if may_have_executed(record).count() >= limits::MAX_ATTEMPTS {
+        return KeyDecision::unchanged(KeyReply::Limited(Limit::Attempts));
+    }
+    let attempt = Attempt {
+        token: next_token(context),
+        number: next_number(Some(record)),
+        fingerprint: last.fingerprint.clone(),
+        nonce: nonce.cloned(),
+        flagged: true,
+        phase: Phase::Held { lease_ms: lease_ms.unwrap_or(record.terms.lease_ms), lease_revision: 0 },
+    };
+    let mut next = record.clone();
+    let grant = add_attempt(&mut next, attempt, EventKind::Claimed, worker, context);
+    KeyDecision::changed(KeyReply::Claimed(Box::new(grant)), next)
+}
+
+/// Records an operator's verdict on a key whose lease has expired. If nothing was executed, the step of its checkpoint
+/// was not either, so the checkpoint is removed.
+pub(super) fn resolve(
+    record: Option<&Record>,
+    token: FencingToken,
+    verdict: KeyVerdict,
+    signature: &OperatorSignature<'_>,
+    context: &KeyContext,
+) -> KeyDecision {
+    let stale = KeyDecision::unchanged(KeyReply::StaleToken(state_of(record)));
+    let Some(record) = record else { return stale };
+    let open = match record.state() {
+        RecordState::OutcomeUnknown | RecordState::Lapsed => true,
+        RecordState::Absent | RecordState::Held | RecordState::Released | RecordState::Completed => false,
+    };
+    if !open || record.last_token() != Some(token) {
+        return stale;
+    }
+    let mut next = record.clone();
+    let detail = format!("{}: {}", signature.actor, signature.reason);
+    match verdict {
+        KeyVerdict::Executed(envelope) => {
+            let token = record.current_attempt().map_or(token, |current| current.token);
+            set_phase(&mut next, token, Phase::Completed { envelopes: vec![envelope], late: false }, context);
+            let retention_ms = next.terms.retention_ms;
+            set_answer(&mut next, token, envelope, retention_ms, context);
+        }
+        KeyVerdict::NotExecuted => {
+            for attempt in &mut next.attempts {
+                attempt.phase = Phase::Released;
+            }
+            next.set_checkpoint(None, context);
+            next.set_position(context);
+            set_idle_expiry(&mut next, context);
+        }
+    }
+    next.add_event(context.now, EventKind::Resolved, token, &detail);
+    let envelope: Option<Digest> = next.answer.map(|answer| answer.envelope);
+    KeyDecision { reply: KeyReply::Resolved(next.state()), record: Some(next), envelope }
+}
+
+/// Ends the expired lease of the running grant.
+pub(super) fn lapse(
+    record: Option<&Record>,
+    token: FencingToken,
+    lease_revision: u32,
+    context: &KeyContext,
+) -> KeyDecision {
+    let Some(record) = record_in_lease(record, token, lease_revision) else {
+        return KeyDecision::unchanged(KeyReply::Ignored);
+    };
+    let mut next = record.clone();
+    set_phase(&mut next, token, Phase::Lapsed, context);
+    next.add_event(context.now, EventKind::Lapsed, token, "");
+    set_idle_expiry(&mut next, context);
+    KeyDecision::changed(KeyReply::Lapsed, next)
+}
+
+/// Revokes a grant that was returned to no client, and so was not executed.
+pub(super) fn void(record: Option<&Record>, token: FencingToken, context: &KeyContext) -> KeyDecision {
+    match record_in_lease(record, token, 0) {
+        Some(record) => {
+            KeyDecision::changed(KeyReply::Voided, release_grant(record, token, EventKind::Voided, context))
+        }
+        None => KeyDecision::unchanged(KeyReply::Ignored),
+    }
+}
+
+/// Returns the record, if the token is that of the running grant and this lease is the current one.
+fn record_in_lease(record: Option<&Record>, token: FencingToken, lease_revision: u32) -> Option<&Record> {
+    let holding = record?.active_grant()?;
+    record.filter(|_| holding.token == token && holding.lease_revision == lease_revision)
+}

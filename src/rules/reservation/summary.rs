@@ -1,0 +1,66 @@
+//! What lists and events show of a record, and which records a list selects.
+
+use crate::base::ids::{EndpointName, FencingToken};
+use crate::base::time::LogTime;
+use crate::rules::reservation::record::{Record, RecordState};
+
+/// A key without its fingerprint, history and response.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct KeySummary {
+    /// The idempotency key.
+    pub key: String,
+    /// Its state.
+    pub state: RecordState,
+    /// The endpoint of the last grant.
+    pub endpoint: String,
+    /// The grant that determines the state.
+    pub token: FencingToken,
+    /// The number of that attempt.
+    pub attempt: u32,
+    /// Log time of the last change.
+    pub changed_at: LogTime,
+    /// The name of the last checkpoint.
+    pub checkpoint_name: Option<String>,
+    /// When the record may be removed.
+    pub expires_at: Option<LogTime>,
+}
+
+impl KeySummary {
+    /// Summarizes a record. `replicated_at` is the time of the last change that its history may lack, because another
+    /// region made it. `None` for a record without a grant, which is never stored.
+    #[must_use]
+    pub fn of(key: &str, record: &Record, replicated_at: LogTime) -> Option<Self> {
+        let attempt = record.deciding_attempt()?;
+        Some(Self {
+            key: key.to_owned(),
+            state: record.state(),
+            endpoint: record.endpoint.as_str().to_owned(),
+            token: attempt.token,
+            attempt: attempt.number,
+            changed_at: record.history.last().map_or(replicated_at, |event| event.at.max(replicated_at)),
+            checkpoint_name: record.checkpoint.as_ref().map(|checkpoint| checkpoint.name.to_string()),
+            expires_at: record.expires_at(),
+        })
+    }
+}
+
+/// Selects records. All of its conditions have to hold.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct KeyFilter {
+    /// The state of the key.
+    pub state: Option<RecordState>,
+    /// Whether the key has to be [unfinished](Record::is_unfinished).
+    pub unfinished: bool,
+    /// The endpoint of the last grant.
+    pub endpoint: Option<EndpointName>,
+}
+
+impl KeyFilter {
+    /// Whether the record is selected.
+    #[must_use]
+    pub fn matches(&self, record: &Record) -> bool {
+        self.state.is_none_or(|state| state == record.state())
+            && (!self.unfinished || record.is_unfinished())
+            && self.endpoint.as_ref().is_none_or(|endpoint| *endpoint == record.endpoint)
+    }
+}

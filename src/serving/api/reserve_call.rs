@@ -1,0 +1,218 @@
+//! Serves a Reserve with its fingerprint. The fingerprint is computed as the settings and the endpoint's policy say. If
+//! the key was granted with another method, it is computed again with that one. So a retry never becomes a mismatch
+//! because policies changed, because fingerprints have a new version, or because it came through another client.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use holdfast_client::fingerprint::{
+    FINGERPRINT_VERSION, FINGERPRINT_VERSION_2, Request, Selection, has_several_encodings,
+};
+use holdfast_client::proto::v1;
+use holdfast_client::proto::v1::reserve_response::Outcome;
+
+use super::decode::{self, ParsedReserve};
+use super::error::{ApiError, Code};
+use crate::base::clock::Monotonic;
+use crate::base::ids::{Fingerprint, FingerprintMethod};
+use crate::base::platform;
+use crate::region::calls::ReserveCall;
+use crate::region::failure::{CallError, Cause, Failure, InvalidInput};
+use crate::router::{self, Router};
+use crate::rules::cluster_config::fingerprint_selection::BUILT_IN;
+
+/// Size from which the fingerprint of a body is computed on another thread, in bytes: at about 100 MB/s this takes half
+/// a millisecond, for which other calls may wait.
+const INLINE_FINGERPRINT_BYTES: usize = 64 * 1024;
+
+/// How often the fingerprint of one call is computed: with the policy's method, with the method of the key's grant, and
+/// once more if another grant replaced that one.
+const MAX_METHODS: u32 = 3;
+
+/// Serves a Reserve on the leader of the key's partition.
+pub(super) async fn reserve(
+    router: &Router,
+    input: ParsedReserve,
+    timeout: Option<Duration>,
+) -> Result<v1::ReserveResponse, ApiError> {
+    let until = router::call_deadline(input.received(), timeout, input.wait());
+    match input {
+        ParsedReserve::WithDigest(call) => reserve_with_digest(router, call, until).await,
+        ParsedReserve::WithRequest { call, request } => reserve_with_request(router, call, &request, until).await,
+    }
+}
+
+/// Serves a Reserve with a digest that the caller computed. If the key has a fingerprint that the store computed, the
+/// digest may still be the same: clients compute theirs by the published definition.
+async fn reserve_with_digest(
+    router: &Router,
+    call: Box<ReserveCall>,
+    until: Monotonic,
+) -> Result<v1::ReserveResponse, ApiError> {
+    for _ in 0..MAX_METHODS {
+        let granted = match router.call(&*call, until).await {
+            Err(CallError { failure: Failure::OtherMethod(granted), .. }) => granted,
+            result => return Ok(result?),
+        };
+        let fingerprint = granted.fingerprint(Arc::clone(&call.fingerprint.digest));
+        match Box::pin(router.call(&ReserveCall { fingerprint, only_compares: true, ..(*call).clone() }, until)).await {
+            // Digests of the same request also differ if they were computed with different methods.
+            Ok(v1::ReserveResponse { outcome: Some(Outcome::Mismatch(_)), .. }) => return Err(not_comparable(granted)),
+            // The key was released or granted again in between.
+            Err(CallError { failure: Failure::OtherMethod(_), .. }) => {}
+            result => return Ok(result?),
+        }
+    }
+    Err(grant_replaced())
+}
+
+/// Serves a Reserve whose fingerprint the store computes.
+async fn reserve_with_request(
+    router: &Router,
+    mut call: Box<ReserveCall>,
+    request: &v1::Request,
+    until: Monotonic,
+) -> Result<v1::ReserveResponse, ApiError> {
+    if request.partial {
+        Box::pin(require_partial_requests(router, until)).await?;
+    }
+    let new = router.region().config().fingerprint_method(&call.key.tenant, &call.endpoint);
+    let mut method = new;
+    for _ in 0..MAX_METHODS {
+        call.fingerprint = compute_fingerprint(router, request, &call, method, until).await?;
+        match router.call(&*call, until).await {
+            Err(CallError { failure: Failure::OtherMethod(FingerprintMethod::OPAQUE), .. }) => {
+                let compared = reserve_as_client_digest(router, call.clone(), request, new.selection, until);
+                match Box::pin(compared).await? {
+                    Some(outcome) => return Ok(outcome),
+                    None => method = new,
+                }
+            }
+            Err(CallError { failure: Failure::OtherMethod(granted), .. }) => method = granted,
+            Ok(v1::ReserveResponse { outcome: Some(Outcome::Mismatch(_)), .. }) if may_be_encoded_anew(request) => {
+                let detail = "only the beginning of this request is known, and differs from that of the key's first \
+                              one. Another boundary, compression or spelling would cause that too: send the same bytes";
+                let (code, detail) = (Code::RequestNotComparable, detail.to_owned());
+                return Err(ApiError::Input { code, field: "request", detail });
+            }
+            result => return Ok(result?),
+        }
+    }
+    Err(grant_replaced())
+}
+
+/// Returns whether a request may be the same as one with another fingerprint.
+fn may_be_encoded_anew(request: &v1::Request) -> bool {
+    let headers: Vec<_> = request.headers.iter().map(|header| (header.name.as_str(), header.value.as_ref())).collect();
+    request.partial && has_several_encodings(&Request { method: "", endpoint: "", headers: &headers, body: &[] })
+}
+
+/// Refuses a `partial` request while a node may ignore that mark: its retry there would be a mismatch.
+async fn require_partial_requests(router: &Router, until: Monotonic) -> Result<(), ApiError> {
+    let active = || router.region().cluster_config().version;
+    if !active().has_partial_requests() {
+        router.catch_up_config(until).await?;
+    }
+    match active() {
+        version if version.has_partial_requests() => Ok(()),
+        version => Err(Failure::from(InvalidInput::NeedsUpgrade { version, lacks: "partial requests" }).into()),
+    }
+}
+
+/// Serves a Reserve whose key was granted with a digest of the caller. Compares that digest with those that clients
+/// compute by the published definitions, under the built-in selection (which the layer uses) and the endpoint's.
+/// `None` if the key was released or granted again in between, also while the call waited for it.
+async fn reserve_as_client_digest(
+    router: &Router,
+    mut call: Box<ReserveCall>,
+    request: &v1::Request,
+    selection: u32,
+    until: Monotonic,
+) -> Result<Option<v1::ReserveResponse>, ApiError> {
+    call.only_compares = true;
+    let selections = [Some(BUILT_IN), Some(selection).filter(|selection| *selection != BUILT_IN)];
+    for version in [FINGERPRINT_VERSION, FINGERPRINT_VERSION_2] {
+        for selection in selections.into_iter().flatten() {
+            let method = FingerprintMethod { version, selection };
+            let digest = compute_fingerprint(router, request, &call, method, until).await?.digest;
+            call.fingerprint = FingerprintMethod::OPAQUE.fingerprint(digest);
+            match router.call(&*call, until).await {
+                Ok(v1::ReserveResponse { outcome: Some(Outcome::Mismatch(_)), .. }) => {}
+                Err(CallError { failure: Failure::OtherMethod(_), .. }) => return Ok(None),
+                result => return Ok(Some(result?)),
+            }
+        }
+    }
+    Err(not_comparable(FingerprintMethod::OPAQUE))
+}
+
+fn not_comparable(granted: FingerprintMethod) -> ApiError {
+    ApiError::from(Failure::NotComparable { granted })
+}
+
+fn grant_replaced() -> ApiError {
+    let reason = "the key was granted again while its fingerprint was computed: retry";
+    ApiError::from(Cause::other(reason, Duration::from_millis(200)).definite())
+}
+
+/// Computes the fingerprint of a request. Uses another thread if the body is large, or may be because it is compressed.
+async fn compute_fingerprint(
+    router: &Router,
+    request: &v1::Request,
+    call: &ReserveCall,
+    method: FingerprintMethod,
+    until: Monotonic,
+) -> Result<Fingerprint, ApiError> {
+    let selection = router.region().config().selection(method.selection, until).await.map_err(ApiError::from)?;
+    let is_coded = request.headers.iter().any(|header| header.name.eq_ignore_ascii_case("content-encoding"));
+    let fingerprint = if request.body.len() <= INLINE_FINGERPRINT_BYTES && !is_coded {
+        decode::fingerprint_of(request, &call.endpoint, method, &selection)
+    } else {
+        compute_fingerprint_blocking(request.clone(), call, method, selection).await?
+    };
+    fingerprint.ok_or_else(|| not_comparable(method))
+}
+
+async fn compute_fingerprint_blocking(
+    request: v1::Request,
+    call: &ReserveCall,
+    method: FingerprintMethod,
+    selection: Arc<Selection>,
+) -> Result<Option<Fingerprint>, ApiError> {
+    let endpoint = call.endpoint.clone();
+    let take = move || decode::fingerprint_of(&request, &endpoint, method, &selection);
+    platform::run_blocking(take).await.map_err(|ended| {
+        let reason = format!("the fingerprint cannot be computed: {ended}");
+        ApiError::from(Cause::other(reason, Duration::from_secs(1)).definite())
+    })
+}
+
+impl ParsedReserve {
+    /// When the request reached this node.
+    pub(super) fn received(&self) -> Monotonic {
+        match self {
+            Self::WithDigest(call) | Self::WithRequest { call, .. } => call.received,
+        }
+    }
+
+    /// How long the call waits while another attempt is in flight.
+    pub(super) fn wait(&self) -> Duration {
+        match self {
+            Self::WithDigest(call) | Self::WithRequest { call, .. } => call.wait,
+        }
+    }
+
+    /// Returns the call with the fingerprint method of the node that forwarded it. `None` if the call has no digest,
+    /// which no node of this version sends.
+    pub(super) fn into_forwarded_call(self, fingerprint: Option<(u32, u32)>) -> Option<ReserveCall> {
+        let (version, selection) = fingerprint?;
+        match self {
+            Self::WithDigest(mut call) => {
+                call.fingerprint.version = version;
+                call.fingerprint.selection = selection;
+                Some(*call)
+            }
+            Self::WithRequest { .. } => None,
+        }
+    }
+}

@@ -1,0 +1,7 @@
+//! What callers connect to: the API, the console and the gateway, with their connections and logins.
+
+pub mod api;
+pub mod console;
+pub mod gateway;
+pub mod issuers;
+pub mod server;

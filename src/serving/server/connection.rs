@@ -1,0 +1,294 @@
+//! Accepts, serves and closes connections. Every task has an owner: the set of connections owns one task for each
+//! connection, and a connection owns the tasks of its streams.
+
+use std::collections::VecDeque;
+use std::convert::Infallible;
+use std::io;
+use std::pin::pin;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::TryFutureExt as _;
+use futures_util::future::MapOk;
+use http::{Method, Request, Response};
+use hyper::body::{Body, Incoming};
+use hyper::rt::Executor;
+use hyper::service::Service;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::server::conn::auto;
+use tokio::sync::watch;
+use tokio::task::{AbortHandle, JoinError, JoinSet};
+
+use super::socket::Socket;
+use super::stalled_streams::{self, MonitoredBody};
+use crate::base::limits;
+use crate::base::platform::{Listener, Stream};
+use crate::base::telemetry::LogThrottle;
+use crate::base::telemetry::metrics::PlaintextConnection;
+use crate::base::tls::{PortTls, Remote, TlsMode};
+
+/// Shortest time between two log messages about refused connections, or about connections that cannot be accepted.
+const LOG_WINDOW: Duration = Duration::from_secs(10);
+
+/// Pause when the system cannot provide a socket, for example because no file descriptor is free.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
+
+/// Bytes of one HTTP/2 frame: large enough to need few frames for a large body, small enough that other streams get
+/// their turn.
+const FRAME_BYTES: u32 = 64 * 1024;
+
+/// Limits of one kind of connections.
+#[derive(Clone, Copy, Debug)]
+pub struct ConnectionLimits {
+    /// Maximum number of open connections, including those in their TLS handshake.
+    pub connections: usize,
+    /// Maximum number of concurrent streams on one connection.
+    pub streams: u32,
+    /// Maximum number of streams that the peer has reset before they were accepted. One more ends the connection.
+    pub pending_resets: usize,
+    /// Flow-control window of one stream, in bytes.
+    pub stream_window: u32,
+    /// Flow-control window of one connection, in bytes.
+    pub connection_window: u32,
+    /// Interval between keepalive pings.
+    pub ping_period: Duration,
+    /// How long the peer may take to answer a ping.
+    pub ping_timeout: Duration,
+}
+
+impl ConnectionLimits {
+    /// Limits for connections of clients, of which at most `connections` may be open.
+    #[must_use]
+    pub const fn for_clients(connections: usize) -> Self {
+        Self {
+            connections,
+            streams: limits::MAX_STREAMS_PER_CONNECTION,
+            pending_resets: limits::MAX_RESETS_PER_CONNECTION,
+            // A body of the largest default size fits, so it needs no extra round trip.
+            stream_window: 512 * 1024,
+            connection_window: 2 * 1024 * 1024,
+            ping_period: Duration::from_secs(20),
+            ping_timeout: Duration::from_secs(20),
+        }
+    }
+}
+
+/// Accepts connections until the shutdown begins. Returns those that are still open; each of them shuts down
+/// gracefully. `service` creates the service of a connection after its handshake. A service may upgrade an HTTP/1.1
+/// connection, and owns it from then on. The files of `tls` are reloaded meanwhile.
+pub async fn accept<S, B>(
+    listener: impl Into<Listener>,
+    tls: PortTls,
+    service: impl Fn(&Remote) -> S,
+    bounds: ConnectionLimits,
+    shutdown: &mut watch::Receiver<bool>,
+) -> JoinSet<()>
+where
+    S: Service<Request<Incoming>, Response = Response<B>, Error = Infallible> + Send + 'static,
+    S::Future: Send + 'static,
+    B: Body<Data = Bytes, Error: Into<Box<dyn std::error::Error + Send + Sync>>> + Send + Unpin + 'static,
+{
+    let mut listener = listener.into();
+    let mut connections = JoinSet::new();
+    let mut handshakes = JoinSet::new();
+    let mut oldest_handshakes = VecDeque::new();
+    let mut reloader = JoinSet::new();
+    reloader.spawn(tls.clone().reload_forever());
+    let mut refused = LogThrottle::new(LOG_WINDOW);
+    let mut failed = LogThrottle::new(LOG_WINDOW);
+    loop {
+        let accepted = tokio::select! {
+            () = shutdown_begun(shutdown) => return connections,
+            Some(ended) = connections.join_next() => {
+                report_panic(ended);
+                continue;
+            }
+            Some(ended) = handshakes.join_next() => {
+                match ended {
+                    Ok(Some((stream, remote))) => {
+                        connections.spawn(serve(stream, tls.port(), service(&remote), bounds, shutdown.clone()));
+                    }
+                    Ok(None) => {}
+                    Err(error) => report_panic(Err(error)),
+                }
+                continue;
+            }
+            accepted = listener.accept() => accepted,
+        };
+        oldest_handshakes.retain(|handshake: &AbortHandle| !handshake.is_finished());
+        let is_full = connections.len() + handshakes.len() >= bounds.connections;
+        match accepted {
+            Ok((stream, peer)) if is_full && oldest_handshakes.is_empty() => {
+                drop(stream);
+                if let Some(count) = refused.count() {
+                    tracing::warn!(count, most = bounds.connections, %peer, "refusing connections: the maximum number is open");
+                }
+            }
+            Ok((stream, peer)) => {
+                // Otherwise silent sockets would keep out callers that have a certificate.
+                if let Some(oldest) = oldest_handshakes.pop_front_if(|_| is_full) {
+                    oldest.abort();
+                }
+                if let Err(error) = stream.set_nodelay() {
+                    tracing::debug!(%error, "cannot disable Nagle's algorithm: small responses may be delayed");
+                }
+                if tls.mode() == TlsMode::Off {
+                    let service = service(&Remote::plaintext(peer));
+                    connections.spawn(serve(stream, tls.port(), service, bounds, shutdown.clone()));
+                } else {
+                    oldest_handshakes.push_back(handshakes.spawn(tls.clone().accept(stream, peer)));
+                }
+            }
+            Err(error) if is_peer_error(&error) => tracing::debug!(%error, "connection ended before it began"),
+            Err(error) => {
+                if let Some(count) = failed.count() {
+                    tracing::warn!(count, %error, open = connections.len(), "cannot accept connections");
+                }
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
+            }
+        }
+    }
+}
+
+/// Waits until the connections have ended. Closes those that are open after `timeout`.
+pub async fn drain(connections: &mut JoinSet<()>, timeout: Duration) {
+    let all_ended = async {
+        while let Some(ended) = connections.join_next().await {
+            report_panic(ended);
+        }
+    };
+    if tokio::time::timeout(timeout, all_ended).await.is_err() {
+        tracing::warn!(open = connections.len(), "closing connections whose requests are still running");
+        connections.shutdown().await;
+    }
+}
+
+/// Serves one connection until it ends.
+async fn serve<S, B>(
+    stream: Stream,
+    port: &'static str,
+    service: S,
+    bounds: ConnectionLimits,
+    mut shutdown: watch::Receiver<bool>,
+) where
+    S: Service<Request<Incoming>, Response = Response<B>, Error = Infallible> + Send + 'static,
+    S::Future: Send + 'static,
+    B: Body<Data = Bytes, Error: Into<Box<dyn std::error::Error + Send + Sync>>> + Send + Unpin + 'static,
+{
+    let _counted = matches!(stream, Stream::Tcp(_)).then(|| PlaintextConnection::count(port));
+    // When the connection ends, this set is dropped, which aborts the tasks of its streams.
+    let streams = Arc::default();
+    let builder = builder(StreamExecutor(Arc::downgrade(&streams)), bounds);
+    let connection =
+        builder.serve_connection_with_upgrades(TokioIo::new(Socket::new(stream)), MonitoredService(service));
+    let mut connection = pin!(connection);
+    let ended = tokio::select! {
+        biased;
+        ended = connection.as_mut() => ended,
+        () = shutdown_begun(&mut shutdown) => {
+            connection.as_mut().graceful_shutdown();
+            connection.await
+        }
+    };
+    if let Err(error) = ended {
+        tracing::debug!(error, "connection ended with an error");
+    }
+}
+
+/// Wraps a service so that the transfer of its responses is monitored.
+struct MonitoredService<S>(S);
+
+impl<S, B: Body> Service<Request<Incoming>> for MonitoredService<S>
+where
+    S: Service<Request<Incoming>, Response = Response<B>, Error = Infallible>,
+{
+    type Response = Response<MonitoredBody<B>>;
+    type Error = Infallible;
+    type Future = MapOk<S::Future, fn(Response<B>) -> Response<MonitoredBody<B>>>;
+
+    fn call(&self, request: Request<Incoming>) -> Self::Future {
+        let answered = if request.method() == Method::HEAD {
+            stalled_streams::monitor_head_response
+        } else {
+            stalled_streams::monitor_response
+        };
+        self.0.call(request).map_ok(answered)
+    }
+}
+
+fn builder(executor: StreamExecutor, bounds: ConnectionLimits) -> auto::Builder<StreamExecutor> {
+    let mut builder = auto::Builder::new(executor);
+    builder
+        .http1()
+        .timer(TokioTimer::new())
+        .header_read_timeout(Duration::from_millis(limits::HEAD_TIMEOUT_MS))
+        .max_buf_size(limits::MAX_REQUEST_HEAD_BYTES as usize);
+    builder
+        .http2()
+        .timer(TokioTimer::new())
+        .max_concurrent_streams(bounds.streams)
+        .max_pending_accept_reset_streams(bounds.pending_resets)
+        .max_header_list_size(limits::MAX_REQUEST_HEAD_BYTES)
+        .initial_stream_window_size(bounds.stream_window)
+        .initial_connection_window_size(bounds.connection_window)
+        .max_frame_size(FRAME_BYTES)
+        .keep_alive_interval(bounds.ping_period)
+        .keep_alive_timeout(bounds.ping_timeout);
+    builder
+}
+
+/// Starts the tasks of one connection's streams. It holds a weak reference to their set, which the connection owns: a
+/// task that owned its own set would never be dropped.
+#[derive(Clone, Debug)]
+struct StreamExecutor(Weak<Mutex<JoinSet<()>>>);
+
+impl<F: Future<Output = ()> + Send + 'static> Executor<F> for StreamExecutor {
+    fn execute(&self, stream: F) {
+        let Some(streams) = self.0.upgrade() else { return };
+        let mut streams = streams.lock().unwrap_or_else(PoisonError::into_inner);
+        while let Some(ended) = streams.try_join_next() {
+            report_panic(ended);
+        }
+        streams.spawn(stalled_streams::with_write_timeout(stream, Duration::from_millis(limits::BODY_TIMEOUT_MS)));
+    }
+}
+
+/// Returns when the shutdown begins, or when its sender is gone.
+async fn shutdown_begun(shutdown: &mut watch::Receiver<bool>) {
+    // `wait_for` fails if the sender is gone, which counts as a shutdown.
+    let _begun = shutdown.wait_for(|begun| *begun).await;
+}
+
+fn report_panic(ended: Result<(), JoinError>) {
+    if let Err(error) = ended
+        && error.is_panic()
+    {
+        tracing::error!(%error, "a request's task panicked");
+    }
+}
+
+/// Whether an error concerns one connection only, so that the next one can be accepted at once.
+fn is_peer_error(error: &io::Error) -> bool {
+    matches!(
+        error.kind(),
+        io::ErrorKind::ConnectionAborted | io::ErrorKind::ConnectionReset | io::ErrorKind::ConnectionRefused
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn the_task_of_a_stream_ends_with_its_connection() {
+        let streams = Arc::default();
+        let (sender, receiver) = tokio::sync::oneshot::channel::<()>();
+        StreamExecutor(Arc::downgrade(&streams)).execute(async move {
+            let _kept = sender;
+            std::future::pending::<()>().await;
+        });
+        drop(streams);
+        assert!(receiver.await.is_err(), "the task and its sender were dropped");
+    }
+}

@@ -1,0 +1,11 @@
+//! Client connections of the API and the gateway: accepts them up to a limit, serves HTTP/1.1 and HTTP/2 with prior
+//! knowledge, and drains them at a shutdown.
+//!
+//! Deliberately absent: the services themselves. TLS handshakes are in [`crate::base::tls`].
+
+mod connection;
+mod socket;
+mod stalled_streams;
+
+pub use self::connection::{ConnectionLimits, accept, drain};
+pub use crate::base::tls::Remote;

@@ -1,0 +1,116 @@
+//! The object that makes a backup: its manifest, and where each file is. It refers to no other backup.
+
+use chrono::{DateTime, NaiveDateTime};
+use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
+use sha2::{Digest as _, Sha256};
+
+use super::{Bucket, BucketError, DATA};
+use crate::base::limits;
+use crate::storage::backup::{ArchivedFile, Manifest, hex};
+
+const FORMAT: u32 = 1;
+/// The beginning of the name of a run.
+const TIME: &str = "%Y%m%dT%H%M%S%.3fZ-";
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct BackupIndex {
+    /// Without its files.
+    pub(super) manifest: Manifest,
+    pub(super) files: Vec<StoredFile>,
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct StoredFile {
+    #[serde(flatten)]
+    pub(super) file: ArchivedFile,
+    /// The run that has sent it, a slash, and its name at that time.
+    pub(super) source: String,
+    /// The size of its objects, except the last.
+    pub(super) part_bytes: std::num::NonZeroU64,
+    pub(super) table_id: Option<String>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct CheckedIndex {
+    format: u32,
+    /// Of the text of `backup`.
+    sha256: String,
+    backup: Box<RawValue>,
+}
+
+impl StoredFile {
+    /// A file of a run, without its checksum.
+    pub(super) fn new(run: &str, name: String, bytes: u64) -> Self {
+        Self {
+            source: format!("{run}/{name}"),
+            file: ArchivedFile { name, bytes, sha256: String::new() },
+            part_bytes: limits::BUCKET_OBJECT_BYTES.try_into().expect("the limit is not 0"),
+            table_id: None,
+        }
+    }
+
+    /// The names and sizes of its objects.
+    pub(super) fn objects(&self) -> impl Iterator<Item = (String, u64)> {
+        let most = self.part_bytes.get();
+        (0..self.file.bytes.div_ceil(most))
+            .map(move |part| (format!("{DATA}/{}.{part}", self.source), most.min(self.file.bytes - part * most)))
+    }
+}
+
+impl BackupIndex {
+    pub(super) fn encode(&self) -> serde_json::Result<Vec<u8>> {
+        let backup = serde_json::value::to_raw_value(self)?;
+        serde_json::to_vec(&CheckedIndex { format: FORMAT, sha256: hex(Sha256::new_with_prefix(backup.get())), backup })
+    }
+
+    fn decode(bytes: &[u8]) -> Option<Self> {
+        let CheckedIndex { format, sha256, backup } = serde_json::from_slice(bytes).ok()?;
+        let is_intact = format == FORMAT && sha256 == hex(Sha256::new_with_prefix(backup.get()));
+        serde_json::from_str(backup.get()).ok().filter(|_| is_intact)
+    }
+
+    pub(super) fn into_manifest(self) -> Manifest {
+        Manifest { files: self.files.into_iter().map(|stored| stored.file).collect(), ..self.manifest }
+    }
+}
+
+impl Bucket {
+    /// The names of the backups, the oldest first.
+    ///
+    /// # Errors
+    /// If the provider fails.
+    pub fn backups(&self) -> Result<Vec<String>, BucketError> {
+        let mut names = self.names()?;
+        names.retain(|name| {
+            let run = name.strip_prefix("holdfast-").and_then(|rest| rest.strip_suffix(".json"));
+            run.is_some_and(is_run)
+        });
+        Ok(names)
+    }
+
+    /// The manifest of a backup. Its files may be damaged.
+    ///
+    /// # Errors
+    /// If the manifest is missing or damaged, or the provider fails.
+    pub fn manifest(&self, backup: &str) -> Result<Manifest, BucketError> {
+        Ok(self.index(backup)?.into_manifest())
+    }
+
+    pub(super) fn index(&self, backup: &str) -> Result<BackupIndex, BucketError> {
+        BackupIndex::decode(&self.read(backup)?).ok_or_else(|| BucketError::Damaged(self.url_of(backup)))
+    }
+}
+
+pub(super) fn run_name(unix_ms: u64, random: u32) -> String {
+    let time = i64::try_from(unix_ms).ok().and_then(DateTime::from_timestamp_millis).unwrap_or_default();
+    format!("{}{random:08x}", time.format(TIME))
+}
+
+pub(super) fn is_run(name: &str) -> bool {
+    NaiveDateTime::parse_and_remainder(name, TIME).is_ok()
+}
+
+pub(super) fn backup_name(run: &str) -> String {
+    format!("holdfast-{run}.json")
+}

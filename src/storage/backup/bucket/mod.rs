@@ -1,0 +1,156 @@
+//! Backups in object storage, which share the tables that they have in common. All functions block.
+//!
+//! | object | content |
+//! |---|---|
+//! | `holdfast-RUN.json` | the `index` of a backup. It is written last, so a backup exists only once it is whole |
+//! | `holdfast-data/RUN/FILE.PART` | the files that this run has sent. No name is ever used again |
+//! | `holdfast-running/RUN` | nothing: the run has not ended, so nothing may be pruned |
+//!
+//! `upload` makes a backup, `prune` removes old ones, and `download` turns one into an archive again. They rely on
+//! lists that show all finished writes, and need no conditional writes.
+
+mod download;
+mod index;
+mod prune;
+#[cfg(test)]
+mod tests;
+mod upload;
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use object_store::aws::AmazonS3Builder;
+use object_store::azure::MicrosoftAzureBuilder;
+use object_store::gcp::GoogleCloudStorageBuilder;
+use object_store::path::Path;
+use object_store::prefix::PrefixStore;
+use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt as _};
+use tokio::runtime::Handle;
+
+pub use self::download::StreamReader;
+pub use self::prune::Pruned;
+pub use self::upload::{BackupRun, StoredBackup};
+use crate::base::limits;
+
+const DATA: &str = "holdfast-data";
+const RUNNING: &str = "holdfast-running";
+
+/// A folder in a bucket.
+#[derive(Clone)]
+pub struct Bucket {
+    store: Arc<dyn ObjectStore>,
+    url: String,
+    runtime: Handle,
+}
+
+/// Why a backup in a bucket cannot be made or read.
+#[derive(Debug, thiserror::Error)]
+pub enum BucketError {
+    /// The URL names no bucket. It is not repeated, because it may have a password.
+    #[error(
+        "this URL is not supported: write a local path, s3://BUCKET/FOLDER, gs://BUCKET/FOLDER or \
+         az://CONTAINER/FOLDER, with the credentials in the environment"
+    )]
+    Url,
+    /// The provider failed, or refused a request.
+    #[error("{0}: check the URL, the credentials and their rights (docs/operations/restore.md#buckets)")]
+    Provider(Box<object_store::Error>),
+    /// An object does not exist.
+    #[error("the object {0} is missing")]
+    Missing(String),
+    /// An object has other bytes than were sent.
+    #[error("the object {0} is damaged, or from a later version")]
+    Damaged(String),
+    /// The archive of the node cannot be read.
+    #[error("the node has not sent a whole backup: {0}")]
+    Archive(std::io::Error),
+    /// The mark of the run is gone.
+    #[error("this backup was taken for a killed one, and its objects may be pruned: make another one")]
+    Revoked,
+}
+
+impl From<object_store::Error> for BucketError {
+    fn from(error: object_store::Error) -> Self {
+        Self::Provider(Box::new(error))
+    }
+}
+
+impl Bucket {
+    /// Reads the provider's settings from the environment. Another thread has to drive `runtime`.
+    ///
+    /// # Errors
+    /// If the URL or the settings are invalid.
+    pub fn open(url: &str, runtime: Handle) -> Result<Self, BucketError> {
+        let url = url.trim_end_matches('/');
+        let (scheme, rest) = url.split_once("://").ok_or(BucketError::Url)?;
+        let (name, folder) = rest.split_once('/').unwrap_or((rest, ""));
+        let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
+        if name.is_empty() || !name.bytes().all(is_plain) || folder.contains('?') {
+            return Err(BucketError::Url);
+        }
+        let folder = Path::parse(folder).map_err(|_| BucketError::Url)?;
+        let store: Box<dyn ObjectStore> = match scheme {
+            "s3" => Box::new(AmazonS3Builder::from_env().with_bucket_name(name).build()?),
+            "gs" => Box::new(GoogleCloudStorageBuilder::from_env().with_bucket_name(name).build()?),
+            "az" => Box::new(MicrosoftAzureBuilder::from_env().with_container_name(name).build()?),
+            _ => return Err(BucketError::Url),
+        };
+        Ok(Self { store: Arc::new(PrefixStore::new(store, folder)), url: url.to_owned(), runtime })
+    }
+
+    /// The URL of an object in the folder.
+    #[must_use]
+    pub fn url_of(&self, name: &str) -> String {
+        format!("{}/{name}", self.url)
+    }
+
+    /// The names of the objects directly in the folder, in ascending order.
+    ///
+    /// # Errors
+    /// If the provider fails.
+    pub fn names(&self) -> Result<Vec<String>, BucketError> {
+        let listed = self.runtime.block_on(self.store.list_with_delimiter(None))?;
+        let mut names: Vec<_> = listed.objects.into_iter().map(|object| object.location.to_string()).collect();
+        names.sort_unstable();
+        Ok(names)
+    }
+
+    /// Reads a whole object.
+    ///
+    /// # Errors
+    /// If it is missing or larger than any of a backup, or the provider fails.
+    pub fn read(&self, name: &str) -> Result<Bytes, BucketError> {
+        self.runtime.block_on(self.fetch(name))
+    }
+
+    async fn fetch(&self, name: &str) -> Result<Bytes, BucketError> {
+        match self.store.get(&Path::parse(name).map_err(|_| BucketError::Url)?).await {
+            Err(object_store::Error::NotFound { .. }) => Err(BucketError::Missing(self.url_of(name))),
+            Ok(found) if found.meta.size > limits::MAX_BACKUP_MANIFEST_BYTES as u64 => {
+                Err(BucketError::Damaged(self.url_of(name)))
+            }
+            found => Ok(found?.bytes().await?),
+        }
+    }
+
+    /// Writes an object, and reads it back.
+    async fn put_verified(&self, name: &str, bytes: Bytes) -> Result<(), BucketError> {
+        self.store.put(&name.into(), bytes.clone().into()).await?;
+        if self.fetch(name).await? == bytes { Ok(()) } else { Err(BucketError::Damaged(self.url_of(name))) }
+    }
+
+    fn list(&self, folder: &str) -> Result<Vec<ObjectMeta>, BucketError> {
+        Ok(self.runtime.block_on(self.store.list(Some(&folder.into())).try_collect())?)
+    }
+
+    fn delete(&self, objects: Vec<Path>) -> Result<(), BucketError> {
+        let mut results = self.store.delete_stream(stream::iter(objects).map(Ok).boxed());
+        while let Some(result) = self.runtime.block_on(results.next()) {
+            if !matches!(result, Err(object_store::Error::NotFound { .. })) {
+                result?;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,79 @@
+//! Writes protobuf fields directly to bytes, for messages whose parts would have to be copied first otherwise.
+//!
+//! No field that is written here has a number above 15, so that number and type fit into one byte.
+
+use prost::Message;
+
+use crate::base::ids::{Fingerprint, Nonce};
+
+/// The protobuf wire type of length-delimited fields.
+const LENGTH_DELIMITED: u8 = 2;
+
+/// Writes a number, unless it is 0.
+pub(crate) fn number(to: &mut Vec<u8>, field: u8, value: u64) {
+    if value > 0 {
+        present(to, field, value);
+    }
+}
+
+/// Writes an optional number that is present, even if it is 0.
+pub(super) fn present(to: &mut Vec<u8>, field: u8, value: u64) {
+    to.push(field << 3);
+    varint(to, value);
+}
+
+/// Writes bytes or a text, unless it is empty.
+pub(super) fn bytes(to: &mut Vec<u8>, field: u8, value: &[u8]) {
+    if !value.is_empty() {
+        to.push((field << 3) | LENGTH_DELIMITED);
+        varint(to, value.len() as u64);
+        to.extend_from_slice(value);
+    }
+}
+
+/// Writes a fingerprint.
+pub(super) fn fingerprint(to: &mut Vec<u8>, field: u8, fingerprint: &Fingerprint) {
+    nested(to, field, |to| {
+        number(to, 1, fingerprint.version.into());
+        number(to, 2, fingerprint.selection.into());
+        bytes(to, 3, &fingerprint.digest);
+    });
+}
+
+/// Writes a nonce, if there is one.
+pub(super) fn nonce(to: &mut Vec<u8>, field: u8, nonce: Option<&Nonce>) {
+    bytes(to, field, nonce.map(Nonce::as_bytes).unwrap_or_default());
+}
+
+/// Writes a nested message.
+pub(crate) fn message(to: &mut Vec<u8>, field: u8, message: &impl Message) {
+    nested(to, field, |to| message.encode_raw(to));
+}
+
+/// Writes a nested message. Its length precedes it but is known only afterwards. If it needs more than the one byte
+/// that is reserved, the message is moved.
+pub(super) fn nested(to: &mut Vec<u8>, field: u8, write: impl FnOnce(&mut Vec<u8>)) {
+    to.extend_from_slice(&[(field << 3) | LENGTH_DELIMITED, 0]);
+    let start = to.len();
+    write(to);
+    let length = to.len() - start;
+    if let (Ok(short @ 0..=0x7f), Some(place)) = (u8::try_from(length), to.get_mut(start - 1)) {
+        *place = short;
+        return;
+    }
+    let (end, added) = (to.len(), prost::length_delimiter_len(length) - 1);
+    to.resize(end + added, 0);
+    to.copy_within(start..end, start + added);
+    let (_, mut place) = to.split_at_mut(start - 1);
+    prost::encoding::encode_varint(length as u64, &mut place);
+}
+
+fn varint(to: &mut Vec<u8>, mut value: u64) {
+    while value >= 0x80 {
+        let [low, ..] = value.to_le_bytes();
+        to.push(low | 0x80);
+        value >>= 7;
+    }
+    let [low, ..] = value.to_le_bytes();
+    to.push(low);
+}

@@ -1,0 +1,67 @@
+//! Reads what the regional groups of a single-region cluster hand over to the global groups when the cluster is
+//! expanded: the cluster configuration, row by row as stored; every record; and the horizons.
+
+use bytes::Bytes;
+
+use super::group::{decode_horizon, require_parsed};
+use super::{GroupBatch, GroupStore, StoreError};
+use crate::base::ids::{EndpointName, RecordKey, TenantId};
+use crate::rules::reservation::Record;
+use crate::storage::codec::{self, keys};
+
+/// A row as stored: key and value.
+pub type StoredRow = (Bytes, Bytes);
+
+impl GroupStore {
+    /// The rows of the cluster configuration: first the general ones, then those of the regions with the failover mode
+    /// and limits.
+    ///
+    /// # Errors
+    /// If the disk fails.
+    pub fn config_rows(&self) -> Result<(Vec<StoredRow>, Vec<StoredRow>), StoreError> {
+        let rows = |range| self.rows(range, usize::MAX, |key, value| Ok((Bytes::copy_from_slice(key), value)));
+        let (first, end) = keys::config_range();
+        let (regions, _) = keys::all(keys::RowKind::Regions);
+        Ok((rows((first, regions.clone()))?, rows((regions, end))?))
+    }
+
+    /// Whether a row with this key is stored.
+    ///
+    /// # Errors
+    /// If the disk fails.
+    pub fn has_row(&self, key: &[u8]) -> Result<bool, StoreError> {
+        Ok(self.read_row(key, |_| ())?.is_some())
+    }
+
+    /// The first `limit` records after a key, in the order of keys. `None` starts with the first one.
+    ///
+    /// # Errors
+    /// If the disk fails or stored data is damaged.
+    pub fn records(&self, after: Option<&RecordKey>, limit: usize) -> Result<Vec<(RecordKey, Record)>, StoreError> {
+        let range = after.map_or_else(|| keys::all(keys::RowKind::Records), keys::records_after);
+        let rows = self.keyed_rows(keys::KeyedRows::Records, range, limit)?;
+        rows.into_iter().map(|(key, value)| Ok((key, codec::record::decode(&value)?))).collect()
+    }
+
+    /// The horizon of every endpoint that has one, in milliseconds since the Unix epoch.
+    ///
+    /// # Errors
+    /// If the disk fails or stored data is damaged.
+    pub fn horizons(&self) -> Result<Vec<(TenantId, EndpointName, u64)>, StoreError> {
+        self.rows(keys::all(keys::RowKind::Horizons), usize::MAX, |key, value| {
+            let (tenant, endpoint) = require_parsed(keys::parse_horizon(key), "a horizon")?;
+            Ok((tenant, endpoint, decode_horizon(&value)?))
+        })
+    }
+}
+
+impl GroupBatch {
+    /// Writes rows of the cluster configuration and of traffic. All other rows are skipped.
+    pub fn put_config_rows(&mut self, rows: &[StoredRow]) {
+        let ranges = [keys::config_range(), keys::traffic::all()];
+        let is_inherited = |(key, _): &&StoredRow| ranges.iter().any(|(first, end)| *key >= *first && *key < *end);
+        for (key, value) in rows.iter().filter(is_inherited) {
+            self.put(key, value);
+        }
+    }
+}

@@ -1,0 +1,328 @@
+//! The identity of a data directory. It is stored in a file and in the database, each synced, so that a directory that
+//! lost one of them is reported as damaged and never taken for a new one. The file also has the initial voters of this
+//! node's groups, until the groups exist.
+
+use std::fs::Permissions;
+use std::io;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
+use std::sync::{Mutex, PoisonError};
+
+use super::{Database, StoreError, checked_file};
+use crate::rules::cluster_config::state::AllowedTenants;
+use crate::rules::cluster_config::version::ClusterVersion;
+use crate::storage::codec::{self, keys, pb};
+
+/// The database's directory inside the data directory.
+pub(super) const DATABASE: &str = "db";
+const FILE: &str = "identity";
+/// Format of the file once a single-region cluster can be expanded. The content is that of the first format, but an
+/// older version would not replicate changes to other regions, so it must not open the directory.
+const FORMAT_EXPANDABLE: u8 = 2;
+/// Format of the file after a restore. An older version would grant keys whose grants the restored region lacks,
+/// without the flag.
+const FORMAT_RESTORED: u8 = 3;
+/// Format of the file once the cluster's active version was raised. A program from before that would decide entries by
+/// other rules.
+const FORMAT_UPGRADED: u8 = 4;
+/// Format of the file once the log is in segments. A program that does not know them would find an empty log.
+const FORMAT_LOG_SEGMENTS: u8 = 5;
+
+/// The content of the file, read before the database is opened.
+pub(super) struct IdentityFile(pb::Identity);
+
+impl IdentityFile {
+    /// Whether the directory was created completely.
+    pub(super) fn is_complete(&self) -> bool {
+        self.0.made
+    }
+
+    pub(super) fn version(&self) -> ClusterVersion {
+        ClusterVersion(self.0.version)
+    }
+}
+
+fn disk_error(path: &Path, error: &io::Error) -> StoreError {
+    StoreError::Disk(format!("{}: {error}", path.display()))
+}
+
+/// Reads the identity of a data directory, if it has one. Does not compare it with the settings.
+///
+/// # Errors
+/// If the disk fails, or the file is damaged.
+pub fn read_identity(path: &Path) -> Result<Option<pb::Identity>, StoreError> {
+    const OTHERS: [u8; 4] = [FORMAT_EXPANDABLE, FORMAT_RESTORED, FORMAT_UPGRADED, FORMAT_LOG_SEGMENTS];
+    let Some(mut body) = checked_file::read(path, FILE)? else { return Ok(None) };
+    if let Some(format) = body.first_mut().filter(|format| OTHERS.contains(format)) {
+        *format = codec::FORMAT;
+    }
+    Ok(Some(codec::decode_message("the identity file", body)?))
+}
+
+/// Sets the initial voters of this node's groups. An empty list means that the groups exist.
+///
+/// # Errors
+/// If the disk fails, or the file is damaged or missing.
+pub fn set_founders(path: &Path, founders: Vec<pb::NodeAddress>) -> Result<(), StoreError> {
+    update(path, |identity| pb::Identity { founders, ..identity })
+}
+
+/// Sets the regions of the cluster in the directory of a single-region cluster. From the next start on, the node has
+/// global groups.
+///
+/// # Errors
+/// If the disk fails, or the file is damaged or missing.
+pub fn set_regions(path: &Path, regions: Vec<String>) -> Result<(), StoreError> {
+    update(path, |identity| pb::Identity { regions, ..identity })
+}
+
+/// Records the cluster's active version, unless a later one is recorded.
+///
+/// # Errors
+/// If the disk fails, or the file is damaged or missing.
+pub fn set_version(path: &Path, version: ClusterVersion) -> Result<(), StoreError> {
+    update(path, |identity| pb::Identity { version: version.0.max(identity.version), ..identity })
+}
+
+/// Records that the log is in segments.
+pub(super) fn set_log_segments(path: &Path) -> Result<(), StoreError> {
+    update(path, |identity| pb::Identity { log_segments: true, ..identity })
+}
+
+/// Begins the restore of a region from this directory, and gives the directory a new id, so that nodes that know the
+/// old one refuse this node. The node does not start before `finish_restore` was called.
+///
+/// # Errors
+/// If the disk fails, or the file is damaged or missing.
+pub fn begin_restore(path: &Path, disk: String) -> Result<(), StoreError> {
+    update(path, |identity| pb::Identity { disk, restored: true, restoring: true, ..identity })
+}
+
+/// Marks the restore as complete: the first entries of the restored groups are in the logs.
+///
+/// # Errors
+/// If the disk fails, or the file is damaged or missing.
+pub fn finish_restore(path: &Path) -> Result<(), StoreError> {
+    update(path, |identity| pb::Identity { restoring: false, ..identity })
+}
+
+/// Writes the identity of a data directory into a copy of it. No node starts from the copy before a restore.
+pub(super) fn copy_for_restore(path: &Path, copy: &Path) -> Result<(), StoreError> {
+    let missing = || StoreError::Damaged(format!("{} has no identity file", path.display()));
+    write(copy, &pb::Identity { restored: true, restoring: true, ..read_identity(path)?.ok_or_else(missing)? })
+}
+
+fn update(path: &Path, change: impl FnOnce(pb::Identity) -> pb::Identity) -> Result<(), StoreError> {
+    // Two concurrent writers of the same temporary file could install half of one. A stopping node may still be writing
+    // it.
+    static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
+    let _turn = ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner);
+    let missing = || StoreError::Damaged(format!("{} has no identity file", path.display()));
+    write(path, &change(read_identity(path)?.ok_or_else(missing)?))
+}
+
+/// Reads the identity file, or creates the directory and its file for `expected`. A directory without an id gets
+/// that of `expected`.
+pub(super) fn read_or_create(path: &Path, expected: pb::Identity) -> Result<IdentityFile, StoreError> {
+    std::fs::create_dir_all(path).map_err(|error| disk_error(path, &error))?;
+    restrict_access(path)?;
+    let has_database = path.join(DATABASE).exists();
+    match read_identity(path)? {
+        Some(mut found) => {
+            check_settings(path, &found, &expected)?;
+            if found.made && !has_database {
+                return Err(StoreError::Damaged(format!("{} has an identity but no database", path.display())));
+            }
+            if found.disk.is_empty() {
+                found.disk = expected.disk;
+                write(path, &found)?;
+            }
+            Ok(IdentityFile(found))
+        }
+        None if has_database => {
+            Err(StoreError::Damaged(format!("{} has a database but no identity file", path.display())))
+        }
+        None => {
+            write(path, &expected)?;
+            Ok(IdentityFile(expected))
+        }
+    }
+}
+
+/// Lets only the owner of the directory read it, because it contains the cluster keys. If another user owns it, as with
+/// the `fsGroup` of Kubernetes, its mode is that user's decision, and this process only has to be able to write there.
+fn restrict_access(path: &Path) -> Result<(), StoreError> {
+    match std::fs::set_permissions(path, Permissions::from_mode(0o700)) {
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+            tracing::info!(path = %path.display(), "another user owns the data directory and decides who can read it");
+            Ok(())
+        }
+        changed => changed.map_err(|error| disk_error(path, &error)),
+    }
+}
+
+/// Compares the database's identity with the file's. A new database gets the identity of the file.
+pub(super) fn check_database(path: &Path, db: &Database, claim: IdentityFile) -> Result<pb::Identity, StoreError> {
+    // Read again: until this process locked the database, another one could change the file, and the format of the log.
+    let mut identity = read_identity(path)?.unwrap_or(claim.0);
+    match db.get(keys::IDENTITY)? {
+        Some(bytes) => {
+            let stored: pb::Identity = codec::decode_message("the database's identity", bytes)?;
+            if stored.cluster_id != identity.cluster_id {
+                return Err(StoreError::Damaged(format!(
+                    "{} belongs to cluster {}, its database to {}",
+                    path.display(),
+                    identity.cluster_id,
+                    stored.cluster_id
+                )));
+            }
+        }
+        None if identity.made => {
+            let lost = format!("the database in {} has lost its identity and possibly other data", path.display());
+            return Err(StoreError::Damaged(lost));
+        }
+        None => {
+            let mut options = rocksdb::WriteOptions::default();
+            options.set_sync(true);
+            db.put_opt(keys::IDENTITY, codec::encode_message(&identity), &options)?;
+        }
+    }
+    if !identity.made {
+        identity.made = true;
+        write(path, &identity)?;
+    }
+    Ok(identity)
+}
+
+/// Replaces the file atomically and syncs it.
+fn write(path: &Path, identity: &pb::Identity) -> Result<(), StoreError> {
+    let mut body = codec::encode_message(identity);
+    if let Some(format) = body.first_mut() {
+        *format = match identity.regions.as_slice() {
+            _ if identity.log_segments => FORMAT_LOG_SEGMENTS,
+            _ if identity.version > 0 => FORMAT_UPGRADED,
+            _ if identity.restored => FORMAT_RESTORED,
+            [_] => FORMAT_EXPANDABLE,
+            _ => *format,
+        };
+    }
+    checked_file::write(path, FILE, &body)
+}
+
+/// Formats the tenant mode as the setting does.
+fn tenants(identity: &pb::Identity) -> String {
+    AllowedTenants::of(identity.registered_tenants).to_string()
+}
+
+/// Returns an error if a setting differs from the one that the directory was created with.
+fn check_settings(path: &Path, found: &pb::Identity, expected: &pb::Identity) -> Result<(), StoreError> {
+    let pairs = [
+        ("partitions", found.partitions.to_string(), expected.partitions.to_string()),
+        ("region", found.region.clone(), expected.region.clone()),
+        ("node_id", found.node_id.to_string(), expected.node_id.to_string()),
+        ("homes", found.homes.join(","), expected.homes.join(",")),
+        ("regions", found.regions.join(","), expected.regions.join(",")),
+        ("tenants", tenants(found), tenants(expected)),
+        ("cluster_id", found.cluster_id.clone(), expected.cluster_id.clone()),
+    ];
+    match pairs.into_iter().find(|(_, found, expected)| found != expected) {
+        None => Ok(()),
+        Some((what, found, asked)) => Err(StoreError::Identity { path: path.to_owned(), what, found, asked }),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn identity(disk: &str) -> pb::Identity {
+        pb::Identity { cluster_id: "c".to_owned(), node_id: 1, disk: disk.to_owned(), ..pb::Identity::default() }
+    }
+
+    fn file(path: &Path) -> pb::Identity {
+        read_identity(path).ok().flatten().unwrap_or_default()
+    }
+
+    #[test]
+    fn a_directory_keeps_its_id() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        assert_eq!(read_identity(dir.path()), Ok(None));
+        read_or_create(dir.path(), identity("first")).expect("the directory is created");
+        read_or_create(dir.path(), identity("second")).expect("the directory exists");
+        assert_eq!(file(dir.path()).disk, "first");
+    }
+
+    #[test]
+    fn a_directory_without_an_id_gets_one() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        write(dir.path(), &identity("")).expect("the file is written");
+        let IdentityFile(claimed) = read_or_create(dir.path(), identity("new")).expect("the directory is claimed");
+        assert_eq!((claimed.disk.as_str(), file(dir.path()).disk.as_str()), ("new", "new"));
+    }
+
+    #[test]
+    fn another_cluster_is_refused_with_both_names() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        read_or_create(dir.path(), identity("d")).expect("the directory is created");
+        let other = pb::Identity { cluster_id: "other".to_owned(), ..identity("d") };
+        let refused = read_or_create(dir.path(), other).err().map(|error| error.to_string()).unwrap_or_default();
+        assert!(refused.contains("cluster_id = c") && refused.contains("cluster_id = other"), "{refused}");
+    }
+
+    #[test]
+    fn founders_are_in_the_file_until_the_groups_exist() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        assert!(set_founders(dir.path(), Vec::new()).is_err(), "the file does not exist");
+        read_or_create(dir.path(), identity("d")).expect("the directory is created");
+        let founder = pb::NodeAddress { node_id: 2, disk: "e".to_owned(), ..pb::NodeAddress::default() };
+        set_founders(dir.path(), vec![founder.clone()]).expect("the file is written");
+        assert_eq!(file(dir.path()), pb::Identity { founders: vec![founder], ..identity("d") });
+        set_founders(dir.path(), Vec::new()).expect("the file is written");
+        assert_eq!(file(dir.path()), identity("d"));
+    }
+
+    #[test]
+    fn versions_without_expansion_refuse_an_expandable_directory() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        read_or_create(dir.path(), identity("d")).expect("the directory is created");
+        let format = || std::fs::read(dir.path().join(FILE)).expect("the file exists").first().copied();
+        assert_eq!(format(), Some(1));
+        set_regions(dir.path(), vec!["eu".to_owned()]).expect("the file is written");
+        assert_eq!(format(), Some(2));
+        assert_eq!(file(dir.path()).regions, ["eu"]);
+    }
+
+    #[test]
+    fn versions_without_restore_refuse_a_restored_directory() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        read_or_create(dir.path(), identity("d")).expect("the directory is created");
+        begin_restore(dir.path(), "f".to_owned()).expect("the file is written");
+        assert_eq!(std::fs::read(dir.path().join(FILE)).expect("the file exists").first(), Some(&3));
+        assert_eq!(file(dir.path()), pb::Identity { restored: true, restoring: true, ..identity("f") });
+        finish_restore(dir.path()).expect("the file is written");
+        assert_eq!(file(dir.path()), pb::Identity { restored: true, ..identity("f") });
+    }
+
+    #[test]
+    fn programs_from_before_an_upgrade_refuse_the_directory() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        read_or_create(dir.path(), identity("d")).expect("the directory is created");
+        set_version(dir.path(), ClusterVersion::NEWEST).expect("the file is written");
+        begin_restore(dir.path(), "f".to_owned()).expect("the file is written");
+        assert_eq!(std::fs::read(dir.path().join(FILE)).expect("the file exists").first(), Some(&4));
+        assert_eq!((file(dir.path()).version, file(dir.path()).restored), (ClusterVersion::NEWEST.0, true));
+    }
+
+    #[test]
+    fn concurrent_changes_keep_the_regions() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        read_or_create(dir.path(), identity("d")).expect("the directory is created");
+        let regions = vec!["eu".to_owned()];
+        std::thread::scope(|scope| {
+            for _ in 0..8 {
+                scope.spawn(|| set_regions(dir.path(), regions.clone()).expect("the file is written"));
+            }
+        });
+        assert_eq!(file(dir.path()), pb::Identity { regions, ..identity("d") });
+    }
+}

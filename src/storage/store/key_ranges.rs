@@ -1,0 +1,123 @@
+//! Reads a tenant's records and indexes in the order of its keys, and builds the index of unfinished keys.
+
+use bytes::Bytes;
+
+use super::group::require_parsed;
+use super::{GroupBatch, GroupStore, StoreError};
+use crate::base::ids::{Digest, RecordKey, TenantId};
+use crate::rules::cluster_config::protection::KeySelection;
+use crate::storage::codec;
+use crate::storage::codec::keys::{self, KeyedRows};
+
+impl GroupStore {
+    /// The first `limit` rows of a tenant whose idempotency key sorts after `after`, with their values.
+    ///
+    /// # Errors
+    /// If the disk fails or stored data is damaged.
+    pub fn tenant_rows(
+        &self,
+        kind: KeyedRows,
+        (tenant, after): (&TenantId, &str),
+        limit: usize,
+    ) -> Result<Vec<(RecordKey, Bytes)>, StoreError> {
+        self.keyed_rows(kind, kind.of_tenant(tenant, after), limit)
+    }
+
+    /// The first `limit` keys of an index after `after`, of all tenants.
+    ///
+    /// # Errors
+    /// If the disk fails or stored data is damaged.
+    pub fn indexed_keys(
+        &self,
+        index: KeyedRows,
+        after: Option<&RecordKey>,
+        limit: usize,
+    ) -> Result<Vec<RecordKey>, StoreError> {
+        let (first, end) = index.all();
+        let start = after.map_or(first, |key| index.of_tenant(&key.tenant, key.key.as_str()).0);
+        self.rows((start, end), limit, |key, _| require_parsed(index.parse(key), "a record"))
+    }
+
+    /// The first `limit` selected keys after `after` that have a record. `None` selects all.
+    ///
+    /// # Errors
+    /// If the disk fails or stored data is damaged.
+    pub fn record_keys(
+        &self,
+        selection: Option<&KeySelection>,
+        after: Option<&RecordKey>,
+        limit: usize,
+    ) -> Result<Vec<RecordKey>, StoreError> {
+        if let Some(key) = selection.and_then(KeySelection::single) {
+            let row = self.name_row(&key);
+            return Ok(Vec::from_iter((after.is_none() && self.has_row(&row)?).then_some(key)));
+        }
+        let kind = self.record_kind();
+        let (first, end) = selection.map_or_else(|| kind.all(), |keys| kind.with_prefix(&keys.tenant, &keys.selector));
+        let start = after.map_or(first, |key| kind.of_tenant(&key.tenant, key.key.as_str()).0);
+        self.rows((start, end), limit, |key, _| require_parsed(kind.parse(key), "a record"))
+    }
+
+    /// The digests of the envelopes of the next selected keys after `after`, whether a record names them or not. The
+    /// answer of a record may be left out. Ends with the key that has the envelope number `limit`.
+    /// `None` selects all keys.
+    ///
+    /// # Errors
+    /// If the disk fails or stored data is damaged.
+    pub fn envelope_digests(
+        &self,
+        selection: Option<&KeySelection>,
+        after: Option<&RecordKey>,
+        limit: usize,
+    ) -> Result<Vec<(RecordKey, Vec<Digest>)>, StoreError> {
+        let (first, end) = match (selection, selection.and_then(KeySelection::single)) {
+            (_, Some(key)) => keys::envelopes_of(&key),
+            (Some(selection), None) => keys::envelopes_with_prefix(&selection.tenant, &selection.selector),
+            (None, None) => keys::all(keys::RowKind::Envelopes),
+        };
+        let read =
+            |range, limit| self.rows(range, limit, |key, _| require_parsed(keys::parse_envelope(key), "an envelope"));
+        let mut rows = read((after.map_or(first, |key| keys::envelopes_of(key).1), end), limit)?;
+        if let Some((key, digest)) = rows.pop() {
+            rows.extend(read((keys::envelope(&key, &digest), keys::envelopes_of(&key).1), usize::MAX)?);
+        }
+        let mut found: Vec<(RecordKey, Vec<Digest>)> = Vec::new();
+        for (key, digest) in rows {
+            match found.last_mut().filter(|(last, _)| *last == key) {
+                Some((_, digests)) => digests.push(digest),
+                None => found.push((key, vec![digest])),
+            }
+        }
+        Ok(found)
+    }
+
+    /// The first tenant after the given one that has such a row.
+    ///
+    /// # Errors
+    /// If the disk fails or stored data is damaged.
+    pub fn next_tenant(&self, kind: KeyedRows, after: Option<&TenantId>) -> Result<Option<TenantId>, StoreError> {
+        let (first, end) = kind.all();
+        let start = after.map_or(first, |tenant| kind.of_tenant(tenant, "").1);
+        Ok(self.rows((start, end), 1, |key, _| Ok(require_parsed(kind.parse(key), "a record")?.tenant))?.pop())
+    }
+
+    /// Adds the changes to `batch` that replace the index of unfinished keys with one that is built from all records.
+    ///
+    /// # Errors
+    /// If the disk fails or stored data is damaged.
+    pub fn rebuild_unfinished_index(&self, batch: &mut GroupBatch) -> Result<(), StoreError> {
+        self.rows(KeyedRows::Unfinished.all(), usize::MAX, |key, _| {
+            batch.delete(key);
+            Ok(())
+        })?;
+        let is_global = self.id().is_global();
+        self.for_each_record(|key, value| {
+            let is_unfinished = match is_global {
+                true => codec::multi_region::decode_record(value)?.may_be_unfinished(),
+                false => codec::record::decode(&value)?.is_unfinished(),
+            };
+            batch.index_unfinished(&key, false, is_unfinished);
+            Ok(())
+        })
+    }
+}

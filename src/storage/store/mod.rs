@@ -1,0 +1,457 @@
+//! The only module that uses RocksDB. A node has one database, with one column family for the state of each group,
+//! and one `log` for all groups. Snapshots of a group are exported by `export` and installed by `snapshot_install`.
+//! `live_copy` copies the whole directory for a backup, and `scrub` removes outdated bytes from it.
+//! `record_writes`, `record_reads` and `due_records` know in which rows a record and its envelopes are.
+//!
+//! Writes to `LogStore` are synced before they return. Writes to `GroupStore` bypass the write-ahead log: after a
+//! crash, a group has the state that was last flushed, and later entries are applied again from the log. The state is
+//! therefore flushed before every purge of the log.
+//!
+//! The meaning of the bytes is left to `codec`. Nothing is retried: a disk error is returned, and the caller stops.
+
+mod bulk_load;
+mod checked_file;
+mod clean_shutdown;
+mod column_families;
+mod config_handover;
+mod config_rows;
+mod due_records;
+mod export;
+mod global_rows;
+mod group;
+mod identity;
+mod key_ranges;
+mod last_backup;
+mod live_copy;
+mod log;
+mod options;
+mod read_ahead;
+mod recent_rows;
+mod record_reads;
+mod record_writes;
+mod rows;
+mod runs;
+mod scrub;
+mod snapshot_dirs;
+mod snapshot_install;
+mod traffic_rows;
+mod vote_rows;
+mod wal_check;
+
+use std::collections::BTreeMap;
+use std::fs::{self, File, TryLockError};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use rocksdb::{DBWithThreadMode, ErrorKind, MultiThreaded};
+
+use crate::base::ids::{GroupId, PartitionCount};
+use crate::base::limits;
+use crate::rules::cluster_config::version::ClusterVersion;
+use crate::storage::codec::{CodecError, keys, pb};
+
+pub use config_handover::StoredRow;
+pub use due_records::DueRecord;
+pub use export::{Export, PinnedState};
+pub use global_rows::{GlobalRows, OutboxRow};
+pub use group::{GroupBatch, GroupSizes, GroupStore};
+pub use identity::{begin_restore, finish_restore, read_identity, set_founders, set_regions, set_version};
+pub use live_copy::LiveCopy;
+pub use log::{CommitMarks, LogArchive, LogBatch, LogEnd, LogStore, fuzz_log_segment};
+pub use options::StoreResources;
+pub use scrub::{ScrubError, ScrubPoint};
+pub use snapshot_dirs::SnapshotFile;
+pub use snapshot_install::{FilePosition, IncomingSnapshot, ReceiveError, ReceivedFiles};
+
+use column_families::CurrentFamily;
+use snapshot_dirs::{SnapshotDirs, disk_error};
+
+/// Where RocksDB's repair puts the files that it has replaced.
+const REPAIR_LEFTOVERS: &str = "db/lost";
+
+/// RocksDB with column families that can be created and dropped at runtime.
+type Database = DBWithThreadMode<MultiThreaded>;
+
+/// Memory limits of a store.
+#[derive(Clone, Debug)]
+pub struct StoreSettings {
+    /// Bytes of memory for blocks, indexes and filters.
+    pub block_cache_bytes: usize,
+    /// Bytes of writes kept in memory before they are flushed, over all column families.
+    pub write_buffer_bytes: usize,
+}
+
+/// Errors of the store.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum StoreError {
+    /// Another process has the data directory open.
+    #[error("the data directory {path} is in use by another process: stop it, or use another directory ({detail})")]
+    InUse {
+        /// The data directory.
+        path: PathBuf,
+        /// Which lock it holds.
+        detail: String,
+    },
+    /// Stored bytes are damaged.
+    #[error(
+        "stored data is damaged: {0}: keep the directory for inspection, and replace or restore this node as in docs/operations/corruption.md"
+    )]
+    Damaged(String),
+    /// The data is in a state that the rules exclude: the invariant that does not hold.
+    #[error("the invariant \"{0}\" is broken: see docs/operations/stopped-partition.md")]
+    Broken(&'static str),
+    /// The data directory was created with other settings.
+    #[error(
+        "the data directory {path} was created with {what} = {found}, but this node is started with {what} = {asked}: use the original setting, or another directory if this is a new node"
+    )]
+    Identity {
+        /// The data directory.
+        path: PathBuf,
+        /// The name of the setting.
+        what: &'static str,
+        /// Its value in the data directory.
+        found: String,
+        /// Its value at this start.
+        asked: String,
+    },
+    /// The disk failed.
+    #[error("the disk failed: {0}: check free space and the disk's health, then restart")]
+    Disk(String),
+}
+
+impl From<rocksdb::Error> for StoreError {
+    fn from(error: rocksdb::Error) -> Self {
+        let text = error.to_string();
+        if error.kind() == ErrorKind::Corruption { Self::Damaged(text) } else { Self::Disk(text) }
+    }
+}
+
+impl From<CodecError> for StoreError {
+    fn from(error: CodecError) -> Self {
+        Self::Damaged(error.to_string())
+    }
+}
+
+/// One node's database.
+pub struct Store {
+    inner: Arc<Inner>,
+    groups: BTreeMap<GroupId, Arc<CurrentFamily>>,
+    scrubs: scrub::Scrubs,
+}
+
+/// What all column families share.
+struct Inner {
+    log: LogStore,
+    db: Arc<Database>,
+    options: options::SharedOptions,
+    path: PathBuf,
+    snapshots: SnapshotDirs,
+    /// Whether the previous shutdown left nothing to recover.
+    was_clean: bool,
+    /// Whether ended records are written by their expiry. Both layouts are always read.
+    writes_by_expiry: AtomicBool,
+    /// Bytes of recent rows at which a group writes them back.
+    recent_bytes: usize,
+    partitions: PartitionCount,
+    group_count: usize,
+    _lock: File,
+}
+
+impl Store {
+    /// Opens a data directory, or creates one with the identity `expected`. Returns the identity of the directory.
+    ///
+    /// # Errors
+    /// When the directory is in use, damaged or of another cluster, or the disk fails.
+    pub fn open(
+        path: &Path,
+        settings: &StoreSettings,
+        partitions: PartitionCount,
+        expected: pb::Identity,
+    ) -> Result<(Self, pb::Identity), StoreError> {
+        Self::open_with(path, settings, StoreResources::default(), partitions, expected)
+    }
+
+    /// Like [`Store::open`], with the threads and files of a node.
+    ///
+    /// # Errors
+    /// As there.
+    pub fn open_with(
+        path: &Path,
+        settings: &StoreSettings,
+        resources: StoreResources,
+        partitions: PartitionCount,
+        expected: pb::Identity,
+    ) -> Result<(Self, pb::Identity), StoreError> {
+        tracing::info!(
+            block_cache_bytes = settings.block_cache_bytes,
+            write_buffer_bytes = settings.write_buffer_bytes,
+            background_threads = resources.threads,
+            open_tables = resources.open_tables,
+            "the store opens"
+        );
+        let spans_regions = !expected.regions.is_empty();
+        let claim = identity::read_or_create(path, expected)?;
+        let _lock = lock_directory(path)?;
+        let is_new = !claim.is_complete();
+        let directory = path.join(identity::DATABASE);
+        clean_shutdown::verify(path, &directory)?;
+        let manifest = wal_check::current_manifest(&directory)?;
+        let global = partitions.all().map(GroupId::global).filter(|_| spans_regions);
+        let groups: Vec<GroupId> = partitions.all().map(GroupId::regional).chain(global).collect();
+        let options = options::SharedOptions::new(settings, resources, groups.len());
+        let writes_by_expiry = claim.version() >= ClusterVersion::RECORDS_BY_EXPIRY;
+        // A new directory learns its version later, and switching blob files off takes a sync for each group.
+        options.writes_blobs.store(!writes_by_expiry && !is_new, Ordering::SeqCst);
+        let db = Arc::new(column_families::open(&directory, &options, &groups)?);
+        // Safe here: this process has the database open, so no other one can write the record again.
+        clean_shutdown::delete(path)?;
+        let was_clean = manifest.is_some() && db.get(keys::CLEAN_SHUTDOWN)? == manifest;
+        let identity = identity::check_database(path, &db, claim)?;
+        let log = LogStore::open(path, &identity, Arc::clone(&db), &options, groups.len())?;
+        let generations = column_families::resolve_generations(&db, &log, &directory, &options, &groups, is_new)?;
+        snapshot_install::complete_purges(&db, &log, &groups)?;
+        let snapshots = SnapshotDirs::open(path, &groups)?;
+        let share = settings.write_buffer_bytes / limits::RECENT_ROWS_DIVISOR / groups.len().max(1);
+        let recent_bytes = share.min(limits::MAX_RECENT_ROWS_BYTES);
+        let group_count = groups.len();
+        let groups = generations
+            .into_iter()
+            .map(|(id, generation)| (id, Arc::new(CurrentFamily::new(id, generation))))
+            .collect();
+        let inner = Inner {
+            log,
+            db,
+            options,
+            path: path.to_owned(),
+            snapshots,
+            was_clean,
+            writes_by_expiry: writes_by_expiry.into(),
+            recent_bytes,
+            partitions,
+            group_count,
+            _lock,
+        };
+        Ok((Self { inner: Arc::new(inner), groups, scrubs: scrub::Scrubs::default() }, identity))
+    }
+
+    /// Records the cluster's active version, and from then on writes the rows of that version.
+    ///
+    /// # Errors
+    /// When the disk fails. The call can be repeated.
+    pub fn adopt_version(&self, version: ClusterVersion) -> Result<(), StoreError> {
+        self.inner.adopt_version(version)?;
+        let writes_blobs = &self.inner.options.writes_blobs;
+        if version >= ClusterVersion::RECORDS_BY_EXPIRY && writes_blobs.swap(false, Ordering::SeqCst) {
+            let switched = self.groups.keys().try_for_each(|id| {
+                Ok(self.inner.db.set_options_cf(&self.group(*id).family()?, &[("enable_blob_files", "false")])?)
+            });
+            return switched.inspect_err(|_| writes_blobs.store(true, Ordering::SeqCst));
+        }
+        Ok(())
+    }
+
+    /// The logs of all groups.
+    #[must_use]
+    pub fn log(&self) -> LogStore {
+        self.inner.log.clone()
+    }
+
+    /// The state of one group.
+    #[must_use]
+    pub fn group(&self, id: GroupId) -> GroupStore {
+        let current = self.groups.get(&id).cloned();
+        GroupStore::new(Arc::clone(&self.inner), current.unwrap_or_else(|| Arc::new(CurrentFamily::new(id, 0))))
+    }
+
+    /// Free bytes on the data disk, for an unprivileged process.
+    ///
+    /// # Errors
+    /// When the file system does not report it.
+    pub fn free_bytes(&self) -> Result<u64, StoreError> {
+        self.inner.free_bytes()
+    }
+
+    /// Flushes everything and closes the store, so that the next start has nothing to recover. `is_recovered`: this
+    /// start had nothing to recover either, or has finished its recovery.
+    ///
+    /// # Errors
+    /// When the disk fails. No acknowledged data is lost by that.
+    pub fn close(&self, is_recovered: bool) -> Result<(), StoreError> {
+        for group in self.groups.keys() {
+            self.group(*group).flush()?;
+        }
+        if is_recovered {
+            let manifest = wal_check::current_manifest(&self.inner.path.join(identity::DATABASE))?;
+            self.inner.db.put(keys::CLEAN_SHUTDOWN, manifest.unwrap_or_default())?;
+        }
+        self.inner.log.close()?;
+        self.inner.db.flush_wal(true)?;
+        // A scrub ends now, and must not change a file after its length is recorded.
+        self.scrubs.close(|| self.inner.db.cancel_all_background_work(true));
+        // Without this record the next start can check less, but no data is lost.
+        if let Err(error) = clean_shutdown::write(&self.inner.path, &self.inner.path.join(identity::DATABASE)) {
+            tracing::warn!(%error, "the file lengths were not recorded: the next start checks less");
+        }
+        Ok(())
+    }
+}
+
+impl Inner {
+    fn adopt_version(&self, version: ClusterVersion) -> Result<(), StoreError> {
+        // First, so that no older program opens a directory with rows that it cannot read.
+        set_version(&self.path, version)?;
+        self.writes_by_expiry.fetch_or(version >= ClusterVersion::RECORDS_BY_EXPIRY, Ordering::SeqCst);
+        Ok(())
+    }
+
+    fn writes_by_expiry(&self) -> bool {
+        self.writes_by_expiry.load(Ordering::SeqCst)
+    }
+
+    fn free_bytes(&self) -> Result<u64, StoreError> {
+        free_bytes(&self.path)
+    }
+}
+
+/// Locks the directory itself. RocksDB locks a file in it, which protects nothing once it is deleted.
+fn lock_directory(path: &Path) -> Result<File, StoreError> {
+    let directory = File::open(path).map_err(|error| disk_error(path, &error))?;
+    match directory.try_lock() {
+        Err(TryLockError::WouldBlock) => {
+            Err(StoreError::InUse { path: path.to_owned(), detail: "it is locked".to_owned() })
+        }
+        // Some network file systems cannot lock a directory.
+        Ok(()) | Err(TryLockError::Error(_)) => Ok(directory),
+    }
+}
+
+/// Refuses a data directory on which RocksDB's repair has run, which drops what it cannot read.
+///
+/// # Errors
+/// If it has, and no restore has followed.
+pub fn check_unrepaired(path: &Path) -> Result<(), StoreError> {
+    let leftovers = path.join(REPAIR_LEFTOVERS);
+    match leftovers.exists() {
+        true => Err(StoreError::Damaged(format!("{} shows that RocksDB's repair has run", leftovers.display()))),
+        false => Ok(()),
+    }
+}
+
+/// Moves what a repair has left to the folder `lost-<name>`, for a restore: that flags the keys which may be missing.
+///
+/// # Errors
+/// If the disk fails.
+pub fn accept_repair(path: &Path, name: &str) -> Result<(), StoreError> {
+    match fs::rename(path.join(REPAIR_LEFTOVERS), path.join(format!("lost-{name}"))) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
+        moved => moved.map_err(|error| disk_error(path, &error)),
+    }
+}
+
+/// Free bytes on the disk of a path, for an unprivileged process.
+fn free_bytes(path: &Path) -> Result<u64, StoreError> {
+    let stat = rustix::fs::statvfs(path).map_err(|error| StoreError::Disk(format!("{}: {error}", path.display())))?;
+    Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
+}
+
+/// Converts an error of opening the database. RocksDB's C interface has one kind for all I/O errors, so the cause is
+/// parsed from the text. It is at the start, before the path, which may contain any words.
+fn open_error(path: &Path, error: &rocksdb::Error) -> StoreError {
+    let text = error.to_string();
+    let cause = text.strip_prefix("IO error: ").unwrap_or_default();
+    let is_locked = ["While lock file: ", "lock hold by current process"].iter().any(|lock| cause.starts_with(lock));
+    match error.kind() {
+        ErrorKind::IOError if is_locked => StoreError::InUse { path: path.to_owned(), detail: text },
+        ErrorKind::IOError if !cause.starts_with("No such file or directory: ") => {
+            StoreError::Disk(format!("{} does not open: {text}", path.display()))
+        }
+        ErrorKind::Unknown
+        | ErrorKind::NotFound
+        | ErrorKind::Corruption
+        | ErrorKind::NotSupported
+        | ErrorKind::InvalidArgument
+        | ErrorKind::IOError
+        | ErrorKind::MergeInProgress
+        | ErrorKind::Incomplete
+        | ErrorKind::ShutdownInProgress
+        | ErrorKind::TimedOut
+        | ErrorKind::Aborted
+        | ErrorKind::Busy
+        | ErrorKind::Expired
+        | ErrorKind::TryAgain
+        | ErrorKind::CompactionTooLarge
+        | ErrorKind::ColumnFamilyDropped => StoreError::Damaged(format!("{} does not open: {text}", path.display())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn open(path: &Path) -> Result<Database, rocksdb::Error> {
+        let mut options = rocksdb::Options::default();
+        options.create_if_missing(true);
+        Database::open(&options, path)
+    }
+
+    #[test]
+    fn the_cause_of_an_open_error_is_not_parsed_from_the_path() {
+        let dir = tempfile::tempdir().unwrap();
+        for name in ["locks", "LOCK", "No such file or directory"] {
+            let path = dir.path().join(name);
+            let missing = Database::open_for_read_only(&rocksdb::Options::default(), &path, false).err().unwrap();
+            assert!(matches!(open_error(&path, &missing), StoreError::Damaged(_)), "{missing}");
+            let _open = open(&path).unwrap();
+            let again = open(&path).err().unwrap();
+            assert!(matches!(open_error(&path, &again), StoreError::InUse { .. }), "{again}");
+        }
+    }
+
+    #[test]
+    fn a_directory_stays_locked_without_its_lock_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let settings = StoreSettings { block_cache_bytes: 1 << 20, write_buffer_bytes: 1 << 22 };
+        let open = |name| {
+            Store::open(&dir.path().join(name), &settings, PartitionCount::new(1).unwrap(), pb::Identity::default())
+        };
+        let _first = open("data").unwrap();
+        fs::remove_file(dir.path().join("data/db/LOCK")).unwrap();
+        // RocksDB also remembers the paths that this process has locked.
+        std::os::unix::fs::symlink("data", dir.path().join("alias")).unwrap();
+        assert!(matches!(open("alias"), Err(StoreError::InUse { .. })));
+    }
+
+    #[test]
+    fn rocksdb_gets_the_threads_and_files_of_the_node() {
+        let dir = tempfile::tempdir().unwrap();
+        let settings = StoreSettings { block_cache_bytes: 1 << 20, write_buffer_bytes: 1 << 22 };
+        let resources = StoreResources::new(6, 1_400);
+        let partitions = PartitionCount::new(1).unwrap();
+        drop(Store::open_with(dir.path(), &settings, resources, partitions, pb::Identity::default()).unwrap());
+        let log = fs::read_to_string(dir.path().join("db/LOG")).unwrap();
+        assert!(log.contains("max_background_jobs: 6\n") && log.contains("max_open_files: 700\n"), "{log}");
+        assert!(log.contains(&format!("delayed_write_rate : {}\n", 6 * limits::DELAYED_WRITE_BYTES_PER_S)), "{log}");
+    }
+
+    #[test]
+    fn a_repair_is_noticed_until_it_is_accepted() {
+        let dir = tempfile::tempdir().unwrap();
+        let database = dir.path().join(identity::DATABASE);
+        open(&database).unwrap().put("key", "value").unwrap();
+        assert_eq!(check_unrepaired(dir.path()), Ok(()));
+        Database::repair(&rocksdb::Options::default(), &database).unwrap();
+        assert!(matches!(check_unrepaired(dir.path()), Err(StoreError::Damaged(_))));
+        accept_repair(dir.path(), "d1").unwrap();
+        assert_eq!(check_unrepaired(dir.path()), Ok(()));
+    }
+
+    #[test]
+    fn a_lock_file_that_cannot_be_opened_is_not_held_by_another_process() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("No such file or directory");
+        fs::create_dir_all(path.join("LOCK")).unwrap();
+        let refused = open(&path).err().unwrap();
+        assert!(matches!(open_error(&path, &refused), StoreError::Disk(_)), "{refused}");
+    }
+}

@@ -1,0 +1,33 @@
+//! The file `runs`: the starts of this node, and what it has seen of other nodes. `peers` gives it its meaning.
+
+use std::sync::{Mutex, PoisonError};
+
+use super::{Store, StoreError, checked_file};
+use crate::storage::codec::{self, pb};
+
+const FILE: &str = "runs";
+
+impl Store {
+    /// Reads the file. The result is empty if there is none. Blocks.
+    ///
+    /// # Errors
+    /// If the disk fails, or the file is damaged.
+    pub fn runs(&self) -> Result<pb::Runs, StoreError> {
+        let Some(body) = checked_file::read(&self.inner.path, FILE)? else { return Ok(pb::Runs::default()) };
+        Ok(codec::decode_message("the file of runs", body)?)
+    }
+
+    /// Replaces the file with what `current` returns once earlier writes have ended, so that the newest state stays.
+    /// Blocks until it is synced.
+    ///
+    /// # Errors
+    /// If the disk fails.
+    pub fn save_runs(&self, current: impl FnOnce() -> pb::Runs) -> Result<(), StoreError> {
+        static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
+        let _turn = ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner);
+        let runs = current();
+        // A node that can expose an outdated member after a power cut also has to know what that one has forgotten.
+        self.inner.log.commit_marks().sync();
+        checked_file::write(&self.inner.path, FILE, &codec::encode_message(&runs))
+    }
+}
