@@ -1,6 +1,7 @@
 //! Logs on stderr, [`metrics`] and [`traces`]. Every log message is a constant with fields. Keys, bodies and secrets are
 //! never fields.
 
+mod log_targets;
 mod log_throttle;
 pub mod metrics;
 pub mod traces;
@@ -99,7 +100,7 @@ impl FromStr for LogFilter {
     type Err = LogError;
 
     fn from_str(text: &str) -> Result<Self, LogError> {
-        EnvFilter::try_new(text)
+        EnvFilter::try_new(log_targets::with_module_paths(text))
             .map(Self)
             .map_err(|why| LogError::Filter { got: text.to_owned(), why: why.to_string() })
     }
@@ -114,7 +115,7 @@ pub fn init(filter: LogFilter, format: LogFormat) -> Result<(), LogError> {
     let no_color = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
     let builder = tracing_subscriber::fmt()
         .with_env_filter(filter.0)
-        .with_writer(std::io::stderr)
+        .with_writer(log_targets::RenamedTargets(std::io::stderr))
         .with_ansi(std::io::stderr().is_terminal() && !no_color)
         // Otherwise a failed write is reported on stderr, which panics if stderr is closed.
         .log_internal_errors(false);
