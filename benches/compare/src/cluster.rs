@@ -26,6 +26,9 @@ const OUTPUT_LINES: usize = 8;
 /// The proxy before a node has the node's port on this address, so that a hosts file can select one of the two.
 const PROXY_HOST: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
 
+/// In a cluster of nine nodes.
+pub(crate) const NODES_PER_REGION: usize = 3;
+
 /// Dropping it ends the processes, then removes the folder.
 pub(crate) struct Cluster {
     pub(crate) nodes: Vec<Node>,
@@ -43,6 +46,17 @@ pub(crate) struct Node {
     /// Another address than `peer` if a proxy is between them.
     pub(crate) peer_listen: SocketAddr,
     pub(crate) data_dir: PathBuf,
+}
+
+impl Node {
+    /// Its address for peers that have a [`Cluster::hosts_file`].
+    pub(crate) fn named_peer(&self) -> String {
+        format!("{}:{}", self.host(), self.peer.port())
+    }
+
+    fn host(&self) -> String {
+        format!("node{}.test", self.id)
+    }
 }
 
 impl Cluster {
@@ -81,6 +95,19 @@ impl Cluster {
 
     pub(crate) fn pids(&self) -> Vec<u32> {
         self.processes.borrow().iter().map(|process| process.child.id()).collect()
+    }
+
+    /// Writes the file by which one of nine nodes reaches its own region directly, and the others through their proxies.
+    pub(crate) fn hosts_file(&self, node: &Node) -> Result<PathBuf> {
+        let region = |node: &Node| (node.id - 1) / NODES_PER_REGION;
+        let mut hosts = String::new();
+        for other in &self.nodes {
+            let address = if region(other) == region(node) { other.peer_listen } else { other.peer };
+            hosts += &format!("{} {}\n", address.ip(), other.host());
+        }
+        let file = node.data_dir.with_extension("hosts");
+        fs::write(&file, hosts)?;
+        Ok(file)
     }
 
     /// Starts a node in its data directory. `kill_signal` has to end it and its children at once.

@@ -43,7 +43,7 @@ struct Flags {
     #[arg(long, value_delimiter = ',', default_value = "1,64,256")]
     clients: Vec<NonZeroU16>,
 
-    /// Duration of each measurement. A warm-up of a fifth of it comes first. The phases of holdfast9 have none, and
+    /// Duration of each measurement. A warm-up of a fifth of it comes first. The phases of nine nodes have none, and
     /// last three times as long
     #[arg(long, default_value = "5")]
     seconds: NonZeroU16,
@@ -119,9 +119,10 @@ async fn run_round(flags: &Flags, round: u16, results: &mut StoreResults) -> Res
         Cluster::new(store.kind.node_count(), store.kind.has_regions().then_some(regions::ROUND_TRIP)).await?;
     results.sync_ms.push(machine::median_sync_ms(cluster.dir())?);
     store.start(&cluster).await?;
-    if store.kind == Kind::Holdfast9 {
+    if matches!(store.kind, Kind::Holdfast9 | Kind::Etcd9) {
+        let driver = cluster.retry(async || store.connect(&cluster, 1).await).await?;
         // Under load an order may take a second, so a shorter phase would mostly measure its own start.
-        let phases = peak::measure(&cluster, store.connect(&cluster, 1).await?, duration * 3).await?;
+        let phases = peak::measure(&cluster, driver, duration * 3).await?;
         results.phases.push(phases);
         results.peak_mib.extend(cluster.pids().first().copied().and_then(machine::peak_mib));
         return Ok(());

@@ -19,8 +19,15 @@ use crate::machine::CpuSeconds;
 use crate::workload;
 
 /// The last phase shows whether the cluster has recovered.
-pub(crate) const PHASES: [Phase; 6] =
-    [Phase::Idle, Phase::Light, Phase::Clients(256), Phase::Clients(512), Phase::Overload, Phase::Light];
+pub(crate) const PHASES: [Phase; 7] = [
+    Phase::Idle,
+    Phase::Light,
+    Phase::Clients(256),
+    Phase::Clients(512),
+    Phase::Clients(1_024),
+    Phase::Overload,
+    Phase::Light,
+];
 const LIGHT_ORDERS_PER_SECOND: f64 = 50.0;
 /// A new cluster balances its leaders and homes within this time. A run with short phases waits less.
 const SETTLING: Duration = Duration::from_secs(25);

@@ -14,7 +14,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic_prost::ProstCodec;
 
 use self::messages::{Compare, RequestOp, StatusResponse, TxnRequest, TxnResponse};
-use crate::cluster::{Cluster, Node};
+use crate::cluster::{Cluster, NODES_PER_REGION, Node};
 use crate::driver::{Driver, Grant, Request, Reservation};
 use crate::program;
 
@@ -30,17 +30,25 @@ pub(super) struct Etcd {
 }
 
 pub(super) fn start(program: &Path, cluster: &Cluster) -> Result<()> {
-    let members: Vec<_> = cluster.nodes.iter().map(|node| format!("node{}=http://{}", node.id, node.peer)).collect();
+    let has_names = cluster.nodes.len() > NODES_PER_REGION;
+    let address = |node: &Node| if has_names { node.named_peer() } else { node.peer.to_string() };
+    let members: Vec<_> =
+        cluster.nodes.iter().map(|node| format!("node{}=http://{}", node.id, address(node))).collect();
     let members = members.join(",");
     for node @ Node { id, api, peer, peer_listen, .. } in &cluster.nodes {
         // Between regions the length of an election is measured, so the defaults apply.
         let timeouts = if peer == peer_listen { PATIENT } else { "" };
+        let peer = address(node);
         let arguments = format!(
             "{SETTINGS} {timeouts} --name node{id} --initial-cluster {members} \
              --listen-client-urls http://{api} --advertise-client-urls http://{api} \
              --listen-peer-urls http://{peer_listen} --initial-advertise-peer-urls http://{peer}"
         );
-        cluster.spawn(node, &mut program::command(program, &arguments), Signal::KILL)?;
+        let mut command = match has_names {
+            true => program::command_with_hosts(program, &arguments, &cluster.hosts_file(node)?)?,
+            false => program::command(program, &arguments),
+        };
+        cluster.spawn(node, &mut command, Signal::KILL)?;
     }
     Ok(())
 }

@@ -14,7 +14,7 @@ use holdfast_client::client::{Builder, Client, Envelope, Outcome, Recorded, Rese
 use holdfast_client::tls::ClientTls;
 use rustix::process::Signal;
 
-use crate::cluster::{Cluster, Node};
+use crate::cluster::{Cluster, NODES_PER_REGION, Node};
 use crate::driver::{Driver, Grant, Request, Reservation};
 use crate::program;
 
@@ -22,7 +22,6 @@ const TENANT: &str = "bench";
 /// The default of a node. A region file has to state it.
 const PARTITIONS: NonZeroU16 = NonZeroU16::new(16).expect("16 is not zero");
 pub(super) const REGIONS: [&str; 3] = ["eu", "us", "ap"];
-pub(super) const NODES_PER_REGION: usize = 3;
 const SERVER: &str = "server --tenants any --linger-ms 0 --health-listen 127.0.0.1:0";
 const TOKEN_FILE: &str = "service.token";
 /// Activates the newest formats.
@@ -62,17 +61,10 @@ pub(super) async fn start_cluster(program: &Path, cluster: &Cluster, regions: [&
 /// Starts three nodes in each of three regions. A node has one address for all its peers, so that address is a name. In
 /// the node's region it resolves to the node, and in the others to the proxy that delays its traffic.
 pub(super) async fn start_nine_nodes(program: &Path, cluster: &Cluster) -> Result<()> {
-    let host = |node: &Node| format!("node{}.test", node.id);
     let regions = REGIONS.map(|region| [region; NODES_PER_REGION]).concat();
-    write_region_file(cluster, &regions, |node| format!("{}:{}", host(node), node.peer.port()))?;
-    for (node, own_region) in cluster.nodes.iter().zip(&regions) {
-        let mut hosts = String::new();
-        for (other, region) in cluster.nodes.iter().zip(&regions) {
-            let address = if region == own_region { other.peer_listen } else { other.peer };
-            hosts += &format!("{} {}\n", address.ip(), host(other));
-        }
-        let file = node.data_dir.with_extension("hosts");
-        fs::write(&file, hosts)?;
+    write_region_file(cluster, &regions, Node::named_peer)?;
+    for node in &cluster.nodes {
+        let file = cluster.hosts_file(node)?;
         spawn_command(cluster, node, program::command_with_hosts(program, &member_arguments(node), &file)?)?;
     }
     ctl(program, cluster, &format!("http://{}", cluster.first_node().api), FINISH_UPGRADE).await.map(drop)

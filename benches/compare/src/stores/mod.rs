@@ -13,7 +13,7 @@ use anyhow::{Context as _, Result, bail};
 use clap::ValueEnum;
 
 use self::holdfast::http::HttpDriver;
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, NODES_PER_REGION};
 use crate::driver::Driver;
 use crate::regions::Regions;
 use crate::{program, proxies};
@@ -47,6 +47,8 @@ pub(crate) enum Kind {
     Etcd3,
     /// One member in each of three regions
     EtcdRegions,
+    /// Three regions of three members, under the loads of holdfast9
+    Etcd9,
     /// Protected requests through `holdfast gateway --embedded`
     Gateway,
     /// Plain requests through nginx
@@ -57,7 +59,7 @@ impl Kind {
     pub(crate) fn node_count(self) -> usize {
         match self {
             Self::Holdfast3 | Self::Redis3 | Self::Etcd3 | Self::HoldfastRegions | Self::EtcdRegions => 3,
-            Self::Holdfast9 => holdfast::REGIONS.len() * holdfast::NODES_PER_REGION,
+            Self::Holdfast9 | Self::Etcd9 => holdfast::REGIONS.len() * NODES_PER_REGION,
             // With the upstream.
             Self::Gateway | Self::Nginx => 2,
             _ => 1,
@@ -78,7 +80,7 @@ impl Kind {
     }
 
     pub(crate) fn has_regions(self) -> bool {
-        matches!(self, Self::HoldfastRegions | Self::Holdfast9 | Self::EtcdRegions)
+        matches!(self, Self::HoldfastRegions | Self::Holdfast9 | Self::EtcdRegions | Self::Etcd9)
     }
 
     /// What has happened to an acknowledged write.
@@ -87,6 +89,7 @@ impl Kind {
             Self::Holdfast3 | Self::Etcd3 | Self::EtcdRegions => "synced on 2 of 3 nodes (Raft)",
             Self::HoldfastRegions => "synced in its region; a grant is registered in 2 of 3 regions",
             Self::Holdfast9 => "synced on 2 of 3 nodes of its region; a grant is registered in 2 of 3 regions",
+            Self::Etcd9 => "synced on 5 of 9 nodes (Raft)",
             Self::Redis3 => "synced on the primary, received by a replica (no consensus)",
             Self::Nginx => "not stored",
             _ => "synced",
@@ -98,7 +101,7 @@ impl Kind {
         match self {
             Self::Redis | Self::Redis3 | Self::Nginx => None,
             Self::Postgres => Some("pg_wal"),
-            Self::Etcd | Self::Etcd3 | Self::EtcdRegions => Some("wal"),
+            Self::Etcd | Self::Etcd3 | Self::EtcdRegions | Self::Etcd9 => Some("wal"),
             _ => Some("log"),
         }
     }
@@ -108,7 +111,7 @@ impl Kind {
         let (path, package) = match self {
             Self::Redis | Self::Redis3 => (program::find("redis-server"), "redis-server"),
             Self::Postgres => (postgres::find(), "postgresql"),
-            Self::Etcd | Self::Etcd3 | Self::EtcdRegions => (program::find("etcd"), "etcd-server"),
+            Self::Etcd | Self::Etcd3 | Self::EtcdRegions | Self::Etcd9 => (program::find("etcd"), "etcd-server"),
             Self::Nginx => (proxies::find_nginx(), "nginx"),
             _ => return holdfast_builds.iter().map(Build::find_holdfast).collect(),
         };
@@ -175,7 +178,7 @@ impl Store {
             Kind::Holdfast9 => holdfast::start_nine_nodes(&self.program, cluster).await,
             Kind::Redis | Kind::Redis3 => redis::start(&self.program, cluster).await,
             Kind::Postgres => postgres::start(&self.program, cluster).await,
-            Kind::Etcd | Kind::Etcd3 | Kind::EtcdRegions => etcd::start(&self.program, cluster),
+            Kind::Etcd | Kind::Etcd3 | Kind::EtcdRegions | Kind::Etcd9 => etcd::start(&self.program, cluster),
         }
     }
 
@@ -189,23 +192,25 @@ impl Store {
             }
             Kind::HoldfastHttp => Arc::new(HttpDriver::new(&cluster.nodes)),
             Kind::Holdfast9 => {
-                let regions = cluster.nodes.chunks(holdfast::NODES_PER_REGION);
+                let regions = cluster.nodes.chunks(NODES_PER_REGION);
                 Arc::new(Regions(regions.map(|nodes| Arc::new(HttpDriver::new(nodes)) as Arc<dyn Driver>).collect()))
             }
             Kind::HoldfastSecure => Arc::new(holdfast::connect_securely(cluster, clients).await?),
             Kind::Redis | Kind::Redis3 => Arc::new(redis::connect(cluster, clients).await?),
             Kind::Postgres => Arc::new(postgres::connect(cluster, clients).await?),
             Kind::Etcd | Kind::Etcd3 => Arc::new(etcd::connect(cluster, clients).await?),
-            Kind::HoldfastRegions | Kind::EtcdRegions => Arc::new(self.connect_in_regions(cluster).await?),
+            Kind::HoldfastRegions | Kind::EtcdRegions | Kind::Etcd9 => {
+                Arc::new(self.connect_in_regions(cluster).await?)
+            }
         })
     }
 
-    /// Opens a connection to the node of each region.
+    /// Opens a connection to each node.
     pub(crate) async fn connect_in_regions(&self, cluster: &Cluster) -> Result<Regions> {
         let mut drivers = Vec::<Arc<dyn Driver>>::new();
         for node in &cluster.nodes {
             drivers.push(match self.kind {
-                Kind::EtcdRegions => Arc::new(etcd::connect_to(node).await?),
+                Kind::EtcdRegions | Kind::Etcd9 => Arc::new(etcd::connect_to(node).await?),
                 _ => Arc::new(holdfast::connect_to(node).await?),
             });
         }
