@@ -32,7 +32,8 @@ pub(crate) fn imports(path: &str, text: &str) -> Vec<String> {
             )
         })
     };
-    paths(&tokens(&code(text))).into_iter().filter_map(finding).collect()
+    // In the tests at the end of a file, this path is the file itself.
+    paths(&tokens(&code(text))).into_iter().filter(|(_, used)| used != &["super", "*"]).filter_map(finding).collect()
 }
 
 pub(crate) fn unknown_module(path: &str) -> Vec<String> {
