@@ -386,7 +386,11 @@ fn a_full_group_rewrites_few_rows() {
 #[test]
 fn soak_a_full_group_in_both_layouts() {
     let Some(out) = std::env::var_os("HOLDFAST_SOAK_OUT") else { return };
-    let lines =
-        [BY_NAME, BY_EXPIRY].map(|version| format!("version {version}: {:.2?}\n", turnover(version, 50_000_000, 32)));
-    std::fs::write(Path::new(&out).join("layouts.txt"), lines.concat()).unwrap();
+    // With `SOAK_DIVISOR=1` the group has its real size.
+    let divisor = std::env::var("SOAK_DIVISOR").map_or(32, |text| text.parse().unwrap());
+    let mut lines = String::new();
+    for version in [BY_EXPIRY, BY_NAME] {
+        lines += &format!("version {version}: {:.2?}\n", turnover(version, 50_000_000, divisor));
+        std::fs::write(Path::new(&out).join("layouts.txt"), &lines).unwrap();
+    }
 }
