@@ -3,10 +3,8 @@
 import json
 import re
 import shutil
-import time
 import tomllib
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 
@@ -14,7 +12,8 @@ import pytest
 
 from support import REPOSITORY
 from support.charges import FAILING, assert_charged_once, start_service
-from support.machines import Machine, Workstation, booted, bootstrap, unbooted
+from support.guides import LOGIN, READY, shell_blocks
+from support.machines import Machine, Workstation, booted, build_packages, make_refused_system_calls_fatal, unbooted
 from support.needs import need_program
 from support.network import Host, Network
 from support.processes import Processes, run
@@ -23,66 +22,20 @@ from support.web import Response, call
 
 pytestmark = pytest.mark.soak
 
-LOGIN = "source payments/operator/env\n"
 UNITS = "holdfast.service holdfast-gateway.service holdfast-{backup,governance}.{service,timer}"
-READY = "curl -fs --retry 120 --retry-delay 1 --retry-all-errors http://127.0.0.1:7402/readyz"
 SINGLE_NODE = 'region = "eu"\ndata_dir = "/var/lib/holdfast"\npartitions = 2\nlinger_ms = 0'
 
 
 @pytest.fixture(scope="module")
 def packages(holdfast: Path, tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Path]:
     """A package, and one that was built later."""
-    need_program("dpkg-shlibdeps")
-    command = [REPOSITORY / "scripts/deb", holdfast, tmp_path_factory.mktemp("packages")]
-    now = int(time.time())
-    old, new = (run(command, env={"SOURCE_DATE_EPOCH": str(at)}, seconds=900).stdout.strip() for at in (now - 60, now))
-    return Path(old), Path(new)
-
-
-@pytest.fixture(scope="module")
-def debian(packages: tuple[Path, Path], tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
-    """A debootstrap folder with both packages in /opt."""
-    root = tmp_path_factory.mktemp("debian") / "root"
-    bootstrap(root)
-    for package, name in zip(packages, ["old.deb", "new.deb"], strict=True):
-        shutil.copy(package, root / "opt" / name)
-    yield root
-    run(["rm", "-rf", "--one-file-system", root])
+    return build_packages(holdfast, holdfast, tmp_path_factory.mktemp("packages"))
 
 
 @pytest.fixture
 def machine(debian: Path, network: Network, processes: Processes, tmp_path: Path) -> Iterator[Machine]:
     with booted(debian, tmp_path / "machine", network.add_host(), processes) as started:
         yield started
-
-
-@pytest.fixture
-def workstation(holdfast: Path, network: Network, tmp_path: Path) -> Workstation:
-    run([*network.hub.prefix, "ip", "route", "add", "10.0.0.0/8", "dev", "eth0"])
-    return Workstation(tmp_path, network.hub, holdfast, [])
-
-
-@pytest.fixture
-def add_machine(
-    debian: Path, workstation: Workstation, network: Network, processes: Processes, tmp_path: Path
-) -> Iterator[Callable[[str], Host]]:
-    """Boots the next machine of the workstation at an address, and installs the package as the guide does."""
-    with ExitStack() as stack:
-
-        def add(address: str) -> Host:
-            host = network.add_host()
-            run([*host.prefix, "ip", "address", "add", f"{address}/8", "dev", "eth0"])
-            root = tmp_path / f"machine-{len(workstation.machines) + 1}"
-            machine = stack.enter_context(booted(debian, root, host, processes))
-            workstation.machines.append(machine)
-            make_refused_system_calls_fatal(machine)
-            machine.run(f"cp /opt/old.deb holdfast.deb\n{shell_blocks('guides/deploy/three-machines.md')[0]}")
-            return host
-
-        yield add
-        # Otherwise the nodes would linger one after the other.
-        for machine in workstation.machines:
-            machine.run("systemctl stop --no-block holdfast", check=False)
 
 
 def test_lintian_has_no_warning(packages: tuple[Path, Path]) -> None:
@@ -279,16 +232,6 @@ def test_the_guide_for_three_machines(
 
 def has_logged(machine: Machine, text: str) -> bool:
     return text in machine.run("journalctl --unit=holdfast").stdout
-
-
-def shell_blocks(page: str) -> list[str]:
-    return re.findall(r"```sh\n(.*?)```", (REPOSITORY / "docs" / page).read_text(), re.DOTALL)
-
-
-def make_refused_system_calls_fatal(machine: Machine) -> None:
-    """The units answer them with EPERM, which the program could ignore unnoticed."""
-    for unit in ["holdfast", "holdfast-gateway", "holdfast-backup", "holdfast-governance"]:
-        machine.write(f"etc/systemd/system/{unit}.service.d/fatal.conf", "[Service]\nSystemCallErrorNumber=kill")
 
 
 def charge(host: Host) -> bytes:

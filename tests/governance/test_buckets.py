@@ -10,12 +10,13 @@ from pathlib import Path
 
 import pytest
 
-from buckets import S3, Gate, gate_before, start_s3
+from buckets import Gate, gate_before
 from nodes import SIGNED, Node, start_node
 from reconciling import ENDPOINT, Shop
 from support import REPOSITORY
 from support.charges import charges
 from support.processes import Process, Processes, run
+from support.s3 import S3, start_s3
 from support.waiting import wait_until
 from support.web import call, free_port
 

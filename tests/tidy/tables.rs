@@ -117,7 +117,7 @@ pub(crate) const WORDS_EXEMPT: &[&str] = &[
     "docs/CONTRIBUTING.md",
     "sdk/rust/src/layer/renamed.rs",
     "sdk/rust/tests/it/renamed.rs",
-    "tests/governance/buckets.py",
+    "tests/deploy/support/s3.py",
 ];
 
 /// Marks of unfinished work.

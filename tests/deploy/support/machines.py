@@ -3,11 +3,13 @@
 import secrets
 import shlex
 import subprocess
+import time
 from collections.abc import Generator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
+from support import REPOSITORY
 from support.needs import need_program, need_root
 from support.network import Host
 from support.processes import Command, Processes, run
@@ -45,7 +47,7 @@ class Workstation:
     holdfast: Path
     machines: list[Machine]
 
-    def run(self, script: str) -> subprocess.CompletedProcess[str]:
+    def run(self, script: str, seconds: float = 600) -> subprocess.CompletedProcess[str]:
         """Runs a script in the folder. The first command that fails ends it."""
         functions = [
             f'holdfast() {{ {shlex.quote(str(self.holdfast))} "$@"; }}',
@@ -59,7 +61,25 @@ class Workstation:
             functions.append(f'on-{machine.root.name}() {{ {shell} -c "cd /srv; $1"; }}')
             functions.append(f'to-{machine.root.name}() {{ cp "$@" {shlex.quote(str(machine.root / "srv"))}; }}')
         command = [*self.host.prefix, *_CLEAN_SHELL, "-euo", "pipefail", "-c", "\n".join([*functions, script])]
-        return run(command, cwd=self.folder, seconds=600)
+        return run(command, cwd=self.folder, seconds=seconds)
+
+
+def build_packages(old: Path, new: Path, folder: Path) -> tuple[Path, Path]:
+    """Returns a package of each program. The second one upgrades the first, also if the programs are the same."""
+    need_program("dpkg-shlibdeps")
+
+    def build(program: Path, at: int) -> Path:
+        command = [REPOSITORY / "scripts/deb", program, folder]
+        return Path(run(command, env={"SOURCE_DATE_EPOCH": str(at)}, seconds=900).stdout.strip())
+
+    now = int(time.time())
+    return build(old, now - 60), build(new, now)
+
+
+def make_refused_system_calls_fatal(machine: Machine) -> None:
+    """The units answer them with EPERM, which the program could ignore unnoticed."""
+    for unit in ["holdfast", "holdfast-gateway", "holdfast-backup", "holdfast-governance"]:
+        machine.write(f"etc/systemd/system/{unit}.service.d/fatal.conf", "[Service]\nSystemCallErrorNumber=kill")
 
 
 def bootstrap(root: Path, *more_packages: str) -> None:
