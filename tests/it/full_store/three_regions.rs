@@ -1,5 +1,5 @@
 //! Three regions of one node take orders with three retentions, for three times the longest. `SOAK_SECONDS` is the
-//! shortest retention, and `SOAK_RATE` the orders a second of each region.
+//! shortest retention, `SOAK_RATE` the orders a second of each region, and `SOAK_BODY_BYTES` the size of a response.
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -25,6 +25,7 @@ async fn soak_expiry_keeps_up_in_three_regions_with_three_retentions() -> anyhow
     let mut figures = Figures::new(&out.join("three-retentions.txt"))?;
     let period_s = harness::number("SOAK_SECONDS", 300)?;
     let rate = harness::number("SOAK_RATE", 200)?;
+    let body_bytes = harness::number("SOAK_BODY_BYTES", 512)?;
     let config = ClusterConfig::default().one_node_each(REGIONS);
     with_cluster(config.flag("--block-cache-bytes", 64 << 20).flag("--write-buffer-bytes", 24 << 20), async |cluster| {
         let first = cluster.process(1)?.address();
@@ -43,6 +44,7 @@ async fn soak_expiry_keeps_up_in_three_regions_with_three_retentions() -> anyhow
                 format!("--address {address} --tenant {tenant} --rate {rate} --duration {}s", PERIODS * period_s);
             let mut load = Command::new(crate::binary());
             load.args(["bench", "--session", "--attempts=4", "--concurrency=256"]).args(flags.split(' '));
+            load.arg(format!("--body-bytes={body_bytes}"));
             loads.push(load.stdout(Stdio::piped()).kill_on_drop(true).spawn()?);
         }
         for period in 1..=PERIODS {
