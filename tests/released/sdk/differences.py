@@ -8,6 +8,8 @@ from typing import Literal
 
 REPOSITORY = Path(__file__).resolve().parents[3]
 UPGRADE_PAGE = "docs/operations/upgrade.md"
+#: Has the sections of that page for all but the newest release.
+OLDER_PAGE = "docs/operations/older-clusters.md"
 
 
 class DifferenceError(Exception):
@@ -45,7 +47,8 @@ class Difference:
 
 
 def load() -> list[Difference]:
-    return parse(Path(__file__).with_name("differences.toml").read_text(), (REPOSITORY / UPGRADE_PAGE).read_text())
+    notes = "".join((REPOSITORY / page).read_text() for page in (UPGRADE_PAGE, OLDER_PAGE))
+    return parse(Path(__file__).with_name("differences.toml").read_text(), notes)
 
 
 def parse(listed: str, upgrade_page: str) -> list[Difference]:
@@ -74,7 +77,7 @@ def _check_correction(correction: Difference, upgrade_page: str) -> None:
 
 def _notes_after(release: str, upgrade_page: str) -> str:
     """Returns the sections of all later releases, as one line."""
-    sections = re.findall(r"^## To ([\d.]+)\n(.*?)(?=^## |\Z)", upgrade_page, re.DOTALL | re.MULTILINE)
+    sections = re.findall(r"^## To ([\d.]+)\n(.*?)(?=^##? |\Z)", upgrade_page, re.DOTALL | re.MULTILINE)
     later = [notes for version, notes in sections if _numbers(version) > _numbers(release)]
     return " ".join(" ".join(later).split())
 
