@@ -134,9 +134,14 @@ fn free_port() -> anyhow::Result<u16> {
 
 /// Runs a tutorial. `renamed`: texts of the page, and their replacements in this test.
 async fn run_tutorial(path: &str, heading: &str, renamed: &[(&str, String)], least: usize) -> anyhow::Result<()> {
-    let place = tempfile::tempdir()?;
     let steps = steps(path, heading)?;
     ensure!(steps.len() >= least, "{path}: {} steps", steps.len());
+    run_steps(steps, renamed).await
+}
+
+/// Runs commands in an empty folder, and compares their output.
+async fn run_steps(steps: Vec<Step>, renamed: &[(&str, String)]) -> anyhow::Result<()> {
+    let place = tempfile::tempdir()?;
     let (mut servers, mut token) = (Vec::new(), String::new());
     // What earlier commands have changed in the shell.
     let mut prelude = String::new();
@@ -242,13 +247,31 @@ async fn the_commands_that_recover_a_key_work() -> anyhow::Result<()> {
 
 #[tokio::test]
 async fn the_commands_that_secure_a_cluster_work() -> anyhow::Result<()> {
+    const REGION: &str = r#"echo 'cluster_id = "payments"
+        region = "eu"
+        partitions = 2
+        node = [{ id = 1, api = "10.0.0.1:7400", peer = "10.0.0.1:7401" }]' > region.toml"#;
+    // The cluster that the guide starts from. Its one node runs from its folder, which is not installed.
+    let cluster = [
+        (REGION, ""),
+        ("holdfast setup create region.toml", ""),
+        ("sed 's|/etc/holdfast|payments/node-1|; s|/var/lib/holdfast|data|' payments/node-1/node.toml > node.toml", ""),
+        ("holdfast server --config node.toml &", "… serving …address=10.0.0.1:7400…"),
+        ("holdfast ctl --address unix:data/admin.sock token create ops --role operator > ops.token", ""),
+        ("export HOLDFAST_ADDRESS=https://10.0.0.1:7400 HOLDFAST_TOKEN_FILE=ops.token", ""),
+        ("export HOLDFAST_CLIENT_TLS_CA=payments/ca.pem", ""),
+    ];
+    let cluster = cluster.map(|(command, shown)| Step { command: command.to_owned(), shown: vec![shown.to_owned()] });
+    let guide = steps("docs/guides/security.md", "## A new cluster")?;
+    ensure!(guide.len() >= 10, "{} steps", guide.len());
     let renamed = [
-        (":7400", format!(":{}", free_port()?)),
-        (":7401", format!(":{}", free_port()?)),
+        ("10.0.0.1:7400", format!("127.0.0.1:{}", free_port()?)),
+        ("10.0.0.1:7401", format!("127.0.0.1:{}", free_port()?)),
+        ("holdfast setup", format!("{} setup", crate::binary())),
         ("holdfast server", format!("{} server --health-listen 127.0.0.1:0 --linger-ms 0", crate::binary())),
         ("holdfast ctl", format!("{} ctl", crate::binary())),
     ];
-    run_tutorial("docs/guides/security.md", "## A new cluster", &renamed, 16).await
+    run_steps(cluster.into_iter().chain(guide).collect(), &renamed).await
 }
 
 #[test]
