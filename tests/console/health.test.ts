@@ -58,7 +58,7 @@ test("without one region new keys are granted, and would survive no further loss
   await untilAllShow(["region_down", "keys_in_doubt", "no_redundancy"]);
   assert.equal((await ctl("status")).code, 0);
   assert.match((await ctl("region")).stdout, /^us +no answer/m);
-  await passes(async () => (await visitor.page("regions")).expect(200, /not the loss of node 1: no majority/));
+  await passes(async () => (await visitor.page("regions")).expect(200, /loss of node 1, because no majority/));
 });
 
 test("without two regions new keys are refused for the missing majority", async () => {

@@ -145,7 +145,7 @@ async fn rehearse(node: &NodeConnection, output: Output, region: &str) -> Result
     list.keys.retain(|key| key.region == region && !key.lost);
     let others = match list.gaps.is_empty() {
         true => "",
-        false => "A key that no region knows would be granted with the flag, also under `hold`.\n",
+        false => "An unlisted key to which a note applies would be granted with the flag, also under `hold`.\n",
     };
     let text = format!(
         "dry run: {} of region {region} would be declared lost\n{}{others}",

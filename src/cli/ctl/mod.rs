@@ -128,7 +128,7 @@ enum NodeCommand {
     Conflict(conflicts::ConflictCommand),
     /// Show, add, drain and remove regions, and configure failover
     Region(regions::Regions),
-    /// Switch untagged keys to registration, so that they survive the loss of a region
+    /// Switch an older cluster, or a tenant with --home, to registration, which is the default
     #[command(subcommand)]
     Registration(registration::RegistrationCommand),
     /// Show which versions of a cluster the nodes know, and activate the newest one

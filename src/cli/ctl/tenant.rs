@@ -29,9 +29,8 @@ Examples:
         #[command(flatten)]
         named: TenantArgs,
 
-        /// Fixed home of its untagged keys. They then take no round trip in that region and two in others, but while
-        /// that region is lost, ALL new ones are in doubt. Without it, a cluster with registration grants them
-        /// after one round trip from any region, also while one is lost
+        /// Rarely needed: a fixed home for its keys. They then take no round trip in that region and two in others, but
+        /// while that region is lost, ALL new ones are in doubt. See docs/guides/fixed-homes.md
         #[arg(long, value_name = "HOME", value_parser = |text: &str| HomeId::parse(text))]
         home: Option<HomeId>,
 

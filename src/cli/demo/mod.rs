@@ -43,9 +43,9 @@ const SURVIVORS: [usize; 2] = [1, 2];
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Starts three regions of one node each on this machine, on free ports and with their data in a temporary directory. \
-Customers place orders in all regions, three in four with a random UUID as the key, the others with a tagged key. One \
-region is killed under load, another one takes over, and the killed one restarts. Takes about a minute. Exits with 1 if \
-an order was not charged exactly once, or a retry got a different response.")]
+Customers place orders in all regions. One region is killed under load, another one takes over, and the killed one \
+restarts. Three in four keys are random UUIDs. The others name their region, to measure the time until that takeover. \
+Takes about a minute. Exits with 1 if an order was not charged exactly once, or a retry got a different response.")]
 pub(crate) struct Demo {
     /// Duration of a round trip between two regions
     #[arg(long, value_name = "DURATION", default_value = "80ms")]
@@ -120,10 +120,7 @@ async fn run_demo(demo: &Demo, dir: &TemporaryDir) -> anyhow::Result<Exit> {
     let took = clock::monotonic().since(gone);
     let homes = other.homes().await?;
     let acting = homes.iter().find(|one| one.home == name).map(|one| &one.acting).context("no such home")?;
-    teller.print(&format!(
-        "region {acting} now acts for home {name}: a new tagged key of that home was paid {:.1} s after the loss",
-        took.as_secs_f64()
-    ))?;
+    teller.print(&format!("region {acting} now acts for home {name}, {:.1} s after the loss", took.as_secs_f64()))?;
     tokio::time::sleep(AFTER_FAILOVER).await;
 
     let held = shop.in_doubt();
@@ -193,11 +190,9 @@ fn summary(shop: &Shop, checked: &CheckResult, name: &str, took: Duration, outag
         0 => "the first response each time, byte for byte".to_owned(),
         some => format!("{some} DIFFERENT RESPONSES"),
     };
-    let median_ms = |is_tagged| {
-        let waits = shop.waits(is_tagged, &SURVIVORS, &(Monotonic::at(Duration::ZERO)..outage.start));
-        waits.get(waits.len() / 2).map_or(0, Duration::as_millis)
-    };
-    let waits = shop.waits(false, &SURVIVORS, outage);
+    let before = shop.uuid_waits(&SURVIVORS, &(Monotonic::at(Duration::ZERO)..outage.start));
+    let median_ms = before.get(before.len() / 2).map_or(0, Duration::as_millis);
+    let waits = shop.uuid_waits(&SURVIVORS, outage);
     let prompt = waits.partition_point(|wait| *wait <= Duration::from_secs(1));
     let rows = [
         ("orders", format!("{begun} placed, {paid} paid: {once}")),
@@ -210,14 +205,10 @@ fn summary(shop: &Shop, checked: &CheckResult, name: &str, took: Duration, outag
             ),
         ),
         ("final check", format!("{} retries in all regions: {same}", checked.replays)),
-        (
-            "time to grant",
-            format!("median {} ms with a UUID, {} ms with a tagged key", median_ms(false), median_ms(true)),
-        ),
+        ("time to grant", format!("median {median_ms} ms for a new UUID")),
         ("outage", format!("{prompt} of {} new UUIDs in the other regions granted within a second", waits.len())),
-        ("failover", format!("new tagged keys of home {name} paid again after {:.1} s", took.as_secs_f64())),
+        ("failover", format!("another region took over from {name} within {:.1} s", took.as_secs_f64())),
         ("in doubt", format!("{} orders, refused until region {name} returned", read(&counts.once_in_doubt))),
-        ("renewed keys", format!("{}, all of them never granted", read(&counts.renewed))),
         ("flagged grants", format!("{}; the service checked the bank's records first", read(&counts.flagged))),
         ("fenced charges", format!("{} refused by the bank for an old fencing token", read(&counts.fenced))),
     ];

@@ -75,8 +75,6 @@ pub(super) struct Counts {
     pub(super) replayed: AtomicU64,
     /// Orders whose key was in doubt at some time.
     pub(super) once_in_doubt: AtomicU64,
-    /// Keys in doubt that were certainly never granted and were replaced with newer ones.
-    pub(super) renewed: AtomicU64,
     /// Grants with `possible_duplicate`.
     pub(super) flagged: AtomicU64,
     /// Charges that the bank refused, because a newer fencing token had arrived.
@@ -200,12 +198,12 @@ impl Shop {
         lock(&self.paid).iter().any(|(order, one)| has_tagged_key(*order) && one.home == home && one.begun > since)
     }
 
-    /// How long the paid orders of a period waited for their first grant, the shortest time first: those with tagged
-    /// keys, or those with UUIDs, of the customers of these regions.
-    pub(super) fn waits(&self, is_tagged: bool, regions: &[usize], period: &Range<Monotonic>) -> Vec<Duration> {
+    /// How long the paid orders of a period waited for their first grant, the shortest time first: those with
+    /// UUIDs, of the customers of these regions.
+    pub(super) fn uuid_waits(&self, regions: &[usize], period: &Range<Monotonic>) -> Vec<Duration> {
         let (paid, granted) = (lock(&self.paid), lock(&self.granted));
         let orders = paid.iter().filter(|(order, one)| {
-            has_tagged_key(**order) == is_tagged && regions.contains(&one.home) && period.contains(&one.begun)
+            !has_tagged_key(**order) && regions.contains(&one.home) && period.contains(&one.begun)
         });
         let mut waits: Vec<_> = orders.filter_map(|(order, one)| Some(granted.get(order)?.since(one.begun))).collect();
         waits.sort_unstable();
@@ -244,7 +242,6 @@ impl Shop {
                     match with_newer_epoch(&key, epoch).filter(|_| certainty == Certainty::Definite) {
                         // Every request so far was refused, so the key was never granted.
                         Some(newer) => {
-                            increment(&self.counts.renewed);
                             key = newer;
                             continue;
                         }

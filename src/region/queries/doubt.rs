@@ -42,8 +42,8 @@ pub enum Gap {
     /// The votes of this region are needed.
     #[error("region {0} did not send its votes, and may know further keys")]
     NoVotes(RegionName),
-    /// Tagged keys are never registered.
-    #[error("a tagged key has no votes, so it is listed only if its grant was replicated")]
+    /// Tagged keys are never registered. No node knows whether clients send any, so every cluster reports this gap.
+    #[error("a key that names its home, which a UUID does not, is listed only if its grant was replicated")]
     TaggedKeys,
     /// Some tenants did not register their keys in an ended epoch of this home.
     #[error(
@@ -53,8 +53,8 @@ pub enum Gap {
     FixedHome(HomeId),
     /// The cluster was restored.
     #[error(
-        "the cluster was restored, and the keys that were granted after the backup cannot be known: any untagged key \
-         and any older tagged key without a record is granted with the flag, also under `hold`"
+        "the cluster was restored, and the keys that were granted after the backup cannot be known: a key without a \
+         record, such as any new UUID, is granted with the flag, also under `hold`"
     )]
     Restore,
 }

@@ -75,8 +75,7 @@ fn of_new_keys(found: &mut Findings, facts: &Facts, new_keys: &NewKeys) {
     }
     if facts.restore_flags_for_ms > 0 {
         let days = counted(facts.restore_flags_for_ms.div_ceil(86_400_000), "day");
-        let summary =
-            format!("After a restore, new untagged keys are flagged as possible duplicates, for up to {days}");
+        let summary = format!("After a restore, new keys are flagged as possible duplicates, for up to {days}");
         let advice = "The retry of a request from after the backup runs again, also under `hold`, unless `holdfast \
             reconcile` has sealed its key.";
         found.add(&kinds::KEYS_FLAGGED, summary, advice);
@@ -230,8 +229,14 @@ fn of_homes(found: &mut Findings, facts: &Facts) {
     let in_doubt = facts.homes().flat_map(|home| home.in_doubt.iter().map(move |region| (&home.name, region)));
     for (home, region) in in_doubt.collect::<BTreeSet<_>>() {
         let summary = format!("Keys of home {home} are in doubt: region {region} may have granted them");
-        let advice = "Their requests are refused, also new untagged keys with a fixed home, unless the endpoint fails open. \
-            `holdfast ctl doubt` lists them. Bring the region back if you can, and else declare it lost.";
+        let advice = if facts.homes().any(|other| other.name == *home && other.has_fixed_keys) {
+            "Their requests are refused, unless the endpoint fails open. So are all new untagged keys that have this as \
+            their fixed home. `holdfast ctl doubt` lists the known ones. Bring the region back if you can, and else \
+            declare it lost."
+        } else {
+            "Their requests are refused, unless the endpoint fails open. `holdfast ctl doubt` lists them. Bring the \
+            region back if you can, and else declare it lost."
+        };
         found.add(&kinds::KEYS_IN_DOUBT, summary, advice);
     }
     for (home, age_ms) in unshipped_ms.into_iter().filter(|(_, age_ms)| *age_ms > MAX_UNSHIPPED_MS) {

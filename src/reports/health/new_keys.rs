@@ -192,7 +192,8 @@ impl Routes<'_> {
             return Ok(leader);
         };
         let missing = listed(short.iter().filter(|region| !votes(region)));
-        Err(Obstacle::Refused(format!("untagged keys need the votes of a majority of the regions, and lack {missing}")))
+        let cause = format!("a new key needs the votes of a majority of the regions, and gets none from {missing}");
+        Err(Obstacle::Refused(cause))
     }
 
     /// The obstacle for a cause that every change of the leader in this region has for a moment.

@@ -14,13 +14,13 @@ pub struct Survival {
     pub node: bool,
     /// That of any one region.
     pub region: bool,
-    /// The same in words, with the reason for what would not be survived.
+    /// The same in sentences, with the reason for what would not be survived.
     pub text: String,
 }
 
 pub(super) fn judge(facts: &Facts, new_keys: &NewKeys) -> Option<Survival> {
     if new_keys.refusal().is_some() {
-        let text = "no further loss: new keys are refused already".to_owned();
+        let text = "The cluster would survive no further loss, because new keys are refused already.".to_owned();
         return Some(Survival { node: false, region: false, text });
     }
     if facts.nodes.all.values().any(|node| node.contact == Contact::Unasked) {
@@ -30,9 +30,9 @@ pub(super) fn judge(facts: &Facts, new_keys: &NewKeys) -> Option<Survival> {
     let of_node = quorums.node_losses().find_map(|loss| quorums.consequence(&loss));
     let of_region = quorums.region_losses().find_map(|loss| quorums.consequence(&loss));
     let text = match (&of_node, &of_region) {
-        (None, None) => "the loss of any one node or region".to_owned(),
-        (None, Some(why)) => format!("the loss of any one node, but not that of {why}"),
-        (Some(why), _) => format!("not the loss of {why}"),
+        (None, None) => "The cluster would survive the loss of any one node or region.".to_owned(),
+        (None, Some(why)) => format!("The cluster would survive the loss of any one node, but not that of {why}."),
+        (Some(why), _) => format!("The cluster would not survive the loss of {why}."),
     };
     Some(Survival { node: of_node.is_none(), region: of_region.is_none(), text })
 }
@@ -91,7 +91,7 @@ impl<'a> Quorums<'a> {
         regions.map(|name| Loss { name: format!("region {name}"), nodes: self.facts.nodes.of_region(name).collect() })
     }
 
-    /// How a loss would stop new keys. `None` if it would not.
+    /// The name of a loss, and why it would stop new keys. `None` if it would not.
     fn consequence(&self, loss: &Loss) -> Option<String> {
         let left = &self.working - &loss.nodes;
         let lost: Vec<&str> = self.voters_by_region.keys().copied().filter(|name| !self.serves(name, &left)).collect();
@@ -106,11 +106,11 @@ impl<'a> Quorums<'a> {
         } else if moving().any(|home| home.has_fixed_keys && !home.is_global) {
             "new untagged keys with a fixed home would be in doubt"
         } else if self.facts.is_failover_manual && moving().next().is_some() {
-            "failover is manual, so tagged keys would wait for an operator"
+            "failover is manual, and some keys would wait for an operator"
         } else {
             return None;
         };
-        Some(format!("{}: {why}", loss.name))
+        Some(format!("{}, because {why}", loss.name))
     }
 
     /// Whether one of these nodes has all majorities among those with which it is connected in both directions.

@@ -203,6 +203,45 @@ fn nodes_with_expired_certificates_do_not_count_for_survival() {
 }
 
 #[test]
+fn only_a_cluster_with_a_fixed_home_names_it_or_kinds_of_keys() {
+    let faults: [Plant; 7] = [
+        |_| {},
+        |facts| facts.is_failover_manual = true,
+        |facts| facts.restore_flags_for_ms = 1,
+        |facts| home(facts).in_doubt = ["us".to_owned()].into(),
+        |facts| stop(facts, &[4, 5, 6]),
+        |facts| node(facts, 1).cannot_call = (4..=9).collect(),
+        |facts| facts.nodes.all.retain(|_, node| node.region == "eu"),
+    ];
+    for (number, plant) in faults.into_iter().enumerate() {
+        let texts = format!("{:?}", judged(plant));
+        assert!(!texts.contains("tagged") && !texts.contains("fixed"), "case {number}: {texts}");
+    }
+
+    let mut facts = healthy();
+    home(&mut facts).has_fixed_keys = true;
+    assert!(judge(&facts).survival.is_some_and(|survival| survival.text.contains("fixed home")));
+    home(&mut facts).in_doubt = ["us".to_owned()].into();
+    let doubt = judge(&facts).findings.into_iter().find(|finding| *finding.kind == kinds::KEYS_IN_DOUBT);
+    assert!(doubt.is_some_and(|finding| finding.advice.contains("fixed home")));
+}
+
+#[test]
+fn survival_is_stated_in_sentences() {
+    let text = |plant: Plant| judged(plant).survival.expect("all nodes were asked").text;
+    assert_eq!(text(|_| {}), "The cluster would survive the loss of any one node or region.");
+    assert_eq!(
+        text(|facts| facts.is_failover_manual = true),
+        "The cluster would survive the loss of any one node, but not that of region ap, because failover is manual, and \
+         some keys would wait for an operator."
+    );
+    assert_eq!(
+        text(|facts| (1..=9).for_each(|node_id| vitals(facts, node_id).certificate_expired = true)),
+        "The cluster would not survive the loss of node 1, because too few of the others have a valid certificate."
+    );
+}
+
+#[test]
 fn findings_have_the_level_the_runbook_and_the_threshold_of_their_alert() {
     let rule_of = |kind: &kinds::Kind| {
         let rule = ALERTS.split("- alert: ").find(|rule| rule.lines().next() == Some(kind.alert));

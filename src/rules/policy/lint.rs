@@ -89,8 +89,7 @@ codes! {
         "`stage = \"strict\"` with `fail = \"open\"`: `strict` never executes a request unprotected, and `open` \
          does";
     RetentionBelowRetryWindow = "retention-below-retry-window", Error,
-        "The retention is shorter than the time for which callers retry: a late retry is executed as new if its key \
-         is untagged, and refused as expired if it is tagged";
+        "The retention is shorter than the time for which callers retry: a late retry is executed as a new request";
     RetentionBelowLease = "retention-below-lease", Error,
         "The retention is shorter than the lease: a response may be removed before the lease of the first attempt \
          would have expired";

@@ -26,8 +26,8 @@ repository, check them with `holdfast ctl policy lint`, and apply them with `hol
 
 **Who applies which field:** the store applies `on_lapse`, `lease`, `retention`, `fingerprint` and `limits` to keys that are granted from
 then on, and with [several regions](../guides/regions.md) also `consistency` and `fail`. It applies `response.outcome_only`,
-`response.leave_out` and `response.leave_out_headers` to responses that are stored from then on; upgrade all gateways before you use
-these three. The [gateway](../guides/gateway.md) applies `stage`, `fail` and the rest of `response.*`, which the store only keeps.
+`response.leave_out` and `response.leave_out_headers` to responses that are stored from then on.
+The [gateway](../guides/gateway.md) applies `stage`, `fail` and the rest of `response.*`, which the store only keeps.
 An endpoint without a policy has the defaults of the setting `severity`
 ([configuration](configuration.md)).
 

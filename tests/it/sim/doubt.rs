@@ -216,7 +216,7 @@ fn what_cannot_be_known_is_named_and_not_called_absent() -> anyhow::Result<()> {
         }
         lose_eu(&regions).await?;
         let (listed, gaps) = in_doubt(world, 2).await?;
-        ensure!(listed.len() == keys.len() && gaps.contains("tagged key"), "{} keys: {gaps}", listed.len());
+        ensure!(listed.len() == keys.len() && gaps.contains("names its home"), "{} keys: {gaps}", listed.len());
         let resolved = key_calls::resolve(regions.at(2)?, &tagged, NO_TOKEN, Some(receipt())).await;
         ensure!(resolved.is_err(), "eu may have granted it: {resolved:?}");
         Loss::Killed.begin(world, 3).await;

@@ -10,7 +10,7 @@ pub(super) fn text(tenant: &v1::Tenant) -> String {
     let limits = tenant.limits.unwrap_or_default();
     let home = match tenant.home.as_str() {
         _ if tenant.registered => "the region that first receives a key",
-        "" => "by each key's hash",
+        "" => "none of its own",
         home => home,
     };
     let keys = format!("{}{}", output::count(tenant.keys), limit_suffix(limits.max_keys, output::count));

@@ -52,7 +52,7 @@ pub(super) fn verdicts(health: &Judgement) -> Markup {
     html! {
         p.hint {
             "New keys at this node: " strong { (health.new_keys.name()) } ". "
-            @if let Some(survival) = &health.survival { "The cluster survives: " (survival.text) "." }
+            @if let Some(survival) = &health.survival { (survival.text) }
         }
     }
 }

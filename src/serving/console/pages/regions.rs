@@ -124,13 +124,15 @@ fn home_row(visit: &Visit<'_>, home: &str, partitions: &[&v1::HomeStatus]) -> [M
         let condition = visit.sample.health.regions.get(&status.acting);
         status.lease_over_ms > 0 || matches!(condition, Some(RegionCondition::NoAnswer | RegionCondition::NoMajority))
     });
+    let has_fixed_homes = !ended.is_empty() && registration::exposure(&visit.console.services).is_some();
     let in_doubt = html! {
         @if awaits_failover { (badge(Level::Warning, "not known yet")) } @else if ended.is_empty() { (badge(Level::Good, "none")) }
         @for ((region, is_lost), until) in &ended {
             div {
                 @if *is_lost { (badge(Level::Warning, "flagged, or outcome unknown")) } @else { (badge(Level::Urgent, "refused")) }
                 " Keys that region " (region) " may have granted before " (time(*until))
-                ", and new untagged keys that have this as their fixed home" @if *is_lost { ". " } @else { ", unless their endpoint fails open. " } (runbook_link("lost-region", "Runbook"))
+                @if has_fixed_homes { ", and new untagged keys that have this as their fixed home" }
+                @if *is_lost { ". " } @else { ", unless their endpoint fails open. " } (runbook_link("lost-region", "Runbook"))
             }
         }
     };
