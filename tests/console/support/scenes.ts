@@ -181,15 +181,10 @@ export interface Shop {
 export async function busyShop(): Promise<Shop> {
   const [eu, us, ap] = (await startCluster({ partitions: 4, tenants: "registered" })) as [Node, Node, Node];
   await applyPolicies(eu, policies("optional", "5d"), "ada", "first policies, ticket 790");
-  const tenants = {
-    acme: ["eu", 20_000],
-    globex: ["us", 10_000],
-    "acme-sandbox": ["eu", 50],
-    drill: ["eu", 1000],
-  };
-  for (const [name, [home, keys]] of Object.entries(tenants)) {
+  const quotas = { acme: 20_000, globex: 10_000, "acme-sandbox": 50, drill: 1000 };
+  for (const [name, keys] of Object.entries(quotas)) {
     const signature = ["--actor", "ada", "--reason", "contract 17"];
-    await eu.ctl("tenant", "create", name, "--home", `${home}`, "--max-keys", `${keys}`, ...signature);
+    await eu.ctl("tenant", "create", name, "--max-keys", `${keys}`, ...signature);
   }
   await applyPolicies(eu, policies("required", "2d"), "ada", "refunds are required, ticket 812");
 
