@@ -33,7 +33,9 @@ pub(super) async fn run(router: Router) {
             tokio::time::sleep(RETRY_PAUSE).await;
         }
     }
-    if let Some(global) = region.global() {
+    // A region that gets a second one creates its global groups only after all of its nodes have been restarted.
+    let is_expanding = region.expansion().was_single_region() && region.expansion().global_founders().is_empty();
+    if let Some(global) = region.global().filter(|_| !is_expanding) {
         join_all(global.replicas().map(|replica| catch_up_globally(region, global, replica))).await;
     }
     region.health().set_catching_up(false);

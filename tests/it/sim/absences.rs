@@ -34,7 +34,7 @@ fn is_ready(world: &World, node: u64) -> bool {
     world.running(node).is_some_and(|region| region.health().readiness_problem().is_none())
 }
 
-async fn until_ready(world: &World, node: u64) -> anyhow::Result<()> {
+pub(super) async fn until_ready(world: &World, node: u64) -> anyhow::Result<()> {
     harness::until("the node is ready", AGREEMENT_TIMEOUT, async || Ok(is_ready(world, node).then_some(()))).await
 }
 

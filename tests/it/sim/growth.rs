@@ -8,6 +8,7 @@ use holdfast_client::proto::v1 as api;
 use holdfast_client::proto::v1::reserve_response::Outcome;
 use tokio::time::sleep;
 
+use super::absences::until_ready;
 use super::fault_schedule::FaultCounts;
 use super::operator::{self, until_joined, until_region};
 use super::regions::{Regions, run_scenario_in};
@@ -120,6 +121,7 @@ fn a_region_of_three_nodes_gets_another_and_a_witness_and_is_lost() -> anyhow::R
             for node in 1..=3 {
                 world.stop(node).await?;
                 world.start(&[node]).await;
+                until_ready(world, node).await?;
                 regions.until_granted(node, "eu").await?;
             }
             world.crash(&[1]).await;
