@@ -68,7 +68,9 @@ impl Cluster {
             let client = self.peers().client(node_id);
             queries.spawn(async move {
                 let reply = timeout(HELLO_TIMEOUT, client?.hello(v1::HelloRequest {})).await;
-                Some((node_id, reply.ok()?.ok()?.into_inner()))
+                let reply = reply.ok()?.ok()?.into_inner();
+                // The replacement of a lost node may have its address.
+                (reply.node.as_ref()?.node_id == node_id).then_some((node_id, reply))
             });
         }
         let mut hellos = BTreeMap::from([(self.peers().me().node_id, self.hello())]);

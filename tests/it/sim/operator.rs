@@ -21,6 +21,10 @@ fn admin(world: &World, node: u64) -> anyhow::Result<AdminClient<Channel>> {
     client::admin(world.api(node)?)
 }
 
+pub(super) async fn members(world: &World, node: u64) -> anyhow::Result<Vec<api::Member>> {
+    Ok(admin(world, node)?.members(api::MembersRequest::default()).await?.into_inner().members)
+}
+
 /// Each home in each partition.
 pub(super) async fn homes(world: &World, node: u64) -> anyhow::Result<Vec<api::HomeStatus>> {
     Ok(admin(world, node)?.homes(api::HomesRequest {}).await?.into_inner().homes)

@@ -210,6 +210,27 @@ fn members_that_never_met_a_node_refuse_its_number_or_give_it_another() -> anyho
 }
 
 #[test]
+fn a_new_node_does_not_answer_for_the_lost_one_whose_address_it_has() -> anyhow::Result<()> {
+    run_scenario_in(&Setting::new(1, ONE_REGION), 1, async |regions| {
+        let world = &regions.world;
+        regions.until_all_granted(1).await?;
+        world.crash(&[3]).await;
+        fs::remove_dir_all(world.disk(3))?;
+        world.join_at(3, 1)?;
+        world.change_settings(3, |settings| settings.node_id = 4);
+        world.start(&[3]).await;
+        let reachable = harness::until("node 4 is reachable", AGREEMENT_TIMEOUT, async || {
+            let members = operator::members(world, 1).await?.into_iter();
+            let reachable = Vec::from_iter(members.filter(|member| member.reachable).map(|member| member.node_id));
+            Ok(reachable.contains(&4).then_some(reachable))
+        })
+        .await?;
+        ensure!(reachable == [1, 2, 4], "{reachable:?}");
+        Ok(())
+    })
+}
+
+#[test]
 fn the_only_founder_of_a_grown_region_runs_no_second_cluster_on_an_empty_disk() -> anyhow::Result<()> {
     run_scenario_in(&Setting { founders: 1, ..Setting::new(1, ONE_REGION) }, 1, async |regions| {
         let world = &regions.world;
