@@ -86,7 +86,7 @@ pub(crate) fn survives_region_loss(voters: &[String]) -> bool {
 /// The instructions for a known node number with another data directory.
 pub(crate) fn lost_data_directory(node_id: u64) -> String {
     format!(
-        "node {node_id} lost its data directory: start it with a new node_id and --join, then \
+        "node {node_id} lost its data directory: give it a new node_id, with `holdfast setup add` or --join, then \
          `holdfast ctl members replace {node_id} --with M`"
     )
 }

@@ -220,8 +220,8 @@ fn added_text(region: &str, is_new: bool, to_restart: &[u64]) -> String {
     };
     match is_new {
         true => format!(
-            "{first}region {region} is registered: start its nodes with --region {region}, and --join with the \
-             addresses of any nodes\n"
+            "{first}region {region} is registered: make its nodes with `holdfast setup add`, or start them with \
+             --region {region}, and --join with the addresses of any nodes\n"
         ),
         false => format!("{first}region {region} serves\n"),
     }

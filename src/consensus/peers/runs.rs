@@ -267,7 +267,7 @@ impl RunTracker {
         if !meant_disk.is_empty() && meant_disk != state.disk && may_be_meant && state.nodes.is_empty() {
             self.refuse(format!(
                 "node {node_id} lost its data directory: a running cluster knows it with another one. Mount its volume, or \
-                 start it with a new node_id and --join (docs/operations/lost-disk.md)"
+                 give it a new node_id, with `holdfast setup add` or --join (docs/operations/lost-disk.md)"
             ));
         }
     }
