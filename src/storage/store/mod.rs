@@ -201,7 +201,7 @@ impl Store {
         let groups: Vec<GroupId> = partitions.all().map(GroupId::regional).chain(global).collect();
         let options = options::SharedOptions::new(settings, resources, groups.len());
         let writes_by_expiry = claim.version() >= ClusterVersion::RECORDS_BY_EXPIRY;
-        // A new directory learns its version later, and switching blob files off takes a sync for each group.
+        // A new directory learns its version later, and would write blob files until its first scrub.
         options.writes_blobs.store(!writes_by_expiry && !is_new, Ordering::SeqCst);
         let db = Arc::new(column_families::open(&directory, &options, &groups)?);
         // Safe here: this process has the database open, so no other one can write the record again.
@@ -235,20 +235,13 @@ impl Store {
         Ok((Self { inner: Arc::new(inner), groups, scrubs: scrub::Scrubs::default() }, identity))
     }
 
-    /// Records the cluster's active version, and from then on writes the rows of that version.
+    /// Records the cluster's active version, and from then on writes the rows of that version. A group goes on writing
+    /// blob files until its next scrub or start.
     ///
     /// # Errors
     /// When the disk fails. The call can be repeated.
     pub fn adopt_version(&self, version: ClusterVersion) -> Result<(), StoreError> {
-        self.inner.adopt_version(version)?;
-        let writes_blobs = &self.inner.options.writes_blobs;
-        if version >= ClusterVersion::RECORDS_BY_EXPIRY && writes_blobs.swap(false, Ordering::SeqCst) {
-            let switched = self.groups.keys().try_for_each(|id| {
-                Ok(self.inner.db.set_options_cf(&self.group(*id).family()?, &[("enable_blob_files", "false")])?)
-            });
-            return switched.inspect_err(|_| writes_blobs.store(true, Ordering::SeqCst));
-        }
-        Ok(())
+        self.inner.adopt_version(version)
     }
 
     /// The logs of all groups.
@@ -301,7 +294,10 @@ impl Inner {
     fn adopt_version(&self, version: ClusterVersion) -> Result<(), StoreError> {
         // First, so that no older program opens a directory with rows that it cannot read.
         set_version(&self.path, version)?;
-        self.writes_by_expiry.fetch_or(version >= ClusterVersion::RECORDS_BY_EXPIRY, Ordering::SeqCst);
+        if version >= ClusterVersion::RECORDS_BY_EXPIRY {
+            self.writes_by_expiry.store(true, Ordering::SeqCst);
+            self.options.writes_blobs.store(false, Ordering::SeqCst);
+        }
         Ok(())
     }
 

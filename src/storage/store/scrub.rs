@@ -253,9 +253,13 @@ impl GroupStore {
         Ok(ends)
     }
 
+    /// Also ends the group's blob files after an upgrade. That is not done for all groups when the version is adopted:
+    /// each change of options writes and verifies those of all groups, so the time grows with the square of their number.
     fn set_blob_cutoff(&self, share: f64) -> Result<(), StoreError> {
         let share = share.to_string();
-        Ok(self.inner.db.set_options_cf(&self.family()?, &[("blob_garbage_collection_age_cutoff", &share)])?)
+        let writes_blobs = self.inner.options.writes_blobs.load(Ordering::SeqCst).to_string();
+        let options = [("blob_garbage_collection_age_cutoff", &*share), ("enable_blob_files", &*writes_blobs)];
+        Ok(self.inner.db.set_options_cf(&self.family()?, &options)?)
     }
 
     fn table_names(&self) -> Result<BTreeSet<String>, StoreError> {

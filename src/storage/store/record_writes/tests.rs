@@ -313,9 +313,17 @@ fn the_first_scrub_after_the_upgrade_ends_the_blob_files() {
     write(&group, |batch| [&expired, &kept].into_iter().for_each(|life| add(batch, life)));
     group.flush().unwrap();
     assert!(group.sizes().unwrap().blob_bytes > 0);
+    let newest_options = || {
+        let names = std::fs::read_dir(dir.path().join("db")).unwrap().map(|file| file.unwrap().file_name());
+        names.filter(|name| name.to_string_lossy().starts_with("OPTIONS")).max().unwrap()
+    };
+    let before = newest_options();
     store.adopt_version(BY_EXPIRY).unwrap();
+    assert_eq!(newest_options(), before, "`upgrade finish` would wait for a file of all options for each group");
     sweep(&group, 0..2);
     store.scrub(&store.scrub_point().unwrap()).unwrap();
+    write(&group, |batch| add(batch, &order(3, 9_000)));
+    group.flush().unwrap();
     assert_eq!(group.sizes().unwrap().blob_bytes, 0);
     assert!(group.stored_envelope(&kept.key, &kept.digest).unwrap().unwrap() == kept.envelope);
     store.close(true).unwrap();
