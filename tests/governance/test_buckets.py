@@ -150,6 +150,13 @@ def test_refused_credentials_make_no_backup_and_leave_its_age(site: Site) -> Non
     assert has_backup()
 
 
+def test_a_system_without_ca_certificates_is_named_as_the_cause(site: Site) -> None:
+    (site.folder / "empty").mkdir()
+    failed = site.run(*site.command(), check=False, SSL_CERT_FILE=os.devnull, SSL_CERT_DIR=str(site.folder / "empty"))
+    assert failed.returncode != 0
+    assert "No CA certificates" in failed.stderr
+
+
 def test_a_restore_repeats_the_erasures_of_later_backups_and_lists(site: Site) -> None:
     bodies = {key: site.order(key) for key in ["kept", "in-backup", "in-list"]}
     first = site.back_up()

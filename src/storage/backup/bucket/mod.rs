@@ -16,6 +16,7 @@ mod prune;
 mod tests;
 mod upload;
 
+use std::error::Error as _;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -54,7 +55,7 @@ pub enum BucketError {
     )]
     Url,
     /// The provider failed, or refused a request.
-    #[error("{0}: check the URL, the credentials and their rights (docs/operations/restore.md#buckets)")]
+    #[error("{}: check the URL, the credentials and their rights (docs/operations/restore.md#buckets)", with_cause(.0))]
     Provider(Box<object_store::Error>),
     /// An object does not exist.
     #[error("the object {0} is missing")]
@@ -73,6 +74,16 @@ pub enum BucketError {
 impl From<object_store::Error> for BucketError {
     fn from(error: object_store::Error) -> Self {
         Self::Provider(Box::new(error))
+    }
+}
+
+/// The error with its first cause, which the HTTP client omits: that the system has no CA certificates, for example.
+fn with_cause(error: &object_store::Error) -> String {
+    let causes = std::iter::successors(error.source(), |&cause| cause.source());
+    let text = error.to_string();
+    match causes.last().map(ToString::to_string) {
+        Some(cause) if !text.contains(&cause) => format!("{text}: {cause}"),
+        Some(_) | None => text,
     }
 }
 
