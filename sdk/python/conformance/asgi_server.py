@@ -43,7 +43,7 @@ class Service:
     def __init__(self, target: str, config: Json) -> None:
         self._target = target
         self._config = config
-        self._client = AsyncClient(config["nodes"], elsewhere=config.get("elsewhere", ()), tenant=config["tenant"])
+        self._client = AsyncClient(config["nodes"], **scripted.client_settings(config))
         self._saga = AsyncSaga("order", self._order)
         self._driver = httpx.AsyncClient(
             base_url=config["driver"],

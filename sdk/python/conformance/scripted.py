@@ -19,6 +19,7 @@ from holdfast_client import (
     Result,
     Rules,
     Step,
+    Tls,
     UnverifiedWebhook,
     Webhook,
     current_execution,
@@ -49,6 +50,13 @@ _OPTIONS = (
     "challenge",
 )
 _RENAMED = {"silence": "buffer_idle_timeout", "max_held_bytes": "max_buffered_bytes"}
+
+
+def client_settings(config: Json) -> Json:
+    settings = {"elsewhere": config.get("elsewhere", ()), "tenant": config["tenant"]}
+    if "ca_file" in config:
+        settings |= {"tls": Tls(ca_file=config["ca_file"]), "token_file": config["token_file"]}
+    return settings
 
 
 def options(mount: Json, header: Callable[[Any, str], str | None]) -> Options:

@@ -19,7 +19,7 @@ from holdfast_client import Client, Envelope, Execution, Request, Saga, Step, St
 class Service:
     def __init__(self, config: Json) -> None:
         self.config = config
-        self.client = Client(config["nodes"], elsewhere=config.get("elsewhere", ()), tenant=config["tenant"])
+        self.client = Client(config["nodes"], **scripted.client_settings(config))
         self.saga = Saga("order", self._order)
         # The workers inherit an open connection, which they must not use.
         with contextlib.suppress(StoreError):

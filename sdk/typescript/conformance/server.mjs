@@ -18,7 +18,8 @@ if (!frameworks[target] || !configFile) {
   process.exit(2);
 }
 const config = JSON.parse(readFileSync(configFile, "utf8"));
-const client = new Client({ nodes: config.nodes, elsewhere: config.elsewhere });
+const credentials = config.ca_file && { tls: { caFile: config.ca_file }, tokenFile: config.token_file };
+const client = new Client({ nodes: config.nodes, elsewhere: config.elsewhere, ...credentials });
 const script = new Script(client, config);
 const { listen } = await import(frameworks[target]);
 const { server, middlewares } = await listen({ target, client, config, script });

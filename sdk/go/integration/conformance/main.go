@@ -23,6 +23,8 @@ type config struct {
 	Port           int
 	Nodes          []string
 	Elsewhere      []string
+	CAFile         string `json:"ca_file"`
+	TokenFile      string `json:"token_file"`
 	Driver, Tenant string
 	Mounts         map[string]mount
 }
@@ -62,7 +64,9 @@ var webhooks = map[string]func(...string) holdfast.KeySource{
 func main() {
 	var c config
 	check(json.Unmarshal(must(os.ReadFile(os.Args[1])), &c))
-	client := must(holdfast.NewClient(holdfast.Config{Nodes: c.Nodes, OtherRegions: c.Elsewhere}))
+	client := must(holdfast.NewClient(holdfast.Config{
+		Nodes: c.Nodes, OtherRegions: c.Elsewhere, CAFile: c.CAFile, TokenFile: c.TokenFile,
+	}))
 	mux := http.NewServeMux()
 	mux.HandleFunc("GET /ready", func(http.ResponseWriter, *http.Request) {})
 	mux.HandleFunc("POST /bare", bare)

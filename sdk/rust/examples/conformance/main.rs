@@ -17,6 +17,7 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::routing::{get, post};
 use holdfast_client::client::{Client, OnDrop};
 use holdfast_client::saga::Saga;
+use holdfast_client::tls::ClientTls;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::JoinSet;
 
@@ -33,6 +34,8 @@ struct Config {
     nodes: Vec<String>,
     #[serde(default)]
     elsewhere: Vec<String>,
+    ca_file: Option<String>,
+    token_file: Option<String>,
     driver: String,
     tenant: String,
     recover_every_ms: Option<u64>,
@@ -83,11 +86,11 @@ async fn recover(State(app): State<App>, headers: HeaderMap) -> (StatusCode, Str
 async fn main() -> anyhow::Result<()> {
     let path = std::env::args().nth(1).context("usage: conformance CONFIG")?;
     let config: Config = serde_json::from_slice(&std::fs::read(&path).with_context(|| path.clone())?)?;
-    let client = Client::builder()
-        .nodes(config.nodes)
-        .fallback_nodes(config.elsewhere)
-        .on_drop(OnDrop::ReleaseUnstarted)
-        .connect_lazy()?;
+    let mut builder = Client::builder().nodes(config.nodes).fallback_nodes(config.elsewhere);
+    if let Some((ca_file, token_file)) = config.ca_file.zip(config.token_file) {
+        builder = builder.tls(ClientTls::default().ca_file(ca_file)).token_file(token_file);
+    }
+    let client = builder.on_drop(OnDrop::ReleaseUnstarted).connect_lazy()?;
     let driver = Driver::new(config.driver);
     let (contracts, saga) = (Contracts::new(client.clone()), handlers::order_saga(driver.clone())?);
     let app = App { client, contracts, driver, saga, default_tenant: config.tenant };

@@ -8,8 +8,10 @@ import java.io.File;
 import java.io.IOException;
 import java.nio.file.Files;
 import java.nio.file.Path;
+import java.util.Map;
 import org.springframework.boot.SpringApplication;
 import org.springframework.boot.autoconfigure.ImportAutoConfiguration;
+import org.springframework.boot.autoconfigure.ssl.SslAutoConfiguration;
 import org.springframework.boot.tomcat.autoconfigure.servlet.TomcatServletWebServerAutoConfiguration;
 import org.springframework.boot.tomcat.servlet.TomcatServletWebServerFactory;
 import org.springframework.boot.web.server.WebServerFactoryCustomizer;
@@ -23,6 +25,7 @@ import org.springframework.context.annotation.Import;
  */
 @Configuration(proxyBeanMethods = false)
 @ImportAutoConfiguration({
+    SslAutoConfiguration.class,
     TomcatServletWebServerAutoConfiguration.class,
     DispatcherServletAutoConfiguration.class,
     HoldfastAutoConfiguration.class
@@ -39,6 +42,15 @@ public class ConformanceServer {
         // Tomcat leaves folders behind when it is killed.
         if (args.length > 0) {
             System.setProperty("server.tomcat.basedir", args[0] + ".tomcat");
+        }
+        if (!config.get("ca_file").isNull()) {
+            application.setDefaultProperties(Map.of(
+                    "spring.ssl.bundle.pem.store.truststore.certificate",
+                    "file:" + config.get("ca_file").text(),
+                    "holdfast.ssl-bundle",
+                    "store",
+                    "holdfast.token-file",
+                    config.get("token_file").text()));
         }
         Json elsewhere = config.get("elsewhere");
         var context = application.run(
