@@ -44,7 +44,8 @@ def network() -> Iterator[Network]:
 def debian(packages: tuple[Path, Path], tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     """A debootstrap folder with both `packages` of the test's module in /opt."""
     root = tmp_path_factory.mktemp("debian") / "root"
-    bootstrap(root)
+    # The package recommends it, so `apt-get` would install it.
+    bootstrap(root, "ca-certificates")
     for package, name in zip(packages, ["old.deb", "new.deb"], strict=True):
         shutil.copy(package, root / "opt" / name)
     yield root
