@@ -31,9 +31,9 @@ pub const IDLE_PARTITION_BYTES: u64 = 9 * MIB / 4;
 /// less everything else that is listed here.
 pub const IN_FLIGHT_BYTES: u64 = 128 * MIB;
 
-/// Seconds that a partition needs to apply one cycle, which it does sequentially: 30 % of a cycle's 91 us of processor
+/// Seconds that a partition needs to apply one cycle, which it does sequentially: 30 % of a cycle's 78 us of processor
 /// time.
-pub const APPLY_S: f64 = 91e-6 * 0.3;
+pub const APPLY_S: f64 = 78e-6 * 0.3;
 /// The rate at which a node writes a snapshot, in bytes per second.
 pub const SNAPSHOT_BYTES_PER_S: f64 = (65 * MIB) as f64;
 /// Recommended maximum size of a partition: a new node receives it whole, and its sender needs room for a copy.
@@ -69,26 +69,25 @@ pub struct MeasuredThroughput {
     pub cycles_per_s: u64,
 }
 
-/// Orders per second of one node with an empty store.
-const EMPTY_STORE_ORDERS_PER_S: u64 = 21_309;
-/// The same with a full one, which also compacts, and removes expired keys.
-const FULL_STORE_ORDERS_PER_S: u64 = 5_537;
+/// The time that a node with a full store needs more for an order, in microseconds: it also compacts, and removes expired
+/// keys.
+const FULL_STORE_EXTRA_US: f64 = 34.0;
 
 /// All measured speeds, of empty stores.
 pub const SPEEDS: [MeasuredThroughput; 4] = [
-    MeasuredThroughput { nodes: 1, sessions: true, row: "one node, sessions, 256 clients", cycles_per_s: 13_873 },
+    MeasuredThroughput { nodes: 1, sessions: true, row: "one node, sessions, 256 clients", cycles_per_s: 16_090 },
     MeasuredThroughput {
         nodes: 1,
         sessions: false,
         row: "one node, single requests, 256 clients",
-        cycles_per_s: 5_059,
+        cycles_per_s: 4_486,
     },
-    MeasuredThroughput { nodes: 3, sessions: true, row: "three nodes, sessions, 256 clients", cycles_per_s: 6_454 },
+    MeasuredThroughput { nodes: 3, sessions: true, row: "three nodes, sessions, 256 clients", cycles_per_s: 5_096 },
     MeasuredThroughput {
         nodes: 3,
         sessions: false,
         row: "three nodes, single requests, 256 clients",
-        cycles_per_s: 1_635,
+        cycles_per_s: 3_621,
     },
 ];
 
@@ -108,9 +107,7 @@ impl MeasuredThroughput {
     /// The speed that remains if each of the nodes, which shared their cores, also does the work of a full store.
     #[must_use]
     pub fn with_full_store(self) -> Self {
-        let seconds_each = |per_s: u64| (per_s as f64).recip();
-        let extra_s = seconds_each(FULL_STORE_ORDERS_PER_S) - seconds_each(EMPTY_STORE_ORDERS_PER_S);
-        let cycle_s = seconds_each(self.cycles_per_s) + extra_s * self.nodes as f64;
+        let cycle_s = (self.cycles_per_s as f64).recip() + FULL_STORE_EXTRA_US * 1e-6 * self.nodes as f64;
         Self { cycles_per_s: cycle_s.recip() as u64, ..self }
     }
 
@@ -140,9 +137,7 @@ mod tests {
             assert!(PAGE.contains(&figure), "{PERFORMANCE} lacks{figure}: update `SPEEDS`");
             assert_eq!(MeasuredThroughput::closest(speed.nodes, speed.sessions), speed);
         }
-        for orders in [EMPTY_STORE_ORDERS_PER_S, FULL_STORE_ORDERS_PER_S] {
-            assert!(PAGE.contains(&format!("| {} |", count(orders))), "{PERFORMANCE} lacks {orders}");
-        }
+        assert!(PAGE.contains(&format!("{FULL_STORE_EXTRA_US} us more for each order")));
         assert!(PAGE.contains("2.2 operations") && PAGE.contains("512-byte bodies"));
         assert_eq!(MeasuredThroughput::closest(5, true), MeasuredThroughput::closest(3, true));
     }
@@ -179,7 +174,7 @@ mod tests {
         let flat = PAGE.replace('\n', " ");
         assert!(flat.contains(&format!("{IDLE_PARTITION_CORES} cores for each partition")));
         assert!(flat.contains(&format!("{REPLICATED_KEY_MS} ms for each key")));
-        let cycle = flat.split("| **Holdfast** | ").nth(1).and_then(|row| row.split(" | ").nth(5)).map(number);
+        let cycle = flat.split("| **Holdfast** | ").nth(1).and_then(|row| row.split(" | ").nth(4)).map(number);
         let share = flat.split("applying takes ").nth(1).map(number);
         let applying = cycle.unwrap_or_default() * 1e-6 * share.unwrap_or_default() / 100.0;
         assert!((APPLY_S - applying).abs() < 1e-9, "{applying}");

@@ -96,7 +96,7 @@ fn partitions_are_chosen_for_what_is_to_come() {
     assert!(codes(&existing).contains(&"partitions-few"), "{:?}", existing.findings);
     let fast = plan(4_000_000_000, "growth = 1", "retention = \"1s\"");
     let applying = fast.partitions.needs.iter().find(|need| need.name == "applying").map(|need| need.count);
-    assert_eq!(applying, Some(8), "185,186 keys/s at the peak are 5.1 s of applying each second, and 30 % stay free");
+    assert_eq!(applying, Some(7), "185,186 keys/s at the peak are 4.3 s of applying each second, and 30 % stay free");
 }
 
 #[test]
