@@ -30,7 +30,11 @@ def run(
 
 
 class Process:
-    """A process in a group of its own, with stdout and stderr in one file."""
+    """A process in a session of its own, with stdout and stderr in one file.
+
+    Linux divides busy processors between sessions. In the session of the tests, all processes together would get
+    as much as one systemd service.
+    """
 
     def __init__(self, command: Command, log_file: Path, env: Mapping[str, str] | None, cwd: Path | None) -> None:
         self.log_file = log_file
@@ -42,7 +46,7 @@ class Process:
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
-                process_group=0,
+                start_new_session=True,
             )
 
     @property
