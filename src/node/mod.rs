@@ -193,6 +193,8 @@ impl Node {
         let peers = Arc::clone(cluster.peers());
         let region = Region::start(region_settings, Arc::clone(&store), &handle, peers, &mut tasks).await?;
         drop(handle);
+        // Before peers and probes see the groups run: a caller who has learned that from them must not be refused.
+        let (address, listener) = (client_port.address(), listen(client_port)?);
         tasks.spawn(run.clone().watch(Arc::clone(&region)));
         cluster.set_region(&region);
         health.set_region(&region);
@@ -232,8 +234,7 @@ impl Node {
         };
         let (ended, api_ended) = signal::channel(false);
         let mut api = JoinSet::new();
-        let address = client_port.address();
-        let listeners = ApiListeners { clients: listen(client_port)?, tls: settings.tls, admin_socket };
+        let listeners = ApiListeners { clients: listener, tls: settings.tls, admin_socket };
         let console = ConsoleSettings {
             mode: settings.console,
             hosts: settings.console_hosts.clone(),
@@ -340,8 +341,8 @@ impl Node {
 
 impl StartingNode {
     async fn begin(settings: &NodeSettings, configured: NodeId, health: &NodeHealth) -> Result<Self, NodeError> {
-        // Bound first, so that a second process on the address of a running node fails before it recovers anything. Each
-        // port listens only when it is served: until then, every caller would wait for its time limit.
+        // Bound first, so that a second process on the address of a running node fails before it recovers anything. Neither
+        // port listens while the store opens: that can take long, and every caller would wait for its time limit.
         let client_port = bind(settings.listen)?;
         let peer_port = settings.peer_listen.map(bind).transpose()?;
         let found = store::read_identity(&settings.data_dir)?;
