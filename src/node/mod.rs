@@ -52,7 +52,7 @@ use self::admin_socket::SocketFile;
 use self::runs::NodeRun;
 use crate::base::ids::{GroupId, PartitionCount, RegionName};
 use crate::base::peer_proto::v1;
-use crate::base::platform::{self, BoundPort, Listener};
+use crate::base::platform::{self, Listener};
 use crate::consensus::peers::Peers;
 use crate::consensus::raft::{Address, GroupSettings, LogThread, NodeId};
 use crate::node::settings::{ClusterSource, Founder, NodeSettings};
@@ -150,7 +150,8 @@ pub struct Node {
 
 /// A node that replies to its peers and has no groups yet.
 struct StartingNode {
-    client_port: BoundPort,
+    listener: Listener,
+    address: SocketAddr,
     identity: pb::Identity,
     store: Arc<Store>,
     cluster: Arc<Cluster>,
@@ -171,7 +172,7 @@ impl Node {
         let found = store::read_identity(&settings.data_dir)?;
         let configured = settings.node_id;
         let settings = rejoin::returning_settings(&settings, found.as_ref(), health).await.unwrap_or(settings);
-        let StartingNode { client_port, identity, store, cluster, peer_service, stop_peers, founders } =
+        let StartingNode { listener, address, identity, store, cluster, peer_service, stop_peers, founders } =
             StartingNode::begin(&settings, configured, health).await?;
         let run = NodeRun::begin(cluster.peers(), &store).await?;
         let (admin_socket, socket_file) = bind_admin_socket(&settings)?.unzip();
@@ -193,8 +194,6 @@ impl Node {
         let peers = Arc::clone(cluster.peers());
         let region = Region::start(region_settings, Arc::clone(&store), &handle, peers, &mut tasks).await?;
         drop(handle);
-        // Before peers and probes see the groups run: a caller who has learned that from them must not be refused.
-        let (address, listener) = (client_port.address(), listen(client_port)?);
         tasks.spawn(run.clone().watch(Arc::clone(&region)));
         cluster.set_region(&region);
         health.set_region(&region);
@@ -341,10 +340,13 @@ impl Node {
 
 impl StartingNode {
     async fn begin(settings: &NodeSettings, configured: NodeId, health: &NodeHealth) -> Result<Self, NodeError> {
-        // Bound first, so that a second process on the address of a running node fails before it recovers anything. Neither
-        // port listens while the store opens: that can take long, and every caller would wait for its time limit.
-        let client_port = bind(settings.listen)?;
-        let peer_port = settings.peer_listen.map(bind).transpose()?;
+        // Bound first, so that a second process on the same address fails before it recovers anything. Clients are
+        // served last.
+        let (listener, address) = bind(settings.listen).await?;
+        let bound = match settings.peer_listen {
+            Some(peer_listen) => Some(bind(peer_listen).await?),
+            None => None,
+        };
         let found = store::read_identity(&settings.data_dir)?;
         if found.as_ref().is_some_and(|found| found.restoring) {
             let path = settings.data_dir.display();
@@ -372,8 +374,8 @@ impl StartingNode {
         let (store, identity) = open_store(settings, expected).await?;
         let me = v1::Node {
             node_id: settings.node_id,
-            peer: advertised(settings.peer_advertise.as_ref(), peer_port.as_ref().map(BoundPort::address)),
-            api: advertised(settings.advertise.as_ref(), Some(client_port.address())),
+            peer: advertised(settings.peer_advertise.as_ref(), bound.as_ref().map(|(_, address)| *address)),
+            api: advertised(settings.advertise.as_ref(), Some(address)),
             disk: identity.disk.clone(),
             region: identity.region.clone(),
         };
@@ -388,10 +390,10 @@ impl StartingNode {
         cluster.set_recorded_version(ClusterVersion(identity.version).max(ClusterVersion::FIRST));
         let (stop_peers, stop) = signal::channel(false);
         let mut peer_service = JoinSet::new();
-        if let Some(port) = peer_port {
-            peer_service.spawn(api::serve_peers(listen(port)?, Arc::clone(&cluster), stop));
+        if let Some((peer_listener, _)) = bound {
+            peer_service.spawn(api::serve_peers(peer_listener, Arc::clone(&cluster), stop));
         }
-        Ok(Self { client_port, identity, store, cluster, peer_service, stop_peers, founders })
+        Ok(Self { listener, address, identity, store, cluster, peer_service, stop_peers, founders })
     }
 }
 
@@ -509,13 +511,11 @@ fn start_tasks(
     refused
 }
 
-fn bind(address: SocketAddr) -> Result<BoundPort, NodeError> {
-    BoundPort::bind(address).map_err(|source| NodeError::Listen { address, source })
-}
-
-fn listen(port: BoundPort) -> Result<Listener, NodeError> {
-    let address = port.address();
-    port.listen().map_err(|source| NodeError::Listen { address, source })
+async fn bind(address: SocketAddr) -> Result<(Listener, SocketAddr), NodeError> {
+    let listening = |source| NodeError::Listen { address, source };
+    let listener = Listener::bind(address).await.map_err(listening)?;
+    let local = listener.local_addr().map_err(listening)?;
+    Ok((listener, local))
 }
 
 /// Creates the admin socket if the node has one. The store has to be open: it holds the lock of the directory.

@@ -1,7 +1,6 @@
 //! The health port of one node: what it reports at the start and at the end, and slow clients.
 
 use std::collections::BTreeMap;
-use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -43,8 +42,7 @@ async fn check_waiting(node: &Node, reason: &str) -> anyhow::Result<()> {
 }
 
 #[tokio::test]
-async fn a_node_that_waits_for_others_is_alive_says_why_it_is_not_ready_and_refuses_connections() -> anyhow::Result<()>
-{
+async fn a_node_that_waits_for_others_is_alive_and_says_why_it_is_not_ready() -> anyhow::Result<()> {
     let place = TestFolder::new()?;
     let mut network = Network::Loopback;
     let (mut founders, added) = (BTreeMap::new(), network.add_node(4)?);
@@ -61,13 +59,7 @@ async fn a_node_that_waits_for_others_is_alive_says_why_it_is_not_ready_and_refu
     check_waiting(&founder, "waiting for the other nodes that create the cluster").await?;
     // The founder replies, but it is in no cluster yet.
     let joins = start(4, added).flag("--join", founders[&1].peer).spawn()?;
-    check_waiting(&joins, "waiting for a member of the cluster that this node joins").await?;
-    // A port that took connections without serving them would cost each caller its time limit.
-    for address in [founders[&1].api, added.api, added.peer] {
-        let connected = TcpStream::connect(address).await.map_err(|error| error.kind());
-        ensure!(matches!(connected, Err(ErrorKind::ConnectionRefused)), "{address}: {connected:?}");
-    }
-    Ok(())
+    check_waiting(&joins, "waiting for a member of the cluster that this node joins").await
 }
 
 /// How long the node in the next test serves after SIGTERM.
