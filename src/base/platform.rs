@@ -159,6 +159,48 @@ pub fn channel(endpoint: &Endpoint) -> Channel {
 /// Stands for the addresses of both ends of a Unix socket.
 const UNIX_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
 
+/// A port that does not listen yet. It refuses connections, so that callers turn to another node at once.
+#[derive(Debug)]
+pub struct BoundPort {
+    /// `None` on a simulated machine.
+    socket: Option<TcpSocket>,
+    address: SocketAddr,
+}
+
+impl BoundPort {
+    /// Binds an address.
+    ///
+    /// # Errors
+    /// If the address does not belong to this machine, or another socket listens on it.
+    pub fn bind(address: SocketAddr) -> io::Result<Self> {
+        if simulated_machine().is_some() {
+            return Ok(Self { socket: None, address });
+        }
+        let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
+        socket.set_reuseaddr(true)?;
+        socket.bind(address)?;
+        Ok(Self { address: socket.local_addr()?, socket: Some(socket) })
+    }
+
+    /// The address, with the port that the system has chosen in place of 0.
+    #[must_use]
+    pub fn address(&self) -> SocketAddr {
+        self.address
+    }
+
+    /// Begins to take connections.
+    ///
+    /// # Errors
+    /// If another socket has begun to listen on the address meanwhile.
+    pub fn listen(self) -> io::Result<Listener> {
+        match (self.socket, simulated_machine()) {
+            (Some(socket), _) => socket.listen(limits::LISTEN_BACKLOG).map(Listener::Tcp),
+            (None, Some(machine)) => Ok(Listener::Simulated(machine.listen(self.address)?, self.address)),
+            (None, None) => Err(io::ErrorKind::NetworkDown.into()),
+        }
+    }
+}
+
 /// A listening socket.
 #[derive(Debug)]
 pub enum Listener {
@@ -176,15 +218,7 @@ impl Listener {
     /// # Errors
     /// If the address does not belong to this machine or is in use.
     pub async fn bind(address: SocketAddr) -> io::Result<Self> {
-        match simulated_machine() {
-            None => {
-                let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
-                socket.set_reuseaddr(true)?;
-                socket.bind(address)?;
-                socket.listen(limits::LISTEN_BACKLOG).map(Self::Tcp)
-            }
-            Some(machine) => Ok(Self::Simulated(machine.listen(address)?, address)),
-        }
+        BoundPort::bind(address)?.listen()
     }
 
     /// The address of the socket.

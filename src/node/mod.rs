@@ -12,7 +12,7 @@
 //! | `catch_up` | keeps a node from being ready until it has caught up |
 //! | `protection`, `verdict_watch` | encrypts and erases in the background; reports contradicted verdicts |
 //! | `hello` | asks other nodes for their identity and state |
-//! | `admin_socket` | the Unix socket in the data directory |
+//! | `ports`, `admin_socket` | when each port begins to listen; the Unix socket in the data directory |
 //! | [`restore`], [`reinstatement`] | restores a region from one data directory; takes a mistaken restore back |
 
 mod admin_socket;
@@ -27,6 +27,7 @@ mod leader_fitness;
 mod member_search;
 mod peer_monitor;
 mod peer_vitals;
+mod ports;
 mod protection;
 mod region_bootstrap;
 pub mod reinstatement;
@@ -49,6 +50,7 @@ use tokio::time::timeout;
 
 pub use self::admin_socket::ADMIN_SOCKET;
 use self::admin_socket::SocketFile;
+use self::ports::{ClientPort, Ports};
 use self::runs::NodeRun;
 use crate::base::ids::{GroupId, PartitionCount, RegionName};
 use crate::base::peer_proto::v1;
@@ -150,8 +152,7 @@ pub struct Node {
 
 /// A node that replies to its peers and has no groups yet.
 struct StartingNode {
-    listener: Listener,
-    address: SocketAddr,
+    client_port: ClientPort,
     identity: pb::Identity,
     store: Arc<Store>,
     cluster: Arc<Cluster>,
@@ -172,7 +173,7 @@ impl Node {
         let found = store::read_identity(&settings.data_dir)?;
         let configured = settings.node_id;
         let settings = rejoin::returning_settings(&settings, found.as_ref(), health).await.unwrap_or(settings);
-        let StartingNode { listener, address, identity, store, cluster, peer_service, stop_peers, founders } =
+        let StartingNode { client_port, identity, store, cluster, peer_service, stop_peers, founders } =
             StartingNode::begin(&settings, configured, health).await?;
         let run = NodeRun::begin(cluster.peers(), &store).await?;
         let (admin_socket, socket_file) = bind_admin_socket(&settings)?.unzip();
@@ -194,6 +195,8 @@ impl Node {
         let peers = Arc::clone(cluster.peers());
         let region = Region::start(region_settings, Arc::clone(&store), &handle, peers, &mut tasks).await?;
         drop(handle);
+        // Before peers and probes see the groups run: a caller who has learned that from them must not be refused.
+        let (address, listener) = (client_port.address, client_port.listen()?);
         tasks.spawn(run.clone().watch(Arc::clone(&region)));
         cluster.set_region(&region);
         health.set_region(&region);
@@ -340,13 +343,8 @@ impl Node {
 
 impl StartingNode {
     async fn begin(settings: &NodeSettings, configured: NodeId, health: &NodeHealth) -> Result<Self, NodeError> {
-        // Bound first, so that a second process on the same address fails before it recovers anything. Clients are
-        // served last.
-        let (listener, address) = bind(settings.listen).await?;
-        let bound = match settings.peer_listen {
-            Some(peer_listen) => Some(bind(peer_listen).await?),
-            None => None,
-        };
+        // Bound first, so that a second process on the address of a running node fails before it recovers anything.
+        let Ports { clients: client_port, peers: peer_port } = Ports::bind(settings.listen, settings.peer_listen)?;
         let found = store::read_identity(&settings.data_dir)?;
         if found.as_ref().is_some_and(|found| found.restoring) {
             let path = settings.data_dir.display();
@@ -374,8 +372,8 @@ impl StartingNode {
         let (store, identity) = open_store(settings, expected).await?;
         let me = v1::Node {
             node_id: settings.node_id,
-            peer: advertised(settings.peer_advertise.as_ref(), bound.as_ref().map(|(_, address)| *address)),
-            api: advertised(settings.advertise.as_ref(), Some(address)),
+            peer: advertised(settings.peer_advertise.as_ref(), peer_port.as_ref().map(|(_, address)| *address)),
+            api: advertised(settings.advertise.as_ref(), Some(client_port.address)),
             disk: identity.disk.clone(),
             region: identity.region.clone(),
         };
@@ -390,10 +388,10 @@ impl StartingNode {
         cluster.set_recorded_version(ClusterVersion(identity.version).max(ClusterVersion::FIRST));
         let (stop_peers, stop) = signal::channel(false);
         let mut peer_service = JoinSet::new();
-        if let Some((peer_listener, _)) = bound {
+        if let Some((peer_listener, _)) = peer_port {
             peer_service.spawn(api::serve_peers(peer_listener, Arc::clone(&cluster), stop));
         }
-        Ok(Self { listener, address, identity, store, cluster, peer_service, stop_peers, founders })
+        Ok(Self { client_port, identity, store, cluster, peer_service, stop_peers, founders })
     }
 }
 
@@ -509,13 +507,6 @@ fn start_tasks(
         ClusterSource::RegionFile(_) | ClusterSource::SingleNode(_) => {}
     }
     refused
-}
-
-async fn bind(address: SocketAddr) -> Result<(Listener, SocketAddr), NodeError> {
-    let listening = |source| NodeError::Listen { address, source };
-    let listener = Listener::bind(address).await.map_err(listening)?;
-    let local = listener.local_addr().map_err(listening)?;
-    Ok((listener, local))
 }
 
 /// Creates the admin socket if the node has one. The store has to be open: it holds the lock of the directory.

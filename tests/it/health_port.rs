@@ -1,6 +1,7 @@
 //! The health port of one node: what it reports at the start and at the end, and slow clients.
 
 use std::collections::BTreeMap;
+use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -27,7 +28,7 @@ async fn get(address: SocketAddr, path: &str) -> anyhow::Result<(u16, String)> {
 }
 
 /// Checks that a node is alive, has metrics, and is not ready for this reason.
-async fn check_waiting(node: &Node, reason: &str) -> anyhow::Result<()> {
+pub(crate) async fn check_waiting(node: &Node, reason: &str) -> anyhow::Result<()> {
     let health = node.health_address().await?;
     harness::until(reason, START_DEADLINE, async || {
         ensure!(get(health, "/livez").await? == (200, "ok\n".to_owned()));
@@ -42,7 +43,7 @@ async fn check_waiting(node: &Node, reason: &str) -> anyhow::Result<()> {
 }
 
 #[tokio::test]
-async fn a_node_that_waits_for_others_is_alive_and_says_why_it_is_not_ready() -> anyhow::Result<()> {
+async fn a_node_that_waits_for_others_is_alive_says_why_it_is_not_ready_and_refuses_clients() -> anyhow::Result<()> {
     let place = TestFolder::new()?;
     let mut network = Network::Loopback;
     let (mut founders, added) = (BTreeMap::new(), network.add_node(4)?);
@@ -59,7 +60,13 @@ async fn a_node_that_waits_for_others_is_alive_and_says_why_it_is_not_ready() ->
     check_waiting(&founder, "waiting for the other nodes that create the cluster").await?;
     // The founder replies, but it is in no cluster yet.
     let joins = start(4, added).flag("--join", founders[&1].peer).spawn()?;
-    check_waiting(&joins, "waiting for a member of the cluster that this node joins").await
+    check_waiting(&joins, "waiting for a member of the cluster that this node joins").await?;
+    // A port that took connections without serving them would cost each caller its time limit.
+    for address in [founders[&1].api, added.api] {
+        let connected = TcpStream::connect(address).await.map_err(|error| error.kind());
+        ensure!(matches!(connected, Err(ErrorKind::ConnectionRefused)), "{address}: {connected:?}");
+    }
+    Ok(())
 }
 
 /// How long the node in the next test serves after SIGTERM.

@@ -18,10 +18,12 @@ use holdfast_client::proto::v1::admin_client::AdminClient;
 use crate::client::{self, Client};
 use crate::cluster::{self, ClusterConfig, SERVING_DEADLINE};
 use crate::harness::{self, Node, NodeCommand, TestFolder};
+use crate::health_port::check_waiting;
 use crate::http;
 use crate::key_calls::{ReserveCall, complete, fencing};
 use crate::machine_faults::{self, Requirement};
 use crate::members::{MemberRole, ctl_until_done, until_member};
+use crate::netns::Network;
 use crate::regions::{REGIONS, until_granted};
 use crate::{payload, policies};
 
@@ -278,6 +280,23 @@ async fn three_regions_are_restored_from_the_backup_of_one_node() -> anyhow::Res
         crate::backup::back_up(us, &file).await
     })
     .await
+}
+
+/// A node that starts serves nobody yet, but soon would, beside the restored one.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restore_is_refused_while_a_node_starts_at_a_former_address() -> anyhow::Result<()> {
+    let place = TestFolder::new()?;
+    let mut network = Network::Loopback;
+    let (own, absent) = (network.add_node(1)?, network.add_node(2)?);
+    let start = |data_dir: &Path| NodeCommand::member(data_dir, own.api).flag("--peer-listen", own.peer);
+    start(place.data()).flag("--region", "eu").run().await?.stop().await?;
+    // It waits for a member that never runs, and so stays at the step before it opens its store.
+    let mut starting = start(&place.root().join("new")).flag("--node-id", 1).flag("--join", absent.peer).spawn()?;
+    check_waiting(&starting, "waiting for a member of the cluster that this node joins").await?;
+    let refusal = refused(place.data(), &[]).await?;
+    ensure!(refusal.contains(&format!("a process accepts connections at {}", own.peer)), "{refusal}");
+    starting.kill()?;
+    restore(place.data(), &[]).await.map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -438,6 +438,7 @@ fn of_two_regions_and_a_witness_each_may_be_lost() -> anyhow::Result<()> {
             regions.until_granted(survivor, "eu").await?;
             regions.until_granted(survivor, "us").await?;
             regions.world.start(&[lost]).await;
+            super::absences::until_ready(&regions.world, lost).await?;
             let key = regions.minted(survivor, "eu").await?;
             let grant = ReserveCall::new(&key, 1).until(regions.at(lost)?, "granted", granted).await?;
             let answer = payload::envelope(lost, 100);
