@@ -282,7 +282,7 @@ async fn three_regions_are_restored_from_the_backup_of_one_node() -> anyhow::Res
     .await
 }
 
-/// A node that starts serves nobody yet, but soon would, beside the restored one.
+/// A node that starts serves no client yet, but soon would, beside the restored one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restore_is_refused_while_a_node_starts_at_a_former_address() -> anyhow::Result<()> {
     let place = TestFolder::new()?;
