@@ -52,6 +52,23 @@ pub(crate) async fn back_up(address: SocketAddr, file: &Path) -> anyhow::Result<
     Ok(())
 }
 
+/// Starts a backup of a megabyte a second, and waits for its first part. Retries while the node refuses it because of the
+/// previous one, which ends a moment after its files are gone.
+async fn begin_slowly(address: SocketAddr, file: &Path) -> anyhow::Result<Child> {
+    harness::until("the previous backup has ended", DELETED_DEADLINE, async || {
+        let mut backup = start(address, file, &["--max-speed", "1000000"])?;
+        let has_news = async || Ok((backup.try_wait()?.is_some() || file.metadata()?.len() > 0).then_some(()));
+        harness::until("the first part", SERVING_DEADLINE, has_news).await?;
+        if file.metadata()?.len() > 0 {
+            return Ok(Some(backup));
+        }
+        let (_, messages) = end(backup).await?;
+        ensure!(messages.contains("another backup"), "{messages}");
+        Ok(None)
+    })
+    .await
+}
+
 /// Returns the message with which a node refuses a backup.
 pub(crate) async fn refused(address: SocketAddr, file: &Path) -> anyhow::Result<String> {
     let (is_complete, messages) = end(start(address, file, &[])?).await?;
@@ -165,18 +182,12 @@ async fn a_backup_that_breaks_off_leaves_no_copy_behind() -> anyhow::Result<()> 
     // More than the buffers between disk and client, so that the backup still runs.
     acknowledged_keys::fill(&Client::grpc(node.address())?, 0..300, &[100_000]).await?;
     let (copy, file) = (place.data().join("snapshots/out/backup"), place.root().join("a.tar"));
-    let slow = &["--max-speed", "1000000"];
-    let begun = async || {
-        let is_written = || file.metadata().is_ok_and(|file| file.len() > 0);
-        harness::until("the first part", SERVING_DEADLINE, async || Ok(is_written().then_some(()))).await
-    };
     let is_deleted = async || {
         harness::until("the copy is deleted", DELETED_DEADLINE, async || Ok((!copy.exists()).then_some(()))).await
     };
 
     let begin = clock::now();
-    let mut client = start(node.address(), &file, slow)?;
-    begun().await?;
+    let mut client = begin_slowly(node.address(), &file).await?;
     ensure!(copy.exists(), "the backup reads the copy");
     let second = refused(node.address(), &place.root().join("b.tar")).await?;
     ensure!(second.contains("backup-refused") && second.contains("another backup"), "{second}");
@@ -187,8 +198,7 @@ async fn a_backup_that_breaks_off_leaves_no_copy_behind() -> anyhow::Result<()> 
     ensure!(file.metadata()?.len() <= most << 20, "at most a megabyte a second");
     is_deleted().await?;
 
-    let client = start(node.address(), &file, slow)?;
-    begun().await?;
+    let client = begin_slowly(node.address(), &file).await?;
     node.kill()?;
     let (is_complete, messages) = end(client).await?;
     ensure!(!is_complete && messages.contains("the backup is incomplete"), "{messages}");
@@ -198,8 +208,7 @@ async fn a_backup_that_breaks_off_leaves_no_copy_behind() -> anyhow::Result<()> 
     back_up(node.address(), &file).await?;
     is_deleted().await?;
 
-    let client = start(node.address(), &file, slow)?;
-    begun().await?;
+    let client = begin_slowly(node.address(), &file).await?;
     node.stop().await?;
     let (is_complete, messages) = end(client).await?;
     ensure!(!is_complete && messages.contains("the node is shutting down"), "{messages}");
