@@ -561,6 +561,9 @@ pub const MAX_RESPONSE_HEADERS: usize = 1_000;
 pub const HEAD_TIMEOUT_MS: u64 = 10_000;
 /// How long a client may take to send a request's body, in milliseconds.
 pub const BODY_TIMEOUT_MS: u64 = 30_000;
+/// How long a socket stays open after its last response while the client neither sends nor closes, in milliseconds:
+/// longer than the pauses of an upload on a poor network.
+pub const CLOSE_SILENCE_MS: u64 = 5_000;
 /// Open connections to the health port. Beyond it the oldest one is closed.
 pub const MAX_HEALTH_CONNECTIONS: usize = 64;
 /// Bytes of the head of a request to the health port: a prober sends a few hundred.

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::TryFutureExt as _;
-use futures_util::future::MapOk;
+use futures_util::future::{MapOk, poll_immediate};
 use http::{Method, Request, Response};
 use hyper::body::{Body, Incoming};
 use hyper::rt::Executor;
@@ -20,6 +20,7 @@ use hyper_util::server::conn::auto;
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinError, JoinSet};
 
+use super::lingering_close;
 use super::socket::Socket;
 use super::stalled_streams::{self, MonitoredBody};
 use crate::base::limits;
@@ -177,22 +178,37 @@ async fn serve<S, B>(
     B: Body<Data = Bytes, Error: Into<Box<dyn std::error::Error + Send + Sync>>> + Send + Unpin + 'static,
 {
     let _counted = matches!(stream, Stream::Tcp(_)).then(|| PlaintextConnection::count(port));
-    // When the connection ends, this set is dropped, which aborts the tasks of its streams.
-    let streams = Arc::default();
-    let builder = builder(StreamExecutor(Arc::downgrade(&streams)), bounds);
-    let connection =
-        builder.serve_connection_with_upgrades(TokioIo::new(Socket::new(stream)), MonitoredService(service));
-    let mut connection = pin!(connection);
-    let ended = tokio::select! {
-        biased;
-        ended = connection.as_mut() => ended,
-        () = shutdown_begun(&mut shutdown) => {
-            connection.as_mut().graceful_shutdown();
-            connection.await
+    let (socket, mut half_closed) = Socket::new(stream);
+    let mut was_idle = false;
+    let ended = {
+        // When the connection ends, this set is dropped, which aborts the tasks of its streams.
+        let streams = Arc::default();
+        let builder = builder(StreamExecutor(Arc::downgrade(&streams)), bounds);
+        let mut connection =
+            pin!(builder.serve_connection_with_upgrades(TokioIo::new(socket), MonitoredService(service)));
+        tokio::select! {
+            biased;
+            ended = connection.as_mut() => ended,
+            () = shutdown_begun(&mut shutdown) => {
+                connection.as_mut().graceful_shutdown();
+                // Only an HTTP/1.1 connection without a request ends at once: HTTP/2 waits for the answer to a ping.
+                let at_once = poll_immediate(connection.as_mut()).await;
+                was_idle = at_once.is_some();
+                match at_once {
+                    Some(ended) => ended,
+                    None => connection.await,
+                }
+            }
         }
     };
     if let Err(error) = ended {
         tracing::debug!(error, "connection ended with an error");
+    }
+    // A client's pool notices that an idle connection has ended only at its next use, which would delay the shutdown.
+    if let Ok(stream) = half_closed.try_recv()
+        && !was_idle
+    {
+        lingering_close::wait_for_client(stream).await;
     }
 }
 
@@ -278,7 +294,25 @@ fn is_peer_error(error: &io::Error) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use http_body_util::Empty;
+    use hyper::service::service_fn;
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, duplex};
+
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn an_idle_connection_does_not_delay_a_shutdown() {
+        let (mut client, server) = duplex(1_000);
+        let (stop, shutdown) = watch::channel(false);
+        let service = service_fn(|_| async { Ok(Response::new(Empty::<Bytes>::new())) });
+        let mut connection = JoinSet::new();
+        let bounds = ConnectionLimits::for_clients(1);
+        connection.spawn(serve(Stream::Other(Box::new(server)), "test", service, bounds, shutdown));
+        client.write_all(b"GET / HTTP/1.1\r\nhost: a\r\n\r\n").await.unwrap();
+        assert!(client.read(&mut [0; 1_000]).await.unwrap() > 0);
+        stop.send(true).unwrap();
+        tokio::time::timeout(Duration::from_millis(1), connection.join_all()).await.unwrap();
+    }
 
     #[tokio::test]
     async fn the_task_of_a_stream_ends_with_its_connection() {

@@ -4,6 +4,7 @@
 //! Deliberately absent: the services themselves. TLS handshakes are in [`crate::base::tls`].
 
 mod connection;
+mod lingering_close;
 mod socket;
 mod stalled_streams;
 

@@ -9,6 +9,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::sync::oneshot;
 use tokio::time::{Sleep, sleep};
 
 use crate::base::limits;
@@ -25,6 +26,10 @@ pub(super) struct Socket {
     detection: Option<VersionDetection>,
     /// Runs while the client accepts no data.
     stall_timer: Option<Pin<Box<Sleep>>>,
+    /// Whether the sending side was shut down in order.
+    is_shut_down: bool,
+    /// Gets the stream when the socket is dropped after that.
+    closer: Option<oneshot::Sender<Stream>>,
 }
 
 #[derive(Debug)]
@@ -44,9 +49,12 @@ impl VersionDetection {
 }
 
 impl Socket {
-    pub(super) fn new(stream: Stream) -> Self {
+    /// The receiver gets the stream back once the HTTP library has shut it down in order and dropped the socket.
+    pub(super) fn new(stream: Stream) -> (Self, oneshot::Receiver<Stream>) {
         let deadline = Box::pin(sleep(Duration::from_millis(limits::HEAD_TIMEOUT_MS)));
-        Self { stream, detection: Some(VersionDetection { received_bytes: 0, deadline }), stall_timer: None }
+        let detection = Some(VersionDetection { received_bytes: 0, deadline });
+        let (closer, half_closed) = oneshot::channel();
+        (Self { stream, detection, stall_timer: None, is_shut_down: false, closer: Some(closer) }, half_closed)
     }
 
     /// Returns the progress of a write, or an error if the client accepts no data for too long.
@@ -59,6 +67,16 @@ impl Socket {
         let stalled = self.stall_timer.get_or_insert_with(|| Box::pin(sleep(timeout)));
         ready!(stalled.as_mut().poll(context));
         Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, "the client does not read its response")))
+    }
+}
+
+impl Drop for Socket {
+    fn drop(&mut self) {
+        if let Some(closer) = self.closer.take().filter(|_| self.is_shut_down) {
+            let stream = std::mem::replace(&mut self.stream, Stream::Other(Box::new(tokio::io::empty())));
+            // An upgraded connection has no receiver any more, and is closed here.
+            drop(closer.send(stream));
+        }
     }
 }
 
@@ -105,6 +123,7 @@ impl AsyncWrite for Socket {
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let progress = Pin::new(&mut self.stream).poll_shutdown(context);
+        self.is_shut_down = matches!(progress, Poll::Ready(Ok(())));
         self.check_stall(context, progress)
     }
 }

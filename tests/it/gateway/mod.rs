@@ -4,6 +4,7 @@
 //! * `browsers`: CORS and cookies
 //! * `changes`: settings that change at run time
 //! * `checks`: health checks of load balancers
+//! * `closing`: the last response of a connection
 //! * `conditions`: responses after which a client sends its key again
 //! * `dispositions`: upstreams that choose what happens to a key
 //! * `hostile`: refused requests
@@ -26,6 +27,7 @@
 mod browsers;
 mod changes;
 mod checks;
+mod closing;
 mod conditions;
 mod dispositions;
 mod fingerprints;
