@@ -102,6 +102,7 @@ async fn a_node_is_restored_from_a_backup_twice() -> anyhow::Result<()> {
         let early = refused(&data_dir, &["--retention", "29d"]).await?;
         ensure!(early.contains("policy kept") && early.contains("--retention 30d"), "{early}");
         let output = restore(&data_dir, &["--retention", "30d"]).await?;
+        ensure!(output.contains("disable every former node for good"), "{output}");
         ensure!(output.contains("with node 1 as its only node"), "{output}");
         node = NodeCommand::new(&data_dir).run().await?;
         let client = Client::grpc(node.address())?;
