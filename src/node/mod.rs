@@ -332,6 +332,8 @@ impl Node {
         drop(self.region);
         self.log.join().await;
         let store = self.store;
+        // A backup has ended with the API. Another thread deletes its copy, and the exit would interrupt that.
+        store.wait_for_no_copy().await;
         let closed = platform::run_blocking(move || if broken { Ok(()) } else { store.close(is_whole) });
         match closed.await {
             Ok(Ok(())) => {}

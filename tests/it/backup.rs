@@ -41,7 +41,7 @@ fn start(address: SocketAddr, file: &Path, words: &[&str]) -> anyhow::Result<Chi
 }
 
 /// Waits for a backup. Returns whether it succeeded, and its messages.
-async fn end(backup: Child) -> anyhow::Result<(bool, String)> {
+pub(crate) async fn end(backup: Child) -> anyhow::Result<(bool, String)> {
     let run = tokio::task::spawn_blocking(move || backup.wait_with_output()).await??;
     Ok((run.status.success(), String::from_utf8_lossy(&run.stderr).into_owned()))
 }
@@ -54,7 +54,7 @@ pub(crate) async fn back_up(address: SocketAddr, file: &Path) -> anyhow::Result<
 
 /// Starts a backup of a megabyte a second, and waits for its first part. Retries while the node refuses it because of the
 /// previous one, which ends a moment after its files are gone.
-async fn begin_slowly(address: SocketAddr, file: &Path) -> anyhow::Result<Child> {
+pub(crate) async fn begin_slowly(address: SocketAddr, file: &Path) -> anyhow::Result<Child> {
     harness::until("the previous backup has ended", DELETED_DEADLINE, async || {
         let mut backup = start(address, file, &["--max-speed", "1000000"])?;
         let has_news = async || Ok((backup.try_wait()?.is_some() || file.metadata()?.len() > 0).then_some(()));

@@ -12,6 +12,7 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use crate::acknowledged_keys;
+use crate::backup;
 use crate::call_error::CallError;
 use crate::checker;
 use crate::client::Client;
@@ -322,4 +323,23 @@ async fn grants_are_refused(client: &Client, from: u64) -> anyhow::Result<()> {
     ensure!(failure.code == "disk-low", "refused over {} as {failure:?}", client.name());
     ensure!(failure.definite && failure.retry_after, "not definite, or without a time to retry: {failure:?}");
     check_error_text(&failure.text, &["disk"])
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_shutdown_waits_until_a_slow_disk_has_deleted_the_copy_of_a_backup() -> anyhow::Result<()> {
+    if !available(&[Requirement::Strace])? {
+        return Ok(());
+    }
+    let place = TestFolder::new()?;
+    let slow_deletes = "strace -D -f --seccomp-bpf -o /dev/null -e trace=unlinkat -e inject=unlinkat:delay_exit=150000";
+    let node = place.start().wrapped_by(slow_deletes.split(' ').map(str::to_owned).collect()).run().await?;
+    acknowledged_keys::fill(&Client::grpc(node.address())?, 0..300, &[100_000]).await?;
+    let client = backup::begin_slowly(node.address(), &place.root().join("a.tar")).await?;
+    let copy = place.data().join("snapshots/out/backup");
+    ensure!(copy.exists(), "the backup reads the copy");
+    node.stop().await?;
+    ensure!(!copy.exists(), "the process ended before it had deleted the copy");
+    let (is_complete, messages) = backup::end(client).await?;
+    ensure!(!is_complete && messages.contains("the node is shutting down"), "{messages}");
+    Ok(())
 }

@@ -71,6 +71,11 @@ impl Store {
         Ok(None)
     }
 
+    /// Waits until no copy exists, or is being made or deleted.
+    pub async fn wait_for_no_copy(&self) {
+        self.inner.snapshots.wait_for_free_copy_dir().await;
+    }
+
     /// The last purged entry of every group.
     fn purged_entries(&self) -> Result<Vec<Option<Vec<u8>>>, StoreError> {
         // Returns after all writes that RocksDB has begun: until then one can be in its log, and not be read yet.

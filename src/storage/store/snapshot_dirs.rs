@@ -100,6 +100,11 @@ impl SnapshotDirs {
         Some((self.out.join("backup"), permit))
     }
 
+    /// Waits until the path for a copy is not in use.
+    pub(super) async fn wait_for_free_copy_dir(&self) {
+        drop(self.copying.acquire().await);
+    }
+
     /// The directory in which a snapshot is received. `id` must have passed `is_safe_name`.
     pub(super) fn incoming_dir(&self, group: GroupId, id: &str) -> PathBuf {
         self.incoming_dir.join(format!("{group}-{id}"))
