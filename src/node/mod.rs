@@ -186,6 +186,7 @@ impl Node {
             }
             None => BTreeMap::new(),
         };
+        run.require_accepted().await?;
         health.set_busy_with(Some("starting: applying the log"));
         store_founders(&settings, &founders).await?;
         let (log, handle) = LogThread::start(store.log()).map_err(NodeError::Thread)?;

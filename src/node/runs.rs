@@ -68,7 +68,10 @@ impl NodeRun {
         let run = Self { peers: Arc::clone(peers), store: Arc::clone(store) };
         run.greet_members().await;
         run.yield_to_former_nodes().await;
-        run.require_accepted().await?;
+        // A new node asks the other founders first, whose replies tell how it can be replaced. The caller checks after that.
+        if !peers.runs().is_new() {
+            run.require_accepted().await?;
+        }
         let id = identity::random_run_id()?;
         run.write(move |runs, store| runs.begin_run(id, |stored| store.save_runs(|| stored))).await?;
         peers.runs().announce(peers.me());

@@ -5,13 +5,41 @@ use anyhow::{bail, ensure};
 use holdfast_client::proto::v1 as api;
 
 use crate::clock;
-use crate::cluster::{self, ClusterConfig, PARTITIONS, SERVING_DEADLINE};
+use crate::cluster::{self, Cluster, ClusterConfig, PARTITIONS, SERVING_DEADLINE};
 use crate::harness;
 use crate::history::OnLapse;
 use crate::machine_faults;
 use crate::members::{MemberRole, ctl_until_done, until_member};
 use crate::node_nemesis::{NodeFault, NodeNemesis};
 use crate::workload_run::RunningWorkload;
+
+/// Starts node 3 on an empty directory. With its old node id it might vote a second time in the same term.
+async fn expect_refusal_on_empty_disk(cluster: &Cluster) -> anyhow::Result<()> {
+    std::fs::remove_dir_all(cluster.data_dir(3))?;
+    std::fs::create_dir(cluster.data_dir(3))?;
+    let refused = match cluster.start_command(3)?.try_run().await? {
+        Ok(_) => bail!("a node that lost its disk was accepted under its old number"),
+        Err(refused) => refused,
+    };
+    ensure!(refused.status.is_some_and(|status| !status.success()), "{:?}: {}", refused.status, refused.output);
+    for word in ["node 3", "--join", "replace 3"] {
+        ensure!(refused.output.contains(word), "the output lacks {word:?}: {}", refused.output);
+    }
+    Ok(())
+}
+
+/// The members keep calling the lost node, and in a few of a hundred starts their call arrives before its own.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_start_on_an_empty_disk_says_how_to_replace_the_node() -> anyhow::Result<()> {
+    cluster::with_cluster(ClusterConfig::default(), async |cluster| {
+        cluster.kill(3)?;
+        for _ in 0..100 {
+            expect_refusal_on_empty_disk(cluster).await?;
+        }
+        Ok(())
+    })
+    .await
+}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_follower_that_lost_its_disk_is_replaced_under_load() -> anyhow::Result<()> {
@@ -20,18 +48,7 @@ async fn a_follower_that_lost_its_disk_is_replaced_under_load() -> anyhow::Resul
         let work = RunningWorkload::start(cluster, OnLapse::Regrant, seed);
         NodeNemesis::new(seed).wait_without_fault().await;
         cluster.kill(3)?;
-        std::fs::remove_dir_all(cluster.data_dir(3))?;
-        std::fs::create_dir(cluster.data_dir(3))?;
-
-        // With its old node id it might vote a second time in the same term.
-        let refused = match cluster.start_command(3)?.try_run().await? {
-            Ok(_) => bail!("a node that lost its disk was accepted under its old number"),
-            Err(refused) => refused,
-        };
-        ensure!(refused.status.is_some_and(|status| !status.success()), "{:?}: {}", refused.status, refused.output);
-        for word in ["node 3", "--join", "replace 3"] {
-            ensure!(refused.output.contains(word), "the output lacks {word:?}: {}", refused.output);
-        }
+        expect_refusal_on_empty_disk(cluster).await?;
 
         cluster.add(4)?;
         cluster.start(4)?;

@@ -230,6 +230,12 @@ impl RunTracker {
         self.state().newness = newness;
     }
 
+    /// Whether this process has recently created the directory.
+    #[must_use]
+    pub fn is_new(&self) -> bool {
+        self.state().newness != Newness::Established
+    }
+
     /// Drops the record of a reinstatement, once the audit log has it.
     pub fn forget_reinstatement(&self) {
         self.state().reinstatement = None;
