@@ -4,7 +4,6 @@
 //! voters of the region where most callers wait for the group. Another leader transfers the group once the preferred
 //! voter has been healthy for a while.
 
-use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,6 +25,9 @@ use crate::router::quorum_rules::GroupView;
 const PERIOD: Duration = Duration::from_millis(500);
 /// How long a leader must have led, and the preferred voter have been healthy, before the transfer.
 const STEADY_PERIOD: Duration = Duration::from_secs(5);
+/// How long a leader must have been less fit than another voter before the transfer. The voter's last report is up to
+/// a round of queries old, and the nodes of a returning region notice one after another that they are behind.
+const UNFIT_PERIOD: Duration = Duration::from_secs(3);
 /// How long to wait after a failed transfer.
 const RETRY: Duration = Duration::from_secs(30);
 /// How long the transfers before a stop may take in total. Then the node stops anyway.
@@ -40,6 +42,8 @@ struct LeaderObservation {
     since: Monotonic,
     /// When a transfer last failed.
     failed: Option<Monotonic>,
+    /// Since when this node has been less fit than another voter.
+    unfit_since: Option<Monotonic>,
 }
 
 /// The preferred voter of a partition.
@@ -61,8 +65,9 @@ fn decide(
     else {
         return (None, None);
     };
-    let known = seen.filter(|seen| seen.preferred == to);
-    let seen = known.unwrap_or(LeaderObservation { preferred: to, since: now, failed: None });
+    let (since, failed) =
+        seen.filter(|seen| seen.preferred == to).map_or((now, None), |seen| (seen.since, seen.failed));
+    let seen = LeaderObservation { preferred: to, since, failed, unfit_since: None };
     let steady = now.since(seen.since) >= STEADY_PERIOD;
     let tried = seen.failed.is_some_and(|at| now.since(at) < RETRY);
     ((steady && !tried).then_some(to), Some(seen))
@@ -89,8 +94,21 @@ fn decide_on_failure(
 ) -> (Option<NodeId>, Option<LeaderObservation>) {
     let tried = seen.and_then(|seen| seen.failed).filter(|at| now.since(*at) < RETRY);
     let to = transfer_target(view, unfit);
-    let seen = to.map(|preferred| LeaderObservation { preferred, since: now, failed: tried });
+    let seen = to.map(|preferred| LeaderObservation { preferred, since: now, failed: tried, unfit_since: None });
     (to.filter(|_| tried.is_none()), seen)
+}
+
+/// The same for a leader that is less fit than another voter, once that has lasted.
+fn decide_on_unfitness(
+    view: &GroupView,
+    unfit: &Unfit,
+    seen: Option<LeaderObservation>,
+    now: Monotonic,
+) -> (Option<NodeId>, Option<LeaderObservation>) {
+    let since = seen.and_then(|seen| seen.unfit_since).unwrap_or(now);
+    let (to, seen) = decide_on_failure(view, unfit, seen, now);
+    let seen = seen.map(|seen| LeaderObservation { unfit_since: Some(since), ..seen });
+    (to.filter(|_| now.since(since) >= UNFIT_PERIOD), seen)
 }
 
 /// Why the leader of a group has to give way at once, if it has to. Its followers still get its heartbeats, so they
@@ -100,11 +118,14 @@ fn reason_to_give_way(view: &GroupView, unfit: &Unfit, log_write: Duration) -> O
         return Some("its disk stalls");
     }
     let target = transfer_target(view, unfit)?;
-    match view.broken_links(view.leader).cmp(&view.broken_links(target)) {
-        Ordering::Greater => Some("other members cannot call it"),
-        Ordering::Equal => unfit.get(&view.leader).copied().filter(|_| !unfit.contains_key(&target)),
-        Ordering::Less => None,
-    }
+    (view.broken_links(view.leader) > view.broken_links(target)).then_some("other members cannot call it")
+}
+
+/// Why the leader of a group is less fit than another voter, if it is.
+fn unfitness(view: &GroupView, unfit: &Unfit) -> Option<&'static str> {
+    let target = transfer_target(view, unfit)?;
+    let is_fitter = !unfit.contains_key(&target) && view.broken_links(target) <= view.broken_links(view.leader);
+    unfit.get(&view.leader).copied().filter(|_| is_fitter)
 }
 
 /// Carries out a decision, and returns the state to keep.
@@ -132,11 +153,12 @@ pub(super) async fn balance_leaders(cluster: Arc<Cluster>) {
         for group in &groups {
             let (view, known, now) = (cluster.group_view(group), seen.remove(&group.id()), clock::monotonic());
             let unfit = &unfit_voters(group.id(), &view.voters, &nodes);
-            match reason_to_give_way(&view, unfit, group.log_write_duration()) {
-                Some(reason) => urgent.push(transfer(group, decide_on_failure(&view, unfit, known, now), reason)),
-                None => {
-                    seen.extend(transfer(group, decide(&view, unfit, known, now), "another voter is preferred").await)
-                }
+            if let Some(reason) = reason_to_give_way(&view, unfit, group.log_write_duration()) {
+                urgent.push(transfer(group, decide_on_failure(&view, unfit, known, now), reason));
+            } else if let Some(reason) = unfitness(&view, unfit) {
+                urgent.push(transfer(group, decide_on_unfitness(&view, unfit, known, now), reason));
+            } else {
+                seen.extend(transfer(group, decide(&view, unfit, known, now), "another voter is preferred").await);
             }
         }
         seen.extend(join_all(urgent).await.into_iter().flatten());
@@ -268,10 +290,24 @@ mod tests {
     #[test]
     fn an_unfit_voter_leads_only_if_all_are_unfit() {
         let unfit = |ids: &[NodeId]| ids.iter().map(|id| (*id, "it is catching up")).collect::<Unfit>();
-        let successor =
-            |unfit| reason_to_give_way(&view(), &unfit, Duration::ZERO).and(transfer_target(&view(), &unfit));
+        let successor = |unfit| unfitness(&view(), &unfit).and(transfer_target(&view(), &unfit));
         assert_eq!([unfit(&[1, 3]), unfit(&[1, 2, 3]), unfit(&[2])].map(successor), [Some(2), None, None]);
         assert!(decide(&view(), &unfit(&[2]), None, Monotonic::at(Duration::ZERO)).1.is_none());
+    }
+
+    #[test]
+    fn an_unfit_leader_gives_way_once_that_has_lasted() {
+        let at = |seconds| Monotonic::at(Duration::from_secs(seconds));
+        let unfit = &Unfit::from([(1, "it is catching up")]);
+        let (to, seen) = decide_on_unfitness(&view(), unfit, None, at(0));
+        assert_eq!(to, None);
+        let (to, seen) = decide_on_unfitness(&view(), unfit, seen, at(2));
+        assert_eq!(to, None);
+        let other_target = GroupView { matched: BTreeMap::from([(2, 5_000), (3, 4_999)]), ..view() };
+        assert_eq!(decide_on_unfitness(&other_target, unfit, seen, at(3)).0, Some(2));
+
+        let (_, recovered) = decide(&view(), ALL_FIT, seen, at(3));
+        assert_eq!(decide_on_unfitness(&view(), unfit, recovered, at(4)).0, None, "the observation starts again");
     }
 
     #[test]

@@ -20,6 +20,7 @@ use crate::key_calls::{self, AGREEMENT_TIMEOUT, ReserveCall};
 
 /// The time in which a node finds the others, and notices that it is behind.
 const NOTICED: Duration = Duration::from_secs(6);
+const NINE: &[&str] = &["eu", "eu", "eu", "us", "us", "us", "ap", "ap", "ap"];
 
 fn running(world: &World, node: u64) -> anyhow::Result<Arc<Region>> {
     world.running(node).with_context(|| format!("node {node} does not run"))
@@ -39,8 +40,8 @@ pub(super) async fn until_ready(world: &World, node: u64) -> anyhow::Result<()> 
 }
 
 /// Purges the global log of all other nodes, as at the end of its budget.
-async fn purge_global_logs(world: &World, away: u64) -> anyhow::Result<()> {
-    for node in world.nodes().filter(|node| *node != away) {
+async fn purge_global_logs(world: &World, away: &[u64]) -> anyhow::Result<()> {
+    for node in world.nodes().filter(|node| !away.contains(node)) {
         let group = global_group(world, node)?;
         group.purge_through(group.position()).await?;
     }
@@ -53,7 +54,11 @@ async fn start_without_snapshots(world: &World, node: u64) -> anyhow::Result<Vec
     world.start(&[node]).await;
     let group = harness::until("the node runs", AGREEMENT_TIMEOUT, async || Ok(global_group(world, node).ok())).await?;
     world.links(&[node], turmoil::repair);
-    Ok(std::iter::from_fn(|| group.store().try_install_permit()).collect())
+    Ok(block_snapshots(&group))
+}
+
+fn block_snapshots(group: &Group) -> Vec<OwnedSemaphorePermit> {
+    std::iter::from_fn(|| group.store().try_install_permit()).collect()
 }
 
 #[test]
@@ -91,7 +96,7 @@ fn a_region_that_waits_for_a_snapshot_forwards_orders_and_reports_its_last_ones(
         sleep(2 * FAILOVER).await;
         let missed = uuid();
         order(regions.at(2)?, &missed).await?;
-        purge_global_logs(world, 1).await?;
+        purge_global_logs(world, &[1]).await?;
 
         let no_snapshots = start_without_snapshots(world, 1).await?;
         sleep(NOTICED).await;
@@ -117,13 +122,12 @@ fn a_region_that_waits_for_a_snapshot_forwards_orders_and_reports_its_last_ones(
 
 #[test]
 fn a_node_whose_global_group_is_behind_is_not_ready_and_does_not_lead() -> anyhow::Result<()> {
-    const NINE: &[&str] = &["eu", "eu", "eu", "us", "us", "us", "ap", "ap", "ap"];
     run_scenario_in(&Setting::new(1, NINE), 1, async |regions| {
         let world = &regions.world;
         regions.until_all_granted(1).await?;
         world.stop(1).await?;
         sleep(2 * FAILOVER).await;
-        purge_global_logs(world, 1).await?;
+        purge_global_logs(world, &[1]).await?;
         let no_snapshots = start_without_snapshots(world, 1).await?;
         let regions = Regions::new(regions.world)?;
         let world = &regions.world;
@@ -139,6 +143,32 @@ fn a_node_whose_global_group_is_behind_is_not_ready_and_does_not_lead() -> anyho
         until_ready(world, 1).await?;
         let leads = async || Ok((leaders(world, 2).await? == [1]).then_some(()));
         harness::until("the node leads again", AGREEMENT_TIMEOUT, leads).await
+    })
+}
+
+#[test]
+fn a_returning_region_keeps_its_leader_although_that_notices_first_that_it_is_behind() -> anyhow::Result<()> {
+    const EU: &[u64] = &[1, 2, 3];
+    run_scenario_in(&Setting::new(1, NINE), 1, async |regions| {
+        let world = &regions.world;
+        regions.until_all_granted(1).await?;
+        world.links(EU, turmoil::partition);
+        sleep(2 * FAILOVER).await;
+        purge_global_logs(world, EU).await?;
+        let replicas = EU.iter().map(|node| global_group(world, *node)).collect::<anyhow::Result<Vec<_>>>()?;
+        let _no_snapshots: Vec<_> = replicas.iter().map(block_snapshots).collect();
+        let partition = running(world, 1)?.groups().next().context("no partition")?.clone();
+        let before = partition.leader();
+        ensure!(before.leads, "{before:?}");
+
+        world.links(&[1], turmoil::repair);
+        let notices = async || Ok(global_group(world, 1)?.is_behind().then_some(()));
+        harness::until("the leader is behind", AGREEMENT_TIMEOUT, notices).await?;
+        world.links(EU, turmoil::repair);
+        sleep(2 * NOTICED).await;
+        ensure!(replicas.iter().all(Group::is_behind), "the others are fit to lead");
+        ensure!(partition.leader().term == before.term, "{before:?} has become {:?}", partition.leader());
+        Ok(())
     })
 }
 
