@@ -395,6 +395,12 @@ impl Peers {
         self.read_peer(node_id, |peer| Some(peer.link.is_silent)).unwrap_or(false)
     }
 
+    /// Whether a peer was silent so recently that the failed calls which it reports may be of that time.
+    #[must_use]
+    pub fn has_just_returned(&self, node_id: u64) -> bool {
+        self.read_peer(node_id, |peer| Some(peer.link.has_just_returned())).unwrap_or(false)
+    }
+
     /// Whether calls from one node to another are known to fail.
     #[must_use]
     pub fn cannot_call(&self, from: u64, to: u64) -> bool {

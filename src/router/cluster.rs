@@ -394,8 +394,10 @@ impl Cluster {
         let members = group.members();
         let nodes: BTreeSet<u64> = members.nodes.keys().copied().collect();
         // Both directions count, or a node that can call no other would seem the best leader. One that is down does not.
+        // The report of a node that has just returned counts only against itself.
         let is_broken = |voter: u64, other: u64| {
-            self.peers.cannot_call(other, voter) || self.peers.cannot_call(voter, other) && !self.peers.is_silent(other)
+            self.peers.cannot_call(other, voter) && !self.peers.has_just_returned(other)
+                || self.peers.cannot_call(voter, other) && !self.peers.is_silent(other)
         };
         let broken = |voter: u64| nodes.iter().filter(|other| is_broken(voter, **other)).count();
         GroupView {

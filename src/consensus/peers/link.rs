@@ -10,6 +10,9 @@ use crate::reports::health::Contact;
 /// The number of round trips that are kept, and how many make a measurement: the first may include a connection's setup.
 const KEPT_ROUND_TRIPS: usize = 10;
 const MIN_ROUND_TRIPS: usize = 3;
+/// For how many replies after a silence a peer has just returned. Until its own next round of queries has ended, it
+/// reports the nodes that it could not call while it was away.
+const REPLIES_OF_RETURN: u8 = 6;
 
 /// The result of the last queries of one peer.
 #[derive(Debug, Default)]
@@ -22,6 +25,8 @@ pub(super) struct Link {
     reported: Vec<u64>,
     /// Those of them that the reply before named too. A single report may be about a node that has restarted since.
     confirmed: Vec<u64>,
+    /// How many more replies it takes until the peer has no longer just returned.
+    replies_due: u8,
     /// The durations of the last queries that got a reply.
     round_trips: VecDeque<Duration>,
     /// When a group last took it upon itself to send the peer a heartbeat.
@@ -34,8 +39,9 @@ impl Link {
         let reported = reply.unwrap_or_default().to_vec();
         self.confirmed = reported.iter().copied().filter(|node_id| self.reported.contains(node_id)).collect();
         (self.is_silent, self.reported) = (reply.is_none(), reported);
+        self.replies_due = self.replies_due.saturating_sub(1);
         if self.is_silent {
-            self.contact = Contact::Silent;
+            (self.contact, self.replies_due) = (Contact::Silent, REPLIES_OF_RETURN);
         }
     }
 
@@ -57,6 +63,11 @@ impl Link {
     /// Whether the peer replies, and its own calls to a node fail.
     pub(super) fn cannot_call(&self, node_id: u64) -> bool {
         self.confirmed.contains(&node_id)
+    }
+
+    /// Whether the peer was silent so recently that its report may be about that time.
+    pub(super) const fn has_just_returned(&self) -> bool {
+        self.replies_due > 0
     }
 }
 
@@ -96,5 +107,17 @@ mod tests {
             link.cannot_call(1)
         });
         assert_eq!(counted, [false, true, false, false, true, false, false]);
+    }
+
+    #[test]
+    fn a_peer_has_just_returned_until_its_sixth_reply() {
+        let mut link = Link::default();
+        assert!(!link.has_just_returned());
+        link.record(None);
+        let is_recent = [(); 7].map(|()| {
+            link.record(Some(&[]));
+            link.has_just_returned()
+        });
+        assert_eq!(is_recent, [true, true, true, true, true, false, false]);
     }
 }

@@ -11,15 +11,17 @@ use holdfast::region::Region;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::sleep;
 
+use super::environment;
 use super::nodes::leaders;
 use super::orders::{expect_replayed, order, receipt, under_load, uuid};
 use super::regions::{FAILOVER, PRESENT, Regions, THREE, run_scenario_in};
-use super::world::{Setting, World};
+use super::world::{Setting, World, host};
 use crate::harness;
 use crate::key_calls::{self, AGREEMENT_TIMEOUT, ReserveCall};
 
 /// The time in which a node finds the others, and notices that it is behind.
 const NOTICED: Duration = Duration::from_secs(6);
+const EU: &[u64] = &[1, 2, 3];
 const NINE: &[&str] = &["eu", "eu", "eu", "us", "us", "us", "ap", "ap", "ap"];
 
 fn running(world: &World, node: u64) -> anyhow::Result<Arc<Region>> {
@@ -148,7 +150,6 @@ fn a_node_whose_global_group_is_behind_is_not_ready_and_does_not_lead() -> anyho
 
 #[test]
 fn a_returning_region_keeps_its_leader_although_that_notices_first_that_it_is_behind() -> anyhow::Result<()> {
-    const EU: &[u64] = &[1, 2, 3];
     run_scenario_in(&Setting::new(1, NINE), 1, async |regions| {
         let world = &regions.world;
         regions.until_all_granted(1).await?;
@@ -168,6 +169,27 @@ fn a_returning_region_keeps_its_leader_although_that_notices_first_that_it_is_be
         sleep(2 * NOTICED).await;
         ensure!(replicas.iter().all(Group::is_behind), "the others are fit to lead");
         ensure!(partition.leader().term == before.term, "{before:?} has become {:?}", partition.leader());
+        Ok(())
+    })
+}
+
+#[test]
+fn a_returning_region_moves_no_leader_of_the_others_although_it_reaches_that_last() -> anyhow::Result<()> {
+    run_scenario_in(&Setting::new(1, NINE), 2, async |regions| {
+        let world = &regions.world;
+        regions.until_all_granted(1).await?;
+        world.links(EU, turmoil::partition);
+        sleep(3 * FAILOVER).await;
+        let before = global_group(world, 4)?.leader();
+        let leader = before.leader.context("no leader")?;
+
+        EU.iter().for_each(|node| environment::block_calls(host(*node), host(leader)));
+        world.links(EU, turmoil::repair);
+        sleep(Duration::from_secs(2)).await;
+        EU.iter().for_each(|node| environment::allow_calls(host(*node), host(leader)));
+        sleep(NOTICED).await;
+        let after = global_group(world, 4)?.leader();
+        ensure!(after.term == before.term, "{before:?} has become {after:?}");
         Ok(())
     })
 }

@@ -131,9 +131,14 @@ pub(super) fn overwritten(inode: u64) -> OldSectors {
     OVERWRITTEN.with_borrow(|files| files.get(&inode).cloned().unwrap_or_default())
 }
 
-/// Makes all connections from one host to another hang for good, as a firewall does. Those in the other direction work.
+/// Makes all connections from one host to another hang, as a firewall does. Those in the other direction work.
 pub(super) fn block_calls(from: String, to: String) {
     BLOCKED.with_borrow_mut(|blocked| blocked.insert((turmoil::lookup(from), turmoil::lookup(to))));
+}
+
+/// Lets new connections from one host to another work again.
+pub(super) fn allow_calls(from: String, to: String) {
+    BLOCKED.with_borrow_mut(|blocked| blocked.remove(&(turmoil::lookup(from), turmoil::lookup(to))));
 }
 
 /// What a server receives on a connection: nothing once its client is blocked.
