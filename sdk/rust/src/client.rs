@@ -15,7 +15,8 @@
 //!
 //! # async fn pay() -> Result<(), Box<dyn std::error::Error>> {
 //! let client = Client::builder().nodes(["10.0.0.1:7400", "10.0.0.2:7400", "10.0.0.3:7400"]).connect().await?;
-//! match client.reserve(Reserve::new("shop", "invoice-7").digest("what is to be paid")).await? {
+//! let reserve = Reserve::new("shop", "invoice-7").endpoint("charge").digest("what is to be paid");
+//! match client.reserve(reserve).await? {
 //!     Outcome::Granted(grant) => {
 //!         grant.start()?;
 //!         // The effect.

@@ -14,7 +14,7 @@
 //!     steps.step_without_undo("ship", ship).await?;
 //!     Ok(Envelope::new(201, charge_id))
 //! })?;
-//! let outcome = client.run_saga(Reserve::new("shop", "order-7"), &order, &1999).await?;
+//! let outcome = client.run_saga(Reserve::new("shop", "order-7").endpoint("order"), &order, &1999).await?;
 //! // Periodically, for orders whose process died:
 //! let recovered = client.recover("shop", &[order], "worker-1").await?;
 //! # Ok(())

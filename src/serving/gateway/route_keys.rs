@@ -7,6 +7,7 @@ use http::HeaderName;
 
 use super::header_filter;
 use super::settings::RouteSettings;
+use super::warnings::SAFE_ORDER;
 use crate::base::files;
 
 /// Maximum size of a file with secrets, in bytes. Each secret costs one MAC of every delivery.
@@ -60,7 +61,12 @@ impl RouteKeys {
             (None, None) => KeySource::default(),
             (Some(key), None) => key.source().map_err(|why| format!("key: {why}"))?,
             (None, Some(webhook)) => webhook.source().map_err(|why| format!("webhook: {why}"))?,
-            (Some(_), Some(_)) => return Err("has both key and webhook: remove key, a delivery's id is its key".into()),
+            (Some(_), Some(_)) => {
+                return Err(format!(
+                    "has both key and webhook: remove key, a delivery's id is its key. If key was in use, an earlier \
+                     event that is delivered again then runs again, without a flag: follow {SAFE_ORDER}"
+                ));
+            }
         };
         let scope_header = route.scope_header.as_deref().map(header_name).transpose();
         Ok(Self { source, scope_header: scope_header.map_err(|why| format!("scope_header: {why}"))? })

@@ -18,6 +18,9 @@ const CHANGING_HEADERS: [&str; 12] = [
     "-ip",
 ];
 
+/// The order in which a setting that is part of the keys can be changed without a second execution.
+pub(super) const SAFE_ORDER: &str = "docs/guides/keys.md#change-the-identity-of-keys";
+
 /// Returns the warnings, each with its route and with what to do.
 #[must_use]
 pub fn warnings(settings: &Settings) -> Vec<String> {
@@ -28,14 +31,17 @@ pub fn warnings(settings: &Settings) -> Vec<String> {
         if CHANGING_HEADERS.iter().any(|part| scope.contains(part)) {
             found.push(format!(
                 "{name} has scope_header = {scope:?}, whose value can change, as when a token is renewed: a retry then \
-                 runs again, without a flag; name a header with the caller's id, while no client retries"
+                 runs again, without a flag; name a header with the caller's id, while no client retries. Another \
+                 header changes the keys, so the retry of any earlier request runs again too: follow {SAFE_ORDER}"
             ));
         }
         if settings.propagate && route.upstream_key.is_none() && (route.scope_header.is_some() || route.key.is_some()) {
             found.push(format!(
                 "{name} replaces the client's Idempotency-Key with the stored key, so a service that remembers its \
                  clients' keys runs the retry of an earlier request again: set upstream_key = \"sent\" for such a \
-                 service, or \"stored\" to keep this behaviour"
+                 service, or \"stored\" to keep this behaviour. On a route that is in use, \"sent\" changes the keys \
+                 that the service sees, so it repeats the effect of an earlier request that failed and is retried: \
+                 follow {SAFE_ORDER}"
             ));
         }
     }

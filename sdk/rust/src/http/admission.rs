@@ -37,6 +37,20 @@ pub enum Admission {
     Refuse(Refusal),
 }
 
+#[cfg(feature = "tower")]
+impl Admission {
+    /// Whether the request is refused, or would be after the stage `observe`, because its body cannot be searched for
+    /// its key.
+    pub(crate) fn has_unreadable_body(&self) -> bool {
+        let refusal = match self {
+            Self::Refuse(refusal) => Some(refusal),
+            Self::Observe(seen) => Result::as_ref(seen).err(),
+            Self::Pass | Self::Protect(_) => None,
+        };
+        matches!(refusal, Some(Refusal::KeyInvalid { detail }) if detail.starts_with(super::key_source::READ_FROM))
+    }
+}
+
 /// How far in the future `Repeatability-First-Sent` may be. Allows for wrong clocks and time zones of clients.
 const MAX_AHEAD_MS: u64 = 24 * 3_600_000;
 

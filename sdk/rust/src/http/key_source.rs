@@ -15,6 +15,9 @@ use crate::keys::IdempotencyKey;
 /// Maximum number of members that a key is made of.
 const MAX_MEMBERS: usize = 8;
 
+/// Begins the detail of every refusal of a body that cannot be searched for its key. The layer warns of these.
+pub(super) const READ_FROM: &str = "the key is read from";
+
 /// Where the key of a request comes from. Default: the header of the [`Profile`]. docs/guides/keys.md has the rules.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KeySource(Source);
@@ -200,9 +203,9 @@ fn from_form(field: &str, headers: &HeaderMap, body: ComparedBody<'_>) -> Result
             Ok(Some(KeyHeader { key, line }))
         }
         Field::Absent => from_header(),
-        Field::Unknown => from_header()?.map(Some).ok_or_else(|| {
-            invalid(format!("the key is read from the beginning of the form: send {field} first, uncompressed"))
-        }),
+        Field::Unknown => from_header()?
+            .map(Some)
+            .ok_or_else(|| invalid(format!("{READ_FROM} the beginning of the form: send {field} first, uncompressed"))),
     }
 }
 
@@ -216,11 +219,11 @@ fn from_json<S: AsRef<str>>(
         ComparedBody::Whole([]) => return Ok(None),
         ComparedBody::Whole(text) => text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(text),
         ComparedBody::First(first) => {
-            return Err(invalid(format!("the key is read from the body: send at most {} bytes", first.len())));
+            return Err(invalid(format!("{READ_FROM} the body: send at most {} bytes", first.len())));
         }
     };
     let document: Value = serde_json::from_slice(text)
-        .map_err(|error| invalid(format!("the key is read from the body: send uncompressed JSON ({error})")))?;
+        .map_err(|error| invalid(format!("{READ_FROM} the body: send uncompressed JSON ({error})")))?;
     let mut ids = Vec::new();
     for member in members.iter().map(AsRef::as_ref) {
         ids.push(match document.pointer(member) {

@@ -185,6 +185,7 @@ where
         RequestBody::Read(prepared) => admit_with_body(&arrived, prepared.compared.body(), &endpoint.rules),
     };
     endpoint.note_key(&parts, &admission);
+    endpoint.shared.warnings.check_key_source(&endpoint.name, &admission);
     match admission {
         Admission::Pass => {
             let counts = method_is_protected && endpoint.rules.stage() != Stage::Off;

@@ -5,7 +5,7 @@ use std::sync::Once;
 use http::HeaderMap;
 use http::header::{CONTENT_SECURITY_POLICY, CONTENT_TYPE, SET_COOKIE, X_FRAME_OPTIONS};
 
-use crate::http::Rules;
+use crate::http::{Admission, Rules};
 
 /// Request headers that usually identify a caller.
 pub(super) const CREDENTIALS: [&str; 4] = ["authorization", "cookie", "x-api-key", "api-key"];
@@ -17,6 +17,7 @@ pub(super) struct Warnings {
     other_receiver: Once,
     unstored_headers: [Once; 3],
     withheld_cookies: Once,
+    unreadable_body: Once,
 }
 
 impl Warnings {
@@ -27,6 +28,7 @@ impl Warnings {
             other_receiver: Once::new(),
             unstored_headers: [const { Once::new() }; 3],
             withheld_cookies: Once::new(),
+            unreadable_body: Once::new(),
         }
     }
 
@@ -42,9 +44,27 @@ impl Warnings {
                 endpoint,
                 header,
                 "requests have credentials, but their keys have no scope: a caller who sends another's key and \
-                 request gets that response; set scope_header, or scope_of in a tower layer"
+                 request gets that response; set scope_header, or scope_of in a tower layer. A new scope changes the \
+                 keys, so the retry of an earlier request runs again, without a flag: follow \
+                 docs/guides/keys.md#change-the-identity-of-keys"
             );
         });
+    }
+
+    /// Reports a body that cannot be searched for its key. Otherwise only the client would learn that a key source
+    /// covers an upload, and the client cannot change that.
+    pub(super) fn check_key_source(&self, endpoint: &str, admission: &Admission) {
+        if admission.has_unreadable_body() {
+            self.unreadable_body.call_once(|| {
+                tracing::warn!(
+                    endpoint,
+                    "a body is too long, compressed or malformed, so its key cannot be read, and a protected endpoint \
+                     answers key-invalid: put a form's key field first, raise max_request_bytes, or exclude the paths \
+                     of uploads from this key source. On an excluded path a key in the body is ignored, so a retry \
+                     runs again, without a flag: see docs/guides/keys.md#uploads"
+                );
+            });
+        }
     }
 
     /// Checks whether the replay of a response will lack its session, or the protection of its page.
@@ -79,7 +99,9 @@ impl Warnings {
             tracing::warn!(
                 endpoint,
                 "an event may have run at another address with other secrets, so it runs as a possible duplicate: \
-                 give each of two receivers its own endpoint name, or keep the old secret of one that has moved"
+                 give each of two receivers its own endpoint name, or keep the old secret of one that has moved. A new \
+                 name changes the keys, so an earlier event that is delivered again runs again, without a flag: follow \
+                 docs/guides/keys.md#change-the-identity-of-keys"
             );
         });
     }
@@ -90,7 +112,8 @@ impl Warnings {
             tracing::warn!(
                 endpoint,
                 "an event came again with another address or other secrets, and counts as a duplicate: if these are \
-                 two receivers, give each its own endpoint name"
+                 two receivers, give each its own endpoint name. A new name changes the keys, so an earlier event that \
+                 is delivered again runs again, without a flag: follow docs/guides/keys.md#change-the-identity-of-keys"
             );
         });
     }

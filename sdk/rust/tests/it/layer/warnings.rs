@@ -1,10 +1,10 @@
-//! Warnings about a layer that promises more than the store does.
+//! Warnings about a layer that promises more than the store does, or whose key source covers uploads.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use anyhow::ensure;
-use holdfast_client::http::{Rules, Severity};
+use holdfast_client::http::{KeySource, Rules, Severity, Stage};
 use holdfast_client::proto::v1;
 use tracing::span;
 
@@ -22,6 +22,22 @@ async fn rules_of_a_function_are_checked_too() -> anyhow::Result<()> {
         Bench::with(Rules::default(), |builder| builder.rules_of(move |_| Arc::clone(&rules))).await
     })
     .await
+}
+
+#[tokio::test]
+async fn a_body_whose_key_cannot_be_read_is_reported_once() -> anyhow::Result<()> {
+    for (stage, status) in [(Stage::Optional, 400), (Stage::Observe, 201)] {
+        let warnings = count();
+        let counted = CountedWarnings(Arc::clone(&warnings), "holdfast_client::layer");
+        let _counting = tracing::subscriber::set_default(counted);
+        let source = KeySource::json("order", &["/id"])?;
+        let bench = Bench::new(Rules::default().with_stage(stage).with_key_source(source)).await?;
+        for (body, expected) in [(r#"{"id":1.5}"#, 0), ("an upload", 1), ("another upload", 1)] {
+            ensure!(bench.send(counting(&count(), 201), post("", body)).await?.status == status);
+            ensure!(ran(&warnings) == expected, "{stage:?}: {body}");
+        }
+    }
+    Ok(())
 }
 
 async fn expect_one_warning(start: impl AsyncFn(Rules) -> anyhow::Result<Bench>) -> anyhow::Result<()> {
