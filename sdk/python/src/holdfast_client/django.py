@@ -29,6 +29,7 @@ from ._http.attempt import Attempt
 from ._http.blocking import Binding, Input, ResponsePump, head_of, raising, watched
 from ._http.engine import Admitted, Arrival, Engine
 from ._http.envelopes import Marks, content_length
+from ._http.key_advice import CHANGES_KEYS
 from ._http.key_sources import FormKey
 from ._http.options import Options
 from ._http.protected import ProtectedRequest
@@ -46,7 +47,8 @@ __all__ = ["IdempotencyMiddleware", "to_response"]
 _ON_EXCEPTION = "holdfast.on_exception"
 _OUTER_SESSION = (
     "a replay will lack the cookie of a new session: list the idempotency middleware before SessionMiddleware, "
-    "and add set-cookie to the stored headers: endpoint=%r"
+    "and add set-cookie to the stored headers. The scope cannot be the session's user there. "
+    f"A new scope {CHANGES_KEYS}: endpoint=%r"
 )
 
 

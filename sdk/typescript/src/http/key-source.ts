@@ -5,6 +5,7 @@ import { type FoundKey, readKey } from "./admission.js";
 import { readFormKey } from "./form-key.js";
 import { isHeaderName, singleValueOf } from "./headers.js";
 import { isPointer, readMembers } from "./json-members.js";
+import { CHANGES_KEYS } from "./key-advice.js";
 import { invalidKey } from "./refusals.js";
 import {
   type Delivery,
@@ -47,7 +48,9 @@ export function keySourceOf(
     return "receiver" in webhook ? fromUnverified(webhook) : fromWebhook(new Webhook(webhook));
   }
   if (webhook !== undefined)
-    throw new TypeError("both key and webhook are set: omit key, the id of a delivery is its key");
+    throw new TypeError(
+      `both key and webhook are set: omit key, the id of a delivery is its key. That ${CHANGES_KEYS}`,
+    );
   const { header, field, name, members } = key;
   if (field !== undefined && (header || name || members)) throw new TypeError("key has more than field: pass it alone");
   if (typeof field === "string") return fromForm(field);

@@ -5,6 +5,7 @@ import type { StoreClient } from "../client/store-client.js";
 import { isSafeMethod } from "../http/admission.js";
 import { CREDENTIALS } from "../http/cookies.js";
 import { endpointName } from "../http/headers.js";
+import { CHANGES_KEYS } from "../http/key-advice.js";
 import { type KeySource, keySourceOf } from "../http/key-source.js";
 import { DEFAULT_PAGES, OVERLOADED, type Refusal } from "../http/refusals.js";
 import { checkRuleOptions, resolveRules } from "../http/rules.js";
@@ -40,7 +41,7 @@ const HIDDEN_PATH =
   "the policy of a request's path is not in force for a webhook: add the endpoint's name to that policy";
 const UNSCOPED =
   "requests have credentials, but their keys have no scope: " +
-  "a caller who sends another's key and request gets that response; set scope";
+  `a caller who sends another's key and request gets that response; set scope. A new scope ${CHANGES_KEYS}`;
 
 /** A request that passes several middlewares is counted by the first one. */
 const counted = new WeakSet<object>();
@@ -99,7 +100,9 @@ export class Middleware<Request extends object> implements Settling {
     if (!isExecuted) return false;
     if (this.#handled?.has(request) ?? true) return true;
     if (this.#options.webhook) return false;
-    throw new TypeError("earlier idempotency middleware has chosen the key: exclude this route from it");
+    throw new TypeError(
+      `earlier idempotency middleware has chosen the key: exclude this route from it. That ${CHANGES_KEYS}`,
+    );
   }
 
   /**

@@ -7,6 +7,7 @@ import { HoldfastError } from "../client/errors.js";
 import type { Grant } from "../client/grant.js";
 import type { Outcome } from "../client/store-client.js";
 import type { Reserve } from "../client/types.js";
+import { CHANGES_KEYS } from "../http/key-advice.js";
 import { isOutage, refusalOfDenial } from "../http/refusals.js";
 import { childKey, scopedKey } from "../keys.js";
 import { hex } from "../platform/bytes.js";
@@ -17,10 +18,11 @@ const OWNER_ENDPOINT = "(webhook receivers)";
 const MARK_PART = /.{16}/g;
 const ASSUMED =
   "an event came again with another address or other secrets, and counts as a duplicate: " +
-  "if these are two receivers, give each its own endpoint name";
+  `if these are two receivers, give each its own endpoint name. A new name ${CHANGES_KEYS}`;
 const OTHER =
   "an event may have run at another address with other secrets, so it runs as a possible duplicate: " +
-  "give each of two receivers its own endpoint name, or keep the old secret of one that has moved";
+  "give each of two receivers its own endpoint name, or keep the old secret of one that has moved. " +
+  `A new name ${CHANGES_KEYS}`;
 
 /** Who has got a delivery. `sent` is the key of the event, without its scope. */
 export interface Receiver {

@@ -1,6 +1,7 @@
 // A `fetch` whose calls are safe to retry: one key for an operation, kept for all of its sends.
 
 import { currentScope, type Scope } from "../execution.js";
+import { REPEATS_CALL } from "../http/key-advice.js";
 import { childKey, isChildKey, isUuidKey, parseKey, quoteKey, uuidV7 } from "../keys.js";
 import { randomBytes } from "../platform/bytes.js";
 import { now } from "../platform/clock.js";
@@ -17,7 +18,7 @@ const IDEMPOTENT_METHODS = ["GET", "HEAD", "OPTIONS", "PUT", "DELETE"];
 const KEY_HEADER = "idempotency-key";
 const OWN_KEY =
   "an outgoing call has a key of its own: if that is random, as in Stripe's library, the next attempt repeats the call, " +
-  "so pass execution.child(step) as its key";
+  `so pass execution.child(step) as its key. ${REPEATS_CALL}`;
 
 /** The hosts for which `OWN_KEY` was logged. */
 const reportedHosts = new Set<string>();

@@ -30,6 +30,7 @@ from .admission import (
 )
 from .contracts import Contracts
 from .envelopes import with_length
+from .key_advice import CHANGES_KEYS
 from .key_sources import BodyKey, FormKey, HeaderKey
 from .memory import Budget
 from .options import Options, RequestEvent
@@ -57,7 +58,8 @@ _HIDDEN_PATH = (
 )
 _UNSCOPED = (
     "requests have credentials, but their keys have no scope: "
-    "a caller who sends another's key and request gets that response; set scope: endpoint=%r header=%s"
+    "a caller who sends another's key and request gets that response; set scope. "
+    f"A new scope {CHANGES_KEYS}: endpoint=%r header=%s"
 )
 
 # The middlewares that the request of an execution has passed.
@@ -393,7 +395,9 @@ def _check_key_options(scope: object, key: object, webhook: object) -> None:
         if not callable(source):
             _checked_source(source)
     if key is not None and _webhook_kind(webhook):
-        raise ValueError("both key and webhook are set: omit key, the id of a delivery is its key")
+        raise ValueError(
+            f"both key and webhook are set: omit key, the id of a delivery is its key. That {CHANGES_KEYS}"
+        )
 
 
 def _checked_source(source: object) -> KeySource | None:

@@ -15,6 +15,7 @@ from .._core.runtime import PerProcess, log
 from .._lost_context import warn_if_lost
 from ..execution import EXECUTION, current_step
 from ..keys import InvalidKeyError, is_child_key, is_uuid_key
+from .key_advice import REPEATS_CALL
 
 _MAX_HOSTS = 1024
 _RETRIED_STATUSES = frozenset({408, 425, 429, 500, 502, 503, 504})
@@ -129,6 +130,7 @@ def _check_own_key(header: str | bytes | None, origin: str) -> None:
 def _warn_of_own_key(origin: str) -> None:
     log.warning(
         "an outgoing call has a key of its own: if that is random, as in Stripe's library, the next attempt repeats "
-        "the call, so pass execution.child(step) as its key: origin=%s",
+        "the call, so pass execution.child(step) as its key. %s: origin=%s",
+        REPEATS_CALL,
         origin,
     )

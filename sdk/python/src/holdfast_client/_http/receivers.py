@@ -16,16 +16,18 @@ from ..errors import StoreError
 from ..model import Digest, Envelope, InProgress, Mismatch, OutcomeUnknown, Replay
 from . import problems
 from .engine import Endpoint
+from .key_advice import CHANGES_KEYS
 from .webhooks import Receiver, compare_marks, owner_key
 
 _OWNER_ENDPOINT = "(webhook receivers)"
 _ASSUMED = (
     "an event came again with another address or other secrets, and counts as a duplicate: "
-    "if these are two receivers, give each its own endpoint name: endpoint=%r"
+    f"if these are two receivers, give each its own endpoint name. A new name {CHANGES_KEYS}: endpoint=%r"
 )
 _OTHER = (
     "an event may have run at another address with other secrets, so it runs as a possible duplicate: "
-    "give each of two receivers its own endpoint name, or keep the old secret of one that has moved: endpoint=%r"
+    "give each of two receivers its own endpoint name, or keep the old secret of one that has moved. "
+    f"A new name {CHANGES_KEYS}: endpoint=%r"
 )
 
 
