@@ -174,9 +174,10 @@ pub(super) fn reserve(request: v1::ReserveRequest, received: Monotonic) -> Resul
             (endpoint, none_yet, Some(Box::new(request)))
         }
     };
+    let over_http = request.as_deref().filter(|request| !describes_job(request, &endpoint, &client_version));
     let call = Box::new(ReserveCall {
         key,
-        path: request.as_ref().and_then(|request| path_name(&endpoint, &request.method, &request.path)),
+        path: over_http.and_then(|request| path_name(&endpoint, &request.method, &request.path)),
         endpoint,
         fingerprint,
         nonce: validate::nonce(&nonce)?,
@@ -192,6 +193,19 @@ pub(super) fn reserve(request: v1::ReserveRequest, received: Monotonic) -> Resul
         None => ParsedReserve::WithDigest(call),
         Some(request) => ParsedReserve::WithRequest { call, request },
     })
+}
+
+/// Whether a request is the wrapper in which all clients send the input of a job: `POST /` with a JSON body. A job has no
+/// path, so a policy such as `POST /*` must not hold its key. The wrapper cannot change, because fingerprints cover it.
+///
+/// A real request to `/` has further headers, such as `Host` or `User-Agent`. One that has none is still recognised by
+/// the name of its route, or by the gateway, which then names itself as the client.
+fn describes_job(request: &v1::Request, endpoint: &EndpointName, client_version: &str) -> bool {
+    request.path == "/"
+        && request.method == "POST"
+        && matches!(&request.headers[..], [only] if only.name == "content-type" && only.value == "application/json")
+        && !endpoint.as_str().starts_with("POST ")
+        && !client_version.starts_with("holdfast-gateway/")
 }
 
 /// Checks a request to fingerprint and returns its endpoint. The default is the method and the path without its query.

@@ -3,10 +3,11 @@
 use std::convert::Infallible;
 use std::fs::{self, File};
 use std::sync::Arc;
+use std::time::Duration;
 
-use anyhow::{Context as _, ensure};
+use anyhow::{Context as _, bail, ensure};
 use bytes::Bytes;
-use holdfast_client::client::Client;
+use holdfast_client::client::{Client, Outcome, Reserve};
 use holdfast_client::http::{Rules, Severity};
 use holdfast_client::layer::{Builder, IdempotencyLayer, LayerBody, Verdict};
 use http_body_util::Full;
@@ -135,6 +136,38 @@ async fn a_follower_forwards_the_path_to_its_leader() -> anyhow::Result<()> {
         Ok(())
     })
     .await
+}
+
+#[tokio::test]
+async fn a_policy_for_all_paths_holds_requests_to_the_root_and_no_jobs() -> anyhow::Result<()> {
+    let place = TestFolder::new()?;
+    let node = place.start().run().await?;
+    apply(node.address(), 0, &CHARGES.replace("/v1/charges", "/*")).await?;
+    let client = Client::builder().nodes([node.address().to_string()]).connect_lazy()?;
+    let call = |key: &str, endpoint: &str| {
+        Reserve::new(TENANT, key).endpoint(endpoint).lease(Duration::from_secs(1)).wait(Duration::from_secs(30))
+    };
+    let headers = [("content-type", "application/json"), ("host", "shop.example")];
+    let [json, host] = headers.map(|(name, value)| (name.to_owned(), Bytes::from(value)));
+    let cases = [
+        (call("job", "mails").request("POST", "/", [json.clone()], "{}"), false),
+        (call("request", "pay").request("POST", "/", [json.clone(), host], "{}"), true),
+        (call("route", "POST pay.example/").request("POST", "/", [json.clone()], "{}"), true),
+        (
+            call("gateway", "pay").request("POST", "/", [json.clone()], "{}").on_behalf_of("holdfast-gateway/0.5.0"),
+            true,
+        ),
+    ];
+    for (call, is_held) in cases {
+        let Outcome::Granted(first) = client.reserve(call.clone()).await? else { bail!("{call:?} is not granted") };
+        first.start()?;
+        match client.reserve(call.clone()).await? {
+            Outcome::OutcomeUnknown { .. } if is_held => {}
+            Outcome::Granted(grant) if !is_held && grant.possible_duplicate() => {}
+            other => bail!("the retry of {call:?} gets {other:?}"),
+        }
+    }
+    node.stop().await
 }
 
 /// Starts a gateway whose one route has these additional lines.
