@@ -47,6 +47,19 @@ groups:
           description: "Keys may be protected less than intended. `holdfast ctl status` names the nodes or homes."
           runbook_url: https://holdfast.example/docs/operations/health.md#something-is-configured-but-not-in-force
 
+      - alert: HoldfastPolicyOverridden
+        expr: >-
+          max by (cluster_id) (
+            holdfast_findings{kind="policy_overridden"} * on (job, instance) group_left (cluster_id) holdfast_node_info
+          ) > 0
+        for: 1m
+        labels:
+          severity: page
+        annotations:
+          summary: "a policy of cluster {{ $labels.cluster_id }} does not hold the keys that it names"
+          description: "After a failure their retries run again. `holdfast ctl status` names the policy and the route to add."
+          runbook_url: https://holdfast.example/docs/operations/health.md#requests-miss-a-policy
+
       - alert: HoldfastNotEncrypted
         expr: >-
           max by (cluster_id) (

@@ -402,6 +402,8 @@ tests:
         values: 0 1 1 0 1x76
       - series: holdfast_findings{job="holdfast", instance="eu-1", kind="change_pending"}
         values: 0 1 1 0x77
+      - series: holdfast_findings{job="holdfast", instance="eu-1", kind="policy_overridden"}
+        values: 0 1 1 0 1x76
       - series: holdfast_findings{job="holdfast", instance="eu-1", kind="not_encrypted"}
         values: 0 1 1 0 1x76
       - series: holdfast_findings{job="holdfast", instance="eu-1", kind="certificate_expired"}
@@ -437,6 +439,16 @@ tests:
               summary: "cluster pay does not do what is configured: severity_differs"
               description: "Keys may be protected less than intended. `holdfast ctl status` names the nodes or homes."
               runbook_url: https://holdfast.example/docs/operations/health.md#something-is-configured-but-not-in-force
+      - eval_time: 30s
+        alertname: HoldfastPolicyOverridden
+      - eval_time: 17m
+        alertname: HoldfastPolicyOverridden
+        exp_alerts:
+          - exp_labels: { severity: page, cluster_id: pay }
+            exp_annotations:
+              summary: "a policy of cluster pay does not hold the keys that it names"
+              description: "After a failure their retries run again. `holdfast ctl status` names the policy and the route to add."
+              runbook_url: https://holdfast.example/docs/operations/health.md#requests-miss-a-policy
       - eval_time: 30s
         alertname: HoldfastNotEncrypted
       - eval_time: 17m

@@ -39,6 +39,9 @@ pub(super) fn count_call<C: Call<Answer: KeyResponse>>(
         let tenant = if region.config().knows_tenant(tenant) { tenant.as_str() } else { metrics::OTHER };
         let (labels, key) = (ReserveLabels { tenant, endpoint, severity, client_version }, call.key.key.as_str());
         metrics::count_reserve(labels, outcome);
+        if answered.is_ok() {
+            region.config().track_policies(call, begun);
+        }
         if let Some(retry) = answered.as_ref().ok().and_then(KeyResponse::retry)
             && !key.starts_with(OBSERVED_PREFIX)
         {

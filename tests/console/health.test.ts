@@ -50,6 +50,9 @@ test("a policy that requests miss by their context path is named, and a running 
   await grant(eu, { tenant: "acme", key: "order-1", endpoint: "POST /api/charges", lease_ms: 600_000 });
   await untilNamed(visitor, /policy charges, but requests arrive on POST \/api\/charges/, "", "health");
   assert.match((await visitor.page("policies")).rows("Requests")[0]?.Requests ?? "", /^none matches/);
+  const whole = '[policy.charges]\nendpoints = ["POST /api/charges"]\nseverity = "critical"\n';
+  await applyPolicies(eu, whole, "ada", "whole");
+  await passes(async () => assert.equal((await visitor.page("policies")).rows("Requests")[0]?.Requests, "none yet"));
   await passes(async () => (await visitor.page("regions")).expect(200, /1 key in progress.*any one node or region/));
 });
 

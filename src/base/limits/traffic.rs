@@ -34,3 +34,7 @@ pub const REPORTERS_PER_REMOVAL: usize = 8;
 pub const FINISHED_REPORTER_DAYS: u32 = 2;
 /// All pauses of one read of traffic, in milliseconds. A larger read goes on without them, so that its report ends in time.
 pub const MAX_TRAFFIC_PAUSES_MS: u64 = 20_000;
+/// Missed policies that a node remembers. It sends them to every other node each second, and a status shows fewer.
+pub const MAX_MISSED_POLICIES: usize = 16;
+/// How long a policy is reported after the last call that missed it, in milliseconds: an operator has time to look.
+pub const MISSED_POLICY_MS: u64 = 3_600_000;

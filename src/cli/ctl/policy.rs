@@ -8,8 +8,10 @@ pub(in crate::cli) mod revisions;
 
 use std::path::PathBuf;
 
-use crate::base::ids::{EndpointName, TenantId};
-use crate::cli::client::{CommonArgs, RESPONSE_TIMEOUT};
+use holdfast_client::proto::v1;
+
+use crate::base::ids::{EndpointName, PolicyName, TenantId};
+use crate::cli::client::{CommonArgs, NodeConnection, RESPONSE_TIMEOUT};
 use crate::cli::ctl::with_node;
 use crate::cli::exit::{CommandError, Exit};
 use crate::cli::output::Output;
@@ -18,6 +20,7 @@ use crate::rules::policy::document::Document;
 use crate::rules::policy::lint::{self, Level};
 use crate::rules::policy::set::{PolicyMatch, PolicySet};
 use crate::rules::policy::{diff, schema};
+use crate::serving::api::{POLICY_HEADER, POLICY_REQUESTS_HEADER};
 
 use fetched_policies::FetchedPolicies;
 use format::ExplainQuery;
@@ -127,11 +130,13 @@ pub(super) fn run(common: &CommonArgs, policy: PolicyCommand) -> Result<Exit, Co
             output.print(&format!("{schema:#}\n"), &schema)
         }
         PolicyCommand::Explain(explain) if !explain.files.is_empty() => {
-            print_explanation(output, &explain, &files::parse_valid(&explain.files)?, Severity::High)
+            print_explanation(output, &explain, &files::parse_valid(&explain.files)?, Severity::High, &[])
         }
         PolicyCommand::Explain(explain) => with_node(common, RESPONSE_TIMEOUT, async move |node| {
             let held = FetchedPolicies::fetch(&node, None).await?;
-            print_explanation(output, &explain, &held.set, held.default_severity)
+            let policy = held.set.find(explain.tenant.as_ref(), &explain.endpoint).map(|(name, _)| name);
+            let requests = requests_of(&node, policy).await.unwrap_or_default();
+            print_explanation(output, &explain, &held.set, held.default_severity, &requests)
         }),
         PolicyCommand::Diff { files } => match files.as_slice() {
             [old, new] => {
@@ -166,15 +171,25 @@ fn lint(output: Output, files: &[PathBuf]) -> Result<Exit, CommandError> {
     Ok(if failed { Exit::Failed } else { Exit::Ok })
 }
 
+/// Asks the node whether requests get a policy. `None` if it does not say: a role may read policies, and not the status.
+async fn requests_of(node: &NodeConnection, policy: Option<&PolicyName>) -> Option<Vec<String>> {
+    let mut request = tonic::Request::new(v1::StatusRequest {});
+    request.metadata_mut().insert(POLICY_HEADER, policy?.as_str().parse().ok()?);
+    let response = node.admin().status(request).await.ok()?;
+    let sentences = response.metadata().get_all_bin(POLICY_REQUESTS_HEADER);
+    sentences.iter().map(|sentence| String::from_utf8(sentence.to_bytes().ok()?.into()).ok()).collect()
+}
+
 fn print_explanation(
     output: Output,
     explain: &Explain,
     set: &PolicySet,
     unnamed: Severity,
+    requests: &[String],
 ) -> Result<Exit, CommandError> {
     let (endpoint, tenant) = (&explain.endpoint, explain.tenant.as_ref());
     let (query, defaults) = (
-        ExplainQuery { endpoint, tenant, default_severity: unnamed },
+        ExplainQuery { endpoint, tenant, default_severity: unnamed, requests },
         Document::defaults_without_policy(unnamed).into_complete(),
     );
     let mut effective: PolicyMatch<'_> = set.effective(tenant, endpoint);

@@ -8,7 +8,7 @@ use crate::cli::client::NodeConnection;
 use crate::cli::ctl::health;
 use crate::cli::exit::{CommandError, Exit};
 use crate::cli::output::{self, Output};
-use crate::serving::api::MAX_ABSENCE_HEADER;
+use crate::serving::api::{MAX_ABSENCE_HEADER, UNUSED_POLICIES_HEADER};
 
 /// The state of a group that serves requests, as the API writes it.
 const SERVING: &str = "serving";
@@ -16,10 +16,11 @@ const SERVING: &str = "serving";
 /// Prints the status of the node. Exits with 1 unless it judges itself as well.
 pub(super) async fn run(node: &NodeConnection, output: Output) -> Result<Exit, CommandError> {
     let response = node.admin().status(v1::StatusRequest {}).await;
-    let absence = response.as_ref().ok().and_then(|response| response.metadata().get(MAX_ABSENCE_HEADER));
-    let max_absence_s = absence.and_then(|seconds| seconds.to_str().ok()?.parse().ok());
+    let header = |name: &str| response.as_ref().ok()?.metadata().get(name)?.to_str().ok();
+    let max_absence_s = header(MAX_ABSENCE_HEADER).and_then(|seconds| seconds.parse().ok());
+    let unused = header(UNUSED_POLICIES_HEADER).map(unused_policies_note).unwrap_or_default();
     let status = node.response(response)?;
-    output.print(&text(&status, max_absence_s), &document(&status, max_absence_s))?;
+    output.print(&(text(&status, max_absence_s) + &unused), &document(&status, max_absence_s))?;
     Ok(if is_healthy(&status) { Exit::Ok } else { Exit::Failed })
 }
 
@@ -87,6 +88,13 @@ fn text(status: &v1::StatusResponse, max_absence_s: Option<u64>) -> String {
         }
     }
     text + &health::findings(status)
+}
+
+fn unused_policies_note(names: &str) -> String {
+    format!(
+        "\nnote: No request has got these policies, which hold keys, since they were applied or the nodes started: {names}\n  \
+         That is normal for a new policy or a rare endpoint. Otherwise see docs/guides/policies.md#check-what-requests-get\n"
+    )
 }
 
 /// The leader, if the node knows it.

@@ -70,6 +70,7 @@ impl Health<'_> {
             met_outdated_node: metrics::is_recent_hazard(Hazard::OutdatedNode),
             broken_invariant: metrics::is_recent_hazard(Hazard::BrokenInvariant),
             severity: region.config().unnamed_severity().to_string(),
+            policy_use: region.config().policy_use(),
             ..disk_vitals(region.disk().free_bytes(), region.disk().least_bytes())
         }
     }
@@ -81,6 +82,7 @@ impl Health<'_> {
         let nodes = self.nodes();
         Facts {
             partitions: self.partitions(&nodes),
+            policies: self.region.config().policies_in_force(&nodes),
             nodes,
             may_act: regions.iter().filter(|(_, entry)| may_act(entry)).map(|(name, _)| name.to_string()).collect(),
             is_failover_manual: config.failover == Failover::Manual,

@@ -1,10 +1,11 @@
 //! The cluster configuration on this node: `service` answers queries, `client` proposes changes to the group that `owner`
-//! names, `policy_cache` has the parsed policies, and `home_resolver` the fixed home of a key.
+//! names, `policy_cache` has the parsed policies, `policy_tracker` their use, and `home_resolver` the fixed home of a key.
 
 pub(super) mod client;
 pub(super) mod home_resolver;
 pub(super) mod initial_version;
 pub(super) mod owner;
 pub(super) mod policy_cache;
+mod policy_tracker;
 pub mod service;
 pub(super) mod vault_cache;

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use holdfast_client::fingerprint::Selection;
 
 use crate::base::ids::{EndpointName, PolicyName, TenantId};
+use crate::region::config::policy_tracker::PolicyTracker;
 use crate::region::failure::{Cause, Failure, LONGEST_RETRY};
 use crate::rules::cluster_config::ClusterConfig;
 use crate::rules::cluster_config::fingerprint_selection::BUILT_IN;
@@ -36,8 +37,9 @@ pub(crate) struct PolicyCache {
 /// A parsed revision of the policies.
 #[derive(Default)]
 pub(crate) struct ParsedPolicies {
-    revision: u32,
+    pub(super) revision: u32,
     pub(crate) policies: PolicySet,
+    pub(super) tracker: PolicyTracker,
     /// Whether any policy filters responses. If none does, a completion looks for no filter.
     pub(crate) has_response_filters: bool,
     /// Number of the fingerprint selection of each policy.
@@ -183,8 +185,8 @@ impl PolicyCache {
         {
             tracing::warn!(
                 %tenant, %endpoint, policy = %rule.name, fields = Vec::from_iter(fields).join(", "),
-                "fields in the policy of a request's path are not in force: give the path an endpoint name that the \
-                 policy lists"
+                "fields in the policy of a request's path are not in force: list the endpoint in that policy. Renaming \
+                 the endpoint instead affects earlier keys: see docs/guides/keys.md#change-the-identity-of-keys"
             );
         }
         Some(contract)

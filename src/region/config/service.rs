@@ -8,14 +8,16 @@ use holdfast_client::keys::KeyKind;
 
 use crate::base::clock::{self, Monotonic};
 use crate::base::ids::{EndpointName, FingerprintMethod, HomeId, PolicyName, RecordKey, TenantId};
+use crate::base::peer_proto::v1::PolicyUse;
 use crate::region::calls::ReserveCall;
 use crate::region::config::client::ConfigClient;
 use crate::region::config::home_resolver::HomeResolver;
-use crate::region::config::policy_cache::{EffectivePolicy, PolicyCache};
+use crate::region::config::policy_cache::{EffectivePolicy, ParsedPolicies, PolicyCache};
 use crate::region::config::vault_cache::VaultCache;
 use crate::region::failure::{Cause, Failure, InvalidInput, unexpected_reply};
 use crate::region::partition::Partition;
 use crate::region::settings::RegionSettings;
+use crate::reports::health::{Nodes, PoliciesInForce};
 use crate::rules::cluster_config::fingerprint_selection::{BUILT_IN, SelectionSpec};
 use crate::rules::cluster_config::regions::{RegionEntry, RegionState};
 use crate::rules::cluster_config::state::{AllowedTenants, Revision};
@@ -91,6 +93,30 @@ impl ConfigService {
         named.terms =
             of_path.map_or(named.terms, |of_path| terms_at_path(named.contract, of_path, named.terms.policy_revision));
         Ok(then(named, &config))
+    }
+
+    /// Records which policies the call of a client gets, for the judgement of health.
+    pub(crate) fn track_policies(&self, call: &ReserveCall, now: Monotonic) {
+        if let Some(parsed) = self.active_policies().filter(|parsed| !parsed.policies.policies().is_empty()) {
+            parsed.tracker.record(call, &parsed.policies, &self.policies.defaults.contract, now);
+        }
+    }
+
+    /// Which policies the calls of this node's clients have got. `None` if it does not know the policies.
+    pub(crate) fn policy_use(&self) -> Option<PolicyUse> {
+        self.active_policies()
+            .map(|parsed| parsed.tracker.report(parsed.revision, &parsed.policies, clock::monotonic()))
+    }
+
+    /// Which policies the calls to all nodes have got.
+    pub(crate) fn policies_in_force(&self, nodes: &Nodes) -> PoliciesInForce {
+        let judged =
+            self.active_policies().map(|parsed| PoliciesInForce::new(parsed.revision, &parsed.policies, nodes));
+        judged.unwrap_or_default()
+    }
+
+    fn active_policies(&self) -> Option<Arc<ParsedPolicies>> {
+        self.policies.current(&*self.recovered_config().ok()?).ok()
     }
 
     /// How the paths begin whose policy may hold the keys of an endpoint. Fails like `with_effective_policy`.

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use super::policies::PoliciesInForce;
 use crate::base::humanize::listed;
 use crate::base::peer_proto::v1::{PartitionVitals, Vitals};
 
@@ -13,6 +14,8 @@ pub struct Facts {
     pub nodes: Nodes,
     /// The partitions, in their order.
     pub partitions: Vec<PartitionFacts>,
+    /// Which policies the requests get.
+    pub policies: PoliciesInForce,
     /// The regions that may act for a home. Empty in a single-region cluster.
     pub may_act: BTreeSet<String>,
     /// No region takes over until an operator says so.

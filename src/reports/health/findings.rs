@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::facts::{Facts, HomeFacts, Nodes, RegionCondition};
-use super::kinds::{self, Kind, MAX_OF_A_KIND};
+use super::kinds::{self, Finding, Kind, MAX_OF_A_KIND};
 use super::new_keys::NewKeys;
 use super::survival::newly_fatal_losses;
 use crate::base::humanize::{self, counted, duration, listed};
@@ -13,17 +13,6 @@ pub(super) const MAX_LAG_ENTRIES: u64 = 10_000;
 pub(super) const MAX_UNSHIPPED_MS: u64 = 5_000;
 /// For certificates and access tokens.
 pub(super) const LEAST_REMAINING_S: i64 = 14 * 86_400;
-
-/// Something that needs an operator.
-#[derive(Clone, Debug)]
-pub struct Finding {
-    /// Its kind, which has its runbook.
-    pub kind: &'static Kind,
-    /// What is wrong.
-    pub summary: String,
-    /// What it means for requests, and what to do.
-    pub advice: &'static str,
-}
 
 #[derive(Default)]
 struct Findings(Vec<Finding>);
@@ -58,6 +47,7 @@ pub(super) fn find(facts: &Facts, new_keys: &NewKeys) -> Vec<Finding> {
     of_new_keys(&mut found, facts, new_keys);
     of_configuration(&mut found, facts);
     of_root_keys(&mut found, facts);
+    facts.policies.findings().for_each(|miss| found.add(miss.kind, miss.summary.clone(), miss.advice));
     found.0.sort_by_key(|finding| finding.kind.rank());
     found.0
 }

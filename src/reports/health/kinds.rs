@@ -1,5 +1,16 @@
 //! The kinds of findings, each with its alert in `deploy/prometheus` and its runbook.
 
+/// Something that needs an operator.
+#[derive(Clone, Debug)]
+pub struct Finding {
+    /// Its kind, which has its runbook.
+    pub kind: &'static Kind,
+    /// What is wrong.
+    pub summary: String,
+    /// What it means for requests, and what to do.
+    pub advice: &'static str,
+}
+
 /// A kind of finding.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Kind {
@@ -42,8 +53,10 @@ kinds! {
     NODE_DOWN = "node_down" PAGE "HoldfastNodeDown" "unreachable-node";
     NEW_KEYS_REFUSED = "new_keys_refused" PAGE "HoldfastNewKeysRefused" "health";
     NOT_ENCRYPTED = "not_encrypted" PAGE "HoldfastNotEncrypted" "health";
+    POLICY_OVERRIDDEN = "policy_overridden" PAGE "HoldfastPolicyOverridden" "health";
     NO_REDUNDANCY = "no_redundancy" TICKET "HoldfastNoRedundancy" "health";
     KEYS_FLAGGED = "keys_flagged" TICKET "" "restore";
+    POLICY_UNMATCHED = "policy_unmatched" TICKET "" "health";
     SEVERITY_DIFFERS = "severity_differs" TICKET "HoldfastNotInForce" "health";
     CHANGE_PENDING = "change_pending" TICKET "HoldfastNotInForce" "health";
     PEER_UNREACHABLE = "peer_unreachable" TICKET "HoldfastPeerUnreachable" "unreachable-node";
@@ -60,7 +73,6 @@ kinds! {
     OF_USE:
     OUTCOMES_UNKNOWN = "outcomes_unknown" PAGE "HoldfastOutcomesUnknown" "unknown-outcomes";
     INDEFINITE = "indefinite_failures" PAGE "HoldfastIndefiniteFailures" "slow-node";
-    POLICY_UNMATCHED = "policy_unmatched" TICKET "" "health";
     CONFLICTS = "conflicts_open" TICKET "HoldfastConflictsOpen" "conflicts";
     OVERLOADED = "overloaded" TICKET "HoldfastOverloaded" "slow-node";
     KEYS_REUSED = "keys_reused" TICKET "HoldfastKeysReused" "reused-keys";

@@ -5,6 +5,7 @@
 //! |---|---|
 //! | `new_keys` | Can this node get a new key granted now? |
 //! | `survival` | What further loss would the cluster survive? |
+//! | `policies` | Which policies do requests really get? |
 //! | `findings`, `kinds` | What is wrong, and what is configured but not in force? |
 //!
 //! Not here: readiness, which depends on no other node, and what clients do, of which the console keeps a history.
@@ -13,6 +14,7 @@ mod facts;
 mod findings;
 pub mod kinds;
 mod new_keys;
+mod policies;
 mod survival;
 #[cfg(test)]
 mod tests;
@@ -20,8 +22,9 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 
 pub use self::facts::{Contact, Facts, HomeFacts, NodeFacts, Nodes, PartitionFacts, RegionCondition};
-pub use self::findings::Finding;
+pub use self::kinds::Finding;
 pub use self::new_keys::NewKeys;
+pub use self::policies::PoliciesInForce;
 pub use self::survival::Survival;
 
 /// The health of a cluster, as one of its nodes sees it.
@@ -33,6 +36,8 @@ pub struct Judgement {
     pub survival: Option<Survival>,
     /// What needs an operator, worst first.
     pub findings: Vec<Finding>,
+    /// Which policies the requests get.
+    pub policies: PoliciesInForce,
     /// The regions that have nodes.
     pub regions: BTreeMap<String, RegionCondition>,
     /// The nodes that do not answer this one.
@@ -57,6 +62,7 @@ pub fn judge(facts: &Facts) -> Judgement {
     Judgement {
         survival: survival::judge(facts, &new_keys),
         findings: findings::find(facts, &new_keys),
+        policies: facts.policies.clone(),
         regions: nodes.regions().into_iter().map(|region| (region.to_owned(), nodes.condition(region))).collect(),
         silent_nodes: nodes.all.keys().copied().filter(|node_id| nodes.is_silent(*node_id)).collect(),
         is_well: new_keys.refusal().is_none() && !has_own_fault && !cannot_encrypt,

@@ -6,13 +6,15 @@
 //! and [`set`] the policy of an endpoint. `consistency_rules` has the part that regions have to agree on. [`lint`]
 //! finds settings that are valid but unwise, [`diff`] the effect of a change on endpoints. [`exemption`] waives rows of
 //! the checklist. [`excerpt`] selects the policies of some tenants. [`response_filter`] removes from a response what
-//! must not be stored. [`path_policy`] finds the policy of a request by its path.
+//! must not be stored. [`path_policy`] finds the policy of a request by its path, and [`coverage`] one that a request
+//! misses.
 //!
 //! A cluster stores the text of the files. Each node parses it, with the same result. Reading files and keeping
 //! revisions are left to others.
 
 pub mod consistency_rules;
 pub mod contract;
+pub mod coverage;
 pub mod diff;
 pub mod document;
 pub mod excerpt;

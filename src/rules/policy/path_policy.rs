@@ -60,9 +60,14 @@ impl<'a> NamedEndpoint<'a> {
     /// Returns the policy of a [`path_name`], if it is more specific than that of the name and protects keys.
     #[must_use]
     pub fn path_policy(&self, path: &EndpointName) -> Option<Rule<'a>> {
+        self.rule_at(path).filter(|rule| self.yields_to(rule))
+    }
+
+    /// Returns the policy that a path would have as an endpoint of its own.
+    pub(super) fn rule_at(&self, path: &EndpointName) -> Option<Rule<'a>> {
         let at_host = self.at_host(path);
         let found = at_host.iter().chain([path]).filter_map(|path| self.policies.find_rule(Some(self.tenant), path));
-        found.min_by_key(|rule| rule.target.rank()).filter(|rule| self.yields_to(rule))
+        found.min_by_key(|rule| rule.target.rank())
     }
 
     /// Whether the policy of a path holds keys that the name's policy would grant again.

@@ -37,6 +37,13 @@ pub(super) fn advice(pattern: &Pattern) -> Option<String> {
     if let Some(near) = closest_name(&upper, &METHODS).filter(|near| *near != upper && !method.contains('*')) {
         return Some(format!("{method:?} is not a method: did you mean {near}?"));
     }
+    // The gateway puts the host of a route in this place. A word without a dot is more likely a segment.
+    let first = before.strip_prefix(method)?.trim_start();
+    if METHODS.contains(&upper.as_str()) && !["", "localhost"].contains(&first) && !first.contains(['.', ':', '*']) {
+        return Some(format!(
+            "a path begins with a slash: write \"{method} /{first}{path}\", unless {first:?} is the host of a route"
+        ));
+    }
     pattern.invalid_segment().map(|segment| {
         format!("no path has the segment {segment:?}: write {{name}} for any one segment, or * for any characters")
     })
@@ -63,6 +70,7 @@ mod tests {
             ("POST /v1/charges?expand=fees", "write \"POST /v1/charges\", which matches every query"),
             ("POST https://pay.example.com/v1/charges", "no scheme and host: write \"POST /v1/charges\""),
             ("https://pay.example.com/v1/charges", "no scheme and host: write \"POST /v1/charges\""),
+            ("POST v1/charges", "write \"POST /v1/charges\""),
             ("PSOT /v1/charges", "\"PSOT\" is not a method: did you mean POST?"),
             ("post,put /v1/charges", "list the endpoint once for each method"),
             ("POST /v1/{id}.json", "no path has the segment \"{id}.json\""),
@@ -91,6 +99,8 @@ mod tests {
             "POST /v1/*.json",
             "POST /v1/files/a%20b~c@d:e",
             "POST pay.example.com/v1/charges",
+            "POST localhost/v1/charges",
+            "POST */charges",
             "PROPFIND /v1/files",
             "P* /v1/files",
         ] {

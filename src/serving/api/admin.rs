@@ -17,6 +17,7 @@ use super::health;
 use super::queries;
 use super::regions;
 use super::registration;
+use super::status;
 use super::upgrade;
 use crate::base::ids::PartitionId;
 use crate::base::time::LogTime;
@@ -25,19 +26,10 @@ use crate::router::cluster::ChangeError;
 use crate::router::membership_changes::Member;
 use crate::rules::cluster_config::audit::AuditAction;
 
-/// The metadata of a status that says for how many seconds a member may be away. A new field would break Rust programs
-/// that build a `StatusResponse`.
-pub const MAX_ABSENCE_HEADER: &str = "holdfast-max-absence-s";
-
 #[tonic::async_trait]
 impl Admin for Services {
-    async fn status(&self, _request: Request<v1::StatusRequest>) -> GrpcResult<v1::StatusResponse> {
-        let region = self.router.region();
-        let mut response = Response::new(encode::status(region.admin().status()));
-        if let Some(absence) = region.health().max_absence() {
-            response.metadata_mut().insert(MAX_ABSENCE_HEADER, absence.as_secs().into());
-        }
-        Ok(response)
+    async fn status(&self, request: Request<v1::StatusRequest>) -> GrpcResult<v1::StatusResponse> {
+        Ok(status::respond(self.router.region(), request.metadata()))
     }
 
     async fn rotate_cluster_key(

@@ -22,10 +22,8 @@ use crate::region::calls::{
     ReserveCall, ResolveCall,
 };
 use crate::rules::cluster_config::Signature;
+use crate::rules::policy::coverage::DEFAULT_ENDPOINT;
 use crate::rules::policy::path_policy::path_name;
-
-/// The endpoint of a call that has neither an endpoint nor a request.
-const DEFAULT_ENDPOINT: &str = "default";
 
 /// A Reserve call, with a digest or with the request to fingerprint.
 #[derive(Clone, Debug)]

@@ -38,13 +38,14 @@ pub(crate) mod registration;
 mod request_body;
 mod reserve_call;
 mod session;
+mod status;
 mod traffic;
 mod upgrade;
 
-pub use self::admin::MAX_ABSENCE_HEADER;
 #[doc(hidden)]
 pub use self::http::fuzz::refusals;
 pub use self::peer_service::serve as serve_peers;
+pub use self::status::{MAX_ABSENCE_HEADER, POLICY_HEADER, POLICY_REQUESTS_HEADER, UNUSED_POLICIES_HEADER};
 
 use std::fmt;
 use std::str::FromStr;

@@ -11,8 +11,7 @@ use super::visit::link;
 use super::widgets::{counted, duration};
 use crate::base::{humanize, limits};
 use crate::reports::health::kinds::{
-    self, BACKUP_OLD, CONFLICTS, INDEFINITE, KEYS_REUSED, Kind, MAX_OF_A_KIND, OUTCOMES_UNKNOWN, OVERLOADED,
-    POLICY_UNMATCHED, QUOTA_NEAR,
+    self, BACKUP_OLD, CONFLICTS, INDEFINITE, KEYS_REUSED, Kind, MAX_OF_A_KIND, OUTCOMES_UNKNOWN, OVERLOADED, QUOTA_NEAR,
 };
 
 const MAX_OVERLOADS_PER_MINUTE: u64 = 60;
@@ -54,7 +53,6 @@ pub(super) fn findings(sample: &Sample, backlog: &Backlog) -> Vec<LinkedFinding>
     }
     of_keys(&mut found, sample, backlog);
     of_calls(&mut found, sample);
-    of_policies(&mut found, sample);
     found.0.sort_by_key(|finding| finding.kind.rank());
     found.0
 }
@@ -67,18 +65,9 @@ fn page_of(kind: &Kind) -> &'static str {
         | kinds::KEYS_IN_DOUBT
         | kinds::REGIONS_BEHIND
         | kinds::CHANGE_PENDING => "regions",
+        kinds::POLICY_OVERRIDDEN | kinds::POLICY_UNMATCHED => "policies",
         kinds::TOKEN => "audit",
         _ => "nodes",
-    }
-}
-
-/// A policy without requests may be that of a rare endpoint. It is a finding if requests miss it only by a prefix.
-fn of_policies(found: &mut Findings, sample: &Sample) {
-    for (policy, similar) in &sample.unmatched_policies {
-        let Some(endpoint) = similar else { continue };
-        let summary = format!("No request matches the policy {policy}, but requests arrive on {endpoint}");
-        let advice = "They do not get what this policy promises. If it is meant for them, name their whole path in it.";
-        found.add(&POLICY_UNMATCHED, &link("policies", &[]), summary, advice);
     }
 }
 

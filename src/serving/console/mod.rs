@@ -3,7 +3,7 @@
 //! | step | files |
 //! |---|---|
 //! | collect | `sampler` (asks all nodes for their `api::node_report`), `history`, `backlog` (unknown outcomes) |
-//! | judge | `findings` (adds those on calls and keys to the judgement of `health`), `unmatched_policies` |
+//! | judge | `findings` (adds those on calls and keys to the judgement of `health`) |
 //! | admit a request | `guard` (host, origin, token, role), `sessions` |
 //! | respond | `pages`, `actions`, with `layout`, `widgets` and `chart` |
 //!
@@ -20,7 +20,6 @@ mod layout;
 mod pages;
 mod sampler;
 mod sessions;
-mod unmatched_policies;
 mod visit;
 mod widgets;
 

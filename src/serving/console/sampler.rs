@@ -12,7 +12,6 @@ use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, timeout};
 
 use super::history::{Client, History, SAMPLE_MS};
-use super::unmatched_policies::{self, UnmatchedPolicies};
 use crate::base::peer_proto::v1::{Node, NodeReport, ReportRequest};
 use crate::base::{clock, limits, platform};
 use crate::region::Region;
@@ -44,8 +43,6 @@ pub(super) struct Sample {
     pub(super) oldest_conflict_endpoint: Option<String>,
     /// This node's judgement, from just before it asked for the reports.
     pub(super) health: Judgement,
-    /// The active policies that apply to no call of `clients`.
-    pub(super) unmatched_policies: UnmatchedPolicies,
     /// Refusals for overload, and indefinite failures, in the last minute.
     pub(super) overloads: u64,
     pub(super) indefinite: u64,
@@ -150,8 +147,7 @@ impl Sampler {
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;
-            let mut sample = self.sample(services).await;
-            sample.unmatched_policies = self.unmatched_policies(services, &sample).await;
+            let sample = self.sample(services).await;
             self.latest.send_replace(Some(Arc::new(sample)));
         }
     }
@@ -181,18 +177,6 @@ impl Sampler {
         let before = self.latest.borrow().as_ref().filter(|_| !with_clients).map(|last| last.clients_at_unix_ms);
         let (clients, clients_at_unix_ms) = (history.clients(), before.unwrap_or(at_unix_ms));
         Sample { at_unix_ms, nodes, clients, clients_at_unix_ms, overloads, indefinite, health, ..local }
-    }
-
-    /// Compares the policies with the calls of a sample, unless those are the ones of the sample before.
-    async fn unmatched_policies(&self, services: &Services, sample: &Sample) -> UnmatchedPolicies {
-        let before = self.latest.borrow().clone();
-        if let Some(before) = before.filter(|before| Arc::ptr_eq(&before.clients, &sample.clients)) {
-            return before.unmatched_policies.clone();
-        }
-        let region = Arc::clone(services.router.region());
-        let clients = Arc::clone(&sample.clients);
-        let find = move || Some(unmatched_policies::find(&region.config().policy_set().ok()?, &clients));
-        platform::run_blocking(find).await.ok().flatten().unwrap_or_default()
     }
 }
 

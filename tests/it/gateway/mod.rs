@@ -9,6 +9,7 @@
 //! * `dispositions`: upstreams that choose what happens to a key
 //! * `hostile`: refused requests
 //! * `http2`: HTTP/2 upstreams
+//! * `in_force`: what the gateway and `ctl` say about protection
 //! * `keys`: the life of a key
 //! * `late_responses`: upstreams that fail or respond late
 //! * `limits`: limits of the gateway and of its store
@@ -34,6 +35,7 @@ mod fingerprints;
 mod forwarding;
 mod hostile;
 mod http2;
+mod in_force;
 mod keys;
 mod late_responses;
 mod limits;

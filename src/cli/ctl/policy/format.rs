@@ -19,6 +19,8 @@ pub(super) struct ExplainQuery<'a> {
     pub(super) tenant: Option<&'a TenantId>,
     /// The severity whose defaults apply if no policy matches.
     pub(super) default_severity: Severity,
+    /// What the cluster says on whether requests get the policy.
+    pub(super) requests: &'a [String],
 }
 
 /// The code of invalid policies, in addition to the codes of the lint, which checks valid ones only.
@@ -80,6 +82,9 @@ pub(super) fn explain_text(query: &ExplainQuery<'_>, effective: &PolicyMatch<'_>
     for other in &effective.others {
         text.push_str(&format!("          less specific: {}\n", rule_text(other)));
     }
+    for sentence in query.requests {
+        text.push_str(&format!("requests  {sentence}\n"));
+    }
     text.push('\n');
     let row =
         |(field, value, origin): (&str, Value, ValueSource)| [field.to_owned(), origin.to_string(), value_text(&value)];
@@ -106,6 +111,7 @@ pub(super) fn explain_json(query: &ExplainQuery<'_>, effective: &PolicyMatch<'_>
         "tenant": query.tenant.map(TenantId::as_str),
         "policy": effective.policy.as_ref().map(rule),
         "less_specific": effective.others.iter().map(rule).collect::<Vec<_>>(),
+        "requests": query.requests,
         "fields": fields.collect::<Vec<_>>(),
     })
 }

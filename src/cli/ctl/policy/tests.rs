@@ -73,12 +73,12 @@ fn explain_prints() -> anyhow::Result<()> {
         ("explain-unnamed", "GET /v1/charges", "acme"),
     ] {
         let (endpoint, tenant) = (&EndpointName::parse(endpoint)?, &TenantId::parse(tenant)?);
-        let query = ExplainQuery { endpoint, tenant: Some(tenant), default_severity: Severity::High };
+        let query = ExplainQuery { endpoint, tenant: Some(tenant), default_severity: Severity::High, requests: &[] };
         let effective = set.effective(Some(tenant), endpoint);
         check(name, &explain_text(&query, &effective), &explain_json(&query, &effective))?;
     }
     let endpoint = &EndpointName::parse("POST /v1/previews/7")?;
-    let query = ExplainQuery { endpoint, tenant: None, default_severity: Severity::High };
+    let query = ExplainQuery { endpoint, tenant: None, default_severity: Severity::High, requests: &[] };
     let text = explain_text(&query, &set.effective(None, endpoint));
     assert!(text.contains("\ntenant    any that no policy names\n"), "{text}");
     Ok(())

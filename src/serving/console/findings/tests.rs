@@ -2,11 +2,9 @@
 
 use super::*;
 use crate::base::peer_proto::v1::{ClientCounts, Node, NodeReport};
-use crate::rules::policy::set::{PolicySet, Source};
 use crate::serving::console::history::Client;
 use crate::serving::console::pages::runbook_text;
 use crate::serving::console::sampler::{Contact, SampledNode};
-use crate::serving::console::unmatched_policies;
 
 fn healthy() -> Sample {
     let node = |node_id: u64| {
@@ -19,17 +17,6 @@ fn healthy() -> Sample {
 fn report(sample: &mut Sample, node_id: usize) -> &mut NodeReport {
     let Contact::Reported(report) = &mut sample.nodes[node_id - 1].contact else { panic!("node {node_id} is down") };
     report
-}
-
-/// Calls these endpoints under a policy for `POST /charges`.
-fn call(sample: &mut Sample, endpoints: &[&str]) {
-    let text = "[policy.charges]\nendpoints = [\"POST /charges\"]\nseverity = \"critical\"\n";
-    let set = PolicySet::parse(&[Source { name: "a.toml", text }]).expect("the policy is valid");
-    let client = |endpoint: &&str| {
-        let counts = ClientCounts { tenant: "a".into(), endpoint: (*endpoint).into(), ..ClientCounts::default() };
-        Client { counts, recent_mismatches: 0 }
-    };
-    sample.unmatched_policies = unmatched_policies::find(&set, &Vec::from_iter(endpoints.iter().map(client)));
 }
 
 #[test]
@@ -54,10 +41,6 @@ fn each_fault_has_its_finding() {
             &[KEYS_REUSED],
         ),
         (|sample| (sample.indefinite, sample.overloads) = (7, 61), &[INDEFINITE, OVERLOADED]),
-        (|sample| call(sample, &["POST /api/charges"]), &[POLICY_UNMATCHED]),
-        (|sample| call(sample, &["POST /api/charges", "POST /charges"]), &[]),
-        (|sample| call(sample, &["POST /api/charges", crate::base::telemetry::metrics::OTHER]), &[]),
-        (|sample| call(sample, &["POST /orders"]), &[]),
     ];
     for (number, (plant, expected)) in cases.iter().enumerate() {
         let mut sample = healthy();

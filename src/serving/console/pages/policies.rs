@@ -9,6 +9,7 @@ use tokio::sync::Mutex;
 use crate::base::ids::PolicyName;
 use crate::region::Region;
 use crate::region::failure::Failure;
+use crate::reports::health::PoliciesInForce;
 use crate::rules::policy::diff::{self, Change};
 use crate::rules::policy::document::value_text;
 use crate::rules::policy::lint;
@@ -121,7 +122,6 @@ fn targets(all: &[Target]) -> Markup {
 }
 
 fn policies(visit: &Visit<'_>, set: &PolicySet, is_active: bool) -> Markup {
-    let unmatched = Some(&visit.sample.unmatched_policies).filter(|unmatched| is_active && !unmatched.is_empty());
     let all: Vec<_> = set.policies().iter().collect();
     let (shown, pager) = visit.window("from", &all);
     let rows = shown.iter().map(|(policy_name, policy)| {
@@ -134,12 +134,7 @@ fn policies(visit: &Visit<'_>, set: &PolicySet, is_active: bool) -> Markup {
             cell(as_in_policies(contract.on_lapse)),
             cell(duration(contract.retention_ms)),
             html! { @if let Some(owner) = &policy.document.owner { (user(owner)) } },
-            html! {
-                @if let Some(similar) = unmatched.and_then(|unmatched| unmatched.get(*policy_name)) {
-                    (badge(Level::Warning, "none matches"))
-                    @if let Some(endpoint) = similar { div.hint { "Some arrive on " (name(endpoint)) } }
-                }
-            },
+            html! { @if is_active { (requests(&visit.sample.health.policies, policy_name)) } },
         ]
     });
     let columns = [
@@ -154,7 +149,23 @@ fn policies(visit: &Visit<'_>, set: &PolicySet, is_active: bool) -> Markup {
     ];
     html! {
         (table(columns, rows, "This revision has no policy.")) (pager)
-        @if unmatched.is_some() { p.hint { "Requests are the Reserve calls since the start of the nodes that answer." } }
+        @if is_active && !all.is_empty() { p.hint { "Requests are the Reserve calls since this revision was applied, or the nodes started." } }
+    }
+}
+
+/// Whether requests get a policy.
+fn requests(in_force: &PoliciesInForce, policy: &PolicyName) -> Markup {
+    let misses = in_force.misses(policy);
+    html! {
+        @match (misses.first(), in_force.is_applied(policy)) {
+            (Some(worst), _) if worst.kind.is_urgent => (badge(Level::Urgent, "overridden")),
+            (Some(_), Some(false)) => (badge(Level::Warning, "none matches")),
+            (Some(_), _) => (badge(Level::Warning, "some miss it")),
+            (None, Some(true)) => "get it",
+            (None, Some(false)) => "none yet",
+            (None, None) => "",
+        }
+        @for miss in misses { div.hint { (user(&miss.summary)) } }
     }
 }
 

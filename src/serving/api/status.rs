@@ -1,0 +1,53 @@
+//! The status of a node, with what it has beyond the fields of `StatusResponse`.
+//!
+//! That is sent as metadata, because a new field would break Rust programs that build this message.
+
+use holdfast_client::proto::v1;
+use tonic::Response;
+use tonic::metadata::{MetadataMap, MetadataValue};
+
+use super::encode;
+use crate::base::humanize;
+use crate::base::ids::PolicyName;
+use crate::region::Region;
+use crate::reports::health::PoliciesInForce;
+
+/// In a response: for how many seconds a member may be away.
+pub const MAX_ABSENCE_HEADER: &str = "holdfast-max-absence-s";
+/// In a response: the first of the policies that hold keys and have protected no request, as a text.
+pub const UNUSED_POLICIES_HEADER: &str = "holdfast-unused-policies";
+/// In a request: the name of a policy.
+pub const POLICY_HEADER: &str = "holdfast-policy";
+/// In its response, repeated: sentences on whether requests get that policy.
+pub const POLICY_REQUESTS_HEADER: &str = "holdfast-policy-requests-bin";
+
+/// The response to a gRPC call with this metadata.
+pub(super) fn respond(region: &Region, asked: &MetadataMap) -> Response<v1::StatusResponse> {
+    let status = region.admin().status();
+    let mut metadata = MetadataMap::new();
+    if let Some(absence) = region.health().max_absence() {
+        metadata.insert(MAX_ABSENCE_HEADER, absence.as_secs().into());
+    }
+    let unused = Vec::from_iter(status.health.policies.unused_holds().map(ToString::to_string));
+    if !unused.is_empty()
+        && let Ok(names) = humanize::first_of(&unused).parse()
+    {
+        metadata.insert(UNUSED_POLICIES_HEADER, names);
+    }
+    let policy = asked.get(POLICY_HEADER).and_then(|name| PolicyName::parse(name.to_str().ok()?).ok());
+    for sentence in policy.iter().flat_map(|policy| requests_of(&status.health.policies, policy)) {
+        metadata.append_bin(POLICY_REQUESTS_HEADER, MetadataValue::from_bytes(sentence.as_bytes()));
+    }
+    let mut response = Response::new(encode::status(status));
+    *response.metadata_mut() = metadata;
+    response
+}
+
+fn requests_of(in_force: &PoliciesInForce, policy: &PolicyName) -> Vec<String> {
+    let applied = in_force.is_applied(policy).map(|is_applied| {
+        let who = if is_applied { "some have" } else { "none has" };
+        format!("{who} got this policy since it was applied, or the nodes started")
+    });
+    let misses = in_force.misses(policy).iter();
+    misses.map(|miss| format!("NOT IN FORCE: {}. See `holdfast ctl status`", miss.summary)).chain(applied).collect()
+}

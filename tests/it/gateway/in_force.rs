@@ -1,0 +1,110 @@
+//! What the gateway and `holdfast ctl` say about protection is what requests get, and their advice works.
+
+use std::fs;
+use std::net::SocketAddr;
+
+use anyhow::ensure;
+use tokio::process::Command;
+
+use super::code;
+use super::process::Gateway;
+use super::upstream::{Behaviour, Upstream, answer};
+use crate::cluster::{ClusterConfig, with_cluster};
+use crate::harness::{TestFolder, until};
+use crate::http::DEADLINE;
+use crate::key_calls::TENANT;
+use crate::policies::apply;
+
+const CHARGES: &str =
+    "[policy.charges]\nendpoints = ['POST /v1/charges', 'refund']\nseverity = 'critical'\nlease = '2s'\n";
+const REST: &str = "[policy.rest]\nendpoints = ['*']\n";
+const EXPLAIN: &str = "policy explain 'POST /v1/charges'";
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_overridden_policy_is_urgent_and_the_named_route_mends_it() -> anyhow::Result<()> {
+    for rest in ["severity = 'medium'", "severity = 'high'\nstage = 'observe'"] {
+        let (place, upstream) = (TestFolder::new()?, failing().await?);
+        let node = place.start().run().await?;
+        let store = node.address();
+        apply(store, 0, &format!("{CHARGES}{REST}{rest}")).await?;
+        let status = until_printed(store, "status", "the nodes started: charges\n").await?;
+        ensure!(!status.contains("health.md"), "a new policy is a finding: {status}");
+
+        let gateway = with_routes(&place, store, &upstream, &["/{*rest}"], &[]).await?;
+        gateway.charge("order-1", "{}").await?;
+        until_printed(store, "status", "urgent: The policy charges holds no key without a route for POST /v1/charges")
+            .await?;
+        until_printed(store, EXPLAIN, "which has the policy rest").await?;
+
+        let gateway = with_routes(&place, store, &upstream, &["/v1/charges", "/{*rest}"], &[]).await?;
+        gateway.charge("order-2", "{}").await?;
+        ensure!(code(&gateway.charge("order-2", "{}").await?) == "outcome-unknown" && upstream.effects() == 2);
+        until_printed(store, EXPLAIN, "some have got this policy").await?;
+        node.stop().await?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_node_reports_what_the_clients_of_another_have_missed() -> anyhow::Result<()> {
+    with_cluster(ClusterConfig::default(), async |cluster| {
+        let (called, asked) = (cluster.process(1)?.address(), cluster.process(2)?.address());
+        // With these, the policy is not in the first byte of a node's report.
+        let others =
+            String::from_iter((0..9).map(|n| format!("[policy.a{n}]\nendpoints = ['a{n}']\nseverity = 'high'\n")));
+        apply(called, 0, &format!("{others}{CHARGES}")).await?;
+        cluster.until_caught_up().await?;
+        until_printed(asked, EXPLAIN, "none has got this policy").await?;
+        for (key, endpoint, path, expected) in [
+            ("refund:7", "default", "/", "Jobs named refund miss the policy charges"),
+            ("a", "", "/v1/Charges", "they arrive on POST /v1/Charges"),
+            ("b", "", "/api/v1/charges", "requests arrive on POST /api/v1/charges"),
+            ("c", "", "/v1/charges", "some have got this policy"),
+        ] {
+            let request = serde_json::json!({ "method": "POST", "path": path });
+            let call = serde_json::json!({ "tenant": TENANT, "key": key, "endpoint": endpoint, "request": request });
+            crate::http::post(called, "/v1/reserve", &call).await?;
+            until_printed(asked, EXPLAIN, expected).await?;
+        }
+        let status = until_printed(asked, "status", "warning: Jobs named refund").await?;
+        ensure!(!status.contains("/api/") && !status.contains("note:"), "{status}");
+        Ok(())
+    })
+    .await
+}
+
+/// A service that answers with a 500 after its effect.
+async fn failing() -> anyhow::Result<Upstream> {
+    Upstream::start(|_, _| Behaviour::Answer(answer("500 Failed", &[], ""))).await
+}
+
+async fn with_routes(
+    place: &TestFolder,
+    store: SocketAddr,
+    upstream: &Upstream,
+    paths: &[&str],
+    flags: &[&str],
+) -> anyhow::Result<Gateway> {
+    let file = place.root().join(format!("gateway-{}.toml", paths.len()));
+    let routes =
+        paths.iter().map(|path| format!("[[route]]\npath = '{path}'\nupstream = ['http://{}']\n", upstream.address));
+    fs::write(&file, format!("nodes = ['{store}']\ntenant = '{TENANT}'\n{}", String::from_iter(routes)))?;
+    Gateway::start(place, &[&["--config", &file.to_string_lossy()], flags].concat()).await
+}
+
+/// Runs a line that begins with `holdfast` in a shell. Returns whether it has succeeded, and all of its output.
+async fn run(line: &str) -> anyhow::Result<(bool, String)> {
+    let line = line.replacen("holdfast", "\"$0\"", 1) + " 2>&1";
+    let output =
+        Command::new("sh").args(["-c", &line]).arg(crate::binary()).env("HOLDFAST_ACTOR", "ada").output().await?;
+    Ok((output.status.success(), String::from_utf8(output.stdout)?))
+}
+
+/// Repeats a command of `ctl` until it exits with 0 and prints a text. Returns its output.
+async fn until_printed(store: SocketAddr, command: &str, text: &str) -> anyhow::Result<String> {
+    until(text, DEADLINE, async || {
+        let (has_succeeded, output) = run(&format!("holdfast ctl --address http://{store} {command}")).await?;
+        Ok((has_succeeded && output.contains(text)).then_some(output))
+    })
+    .await
+}
