@@ -60,6 +60,19 @@ groups:
           description: "After a failure their retries run again. `holdfast ctl status` names the policy and the route to add."
           runbook_url: https://holdfast.example/docs/operations/health.md#requests-miss-a-policy
 
+      - alert: HoldfastEntriesLost
+        expr: >-
+          max by (cluster_id) (
+            holdfast_findings{kind="entries_lost"} * on (job, instance) group_left (cluster_id) holdfast_node_info
+          ) > 0
+        for: 1m
+        labels:
+          severity: page
+        annotations:
+          summary: "cluster {{ $labels.cluster_id }} has forgotten committed entries"
+          description: "Forgotten keys run again, flagged. `holdfast ctl status` names the node that still has them: keep its directory."
+          runbook_url: https://holdfast.example/docs/operations/outdated-data.md#forgotten-entries
+
       - alert: HoldfastNotEncrypted
         expr: >-
           max by (cluster_id) (

@@ -404,6 +404,8 @@ tests:
         values: 0 1 1 0x77
       - series: holdfast_findings{job="holdfast", instance="eu-1", kind="policy_overridden"}
         values: 0 1 1 0 1x76
+      - series: holdfast_findings{job="holdfast", instance="eu-1", kind="entries_lost"}
+        values: 0 1 1 0 1x76
       - series: holdfast_findings{job="holdfast", instance="eu-1", kind="not_encrypted"}
         values: 0 1 1 0 1x76
       - series: holdfast_findings{job="holdfast", instance="eu-1", kind="certificate_expired"}
@@ -449,6 +451,16 @@ tests:
               summary: "a policy of cluster pay does not hold the keys that it names"
               description: "After a failure their retries run again. `holdfast ctl status` names the policy and the route to add."
               runbook_url: https://holdfast.example/docs/operations/health.md#requests-miss-a-policy
+      - eval_time: 30s
+        alertname: HoldfastEntriesLost
+      - eval_time: 17m
+        alertname: HoldfastEntriesLost
+        exp_alerts:
+          - exp_labels: { severity: page, cluster_id: pay }
+            exp_annotations:
+              summary: "cluster pay has forgotten committed entries"
+              description: "Forgotten keys run again, flagged. `holdfast ctl status` names the node that still has them: keep its directory."
+              runbook_url: https://holdfast.example/docs/operations/outdated-data.md#forgotten-entries
       - eval_time: 30s
         alertname: HoldfastNotEncrypted
       - eval_time: 17m

@@ -85,7 +85,7 @@ enum CtlCommand {
 
 #[derive(Debug, clap::Subcommand)]
 enum NodeCommand {
-    /// Show the health of the cluster as a node sees it, and its partitions; exits with 1 if new keys are refused there, different root keys prevent encryption, or it has a stopped partition, a clock jump, a full disk or an expired certificate
+    /// Show the health of the cluster as a node sees it, and its partitions; exits with 1 if new keys are refused there, different root keys prevent encryption, or it has a stopped partition, a clock jump, a full disk, forgotten log entries or an expired certificate
     Status,
     /// Show or list keys, or resolve one whose outcome is unknown
     #[command(subcommand)]

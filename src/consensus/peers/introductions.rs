@@ -93,6 +93,7 @@ impl Peers {
     }
 
     fn meet(&self, node_id: u64, disk: &str, introduction: &Introduction) -> Result<(), RunMismatch> {
+        self.adopt_lost_entries(disk, introduction);
         let met = self.runs.meet(node_id, disk, introduction);
         let count = || self.mismatch_notices.lock().unwrap_or_else(PoisonError::into_inner).count();
         match met {
@@ -107,6 +108,23 @@ impl Peers {
             Err(RunMismatch::PeerOutdated | RunMismatch::Refused) => {}
         }
         met
+    }
+
+    /// Takes over the news that this node's logs lack committed entries. The node that has the proof stops, so the others
+    /// have to remember it and pass it on, or they would grant the forgotten keys again without a flag. They keep
+    /// running, because one node must not be able to stop a majority.
+    fn adopt_lost_entries(&self, disk: &str, introduction: &Introduction) {
+        if let Some(lost) = &introduction.lost_entries
+            && (lost.region.is_empty() || lost.region == self.me.region)
+            && self.runs.is_genuine(disk, introduction)
+            && self.runs.record_lost_entries(lost.clone())
+        {
+            tracing::error!(
+                node_id = lost.node_id,
+                "a node has committed entries that the others have forgotten, so every grant is flagged from now on: \
+                 see docs/operations/outdated-data.md"
+            );
+        }
     }
 
     /// Calls a member at the addresses that it has named. The groups record them later, and may need the member for that.

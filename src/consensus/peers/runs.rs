@@ -11,13 +11,13 @@
 //! Deliberately absent: the disk, and stopping the node. `node/runs.rs` does both.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 
 use tokio::sync::watch;
 
 use crate::base::limits;
 use crate::base::peer_proto::v1::{Introduction, Node};
-use crate::storage::codec::pb::{KnownNode, Reinstatement, Run, RunMark, Runs};
+use crate::storage::codec::pb::{KnownNode, LostEntries, Reinstatement, Run, RunMark, Runs};
 use crate::storage::store::LogEnd;
 
 /// How the refusal of a node begins that a restore has left behind. Directories store it, so it must not change.
@@ -56,6 +56,9 @@ pub struct RunTracker {
     log_end: LogEnd,
     /// Empty while the node may run on its directory.
     refusal: watch::Sender<String>,
+    lost_in_region: OnceLock<LostEntries>,
+    /// Takes precedence, because it concerns the other regions too.
+    lost_globally: OnceLock<LostEntries>,
 }
 
 #[derive(Default)]
@@ -86,7 +89,12 @@ impl RunTracker {
             reinstatement: stored.reinstatement,
             ..State::default()
         };
-        Self { state: Mutex::new(state), log_end, refusal: watch::Sender::new(stored.refusal) }
+        let tracker =
+            Self { state: Mutex::new(state), log_end, refusal: watch::Sender::new(stored.refusal), ..Self::default() };
+        if let Some(lost) = stored.lost_entries {
+            tracker.record_lost_entries(lost);
+        }
+        tracker
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -104,6 +112,7 @@ impl RunTracker {
             member_disks: state.member_disks.clone(),
             refusal: self.refusal.borrow().clone(),
             reinstatement: state.reinstatement.clone(),
+            lost_entries: self.lost_entries().cloned(),
         }
     }
 
@@ -140,6 +149,7 @@ impl RunTracker {
             refused: self.refusal().is_some(),
             peer: state.announced.peer.clone(),
             api: state.announced.api.clone(),
+            lost_entries: self.lost_entries().cloned(),
         }
     }
 
@@ -304,6 +314,25 @@ impl RunTracker {
             }
             is_first
         });
+    }
+
+    /// Records for good that a majority has forgotten committed entries. Returns whether that is new.
+    pub fn record_lost_entries(&self, lost: LostEntries) -> bool {
+        let place = if lost.region.is_empty() { &self.lost_globally } else { &self.lost_in_region };
+        place.set(lost).is_ok()
+    }
+
+    /// Whether the logs of this node lack committed entries. Any key that seems new may then have been executed.
+    #[must_use]
+    pub fn lost_entries(&self) -> Option<&LostEntries> {
+        self.lost_globally.get().or(self.lost_in_region.get())
+    }
+
+    /// Whether an introduction is from a known node that is neither left behind by a restore nor a copy. What any other
+    /// process has found concerns another history, such as that of a cloned cluster.
+    pub(super) fn is_genuine(&self, disk: &str, theirs: &Introduction) -> bool {
+        let is_current = |node: &KnownNode| !node.gone && node.seen.is_none_or(|seen| continues(&theirs.runs, seen));
+        self.state().nodes.get(disk).is_some_and(is_current)
     }
 
     /// Why this node must not run on its directory, if it must not.

@@ -22,7 +22,7 @@ use crate::consensus::raft::types::{
 };
 use crate::consensus::state_machine::report_broken;
 use crate::storage::codec::CodecError;
-use crate::storage::codec::pb::RunMark;
+use crate::storage::codec::pb::{LostEntries, RunMark};
 
 /// Why a message of a peer was refused. It had no effect.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -103,6 +103,9 @@ impl Group {
         if ids.any(|id| id.cmp(&applied) != id.index.cmp(&applied.index)) && Some(request.vote) >= self.log.vote() {
             let reason = report_broken(self.id(), "a leader has every committed entry").to_string();
             self.stop_serving(&reason);
+            let me = self.peers.me();
+            let region = if self.id().is_global() { String::new() } else { me.region.clone() };
+            self.peers.runs().record_lost_entries(LostEntries { node_id: me.node_id, region });
             // After a power cut the node might not know that they are committed, and would let the leader replace them.
             self.peers.runs().refuse(reason);
         }

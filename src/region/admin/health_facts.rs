@@ -71,6 +71,7 @@ impl Health<'_> {
             broken_invariant: metrics::is_recent_hazard(Hazard::BrokenInvariant),
             severity: region.config().unnamed_severity().to_string(),
             policy_use: region.config().policy_use(),
+            lost_entries: region.peers.runs().lost_entries().cloned(),
             ..disk_vitals(region.disk().free_bytes(), region.disk().least_bytes())
         }
     }

@@ -198,7 +198,7 @@ impl<'a> ReserveRun<'a> {
         if served.has_expired(call, record.as_ref(), earlier_epochs, &tokens)? {
             return Ok(Break(ReserveOutcome::Expired));
         }
-        let doubt = served.doubt(&self.terms, earlier_epochs);
+        let doubt = served.doubt(&self.terms, earlier_epochs, self.service.peers.runs().lost_entries().is_some());
         let command = reserve_command(call, record.as_ref(), (served.scope.epoch(), self.terms.policy.terms), doubt);
         let preview = partition.read(partition.group.preview(&call.key, &call.endpoint, record.as_ref(), &command))?;
         let is_new = record.is_none() && tokens.is_empty();

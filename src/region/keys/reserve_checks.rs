@@ -172,10 +172,10 @@ impl KeyService {
 }
 
 impl LeaderCall<'_> {
-    /// What apply has to assume of earlier epochs.
-    pub(super) fn doubt(&self, terms: &ReserveTerms, past: EarlierEpochs) -> Doubt {
+    /// What apply has to assume of earlier epochs. If the log has lost entries, any key may have been executed.
+    pub(super) fn doubt(&self, terms: &ReserveTerms, past: EarlierEpochs, has_lost_entries: bool) -> Doubt {
         match past {
-            EarlierEpochs::Settled if !self.is_flagged => Doubt::Settled,
+            EarlierEpochs::Settled if !self.is_flagged && !has_lost_entries => Doubt::Settled,
             EarlierEpochs::Settled | EarlierEpochs::Lost => Doubt::Lost,
             EarlierEpochs::Unsettled if terms.policy.fails_open => Doubt::UnsettledFailOpen,
             EarlierEpochs::Unsettled => Doubt::UnsettledFailClosed,

@@ -63,6 +63,14 @@ fn of_new_keys(found: &mut Findings, facts: &Facts, new_keys: &NewKeys) {
             callers to a node that gets new keys granted.";
         found.add(&kinds::NEW_KEYS_REFUSED, format!("{keys} are refused here: {cause}"), advice);
     }
+    if let Some(lost) = reports(&facts.nodes).find_map(|(_, vitals)| vitals.lost_entries.as_ref()) {
+        let place = if lost.region.is_empty() { "The cluster".to_owned() } else { format!("Region {}", lost.region) };
+        let summary =
+            format!("{place} has forgotten committed entries that node {} has, and flags every grant", lost.node_id);
+        let advice = "The retry of a forgotten key runs again, also under `hold`. Keep the directory of that node, and \
+            restore from it. Replacing the node does not end this.";
+        found.add(&kinds::ENTRIES_LOST, summary, advice);
+    }
     if facts.restore_flags_for_ms > 0 {
         let days = counted(facts.restore_flags_for_ms.div_ceil(86_400_000), "day");
         let summary = format!("After a restore, new keys are flagged as possible duplicates, for up to {days}");

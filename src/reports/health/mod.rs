@@ -43,7 +43,7 @@ pub struct Judgement {
     /// The nodes that do not answer this one.
     pub silent_nodes: BTreeSet<u64>,
     /// No new key is known to be refused, no conflict of root keys prevents encryption, and this node has no stopped
-    /// partition, held clock, full disk or expired certificate.
+    /// partition, held clock, full disk, lost entries or expired certificate.
     pub is_well: bool,
 }
 
@@ -54,6 +54,7 @@ pub fn judge(facts: &Facts) -> Judgement {
     let new_keys = new_keys::judge(facts);
     let has_own_fault = nodes.vitals(nodes.me).is_some_and(|own| {
         own.disk_full
+            || own.lost_entries.is_some()
             || own.certificate_expired
             || own.partitions.iter().any(|partition| partition.clock_held || !partition.stopped.is_empty())
     });

@@ -12,11 +12,11 @@ use tokio::time::sleep;
 
 use super::mistakes::{OLDER_COPY, SEEN, run_unseen, start_as};
 use super::orders::{expect_replayed, order, under_load, uuid};
-use super::regions::{FAILOVER, LEASE, Regions, THREE, run_scenario_in};
+use super::regions::{FAILOVER, LEASE, Regions, THREE, granted, run_scenario_in};
 use super::world::{Setting, World, host};
 use super::{environment, operator};
 use crate::harness;
-use crate::key_calls::{AGREEMENT_TIMEOUT, ReserveCall};
+use crate::key_calls::{AGREEMENT_TIMEOUT, ReserveCall, until};
 
 const ONE_REGION: &[&str] = &["eu"; 3];
 
@@ -169,6 +169,44 @@ fn meet_a_leader_without_committed_entries(loses_power: bool) -> anyhow::Result<
         world.restore(2).await;
         world.start(&[2]).await;
         regions.until_all_granted(2).await?;
+        expect_replayed(&regions, &[2], &keys).await
+    })
+}
+
+/// The same, but no node remembers the original of the copy. So the copy keeps running, and the majority keeps granting.
+#[test]
+fn a_majority_that_has_forgotten_entries_flags_every_grant_until_a_restore() -> anyhow::Result<()> {
+    run_scenario_in(&Setting::new(1, ONE_REGION), 1, async |regions| {
+        let world = &regions.world;
+        world.crash(&[3]).await;
+        let keys = order_after_copy(&regions, &[1]).await?;
+        world.stop(2).await?;
+        world.forget(&[1]).await;
+        erase_runs(world, &[1, 2, 3]).await?;
+        for _ in 0..3 {
+            world.crash(&[1, 3]).await;
+            world.start(&[1, 3]).await;
+            regions.until_all_granted(3).await?;
+        }
+        world.expect_refusal(2);
+        world.start(&[2]).await;
+        world.until_refused(2, "a leader has every committed entry").await?;
+        sleep(SEEN).await;
+        world.crash(&[1, 3]).await;
+        world.start(&[1, 3]).await;
+        let retry = until(regions.at(3)?, ReserveCall::new(&keys[0], 2), granted).await?;
+        ensure!(retry.possible_duplicate, "a forgotten key is granted without the flag");
+        let is_reported = |node| {
+            let health = world.running(node).map(|region| region.health().judgement()).unwrap_or_default();
+            !health.is_well && health.findings.iter().any(|finding| finding.kind.name == "entries_lost")
+        };
+        ensure!(is_reported(1) && is_reported(3));
+
+        world.crash(&[1, 3]).await;
+        world.restore(2).await;
+        world.start(&[2]).await;
+        regions.until_all_granted(2).await?;
+        ensure!(!is_reported(2));
         expect_replayed(&regions, &[2], &keys).await
     })
 }
