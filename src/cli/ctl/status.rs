@@ -8,7 +8,7 @@ use crate::cli::client::NodeConnection;
 use crate::cli::ctl::health;
 use crate::cli::exit::{CommandError, Exit};
 use crate::cli::output::{self, Output};
-use crate::serving::api::{MAX_ABSENCE_HEADER, UNUSED_POLICIES_HEADER};
+use crate::serving::api::{HELD_KEYS_HEADER, MAX_ABSENCE_HEADER, UNUSED_POLICIES_HEADER};
 
 /// The state of a group that serves requests, as the API writes it.
 const SERVING: &str = "serving";
@@ -18,9 +18,12 @@ pub(super) async fn run(node: &NodeConnection, output: Output) -> Result<Exit, C
     let response = node.admin().status(v1::StatusRequest {}).await;
     let header = |name: &str| response.as_ref().ok()?.metadata().get(name)?.to_str().ok();
     let max_absence_s = header(MAX_ABSENCE_HEADER).and_then(|seconds| seconds.parse().ok());
-    let unused = header(UNUSED_POLICIES_HEADER).map(unused_policies_note).unwrap_or_default();
+    let mut notes = header(UNUSED_POLICIES_HEADER).map(unused_policies_note).unwrap_or_default();
+    if header(HELD_KEYS_HEADER).is_some() {
+        notes += "\nnote: Held keys were not counted. See `holdfast ctl key list TENANT --state outcome_unknown`\n";
+    }
     let status = node.response(response)?;
-    output.print(&(text(&status, max_absence_s) + &unused), &document(&status, max_absence_s))?;
+    output.print(&(text(&status, max_absence_s) + &notes), &document(&status, max_absence_s))?;
     Ok(if is_healthy(&status) { Exit::Ok } else { Exit::Failed })
 }
 

@@ -131,7 +131,10 @@ impl KeyQueries<'_> {
     ) -> Result<Option<TenantId>, Failure> {
         let partition = self.region.partitions.by_id(partition)?.clone();
         partition.check_running()?;
+        // Each status comes here, and stops waiting after a moment. Without the lock its threads would pile up on a hung disk.
+        let turn = Arc::clone(&self.region.next_list_read).lock_owned().await;
         let found = platform::run_blocking(move || {
+            let _turn = turn;
             let next = |group: &Group| group.store().next_tenant(KeyedRows::Unfinished, after.as_ref());
             let merged =
                 partition.global_view.as_ref().map(|view| view.read(next(view.replica.group()))).transpose()?;

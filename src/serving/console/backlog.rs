@@ -5,32 +5,12 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use super::history::SAMPLE_MS;
-use crate::base::ids::{PartitionId, TenantId};
-use crate::base::{clock, limits};
+use crate::base::clock;
 use crate::region::Region;
-use crate::region::failure::Failure;
-use crate::region::queries::lists::KeyScan;
-use crate::rules::reservation::record::RecordState;
-use crate::rules::reservation::summary::{KeyFilter, KeySummary};
-use crate::serving::api::config::default_deadline;
+use crate::region::queries::backlog::Backlog;
 
-/// Keys that one scan checks.
-const SCAN_KEYS: usize = 250;
 /// The pause after a pass is at least this many times as long as the pass.
 const PAUSE_FACTOR: u32 = 4;
-
-/// The result of one pass.
-#[derive(Clone, Debug, Default)]
-pub(super) struct Backlog {
-    /// When it began. 0 before the first one has ended.
-    pub(super) at_unix_ms: u64,
-    /// The number of keys that it found.
-    pub(super) total: usize,
-    /// Whether it has read everything. Otherwise there may be more keys, also older ones.
-    pub(super) is_complete: bool,
-    /// The oldest keys, oldest first.
-    pub(super) oldest: Vec<(TenantId, KeySummary)>,
-}
 
 /// Keeps the result of the last pass.
 #[derive(Default)]
@@ -63,7 +43,6 @@ impl BacklogScanner {
     }
 
     fn end_pass(&self, mut backlog: Backlog) {
-        backlog.keep_oldest();
         let mut state = self.state();
         for (tenant, key) in &state.resolved {
             backlog.remove(tenant, key);
@@ -76,10 +55,8 @@ impl BacklogScanner {
         loop {
             let begun = clock::monotonic();
             self.state().resolved.clear();
-            let mut backlog = Backlog { at_unix_ms: clock::wall_unix_ms(), is_complete: true, ..Backlog::default() };
-            for partition in region.partition_count().all() {
-                backlog.is_complete &= backlog.scan(region, partition).await.is_ok();
-            }
+            let mut backlog = Backlog::default();
+            backlog.read(region).await;
             self.end_pass(backlog);
             let pause = clock::monotonic().since(begun).saturating_mul(PAUSE_FACTOR);
             tokio::time::sleep(pause.max(Duration::from_millis(SAMPLE_MS))).await;
@@ -87,52 +64,13 @@ impl BacklogScanner {
     }
 }
 
-impl Backlog {
-    /// Adds the keys of a partition.
-    async fn scan(&mut self, region: &Region, partition: PartitionId) -> Result<(), Failure> {
-        let mut last_tenant = None;
-        while let Some(tenant) = region.key_queries().next_unfinished_tenant(partition, last_tenant).await? {
-            let filter = KeyFilter { state: Some(RecordState::OutcomeUnknown), ..KeyFilter::default() };
-            let mut scan = KeyScan { tenant, filter, partition, after: String::new() };
-            loop {
-                let scanned = region.key_queries().scan(&scan, SCAN_KEYS, default_deadline()).await?;
-                self.total += scanned.keys.len();
-                self.oldest.extend(scanned.keys.into_iter().map(|summary| (scan.tenant.clone(), summary)));
-                if self.oldest.len() > limits::MAX_BACKLOG_KEYS + SCAN_KEYS {
-                    self.keep_oldest();
-                }
-                let Some(last) = scanned.last else { break };
-                scan.after = last;
-            }
-            last_tenant = Some(scan.tenant);
-        }
-        Ok(())
-    }
-
-    /// Removes a key, and returns whether it was listed.
-    fn remove(&mut self, tenant: &str, key: &str) -> bool {
-        let listed = self.oldest.len();
-        self.oldest.retain(|(of, summary)| of.as_str() != tenant || summary.key != key);
-        self.total -= listed - self.oldest.len();
-        self.oldest.len() < listed
-    }
-
-    fn keep_oldest(&mut self) {
-        self.oldest.sort_by(|a, b| place(a).cmp(&place(b)));
-        self.oldest.truncate(limits::MAX_BACKLOG_KEYS);
-    }
-}
-
-/// The order of the keys: oldest first.
-pub(super) fn place((tenant, summary): &(TenantId, KeySummary)) -> (u64, &str, &str) {
-    (summary.changed_at.unix_ms(), tenant.as_str(), &summary.key)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::ids::{Epoch, FencingToken};
+    use crate::base::ids::{Epoch, FencingToken, TenantId};
     use crate::base::time::LogTime;
+    use crate::rules::reservation::record::RecordState;
+    use crate::rules::reservation::summary::KeySummary;
 
     #[test]
     fn a_key_that_is_resolved_during_a_pass_does_not_return() {

@@ -4,12 +4,12 @@
 #[cfg(test)]
 mod tests;
 
-use super::backlog::Backlog;
 use super::history::MANY_MISMATCHES;
 use super::sampler::Sample;
 use super::visit::link;
 use super::widgets::{counted, duration};
 use crate::base::{humanize, limits};
+use crate::region::queries::backlog::Backlog;
 use crate::reports::health::kinds::{
     self, BACKUP_OLD, CONFLICTS, INDEFINITE, KEYS_REUSED, Kind, MAX_OF_A_KIND, OUTCOMES_UNKNOWN, OVERLOADED, QUOTA_NEAR,
 };
@@ -74,9 +74,7 @@ fn page_of(kind: &Kind) -> &'static str {
 fn of_keys(found: &mut Findings, sample: &Sample, backlog: &Backlog) {
     let todo = link("todo", &[]);
     let on = |count: usize, endpoint: &str| format!(", {}on {endpoint}", if count > 1 { "the oldest " } else { "" });
-    if let Some((_, oldest)) = backlog.oldest.first() {
-        let (least, keys) = (if backlog.is_complete { "" } else { "At least " }, counted(backlog.total, "request"));
-        let summary = format!("{least}{keys} with an unknown outcome{}", on(backlog.total, &oldest.endpoint));
+    if let Some((summary, _)) = backlog.summary() {
         let advice = "Each may or may not have run. Its retries are refused, so it does not run twice, and its caller waits. \
             Find out what ran, and resolve it.";
         found.add(&OUTCOMES_UNKNOWN, &todo, summary, advice);

@@ -5,9 +5,9 @@ use maud::{Markup, html};
 
 use crate::base::ids::TenantId;
 use crate::base::{humanize, limits};
+use crate::region::queries::backlog::{Backlog, place};
 use crate::rules::reservation::summary::KeySummary;
 use crate::serving::api::conflicts;
-use crate::serving::console::backlog::{Backlog, place};
 use crate::serving::console::layout::{Page, Refusal};
 use crate::serving::console::visit::{Visit, link};
 use crate::serving::console::widgets::Column::{Optional, Text};
