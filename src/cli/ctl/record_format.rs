@@ -5,6 +5,7 @@ use base64::engine::general_purpose::STANDARD;
 use holdfast_client::proto::v1;
 use serde_json::{Value, json};
 
+use crate::base::humanize;
 use crate::cli::output;
 
 /// Maximum bytes of a body in the output for people. `--output json` has the whole body.
@@ -45,13 +46,20 @@ pub(super) fn record_text(record: &v1::Record, home: Option<&v1::Epoch>) -> Stri
         ("fingerprint", format!("v{} {}", record.fingerprint_version, hex(&record.fingerprint))),
         ("fencing", fencing(record.fencing.as_ref())),
         ("attempt", record.attempt.to_string()),
-        ("lease", format!("{} ms", record.lease_ms)),
-        ("retention", format!("{} ms", record.retention_ms)),
+        ("lease", exact_duration(record.lease_ms.into())),
+        ("retention", exact_duration(record.retention_ms)),
     ]);
     if let Some(checkpoint) = &record.checkpoint {
         rows.push(("checkpoint", format!("{} ({} bytes)", checkpoint.name, checkpoint.data.len())));
     }
-    for (name, at_unix_ms) in [("completed", record.completed_at_unix_ms), ("expires", record.expires_at_unix_ms)] {
+    let granted_at = last_event_unix_ms(record, &["granted", "claimed"]).unwrap_or_default();
+    let lease_end = lease_end_unix_ms(record).unwrap_or_default();
+    for (name, at_unix_ms) in [
+        ("granted", granted_at),
+        ("lapses", lease_end),
+        ("completed", record.completed_at_unix_ms),
+        ("expires", record.expires_at_unix_ms),
+    ] {
         if at_unix_ms > 0 {
             rows.push((name, output::rfc3339(at_unix_ms)));
         }
@@ -66,6 +74,21 @@ pub(super) fn record_text(record: &v1::Record, home: Option<&v1::Epoch>) -> Stri
     }
     let lines: String = rows.iter().map(|(name, value)| format!("{name:<12} {value}\n")).collect();
     lines + &record.envelope.as_ref().map(|envelope| body_text(&envelope.body)).unwrap_or_default()
+}
+
+/// When the lease of a key in progress ends, by log time. A new leader starts it again, so it can end later.
+pub(super) fn lease_end_unix_ms(record: &v1::Record) -> Option<u64> {
+    let start = last_event_unix_ms(record, &["granted", "claimed", "extended"])?;
+    (record.state() == v1::KeyState::Held).then(|| start.saturating_add(record.lease_ms.into()))
+}
+
+fn last_event_unix_ms(record: &v1::Record, kinds: &[&str]) -> Option<u64> {
+    record.history.iter().rfind(|event| kinds.contains(&event.kind.as_str())).map(|event| event.at_unix_ms)
+}
+
+/// Such as `604800000 ms (7 days)`. The number stays in front for scripts that read it.
+fn exact_duration(ms: u64) -> String {
+    if ms < 1_000 { format!("{ms} ms") } else { format!("{ms} ms ({})", humanize::duration(ms)) }
 }
 
 /// Formats the beginning of a body.

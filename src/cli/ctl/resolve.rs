@@ -6,7 +6,7 @@ use anyhow::{Context as _, anyhow};
 use holdfast_client::proto::v1;
 use serde_json::json;
 
-use crate::base::limits;
+use crate::base::{clock, limits};
 use crate::cli::client::NodeConnection;
 use crate::cli::ctl::actor_args::ActorArgs;
 use crate::cli::ctl::key::{self, KeyArgs};
@@ -84,7 +84,39 @@ pub(super) async fn run(node: &NodeConnection, output: Output, resolve: Resolve)
     {
         return Err(CommandError::unavailable(anyhow!(explanation)));
     }
-    report(output, &resolve.name, fencing, answer?.outcome)
+    let outcome = answer?.outcome;
+    if output == Output::Text
+        && let Some(v1::resolve_response::Outcome::StaleToken(stale)) = outcome
+    {
+        let (state, why) =
+            (record_format::state_text(stale.state), why_refused(node, &resolve.name, stale.state()).await);
+        return Err(anyhow!("nothing was changed: the key is {state}, {why}").into());
+    }
+    report(output, &resolve.name, fencing, outcome)
+}
+
+/// Why a verdict does not apply to a key in this state, and what to do.
+async fn why_refused(node: &NodeConnection, name: &KeyArgs, state: v1::KeyState) -> String {
+    match state {
+        v1::KeyState::Held => {
+            let record = key::lookup(node, name).await.ok().and_then(|found| found.record);
+            let end = record.as_ref().and_then(record_format::lease_end_unix_ms).map(|end_ms| {
+                let seconds = end_ms.saturating_sub(clock::wall_unix_ms()).div_ceil(1_000);
+                format!(": in about {seconds} s, at {}, unless it is extended", output::rfc3339(end_ms))
+            });
+            format!(
+                "so its attempt may still be running. Resolve it when its lease has ended{}",
+                end.unwrap_or_default()
+            )
+        }
+        v1::KeyState::Completed | v1::KeyState::Released => {
+            "so its outcome is known: see `holdfast ctl key show`".to_owned()
+        }
+        v1::KeyState::Lapsed | v1::KeyState::OutcomeUnknown => {
+            "but its latest attempt has another fencing token: see `holdfast ctl key history`".to_owned()
+        }
+        v1::KeyState::Absent | v1::KeyState::Unspecified => "so there is nothing to resolve".to_owned(),
+    }
 }
 
 fn verdict(resolve: &Resolve) -> Result<v1::resolve_request::Verdict, CommandError> {
@@ -163,14 +195,6 @@ fn report(
         None => return Err(anyhow!("the node returned an outcome that this version of holdfast does not know").into()),
     };
     let (api_state, state) = (record_format::state(state), record_format::state_text(state));
-    if exit != Exit::Ok && output == Output::Text {
-        return Err(anyhow!(
-            "nothing was changed: the key is {state}, and either its outcome is known or {} is not its latest fencing \
-             token: see `holdfast ctl key show`",
-            record_format::fencing(Some(&fencing))
-        )
-        .into());
-    }
     let document = json!({
         "tenant": name.tenant,
         "key": name.stored_key(),
