@@ -301,6 +301,9 @@ test("Endpoints equals the metrics of all nodes", async () => {
 });
 
 test("Now equals the metrics of all nodes", async () => {
+  // Retries that wait for a running attempt are no latency of the store.
+  await grant(node, "running", { lease_ms: 600_000 });
+  await Promise.all(Array.from({ length: 20 }, () => reserve(node, "running", { wait_ms: 1_500 })));
   await passes(async () => {
     const [sum, { text }] = [await scrape(), await visitor.page("")];
     assert.equal(/Duplicates prevented ([\d,]+) in/.exec(text)?.[1], count(sum("holdfast_duplicates_prevented_total")));

@@ -17,6 +17,7 @@ export interface Request {
   client_version?: string;
   fingerprint?: string;
   lease_ms?: number;
+  wait_ms?: number;
 }
 
 const base64 = (text: string) => Buffer.from(text).toString("base64");

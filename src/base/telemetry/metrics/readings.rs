@@ -1,7 +1,7 @@
 //! The values of counters, for the console. They are the same that the page of metrics shows.
 
 use super::instruments::Counter;
-use super::recorders::{CALLS, DURATIONS, OVERLOADS, RESERVES, WAITING_DURATION};
+use super::recorders::{CALLS, DURATIONS, OVERLOADS, RESERVES};
 use super::retries::RETRIES;
 pub use super::security::{has_expired_certificate, tls_state};
 use super::{Method, Outcome};
@@ -17,7 +17,8 @@ pub struct Totals {
     pub overloads: u64,
     /// Calls that ended without an outcome, and may have been executed.
     pub indefinite: u64,
-    /// Reserve calls, also those that may wait, as all of a gateway do. In the buckets of [`LATENCIES`](super::catalog::LATENCIES).
+    /// Reserve calls, without those that may wait for another attempt: their duration is that of the service.
+    /// In the buckets of [`LATENCIES`](super::catalog::LATENCIES).
     pub reserve_durations: Vec<u64>,
 }
 
@@ -33,7 +34,7 @@ pub fn totals() -> Totals {
         duplicates_prevented,
         overloads: OVERLOADS.iter().map(Counter::get).sum(),
         indefinite: indefinite.map(Counter::get).sum(),
-        reserve_durations: at_once.zip(WAITING_DURATION.counts()).map(|(at_once, waiting)| at_once + waiting).collect(),
+        reserve_durations: at_once.collect(),
     }
 }
 
