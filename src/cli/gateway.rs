@@ -102,6 +102,7 @@ pub(crate) fn run(flags: Gateway) -> Result<Exit, CommandError> {
     };
     telemetry::init(log, LogFormat::Text).map_err(anyhow::Error::new)?;
     start.overrides = overrides(&flags);
+    warn_of_ignored_nodes(&flags);
     let embedded = flags.embedded.then(|| {
         let settings = Settings {
             // Only this process uses the store.
@@ -122,6 +123,20 @@ fn overrides(flags: &Gateway) -> Overrides {
     Overrides { listen: flags.listen, admin_listen: flags.admin_listen, nodes, is_embedded: flags.embedded }
 }
 
+/// Warns if the file of a cluster's gateway is used with `--embedded`. That is allowed, to try the file.
+fn warn_of_ignored_nodes(flags: &Gateway) {
+    if let Some(path) = flags.config.as_ref().filter(|_| flags.embedded)
+        && let Ok(GatewayConfig { file: Some((_, text)), .. }) = GatewayConfig::from_file(path.clone())
+        && text.parse::<toml::Table>().is_ok_and(|file| file.contains_key("nodes"))
+    {
+        output::emit_stderr(&format!(
+            "holdfast: warning: --embedded ignores the nodes in {}. This gateway has neither their keys nor their policies, \
+             so a retry of what another gateway has executed RUNS AGAIN, without a flag. Use it only to try the file",
+            path.display()
+        ));
+    }
+}
+
 /// Checks the settings without a start.
 fn check(flags: &Gateway) -> Result<Exit, CommandError> {
     // Creating connections to the store needs a runtime. It never runs, so none is opened.
@@ -135,6 +150,7 @@ fn check(flags: &Gateway) -> Result<Exit, CommandError> {
     };
     let ValidatedSettings { settings, routes } =
         checked.map_err(|mistakes| CommandError::invalid_settings(&mistakes))?;
+    warn_of_ignored_nodes(flags);
     for warning in gateway::warnings(&settings) {
         output::emit_stderr(&format!("holdfast: warning: {warning}"));
     }
@@ -162,6 +178,7 @@ async fn serve(
 ) -> Result<Exit, CommandError> {
     let mut signals = Signals::new()?;
     let exporter = start_traces(traces, Source::Gateway);
+    let tenant = start.settings.tenant.clone();
     let starting = async {
         let node = match embedded {
             Some(settings) => Some(Node::start(settings, &NodeHealth::default()).await.map_err(node_start_error)?),
@@ -184,7 +201,8 @@ async fn serve(
         Some(data) => format!("in this process, {data}"),
         None => format!("at {}", gateway.nodes().join(", ")),
     };
-    output::emit(&welcome(&gateway, &store))?;
+    let commands = node.as_ref().map(|node| resolve_commands(node.local_addr(), &tenant)).unwrap_or_default();
+    output::emit(&welcome(&gateway, &store, &commands))?;
     let stopped = signals.unless_signaled(store_stopped(node.as_ref())).await;
     let ending = async {
         gateway.shutdown().await;
@@ -222,8 +240,24 @@ fn gateway_start_error(error: GatewayError) -> CommandError {
     CommandError { exit, error: error.into() }
 }
 
+/// The commands for held keys in an embedded store. Its port is chosen at each start, so `ctl` cannot guess it.
+fn resolve_commands(store: SocketAddr, tenant: &str) -> String {
+    let key = format!("holdfast ctl --address http://{store} key");
+    format!(
+        "\
+List the keys that are running or held. Check at the service whether one was executed, and record that:
+
+  {key} list {tenant} --state in_progress
+  {key} list {tenant} --state outcome_unknown
+  {key} resolve {tenant} KEY --executed-status 201 --body-file FILE --reason WHY
+  {key} resolve {tenant} KEY --not-executed --reason WHY
+
+"
+    )
+}
+
 /// The text that is printed after the start.
-fn welcome(gateway: &gateway::Gateway, store: &str) -> String {
+fn welcome(gateway: &gateway::Gateway, store: &str, commands: &str) -> String {
     let routes = routes_text(&gateway.routes());
     format!(
         "\
@@ -237,7 +271,7 @@ A request with an Idempotency-Key is executed once, and every retry gets the fir
   curl -i {scheme}://{address}/ -X POST -H 'Idempotency-Key: order-1' -d 'hello'
 
 {after_failure}
-Press Ctrl-C to stop.
+{commands}Press Ctrl-C to stop.
 ",
         version = env!("CARGO_PKG_VERSION"),
         after_failure = gateway.after_failure(),

@@ -4,7 +4,7 @@
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
-use holdfast_client::http::{OnFailure, OnLapse, Rules, Stage};
+use holdfast_client::http::{OnLapse, Rules, Stage};
 use holdfast_client::proto::v1;
 
 use super::effective_rules::rules;
@@ -32,7 +32,7 @@ pub(super) struct StorePolicies {
     default_severity: String,
     /// Within a revision they change with the tenants of the gateway's credential.
     sources: Vec<v1::PolicySource>,
-    set: PolicySet,
+    pub(super) set: PolicySet,
 }
 
 /// Holds the current view.
@@ -80,22 +80,6 @@ impl ConfigSnapshot {
         Self { settings, table, policies, rules_cache: Mutex::default(), unused_policies: Mutex::default() }
     }
 
-    /// Says what happens to a retry after the upstream has failed.
-    pub(super) fn after_failure(&self) -> String {
-        const HELD: &str = "After a 5xx or a timeout the key is held: no retry runs until its outcome is resolved.\n";
-        const REPEATED: &str = "After a 5xx or a timeout a retry RUNS AGAIN, with the header Holdfast-Possible-Duplicate.\n\
-            If the service does not read it, hold such keys with the severity critical: in a policy, or with --severity.\n";
-        let is_critical = matches!(self.policies.default_severity.parse(), Ok(Severity::Critical));
-        let mut text = if is_critical { HELD } else { REPEATED }.to_owned();
-        if self.policies.revision.is_none() || !self.policies.sources.is_empty() {
-            text.push_str("That is the default: the store's policy for an endpoint decides, by its on_lapse.\n");
-        }
-        if self.settings.route.iter().any(|route| route.on_failure == Some(OnFailure::Release)) {
-            text.push_str("On routes with on_failure = \"release\" a retry after a 5xx runs again, without a flag.\n");
-        }
-        text
-    }
-
     /// Whether the policy of a request's path holds its key, which that of the endpoint's name would not. Warns once if
     /// the store cannot apply that policy.
     pub(super) fn path_holds(&self, route: &Route, endpoint: &str, method: &str, path: &str) -> bool {
@@ -112,7 +96,8 @@ impl ConfigSnapshot {
         is_applied
     }
 
-    fn holding_policy(&self, endpoint: &str, method: &str, path: &str) -> Option<PolicyName> {
+    /// The policy of a path, if it adds `hold` to that of the endpoint's name.
+    pub(super) fn holding_policy(&self, endpoint: &str, method: &str, path: &str) -> Option<PolicyName> {
         let set = &self.policies.set;
         if set.policies().is_empty() || !self.settings.protect.iter().any(|protected| protected == method) {
             return None;

@@ -5,7 +5,7 @@
 //! inside the layer) with `upstream_client`, `tunnel` and `cors`; `config_snapshot` (the current configuration) and
 //! `reload`; `dry_run` (checks settings without a start). Pure functions: `route_table` with `route`,
 //! `default_endpoint` and `load_balancer`, `effective_rules`, `retry_budget`, `header_filter`, `execution_headers`,
-//! `recent_failures`, `warnings`. `body` has the body types, and `upstream_timer` measures the upstream's time.
+//! `recent_failures`, `warnings`, `after_failure`. `body` has the body types, and `upstream_timer` measures the upstream's time.
 //! `disposition_header` reads what an upstream chooses for a key.
 //! `credentials` reads certificates and the access token, also when a route is created; `store_client` uses them.
 //!
@@ -13,6 +13,7 @@
 //! which the store makes.
 
 mod admin;
+mod after_failure;
 mod body;
 mod config_snapshot;
 mod cors;
@@ -143,6 +144,7 @@ impl Overrides {
 pub struct Gateway {
     address: SocketAddr,
     scheme: &'static str,
+    is_embedded: bool,
     admin_address: SocketAddr,
     shared: Arc<GatewayState>,
     stop: flag::Sender<bool>,
@@ -174,7 +176,7 @@ impl Gateway {
     /// If a setting is invalid, or an address is in use.
     pub async fn start(start: GatewayConfig) -> Result<Self, GatewayError> {
         let GatewayConfig { settings, file, overrides } = start;
-        let settings = overrides.apply(settings);
+        let (settings, is_embedded) = (overrides.apply(settings), overrides.is_embedded);
         let tls = credentials::listener_tls(&settings)?;
         let credentials = StoreCredentials::load(&settings.cluster())?;
         let scheme = if tls.mode() == TlsMode::Off { "http" } else { "https" };
@@ -228,7 +230,7 @@ impl Gateway {
                     .await;
             connections.shutdown().await;
         });
-        Ok(Self { address, scheme, admin_address, shared, stop, servers, watchers })
+        Ok(Self { address, scheme, is_embedded, admin_address, shared, stop, servers, watchers })
     }
 
     /// Returns the address for clients.
@@ -264,7 +266,7 @@ impl Gateway {
     /// Says what happens to a retry after the upstream has failed, for the start's banner.
     #[must_use]
     pub fn after_failure(&self) -> String {
-        self.shared.config.snapshot().after_failure()
+        after_failure::describe(&self.shared.config.snapshot(), self.is_embedded)
     }
 
     /// Shuts down gracefully: stops accepting requests and waits for those in flight (up to `drain`), then for

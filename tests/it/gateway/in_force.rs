@@ -3,7 +3,7 @@
 use std::fs;
 use std::net::SocketAddr;
 
-use anyhow::ensure;
+use anyhow::{Context as _, ensure};
 use tokio::process::Command;
 
 use super::code;
@@ -71,6 +71,49 @@ async fn every_node_reports_what_the_clients_of_another_have_missed() -> anyhow:
         Ok(())
     })
     .await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_gateway_of_a_cluster_prints_what_applies_to_each_route() -> anyhow::Result<()> {
+    let (place, upstream) = (TestFolder::new()?, failing().await?);
+    let node = place.start().run().await?;
+    apply(node.address(), 0, &format!("{CHARGES}{REST}severity = 'medium'")).await?;
+    for (path, flags, printed, absent) in [
+        ("/v1/charges", &[][..], "is resolved. That applies to\n  POST /v1/charges\n", "--severity"),
+        ("/{*rest}", &[], "POST /v1/charges: its policy charges is NOT IN FORCE", "the key is held"),
+        ("/v1/charges", &["--embedded"], "--embedded ignores the nodes", "the key is held"),
+    ] {
+        let output = with_routes(&place, node.address(), &upstream, &[path], flags).await?.output();
+        ensure!(output.contains(printed) && !output.contains(absent), "{output}");
+    }
+    node.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_held_charge_is_resolved_with_the_commands_that_the_gateway_prints() -> anyhow::Result<()> {
+    let (place, upstream) = (TestFolder::new()?, failing().await?);
+    let slow = format!("[[route]]\npath = '/slow'\nupstream = ['http://{}']\nlease = '10m'\n", upstream.address);
+    let settings = super::file(upstream.address, "lease = '2s'") + &slow;
+    let gateway = Gateway::configured(&place, &settings, &["--severity", "critical"]).await?;
+    let (banner, body) = (gateway.output(), place.root().join("response"));
+    fs::write(&body, "charge 7")?;
+    let command = |part| banner.lines().find(|line| line.contains(part)).context(banner.clone());
+    let resolve = command("--executed-status")?.replace("FILE", &body.to_string_lossy());
+
+    gateway.send("POST /slow", &["idempotency-key: running"], "{}").await?;
+    let (has_succeeded, refusal) = run(&resolve.replace(" KEY ", " running ")).await?;
+    let seconds = refusal.split_once("in about ").and_then(|(_, rest)| rest.split(' ').next()?.parse::<u32>().ok());
+    ensure!(!has_succeeded && seconds.is_some_and(|seconds| (500..=600).contains(&seconds)), "{refusal}");
+
+    gateway.charge("order-7", "{}").await?;
+    ensure!(code(&gateway.charge("order-7", "{}").await?) == "outcome-unknown");
+    ensure!(run(command("outcome_unknown")?).await?.1.contains("order-7"));
+    let store = resolve.split(' ').find_map(|word| word.strip_prefix("http://")).context("no address")?.parse()?;
+    until_printed(store, "status", "urgent: 1 request with an unknown outcome").await?;
+    ensure!(run(&resolve.replace(" KEY ", " order-7 ")).await?.0);
+    let replay = gateway.charge("order-7", "{}").await?;
+    ensure!(replay.status == 201 && replay.body == b"charge 7"[..] && upstream.effects() == 2, "{replay:?}");
+    gateway.stop().await
 }
 
 /// A service that answers with a 500 after its effect.
