@@ -7,7 +7,7 @@
 //! finds settings that are valid but unwise, [`diff`] the effect of a change on endpoints. [`exemption`] waives rows of
 //! the checklist. [`excerpt`] selects the policies of some tenants. [`response_filter`] removes from a response what
 //! must not be stored. [`path_policy`] finds the policy of a request by its path, and [`coverage`] one that a request
-//! misses.
+//! misses. [`salvage`] reads the policies of a later version.
 //!
 //! A cluster stores the text of the files. Each node parses it, with the same result. Reading files and keeping
 //! revisions are left to others.
@@ -27,6 +27,7 @@ pub mod pattern;
 #[cfg(test)]
 mod reference_docs;
 pub mod response_filter;
+pub mod salvage;
 pub mod schema;
 pub mod set;
 mod severity;

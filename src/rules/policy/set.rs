@@ -335,7 +335,11 @@ fn parse_file(source: &Source<'_>, refusals: &mut Vec<PolicyError>) -> BTreeMap<
     valid
 }
 
-fn parse_policy(file: &str, written: &str, value: toml::Value) -> Result<(PolicyName, Policy), Vec<PolicyError>> {
+pub(super) fn parse_policy(
+    file: &str,
+    written: &str,
+    value: toml::Value,
+) -> Result<(PolicyName, Policy), Vec<PolicyError>> {
     let name = PolicyName::parse(written).map_err(|error| {
         vec![PolicyError { policy: Some(written.to_owned()), ..policy_error(file, None, None, error.to_string()) }]
     })?;

@@ -16,6 +16,7 @@ use crate::base::clock::monotonic;
 use crate::base::ids::{EndpointName, PolicyName, TenantId};
 use crate::rules::policy::Severity;
 use crate::rules::policy::path_policy::{NamedEndpoint, path_name};
+use crate::rules::policy::salvage::salvage;
 use crate::rules::policy::set::{PolicySet, Source};
 
 /// The number of a route, the name of an endpoint, and whether the policy of the path holds keys.
@@ -51,16 +52,25 @@ pub(super) struct ConfigSnapshot {
 }
 
 impl StorePolicies {
-    /// Parses the store's response.
+    /// Parses the store's response, as far as this version understands it.
     ///
     /// # Errors
-    /// If this version cannot parse the policies.
-    pub(super) fn parse(answer: v1::GetPoliciesResponse) -> Result<Self, InvalidSettings> {
+    /// If too little is left, so that the `previous` policies should stay.
+    pub(super) fn parse(answer: v1::GetPoliciesResponse, previous: &Self) -> Result<Self, InvalidSettings> {
         let v1::GetPoliciesResponse { revision, sources, unnamed_severity } = answer;
         let texts: Vec<Source<'_>> =
             sources.iter().map(|source| Source { name: &source.name, text: &source.text }).collect();
-        let set = PolicySet::parse(&texts)
-            .map_err(|refusals| InvalidSettings(refusals.first().map(ToString::to_string).unwrap_or_default()))?;
+        let set = PolicySet::parse(&texts).or_else(|refusals| {
+            let error = refusals.first().map(ToString::to_string).unwrap_or_default();
+            // The previous revision may still have the policy that is missing.
+            let readable = salvage(&texts).filter(|readable| readable.has_all_endpoints || previous.revision.is_none());
+            let Some(readable) = readable else { return Err(InvalidSettings(error)) };
+            tracing::error!(
+                error,
+                "cannot read a part of the store's policies, and applies the rest: upgrade this gateway"
+            );
+            Ok(readable.set)
+        })?;
         let unnamed: Severity = unnamed_severity.parse().map_err(InvalidSettings)?;
         let revision = Some(revision.map(|revision| revision.revision).unwrap_or_default());
         Ok(Self { revision, default_severity: unnamed_severity, sources, set: set.with_default_severity(unnamed) })
@@ -225,7 +235,7 @@ mod tests {
         let text =
             "[policy.a]\nendpoints = [\"POST /a\"]\ntenants = [\"acme\"]\nseverity = \"low\"\nstage = \"required\"\n";
         let first = answer(3, "medium", text);
-        let policies = StorePolicies::parse(first.clone()).expect("valid policies");
+        let policies = StorePolicies::parse(first.clone(), &StorePolicies::default()).expect("valid policies");
         assert!(
             policies.are_in(&first)
                 && !policies.are_in(&answer(4, "medium", text))
@@ -236,14 +246,29 @@ mod tests {
         assert_eq!((a.stage(), a.fail()), (Stage::Required, FailMode::Open));
         assert_eq!((b.stage(), b.fail()), (Stage::Optional, FailMode::Open), "no policy matches: medium");
         assert!(Arc::ptr_eq(&a, &rules_of(&views, "/a")), "the rules are cached");
-        assert!(StorePolicies::parse(answer(5, "urgent", "")).is_err());
-        assert!(StorePolicies::parse(answer(5, "high", "[policy.a]\nnewer = 1\n")).is_err());
+        assert!(StorePolicies::parse(answer(5, "urgent", ""), &StorePolicies::default()).is_err());
+        assert!(
+            StorePolicies::parse(answer(5, "high", "[policy.a]\nnewer = 1\n"), &views.snapshot().policies).is_err()
+        );
+    }
+
+    #[test]
+    fn a_policy_of_a_later_version_costs_no_endpoint_its_stage() {
+        let views = CurrentConfig::new(settings(&["/a", "/b"])).expect("valid view");
+        let policy =
+            |name| format!("[policy.{name}]\nendpoints = ['POST /{name}']\nseverity = 'high'\nstage = 'required'\n");
+        let text = format!("{}{}newer = 1\n[policy.c]\nendpoints = 7\n", policy("a"), policy("b"));
+        views
+            .set_policies(StorePolicies::parse(answer(1, "high", &text), &StorePolicies::default()).expect("readable"));
+        assert_eq!(["/a", "/b"].map(|path| rules_of(&views, path).stage()), [Stage::Required; 2]);
     }
 
     #[test]
     fn a_reload_keeps_the_policies_and_a_bad_one_changes_nothing() {
         let views = CurrentConfig::new(settings(&["/a"])).expect("valid view");
-        views.set_policies(StorePolicies::parse(answer(1, "low", "")).expect("valid policies"));
+        views.set_policies(
+            StorePolicies::parse(answer(1, "low", ""), &StorePolicies::default()).expect("valid policies"),
+        );
         views.reload(settings(&["/a", "/b"])).expect("valid settings");
         assert_eq!(rules_of(&views, "/b").fail(), FailMode::Open);
         assert!(views.reload(settings(&[])).is_err());

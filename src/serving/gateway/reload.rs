@@ -99,7 +99,7 @@ impl PolicyFetcher {
                 if known.are_in(&answer) {
                     return;
                 }
-                match StorePolicies::parse(answer) {
+                match StorePolicies::parse(answer, &known) {
                     Ok(policies) => {
                         tracing::info!(revision = policies.revision, "applied the policies of the store");
                         views.set_policies(policies);
