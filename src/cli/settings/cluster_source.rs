@@ -1,7 +1,7 @@
 //! Determines how a node gets its cluster configuration (from its settings, the region file, or members that it joins)
 //! and its addresses.
 
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs as _};
 
 use crate::cli::settings::region_file::{self, host_port};
 use crate::cli::settings::resolve::{
@@ -156,8 +156,8 @@ pub(super) fn addresses(settings: &Settings, plan: Option<&RegionFile>) -> Resul
         checked.map(|()| address.clone()).map_err(|why| SettingsError::value(name, got, why))
     };
     let addresses = Addresses {
-        listen: settings.listen.or(planned(|entry| &entry.api)).unwrap_or(DEFAULT_LISTEN),
-        peer_listen: settings.peer_listen.or(planned(|entry| &entry.peer)),
+        listen: settings.listen.or_else(|| planned(|entry| &entry.api)).unwrap_or(DEFAULT_LISTEN),
+        peer_listen: settings.peer_listen.or_else(|| planned(|entry| &entry.peer)),
         advertise: checked("advertise", &settings.advertise)?.or(entry.map(|entry| entry.api.clone())),
         peer_advertise: checked("peer_advertise", &settings.peer_advertise)?.or(entry.map(|entry| entry.peer.clone())),
     };
@@ -202,17 +202,28 @@ pub(super) fn health_listen(
         };
     }
     let founders = plan.iter().flat_map(|plan| &plan.founders).flat_map(|founder| [&founder.api, &founder.peer]);
-    let mut used = own.into_iter().filter_map(|(_, address)| address).chain(founders.map(|text| listen_address(text)));
+    let mut used =
+        own.into_iter().filter_map(|(_, address)| address).chain(founders.map(|text| listen_address_among(text, &[])));
     let is_default = |address: SocketAddr| {
         address.port() == DEFAULT_HEALTH_LISTEN.port() && (address.ip().is_loopback() || address.ip().is_unspecified())
     };
     Ok((!used.any(is_default)).then_some(DEFAULT_HEALTH_LISTEN))
 }
 
-/// Returns the address to listen on if others connect to `text`: for a host name, all addresses of the machine.
+/// Returns the address to listen on if others connect to `text`: for a host name, all addresses of the machine. Blocks
+/// while it resolves that name.
 pub(crate) fn listen_address(text: &str) -> SocketAddr {
+    listen_address_among(text, &Vec::from_iter(text.to_socket_addrs().into_iter().flatten()))
+}
+
+/// The same, for a name with these addresses. IPv6 is chosen only if others cannot connect in any other way: a firewall
+/// may cover only IPv4, and a machine may have no IPv6.
+fn listen_address_among(text: &str, resolved: &[SocketAddr]) -> SocketAddr {
     let port = text.rsplit(':').next().and_then(|port| port.parse().ok()).unwrap_or_default();
-    text.parse().unwrap_or_else(|_| SocketAddr::from((Ipv4Addr::UNSPECIFIED, port)))
+    text.parse().unwrap_or_else(|_| match !resolved.is_empty() && resolved.iter().all(SocketAddr::is_ipv6) {
+        true => (Ipv6Addr::UNSPECIFIED, port).into(),
+        false => (Ipv4Addr::UNSPECIFIED, port).into(),
+    })
 }
 
 #[cfg(test)]
@@ -256,6 +267,15 @@ api = \"two.example:7400\"
         assert_eq!(addresses(&proxied, plan().as_ref())?.advertise.as_deref(), Some("10.0.0.1:7400"));
         let single = addresses(&Settings::default(), None)?;
         assert_eq!((single.listen, single.peer_listen, single.advertise), (DEFAULT_LISTEN, None, None));
+        Ok(())
+    }
+
+    #[test]
+    fn a_node_listens_on_ipv6_if_its_name_has_no_other_address() -> anyhow::Result<()> {
+        let (v4, v6) = ("10.0.0.2:7400".parse()?, "[fd00::2]:7400".parse()?);
+        for (resolved, expected) in [(&[v6][..], "[::]:7400"), (&[v6, v4], "0.0.0.0:7400"), (&[], "0.0.0.0:7400")] {
+            assert_eq!(listen_address_among("two.example:7400", resolved), expected.parse()?);
+        }
         Ok(())
     }
 
