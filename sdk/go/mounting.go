@@ -5,6 +5,8 @@ import (
 	"net/http"
 	"slices"
 	"strings"
+
+	"holdfast.invalid/holdfast/internal/advice"
 )
 
 var credentialHeaders = []string{"authorization", "cookie", "x-api-key", "api-key"}
@@ -25,7 +27,8 @@ func (x *exchange) holder(ctx context.Context) *exchange {
 func (x *exchange) checkMounting(r *http.Request) {
 	if x.Endpoint != nil && strings.HasSuffix(r.Pattern, "/*") && strings.HasSuffix(x.source.Endpoint, r.Pattern) {
 		x.warn("the endpoint is named by a wildcard, so all routes below it share one policy and their webhook events: " +
-			"in a subrouter of chi, mount the middleware with With or Group")
+			"in a subrouter of chi, mount the middleware with With or Group. Retries of earlier requests then get key-reused. " +
+			"For a webhook, the new name " + advice.ChangesKeys)
 	}
 	if x.scope != "" || x.Tenant != nil {
 		return
@@ -33,7 +36,7 @@ func (x *exchange) checkMounting(r *http.Request) {
 	for _, name := range credentialHeaders {
 		if x.header.Get(name) != "" && !slices.Contains(x.contract.FingerprintHeaders, name) {
 			x.warn("requests have credentials, but their keys have no scope: "+
-				"a caller who sends another's key and request gets that response; set Scope", "header", name)
+				"a caller who sends another's key and request gets that response; set Scope. A new scope "+advice.ChangesKeys, "header", name)
 		}
 	}
 }

@@ -11,6 +11,7 @@ import (
 	"slices"
 
 	pb "holdfast.invalid/holdfast/holdfastv1"
+	"holdfast.invalid/holdfast/internal/advice"
 	"holdfast.invalid/holdfast/keys"
 )
 
@@ -108,7 +109,8 @@ func (x *exchange) reserveDelivery() (d decision, mayFailOpen bool) {
 			return d, mayFailOpen
 		}
 	}
-	const format = "the event has reached %d other receivers with this endpoint name: give each a name of its own"
+	const format = "the event has reached %d other receivers with this endpoint name: give each a name of its own. " +
+		"A new name " + advice.ChangesKeys
 	return decision{err: refuse(CodeKeyReused, format, maxReceivers)}, false
 }
 
@@ -118,7 +120,8 @@ func (x *exchange) flagIfShared(grant *Grant) {
 	if grant.Key != x.key || wasReleased && x.mayHaveSecondReceiver() {
 		grant.PossibleDuplicate = true
 		x.warn("an event may have run at another address with other secrets, so it runs as a possible duplicate: " +
-			"give each of two receivers its own endpoint name, or keep the old secret of one that has moved")
+			"give each of two receivers its own endpoint name, or keep the old secret of one that has moved. " +
+			"A new name " + advice.ChangesKeys)
 	}
 }
 
@@ -145,7 +148,7 @@ func (x *exchange) checkOwner(d decision, mark receiverMark) (_ decision, isOthe
 	}
 	if owner == assumedSameReceiver {
 		x.warn("an event came again with another address or other secrets, and counts as a duplicate: " +
-			"if these are two receivers, give each its own endpoint name")
+			"if these are two receivers, give each its own endpoint name. A new name " + advice.ChangesKeys)
 	}
 	if err == nil && owner != otherReceiver {
 		return d, false

@@ -13,6 +13,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "holdfast.invalid/holdfast/holdfastv1"
+	"holdfast.invalid/holdfast/internal/advice"
 	"holdfast.invalid/holdfast/internal/omitted"
 	"holdfast.invalid/holdfast/internal/rpc"
 )
@@ -60,7 +61,7 @@ func (c *Client) Reserve(ctx context.Context, op Operation) (Reservation, error)
 	digest, uncompared := omitted.Find(op.Request)
 	if len(uncompared) > 0 {
 		c.advice.OnceEach("the JSON of a request omits fields, so requests that differ in them count as the same: "+
-			"export them, or pass another value as Request", "fields", uncompared)
+			"export them, or pass another value as Request. That "+advice.ChangesFingerprints, "fields", uncompared)
 	}
 	decided := make(chan decision)
 	c.tasks.start(func() {
@@ -105,7 +106,8 @@ func (c *Client) checkEndpoint(call reserveCall) {
 		ctx, cancel := context.WithTimeout(context.Background(), defaultRecordTimeout)
 		defer cancel()
 		if record, err := c.Lookup(ctx, call.tenant, call.key); err == nil && record.Endpoint != call.endpoint {
-			c.log.Warn("a job got the response of another endpoint, and was not executed: if both have to run, name each in its key",
+			c.log.Warn("a job got the response of another endpoint, and was not executed: if both have to run, name each in its key. "+
+				"That "+advice.ChangesKeys,
 				"endpoint", call.endpoint, "other", record.Endpoint)
 		}
 	})

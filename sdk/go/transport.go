@@ -13,6 +13,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"holdfast.invalid/holdfast/internal/advice"
 	"holdfast.invalid/holdfast/internal/lru"
 	"holdfast.invalid/holdfast/internal/retry"
 	"holdfast.invalid/holdfast/internal/running"
@@ -144,7 +145,7 @@ func checkOwnKey(r *http.Request, e *Execution) {
 	key := strings.Trim(r.Header.Get(keyHeader), `"`)
 	if e != nil && work != nil && key != "" && key != e.Key && !keys.IsChild(key) && !keys.IsDerivedUUID(key) {
 		work.Advice.OnceEach("an outgoing call has a key of its own: if that is random, as in Stripe's library, "+
-			"the next attempt repeats the call, so pass ChildKey of the execution as its key", "host", r.URL.Host)
+			"the next attempt repeats the call, so pass ChildKey of the execution as its key. "+advice.RepeatsCall, "host", r.URL.Host)
 	}
 }
 
@@ -163,20 +164,22 @@ func checkRepeatedCall(r *http.Request, s step) {
 	}
 	switch {
 	case throughGin && earlier == true && isRepeated && s.key == s.execution.Key:
-		work.Advice.WithStack("an outgoing call gets a random key, because its request has called this url before: name each call with WithStep")
+		work.Advice.WithStack("an outgoing call gets a random key, because its request has called this url before: name each call with WithStep. " +
+			advice.RepeatsCall)
 		r.Header.Set(keyHeader, keys.Quote(keys.New()))
 	case isRepeated && (throughGin || earlier == true):
-		work.Advice.WithStack("an outgoing call has the key of an earlier call, and is not executed again: unless it is a retry, give it its own step")
+		work.Advice.WithStack("an outgoing call has the key of an earlier call, and is not executed again: unless it is a retry, give it its own step. " +
+			advice.RepeatsCall)
 	}
 }
 
 func isTemporary(response *http.Response) bool {
 	header, status := response.Header, response.StatusCode
-	advice, verdict := strings.ToLower(header.Get("Stripe-Should-Retry")), Verdict(header.Get("Idempotency-Status"))
+	shouldRetry, verdict := strings.ToLower(header.Get("Stripe-Should-Retry")), Verdict(header.Get("Idempotency-Status"))
 	switch {
-	case status < 400 || advice == "false":
+	case status < 400 || shouldRetry == "false":
 		return false
-	case advice == "true":
+	case shouldRetry == "true":
 		return true
 	// A stored response is the same for every retry.
 	case verdict == Executed || verdict == Replayed || header.Get("Idempotent-Replayed") != "":

@@ -17,6 +17,15 @@ const (
 	period    = time.Minute
 )
 
+// Endings of advice that changes the identity of keys. Without them, an operator who follows it can repeat an effect.
+const (
+	ChangesKeys         = "changes the keys, so the retry of an earlier operation runs again, without a flag" + safeOrder
+	ChangesFingerprints = "changes the fingerprints, so the retry of an earlier operation is refused, and must not get a new key" + safeOrder
+	RepeatsCall         = "Under another key, the retry of an unfinished operation repeats the call" + safeOrder
+
+	safeOrder = ": follow docs/guides/keys.md#change-the-identity-of-keys"
+)
+
 // Log is safe for concurrent use.
 type Log struct {
 	Logger *slog.Logger

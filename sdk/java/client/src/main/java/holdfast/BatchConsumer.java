@@ -5,6 +5,7 @@ import static java.util.Objects.requireNonNull;
 
 import holdfast.internal.ClassNames;
 import holdfast.internal.Deadline;
+import holdfast.internal.KeyAdvice;
 import holdfast.internal.RecentMap;
 import holdfast.internal.Store;
 import holdfast.internal.Tasks;
@@ -310,7 +311,8 @@ public final class BatchConsumer<M> {
                 return;
             }
             String problem = "a message is skipped, because another consumer group has executed its key: if both have "
-                    + "to run, give their keys different names: group=" + own + " first=" + first;
+                    + "to run, give their keys different names: group=" + own + " first=" + first + ". A new name "
+                    + KeyAdvice.CHANGES_KEYS;
             if (stored.header(HANDLER).isPresent() && !stored.header(HANDLER).equals(handled.header(HANDLER))) {
                 throw new OtherGroupException(problem);
             }

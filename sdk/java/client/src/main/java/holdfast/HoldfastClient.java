@@ -28,7 +28,8 @@ import javax.net.ssl.SSLContext;
  * A client of a Holdfast cluster. It is safe for all threads, and one is enough for a process.
  *
  * <pre>{@code
- * Reservation refund = Reservation.of(Keys.of("refund", order.id()), Fingerprint.ofJson(json));
+ * Reservation refund = Reservation.of(Keys.of("refund", order.id()), Fingerprint.ofJson(json))
+ *         .withEndpoint("refund");
  * Result result = client.run(refund, execution -> Envelope.json(201, bank.refund(order)));
  * }</pre>
  */

@@ -13,6 +13,7 @@ import holdfast.internal.Completion;
 import holdfast.internal.Deadline;
 import holdfast.internal.Grant;
 import holdfast.internal.Json;
+import holdfast.internal.KeyAdvice;
 import holdfast.internal.Tasks;
 import holdfast.internal.Wire;
 import java.lang.System.Logger.Level;
@@ -65,7 +66,8 @@ public final class ReceiptWorker {
             HoldfastClient client, Transactions transactions, String name, Set<String> endpoints, Instant since) {
         if (endpoints.contains("default") || endpoints.contains("")) {
             throw new IllegalArgumentException(
-                    "all unnamed jobs share the endpoint default: give those with receipts a name");
+                    "all unnamed jobs share the endpoint default: give those with receipts a name. "
+                            + "Unless they are compared by a digest, that " + KeyAdvice.CHANGES_FINGERPRINTS);
         }
         this.client = requireNonNull(client);
         this.transactions = requireNonNull(transactions);

@@ -5,6 +5,7 @@ import holdfast.StoreException;
 import holdfast.internal.Caller;
 import holdfast.internal.Deadline;
 import holdfast.internal.Json;
+import holdfast.internal.KeyAdvice;
 import holdfast.internal.RecentMap;
 import holdfast.internal.Tasks;
 import holdfast.internal.Warnings;
@@ -54,7 +55,8 @@ final class SetupChecks {
                 Tasks.LOG.log(
                         Level.WARNING,
                         "requests have credentials, but their keys have no scope: a caller who sends "
-                                + "another's key and request gets that response; set scope: endpoint=" + endpoint
+                                + "another's key and request gets that response; set scope. A new scope "
+                                + KeyAdvice.CHANGES_KEYS + ": endpoint=" + endpoint
                                 + " header=" + header.name());
             }
         }
@@ -98,7 +100,8 @@ final class SetupChecks {
             Tasks.LOG.log(
                     Level.WARNING,
                     "an event came again with another address or other secrets, and counts as a duplicate: "
-                            + "if these are two receivers, give each its own endpoint name: endpoint=" + endpoint);
+                            + "if these are two receivers, give each its own endpoint name. A new name "
+                            + KeyAdvice.CHANGES_KEYS + ": endpoint=" + endpoint);
         }
     }
 
@@ -108,7 +111,8 @@ final class SetupChecks {
                     Level.WARNING,
                     "an event may have run at another address with other secrets, so it runs as a possible duplicate: "
                             + "give each of two receivers its own endpoint name, "
-                            + "or keep the old secret of one that has moved: endpoint=" + endpoint);
+                            + "or keep the old secret of one that has moved. A new name " + KeyAdvice.CHANGES_KEYS
+                            + ": endpoint=" + endpoint);
         }
     }
 

@@ -6,6 +6,7 @@ import holdfast.Execution;
 import holdfast.InvalidKeyException;
 import holdfast.Keys;
 import holdfast.RetryPolicy;
+import holdfast.internal.KeyAdvice;
 import holdfast.internal.RecentMap;
 import holdfast.internal.RetryBudget;
 import holdfast.internal.ThreadContext;
@@ -139,11 +140,12 @@ public final class IdempotencyKeyInterceptor implements ClientHttpRequestInterce
                     .repeatsStepInTask(
                             step.toString(), ThreadContext.submitter().isPresent())) {
                 Warnings.warnWithStack("an outgoing call has the key of an earlier call, and is not executed again: "
-                        + "unless it is a retry, give it its own step");
+                        + "unless it is a retry, give it its own step. " + KeyAdvice.REPEATS_CALL);
             }
         } else if (!isDerived(own, execution) && originsWithOwnKeys.put(origin, true) == null) {
             Warnings.warn("an outgoing call has a key of its own: if that is random, the next attempt repeats "
-                    + "the call, so pass childKey(step) of the execution as its key: origin=" + origin);
+                    + "the call, so pass childKey(step) of the execution as its key. " + KeyAdvice.REPEATS_CALL
+                    + ": origin=" + origin);
         }
     }
 

@@ -1,5 +1,6 @@
 package holdfast.spring;
 
+import holdfast.internal.KeyAdvice;
 import java.lang.reflect.Method;
 import java.util.Map;
 import java.util.Set;
@@ -38,7 +39,8 @@ final class IdempotentMethodCheck implements BeanPostProcessor {
         String first = methodByName.putIfAbsent(method.options().name(), own);
         if (first != null && !first.equals(own)) {
             method.warn("has the same name as " + first
-                    + ", so only one of them runs for a key: rename it if it has another effect");
+                    + ", so only one of them runs for a key: rename it if it has another effect. A new name "
+                    + KeyAdvice.CHANGES_KEYS);
         }
     }
 }

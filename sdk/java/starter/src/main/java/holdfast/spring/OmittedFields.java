@@ -7,6 +7,7 @@ import holdfast.Envelope;
 import holdfast.Header;
 import holdfast.internal.Bytes;
 import holdfast.internal.Json;
+import holdfast.internal.KeyAdvice;
 import java.util.ArrayList;
 import java.util.Arrays;
 import java.util.Collection;
@@ -41,7 +42,8 @@ final class OmittedFields {
             omitted.visit(payload, Json.parse(json.getBytes(UTF_8)).value(), "");
             return omitted;
         } catch (RuntimeException e) {
-            method.warn("has arguments whose fields cannot be read, and compares only their JSON: set payload");
+            method.warn("has arguments whose fields cannot be read, and compares only their JSON: set payload. That "
+                    + KeyAdvice.CHANGES_FINGERPRINTS);
             return new OmittedFields(method);
         }
     }
@@ -94,7 +96,8 @@ final class OmittedFields {
         json.forEach((name, value) -> written.put(DataField.normalize(name.toString()), value));
         List<DataField> fields = DataField.of(owner.getClass());
         if (written.isEmpty() && fields.isEmpty() && DataField.isOfJdk(owner.getClass())) {
-            method.warn("does not compare its argument of " + owner.getClass() + ", whose JSON is empty: set payload");
+            method.warn("does not compare its argument of " + owner.getClass()
+                    + ", whose JSON is empty: set payload. That " + KeyAdvice.CHANGES_FINGERPRINTS);
         }
         int typeIds = AnnotatedElementUtils.hasAnnotation(owner.getClass(), JsonTypeInfo.class) ? 1 : 0;
         boolean isOpaque = written.size() <= typeIds && fields.stream().noneMatch(DataField::hasGetter);
@@ -113,7 +116,9 @@ final class OmittedFields {
                 visit(value, json, fieldPath);
             } else if (isHidden && value != null) {
                 // It may be a cache, which differs between a call and its retry.
-                method.warn("does not compare " + field + ", which has no getter: add one, or @JsonIgnore");
+                method.warn(
+                        "does not compare " + field + ", which has no getter: add one, or @JsonIgnore. A new getter "
+                                + KeyAdvice.CHANGES_FINGERPRINTS);
             }
         }
     }
