@@ -126,13 +126,22 @@ impl Strace {
     /// Attaches to a process, and returns once the fault applies to every new sync. The output goes to files in
     /// `place`.
     pub async fn attach(pid: u32, sync: SyncFault, place: &Path) -> anyhow::Result<Self> {
-        let inject = match sync {
-            SyncFault::Delayed(delay) => format!("inject=fdatasync,fsync:delay_enter={}", delay.as_micros()),
-            SyncFault::Fails => "inject=fdatasync,fsync:error=EIO".to_owned(),
+        let fault = match sync {
+            SyncFault::Delayed(delay) => format!("delay_enter={}", delay.as_micros()),
+            SyncFault::Fails => "error=EIO".to_owned(),
         };
+        Self::inject(pid, "fdatasync,fsync", &fault, place).await
+    }
+
+    /// Like [`Self::attach`], but delays the reads of tables.
+    pub async fn delay_reads(pid: u32, delay: Duration, place: &Path) -> anyhow::Result<Self> {
+        Self::inject(pid, "pread64", &format!("delay_enter={}", delay.as_micros()), place).await
+    }
+
+    async fn inject(pid: u32, calls: &str, fault: &str, place: &Path) -> anyhow::Result<Self> {
         let messages = place.join("strace-messages.log");
         let child = Command::new("strace")
-            .args(["-f", "-e", "trace=fdatasync,fsync", "-e", &inject, "-o"])
+            .args(["-f", "-e", &format!("trace={calls}"), "-e", &format!("inject={calls}:{fault}"), "-o"])
             .arg(place.join("strace.log"))
             .args(["-p", &pid.to_string()])
             .stdin(Stdio::null())

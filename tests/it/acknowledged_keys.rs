@@ -53,7 +53,8 @@ fn key(number: u64) -> String {
     format!("kept-{number:06}")
 }
 
-fn reserve(number: u64, nonce: u64) -> api::ReserveRequest {
+/// The call for the key with this number.
+pub(crate) fn reserve(number: u64, nonce: u64) -> api::ReserveRequest {
     api::ReserveRequest {
         tenant: TENANT.to_owned(),
         key: key(number),

@@ -7,6 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{bail, ensure};
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use holdfast_client::proto::v1::ReserveRequest;
+use holdfast_client::proto::v1::reserve_response::Outcome;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
@@ -111,6 +114,40 @@ async fn slow_syncs_delay_responses_and_lose_nothing() -> anyhow::Result<()> {
         "p99 is {p99} ms with syncs of {delay_ms} ms: writes wait for more than their own syncs"
     );
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn replays_that_wait_for_the_disk_do_not_stop_another_tenant() -> anyhow::Result<()> {
+    if !available(&[Requirement::Strace])? {
+        return Ok(());
+    }
+    let place = TestFolder::new()?;
+    let start = place.start();
+    let node = start.run().await?;
+    let kept = acknowledged_keys::fill(&Client::grpc(node.address())?, 0..300, &[4_000]).await?;
+    node.stop().await?;
+    let node = start.run().await?;
+    let client = Client::grpc(node.address())?;
+    let grant_to_other = async |numbers: std::ops::Range<u64>| {
+        for number in numbers {
+            let call = ReserveRequest { tenant: "other".to_owned(), ..acknowledged_keys::reserve(number, 1) };
+            let outcome = client.reserve(call).await.map(|response| response.outcome);
+            ensure!(matches!(outcome, Ok(Some(Outcome::Granted(_)))), "{outcome:?}");
+        }
+        Ok(())
+    };
+    // These bring the filters of all partitions into the cache, so that new keys need no disk.
+    grant_to_other(0..20).await?;
+    let strace = Strace::delay_reads(node.pid(), Duration::from_secs(600), place.root()).await?;
+    let mut replays =
+        FuturesUnordered::from_iter((0..300).map(|number| client.reserve(acknowledged_keys::reserve(number, 1))));
+    let first = format!("{:?}", replays.next().await);
+    ensure!(first.contains("overloaded"), "{first}");
+    grant_to_other(20..30).await?;
+    drop(replays);
+    strace.detach()?;
+    acknowledged_keys::expect_all(node.address(), &kept).await?;
+    node.stop().await
 }
 
 /// Whether the answer requires a write that is synced before.

@@ -27,3 +27,11 @@ pub const SMALL_BATCH_OPERATIONS: usize = 16;
 /// Connections that wait to be accepted. Clients over HTTP/1.1 open many at once when a node is slow, and one that finds
 /// no room tries again only after a second.
 pub const LISTEN_BACKLOG: u32 = 4_096;
+/// Reads of the disk that one tenant's calls may have running, or as many as the node has cores. Three fill a volume of
+/// 3,000 requests a second and 1 ms. More would only lengthen its queue, in which the syncs of the log wait too.
+pub const MIN_DISK_READS: usize = 4;
+/// All tenants together may have this many times as many, so that one tenant never takes them all.
+pub const DISK_READS_FACTOR: usize = 2;
+/// How long a call waits for its turn to read the disk, in milliseconds. After 3 s its client would take the node for
+/// dead, and bring the same load to the next one.
+pub const MAX_DISK_READ_WAIT_MS: u64 = 2_000;

@@ -1,7 +1,9 @@
 //! Whether a new grant may be made: `free_disk`, `overload`, `quotas`, `rate_limit`, and for capacity that tenants
 //! share, `fair_share` and `tenant_demand`. `client_anomalies` reports clients that misuse keys, and refuses nothing.
+//! `disk_reads` admits the reads of keys that are not cached.
 
 pub(super) mod client_anomalies;
+pub(super) mod disk_reads;
 pub(super) mod fair_share;
 pub mod free_disk;
 pub(super) mod overload;
@@ -13,6 +15,7 @@ use std::time::Duration;
 
 use holdfast_client::http::Quota;
 
+use self::disk_reads::DiskReads;
 use self::free_disk::FreeDisk;
 use self::overload::{Saturation, Shedding};
 use self::quotas::{AdmissionDecision, CurrentUsage, KeyLimits, NewKey, PendingKeyGuard, Quotas};
@@ -31,6 +34,7 @@ use crate::rules::cluster_config::ClusterConfig;
 pub(crate) struct Admission {
     partitions: Partitions,
     pub(crate) disk: FreeDisk,
+    pub(crate) reads: DiskReads,
     pub(crate) saturation: Saturation,
     pub(crate) shedding: Shedding,
     pub(crate) demand: TenantDemand,
@@ -44,6 +48,7 @@ impl Admission {
         Self {
             partitions,
             disk,
+            reads: DiskReads::new(std::thread::available_parallelism().map_or(1, usize::from)),
             saturation: Saturation::default(),
             shedding: Shedding::default(),
             demand: TenantDemand::default(),

@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 use crate::base::clock;
 use crate::base::ids::{Epoch, RecordKey};
-use crate::base::limits;
+use crate::base::{limits, platform};
 use crate::consensus::raft::{ProposeError, Urgency};
 use crate::region::homes::controller::{BackfillProgress, HomeController, read_error};
 use crate::rules::multi_region::backfill::{is_merged, mutations_from_record};
@@ -31,9 +31,7 @@ impl HomeController {
         progress: &mut BackfillProgress,
     ) -> Result<(), ProposeError> {
         let started = clock::monotonic();
-        let mut page =
-            self.partition.group.store().records(progress.last_key.as_ref(), PAGE_SIZE).map_err(read_error)?;
-        page.truncate(fitting_records(page.iter().map(|(_, record)| record.envelope_bytes)));
+        let page = self.read_records(progress.last_key.clone()).await?;
         let mut changes = Vec::new();
         for (key, record) in &page {
             changes.extend(self.missing_changes(key, record, epoch)?);
@@ -63,6 +61,19 @@ impl HomeController {
         }
         tokio::time::sleep(clock::monotonic().since(started)).await;
         Ok(())
+    }
+
+    /// Reads the next records, and brings into the cache what their replication reads. These are old keys, so reading them
+    /// on a thread of the runtime would stop calls and heartbeats for hundreds of reads of the disk.
+    async fn read_records(&self, after: Option<RecordKey>) -> Result<Vec<(RecordKey, Record)>, ProposeError> {
+        let stores = [self.partition.group.store().clone(), self.global_view.replica.group().store().clone()];
+        let reading = platform::run_blocking(move || {
+            let mut page = stores[0].records(after.as_ref(), PAGE_SIZE).map_err(read_error)?;
+            page.truncate(fitting_records(page.iter().map(|(_, record)| record.envelope_bytes)));
+            stores.iter().for_each(|store| page.iter().for_each(|(key, _)| store.load_into_cache(key)));
+            Ok(page)
+        });
+        reading.await.map_err(|panicked| ProposeError::Definite(panicked.to_string()))?
     }
 
     /// The changes of a record that the global group lacks.

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use crate::base::clock::{self, Monotonic};
 use crate::base::ids::{EndpointName, FencingToken, RecordKey, TenantId};
 use crate::base::limits;
+use crate::region::admission::disk_reads::Queueing;
 use crate::region::calls::{
     CheckpointCall, ClaimCall, ClaimOutcome, CompleteCall, CompleteOutcome, ExtendCall, GrantCall, GrantOutcome,
     KeyDetails, Located, LookupCall, OperatorVerdict, ReleaseCall, ResolveCall, ResolveOutcome,
@@ -40,6 +41,7 @@ impl KeyService {
     /// Serves a call that names only a key. `until` bounds the wait until this node serves the partition.
     pub(crate) async fn lead_key_call(&self, key: &RecordKey, until: Monotonic) -> Result<LeaderCall<'_>, Failure> {
         let (partition, fixed) = (self.partitions.of(key)?, self.config.home_of(key, until).await?);
+        self.admission.reads.read_ahead(partition, key, Queueing::Behind).await?;
         // A new leader knows all `local` grants only once it serves. A follower uses what it has applied.
         let _follows = partition.wait_for_leader(until).await;
         let mut named = None;

@@ -11,6 +11,7 @@ use crate::base::ids::{FingerprintMethod, HomeId};
 use crate::base::limits;
 use crate::base::telemetry::metrics::{self, Overload};
 use crate::region::admission::client_anomalies::KeyUse;
+use crate::region::admission::disk_reads::Queueing;
 use crate::region::admission::fair_share::FairPermit;
 use crate::region::admission::overload::GrantPermit;
 use crate::region::admission::quotas::{self, AdmissionDecision, PendingKeyGuard};
@@ -85,6 +86,7 @@ impl KeyService {
                 return Err(overloaded(Overload::Processors));
             }
         }
+        self.admission.reads.read_ahead(partition, &call.key, Queueing::Behind).await?;
         let mut run = ReserveRun {
             service: self,
             partition,

@@ -10,6 +10,7 @@ use crate::base::limits;
 use crate::base::peer_proto::v1::{self as wire, KeyVoteRequest};
 use crate::base::telemetry::metrics::Overload;
 use crate::consensus::state_machine::OperationReply;
+use crate::region::admission::disk_reads::Queueing;
 use crate::region::failure::{Cause, Failure, from_propose_error, overloaded, unexpected_reply};
 use crate::region::keys::KeyService;
 use crate::region::keys::placement::KeyTraces;
@@ -41,6 +42,7 @@ impl KeyService {
     pub async fn vote(&self, request: KeyVoteRequest, until: Monotonic) -> Result<wire::Ballot, Failure> {
         let (key, request) = request_from(request).map_err(|error| unexpected_reply(&error))?;
         let partition = self.partitions.of(&key)?;
+        self.admission.reads.read_ahead(partition, &key, Queueing::Ahead).await?;
         let leader = partition.wait_for_leader(until).await?;
         let view = partition.global_view.as_ref();
         let view = view.ok_or_else(|| Cause::NotApplied("the other regions".to_owned()).definite())?;

@@ -155,6 +155,8 @@ impl SharedOptions {
         options.set_memtable_whole_key_filtering(true);
         options.set_memtable_prefix_bloom_ratio(self.filter_ratio);
         options.set_enable_blob_files(self.writes_blobs.load(Ordering::SeqCst));
+        // Without a cache, every replay of such a response would wait for a turn at the disk, and read it twice.
+        options.set_blob_cache(&self.blocks);
         options.set_min_blob_size(limits::BLOB_BYTES);
         options.set_blob_compression_type(DBCompressionType::Lz4);
         options.set_enable_blob_gc(true);

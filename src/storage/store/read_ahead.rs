@@ -1,18 +1,64 @@
-//! Reads the records that a sweep will remove into the cache. They are the oldest, so they are on the disk, whose reads
-//! would otherwise block a thread of the runtime while the sweep is applied.
+//! Reads rows into the cache on a blocking thread, before a call or a log entry needs them. Those run on the threads of the
+//! runtime, where a wait for the disk would also delay heartbeats, leases and all other calls.
 //!
-//! Errors are left to the sweep, which reads the same rows.
+//! Nothing that is read here decides anything: the caller reads the rows again, and gets any error then. So a row that is
+//! not cached, or is evicted in between, only costs time, and never counts as absent.
 
+use std::sync::LazyLock;
 use std::time::Duration;
 
+use bytes::Bytes;
+use futures_util::future::join_all;
+use rocksdb::{ReadOptions, ReadTier};
+
 use super::{GroupStore, StoreError};
+use crate::base::ids::{Digest, RecordKey};
 use crate::base::time::LogTime;
-use crate::base::{clock, platform};
+use crate::base::{clock, limits, platform};
 use crate::rules::multi_region::GlobalCommand;
+use crate::rules::multi_region::command::StreamChange;
 use crate::rules::multi_region::storage::RowReader as _;
+use crate::storage::codec;
 use crate::storage::codec::batch::{Batch, LogOperation};
+use crate::storage::codec::ended::{EndedRow, decode_pointer};
+use crate::storage::codec::keys::{self, by_expiry};
+
+/// With these options a read fails if it needs a block that is not cached.
+static CACHE_ONLY: LazyLock<ReadOptions> = LazyLock::new(|| {
+    let mut options = ReadOptions::default();
+    options.set_read_tier(ReadTier::BlockCache);
+    options
+});
+
+/// How far a read may go for a row.
+#[derive(Clone, Copy)]
+enum Tier {
+    Cache,
+    Disk,
+}
 
 impl GroupStore {
+    /// Whether the record and the response of a key, or the fact that it has none, can be read without the disk.
+    #[must_use]
+    pub fn is_cached(&self, key: &RecordKey) -> bool {
+        // The cache depends on RocksDB's own threads, so a simulation that asked it could not be repeated.
+        platform::simulated_machine().is_some() || self.touch_key(key, Tier::Cache).is_ok()
+    }
+
+    /// Reads the record and the response of a key into the cache. Blocks on the disk.
+    pub fn load_into_cache(&self, key: &RecordKey) {
+        let _left_to_the_caller = self.touch_key(key, Tier::Disk);
+    }
+
+    /// The same for many keys, without blocking.
+    async fn read_ahead_keys(&self, keys: Vec<RecordKey>) {
+        let read = |part: &[RecordKey]| {
+            let part = part.to_vec();
+            self.read_ahead(move |store| part.iter().try_for_each(|key| store.touch_key(key, Tier::Disk)))
+        };
+        join_all(keys.chunks(keys.len().div_ceil(limits::MIN_DISK_READS).max(1)).map(read)).await;
+    }
+
     /// Reads the first `limit` records that expire from `from` on and before `until`. Returns how long that took.
     pub async fn read_ahead_expired(&self, from: LogTime, until: LogTime, limit: u32) -> Duration {
         self.read_ahead(move |store| {
@@ -21,10 +67,14 @@ impl GroupStore {
         .await
     }
 
-    /// Reads the records of the sweeps in a batch. `is_own`: this node has proposed it, and so has read those of a
-    /// regional sweep already.
+    /// Reads the records that a batch changes. `is_own`: this node has proposed it, and so has read those of its own
+    /// calls and of a regional sweep already.
     pub async fn read_ahead_for(&self, batch: &Batch, is_own: bool) {
+        let mut cold = Vec::new();
         for operation in &batch.operations {
+            if !is_own || self.id().is_global() {
+                for_each_key(operation, |key| cold.extend((!self.is_cached(key)).then(|| key.clone())));
+            }
             if let LogOperation::Sweep { limit, from, .. } = operation
                 && !is_own
             {
@@ -40,6 +90,47 @@ impl GroupStore {
                 .await;
             }
         }
+        if !cold.is_empty() {
+            self.read_ahead_keys(cold).await;
+        }
+    }
+
+    /// Reads the rows that a replay of the key reads.
+    fn touch_key(&self, key: &RecordKey, tier: Tier) -> Result<(), StoreError> {
+        let named = |value: &[u8]| decode_pointer(value).ok_or_else(|| self.envelope_rows(key, value));
+        let further_rows = match self.touch(&self.name_row(key), tier, named)? {
+            None => None,
+            Some(Ok(at)) => self.touch(&keys::expiry(at, key), tier, |value| self.rows_after_ended(key, at, value))?,
+            Some(Err(envelopes)) => Some(envelopes),
+        };
+        further_rows.transpose()?.iter().flatten().try_for_each(|row| self.touch(row, tier, |_| ()).map(drop))
+    }
+
+    /// The rows that have the response of a record which is stored by its expiry. Most have it in their own row.
+    fn rows_after_ended(&self, key: &RecordKey, at: LogTime, value: &[u8]) -> Result<Vec<Vec<u8>>, StoreError> {
+        let Some(EndedRow { record, answer }) = EndedRow::decode(value)? else { return Ok(Vec::new()) };
+        let Some(answer) = answer else { return self.envelope_rows(key, record) };
+        Ok(Vec::from_iter(answer.inline.is_none().then(|| by_expiry::large_answer(at, key, &answer.digest))))
+    }
+
+    /// The rows of a record's envelopes, if those are stored under the key's name.
+    fn envelope_rows(&self, key: &RecordKey, record: &[u8]) -> Result<Vec<Vec<u8>>, StoreError> {
+        let row = |digest: Digest| keys::envelope(key, &digest);
+        if self.id().is_global() {
+            let merged = codec::multi_region::decode_record(Bytes::copy_from_slice(record))?;
+            return Ok(merged.completions().map(|(_, completion)| row(completion.envelope)).collect());
+        }
+        Ok(codec::record::decode(record)?.envelopes().map(row).collect())
+    }
+
+    fn touch<T>(&self, row: &[u8], tier: Tier, read: impl FnOnce(&[u8]) -> T) -> Result<Option<T>, StoreError> {
+        if let Tier::Disk = tier {
+            return self.read_row(row, read);
+        }
+        if let Ok(value) = self.current.recent().get(row) {
+            return Ok(value.map(read));
+        }
+        Ok(self.inner.db.get_pinned_cf_opt(&self.family()?, row, &CACHE_ONLY)?.as_deref().map(read))
     }
 
     async fn read_ahead(&self, read: impl FnOnce(&Self) -> Result<(), StoreError> + Send + 'static) -> Duration {
@@ -50,5 +141,22 @@ impl GroupStore {
             clock::monotonic().since(begun)
         });
         reading.await.unwrap_or_default()
+    }
+}
+
+/// Calls `each` with the keys whose records an operation reads, if it is one that comes in large numbers.
+fn for_each_key(operation: &LogOperation, mut each: impl FnMut(&RecordKey)) {
+    if let LogOperation::Key(command) = operation {
+        each(&command.key);
+    } else if let LogOperation::Rewrite(rewrites) = operation {
+        rewrites.iter().for_each(|rewrite| each(&rewrite.key));
+    } else if let LogOperation::Global(global) = operation
+        && let GlobalCommand::Ship(ship) = &global.command
+    {
+        for mutation in &ship.mutations {
+            if let StreamChange::Key(change) = &mutation.change {
+                each(&change.key);
+            }
+        }
     }
 }

@@ -141,6 +141,8 @@ label! {
         Delay = "delay",
         /// The delay of all tasks of the node.
         Processors = "processors",
+        /// The wait for a read of the disk.
+        DiskReads = "disk_reads",
     }
 }
 

@@ -402,3 +402,20 @@ fn soak_a_full_group_in_both_layouts() {
         std::fs::write(Path::new(&out).join("layouts.txt"), &lines).unwrap();
     }
 }
+
+#[test]
+fn a_key_is_cached_only_with_its_response_and_asking_hides_no_record() {
+    for (version, envelope_bytes) in [(BY_NAME, 200), (BY_NAME, 50_000), (BY_EXPIRY, 200), (BY_EXPIRY, 50_000)] {
+        let dir = tempfile::tempdir().unwrap();
+        let (_store, group) = open(dir.path(), version);
+        let life = order(1, envelope_bytes);
+        write(&group, |batch| add(batch, &life));
+        assert!(group.is_cached(&life.key));
+        group.compact();
+        assert!(!group.is_cached(&life.key) && !group.is_cached(&life.key), "asking reads nothing");
+        assert_eq!(group.record(&life.key).unwrap(), Some(life.completed));
+        assert_eq!(group.is_cached(&life.key), (version, envelope_bytes) == (BY_EXPIRY, 200), "{version}");
+        group.load_into_cache(&life.key);
+        assert!(group.is_cached(&life.key));
+    }
+}

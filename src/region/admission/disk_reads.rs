@@ -1,0 +1,131 @@
+//! Bounds the reads of the disk that calls cause, and shares them among tenants.
+//!
+//! A consumer whose offset was reset replays a day's keys, and none of them is cached. Each tenant's calls therefore wait in
+//! a queue of their own, and only the first few of each reach the common one.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::time::Duration;
+
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::timeout;
+
+use crate::base::hashing::KeyedHasher;
+use crate::base::ids::{RecordKey, TenantId};
+use crate::base::telemetry::metrics::Overload;
+use crate::base::{limits, platform};
+use crate::region::failure::{Failure, overloaded};
+use crate::region::partition::Partition;
+use crate::storage::store::GroupStore;
+
+/// Where a call waits for its turn.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Queueing {
+    /// Behind the other calls of its tenant.
+    Behind,
+    /// In front of them. Another region has admitted the grant already, and waits for this vote.
+    Ahead,
+}
+
+/// The reads of one node.
+pub(crate) struct DiskReads {
+    per_tenant: usize,
+    all: Arc<Semaphore>,
+    tenants: Mutex<HashMap<TenantId, Weak<Semaphore>, KeyedHasher>>,
+}
+
+impl DiskReads {
+    pub(crate) fn new(cores: usize) -> Self {
+        let per_tenant = cores.max(limits::MIN_DISK_READS);
+        Self {
+            per_tenant,
+            all: Arc::new(Semaphore::new(per_tenant * limits::DISK_READS_FACTOR)),
+            tenants: Mutex::default(),
+        }
+    }
+
+    /// Brings the records of a key into the cache, if they are not there. A call does that before it reads any state, so
+    /// that the wait does not fall between reads whose order matters (R7).
+    pub(crate) async fn read_ahead(
+        &self,
+        partition: &Partition,
+        key: &RecordKey,
+        queueing: Queueing,
+    ) -> Result<(), Failure> {
+        let merged = partition.global_view.as_ref().map(|view| view.replica.group().store());
+        let cold =
+            [Some(partition.group.store()), merged].map(|store| store.filter(|store| !store.is_cached(key)).cloned());
+        if cold.iter().all(Option::is_none) {
+            return Ok(());
+        }
+        Box::pin(self.load(cold, key.clone(), queueing)).await
+    }
+
+    async fn load(&self, stores: [Option<GroupStore>; 2], key: RecordKey, queueing: Queueing) -> Result<(), Failure> {
+        let turn = self.wait_for_turn(&key.tenant, queueing).await?;
+        // The work owns the turn, so callers that leave cannot pile up threads behind a slow disk.
+        let loading = platform::run_blocking(move || {
+            stores.iter().flatten().for_each(|store| store.load_into_cache(&key));
+            drop(turn);
+        });
+        let _read_again_anyway = loading.await;
+        Ok(())
+    }
+
+    async fn wait_for_turn(
+        &self,
+        tenant: &TenantId,
+        queueing: Queueing,
+    ) -> Result<[Option<OwnedSemaphorePermit>; 2], Failure> {
+        let turn = async {
+            let own = match queueing {
+                Queueing::Behind => self.queue_of(tenant).acquire_owned().await.ok(),
+                Queueing::Ahead => None,
+            };
+            [own, Arc::clone(&self.all).acquire_owned().await.ok()]
+        };
+        // Also on endpoints that fail open. Middleware takes a timeout for an outage, and executes a completed key again.
+        // After a refusal it looks the key up first.
+        timeout(Duration::from_millis(limits::MAX_DISK_READ_WAIT_MS), turn)
+            .await
+            .map_err(|_| overloaded(Overload::DiskReads))
+    }
+
+    fn queue_of(&self, tenant: &TenantId) -> Arc<Semaphore> {
+        let mut tenants = self.tenants.lock().unwrap_or_else(PoisonError::into_inner);
+        tenants.get(tenant).and_then(Weak::upgrade).unwrap_or_else(|| {
+            // Clients may choose the names of tenants, so those without calls are removed before the table grows.
+            if tenants.len() == tenants.capacity() {
+                tenants.retain(|_, queue| queue.strong_count() > 0);
+            }
+            let queue = Arc::new(Semaphore::new(self.per_tenant));
+            tenants.insert(tenant.clone(), Arc::downgrade(&queue));
+            queue
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::future::join_all;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_tenant_waits_only_for_its_own_reads() {
+        let (reads, [busy, other]) = (DiskReads::new(1), ["busy", "other"].map(|name| TenantId::parse(name).unwrap()));
+        let turns = join_all((0..20).map(|_| reads.wait_for_turn(&busy, Queueing::Behind))).await;
+        assert_eq!(turns.iter().flatten().count(), limits::MIN_DISK_READS);
+        assert!(reads.wait_for_turn(&other, Queueing::Behind).await.is_ok());
+        assert!(reads.wait_for_turn(&busy, Queueing::Ahead).await.is_ok());
+        drop(turns);
+        assert!(reads.wait_for_turn(&busy, Queueing::Behind).await.is_ok());
+    }
+
+    #[test]
+    fn tenants_without_calls_are_forgotten() {
+        let reads = DiskReads::new(1);
+        (0..1_000).for_each(|number| drop(reads.queue_of(&TenantId::parse(&format!("t{number}")).unwrap())));
+        assert!(reads.tenants.lock().unwrap().len() < 10);
+    }
+}
