@@ -233,6 +233,19 @@ groups:
           description: "Check that the node runs, and the network between the nodes' peer ports."
           runbook_url: https://holdfast.example/docs/operations/unreachable-node.md
 
+      - alert: HoldfastDiskSlow
+        expr: >-
+          max by (cluster_id) (
+            holdfast_findings{kind="disk_slow"} * on (job, instance) group_left (cluster_id) holdfast_node_info
+          ) > 0
+        for: 5m
+        labels:
+          severity: ticket
+        annotations:
+          summary: "a disk of cluster {{ $labels.cluster_id }} is slow or hangs"
+          description: "If another node fails, every new request waits for it. `holdfast ctl status` names the node."
+          runbook_url: https://holdfast.example/docs/operations/slow-node.md
+
       - alert: HoldfastReplicationLag
         expr: holdfast_raft_replication_lag_entries > 10000
         for: 5m

@@ -408,6 +408,8 @@ tests:
         values: 0 1 1 0 1x76
       - series: holdfast_findings{job="holdfast", instance="eu-1", kind="not_encrypted"}
         values: 0 1 1 0 1x76
+      - series: holdfast_findings{job="holdfast", instance="eu-1", kind="disk_slow"}
+        values: 0 1 1 0 1x76
       - series: holdfast_findings{job="holdfast", instance="eu-1", kind="certificate_expired"}
         values: 0 1 1 0 1x76
     alert_rule_test:
@@ -471,6 +473,16 @@ tests:
               summary: "cluster pay stores responses unencrypted"
               description: "Its nodes do not have the same root key. `holdfast ctl status` names them."
               runbook_url: https://holdfast.example/docs/operations/health.md#something-is-configured-but-not-in-force
+      - eval_time: 30s
+        alertname: HoldfastDiskSlow
+      - eval_time: 17m
+        alertname: HoldfastDiskSlow
+        exp_alerts:
+          - exp_labels: { severity: ticket, cluster_id: pay }
+            exp_annotations:
+              summary: "a disk of cluster pay is slow or hangs"
+              description: "If another node fails, every new request waits for it. `holdfast ctl status` names the node."
+              runbook_url: https://holdfast.example/docs/operations/slow-node.md
       - eval_time: 30s
         alertname: HoldfastCertificateExpired
       - eval_time: 17m

@@ -16,7 +16,7 @@ use crate::base::clock::{self, Monotonic};
 use crate::base::ids::{GroupId, PartitionId};
 use crate::base::limits;
 use crate::consensus::raft::{Group, NodeId};
-use crate::node::leader_fitness::{Unfit, unfit_voters};
+use crate::node::leader_fitness::{SlowDisks, Unfit, unfit_voters};
 use crate::node::peer_monitor;
 use crate::router::cluster::Cluster;
 use crate::router::quorum_rules::GroupView;
@@ -146,13 +146,17 @@ async fn transfer(
 /// Distributes the leaders for as long as the node runs: one group at a time, or all at once if the node has failed.
 pub(super) async fn balance_leaders(cluster: Arc<Cluster>) {
     let mut seen: BTreeMap<GroupId, LeaderObservation> = BTreeMap::new();
+    let (mut regional_disks, mut global_disks) = (SlowDisks::default(), SlowDisks::default());
     loop {
         clock::beat(PERIOD).await;
         let (groups, mut urgent) = (led_groups(&cluster), Vec::new());
         let Some(nodes) = cluster.region().map(|region| region.health().nodes()) else { continue };
+        regional_disks.observe(&nodes.voters_of(nodes.own_region()), &nodes, clock::monotonic());
+        global_disks.observe(&nodes.global_voters, &nodes, clock::monotonic());
         for group in &groups {
             let (view, known, now) = (cluster.group_view(group), seen.remove(&group.id()), clock::monotonic());
-            let unfit = &unfit_voters(group.id(), &view.voters, &nodes);
+            let disks = if group.id().is_global() { &global_disks } else { &regional_disks };
+            let unfit = &disks.add_to(unfit_voters(group.id(), &view.voters, &nodes), view.leader);
             if let Some(reason) = reason_to_give_way(&view, unfit, group.log_write_duration()) {
                 urgent.push(transfer(group, decide_on_failure(&view, unfit, known, now), reason));
             } else if let Some(reason) = unfitness(&view, unfit) {

@@ -511,7 +511,13 @@ impl Group {
     /// How long the current write of the node's log has been running. This node applies nothing new until it completes.
     #[must_use]
     pub fn log_write_duration(&self) -> Duration {
-        self.log.write_duration()
+        self.log.sync_times().current(clock::monotonic())
+    }
+
+    /// How long a write of the node's log has usually taken of late.
+    #[must_use]
+    pub fn usual_log_write_duration(&self) -> Duration {
+        self.log.sync_times().usual()
     }
 
     /// The positions of the log.

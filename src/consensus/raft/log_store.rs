@@ -21,6 +21,7 @@ use crate::base::telemetry::traces::{Span, SpanKind};
 use crate::base::{limits, platform};
 use crate::consensus::raft::log_size::LogSize;
 use crate::consensus::raft::log_thread::{DurableCallback, LogHandle, LogWrite, ResultSender};
+use crate::consensus::raft::sync_times::SyncTimes;
 use crate::consensus::raft::types::{
     EntryId, LogEntry, Types, Vote, decode_entry, decode_entry_id, decode_vote, encode_and_keep, encode_vote,
     entry_id_from,
@@ -210,9 +211,9 @@ impl GroupLog {
         require_invariant(self.group, holds, invariant).map_err(io::Error::other)
     }
 
-    /// How long the current write to the disk has taken so far.
-    pub(super) fn write_duration(&self) -> std::time::Duration {
-        self.log.write_duration()
+    /// How long the writes of the node's log take.
+    pub(super) fn sync_times(&self) -> &SyncTimes {
+        &self.log.times
     }
 
     /// The reason why the log accepts no more writes, if there is one.

@@ -5,18 +5,18 @@
 //! written any more, because the content of the disk is unknown.
 
 use std::io;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
-use std::time::Duration;
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use openraft::storage::IOFlushed;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
-use crate::base::clock::{self, Monotonic};
+use crate::base::clock;
 use crate::base::ids::GroupId;
 use crate::base::limits;
 use crate::base::platform::{self, DedicatedTask};
 use crate::base::telemetry::metrics;
+use crate::consensus::raft::sync_times::SyncTimes;
 use crate::consensus::raft::types::Types;
 use crate::storage::store::{LogBatch, LogStore};
 
@@ -51,26 +51,13 @@ pub struct LogHandle {
     /// Lets one group at a time write to its archive.
     pub(super) archiving: Arc<Semaphore>,
     failure: Arc<OnceLock<String>>,
-    write_start: WriteStart,
-}
-
-/// When the current write began, if there is one.
-type WriteStart = Arc<Mutex<Option<Monotonic>>>;
-
-fn set_write_start(begun: &WriteStart, at: Option<Monotonic>) {
-    *begun.lock().unwrap_or_else(PoisonError::into_inner) = at;
+    pub(super) times: SyncTimes,
 }
 
 impl LogHandle {
     /// The error after which nothing is written any more, if there was one. It affects every group of the node.
     pub(super) fn failure(&self) -> Option<&str> {
         self.failure.get().map(String::as_str)
-    }
-
-    /// How long the current write has been running.
-    pub(super) fn write_duration(&self) -> Duration {
-        let begun = *self.write_start.lock().unwrap_or_else(PoisonError::into_inner);
-        begun.map_or(Duration::ZERO, |begun| clock::monotonic().since(begun))
     }
 
     pub(super) async fn send(&self, group: GroupId, write: LogWrite) -> io::Result<()> {
@@ -94,10 +81,10 @@ impl LogThread {
         let (requests, queue) = mpsc::channel(QUEUE);
         let writer = store.clone();
         let broken: Arc<OnceLock<String>> = Arc::default();
-        let begun = WriteStart::default();
-        let thread = DedicatedTask::start("holdfast-log", run(writer, queue, Arc::clone(&broken), Arc::clone(&begun)))?;
+        let times = SyncTimes::default();
+        let thread = DedicatedTask::start("holdfast-log", run(writer, queue, Arc::clone(&broken), times.clone()))?;
         let archiving = Arc::new(Semaphore::new(1));
-        Ok((Self(thread), LogHandle { requests, store, archiving, failure: broken, write_start: begun }))
+        Ok((Self(thread), LogHandle { requests, store, archiving, failure: broken, times }))
     }
 
     /// Waits until all queued requests are written. Every [`LogHandle`] must be dropped before.
@@ -123,7 +110,7 @@ fn count_entries(callbacks: &[RequestCallback]) -> usize {
     counts.sum()
 }
 
-async fn run(store: LogStore, mut queue: mpsc::Receiver<Request>, broken: Arc<OnceLock<String>>, begun: WriteStart) {
+async fn run(store: LogStore, mut queue: mpsc::Receiver<Request>, broken: Arc<OnceLock<String>>, times: SyncTimes) {
     while let Some(first) = queue.recv().await {
         let mut batch = LogBatch::default();
         let mut callbacks = Vec::new();
@@ -132,10 +119,10 @@ async fn run(store: LogStore, mut queue: mpsc::Receiver<Request>, broken: Arc<On
             let Ok(next) = queue.try_recv() else { break };
             bytes = bytes.saturating_add(add_to_batch(next, &mut batch, &mut callbacks));
         }
-        set_write_start(&begun, Some(clock::monotonic()));
+        times.begin(clock::monotonic());
         platform::simulate_sync_delay().await;
         write(&store, batch, bytes, callbacks, &broken);
-        set_write_start(&begun, None);
+        times.end(clock::monotonic());
     }
 }
 
@@ -217,8 +204,7 @@ impl ManualLogWriter {
     pub(super) fn new(store: LogStore) -> (Self, LogHandle) {
         let (requests, queue) = mpsc::channel(QUEUE);
         let archiving = Arc::new(Semaphore::new(1));
-        let handle =
-            LogHandle { requests, store, archiving, failure: Arc::default(), write_start: WriteStart::default() };
+        let handle = LogHandle { requests, store, archiving, failure: Arc::default(), times: SyncTimes::default() };
         (Self { handle: handle.clone(), queue }, handle)
     }
 

@@ -36,6 +36,7 @@ mod snapshot_exports;
 mod snapshot_followers;
 mod snapshot_receiver;
 mod snapshot_sender;
+mod sync_times;
 #[cfg(test)]
 mod tests;
 mod timers;

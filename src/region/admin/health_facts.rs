@@ -72,6 +72,7 @@ impl Health<'_> {
             severity: region.config().unnamed_severity().to_string(),
             policy_use: region.config().policy_use(),
             lost_entries: region.peers.runs().lost_entries().cloned(),
+            log_write_ms: region.groups().next().map(log_write_ms),
             ..disk_vitals(region.disk().free_bytes(), region.disk().least_bytes())
         }
     }
@@ -157,6 +158,13 @@ impl Health<'_> {
 pub(crate) fn disk_vitals(free_bytes: u64, least_bytes: u64) -> Vitals {
     let low_disk_bytes = (free_bytes < least_bytes.saturating_mul(2)).then_some(free_bytes);
     Vitals { low_disk_bytes, disk_full: free_bytes < least_bytes, ..Vitals::default() }
+}
+
+/// A write that hangs never enters the usual duration, so it takes its place.
+fn log_write_ms(group: &Group) -> u64 {
+    let hanging =
+        Some(group.log_write_duration()).filter(|so_far| *so_far > Duration::from_millis(limits::DISK_STALL_MS));
+    u64::try_from(group.usual_log_write_duration().max(hanging.unwrap_or_default()).as_millis()).unwrap_or(u64::MAX)
 }
 
 fn partition_vitals(partition: &Partition) -> PartitionVitals {

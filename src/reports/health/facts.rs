@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use super::policies::PoliciesInForce;
 use crate::base::humanize::listed;
+use crate::base::limits;
 use crate::base::peer_proto::v1::{PartitionVitals, Vitals};
 
 /// The input of a judgement.
@@ -160,7 +161,7 @@ impl Nodes {
         }
     }
 
-    pub(super) fn own_region(&self) -> &str {
+    pub(crate) fn own_region(&self) -> &str {
         self.all.get(&self.me).map_or("", |me| &me.region)
     }
 
@@ -177,7 +178,7 @@ impl Nodes {
     }
 
     /// The voters of a region's groups. If none of its nodes names them, all count as voters.
-    pub(super) fn voters_of(&self, region: &str) -> BTreeSet<u64> {
+    pub(crate) fn voters_of(&self, region: &str) -> BTreeSet<u64> {
         let mut reports = self.of_region(region).filter_map(|node_id| self.vitals(node_id));
         match reports.find(|vitals| !vitals.voters.is_empty()) {
             Some(vitals) => vitals.voters.iter().copied().collect(),
@@ -208,6 +209,15 @@ impl Nodes {
     #[must_use]
     pub fn vitals(&self, node_id: u64) -> Option<&Vitals> {
         if let Contact::Reported(vitals) = self.contact(node_id) { Some(vitals) } else { None }
+    }
+
+    /// The usual duration of a log write from which one of these voters is much slower than a majority of them. `None` if
+    /// no majority reports its own.
+    #[must_use]
+    pub fn slow_write_ms(&self, voters: &BTreeSet<u64>) -> Option<u64> {
+        let mut durations = Vec::from_iter(voters.iter().filter_map(|voter| self.vitals(*voter)?.log_write_ms));
+        durations.sort_unstable();
+        Some(durations.get(voters.len() / 2)?.saturating_mul(limits::SLOW_SYNC_FACTOR).max(limits::SLOW_SYNC_MS))
     }
 
     /// The nodes by the first root key that they report, which is empty if they have none.

@@ -7,10 +7,13 @@ use super::kinds::{self, Finding, Kind, MAX_OF_A_KIND};
 use super::new_keys::NewKeys;
 use super::survival::newly_fatal_losses;
 use crate::base::humanize::{self, counted, duration, listed};
+use crate::base::limits;
 use crate::base::peer_proto::v1::Vitals;
 
 pub(super) const MAX_LAG_ENTRIES: u64 = 10_000;
 pub(super) const MAX_UNSHIPPED_MS: u64 = 5_000;
+/// A disk whose writes usually take this long is reported also if all others are as slow.
+const MAX_LOG_WRITE_MS: u64 = 500;
 /// For certificates and access tokens.
 pub(super) const LEAST_REMAINING_S: i64 = 14 * 86_400;
 
@@ -43,6 +46,7 @@ pub(super) fn find(facts: &Facts, new_keys: &NewKeys) -> Vec<Finding> {
         of_groups(&mut found, node_id, vitals);
         of_machine(&mut found, node_id, vitals);
     }
+    of_disks(&mut found, nodes);
     of_links(&mut found, nodes);
     of_new_keys(&mut found, facts, new_keys);
     of_configuration(&mut found, facts);
@@ -139,7 +143,8 @@ fn of_groups(found: &mut Findings, node_id: u64, vitals: &Vitals) {
         found.add(&kinds::PARTITION_STOPPED, summary, advice);
     }
     let cut_off = vitals.partitions.iter().filter(|partition| partition.cut_off).count();
-    if cut_off > 0 {
+    // A node that cannot write cannot record its successor either, and the network is not to blame.
+    if cut_off > 0 && !has_stalled_disk(vitals) {
         let summary = format!("Node {node_id} leads {} without a majority", counted(cut_off, "partition"));
         found.add(&kinds::LEADER_CUT_OFF, summary, "It can grant nothing there. Check the network between the nodes.");
     }
@@ -181,6 +186,31 @@ fn of_machine(found: &mut Findings, node_id: u64, vitals: &Vitals) {
         let summary = format!("A certificate of node {node_id} {}", expiry(seconds));
         found.add(&kinds::CERTIFICATE, summary, "New connections fail after that. Replace the file.");
     }
+}
+
+fn of_disks(found: &mut Findings, nodes: &Nodes) {
+    for region in nodes.regions() {
+        // The only node of a region is compared with those of the others.
+        let voters = Some(nodes.voters_of(region)).filter(|voters| voters.len() > 1);
+        let slow_ms = nodes.slow_write_ms(voters.as_ref().unwrap_or(&nodes.global_voters));
+        for (node_id, vitals) in nodes.of_region(region).filter_map(|node_id| Some((node_id, nodes.vitals(node_id)?))) {
+            let write_ms = vitals.log_write_ms.unwrap_or_default();
+            let state = match has_stalled_disk(vitals) {
+                true => "hangs: a write of its log has taken",
+                false if write_ms >= slow_ms.unwrap_or(u64::MAX).min(MAX_LOG_WRITE_MS) => {
+                    "is slow: writes of its log take"
+                }
+                false => continue,
+            };
+            let advice = "If most voters have faster disks, they lead in its place. Otherwise every new request waits for it. \
+                Check the disk, and the limits of its volume.";
+            found.add(&kinds::DISK_SLOW, format!("The disk of node {node_id} {state} {}", duration(write_ms)), advice);
+        }
+    }
+}
+
+fn has_stalled_disk(vitals: &Vitals) -> bool {
+    vitals.log_write_ms > Some(limits::DISK_STALL_MS)
 }
 
 fn of_links(found: &mut Findings, nodes: &Nodes) {

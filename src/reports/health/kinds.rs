@@ -55,6 +55,7 @@ kinds! {
     NEW_KEYS_REFUSED = "new_keys_refused" PAGE "HoldfastNewKeysRefused" "health";
     NOT_ENCRYPTED = "not_encrypted" PAGE "HoldfastNotEncrypted" "health";
     POLICY_OVERRIDDEN = "policy_overridden" PAGE "HoldfastPolicyOverridden" "health";
+    DISK_SLOW = "disk_slow" TICKET "HoldfastDiskSlow" "slow-node";
     NO_REDUNDANCY = "no_redundancy" TICKET "HoldfastNoRedundancy" "health";
     KEYS_FLAGGED = "keys_flagged" TICKET "" "restore";
     POLICY_UNMATCHED = "policy_unmatched" TICKET "" "health";

@@ -49,6 +49,10 @@ thread_local! {
     static LIES: Cell<bool> = const { Cell::new(false) };
     /// How long every sync of a log takes, if that is not random.
     static SYNC_DURATION: Cell<Option<Duration>> = const { Cell::new(None) };
+    /// The same for single hosts.
+    static SLOW_DISKS: RefCell<BTreeMap<String, Duration>> = const { RefCell::new(BTreeMap::new()) };
+    /// The name of each host that was started.
+    static HOSTS: RefCell<Vec<(tokio::runtime::Id, String)>> = const { RefCell::new(Vec::new()) };
     /// The syncs of all logs so far.
     static SYNCS: Cell<u64> = const { Cell::new(0) };
     /// For each inode, the sectors that were overwritten since its last sync.
@@ -109,6 +113,25 @@ fn next_generator() -> Option<SeededRng> {
 /// Lets every sync of a log take this long from now on.
 pub(super) fn set_sync_duration(duration: Duration) {
     SYNC_DURATION.set(Some(duration));
+}
+
+/// Records the name of the host that starts here.
+pub(super) fn name_host(name: String) {
+    HOSTS.with_borrow_mut(|hosts| hosts.extend(tokio::runtime::Handle::try_current().map(|host| (host.id(), name))));
+}
+
+/// Lets every sync of one host's log take this long from now on.
+pub(super) fn set_sync_duration_of(host: String, duration: Duration) {
+    SLOW_DISKS.with_borrow_mut(|disks| disks.insert(host, duration));
+}
+
+/// How long a sync of the running host takes, if that is set for it.
+fn own_sync_duration() -> Option<Duration> {
+    let running = tokio::runtime::Handle::try_current().ok()?.id();
+    HOSTS.with_borrow(|hosts| {
+        let (_, name) = hosts.iter().rfind(|(id, _)| *id == running)?;
+        SLOW_DISKS.with_borrow(|disks| disks.get(name).copied())
+    })
 }
 
 /// The syncs of all logs so far.
@@ -175,7 +198,9 @@ impl SimulatedMachine for Turmoil {
         let mut random = next_generator().unwrap_or_else(|| SeededRng::new(0));
         let most_ms = if random.random_bool(0.02) { 60 } else { 4 };
         SYNCS.set(SYNCS.get() + 1);
-        SYNC_DURATION.get().unwrap_or_else(|| Duration::from_millis(random.random_range(0..most_ms)))
+        own_sync_duration()
+            .or(SYNC_DURATION.get())
+            .unwrap_or_else(|| Duration::from_millis(random.random_range(0..most_ms)))
     }
 
     #[expect(clippy::disallowed_methods, reason = "the task ends with its listener")]

@@ -12,6 +12,7 @@
 //! | `absences` | a node or region returns, within the kept log and beyond it |
 //! | `addresses`, `strangers`, `verdicts` | nodes at new addresses; mistaken restores and other clusters; wrong verdicts |
 //! | `health` | the judgement of each node, compared with what new keys get there |
+//! | `slow_disks` | disks whose syncs are slow or hang |
 //! | `replacement` | an operator replaces a lost region, beside random cuts |
 //! | `liveness`, `timers`, `recovery` | partial faults that are never repaired; the duration of a failover; restores |
 //! | `seeds`, `fault_schedule`, `operations`, `checker` | random faults: their plan, the calls of `services`, the check of the result |
@@ -50,6 +51,7 @@ mod replacement;
 mod scenarios;
 mod seeds;
 mod services;
+mod slow_disks;
 mod strangers;
 mod timers;
 mod trace;

@@ -435,6 +435,7 @@ fn simulate<T: 'static>(setting: Setting, place: &Path, test: Test<T>) -> anyhow
         let world = world.clone();
         sim.host(host(spot.node_id), move || {
             environment::drift(millionths);
+            environment::name_host(host(number));
             node(number, world.clone())
         });
         if !plan.founders.contains(spot) {

@@ -1,0 +1,48 @@
+//! How long the writes of a node's log take, each with its sync.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use crate::base::clock::Monotonic;
+
+/// The writes of which the median is taken. With syncs of a second, it shows after three.
+const SAMPLES: usize = 5;
+
+/// The durations of the last writes. Clones share them.
+#[derive(Clone, Default)]
+pub(super) struct SyncTimes(Arc<Mutex<State>>);
+
+#[derive(Default)]
+struct State {
+    /// When the current write began, if there is one.
+    begun: Option<Monotonic>,
+    /// The newest first.
+    last: [Duration; SAMPLES],
+}
+
+impl SyncTimes {
+    pub(super) fn begin(&self, now: Monotonic) {
+        self.state().begun = Some(now);
+    }
+
+    pub(super) fn end(&self, now: Monotonic) {
+        let mut state = self.state();
+        state.last.rotate_right(1);
+        state.last[0] = now.since(state.begun.take().unwrap_or(now));
+    }
+
+    /// How long the current write has been running.
+    pub(super) fn current(&self, now: Monotonic) -> Duration {
+        now.since(self.state().begun.unwrap_or(now))
+    }
+
+    /// The median of the last writes. Every volume has a slow sync now and then, which must not move leaders.
+    pub(super) fn usual(&self) -> Duration {
+        let mut last = self.state().last;
+        *last.select_nth_unstable(SAMPLES / 2).1
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

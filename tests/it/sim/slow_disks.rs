@@ -1,0 +1,78 @@
+//! Disks that are slow or hang, while their nodes keep answering.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, ensure};
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use tokio::time::sleep;
+
+use super::environment;
+use super::nodes::{leaders, three_nodes};
+use super::orders::{order, under_load, uuid};
+use super::regions::{Regions, run_scenario_in};
+use super::world::{World, host};
+
+/// Time for the leaders to reach their preferred voters, or to leave a slow one.
+const SETTLED: Duration = Duration::from_secs(10);
+
+/// Places five orders a second at node 3 for that time, whatever becomes of them.
+async fn settle(regions: &Regions) -> anyhow::Result<()> {
+    let client = regions.at(3)?;
+    let orders = FuturesUnordered::from_iter((0..=50).map(|number| async move {
+        sleep(SETTLED * number / 50).await;
+        order(client, &uuid()).await
+    }));
+    orders.take_until(sleep(SETTLED)).count().await;
+    Ok(())
+}
+
+fn findings(world: &World) -> anyhow::Result<Vec<String>> {
+    let health = world.running(3).context("node 3 has stopped")?.health().judgement();
+    Ok(health.findings.into_iter().map(|finding| finding.summary).collect())
+}
+
+#[test]
+fn a_leader_gives_way_for_as_long_as_its_disk_is_slow_or_hangs() -> anyhow::Result<()> {
+    for (sync_s, finding) in [(1, "The disk of node 1 is slow"), (35, "The disk of node 1 hangs")] {
+        run_scenario_in(&three_nodes(), 1, async move |regions| {
+            let world = &regions.world;
+            settle(&regions).await?;
+            ensure!(leaders(world, 3).await? == [1, 2]);
+            environment::set_sync_duration_of(host(1), Duration::from_secs(sync_s));
+            settle(&regions).await?;
+            let lasting = async {
+                sleep(2 * SETTLED).await;
+                Ok(())
+            };
+            under_load(&regions, &[2, 3], lasting).await?;
+            let found = findings(world)?;
+            ensure!(matches!(&found[..], [only] if only.starts_with(finding)), "{found:?}");
+
+            environment::set_sync_duration_of(host(1), Duration::from_millis(2));
+            settle(&regions).await?;
+            settle(&regions).await?;
+            ensure!(!leaders(world, 3).await?.contains(&1), "the disk has only just recovered");
+            sleep(3 * SETTLED).await;
+            ensure!(leaders(world, 3).await? == [1, 2] && findings(world)?.is_empty(), "{:?}", findings(world));
+            Ok(())
+        })?;
+    }
+    Ok(())
+}
+
+#[test]
+fn no_leader_moves_unless_a_majority_has_faster_disks() -> anyhow::Result<()> {
+    run_scenario_in(&three_nodes(), 1, async |regions| {
+        let terms =
+            || regions.world.running(3).map(|node| Vec::from_iter(node.groups().map(|group| group.leader().term)));
+        settle(&regions).await?;
+        let before = terms();
+        for slow in [&[1, 2][..], &[3]] {
+            slow.iter().for_each(|node| environment::set_sync_duration_of(host(*node), Duration::from_millis(200)));
+            settle(&regions).await?;
+            ensure!(terms() == before, "{slow:?}");
+        }
+        Ok(())
+    })
+}
