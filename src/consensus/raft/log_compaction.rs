@@ -135,8 +135,13 @@ impl Group {
             return self.trigger_purge(last).await;
         }
         let (_, recent_bytes, _) = self.log.bytes(0);
-        match self.log.archive.last_beyond(self.log_budget_for(last).saturating_sub(recent_bytes)) {
-            Some(excess) => self.trigger_purge(excess).await,
+        let excess = self.log.archive.last_beyond(self.log_budget_for(last).saturating_sub(recent_bytes));
+        // A member that is always a little behind needs the end of the archive for ever, but not its beginning.
+        let first_lacked = self.log.archive.neighbours(self.retention.shared_index() + 1);
+        let delivered =
+            first_lacked.and_then(|file| file.start.checked_sub(1)).filter(|index| *index > self.log.purged_index());
+        match excess.max(delivered) {
+            Some(index) => self.trigger_purge(index).await,
             None => Ok(()),
         }
     }
@@ -165,6 +170,8 @@ impl Group {
     }
 
     async fn trigger_purge(&self, index: u64) -> Result<(), ProposeError> {
+        // openraft purges no further than its snapshot.
+        self.retention.record_purge_target(index.min(self.progress().snapshot_index));
         self.raft.trigger().purge_log(index).await.map_err(|fatal| ProposeError::Definite(fatal.to_string()))
     }
 

@@ -192,7 +192,13 @@ where
         };
         self.bytes_in_flight = self.bytes_in_flight.saturating_sub(bytes);
         self.silent_steps = 0;
-        Some(append_result(&self.target, &reply))
+        match append_result(&self.target, &reply) {
+            // Not the reply to a heartbeat, which has no entries: the member still counts for the leader's majority.
+            Ok(Ok(Some(last))) if bytes > 0 && self.target.retention.is_delaying_purge(last.index) => Some(Err(
+                rpc_error(&Status::out_of_range("the member lacks entries that have to be purged: it gets a snapshot")),
+            )),
+            result => Some(result),
+        }
     }
 }
 

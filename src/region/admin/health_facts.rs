@@ -64,6 +64,9 @@ impl Health<'_> {
             lacks_root_key: region.protection().require_root_key().is_err(),
             first_root_key: Some(region.protection().root_keys().first().map(|id| id.to_string()).unwrap_or_default()),
             behind,
+            far_behind: BTreeSet::from_iter(region.all_groups().flat_map(Group::members_far_behind))
+                .into_iter()
+                .collect(),
             certificate_expired: readings::has_expired_certificate(),
             certificate_remaining_s,
             tls_files_invalid,

@@ -230,6 +230,14 @@ fn of_links(found: &mut Findings, nodes: &Nodes) {
             let advice =
                 "Meanwhile it forwards calls, or refuses them if no other node can grant. Restart no other node.";
             found.add(&kinds::REPLICATION_LAG, format!("Node {node_id} is catching up with the other regions"), advice);
+        } else if reports(nodes).any(|(_, leader)| leader.far_behind.contains(&node_id)) {
+            let advice = "The others keep the log for it, as far as their disks allow. Unless it has just returned, its disk \
+                or its network is too slow for the load.";
+            found.add(
+                &kinds::REPLICATION_LAG,
+                format!("Node {node_id} has fallen behind the log of its leader"),
+                advice,
+            );
         }
     }
 }

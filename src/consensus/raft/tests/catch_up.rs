@@ -5,6 +5,7 @@ use std::time::Duration;
 use openraft::RaftMetrics;
 
 use super::cluster::{Cluster, WAIT_LIMIT};
+use super::faulty_service::SLOW;
 use crate::base::ids::{Epoch, GroupId, PartitionId, RegionName};
 use crate::base::limits;
 use crate::consensus::raft::ProposeError;
@@ -200,4 +201,45 @@ fn a_member_that_was_away_gets_the_entries_from_the_archive_of_any_node() {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     });
+}
+
+/// A cluster with a member that needs a minute for the entries that it lacks. Returns the leader and that member.
+fn with_slow_member() -> (Cluster, u64, u64) {
+    let cluster = Cluster::create(3);
+    let leader = cluster.write(&[1, 2, 3], 1);
+    let slow = leader % 3 + 1;
+    cluster.wait_applied(slow, 1);
+    cluster.faults.send_modify(|faults| faults.extend([(SLOW, slow)]));
+    let (group, [_, large]) = (cluster.group(leader), KeyFootprint::example("large", 1 << 20).commands);
+    for number in 0..60 {
+        cluster.wait("an entry", group.propose(large.clone())).unwrap();
+        if number == 5 || number == 59 {
+            cluster.wait("a scrub", group.retire_through(group.position())).unwrap();
+        }
+    }
+    (cluster, leader, slow)
+}
+
+#[test]
+fn a_slow_member_keeps_only_the_log_that_it_lacks_and_delays_no_erasure() {
+    let (cluster, leader, slow) = with_slow_member();
+    let (group, member) = (cluster.group(leader), cluster.group(slow));
+    let maintain_until = async |is_done: &dyn Fn() -> bool| {
+        while !is_done() {
+            group.snapshot_if_due().await.unwrap();
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+    let (archived, last) = (group.archive_bytes(), group.position());
+    cluster.wait("a purge", maintain_until(&|| group.archive_bytes() < archived));
+    assert!(group.archive_bytes() > limits::RETAINED_LOG_BYTES, "the first purge has waited for later entries");
+    assert!(group.members_far_behind().contains(&slow) && member.log.purged_index() == 0);
+
+    let is_purged = || group.log.purged_index() >= last;
+    cluster
+        .wait("an erasure", async { tokio::join!(group.purge_through(last), maintain_until(&is_purged)) })
+        .0
+        .unwrap();
+    cluster.heal();
+    cluster.wait_purged(slow, last);
 }

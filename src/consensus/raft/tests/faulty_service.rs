@@ -13,8 +13,10 @@ use crate::consensus::peers::Peers;
 use crate::consensus::raft::Group;
 
 /// The current faults: (from, to) is a cut link, (to, to) a node that neither accepts nor answers entries, and
-/// (0, to) one that answers heartbeats only.
+/// (0, to) one that answers heartbeats only. ([`SLOW`], to) is one that takes a second for each message with entries.
 pub(super) type Faults = Arc<watch::Sender<BTreeSet<(u64, u64)>>>;
+
+pub(super) const SLOW: u64 = u64::MAX;
 
 pub(super) struct Service {
     pub(super) peers: Arc<Peers>,
@@ -62,6 +64,9 @@ impl v1::peer_server::Peer for Service {
             let mut faults = faults.clone();
             async move {
                 let _ = faults.wait_for(|faults| request.entries.is_empty() || !faults.contains(&(0, me))).await;
+                if !request.entries.is_empty() && faults.borrow().contains(&(SLOW, me)) {
+                    tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+                }
                 request
             }
         });
