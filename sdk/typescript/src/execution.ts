@@ -14,6 +14,9 @@ const TRACING_HEADERS = ["correlation-id", "traceparent", "tracestate"];
 const EXECUTION = Symbol.for("holdfast.execution");
 const STORAGE = Symbol.for("holdfast.scope");
 
+/** @internal Names the note that flags later attempts: its child key, or a checkpoint that the application never gets. */
+export const THROWN_STATUS = "holdfast-thrown-status";
+
 /** What else a response may say about its key. */
 export interface DispositionOptions {
   /** With `lapses`: the work may continue for this time elsewhere, so the key is held and no retry runs beside it. */
@@ -40,23 +43,26 @@ export class Execution {
   readonly log: Log;
   /** @internal The URL prefix of the error pages. */
   readonly pages: string;
-  /** @internal What the application has decided. */
-  chosen: (DispositionOptions & { disposition: Disposition }) | undefined;
+  /** @internal What the application has decided, or a failed `transact` in its place. */
+  chosen: (DispositionOptions & { disposition: Disposition; isFromReceipt?: boolean }) | undefined;
   /** @internal Work that outlives an execution must not send its keys. */
   hasEnded = false;
   /** @internal The exception of a job is no failure: the work has stopped on purpose, and its retry need not wait. */
   expectsRetry = false;
+  /** @internal The application may have stored a checkpoint, in this attempt or an earlier one. */
+  hasCheckpoint: boolean;
   readonly #grant: Grant;
 
   /** @internal */
-  constructor(grant: Grant, log: Log, headers: HeaderLines = [], pages = DEFAULT_PAGES, mayHaveRunElsewhere = false) {
+  constructor(grant: Grant, log: Log, headers: HeaderLines = [], pages = DEFAULT_PAGES, mayHaveRun = false) {
     this.#grant = grant;
     this.tenant = grant.tenant;
     this.key = grant.key;
     this.fencing = grant.fencing;
     this.attempt = grant.attempt;
-    this.possibleDuplicate = grant.possibleDuplicate || mayHaveRunElsewhere;
-    this.previousCheckpoint = grant.previousCheckpoint;
+    this.possibleDuplicate = grant.possibleDuplicate || mayHaveRun;
+    this.previousCheckpoint = grant.previousCheckpoint?.name === THROWN_STATUS ? undefined : grant.previousCheckpoint;
+    this.hasCheckpoint = this.previousCheckpoint !== undefined;
     this.trace = Object.fromEntries(headers.filter(([name]) => TRACING_HEADERS.includes(name)).reverse());
     this.log = log;
     this.pages = pages;
@@ -88,6 +94,7 @@ export class Execution {
 
   /** Stores which step is done, and up to 8 KiB to continue from it. The next attempt gets it. */
   checkpoint(name: string, data?: string | Uint8Array): Promise<Held> {
+    this.hasCheckpoint = true;
     return this.#grant.checkpoint(name, data);
   }
 

@@ -67,10 +67,11 @@ export function idempotency<Request extends IncomingMessage = IncomingMessage>(
 
 /**
  * An error handler that lets the key of a failed request lapse, and passes the error on. Mount it before your own error
- * handlers: without it their 500 counts like any other failure. Errors that no handler answers are noticed without it.
+ * handlers: without it their 500 counts like any other failure, and their 429 after `next(error)` lets the retry run
+ * without a flag. Errors that no handler answers are noticed without it.
  */
 export function noteError(error: unknown, req: IncomingMessage, _res: ServerResponse, next: Next): void {
-  const held = exchanges.get(req)?.fail();
+  const held = exchanges.get(req)?.fail(error);
   if (held) void held.then(() => setImmediate(next, error));
   else next(error);
 }
@@ -108,6 +109,7 @@ function callHandler(handler: (...args: unknown[]) => unknown, self: unknown, ar
   const exchange = exchanges.get(args[0] as IncomingMessage);
   if (!exchange?.isExecuted) return handler.apply(self, args);
   const rethrow = (error: unknown) => {
+    exchange.noteThrown(error);
     exchange.failLate();
     throw error;
   };

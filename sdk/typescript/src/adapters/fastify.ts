@@ -60,8 +60,8 @@ export function idempotency(client: StoreClient, options: MiddlewareOptions<Fast
       exchanges.set(request, exchange);
       middleware.handle(exchange).catch(done);
     });
-    app.addHook("onError", (request, _reply, _error, done) => {
-      void exchanges.get(request)?.fail();
+    app.addHook("onError", (request, _reply, error, done) => {
+      void exchanges.get(request)?.fail(error);
       done();
     });
     app.addHook("onClose", async () => void (await middleware.settle()));

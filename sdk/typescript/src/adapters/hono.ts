@@ -36,10 +36,10 @@ export function idempotency<E extends Env = Env>(
       async next() {
         earlier = headersSoFar(context);
         const late = await catchLateResponse(context, next);
-        if (late) return { response: late, earlier };
+        if (late) return { response: late, thrown: context.error, earlier };
         if (!context.finalized) throw new Error("the context is not finalized: return a Response from the handler");
         isResponseExpected = true;
-        return { response: context.res, isFromError: context.error !== undefined, earlier };
+        return { response: context.res, isFromError: context.error !== undefined, thrown: context.error, earlier };
       },
     });
     waitUntil(

@@ -173,7 +173,8 @@ export class NodeExchange<Request extends object> implements Exchange<Request> {
   }
 
   /** Records an exception of the application. Resolves when nothing of the response is held back any more. */
-  fail(): Promise<void> | undefined {
+  fail(error: unknown): Promise<void> | undefined {
+    this.noteThrown(error);
     const capture = this.#capture;
     if (capture?.status === 0) capture.isFromError = true;
     if (!capture || capture.status === 0) return undefined;
@@ -181,6 +182,11 @@ export class NodeExchange<Request extends object> implements Exchange<Request> {
     capture.breakOff();
     capture.failLate();
     return capture.released.promise;
+  }
+
+  /** Records an exception from which the response may get its status. */
+  noteThrown(error: unknown): void {
+    if (this.#capture?.status === 0) this.#capture.thrown ??= error;
   }
 
   /** Records an exception of a handler, if it came after the end of its response. */

@@ -41,6 +41,7 @@ export class ResponseCapture implements HeldResponse {
   status = 0;
   headers: HeaderLines = [];
   isFromError = false;
+  thrown: unknown;
   /** Resolves when the application has begun its response; with `undefined` if it destroyed it instead. */
   readonly begun = deferred<HeldResponse | undefined>();
   /** Resolves when the response is no longer held back. */

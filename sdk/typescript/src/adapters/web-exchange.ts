@@ -16,7 +16,7 @@ export interface WebFramework<Subject> {
   raw: Request;
   rightOrder: string;
   /** Calls the rest of the application. `earlier` are the response headers that were set before the middleware. */
-  next(): Promise<{ response: Response; isFromError?: boolean; earlier?: Headers }>;
+  next(): Promise<{ response: Response; isFromError?: boolean; thrown?: unknown; earlier?: Headers }>;
   /** Returns the body from the framework's copy, if earlier middleware has read it and there is one. */
   keptBody?: (() => Promise<ArrayBuffer>) | undefined;
   /** That copy is a parsed value, as in early versions of Hono 4. */
@@ -97,9 +97,10 @@ export class WebExchange<Subject extends object> implements Exchange<Subject> {
     attachExecution(execution, this.request, this.#framework.raw);
     try {
       const answer = await runInScope(execution && { execution }, () => this.#framework.next());
-      const { response, isFromError = false, earlier } = answer;
+      const { response, isFromError = false, thrown, earlier } = answer;
       const send = (marked: Response) => this.result.resolve({ response: marked });
-      this.#held = new HeldWebResponse(response, { isFromError, earlier, send, signal: this.#framework.raw.signal });
+      const { signal } = this.#framework.raw;
+      this.#held = new HeldWebResponse(response, { isFromError, thrown, earlier, send, signal });
       return this.#held;
     } catch (error) {
       this.hasThrownResponse = isThrownResponse(error);
@@ -129,6 +130,7 @@ export class WebExchange<Subject extends object> implements Exchange<Subject> {
 
 interface Surroundings {
   isFromError: boolean;
+  thrown: unknown;
   earlier: Headers | undefined;
   signal: AbortSignal;
   send(response: Response): void;
@@ -138,6 +140,7 @@ class HeldWebResponse implements HeldResponse {
   readonly status: number;
   readonly headers: HeaderLines;
   readonly isFromError: boolean;
+  readonly thrown: unknown;
   readonly #response: Response;
   readonly #surroundings: Surroundings;
   #reader: ReadableStreamDefaultReader<Uint8Array> | undefined;
@@ -152,6 +155,7 @@ class HeldWebResponse implements HeldResponse {
     const own = [...response.headers].filter(([name, value]) => surroundings.earlier?.get(name) !== value);
     this.headers = withoutCookies(own, valuesOf([...(surroundings.earlier ?? [])], "set-cookie"));
     this.isFromError = surroundings.isFromError;
+    this.thrown = surroundings.thrown;
     this.#response = response;
     this.#surroundings = surroundings;
   }

@@ -17,6 +17,7 @@ import { bufferResponse } from "./buffering.js";
 import type { HeldResponse, RunningWork } from "./exchange.js";
 import { storeRedirect } from "./redirects.js";
 import type { RequestContext } from "./request-context.js";
+import { isFromOtherService, noteThrownStatus } from "./thrown-statuses.js";
 
 const PAGE_HEADERS = ["x-frame-options", "content-security-policy"];
 const UNSTORED = "a replay will lack a header of its response: if retries need it, add it to the stored headers";
@@ -52,7 +53,7 @@ export class Completion {
     }
     const { chosen } = execution;
     const disposition = chosen?.disposition ?? dispositionOf(response.status, rules);
-    // After an exception it is unknown what was executed. One that became a 4xx is the refusal of a request.
+    // After an exception it is unknown what was executed. One that became a 4xx may be the refusal of a request.
     const hasDied = !chosen && response.isFromError && response.status >= 500;
     const hasFailed = !chosen && disposition !== "stored" && isFailure(response.status, rules);
     const work = hasDied || hasFailed ? await exchange.runningWork?.() : undefined;
@@ -61,10 +62,15 @@ export class Completion {
     if (hasDied) return;
     if (disposition === "stored") return this.#store(response, execution);
     if (disposition === "lapses") return this.#lapse(response, execution);
+    const mayHaveExecuted = hasFailed && !rules.isFailureClean;
+    const needsNote = !chosen && !mayHaveExecuted && response.thrown !== undefined;
+    // Of a genuine event only a refusal is released, and the 429 that a provider has sent to its handler is a failure.
+    if (needsNote && rules.webhook === "signed" && rules.onFailure === "lapse" && isFromOtherService(response.thrown))
+      return this.#lapse(response, execution);
     const redirecting = within(shared.recordLimitMs, storeRedirect(this.#context, this.#reserve, response));
     // Both end before the response leaves, so that an immediate retry finds them done.
     const [status] = await Promise.all([
-      this.#release(hasFailed && !rules.isFailureClean),
+      needsNote ? this.#releaseWithNote(execution) : this.#release(mayHaveExecuted),
       redirecting.catch(() => {}),
     ]);
     this.#context.report(status);
@@ -122,6 +128,14 @@ export class Completion {
     const ending = mayHaveExecuted ? this.#keepalive.stopAndLapse() : this.#grant.release();
     const result = await within(this.#context.shared.recordLimitMs, ending).catch(() => undefined);
     return result?.held ? "released" : "unknown";
+  }
+
+  /** The release follows the note even if the response has left by then, or a slow store would hold a limiter's keys. */
+  async #releaseWithNote(execution: Execution): Promise<"released" | "unknown"> {
+    const { shared } = this.#context;
+    const noting = noteThrownStatus(shared, this.#reserve, execution);
+    const ending = noting.then((isNoted) => (isNoted ? this.#release(false) : undefined));
+    return (await within(shared.recordLimitMs, ending)) ?? "unknown";
   }
 
   /** An exception stops no other promise, so the lease runs out. One that is a response ends it at once. */

@@ -63,6 +63,8 @@ export interface HeldResponse {
   readonly headers: HeaderLines;
   /** The application threw, and the framework made this response of the error. */
   readonly isFromError: boolean;
+  /** What the application threw before this response, also if its way to the error handler was not seen. */
+  readonly thrown?: unknown;
   /** Calls `listener` if the application has thrown after the end of this response, or when it does. */
   onLateFailure?(listener: () => void): void;
   /** Calls `listener` if earlier middleware adds a cookie during `forward`, too late for `headers`. */

@@ -13,6 +13,7 @@ import { Completion } from "./completion.js";
 import { KeySearch, type Receiver } from "./receivers.js";
 import { findRedirect } from "./redirects.js";
 import type { RequestContext } from "./request-context.js";
+import { mayFollowThrownStatus } from "./thrown-statuses.js";
 
 export class ProtectedRequest {
   readonly #context: RequestContext;
@@ -106,7 +107,7 @@ export class ProtectedRequest {
 
   async #execute(grant: Grant): Promise<void> {
     const { exchange, rules, shared } = this.#context;
-    const mayHaveRun = this.#search && (await this.#search.mayHaveRunElsewhere(grant));
+    const mayHaveRun = (await this.#search?.mayHaveRunElsewhere(grant)) || (await mayFollowThrownStatus(shared, grant));
     const execution = new Execution(grant, shared.client.log, exchange.headers, shared.pages, mayHaveRun);
     const isCallerGone = exchange.isCallerGone();
     if (isCallerGone || this.#isAbandoned || !grant.tryStart()) {
