@@ -4,7 +4,7 @@ export { Client, type Compensation, type KeyedOptions, type Ran, type Recovery }
 export type { Decision, LaterReason } from "./client/decision.js";
 export { HoldfastError } from "./client/errors.js";
 export type { Grant } from "./client/grant.js";
-export { NoResultError, type RunOptions, type SagaRan } from "./client/job.js";
+export { type ErrorFilter, NoResultError, type RunOptions, type SagaRan } from "./client/job.js";
 export type { ClientOptions, TlsOptions } from "./client/options.js";
 export type { Begun, ClaimOutcome, Outcome } from "./client/store-client.js";
 export * from "./client/types.js";

@@ -117,7 +117,10 @@ export class ReceiptWorker {
   /** @param name The name of the worker, for the history of keys. */
   constructor(store: ClientOptions, name: string, { endpoints, since, tenant }: ReceiptWorkerOptions) {
     if (!Array.isArray(endpoints) || !endpoints.every(Boolean) || endpoints.includes("default")) {
-      throw new TypeError("endpoints must be a list of names, without `default`, which all unnamed jobs share");
+      throw new TypeError(
+        "endpoints must be a list of names, without `default`, which all unnamed jobs share. " +
+          "A job that gets a name refuses its earlier keys as a mismatch: see docs/guides/typescript/consumers.md#policies",
+      );
     }
     if (!(since instanceof Date) || Number.isNaN(since.getTime())) {
       throw new TypeError("since is not a valid Date: write the time from which every process writes receipts");
@@ -254,7 +257,8 @@ async function withReceipt<Handle>(
     return response;
   } catch (error) {
     // The store accepts the response of an outdated attempt too. An error page must not displace the receipt.
-    if (hasEnded || execution.chosen?.disposition !== "released") execution.setDisposition("lapses", execution.chosen);
+    if (hasEnded || execution.chosen?.disposition !== "released")
+      execution.chosen = { isFromReceipt: !execution.chosen, ...execution.chosen, disposition: "lapses" };
     if (hasEnded) {
       await withDatabase(database, (db) => db.query(table.SEAL, row.values)).catch((failure) => {
         execution.log("the row of work that ended its transaction may not be sealed", { error: failure });

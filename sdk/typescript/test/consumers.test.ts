@@ -4,9 +4,20 @@ import assert from "node:assert/strict";
 import { readdirSync } from "node:fs";
 import { test } from "node:test";
 import { Hono } from "hono";
+import pg from "pg";
 import { processor } from "../src/adapters/bullmq.js";
 import { idempotency } from "../src/adapters/hono.js";
-import { Client, type Decision, KeyError, NoResultError, NotNow } from "../src/index.js";
+import {
+  Client,
+  type Decision,
+  type Execution,
+  KeyError,
+  NoResultError,
+  NotNow,
+  newKey,
+  type RunOptions,
+} from "../src/index.js";
+import { transact } from "../src/receipts.js";
 import { startStore } from "../src/testing.js";
 import { atEnd, closedAddress, eventually, type Json, run, scriptedNode, temporaryFolder } from "./support.js";
 
@@ -180,4 +191,41 @@ test("a graph within a Set does not block the comparison", async (t) => {
   const log = t.mock.method(client, "log", () => {});
   assert.equal((await client.run("graph", new Set(peers), () => {})).status, "executed");
   assert.match(`${log.mock.calls[0]?.arguments[0]}`, /not compared/);
+});
+
+test("the errors that a job names release its key or end its lease", async () => {
+  const fail = () => Promise.reject(new RangeError("refused"));
+  const releasing = { releaseFor: [RangeError] };
+  const cases: [options: RunOptions, effect: (execution: Execution) => unknown, retry: string][] = [
+    [releasing, fail, "flag false"],
+    [{ releaseFor: (error) => error.message === "refused", lapseFor: [Error] }, fail, "flag false"],
+    [{ releaseFor: [TypeError], lapseFor: [Error] }, fail, "flag true"],
+    [releasing, () => client.run(newKey(), 1, fail, releasing), "flag true"],
+    [releasing, (execution) => transact(new pg.Pool({ stream: refuse }), execution, never), "flag true"],
+    [releasing, (execution) => fail().finally(() => execution.setDisposition("lapses")), "in_progress"],
+    [{ releaseFor: TypeError as Json, lapseFor: (error) => error.cause.code === "" }, fail, "in_progress"],
+    [{}, fail, "in_progress"],
+  ];
+  function refuse(): never {
+    throw new RangeError("no connection");
+  }
+  for (const [options, effect, expected] of cases) {
+    const key = newKey();
+    await assert.rejects(client.run(key, 1, effect, options), RangeError);
+    const waitMs = expected === "in_progress" ? 200 : 10_000;
+    const retry = await client.consume(key, 1, (execution) => `flag ${execution.possibleDuplicate}`, { waitMs });
+    assert.equal("value" in retry ? retry.value : retry.reason, expected, `${effect}`);
+  }
+});
+
+test("an endpoint that is named later runs no earlier key again, and the old name still finishes them", async () => {
+  const [done, failed] = [newKey(), newKey()];
+  await client.run(done, 1, () => {});
+  await client.consume(failed, 1, () => Promise.reject(new Error("failed")), { leaseMs: 600 });
+  await eventually(async () => (await client.lookup("default", failed))?.state === "lapsed");
+  for (const key of [done, failed])
+    assert.equal(shown(await client.consume(key, 1, never, { endpoint: "refund" })), "dead_letter mismatch");
+  const earlier = { endpoint: "default" };
+  assert.equal((await client.run(done, 1, never, earlier)).status, "replayed");
+  assert.equal((await client.run(failed, 1, (execution) => execution.possibleDuplicate, earlier)).value, true);
 });

@@ -30,7 +30,7 @@ export interface ProcessorOptions<Job> extends KeyedOptions<[job: Job]> {
  * Returns a processor that calls `handler` once for a key, which begins with the names of the queue and of the job. A
  * job that has to wait is delayed, and keeps its attempts. An exception of the handler, except `NotNow`, uses one.
  *
- * @example new Worker("orders", processor(client, { key: (job) => job.data.id }, charge), { connection });
+ * @example new Worker("orders", processor(client, { endpoint: "charge", key: (job) => job.data.id }, charge), options);
  */
 export function processor<Job extends QueueJob, Value>(
   client: Client,
@@ -61,7 +61,10 @@ export function processor<Job extends QueueJob, Value>(
     const onOtherQueue = (first: string) => {
       if (sharedKeys) return;
       const problem = `the job of ${queue} was not executed, because ${first} has executed its key`;
-      const advice = "give each queue its own tenant or key, or set sharedKeys if both do the same work";
+      const advice =
+        "give each queue its own tenant or key, or set sharedKeys if both do the same work. " +
+        "Under a new tenant or key an earlier job runs again without a flag, so first let the queue finish its jobs: " +
+        "see docs/guides/keys.md#change-the-identity-of-keys";
       throw namedError("UnrecoverableError", `${problem}: ${advice}`);
     };
     const decision = await client.consume(keyOf(job), payload(job), effect, { ...rest, queue, onOtherQueue });

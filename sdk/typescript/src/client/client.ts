@@ -50,7 +50,8 @@ export class Client extends StoreClient {
   /**
    * Executes `effect` once for a key, for jobs and queues: reserves, starts, extends the lease, and stores the result.
    * If the effect throws `NotNow` or has chosen `released`, the key is released; after any other exception it lapses.
-   * Both are thrown on. The `NotNow` of a job within the effect releases only the inner key.
+   * Both are thrown on. The `NotNow` of a job within the effect releases only the inner key. The options `releaseFor`
+   * and `lapseFor` name further errors after which a retry need not wait.
    *
    * @param request A JSON value that describes the job. The same key with another one is a `mismatch`.
    * @param effect Returns a JSON value, which may contain BigInts, Maps and Sets. Every call gets it as it is stored.
@@ -115,8 +116,8 @@ export class Client extends StoreClient {
   /**
    * Returns a function that calls `effect` once for a key, through {@link run}, and always returns the first result.
    *
-   * @param name The first part of every key. Under another name, all operations are new.
-   * @example const chargeOnce = client.idempotent("charge", charge, { key: (order) => order.id });
+   * @param name The first part of every key. Under another name, all operations are new. It selects no policy.
+   * @example const chargeOnce = client.idempotent("charge", charge, { endpoint: "charge", key: (order) => order.id });
    */
   idempotent<Args extends unknown[], Value, This = unknown>(
     name: string,

@@ -22,11 +22,15 @@ const JOB_WAIT_MS = 10_000;
 const RELEASED_AT = Symbol.for("holdfast.releasedAt");
 const QUEUE_HEADER = "job-queue";
 
+/** Classes of errors, or a function that returns true for an error, such as one with the `code` `ECONNREFUSED`. */
+// biome-ignore lint/suspicious/noExplicitAny: errors differ in members that `Error` does not declare
+export type ErrorFilter = readonly (abstract new (...args: never[]) => unknown)[] | ((error: any) => boolean);
+
 /** Options of a job. */
 export interface RunOptions {
   /** Default: the client's `defaultTenant`. */
   tenant?: string | undefined;
-  /** The name that selects the policy. Default: `default`. */
+  /** The name that selects the policy. Default: `default`. Under another name, an earlier key gets `mismatch`. */
   endpoint?: string | undefined;
   /** Default: that of the policy. */
   leaseMs?: number | undefined;
@@ -36,6 +40,10 @@ export interface RunOptions {
   waitMs?: number | undefined;
   /** How long the lease is extended while the effect runs. Default: 300,000. */
   workLimitMs?: number | undefined;
+  /** Errors which mean that nothing was executed: the key is released, and the retry runs without a flag. */
+  releaseFor?: ErrorFilter | undefined;
+  /** Errors after which no work goes on: the lease ends at once, so the retry is flagged or held without a wait. */
+  lapseFor?: ErrorFilter | undefined;
   /** Stops the wait for the grant. An effect that has begun is not stopped. */
   signal?: AbortSignal | undefined;
   /** @internal The full name of the queue, of which the key has only a part. It is stored with the result. */
@@ -119,11 +127,17 @@ export async function execute(
     await release();
     return { status, response };
   } catch (error) {
-    if (error instanceof NotNow && trySpend(error, startedAt)) execution.setDisposition("released");
+    // The effect knows more about its key than the class of an error says. `transact` only forbids a release.
+    const mayFilter = !execution.chosen || execution.chosen.isFromReceipt;
+    const isClean = mayFilter && matches(client, options.releaseFor, error);
+    const hasStopped = isClean || (mayFilter && matches(client, options.lapseFor, error));
+    const statesNoEffect = error instanceof NotNow || (isClean && !execution.chosen);
+    if (statesNoEffect && trySpend(Object(error), startedAt)) execution.setDisposition("released");
     const { disposition, graceMs } = execution.chosen ?? {};
     if (disposition === "released") await release();
     else if (graceMs) await keepalive.stopAndHold(graceMs);
-    else if (error instanceof NotNow || execution.expectsRetry) await keepalive.stopAndLapse().catch(() => {});
+    else if (error instanceof NotNow || execution.expectsRetry || hasStopped)
+      await keepalive.stopAndLapse().catch(() => {});
     throw error;
   } finally {
     execution.hasEnded = true;
@@ -131,11 +145,24 @@ export async function execute(
   }
 }
 
+/** A filter that fails matches nothing, so that the caller still gets the error of the effect. */
+function matches({ log }: StoreClient, filter: ErrorFilter | undefined, error: unknown): boolean {
+  // `trySpend` cannot mark a thrown text, which would release the keys of enclosing jobs too.
+  if (!filter || Object(error) !== error) return false;
+  try {
+    // An async function, or `TypeError` without its list, returns an object for every error.
+    return typeof filter === "function" ? filter(error) === true : filter.some((type) => error instanceof type);
+  } catch (failure) {
+    log("releaseFor or lapseFor has failed: pass a list of classes, or a function of the error", { error: failure });
+    return false;
+  }
+}
+
 /**
  * Returns false if `error` has released another key while this job ran: it says nothing about what this one executed.
  * A time also reaches an enclosing job in another async context, and lets a later job throw the same object.
  */
-function trySpend(error: NotNow, startedAt: number): boolean {
+function trySpend(error: object, startedAt: number): boolean {
   if (Reflect.get(error, RELEASED_AT) >= startedAt) return false;
   return Reflect.defineProperty(error, RELEASED_AT, { value: performance.now(), configurable: true });
 }

@@ -8,6 +8,9 @@ import { sha256 } from "../platform/sha256.js";
 export const OMITTED_HEADER = "omitted-arguments-sha256";
 /** A Map may lead to a graph of objects, whose paths are too many to visit. */
 const MAX_OMITTED_VALUES = 200_000;
+const EARLIER_KEYS =
+  "Earlier keys then get a mismatch, and must not be sent again under new keys: " +
+  "see docs/guides/keys.md#change-the-identity-of-keys";
 
 /** The prototypes that were logged. */
 const reported = new WeakSet<object>();
@@ -39,7 +42,7 @@ export function digestOfOmitted(input: unknown, log: Log): string | undefined {
   try {
     visit(input, "", false);
   } catch (error) {
-    log("what JSON omits of the arguments is not compared: set payload", { error: `${error}` });
+    log(`what JSON omits of the arguments is not compared: set payload. ${EARLIER_KEYS}`, { error: `${error}` });
     return undefined;
   }
   return parts.length > 0 ? hex(sha256(parts.sort().join())) : undefined;
@@ -62,7 +65,7 @@ function reportOpaque(value: object, log: Log): void {
   const prototype = Object.getPrototypeOf(value);
   if (!prototype || !Object.getPrototypeOf(prototype) || Array.isArray(value) || reported.has(prototype)) return;
   reported.add(prototype);
-  log("an argument shows no data, and is not compared: give it toJSON, or set payload", {
+  log(`an argument shows no data, and is not compared: give it toJSON, or set payload. ${EARLIER_KEYS}`, {
     type: prototype.constructor?.name,
   });
 }

@@ -204,7 +204,7 @@ export class Attempt {
       );
     }
     if (this.#completed.some((step) => step.name === name))
-      throw new TypeError(`two steps are named ${name}: number them`);
+      throw new TypeError(`two steps are named ${name}: number them, except the first, which has run under that name`);
   }
 
   /** Decides the outcome by the error of a step or of the function. The first refusal stays. */
