@@ -8,6 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from types import ModuleType
 from typing import Any, cast
 
+import psycopg
 import pytest
 import sqlalchemy
 from django import test, urls
@@ -20,7 +21,7 @@ from support import example, new_name
 
 from holdfast_client import Envelope, Execution, Request, Result, current_execution
 from holdfast_client.django import to_response
-from holdfast_client.receipts import atransact, transact
+from holdfast_client.receipts import SCHEMA, atransact, transact
 
 
 class Base(DeclarativeBase):
@@ -341,3 +342,64 @@ def test_asyncpg_is_refused_before_the_work(servers: Servers, shop: Shop) -> Non
     # Without a receipt, any driver works.
     asyncio.run(order(None))
     assert (calls, len(shop.orders(key))) == ([None], 1)
+
+
+@pytest.fixture(scope="module")
+def restricted_tables(servers: Servers) -> None:
+    """Tables of receipts that the login reads only in the role `clerk`, or with the setting `app.tenant`."""
+    with psycopg.connect(servers.database, user="postgres") as db:
+        db.execute(f"""
+            CREATE ROLE clerk; ALTER ROLE shop NOINHERIT; GRANT clerk TO shop;
+            GRANT USAGE ON SCHEMA shop TO clerk; GRANT ALL ON shop.orders, shop.orders_id_seq TO clerk;
+            CREATE SCHEMA plain AUTHORIZATION clerk; CREATE SCHEMA partitioned AUTHORIZATION clerk;
+            CREATE SCHEMA secured AUTHORIZATION shop;
+            SET ROLE clerk;
+            SET search_path = plain; {SCHEMA};
+            SET search_path = partitioned; {SCHEMA} PARTITION BY LIST (tenant);
+            CREATE TABLE others PARTITION OF holdfast_receipts DEFAULT;
+            SET ROLE shop;
+            SET search_path = secured; {SCHEMA};
+            ALTER TABLE holdfast_receipts ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY;
+            CREATE POLICY own ON holdfast_receipts USING (tenant = current_setting('app.tenant', true))""")
+
+
+@pytest.mark.usefixtures("restricted_tables")
+@pytest.mark.parametrize("schema", ["plain", "partitioned", "secured"])
+@pytest.mark.parametrize("last", ["SELECT 1", "SELECT 1/0", "ROLLBACK TO earlier"])
+def test_rights_that_end_with_the_transaction(orm: Orm, schema: str, last: str) -> None:
+    def effect(execution: Execution) -> Envelope:
+        with orm.atomic():
+            orm.send(f"SET LOCAL app.tenant = '{execution.tenant}'" if schema == "secured" else "SET LOCAL ROLE clerk")
+            orm.send(f"SET LOCAL search_path = {schema}, shop")
+            orm.send("SAVEPOINT earlier")
+            response = orm.order(execution)
+            with contextlib.suppress(Exception):
+                orm.send(last)
+        return response
+
+    if last == "SELECT 1":
+        assert orm.run(effect).status == "executed"
+        assert (orm.run(effect).status, orm.count()) == ("replayed", 1)
+    else:
+        assert (orm.run(effect).status, orm.count()) == ("unknown", 0)
+
+
+@pytest.mark.usefixtures("restricted_tables")
+def test_a_local_role_in_an_async_session(alchemy: Orm, servers: Servers) -> None:
+    async def order(execution: Execution) -> Envelope:
+        engine = create_async_engine(url_of(servers), poolclass=sqlalchemy.NullPool)
+        async with AsyncSession(engine) as session, session.begin():
+            await session.execute(sqlalchemy.text("SET LOCAL ROLE clerk; SET LOCAL search_path = plain"))
+            return await atransact(session, execution, lambda: asyncio.sleep(0, Envelope(201)))
+
+    assert alchemy.run(lambda execution: asyncio.run(order(execution))).status == "executed"
+
+
+def test_a_borrowed_receipt_that_was_removed_stores_nothing(alchemy: Orm) -> None:
+    def effect(execution: Execution) -> Envelope:
+        with ThreadPoolExecutor() as pool, alchemy.atomic(), contextlib.suppress(ZeroDivisionError):
+            pool.submit(lambda: alchemy.order(current_execution())).result()
+            transact(alchemy.db, execution, lambda: Envelope(1 // 0))
+        return Envelope(201)
+
+    assert alchemy.run(effect).status == "unknown"

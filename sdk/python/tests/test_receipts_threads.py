@@ -4,12 +4,13 @@ import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from datetime import datetime, timezone
+from unittest.mock import Mock
 
 import flask
 import psycopg
 import pytest
 from receipt_support import Servers, Shop
-from support import LIMIT, new_name
+from support import LIMIT, REQUEST, example, new_name
 
 from holdfast_client import Envelope, Execution, current_execution
 from holdfast_client._lost_context import warned_at
@@ -131,3 +132,16 @@ def test_an_order_waits_for_a_running_audit(checkout: Checkout, shop: Shop) -> N
 def test_work_that_a_second_call_skips_is_reported(checkout: Checkout, caplog: pytest.LogCaptureFixture) -> None:
     assert checkout.post(lambda: checkout.write("a") + checkout.write("b")) == (201, "aa")
     assert "its work is not called" in caplog.text
+
+
+def test_the_example_of_a_retry_in_a_pool_writes_once(servers: Servers, shop: Shop) -> None:
+    place, key = example("../receipts.md", "pooled.py", servers.store)["place"], new_name()
+    notify = Mock(side_effect=[ConnectionError, None])
+
+    def work() -> Envelope:
+        shop.db.execute("INSERT INTO orders (tenant, key) VALUES (%s, %s)", [shop.tenant, key])
+        return Envelope(201)
+
+    with ThreadPoolExecutor() as pool:
+        result = shop.client.run(key, REQUEST, lambda _: place(pool, shop.db, work, notify))
+    assert (result.status, notify.call_count, len(shop.orders(key))) == ("executed", 2, 1)

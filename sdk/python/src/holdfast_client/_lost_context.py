@@ -34,7 +34,7 @@ def current_submission() -> Submission | None:
     return None if _has_context() else SUBMISSION.get()
 
 
-def warn_if_lost(consequence: str) -> None:
+def warn_if_lost(consequence: str, further_advice: str = "") -> None:
     """Logs once a minute that work without an execution may belong to one."""
     if _has_context():
         return
@@ -42,7 +42,7 @@ def warn_if_lost(consequence: str) -> None:
     if submission.execution if submission else is_any_running():
         warn_with_stack(
             f"{consequence}, because its thread has no execution: if it belongs to a protected request or job, "
-            "start it with asyncio.to_thread or contextvars.copy_context().run"
+            f"start it with asyncio.to_thread or contextvars.copy_context().run{further_advice}"
         )
 
 

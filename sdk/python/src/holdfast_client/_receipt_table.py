@@ -62,6 +62,7 @@ WRITE = """INSERT INTO holdfast_receipts (tenant, key, fingerprint, origin, epoc
   SET epoch = excluded.epoch, status = $8, headers = $9, body = $10 RETURNING 1"""
 
 # Finds the receipt of this attempt. PostgreSQL may turn a COMMIT into a rollback, which an ORM does not report.
+# Only TypeScript sends it. In Python the rights to read may end with the caller's transaction: see `commit_proof`.
 IS_COMMITTED = """SELECT 1 FROM holdfast_receipts
   WHERE (tenant, key, fingerprint, epoch, sequence) = ($1, $2, $3, $5, $6)
   AND split_part(origin, ' ', 1) = $4 AND status IS NOT NULL"""

@@ -24,6 +24,7 @@ from ._http.envelopes import decode_envelope, encode_outcome
 from ._http.rules import MAX_BODY_BYTES
 from ._lost_context import current_submission, follow_thread_pools, warn_if_lost, warn_with_stack
 from ._receipt_table import SCHEMA, Row
+from ._receipts import commit_proof
 from ._receipts.database import Database, Probe, Psycopg
 from ._receipts.ownership import MARK_BORROWED, RECLAIM, Ownership
 from ._saga.attempt import as_async
@@ -48,14 +49,17 @@ _ENDED = (
 _SECOND = "a second transaction of a request or job gets the receipt of the first, and its work is not called"
 _RECLAIMED = (
     "a transaction in a thread pool loses its receipt to this one, and a failure between them can complete the key "
-    "without this one: use transact for only one of them"
+    "without this one: use transact for only one of them. A retry repeats the other, so move its writes into that one"
+)
+_PASS_EXECUTION = (
+    ", or call current_execution() before the thread starts and pass the result to transact. Otherwise a retry repeats "
+    "this work. A key has one receipt, so put all of its writes into one transact: "
+    "see docs/guides/receipts.md#threads-in-python"
 )
 _UNCOMMITTED = (
     "a response is not stored, because its receipt was not committed: commit the transaction around transact, "
     "and catch the error of a statement only around a savepoint"
 )
-# The `search_path` may end with the transaction.
-_SCHEMA_NAME = "SELECT relnamespace::regnamespace::text FROM pg_class WHERE oid = 'holdfast_receipts'::regclass"
 
 follow_thread_pools()
 
@@ -226,6 +230,14 @@ class _Session:
         """Returns the receipt. Without one, no earlier attempt has committed, and none will."""
         return await self.with_lock(row, table.LOCK, as_async(lambda: None))
 
+    async def write(self, values: tuple[object, ...], ownership: Ownership) -> bool:
+        """Writes the receipt. Returns false if the work has left its transaction."""
+        if isinstance(self.database, Psycopg):
+            return bool(await self.query(table.WRITE, *values))
+        written_by = await commit_proof.write(self.database, *values)
+        ownership.written_by = written_by or ownership.written_by
+        return written_by is not None
+
     async def has_ended(self, row: Row) -> bool:
         """Whether failed work has left its transaction. One that is aborted or disconnected cannot commit."""
         try:
@@ -286,7 +298,7 @@ async def _transact(
         return await _as_owner(session, execution, work)
     if response := await _as_borrower(session, work):
         return response
-    warn_if_lost("transact writes no receipt")
+    warn_if_lost("transact writes no receipt", _PASS_EXECUTION)
     response = await session.transaction(work)
     session.database.commit()
     return response
@@ -297,6 +309,9 @@ async def _as_owner(session: _Session, execution: Execution, work: Callable[[], 
     if ownership.borrower:
         warn_with_stack(_RECLAIMED)
         session.reclaims = True
+        if ownership.written_by and not ownership.responses:
+            # The borrower's write may still be committed, together with its removal. That must not store a response.
+            ownership.written_by = commit_proof.NEVER_COMMITTED
     response = await _with_receipt(session, execution, work, borrows=False)
     ownership.responses += 1
     if ownership.responses > 1 and not session.has_worked:
@@ -343,14 +358,11 @@ async def _with_receipt(
             has_ended = has_ended or await session.has_ended(row)
             raise
         values = (*row.values, row.label, kept.status, json.dumps(kept.headers), kept.body)
-        has_ended = not await session.query(table.WRITE, *values)
+        has_ended = not await session.write(values, Ownership.of(execution))
         if has_ended:
             raise RuntimeError(_ENDED)
         if borrows:
             await session.query(MARK_BORROWED, *row.values)
-        if not isinstance(session.database, Psycopg):
-            [(schema,)] = await session.query(_SCHEMA_NAME)
-            Ownership.of(execution).written_to = f"{schema}.holdfast_receipts"
         return response
 
     try:
@@ -367,11 +379,11 @@ async def _with_receipt(
             if isinstance(error, Exception) and error.args != (_ENDED,):
                 raise RuntimeError(_ENDED) from error
         raise
-    _store_after_commit(session.database, execution, row)
+    _store_after_commit(session.database, execution)
     return response
 
 
-def _store_after_commit(database: Database, execution: Execution, row: Row) -> None:
+def _store_after_commit(database: Database, execution: Execution) -> None:
     """No response is stored before the commit, which may be the caller's."""
     chosen = execution.disposition
     execution.disposition = "lapses"
@@ -381,10 +393,10 @@ def _store_after_commit(database: Database, execution: Execution, row: Row) -> N
             execution.disposition = None if chosen == "lapses" else chosen
 
     def check(has_row: Probe) -> None:
-        # Without a table the receipt is that of an earlier attempt, and only the caller's own commit is awaited.
-        name = Ownership.of(execution).written_to
+        # Without a write the receipt is that of an earlier attempt, and only the caller's own commit is awaited.
+        written_by = Ownership.of(execution).written_by
         try:
-            if has_row(table.IS_COMMITTED.replace("holdfast_receipts", name) if name else "SELECT 1", row.values):
+            if has_row("SELECT 1" if written_by is None else commit_proof.IS_COMMITTED, [written_by]):
                 allow()
             else:
                 log.warning(_UNCOMMITTED)

@@ -30,14 +30,14 @@ class Ownership:
         is_claimed: A call has passed the execution.
         borrower: The function whose call has returned the receipt without that.
         responses: How many calls that passed the execution have returned.
-        written_to: The qualified name of the table, once a call has written the receipt through an ORM.
+        written_by: The id of the last subtransaction that has written the receipt through an ORM.
     """
 
     def __init__(self) -> None:
         self.is_claimed = False
         self.borrower: Submission | None = None
         self.responses = 0
-        self.written_to: str | None = None
+        self.written_by: int | None = None
         self._loan = threading.Lock()
 
     @staticmethod
