@@ -191,4 +191,5 @@ def test_the_example(store: str, capsys: pytest.CaptureFixture[str]) -> None:
         assert charge.apply([order]).get() == charge(order) == {"charged": Decimal("19.99")}
         with pytest.raises(NotExecutedError):
             charge({"id": 7, "amount": 1})
+        assert [each.key for each in names["client"].list_keys(endpoint="charge")] == ["charge:7"]
     assert capsys.readouterr().out == "charging 7\n"

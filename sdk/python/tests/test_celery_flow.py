@@ -250,3 +250,18 @@ def test_applications_share_keys_on_request(app: Any, client: Client) -> None:
         first = result_of(handle.delay(7))
         app.main = "invoices"
         assert result_of(handle.delay(7)) == first
+
+
+def test_release_for_sees_the_error_behind_an_automatic_retry(app: Any, client: Client) -> None:
+    errors, flags = [ConnectionRefusedError(), TimeoutError()], list[bool]()
+    base = idempotent_task(client, key=str, lease=600, release_for=ConnectionRefusedError)
+
+    @app.task(base=base, shared=False, autoretry_for=(OSError,), default_retry_delay=0)
+    def charge(_order: int) -> None:
+        flags.append(is_flagged())
+        if errors:
+            raise errors.pop(0)
+
+    with working(app):
+        result_of(charge.delay(7))
+    assert flags == [False, False, True]

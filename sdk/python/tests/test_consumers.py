@@ -161,7 +161,8 @@ def test_the_error_of_a_concurrent_call_names_wait(client: Client) -> None:
 
 
 def test_the_example_of_a_function(store: str, capsys: pytest.CaptureFixture[str]) -> None:
-    example("consumers.md", "refunds.py", store)["client"].close()
+    with example("consumers.md", "refunds.py", store)["client"] as client:
+        assert [each.key for each in client.list_keys(endpoint="refund")] == ["refund:7"]
     assert capsys.readouterr().out == "refunding 7\n"
 
 
@@ -202,7 +203,7 @@ def test_the_example_for_sqs(sqs: Any, client: Client, store: str) -> None:
         params["VisibilityTimeout"] = 0
 
     sqs.meta.events.register("before-parameter-build.sqs.ChangeMessageVisibility", skip_delay)
-    crashed = granted(client.reserve("pay:2", Request.json({"id": 2}), endpoint="default"))
+    crashed = granted(client.reserve("pay:2", Request.json({"id": 2}), endpoint="pay"))
     deliver(json.dumps({"id": 2}))
     assert (len(paid), length(queue)) == (1, 1)
     crashed.extend(0.05)

@@ -1,8 +1,11 @@
 """Which results of a function are stored, and which of its calls are the same."""
 
+import copy
 import enum
+import functools
 import hashlib
 import json
+from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import date, datetime, time, timedelta, timezone
 from decimal import Decimal
@@ -11,10 +14,10 @@ from uuid import UUID
 
 import pydantic
 import pytest
-from support import REQUEST, state_of
+from support import REQUEST, new_name, state_of
 from werkzeug.datastructures import MultiDict
 
-from holdfast_client import Client, Digest, Envelope, NotExecutedError
+from holdfast_client import Client, Digest, Envelope, NotExecutedError, Request
 
 
 class Currency(enum.Enum):
@@ -127,3 +130,73 @@ def test_a_response_has_the_usual_types_as_json() -> None:
         "03:00:00",
         {"total": "1", "due": "0001-01-01", "secret": None},
     ]
+
+
+class Card(pydantic.BaseModel, extra="allow"):
+    number: pydantic.SecretStr = pydantic.SecretStr("1")
+    holder: str = pydantic.Field(default="a", exclude=True)
+    issuer: pydantic.HttpUrl = pydantic.HttpUrl("https://bank.test")
+
+
+@dataclass
+class Credit:
+    cents: int
+
+    @functools.cached_property
+    def euros(self) -> float:
+        return self.cents / 100
+
+
+class Debit(Credit):
+    pass
+
+
+def taking(client: Client, **options: Any) -> Callable[..., str]:
+    def key(*_: object) -> int:
+        return 1
+
+    @client.idempotent("f", key=key, **options)
+    def function(value: object, fee: Decimal = Decimal(0)) -> str:
+        return new_name()
+
+    return function
+
+
+@pytest.mark.parametrize(
+    ("value", "other"),
+    [
+        (UUID(int=1), str(UUID(int=1))),
+        (date.min, datetime.min),
+        (Decimal(10), Decimal(100)),
+        (Decimal(10**40), Decimal(10**40 + 1)),
+        (Credit(1), Credit(2)),
+        (Credit(1), Debit(1)),
+        (Card(), Card(number=pydantic.SecretStr("2"))),
+        (Card(), Card(holder="b")),
+        (Card(), Card.model_validate({"unknown": 1})),
+    ],
+)
+def test_typed_arguments_are_compared(client: Client, value: object, other: object) -> None:
+    function = taking(client)
+    assert function(value) == function(copy.deepcopy(value)) == function(value, Decimal("0.00"))
+    with pytest.raises(NotExecutedError, match="Mismatch"):
+        function(other)
+
+
+def test_the_fingerprint_of_typed_arguments_is_frozen(client: Client) -> None:
+    """Each process orders this set in another way."""
+    function, credit = taking(client), Credit(1)
+    rest = [set("abcdefgh"), Card(), Charge(UUID(int=7), Money(Decimal(1), Currency.EUR)), date.min, b"\xff"]
+    first = function({"credit": credit, "total": Decimal("19.9"), "rest": rest})
+    assert credit.euros
+    assert function({"rest": rest, "total": Decimal("19.90"), "credit": credit}) == first
+    record = client.lookup("f:1")
+    assert record
+    assert record.fingerprint.hex() == "b895ead54a9e6c21bef2b4b5615ed22c894d8af7e847e75e92ba25071a27cedf"
+
+
+def test_an_endpoint_that_is_named_later(client: Client) -> None:
+    assert taking(client)(7) == taking(client, endpoint="refund")(7)
+    client.run("k", Request.json(7), lambda _: Envelope(204))
+    with pytest.raises(NotExecutedError, match="Mismatch"):
+        client.run("k", Request.json(7), lambda _: Envelope(204), endpoint="refund")

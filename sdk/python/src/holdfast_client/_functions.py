@@ -11,8 +11,9 @@ import json
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, TypeAlias, TypedDict
 
-from . import _typed_json
+from . import _typed_digest, _typed_json
 from ._core import jobs
+from ._core.named_errors import ErrorClasses, NamedErrors, excluded
 from ._core.runtime import log
 from ._http.envelopes import header
 from .errors import NotExecutedError
@@ -23,6 +24,7 @@ KeyFunction: TypeAlias = Callable[..., KeyPart | tuple[KeyPart, ...]]
 
 # The ways to write one call that are compared after a mismatch: all of them for up to ten defaults.
 _MAX_SPELLINGS = 1024
+_NEW_PAYLOAD = "With another payload, retries of earlier calls get a mismatch"
 
 
 class RunOptions(TypedDict, total=False):
@@ -34,6 +36,8 @@ class RunOptions(TypedDict, total=False):
     wait: float
     retention: float | None
     work_limit: float
+    release_for: ErrorClasses
+    lapse_for: ErrorClasses
 
 
 def check_options(key: object, payload: object, options: RunOptions) -> None:
@@ -41,6 +45,7 @@ def check_options(key: object, payload: object, options: RunOptions) -> None:
         raise TypeError('key and payload are functions of the arguments: write key=lambda order: order["id"]')
     if unknown := options.keys() - RunOptions.__optional_keys__:
         raise TypeError(f"unknown options {sorted(unknown)}: known are {sorted(RunOptions.__optional_keys__)}")
+    NamedErrors(options.get("release_for", ()), options.get("lapse_for", ()))
 
 
 class KeyedFunction:
@@ -80,24 +85,30 @@ class KeyedFunction:
             digest = self._digest(compared)
         except (TypeError, ValueError) as error:
             problem = "has arguments that are not JSON: pass payload=, which returns what to compare"
-            raise TypeError(f"{self._name} {problem}") from error
+            raise TypeError(f"{self._name} {problem} ({error}). {_NEW_PAYLOAD}") from error
         omitted = [*_repeated_fields(compared), *(() if self._payload else namesakes.items())]
         try:
-            omitted_digest = self._digest(omitted).hex() if omitted else None
+            omitted_digest = self._plain_digest(omitted).hex() if omitted else None
         except (TypeError, ValueError):
             log.warning(
-                "an argument is not compared: pass payload=, which returns what to compare: name=%r", self._name
+                "an argument is not compared: pass payload=, which returns what to compare: name=%r. %s",
+                self._name,
+                _NEW_PAYLOAD,
             )
             omitted_digest = None
         is_equivalent = functools.partial(self._is_equivalent, passed) if self._defaults and not self._payload else None
         return key, jobs.CallDigest(digest, omitted_digest, is_equivalent)
 
     def _is_equivalent(self, passed: dict[str, object], digest: bytes) -> bool:
+        # Plain JSON comes first, so that defaults of other types do not use up its limit of spellings.
+        return any(self._has_spelling(passed, digest, digest_of) for digest_of in (self._plain_digest, self._digest))
+
+    def _has_spelling(self, passed: dict[str, object], digest: bytes, digest_of: Callable[[object], bytes]) -> bool:
         optional: dict[str, object] = {}
         for name, default in self._defaults.items():
-            # No call has passed a default that is not JSON.
+            # No call has passed a default that has no digest.
             with contextlib.suppress(TypeError, ValueError):
-                if self._digest(passed.get(name, default)) == self._digest(default):
+                if digest_of(passed.get(name, default)) == digest_of(default):
                     optional[name] = default
         required = {name: value for name, value in passed.items() if name not in optional}
         # Most calls pass almost none of the defaults, or almost all.
@@ -106,6 +117,13 @@ class KeyedFunction:
         return any(self._digest(required | chosen) == digest for chosen in itertools.islice(choices, _MAX_SPELLINGS))
 
     def _digest(self, value: object) -> bytes:
+        """What JSON can hold has the same digest in all releases. Another one would turn retries into mismatches."""
+        try:
+            return self._plain_digest(value)
+        except TypeError:
+            return _typed_digest.digest(value)
+
+    def _plain_digest(self, value: object) -> bytes:
         return hashlib.sha256(json.dumps(json.loads(self._dumps(value)), sort_keys=True).encode()).digest()
 
 
@@ -120,7 +138,9 @@ class CallResult:
     def envelope(self, result: object) -> Envelope:
         """The function has had its effect, so a result of any type completes the key."""
         if jobs.is_pending(result):
-            raise TypeError(f"{self._name} returned a {type(result).__name__} that has not finished: return its result")
+            problem = f"{self._name} returned a {type(result).__name__} that has not finished: return its result"
+            # The work may be running, even if `release_for` names `TypeError`.
+            raise excluded(TypeError(problem))
         for codec, content_type in ((self._codec, "application/json"), (_typed_json, _typed_json.CONTENT_TYPE)):
             with contextlib.suppress(Exception):
                 return Envelope(200, codec.dumps(result).encode(), [("content-type", content_type)])

@@ -20,7 +20,7 @@ from uuid import UUID
 CONTENT_TYPE = "application/vnd.holdfast.python+json"
 
 # How each type is written and read. A `datetime` is also a `date`, so it comes first.
-_VALUES: dict[type[Any], tuple[Callable[[Any], object], Callable[[Any], object]]] = {
+VALUES: dict[type[Any], tuple[Callable[[Any], object], Callable[[Any], object]]] = {
     Decimal: (str, Decimal),
     UUID: (str, UUID),
     datetime: (datetime.isoformat, datetime.fromisoformat),
@@ -29,7 +29,7 @@ _VALUES: dict[type[Any], tuple[Callable[[Any], object], Callable[[Any], object]]
     timedelta: (lambda span: [span.days, span.seconds, span.microseconds], lambda parts: timedelta(*parts)),
     bytes: (lambda data: base64.b64encode(data).decode(), base64.b64decode),
 }
-_READERS = {kind.__name__: read for kind, (_, read) in _VALUES.items()}
+_READERS = {kind.__name__: read for kind, (_, read) in VALUES.items()}
 _COLLECTIONS: dict[str, Any] = {"list": list, "tuple": tuple, "set": set, "frozenset": frozenset, "dict": dict}
 
 
@@ -51,7 +51,7 @@ def as_plain(value: Any) -> object:
         return str(value)
     if isinstance(value, date | time):
         return value.isoformat()
-    match _family(value.__class__):
+    match family_of(value.__class__):
         case "enum":
             return value.value
         case "pydantic":
@@ -64,11 +64,11 @@ def as_plain(value: Any) -> object:
 
 def _encode(value: Any) -> object:
     kind = value.__class__
-    if family := _family(kind):
+    if family := family_of(kind):
         return [family, kind.__module__, kind.__qualname__, _encode(_state(family, value))]
     if value is None or isinstance(value, str | int | float):
         return value
-    for known, (write, _) in _VALUES.items():
+    for known, (write, _) in VALUES.items():
         if issubclass(kind, known):
             return [known.__name__, write(value)]
     for name, known in _COLLECTIONS.items():
@@ -87,12 +87,12 @@ def _decode(value: object) -> Any:
         return _COLLECTIONS[name](map(_decode, content))
     module, path, state = content
     kind = functools.reduce(getattr, path.split("."), sys.modules[module])
-    if not name or _family(kind) != name:
+    if not name or family_of(kind) != name:
         raise TypeError(f"{path} is no {name}")
     return _restore(name, kind, _decode(state))
 
 
-def _family(kind: Any) -> str | None:
+def family_of(kind: Any) -> str | None:
     bases: tuple[object, ...] = kind.__mro__
     if enum.Enum in bases:
         return "enum"

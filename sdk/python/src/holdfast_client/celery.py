@@ -40,9 +40,13 @@ _RETRY_WAIT = 1.0
 _REPLACED = "celery-replaced"
 # In a stored result: the application and the routing key of the message that was executed.
 _ROUTE = "celery-route"
+_NEW_KEYS = (
+    "Under a new name, key or tenant, an earlier message that is delivered again RUNS AGAIN without a flag: "
+    "see docs/guides/keys.md#change-the-identity-of-keys"
+)
 _OTHER_ROUTE = (
     "a task came again in another application or queue, and counts as a duplicate: "
-    "if both have to run, give each its own name or key: task=%r route=%r first=%r"
+    f"if both have to run, give each its own name or key: task=%r route=%r first=%r. {_NEW_KEYS}"
 )
 _ATTEMPT: ContextVar[_Attempt | None] = ContextVar("holdfast_task", default=None)
 
@@ -176,6 +180,9 @@ class _Attempt:
                 self.returned = run()
         except (Retry, Ignore, Reject) as signal:
             self.signal = signal
+            if isinstance(signal, Retry):
+                # `autoretry_for` has replaced the exception of the task, so `release_for` would never see it.
+                jobs.note_error(execution, cast(Any, signal).exc)
             if self.replacement is not None and not self._may_have_key(self.replacement):
                 return self._with_route(Envelope(200, b"", [(_REPLACED, _position(self.task))]))
         else:
@@ -228,7 +235,7 @@ def _check_route(task: Any, route: str | None, stored: Envelope) -> None:
     if len(applications - {"__main__"}) > 1:
         raise HoldfastError(
             f"the task {task.name} of {route} was not executed, because {first} has executed its key: "
-            "give each its own name, key or tenant, or pass shared_keys=True if both do the same work"
+            f"give each its own name, key or tenant, or pass shared_keys=True if both do the same work. {_NEW_KEYS}"
         )
     log.warning(_OTHER_ROUTE, task.name, route, first)
 
@@ -243,7 +250,9 @@ def _was_replaced(task: Any, stored: Envelope) -> bool:
     if position == _position(task):
         raise Ignore("the task was replaced")
     if position and position.split()[0] == _position(task).split()[0]:
-        raise HoldfastError("the task is complete, and its own replacement calls it: give each round its own key")
+        raise HoldfastError(
+            f"the task is complete, and its own replacement calls it: give each round its own key. {_NEW_KEYS}"
+        )
     return position is not None
 
 

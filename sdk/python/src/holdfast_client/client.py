@@ -11,6 +11,7 @@ from . import model
 from ._base import STOP_TIMEOUT, WORK_LIMIT, BaseClient, BaseGrant
 from ._core import consumer, jobs
 from ._core.grant import GrantState
+from ._core.named_errors import ErrorClasses, NamedErrors
 from ._core.runtime import run_blocking
 from ._core.store import Reservation
 from ._functions import CallResult, KeyedFunction, KeyFunction, RunOptions, check_options
@@ -84,18 +85,26 @@ class Client(BaseClient[ThreadRuntime]):
         wait: float = 0.0,
         retention: float | None = None,
         work_limit: float = WORK_LIMIT,
+        release_for: ErrorClasses = (),
+        lapse_for: ErrorClasses = (),
     ) -> model.Result:
         """Executes an effect once for a key, or returns its stored response.
 
         The lease is extended for up to `work_limit`, and the completion is retried for five minutes. If the effect
         raises `NotNow`, the key is released. After any other exception the lease expires, and the policy decides.
 
+        Args:
+            release_for: Exceptions which prove that nothing was executed. They release the key, so the retry has no
+                flag. One that comes from an inner job only ends the lease.
+            lapse_for: Exceptions after which no work continues. They end the lease at once, and the policy decides.
+
         Raises:
             NotExecutedError: The key was not granted, and has no stored response.
             GrantExpiredError: The process was paused between the grant and its start. Nothing was executed.
         """
         reservation = Reservation(self._tenant(tenant), key, request, endpoint, lease, wait)
-        return run_blocking(jobs.run(self._store, reservation, as_async(effect), retention, work_limit))
+        work = jobs.with_named_errors(as_async(effect), NamedErrors(release_for, lapse_for))
+        return run_blocking(jobs.run(self._store, reservation, work, retention, work_limit))
 
     def consume(
         self,
@@ -109,10 +118,13 @@ class Client(BaseClient[ThreadRuntime]):
         wait: float = 0.0,
         retention: float | None = None,
         work_limit: float = WORK_LIMIT,
+        release_for: ErrorClasses = (),
+        lapse_for: ErrorClasses = (),
     ) -> model.Decision:
         """`run` for a message of a queue. Returns what to do with the message, also if handler or store fail."""
         reservation = Reservation(self._tenant(tenant), key, request, endpoint, lease, wait)
-        return run_blocking(consumer.consume(self._store, reservation, as_async(handler), retention, work_limit))
+        work = jobs.with_named_errors(as_async(handler), NamedErrors(release_for, lapse_for))
+        return run_blocking(consumer.consume(self._store, reservation, work, retention, work_limit))
 
     def idempotent(
         self,
@@ -125,9 +137,10 @@ class Client(BaseClient[ThreadRuntime]):
         """Decorates a function, so that it is called through `run`. Every call gets the first result, as it is stored.
 
         Args:
-            name: The first part of every key. Under another name, all operations are new.
-            key: Gets the arguments, and returns the value that identifies the operation, or a tuple of them.
-            payload: Gets the arguments, and returns the JSON value that must be the same whenever the key is.
+            name: The first part of every key. Under another name, earlier operations run again.
+                Policies do not see it: they match `endpoint`.
+            key: Gets the arguments by position. Returns the value that identifies the operation, or a tuple of them.
+            payload: Gets the arguments, and returns the value that must be the same whenever the key is.
                 Default: the arguments that were passed, except `self` and `cls`.
         """
         check_options(key, payload, options)

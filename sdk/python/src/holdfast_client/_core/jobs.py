@@ -27,6 +27,7 @@ from ..model import (
 )
 from .completion import Completion
 from .grant import GrantState, KeepAlive
+from .named_errors import NamedErrors, disposition_after, excluded
 from .runtime import log
 from .store import Reservation, Store
 
@@ -54,23 +55,11 @@ class CallDigest(Digest):
 async def run(
     store: Store, reservation: Reservation, effect: Effect, retention: float | None, work_limit: float
 ) -> Result:
-    outcome = (await store.reserve(reservation)).outcome
-    call = reservation.request if isinstance(reservation.request, CallDigest) else None
-    if call and call.is_equivalent and isinstance(outcome, Mismatch):
-        record = await store.lookup(reservation.tenant, reservation.key)
-        if record and call.is_equivalent(record.fingerprint):
-            outcome = (await store.reserve(replace(reservation, request=Digest(record.fingerprint)))).outcome
-    omitted = call.omitted if call else None
-    if isinstance(outcome, Replay):
-        if call and header(outcome.envelope.headers, _OMITTED) not in (None, omitted):
-            raise NotExecutedError(Mismatch())
-        if isinstance(stored := decode_envelope(outcome.envelope), Envelope):
-            return Result(stored, "replayed")
-        withheld = header(outcome.envelope.headers, "holdfast-withheld")
-        raise NotExecutedError(ReplayUnavailable(outcome.envelope.status, withheld))
-    if not isinstance(outcome, GrantState):
-        raise NotExecutedError(outcome)
-    return await _execute(store, outcome, effect, retention, work_limit, [(_OMITTED, omitted)] if omitted else ())
+    try:
+        return await _run(store, reservation, effect, retention, work_limit)
+    except Exception as error:
+        excluded(error)
+        raise
 
 
 async def recover(
@@ -117,6 +106,29 @@ def expect_retry(execution: Execution) -> None:
         _expecting_retry.add(execution)
 
 
+def with_named_errors(effect: Effect, named: NamedErrors) -> Effect:
+    """Returns an effect that sets its disposition when it raises one of these errors."""
+
+    async def run_effect(execution: Execution) -> Envelope:
+        with named.applied_to(execution):
+            try:
+                return await effect(execution)
+            except Exception as error:
+                note_error(execution, error)
+                raise
+
+    return run_effect if named.release_for or named.lapse_for else effect
+
+
+def note_error(execution: Execution, error: object) -> None:
+    """Applies `release_for` and `lapse_for` to the error with which the work ends. `NotNow` has its own rule."""
+    disposition = None if isinstance(error, NotNow) else disposition_after(execution, error)
+    if disposition == "released":
+        execution.disposition = "released"
+    elif disposition == "lapses":
+        expect_retry(execution)
+
+
 def spent(error: NotNow) -> NotNow:
     """Marks a `NotNow` that has released a key, so that it releases no job that is running now.
 
@@ -124,6 +136,28 @@ def spent(error: NotNow) -> NotNow:
     """
     setattr(error, _RELEASED_AT, time.perf_counter_ns())
     return error
+
+
+async def _run(
+    store: Store, reservation: Reservation, effect: Effect, retention: float | None, work_limit: float
+) -> Result:
+    outcome = (await store.reserve(reservation)).outcome
+    call = reservation.request if isinstance(reservation.request, CallDigest) else None
+    if call and call.is_equivalent and isinstance(outcome, Mismatch):
+        record = await store.lookup(reservation.tenant, reservation.key)
+        if record and call.is_equivalent(record.fingerprint):
+            outcome = (await store.reserve(replace(reservation, request=Digest(record.fingerprint)))).outcome
+    omitted = call.omitted if call else None
+    if isinstance(outcome, Replay):
+        if call and header(outcome.envelope.headers, _OMITTED) not in (None, omitted):
+            raise NotExecutedError(Mismatch())
+        if isinstance(stored := decode_envelope(outcome.envelope), Envelope):
+            return Result(stored, "replayed")
+        withheld = header(outcome.envelope.headers, "holdfast-withheld")
+        raise NotExecutedError(ReplayUnavailable(outcome.envelope.status, withheld))
+    if not isinstance(outcome, GrantState):
+        raise NotExecutedError(outcome)
+    return await _execute(store, outcome, effect, retention, work_limit, [(_OMITTED, omitted)] if omitted else ())
 
 
 async def _execute(
