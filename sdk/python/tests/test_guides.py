@@ -11,7 +11,7 @@ import venv
 from pathlib import Path
 
 import pytest
-from support import GUIDES, LIMIT, PACKAGE, background, eventually, free_port
+from support import GUIDES, LIMIT, PACKAGE, background, dev, eventually, free_port
 
 
 def new_environment(folder: Path) -> Path:
@@ -81,13 +81,26 @@ def test_guide(page: str, programs: Path, wheel: Path, tmp_path: Path) -> None:
                 assert re.fullmatch(pattern, done.stdout.strip(), re.DOTALL), f"{command}\n{done.stdout}"
 
 
-def test_the_guide_to_tests_passes_twice_on_a_running_store(store: str, tmp_path: Path) -> None:
+def run_the_guide_to_tests(store: str, folder: Path) -> str:
+    """Returns the names of the tests, each with its result."""
     for name, source in re.findall(r"```python\n# (\S+)\n(.*?)```", (GUIDES / "../testing.md").read_text(), re.DOTALL):
-        (tmp_path / name).write_text(source)
+        (folder / name).write_text(source)
     environment = {**os.environ, "HOLDFAST_TEST_ADDRESS": store, "HOLDFAST_BIN": "./missing"}
     environment.pop("PYTHONDONTWRITEBYTECODE", None)
+    command = [sys.executable, "-m", "pytest", "--verbose"]
+    done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, timeout=LIMIT)
+    assert done.returncode == 0, done.stdout
+    return done.stdout
+
+
+def test_the_guide_to_tests_passes_twice_on_a_running_store(store: str, tmp_path: Path) -> None:
     for _ in range(2):
-        subprocess.run([sys.executable, "-m", "pytest"], cwd=tmp_path, env=environment, check=True, timeout=LIMIT)
+        assert "asks_the_bank PASSED" in run_the_guide_to_tests(store, tmp_path)
+
+
+def test_the_guide_to_tests_passes_on_a_store_that_holds_keys(tmp_path: Path) -> None:
+    with dev(tmp_path, "--severity", "critical") as store:
+        assert "is_held PASSED" in run_the_guide_to_tests(store, tmp_path)
 
 
 def test_the_wheel_works_in_an_empty_environment(wheel: Path, store: str, tmp_path: Path) -> None:
