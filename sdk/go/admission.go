@@ -9,6 +9,9 @@ import (
 	"holdfast.invalid/holdfast/keys"
 )
 
+// readFrom begins the detail of every refusal of a body that cannot be searched for its key.
+const readFrom = "the key is read from"
+
 // foundKey is the key of a request, or why the request is refused. The zero value stands for no key.
 type foundKey struct {
 	key     string
@@ -24,7 +27,7 @@ func (r rules) findKey(header http.Header, body []byte) foundKey {
 		return r.Key.readStart(header, body[:r.MaxRequestBytes])
 	}
 	if r.Key.needsBody && len(body) > r.MaxRequestBytes {
-		return foundKey{refusal: keyInvalid("the key is read from the body: send at most %d bytes", r.MaxRequestBytes)}
+		return foundKey{refusal: keyInvalid(readFrom+" the body: send at most %d bytes", r.MaxRequestBytes)}
 	}
 	return r.Key.read(header, body)
 }

@@ -110,6 +110,7 @@ func (x *exchange) classify(r *http.Request, body []byte, unread *Refusal) *Refu
 	if !unverified {
 		x.observed = x.stage() == StageObserve
 		found = x.admit(x.method, x.header, found, time.Now())
+		x.checkKeySource(found.refusal)
 	}
 	if found.key != "" {
 		x.line = found.line

@@ -41,7 +41,7 @@ func readFormKey(field string, header http.Header, body []byte, whole bool) foun
 	}
 	found := readKeyHeader(header, keyHeader)
 	if found == (foundKey{}) && !known && (!whole || header.Get("Content-Encoding") != "") {
-		found.refusal = keyInvalid("the key is read from the beginning of the form: send %s first, uncompressed", field)
+		found.refusal = keyInvalid(readFrom+" the beginning of the form: send %s first, uncompressed", field)
 	}
 	return found
 }

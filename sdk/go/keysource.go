@@ -75,7 +75,7 @@ func readBodyKey(name string, members []string, body []byte) foundKey {
 		return foundKey{}
 	}
 	if body = bytes.TrimPrefix(body, []byte("\ufeff")); !utf8.Valid(body) || !json.Valid(body) {
-		return foundKey{refusal: keyInvalid("the key is read from the body: send uncompressed JSON in UTF-8")}
+		return foundKey{refusal: keyInvalid(readFrom + " the body: send uncompressed JSON in UTF-8")}
 	}
 	values := make([]string, len(members))
 	for i, member := range members {

@@ -41,6 +41,17 @@ func (x *exchange) checkMounting(r *http.Request) {
 	}
 }
 
+// checkKeySource warns of a body that cannot be searched for its key.
+// Otherwise only the client would learn that a key source covers an upload.
+func (x *exchange) checkKeySource(refusal *Refusal) {
+	if refusal != nil && strings.HasPrefix(refusal.Detail, readFrom) {
+		x.warn("a body is too long, compressed or malformed, so its key cannot be read, and a protected " +
+			"endpoint answers key-invalid: put a form's key field first, raise MaxRequestBytes, or " +
+			"exclude the paths of uploads from this key source. On an excluded path a key in the " +
+			"body is ignored, so a retry runs again, without a flag: see docs/guides/keys.md#uploads")
+	}
+}
+
 // checkStoredHeaders warns if the replay of a response will lack its session, or the protection of its page.
 func (x *exchange) checkStoredHeaders(header, outer http.Header) {
 	isPage := strings.HasPrefix(header.Get("Content-Type"), "text/html")

@@ -58,8 +58,12 @@ def logout(request: Any) -> HttpResponse:
     return HttpResponseRedirect("/")
 
 
+def upload(request: Any) -> HttpResponse:
+    return HttpResponse(str(request.FILES["photo"].size))
+
+
 urlpatterns: list[Any] = [path("", home)]
-urlpatterns += [path(view.__name__, view) for view in (add, checkout, register, login, logout)]
+urlpatterns += [path(view.__name__, view) for view in (add, checkout, register, login, logout, upload)]
 
 
 def main(port: str, store: str, place: str) -> None:

@@ -28,6 +28,8 @@ def address(request: pytest.FixtureRequest, store: str, tmp_path: Path) -> Itera
         if request.param == "gateway":
             guide = (support.GUIDES.parent / "keys.md").read_text().partition("## Forms")[2]
             route = re.findall(r"```toml\n(.*?)```", guide, re.DOTALL)[0].replace("127.0.0.1:9000", address)
+            of_form = route.partition("\n\n")[0] + "\n"
+            route += "".join(of_form.replace("/checkout", path) for path in ("/add", "/register", "/login", "/logout"))
             file = tmp_path / "gateway.toml"
             file.write_text(f'listen = "127.0.0.1:0"\nadmin_listen = "127.0.0.1:0"\nnodes = ["{store}"]\n{route}')
             address = stack.enter_context(support.holdfast(tmp_path, "gateway", "--config", str(file)))
@@ -75,6 +77,17 @@ def test_the_second_response_serves_the_customer_as_the_first_would(address: str
         copied = form(ada) | {"product": "tea"}
         assert ["sessionid" in caller.post("/add", data=copied).cookies for caller in (ada, guest)] == [True, False]
     assert not any("will lack" in log.read_text() for log in tmp_path.glob("*.log"))
+
+
+def test_an_upload_passes_unless_its_key_may_follow_the_file(address: str, tmp_path: Path) -> None:
+    photo = {"photo": ("photo.jpg", bytes(300_000))}
+    with browser(address) as guest:
+        fields = form(guest)
+        key = {"idempotency_key": (None, fields.pop("idempotency_key").encode())}
+        assert guest.post("/upload", data=fields, files=photo).text == "300000"
+        for _ in range(2):
+            assert guest.post("/checkout", data=fields, files=photo | key).json()["code"] == "key-invalid"
+    support.eventually(lambda: sum(log.read_text().count("keys.md#uploads") for log in tmp_path.glob("*.log")) == 1)
 
 
 def test_a_session_that_begins_outside_the_middleware_is_reported(store: str, tmp_path: Path) -> None:

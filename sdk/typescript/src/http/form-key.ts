@@ -3,7 +3,7 @@
 import { fromUtf8 } from "../platform/bytes.js";
 import { type FoundKey, readKey } from "./admission.js";
 import { valuesOf } from "./headers.js";
-import { invalidKey } from "./refusals.js";
+import { invalidKey, READ_FROM } from "./refusals.js";
 import type { Delivery } from "./webhook.js";
 
 const HEADER = "idempotency-key";
@@ -17,7 +17,7 @@ export function readFormKey(field: string, { headers, body, partial }: Delivery)
   const found = readKey(value ? [[HEADER, value]] : headers, HEADER);
   const isUnknown = value === undefined && (partial || valuesOf(headers, "content-encoding").length > 0);
   if (found || !isUnknown) return found;
-  return invalidKey(`the key is read from the beginning of the form: send ${field} first, uncompressed`);
+  return invalidKey(`${READ_FROM} the beginning of the form: send ${field} first, uncompressed`);
 }
 
 function inPairs(field: string, text: string, partial: boolean): string | undefined {

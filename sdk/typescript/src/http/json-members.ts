@@ -1,7 +1,7 @@
 // Reads the parts of a key from a JSON body, by JSON Pointers (RFC 6901).
 
 import { isWellFormed } from "../platform/bytes.js";
-import { invalidKey, type Refusal } from "./refusals.js";
+import { invalidKey, READ_FROM, type Refusal } from "./refusals.js";
 
 const STRING_OR_NUMBER = /"[^"\\]*(?:\\.[^"\\]*)*"|-?\d[\d.eE+-]*/g;
 /** It skips one byte order mark. */
@@ -23,7 +23,7 @@ export function readMembers(
 ): string[] | Refusal | undefined {
   if (body.length === 0) return undefined;
   const root = parse(body, isRebuilt);
-  if (root === undefined) return invalidKey("the key is read from the body: send uncompressed JSON");
+  if (root === undefined) return invalidKey(`${READ_FROM} the body: send uncompressed JSON`);
   const values: string[] = [];
   for (const pointer of pointers) {
     const value = pointer.split("/").slice(1).reduce(memberOf, root);

@@ -6,7 +6,7 @@ import { readFormKey } from "./form-key.js";
 import { isHeaderName, singleValueOf } from "./headers.js";
 import { isPointer, readMembers } from "./json-members.js";
 import { CHANGES_KEYS } from "./key-advice.js";
-import { invalidKey } from "./refusals.js";
+import { invalidKey, READ_FROM } from "./refusals.js";
 import {
   type Delivery,
   standardPrefix,
@@ -77,7 +77,7 @@ function fromBody(name: string, members: readonly string[]): KeySource {
   for (const member of members)
     if (!isPointer(member)) throw new TypeError(`"${member}" is not a JSON Pointer: write one such as /order/id`);
   const read = ({ body, partial, isRebuilt }: SourceRequest) => {
-    if (partial) return invalidKey(`the key is read from the body: send at most ${body.length} bytes`);
+    if (partial) return invalidKey(`${READ_FROM} the body: send at most ${body.length} bytes`);
     const values = readMembers(body, members, isRebuilt);
     return Array.isArray(values) ? bareKey(name, values) : values;
   };

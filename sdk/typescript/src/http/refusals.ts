@@ -94,6 +94,9 @@ export function problemResponse(refusal: Refusal, { rules, pages, epoch, challen
   return { status, headers: withMarks([], headers), body: utf8(JSON.stringify(problem)) };
 }
 
+/** Begins the detail of every refusal of a body that cannot be searched for its key. */
+export const READ_FROM = "the key is read from";
+
 export function invalidKey(detail: string): Refusal {
   return { code: "key-invalid", detail };
 }

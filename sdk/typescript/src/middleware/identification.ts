@@ -3,9 +3,15 @@
 import { admit, type FoundKey, readKey } from "../http/admission.js";
 import { keyHeaderOf } from "../http/headers.js";
 import type { KeySource } from "../http/key-source.js";
-import type { Refusal } from "../http/refusals.js";
+import { READ_FROM, type Refusal } from "../http/refusals.js";
 import { EMPTY } from "../platform/bytes.js";
 import type { RequestContext } from "./request-context.js";
+
+const UNREADABLE =
+  "a body is too long, compressed or malformed, so its key cannot be read, and a protected " +
+  "endpoint answers key-invalid: put a form's key field first, raise maxRequestBytes, or " +
+  "exclude the paths of uploads from this key source. On an excluded path a key in the " +
+  "body is ignored, so a retry runs again, without a flag: see docs/guides/keys.md#uploads";
 
 export interface Identification {
   /** What the request has in the place of its key, for the traffic reports. */
@@ -37,6 +43,9 @@ export async function identify(
   if (unverified) return { unverified };
   const found = source.read(request);
   if (!isKeyUsed) return { found, admitted: admit(head, rules) };
+  // Otherwise only the client would learn that a key source covers an upload.
+  if (found && "code" in found && found.code === "key-invalid" && found.detail.startsWith(READ_FROM))
+    context.shared.warnOnce(UNREADABLE, { endpoint: context.endpoint });
   const mayPass = rules.stage === "optional" && !rules.webhook;
   return { found, admitted: found ?? (mayPass ? undefined : { code: "key-missing", place }) };
 }

@@ -31,7 +31,7 @@ from .admission import (
 from .contracts import Contracts
 from .envelopes import with_length
 from .key_advice import CHANGES_KEYS
-from .key_sources import BodyKey, FormKey, HeaderKey
+from .key_sources import READ_FROM, BodyKey, FormKey, HeaderKey
 from .memory import Budget
 from .options import Options, RequestEvent
 from .problems import Refusal
@@ -55,6 +55,12 @@ CREDENTIALS = ("authorization", "cookie", "x-api-key", "api-key")
 _HIDDEN_PATH = (
     "the policy of a request's path is not in force for a webhook: add the endpoint's name to that policy: "
     "endpoint=%s policy=%s"
+)
+_UNREADABLE = (
+    "a body is too long, compressed or malformed, so its key cannot be read, and a protected "
+    "endpoint answers key-invalid: put a form's key field first, raise max_request_bytes, or "
+    "exclude the paths of uploads from this key source. On an excluded path a key in the "
+    "body is ignored, so a retry runs again, without a flag: see docs/guides/keys.md#uploads: endpoint=%r"
 )
 _UNSCOPED = (
     "requests have credentials, but their keys have no scope: "
@@ -352,6 +358,9 @@ class Engine(Generic[R]):
         rules, source = arrival.endpoint.rules, arrival.source
         if source is None or not arrival.uses_key:
             return admit(arrival.head, rules, self._methods, time.time())
+        if isinstance(found, Refusal) and found.detail.startswith(READ_FROM):
+            # Otherwise only the client would learn that a key source covers an upload.
+            arrival.endpoint.shared.warn_once(_UNREADABLE, arrival.endpoint.name)
         may_pass = rules.stage == "optional" and not rules.webhook
         return found or (None if may_pass else problems.key_missing(source.place))
 

@@ -15,6 +15,8 @@ from .envelopes import header as header_of
 from .problems import Refusal
 from .rules import HEADER_NAME
 
+# Begins the detail of every refusal of a body that cannot be searched for its key.
+READ_FROM = "the key is read from"
 _MAX_MEMBERS = 8
 _POINTER = re.compile(r"/([^~]|~[01])*")
 _INDEX = re.compile(r"0|[1-9][0-9]{0,9}")
@@ -54,7 +56,7 @@ class FormKey:
             value = self._in_parts(body[:max_bytes].decode("latin-1"))
         found = read_key([("idempotency-key", value)] if value else headers, "idempotency-key")
         if found is None and value is None and (not is_whole or header_of(headers, "content-encoding")):
-            detail = f"the key is read from the beginning of the form: send {self._field} first, uncompressed"
+            detail = f"{READ_FROM} the beginning of the form: send {self._field} first, uncompressed"
             return Refusal("key-invalid", detail)
         return found
 
@@ -96,11 +98,11 @@ class BodyKey:
         if not body:
             return None
         if len(body) > max_bytes:
-            return Refusal("key-invalid", f"the key is read from the body: send at most {max_bytes} bytes")
+            return Refusal("key-invalid", f"{READ_FROM} the body: send at most {max_bytes} bytes")
         try:
             document = json.loads(body.decode("utf-8-sig"), parse_int=_integer, parse_constant=_refuse_constant)
         except (ValueError, RecursionError):
-            return Refusal("key-invalid", "the key is read from the body: send uncompressed JSON in UTF-8")
+            return Refusal("key-invalid", f"{READ_FROM} the body: send uncompressed JSON in UTF-8")
         values: list[str] = []
         for member in self._members:
             value = _resolve(document, member)

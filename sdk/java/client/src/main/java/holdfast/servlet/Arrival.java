@@ -150,6 +150,7 @@ final class Arrival {
                     isObserved);
             return key;
         } catch (Refusal refusal) {
+            shared.checks().checkKeySource(refusal, endpoint);
             count(null, refusal.problem != Problem.KEY_MISSING, isObserved);
             throw refusal;
         }

@@ -34,13 +34,13 @@ final class BodyKey extends KeySource {
             return null;
         }
         if (body.length > maxBytes) {
-            throw Refusal.keyInvalid("the key is read from the body: send at most " + maxBytes + " bytes");
+            throw Refusal.keyInvalid(Refusal.READ_FROM + " the body: send at most " + maxBytes + " bytes");
         }
         Object document;
         try {
             document = Json.parse(body).value();
         } catch (IllegalArgumentException e) {
-            throw Refusal.keyInvalid("the key is read from the body: send uncompressed JSON in UTF-8");
+            throw Refusal.keyInvalid(Refusal.READ_FROM + " the body: send uncompressed JSON in UTF-8");
         }
         List<String> values = new ArrayList<>();
         for (JsonPointer member : members) {

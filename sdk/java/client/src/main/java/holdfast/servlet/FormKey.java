@@ -41,7 +41,7 @@ final class FormKey extends KeySource {
         boolean isRead = isWhole && head.values("content-encoding").isEmpty();
         if (found == null && value == null && !isRead) {
             throw Refusal.keyInvalid(
-                    "the key is read from the beginning of the form: send " + field + " first, uncompressed");
+                    Refusal.READ_FROM + " the beginning of the form: send " + field + " first, uncompressed");
         }
         return found;
     }

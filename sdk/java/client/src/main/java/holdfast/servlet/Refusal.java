@@ -16,6 +16,9 @@ import java.util.Map;
 
 /** Why a request gets no response of the application. It has no stack trace, and never leaves the filter. */
 final class Refusal extends Exception {
+    /** Begins the detail of every refusal of a body that cannot be searched for its key. */
+    static final String READ_FROM = "the key is read from";
+
     private static final long serialVersionUID = 1;
 
     final Problem problem;

@@ -36,6 +36,7 @@ final class SetupChecks {
     private final AtomicBoolean hasReportedReceiver = new AtomicBoolean();
     private final AtomicBoolean hasReportedOtherReceiver = new AtomicBoolean();
     private final AtomicBoolean hasReportedCookies = new AtomicBoolean();
+    private final AtomicBoolean hasReportedUnreadableBody = new AtomicBoolean();
     private final Set<String> reportedHeaders = ConcurrentHashMap.newKeySet();
 
     SetupChecks(Caller caller) {
@@ -74,6 +75,19 @@ final class SetupChecks {
                         "a replay will lack a header of its response: if retries need it, add it to the stored headers"
                                 + ": endpoint=" + endpoint + " header=" + name);
             }
+        }
+    }
+
+    /** Logs an unreadable body. Otherwise only the client would learn that a key source covers an upload. */
+    void checkKeySource(Refusal refusal, String endpoint) {
+        if (refusal.getMessage().startsWith(Refusal.READ_FROM) && !hasReportedUnreadableBody.getAndSet(true)) {
+            Tasks.LOG.log(
+                    Level.WARNING,
+                    "a body is too long, compressed or malformed, so its key cannot be read, and a protected "
+                            + "endpoint answers key-invalid: put a form's key field first, raise maxRequestBytes, or "
+                            + "exclude the paths of uploads from this key source. On an excluded path a key in the "
+                            + "body is ignored, so a retry runs again, without a flag: see docs/guides/keys.md#uploads"
+                            + ": endpoint=" + endpoint);
         }
     }
 
