@@ -7,6 +7,7 @@ import type { Envelope, Replay, Reserve } from "../client/types.js";
 import type { Execution } from "../execution.js";
 import { storedCookies } from "../http/cookies.js";
 import { type Unavailable, valuesOf } from "../http/headers.js";
+import { CHANGES_KEYS } from "../http/key-advice.js";
 import { dispositionOf, isFailure } from "../http/rules.js";
 import { encodeOutcome, encodeResponse, toEnvelope, type WholeResponse } from "../http/stored-response.js";
 import { hex } from "../platform/bytes.js";
@@ -20,10 +21,13 @@ import type { RequestContext } from "./request-context.js";
 import { isFromOtherService, noteThrownStatus } from "./thrown-statuses.js";
 
 const PAGE_HEADERS = ["x-frame-options", "content-security-policy"];
-const UNSTORED = "a replay will lack a header of its response: if retries need it, add it to the stored headers";
+const UNSTORED =
+  "a replay will lack a header of its response: if retries need it, add it to the stored headers. " +
+  `If the scope came from that middleware, a new scope ${CHANGES_KEYS}`;
 const LATE_COOKIE =
   "a replay may lack a cookie that earlier middleware set after the response was stored: if retries need it, " +
-  "mount that middleware after this one, and add set-cookie to the stored headers";
+  "mount that middleware after this one, and add set-cookie to the stored headers. " +
+  `If the scope came from that middleware, a new scope ${CHANGES_KEYS}`;
 
 /** What became of the report of an outcome. */
 type Recorded =
