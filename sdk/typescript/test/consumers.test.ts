@@ -198,7 +198,9 @@ test("the errors that a job names release its key or end its lease", async () =>
   const releasing = { releaseFor: [RangeError] };
   const cases: [options: RunOptions, effect: (execution: Execution) => unknown, retry: string][] = [
     [releasing, fail, "flag false"],
-    [{ releaseFor: (error) => error.message === "refused", lapseFor: [Error] }, fail, "flag false"],
+    [{ releaseFor: (error) => error.message === "refused" }, fail, "flag false"],
+    [{ releaseFor: [Error], lapseFor: [RangeError] }, fail, "flag true"],
+    [releasing, () => client.run(newKey(), 1, fail), "flag true"],
     [{ releaseFor: [TypeError], lapseFor: [Error] }, fail, "flag true"],
     [releasing, () => client.run(newKey(), 1, fail, releasing), "flag true"],
     [releasing, (execution) => transact(new pg.Pool({ stream: refuse }), execution, never), "flag true"],

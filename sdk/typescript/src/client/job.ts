@@ -22,6 +22,9 @@ const JOB_WAIT_MS = 10_000;
 const RELEASED_AT = Symbol.for("holdfast.releasedAt");
 const QUEUE_HEADER = "job-queue";
 
+/** When each error has last ended a job. */
+const endedAt = new WeakMap<object, number>();
+
 /** Classes of errors, or a function that returns true for an error, such as one with the `code` `ECONNREFUSED`. */
 // biome-ignore lint/suspicious/noExplicitAny: errors differ in members that `Error` does not declare
 export type ErrorFilter = readonly (abstract new (...args: never[]) => unknown)[] | ((error: any) => boolean);
@@ -129,8 +132,9 @@ export async function execute(
   } catch (error) {
     // The effect knows more about its key than the class of an error says. `transact` only forbids a release.
     const mayFilter = !execution.chosen || execution.chosen.isFromReceipt;
-    const isClean = mayFilter && matches(client, options.releaseFor, error);
-    const hasStopped = isClean || (mayFilter && matches(client, options.lapseFor, error));
+    const lapses = mayFilter && matches(client, options.lapseFor, error);
+    const hasStopped = lapses || (mayFilter && matches(client, options.releaseFor, error));
+    const isClean = !hasEndedInnerJob(Object(error), startedAt) && hasStopped && !lapses;
     const statesNoEffect = error instanceof NotNow || (isClean && !execution.chosen);
     if (statesNoEffect && trySpend(Object(error), startedAt)) execution.setDisposition("released");
     const { disposition, graceMs } = execution.chosen ?? {};
@@ -143,6 +147,16 @@ export async function execute(
     execution.hasEnded = true;
     keepalive.stop();
   }
+}
+
+/**
+ * Records that `error` ends a job, and returns whether it has ended another while this one ran. An order may have
+ * charged a card before its inner job fails to reach the mail server, so that error must not release the order's key.
+ */
+function hasEndedInnerJob(error: object, startedAt: number): boolean {
+  const before = endedAt.get(error);
+  endedAt.set(error, performance.now());
+  return before !== undefined && before >= startedAt;
 }
 
 /** A filter that fails matches nothing, so that the caller still gets the error of the effect. */
