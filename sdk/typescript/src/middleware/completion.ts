@@ -21,9 +21,7 @@ import type { RequestContext } from "./request-context.js";
 import { isFromOtherService, noteThrownStatus } from "./thrown-statuses.js";
 
 const PAGE_HEADERS = ["x-frame-options", "content-security-policy"];
-const UNSTORED =
-  "a replay will lack a header of its response: if retries need it, add it to the stored headers. " +
-  `If the scope came from that middleware, a new scope ${CHANGES_KEYS}`;
+const UNSTORED = "a replay will lack a header of its response: if retries need it, add it to the stored headers";
 const LATE_COOKIE =
   "a replay may lack a cookie that earlier middleware set after the response was stored: if retries need it, " +
   "mount that middleware after this one, and add set-cookie to the stored headers. " +
