@@ -106,8 +106,8 @@ class KeyedFunction:
     def _has_spelling(self, passed: dict[str, object], digest: bytes, digest_of: Callable[[object], bytes]) -> bool:
         optional: dict[str, object] = {}
         for name, default in self._defaults.items():
-            # No call has passed a default that has no digest.
-            with contextlib.suppress(TypeError, ValueError):
+            # No call has passed a default that has no digest. Reading one, such as a secret, can raise anything.
+            with contextlib.suppress(Exception):
                 if digest_of(passed.get(name, default)) == digest_of(default):
                     optional[name] = default
         required = {name: value for name, value in passed.items() if name not in optional}
