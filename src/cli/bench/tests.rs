@@ -163,8 +163,10 @@ fn the_flags_make_a_plan_or_say_what_does_not_go_together() -> anyhow::Result<()
 
 #[test]
 fn an_unreachable_node_is_exit_code_3() -> anyhow::Result<()> {
-    // A port that was free just now.
-    let address = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?;
+    // It refuses connections, and keeps the port from the nodes of other tests.
+    let socket = tokio::net::TcpSocket::new_v4()?;
+    socket.bind("127.0.0.1:0".parse()?)?;
+    let address = socket.local_addr()?;
     let code = |arguments: &[&str]| {
         let arguments = ["holdfast"].iter().chain(arguments).map(std::ffi::OsString::from).collect::<Vec<_>>();
         crate::cli::main(arguments)
