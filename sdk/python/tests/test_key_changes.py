@@ -124,7 +124,8 @@ def test_upstream_key_can_change_once_no_key_is_unfinished(
     service.failing = set()
     if finishes:
         service.send(old, "order-7")
-    assert ("order-7" in shell(f"holdfast ctl key list {tenant} --state unfinished", store, tmp_path)) != finishes
+    lists = "\n".join(f"holdfast ctl key list {tenant} --state {state}" for state in ("in_progress", "unfinished"))
+    assert ("order-7" in shell(lists, store, tmp_path)) != finishes
     service.send(new, "order-7")
     assert len(service.keys) == (1 if finishes else 2)
 
