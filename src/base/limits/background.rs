@@ -59,6 +59,14 @@ pub fn catch_up_log_bytes(state_bytes: u64, room_bytes: u64) -> u64 {
 }
 /// Bytes of an answer that is stored in the row of its record. Sweeps and lists would be slow if they read larger ones.
 pub const MAX_INLINE_ANSWER_BYTES: usize = 2 * 1024;
+/// After reading for an operator's scan of keys, a node pauses for this multiple of the time that it took.
+pub const SCAN_PAUSE_FACTOR: u32 = 1;
+/// Rows that a scan of records reads at a time: enough for RocksDB to read ahead, and about 2 MiB at most.
+pub const SCAN_PAGE_ROWS: usize = 1_000;
+/// Keys of moved records that a scan keeps until it has read them, in about 1 MiB. With more, it reads all records by key.
+pub const MAX_SCAN_MOVES: usize = 10_000;
+/// Bytes of tables that a scan reads in the time of one random read of a network volume.
+pub const RANDOM_READ_BYTES: u64 = 32 * 1024;
 /// Tables of new writes at which a group compacts them. Each such compaction rewrites the whole next level.
 pub const LEVEL0_TABLES: u64 = 8;
 /// Bytes of that next level.

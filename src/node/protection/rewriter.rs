@@ -1,6 +1,6 @@
 //! Reads this node's replicas for each stage of a cleanup, until none has a payload that is to be erased or encrypted.
 //!
-//! All nodes read in the same order, and the leader of a group proposes. The others wait for it, and propose only what it
+//! All nodes read in about the same order, and the leader of a group proposes. The others wait for it, and propose only what it
 //! has passed already, such as the responses of a region that has returned since.
 
 use std::collections::BTreeSet;
@@ -9,7 +9,6 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use super::{POLL, StepError};
-use crate::base::ids::RecordKey;
 use crate::base::{clock, platform};
 use crate::consensus::raft::Group;
 use crate::region::admin::protection::{Payloads, RewritePage};
@@ -17,6 +16,7 @@ use crate::router::Router;
 use crate::router::protection::RewriteCall;
 use crate::rules::cluster_config::protection::{KeySelection, Protection, Stage};
 use crate::storage::codec::batch::LogOperation;
+use crate::storage::store::KeyQueue;
 
 /// How long a follower leaves a replacement to the leader.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -54,9 +54,10 @@ async fn pass(router: &Router, due: &BTreeSet<Option<KeySelection>>) -> Result<(
         let groups: Vec<&Group> = region.all_groups().filter(|group| group.id().is_global() == is_global).collect();
         for group in &groups {
             for keys in due {
-                rewrite_all(router, group, Payloads::Named, keys.as_ref()).await;
+                let named = KeyQueue::new(group.store().scan_records(keys.as_ref()));
+                rewrite_all(router, group, Payloads::Named(named)).await;
                 if is_global {
-                    rewrite_all(router, group, Payloads::Displaced, keys.as_ref()).await;
+                    rewrite_all(router, group, Payloads::Displaced { keys: keys.clone(), after: None }).await;
                 }
             }
         }
@@ -81,14 +82,15 @@ async fn pass(router: &Router, due: &BTreeSet<Option<KeySelection>>) -> Result<(
     Ok(platform::run_blocking(move || stores.iter().try_for_each(|store| store.flush())).await??)
 }
 
-async fn rewrite_all(router: &Router, group: &Group, payloads: Payloads, keys: Option<&KeySelection>) {
-    let (mut after, mut advanced_at) = (None, clock::monotonic());
+async fn rewrite_all(router: &Router, group: &Group, mut payloads: Payloads) {
+    let mut advanced_at = clock::monotonic();
     loop {
         let step = async {
-            let RewritePage { passed, rewrites } = read_page(router, group, payloads, keys, after.as_ref()).await?;
-            let is_end = passed.is_none() && rewrites.is_empty();
-            if passed.is_some() {
-                (after, advanced_at) = (passed, clock::monotonic());
+            let Some(RewritePage { passed, rewrites }) = read_page(router, group, &mut payloads).await? else {
+                return Ok(true);
+            };
+            if passed > 0 || rewrites.is_empty() {
+                advanced_at = clock::monotonic();
             }
             if !rewrites.is_empty() {
                 let leads = group.leader().leads;
@@ -99,7 +101,7 @@ async fn rewrite_all(router: &Router, group: &Group, payloads: Payloads, keys: O
                     sleep(POLL).await;
                 }
             }
-            Ok::<_, StepError>(is_end)
+            Ok::<_, StepError>(false)
         };
         match step.await {
             Ok(true) => return,
@@ -111,17 +113,12 @@ async fn rewrite_all(router: &Router, group: &Group, payloads: Payloads, keys: O
 }
 
 /// Reads a page, and pauses twice as long as that took, so that calls keep most of the node's time.
-async fn read_page(
-    router: &Router,
-    group: &Group,
-    payloads: Payloads,
-    keys: Option<&KeySelection>,
-    after: Option<&RecordKey>,
-) -> Result<RewritePage, StepError> {
-    let (router, group, keys, after) = (router.clone(), group.clone(), keys.cloned(), after.cloned());
+async fn read_page(router: &Router, group: &Group, payloads: &mut Payloads) -> Result<Option<RewritePage>, StepError> {
+    let (router, group, mut left) = (router.clone(), group.clone(), payloads.clone());
     let began = clock::monotonic();
-    let read = move || router.region().protection().next_page(&group, payloads, keys.as_ref(), after.as_ref());
-    let page = platform::run_blocking(read).await??;
+    let read = move || router.region().protection().next_page(&group, &mut left).map(|page| (page, left));
+    let (page, left) = platform::run_blocking(read).await??;
+    *payloads = left;
     sleep(clock::monotonic().since(began).saturating_mul(2)).await;
     Ok(page)
 }

@@ -17,6 +17,7 @@ use crate::rules::cluster_config::{ConfigChange, ConfigCommand, Signature};
 use crate::storage::codec::batch::LogOperation;
 use crate::storage::codec::payload::KeyRewrite;
 use crate::storage::encryption::{KeyMaker, RootKeys, VaultError};
+use crate::storage::store::KeyQueue;
 
 /// Encryption and erasure on this node.
 #[derive(Clone, Copy)]
@@ -27,8 +28,8 @@ pub struct DataProtection<'a> {
 /// What one read of a group's keys has found.
 #[derive(Debug, Default)]
 pub struct RewritePage {
-    /// The last key up to which nothing is left to replace, if the read has passed any.
-    pub passed: Option<RecordKey>,
+    /// The number of keys at its beginning that have nothing left to replace.
+    pub passed: usize,
     /// The next replacements: as many as fit into a log entry.
     pub rewrites: Vec<KeyRewrite>,
 }
@@ -44,7 +45,7 @@ impl RewritePage {
             if !rewrite.replacements.is_empty() {
                 page.rewrites.push(rewrite);
             } else if page.rewrites.is_empty() {
-                page.passed = Some(rewrite.key);
+                page.passed += 1;
             }
             if bytes >= limits::MAX_BATCH_BYTES {
                 break;
@@ -54,13 +55,18 @@ impl RewritePage {
     }
 }
 
-/// The payloads that a read of a group looks for.
-#[derive(Clone, Copy, Debug)]
+/// The payloads of a group that are still to be checked.
+#[derive(Clone)]
 pub enum Payloads {
-    /// Those that records name.
-    Named,
-    /// In a global group, the responses that full merged records have displaced.
-    Displaced,
+    /// Those that the records of these keys name.
+    Named(KeyQueue),
+    /// The responses in a global group that no record names.
+    Displaced {
+        /// Their keys. `None` selects all.
+        keys: Option<KeySelection>,
+        /// The last key that is done.
+        after: Option<RecordKey>,
+    },
 }
 
 /// The signature of a change that the cluster makes by itself.
@@ -153,31 +159,34 @@ impl<'a> DataProtection<'a> {
     /// Whether this node has a record of one of the keys. Blocks on the disk.
     #[must_use]
     pub fn has_records(self, keys: &KeySelection) -> bool {
-        let is_empty = |group: &Group| group.store().record_keys(Some(keys), None, 1).is_ok_and(|keys| keys.is_empty());
+        let is_empty = |group: &Group| group.store().record_keys(Some(keys), 1).is_ok_and(|keys| keys.is_empty());
         !self.region.all_groups().all(is_empty)
     }
 
-    /// Reads the next of the selected keys in a group; `None` selects all. The page is empty at their end. Blocks on the
-    /// disk.
+    /// Reads the next payloads of a group, and advances past the first keys that need no replacement. `None` at the end.
+    /// Blocks on the disk.
     ///
     /// # Errors
     /// If stored data cannot be read or decrypted.
-    pub fn next_page(
-        self,
-        group: &Group,
-        payloads: Payloads,
-        keys: Option<&KeySelection>,
-        after: Option<&RecordKey>,
-    ) -> Result<RewritePage, Failure> {
+    pub fn next_page(self, group: &Group, payloads: &mut Payloads) -> Result<Option<RewritePage>, Failure> {
         let partition = self.region.partitions.by_id(group.partition())?;
         match payloads {
-            Payloads::Named => {
-                let found = partition.read(group.store().record_keys(keys, after, limits::MAX_REWRITTEN_KEYS))?;
-                RewritePage::of(found.iter().map(|key| partition.rewrite_of(group, key)))
+            Payloads::Named(keys) => {
+                let Some(found) = partition.read(keys.front(limits::MAX_REWRITTEN_KEYS))? else { return Ok(None) };
+                partition.locate(&found);
+                let page = RewritePage::of(found.iter().map(|key| partition.rewrite_of(group, key)))?;
+                keys.mark_done(page.passed);
+                Ok(Some(page))
             }
-            Payloads::Displaced => {
-                let found = partition.read(group.store().envelope_digests(keys, after, limits::MAX_REWRITTEN_KEYS))?;
-                RewritePage::of(found.iter().map(|(key, digests)| partition.rewrite_of_displaced(key, digests)))
+            Payloads::Displaced { keys, after } => {
+                let found = group.store().envelope_digests(keys.as_ref(), after.as_ref(), limits::MAX_REWRITTEN_KEYS);
+                let found = partition.read(found)?;
+                let page =
+                    RewritePage::of(found.iter().map(|(key, digests)| partition.rewrite_of_displaced(key, digests)))?;
+                if let Some((last, _)) = found.iter().take(page.passed).next_back() {
+                    *after = Some(last.clone());
+                }
+                Ok((!found.is_empty()).then_some(page))
             }
         }
     }

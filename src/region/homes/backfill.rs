@@ -16,10 +16,14 @@ use crate::rules::multi_region::backfill::{is_merged, mutations_from_record};
 use crate::rules::multi_region::command::StreamChange;
 use crate::rules::reservation::Record;
 use crate::storage::codec::multi_region::encode_mutation;
+use crate::storage::store::KeyQueue;
 
 /// Records that are read together, or fewer if their responses do not fit into one batch: some milliseconds between two
 /// renewals of the home lease. Also the number of horizons that are sent together.
 const PAGE_SIZE: usize = 256;
+
+/// Keys with their records, unless those were removed since the scan.
+type Page = Vec<(RecordKey, Option<Record>)>;
 
 impl HomeController {
     /// Replicates the next page of records or horizons, and the seal with the last one. Then it pauses for as long as
@@ -31,26 +35,29 @@ impl HomeController {
         progress: &mut BackfillProgress,
     ) -> Result<(), ProposeError> {
         let started = clock::monotonic();
-        let page = self.read_records(progress.last_key.clone()).await?;
+        let keys =
+            progress.keys.get_or_insert_with(|| KeyQueue::new(self.partition.group.store().scan_records(None))).clone();
+        let page = self.read_records(keys.clone()).await?;
         let mut changes = Vec::new();
-        for (key, record) in &page {
-            changes.extend(self.missing_changes(key, record, epoch)?);
+        for (key, record) in page.iter().flatten() {
+            if let Some(record) = record {
+                changes.extend(self.missing_changes(key, record, epoch)?);
+            }
         }
-        let last = page.last().map(|(key, _)| key.clone());
         let mut remaining = Vec::new();
-        if last.is_none() {
+        if page.is_none() {
             // Read after the records, since a sweep in the meantime raises horizons. If sending fails, they are read
             // again.
             changes = progress.horizons.take().map_or_else(|| self.missing_horizons(), Ok)?;
             remaining = changes.split_off(changes.len().min(PAGE_SIZE));
         }
-        let is_all = last.is_none() && remaining.is_empty();
+        let is_all = page.is_none() && remaining.is_empty();
         if is_all {
             changes.push(StreamChange::Seal);
         }
         self.ship_all(epoch, incarnation, changes.iter().map(encode_mutation).collect()).await?;
-        match last {
-            Some(last) => progress.last_key = Some(last),
+        match page {
+            Some(page) => keys.mark_done(page.len()),
             None => progress.horizons = Some(remaining),
         }
         if is_all {
@@ -65,13 +72,18 @@ impl HomeController {
 
     /// Reads the next records, and brings into the cache what their replication reads. These are old keys, so reading them
     /// on a thread of the runtime would stop calls and heartbeats for hundreds of reads of the disk.
-    async fn read_records(&self, after: Option<RecordKey>) -> Result<Vec<(RecordKey, Record)>, ProposeError> {
+    async fn read_records(&self, keys: KeyQueue) -> Result<Option<Page>, ProposeError> {
         let stores = [self.partition.group.store().clone(), self.global_view.replica.group().store().clone()];
         let reading = platform::run_blocking(move || {
-            let mut page = stores[0].records(after.as_ref(), PAGE_SIZE).map_err(read_error)?;
-            page.truncate(fitting_records(page.iter().map(|(_, record)| record.envelope_bytes)));
+            let Some(keys) = keys.front(PAGE_SIZE).map_err(read_error)? else { return Ok(None) };
+            stores[1].locate(&keys);
+            let read = |key| stores[0].record(&key).map(|record| (key, record));
+            let mut page = keys.into_iter().map(read).collect::<Result<Page, _>>().map_err(read_error)?;
+            page.truncate(fitting_records(
+                page.iter().map(|(_, record)| record.as_ref().map_or(0, |record| record.envelope_bytes)),
+            ));
             stores.iter().for_each(|store| page.iter().for_each(|(key, _)| store.load_into_cache(key)));
-            Ok(page)
+            Ok(Some(page))
         });
         reading.await.map_err(|panicked| ProposeError::Definite(panicked.to_string()))?
     }

@@ -11,7 +11,7 @@ use futures_util::stream::FuturesUnordered;
 use tokio::sync::Notify;
 
 use crate::base::clock::{self, Monotonic};
-use crate::base::ids::{Epoch, HomeId, PartitionId, RecordKey, RegionName};
+use crate::base::ids::{Epoch, HomeId, PartitionId, RegionName};
 use crate::base::limits;
 use crate::base::peer_proto::v1::WantRequest;
 use crate::consensus::raft::{ProposeError, Urgency};
@@ -29,7 +29,7 @@ use crate::rules::multi_region::home_lease;
 use crate::rules::multi_region::regional_epoch::{self, RegionalHomeState};
 use crate::rules::multi_region::state::{Home, StreamId};
 use crate::storage::codec::batch::{GlobalOperation, LogOperation};
-use crate::storage::store::StoreError;
+use crate::storage::store::{KeyQueue, StoreError};
 
 /// How often the controller checks for a step.
 const CHECK_INTERVAL: Duration = Duration::from_millis(125);
@@ -52,7 +52,7 @@ pub(crate) struct HomeController {
 }
 
 /// Timers and progress of the controller in the current term.
-#[derive(Clone, Debug, Default)]
+#[derive(Default)]
 struct ControllerState {
     /// Progress of the global sweep.
     sweep: SweepCursor,
@@ -63,10 +63,10 @@ struct ControllerState {
 }
 
 /// The progress of replicating the records from the time as a single region, in the current term.
-#[derive(Clone, Debug, Default)]
+#[derive(Default)]
 pub(crate) struct BackfillProgress {
-    /// The last key of the previous page.
-    pub(crate) last_key: Option<RecordKey>,
+    /// The keys that are not replicated yet. `None` before the first page.
+    pub(crate) keys: Option<KeyQueue>,
     /// The remaining horizons. `None` until all records are replicated.
     pub(crate) horizons: Option<Vec<StreamChange>>,
 }

@@ -55,6 +55,14 @@ impl Partition {
         stored.as_mut().map_or(Ok(true), |stored| self.with_vault(|vault| vault.read_checkpoint(key, stored)))
     }
 
+    /// Prepares the reads of keys that a scan has returned, in both groups. Blocks on the disk.
+    pub(crate) fn locate(&self, keys: &[RecordKey]) {
+        self.group.store().locate(keys);
+        if let Some(view) = &self.global_view {
+            view.replica.group().store().locate(keys);
+        }
+    }
+
     /// The payloads of a key that have to be erased or encrypted in one of the partition's groups. Blocks on the disk.
     pub(crate) fn rewrite_of(&self, group: &Group, key: &RecordKey) -> Result<KeyRewrite, Failure> {
         let own = self.read(self.group.record(key))?;

@@ -15,6 +15,7 @@ use super::{Database, LogStore, StoreError, options, wal_check};
 use crate::base::ids::GroupId;
 use crate::storage::codec::{self, keys, pb};
 use crate::storage::store::recent_rows::RecentRows;
+use crate::storage::store::record_scan::RunningScans;
 
 /// Returns the family with that name. An error means that the database is damaged.
 pub(super) fn family<'a>(db: &'a Database, name: &str) -> Result<Arc<BoundColumnFamily<'a>>, StoreError> {
@@ -111,6 +112,7 @@ pub(super) struct CurrentFamily {
     pub(super) writer: Mutex<()>,
     /// How many batches of this process have left bytes for a scrub to remove.
     pub(super) outdating_writes: AtomicU64,
+    pub(super) scans: RunningScans,
 }
 
 struct SelectedFamily {
@@ -128,6 +130,7 @@ impl CurrentFamily {
             write_back: Mutex::default(),
             writer: Mutex::default(),
             outdating_writes: AtomicU64::new(0),
+            scans: RunningScans::default(),
         }
     }
 

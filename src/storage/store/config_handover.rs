@@ -1,13 +1,12 @@
 //! Reads what the regional groups of a single-region cluster hand over to the global groups when the cluster is
-//! expanded: the cluster configuration, row by row as stored; every record; and the horizons.
+//! expanded: the cluster configuration, row by row as stored, and the horizons.
 
 use bytes::Bytes;
 
 use super::group::{decode_horizon, require_parsed};
 use super::{GroupBatch, GroupStore, StoreError};
-use crate::base::ids::{EndpointName, RecordKey, TenantId};
-use crate::rules::reservation::Record;
-use crate::storage::codec::{self, keys};
+use crate::base::ids::{EndpointName, TenantId};
+use crate::storage::codec::keys;
 
 /// A row as stored: key and value.
 pub type StoredRow = (Bytes, Bytes);
@@ -31,16 +30,6 @@ impl GroupStore {
     /// If the disk fails.
     pub fn has_row(&self, key: &[u8]) -> Result<bool, StoreError> {
         Ok(self.read_row(key, |_| ())?.is_some())
-    }
-
-    /// The first `limit` records after a key, in the order of keys. `None` starts with the first one.
-    ///
-    /// # Errors
-    /// If the disk fails or stored data is damaged.
-    pub fn records(&self, after: Option<&RecordKey>, limit: usize) -> Result<Vec<(RecordKey, Record)>, StoreError> {
-        let range = after.map_or_else(|| keys::all(keys::RowKind::Records), keys::records_after);
-        let rows = self.keyed_rows(keys::KeyedRows::Records, range, limit)?;
-        rows.into_iter().map(|(key, value)| Ok((key, codec::record::decode(&value)?))).collect()
     }
 
     /// The horizon of every endpoint that has one, in milliseconds since the Unix epoch.

@@ -38,24 +38,22 @@ impl GroupStore {
         self.rows((start, end), limit, |key, _| require_parsed(index.parse(key), "a record"))
     }
 
-    /// The first `limit` selected keys after `after` that have a record. `None` selects all.
+    /// The first `limit` selected keys that have a record. `None` selects all.
     ///
     /// # Errors
     /// If the disk fails or stored data is damaged.
-    pub fn record_keys(
-        &self,
-        selection: Option<&KeySelection>,
-        after: Option<&RecordKey>,
-        limit: usize,
-    ) -> Result<Vec<RecordKey>, StoreError> {
-        if let Some(key) = selection.and_then(KeySelection::single) {
-            let row = self.name_row(&key);
-            return Ok(Vec::from_iter((after.is_none() && self.has_row(&row)?).then_some(key)));
-        }
+    pub fn record_keys(&self, selection: Option<&KeySelection>, limit: usize) -> Result<Vec<RecordKey>, StoreError> {
+        self.rows(self.name_rows(selection), limit, |key, _| require_parsed(self.record_kind().parse(key), "a record"))
+    }
+
+    /// The range of the rows that have the selected records, or their pointers.
+    pub(super) fn name_rows(&self, selection: Option<&KeySelection>) -> (Vec<u8>, Vec<u8>) {
         let kind = self.record_kind();
-        let (first, end) = selection.map_or_else(|| kind.all(), |keys| kind.with_prefix(&keys.tenant, &keys.selector));
-        let start = after.map_or(first, |key| kind.of_tenant(&key.tenant, key.key.as_str()).0);
-        self.rows((start, end), limit, |key, _| require_parsed(kind.parse(key), "a record"))
+        match (selection, selection.and_then(KeySelection::single)) {
+            (_, Some(key)) => (self.name_row(&key), kind.of_tenant(&key.tenant, key.key.as_str()).0),
+            (Some(keys), None) => kind.with_prefix(&keys.tenant, &keys.selector),
+            (None, None) => kind.all(),
+        }
     }
 
     /// The digests of the envelopes of the next selected keys after `after`, whether a record names them or not. The

@@ -2,6 +2,7 @@
 //! and one `log` for all groups. Snapshots of a group are exported by `export` and installed by `snapshot_install`.
 //! `live_copy` copies the whole directory for a backup, and `scrub` removes outdated bytes from it.
 //! `record_writes`, `record_reads` and `due_records` know in which rows a record and its envelopes are.
+//! `record_scan` and `expiry_hints` let work on many records read the disk in its order.
 //!
 //! Writes to `LogStore` are synced before they return. Writes to `GroupStore` bypass the write-ahead log: after a
 //! crash, a group has the state that was last flushed, and later entries are applied again from the log. The state is
@@ -16,10 +17,14 @@ mod column_families;
 mod config_handover;
 mod config_rows;
 mod due_records;
+mod expiry_hints;
 mod export;
+#[cfg(test)]
+mod fixture;
 mod global_rows;
 mod group;
 mod identity;
+mod key_queue;
 mod key_ranges;
 mod last_backup;
 mod live_copy;
@@ -28,6 +33,7 @@ mod options;
 mod read_ahead;
 mod recent_rows;
 mod record_reads;
+mod record_scan;
 mod record_writes;
 mod rows;
 mod runs;
@@ -57,9 +63,11 @@ pub use export::{Export, PinnedState};
 pub use global_rows::{GlobalRows, OutboxRow};
 pub use group::{GroupBatch, GroupSizes, GroupStore};
 pub use identity::{begin_restore, finish_restore, read_identity, set_founders, set_regions, set_version};
+pub use key_queue::KeyQueue;
 pub use live_copy::LiveCopy;
 pub use log::{CommitMarks, LogArchive, LogBatch, LogEnd, LogStore, fuzz_log_segment};
 pub use options::StoreResources;
+pub use record_scan::RecordScan;
 pub use scrub::{ScrubError, ScrubPoint};
 pub use snapshot_dirs::SnapshotFile;
 pub use snapshot_install::{FilePosition, IncomingSnapshot, ReceiveError, ReceivedFiles};
@@ -153,6 +161,7 @@ struct Inner {
     writes_by_expiry: AtomicBool,
     /// Bytes of recent rows at which a group writes them back.
     recent_bytes: usize,
+    hints: expiry_hints::ExpiryHints,
     partitions: PartitionCount,
     group_count: usize,
     _lock: File,
@@ -228,6 +237,7 @@ impl Store {
             was_clean,
             writes_by_expiry: writes_by_expiry.into(),
             recent_bytes,
+            hints: expiry_hints::ExpiryHints::default(),
             partitions,
             group_count,
             _lock,

@@ -91,6 +91,11 @@ impl GroupStore {
             }
         }
         if !cold.is_empty() {
+            if batch.operations.iter().any(|operation| matches!(operation, LogOperation::Rewrite(_))) {
+                // The proposer has found these keys with a scan. With a random read for each, followers would fall behind.
+                let keys = cold.clone();
+                self.read_ahead(move |store| store.read_neighbours(&keys)).await;
+            }
             self.read_ahead_keys(cold).await;
         }
     }
@@ -98,10 +103,14 @@ impl GroupStore {
     /// Reads the rows that a replay of the key reads.
     fn touch_key(&self, key: &RecordKey, tier: Tier) -> Result<(), StoreError> {
         let named = |value: &[u8]| decode_pointer(value).ok_or_else(|| self.envelope_rows(key, value));
-        let further_rows = match self.touch(&self.name_row(key), tier, named)? {
-            None => None,
-            Some(Ok(at)) => self.touch(&keys::expiry(at, key), tier, |value| self.rows_after_ended(key, at, value))?,
-            Some(Err(envelopes)) => Some(envelopes),
+        let ended = |at| self.touch(&keys::expiry(at, key), tier, |value| self.rows_after_ended(key, at, value));
+        let further_rows = match self.hinted_expiry(key).map_or(Ok(None), ended)? {
+            None => match self.touch(&self.name_row(key), tier, named)? {
+                None => None,
+                Some(Ok(at)) => ended(at)?,
+                Some(Err(envelopes)) => Some(envelopes),
+            },
+            hinted => hinted,
         };
         further_rows.transpose()?.iter().flatten().try_for_each(|row| self.touch(row, tier, |_| ()).map(drop))
     }

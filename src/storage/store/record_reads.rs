@@ -33,6 +33,9 @@ impl GroupStore {
     /// Calls `read` on the bytes of a key's record. It must not use the store.
     pub(super) fn read_record<T>(&self, key: &RecordKey, read: impl Fn(&[u8]) -> T) -> Result<Option<T>, StoreError> {
         self.read_key(key, |reader| {
+            if let Some(found) = reader.hinted(|_, row| read(row.record))? {
+                return Ok(Some(found));
+            }
             match reader.row(&self.name_row(key), |value| decode_pointer(value).ok_or_else(|| read(value)))? {
                 Some(Ok(at)) => reader.ended(at, |row| read(row.record)).map(Some),
                 Some(Err(record)) => Ok(Some(record)),
@@ -89,7 +92,7 @@ impl GroupStore {
 
     /// The expiry of a record, if it is stored by that.
     pub(super) fn pointer(&self, key: &RecordKey) -> Result<Option<LogTime>, StoreError> {
-        Ok(self.read_row(&self.name_row(key), decode_pointer)?.flatten())
+        KeyReader { store: self, key, locked: None }.pointer()
     }
 
     pub(super) fn record_kind(&self) -> KeyedRows {
@@ -121,7 +124,7 @@ impl GroupStore {
 impl KeyReader<'_> {
     /// Looks for an attached answer first, because an envelope moves only from there to the key's name.
     fn envelope(&self, digest: &Digest) -> Result<Option<Bytes>, StoreError> {
-        if let Some(at) = self.row(&self.store.name_row(self.key), decode_pointer)?.flatten() {
+        if let Some(at) = self.pointer()? {
             let attached = self.ended(at, |row| {
                 let answer = row.answer.filter(|answer| answer.digest == *digest);
                 answer.map(|answer| answer.inline.map(Bytes::copy_from_slice))
@@ -138,9 +141,25 @@ impl KeyReader<'_> {
         self.row(&keys::envelope(self.key, digest), Bytes::copy_from_slice)
     }
 
+    fn pointer(&self) -> Result<Option<LogTime>, StoreError> {
+        match self.hinted(|at, _| at)? {
+            None => Ok(self.row(&self.store.name_row(self.key), decode_pointer)?.flatten()),
+            found => Ok(found),
+        }
+    }
+
+    /// Calls `read` on the row in which a scan has seen the record, if it is still there.
+    fn hinted<T>(&self, read: impl FnOnce(LogTime, EndedRow<'_>) -> T) -> Result<Option<T>, StoreError> {
+        self.store.hinted_expiry(self.key).map_or(Ok(None), |at| self.index_row(at, |row| read(at, row)))
+    }
+
     fn ended<T>(&self, at: LogTime, read: impl FnOnce(EndedRow<'_>) -> T) -> Result<T, StoreError> {
+        self.index_row(at, read)?.ok_or_else(|| missing_row(self.key))
+    }
+
+    fn index_row<T>(&self, at: LogTime, read: impl FnOnce(EndedRow<'_>) -> T) -> Result<Option<T>, StoreError> {
         let found = self.row(&keys::expiry(at, self.key), |value| EndedRow::decode(value).map(|row| row.map(read)))?;
-        found.transpose()?.flatten().ok_or_else(|| missing_row(self.key))
+        Ok(found.transpose()?.flatten())
     }
 
     fn row<T>(&self, key: &[u8], read: impl FnOnce(&[u8]) -> T) -> Result<Option<T>, StoreError> {

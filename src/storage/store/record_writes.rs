@@ -158,6 +158,9 @@ impl<'a> RecordWriter<'a> {
             (None, None) => (None, None, None),
         };
         let ended_at = expires_at.filter(|_| self.is_by_expiry);
+        if stored.is_some() && ended_at != stored_at {
+            self.store.note_departure(key, record.is_none());
+        }
         let written: Vec<_> =
             changes.envelopes.iter().map(|new| (new.digest, self.value(&new.bytes), new.is_new)).collect();
         let mut to_attach = None;

@@ -153,7 +153,7 @@ fn keys_of_both_layouts_are_replayed_rotated_erased_and_expire() -> anyhow::Resu
             sleep(Duration::from_secs(100)).await;
             for node in world.nodes() {
                 for group in world.running(node).context("a node does not run")?.all_groups() {
-                    let left = group.store().record_keys(None, None, usize::MAX)?;
+                    let left = group.store().record_keys(None, usize::MAX)?;
                     ensure!(
                         keys.iter().all(|(_, marked)| left.iter().all(|key| key.key.as_str() != marked.key)),
                         "{left:?}"

@@ -4,55 +4,18 @@ use std::collections::{BTreeMap, VecDeque};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use rand::{Rng as _, RngCore as _, SeedableRng as _, rngs::StdRng};
+use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 
 use super::*;
-use crate::base::ids::{Epoch, GroupId, HomeId, PartitionCount, PartitionId};
+use crate::base::ids::{Epoch, GroupId, HomeId, PartitionId};
 use crate::reports::capacity::key_footprint::KeyFootprint;
 use crate::rules::cluster_config::version::ClusterVersion;
 use crate::rules::multi_region::attempt::{CheckpointUpdate, CommitPosition};
 use crate::rules::multi_region::storage::RowReader as _;
 use crate::rules::multi_region::{MergedRecord, RowWrite};
 use crate::storage::codec::{self, pb};
-use crate::storage::store::{Store, StoreSettings, read_identity};
-
-const BY_NAME: ClusterVersion = ClusterVersion(13);
-const BY_EXPIRY: ClusterVersion = ClusterVersion::RECORDS_BY_EXPIRY;
-
-fn open(path: &Path, version: ClusterVersion) -> (Store, GroupStore) {
-    let settings = StoreSettings { block_cache_bytes: 8 << 20, write_buffer_bytes: 24 << 20 };
-    let identity = pb::Identity { regions: vec!["eu".to_owned(), "us".to_owned()], ..pb::Identity::default() };
-    let (store, _) = Store::open(path, &settings, PartitionCount::new(1).unwrap(), identity).unwrap();
-    store.adopt_version(version).unwrap();
-    let group = store.group(GroupId(0));
-    (store, group)
-}
-
-fn write(group: &GroupStore, change: impl FnOnce(&mut GroupBatch)) {
-    let mut batch = GroupBatch::default();
-    change(&mut batch);
-    group.write(batch).unwrap();
-}
-
-fn second(number: u64) -> LogTime {
-    LogTime::from_unix_ms(number.saturating_mul(1_000))
-}
-
-/// A key with a random name and response, which expires in the second of its number.
-fn order(number: u64, envelope_bytes: usize) -> KeyFootprint {
-    let mut random = StdRng::seed_from_u64(number);
-    let mut life = KeyFootprint::example(&uuid::Uuid::from_u128(random.random()).to_string(), 0);
-    let mut envelope = vec![0; envelope_bytes];
-    random.fill_bytes(&mut envelope);
-    life.envelope = envelope.into();
-    life.completed.answer.as_mut().unwrap().expires_at = second(number);
-    life
-}
-
-fn add(batch: &mut GroupBatch, life: &KeyFootprint) {
-    batch.put_new_envelope(&life.key, &life.digest, &life.envelope);
-    batch.put_record(&life.key, None, &life.completed);
-}
+use crate::storage::store::fixture::{BY_EXPIRY, BY_NAME, add, open, order, second, write};
+use crate::storage::store::{Store, read_identity};
 
 fn sweep(group: &GroupStore, seconds: Range<u64>) {
     let due = group.due_records(second(seconds.start), second(seconds.end), usize::MAX).unwrap();
@@ -134,7 +97,9 @@ fn a_pointer_without_its_row_is_damage_and_no_new_key() {
     assert_eq!(group.stored_envelope(&life.key, &life.digest), Err(missing_row(&life.key)));
     write(&group, |batch| batch.delete(keys::expiry(second(1), &life.key)));
     assert_eq!(group.record(&life.key), Err(missing_row(&life.key)));
-    assert_eq!(group.records(None, 9), Err(missing_row(&life.key)));
+    let mut scan = group.scan_records(None);
+    let failure = std::iter::from_fn(|| scan.next_page(9).transpose()).find_map(Result::err);
+    assert_eq!(failure, Some(missing_row(&life.key)));
 }
 
 #[test]
@@ -209,7 +174,12 @@ fn a_snapshot_with_the_new_rows_locks_older_programs_out() {
         while let Some(at) = incoming.position() {
             incoming.append(at, &std::fs::read(export.path(at.file)).unwrap()).unwrap();
         }
+        write(&target, |batch| lives[..9].iter().for_each(|life| add(batch, life)));
+        let mut scan = target.scan_records(None);
+        scan.next_page(5).unwrap();
         target.install(incoming.finish().unwrap(), last).unwrap();
+        let scanned = std::iter::from_fn(|| scan.next_page(500).unwrap()).flatten().map(|(key, _)| key);
+        assert_eq!(BTreeSet::from_iter(scanned).len(), lives.len(), "a scan begins again");
         receiver.adopt_version(BY_NAME).unwrap();
         assert_eq!(read_identity(&dir.path().join("receiver")).unwrap().unwrap().version, version.0);
         let envelope = |life: &KeyFootprint| target.stored_envelope(&life.key, &life.digest).unwrap().unwrap();
