@@ -262,9 +262,9 @@ impl Client {
         let partition = self.partition(&tenant, &key);
         let call = Call::Reserve(request);
         let result = self.call_borrowed(&call, CallOptions { partition, wait }).await;
-        if let (Err(error), Call::Reserve(request)) = (&result, &call)
-            && error.certainty() == Certainty::Indefinite
+        if let Call::Reserve(request) = &call
             && fails_closed
+            && withdrawals::may_leave_grant(&result)
         {
             self.0.withdrawals.add(request);
         }

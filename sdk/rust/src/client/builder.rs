@@ -140,6 +140,7 @@ impl Builder {
     }
 
     /// Limits the resends of all calls together to a share of the calls, plus a number per second. Default: 0.2 and 10.
+    /// A resend that leaves a silent node for a trusted one is not counted. With 0 and 0 no call is resent.
     pub fn retry_budget(mut self, share: f64, per_second: f64) -> Self {
         self.budget = RetryBudgetRules { share, per_second };
         self

@@ -60,6 +60,17 @@ struct Resending {
     is_reserve: bool,
 }
 
+/// How far a call has come when one of its sends fails.
+#[derive(Clone, Copy, Debug)]
+struct Progress<'a> {
+    /// The node of each send. The last one has just failed.
+    tried: &'a [u32],
+    /// When the last send began.
+    sent: Moment,
+    deadline: Moment,
+    has_met_overload: bool,
+}
+
 /// What to do after a failed send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum RetryDecision {
@@ -81,7 +92,7 @@ impl Client {
             let call = self.0.prepare(call.clone(), sending.partition, wait_left, picked.far);
             async move {
                 let answer = picked.node.call(call, limit).await?;
-                self.0.update_view(&answer, picked.far);
+                self.0.update_view(&answer, &picked);
                 Ok(answer)
             }
         };
@@ -186,7 +197,8 @@ impl Client {
                 resending.reach = Reach::OwnRegion;
             }
             earlier = combined_certainty(earlier, failed.certainty);
-            match self.0.decide_retry(&failed, partition, resending, &tried, deadline) {
+            let progress = Progress { tried: &tried, sent, deadline, has_met_overload: overload.is_some() };
+            match self.0.decide_retry(&failed, partition, resending, progress) {
                 RetryDecision::Fail => {
                     // A resend that fails must not turn an overload into an outage either.
                     let overload = overload.filter(|_| failed.retry_after.is_some());
@@ -237,7 +249,7 @@ impl Inner {
         call
     }
 
-    fn update_view(&self, answer: &Answer, far: bool) {
+    fn update_view(&self, answer: &Answer, from: &Picked) {
         let epoch = match answer {
             Answer::Reserve(answer) => &answer.epoch,
             Answer::Complete(answer) => &answer.epoch,
@@ -250,25 +262,33 @@ impl Inner {
             Answer::Failure(_) => &None::<v1::Epoch>,
         };
         let Some(epoch) = epoch else { return };
-        if !self.view().update(epoch, far) {
+        let mut view = self.view();
+        view.record_work(from.serial, Moment::now());
+        if !view.update(epoch, from.far) {
             self.stale.notify_one();
         }
     }
 
-    /// Records a failure and decides what follows. `tried` has the node of each send, and ends with the one that failed.
+    /// Records a failure and decides what follows.
     fn decide_retry(
         &self,
         failed: &SendError,
         partition: Option<u16>,
         resending: Resending,
-        tried: &[u32],
-        deadline: Moment,
+        progress: Progress<'_>,
     ) -> RetryDecision {
+        let Progress { tried, sent, deadline, has_met_overload } = progress;
+        let Some(&serial) = tried.last() else { return RetryDecision::Fail };
         let now = Moment::now();
         let mut view = self.view();
         let mut stale = failed.node_unresponsive;
-        if let (true, Some(serial)) = (failed.node_unresponsive, tried.last()) {
-            view.suspect(*serial, now);
+        if failed.node_unresponsive {
+            view.suspect(serial, now);
+        }
+        if failed.is_overloaded() {
+            view.record_work(serial, now);
+        } else if failed.retry_after.is_some() {
+            view.record_failure(serial);
         }
         if let (Some(partition), Some(leader)) = (partition, failed.leader) {
             stale |= !view.set_leader(partition, leader);
@@ -285,9 +305,14 @@ impl Inner {
         let another_node = is_wrong_node && view.has_untried_node(resending.reach, tried);
         let random: f64 = view.random.random();
         let pause = retry_pause(another_node, retry_after, &self.settings.backoff, resends, random);
+        // All calls in flight on a silent node fail together, and may be more than the budget holds. Moving them
+        // multiplies no load, and refusing them would fail open while other nodes serve.
+        let leaves_silence =
+            another_node && failed.node_unresponsive && !has_met_overload && view.was_silent(serial, sent, now);
         let is_shed = resending.is_reserve && failed.is_overloaded();
         let budget = if is_shed { &mut view.overload_budget } else { &mut view.budget };
-        if pause >= deadline.since(now) || !budget.try_resend(now) {
+        let is_free = leaves_silence && !budget.is_off();
+        if pause >= deadline.since(now) || !(is_free || budget.try_resend(now)) {
             return RetryDecision::Fail;
         }
         RetryDecision::RetryAfter(pause)
@@ -315,6 +340,38 @@ fn combined_certainty(one: Certainty, other: Certainty) -> Certainty {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn a_topology_does_not_return_a_partition_to_a_node_that_fails_calls() {
+        let silence = SendError::connection_error(codes::DEADLINE, Certainty::Indefinite, String::new());
+        let own_timeout = SendError { node_unresponsive: false, ..silence.clone() };
+        for failed in [silence, own_timeout] {
+            // The test never yields, so the client connects to nothing. Serials and node ids are equal.
+            let addresses = ["127.0.0.1:1", "127.0.0.1:2"];
+            let client = Client::builder().nodes(addresses).connect_lazy().unwrap();
+            let pick_after_topology = || {
+                let nodes = (1..).zip(addresses).map(|(node_id, at)| v1::TopologyNode { node_id, address: at.into() });
+                let topology = v1::TopologyResponse {
+                    partitions: 1,
+                    nodes: nodes.collect(),
+                    leaders: vec![1],
+                    partial_requests: true,
+                };
+                let mut view = client.0.view();
+                view.trust(1);
+                view.apply_topology(topology, false, &client.0.settings);
+                view.pick(Some(0), Reach::AnyRegion, &[]).unwrap().serial
+            };
+            assert_eq!(pick_after_topology(), 1);
+            let now = Moment::now();
+            let progress = Progress { tried: &[1], sent: now, deadline: now, has_met_overload: false };
+            client.0.decide_retry(&failed, Some(0), Resending { reach: Reach::AnyRegion, is_reserve: true }, progress);
+            client.0.view().set_leader(0, 2);
+            assert_eq!(pick_after_topology(), 2);
+            client.0.view().record_work(1, now);
+            assert_eq!(pick_after_topology(), 1);
+        }
+    }
 
     #[test]
     fn another_node_is_tried_at_once_and_the_same_after_a_pause() {

@@ -64,6 +64,10 @@ struct Member {
     probe_at: Option<Moment>,
     /// Length of its last suspicion; zero after the response to a call.
     suspicion: Duration,
+    /// When it last answered a call on a key, or refused one as `overloaded`.
+    worked_at: Option<Moment>,
+    /// It has failed a call since then.
+    is_failing: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -118,6 +122,8 @@ impl ClusterView {
             standing: if given { Standing::Trusted } else { Standing::New },
             probe_at: None,
             suspicion,
+            worked_at: None,
+            is_failing: false,
         });
     }
 
@@ -206,6 +212,28 @@ impl ClusterView {
         }
     }
 
+    /// Records that a node has answered a call on a key, or refused one as `overloaded`. Topologies and contracts do not
+    /// count: a node whose disk hangs still serves them from memory.
+    pub(super) fn record_work(&mut self, serial: u32, now: Moment) {
+        if let Some(member) = self.members.iter_mut().find(|member| member.serial == serial) {
+            (member.worked_at, member.is_failing) = (Some(now), false);
+        }
+    }
+
+    /// Records that a node has failed a call which a resend may get through.
+    pub(super) fn record_failure(&mut self, serial: u32) {
+        if let Some(member) = self.members.iter_mut().find(|member| member.serial == serial) {
+            member.is_failing = true;
+        }
+    }
+
+    /// Whether a node did no work in the second half of a send. One that is only slow answers other calls meanwhile. The
+    /// first half does not count, because the node may have stopped just after the send began.
+    pub(super) fn was_silent(&self, serial: u32, sent: Moment, now: Moment) -> bool {
+        let middle = sent.plus(now.since(sent) / 2);
+        !self.members.iter().any(|member| member.serial == serial && member.worked_at > Some(middle))
+    }
+
     /// Records the leader of a partition. Returns whether its address is known.
     pub(super) fn set_leader(&mut self, partition: u16, leader: u64) -> bool {
         if let Some(slot) = self.leaders.get_mut(usize::from(partition)) {
@@ -255,8 +283,13 @@ impl ClusterView {
         if far {
             return;
         }
-        self.leaders = leaders;
         self.leaders.resize(usize::from(partitions.get()), 0);
+        for (known, named) in self.leaders.iter_mut().zip(leaders) {
+            // A hung node never learns that it was replaced. Each of its topologies would draw the calls back to it.
+            if !self.members.iter().any(|member| member.node_id == Some(named) && member.is_failing) {
+                *known = named;
+            }
+        }
         let named: Vec<(u64, String)> = nodes
             .into_iter()
             .filter(|node| !node.address.is_empty())

@@ -52,8 +52,13 @@ impl RetryBudget {
         budget
     }
 
+    /// Whether the application has turned all resends off.
+    pub(super) fn is_off(&self) -> bool {
+        self.rules.share <= 0.0 && self.rules.per_second <= 0.0
+    }
+
     fn capacity(&self) -> f64 {
-        if self.rules.share <= 0.0 && self.rules.per_second <= 0.0 {
+        if self.is_off() {
             return 0.0;
         }
         (self.rules.per_second * CAPACITY_SECONDS).max(MIN_CAPACITY)

@@ -1,8 +1,8 @@
 //! Releases the grants of reserves that the client has given up.
 //!
-//! A Reserve that failed as indefinite may be granted all the same. Its nonce belongs to that call alone, and the call
-//! has returned no grant. So a grant for this nonce was never executed, and releasing it leaves earlier attempts as
-//! they are.
+//! A send of a Reserve that failed as indefinite may be granted all the same. Its nonce belongs to that call alone, and
+//! the call has returned no grant. So a grant for this nonce was never executed, and releasing it leaves earlier
+//! attempts as they are.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError, Weak};
@@ -11,9 +11,9 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use prost::Message as _;
 
-use super::call::CallOptions;
+use super::call::{CallOptions, CallResponse};
 use super::clock::Moment;
-use super::error::{Error, codes};
+use super::error::{Certainty, Error, codes};
 use super::{Client, Inner};
 use crate::proto::v1::reserve_response::Outcome;
 use crate::proto::v1::session_answer::Answer;
@@ -62,6 +62,18 @@ impl Withdrawals {
 impl std::fmt::Debug for Withdrawals {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Withdrawals").finish_non_exhaustive()
+    }
+}
+
+/// Whether a Reserve that has ended like this may have a grant that its caller does not know. An outcome such as
+/// `in_doubt` says nothing about an earlier send that was lost. A completed key is granted no more.
+pub(super) fn may_leave_grant(result: &Result<CallResponse, Error>) -> bool {
+    match result {
+        Err(error) => error.certainty() == Certainty::Indefinite,
+        Ok(CallResponse { response, earlier, .. }) => {
+            let outcome = if let Answer::Reserve(reserve) = response { reserve.outcome.as_ref() } else { None };
+            *earlier == Certainty::Indefinite && !matches!(outcome, Some(Outcome::Granted(_) | Outcome::Replay(_)))
+        }
     }
 }
 

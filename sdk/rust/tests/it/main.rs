@@ -15,6 +15,7 @@ mod overload;
 mod queries;
 mod renamed;
 mod saga;
+mod silence;
 mod tls;
 mod vectors;
 

@@ -6,6 +6,8 @@ use anyhow::ensure;
 use holdfast_client::client::{OnDrop, Transport};
 use holdfast_client::http::{Rules, Severity};
 use holdfast_client::layer::IdempotencyLayer;
+use holdfast_client::proto::v1;
+use holdfast_client::proto::v1::reserve_response::Outcome;
 use holdfast_client::proto::v1::session_call::Call;
 
 use super::{Bench, count, counting, post, ran, until};
@@ -50,5 +52,32 @@ async fn only_the_layer_withdraws_a_reserve_that_has_failed() -> anyhow::Result<
         |key| bench.region.received().iter().any(|sent| matches!(&sent.call, Call::Lookup(of) if of.key == key));
     until("the layer's call is withdrawn", || is_withdrawn("k")).await?;
     ensure!(!is_withdrawn("own"));
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_lost_send_is_withdrawn_if_its_resend_is_not_granted() -> anyhow::Result<()> {
+    let bench = Bench::new(Rules::default()).await?;
+    let in_doubt = Outcome::InDoubt(v1::InDoubt::default());
+    let cases = [
+        ("granted", Fault::ResetsConnection, None, false),
+        ("definite", Fault::Unavailable, Some(in_doubt.clone()), false),
+        ("in-doubt", Fault::ResetsConnection, Some(in_doubt), true),
+        ("in-progress", Fault::ResetsConnection, Some(Outcome::InProgress(v1::InProgress::default())), true),
+        ("limited", Fault::ResetsConnection, Some(Outcome::Limited(v1::Limited::default())), true),
+    ];
+    let is_withdrawn =
+        |key| bench.region.received().iter().any(|sent| matches!(&sent.call, Call::Lookup(of) if of.key == key));
+    for (key, fault, outcome, withdraws) in cases {
+        if let Some(outcome) = outcome {
+            bench.region.force_outcome(key, outcome);
+        }
+        bench.region.next_faults([fault]);
+        bench.send(counting(&count(), 201), post(key, "{}")).await?;
+        bench.layer.settle().await;
+        until(key, || is_withdrawn(key) == withdraws).await?;
+    }
+    // The oldest is withdrawn first.
+    ensure!(!is_withdrawn("granted") && !is_withdrawn("definite"));
     Ok(())
 }
