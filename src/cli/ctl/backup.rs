@@ -46,7 +46,7 @@ pub(super) struct Backup {
     keep: NonZeroUsize,
 
     /// Maximum speed in bytes per second, such as 200MiB
-    #[arg(long, value_name = "SIZE", default_value = "50000000", value_parser = parse::size)]
+    #[arg(long, value_name = "SIZE", default_value_t = limits::DEFAULT_BACKUP_SPEED, value_parser = parse::size)]
     max_speed: u64,
 }
 

@@ -9,6 +9,7 @@
 mod disk;
 #[cfg(test)]
 mod disk_estimate_tests;
+pub mod disk_speed;
 pub mod endpoint_load;
 pub mod findings;
 pub mod key_footprint;
@@ -21,6 +22,7 @@ pub mod workload;
 pub mod workload_file;
 
 use crate::base::limits;
+use disk_speed::DiskSpeed;
 use endpoint_load::{EndpointLoad, round_up};
 use findings::PlanFinding;
 use measurements::MeasuredThroughput;
@@ -101,6 +103,8 @@ pub struct CapacityPlan {
     pub node_config: NodeConfig,
     /// The disk space of one node.
     pub disk: SizeBreakdown,
+    /// The speed of that disk.
+    pub disk_speed: DiskSpeed,
     /// The memory of one node.
     pub memory: SizeBreakdown,
     /// Errors and warnings.
@@ -122,10 +126,12 @@ impl CapacityPlan {
             write_buffer_bytes: workload.write_buffer_bytes.unwrap_or_else(|| memory::write_buffers(groups)),
         };
         let sum = |items| SizeBreakdown::of(items, workload.headroom);
+        let throughput = Throughput::of(&endpoints, workload);
         let mut plan = Self {
             state_bytes: endpoints.iter().map(|endpoint| endpoint.table_bytes() + endpoint.blob_bytes()).sum(),
             max_state_bytes: partitions.count * measurements::MAX_PARTITION_BYTES / regions,
-            throughput: Throughput::of(&endpoints, workload),
+            throughput,
+            disk_speed: DiskSpeed::of(workload, &throughput),
             disk: sum(disk::items(&endpoints, &machines)),
             memory: sum(memory::items(&endpoints, workload, &machines)),
             endpoints,

@@ -178,3 +178,14 @@ fn the_absence_that_the_log_covers_depends_on_free_disk_and_ends_with_a_scrub() 
     assert!(absence_s("headroom = 0.0") < Some(3_600) && absence_s("") > Some(3_600));
     assert_eq!(absence_s("headroom = 0.8"), Some(6 * 3_600));
 }
+
+#[test]
+fn the_speed_of_the_disk_follows_the_replays_and_the_logs_of_all_regions() {
+    // 400 keys a second at the peak.
+    let speed = |file, endpoint| plan(8_640_000, file, endpoint).disk_speed;
+    assert_eq!(speed("", "replays_per_key = 0").requests_per_s, 1_000);
+    assert_eq!(speed("", "replays_per_key = 2").requests_per_s, 1_000 + 3 * 800);
+    let (one, three) = (speed("", ""), speed("regions = 3", ""));
+    assert_eq!(one.bytes_per_s, one.log_bytes_per_s + (128 << 20) + 50_000_000);
+    assert_eq!(three.bytes_per_s, one.bytes_per_s + 3 * one.log_bytes_per_s);
+}

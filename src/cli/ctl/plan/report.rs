@@ -8,7 +8,8 @@ use crate::base::time::Span;
 use crate::base::{humanize, limits};
 use crate::cli::ctl::plan::from_metrics::ObservedWorkload;
 use crate::cli::output::{bytes, count, merge_json, table};
-use crate::reports::capacity::endpoint_load::EndpointLoad;
+use crate::reports::capacity::disk_speed::DiskSpeed;
+use crate::reports::capacity::endpoint_load::{EndpointLoad, ROWS_PER_RECORD};
 use crate::reports::capacity::measurements::PERFORMANCE;
 use crate::reports::capacity::workload::{EndpointWorkload, Workload};
 use crate::reports::capacity::{CapacityPlan, SizeBreakdown};
@@ -21,6 +22,7 @@ pub(super) fn text(workload: &Workload, plan: &CapacityPlan, observed: Option<&O
     }
     text.push_str(&rate(plan));
     text.push_str(&partitions(plan));
+    text.push_str(&disk_speed(&plan.disk_speed));
     for (what, sum) in [("disk", &plan.disk), ("memory", &plan.memory)] {
         text.push_str(&breakdown_text(what, sum, workload.headroom));
     }
@@ -135,6 +137,28 @@ fn partitions(plan: &CapacityPlan) -> String {
     text
 }
 
+fn disk_speed(speed: &DiskSpeed) -> String {
+    let syncs = format!(
+        "syncs of {} ms: a new key then waits up to {} ms for the disk, and longer in proportion",
+        speed.sync_ms, speed.new_key_wait_ms
+    );
+    let requests = format!(
+        "{} requests/s: {} syncs, and {ROWS_PER_RECORD} reads for each of {} replays/s that may miss the cache",
+        count(speed.requests_per_s),
+        count(speed.syncs_per_s),
+        count(speed.replays_per_s)
+    );
+    let bandwidth = format!(
+        "{}/s: {}/s of log, {}/s for each of {} background_threads, and {}/s for a backup",
+        bytes(speed.bytes_per_s),
+        bytes(speed.log_bytes_per_s),
+        bytes(limits::BASE_TABLE_BYTES_PER_S),
+        speed.background_threads,
+        bytes(limits::DEFAULT_BACKUP_SPEED)
+    );
+    format!("\ndisk speed  {syncs}\n            {requests}\n            {bandwidth}\n")
+}
+
 fn breakdown_text(what: &str, sum: &SizeBreakdown, headroom: f64) -> String {
     let mut text = format!(
         "\n{what} per node: {}, or {} with {:.0} % free\n",
@@ -208,6 +232,7 @@ pub(super) fn document(workload: &Workload, plan: &CapacityPlan, observed: Optio
             "max_record_bytes_of_a_region": plan.max_state_bytes,
         },
         "disk_of_each_node": plan.disk,
+        "disk_speed_of_each_node": plan.disk_speed,
         "memory_of_each_node": plan.memory,
         "settings": {
             "partitions": plan.node_config.partitions,

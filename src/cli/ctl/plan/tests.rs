@@ -112,7 +112,7 @@ fn the_guide_shows_what_the_example_prints() -> anyhow::Result<()> {
     let workload = plan_file::parse(EXAMPLE).map_err(|wrong| anyhow!("{wrong:?}"))?;
     let printed = report::text(&workload, &capacity::CapacityPlan::of(&workload), None);
     let place = |start: &str| printed.lines().position(|line| line.starts_with(start));
-    let (disk, memory) = (place("disk").unwrap_or_default(), place("memory").unwrap_or_default());
+    let (disk, memory) = (place("disk per node").unwrap_or_default(), place("memory").unwrap_or_default());
     let top = printed.lines().take(disk + 5).chain(["…", ""]);
     let shown: String = top.chain(printed.lines().skip(memory).take(1)).map(|line| format!("{line}\n")).collect();
     golden_files::check("docs/guides/capacity.md", &format!("{before}{}{shown}…\n{}{after}", FENCES[0], FENCES[1]))
