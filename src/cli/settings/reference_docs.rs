@@ -34,7 +34,7 @@ A setting that contradicts the region file or the members is refused, with both 
 # A region file, the same on all of its nodes.
 cluster_id = \"payments-eu\"   # 1-64 of a-z 0-9 -, chosen once
 region = \"eu\"
-partitions = 16              # cannot be changed later
+partitions = 4               # cannot be changed later
 homes = [\"eu\"]               # default: the region; cannot be changed later
 
 [[node]]                     # one for each node, 1 to 9

@@ -15,10 +15,12 @@ use super::certificates::{self, CA_KEY, Signer};
 use super::company_ca::CompanyCa;
 use super::node_folder::{CA, CERTIFICATE, NodeEntry, Origin, REGION_FILE, REQUEST, ROOT_KEY, SETTINGS};
 use super::secret_files::{create_folder, read, read_toml, write};
+use crate::base::ids::PartitionCount;
 use crate::base::limits;
 use crate::cli::exit::CommandError;
 use crate::cli::output;
 use crate::cli::settings::{MAX_JOIN, region_file};
+use crate::reports::capacity::partitions::describe_room;
 use crate::storage::encryption::RootKeys;
 
 /// The file with the [`Manifest`]. It marks a folder as a cluster folder.
@@ -54,6 +56,7 @@ struct Blueprint {
     /// The folder of the region file. It does not depend on the working directory, so a second run finds the first.
     parent: PathBuf,
     cluster_id: String,
+    partitions: PartitionCount,
     region_text: String,
     nodes: Vec<NodeEntry>,
     company_ca: Option<CompanyCa>,
@@ -78,6 +81,7 @@ impl Blueprint {
         Ok(Self {
             parent,
             cluster_id: plan.cluster_id,
+            partitions: plan.cluster_shape.partitions,
             region_text: read(&cluster.region_file)?,
             nodes,
             company_ca: cluster.ca.as_deref().map(CompanyCa::read).transpose()?,
@@ -121,9 +125,11 @@ impl ClusterFolder {
         create_folder(&blueprint.parent, &blueprint.cluster_id, |path| blueprint.fill(path, &manifest))?;
         let created = Self::open(blueprint.parent.join(&blueprint.cluster_id))?;
         Ok(format!(
-            "{}Keep a copy of {} in a safe place: without its {ROOT_KEY}, no stored response can be read.\n{}",
+            "{}Keep a copy of {} in a safe place: without its {ROOT_KEY}, no stored response can be read.\n{}\n\
+             Partitions cannot be added once a node has started: check your load with `holdfast ctl plan capacity`.\n{}",
             created.report(&created.nodes),
             created.path.display(),
+            describe_room(blueprint.partitions),
             blueprint.company_ca.map(|company| company.warnings).unwrap_or_default()
         ))
     }

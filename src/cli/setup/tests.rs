@@ -134,6 +134,12 @@ fn secrets_are_private_and_only_where_they_are_needed() {
 }
 
 #[test]
+fn the_room_of_a_new_cluster_is_printed() {
+    let printed = Site::new().run("create @region.toml").unwrap();
+    assert!(printed.contains(" 60.0 GiB") && printed.contains(" 9 million"), "{printed}");
+}
+
+#[test]
 fn a_second_run_replaces_no_key() {
     let site = Site::created();
     site.run(&site.copied("pay/node-1")).unwrap();

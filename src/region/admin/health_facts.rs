@@ -85,6 +85,7 @@ impl Health<'_> {
         let regions = self.region.registry().regions();
         let remaining = config.credentials.remaining_s(clock::wall_unix_ms());
         let nodes = self.nodes();
+        let sizes = self.region.all_groups().filter_map(|group| group.store().sizes().ok());
         Facts {
             partitions: self.partitions(&nodes),
             policies: self.region.config().policies_in_force(&nodes),
@@ -98,6 +99,7 @@ impl Health<'_> {
                 .map(|group| group.state().restore_hides_for_ms())
                 .max()
                 .unwrap_or_default(),
+            largest_group_bytes: sizes.map(|size| size.live_bytes).max(),
             credentials_remaining_s: remaining.map(|(name, seconds)| (name.to_string(), seconds)).collect(),
         }
     }

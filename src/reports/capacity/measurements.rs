@@ -38,9 +38,9 @@ pub const APPLY_S: f64 = 78e-6 * 0.3;
 pub const SNAPSHOT_BYTES_PER_S: f64 = (65 * MIB) as f64;
 /// Recommended maximum size of a partition: a new node receives it whole, and its sender needs room for a copy.
 pub const MAX_PARTITION_BYTES: u64 = 30 * 1024 * MIB;
-/// Recommended minimum number of partitions that each node leads, so that those of a failed node are spread over the
-/// others.
-pub const MIN_LED_PARTITIONS: u64 = 4;
+/// The fewest partitions that a plan chooses. Each is a Raft group with its own messages and batches, so more than the
+/// records need only make a cluster slower.
+pub const MIN_PARTITIONS: u64 = 4;
 /// Recommended minimum size of the write buffers for each partition: smaller tables are compacted more often.
 pub const MIN_BUFFER_BYTES: u64 = 3 * MIB;
 
@@ -159,7 +159,7 @@ mod tests {
             ("memory of a key in progress", bytes(limits::HELD_KEY_BYTES)),
             ("memory of a connection under load", bytes(limits::CONNECTION_BYTES)),
             ("maximum size of a partition", bytes(MAX_PARTITION_BYTES)),
-            ("minimum number of partitions that each node leads", MIN_LED_PARTITIONS.to_string()),
+            ("minimum number of partitions of a new cluster", MIN_PARTITIONS.to_string()),
             ("minimum size of write buffers per partition", bytes(MIN_BUFFER_BYTES)),
         ];
         for (figure, value) in &rows {

@@ -1,6 +1,6 @@
 //! Chooses the number of partitions. It is fixed when a cluster is created, so the expected growth is included.
 
-use crate::base::humanize::{bytes, count};
+use crate::base::humanize::{amount, bytes, count};
 use crate::base::ids::PartitionCount;
 use crate::base::limits;
 use crate::reports::capacity::endpoint_load::{EndpointLoad, round_up};
@@ -36,8 +36,8 @@ impl Partitions {
     pub(super) fn choose(carried: &[EndpointLoad], workload: &Workload) -> Self {
         let mut needs = needs(carried, workload);
         if workload.partitions.is_some() {
-            // The default is only a recommendation for new clusters.
-            needs.retain(|need| need.name != DEFAULT);
+            // The minimum is only a recommendation for new clusters.
+            needs.retain(|need| need.name != MINIMUM);
         }
         let most = u64::from(*limits::PARTITIONS.end());
         let needed = needs.iter().map(|need| need.count).max().unwrap_or(1);
@@ -52,8 +52,24 @@ impl Partitions {
     }
 }
 
-/// The need that applies to every new cluster.
-const DEFAULT: &str = "default";
+/// Says how much a cluster with this many partitions can store, for an operator who has made no plan.
+#[must_use]
+pub fn describe_room(partitions: PartitionCount) -> String {
+    const RECORD_BYTES: f64 = 1_024.0;
+    const RETENTION_DAYS: f64 = 7.0;
+    let partitions = u64::from(partitions.get().get());
+    let room_bytes = partitions * measurements::MAX_PARTITION_BYTES;
+    let millions = room_bytes as f64 / RECORD_BYTES / RETENTION_DAYS / 1e6;
+    format!(
+        "With {}, the whole cluster has room for {} of records: about {millions:.0} million keys a day, at 1 KiB each \
+         for {RETENTION_DAYS} days.",
+        amount(partitions, "partition"),
+        bytes(room_bytes)
+    )
+}
+
+/// The need that applies to every new cluster. Programs know it by this name from the JSON output.
+pub const MINIMUM: &str = "default";
 
 fn needs(carried: &[EndpointLoad], workload: &Workload) -> Vec<PartitionNeed> {
     let growth = workload.growth;
@@ -65,18 +81,15 @@ fn needs(carried: &[EndpointLoad], workload: &Workload) -> Vec<PartitionNeed> {
     let microseconds = measurements::APPLY_S * 1e6;
     vec![
         PartitionNeed {
-            name: DEFAULT,
-            count: u64::from(limits::DEFAULT_PARTITIONS),
+            name: MINIMUM,
+            count: measurements::MIN_PARTITIONS,
             why: "more cannot be added later, but each takes processor time even when idle".to_owned(),
             source: "docs/adr/0003-fixed-partitions.md",
         },
         PartitionNeed {
             name: "leaders",
-            count: workload.nodes.saturating_mul(measurements::MIN_LED_PARTITIONS),
-            why: format!(
-                "{} led by each node: if it fails, all others take some of them",
-                measurements::MIN_LED_PARTITIONS
-            ),
+            count: workload.nodes.min(measurements::MIN_PARTITIONS),
+            why: "so that the nodes share the work of leading".to_owned(),
             source: GUIDE,
         },
         PartitionNeed {

@@ -75,8 +75,10 @@ fn more_of_anything_never_asks_for_less() {
             [plan.disk.with_headroom_bytes, plan.memory.with_headroom_bytes, plan.partitions.count, rate]
         };
         let (before, after) = (sizes(&plain), sizes(&more));
+        // Growth adds partitions and no records, so each snapshot on the disk is smaller.
+        let skipped = usize::from(to.starts_with("growth"));
         // With more nodes, exports are spread over more leaders.
-        let smaller = before.iter().zip(&after).any(|(before, after)| after < before);
+        let smaller = before.iter().zip(&after).skip(skipped).any(|(before, after)| after < before);
         assert!(!smaller || to.starts_with("nodes"), "{from} -> {to}: {before:?} -> {after:?}");
         assert_ne!(before, after, "{from} -> {to}");
     }
@@ -85,8 +87,9 @@ fn more_of_anything_never_asks_for_less() {
 #[test]
 fn partitions_are_chosen_for_what_is_to_come() {
     let counts = |plan: CapacityPlan| (plan.partitions.count, plan.partitions.is_chosen);
-    assert_eq!(counts(plan(1_000, "", "")), (16, true), "the default");
-    assert_eq!(counts(plan(1_000, "nodes = 5", "")), (32, true), "20 for the leaders, and the next power of two");
+    assert_eq!(counts(plan(1_000, "", "")), (4, true), "the minimum");
+    assert_eq!(counts(plan(1_000, "nodes = 9", "")), (4, true), "more nodes need no more");
+    assert_eq!(codes(&plan(1_000, "nodes = 9\npartitions = 4", "")), [""; 0]);
     let grown = plan(30_000_000, "growth = 40", "");
     let need = grown.partitions.needs.iter().find(|need| need.name == "size").map(|need| need.count).unwrap();
     assert_eq!(grown.partitions.count, need.next_power_of_two(), "{:?}", grown.partitions);
@@ -144,8 +147,8 @@ fn one_node_sends_nothing_and_keeps_no_log_for_others() {
     let (one, three) = (plan(1_000_000, "nodes = 1", ""), plan(1_000_000, "", ""));
     assert_eq!(item(&one.disk, "snapshots sent") + item(&one.disk, "snapshots received"), 0);
     assert!(item(&three.disk, "snapshots sent") > 0 && item(&three.disk, "snapshots received") > 0);
-    assert_eq!(item(&one.disk, "log"), 16 * limits::SNAPSHOT_LOG_BYTES);
-    assert_eq!(item(&three.disk, "log"), 16 * (limits::SNAPSHOT_LOG_BYTES + limits::RETAINED_LOG_BYTES));
+    assert_eq!(item(&one.disk, "log"), 4 * limits::SNAPSHOT_LOG_BYTES);
+    assert_eq!(item(&three.disk, "log"), 4 * (limits::SNAPSHOT_LOG_BYTES + limits::RETAINED_LOG_BYTES));
     assert_eq!(item(&one.disk, "records"), item(&three.disk, "records"), "every node has everything");
 }
 

@@ -25,6 +25,8 @@ pub struct Facts {
     pub is_encrypted: bool,
     /// For how many more milliseconds a restore flags new keys.
     pub restore_flags_for_ms: u64,
+    /// The estimated live bytes of the largest Raft group on the judging node. `None` if its store reports no size.
+    pub largest_group_bytes: Option<u64>,
     /// The credentials that expire, each with its seconds until then.
     pub credentials_remaining_s: Vec<(String, i64)>,
 }

@@ -9,11 +9,14 @@ use super::survival::newly_fatal_losses;
 use crate::base::humanize::{self, counted, duration, listed};
 use crate::base::limits;
 use crate::base::peer_proto::v1::Vitals;
+use crate::reports::capacity::measurements::MAX_PARTITION_BYTES;
 
 pub(super) const MAX_LAG_ENTRIES: u64 = 10_000;
 pub(super) const MAX_UNSHIPPED_MS: u64 = 5_000;
 /// A disk whose writes usually take this long is reported also if all others are as slow.
 const MAX_LOG_WRITE_MS: u64 = 500;
+/// The share of a partition's room from which it is reported. The remedies take a whole retention, so it is early.
+const NEARLY_FULL_PERCENT: u64 = 80;
 /// For certificates and access tokens.
 pub(super) const LEAST_REMAINING_S: i64 = 14 * 86_400;
 
@@ -47,6 +50,7 @@ pub(super) fn find(facts: &Facts, new_keys: &NewKeys) -> Vec<Finding> {
         of_machine(&mut found, node_id, vitals);
     }
     of_disks(&mut found, nodes);
+    of_room(&mut found, facts);
     of_links(&mut found, nodes);
     of_new_keys(&mut found, facts, new_keys);
     of_configuration(&mut found, facts);
@@ -207,6 +211,25 @@ fn of_disks(found: &mut Findings, nodes: &Nodes) {
             found.add(&kinds::DISK_SLOW, format!("The disk of node {node_id} {state} {}", duration(write_ms)), advice);
         }
     }
+}
+
+/// Nothing fails while a partition grows. Without this finding, an operator would learn of its size only when a lost node
+/// cannot be replaced.
+fn of_room(found: &mut Findings, facts: &Facts) {
+    let nearly_full = MAX_PARTITION_BYTES * NEARLY_FULL_PERCENT / 100;
+    let Some(used) = facts.largest_group_bytes.filter(|bytes| *bytes >= nearly_full) else { return };
+    let summary = format!(
+        "The largest partition has {} of records, {} % of its room",
+        humanize::bytes(used),
+        used.saturating_mul(100) / MAX_PARTITION_BYTES
+    );
+    let advice = if used < limits::SNAPSHOT_FILE_BYTES * limits::MAX_SNAPSHOT_FILES as u64 {
+        "No request is refused for that, but replacing a node takes ever more time and disk. Partitions cannot be added: \
+        store less, or move tenants to another cluster."
+    } else {
+        "It is too large for a snapshot, so no node can be added or replaced. Move tenants to another cluster now."
+    };
+    found.add(&kinds::PARTITIONS_FULL, summary, advice);
 }
 
 fn has_stalled_disk(vitals: &Vitals) -> bool {

@@ -65,6 +65,7 @@ kinds! {
     REGIONS_BEHIND = "regions_behind" TICKET "HoldfastRegionsBehind" "regions-behind";
     REPLICATION_LAG = "replication_lag" TICKET "HoldfastReplicationLag" "slow-node";
     CLOCK_HELD = "clock_held" TICKET "HoldfastClockHeld" "held-clock";
+    PARTITIONS_FULL = "partitions_full" TICKET "" "full-disk";
     TLS_FILES = "tls_files_invalid" TICKET "HoldfastTlsFilesInvalid" "certificates";
     CERTIFICATE = "certificate_expires" TICKET "HoldfastCertificateExpires" "certificates";
     TOKEN = "token_expires" TICKET "HoldfastAccessTokenExpires" "certificates";

@@ -137,6 +137,8 @@ fn each_fault_has_its_findings() {
         (|facts| lease(facts).too_far_behind = true, "new_keys_refused"),
         (|facts| home(facts).in_doubt = ["us".to_owned()].into(), "keys_in_doubt"),
         (|facts| facts.restore_flags_for_ms = 1, "keys_flagged"),
+        (|facts| facts.largest_group_bytes = Some(23 << 30), ""),
+        (|facts| facts.largest_group_bytes = Some(24 << 30), "partitions_full"),
         (|facts| home(facts).is_consistency_pending = true, "change_pending"),
         (|facts| home(facts).is_registration_pending = true, "change_pending"),
     ];
@@ -183,6 +185,7 @@ fn a_change_of_the_leader_excuses_its_own_steps_and_no_fault() {
 #[test]
 fn a_fault_that_stops_no_key_makes_only_its_own_node_unwell() {
     assert!(judged(|facts| vitals(facts, 3).disk_full = true).is_well);
+    assert!(judged(|facts| facts.largest_group_bytes = Some(u64::MAX)).is_well);
     assert!(!judged(|facts| vitals(facts, 2).disk_full = true).is_well);
     assert!(!judged(|facts| group(facts, 2).clock_held = true).is_well);
     assert!(!judged(|facts| group(facts, 2).stopped = "damaged".to_owned()).is_well);

@@ -11,6 +11,7 @@ use crate::cli::output::{bytes, count, merge_json, table};
 use crate::reports::capacity::disk_speed::DiskSpeed;
 use crate::reports::capacity::endpoint_load::{EndpointLoad, ROWS_PER_RECORD};
 use crate::reports::capacity::measurements::PERFORMANCE;
+use crate::reports::capacity::partitions::MINIMUM;
 use crate::reports::capacity::workload::{EndpointWorkload, Workload};
 use crate::reports::capacity::{CapacityPlan, SizeBreakdown};
 
@@ -124,10 +125,8 @@ fn partitions(plan: &CapacityPlan) -> String {
     let mut text = format!("\npartitions  {}: {chosen}\n", partitions.count);
     let longest = partitions.needs.iter().map(|need| count(need.count).len()).max().unwrap_or_default();
     for need in &partitions.needs {
-        line(
-            &mut text,
-            format_args!("  {:>longest$}  {:<10}{} ({})", count(need.count), need.name, need.why, need.source),
-        );
+        let name = if need.name == MINIMUM { "minimum" } else { need.name };
+        line(&mut text, format_args!("  {:>longest$}  {name:<10}{} ({})", count(need.count), need.why, need.source));
     }
     let (most, times) = (bytes(plan.max_state_bytes), plan.max_state_bytes as f64 / plan.state_bytes.max(1.0));
     line(
