@@ -20,6 +20,7 @@ cluster:
   # Whether nodes with empty volumes may create the cluster. Pass it to the first install only, and keep it out of your values file:
   # while it is true, the loss of all volumes starts an empty cluster, which grants every key again.
   create: false
+  # For a new cluster, 4 are usually enough, and faster: docs/guides/capacity.md.
   partitions: 16
   # Which tenants may have keys: `registered` or `any`.
   tenants: registered
@@ -67,7 +68,7 @@ manualUpdates: false
 # The volume of each node. Kubernetes refuses a change; the guide says how to enlarge volumes.
 storage:
   size: 32Gi
-  # Default: that of the Kubernetes cluster.
+  # Default: that of the Kubernetes cluster. `holdfast ctl plan capacity` says how fast its volumes have to be.
   className: ""
 
 # `holdfast ctl plan capacity` computes what a workload needs. A CPU limit would delay heartbeats.

@@ -3,6 +3,8 @@ image:
   repository: registry.example.com/holdfast
 cluster:
   id: payments
+  # Cannot be changed later. For a new cluster, 4 are usually enough, and faster: docs/guides/capacity.md.
+  partitions: 16
 region: eu
 tls:
   secretName: holdfast-tls
