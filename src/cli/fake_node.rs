@@ -479,6 +479,12 @@ impl Admin for FakeAdmin {
         Err(Status::unimplemented("moves are tested with real nodes"))
     }
 
+    type ScanKeysStream = tonic::codegen::BoxStream<v1::ScanKeysResponse>;
+
+    async fn scan_keys(&self, _: Request<v1::ScanKeysRequest>) -> RpcResult<Self::ScanKeysStream> {
+        Err(Status::unimplemented("scans are tested with real nodes"))
+    }
+
     async fn summarize_keys(&self, _: Request<v1::SummarizeKeysRequest>) -> RpcResult<v1::SummarizeKeysResponse> {
         Err(Status::unimplemented("moves are tested with real nodes"))
     }

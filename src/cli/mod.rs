@@ -31,6 +31,7 @@ mod restore;
 mod server;
 mod settings;
 mod setup;
+mod tenant_keys;
 mod trace_flags;
 
 use std::ffi::OsString;

@@ -55,10 +55,10 @@ pub struct ScannedKeys {
 }
 
 /// The records of a key that a scan has read.
-struct Candidate {
-    key: RecordKey,
-    own: Option<Record>,
-    merged: Option<MergedRecord>,
+pub(super) struct Candidate {
+    pub(super) key: RecordKey,
+    pub(super) own: Option<Record>,
+    pub(super) merged: Option<MergedRecord>,
 }
 
 /// Lists and watches of a tenant's keys.
@@ -76,7 +76,7 @@ impl KeyQueries<'_> {
         let partition = self.region.partitions.by_id(scan.partition)?.clone();
         partition.check_running()?;
         let scan = scan.clone();
-        self.read_in_turn(until, move || partition.scan_keys(&scan, limit)).await
+        self.read_in_turn(until, limits::LIST_PAUSE_FACTOR, move || partition.scan_keys(&scan, limit)).await
     }
 
     /// Returns the summaries of those of the keys that have a record.
@@ -85,18 +85,29 @@ impl KeyQueries<'_> {
     /// As [`KeyQueries::scan`].
     pub async fn summarize(self, keys: Vec<RecordKey>, until: Monotonic) -> Result<Vec<KeySummary>, Failure> {
         let partitions = self.region.partitions.clone();
-        let summary = move |key: RecordKey| {
-            let partition = partitions.of(&key)?;
-            partition.check_running()?;
-            Ok(partition.summary(partition.candidate(key)?, &KeyFilter::default()))
+        let read = move || {
+            let mut by_partition = BTreeMap::<_, Vec<_>>::new();
+            for key in &keys {
+                by_partition.entry(partitions.of(key)?.id()).or_default().push(key.clone());
+            }
+            for (id, keys) in by_partition {
+                partitions.by_id(id)?.locate(&keys);
+            }
+            let summary = |key: RecordKey| {
+                let partition = partitions.of(&key)?;
+                partition.check_running()?;
+                Ok(partition.summary(partition.candidate(key)?, &KeyFilter::default()))
+            };
+            keys.into_iter().map(summary).filter_map(Result::transpose).collect()
         };
-        self.read_in_turn(until, move || keys.into_iter().map(summary).filter_map(Result::transpose).collect()).await
+        self.read_in_turn(until, limits::SCAN_PAUSE_FACTOR, read).await
     }
 
     /// Reads of many keys run one at a time, with pauses that leave the processors to calls on keys.
-    async fn read_in_turn<T: Send + 'static>(
+    pub(super) async fn read_in_turn<T: Send + 'static>(
         self,
         until: Monotonic,
+        pause_factor: u32,
         read: impl FnOnce() -> Result<T, Failure> + Send + 'static,
     ) -> Result<T, Failure> {
         let turn = async {
@@ -114,7 +125,7 @@ impl KeyQueries<'_> {
             let begun = clock::monotonic();
             let scanned = read();
             let now = clock::monotonic();
-            *next_read = now.plus(now.since(begun).saturating_mul(limits::LIST_PAUSE_FACTOR).min(MAX_PAUSE));
+            *next_read = now.plus(now.since(begun).saturating_mul(pause_factor).min(MAX_PAUSE));
             scanned
         });
         scanned.await.map_err(|panicked| unexpected_reply(&panicked))?
@@ -164,7 +175,7 @@ impl Partition {
         Ok(ScannedKeys { keys, last, checked })
     }
 
-    fn summary(&self, candidate: Candidate, filter: &KeyFilter) -> Option<KeySummary> {
+    pub(super) fn summary(&self, candidate: Candidate, filter: &KeyFilter) -> Option<KeySummary> {
         let Candidate { key, own, merged } = candidate;
         let (record, replicated_at) = match (merged, &self.global_view) {
             (Some(merged), Some(view)) => {
@@ -175,7 +186,7 @@ impl Partition {
         filter.matches(&record).then(|| KeySummary::of(key.key.as_str(), &record, replicated_at))?
     }
 
-    fn candidate(&self, key: RecordKey) -> Result<Candidate, Failure> {
+    pub(super) fn candidate(&self, key: RecordKey) -> Result<Candidate, Failure> {
         let own = self.read(self.group.record(&key))?;
         let merged = self.global_view.as_ref().map(|view| view.read(view.replica.record(&key)));
         Ok(Candidate { merged: merged.transpose()?.flatten(), own, key })

@@ -5,4 +5,5 @@ pub(crate) mod backlog;
 pub mod conflicts;
 pub mod doubt;
 pub mod lists;
+pub mod tenant_scans;
 pub mod watches;

@@ -189,6 +189,12 @@ impl Admin for Services {
         Ok(Response::new(v1::MoveHomeResponse {}))
     }
 
+    type ScanKeysStream = tonic::codegen::BoxStream<v1::ScanKeysResponse>;
+
+    async fn scan_keys(&self, request: Request<v1::ScanKeysRequest>) -> GrpcResult<Self::ScanKeysStream> {
+        Ok(Response::new(queries::scan_keys(&self.router, request.into_inner()).await?))
+    }
+
     async fn summarize_keys(
         &self,
         request: Request<v1::SummarizeKeysRequest>,

@@ -4,11 +4,13 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use futures_util::stream;
 use holdfast_client::proto::v1;
 use holdfast_client::proto::v1::queries_server::Queries;
 use serde::Serialize;
 use tokio::sync::watch;
-use tonic::{Request, Response};
+use tonic::codegen::BoxStream;
+use tonic::{Request, Response, Status};
 
 use super::access::Caller;
 use super::config::default_deadline;
@@ -139,6 +141,29 @@ pub(super) async fn summarize_keys(
     let keys = keys.iter().map(|key| decode::record_key(&tenant, key)).collect::<Result<_, _>>()?;
     let found = router.summarize_keys(keys, default_deadline()).await?;
     Ok(v1::SummarizeKeysResponse { keys: found.into_iter().map(summary_message).collect() })
+}
+
+/// Returns all keys of a tenant in one partition, for an operator. The node reads no faster than the caller.
+pub(super) async fn scan_keys(
+    router: &Router,
+    request: v1::ScanKeysRequest,
+) -> Result<BoxStream<v1::ScanKeysResponse>, ApiError> {
+    let v1::ScanKeysRequest { tenant, endpoint, partition } = request;
+    let endpoint = (!endpoint.is_empty()).then(|| decode::endpoint(&endpoint)).transpose()?;
+    let count = router.region().partition_count().get().get();
+    let Some(partition) = u16::try_from(partition).ok().filter(|number| *number < count).map(PartitionId) else {
+        return Err(invalid("partition", format!("partition is {partition}: send a number below {count}")));
+    };
+    let tenant = known_tenant(router, &tenant).await?;
+    router.catch_up_partition(partition, default_deadline()).await?;
+    let scan = router.region().key_queries().scan_tenant(partition, tenant, endpoint)?;
+    Ok(Box::pin(stream::try_unfold((router.clone(), Some(scan)), |(router, scan)| async move {
+        let Some(scan) = scan else { return Ok(None) };
+        let page = router.region().key_queries().continue_scan(scan, default_deadline()).await;
+        let (keys, rest) = page.map_err(ApiError::from)?;
+        let page = v1::ScanKeysResponse { keys: keys.into_iter().map(summary_message).collect(), last: rest.is_none() };
+        Ok::<_, Status>(Some((page, (router, rest))))
+    })))
 }
 
 /// Returns a page of a tenant's keys, for a caller that may list them.

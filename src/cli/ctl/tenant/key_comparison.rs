@@ -13,6 +13,7 @@ use crate::cli::client::NodeConnection;
 use crate::cli::ctl::{doubt, record_format};
 use crate::cli::exit::{CommandError, Exit};
 use crate::cli::output;
+use crate::cli::tenant_keys::TenantKeys;
 
 /// How often a key that differs is read again, in six seconds: a caller changes the clusters one after the other.
 const REREADS: u32 = 8;
@@ -43,22 +44,19 @@ pub(super) async fn compare(
 ) -> Result<Compared, CommandError> {
     let began_unix_ms = log_time(old).await?;
     let since = earlier.map_or(0, |earlier| earlier.began_unix_ms.saturating_sub(OVERLAP_MS));
-    let limit = Some(*limits::LIST_KEYS.end());
-    let mut request = v1::ListKeysRequest { tenant: tenant.to_string(), limit, ..v1::ListKeysRequest::default() };
+    let mut all = TenantKeys::new(old, status(old).await?.partitions, tenant.as_str(), "");
     let mut listed = 0;
     check_settled(old).await?;
     for number in 1_u64.. {
-        let mut page = with_retries(async || old.response(old.queries().list_keys(request.clone()).await)).await?;
-        listed += page.keys.len() as u64;
-        page.keys.retain(|key| key.changed_at_unix_ms >= since);
-        let missing = find_missing(old, new, tenant, page.keys).await?;
-        if !missing.is_empty() {
-            return Err(missing_keys(&missing).into());
+        let Some(mut keys) = with_retries(async || all.next_page().await).await? else { break };
+        listed += keys.len() as u64;
+        keys.retain(|key| key.changed_at_unix_ms >= since);
+        for part in keys.chunks(*limits::LIST_KEYS.end() as usize) {
+            let missing = find_missing(old, new, tenant, part.to_vec()).await?;
+            if !missing.is_empty() {
+                return Err(missing_keys(&missing).into());
+            }
         }
-        if page.next.is_empty() {
-            break;
-        }
-        request.after = page.next;
         if number.is_multiple_of(PAGES_PER_REPORT) {
             output::emit_stderr(&format!("compared {} keys", output::count(listed)));
         }
@@ -129,8 +127,11 @@ async fn summarize(
 
 /// The latest log time of the node's partitions.
 async fn log_time(node: &NodeConnection) -> Result<u64, CommandError> {
-    let status = with_retries(async || node.response(node.admin().status(v1::StatusRequest::default()).await)).await?;
-    Ok(status.groups.iter().map(|group| group.log_time_unix_ms).max().unwrap_or(0))
+    Ok(status(node).await?.groups.iter().map(|group| group.log_time_unix_ms).max().unwrap_or(0))
+}
+
+async fn status(node: &NodeConnection) -> Result<v1::StatusResponse, CommandError> {
+    with_retries(async || node.response(node.admin().status(v1::StatusRequest::default()).await)).await
 }
 
 /// Refuses while the list may lack keys that a lost region has granted, or that a restore has forgotten. The old cluster
@@ -155,7 +156,7 @@ async fn check_settled(node: &NodeConnection) -> Result<(), CommandError> {
     }
 }
 
-async fn with_retries<T>(call: impl AsyncFn() -> Result<T, CommandError>) -> Result<T, CommandError> {
+async fn with_retries<T>(mut call: impl AsyncFnMut() -> Result<T, CommandError>) -> Result<T, CommandError> {
     for pause in pauses(RESENDS) {
         match call().await {
             Err(failed) if failed.exit == Exit::Unavailable => tokio::time::sleep(pause).await,

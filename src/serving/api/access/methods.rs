@@ -64,6 +64,7 @@ const TABLE: &[(&str, Rule)] = &[
     ("/holdfast.v1.Admin/ApplyPolicies", Needs(Operate)),
     ("/holdfast.v1.Admin/CreateTenant", Needs(Operate)),
     ("/holdfast.v1.Admin/SummarizeKeys", Needs(Operate)),
+    ("/holdfast.v1.Admin/ScanKeys", Needs(Operate)),
     ("/holdfast.v1.Admin/ChangeTenant", Needs(Operate)),
     ("/holdfast.v1.Admin/MoveTenant", Needs(Operate)),
     ("/holdfast.v1.Admin/DeclareLost", Needs(Operate)),
