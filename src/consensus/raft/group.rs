@@ -112,6 +112,8 @@ pub struct Group {
     recovery: Arc<Recovery>,
     apply_lag: Arc<Mutex<ApplyLag>>,
     pub(super) leadership: watch::Receiver<Leadership>,
+    /// The term and the node of the last leader whose entries arrived while this node still knew an earlier one.
+    pub(super) successor: watch::Sender<(u64, NodeId)>,
     pub(super) membership: watch::Receiver<Membership>,
 }
 
@@ -192,8 +194,9 @@ impl Group {
         let (reads, serve) = LinearizableReads::new(batcher.clone());
         tasks.spawn(serve);
         let (membership_sender, membership) = watch::channel(Membership::default());
+        let (successor, heard) = watch::channel((0, 0));
         let senders = (leadership_sender, membership_sender);
-        tasks.spawn(members::publish_changes(id, raft.clone(), Arc::clone(&peers), senders));
+        tasks.spawn(members::publish_changes(id, raft.clone(), Arc::clone(&peers), heard, senders));
         let stops: Arc<Notify> = Arc::default();
         tasks.spawn(shutdown_on_stop(raft.clone(), Arc::clone(&stops)));
         let group = Self {
@@ -213,6 +216,7 @@ impl Group {
             recovery: Arc::new(recovery),
             apply_lag: Arc::default(),
             leadership,
+            successor,
             membership,
         };
         tasks.spawn(group.clone().replace_lost_leaders());

@@ -30,6 +30,7 @@ pub(super) async fn publish_changes(
     id: GroupId,
     raft: Raft<Types, EntryApplier>,
     peers: Arc<Peers>,
+    mut successor: watch::Receiver<(u64, NodeId)>,
     (leadership, membership): (watch::Sender<Leadership>, watch::Sender<Membership>),
 ) {
     let mut metrics = raft.server_metrics();
@@ -39,8 +40,14 @@ pub(super) async fn publish_changes(
     loop {
         let members = {
             let metrics = metrics.borrow_watched();
-            now.observe(metrics.vote.leader_id.term, metrics.current_leader, clock::monotonic());
-            now.leads = metrics.state.is_leader();
+            // openraft names a new leader only after it has synced the vote. With a slow disk this node would go on
+            // accepting calls for seconds, and with a hung one for good, although another node serves them.
+            let (voted, heard) = (&metrics.vote.leader_id, *successor.borrow_and_update());
+            let is_replaced = heard.0 > 0 && ((voted.term, voted.node_id), metrics.vote.committed) < (heard, true);
+            let (term, leader) =
+                if is_replaced { (heard.0, Some(heard.1)) } else { (voted.term, metrics.current_leader) };
+            now.observe(term, leader, clock::monotonic());
+            now.leads = metrics.state.is_leader() && !is_replaced;
             // The metrics change with every message of the leader.
             let (last, committed) = (&metrics.membership_config, &metrics.committed_membership_config);
             let ids = (*last.log_id(), *committed.log_id());
@@ -62,8 +69,10 @@ pub(super) async fn publish_changes(
                 telemetry::metrics::count_leader_change(id.partition());
             }
         }
-        if metrics.changed().await.is_err() {
-            return;
+        tokio::select! {
+            biased;
+            changed = metrics.changed() => if changed.is_err() { return },
+            Ok(()) = successor.changed() => {}
         }
     }
 }

@@ -152,6 +152,10 @@ impl Group {
         self.require_committed_entries(&request)?;
         self.retention.set_shared_index(shared_index.unwrap_or_default());
         self.observe_commit(request.leader_commit.map_or(0, |id| id.index));
+        let (known, sender) = (self.leader(), (request.vote.leader_id.term, request.vote.leader_id.node_id));
+        if known.leader.is_some_and(|leader| (known.term, leader) < sender) {
+            self.successor.send_modify(|heard| *heard = sender.max(*heard));
+        }
         Ok(request)
     }
 

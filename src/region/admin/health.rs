@@ -72,6 +72,11 @@ impl Health<'_> {
         if let Some(reason) = partition.group.stop_reason() {
             return Some(format!("partition {id}: stopped: {reason}"));
         }
+        // In any role: the node applies nothing, so its watches would report that nothing has happened.
+        let stalled = partition.group.log_write_duration();
+        if stalled > Duration::from_millis(limits::DISK_STALL_MS) {
+            return Some(format!("partition {id}: a disk write has been stalled for {} s", stalled.as_secs()));
+        }
         let leader = partition.group.leader();
         if leader.leads {
             return self.leader_problem(partition).map(|why| format!("partition {id}: {why}"));
@@ -86,10 +91,6 @@ impl Health<'_> {
     fn leader_problem(self, partition: &Partition) -> Option<String> {
         if !partition.slot.is_serving() {
             return Some("this node leads it, and does not serve it yet".to_owned());
-        }
-        let stalled = partition.group.log_write_duration();
-        if stalled > Duration::from_millis(limits::DISK_STALL_MS) {
-            return Some(format!("this node leads it, and a disk write has been stalled for {} s", stalled.as_secs()));
         }
         let voters = partition.group.members().voters;
         let reached = voters.iter().filter(|voter| self.region.peers.is_reachable(**voter)).count();

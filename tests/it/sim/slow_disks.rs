@@ -45,7 +45,10 @@ fn a_leader_gives_way_for_as_long_as_its_disk_is_slow_or_hangs() -> anyhow::Resu
                 sleep(2 * SETTLED).await;
                 Ok(())
             };
-            under_load(&regions, &[2, 3], lasting).await?;
+            ensure!(!leaders(world, 1).await?.contains(&1), "node 1 names itself");
+            under_load(&regions, &[1, 2, 3], lasting).await?;
+            let problems = world.running(1).context("node 1 has stopped")?.health().problems();
+            ensure!(problems.is_some() == (sync_s > 3), "{problems:?}");
             let found = findings(world)?;
             ensure!(matches!(&found[..], [only] if only.starts_with(finding)), "{found:?}");
 
