@@ -126,11 +126,15 @@ gateway:
     requests: { cpu: 250m, memory: 1Gi }
     limits: { memory: 1Gi }
 
-# For a cluster of one region.
+# In a cluster of several regions, enable it in one: each node has the data of all.
 backup:
   enabled: false
   schedule: "17 * * * *"
   keep: 24
+  # Bytes in a second, such as 200MiB. Default: 50 MB.
+  maxSpeed: ""
+  # A job is ended after this long. Allow twice the size of a node's data over maxSpeed, since a backup is also read back.
+  deadlineSeconds: 10800
   # A folder in a bucket, such as s3://backups/holdfast, and a Secret with the variables of its provider.
   url: ""
   envSecret: ""
@@ -138,6 +142,8 @@ backup:
   claimName: ""
   # A Secret whose key `token` has a token of the role `backup` (`operator` before version 12 of the cluster).
   tokenSecret: ""
+  # Fields of `pod` for the job, such as a serviceAccountName that may write to the bucket. Each replaces that field as a whole.
+  pod: {}
   resources:
     requests: { cpu: 100m, memory: 256Mi }
     limits: { memory: 256Mi }

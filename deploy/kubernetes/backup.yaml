@@ -19,7 +19,7 @@ spec:
   jobTemplate:
     spec:
       backoffLimit: 3
-      # A job that hangs would keep all later ones from starting. Three hours copy 500 GB.
+      # A job that hangs would keep all later ones from starting.
       activeDeadlineSeconds: 10800
       template:
         metadata:
@@ -55,7 +55,7 @@ spec:
                 - backup
                 - --to=/var/backups/holdfast
                 - --keep=24
-                - --address=https://holdfast.holdfast.svc:7400
+                - --address=https://holdfast-1.holdfast-nodes.holdfast.svc:7400,https://holdfast-2.holdfast-nodes.holdfast.svc:7400,https://holdfast-3.holdfast-nodes.holdfast.svc:7400,https://holdfast.holdfast.svc:7400
                 - --tls-ca=/etc/holdfast/ca/ca.crt
                 - --tls-server-name=node.payments.holdfast.internal
                 - --token-file=/etc/holdfast/token/token

@@ -91,6 +91,23 @@ def test_backups_to_a_bucket_need_no_volume(tmp_path: Path) -> None:
     assert validate(yaml.safe_dump(find(objects, "CronJob", "holdfast-backup")), tmp_path).returncode == 0
 
 
+def test_the_backup_job_has_its_own_speed_deadline_and_identity() -> None:
+    for speed in ["200MiB", 200_000_000]:
+        own = {"maxSpeed": speed, "deadlineSeconds": 1_000_000, "pod": {"serviceAccountName": "bucket"}}
+        objects = render(EVERY_OPTION, {"backup": own})
+        job, pods = find(objects, "CronJob", "holdfast-backup")["spec"]["jobTemplate"]["spec"], pods_of(objects)
+        assert job["activeDeadlineSeconds"] == 1_000_000
+        assert f"--max-speed={speed}" in pods["backup"]["containers"][0]["args"]
+        assert [pod["serviceAccountName"] for pod in pods.values()] == ["stores", "stores", "bucket"]
+
+
+def test_the_backup_job_tries_the_nodes_in_order_if_its_program_can() -> None:
+    nodes = "".join(f"https://holdfast-{n}.holdfast-nodes.holdfast.svc:7400," for n in (4, 5, 6))
+    for tag, first in {"": nodes, "0.10.0": nodes, "0.4.0@sha256:00": ""}.items():
+        pod = pods_of(render(EXAMPLE, regions(1, 4, 7, region="us", backup={"enabled": True}, image={"tag": tag})))
+        assert f"--address={first}https://holdfast.holdfast.svc:7400" in pod["backup"]["containers"][0]["args"]
+
+
 def test_lint() -> None:
     run(["helm", "lint", "--strict", "--kube-version=1.31.0", CHART, "--values", PLAIN / "values.yaml"])
 
@@ -137,6 +154,7 @@ REFUSED: list[tuple[Mapping[str, object], str]] = [
     ({"backup": {"claimName": ""}}, "set backup.claimName"),
     ({"backup": {"url": "s3://backups/eu"}}, "or else backup.url"),
     ({"backup": {"tokenSecret": ""}}, "set backup.tokenSecret"),
+    ({"backup": {"maxSpeed": "200MB"}}, "maxSpeed"),
     ({"podMonitor": {"enabled": True}}, "set networkPolicy.monitoring"),
     (regions(1, 4, 7, region="sa"), "set one of these"),
     (regions(1, 4, 7, networkPolicy={"peers": []}), "set networkPolicy.peers"),
@@ -300,6 +318,7 @@ def test_the_pod_monitor_names_the_jobs_of_the_alerts() -> None:
     (endpoint,) = monitor["spec"]["podMetricsEndpoints"]
     jobs = [rule["replacement"] for rule in endpoint["relabelings"] if rule.get("targetLabel") == "job"]
     assert jobs == ["holdfast", "holdfast-gateway"]
+    assert [rule["targetLabel"] for rule in endpoint["metricRelabelings"]] == ["backups"]
 
 
 def test_services_have_their_own_type_and_annotations() -> None:
@@ -342,5 +361,6 @@ def test_an_upgrade_may_reuse_values_without_the_newer_ones(tmp_path: Path) -> N
     values = yaml.safe_load((chart / "values.yaml").read_text())
     del values["commonLabels"], values["service"], values["headlessService"], values["image"]["pullPolicy"]
     del values["gateway"]["service"], values["gateway"]["pod"], values["pod"]["affinity"]
+    del values["backup"]["maxSpeed"], values["backup"]["deadlineSeconds"], values["backup"]["pod"]
     (chart / "values.yaml").write_text(yaml.safe_dump(values))
     assert render(EXAMPLE, chart=chart) == render(EXAMPLE)

@@ -389,13 +389,11 @@ def test_another_release_adds_nodes(cluster: Cluster) -> None:
 def test_a_backup_is_restored_and_moved_to_three_nodes(cluster: Cluster, holdfast: Path) -> None:
     kubelet = cluster.kubelet
     cluster.create()
-    # The Service leads to the first ready pod: make that one a node with a new number.
+    # The job calls the first node that runs: make that one a node with a new number.
     kubelet.replace("holdfast-2", lose_volume=True)
     cluster.wait_for_voters("holdfast-1", 1, 3, 1002)
-    for name in ["holdfast-1", "holdfast-3"]:
-        kubelet.wait_until_ready()
-        kubelet.replace(name)
     kubelet.wait_until_ready()
+    kubelet.delete("holdfast-1")
     cluster.back_up()
     (backup,) = kubelet.claim("holdfast-backups").glob("*.tar")
     assert "from node 1002 " in run([holdfast, "restore", "--check", backup]).stdout

@@ -1,4 +1,7 @@
-{{- if .Values.backup.enabled -}}
+{{- /* In this file, .Values.pod has the fields of backup.pod. */}}
+{{- $values := deepCopy .Values }}
+{{- range $field, $value := .Values.backup.pod }}{{ $_ := set $values.pod $field $value }}{{ end }}
+{{- with and .Values.backup.enabled (dict "Values" $values "Release" .Release "Chart" .Chart) -}}
 apiVersion: batch/v1
 kind: CronJob
 metadata:
@@ -12,8 +15,8 @@ spec:
   jobTemplate:
     spec:
       backoffLimit: 3
-      # A job that hangs would keep all later ones from starting. Three hours copy 500 GB.
-      activeDeadlineSeconds: 10800
+      # A job that hangs would keep all later ones from starting.
+      activeDeadlineSeconds: {{ .Values.backup.deadlineSeconds | default 10800 | int64 }}
       template:
         metadata:
           labels:
@@ -37,7 +40,11 @@ spec:
                 - --to=/var/backups/holdfast
                 {{- end }}
                 - --keep={{ .Values.backup.keep }}
-                - --address=http{{ if .Values.tls.secretName }}s{{ end }}://{{ include "holdfast.name" . }}.{{ .Release.Namespace }}.svc:7400
+                {{- with .Values.backup.maxSpeed }}
+                {{- /* Helm would print a number from a values file as 2e+08. */}}
+                - --max-speed={{ kindIs "string" . | ternary . (int64 .) }}
+                {{- end }}
+                - --address={{ include "holdfast.backupAddresses" . }}
                 {{- if .Values.tls.secretName }}
                 - --tls-ca=/etc/holdfast/ca/ca.crt
                 - --tls-server-name={{ include "holdfast.nodeName" . }}

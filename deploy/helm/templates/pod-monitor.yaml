@@ -18,4 +18,9 @@ spec:
         - { targetLabel: job, replacement: holdfast-gateway, sourceLabels: [container], regex: gateway }
         # The address of a pod changes at every restart.
         - { targetLabel: instance, sourceLabels: [namespace, pod], separator: / }
+      {{- if .Values.backup.enabled }}
+      # Without this, HoldfastBackupOld cannot know of a job that has never reached a node.
+      metricRelabelings:
+        - { sourceLabels: [__name__], regex: holdfast_node_info, targetLabel: backups, replacement: scheduled }
+      {{- end }}
 {{- end }}
