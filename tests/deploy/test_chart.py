@@ -108,6 +108,23 @@ def test_the_backup_job_tries_the_nodes_in_order_if_its_program_can() -> None:
         assert f"--address={first}https://holdfast.holdfast.svc:7400" in pod["backup"]["containers"][0]["args"]
 
 
+@pytest.mark.parametrize("shape", [{}, regions(1, 4, 7, region="us", backup={"enabled": True})], ids=["one", "three"])
+def test_a_restored_node_is_alone_and_closed_until_its_keys_are_sealed(shape: Object) -> None:
+    claims: list[object] = []
+    for sealed, expected in [(False, ("127.0.0.1:7400", 0, True)), (True, ("0.0.0.0:7400", 2, None))]:
+        objects = render(EXAMPLE, shape, {"restore": {"node": 1005, "sealed": sealed}})
+        nodes = find(objects, "StatefulSet", "holdfast")["spec"]
+        assert (nodes["replicas"], nodes["ordinals"]) == (1, {"start": 5})
+        assert expected == (
+            tomllib.loads(find(objects, "ConfigMap", "holdfast")["data"]["node.toml"])["listen"],
+            find(objects, "Deployment", "holdfast-gateway")["spec"]["replicas"],
+            find(objects, "CronJob", "holdfast-backup")["spec"].get("suspend"),
+        )
+        assert "elsewhere" not in find(objects, "ConfigMap", "holdfast-gateway")["data"]["gateway.toml"]
+        claims.append(nodes["volumeClaimTemplates"])
+    assert claims[0] == claims[1], "Kubernetes would refuse the upgrade"
+
+
 def test_lint() -> None:
     run(["helm", "lint", "--strict", "--kube-version=1.31.0", CHART, "--values", PLAIN / "values.yaml"])
 
@@ -148,6 +165,9 @@ REFUSED: list[tuple[Mapping[str, object], str]] = [
     ({"nodes": 4}, "set an odd number"),
     ({"join": ["a:7401"]}, "set firstNodeId"),
     ({"join": ["a:7401"], "firstNodeId": 4, "cluster": {"create": True}}, "omit cluster.create"),
+    ({"restore": {"node": 2}, "cluster": {"create": True}}, "starts a restored node alone"),
+    ({"restore": {"node": 2}, "join": ["a:7401"], "firstNodeId": 4}, "omit restore"),
+    ({"restore": {"node": 2}, "pod": {"env": [{"name": "HOLDFAST_LISTEN"}]}}, "before its keys are sealed"),
     ({"gateway": {"config": ""}}, "set gateway.config"),
     ({"gateway": {"tokenSecret": ""}}, "set gateway.tokenSecret"),
     ({"gateway": {"tlsSecret": ""}}, "set gateway.tlsSecret"),
@@ -361,6 +381,6 @@ def test_an_upgrade_may_reuse_values_without_the_newer_ones(tmp_path: Path) -> N
     values = yaml.safe_load((chart / "values.yaml").read_text())
     del values["commonLabels"], values["service"], values["headlessService"], values["image"]["pullPolicy"]
     del values["gateway"]["service"], values["gateway"]["pod"], values["pod"]["affinity"]
-    del values["backup"]["maxSpeed"], values["backup"]["deadlineSeconds"], values["backup"]["pod"]
+    del values["backup"]["maxSpeed"], values["backup"]["deadlineSeconds"], values["backup"]["pod"], values["restore"]
     (chart / "values.yaml").write_text(yaml.safe_dump(values))
     assert render(EXAMPLE, chart=chart) == render(EXAMPLE)

@@ -285,3 +285,14 @@ def test_no_zone_gets_a_majority(namespace: Namespace, nodes: int, placed: list[
 
     kubelet.wait("a decision on every pod", is_settled)
     assert [len(pods) for pods in kubelet.zones().values()] == placed
+
+
+def test_a_restored_node_is_opened_by_an_upgrade_and_never_by_an_install(namespace: Namespace) -> None:
+    namespace.helm({"restore": {"node": 2}})
+    namespace.wait_for("1", ["holdfast-2"])
+    assert "cannot change" in namespace.helm({}, check=False).stderr
+    sealed = {"restore": {"node": 2, "sealed": True}}
+    namespace.helm(sealed)
+    namespace.kubelet.wait("the restart", lambda: namespace.kubelet.stopped)
+    namespace.plane.run("helm", "uninstall", "holdfast", f"--namespace={namespace.name}")
+    assert "install without it" in namespace.helm(sealed, check=False).stderr

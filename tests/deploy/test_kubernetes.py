@@ -119,9 +119,19 @@ class Cluster:
             self.kubelet.wait(f"a decision on {key}", lambda key=key: "outcome" in self.reserve(pod, key))
             assert self.reserve(pod, key)["outcome"] == "replay"
 
-    def back_up(self, *values: Object) -> None:
-        job = find(render(VALUES, BACKUP, *values), "CronJob", "holdfast-backup")
+    def back_up(self, *values: Object, release: str = "holdfast", namespace: str = "holdfast") -> None:
+        objects = render(VALUES, BACKUP, *values, release=release, namespace=namespace)
+        job = find(objects, "CronJob", f"{release}-backup")
         process = self.kubelet.run_job("backup", job, job["spec"]["jobTemplate"]["spec"]["template"])
+        assert process.child.returncode == 0, process.log()
+
+    def restore(self, claim: str, gone: str) -> None:
+        """Runs the pod of the guide on the only backup."""
+        (backup,) = self.kubelet.claim("holdfast-backups").glob("*.tar")
+        (text,) = re.findall(r"```yaml\n( +apiVersion: v1\n +kind: Pod\n.*?)```", GUIDE.read_text(), re.S)
+        text = textwrap.dedent(text).replace("holdfast-TIME.tar", backup.name)
+        pod = yaml.safe_load(text.replace("data-holdfast-2", claim).replace("--gone=1,3", f"--gone={gone}"))
+        process = self.kubelet.run_job("restore", pod, pod)
         assert process.child.returncode == 0, process.log()
 
 
@@ -400,10 +410,7 @@ def test_a_backup_is_restored_and_moved_to_three_nodes(cluster: Cluster, holdfas
     for name in list(kubelet.pods):
         kubelet.delete(name, lose_volume=True)
 
-    (text,) = re.findall(r"```yaml\n( +apiVersion: v1\n +kind: Pod\n.*?)```", GUIDE.read_text(), re.S)
-    pod = yaml.safe_load(textwrap.dedent(text).replace("holdfast-TIME.tar", backup.name))
-    process = kubelet.run_job("restore", pod, pod)
-    assert process.child.returncode == 0, process.log()
+    cluster.restore("data-holdfast-2", gone="1,3")
     kubelet.apply(render(VALUES, {"nodes": 1, "firstNodeId": 2}))
     kubelet.wait_until_ready()
     cluster.assert_replays("holdfast-2", "first")
@@ -445,6 +452,67 @@ def test_a_gateway_serves_while_the_nodes_of_its_region_are_down(cluster: Cluste
     kubelet.wait_until_ready()
     kubelet.delete("holdfast-eu-1")
     assert_charged_once([partial(cluster.pay, pod, FAILING, "failed")], service)
+
+
+@pytest.mark.soak
+def test_the_restore_of_three_regions_charges_once(
+    cluster: Cluster, processes: Processes, holdfast: Path, tmp_path: Path
+) -> None:
+    kubelet, node, own, stray = cluster.kubelet, "holdfast-eu-2", "holdfast-eu-gateway-0", "holdfast-us-gateway-0"
+    shared = create_three_regions(cluster, 3)
+    gateway, service = prepare_gateway(cluster, processes, node)
+    release = partial(render, VALUES, shared, gateway, {"gateway": {"replicas": 1}})
+    kubelet.apply(release(release="holdfast-eu", namespace="eu"))
+    # This gateway outlives its region, and knows the address of the restored node.
+    kubelet.apply(release({"region": "us"}, release="holdfast-us", namespace="us"))
+    kubelet.wait_until_ready()
+    (tmp_path / "ada.token").write_text(cluster.ctl(node, "token", "create", "ada", "--role=operator", "--actor=ada"))
+
+    def pay(pod: str, key: str) -> int:
+        return cluster.pay(pod, f"/v1/charges?{key}", key).status
+
+    def pay_all(pod: str, *keys: str) -> None:
+        for key in keys:
+            kubelet.wait(f"the payment {key}", lambda key=key: pay(pod, key) == 201)
+
+    keys = [f"order-{number}" for number in range(12)]
+    pay_all(own, *keys[:2])
+    # The backup is then from another node than the one that `firstNodeId` of its region names.
+    kubelet.delete("holdfast-eu-1")
+    cluster.back_up(shared, release="holdfast-eu", namespace="eu")
+    pay_all(stray, *keys[2:])
+    for name in set(kubelet.pods) - {stray}:
+        kubelet.delete(name, lose_volume=True)
+
+    cluster.restore(f"data-{node}", gone="1,3,11,12,13,21,22,23")
+    kubelet.apply(release({"restore": {"node": 2}}, release="holdfast-eu", namespace="eu"))
+    kubelet.wait_until_ready()
+    assert set(kubelet.pods) == {node, stray}
+    kubelet.wait("new keys to be granted", lambda: cluster.responds(node, "status"))
+    assert pay(stray, keys[-1]) == 503
+    with pytest.raises(ConnectionRefusedError):
+        cluster.reserve(node, keys[-1])
+
+    (tmp_path / "bank.csv").write_text("key,effect\n" + "".join(f"{key},charge-{key}\n" for key in keys))
+    (seal,) = re.findall(r"^ +holdfast (reconcile .*)", GUIDE.read_text().replace("\\\n", ""), re.M)
+    # `kubectl port-forward` also connects from within the network of the pod.
+    run([*kubelet.pods[node].host.prefix, holdfast, *shlex.split(seal)], cwd=tmp_path)
+    kubelet.apply(release({"restore": {"node": 2, "sealed": True}}, release="holdfast-eu", namespace="eu"))
+    kubelet.roll()
+    kubelet.wait_until_ready()
+    pay_all(own, "new", *keys[:2])
+    for key in keys:
+        kubelet.wait(f"a decision on {key}", lambda key=key: pay(own, key) != 503)
+    assert [charges(f"/v1/charges?{key}", service) for key in keys] == [1] * len(keys)
+
+    added = {"firstNodeId": 4, "join": ["holdfast-eu-nodes.eu.svc:7401"]}
+    kubelet.apply(render(VALUES, added, release="holdfast-b", namespace="eu"))
+    kubelet.wait_until_ready()
+    for change in [["promote", "4"], ["promote", "5"], ["replace", "2", "--with=6"]]:
+        kubelet.wait(str(change), lambda change=change: cluster.responds("holdfast-b-4", "members", *change))
+    kubelet.delete(node, lose_volume=True)
+    cluster.assert_replays("holdfast-b-4", "first")
+    kubelet.wait("a new key", lambda: cluster.store("holdfast-b-4", "second"))
 
 
 @pytest.mark.soak

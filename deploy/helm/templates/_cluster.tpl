@@ -4,13 +4,24 @@
 {{ if contains "holdfast" .Release.Name }}{{ .Release.Name }}{{ else }}{{ .Release.Name }}-holdfast{{ end }}
 {{- end }}
 
+{{/* The number of the restored node's pod, or nothing. A node adds 1000 to its number whenever it loses its volume. */}}
+{{- define "holdfast.restoredNode" -}}
+{{ with (.Values.restore | default dict).node }}{{ mod . 1000 }}{{ end }}
+{{- end }}
+
+{{/* Not empty while a restored node would grant the keys from after its backup again. */}}
+{{- define "holdfast.awaitsSealing" -}}
+{{ if include "holdfast.restoredNode" . }}{{ if not .Values.restore.sealed }}true{{ end }}{{ end }}
+{{- end }}
+
 {{/* The nodes of this release, as YAML: count, firstNodeId, host. */}}
 {{- define "holdfast.own" -}}
 {{- $own := .Values }}
 {{- range .Values.cluster.regions }}{{ if eq .name $.Values.region }}{{ $own = . }}{{ end }}{{ end }}
+{{- $restored := include "holdfast.restoredNode" . }}
 {{- $name := include "holdfast.name" . -}}
-count: {{ if $own.witness }}1{{ else }}{{ .Values.nodes }}{{ end }}
-firstNodeId: {{ $own.firstNodeId }}
+count: {{ if or $own.witness $restored }}1{{ else }}{{ .Values.nodes }}{{ end }}
+firstNodeId: {{ $restored | default $own.firstNodeId }}
 host: {{ $own.host | default (printf "%s-{n}.%s-nodes.%s.svc" $name $name .Release.Namespace) | quote }}
 {{- end }}
 
@@ -97,7 +108,12 @@ role = "witness"
 {{- define "holdfast.nodeSettings" -}}
 # A directory of the node's own, which it closes to other users. The root of the volume belongs to root.
 data_dir = "/var/lib/holdfast/data"
+{{- if include "holdfast.awaitsSealing" . }}
+# Keeps out services and the gateways of other releases, also where no NetworkPolicy is enforced. `kubectl port-forward` reaches it.
+listen = "127.0.0.1:7400"
+{{- else }}
 listen = "{{ .Values.pod.listen }}:7400"
+{{- end }}
 peer_listen = "{{ .Values.pod.listen }}:7401"
 health_listen = "{{ .Values.pod.listen }}:7402"
 {{- if .Values.tls.secretName }}
@@ -128,7 +144,9 @@ admin_listen = "{{ .Values.pod.listen }}:9464"
 nodes = {{ include "holdfast.addresses" (list . 7400) }}
 {{- /* TOML refuses a repeated name, and gateway.config may have this one before its first table. */}}
 {{- $beforeTables := regexSplit `(?m)^\s*\[` .Values.gateway.config 2 | first }}
-{{- if and .Values.cluster.regions (not (regexMatch `(?m)^\s*["']?elsewhere["']?\s*=` $beforeTables)) }}
+{{- /* A restore removes the other regions. If one of them came back, it would grant the same keys a second time. */}}
+{{- $hasOthers := and .Values.cluster.regions (not (include "holdfast.restoredNode" .)) }}
+{{- if and $hasOthers (not (regexMatch `(?m)^\s*["']?elsewhere["']?\s*=` $beforeTables)) }}
 elsewhere = {{ include "holdfast.elsewhere" . }}
 {{- end }}
 {{- if .Values.tls.secretName }}

@@ -8,6 +8,9 @@ metadata:
   {{- include "holdfast.metadata" (list . "-backup" "backup") | nindent 2 }}
 spec:
   schedule: {{ quote .Values.backup.schedule }}
+  {{- if include "holdfast.awaitsSealing" . }}
+  suspend: true
+  {{- end }}
   timeZone: Etc/UTC
   concurrencyPolicy: Forbid
   successfulJobsHistoryLimit: 1

@@ -37,6 +37,23 @@
 {{- end }}
 {{- end }}
 
+{{- with include "holdfast.restoredNode" . }}
+{{- if or $values.cluster.create $values.join }}
+{{- fail "restore.node starts a restored node alone: omit cluster.create and join, or omit restore in a release that adds nodes" }}
+{{- end }}
+{{- range $values.pod.env }}
+{{- if eq .name "HOLDFAST_LISTEN" }}
+{{- fail "HOLDFAST_LISTEN in pod.env would let callers reach the restored node before its keys are sealed: omit it" }}
+{{- end }}
+{{- end }}
+{{- /* Catches a value that an earlier restore has left. `helm template` always claims to install, but finds no claim. */}}
+{{- if and $.Release.IsInstall $values.restore.sealed }}
+{{- if lookup "v1" "PersistentVolumeClaim" $.Release.Namespace (printf "data-%s-%s" $name .) }}
+{{- fail "restore.sealed lets callers in at once: install without it, run `holdfast reconcile --seal`, and then set it in an upgrade" }}
+{{- end }}
+{{- end }}
+{{- end }}
+
 {{- if and $values.join (or $values.cluster.create $regions) }}
 {{- fail "a release with join adds nodes to a running cluster: omit cluster.create and cluster.regions" }}
 {{- end }}

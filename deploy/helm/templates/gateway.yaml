@@ -18,7 +18,8 @@ kind: Deployment
 metadata:
   {{- $metadata | nindent 2 }}
 spec:
-  replicas: {{ .Values.gateway.replicas }}
+  {{- /* A gateway that cannot reach the restored node would still run the requests of routes that fail open. */}}
+  replicas: {{ if include "holdfast.awaitsSealing" . }}0{{ else }}{{ .Values.gateway.replicas }}{{ end }}
   strategy:
     rollingUpdate: { maxUnavailable: 0, maxSurge: 1 }
   selector:

@@ -94,7 +94,8 @@ class Kubelet:
         pod.ready = False
         if lose_volume:
             pod.process.kill()
-            shutil.rmtree(self.claim(f"data-{name}"))
+            if pod.owner["kind"] == "StatefulSet":
+                shutil.rmtree(self.claim(f"data-{name}"))
         else:
             time.sleep(pod.spec.get("lifecycle", {}).get("preStop", {}).get("sleep", {}).get("seconds", 0))
             assert pod.process.stop(pod.template["spec"]["terminationGracePeriodSeconds"]) == 0, pod.process.log()
