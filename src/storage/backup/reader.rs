@@ -1,7 +1,7 @@
 //! Verifies an archive, and unpacks it into a new data directory.
 
 use std::fs::{self, File, Permissions};
-use std::io::{Read, Write as _};
+use std::io::{ErrorKind, Read, Write as _};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
@@ -40,8 +40,12 @@ pub fn unpack(archive: impl Read, directory: &Path) -> Result<Manifest, BackupEr
             return Err(BackupError::NotEmpty(directory.to_owned()));
         }
     }
-    // It will have the cluster keys, so only its owner may read it.
-    fs::set_permissions(directory, Permissions::from_mode(0o700)).map_err(failed)?;
+    // It will have the cluster keys, so only its owner may read it. The root of a volume with the `fsGroup` of
+    // Kubernetes belongs to another user, who alone can change its mode. A node accepts such a directory too.
+    match fs::set_permissions(directory, Permissions::from_mode(0o700)) {
+        Err(error) if error.kind() == ErrorKind::PermissionDenied => {}
+        changed => changed.map_err(failed)?,
+    }
     let (database, unverified) = (directory.join(DATABASE), directory.join(UNVERIFIED_IDENTITY));
     // From here on the directory has a database and no identity, which no node accepts.
     fs::create_dir(&database).map_err(failed)?;
