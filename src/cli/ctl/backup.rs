@@ -104,7 +104,10 @@ fn prune(
         "{url} is complete, with {size}, of which {} were sent and verified\n",
         output::bytes(*sent_bytes)
     ))?;
-    let pruned = run.prune(&manifest.cluster_id, keep, limits::BUCKET_RUN_IDLE_MS);
+    let pruned = run.unrelated().and_then(|unrelated| {
+        warn_of_unrelated(&unrelated);
+        run.prune(&manifest.cluster_id, keep, limits::BUCKET_RUN_IDLE_MS)
+    });
     let pruned = pruned.context("the backup is complete, but older ones were not removed")?;
     output::emit(&format!("older backups removed: {}\n", pruned.backups))?;
     if let Some(mark) = pruned.deferred_by {
@@ -148,7 +151,19 @@ async fn to_folder(
         file.display()
     ))?;
     confirm(node, created_unix_ms).await;
+    let unrelated = backup::unrelated_to(&file).with_context(|| format!("cannot read {name}"))?;
+    warn_of_unrelated(&unrelated.iter().map(|file| file.display().to_string()).collect::<Vec<_>>());
     Ok(Exit::Ok)
+}
+
+fn warn_of_unrelated(backups: &[String]) {
+    let Some(newest) = backups.last() else { return };
+    output::emit_stderr(&format!(
+        "holdfast: warning: the backups of another cluster with the same id stay ({}, the newest is {newest}). If this \
+         cluster has started empty in its place, it grants that cluster's keys again: stop the callers and restore. \
+         Otherwise delete those backups (docs/operations/restore.md#another-cluster-with-the-same-id)",
+        backups.len()
+    ));
 }
 
 async fn confirm(node: &NodeConnection, created_unix_ms: u64) {

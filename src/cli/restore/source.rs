@@ -52,6 +52,13 @@ fn newest(bucket: &Bucket) -> anyhow::Result<String> {
             bail!("the folder has backups of several clusters: name {one} for {cluster}, or {another} for {other}");
         }
     }
+    if let Some(earlier) = bucket.unrelated_to(&newest)?.last() {
+        let [newest, earlier] = [&newest, earlier].map(|name| bucket.url_of(name));
+        bail!(
+            "the folder has backups of several clusters with the id {cluster}, and one may have started empty after a loss: \
+             name {earlier} for the earlier cluster, or {newest} for the one that made the last backup"
+        );
+    }
     output::emit(&format!("the newest backup is {}\n", bucket.url_of(&newest)))?;
     Ok(newest)
 }

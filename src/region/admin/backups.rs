@@ -5,12 +5,13 @@ use std::sync::Arc;
 use futures_util::future::try_join_all;
 
 use crate::base::clock::{self, Monotonic};
-use crate::base::ids::RegionName;
+use crate::base::ids::{PartitionId, RegionName};
 use crate::base::platform;
 use crate::region::Region;
 use crate::region::failure::{Failure, from_propose_error, storage_failure, unexpected_reply};
 use crate::rules::cluster_config::regions::{RegionState, is_created};
-use crate::storage::store::LiveCopy;
+use crate::storage::backup::BackupOrigin;
+use crate::storage::store::{self, LiveCopy};
 
 /// Backups of this node.
 #[derive(Clone, Copy)]
@@ -54,6 +55,14 @@ impl Backups<'_> {
         let store = Arc::clone(&self.region.store);
         let copied = platform::run_blocking(move || store.copy_live()).await;
         copied.map_err(|panicked| unexpected_reply(&panicked))?.map_err(|error| storage_failure(&error))
+    }
+
+    /// What tells this copy from one of another cluster with the same id.
+    pub(crate) fn origin(self, copy: &LiveCopy) -> Result<BackupOrigin, Failure> {
+        let identity = store::read_identity(copy.path()).map_err(|error| storage_failure(&error))?;
+        let groups = self.region.all_groups().filter(|group| group.partition() == PartitionId(0));
+        let keys: Vec<_> = groups.flat_map(|group| group.state().cluster_keys.to_vec()).collect();
+        Ok(BackupOrigin::new(&keys, &identity.unwrap_or_default().disk))
     }
 
     /// Records that the backup which began at this time is stored and verified.

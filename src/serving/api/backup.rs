@@ -56,6 +56,7 @@ pub(super) async fn start(
     let manifest = Manifest { protection: Some(protection), ..manifest(region, positions) };
     let copy = region.backups().copy_data().await?.ok_or(ApiError::BackupRefused(BUSY))?;
     let mut archive = ArchiveWriter::new(copy.path(), manifest).map_err(|error| failed(error.to_string()))?;
+    archive.set_origin(region.backups().origin(&copy)?);
     if let Some(known) = known_tables {
         archive.omit(known);
     }

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use chrono::{DateTime, NaiveDateTime};
 
-use super::manifest_of;
+use super::reader::{manifest_of, stored_manifest_of};
 use crate::base::clock;
 
 /// The name of a backup, with the time at which it began.
@@ -70,9 +70,11 @@ impl BackupFolder {
         fs::rename(self.partial(), self.path.join(&name))?;
         self.lock.sync_all()?;
         let new = self.path.join(name);
+        let unrelated = unrelated_to(&new)?;
         let cluster_of = |backup: &Path| manifest_of(backup).map(|manifest| manifest.cluster_id);
         let cluster = cluster_of(&new);
         let mut others = backups_in(&self.path)?;
+        others.retain(|other| !unrelated.contains(other));
         // The new one is kept also if the clock was set back.
         others.retain(|other| *other != new && cluster_of(other).is_none_or(|of| Some(of) == cluster));
         others.truncate(others.len().saturating_sub(keep.saturating_sub(1)));
@@ -90,6 +92,14 @@ pub fn backups_in(folder: &Path) -> io::Result<Vec<PathBuf>> {
     names.retain(|name| NaiveDateTime::parse_from_str(name, NAME).is_ok());
     names.sort_unstable();
     Ok(names.iter().map(|name| folder.join(name)).collect())
+}
+
+/// The backups beside this one that another cluster with the same id has made, the oldest first.
+pub(crate) fn unrelated_to(backup: &Path) -> io::Result<Vec<PathBuf>> {
+    let Some((folder, manifest)) = backup.parent().zip(stored_manifest_of(backup)) else { return Ok(Vec::new()) };
+    let others = backups_in(folder)?.into_iter().filter(|other| other != backup);
+    let others = others.filter_map(|other| stored_manifest_of(&other).map(|manifest| (other, manifest)));
+    Ok(manifest.divide(others.collect()).unrelated)
 }
 
 fn names_in(folder: &Path) -> io::Result<Vec<String>> {

@@ -13,6 +13,7 @@
 
 pub mod bucket;
 mod folder;
+mod origin;
 mod partial;
 mod reader;
 #[cfg(test)]
@@ -27,7 +28,9 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use tar::{EntryType, Header};
 
+pub(crate) use self::folder::unrelated_to;
 pub use self::folder::{BackupFolder, backups_in};
+pub(crate) use self::origin::BackupOrigin;
 pub use self::reader::{check, manifest_of, unpack};
 pub use self::writer::ArchiveWriter;
 use crate::rules::cluster_config::erasures::ErasureList;

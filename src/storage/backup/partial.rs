@@ -13,7 +13,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
-use super::Manifest;
+use super::origin::StoredManifest;
 
 /// Bytes at the end of a table that include its properties.
 const TAIL_BYTES: u64 = 16 * 1024;
@@ -25,7 +25,7 @@ const ID_BYTES: usize = 16;
 #[derive(Serialize, Deserialize)]
 pub(super) struct PartialManifest {
     /// It lists the files that were sent.
-    pub(super) sent: Manifest,
+    pub(super) sent: StoredManifest,
     /// The ids of all tables, sent or not, by their names.
     pub(super) tables: BTreeMap<String, String>,
 }

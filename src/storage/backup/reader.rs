@@ -8,6 +8,7 @@ use std::path::Path;
 use sha2::{Digest as _, Sha256};
 use tar::Header;
 
+use super::origin::StoredManifest;
 use super::{
     ArchivedFile, BLOCK_BYTES, BackupError, DATABASE, FORMAT, IDENTITY, LOG, MANIFEST, Manifest, READ_BYTES, end,
     header, hex, is_data_file, padding,
@@ -73,6 +74,10 @@ pub fn unpack(archive: impl Read, directory: &Path) -> Result<Manifest, BackupEr
 /// The manifest of a backup, if it can be read and has its checksum. The other files are skipped, and may be damaged.
 #[must_use]
 pub fn manifest_of(backup: &Path) -> Option<Manifest> {
+    stored_manifest_of(backup).map(|stored| stored.content)
+}
+
+pub(super) fn stored_manifest_of(backup: &Path) -> Option<StoredManifest> {
     let mut archive = tar::Archive::new(File::open(backup).ok()?);
     let entries = archive.entries_with_seek().ok()?.map_while(Result::ok);
     let mut texts = entries

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use sha2::{Digest as _, Sha256};
 
+use super::origin::{BackupOrigin, StoredManifest};
 use super::partial::{PartialManifest, TableFilter};
 use super::{
     ArchivedFile, BackupError, DATABASE, IDENTITY, LOG, MANIFEST, Manifest, READ_BYTES, end, header, hex, is_data_file,
@@ -22,6 +23,7 @@ pub struct ArchiveWriter {
     /// `None` once the archive is complete.
     manifest: Option<Manifest>,
     filter: Option<TableFilter>,
+    origin: Option<BackupOrigin>,
 }
 
 struct OpenFile {
@@ -62,12 +64,18 @@ impl ArchiveWriter {
             current: None,
             manifest: Some(manifest),
             filter: None,
+            origin: None,
         })
     }
 
     /// Makes it a partial archive, which lacks the tables with these ids.
     pub fn omit(&mut self, known_tables: Vec<String>) {
         self.filter = Some(TableFilter { known: known_tables.into_iter().collect(), tables: BTreeMap::new() });
+    }
+
+    /// Adds the origin to the manifest.
+    pub(crate) fn set_origin(&mut self, origin: BackupOrigin) {
+        self.origin = Some(origin);
     }
 
     /// Returns the next piece, of about [`limits::BACKUP_CHUNK_BYTES`]. `None` after the last one. Reads files, so it
@@ -83,7 +91,8 @@ impl ArchiveWriter {
             } else if let Some(name) = self.waiting.pop_front() {
                 self.current =
                     self.open(&name, &mut chunk).map_err(|error| file_error(&self.directory.join(name), error))?;
-            } else if let Some(manifest) = self.manifest.take() {
+            } else if let Some(content) = self.manifest.take() {
+                let manifest = StoredManifest { content, origin: self.origin.take() };
                 let written = match self.filter.take() {
                     Some(TableFilter { tables, .. }) => {
                         write_end(&PartialManifest { sent: manifest, tables }, &mut chunk)

@@ -7,6 +7,7 @@ use sha2::{Digest as _, Sha256};
 
 use super::{Bucket, BucketError, DATA};
 use crate::base::limits;
+use crate::storage::backup::origin::StoredManifest;
 use crate::storage::backup::{ArchivedFile, Manifest, hex};
 
 const FORMAT: u32 = 1;
@@ -16,7 +17,7 @@ const TIME: &str = "%Y%m%dT%H%M%S%.3fZ-";
 #[derive(Serialize, Deserialize)]
 pub(super) struct BackupIndex {
     /// Without its files.
-    pub(super) manifest: Manifest,
+    pub(super) manifest: StoredManifest,
     pub(super) files: Vec<StoredFile>,
 }
 
@@ -71,7 +72,7 @@ impl BackupIndex {
     }
 
     pub(super) fn into_manifest(self) -> Manifest {
-        Manifest { files: self.files.into_iter().map(|stored| stored.file).collect(), ..self.manifest }
+        Manifest { files: self.files.into_iter().map(|stored| stored.file).collect(), ..self.manifest.content }
     }
 }
 
@@ -95,6 +96,18 @@ impl Bucket {
     /// If the manifest is missing or damaged, or the provider fails.
     pub fn manifest(&self, backup: &str) -> Result<Manifest, BucketError> {
         Ok(self.index(backup)?.into_manifest())
+    }
+
+    /// The backups that another cluster with the same id as that of `backup` has made, the oldest first.
+    pub(crate) fn unrelated_to(&self, backup: &str) -> Result<Vec<String>, BucketError> {
+        let mut others = Vec::new();
+        for other in self.backups()?.into_iter().filter(|other| other != backup) {
+            match self.index(&other) {
+                Err(BucketError::Missing(_) | BucketError::Damaged(_)) => {}
+                index => others.push((other, index?.manifest)),
+            }
+        }
+        Ok(self.index(backup)?.manifest.divide(others).unrelated)
     }
 
     pub(super) fn index(&self, backup: &str) -> Result<BackupIndex, BucketError> {

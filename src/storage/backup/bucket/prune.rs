@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use object_store::path::Path;
 
-use super::index::{StoredFile, is_run};
+use super::index::{StoredFile, backup_name, is_run};
 use super::{BackupRun, BucketError, DATA, RUNNING};
 
 /// The result of pruning.
@@ -49,10 +49,12 @@ impl BackupRun {
         let mut older = Vec::new();
         // A backup that has ended meanwhile may be newer than this one, whatever the clocks say.
         for backup in self.bucket.backups()?.into_iter().filter(|backup| self.earlier.contains(backup)) {
-            if self.bucket.index(&backup)?.manifest.cluster_id == cluster_id {
-                older.push(Path::from(backup));
+            let manifest = self.bucket.index(&backup)?.manifest;
+            if manifest.content.cluster_id == cluster_id {
+                older.push((Path::from(backup), manifest));
             }
         }
+        let mut older = self.bucket.index(&backup_name(&self.name))?.manifest.divide(older).own;
         let count = older.len().saturating_sub(keep.saturating_sub(1));
         older.truncate(count);
         self.bucket.delete(older)?;

@@ -66,6 +66,11 @@ impl BackupRun {
         self.known.keys().cloned().collect()
     }
 
+    /// Once this backup is stored: the URLs of those that another cluster with the same id has made.
+    pub(crate) fn unrelated(&self) -> Result<Vec<String>, BucketError> {
+        Ok(self.bucket.unrelated_to(&backup_name(&self.name))?.iter().map(|name| self.bucket.url_of(name)).collect())
+    }
+
     /// Stores the files of a partial archive, reads them back, checks that all others exist, and writes the index.
     ///
     /// # Errors
@@ -73,7 +78,7 @@ impl BackupRun {
     pub fn store(&self, archive: impl Read) -> Result<StoredBackup, BucketError> {
         let (mut files, PartialManifest { mut sent, mut tables }) =
             self.send_files(archive).inspect_err(|_| drop(self.discard()))?;
-        if !files.iter().map(|stored| &stored.file).eq(&std::mem::take(&mut sent.files)) {
+        if !files.iter().map(|stored| &stored.file).eq(&std::mem::take(&mut sent.content.files)) {
             return Err(invalid("its files differ from its manifest"));
         }
         let sent_bytes = files.iter().map(|stored| stored.file.bytes).sum();

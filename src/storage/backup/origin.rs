@@ -1,0 +1,122 @@
+//! Tells the backups of a cluster from those of another one with the same id.
+//!
+//! Operators choose the id. If all disks are lost and the nodes start again, they create an empty cluster with that id.
+//! Its scheduled backups must not replace the only copies of the data, and a restore must not take one for the newest.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+use sha2::{Digest as _, Sha256};
+
+use super::{Manifest, hex};
+use crate::storage::codec::token::ClusterKey;
+
+/// What a cluster with the same id would not have.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct BackupOrigin {
+    /// Digests of random values. None lasts for ever: the cluster keys outlast a restore and a change of the node, and
+    /// the name of the data directory outlasts rotations of the keys.
+    digests: BTreeSet<String>,
+    /// When the first cluster key was created, while the cluster has it.
+    founded_unix_ms: Option<u64>,
+}
+
+/// A manifest as it is stored.
+#[derive(Serialize, Deserialize)]
+pub(super) struct StoredManifest {
+    #[serde(flatten)]
+    pub(super) content: Manifest,
+    /// `None` if a program before 0.6.0 made the backup.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) origin: Option<BackupOrigin>,
+}
+
+/// The backups that have the cluster id of a given one, in their original order.
+pub(super) struct SameId<Name> {
+    /// Those of the same cluster, or of the one that it was restored from.
+    pub(super) own: Vec<Name>,
+    /// Those whose data the given backup may lack.
+    pub(super) unrelated: Vec<Name>,
+}
+
+impl BackupOrigin {
+    /// `disk` is the random name of the data directory, which the oldest directories lack.
+    pub(crate) fn new(keys: &[ClusterKey], disk: &str) -> Self {
+        let values = keys.iter().map(|key| key.secret.as_slice()).chain([disk.as_bytes()]);
+        let digest = |value: &[u8]| hex(Sha256::new_with_prefix("holdfast backup origin").chain_update(value));
+        let founded = keys.iter().filter(|key| key.id == 1).map(|key| key.created_at.unix_ms()).min();
+        Self {
+            digests: values.filter(|value| !value.is_empty()).map(digest).collect(),
+            founded_unix_ms: founded.filter(|unix_ms| *unix_ms > 0),
+        }
+    }
+}
+
+impl StoredManifest {
+    /// Divides other backups, which are given with the oldest first. Those with another cluster id are omitted.
+    pub(super) fn divide<Name>(&self, others: Vec<(Name, Self)>) -> SameId<Name> {
+        let mut digests: BTreeSet<String> = self.origin.iter().flat_map(|origin| origin.digests.clone()).collect();
+        let mut divided = SameId { own: Vec::new(), unrelated: Vec::new() };
+        // From the newest back, so that each backup links this one to the keys and the node before it.
+        for (name, other) in others.into_iter().rev() {
+            if other.content.cluster_id != self.content.cluster_id {
+                continue;
+            }
+            let is_own = match (&self.origin, &other.origin) {
+                (Some(_), Some(theirs)) => !digests.is_disjoint(&theirs.digests),
+                (Some(BackupOrigin { founded_unix_ms: Some(founded), .. }), None) => {
+                    other.content.created_unix_ms >= *founded
+                }
+                _ => !is_behind(&self.content, &other.content),
+            };
+            if is_own {
+                digests.extend(other.origin.into_iter().flat_map(|origin| origin.digests));
+                divided.own.insert(0, name);
+            } else {
+                divided.unrelated.insert(0, name);
+            }
+        }
+        divided
+    }
+}
+
+/// Whether the later backup of a region has the shorter log. Manifests without an origin show a new cluster only by that.
+fn is_behind(later: &Manifest, earlier: &Manifest) -> bool {
+    later.region == earlier.region
+        && later.created_unix_ms >= earlier.created_unix_ms
+        && later.positions.iter().zip(&earlier.positions).any(|(later, earlier)| later < earlier)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn backup(created: u64, position: u64, origin: &Value) -> StoredManifest {
+        let manifest = json!({
+            "format": 1, "program": "", "cluster_id": "pay", "region": "eu", "node_id": 1,
+            "created_unix_ms": created, "positions": [position], "files": [], "origin": origin,
+        });
+        serde_json::from_value(manifest).unwrap()
+    }
+
+    #[test]
+    fn backups_are_linked_across_rotations_and_nodes() {
+        let of = |digests: [&str; 2]| backup(1, 1, &json!({ "digests": digests }));
+        let others = [["key 1", "disk a"], ["key x", "disk x"], ["key 3", "disk a"]].map(of);
+        let divided = of(["key 3", "disk b"]).divide(others.into_iter().enumerate().collect());
+        assert_eq!((divided.own, divided.unrelated), (vec![0, 2], vec![1]));
+    }
+
+    #[test]
+    fn a_backup_without_an_origin_is_judged_by_its_time_or_its_position() {
+        let founded = |unix_ms: u64| json!({ "digests": ["key"], "founded_unix_ms": unix_ms });
+        for (position, origin, is_own) in
+            [(900, founded(15), false), (5, founded(3), true), (5, Value::Null, false), (900, Value::Null, true)]
+        {
+            let divided = backup(20, position, &origin).divide(vec![("old", backup(10, 100, &Value::Null))]);
+            assert_eq!(divided.unrelated.is_empty(), is_own, "{position} {origin}");
+        }
+    }
+}
