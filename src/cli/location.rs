@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use tokio::runtime::Handle;
 
 use crate::cli::exit::CommandError;
+use crate::cli::output;
 use crate::storage::backup::bucket::Bucket;
 
 /// Where backups are. A URL is checked when it is opened, since an error of the parser would print it with any password.
@@ -36,7 +37,8 @@ impl From<OsString> for Location {
 impl BucketUrl {
     /// Opens the folder, for the current runtime.
     pub(crate) fn open(&self) -> Result<Bucket, CommandError> {
-        Bucket::open(&self.folder, Handle::current()).map_err(CommandError::usage)
+        let bucket = Bucket::open(&self.folder, Handle::current()).map_err(CommandError::usage)?;
+        Ok(bucket.with_warnings(|text| output::emit_stderr(&format!("holdfast: warning: {text}"))))
     }
 }
 

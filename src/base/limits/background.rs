@@ -83,3 +83,13 @@ pub const MAX_KNOWN_TABLES: usize = 50_000;
 /// A backup that has stored nothing for this long counts as killed, in milliseconds: less than an hourly schedule, and
 /// far more than a node waits for its client.
 pub const BUCKET_RUN_IDLE_MS: i64 = 30 * 60_000;
+/// How long a request is repeated while the provider is unavailable, in milliseconds: well below the time after which
+/// the backup counts as killed.
+pub const BUCKET_RETRY_MS: u64 = 10 * 60_000;
+/// Requests for a few bytes that run at a time: at 30 ms each, they probe the objects of a terabyte in two minutes.
+pub const BUCKET_SMALL_REQUESTS: usize = 32;
+/// Unfinished backups whose tables stay in a bucket for the next one: two jobs of Kubernetes with four pods each. With
+/// more, the older half is removed, or a job that never finishes would fill the bucket.
+pub const MAX_UNFINISHED_BACKUPS: usize = 8;
+/// How often one command continues a transfer that the node has ended: fewer than the unfinished backups that stay.
+pub const MAX_BACKUP_RESUMES: usize = 4;

@@ -5,13 +5,14 @@ use std::io::{self, IsTerminal as _};
 use std::num::NonZeroUsize;
 use std::os::fd::AsFd as _;
 use std::path::Path;
+use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use holdfast_client::proto::v1;
 use tokio::io::AsyncWriteExt as _;
 use tokio::runtime::Handle;
-use tonic::{Response, Streaming};
+use tonic::{Code, Response, Streaming};
 
 use super::{CHANGE_TIMEOUT, with_node};
 use crate::base::{clock, limits};
@@ -19,8 +20,11 @@ use crate::cli::client::{CommonArgs, NodeConnection};
 use crate::cli::exit::{CommandError, Exit};
 use crate::cli::location::{BucketUrl, Location};
 use crate::cli::{output, parse};
-use crate::storage::backup::bucket::{BackupRun, StoredBackup, StreamReader};
+use crate::storage::backup::bucket::{BackupRun, Bucket, BucketError, StoredBackup, StreamReader};
 use crate::storage::backup::{self, BackupFolder};
+
+/// Time between two requests to a node that is still busy with the previous transfer.
+const BUSY_PAUSE: Duration = Duration::from_secs(1);
 
 /// Flags of `holdfast ctl backup`.
 #[derive(Debug, clap::Args)]
@@ -82,16 +86,57 @@ async fn to_bucket(
     let node = node.clone();
     let runtime = Handle::current();
     let backup = tokio::task::spawn_blocking(move || {
-        #[expect(clippy::disallowed_methods, reason = "it names a run, and no simulation has this command")]
-        let run = BackupRun::begin(bucket, clock::wall_unix_ms(), rand::random()).context("no backup was made")?;
-        let request = v1::BackupChangesRequest { backup: Some(request), known_tables: run.known_tables() };
-        let chunks = node.response(runtime.block_on(node.admin().backup_changes(request)))?;
-        let parts = chunks.map_ok(data_of).map_err(|status| io::Error::other(status.message().to_owned()));
-        let stored = run.store(StreamReader::new(parts.boxed(), runtime.clone())).context("no backup was made")?;
+        let (run, stored) = transfer(&node, request, &bucket, &runtime)?;
         runtime.block_on(confirm(&node, stored.manifest.created_unix_ms));
         prune(run, &stored, keep)
     });
     backup.await.context("the backup has failed")?
+}
+
+/// Stores a backup. A node ends a transfer that is not read for a minute, as happens while the provider is unavailable. A
+/// new run then continues with the tables that the bucket still lacks. Blocks.
+fn transfer(
+    node: &NodeConnection,
+    request: v1::BackupRequest,
+    bucket: &Bucket,
+    runtime: &Handle,
+) -> Result<(BackupRun, StoredBackup), CommandError> {
+    let mut resumes = 0;
+    loop {
+        #[expect(clippy::disallowed_methods, reason = "it names a run, and no simulation has this command")]
+        let run =
+            BackupRun::begin(bucket.clone(), clock::wall_unix_ms(), rand::random()).context("no backup was made")?;
+        let request = v1::BackupChangesRequest { backup: Some(request), known_tables: run.known_tables() };
+        let chunks = match resumes {
+            0 => node.response(runtime.block_on(node.admin().backup_changes(request)))?,
+            _ => runtime.block_on(resume_transfer(node, request)).context("no backup was made")?,
+        };
+        let parts = chunks.map_ok(data_of).map_err(|status| io::Error::other(status.message().to_owned()));
+        match run.store(StreamReader::new(parts.boxed(), runtime.clone())) {
+            Err(error @ BucketError::Archive(_)) if resumes < limits::MAX_BACKUP_RESUMES => {
+                output::emit_stderr(&format!("holdfast: warning: {error}; asking it for the tables that are missing"));
+            }
+            stored => return Ok((run, stored.context("no backup was made")?)),
+        }
+        resumes += 1;
+    }
+}
+
+/// A node refuses the next transfer until it has noticed the end of the previous one, and deleted its copy.
+async fn resume_transfer(
+    node: &NodeConnection,
+    request: v1::BackupChangesRequest,
+) -> anyhow::Result<Streaming<v1::BackupChunk>> {
+    let until = clock::monotonic().plus(Duration::from_millis(2 * limits::BACKUP_STALL_MS));
+    loop {
+        match node.admin().backup_changes(request.clone()).await {
+            Err(status) if status.code() == Code::FailedPrecondition && clock::monotonic() < until => {
+                tokio::time::sleep(BUSY_PAUSE).await;
+            }
+            // A transfer that broke off has the exit code of a failure, whatever prevents the next one.
+            answer => return node.response(answer).map_err(|failure| failure.error),
+        }
+    }
 }
 
 fn prune(

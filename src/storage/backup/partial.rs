@@ -16,7 +16,7 @@ use sha2::{Digest as _, Sha256};
 use super::origin::StoredManifest;
 
 /// Bytes at the end of a table that include its properties.
-const TAIL_BYTES: u64 = 16 * 1024;
+pub(super) const TAIL_BYTES: u64 = 16 * 1024;
 /// What prefix compression leaves of the name of the property with that random id.
 const SESSION_PROPERTY: &[u8] = b"session.identity";
 const ID_BYTES: usize = 16;
@@ -43,13 +43,18 @@ impl TableFilter {
         }
         let mut tail = vec![0; bytes.min(TAIL_BYTES) as usize];
         file.read_exact_at(&mut tail, bytes.saturating_sub(TAIL_BYTES))?;
-        if !tail.windows(SESSION_PROPERTY.len()).rev().any(|part| part == SESSION_PROPERTY) {
-            return Ok(false);
-        }
-        let sum = Sha256::new_with_prefix(bytes.to_be_bytes()).chain_update(tail).finalize();
-        let id = URL_SAFE_NO_PAD.encode(sum.split_at(ID_BYTES).0);
+        let Some(id) = table_id(name, bytes, &tail) else { return Ok(false) };
         let is_known = self.known.contains(&id);
         self.tables.insert(name.to_owned(), id);
         Ok(is_known)
     }
+}
+
+/// The id of a file of this size, from its last [`TAIL_BYTES`]. `None` if it is not a table with a random id.
+pub(super) fn table_id(name: &str, bytes: u64, tail: &[u8]) -> Option<String> {
+    if !name.ends_with(".sst") || !tail.windows(SESSION_PROPERTY.len()).rev().any(|part| part == SESSION_PROPERTY) {
+        return None;
+    }
+    let sum = Sha256::new_with_prefix(bytes.to_be_bytes()).chain_update(tail).finalize();
+    Some(URL_SAFE_NO_PAD.encode(sum.split_at(ID_BYTES).0))
 }

@@ -1,6 +1,8 @@
 //! The object that makes a backup: its manifest, and where each file is. It refers to no other backup.
 
 use chrono::{DateTime, NaiveDateTime};
+use object_store::path::Path;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use sha2::{Digest as _, Sha256};
@@ -33,7 +35,7 @@ pub(super) struct StoredFile {
 }
 
 #[derive(Serialize, Deserialize)]
-struct CheckedIndex {
+struct Checksummed {
     format: u32,
     /// Of the text of `backup`.
     sha256: String,
@@ -60,17 +62,6 @@ impl StoredFile {
 }
 
 impl BackupIndex {
-    pub(super) fn encode(&self) -> serde_json::Result<Vec<u8>> {
-        let backup = serde_json::value::to_raw_value(self)?;
-        serde_json::to_vec(&CheckedIndex { format: FORMAT, sha256: hex(Sha256::new_with_prefix(backup.get())), backup })
-    }
-
-    fn decode(bytes: &[u8]) -> Option<Self> {
-        let CheckedIndex { format, sha256, backup } = serde_json::from_slice(bytes).ok()?;
-        let is_intact = format == FORMAT && sha256 == hex(Sha256::new_with_prefix(backup.get()));
-        serde_json::from_str(backup.get()).ok().filter(|_| is_intact)
-    }
-
     pub(super) fn into_manifest(self) -> Manifest {
         Manifest { files: self.files.into_iter().map(|stored| stored.file).collect(), ..self.manifest.content }
     }
@@ -111,8 +102,20 @@ impl Bucket {
     }
 
     pub(super) fn index(&self, backup: &str) -> Result<BackupIndex, BucketError> {
-        BackupIndex::decode(&self.read(backup)?).ok_or_else(|| BucketError::Damaged(self.url_of(backup)))
+        decode(&self.read(backup)?).ok_or_else(|| BucketError::Damaged(self.url_of(backup)))
     }
+}
+
+/// The bytes of an index or a receipt, with their checksum.
+pub(super) fn encode(content: &impl Serialize) -> serde_json::Result<Vec<u8>> {
+    let backup = serde_json::value::to_raw_value(content)?;
+    serde_json::to_vec(&Checksummed { format: FORMAT, sha256: hex(Sha256::new_with_prefix(backup.get())), backup })
+}
+
+pub(super) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
+    let Checksummed { format, sha256, backup } = serde_json::from_slice(bytes).ok()?;
+    let is_intact = format == FORMAT && sha256 == hex(Sha256::new_with_prefix(backup.get()));
+    serde_json::from_str(backup.get()).ok().filter(|_| is_intact)
 }
 
 pub(super) fn run_name(unix_ms: u64, random: u32) -> String {
@@ -120,7 +123,12 @@ pub(super) fn run_name(unix_ms: u64, random: u32) -> String {
     format!("{}{random:08x}", time.format(TIME))
 }
 
-pub(super) fn is_run(name: &str) -> bool {
+/// The run that has written an object, a receipt or a mark. `None` for what others have put there.
+pub(super) fn run_of(path: &Path) -> Option<&str> {
+    path.as_ref().split('/').nth(1).filter(|name| is_run(name))
+}
+
+fn is_run(name: &str) -> bool {
     NaiveDateTime::parse_and_remainder(name, TIME).is_ok()
 }
 

@@ -4,14 +4,18 @@
 //! |---|---|
 //! | `holdfast-RUN.json` | the `index` of a backup. It is written last, so a backup exists only once it is whole |
 //! | `holdfast-data/RUN/FILE.PART` | the files that this run has sent. No name is ever used again |
+//! | `holdfast-sent/RUN/FILE` | a receipt: this table is whole, so the next run need not send it if this one fails |
 //! | `holdfast-running/RUN` | nothing: the run has not ended, so nothing may be pruned |
 //!
-//! `upload` makes a backup, `prune` removes old ones, and `download` turns one into an archive again. They rely on
-//! lists that show all finished writes, and need no conditional writes.
+//! `upload` makes a backup with the tables that `reuse` finds, `prune` removes old ones, and `download` turns one into
+//! an archive again. `retry` waits for the provider. They rely on lists that show all finished writes, and
+//! need no conditional writes.
 
 mod download;
 mod index;
 mod prune;
+mod retry;
+mod reuse;
 #[cfg(test)]
 mod tests;
 mod upload;
@@ -26,15 +30,17 @@ use object_store::azure::MicrosoftAzureBuilder;
 use object_store::gcp::GoogleCloudStorageBuilder;
 use object_store::path::Path;
 use object_store::prefix::PrefixStore;
-use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt as _};
+use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt as _, PutOptions};
 use tokio::runtime::Handle;
 
 pub use self::download::StreamReader;
 pub use self::prune::Pruned;
+use self::retry::ProviderState;
 pub use self::upload::{BackupRun, StoredBackup};
 use crate::base::limits;
 
 const DATA: &str = "holdfast-data";
+const SENT: &str = "holdfast-sent";
 const RUNNING: &str = "holdfast-running";
 
 /// A folder in a bucket.
@@ -43,6 +49,8 @@ pub struct Bucket {
     store: Arc<dyn ObjectStore>,
     url: String,
     runtime: Handle,
+    provider: Arc<ProviderState>,
+    warn: fn(&str),
 }
 
 /// Why a backup in a bucket cannot be made or read.
@@ -55,7 +63,7 @@ pub enum BucketError {
     )]
     Url,
     /// The provider failed, or refused a request.
-    #[error("{}: check the URL, the credentials and their rights (docs/operations/restore.md#buckets)", with_cause(.0))]
+    #[error("{}: {} (docs/operations/restore.md#buckets)", with_cause(.0), advice(.0))]
     Provider(Box<object_store::Error>),
     /// An object does not exist.
     #[error("the object {0} is missing")]
@@ -87,6 +95,18 @@ fn with_cause(error: &object_store::Error) -> String {
     }
 }
 
+fn advice(error: &object_store::Error) -> &'static str {
+    let text = error.to_string().to_lowercase();
+    // Providers name the header that they miss, and not always the reason.
+    if ["object lock", "content-md5", "x-amz-checksum"].iter().any(|sign| text.contains(sign)) {
+        "a bucket with Object Lock needs checksums: set AWS_CHECKSUM_ALGORITHM=sha256"
+    } else if ProviderState::default().is_transient(error) {
+        "run the command again when the provider is available"
+    } else {
+        "check the URL, the credentials and their rights"
+    }
+}
+
 impl Bucket {
     /// Reads the provider's settings from the environment. Another thread has to drive `runtime`.
     ///
@@ -107,7 +127,16 @@ impl Bucket {
             "az" => Box::new(MicrosoftAzureBuilder::from_env().with_container_name(name).build()?),
             _ => return Err(BucketError::Url),
         };
-        Ok(Self { store: Arc::new(PrefixStore::new(store, folder)), url: url.to_owned(), runtime })
+        Ok(Self::new(Arc::new(PrefixStore::new(store, folder)), url, runtime))
+    }
+
+    fn new(store: Arc<dyn ObjectStore>, url: &str, runtime: Handle) -> Self {
+        Self { store, url: url.to_owned(), runtime, provider: Arc::default(), warn: |_| {} }
+    }
+
+    /// Sets the function that reports problems which do not end the command.
+    pub(crate) fn with_warnings(self, warn: fn(&str)) -> Self {
+        Self { warn, ..self }
     }
 
     /// The URL of an object in the folder.
@@ -121,8 +150,7 @@ impl Bucket {
     /// # Errors
     /// If the provider fails.
     pub fn names(&self) -> Result<Vec<String>, BucketError> {
-        let listed = self.runtime.block_on(self.store.list_with_delimiter(None))?;
-        let mut names: Vec<_> = listed.objects.into_iter().map(|object| object.location.to_string()).collect();
+        let mut names: Vec<_> = self.list_top()?.into_iter().map(|object| object.location.to_string()).collect();
         names.sort_unstable();
         Ok(names)
     }
@@ -136,32 +164,46 @@ impl Bucket {
     }
 
     async fn fetch(&self, name: &str) -> Result<Bytes, BucketError> {
-        match self.store.get(&Path::parse(name).map_err(|_| BucketError::Url)?).await {
-            Err(object_store::Error::NotFound { .. }) => Err(BucketError::Missing(self.url_of(name))),
-            Ok(found) if found.meta.size > limits::MAX_BACKUP_MANIFEST_BYTES as u64 => {
-                Err(BucketError::Damaged(self.url_of(name)))
+        let path = &Path::parse(name).map_err(|_| BucketError::Url)?;
+        let get = move || async move {
+            let found = self.store.get(path).await?;
+            if found.meta.size > limits::MAX_BACKUP_MANIFEST_BYTES as u64 {
+                return Ok(None);
             }
-            found => Ok(found?.bytes().await?),
+            found.bytes().await.map(Some)
+        };
+        match self.retry(get).await {
+            Err(object_store::Error::NotFound { .. }) => Err(BucketError::Missing(self.url_of(name))),
+            found => found?.ok_or_else(|| BucketError::Damaged(self.url_of(name))),
         }
     }
 
     /// Writes an object, and reads it back.
     async fn put_verified(&self, name: &str, bytes: Bytes) -> Result<(), BucketError> {
-        self.store.put(&name.into(), bytes.clone().into()).await?;
+        let path = Path::from(name);
+        self.retry(|| self.store.put_opts(&path, bytes.clone().into(), PutOptions::default())).await?;
         if self.fetch(name).await? == bytes { Ok(()) } else { Err(BucketError::Damaged(self.url_of(name))) }
     }
 
+    fn list_top(&self) -> Result<Vec<ObjectMeta>, BucketError> {
+        Ok(self.runtime.block_on(self.retry(|| self.store.list_with_delimiter(None)))?.objects)
+    }
+
     fn list(&self, folder: &str) -> Result<Vec<ObjectMeta>, BucketError> {
-        Ok(self.runtime.block_on(self.store.list(Some(&folder.into())).try_collect())?)
+        let path = Path::from(folder);
+        Ok(self.runtime.block_on(self.retry(|| self.store.list(Some(&path)).try_collect::<Vec<_>>()))?)
     }
 
     fn delete(&self, objects: Vec<Path>) -> Result<(), BucketError> {
-        let mut results = self.store.delete_stream(stream::iter(objects).map(Ok).boxed());
-        while let Some(result) = self.runtime.block_on(results.next()) {
-            if !matches!(result, Err(object_store::Error::NotFound { .. })) {
-                result?;
+        let delete = || async {
+            let mut results = self.store.delete_stream(stream::iter(objects.clone()).map(Ok).boxed());
+            while let Some(result) = results.next().await {
+                if !matches!(result, Err(object_store::Error::NotFound { .. })) {
+                    result?;
+                }
             }
-        }
-        Ok(())
+            Ok::<(), object_store::Error>(())
+        };
+        Ok(self.runtime.block_on(self.retry(delete))?)
     }
 }

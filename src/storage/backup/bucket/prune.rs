@@ -1,15 +1,16 @@
 //! Removes old backups, and every object that no backup needs.
 //!
 //! A run writes its mark before it reads any index, and prunes only while its mark is the only one. So a run that
-//! begins after the last check finds only indexes that stay, and none of its own objects is a candidate. Time decides
-//! only when the mark of an idle run is removed; that run then fails.
+//! begins after the last check finds only indexes and receipts whose objects stay, and none of its own objects is a
+//! candidate. Time decides only when the mark of an idle run is removed; that run then fails.
 
 use std::collections::BTreeSet;
 
 use object_store::path::Path;
 
-use super::index::{StoredFile, backup_name, is_run};
-use super::{BackupRun, BucketError, DATA, RUNNING};
+use super::index::{StoredFile, backup_name, run_of};
+use super::{BackupRun, BucketError, DATA, RUNNING, SENT};
+use crate::base::limits;
 
 /// The result of pruning.
 #[derive(Debug, PartialEq, Eq)]
@@ -31,18 +32,59 @@ impl BackupRun {
             return Ok(Pruned { backups: 0, deferred_by: Some(other) });
         }
         let backups = self.remove_indexes(cluster_id, keep)?;
+        self.remove_receipts(|_| true)?;
+        Ok(Pruned { backups, deferred_by: self.remove_unused(idle_ms)? })
+    }
+
+    /// Removes what unfinished runs have sent and no run can reuse, and all of the older ones if they are too many. Only
+    /// a complete backup prunes, so runs that keep failing would fill the bucket without this.
+    pub(super) fn limit_unfinished(&self) -> Result<(), BucketError> {
+        let objects = self.bucket.list(DATA)?;
+        let mut unfinished: BTreeSet<&str> = objects.iter().filter_map(|object| run_of(&object.location)).collect();
+        for backup in self.bucket.backups()? {
+            for stored in self.bucket.index(&backup)?.files {
+                unfinished.remove(stored.source.split('/').next().unwrap_or_default());
+            }
+        }
+        if unfinished.len() > limits::MAX_UNFINISHED_BACKUPS {
+            (self.bucket.warn)(&format!(
+                "{} backups have not finished, and the tables of the older ones are removed: find out what ends them",
+                unfinished.len()
+            ));
+            let kept: Vec<&str> = unfinished.into_iter().rev().take(limits::MAX_UNFINISHED_BACKUPS / 2).collect();
+            self.remove_receipts(|run| !kept.contains(&run))?;
+            // A job that is killed and started again at once always finds a recent mark, so none is waited for.
+            self.remove_unused(i64::MIN)?;
+        } else if !unfinished.is_empty() {
+            self.remove_unused(limits::BUCKET_RUN_IDLE_MS)?;
+        }
+        Ok(())
+    }
+
+    /// Removes the receipts of the chosen runs. Their objects stay, so a run that counts on them is not harmed.
+    pub(super) fn remove_receipts(&self, is_chosen: impl Fn(&str) -> bool) -> Result<(), BucketError> {
+        let receipts = self.bucket.list(SENT)?.into_iter().map(|object| object.location);
+        self.bucket.delete(receipts.filter(|path| run_of(path).is_some_and(&is_chosen)).collect())
+    }
+
+    /// Removes the objects that no index and no receipt names, or returns the URL of the mark of another run.
+    fn remove_unused(&self, idle_ms: i64) -> Result<Option<String>, BucketError> {
         let objects = self.bucket.list(DATA)?.into_iter().map(|object| object.location);
         let mut unused: BTreeSet<Path> = objects.filter(|path| run_of(path).is_some()).collect();
-        let deferred_by = self.other_run(idle_ms)?;
-        if deferred_by.is_none() {
-            for backup in self.bucket.backups()? {
-                for (object, _) in self.bucket.index(&backup)?.files.iter().flat_map(StoredFile::objects) {
-                    unused.remove(&object.into());
-                }
-            }
-            self.bucket.delete(unused.into_iter().collect())?;
+        if let Some(other) = self.other_run(idle_ms)? {
+            return Ok(Some(other));
         }
-        Ok(Pruned { backups, deferred_by })
+        let mut keep = |stored: &StoredFile| {
+            for (object, _) in stored.objects() {
+                unused.remove(&Path::from(object));
+            }
+        };
+        self.bucket.receipts()?.iter().for_each(|(stored, _)| keep(stored));
+        for backup in self.bucket.backups()? {
+            self.bucket.index(&backup)?.files.iter().for_each(&mut keep);
+        }
+        self.bucket.delete(unused.into_iter().collect())?;
+        Ok(None)
     }
 
     fn remove_indexes(&self, cluster_id: &str, keep: usize) -> Result<usize, BucketError> {
@@ -76,9 +118,4 @@ impl BackupRun {
         }
         Ok(None)
     }
-}
-
-/// The run that has written an object or a mark. `None` for what others have put there.
-fn run_of(path: &Path) -> Option<&str> {
-    path.as_ref().split('/').nth(1).filter(|name| is_run(name))
 }

@@ -6,13 +6,14 @@ use object_store::memory::InMemory;
 use tokio::runtime::Runtime;
 
 use super::*;
-use crate::storage::backup::{ArchiveWriter, FORMAT, Manifest, check};
+use crate::storage::backup::partial::{TAIL_BYTES, table_id};
+use crate::storage::backup::{ArchiveWriter, FORMAT, Manifest, check, header};
 
 const PATIENT: i64 = limits::BUCKET_RUN_IDLE_MS;
 
 fn bucket() -> (Bucket, Runtime) {
     let runtime = Runtime::new().unwrap();
-    (Bucket { store: Arc::new(InMemory::new()), url: "s3://b".to_owned(), runtime: runtime.handle().clone() }, runtime)
+    (Bucket::new(Arc::new(InMemory::new()), "s3://b", runtime.handle().clone()), runtime)
 }
 
 fn begin(bucket: &Bucket, unix_ms: u64) -> BackupRun {
@@ -96,6 +97,71 @@ fn a_cut_or_changed_archive_is_no_backup() {
     assert!((0..3_200).step_by(64).all(|length| run.store(&whole[..length]).is_err()));
     whole[512] ^= 1;
     assert!(run.store(whole.as_slice()).is_err() && bucket.backups().unwrap().is_empty());
+}
+
+#[test]
+fn the_whole_tables_of_an_archive_that_broke_off_are_reused() {
+    // A table takes 1,024 bytes of the archive, with its header and its padding.
+    for (length, left) in [(520, 3), (1_024, 2), (1_540, 2), (2_048, 1), (3_072, 0)] {
+        let (bucket, _runtime) = bucket();
+        let run = begin(&bucket, 1);
+        assert!(run.store(&archive(&run, "pay", "abc")[..length]).is_err());
+        drop(run);
+        assert_eq!(finish(begin(&bucket, 2), "pay", "abc", PATIENT).0, left, "{length}");
+        assert_eq!(stored(&bucket), "abc");
+        assert!(bucket.list(SENT).unwrap().is_empty());
+    }
+}
+
+#[test]
+fn a_table_whose_end_spans_two_objects_gets_the_id_that_the_node_computes() {
+    let (bucket, _runtime) = bucket();
+    let mut table = vec![7; limits::BUCKET_OBJECT_BYTES as usize - 5];
+    table.extend(b"session.identity");
+    let bytes = table.len() as u64;
+    let head = header("db/1.sst", bytes).unwrap();
+    assert!(begin(&bucket, 1).store([head.as_bytes().as_slice(), table.as_slice()].concat().as_slice()).is_err());
+    let id = table_id("db/1.sst", bytes, &table[(bytes - TAIL_BYTES) as usize..]).unwrap();
+    assert_eq!(begin(&bucket, 2).known_tables(), [id]);
+}
+
+#[test]
+fn tables_that_differ_from_the_manifest_are_not_reused() {
+    let (bucket, _runtime) = bucket();
+    let run = begin(&bucket, 1);
+    let mut changed = archive(&run, "pay", "ab");
+    changed[512 + 19] ^= 1;
+    assert!(run.store(changed.as_slice()).is_err());
+    assert!(begin(&bucket, 2).known_tables().is_empty());
+}
+
+#[test]
+fn runs_that_are_killed_one_after_the_other_leave_a_bounded_rest() {
+    let (bucket, _runtime) = bucket();
+    finish(begin(&bucket, 1), "pay", "A", PATIENT);
+    for (unix_ms, table) in (2..).zip('a'..='z') {
+        let run = begin(&bucket, unix_ms);
+        assert!(run.store(&archive(&run, "pay", &table.to_string())[..1_024]).is_err());
+        std::mem::forget(run);
+        assert!(stored(&bucket).len() <= limits::MAX_UNFINISHED_BACKUPS + 2, "{}", stored(&bucket));
+    }
+    assert_eq!(finish(begin(&bucket, 99), "pay", "Axyz", 0).0, 0);
+    assert_eq!(stored(&bucket), "Axyz");
+}
+
+#[test]
+fn no_backup_relies_on_a_table_that_was_overwritten_before_or_during_its_run() {
+    let (bucket, runtime) = bucket();
+    finish(begin(&bucket, 1), "pay", "ab", PATIENT);
+    let run = begin(&bucket, 2);
+    // The second one gets the bytes that it had, as in a copy of the bucket.
+    for object in bucket.list(DATA).unwrap() {
+        runtime.block_on(bucket.put_verified(object.location.as_ref(), "session.identity = b".into())).unwrap();
+    }
+    assert!(matches!(run.store(archive(&run, "pay", "ab").as_slice()), Err(BucketError::Damaged(_))));
+    drop(run);
+    assert_eq!(finish(begin(&bucket, 3), "pay", "ab", PATIENT).0, 1);
+    assert_eq!(stored(&bucket), "ba");
 }
 
 #[test]
