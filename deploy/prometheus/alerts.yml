@@ -391,11 +391,13 @@ groups:
           description: "The previous ones stay in use, but the node would not start again. Its log has the reason."
           runbook_url: https://holdfast.example/docs/operations/certificates.md#the-files-cannot-be-used
 
-      # For hourly backups. `for` gives a new cluster, whose age is +Inf, the time for its first one. Multi-region clusters have the metric only after one.
+      # For hourly backups. `for` gives a new cluster, whose age is +Inf, the time for its first one.
+      # A multi-region cluster has the metric only once a job has called a node. The label `backups` covers a job that never gets that far.
       - alert: HoldfastBackupOld
         expr: >-
           min by (cluster_id, region) (
             holdfast_backup_age_seconds * on (job, instance) group_left (cluster_id, region) holdfast_node_info
+            or holdfast_node_info{backups="scheduled"} * Inf
           ) > 2 * 3600
         for: 90m
         labels:

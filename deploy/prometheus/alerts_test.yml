@@ -277,6 +277,29 @@ tests:
               description: A restore would lack everything since the last one. Read the output of the backup job.
               runbook_url: https://holdfast.example/docs/operations/old-backup.md
 
+  - name: several regions, with scheduled backups that work, with some that never reach a node, and without any
+    interval: 1m
+    input_series:
+      - series: holdfast_node_info{job="holdfast", instance="good-1", cluster_id="good", region="eu", node_id="1", backups="scheduled"}
+        values: 1x100
+      - series: holdfast_node_info{job="holdfast", instance="good-2", cluster_id="good", region="eu", node_id="2", backups="scheduled"}
+        values: 1x100
+      - series: holdfast_backup_age_seconds{job="holdfast", instance="good-1"}
+        values: 0+60x100
+      - series: holdfast_node_info{job="holdfast", instance="pay-1", cluster_id="pay", region="eu", node_id="1", backups="scheduled"}
+        values: 1x100
+      - series: holdfast_node_info{job="holdfast", instance="pay-4", cluster_id="pay", region="us", node_id="4"}
+        values: 1x100
+    alert_rule_test:
+      - alertname: HoldfastBackupOld
+        eval_time: 95m
+        exp_alerts:
+          - exp_labels: { severity: ticket, cluster_id: pay, region: eu }
+            exp_annotations:
+              summary: cluster pay has no good backup
+              description: A restore would lack everything since the last one. Read the output of the backup job.
+              runbook_url: https://holdfast.example/docs/operations/old-backup.md
+
   - name: a first unknown outcome, a client that reuses keys, and a tenant that fills its quota
     interval: 1m
     input_series:

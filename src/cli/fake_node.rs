@@ -533,6 +533,10 @@ impl Admin for FakeAdmin {
         Err(Status::unimplemented("no test needs it"))
     }
 
+    async fn announce_backup(&self, _: Request<v1::AnnounceBackupRequest>) -> RpcResult<v1::AnnounceBackupResponse> {
+        Err(Status::unimplemented("no test needs it"))
+    }
+
     async fn confirm_backup(&self, _: Request<v1::ConfirmBackupRequest>) -> RpcResult<v1::ConfirmBackupResponse> {
         Err(Status::unimplemented("no test needs it"))
     }

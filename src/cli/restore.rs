@@ -27,6 +27,7 @@ use crate::node::restore::RestoreSource;
 use crate::rules::cluster_config::Signature;
 use crate::serving::api::health_port::{self, NodeHealth};
 use crate::storage::backup;
+use crate::storage::store::Store;
 
 /// Time limit for a connection to a node that should no longer run.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -127,6 +128,8 @@ fn restore_region(restore: Restore) -> Result<Exit, CommandError> {
     backup::unpack(source::open(&file)?, &data_dir).map_err(anyhow::Error::new)?;
     let mut next = "without --from".to_owned();
     if let Some(folder) = source::folder_of(&file) {
+        // The cluster had scheduled backups. Once it has several regions again, nothing else shows that they have ended.
+        Store::expect_backups_in(&data_dir).map_err(anyhow::Error::new)?;
         next += &format!(", and with --erasures {}", shell_word(&folder.to_string_lossy()));
         erasures.insert(0, folder.into());
     }

@@ -64,13 +64,38 @@ pub(super) fn run(common: &CommonArgs, backup: &Backup) -> Result<Exit, CommandE
     let request = v1::BackupRequest { max_bytes_per_second: Some(backup.max_speed) };
     // The time limit ends with the first response: until then the node flushes its memory.
     with_node(common, CHANGE_TIMEOUT, async move |node| {
-        let chunks = async || node.response(node.admin().backup(request).await);
-        match &backup.to {
-            Some(Location::Remote(url)) => to_bucket(&node, request, url, backup.keep.get()).await,
-            Some(Location::Local(folder)) => to_folder(&node, chunks().await?, folder, backup.keep.get()).await,
-            None => to_stdout(&node, chunks().await?).await,
+        let Some(to) = &backup.to else {
+            return to_stdout(&node, node.response(node.admin().backup(request).await)?).await;
+        };
+        let mut result = to_location(&node, request, to, backup.keep.get()).await;
+        // A job lists its nodes in a fixed order, because only the same node has the tables of the last backup. A first
+        // node that accepts connections, but is cut off from the others, must not prevent every backup.
+        for next in common.address.all().iter().skip_while(|address| **address != node.address).skip(1) {
+            let Err(CommandError { exit: Exit::Unavailable, error }) = &result else { break };
+            output::emit_stderr(&format!("holdfast: warning: {error:#}: trying {next}"));
+            result = match NodeConnection::open(next, &common.credentials.load()?, CHANGE_TIMEOUT).await {
+                Ok(other) => to_location(&other, request, to, backup.keep.get()).await,
+                Err(error) => Err(error),
+            };
         }
+        result
     })
+}
+
+async fn to_location(
+    node: &NodeConnection,
+    request: v1::BackupRequest,
+    to: &Location,
+    keep: usize,
+) -> Result<Exit, CommandError> {
+    // Before anything else can fail. Nodes before 0.6.0 lack the method, and the backup itself reports other errors.
+    let _ = node.admin().announce_backup(v1::AnnounceBackupRequest {}).await;
+    match to {
+        Location::Remote(url) => to_bucket(node, request, url, keep).await,
+        Location::Local(folder) => {
+            to_folder(node, node.response(node.admin().backup(request).await)?, folder, keep).await
+        }
+    }
 }
 
 async fn to_bucket(

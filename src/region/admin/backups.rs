@@ -65,6 +65,18 @@ impl Backups<'_> {
         Ok(BackupOrigin::new(&keys, &identity.unwrap_or_default().disk))
     }
 
+    /// Records that a backup is being tried, so that its failure raises the alert.
+    pub(crate) async fn announce(self) -> Result<(), Failure> {
+        let store = Arc::clone(&self.region.store);
+        let written = platform::run_blocking(move || store.expect_backups()).await;
+        written.map_err(|panicked| unexpected_reply(&panicked))?.map_err(|error| storage_failure(&error))
+    }
+
+    /// Whether an operator has to learn that there is no backup: the cluster needs them, or one was tried. Blocks.
+    pub(crate) fn are_expected(self) -> bool {
+        self.are_needed() || (self.is_restorable() && self.region.store.expects_backups())
+    }
+
     /// Records that the backup which began at this time is stored and verified.
     ///
     /// # Errors

@@ -66,7 +66,7 @@ impl NodeGauges<'_> {
         page.single_sample(&t::SCRUB_AGE, seconds(scrub_age_ms));
         let mut samples = page.metric(&t::BACKUP_AGE);
         let age_ms = self.region.backups().age_ms();
-        if age_ms.is_some() || self.region.backups().are_needed() {
+        if age_ms.is_some() || self.region.backups().are_expected() {
             samples.value(&[], seconds(age_ms));
         }
     }

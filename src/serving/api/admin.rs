@@ -280,6 +280,11 @@ impl Admin for Services {
         Ok(Response::new(backup::start(self, &caller, &backup.unwrap_or_default(), Some(known_tables)).await?))
     }
 
+    async fn announce_backup(&self, _: Request<v1::AnnounceBackupRequest>) -> GrpcResult<v1::AnnounceBackupResponse> {
+        self.router.region().backups().announce().await.map_err(ApiError::from)?;
+        Ok(Response::new(v1::AnnounceBackupResponse {}))
+    }
+
     async fn confirm_backup(
         &self,
         request: Request<v1::ConfirmBackupRequest>,

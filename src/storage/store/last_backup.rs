@@ -1,5 +1,7 @@
 //! When the last good backup of this node began, in a file of the data directory. Only a metric depends on it, so a file
-//! that is missing or damaged counts as no backup.
+//! that is missing or damaged counts as no backup. An empty file says that backups are expected, and none has succeeded.
+
+use std::path::Path;
 
 use super::snapshot_dirs::disk_error;
 use super::{Store, StoreError};
@@ -7,6 +9,23 @@ use super::{Store, StoreError};
 const FILE: &str = "last-backup";
 
 impl Store {
+    /// Records in a data directory that backups are expected. The time of the last one stays. Blocks.
+    pub(crate) fn expect_backups_in(directory: &Path) -> Result<(), StoreError> {
+        let path = directory.join(FILE);
+        let opened = std::fs::File::options().create(true).append(true).open(&path);
+        opened.map(drop).map_err(|error| disk_error(&path, &error))
+    }
+
+    /// The same for the directory of this store.
+    pub(crate) fn expect_backups(&self) -> Result<(), StoreError> {
+        Self::expect_backups_in(&self.inner.path)
+    }
+
+    /// Whether a backup was made or is expected. Blocks.
+    pub(crate) fn expects_backups(&self) -> bool {
+        self.inner.path.join(FILE).exists()
+    }
+
     /// Records the time of a backup, in milliseconds since the Unix epoch. Blocks.
     ///
     /// # Errors

@@ -274,7 +274,7 @@ table! {
         MIN_FREE_DISK_BYTES = Gauge, "holdfast_min_free_disk_bytes" []
             "Free bytes on the data disk below which no new grant is made.";
         BACKUP_AGE = Gauge, "holdfast_backup_age_seconds" []
-            "Age of the last backup of this node that holdfast ctl backup --to has stored and verified; +Inf if there is none. That of the cluster is the minimum over its nodes. In a multi-region cluster, only nodes that have made one show it.";
+            "Age of the last backup of this node that holdfast ctl backup --to has stored and verified; +Inf if there is none. That of the cluster is the minimum over its nodes. In a multi-region cluster, only nodes on which one was tried or restored show it.";
         SCRUB_AGE = Gauge, "holdfast_scrub_age_seconds" []
             "Time since the last finished scrub of this node began; +Inf if there is none. Responses that were erased or expired since then may still be in its files.";
     }

@@ -80,6 +80,7 @@ const TABLE: &[(&str, Rule)] = &[
     ("/holdfast.v1.Admin/FinishUpgrade", Needs(Operate)),
     ("/holdfast.v1.Admin/Backup", Needs(BackUp)),
     ("/holdfast.v1.Admin/BackupChanges", Needs(BackUp)),
+    ("/holdfast.v1.Admin/AnnounceBackup", Needs(BackUp)),
     ("/holdfast.v1.Admin/ConfirmBackup", Needs(BackUp)),
     ("/holdfast.v1.Credentials/CreateCredential", Needs(Operate)),
     ("/holdfast.v1.Credentials/RevokeCredential", Needs(Operate)),
