@@ -187,7 +187,7 @@ fn restart(
     output::emit(&format!(
         "the region is restored and begins epoch {}, with node {me} as its only node: start it as before\n\
          keys from before the restore are granted with a warning of a possible duplicate until {}\n\
-         before callers return, run `holdfast reconcile`, or requests since the backup can run again\n\
+         before callers return, run `holdfast reconcile --seal`, or requests since the backup can run again\n\
          a former node that is stopped, starting or cut off cannot be found: disable every former node for good, or both \
          sides can grant a key without a warning\n",
         begun.epoch,

@@ -26,5 +26,15 @@ pub const MAX_SORTED_RUNS: usize = 400;
 /// Lease of the grant that seals a key, in milliseconds: longer than a round trip between regions, and short, because
 /// the run waits for its end.
 pub const SEAL_LEASE_MS: u32 = 1_000;
+/// Keys that `--seal` changes at a time. They share the syncs of the log, and their responses are small.
+pub const SEAL_CALLS: usize = 256;
+/// Lease of a grant that `--seal` completes at once, in milliseconds. After a kill, the next run may wait for its end.
+pub const BULK_SEAL_LEASE_MS: u32 = 10_000;
+/// The longest lease of a request for whose end `--seal` waits, in milliseconds: twice the default.
+pub const MAX_AWAITED_LEASE_MS: u32 = 60_000;
+/// Milliseconds without a finished key after which a reconciliation gives up: more than that lease and an election.
+pub const RECONCILE_PATIENCE_MS: u64 = 75_000;
+/// Unprotected keys that the report of `--seal` names. Further ones are printed on stderr.
+pub const MAX_SHOWN_UNPROTECTED: usize = 1_000;
 /// Milliseconds by which the clock of a bank or warehouse may be behind log time.
 pub const TARGET_CLOCK_SKEW_MS: u64 = 300_000;

@@ -46,6 +46,7 @@ impl Plan {
                 return Ok(());
             };
             let (_, line) = &entry;
+            progress.unprotected += u64::from(line.leaves_unprotected());
             match line.action {
                 Action::Compensate | Action::Look => progress.for_people += 1,
                 Action::Complete | Action::Release => {

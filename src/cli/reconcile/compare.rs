@@ -8,12 +8,11 @@ use std::path::Path;
 
 use anyhow::Context as _;
 use futures_util::future::try_join_all;
-use holdfast_client::keys::OBSERVED_PREFIX;
 use tempfile::NamedTempFile;
 
 use super::lines;
 use super::sorter::{NO_ROOM, Sorted, Sorter};
-use super::store::Store;
+use super::store::{Store, is_of_request};
 use crate::base::ids::{EndpointName, TenantId};
 use crate::base::time::Span;
 use crate::base::{clock, limits};
@@ -22,8 +21,8 @@ use crate::reports::governance::Document;
 use crate::reports::reconciliation::Period;
 use crate::reports::reconciliation::decide::{Case, Coverage, Fact, Scope, Triage};
 use crate::reports::reconciliation::effects::{EffectsFile, FileFacts};
-use crate::reports::reconciliation::lookalikes::Lookalikes;
-use crate::reports::reconciliation::plan::{Action, Binding, Line};
+use crate::reports::reconciliation::lookalikes::{Lookalikes, fold};
+use crate::reports::reconciliation::plan::{Action, Binding, Finding, Line};
 use crate::reports::reconciliation::record::Found;
 use crate::reports::reconciliation::summary::Planned;
 
@@ -40,9 +39,11 @@ pub(super) struct Comparison<'a> {
 
 /// The lines of a plan until all keys are compared.
 struct Draft {
-    /// Lines that ask for a change. They come first in the plan, unless a later key puts them in doubt.
+    /// Lines that ask for a change, by the [`fold`] of their keys. They come first in the plan, unless a later key puts them in doubt.
     changes: Sorter<Line>,
-    /// The rows of all others.
+    /// The folds of the keys without an effect. An export of one hour lacks most keys of its day, too many for memory.
+    missing: Sorter<()>,
+    /// The rows of the lines `look`.
     looks: BufWriter<File>,
     lookalikes: Lookalikes,
     counts: Planned,
@@ -60,11 +61,11 @@ pub(super) async fn run(store: &Store, comparison: Comparison<'_>) -> Result<Doc
     let mut draft = Draft::new()?;
     let mut has_keys = false;
     let listing = store.list(|key, listed| {
-        // The stage `observe` records requests under keys of its own, which no target sees.
-        if key.starts_with(OBSERVED_PREFIX) {
+        if !is_of_request(key) {
             return Ok(());
         }
         has_keys = true;
+        draft.lookalikes.add_stored_key(key);
         facts.push(key, &Fact::Listed(listed))
     });
     listing.await?;
@@ -86,7 +87,12 @@ pub(super) async fn run(store: &Store, comparison: Comparison<'_>) -> Result<Doc
     Ok(counts.document(&binding, &scope, &file, &plan.display().to_string(), now_ms))
 }
 
-fn read_effects(path: &Path, mut parser: EffectsFile, facts: &mut Sorter<Fact>) -> Result<FileFacts, CommandError> {
+/// Adds the effects of a file to `facts`.
+pub(super) fn read_effects(
+    path: &Path,
+    mut parser: EffectsFile,
+    facts: &mut Sorter<Fact>,
+) -> Result<FileFacts, CommandError> {
     lines::read(path, |number, line| {
         if let Some(effect) = parser.push(number, line).map_err(|bad| lines::refuse(path, &bad))? {
             facts.push(effect.key.as_str(), &Fact::Effect(effect.id, effect.response))?;
@@ -97,10 +103,12 @@ fn read_effects(path: &Path, mut parser: EffectsFile, facts: &mut Sorter<Fact>) 
 }
 
 async fn compare(store: &Store, scope: &Scope, mut facts: Sorted<Fact>, draft: &mut Draft) -> Result<(), CommandError> {
-    let unchecked = Found::Unanswered("not looked up: too many keys are unknown".to_owned());
+    let unchecked =
+        Found::Unanswered("not looked up: too many keys are unknown. After a restore, use --seal".to_owned());
     let (mut batch, mut unlisted) = (Vec::new(), 0);
     while let Some(case) = next_case(&mut facts)? {
-        if case.is_common() {
+        if let Some(listed) = case.listed.filter(|_| case.is_common()) {
+            draft.counts.add_common_key(listed.changed_ms);
             draft.lookalikes.add_common_key();
         }
         match case.triage(scope.period) {
@@ -122,7 +130,8 @@ async fn compare(store: &Store, scope: &Scope, mut facts: Sorted<Fact>, draft: &
     Ok(())
 }
 
-fn next_case(facts: &mut Sorted<Fact>) -> anyhow::Result<Option<Case>> {
+/// All facts of the next key.
+pub(super) fn next_case(facts: &mut Sorted<Fact>) -> anyhow::Result<Option<Case>> {
     let Some((key, first)) = facts.pop()? else { return Ok(None) };
     let mut case = Case::new(key);
     case.add(first);
@@ -134,10 +143,28 @@ fn next_case(facts: &mut Sorted<Fact>) -> anyhow::Result<Option<Case>> {
     Ok(Some(case))
 }
 
+/// Turns the changes of keys that may be confused with others into `look`, and sorts all by their keys.
+fn screen(mut changes: Sorted<Line>, mut missing: Sorted<()>, lookalikes: &Lookalikes) -> anyhow::Result<Sorted<Line>> {
+    let mut screened = Sorter::new(limits::SORTED_RUN_BYTES);
+    while let Some((folded, line)) = changes.pop()? {
+        while missing.next_key().is_some_and(|next| next < folded.as_str()) {
+            missing.pop()?;
+        }
+        let line = if line.finding == Finding::NoEffect {
+            lookalikes.screen(line)
+        } else {
+            lookalikes.screen_effect(line, missing.next_key())
+        };
+        screened.push(&line.key, &line)?;
+    }
+    screened.finish()
+}
+
 impl Draft {
     fn new() -> anyhow::Result<Self> {
         Ok(Self {
             changes: Sorter::new(limits::SORTED_RUN_BYTES),
+            missing: Sorter::new(limits::SORTED_RUN_BYTES),
             looks: BufWriter::new(tempfile::tempfile().context(NO_ROOM)?),
             lookalikes: Lookalikes::default(),
             counts: Planned::default(),
@@ -149,22 +176,25 @@ impl Draft {
         self.counts.matches += u64::from(lines.is_empty());
         for line in lines {
             self.lookalikes.add(&line);
+            if line.finding == Finding::NoEffect {
+                self.missing.push(&fold(&line.key), &())?;
+            }
             if line.action == Action::Look {
                 self.counts.add(&line);
                 self.looks.write_all(line.to_csv().as_bytes()).context(NO_ROOM)?;
             } else {
-                self.changes.push(&line.key, &line)?;
+                self.changes.push(&fold(&line.key), &line)?;
             }
         }
         Ok(())
     }
 
     fn write(self, binding: &Binding, file: &File) -> anyhow::Result<Planned> {
-        let Self { changes, looks, lookalikes, mut counts } = self;
-        let (mut plan, mut changes) = (BufWriter::new(file), changes.finish()?);
+        let Self { changes, missing, looks, lookalikes, mut counts } = self;
+        let (mut plan, mut changes) =
+            (BufWriter::new(file), screen(changes.finish()?, missing.finish()?, &lookalikes)?);
         plan.write_all(binding.head().as_bytes())?;
         while let Some((_, line)) = changes.pop()? {
-            let line = lookalikes.screen(line);
             counts.add(&line);
             plan.write_all(line.to_csv().as_bytes())?;
         }

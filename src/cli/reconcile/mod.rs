@@ -1,10 +1,13 @@
-//! `holdfast reconcile`: compares a file of effects with the store and writes a plan, or applies one. The decisions are
-//! in [`crate::reports::reconciliation`].
+//! `holdfast reconcile`: compares a file of effects with the store and writes a plan, applies one, or seals all keys of
+//! the file. The decisions are in [`crate::reports::reconciliation`].
 
 mod apply;
 mod compare;
 mod json_array;
 mod lines;
+mod pacer;
+mod seal;
+mod seal_calls;
 mod sorter;
 mod store;
 
@@ -15,6 +18,7 @@ use holdfast_client::proto::v1;
 
 use self::apply::Plan;
 use self::compare::Comparison;
+use self::seal::Sealing;
 use self::store::Store;
 use crate::base::ids::{EndpointName, TenantId};
 use crate::base::time::Span;
@@ -26,10 +30,12 @@ use crate::cli::{output, parse};
 use crate::reports::governance::Document;
 use crate::reports::governance::render::{self, Format};
 use crate::reports::reconciliation::effects::EffectsFile;
-use crate::reports::reconciliation::{Period, plan};
+use crate::reports::reconciliation::key_forms::KeyRecipe;
+use crate::reports::reconciliation::{Period, plan, summary};
 
 const COMPARE: &str = "Make a plan";
 const APPLY: &str = "Apply a plan";
+const SEAL: &str = "After a restore";
 
 /// Flags of `holdfast reconcile`.
 #[derive(Debug, clap::Args)]
@@ -38,12 +44,15 @@ Examples:
   holdfast reconcile --tenant shop --endpoint 'POST /v1/charges' \\
       --from 2026-11-24 --to 2026-11-25 --effects bank.csv --plan plan.csv
   holdfast reconcile --apply plan.csv --actor ada --reason 'incident 41'
+  holdfast reconcile --seal --tenant shop --endpoint 'POST /v1/charges' \\
+      --effects bank.csv --actor ada --reason 'restore, incident 41'
 
 A key is released only if the last line of the effects file declares it complete, with --margin, and with \
 --confirm-releases:
   # complete from=2026-11-01T00:00:00Z to=2026-11-08T00:00:00Z rows=1234
 
-Exits with 1 if the plan has lines, or if lines were skipped or wait for the next run.")]
+Exits with 1 if the plan has lines, if lines were skipped or wait for the next run, or if --seal leaves a key \
+unprotected.")]
 pub(crate) struct Reconcile {
     /// Address of a node: `http://HOST:PORT`, `https://HOST:PORT`, or `unix:PATH` of `admin.sock` in its data directory.
     /// Of several URLs with commas between them, the first that can be reached is used
@@ -69,7 +78,8 @@ pub(crate) struct Reconcile {
     endpoint: Option<EndpointName>,
 
     /// Expect the keys in the file that last changed from this time on: 2026-11-24, 2026-11-24T08:00:00Z, or 2h ago
-    #[arg(long, value_name = "TIME", value_parser = parse::since, required_unless_present = "apply", help_heading = COMPARE)]
+    #[arg(long, value_name = "TIME", value_parser = parse::since, help_heading = COMPARE)]
+    #[arg(required_unless_present_any = ["apply", "seal"])]
     from: Option<u64>,
 
     /// End of that period, which is not part of it. Without it: now
@@ -88,6 +98,18 @@ pub(crate) struct Reconcile {
     #[arg(long, value_name = "NAME", default_value = "effect", help_heading = COMPARE)]
     effect_column: String,
 
+    /// Column with the scope of each key, such as the id of a user, if the file has the keys as clients sent them
+    #[arg(long, value_name = "NAME", conflicts_with = "apply", help_heading = COMPARE)]
+    scope_column: Option<String>,
+
+    /// Scope of all keys: for a webhook, the name of its endpoint
+    #[arg(long, value_name = "SCOPE", conflicts_with = "apply", help_heading = COMPARE)]
+    scope: Option<String>,
+
+    /// First part of keys such as `refund:1001` and `stripe:evt_1`, if the file has only the id
+    #[arg(long, value_name = "NAME", conflicts_with = "apply", help_heading = COMPARE)]
+    key_name: Option<String>,
+
     /// Longest time from the end of an attempt until its effect is booked, such as 3d. Without it, no key is released
     #[arg(long, value_name = "DURATION", value_parser = plan::margin, help_heading = COMPARE)]
     margin: Option<Span>,
@@ -95,6 +117,11 @@ pub(crate) struct Reconcile {
     /// File to write the plan to. It is replaced
     #[arg(long, value_name = "FILE", default_value = "reconcile-plan.csv", help_heading = COMPARE)]
     plan: PathBuf,
+
+    /// Make no plan, and keep every key of --effects from running again. Needs --tenant, --endpoint and --reason
+    #[arg(long, requires = "reason", help_heading = SEAL)]
+    #[arg(conflicts_with_all = ["apply", "from", "to", "margin", "plan"])]
+    seal: bool,
 
     /// Plan whose lines `complete` and `release` are carried out, at most 1,000 in a run
     #[arg(long, value_name = "PLAN", requires = "reason", help_heading = APPLY)]
@@ -105,8 +132,8 @@ pub(crate) struct Reconcile {
     #[arg(long, value_name = "COUNT", conflicts_with = "effects", help_heading = APPLY)]
     confirm_releases: Option<u64>,
 
-    /// Reason, recorded in the audit log with each change
-    #[arg(long, value_name = "TEXT", conflicts_with = "effects", help_heading = APPLY)]
+    /// Reason, recorded in the audit log
+    #[arg(long, value_name = "TEXT", conflicts_with = "from", help_heading = APPLY)]
     reason: Option<String>,
 
     #[command(flatten, next_help_heading = APPLY)]
@@ -123,6 +150,7 @@ pub(crate) fn run(flags: &Reconcile) -> Result<Exit, CommandError> {
     let runtime = runtime.context("cannot start")?;
     match &flags.apply {
         Some(plan) => runtime.block_on(flags.apply(plan)),
+        None if flags.seal => runtime.block_on(flags.seal()),
         None => runtime.block_on(flags.compare()),
     }
 }
@@ -141,24 +169,18 @@ impl Reconcile {
                 "the period {period} is empty: --to is the first moment after it"
             )));
         }
-        if self.key_column.eq_ignore_ascii_case(&self.effect_column) {
-            return Err(CommandError::usage(anyhow!("--key-column and --effect-column are equal: name two columns")));
-        }
+        let parser = self.parser(now_ms)?;
         if self.plan.canonicalize().is_ok_and(|plan| effects.canonicalize().is_ok_and(|effects| effects == plan)) {
             return Err(CommandError::usage(anyhow!("the plan would replace the effects: set another --plan")));
         }
         let store = self.connect(&tenant, &endpoint).await?;
-        let parser = EffectsFile::new(&self.key_column, &self.effect_column, now_ms);
         let comparison =
             Comparison { tenant, endpoint, period, margin: self.margin, effects, parser, plan: &self.plan };
         self.print(&compare::run(&store, comparison).await?)
     }
 
     async fn apply(&self, path: &Path) -> Result<Exit, CommandError> {
-        let signature = v1::Signature {
-            actor: signed("--actor", self.who.clone().required()?, limits::MAX_ACTOR_BYTES)?,
-            reason: signed("--reason", self.reason.clone().unwrap_or_default(), limits::MAX_REASON_BYTES)?,
-        };
+        let signature = self.signature()?;
         let mut plan = Plan::read(path, self.confirm_releases)?;
         let store = self.connect(&plan.binding.tenant, &plan.binding.endpoint).await?;
         if store.cluster != plan.binding.cluster {
@@ -170,8 +192,43 @@ impl Reconcile {
             )));
         }
         let ended = plan.apply(&store, &signature).await;
+        // Also on stderr, because the exit code does not show it and a report in CSV has no notes.
+        if let Some(note) = summary::unprotected_note(plan.progress.unprotected) {
+            output::emit_stderr(&format!("warning: {note}"));
+        }
         let exit = self.print(&plan.progress.document(&plan.binding, clock::wall_unix_ms()))?;
         ended.map(|()| exit)
+    }
+
+    async fn seal(&self) -> Result<Exit, CommandError> {
+        let (Some(tenant), Some(endpoint), Some(effects)) = (&self.tenant, &self.endpoint, &self.effects) else {
+            return Err(CommandError::usage(anyhow!("set --tenant, --endpoint and --effects")));
+        };
+        let (signature, parser) = (self.signature()?, self.parser(clock::wall_unix_ms())?);
+        let store = self.connect(tenant, endpoint).await?;
+        let mut sealing = Sealing::prepare(&store, &signature, effects, parser).await?;
+        let ended = sealing.run().await;
+        let exit = self.print(&sealing.document())?;
+        ended.map(|()| exit)
+    }
+
+    fn parser(&self, now_ms: u64) -> Result<EffectsFile, CommandError> {
+        if self.key_column.eq_ignore_ascii_case(&self.effect_column) {
+            return Err(CommandError::usage(anyhow!("--key-column and --effect-column are equal: name two columns")));
+        }
+        let recipe = KeyRecipe {
+            name: self.key_name.clone(),
+            scope: self.scope.clone(),
+            scope_column: self.scope_column.clone(),
+        };
+        Ok(EffectsFile::with_recipe(&self.key_column, &self.effect_column, recipe, now_ms))
+    }
+
+    fn signature(&self) -> Result<v1::Signature, CommandError> {
+        Ok(v1::Signature {
+            actor: signed("--actor", self.who.clone().required()?, limits::MAX_ACTOR_BYTES)?,
+            reason: signed("--reason", self.reason.clone().unwrap_or_default(), limits::MAX_REASON_BYTES)?,
+        })
     }
 
     async fn connect(&self, tenant: &TenantId, endpoint: &EndpointName) -> Result<Store, CommandError> {

@@ -1,12 +1,14 @@
 //! The calls of a reconciliation to a node, for one endpoint of a tenant.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
+use holdfast_client::keys::OBSERVED_PREFIX;
 use holdfast_client::proto::v1;
 use tonic::{Code, Status};
 
 use crate::base::ids::{EndpointName, IdempotencyKey, TenantId};
-use crate::base::limits;
+use crate::base::{clock, limits};
 use crate::cli::client::{NodeConnection, error_code};
 use crate::cli::doubt_list::DoubtList;
 use crate::cli::exit::CommandError;
@@ -14,14 +16,18 @@ use crate::reports::reconciliation::Period;
 use crate::reports::reconciliation::decide::Listed;
 use crate::reports::reconciliation::effects::Response;
 use crate::reports::reconciliation::record::{Found, Grant, KeyRecord};
+use crate::reports::reconciliation::sealing::MARKER_PREFIX;
 use crate::reports::reconciliation::step::SEAL_FINGERPRINT;
 use crate::rules::reservation::record::RecordState;
 
+/// The pause before a call is repeated that the node could not serve.
+pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(200);
+
 /// A node, with what it said about the cluster when the run began.
 pub(super) struct Store {
-    node: NodeConnection,
-    tenant: String,
-    endpoint: String,
+    pub(super) node: NodeConnection,
+    pub(super) tenant: String,
+    pub(super) endpoint: String,
     /// The id of the cluster.
     pub(super) cluster: String,
     partitions: u32,
@@ -121,15 +127,26 @@ impl Store {
     /// Reads a record in the region that acts for the key.
     pub(super) async fn look_up(&self, key: &str) -> Result<Found, CommandError> {
         let request = v1::LookupRequest { tenant: self.tenant.clone(), key: key.to_owned() };
-        let found = match self.node.reservations().lookup(request).await {
-            Err(status) if error_code(&status) == "grant-unknown" => return Ok(Found::Nothing),
-            Err(status) if is_about_key(&status) => return Ok(self.without_answer(key, &status)),
-            answer => self.node.response(answer)?,
-        };
-        let Some(record) = found.record else { return Ok(Found::Nothing) };
+        let until = clock::monotonic().plus(Duration::from_millis(limits::RECONCILE_PATIENCE_MS));
+        loop {
+            match self.node.reservations().lookup(request.clone()).await {
+                Err(status) if error_code(&status) == "grant-unknown" => return Ok(Found::Nothing),
+                Err(status) if is_about_key(&status) => return Ok(self.without_answer(key, &status)),
+                // One busy moment of the node would otherwise discard the whole list of the store's keys.
+                Err(status) if error_code(&status) == "overloaded" && clock::monotonic() < until => {
+                    tokio::time::sleep(RETRY_PAUSE).await;
+                }
+                answer => return Ok(self.found(key, self.node.response(answer)?)),
+            }
+        }
+    }
+
+    /// What the response of a lookup says of a key.
+    pub(super) fn found(&self, key: &str, found: v1::LookupResponse) -> Found {
+        let Some(record) = found.record else { return Found::Nothing };
         let state = match record.state() {
-            v1::KeyState::Absent => return Ok(Found::Nothing),
-            v1::KeyState::Unspecified => return Ok(Found::Unanswered("its state is new to this program".to_owned())),
+            v1::KeyState::Absent => return Found::Nothing,
+            v1::KeyState::Unspecified => return Found::Unanswered("its state is new to this program".to_owned()),
             v1::KeyState::Held => RecordState::Held,
             v1::KeyState::Lapsed => RecordState::Lapsed,
             v1::KeyState::OutcomeUnknown => RecordState::OutcomeUnknown,
@@ -140,7 +157,7 @@ impl Store {
         // The event of a presumed grant has the time before which the lost region hid none. A replicated grant beside it
         // has no event, and may be much older.
         let is_presumed = sequence == 0;
-        Ok(Found::Record(KeyRecord {
+        Found::Record(KeyRecord {
             state,
             grant: Grant { epoch, sequence },
             is_seal: record.fingerprint == SEAL_FINGERPRINT,
@@ -149,7 +166,7 @@ impl Store {
             lifetime: lifetime(&record)
                 .filter(|_| is_presumed || found.epoch.is_some_and(|place| self.knows_all_grants(key, &place))),
             endpoint: record.endpoint,
-        }))
+        })
     }
 
     /// What is known of a key whose lookup was refused.
@@ -167,15 +184,7 @@ impl Store {
     /// Reserves a key with the fingerprint of a seal.
     pub(super) async fn seal(&self, key: &str) -> Result<Change, CommandError> {
         use v1::reserve_response::Outcome;
-        let request = v1::ReserveRequest {
-            tenant: self.tenant.clone(),
-            key: key.to_owned(),
-            endpoint: self.endpoint.clone(),
-            fingerprint: Some(v1::Fingerprint { kind: Some(v1::fingerprint::Kind::Digest(SEAL_FINGERPRINT.into())) }),
-            client_version: concat!("holdfast-reconcile/", env!("CARGO_PKG_VERSION")).to_owned(),
-            lease_ms: Some(limits::SEAL_LEASE_MS),
-            ..v1::ReserveRequest::default()
-        };
+        let request = self.seal_request(key);
         let reserved = match self.node.reservations().reserve(request).await {
             Err(status) if is_about_key(&status) => return Ok(Err(refusal(&status))),
             answer => self.node.response(answer)?,
@@ -200,19 +209,11 @@ impl Store {
     pub(super) async fn resolve(
         &self,
         key: &str,
-        Grant { epoch, sequence }: Grant,
+        grant: Grant,
         response: Option<&Response>,
         signature: &v1::Signature,
     ) -> Result<Change, CommandError> {
-        use v1::resolve_request::Verdict;
-        let request = v1::ResolveRequest {
-            tenant: self.tenant.clone(),
-            key: key.to_owned(),
-            fencing: Some(v1::FencingToken { epoch, sequence }),
-            verdict: Some(response.map(envelope).map_or(Verdict::NotExecuted(v1::NotExecuted {}), Verdict::Executed)),
-            actor: signature.actor.clone(),
-            reason: signature.reason.clone(),
-        };
+        let request = self.resolve_request(key, grant, response, signature);
         let resolved = match self.node.reservations().resolve(request).await {
             Err(status) if is_about_key(&status) => return Ok(Err(refusal(&status))),
             answer => self.node.response(answer)?,
@@ -221,6 +222,36 @@ impl Store {
             Some(v1::resolve_response::Outcome::Resolved(_)) => Ok(()),
             Some(v1::resolve_response::Outcome::StaleToken(_)) | None => Err("the key has just changed".to_owned()),
         })
+    }
+
+    pub(super) fn seal_request(&self, key: &str) -> v1::ReserveRequest {
+        v1::ReserveRequest {
+            tenant: self.tenant.clone(),
+            key: key.to_owned(),
+            endpoint: self.endpoint.clone(),
+            fingerprint: Some(v1::Fingerprint { kind: Some(v1::fingerprint::Kind::Digest(SEAL_FINGERPRINT.into())) }),
+            client_version: concat!("holdfast-reconcile/", env!("CARGO_PKG_VERSION")).to_owned(),
+            lease_ms: Some(limits::SEAL_LEASE_MS),
+            ..v1::ReserveRequest::default()
+        }
+    }
+
+    pub(super) fn resolve_request(
+        &self,
+        key: &str,
+        Grant { epoch, sequence }: Grant,
+        response: Option<&Response>,
+        signature: &v1::Signature,
+    ) -> v1::ResolveRequest {
+        use v1::resolve_request::Verdict;
+        v1::ResolveRequest {
+            tenant: self.tenant.clone(),
+            key: key.to_owned(),
+            fencing: Some(v1::FencingToken { epoch, sequence }),
+            verdict: Some(response.map(envelope).map_or(Verdict::NotExecuted(v1::NotExecuted {}), Verdict::Executed)),
+            actor: signature.actor.clone(),
+            reason: signature.reason.clone(),
+        }
     }
 
     /// Whether no unreachable or lost region, and no cluster before a restore, may have granted the key.
@@ -236,13 +267,18 @@ impl Store {
     }
 }
 
+/// Whether a target may have seen the key. The stage `observe` and `--seal` also make keys of their own.
+pub(super) fn is_of_request(key: &str) -> bool {
+    !key.starts_with(OBSERVED_PREFIX) && !key.starts_with(MARKER_PREFIX)
+}
+
 /// Whether a call certainly changed nothing, and calls on other keys may succeed.
 fn is_about_key(status: &Status) -> bool {
     matches!(status.code(), Code::InvalidArgument | Code::FailedPrecondition)
         || error_code(status) == "store-unavailable"
 }
 
-fn refusal(status: &Status) -> String {
+pub(super) fn refusal(status: &Status) -> String {
     format!("{}: {}", error_code(status), status.message())
 }
 
@@ -256,7 +292,7 @@ fn lifetime(record: &v1::Record) -> Option<Period> {
         .then_some(Period { from_ms: first.at_unix_ms, to_ms: last.at_unix_ms })
 }
 
-fn envelope(response: &Response) -> v1::Envelope {
+pub(super) fn envelope(response: &Response) -> v1::Envelope {
     let header = |value: &'static str| v1::Header { name: "content-type".to_owned(), value: value.into() };
     v1::Envelope {
         status: response.status.into(),

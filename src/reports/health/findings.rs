@@ -83,7 +83,7 @@ fn of_new_keys(found: &mut Findings, facts: &Facts, new_keys: &NewKeys) {
         let days = counted(facts.restore_flags_for_ms.div_ceil(86_400_000), "day");
         let summary = format!("After a restore, new keys are flagged as possible duplicates, for up to {days}");
         let advice = "The retry of a request from after the backup runs again, also under `hold`, unless `holdfast \
-            reconcile` has sealed its key.";
+            reconcile --seal` has sealed its key.";
         found.add(&kinds::KEYS_FLAGGED, summary, advice);
     }
     if let Some(losses) = newly_fatal_losses(facts) {

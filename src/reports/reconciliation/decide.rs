@@ -134,7 +134,16 @@ impl Case {
     /// Adds a fact. Effects with the same id have to follow each other, and count once.
     pub fn add(&mut self, fact: Fact) {
         match fact {
-            Fact::Listed(listed) => self.listed = Some(listed),
+            // A scan may pass a key twice while it changes, in either order. States that disagree count as neither
+            // completed nor released, so the key is looked up.
+            Fact::Listed(listed) => {
+                let other = self.listed.unwrap_or(listed);
+                self.listed = Some(Listed {
+                    is_completed: listed.is_completed && other.is_completed,
+                    is_released: listed.is_released && other.is_released,
+                    changed_ms: listed.changed_ms.max(other.changed_ms),
+                });
+            }
             Fact::Conflict(id) => self.conflict = Some(id),
             Fact::Effect(id, response) => {
                 if id != self.last_effect {
@@ -153,6 +162,13 @@ impl Case {
     #[must_use]
     pub const fn is_common(&self) -> bool {
         self.runs > 0 && self.listed.is_some()
+    }
+
+    /// The response to complete the key with: that of the file, or one that names the effect. `None` without an effect.
+    #[must_use]
+    pub fn response(&self) -> Option<Response> {
+        let named = || Some(Response { status: 200, body: json!({ "effect": self.effects.first()? }).to_string() });
+        self.response.clone().or_else(named)
     }
 
     /// Whether the key has to be looked up.
@@ -253,7 +269,6 @@ impl Case {
     }
 
     fn line(&self, found: &Found, finding: Finding, action: Action, reason: String) -> Line {
-        let named = || Some(Response { status: 200, body: json!({ "effect": self.effects.first()? }).to_string() });
         Line {
             action,
             key: self.key.clone(),
@@ -264,7 +279,7 @@ impl Case {
                 Found::Nothing | Found::Unanswered(_) => None,
             },
             effects: self.effects.join(" | "),
-            response: if action == Action::Complete { self.response.clone().or_else(named) } else { None },
+            response: if action == Action::Complete { self.response() } else { None },
             reason,
         }
     }

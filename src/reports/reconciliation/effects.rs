@@ -9,6 +9,7 @@ use serde::de::{MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
 
+use super::key_forms::KeyRecipe;
 use super::rows::{self, Item, Row, Rows};
 use super::{BadLine, Period};
 use crate::base::ids::IdempotencyKey;
@@ -60,10 +61,11 @@ pub struct FileFacts {
 /// Reads the lines of an effects file.
 #[derive(Debug)]
 pub struct EffectsFile {
-    /// The columns of key, effect, status and body.
-    names: [String; 4],
+    /// The columns of key, effect, status, body and scope. Without scopes, the last is that of the key.
+    names: [String; 5],
     /// Their positions in a CSV file, once a row is read.
-    columns: Option<[Option<usize>; 4]>,
+    columns: Option<[Option<usize>; 5]>,
+    recipe: KeyRecipe,
     rows: Rows,
     is_json: bool,
     now_ms: u64,
@@ -102,9 +104,17 @@ impl EffectsFile {
     /// Reads a file with these column names. It may not declare a period that ends after `now_ms`.
     #[must_use]
     pub fn new(key_column: &str, effect_column: &str, now_ms: u64) -> Self {
+        Self::with_recipe(key_column, effect_column, KeyRecipe::default(), now_ms)
+    }
+
+    /// The same for a file whose keys are not in their stored form.
+    #[must_use]
+    pub fn with_recipe(key_column: &str, effect_column: &str, recipe: KeyRecipe, now_ms: u64) -> Self {
+        let scope_column = recipe.scope_column.as_deref().unwrap_or(key_column);
         Self {
-            names: [key_column, effect_column, RESPONSE_STATUS, RESPONSE_BODY].map(rows::column_name),
+            names: [key_column, effect_column, RESPONSE_STATUS, RESPONSE_BODY, scope_column].map(rows::column_name),
             columns: None,
+            recipe,
             rows: Rows::new([key_column, effect_column]),
             is_json: false,
             now_ms,
@@ -175,8 +185,8 @@ impl EffectsFile {
         let object: Members = serde_json::from_str(line).map_err(|error| {
             format!("no JSON object (column {}): write one whole object on each line", error.column())
         })?;
-        let [key, id, status, body] = self.names.each_ref().map(|name| object.get(name));
-        let (key, id) = (key?, id?);
+        let [key, id, status, body, scope] = self.names.each_ref().map(|name| object.get(name));
+        let (key, id, scope) = (key?, id?, scope?);
         if let (None, Some(declared)) = (key, object.get("complete")?) {
             let declared: Members = serde_json::from_str(declared).unwrap_or_default();
             let [from, to, count] = ["from", "to", "rows"].map(|name| declared.get(name).and_then(json_text));
@@ -185,10 +195,10 @@ impl EffectsFile {
         let is_name = |json: &str| {
             json.starts_with('"') || json == "null" || json.parse().is_ok_and(|number: u64| number <= MAX_EXACT_NUMBER)
         };
-        if let Some(json) = [key, id].into_iter().flatten().find(|json| !is_name(json)) {
+        if let Some(json) = [key, id, scope].into_iter().flatten().find(|json| !is_name(json)) {
             return Err(format!("{} may have lost digits, or is no name: write a string", excerpt(json)));
         }
-        let texts = [json_text(key)?, json_text(id)?, json_text(status?)?, json_text(body?)?];
+        let texts = [json_text(key)?, json_text(id)?, json_text(status?)?, json_text(body?)?, json_text(scope)?];
         self.effect(texts.each_ref().map(|text| rows::trim(text))).map(Some)
     }
 
@@ -215,13 +225,20 @@ impl EffectsFile {
         }
     }
 
-    fn effect(&mut self, [key, id, status, body]: [&str; 4]) -> Result<Effect, String> {
+    fn effect(&mut self, [key, id, status, body, scope]: [&str; 5]) -> Result<Effect, String> {
         if self.facts.complete.is_some() {
             return Err("an effect follows the declaration: move that to the end of the file".to_owned());
         }
-        let [key_column, effect_column, ..] = &self.names;
+        let [key_column, effect_column, .., scope_column] = &self.names;
         let (key, id) = (identifier(key_column, key)?, identifier(effect_column, id)?);
-        let key = IdempotencyKey::parse(key).map_err(|error| format!("{} is no key: {error}", excerpt(key)))?;
+        let caller = match (&self.recipe.scope_column, self.columns) {
+            (None, _) => None,
+            (Some(_), Some([.., None])) => {
+                return Err(format!("the header lacks `{scope_column}`: check --scope-column"));
+            }
+            (Some(_), _) => Some(identifier(scope_column, scope)?),
+        };
+        let key = self.recipe.key(key, caller).map_err(|error| format!("{} is no key: {error}", excerpt(key)))?;
         if id.len() > limits::MAX_EFFECT_BYTES || id.contains(char::is_control) {
             let most = limits::MAX_EFFECT_BYTES;
             return Err(format!("{} is no effect: write one line of at most {most} bytes", excerpt(id)));

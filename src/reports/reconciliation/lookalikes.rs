@@ -7,6 +7,7 @@
 
 use std::collections::BTreeSet;
 
+use super::key_forms::KeyForm;
 use super::plan::{Action, Finding, Line};
 use crate::base::ids::IdempotencyKey;
 use crate::base::limits;
@@ -23,6 +24,9 @@ const VALUE_WORDS: [&str; 18] = [
     "dec",
 ];
 
+const RESEMBLES: &str = "a key of the file may be a changed spelling of one that it lacks, and this is one of the two";
+const TOO_MANY: &str = "too many keys differ to rule out changed spellings: check the file and the period";
+
 /// The keys on which file and store disagree.
 #[derive(Debug, Default)]
 pub struct Lookalikes {
@@ -35,6 +39,8 @@ pub struct Lookalikes {
     /// Whether a key of the file is not in the store, and whether such a key has the form of a child key.
     has_unknown_key: bool,
     has_unknown_child: bool,
+    /// The forms of the keys that the store lists.
+    stored_forms: BTreeSet<KeyForm>,
 }
 
 #[derive(Debug, Default)]
@@ -50,6 +56,11 @@ impl Lookalikes {
     /// Notes that a key of the file is also in the store.
     pub const fn add_common_key(&mut self) {
         self.has_common_key = true;
+    }
+
+    /// Notes a key that the store lists.
+    pub fn add_stored_key(&mut self, key: &str) {
+        self.stored_forms.insert(KeyForm::of(key));
     }
 
     /// Notes the key of a line.
@@ -73,28 +84,37 @@ impl Lookalikes {
     #[must_use]
     pub fn screen(&self, line: Line) -> Line {
         let (key, folded) = (line.key.as_str(), fold(&line.key));
-        let (other, resembles) = match line.finding {
-            Finding::NoEffect => {
-                let cuts = (MIN_CUT.min(folded.len())..=folded.len()).filter_map(|length| folded.get(..length));
-                let twin = cuts.into_iter().any(|cut| self.surplus.folded.contains(cut));
-                (&self.surplus, twin || (self.surplus.has_value && is_fragile(key)))
+        if line.finding != Finding::NoEffect {
+            if self.missing.is_full {
+                return look(line, TOO_MANY);
             }
-            Finding::RanTwice | Finding::Unrecorded | Finding::UnknownKey => {
-                let next = self.missing.folded.range(folded.clone()..).next();
-                let twin =
-                    next.is_some_and(|next| *next == folded || (folded.len() >= MIN_CUT && next.starts_with(&folded)));
-                (&self.missing, twin || (self.missing.has_value && is_value(key)))
-            }
-        };
-        let reason = match (resembles, other.is_full) {
-            (true, _) => "a key of the file may be a changed spelling of one that it lacks, and this is one of the two",
-            (false, true) => "too many keys differ to rule out changed spellings: check the file and the period",
-            (false, false) if line.action == Action::Release && self.has_other_keys_than(key) => {
-                "not released: the target seems to have received other keys than the store, such as child keys"
-            }
-            (false, false) => return line,
-        };
-        Line { action: Action::Look, reason: reason.to_owned(), ..line }
+            return self.screen_effect(line, self.missing.folded.range(folded..).next().map(String::as_str));
+        }
+        let mut cuts = (MIN_CUT.min(folded.len())..=folded.len()).filter_map(|length| folded.get(..length));
+        if cuts.any(|cut| self.surplus.folded.contains(cut)) || (self.surplus.has_value && is_fragile(key)) {
+            look(line, RESEMBLES)
+        } else if self.surplus.is_full {
+            look(line, TOO_MANY)
+        } else if line.action == Action::Release && self.has_other_keys_than(key) {
+            look(line, "not released: the target seems to have received other keys than the store, such as child keys")
+        } else {
+            line
+        }
+    }
+
+    /// The same for a line with an effect, beside any number of keys without one. The caller sorts those by [`fold`],
+    /// and passes the first fold that is not below that of the line's key.
+    #[must_use]
+    pub fn screen_effect(&self, line: Line, next_missing: Option<&str>) -> Line {
+        if line.finding == Finding::UnknownKey
+            && let Some(difference) = KeyForm::of(&line.key).unlike(&self.stored_forms)
+        {
+            return look(line, difference);
+        }
+        let folded = fold(&line.key);
+        let has_twin =
+            next_missing.is_some_and(|next| next == folded || (folded.len() >= MIN_CUT && next.starts_with(&folded)));
+        if has_twin || (self.missing.has_value && is_value(&line.key)) { look(line, RESEMBLES) } else { line }
     }
 
     /// Whether the effect of a key may stand in the file under a key that was derived from it.
@@ -119,11 +139,17 @@ fn is_value(text: &str) -> bool {
         && VALUE_WORDS.iter().any(|word| word.eq_ignore_ascii_case(&letters))
 }
 
+fn look(line: Line, reason: &str) -> Line {
+    Line { action: Action::Look, reason: reason.to_owned(), ..line }
+}
+
 fn is_child(key: &str) -> bool {
     IdempotencyKey::parse(key).is_ok_and(|key| key.has_child_form())
 }
 
-fn fold(key: &str) -> String {
+/// What is left of a key however its spelling is changed: its letters and digits, in lower case.
+#[must_use]
+pub fn fold(key: &str) -> String {
     // A target may have a key as its client sent it, without the scope.
     let parsed = IdempotencyKey::parse(key);
     let key = parsed.as_ref().map_or(key, IdempotencyKey::unscoped);

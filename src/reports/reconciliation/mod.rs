@@ -5,21 +5,25 @@
 //! |---|---|
 //! | [`rows`] | the rows of a CSV file, as people and spreadsheets save it |
 //! | [`effects`] | the effects file, and the period that it declares complete |
+//! | [`key_forms`] | the stored key of a row, and keys that cannot be the stored ones |
 //! | [`record`] | what the store knows of a key |
 //! | [`decide`] | the finding and the action for a key |
 //! | [`lookalikes`] | keys that may be other keys, changed on their way into the file |
 //! | [`plan`] | the plan file |
 //! | [`step`] | whether a line of a plan still holds, and the next call for it |
+//! | [`sealing`] | whether all keys of a file may be sealed, and the next call for each |
 //! | [`summary`] | the reports |
 //!
 //! A released key runs again, so every doubt ends in `look`.
 
 pub mod decide;
 pub mod effects;
+pub mod key_forms;
 pub mod lookalikes;
 pub mod plan;
 pub mod record;
 pub mod rows;
+pub mod sealing;
 pub mod step;
 pub mod summary;
 #[cfg(test)]

@@ -138,6 +138,12 @@ impl Binding {
 }
 
 impl Line {
+    /// Whether the key has had an effect, and applying the line leaves it without a response.
+    #[must_use]
+    pub const fn leaves_unprotected(&self) -> bool {
+        matches!((self.action, self.finding), (Action::Look, Finding::Unrecorded | Finding::UnknownKey))
+    }
+
     /// The line as a row of the plan, with its line end.
     #[must_use]
     pub fn to_csv(&self) -> String {

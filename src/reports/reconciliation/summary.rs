@@ -1,10 +1,11 @@
-//! The reports on a plan that was made, and on one that was applied. Each counts all lines and shows the first.
+//! The reports on a plan that was made, on one that was applied, and on sealing. Each counts all lines and shows the first.
 
 use std::collections::BTreeMap;
 
 use super::decide::Scope;
 use super::effects::FileFacts;
 use super::plan::{Action, Binding, Finding, Line};
+use super::rfc3339;
 use crate::base::humanize::{count, shell_word};
 use crate::base::limits;
 use crate::reports::governance::Document;
@@ -20,6 +21,8 @@ const PLANNED: &[Column] =
     &[ACTION, KEY, FINDING, Column::new("state", "state"), Column::new("effects", "effects"), REASON];
 const RESULTS: &[Column] = &[RESULT, Column::new("lines", "lines")];
 const APPLIED: &[Column] = &[Column::new("line", "line"), ACTION, KEY, RESULT, REASON];
+const SEAL_RESULTS: &[Column] = &[RESULT, Column::new("keys", "keys")];
+const UNPROTECTED: &[Column] = &[KEY, REASON];
 
 /// The counts of a comparison.
 #[derive(Debug, Default)]
@@ -30,6 +33,9 @@ pub struct Planned {
     pub conflicts: u64,
     /// Whether a region may have granted keys without replicating them.
     pub has_doubt: bool,
+    /// The first and the last change of the keys that both file and store have.
+    common_ms: Option<(u64, u64)>,
+    unprotected: u64,
     findings: BTreeMap<(Finding, Action), u64>,
     /// The first lines of each action.
     shown: BTreeMap<Action, Vec<Vec<Cell>>>,
@@ -55,15 +61,68 @@ pub struct Progress {
     pub waiting: u64,
     /// Lines `compensate` and `look`.
     pub for_people: u64,
+    /// Those of them whose key has had an effect, and has no response.
+    pub unprotected: u64,
     already_done: u64,
     skipped: u64,
     shown: Vec<Vec<Cell>>,
 }
 
+/// The counts of a run of `--seal`.
+#[derive(Debug, Default)]
+pub struct SealCounts {
+    /// Keys of the file.
+    pub keys: u64,
+    /// Keys that were completed before this run.
+    pub already_done: u64,
+    /// Keys that were absent or released.
+    pub sealed: u64,
+    /// Keys that had a grant without an outcome.
+    pub completed: u64,
+    unprotected: u64,
+    shown: Vec<Vec<Cell>>,
+}
+
 impl Planned {
+    /// Notes the last change of a key that both file and store have.
+    pub fn add_common_key(&mut self, changed_ms: u64) {
+        let (first, last) = self.common_ms.unwrap_or((changed_ms, changed_ms));
+        self.common_ms = Some((first.min(changed_ms), last.max(changed_ms)));
+    }
+
+    /// Names the common cause of more lines than people can check, or than a run applies.
+    fn advice(&self, completes: u64) -> impl Iterator<Item = String> + use<> {
+        let missing = self.findings.get(&(Finding::NoEffect, Action::Look)).copied().unwrap_or_default();
+        let has_unknown = self.findings.keys().any(|(finding, _)| *finding == Finding::UnknownKey);
+        let notes = [
+            unprotected_note(self.unprotected),
+            (has_unknown && self.common_ms.is_none()).then(|| {
+                "The file has no key in common with the store. If it has other keys than the endpoint stores, \
+                 sealing them protects nothing."
+                    .to_owned()
+            }),
+            self.common_ms.filter(|_| missing > limits::MAX_SHOWN_PLAN_LINES as u64).map(|(first, last)| {
+                format!(
+                    "The file lacks {} keys of the period. If it covers less, set --from {} --to {}: \
+                     its own keys changed in that time.",
+                    count(missing),
+                    rfc3339(first),
+                    rfc3339(last.saturating_add(1))
+                )
+            }),
+            (completes > limits::MAX_RECONCILED_CHANGES as u64).then(|| {
+                "Applying takes several runs, and an audit entry for each key. `holdfast reconcile --seal` \
+                 completes all keys of the file in one."
+                    .to_owned()
+            }),
+        ];
+        notes.into_iter().flatten()
+    }
+
     /// Counts a line of the plan.
     pub fn add(&mut self, line: &Line) {
         *self.findings.entry((line.finding, line.action)).or_default() += 1;
+        self.unprotected += u64::from(line.leaves_unprotected());
         let shown = self.shown.entry(line.action).or_default();
         if shown.len() < limits::MAX_SHOWN_PLAN_LINES {
             let cells =
@@ -90,8 +149,8 @@ impl Planned {
                 Some(period) => format!("The file declares itself complete from {period}."),
                 None => "The file declares no complete period, so no key is released.".to_owned(),
             }),
-            file.last_title.map(|number| format!("Up to line {number}, the file was taken for a title.")),
-            file.footer.map(|number| format!("From line {number} on, the file was taken for a footer.")),
+            title_note(file),
+            footer_note(file),
             (!scope.has_keys)
                 .then(|| "The store has no key of this tenant and endpoint: check their spelling.".to_owned()),
             scope
@@ -105,6 +164,7 @@ impl Planned {
                 format!("Read the plan, then: holdfast reconcile --apply {} --reason TEXT{confirm}", shell_word(plan))
             }),
         ];
+        let advice = self.advice(lines_of(Action::Complete));
         let found = self.findings.iter().map(|((finding, action), keys)| (finding.as_str(), action.as_str(), *keys));
         let counts = std::iter::once(("matches", "", self.matches)).chain(found);
         let counts =
@@ -117,7 +177,7 @@ impl Planned {
             kind: "reconcile",
             title: format!("Reconciliation of {} for {}", binding.endpoint, binding.tenant),
             made_at_unix_ms: now_ms,
-            notes: notes.into_iter().flatten().collect(),
+            notes: notes.into_iter().flatten().chain(advice).collect(),
             tables: vec![table("findings", "Findings", FINDINGS, counts), shown],
             has_failed: lines > 0,
         }
@@ -166,6 +226,7 @@ impl Progress {
                 .then(|| format!("Run the command again for the waiting lines: a run changes at most {most} keys.")),
             (self.for_people > 0)
                 .then(|| "Lines with compensate and look are for people, and are never applied.".to_owned()),
+            unprotected_note(self.unprotected),
         ];
         let counts = counts.map(|(result, lines)| vec![text(result), Cell::Count(lines)]);
         Document {
@@ -180,6 +241,67 @@ impl Progress {
             has_failed: self.skipped + self.waiting > 0,
         }
     }
+}
+
+impl SealCounts {
+    /// Counts a key that stays unprotected. Returns whether the report has room to name it.
+    pub fn add_unprotected(&mut self, key: &str, reason: &str) -> bool {
+        self.unprotected += 1;
+        let has_room = self.shown.len() < limits::MAX_SHOWN_UNPROTECTED;
+        if has_room {
+            self.shown.push(vec![text(key), text(reason)]);
+        }
+        has_room
+    }
+
+    /// The report. It fails unless every key is known to be protected.
+    #[must_use]
+    pub fn document(self, tenant: &str, endpoint: &str, file: &FileFacts, now_ms: u64) -> Document {
+        let open = self.keys.saturating_sub(self.already_done + self.sealed + self.completed);
+        let counts = [
+            ("already_done", self.already_done),
+            ("sealed", self.sealed),
+            ("completed", self.completed),
+            ("unprotected", self.unprotected),
+            ("waiting", open.saturating_sub(self.unprotected)),
+        ];
+        let verdict = match open {
+            0 => "No key of the file can run again. An effect that the file lacks is not protected.".to_owned(),
+            _ => format!("Keys that can run again: {}. Keep callers out until this command succeeds.", count(open)),
+        };
+        let counts = counts.map(|(result, keys)| vec![text(result), Cell::Count(keys)]);
+        Document {
+            kind: "reconcile-seal",
+            title: format!("Seals of {endpoint} for {tenant}"),
+            made_at_unix_ms: now_ms,
+            notes: [Some(verdict), title_note(file), footer_note(file)].into_iter().flatten().collect(),
+            tables: vec![
+                table("results", "Results", SEAL_RESULTS, counts.into()),
+                table("lines", "Unprotected keys", UNPROTECTED, self.shown),
+            ],
+            has_failed: open > 0,
+        }
+    }
+}
+
+/// The warning of a plan that leaves this number of keys with an effect to people.
+#[must_use]
+pub fn unprotected_note(keys: u64) -> Option<String> {
+    (keys > 0).then(|| {
+        format!(
+            "Keys with an effect that the plan does not protect: {}. Their retries may run again: see their lines \
+             with look. After a restore, use `holdfast reconcile --seal`.",
+            count(keys)
+        )
+    })
+}
+
+fn title_note(file: &FileFacts) -> Option<String> {
+    file.last_title.map(|number| format!("Up to line {number}, the file was taken for a title."))
+}
+
+fn footer_note(file: &FileFacts) -> Option<String> {
+    file.footer.map(|number| format!("From line {number} on, the file was taken for a footer."))
 }
 
 fn text(text: &str) -> Cell {

@@ -2,11 +2,12 @@
 
 use proptest::prelude::*;
 
-use super::decide::{Case, Coverage, Fact, Scope};
+use super::decide::{Case, Coverage, Fact, Listed, Scope, Triage};
 use super::effects::{EffectsFile, FileFacts, Response};
 use super::lookalikes::Lookalikes;
 use super::plan::{Action, Binding, Finding, Line, PlanFile};
 use super::record::{Found, Grant, KeyRecord};
+use super::sealing::{SealStep, Standing, Survey};
 use super::step::{self, Step};
 use super::{BadLine, Period};
 use crate::base::ids::{EndpointName, TenantId};
@@ -176,6 +177,53 @@ fn too_many_surplus_keys_prevent_releases() {
     }
     let release = lines("other", &[], &Found::Record(record(RecordState::Lapsed)), &scope()).remove(0);
     assert_eq!(lookalikes.screen(release).action, Action::Look);
+}
+
+#[test]
+fn any_number_of_missing_keys_leaves_a_seal_in_the_plan() {
+    let mut lookalikes = Lookalikes::default();
+    let mut line = lines("k", &[], &Found::Record(record(RecordState::Completed)), &scope()).remove(0);
+    for number in 0..=limits::MAX_DIFFERING_KEYS {
+        line.key = format!("k{number}");
+        lookalikes.add(&line);
+    }
+    let seal = lines("invoice-77", &["a"], &Found::Nothing, &scope()).remove(0);
+    assert_eq!(lookalikes.screen_effect(seal.clone(), Some("k0")).action, Action::Complete);
+    assert_eq!(lookalikes.screen_effect(seal, Some("invoice778")).action, Action::Look);
+}
+
+#[test]
+fn a_key_that_is_listed_in_two_states_is_looked_up() {
+    let states = [(true, false, 1), (false, true, 2), (false, false, 3)]
+        .map(|(is_completed, is_released, changed_ms)| Listed { is_completed, is_released, changed_ms });
+    for effect in [None, Some(Fact::Effect("a".to_owned(), None))] {
+        let case = |listed: &[Listed]| {
+            let mut case = Case::new("k".to_owned());
+            listed.iter().copied().map(Fact::Listed).chain(effect.clone()).for_each(|fact| case.add(fact));
+            case
+        };
+        for (first, second) in states.into_iter().flat_map(|first| states.map(|second| (first, second))) {
+            let both = case(&[first, second]);
+            assert_eq!(both.triage(DAY), if first == second { case(&[first]).triage(DAY) } else { Triage::Differs });
+            assert_eq!(both.listed.unwrap().changed_ms, first.changed_ms.max(second.changed_ms));
+        }
+    }
+}
+
+#[test]
+fn sealing_spares_the_audit_log_and_takes_no_seal_for_a_common_key() {
+    let lapsed = record(RecordState::Lapsed);
+    let [request, seal] = [false, true]
+        .map(|is_seal| Standing { found: Found::Record(KeyRecord { is_seal, ..lapsed.clone() }), ..Standing::FREE });
+    let mut survey = Survey::new(&lapsed.endpoint, HOUR);
+    survey.add("k", &seal);
+    assert!(!survey.has_common_key());
+    assert_eq!(survey.next(&seal), SealStep::Claim);
+    for _ in 0..=limits::MAX_RECONCILED_CHANGES {
+        assert_eq!(survey.next(&request), SealStep::Resolve(lapsed.grant));
+        survey.add("k", &request);
+    }
+    assert_eq!(survey.next(&request), SealStep::Claim);
 }
 
 #[test]

@@ -1,0 +1,89 @@
+//! The forms that a key takes between a client, the store and the target of its effect.
+//!
+//! A bank may have `order-7` where the store has `hf1.@<digest>.order-7`. Sealing the first succeeds and protects
+//! nothing, so a key is sealed only if the endpoint is known to store keys of its form.
+
+use std::collections::BTreeSet;
+
+use crate::base::ids::IdempotencyKey;
+
+/// How the cell of an effects file becomes the stored key. The default takes the cell as it is.
+#[derive(Clone, Debug, Default)]
+pub struct KeyRecipe {
+    /// The name before the id, as in `refund:1001` and `stripe:evt_1`.
+    pub name: Option<String>,
+    /// The scope of all keys, such as the endpoint of a webhook.
+    pub scope: Option<String>,
+    /// The column with the scope of each key's caller.
+    pub scope_column: Option<String>,
+}
+
+/// What can be seen of the way in which a key was made.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct KeyForm {
+    is_scoped: bool,
+    /// Tagged child keys are not recognised: they look like the first keys of a client.
+    is_child: bool,
+    /// A service that logs the header has the quotes that some clients send. The store has none.
+    is_quoted: bool,
+}
+
+impl KeyRecipe {
+    /// The stored key of a row. `caller` is its cell in the column of scopes.
+    pub(super) fn key(&self, cell: &str, caller: Option<&str>) -> Result<IdempotencyKey, String> {
+        // No client can send a scoped key, so it is the stored one already. A gateway passes it on in quotes.
+        let quoted = cell.strip_prefix('"').and_then(|rest| rest.strip_suffix('"'));
+        let bare = quoted.filter(|inner| !inner.contains(['"', '\\'])).unwrap_or(cell);
+        if let Some(key) = IdempotencyKey::parse(bare).ok().filter(IdempotencyKey::is_scoped) {
+            return Ok(key);
+        }
+        let key = match (IdempotencyKey::parse(cell), &self.name) {
+            (_, Some(name)) => IdempotencyKey::from_parts(name, &[cell]).ok_or("--key-name is empty")?,
+            (parsed, None) => parsed.map_err(|error| error.to_string())?,
+        };
+        let scope = match (self.scope.as_deref(), caller) {
+            (None, None) => return Ok(key),
+            (Some(scope), None) | (None, Some(scope)) => scope.to_owned(),
+            (Some(endpoint), Some(caller)) => format!("{endpoint} {caller}"),
+        };
+        key.scoped(&scope).ok_or_else(|| "--scope is empty".to_owned())
+    }
+}
+
+impl KeyForm {
+    /// The form of a key.
+    #[must_use]
+    pub fn of(key: &str) -> Self {
+        let parsed = IdempotencyKey::parse(key).ok();
+        let unscoped = parsed.as_ref().map_or(key, IdempotencyKey::unscoped);
+        Self {
+            is_scoped: parsed.as_ref().is_some_and(IdempotencyKey::is_scoped),
+            is_child: unscoped.starts_with("child.") && parsed.as_ref().is_some_and(IdempotencyKey::has_child_form),
+            is_quoted: unscoped.starts_with('"') && unscoped.ends_with('"'),
+        }
+    }
+
+    /// Why a key of this form is not the one of an endpoint that stores the form `stored`, and what to do.
+    #[must_use]
+    pub const fn difference(self, stored: Self) -> Option<&'static str> {
+        Some(if self.is_child && !stored.is_child {
+            "the file has a child key, from which the request's key cannot be computed: export that key"
+        } else if stored.is_scoped && !self.is_scoped {
+            "the endpoint's keys have a scope: set --scope-column, or --scope and --key-name for a webhook"
+        } else if self.is_scoped && !stored.is_scoped {
+            "the endpoint's keys have no scope: omit --scope and --scope-column, or check --endpoint"
+        } else if self.is_quoted != stored.is_quoted {
+            "file and store differ in the quotes around a key: remove those of the header"
+        } else if stored.is_child && !self.is_child {
+            "the endpoint's keys are child keys: export the keys that this endpoint received"
+        } else {
+            return None;
+        })
+    }
+
+    /// The same for an endpoint that stores several forms. `None` also if none is known.
+    #[must_use]
+    pub fn unlike(self, stored: &BTreeSet<Self>) -> Option<&'static str> {
+        self.difference(*stored.first().filter(|_| !stored.contains(&self))?)
+    }
+}
