@@ -119,20 +119,14 @@ impl Region {
             }
         };
         let (mut partitions, voters) = (Vec::new(), Arc::new(RemoteVoters::new(Arc::clone(&peers))));
-        for id in settings.partitions.all() {
-            let slot: Arc<LeaderSlot> = Arc::default();
-            let group = Group::start(
-                GroupId::regional(id),
-                &settings.group,
-                store.group(GroupId::regional(id)),
-                log.clone(),
-                slot.hooks(),
-                Arc::clone(&peers),
-                tasks,
-            )
-            .await?;
+        let slots: Vec<Arc<LeaderSlot>> = settings.partitions.all().map(|_| Arc::default()).collect();
+        let stores = settings.partitions.all().map(|id| store.group(GroupId::regional(id)));
+        let groups = stores.zip(slots.iter().map(|slot| slot.hooks())).collect();
+        for (group, slot) in Group::start_all(groups, &settings.group, log, &peers, tasks).await?.into_iter().zip(slots)
+        {
             let me = (&settings.region, settings.single_region_until());
-            let global_view = global.as_ref().and_then(|global| GlobalView::new(global, id, me, &voters));
+            let global_view =
+                global.as_ref().and_then(|global| GlobalView::new(global, group.partition(), me, &voters));
             let (wait_permits, homes) = (Arc::clone(&waiting), Arc::clone(&homes));
             partitions.push(Partition { group, slot, wait_permits, homes, vaults: Arc::clone(&vaults), global_view });
         }

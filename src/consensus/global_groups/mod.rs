@@ -15,6 +15,7 @@ mod replica;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use futures_util::future::join_all;
 use tokio::task::JoinSet;
 
 pub use self::grant_rate::GrantRates;
@@ -48,10 +49,9 @@ impl GlobalGroups {
         tasks: &mut JoinSet<()>,
     ) -> Result<Arc<Self>, StoreError> {
         let mut replicas = Vec::new();
-        for id in partitions.all().map(GroupId::global) {
-            let (hooks, changed) = replica::hooks();
-            let (family, known) = (store.group(id), Arc::clone(&peers));
-            let group = Group::start(id, settings, family, log.clone(), hooks, known, tasks).await?;
+        let (hooks, changes): (Vec<_>, Vec<_>) = partitions.all().map(|_| replica::hooks()).unzip();
+        let groups = partitions.all().map(|id| store.group(GroupId::global(id))).zip(hooks).collect();
+        for (group, changed) in Group::start_all(groups, settings, log, &peers, tasks).await?.into_iter().zip(changes) {
             let replica = Replica::new(group, changed);
             tasks.spawn(maintenance::maintain(replica.clone()));
             tasks.spawn(preview::maintain(replica.clone(), Arc::clone(&peers)));
@@ -72,10 +72,8 @@ impl GlobalGroups {
     /// # Errors
     /// If a group does not accept the voters.
     pub async fn initialize(&self, members: &BTreeMap<NodeId, Address>) -> Result<(), StoreError> {
-        for replica in &self.replicas {
-            replica.group().initialize(members).await?;
-        }
-        Ok(())
+        let creating = join_all(self.replicas.iter().map(|replica| replica.group().initialize(members)));
+        creating.await.into_iter().collect()
     }
 
     /// Whether all groups are created, as far as this node has applied their logs.

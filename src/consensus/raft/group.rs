@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::{Config, Raft, SnapshotPolicy};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, watch};
@@ -11,6 +12,7 @@ use tokio::task::JoinSet;
 
 use crate::base::clock::{self, BEAT, Monotonic};
 use crate::base::ids::{EndpointName, Epoch, GroupId, HomeId, PartitionId, RecordKey, RegionName};
+use crate::base::limits;
 use crate::base::time::LogTime;
 use crate::consensus::peers::Peers;
 use crate::consensus::raft::apply_lag::ApplyLag;
@@ -159,20 +161,42 @@ fn config(id: GroupId, settings: &GroupSettings) -> Config {
 }
 
 impl Group {
+    /// Starts groups, several at a time, and returns them in the same order. One after the other, each would wait alone for
+    /// its syncs, and for the reads of the entries that it applies again.
+    ///
+    /// # Errors
+    /// If the disk fails, stored data is damaged, or a group does not start.
+    pub async fn start_all(
+        groups: Vec<(GroupStore, ApplyHooks)>,
+        settings: &GroupSettings,
+        log: &LogHandle,
+        peers: &Arc<Peers>,
+        tasks: &mut JoinSet<()>,
+    ) -> Result<Vec<Self>, StoreError> {
+        let (tasks, turns) = (&Mutex::new(tasks), &Semaphore::new(limits::MAX_STARTING_GROUPS));
+        let start = |(store, hooks): (GroupStore, ApplyHooks)| async move {
+            let _turn = turns.acquire().await;
+            Self::start(store.id(), settings, store, log.clone(), hooks, Arc::clone(peers), tasks).await
+        };
+        let starting = join_all(groups.into_iter().map(start));
+        starting.await.into_iter().collect()
+    }
+
     /// Starts the group from its data on disk. Does not wait for a leader: see [`Group::leadership`]. `tasks` owns the
     /// background tasks.
     ///
     /// # Errors
     /// If the disk fails, or stored data is damaged.
-    pub async fn start(
+    pub(super) async fn start(
         id: GroupId,
         settings: &GroupSettings,
         store: GroupStore,
         log: LogHandle,
         hooks: ApplyHooks,
         peers: Arc<Peers>,
-        tasks: &mut JoinSet<()>,
+        tasks: &Mutex<&mut JoinSet<()>>,
     ) -> Result<Self, StoreError> {
+        let tasks = || tasks.lock().unwrap_or_else(PoisonError::into_inner);
         let stored_bounds = LogBounds::read(id, &log.store)?;
         let log = GroupLog::open(id, log)?;
         let was_clean = store.was_clean();
@@ -190,15 +214,15 @@ impl Group {
         exports.start();
         let (leadership_sender, leadership) = watch::channel(Leadership::default());
         let (batcher, serve) = Batcher::new(id, raft.clone(), Arc::clone(&peers), leadership.clone());
-        tasks.spawn(serve);
+        tasks().spawn(serve);
         let (reads, serve) = LinearizableReads::new(batcher.clone());
-        tasks.spawn(serve);
+        tasks().spawn(serve);
         let (membership_sender, membership) = watch::channel(Membership::default());
-        let (successor, heard) = watch::channel((0, 0));
+        let (successor, received) = watch::channel((0, 0));
         let senders = (leadership_sender, membership_sender);
-        tasks.spawn(members::publish_changes(id, raft.clone(), Arc::clone(&peers), heard, senders));
+        tasks().spawn(members::publish_changes(id, raft.clone(), Arc::clone(&peers), received, senders));
         let stops: Arc<Notify> = Arc::default();
-        tasks.spawn(shutdown_on_stop(raft.clone(), Arc::clone(&stops)));
+        tasks().spawn(shutdown_on_stop(raft.clone(), Arc::clone(&stops)));
         let group = Self {
             id,
             raft,
@@ -219,10 +243,10 @@ impl Group {
             successor,
             membership,
         };
-        tasks.spawn(group.clone().replace_lost_leaders());
-        tasks.spawn(group.clone().send_heartbeats());
+        tasks().spawn(group.clone().replace_lost_leaders());
+        tasks().spawn(group.clone().send_heartbeats());
         if let Some(led) = led {
-            tasks.spawn(group.clone().resign(led));
+            tasks().spawn(group.clone().resign(led));
         }
         group.initialize(&settings.founders).await?;
         if group.raft.voter_ids().eq([settings.node_id]) && !group.raft.is_leader() {

@@ -42,10 +42,11 @@ pub(super) async fn publish_changes(
             let metrics = metrics.borrow_watched();
             // openraft names a new leader only after it has synced the vote. With a slow disk this node would go on
             // accepting calls for seconds, and with a hung one for good, although another node serves them.
-            let (voted, heard) = (&metrics.vote.leader_id, *successor.borrow_and_update());
-            let is_replaced = heard.0 > 0 && ((voted.term, voted.node_id), metrics.vote.committed) < (heard, true);
+            let (voted, received) = (&metrics.vote.leader_id, *successor.borrow_and_update());
+            let is_replaced =
+                received.0 > 0 && ((voted.term, voted.node_id), metrics.vote.committed) < (received, true);
             let (term, leader) =
-                if is_replaced { (heard.0, Some(heard.1)) } else { (voted.term, metrics.current_leader) };
+                if is_replaced { (received.0, Some(received.1)) } else { (voted.term, metrics.current_leader) };
             now.observe(term, leader, clock::monotonic());
             now.leads = metrics.state.is_leader() && !is_replaced;
             // The metrics change with every message of the leader.

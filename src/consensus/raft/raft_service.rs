@@ -154,7 +154,7 @@ impl Group {
         self.observe_commit(request.leader_commit.map_or(0, |id| id.index));
         let (known, sender) = (self.leader(), (request.vote.leader_id.term, request.vote.leader_id.node_id));
         if known.leader.is_some_and(|leader| (known.term, leader) < sender) {
-            self.successor.send_modify(|heard| *heard = sender.max(*heard));
+            self.successor.send_modify(|received| *received = sender.max(*received));
         }
         Ok(request)
     }
