@@ -12,6 +12,9 @@ use crate::consensus::raft::{Leadership, NodeId};
 /// How long to wait for a change of the leader before the last one is asked again. Doubles each time.
 const FIRST_PAUSE: Duration = Duration::from_millis(50);
 const LONGEST_PAUSE: Duration = Duration::from_secs(1);
+/// How long a replaced leader has for its last answers. Without that time, every planned handover would end the calls in
+/// flight as indefinite.
+const LAST_ANSWERS: Duration = Duration::from_millis(400);
 
 /// The search for the node that serves one call.
 pub(super) struct LeaderSearch {
@@ -76,6 +79,25 @@ impl LeaderSearch {
             self.tried.clear();
         }
     }
+}
+
+/// Waits until another node has replaced the one that a call was sent to, and returns that node. A frozen leader keeps its
+/// connections open, so the call would otherwise wait for its deadline while the partition is served again.
+pub(super) async fn wait_for_successor(leadership: Option<watch::Receiver<Leadership>>, asked: NodeId) -> NodeId {
+    if let Some(mut leadership) = leadership {
+        // Only a later leader counts: the call may follow a hint that is newer than what this node knows.
+        let then = *leadership.borrow();
+        let successor = |now: &Leadership| {
+            now.leader.filter(|leader| *leader != asked && (now.term, now.leader) > (then.term, then.leader))
+        };
+        while leadership.wait_for(|now| successor(now).is_some()).await.is_ok() {
+            tokio::time::sleep(LAST_ANSWERS).await;
+            if let Some(leader) = successor(&leadership.borrow()) {
+                return leader;
+            }
+        }
+    }
+    std::future::pending().await
 }
 
 #[cfg(test)]

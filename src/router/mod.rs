@@ -36,7 +36,7 @@ use tokio::sync::Semaphore;
 use self::call::{Call, Subject};
 use self::cluster::nonzero_id;
 use self::key_response::KeyResponse;
-use self::leader_search::LeaderSearch;
+use self::leader_search::{LeaderSearch, wait_for_successor};
 use self::remote_region::RemoteLeaders;
 use crate::base::clock::{self, Monotonic};
 use crate::base::ids::{FingerprintMethod, PartitionId, RegionName};
@@ -46,7 +46,7 @@ use crate::base::telemetry::metrics;
 use crate::base::telemetry::traces::{self, Span, SpanKind};
 use crate::consensus::peers::Peers;
 use crate::consensus::peers::forward_stream::{ForwardError, PeerStreams};
-use crate::consensus::raft::NodeId;
+use crate::consensus::raft::{Group, NodeId};
 use crate::region::Region;
 use crate::region::failure::{CallError, Cause, Certainty, Failure};
 
@@ -286,13 +286,25 @@ impl Router {
         until: Monotonic,
     ) -> Result<C::Answer, NextHop> {
         let begun = clock::monotonic();
-        let answer = self.send(call, node_id, until).await;
-        let answer = answer.map_err(|why| hop_after_error(why, node_id, C::REPEATABLE))?;
+        let leadership = self.region.group(call.subject().partition(&self.region)).map(Group::leadership);
+        let mut successor = None;
+        let in_vain = async { successor = Some(wait_for_successor(leadership, node_id).await) };
+        let answer = self.send(call, node_id, until, in_vain).await;
+        let answer = answer.map_err(|why| match hop_after_error(why, node_id, C::REPEATABLE) {
+            NextHop::Fail(failure, named) => NextHop::Fail(failure, successor.or(named)),
+            other @ (NextHop::Node(_) | NextHop::Region(_)) => other,
+        })?;
         read_answer(call, node_id, answer, begun)
     }
 
     /// Sends a call to a node of any region, and counts it.
-    async fn send<C: Call>(&self, call: &C, node_id: NodeId, until: Monotonic) -> Result<ForwardAnswer, ForwardError> {
+    async fn send<C: Call>(
+        &self,
+        call: &C,
+        node_id: NodeId,
+        until: Monotonic,
+        in_vain: impl Future<Output = ()>,
+    ) -> Result<ForwardAnswer, ForwardError> {
         let begun = clock::monotonic();
         let span = Span::child("forward", SpanKind::Client).map(|span| span.with("holdfast.peer", node_id.to_string()));
         let mut message = call.to_message();
@@ -301,7 +313,7 @@ impl Router {
         {
             call.traceparent = context.to_string();
         }
-        let answer = self.streams.forward(node_id, message, call.approximate_bytes(), until).await;
+        let answer = self.streams.forward(node_id, message, call.approximate_bytes(), until, in_vain).await;
         call_metrics::count_sent(begun, span, &answer);
         answer
     }

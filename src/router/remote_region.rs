@@ -125,7 +125,7 @@ impl Router {
         while let Some(node_id) = next {
             left.retain(|other| *other != node_id);
             let begun = clock::monotonic();
-            let answer = self.send(call, node_id, until).await;
+            let answer = self.send(call, node_id, until, std::future::pending()).await;
             is_silent &= answer.is_err();
             if answer.is_ok() {
                 declined.get_or_insert(Declined::NoLeader);

@@ -140,13 +140,14 @@ impl PeerStreams {
         Self { peers, table: Mutex::default(), next_id: AtomicU64::new(1) }
     }
 
-    /// Forwards a call to a peer and waits for its answer until the deadline.
+    /// Forwards a call to a peer and waits for its answer until the deadline, or until `in_vain` ends.
     pub(crate) async fn forward(
         &self,
         node_id: u64,
         mut call: ForwardCall,
         bytes: usize,
         until: Monotonic,
+        in_vain: impl Future<Output = ()>,
     ) -> Result<ForwardAnswer, ForwardError> {
         let left = until.since(clock::monotonic());
         if left.is_zero() {
@@ -167,14 +168,19 @@ impl PeerStreams {
             mpsc::error::TrySendError::Full(_) => ForwardError::Full,
             mpsc::error::TrySendError::Closed(_) => ForwardError::NotSent,
         })?;
-        let result = tokio::time::timeout(left, result).await;
-        guard.id.take();
+        let result = tokio::select! {
+            biased;
+            result = result => Some(result),
+            _ = tokio::time::timeout(left, in_vain) => None,
+        };
+        // Before its deadline, the call is reported as abandoned, so that the peer may drop it.
+        guard.id.take_if(|_| result.is_some() || clock::monotonic() >= until);
         match result {
-            Ok(Ok(ForwardResult::Answer(answer))) => Ok(*answer),
-            Ok(Ok(ForwardResult::Lost)) => Err(ForwardError::Lost),
-            Err(_) if decided.swap(true, Ordering::AcqRel) => Err(ForwardError::Lost),
+            Some(Ok(ForwardResult::Answer(answer))) => Ok(*answer),
+            Some(Ok(ForwardResult::Lost)) => Err(ForwardError::Lost),
+            None if decided.swap(true, Ordering::AcqRel) => Err(ForwardError::Lost),
             // The connection was not established in time, or is blocked.
-            Err(_) | Ok(Err(_)) => Err(ForwardError::NotSent),
+            None | Some(Err(_)) => Err(ForwardError::NotSent),
         }
     }
 

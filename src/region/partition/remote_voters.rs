@@ -132,7 +132,7 @@ impl RemoteVoters {
         let operate = Some(Operate { what: Some(request) });
         let call = ForwardCall { call: Some(Default::default()), operate, ..ForwardCall::default() };
         let until = until.min(clock::monotonic().plus(Duration::from_millis(limits::VOTE_TIMEOUT_MS)));
-        self.streams.forward(node_id, call, REQUEST_BYTES, until).await
+        self.streams.forward(node_id, call, REQUEST_BYTES, until, std::future::pending()).await
     }
 }
 

@@ -11,13 +11,14 @@ use holdfast_client::proto::v1::reserve_response::Outcome;
 use rand::Rng as _;
 use tokio::time::sleep;
 
+use super::orders::{order, uuid};
 use super::regions::{Regions, granted, run_scenario_in};
 use super::workload::{check_workload, run_workload, under_workload};
 use super::world::{Setting, World, host};
 use crate::key_calls::{ReserveCall, until};
 use crate::node_nemesis::NodeFault;
 use crate::rng::SeededRng;
-use crate::{client, grant_gap, policies};
+use crate::{client, clock, grant_gap, policies};
 
 /// How long the workload runs between two faults.
 const QUIET: Duration = Duration::from_millis(300);
@@ -161,5 +162,21 @@ fn policies_apply_to_new_keys_after_a_crash_of_all_nodes() -> anyhow::Result<()>
             Ok(())
         });
         try_join_all(held).await.map(drop)
+    })
+}
+
+#[test]
+fn a_forwarded_call_ends_soon_after_its_silent_leader_is_replaced() -> anyhow::Result<()> {
+    run_scenario_in(&Setting { partitions: 1, ..three_nodes() }, 1, async |regions| {
+        until_serving(&regions).await?;
+        let leader = *leaders(&regions.world, 1).await?.first().context("no leader")?;
+        let (client, key) = (regions.at(leader % 3 + 1)?, uuid());
+        regions.world.links(&[leader], turmoil::hold);
+        let sent = clock::now();
+        let first = ReserveCall::new(&key, 1).outcome(client).await;
+        ensure!(first.is_err(), "the call may have reached the leader: {first:?}");
+        order(client, &key).await?;
+        ensure!(clock::now() - sent < Duration::from_millis(1_500), "{:?}", clock::now() - sent);
+        Ok(())
     })
 }
