@@ -74,6 +74,10 @@ pub enum RegionFault {
     /// Each sync of a node takes long.
     #[value(alias = "DiskIsSlow")]
     SlowDisk,
+    /// Each sync of a node takes so long that it gives up its groups, and falls behind.
+    SlowMember,
+    /// A node is started again with empty caches, and each read of its disk takes long.
+    SlowReads,
     /// Each sync of a node fails. The node exits, and is started again.
     #[value(alias = "DiskFails")]
     FsyncError,
@@ -120,6 +124,8 @@ impl RegionFault {
             | Self::DeclareLost
             | Self::RollingRestart
             | Self::SlowDisk
+            | Self::SlowMember
+            | Self::SlowReads
             | Self::FsyncError
             | Self::FullDisk
             | Self::CorruptFile
@@ -147,7 +153,7 @@ impl RegionFault {
             | Self::PacketLoss => cuts,
             // In a ring of three nodes all are neighbours: nothing would be cut.
             Self::MajoritiesRing => cuts && nodes > 1,
-            Self::SlowDisk | Self::FsyncError => traces,
+            Self::SlowDisk | Self::SlowMember | Self::SlowReads | Self::FsyncError => traces,
             Self::ClockSkew | Self::ClockDrift => fakes,
             Self::KillLeader
             | Self::PauseLeader

@@ -47,6 +47,10 @@ const QUIET_MS: Range<u64> = 1_000..3_000;
 const LOST_IN_A_HUNDRED: u32 = 5;
 /// Delay of each sync on a slow disk.
 const SLOW_SYNC: Duration = Duration::from_millis(60);
+/// The same for a member that cannot keep up.
+const VERY_SLOW_SYNC: Duration = Duration::from_secs(1);
+/// Delay of each read on a slow disk.
+const SLOW_READ: Duration = Duration::from_millis(50);
 /// Offsets of wrong clocks. None is an hour ahead: from there on a node waits for an operator.
 const CLOCKS: [&str; 3] = ["+50m", "-50m", "-10d"];
 /// The setting that makes a node treat its disk as full: the highest value that it accepts, more than the disk has.
@@ -315,9 +319,15 @@ impl RegionNemesis {
             RegionFault::DeclareLost => self.declare_lost(cluster, region, &inside).await,
             RegionFault::RollingRestart => restart(cluster, &inside).await,
             RegionFault::SlowDisk => {
-                let slow = trace(cluster, one, SyncFault::Delayed(SLOW_SYNC)).await?;
-                self.wait(AWAY_MS).await;
-                slow.detach()
+                self.trace_for_a_while(trace(cluster, one, SyncFault::Delayed(SLOW_SYNC)).await?).await
+            }
+            RegionFault::SlowMember => {
+                self.trace_for_a_while(trace(cluster, one, SyncFault::Delayed(VERY_SLOW_SYNC)).await?).await
+            }
+            RegionFault::SlowReads => {
+                restart(cluster, &[one]).await?;
+                let slow = Strace::delay_reads(cluster.process(one)?.pid(), SLOW_READ, cluster.root()).await?;
+                self.trace_for_a_while(slow).await
             }
             RegionFault::FsyncError => {
                 let broken = trace(cluster, one, SyncFault::Fails).await?;
@@ -450,6 +460,11 @@ impl RegionNemesis {
         self.wait(AWAY_MS).await;
         cluster.terminate(node).await?;
         cluster.start(node)
+    }
+
+    async fn trace_for_a_while(&mut self, strace: Strace) -> anyhow::Result<()> {
+        self.wait(AWAY_MS).await;
+        strace.detach()
     }
 
     /// Sets a node's wall clock ahead in growing steps, up to 40 minutes, and then back.
