@@ -1,11 +1,12 @@
 //! Lists of keys, watches, contracts, and the claims of a worker that recovers what it has listed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::process::Command;
 
 use anyhow::{Context as _, ensure};
 use holdfast_client::proto::v1 as api;
+use holdfast_client::proto::v1::admin_client::AdminClient;
 use holdfast_client::proto::v1::queries_client::QueriesClient;
 use serde_json::{Value, json};
 
@@ -155,7 +156,28 @@ async fn a_list_that_finds_nothing_returns_a_cursor_after_ten_thousand_records()
     ensure!(indexed == json!({ "keys": [] }), "the index spares the records: {indexed}");
     let first = http::get(node.address(), "/v1/keys/many").await?.json()?;
     ensure!(items(&first, "keys")?.len() == 100);
+    let listed = all_pages(node.address(), "/v1/keys/many?limit=1000", "keys").await?;
+    let listed = BTreeSet::from_iter(listed.iter().map(|key| text(key, "key").to_owned()));
+    ensure!(scanned(node.address(), "many").await?.into_keys().eq(listed), "a scan has the keys of the list");
+    ensure!(scanned(node.address(), "man").await?.is_empty());
     node.stop().await
+}
+
+/// The states of a tenant's keys, from a scan of each partition.
+pub(crate) async fn scanned(address: SocketAddr, tenant: &str) -> anyhow::Result<BTreeMap<String, api::KeyState>> {
+    let (mut admin, mut keys) = (AdminClient::new(client::channel(address)?), BTreeMap::new());
+    for partition in 0..admin.status(api::StatusRequest {}).await?.into_inner().partitions {
+        let request = api::ScanKeysRequest { tenant: tenant.to_owned(), endpoint: String::new(), partition };
+        let mut pages = admin.scan_keys(request).await?.into_inner();
+        loop {
+            let page = pages.message().await?.context("the scan has no last page")?;
+            keys.extend(page.keys.iter().map(|key| (key.key.clone(), key.state())));
+            if page.last {
+                break;
+            }
+        }
+    }
+    Ok(keys)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

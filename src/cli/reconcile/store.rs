@@ -12,6 +12,7 @@ use crate::base::{clock, limits};
 use crate::cli::client::{NodeConnection, error_code};
 use crate::cli::doubt_list::DoubtList;
 use crate::cli::exit::CommandError;
+use crate::cli::tenant_keys::TenantKeys;
 use crate::reports::reconciliation::Period;
 use crate::reports::reconciliation::decide::Listed;
 use crate::reports::reconciliation::effects::Response;
@@ -74,7 +75,7 @@ impl Store {
         Ok(self.node.response(self.node.queries().get_contract(request).await)?.retention_ms)
     }
 
-    /// Calls `each` with every key of the endpoint.
+    /// Calls `each` with every key of the endpoint, in any order, and with some more than once.
     pub(super) async fn list(
         &self,
         mut each: impl FnMut(&str, Listed) -> anyhow::Result<()>,
@@ -82,24 +83,15 @@ impl Store {
         for (key, listed) in &self.in_doubt {
             each(key, Listed { is_completed: false, is_released: false, changed_ms: listed.seen_at_unix_ms })?;
         }
-        let mut request = v1::ListKeysRequest {
-            tenant: self.tenant.clone(),
-            endpoint: self.endpoint.clone(),
-            limit: Some(*limits::LIST_KEYS.end()),
-            ..v1::ListKeysRequest::default()
-        };
-        loop {
-            let page = self.node.response(self.node.queries().list_keys(request.clone()).await)?;
-            for key in page.keys.iter().filter(|key| !self.in_doubt.contains_key(&key.key)) {
+        let mut keys = TenantKeys::new(&self.node, self.partitions, &self.tenant, &self.endpoint);
+        while let Some(page) = keys.next_page().await? {
+            for key in page.iter().filter(|key| !self.in_doubt.contains_key(&key.key)) {
                 let (is_completed, is_released) =
                     (key.state() == v1::KeyState::Completed, key.state() == v1::KeyState::Released);
                 each(&key.key, Listed { is_completed, is_released, changed_ms: key.changed_at_unix_ms })?;
             }
-            if page.next.is_empty() {
-                return Ok(());
-            }
-            request.after = page.next;
         }
+        Ok(())
     }
 
     /// Calls `each` with the key and the id of every open conflict of the endpoint.

@@ -16,7 +16,7 @@ use tokio::time::{sleep, timeout};
 
 use super::operator::{self, declare_lost};
 use super::orders::{expect_replayed, order, receipt, uuid};
-use super::regions::{Regions, THREE};
+use super::regions::{Regions, THREE, run_scenario_in};
 use super::registration::{Loss, REPLICATED, ROUND_TRIP, SHORT_LEASE_MS, apart, run, until_taken_over};
 use super::world::{Setting, World, host};
 use crate::key_calls::{self, AGREEMENT_TIMEOUT, ReserveCall, TENANT};
@@ -261,5 +261,26 @@ fn a_claim_that_was_not_replicated_holds_its_key() -> anyhow::Result<()> {
         lose_eu(&regions).await?;
         declare_lost(world, 2, "eu").await?;
         until_unknown(world, 2, &[&key]).await
+    })
+}
+
+#[test]
+fn a_scan_has_the_keys_of_all_regions_also_of_a_lost_one() -> anyhow::Result<()> {
+    run_scenario_in(&Setting::new(1, &["eu", "us", "ap"]), 1, async |regions| {
+        let mut expected = BTreeMap::new();
+        for node in 1..=3 {
+            let (completed, held) = (uuid(), uuid());
+            order(regions.at(node)?, &completed).await?;
+            ReserveCall::new(&held, 1).granted(regions.at(node)?).await?;
+            expected.extend([(completed, true), (held, false)]);
+        }
+        sleep(REPLICATED).await;
+        lose_eu(&regions).await?;
+        let found = crate::queries::scanned(regions.world.api(2)?, TENANT).await?;
+        for (key, is_completed) in expected {
+            let state = found.get(&key).context("a key is missing")?;
+            ensure!((*state == api::KeyState::Completed) == is_completed, "{key}: {state:?}");
+        }
+        Ok(())
     })
 }
