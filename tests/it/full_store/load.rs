@@ -1,6 +1,7 @@
 //! Orders with random keys, for as long as other work takes.
 
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
@@ -20,6 +21,8 @@ const CALLERS: usize = 256;
 /// What the callers saw. An order is a Reserve and its Complete.
 pub(super) struct Measured {
     latencies_us: Histogram<u64>,
+    /// The longest order of each second, by its start. It shows whether a high p99 is one pause or lasts.
+    slowest_ms: BTreeMap<u64, u128>,
     pub(super) failed: u64,
     expired: u64,
     took: Duration,
@@ -44,7 +47,13 @@ impl fmt::Display for Measured {
         let seconds = self.took.as_secs_f64();
         let expiries = self.expiries_per_s();
         write!(f, "{seconds:.1} s, {:.0} orders/s, {expiries:.0} expiries/s, ", self.orders_per_s())?;
-        write!(f, "p99 {:.1} ms, slowest {} ms, {} failed", self.p99_ms(), self.latencies_us.max() / 1_000, self.failed)
+        write!(
+            f,
+            "p99 {:.1} ms, {} failed, slowest ms of each second {:?}",
+            self.p99_ms(),
+            self.failed,
+            self.slowest_ms
+        )
     }
 }
 
@@ -59,6 +68,7 @@ pub(super) async fn during(
     let client = builder.attempts(1).connect().await?;
     let keys_before = policies::tenant(node.address(), TENANT).await?.keys;
     let latencies_us = RefCell::new(Histogram::<u64>::new_with_max(3_600_000_000, 3)?);
+    let slowest_ms = RefCell::new(BTreeMap::new());
     let failed = Cell::new(0_u64);
     let next = Cell::new(0_u32);
     let is_over = Cell::new(false);
@@ -75,7 +85,11 @@ pub(super) async fn during(
             }
             match order(&client, SeededRng::new(seed + u64::from(number))).await {
                 Ok(()) => {
-                    latencies_us.borrow_mut().saturating_record(clock::now().saturating_sub(start).as_micros() as u64)
+                    let took = clock::now().saturating_sub(start);
+                    latencies_us.borrow_mut().saturating_record(took.as_micros() as u64);
+                    let mut seconds = slowest_ms.borrow_mut();
+                    let slowest = seconds.entry((start - began).as_secs()).or_default();
+                    *slowest = took.as_millis().max(*slowest);
                 }
                 Err(error) => {
                     if failed.replace(failed.get() + 1) == 0 {
@@ -96,7 +110,7 @@ pub(super) async fn during(
     let latencies_us = latencies_us.into_inner();
     let expired =
         (keys_before + latencies_us.len()).saturating_sub(policies::tenant(node.address(), TENANT).await?.keys);
-    Ok(Measured { latencies_us, failed: failed.get(), expired, took })
+    Ok(Measured { latencies_us, slowest_ms: slowest_ms.into_inner(), failed: failed.get(), expired, took })
 }
 
 /// Sends orders for a fixed time.
