@@ -19,19 +19,27 @@ pub(super) struct Dataset {
     tenant: String,
     seed: u64,
     body_bytes: usize,
+    is_scoped: bool,
 }
 
 impl Dataset {
     /// Creates the keys and responses of a tenant. Two seeds have no key in common.
     pub(super) fn new(tenant: &str, seed: u64, body_bytes: usize) -> Self {
-        Self { tenant: tenant.to_owned(), seed, body_bytes }
+        Self { tenant: tenant.to_owned(), seed, body_bytes, is_scoped: false }
+    }
+
+    /// Sets whether each key has a scope of its own.
+    pub(super) fn scoped(self, is_scoped: bool) -> Self {
+        Self { is_scoped, ..self }
     }
 
     /// The key with a number: a UUID of version 4.
     pub(super) fn key(&self, number: u64) -> String {
         let high = mix(mix(number) ^ self.seed);
         let low = mix(high ^ mix(self.seed));
-        Builder::from_random_bytes(Uuid::from_u64_pair(high, low).into_bytes()).into_uuid().to_string()
+        let uuid = Builder::from_random_bytes(Uuid::from_u64_pair(high, low).into_bytes()).into_uuid();
+        // Noise stands for the digest of the scope, whose computation would slow the load down.
+        if self.is_scoped { format!("hf1.@{:016x}{:016x}.{uuid}", mix(high), mix(low)) } else { uuid.to_string() }
     }
 
     /// The Reserve request for a key.

@@ -72,7 +72,7 @@ fn run_thread(plan: &BenchPlan, index: usize) -> Result<Stats, CommandError> {
 fn new_thread_state(plan: &BenchPlan, index: usize) -> anyhow::Result<Rc<ThreadState>> {
     let schedule = Schedule::new(plan.pacing, plan.warmup, (index, plan.threads)).context("cannot make a timer")?;
     Ok(Rc::new(ThreadState {
-        source: Dataset::new(plan.tenant.as_str(), plan.seed, plan.body_bytes),
+        source: Dataset::new(plan.tenant.as_str(), plan.seed, plan.body_bytes).scoped(plan.is_scoped),
         replay_share: plan.replay_share,
         retries_calls: plan.attempts > 1,
         last_end: Cell::new(schedule.measure_from),

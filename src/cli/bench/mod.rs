@@ -122,6 +122,10 @@ pub(crate) struct Bench {
     #[arg(long, value_name = "TENANT", allow_hyphen_values = true, default_value = "bench", value_parser = TenantId::parse)]
     tenant: TenantId,
 
+    /// Give each key a scope, as a gateway with `scope_header` does
+    #[arg(long)]
+    scoped: bool,
+
     /// Also measure how long it takes to append 4 KiB and fdatasync in this directory, before and after the load.
     /// Choose a directory on the disk of the node's data directory
     #[arg(long, value_name = "DIR")]
@@ -155,6 +159,8 @@ struct BenchPlan {
     replay_share: f64,
     /// The tenant of the keys.
     tenant: TenantId,
+    /// Whether each key has a scope.
+    is_scoped: bool,
     /// Makes the keys and the bytes of this run unique.
     seed: u64,
 }
@@ -219,6 +225,7 @@ impl Bench {
             body_bytes: as_count(self.body_bytes),
             replay_share: self.replay_share,
             tenant: self.tenant.clone(),
+            is_scoped: self.scoped,
             seed,
         })
     }

@@ -18,6 +18,7 @@ fn plan(fake: &FakeNode, pacing: Pacing) -> anyhow::Result<BenchPlan> {
         threads: 2,
         body_bytes: 100,
         replay_share: 0.5,
+        is_scoped: false,
         tenant: TenantId::parse("bench")?,
         seed: random_seed(),
     })
@@ -148,6 +149,7 @@ fn the_flags_make_a_plan_or_say_what_does_not_go_together() -> anyhow::Result<()
         connections,
         threads: Some(64),
         tenant: TenantId::parse("bench").expect("the tenant is valid"),
+        scoped: false,
         floor_dir: None,
     };
     let message = bench(4_096, Some(2)).plan(1).map_or_else(|problem| problem.line(), |_| "accepted".to_owned());
