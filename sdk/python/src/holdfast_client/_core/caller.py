@@ -115,6 +115,8 @@ class Caller:
             try:
                 reply = await runtime.send(send)
                 if reply.status == 200 or (reply.status == 304 and call.etag):
+                    if call.key:
+                        node.record_work(runtime.now())
                     view.learn(node, reply.headers)
                     value = _decode(reply, decode)
                     if may_wait or not isinstance(value, InProgress) or runtime.now() >= started + call.wait:
@@ -138,8 +140,7 @@ class Caller:
                 if has_changed_token:
                     continue
             tried.append(node)
-            if isinstance(failed, NodeError) and not call.is_background:
-                view.suspect(node, runtime.now())
+            self._record_failure(call, node, failed)
             if leader and partition is not None:
                 view.set_leader(partition, leader)
             # Other nodes would forward the call to the same leader, and other regions have their own load.
@@ -147,7 +148,8 @@ class Caller:
             if busy_node:
                 overload = failed
                 call = replace(call, is_regional=True)
-            pause = self._pause(call, failed, tried, deadline, names_leader=leader is not None)
+            is_silent = isinstance(failed, NodeError) and not overload and node.was_silent(sent_at, runtime.now())
+            pause = self._pause(call, failed, tried, deadline, names_leader=leader is not None, is_silent=is_silent)
             # A node that is down must not turn refused credentials into an outage, which may fail open.
             if denied and denied is not failed and isinstance(failed, NodeError):
                 failed, message = denied, denied.message
@@ -231,8 +233,25 @@ class Caller:
         headers.append(("content-type", "application/json"))
         return Send(node.url, call.target, headers, body.encode(), timeout, not call.is_of_grant)
 
+    def _record_failure(self, call: Call, node: Node, failed: StoreError) -> None:
+        if call.is_background:
+            return
+        if isinstance(failed, NodeError):
+            self.view.suspect(node, self.runtime.now())
+        if failed.code == "overloaded":
+            node.record_work(self.runtime.now())
+        elif failed.retry_after is not None:
+            node.is_failing = True
+
     def _pause(
-        self, call: Call, failed: StoreError, tried: Sequence[Node], deadline: float, *, names_leader: bool
+        self,
+        call: Call,
+        failed: StoreError,
+        tried: Sequence[Node],
+        deadline: float,
+        *,
+        names_leader: bool,
+        is_silent: bool,
     ) -> float | None:
         """Returns the pause before the next send; `None` if there is none."""
         retry, now = self.settings.retry, self.runtime.now()
@@ -244,7 +263,10 @@ class Caller:
         pause = 0.0 if tries_another else failed.retry_after + retry.pause(len(tried) - 1)
         if now + pause >= deadline:
             return None
-        return pause if self.view.try_resend(now, is_overloaded_reserve=is_overloaded and call.is_reserve) else None
+        may_resend = self.view.try_resend(
+            now, is_overloaded_reserve=is_overloaded and call.is_reserve, leaves_silence=is_silent and tries_another
+        )
+        return pause if may_resend else None
 
 
 def _decode(reply: Reply, decode: Callable[[wire.Json], T]) -> T:

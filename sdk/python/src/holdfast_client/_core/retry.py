@@ -41,8 +41,8 @@ class RetryBudget:
 
     def __init__(self, policy: RetryPolicy, now: float) -> None:
         self._policy = policy
-        is_off = policy.budget_share == 0 and policy.budget_per_second == 0
-        self._capacity = 0.0 if is_off else max(policy.budget_per_second * 10, 10.0)
+        self.is_off = policy.budget_share == 0 and policy.budget_per_second == 0
+        self._capacity = 0.0 if self.is_off else max(policy.budget_per_second * 10, 10.0)
         self._tokens = self._capacity
         self._filled = now
 

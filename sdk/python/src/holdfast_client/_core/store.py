@@ -80,6 +80,9 @@ class Store:
         outcome = answer.value
         if isinstance(outcome, wire.Granted):
             outcome = self._grant(tenant, key, outcome, answer.sent_at)
+        elif reservation.fails_closed and not answer.earlier_were_definite and not isinstance(outcome, model.Replay):
+            # An outcome such as in_doubt says nothing about an earlier send that was lost.
+            self._withdrawals.get().add(tenant, key, call)
         return Reserved(outcome, answer.reply.headers.get("holdfast-epoch"), answer.earlier_were_definite)
 
     async def begin(self, reservation: Reservation) -> tuple[str, Reserved | StoreError]:

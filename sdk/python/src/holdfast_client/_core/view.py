@@ -54,6 +54,23 @@ class Node:
     standing: Literal["trusted", "suspect", "new"] = "trusted"
     probe_at: float = 0.0
     suspicion: float = 0.0
+    worked_at: float = 0.0
+    is_failing: bool = False
+    """It has failed a call since `worked_at`."""
+
+    def record_work(self, now: float) -> None:
+        """Records that a node has answered a call on a key, or refused one as overloaded.
+
+        Topologies and contracts do not count: a node whose disk hangs still serves them from memory.
+        """
+        self.worked_at, self.is_failing = now, False
+
+    def was_silent(self, sent_at: float, now: float) -> bool:
+        """Whether a node did no work in the second half of a send. A slow one answers other calls meanwhile.
+
+        The first half does not count, because the node may have stopped just after the send began.
+        """
+        return self.worked_at <= (sent_at + now) / 2
 
 
 class View:
@@ -146,6 +163,9 @@ class View:
                 self._positions[partition] = max(int(position[0]), self._positions.get(partition, 0))
         if leader := headers.get("holdfast-leader"):
             self.set_leader(partition, leader)
+        elif self._is_failing(self._leaders.get(partition)):
+            # A node names the leader unless it leads itself.
+            self.set_leader(partition, node.url)
 
     def set_leader(self, partition: int, address: str) -> None:
         with self._lock, contextlib.suppress(ValueError):
@@ -179,13 +199,25 @@ class View:
                 return
             kept = {node.url: node for node in self._nodes if node.is_configured or node.url in urls.values()}
             self._nodes = [*kept.values(), *(Node(url, standing="new") for url in set(urls.values()) - kept.keys())]
-            self._leaders = {partition: urls[leader] for partition, leader in enumerate(leaders) if leader in urls}
+            named = {partition: urls[leader] for partition, leader in enumerate(leaders) if leader in urls}
+            # A hung node never learns that it was replaced. Its topology would draw the calls back to it.
+            self._leaders = {
+                partition: self._leaders.get(partition, "") if self._is_failing(url) else url
+                for partition, url in named.items()
+            }
 
     def record_call(self) -> None:
         with self._lock:
             self._budget.record_call()
             self._overload_budget.record_call()
 
-    def try_resend(self, now: float, *, is_overloaded_reserve: bool = False) -> bool:
+    def try_resend(self, now: float, *, is_overloaded_reserve: bool = False, leaves_silence: bool = False) -> bool:
+        # All calls in flight on a silent node fail together, and may be more than the budget holds. Moving them
+        # multiplies no load, and refusing them would fail open while other nodes serve.
+        if leaves_silence:
+            return not self._budget.is_off
         with self._lock:
             return (self._overload_budget if is_overloaded_reserve else self._budget).try_resend(now)
+
+    def _is_failing(self, url: str | None) -> bool:
+        return any(node.is_failing and node.url == url for node in self._nodes)

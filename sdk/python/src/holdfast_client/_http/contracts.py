@@ -16,8 +16,8 @@ _RENEW_AFTER = 5.0
 _RETRY_UNKNOWN_AFTER = 1.0
 # The first request after a longer pause waits for the renewal, so that it does not run under outdated rules.
 _MAX_IDLE = 25.0
-# A request waits for the first fetch, and for its Reserve afterwards.
-_FETCH_LIMIT = 3.0
+# For a fetch in the background, or during an outage.
+_SHORT_LIMIT = 3.0
 
 
 @dataclass(slots=True)
@@ -26,6 +26,8 @@ class _Entry:
     """Present while requests wait for a fetch."""
     renew_at: float
     known: tuple[Contract, str | None] | None = None
+    limit: float = _SHORT_LIMIT
+    """How long the current fetch may take."""
 
 
 class Contracts:
@@ -50,11 +52,13 @@ class Contracts:
             if now >= entry.renew_at + _MAX_IDLE:
                 entry.fetched = entry.fetched or runtime.signal()
             if is_due:
-                entry.renew_at = now + _FETCH_LIMIT + _RENEW_AFTER
-        if is_due:
-            runtime.spawn(lambda: self._fetch(tenant, endpoint, entry), is_upkeep=True)
+                entry.limit = self._wait_limit() if entry.fetched else _SHORT_LIMIT
+                entry.renew_at = now + entry.limit + _RENEW_AFTER
+        if is_due and not runtime.spawn(lambda: self._fetch(tenant, endpoint, entry), is_upkeep=True):
+            # No fetch runs, so a long wait would be in vain.
+            entry.limit, entry.renew_at = _SHORT_LIMIT, now + _RETRY_UNKNOWN_AFTER
         if fetched := entry.fetched:
-            await fetched.wait(_FETCH_LIMIT)
+            await fetched.wait(entry.limit)
         return entry.known[0] if entry.known else None
 
     async def of_path(self, tenant: str, path_name: str, named: Contract | None) -> Contract | None:
@@ -66,9 +70,15 @@ class Contracts:
             return None
         return replace(named, policy=found.policy, on_lapse="hold")
 
+    def _wait_limit(self) -> float:
+        # Without its contract, a request that lacks a required key would run. So it waits for the resends too, unless
+        # every node has failed already.
+        caller = self._store.caller
+        return caller.settings.deadline if caller.view.has_untried_node((), may_leave_region=True) else _SHORT_LIMIT
+
     async def _fetch(self, tenant: str, endpoint: str, entry: _Entry) -> None:
         try:
-            entry.known = await self._store.contract(tenant, endpoint, entry.known, _FETCH_LIMIT)
+            entry.known = await self._store.contract(tenant, endpoint, entry.known, entry.limit)
         except StoreError as error:
             log.info("the contract of an endpoint was not renewed: %s", error)
         finally:
