@@ -49,6 +49,11 @@ export class RetryBudget {
     this.#filledAt = nowMs;
   }
 
+  /** Whether the application has turned all resends off. */
+  get isOff(): boolean {
+    return this.#capacity === 0;
+  }
+
   /** Counts a first send. */
   recordSend(): void {
     this.#tokens = Math.min(this.#tokens + this.#rules.share, this.#capacity);

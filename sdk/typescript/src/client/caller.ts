@@ -123,6 +123,7 @@ export class Caller {
         limitMs,
       );
       if ("status" in result) {
+        if (route) this.view.recordWork(node, now());
         const answer = { ...result, sentAt, isFirstEffect, epoch: this.#observe(result, node) };
         if (mayWait || result.message.outcome !== "in_progress" || now() >= waitUntil) return answer;
         // A node that waits looks like a silent one, so only one that has just responded may.
@@ -147,7 +148,16 @@ export class Caller {
         busyNode = node;
         isRegional = true;
       }
-      const progress = { partition, tried, resends: resends++, deadline, call, isRegional };
+      const progress = {
+        partition,
+        tried,
+        resends: resends++,
+        sentAt,
+        deadline,
+        call,
+        isRegional,
+        hasMetOverload: !!overload,
+      };
       const pauseMs = this.#pauseAfter(result, node, progress);
       // A node that is down must not turn refused credentials into an outage, which may fail open.
       let failure = denied && result.unresponsive ? denied : result;
@@ -268,20 +278,28 @@ export class Caller {
 
   /** Records a failure. Returns the pause before the resend, or `undefined` if there is none. */
   #pauseAfter(failure: SendFailure, node: Member, progress: Progress): number | undefined {
-    const { partition, tried, resends, deadline, call, isRegional } = progress;
+    const { partition, tried, resends, sentAt, deadline, call, isRegional, hasMetOverload } = progress;
     const at = now();
     // A leader that another region names leads that region's group only.
     const leader = node.far ? undefined : failure.leader;
-    if (failure.unresponsive && call.backgroundLimitMs === undefined) this.view.suspect(node, at);
+    const isOverloaded = failure.code === "overloaded";
+    if (call.backgroundLimitMs === undefined) {
+      if (failure.unresponsive) this.view.suspect(node, at);
+      if (isOverloaded) this.view.recordWork(node, at);
+      else if (failure.retryAfterMs !== undefined) this.view.recordFailure(node);
+    }
     const isLeaderUnknown = partition !== undefined && leader !== undefined && !this.view.setLeader(partition, leader);
     if (failure.unresponsive || isLeaderUnknown) this.#isStale = true;
     if (failure.retryAfterMs === undefined || resends + 1 >= this.settings.attempts) return undefined;
-    const isOverloaded = failure.code === "overloaded";
     const isWrongNode = failure.unresponsive || (leader !== undefined && !isOverloaded);
     const hasOtherNode = isWrongNode && this.view.hasUntried(tried, isRegional);
     const pauseMs = hasOtherNode ? 0 : failure.retryAfterMs + backoffMs(this.settings.backoff, resends, Math.random());
     const budget = isOverloaded && call.isReserve ? this.#overloadBudget : this.budget;
-    return at + pauseMs < deadline && budget.tryResend(at) ? pauseMs : undefined;
+    // All calls in flight on a silent node fail together, and may be more than the budget holds. Moving them
+    // multiplies no load, and refusing them would fail open while other nodes serve.
+    const isSilent = failure.unresponsive && !hasMetOverload && this.view.wasSilent(node, sentAt, at);
+    const isFree = isSilent && hasOtherNode && !budget.isOff;
+    return at + pauseMs < deadline && (isFree || budget.tryResend(at)) ? pauseMs : undefined;
   }
 }
 
@@ -290,6 +308,9 @@ interface Progress {
   partition: number | undefined;
   tried: ReadonlySet<Member>;
   resends: number;
+  /** When the send that has failed began. */
+  sentAt: number;
+  hasMetOverload: boolean;
   deadline: number;
   isRegional: boolean;
 }

@@ -27,6 +27,9 @@ export interface Member {
   standing: "trusted" | "suspect" | "new";
   probeAt: number;
   suspicionMs: number;
+  workedAt: number;
+  /** It has failed a call since `workedAt`. */
+  isFailing: boolean;
 }
 
 export interface Topology {
@@ -125,6 +128,27 @@ export class ClusterView {
     node.suspicionMs = 0;
   }
 
+  /**
+   * Records that a node has answered a call on a key, or refused one as overloaded. Topologies and contracts do not
+   * count: a node whose disk hangs still serves them from memory.
+   */
+  recordWork(node: Member, nowMs: number): void {
+    node.workedAt = nowMs;
+    node.isFailing = false;
+  }
+
+  recordFailure(node: Member): void {
+    node.isFailing = true;
+  }
+
+  /**
+   * Whether a node did no work in the second half of a send. A slow one answers other calls meanwhile. The first half
+   * does not count, because the node may have stopped just after the send began.
+   */
+  wasSilent(node: Member, sentAt: number, nowMs: number): boolean {
+    return node.workedAt <= (sentAt + nowMs) / 2;
+  }
+
   /** Records the leader of a partition. Returns false if only a new topology can make it a member. */
   setLeader(partition: number, address: string): boolean {
     const leader = originOf(address, this.#settings.scheme);
@@ -153,7 +177,12 @@ export class ClusterView {
       const origin = originOf(address, this.#settings.scheme);
       if (origin) origins.set(node_id, origin);
     }
-    for (const [partition, id] of leaders.slice(0, partitions).entries()) this.#leaders.set(partition, origins.get(id));
+    for (const [partition, id] of leaders.slice(0, partitions).entries()) {
+      const named = origins.get(id);
+      // A hung node never learns that it was replaced. Its topology would draw the calls back to it.
+      if (!this.#members.some(({ origin, isFailing }) => isFailing && origin === named))
+        this.#leaders.set(partition, named);
+    }
     if (!this.#settings.discover) return;
     const named = new Set(origins.values());
     this.#members = this.#members.filter(({ configured, origin }) => configured || named.has(origin));
@@ -170,5 +199,13 @@ export function isTopology(body: unknown): body is Topology {
 }
 
 function member(origin: string, kind: Pick<Member, "far" | "configured">): Member {
-  return { origin, ...kind, standing: kind.configured ? "trusted" : "new", probeAt: 0, suspicionMs: 0 };
+  return {
+    origin,
+    ...kind,
+    standing: kind.configured ? "trusted" : "new",
+    probeAt: 0,
+    suspicionMs: 0,
+    workedAt: 0,
+    isFailing: false,
+  };
 }

@@ -184,6 +184,11 @@ export class StoreClient {
     this.#caller.close();
   }
 
+  /** @internal Whether every node has failed, and none has responded since. */
+  get isInOutage(): boolean {
+    return !this.#caller.view.hasUntried(new Set());
+  }
+
   async #reserve(reserve: types.Reserve): Promise<{ outcome: Outcome; isFirstEffect: boolean }> {
     const { tenant, key, endpoint, digest, request: described, leaseMs, waitMs = 0, signal } = reserve;
     const members = {
@@ -198,25 +203,28 @@ export class StoreClient {
     };
     const request: Call["request"] = (wait_ms, seen) => ({ path: "/v1/reserve", body: { ...members, wait_ms, seen } });
     const call = { route: { tenant, key }, request, waitMs, isReserve: true };
-    const { answer, grant } = await this.#callForGrant(call, "granted", signal, (error) => {
-      if (error instanceof HoldfastError && !error.definite && reserve.failsClosed) this.#withdrawals.add(call);
+    const { answer, grant } = await this.#callForGrant(call, "granted", signal, () => {
+      if (reserve.failsClosed) this.#withdrawals.add(call);
     });
     const outcome = grant ? ({ outcome: "granted", grant } as const) : wire.replayOrDenial(answer.message);
     return { outcome: { ...outcome, epoch: answer.epoch }, isFirstEffect: answer.isFirstEffect };
   }
 
-  /** A grant that comes too late, or after the abort, never reaches the application, so it is safe to release it. */
-  async #callForGrant(
-    call: KeyCall,
-    granted: string,
-    signal: AbortSignal | undefined,
-    onFailure?: (error: unknown) => void,
-  ) {
+  /**
+   * A grant that comes too late, or after the abort, never reaches the application, so it is safe to release it.
+   * `onLostSend` is called if the call ends without a grant, although one of its sends may have got one.
+   */
+  async #callForGrant(call: KeyCall, granted: string, signal: AbortSignal | undefined, onLostSend?: () => void) {
     signal?.throwIfAborted();
     const calling = this.#caller.call(call).then((answer: Answer) => {
       const grant = answer.message.outcome === granted ? new Grant(this.#caller, call.route, answer) : undefined;
+      // An outcome such as in_doubt says nothing about an earlier send that was lost.
+      if (!grant && !answer.isFirstEffect && answer.message.outcome !== "replay") onLostSend?.();
       return { answer, grant };
     });
+    const onFailure = (error: unknown) => {
+      if (error instanceof HoldfastError && !error.definite) onLostSend?.();
+    };
     try {
       const result = await abortable(calling, signal);
       if (result.grant?.remainingMs === 0) throw lateGrant();

@@ -8,10 +8,14 @@ import { within } from "../platform/timers.js";
 const RENEW_MS = 5000;
 /** Pause between two tries while there is no contract at all. */
 const RETRY_MS = 1000;
-/** How long requests wait for the first fetch, before the defaults apply. */
-const FIRST_WAIT_MS = 3000;
+/** How long requests wait for the first fetch during an outage, before the defaults apply. */
+const OUTAGE_WAIT_MS = 3000;
+/** The same at other times: the default deadline of a call. A platform may drop a fetch, which then never ends. */
+const MAX_WAIT_MS = 15_000;
 /** Callers choose paths, so the number of endpoints has no limit of its own. */
 const MAX_ENTRIES = 4096;
+
+type Source = Pick<StoreClient, "contract"> & { readonly isInOutage?: boolean };
 
 interface Entry {
   contract?: Contract;
@@ -21,11 +25,11 @@ interface Entry {
 }
 
 export class ContractCache {
-  readonly #client: Pick<StoreClient, "contract">;
+  readonly #client: Source;
   /** The least recently used first. */
   readonly #entries = new Map<string, Entry>();
 
-  constructor(client: Pick<StoreClient, "contract">) {
+  constructor(client: Source) {
     this.#client = client;
   }
 
@@ -39,7 +43,9 @@ export class ContractCache {
     if (this.#entries.size > MAX_ENTRIES) this.#entries.delete(this.#entries.keys().next().value as string);
     if (now() >= entry.dueAt) {
       const fetching = this.#fetch(entry, tenant, endpoint);
-      if (!known) entry.first = within(FIRST_WAIT_MS, fetching);
+      // Without its contract, a request that lacks a required key would run. So it waits for the resends too, unless
+      // every node has failed already.
+      if (!known) entry.first = within(this.#client.isInOutage ? OUTAGE_WAIT_MS : MAX_WAIT_MS, fetching);
     }
     await entry.first;
     entry.first = undefined;
