@@ -17,8 +17,8 @@ const (
 	// A contract is renewed after the first time, and an unknown one is requested again after the second.
 	contractPeriod, unknownContractPeriod = 5 * time.Second, time.Second
 	// After a longer pause requests wait for the renewal, so that they do not run under outdated rules.
-	maxContractIdle = 25 * time.Second
-	contractWait    = 3 * time.Second
+	maxContractIdle    = 25 * time.Second
+	outageContractWait = 3 * time.Second
 )
 
 // contracts fetches the policy of an endpoint at its first use, renews it in the background, and keeps it while the
@@ -65,7 +65,7 @@ func (c *contracts) get(cache *lru.Map[[2]string, contractEntry], tenant, endpoi
 	if overdue := time.Since(entry.renewAt); overdue >= 0 && entry.fetching == nil {
 		entry.fetching = make(chan struct{})
 		if overdue >= maxContractIdle {
-			entry.waitUntil = time.Now().Add(contractWait)
+			entry.waitUntil = time.Now().Add(c.waitLimit())
 		}
 		go c.fetch(&pb.GetContractRequest{Tenant: tenant, Endpoint: endpoint}, entry)
 	}
@@ -78,6 +78,15 @@ func (c *contracts) get(cache *lru.Map[[2]string, contractEntry], tenant, endpoi
 		c.mu.Lock()
 	}
 	return cmp.Or(entry.known, unknownContract)
+}
+
+func (c *contracts) waitLimit() time.Duration {
+	// Without its contract, a request that lacks a required key would run. So it waits for the resends too, unless
+	// every node has failed already.
+	if c.client.cluster.IsInOutage() {
+		return outageContractWait
+	}
+	return c.client.cluster.Timeout()
 }
 
 func (c *contracts) fetch(request *pb.GetContractRequest, entry *contractEntry) {

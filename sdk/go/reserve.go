@@ -185,6 +185,10 @@ func (c *Client) reserve(ctx context.Context, call reserveCall) (d decision) {
 		return decision{err: err}
 	}
 	response := answer.GetReserve()
+	// An outcome such as in_doubt says nothing about an earlier send that was lost.
+	if answer.HasLostSend && call.failsClosed && response.GetGranted() == nil && response.GetReplay() == nil {
+		c.cluster.Withdraw(request)
+	}
 	if epoch := response.GetEpoch(); epoch != nil {
 		d.epoch = fmt.Sprintf("%s/%d=%d", epoch.Home, epoch.Partition, epoch.Epoch)
 	}

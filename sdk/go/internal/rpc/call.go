@@ -18,6 +18,8 @@ import (
 type Answer struct {
 	*pb.SessionAnswer
 	Sent time.Time // Leases count from here: before the send that was answered.
+	// HasLostSend means that an earlier send failed as indefinite, and may still take effect.
+	HasLostSend bool
 }
 
 // route says where the sends of a call may go.
@@ -56,6 +58,7 @@ func (c *Cluster) Call(ctx context.Context, tenant, key string, call *pb.Session
 		}
 		a.Sent = time.Now()
 		a.SessionAnswer, failure = to.session.call(ctx, call)
+		a.HasLostSend = a.HasLostSend || failure != nil && !failure.Definite
 		epoch := cmp.Or(a.GetReserve().GetEpoch(), a.GetComplete().GetEpoch(), a.GetRelease().GetEpoch(),
 			a.GetExtend().GetEpoch(), a.GetCheckpoint().GetEpoch(), a.GetLookup().GetEpoch(),
 			a.GetClaim().GetEpoch(), a.GetResolve().GetEpoch())
@@ -108,9 +111,10 @@ func (c *Cluster) resend(caller context.Context, r route, send func(context.Cont
 		if mayWait {
 			to.wait = max(time.Until(waitUntil), 0)
 		}
+		sent := time.Now()
 		failure := c.sendOnce(ctx, to, c.config.SendTimeout+to.wait, send)
 		if failure == nil {
-			c.trust(to.node)
+			c.noteAnswer(r, to.node)
 			if mayWait || time.Until(waitUntil) <= 0 || !r.isInProgress() {
 				return nil
 			}
@@ -149,9 +153,12 @@ func (c *Cluster) resend(caller context.Context, r route, send func(context.Cont
 				budget = &c.overloadBudget
 			}
 		}
-		pause := c.noteFailure(r, tried, failure)
-		if !failure.Retryable || len(tried) >= c.config.Attempts || !retry.Fits(ctx, pause) || !budget.Spend() ||
-			!retry.Sleep(ctx, pause) {
+		pause, leavesSilence := c.noteFailure(r, tried, failure, sent)
+		// All calls in flight on a silent node fail together, and may be more than the budget holds. Moving them
+		// multiplies no load, and refusing them would fail open while other nodes serve.
+		isFree := leavesSilence && overload == nil
+		if !failure.Retryable || len(tried) >= c.config.Attempts || !retry.Fits(ctx, pause) ||
+			!isFree && !budget.Spend() || !retry.Sleep(ctx, pause) {
 			// Another node that is down must not turn refused credentials into an outage, which may fail open.
 			if denied != nil && failure.unresponsive {
 				return denied.withDefinite(definite)
@@ -206,14 +213,18 @@ func (c *Cluster) sendOnce(caller context.Context, to target, limit time.Duratio
 	return failure
 }
 
-func (c *Cluster) trust(n *node) {
+func (c *Cluster) noteAnswer(r route, n *node) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	n.standing, n.suspicion = trusted, 0
+	if r.slot != nil {
+		n.recordWork(time.Now())
+	}
 }
 
 // noteFailure updates the view, and returns the pause before a resend: none if another node can take the call.
-func (c *Cluster) noteFailure(r route, tried []*node, failure *Failure) time.Duration {
+// leavesSilence means that the resend goes from a silent node to a trusted one.
+func (c *Cluster) noteFailure(r route, tried []*node, failure *Failure, sent time.Time) (pause time.Duration, leavesSilence bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	failed := tried[len(tried)-1]
@@ -224,11 +235,16 @@ func (c *Cluster) noteFailure(r route, tried []*node, failure *Failure) time.Dur
 	if failure.unresponsive {
 		c.view.suspect(failed, time.Now())
 	}
+	if failure.isOverload() {
+		failed.recordWork(time.Now())
+	} else if failure.Retryable {
+		failed.isFailing = true
+	}
 	if failure.unresponsive || namesLeader && !failure.isOverload() {
 		c.markStale()
 		if next := c.view.pick(r, tried); !next.isSuspect() && !slices.Contains(tried, next) {
-			return 0
+			return 0, failure.unresponsive && failed.wasSilent(sent, time.Now())
 		}
 	}
-	return failure.RetryAfter + retry.Backoff(len(tried))
+	return failure.RetryAfter + retry.Backoff(len(tried)), false
 }

@@ -107,6 +107,16 @@ func (c *Cluster) Epoch(home, tenant, key string) uint64 {
 	return c.view.epochs[homePartition{home, uint32(keys.Slot(tenant, key) % uint64(len(c.view.partitions)))}]
 }
 
+// IsInOutage reports whether every node has failed, and none has responded since.
+func (c *Cluster) IsInOutage() bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return !slices.ContainsFunc(c.view.nodes, func(n *node) bool { return n.standing == trusted })
+}
+
+// Timeout returns the limit of a call with all its resends.
+func (c *Cluster) Timeout() time.Duration { return c.config.Timeout }
+
 // Refresh reads the topology.
 func (c *Cluster) Refresh(ctx context.Context) *Failure {
 	return c.resend(ctx, route{}, func(ctx context.Context, to target) *Failure {

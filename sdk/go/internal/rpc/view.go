@@ -40,9 +40,21 @@ type node struct {
 	standing  standing
 	probeAt   time.Time
 	suspicion time.Duration
+	workedAt  time.Time
+	isFailing bool // It has failed a call since workedAt.
 }
 
 func (n *node) isSuspect() bool { return n.standing == suspect }
+
+// recordWork records that a node has answered a call on a key, or refused one as overloaded. Topologies and contracts
+// do not count: a node whose disk hangs still serves them from memory.
+func (n *node) recordWork(now time.Time) { n.workedAt, n.isFailing = now, false }
+
+// wasSilent reports whether a node did no work in the second half of a send. A slow one answers other calls
+// meanwhile. The first half does not count, because the node may have stopped just after the send began.
+func (n *node) wasSilent(sent, now time.Time) bool {
+	return !n.workedAt.After(sent.Add(now.Sub(sent) / 2))
+}
 
 // retire closes the session once its calls have ended.
 func (n *node) retire() {
@@ -163,7 +175,10 @@ func (v *view) applyTopology(topology *pb.TopologyResponse, far, secure bool) {
 		return
 	}
 	for i := range min(len(v.partitions), len(topology.Leaders)) {
-		v.partitions[i].leader = topology.Leaders[i]
+		// A hung node never learns that it was replaced. Its topology would draw the calls back to it.
+		if !slices.ContainsFunc(v.nodes, func(n *node) bool { return n.isFailing && n.id == topology.Leaders[i] }) {
+			v.partitions[i].leader = topology.Leaders[i]
+		}
 	}
 	ids := map[string]uint64{}
 	for _, named := range topology.Nodes[:min(len(topology.Nodes), maxNodes)] {
