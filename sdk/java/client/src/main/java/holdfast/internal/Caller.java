@@ -55,8 +55,12 @@ public final class Caller implements AutoCloseable {
             RetryPolicy retry,
             HoldfastListener listener) {}
 
-    /** A response, with its header {@code Holdfast-Epoch}, and the time before its request by both clocks. */
-    public record Answer(Json json, String epoch, boolean isFar, Deadline sentAt, long sentAtUnixMs) {}
+    /**
+     * A response, with its header {@code Holdfast-Epoch}, and the time before its request by both clocks. With
+     * {@code hasLostSend} an earlier send failed as indefinite, and may still take effect.
+     */
+    public record Answer(
+            Json json, String epoch, boolean isFar, Deadline sentAt, long sentAtUnixMs, boolean hasLostSend) {}
 
     public Caller(Settings settings) {
         this.settings = settings;
@@ -127,6 +131,16 @@ public final class Caller implements AutoCloseable {
         return budget;
     }
 
+    /** Returns the limit of a call with all its resends. */
+    public Duration deadline() {
+        return settings.deadline();
+    }
+
+    /** Whether every node has failed, and none has responded since. */
+    public boolean isInOutage() {
+        return !view.hasUntried(List.of(), true);
+    }
+
     /** Returns the newest known epoch of a home in the partition of a key, or 0. */
     public long epoch(String home, String tenant, String key) {
         return view.epoch(home, view.partition(tenant, key));
@@ -191,11 +205,12 @@ public final class Caller implements AutoCloseable {
                         request(call, node, partition, wait),
                         end.orEarlier(sentAt.plus(wait).plus(settings.attemptTimeout())));
                 if (reply.status() == 200) {
-                    view.learn(node, reply.headers());
+                    recordAnswer(call, node, reply);
                     Json json = decoded(() -> Json.parse(reply.body()));
                     if (mayWait || waitEnd.hasPassed() || !isInProgress(json)) {
                         String epoch = reply.headers().get("holdfast-epoch");
-                        return decoded(() -> decode.apply(new Answer(json, epoch, node.isFar, sentAt, sentAtUnixMs)));
+                        var answer = new Answer(json, epoch, node.isFar, sentAt, sentAtUnixMs, !isDefinite);
+                        return decoded(() -> decode.apply(answer));
                     }
                     // A node that waits looks like a silent one, so only one that has just responded may.
                     mayWait = true;
@@ -211,10 +226,7 @@ public final class Caller implements AutoCloseable {
             isDefinite &= failure.isDefinite();
             tried.add(node);
             boolean isOfNode = NODE_FAILURES.contains(failure.code());
-            // No request waits for a traffic report, so its failure does not turn other calls from a node.
-            if (isOfNode && !call.name().equals("traffic")) {
-                view.suspect(node);
-            }
+            recordFailure(call, node, failure);
             // Other nodes would forward the call to the same leader, and other regions have their own load.
             boolean isOverloaded = failure.code().equals("overloaded");
             busyNode = isOverloaded ? node : null;
@@ -227,9 +239,32 @@ public final class Caller implements AutoCloseable {
             } else if (denied != null && isOfNode && failure.retryAfter().isPresent()) {
                 failure = denied;
             }
-            if (!pauseForResend(call, failure, tried.size(), triesAnother, end)) {
+            boolean isSilent = isOfNode && overload == null && view.wasSilent(node, sentAt);
+            if (!pauseForResend(call, failure, tried.size(), triesAnother, isSilent, end)) {
                 throw failureOfCall(failure, overload, isDefinite);
             }
+        }
+    }
+
+    private void recordAnswer(Call call, ClusterView.Node node, Reply reply) {
+        if (call.key() != null) {
+            view.recordWork(node);
+        }
+        view.learn(node, reply.headers());
+    }
+
+    private void recordFailure(Call call, ClusterView.Node node, StoreException failure) {
+        // No request waits for a traffic report, so its failure does not turn other calls from a node.
+        if (call.name().equals("traffic")) {
+            return;
+        }
+        if (NODE_FAILURES.contains(failure.code())) {
+            view.suspect(node);
+        }
+        if (failure.code().equals("overloaded")) {
+            view.recordWork(node);
+        } else if (failure.retryAfter().isPresent()) {
+            view.recordFailure(node);
         }
     }
 
@@ -255,7 +290,8 @@ public final class Caller implements AutoCloseable {
     }
 
     /** Returns false if the call is not sent again. */
-    private boolean pauseForResend(Call call, StoreException failure, int sends, boolean triesAnother, Deadline end) {
+    private boolean pauseForResend(
+            Call call, StoreException failure, int sends, boolean triesAnother, boolean isSilent, Deadline end) {
         if (failure.retryAfter().isEmpty() || sends >= settings.retry().attempts()) {
             return false;
         }
@@ -263,7 +299,10 @@ public final class Caller implements AutoCloseable {
                 ? Duration.ZERO
                 : failure.retryAfter().get().plus(settings.retry().pause(sends));
         boolean isShed = call.name().equals("reserve") && failure.code().equals("overloaded");
-        if (pause.compareTo(end.remaining()) >= 0 || !(isShed ? overloadBudget : budget).tryResend()) {
+        // All calls in flight on a silent node fail together, and may be more than the budget holds. Moving them
+        // multiplies no load, and refusing them would fail open while other nodes serve.
+        boolean isFree = isSilent && triesAnother && !budget.isOff();
+        if (pause.compareTo(end.remaining()) >= 0 || !(isFree || (isShed ? overloadBudget : budget).tryResend())) {
             return false;
         }
         try {

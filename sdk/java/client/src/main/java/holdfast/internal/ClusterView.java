@@ -61,6 +61,9 @@ final class ClusterView {
         private Standing standing = Standing.NEW;
         private Deadline probeAt = Deadline.now();
         private int suspicionS;
+        private Deadline workedAt = Deadline.now();
+        /** It has failed a call since it last worked. */
+        private boolean isFailing;
 
         private Node(URI url, boolean isFar) {
             this.url = url;
@@ -154,6 +157,27 @@ final class ClusterView {
         node.standing = Standing.TRUSTED;
     }
 
+    /**
+     * Records that a node has answered a call on a key, or refused one as overloaded. Topologies and contracts do not
+     * count: a node whose disk hangs still serves them from memory.
+     */
+    synchronized void recordWork(Node node) {
+        node.workedAt = Deadline.now();
+        node.isFailing = false;
+    }
+
+    synchronized void recordFailure(Node node) {
+        node.isFailing = true;
+    }
+
+    /**
+     * Whether a node did no work in the second half of a send. A slow one answers other calls meanwhile. The first half
+     * does not count, because the node may have stopped just after the send began.
+     */
+    synchronized boolean wasSilent(Node node, Deadline sentAt) {
+        return node.workedAt.nanoTime() - sentAt.nanoTime() <= (System.nanoTime() - sentAt.nanoTime()) / 2;
+    }
+
     /** Takes epoch, position and leader from a successful response. */
     synchronized void learn(Node node, Map<String, String> headers) {
         node.suspicionS = 0;
@@ -170,7 +194,10 @@ final class ClusterView {
         if (!node.isFar && POSITION.matcher(position).matches()) {
             positions.merge(partition, Long.valueOf(position), Math::max);
         }
-        learnLeader(node, partition, headers);
+        if (!learnLeader(node, partition, headers) && !node.isFar && isFailing(leaders.get(partition))) {
+            // A node names the leader unless it leads itself.
+            leaders.put(partition, node);
+        }
     }
 
     /** Returns whether the response names a leader. */
@@ -219,8 +246,17 @@ final class ClusterView {
             byId.put(listed.get("node_id").unsigned(), published.get(address));
         }
         nodes.values().removeIf(node -> !isConfigured(node) && !published.containsValue(node));
+        Map<Integer, Node> known = new HashMap<>(leaders);
         leaders.clear();
-        topology.get("leaders").list(Json::unsigned).forEach(id -> leaders.put(leaders.size(), byId.get(id)));
+        for (Long id : topology.get("leaders").list(Json::unsigned)) {
+            int partition = leaders.size();
+            // A hung node never learns that it was replaced. Its topology would draw the calls back to it.
+            leaders.put(partition, isFailing(byId.get(id)) ? known.get(partition) : byId.get(id));
+        }
+    }
+
+    private static boolean isFailing(Node node) {
+        return node != null && node.isFailing;
     }
 
     private Node add(String address, boolean isFar) {

@@ -16,6 +16,11 @@ public final class RetryBudget {
         tokens = capacity;
     }
 
+    /** Whether the application has turned all resends off. */
+    boolean isOff() {
+        return capacity == 0;
+    }
+
     public synchronized void recordCall() {
         tokens = Math.min(tokens + policy.budgetShare(), capacity);
     }

@@ -68,14 +68,19 @@ public final class Store {
         call.body().putAll(Json.object("client_version", product.isEmpty() ? clientVersion : product));
         call.body().putAll(describe(reservation.fingerprint()));
         try {
-            return caller.call(
-                    call.until(limit),
-                    answer -> answer.json().get("outcome").text().equals("granted")
-                            ? new Reserved(
-                                    open(call, answer, reservation.retention(), reservation.workLimit()),
-                                    null,
-                                    answer.epoch())
-                            : new Reserved(null, Wire.outcome(answer.json()), answer.epoch()));
+            return caller.call(call.until(limit), answer -> {
+                String name = answer.json().get("outcome").text();
+                if (name.equals("granted")) {
+                    Grant grant = open(call, answer, reservation.retention(), reservation.workLimit());
+                    return new Reserved(grant, null, answer.epoch());
+                }
+                var reserved = new Reserved(null, Wire.outcome(answer.json()), answer.epoch());
+                // An outcome such as in_doubt says nothing about an earlier send that was lost.
+                if (failsClosed && answer.hasLostSend() && !name.equals("replay")) {
+                    withdrawals.add(call);
+                }
+                return reserved;
+            });
         } catch (StoreException e) {
             if (!e.isDefinite() && failsClosed) {
                 withdrawals.add(call);

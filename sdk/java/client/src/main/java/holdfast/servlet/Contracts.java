@@ -21,7 +21,8 @@ final class Contracts {
     /** The first request after a longer pause waits for the renewal, so that it does not run under outdated rules. */
     private static final Duration MAX_IDLE = Duration.ofSeconds(25);
 
-    private static final Duration FETCH_LIMIT = Duration.ofSeconds(3);
+    /** For a fetch in the background, or during an outage. */
+    private static final Duration SHORT_LIMIT = Duration.ofSeconds(3);
 
     private final Caller caller;
     private final RecentMap<List<String>, Entry> entries = new RecentMap<>(MAX_ENTRIES);
@@ -68,9 +69,12 @@ final class Contracts {
         Entry entry = cache.getOrCreate(List.of(tenant, endpoint), Entry::new);
         if (entry.renewAt.hasPassed()) {
             boolean isOutdated = entry.renewAt.plus(MAX_IDLE).hasPassed();
-            Future<?> fetch = entry.renew(tenant, endpoint);
+            // Without its contract, a request that lacks a required key would run. So it waits for the resends too,
+            // unless every node has failed already.
+            Duration limit = isOutdated && !caller.isInOutage() ? caller.deadline() : SHORT_LIMIT;
+            Future<?> fetch = entry.renew(tenant, endpoint, limit);
             if (isOutdated) {
-                Tasks.await(fetch, Deadline.in(FETCH_LIMIT));
+                Tasks.await(fetch, Deadline.in(limit));
             }
         }
         return entry.known == null ? Fetched.UNKNOWN : entry.known;
@@ -81,17 +85,17 @@ final class Contracts {
         volatile Deadline renewAt = Deadline.in(MAX_IDLE.negated());
         private Future<?> fetch = CompletableFuture.completedFuture(null);
 
-        synchronized Future<?> renew(String tenant, String endpoint) {
+        synchronized Future<?> renew(String tenant, String endpoint, Duration limit) {
             if (fetch.isDone() && renewAt.hasPassed()) {
-                fetch = CompletableFuture.runAsync(() -> fetch(tenant, endpoint), caller.tasks()::run);
+                fetch = CompletableFuture.runAsync(() -> fetch(tenant, endpoint, limit), caller.tasks()::run);
             }
             return fetch;
         }
 
-        private void fetch(String tenant, String endpoint) {
+        private void fetch(String tenant, String endpoint, Duration limit) {
             Call call = query(tenant, endpoint);
             try {
-                known = caller.call(call.until(Deadline.in(FETCH_LIMIT)), answer -> Fetched.of(answer.json()));
+                known = caller.call(call.until(Deadline.in(limit)), answer -> Fetched.of(answer.json()));
             } catch (StoreException e) {
                 Tasks.LOG.log(Level.INFO, "a contract was not renewed: {0}", e.getMessage());
             }
