@@ -49,6 +49,12 @@ class Shop:
         response = await wire.send(self.server.port, request)
         return f"{response.status} {response.header('idempotency-status') or ''}".strip()
 
+    async def order_without_key(self, policy: str) -> int | None:
+        """Returns the status of the response."""
+        headers = [*wire.JSON, ("conformance-case", "no-key")]
+        request = wire.Request("POST", f"/plain/{policy}", headers=headers, body=b"{}")
+        return (await wire.send(self.server.port, request)).status
+
     async def _answer_handler(self, request: wire.Request, writer: asyncio.StreamWriter) -> None:
         report = request.json()
         key = report["case"]

@@ -93,6 +93,7 @@ class Clients(unittest.IsolatedAsyncioTestCase):
         await self.start([single_node(self.folder, "store", "--advertise", f"{HOST}:{hidden.port}")])
         await self.in_all(self.only_a_grant_that_never_ran_is_released)
         await self.in_all(self.the_outage_was_not_logged_for_each_order)
+        await self.in_all(self.a_lost_send_is_withdrawn_after_a_refusal)
         await self.in_all(self.no_order_probes_a_silent_node)
         await self.in_all(self.a_silent_region_delays_one_order)
         await self.in_all(self.a_silent_connection_is_replaced)
@@ -136,7 +137,9 @@ class Clients(unittest.IsolatedAsyncioTestCase):
         node_port, shop.near.node_port = shop.near.node_port, None
         shop.near.silence_connections()
         try:
-            await self.order_within(shop, WAIT_S)
+            # The contract of `required` is not cached. Without it, the request would run.
+            _, keyless = await asyncio.gather(self.order_within(shop, WAIT_S), shop.order_without_key("required"))
+            self.assertEqual(keyless, 400)
             await self.no_order_probes_a_silent_node(shop)
         finally:
             shop.near.node_port = node_port
@@ -183,6 +186,25 @@ class Clients(unittest.IsolatedAsyncioTestCase):
         self.assertIn(states, (["held", "held", "absent"], ["lapsed", "held", "absent"]))
         shop.statuses[running].set_result(201)
         self.assertEqual(await running_order, EXECUTED)
+        await self.orders_use_the_own_region(shop)
+
+    async def a_lost_send_is_withdrawn_after_a_refusal(self, shop: Shop) -> None:
+        """The resend finds the key bound to another request. The first send arrives when the key is free again."""
+        key = f"refused-{shop.name}"
+        other_request = await self.begin_order(shop, key)
+        shop.near.trap = key.encode()
+        self.assertEqual(await shop.order(key, "long-hold"), "409")
+        shop.near.trap = None
+        shop.statuses.pop(key).set_result(429)
+        await other_request
+        await self.state_becomes(key, "released")
+        shop.near.deliver(key)
+
+        async def was_granted() -> bool:
+            return (await self.store.record(TENANT, key))["endpoint"].endswith("long-hold")
+
+        self.assertTrue(await eventually(was_granted, LIMIT_S))
+        await self.state_becomes(key, "released")
         await self.orders_use_the_own_region(shop)
 
     async def the_outage_was_not_logged_for_each_order(self, shop: Shop) -> None:
