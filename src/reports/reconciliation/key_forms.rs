@@ -7,6 +7,11 @@ use std::collections::BTreeSet;
 
 use crate::base::ids::IdempotencyKey;
 
+/// The beginnings of the keys of signed webhooks. Only their receivers can share the name of an endpoint.
+const SIGNED_EVENTS: [&str; 3] = ["stripe:", "github:", "standard:"];
+/// The receivers of one event that gateway and middleware tell apart.
+const MAX_RECEIVERS: u8 = 8;
+
 /// How the cell of an effects file becomes the stored key. The default takes the cell as it is.
 #[derive(Clone, Debug, Default)]
 pub struct KeyRecipe {
@@ -86,4 +91,26 @@ impl KeyForm {
     pub fn unlike(self, stored: &BTreeSet<Self>) -> Option<&'static str> {
         self.difference(*stored.first().filter(|_| !stored.contains(&self))?)
     }
+}
+
+/// The keys under which a signed webhook's event may run again although `key` is completed, in the order in which a
+/// delivery tries them. Empty for any other key. `None` if they cannot be computed, because the caller has a scope too.
+///
+/// Receivers that share an endpoint name take the first key of the event that no other receiver owns. A restore loses
+/// the owners, so the second receiver would take the first key. If `key` was computed from the id of the event, the
+/// receiver may also have had any later one.
+#[must_use]
+pub fn receiver_keys(key: &str, endpoint: &str, is_computed: bool) -> Option<Vec<IdempotencyKey>> {
+    let scoped = IdempotencyKey::parse(key).ok().filter(IdempotencyKey::is_scoped);
+    let event = scoped.and_then(|key| IdempotencyKey::parse(key.unscoped()).ok());
+    let Some(event) = event.filter(|event| SIGNED_EVENTS.iter().any(|name| event.as_str().starts_with(*name))) else {
+        return Some(Vec::new());
+    };
+    let later = (2..=MAX_RECEIVERS).filter_map(|number| event.scoped(&format!("#{number} {endpoint}")));
+    let mut keys: Vec<IdempotencyKey> = event.scoped(endpoint).into_iter().chain(later).collect();
+    let own = keys.iter().position(|other| other.as_str() == key)?;
+    if !is_computed {
+        keys.truncate(own);
+    }
+    Some(keys)
 }
