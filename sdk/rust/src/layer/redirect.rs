@@ -45,7 +45,12 @@ pub(super) fn is_of_another_request(reserved: &Result<ReserveResponse, Error>) -
 pub(super) async fn recall(endpoint: &Arc<Endpoint>, input: &ReserveInput) -> Result<Option<ReserveResponse>, Error> {
     let input = of_redirect(input);
     // A Reserve alone would leave a record for each reused key.
-    let record = endpoint.shared.client.lookup(&input.tenant, input.key.key.as_str()).await?;
+    let record = match endpoint.shared.client.lookup(&input.tenant, input.key.key.as_str()).await {
+        // For days after a restore, every absent key has this answer. There is no redirect to replay, and the request
+        // is refused either way: the error would only turn its 409 into a 500.
+        Err(error) if error.code() == "grant-unknown" => None,
+        found => found?,
+    };
     if record.is_none_or(|record| record.state() != KeyState::Completed) {
         return Ok(None);
     }
