@@ -119,6 +119,20 @@ class Shop:
         assert done.returncode == ("skipped" in counts or "waiting" in counts)
         return counts, {row["key"]: row["reason"] for row in tables["lines"]["rows"] if row["result"] == "skipped"}
 
+    def seal_command(self, *flags: str) -> list[str | Path]:
+        scope = ["--tenant", self.tenant, *([] if "--endpoint" in flags else ["--endpoint", ENDPOINT])]
+        return ["reconcile", "--seal", *scope, "--effects", self.effects, *SIGNED, "--output", "json", *flags]
+
+    def seal(self, *flags: str) -> tuple[dict[str, int], dict[str, str]]:
+        """Seals the effects. Returns the counts that are not zero, and the reasons of the unprotected keys."""
+        done = self.node.run(*self.seal_command(*flags), check=False)
+        assert done.returncode in (0, 1), done.stderr
+        jsonschema.validate(json.loads(done.stdout), SCHEMA)
+        tables = json.loads(done.stdout)["tables"]
+        counts = {row["result"]: row["keys"] for row in tables["results"]["rows"] if row["keys"]}
+        assert done.returncode == ("unprotected" in counts or "waiting" in counts)
+        return counts, {row["key"]: row["reason"] for row in tables["lines"]["rows"]}
+
     def try_post(self, verb: str, key: str, **fields: object) -> Any:
         """Returns the response of a call that may fail, or None."""
         try:

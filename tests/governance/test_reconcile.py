@@ -11,7 +11,7 @@ import pytest
 
 from nodes import SIGNED, Node, start_node
 from reconciling import MARGIN, Shop
-from support.processes import Processes
+from support.processes import Processes, run
 from support.waiting import wait_until
 
 
@@ -198,6 +198,21 @@ def test_a_run_changes_at_most_a_thousand_keys(shop: Shop) -> None:
     shop.reconcile()
     assert shop.apply()[0] == {"changed": 1_000, "waiting": 10}
     assert shop.apply()[0] == {"changed": 10, "already_done": 1_000}
+
+
+@pytest.mark.soak
+def test_a_short_export_of_a_long_period_still_completes_its_keys(shop: Shop) -> None:
+    load = ["--session", "--concurrency=256", "--warmup=0s", "--body-bytes=16", "--replay-share=0", "--attempts=4"]
+    address = ["--address", shop.node.address, "--tenant", shop.tenant]
+    run([shop.node.program, "bench", *address, "--cycles=105000", *load], seconds=900)
+    for key in ["paid", "zz-invoice-000123"]:
+        shop.complete(key, endpoint="POST /bench")
+    shop.write_effects((key, f"ch_{key}") for key in ["paid", "lost", "ZZ-INVOICE-00"])
+    flags = ["--endpoint", "POST /bench", "--from", "1d", "--effects", shop.effects, "--plan", shop.plan]
+    run([shop.node.program, "reconcile", *address, *flags], check=False, seconds=900)
+    counts, _ = shop.apply()
+    assert (counts["changed"], shop.reserve("lost")["outcome"]) == (1, "mismatch")
+    assert counts["for_people"] > 100_000
 
 
 @pytest.mark.soak
