@@ -46,3 +46,15 @@ def start_node(
     process = processes.start("node", [program, "dev", *listen, *flags], env)
     wait_until("a ready node", lambda: call("GET", f"http://{health}/readyz").status == 200)
     return Node(program, address, process)
+
+
+def start_server(program: Path, processes: Processes, data: Path, *flags: str, partitions: int = 1) -> Node:
+    """Starts the only node of a cluster with the id `pay`, and waits until it is ready."""
+    api, peer, health = (f"127.0.0.1:{free_port()}" for _ in range(3))
+    file = data.with_suffix(".toml")
+    cluster = f'cluster_id = "pay"\nregion = "eu"\npartitions = {partitions}\ntenants = "any"\n'
+    file.write_text(f'{cluster}[[node]]\nid = 1\napi = "{api}"\npeer = "{peer}"\n')
+    place = ["--region-file", file, "--node-id", "1", "--data-dir", data, "--health-listen", health]
+    process = processes.start(data.name, [program, "server", *place, *flags])
+    wait_until("a ready node", lambda: call("GET", f"http://{health}/readyz").status == 200)
+    return Node(program, api, process)

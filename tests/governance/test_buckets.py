@@ -4,14 +4,16 @@ import base64
 import json
 import os
 import subprocess
+import time
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from http.server import BaseHTTPRequestHandler
 from pathlib import Path
 
 import pytest
 
-from buckets import Gate, gate_before
-from nodes import SIGNED, Node, start_node
+from buckets import Gate, Provider, gate_before, serving
+from nodes import SIGNED, Node, start_node, start_server
 from reconciling import ENDPOINT, Shop
 from support import REPOSITORY
 from support.charges import charges
@@ -74,6 +76,14 @@ class Site:
         shop.finish("complete", key, shop.reserve(key), envelope={"status": 201, "headers": [], "body_base64": body})
         return body
 
+    def fill(self, rounds: int, orders: int) -> int:
+        """Stores responses in many tables, since each backup makes the node write some. Returns the last one's size."""
+        for batch in range(rounds):
+            for number in range(orders):
+                self.order(f"order-{batch}-{number}", 200_000)
+            self.node.run("ctl", "backup", "--to", self.folder / "local", "--keep=1", "--max-speed=1GiB")
+        return sum(file.stat().st_size for file in (self.folder / "local").iterdir())
+
     def restore(self, backup: str) -> Shop:
         self.node.process.kill()
         data = self.folder / "restored"
@@ -84,6 +94,12 @@ class Site:
 @pytest.fixture
 def site(s3: S3, node: Node, processes: Processes, tmp_path: Path) -> Site:
     return Site(s3, node, processes, tmp_path)
+
+
+@pytest.fixture
+def provider(s3: S3) -> Iterator[Provider]:
+    with serving(started := Provider(s3)):
+        yield started
 
 
 def test_a_later_backup_sends_what_is_new_and_restores_by_itself(site: Site) -> None:
@@ -110,6 +126,120 @@ def test_a_killed_backup_harms_no_other(site: Site, request_texts: tuple[bytes, 
     site.s3.call("DELETE", mark)
     assert site.needed_by(site.back_up()) == site.objects().keys()
     assert site.restore(site.url).reserve("first")["outcome"] == "replay"
+
+
+@pytest.mark.parametrize(("outage_seconds", "orders"), [(0, 15), pytest.param(65, 400, marks=pytest.mark.soak)])
+def test_an_outage_and_a_kill_send_little_twice(
+    s3: S3, provider: Provider, holdfast: Path, processes: Processes, tmp_path: Path, outage_seconds: int, orders: int
+) -> None:
+    """The quick outage outlasts the retries of the provider's client. In the long one, the node ends the transfer."""
+    # A kill loses the four tables that are on their way, so the node needs many more than four.
+    site = Site(s3, start_server(holdfast, processes, tmp_path / "data", partitions=16), processes, tmp_path)
+    size = site.fill(3, orders)
+    command, env = [site.node.program, *site.command()], site.s3.environment(provider.port)
+
+    def refuse_from(share: float) -> None:
+        def refusal(request: BaseHTTPRequestHandler) -> tuple[int, str] | None:
+            if refused or (request.command == "PUT" and sum(provider.stored) > size * share):
+                refused.append(time.monotonic())
+            return (503, "SlowDown") if refused else None
+
+        refused: list[float] = []
+        outages.append(refused)
+        provider.refusal = refusal
+
+    outages: list[list[float]] = []
+    refuse_from(0.2)
+    killed = site.processes.start("backup", command, env)
+    wait_until("a warning or an error", killed.log)
+    assert "retrying for up to" in killed.log()
+    wait_until("the end of the outage", lambda: time.monotonic() - outages[0][0] >= outage_seconds, seconds=120)
+    refuse_from(0.5)
+    wait_until("half of the upload", lambda: outages[1], seconds=120)
+    killed.kill()
+    provider.refusal = lambda _: None
+    wait_until("the end of the transfer", lambda: not (site.folder / "data/snapshots/out/backup").exists())
+    finished = run(command, env=env)
+    report = f"{killed.log()}{finished.stdout}{finished.stderr}sent {sum(provider.stored)} for {size} bytes\n"
+    (Path(os.environ.get("HOLDFAST_SOAK_OUT", site.folder)) / "outage.txt").write_text(report)
+    assert sum(provider.stored) < size * 1.3, report
+    site.run("restore", "--check", site.url)
+
+
+def test_a_transfer_that_the_node_breaks_off_is_continued(site: Site, provider: Provider) -> None:
+    size = site.fill(2, 15)
+    with serving(gate := Gate(int(site.node.address.split(":")[1]), ())):
+        gate.opened.set()
+        gate.breaks_after = size * 3 // 4
+        command = replace(site, node=replace(site.node, address=f"127.0.0.1:{gate.port}")).command()
+        finished = run([site.node.program, *command], env=site.s3.environment(provider.port))
+    assert "the tables that are missing" in finished.stderr
+    assert sum(provider.stored) < size * 1.2
+    site.run("restore", "--check", site.url)
+
+
+@pytest.mark.parametrize("fault", ["archived", "overwritten"])
+def test_a_complete_backup_can_be_read(site: Site, provider: Provider, fault: str) -> None:
+    site.order("first", 100_000)
+    site.back_up()
+    size, table = max((size, name) for name, size in site.objects().items() if name.endswith(".sst.0"))
+    if fault == "archived":
+        provider.refusal = lambda request: (403, "InvalidObjectState") if request.path.endswith(table) else None
+    else:
+        site.s3.call("PUT", table, bytes(size))
+    env = site.s3.environment(provider.port)
+    second = run([site.node.program, *site.command()], env=env)
+    run([site.node.program, "restore", "--check", site.url], env=env)
+    assert "earlier backups cannot be restored" in second.stderr
+
+
+def test_object_lock_works_with_the_variable_that_the_error_names(site: Site, provider: Provider) -> None:
+    text = "Content-MD5 OR x-amz-checksum- HTTP header is required for Put Object requests with Object Lock parameters"
+    provider.refusal = lambda request: (
+        (400, text) if request.command == "PUT" and "x-amz-checksum-sha256" not in request.headers else None
+    )
+    command, env = [site.node.program, *site.command()], site.s3.environment(provider.port)
+    assert "AWS_CHECKSUM_ALGORITHM=sha256" in run(command, env=env, check=False).stderr
+    run(command, env=env | {"AWS_CHECKSUM_ALGORITHM": "sha256"})
+    site.run("restore", "--check", site.url)
+
+
+def test_an_empty_cluster_with_the_same_id_prunes_only_its_own_backups(
+    s3: S3, holdfast: Path, processes: Processes, tmp_path: Path
+) -> None:
+    def create(name: str) -> Site:
+        return Site(s3, start_server(holdfast, processes, tmp_path / name), processes, tmp_path)
+
+    def back_up(site: Site, to: str | Path) -> subprocess.CompletedProcess[str]:
+        return site.run("ctl", "--address", site.node.address, "backup", "--keep=1", "--to", to)
+
+    lost = create("lost")
+    lost.order("first")
+    kept = {to: back_up(lost, to).stdout.split()[0] for to in [lost.url, tmp_path / "local"]}
+    lost.node.process.kill()
+    empty = create("empty")
+    # Its log becomes the longer one.
+    for number in range(20):
+        empty.order(f"order-{number}")
+    for to, backup in kept.items():
+        assert "removed: 0" in back_up(empty, to).stdout
+        for _ in range(2):
+            empty.node.run("ctl", "rotate-cluster-key", "--end-running", *SIGNED)
+        second = back_up(empty, to)
+        assert "removed: 1" in second.stdout
+        assert backup in second.stderr
+        empty.run("restore", "--check", backup)
+    unnamed = empty.run("restore", "--check", lost.url, check=False)
+    assert unnamed.returncode == 1
+    assert kept[lost.url] in unnamed.stderr
+
+
+def test_a_restored_cluster_prunes_the_backup_that_it_came_from(site: Site) -> None:
+    site.order("first")
+    restored = replace(site, node=site.restore(site.back_up()).node)
+    assert (site.folder / "restored/last-backup").read_text() == ""
+    second = restored.run(*restored.command())
+    assert ("removed: 1" in second.stdout, second.stderr) == (True, "")
 
 
 def test_two_backups_at_once_are_both_whole(site: Site) -> None:
