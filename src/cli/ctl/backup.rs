@@ -69,17 +69,28 @@ pub(super) fn run(common: &CommonArgs, backup: &Backup) -> Result<Exit, CommandE
         };
         let mut result = to_location(&node, request, to, backup.keep.get()).await;
         // A job lists its nodes in a fixed order, because only the same node has the tables of the last backup. A first
-        // node that accepts connections, but is cut off from the others, must not prevent every backup.
+        // node that accepts connections, but is cut off or breaks every transfer off, must not prevent every backup.
+        let mut any_broke_off = false;
         for next in common.address.all().iter().skip_while(|address| **address != node.address).skip(1) {
-            let Err(CommandError { exit: Exit::Unavailable, error }) = &result else { break };
+            let Err(CommandError { exit, error }) = &result else { break };
+            if broke_off(error) {
+                any_broke_off = true;
+            } else if *exit != Exit::Unavailable {
+                break;
+            }
             output::emit_stderr(&format!("holdfast: warning: {error:#}: trying {next}"));
             result = match NodeConnection::open(next, &common.credentials.load()?, CHANGE_TIMEOUT).await {
                 Ok(other) => to_location(&other, request, to, backup.keep.get()).await,
                 Err(error) => Err(error),
             };
         }
-        result
+        result.map_err(|failure| if any_broke_off { CommandError::from(failure.error) } else { failure })
     })
+}
+
+/// Whether the node is the cause of a failed transfer. Another node does not help if the bucket is.
+fn broke_off(error: &anyhow::Error) -> bool {
+    matches!(error.downcast_ref::<BucketError>(), Some(BucketError::Archive(_)))
 }
 
 async fn to_location(
@@ -151,7 +162,7 @@ fn transfer(
 async fn resume_transfer(
     node: &NodeConnection,
     request: v1::BackupChangesRequest,
-) -> anyhow::Result<Streaming<v1::BackupChunk>> {
+) -> Result<Streaming<v1::BackupChunk>, BucketError> {
     let until = clock::monotonic().plus(Duration::from_millis(2 * limits::BACKUP_STALL_MS));
     loop {
         match node.admin().backup_changes(request.clone()).await {
@@ -159,7 +170,9 @@ async fn resume_transfer(
                 tokio::time::sleep(BUSY_PAUSE).await;
             }
             // A transfer that broke off has the exit code of a failure, whatever prevents the next one.
-            answer => return node.response(answer).map_err(|failure| failure.error),
+            answer => {
+                return node.response(answer).map_err(|failure| BucketError::Archive(io::Error::other(failure.line())));
+            }
         }
     }
 }
@@ -272,5 +285,17 @@ async fn write(
         // Not a file.
         Err(error) if error.kind() == io::ErrorKind::InvalidInput => Ok(bytes),
         synced => Ok(synced.map(|()| bytes).with_context(cannot_write)?),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_failure_of_the_node_passes_the_job_on() {
+        let failure = |cause: BucketError| anyhow::Error::new(cause).context("no backup was made");
+        assert!(broke_off(&failure(BucketError::Archive(io::Error::other("reset")))));
+        assert!(!broke_off(&failure(BucketError::Revoked)));
     }
 }

@@ -11,8 +11,8 @@ use object_store::ObjectStoreExt as _;
 use object_store::path::Path;
 use sha2::{Digest as _, Sha256};
 
-use super::index::{StoredFile, decode, run_of};
-use super::{Bucket, BucketError, DATA, SENT};
+use super::index::{StoredFile, backup_name, decode, run_of};
+use super::{Bucket, BucketError, DATA, RUNNING, SENT};
 use crate::base::limits;
 use crate::storage::backup::hex;
 
@@ -91,6 +91,12 @@ impl Bucket {
 
     /// The newest copy of each table whose objects are all listed.
     fn listed_tables(&self, backups: &[String]) -> Result<BTreeMap<String, KnownTable>, BucketError> {
+        // A run with an index may be pruning, and one of 0.5.0 deletes tables that have only a receipt. The marks are
+        // read before the data, so that the listing lacks what a run without a mark has deleted.
+        let marks = self.list(RUNNING)?;
+        let may_be_pruning =
+            marks.iter().filter_map(|mark| run_of(&mark.location)).any(|run| backups.contains(&backup_name(run)));
+        let receipts = if may_be_pruning { Vec::new() } else { self.receipts()? };
         let listing = self.list_data()?;
         let mut tables = BTreeMap::new();
         let mut add = |stored: StoredFile, may_have_changed: bool| {
@@ -103,15 +109,19 @@ impl Bucket {
             }
         };
         // Providers count whole seconds. Nearly every table has the time of its receipt, and few that of their index.
-        for (stored, recorded_at) in self.receipts()?.into_iter().rev() {
+        for (stored, recorded_at) in receipts.into_iter().rev() {
             let may_have_changed = listing.written_at(&stored) > recorded_at;
             add(stored, may_have_changed);
         }
         let recorded: BTreeMap<String, _> =
             self.list_top()?.into_iter().map(|object| (object.location.into(), object.last_modified)).collect();
         for backup in backups.iter().rev() {
-            for stored in self.unless_unreadable(self.index(backup))?.into_iter().flat_map(|index| index.files) {
-                let may_have_changed = recorded.get(backup).is_none_or(|at| listing.written_at(&stored) >= *at);
+            let Some(index) = self.unless_unreadable(self.index(backup))? else { continue };
+            // 0.5.0 reuses a table without a check, so its index can be newer than the damage.
+            let is_unchecked = index.manifest.origin.is_none();
+            for stored in index.files {
+                let may_have_changed =
+                    is_unchecked || recorded.get(backup).is_none_or(|at| listing.written_at(&stored) >= *at);
                 add(stored, may_have_changed);
             }
         }

@@ -165,6 +165,30 @@ fn no_backup_relies_on_a_table_that_was_overwritten_before_or_during_its_run() {
 }
 
 #[test]
+fn an_overwritten_table_is_found_behind_a_newer_index_without_an_origin() {
+    let (bucket, runtime) = bucket();
+    finish(begin(&bucket, 1), "pay", "a", PATIENT);
+    let table = bucket.list(DATA).unwrap().remove(0).location;
+    runtime.block_on(bucket.put_verified(table.as_ref(), "session.identity = b".into())).unwrap();
+    let name = bucket.backups().unwrap().remove(0);
+    let bytes = bucket.read(&name).unwrap();
+    runtime.block_on(bucket.put_verified(&name, bytes)).unwrap();
+    assert!(begin(&bucket, 2).known_tables().is_empty());
+}
+
+#[test]
+fn receipts_are_ignored_while_another_run_may_be_pruning() {
+    let (bucket, _runtime) = bucket();
+    let broken = begin(&bucket, 1);
+    assert!(broken.store(&archive(&broken, "pay", "a")[..1_024]).is_err());
+    let pruning = begin(&bucket, 2);
+    pruning.store(archive(&pruning, "pay", "b").as_slice()).unwrap();
+    assert_eq!(begin(&bucket, 3).known_tables().len(), 1);
+    drop(pruning);
+    assert_eq!(begin(&bucket, 4).known_tables().len(), 2);
+}
+
+#[test]
 fn an_index_keeps_its_format_and_a_damaged_one_stops_pruning() {
     let (bucket, runtime) = bucket();
     finish(begin(&bucket, 1), "pay", "a", PATIENT);
