@@ -52,11 +52,16 @@ fn newest(bucket: &Bucket) -> anyhow::Result<String> {
             bail!("the folder has backups of several clusters: name {one} for {cluster}, or {another} for {other}");
         }
     }
-    if let Some(earlier) = bucket.unrelated_to(&newest)?.last() {
-        let [newest, earlier] = [&newest, earlier].map(|name| bucket.url_of(name));
+    let clusters = bucket.clusters(&newest)?;
+    if clusters.len() > 1 {
+        let choices = clusters.iter().map(|backup| {
+            let founded = backup.founded_unix_ms.map_or_else(|| "an unknown time".to_owned(), output::rfc3339);
+            format!("{} ({}, cluster created at {founded})", bucket.url_of(&backup.name), output::bytes(backup.bytes))
+        });
         bail!(
-            "the folder has backups of several clusters with the id {cluster}, and one may have started empty after a loss: \
-             name {earlier} for the earlier cluster, or {newest} for the one that made the last backup"
+            "the folder has backups of several clusters with the id {cluster}, and one that was created later may have \
+             started empty after a loss: name {}",
+            choices.collect::<Vec<_>>().join(", or ")
         );
     }
     output::emit(&format!("the newest backup is {}\n", bucket.url_of(&newest)))?;

@@ -22,7 +22,7 @@ pub(crate) struct BackupOrigin {
 }
 
 /// A manifest as it is stored.
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 pub(super) struct StoredManifest {
     #[serde(flatten)]
     pub(super) content: Manifest,
@@ -53,6 +53,15 @@ impl BackupOrigin {
 }
 
 impl StoredManifest {
+    pub(super) fn founded_unix_ms(&self) -> Option<u64> {
+        self.origin.as_ref()?.founded_unix_ms
+    }
+
+    /// Whether `divide` has only the log positions to judge `other` by.
+    pub(super) fn judges_by_position(&self, other: &Self) -> bool {
+        self.origin.is_none() || (other.origin.is_none() && self.founded_unix_ms().is_none())
+    }
+
     /// Divides other backups, which are given with the oldest first. Those with another cluster id are omitted.
     pub(super) fn divide<Name>(&self, others: Vec<(Name, Self)>) -> SameId<Name> {
         let mut digests: BTreeSet<String> = self.origin.iter().flat_map(|origin| origin.digests.clone()).collect();

@@ -91,14 +91,20 @@ impl Bucket {
 
     /// The backups that another cluster with the same id as that of `backup` has made, the oldest first.
     pub(crate) fn unrelated_to(&self, backup: &str) -> Result<Vec<String>, BucketError> {
+        let others = self.indexes_except(backup)?.into_iter().map(|(name, index)| (name, index.manifest)).collect();
+        Ok(self.index(backup)?.manifest.divide(others).unrelated)
+    }
+
+    /// The intact indexes of all other backups, the oldest first.
+    pub(super) fn indexes_except(&self, backup: &str) -> Result<Vec<(String, BackupIndex)>, BucketError> {
         let mut others = Vec::new();
         for other in self.backups()?.into_iter().filter(|other| other != backup) {
             match self.index(&other) {
                 Err(BucketError::Missing(_) | BucketError::Damaged(_)) => {}
-                index => others.push((other, index?.manifest)),
+                index => others.push((other, index?)),
             }
         }
-        Ok(self.index(backup)?.manifest.divide(others).unrelated)
+        Ok(others)
     }
 
     pub(super) fn index(&self, backup: &str) -> Result<BackupIndex, BucketError> {

@@ -9,8 +9,9 @@
 //!
 //! `upload` makes a backup with the tables that `reuse` finds, `prune` removes old ones, and `download` turns one into
 //! an archive again. `retry` waits for the provider. They rely on lists that show all finished writes, and
-//! need no conditional writes.
+//! need no conditional writes. `clusters` finds the backups among which a restore has to choose.
 
+mod clusters;
 mod download;
 mod index;
 mod prune;
