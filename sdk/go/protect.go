@@ -165,7 +165,8 @@ func (x *exchange) recallRedirect(ctx context.Context, mismatch error) (*pb.Repl
 			d.grant.drop()
 		}
 	}
-	if failure, ok := err.(*Error); ok {
+	// After a restore every absent key gets grant-unknown, which must not turn the refusal into a 500.
+	if failure, ok := err.(*Error); ok && failure.Code != "grant-unknown" {
 		return nil, x.refuse(failure)
 	}
 	return nil, x.refuse(mismatch)

@@ -21,7 +21,8 @@ class Node:
     def __init__(self, folder: Path, name: str, port: int, flags: list[str]) -> None:
         self.port = port
         self._health_port = free_port()
-        own = ["--data-dir", str(folder / f"{name}.data"), "--health-listen", f"{HOST}:{self._health_port}"]
+        self._data = folder / f"{name}.data"
+        own = ["--data-dir", str(self._data), "--health-listen", f"{HOST}:{self._health_port}"]
         self.process = Process([required_path("HOLDFAST_BIN"), "server", *own, *flags], folder / f"{name}.log")
 
     async def start(self) -> None:
@@ -36,6 +37,13 @@ class Node:
     def kill(self) -> None:
         """Ends the node with SIGKILL."""
         self.process.kill()
+
+    async def restore(self) -> None:
+        """Restores the only node of a cluster from its own data. Lookups of free keys then get `grant-unknown`."""
+        self.kill()
+        flags = ["--actor", "driver", "--reason", "conformance"]
+        await output_of(required_path("HOLDFAST_BIN"), "restore", "--data-dir", self._data, *flags)
+        await self.start()
 
 
 def single_node(folder: Path, name: str, *flags: str) -> Node:

@@ -89,7 +89,8 @@ class Clients(unittest.IsolatedAsyncioTestCase):
 
     async def test_behind_a_load_balancer(self) -> None:
         hidden = Relay(None)
-        await hidden.start(self.stack)
+        listening = self.stack.enter_context(contextlib.ExitStack())
+        await hidden.start(listening)
         await self.start([single_node(self.folder, "store", "--advertise", f"{HOST}:{hidden.port}")])
         await self.in_all(self.only_a_grant_that_never_ran_is_released)
         await self.in_all(self.the_outage_was_not_logged_for_each_order)
@@ -97,6 +98,10 @@ class Clients(unittest.IsolatedAsyncioTestCase):
         await self.in_all(self.no_order_probes_a_silent_node)
         await self.in_all(self.a_silent_region_delays_one_order)
         await self.in_all(self.a_silent_connection_is_replaced)
+        # A restore is refused while the advertised address accepts connections.
+        listening.close()
+        await self.store.nodes[0].restore()
+        await self.in_all(self.a_reused_key_is_refused_after_a_restore)
 
     async def test_completions_are_repeated_after_a_failover(self) -> None:
         nodes, peers = three_regions(self.folder)
@@ -206,6 +211,13 @@ class Clients(unittest.IsolatedAsyncioTestCase):
         self.assertTrue(await eventually(was_granted, LIMIT_S))
         await self.state_becomes(key, "released")
         await self.orders_use_the_own_region(shop)
+
+    async def a_reused_key_is_refused_after_a_restore(self, shop: Shop) -> None:
+        """The middleware looks for an earlier redirect, and the store cannot say that there was none."""
+        await self.orders_use_the_own_region(shop)
+        key = f"reused-{shop.name}"
+        answers = [await shop.order(key, policy) for policy in ("long", "long-hold", "long")]
+        self.assertEqual(answers, [EXECUTED, "409", "201 replayed"])
 
     async def the_outage_was_not_logged_for_each_order(self, shop: Shop) -> None:
         """Four orders were refused, and one ran unprotected. The tower layer only tells its receiver of events."""

@@ -35,14 +35,15 @@ async def remember(admitted: Admitted, reservation: Reservation, status: int, he
 async def recall(store: Store, admitted: Admitted, reservation: Reservation) -> Reserved | None:
     """Returns the replay of the redirect that this request got before, if there is one. Raises `StoreError`."""
     child = _of_redirect(admitted, reservation)
-    # A Reserve alone would leave a record for every reused key.
-    record = await store.lookup(child.tenant, child.key)
-    if record is None or record.state != "completed":
-        return None
     try:
+        # A Reserve alone would leave a record for every reused key.
+        record = await store.lookup(child.tenant, child.key)
+        if record is None or record.state != "completed":
+            return None
         reserved = await store.reserve_in_place(child)
     except StoreError as error:
-        if error.code == problems.NOT_COMPARABLE.code:
+        # After a restore every absent key gets grant-unknown, which must not turn the refusal into a 500.
+        if error.code in (problems.NOT_COMPARABLE.code, "grant-unknown"):
             return None
         raise
     outcome = reserved.outcome

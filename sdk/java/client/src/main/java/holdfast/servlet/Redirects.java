@@ -54,6 +54,10 @@ record Redirects(Store store, Reservation reservation, Head head, Rules rules) {
                 }
             }
         } catch (StoreException e) {
+            // After a restore every absent key gets grant-unknown, which must not turn the refusal into a 500.
+            if (e.code().equals("grant-unknown")) {
+                throw otherwise;
+            }
             // The key is in use, so the request is not executed even where the rules fail open.
             throw e.code().equals(Problem.REQUEST_NOT_COMPARABLE.code) ? otherwise : Refusal.of(e);
         }
