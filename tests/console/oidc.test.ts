@@ -101,10 +101,13 @@ test("people log in at a provider", NEEDS_CHROMIUM, async (t) => {
   await t.test("a client needs no secret, and a session ends with its ID token", async () => {
     await restart('audience = "public"');
     provider.idTokenSeconds = 6;
-    const visitor = await visitorOf(await logIn("ada"));
+    const [page] = await begin();
+    const before = Date.now();
+    const visitor = await visitorOf(await signIn(page, "ada", "company:ada@example.com"));
     provider.idTokenSeconds = 600;
-    await visitor.page("");
     await eventually(async () => (await visitor.get("")).status === 401);
+    // A slow browser may use up the token's time, so only an early end is wrong. Tokens count whole seconds.
+    assert.ok(Date.now() - before >= 5_000, "the session has ended before its token");
   });
 
   await t.test("without the provider, sessions go on and a token from admin.sock logs in", async () => {
