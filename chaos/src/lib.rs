@@ -22,6 +22,7 @@ pub mod cluster;
 pub mod disk_corruption;
 pub mod harness;
 pub mod history;
+mod home_moves;
 pub mod http;
 pub mod invocation;
 pub mod json;

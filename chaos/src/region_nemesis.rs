@@ -22,6 +22,7 @@ use crate::clock;
 use crate::cluster::{Cluster, SERVING_DEADLINE};
 use crate::disk_corruption::corrupt_random_file;
 use crate::harness;
+use crate::home_moves::{SIGNATURE_FLAGS, move_command, move_home};
 use crate::machine_faults::{self, Strace, SyncFault};
 use crate::members::{self, ctl_until_done};
 use crate::netns::MAX_NODES;
@@ -55,14 +56,8 @@ const SLOW_READ: Duration = Duration::from_millis(50);
 const CLOCKS: [&str; 3] = ["+50m", "-50m", "-10d"];
 /// The setting that makes a node treat its disk as full: the highest value that it accepts, more than the disk has.
 const UNREACHABLE_MIN_FREE: &str = "HOLDFAST_MIN_FREE_DISK_BYTES=1099511627776";
-/// Deadline for a switchover once all regions serve, and how long each request waits for it. Another switchover may
-/// have replaced it by then, so it is requested again.
-const MOVE_DEADLINE: Duration = Duration::from_secs(150);
-const MOVE_WAIT: &str = "15s";
 /// How long a switchover runs, in milliseconds, before the region that hands over is killed.
 const MOVE_PROGRESS_MS: Range<u64> = 200..2_000;
-/// Actor and reason of all operator commands.
-const SIGNATURE_FLAGS: [&str; 4] = ["--actor", "chaos", "--reason", "a drill"];
 /// Timeout of one operator request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -510,24 +505,6 @@ fn next_region(cluster: &Cluster, region: &str) -> anyhow::Result<&'static str> 
     let regions = cluster.regions();
     let after = regions.iter().position(|one| *one == region).map_or(0, |at| at + 1);
     regions.get(after).or(regions.first()).copied().context("the cluster has no region")
-}
-
-fn move_command<'a>(home: &'a str, to: &'a str) -> Vec<&'a str> {
-    [&["home", "move", home, "--to", to, "--wait", MOVE_WAIT][..], &SIGNATURE_FLAGS].concat()
-}
-
-/// Moves a home to a region, and retries: a region that has just returned may have to catch up first.
-async fn move_home(cluster: &mut Cluster, home: &str, to: &str) -> anyhow::Result<()> {
-    let end = clock::now() + MOVE_DEADLINE;
-    let node = *cluster.running().first().context("no node is running")?;
-    loop {
-        match cluster.ctl(node, &move_command(home, to)).await {
-            Ok(_) => return Ok(()),
-            Err(error) if clock::now() > end => return Err(error),
-            Err(error) => harness::report(&format!("home {home} is not moved yet: {error:#}")),
-        }
-        sleep(Duration::from_secs(1)).await;
-    }
 }
 
 #[cfg(test)]

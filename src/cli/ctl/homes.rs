@@ -9,8 +9,8 @@ use serde_json::json;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use crate::base::clock;
 use crate::base::time::Span;
+use crate::base::{clock, limits};
 use crate::cli::client::NodeConnection;
 use crate::cli::ctl::actor_args::SignatureArgs;
 use crate::cli::ctl::registration::{exposure_document, exposure_text};
@@ -114,8 +114,10 @@ async fn wait_for_move(
         0 => format!("region {to} now acts for home {home}\n"),
         _ => format!(
             "{}{remaining} partitions have not moved yet. They move when region {to} is reachable, no older epoch is \
-             in doubt, and the home lease of a lost region has expired\n",
-            text(&homes)
+             in doubt, and the home lease of a lost region has expired\n\
+             a partition that has a new leader in {to}, as after a restart, waits {} s first\n",
+            text(&homes),
+            limits::FAILBACK_AFTER_MS / 1_000
         ),
     };
     output.print(&text, &json!({ "homes": homes_document(&homes) }))?;

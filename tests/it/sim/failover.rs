@@ -108,6 +108,21 @@ fn a_home_moves_under_load_and_every_call_is_answered() -> anyhow::Result<()> {
 }
 
 #[test]
+fn a_move_to_a_restarted_region_waits_for_its_leaders_and_no_longer() -> anyhow::Result<()> {
+    run_scenario_in(&with_two_partitions(THREE), 1, async |regions| {
+        regions.until_all_granted(1).await?;
+        regions.world.crash(&[2]).await;
+        let restarted = clock::now();
+        regions.world.start(&[2]).await;
+        regions.until_all_granted(2).await?;
+        regions.move_home(1, "eu", 2).await?;
+        let took = clock::now() - restarted;
+        ensure!((PRESENT..PRESENT + FAILOVER).contains(&took), "the home moved {took:?} after the restart");
+        Ok(())
+    })
+}
+
+#[test]
 fn a_region_drains_and_serves_again_under_load_and_every_call_is_answered() -> anyhow::Result<()> {
     run_scenario_in(&with_two_partitions(THREE), 1, async |regions| {
         let world = &regions.world;
