@@ -115,15 +115,16 @@ def test_no_kind_of_route_charges_twice(shop: Shop, processes: Processes, bank: 
     assert record["expires_at_unix_ms"] - record["completed_at_unix_ms"] == 31 * 86_400_000
 
 
+@pytest.mark.parametrize("has_scopes", [False, True])
 def test_the_second_receiver_of_an_endpoint_runs_no_event_twice(
-    shop: Shop, processes: Processes, bank: tuple[int, list[str]]
+    shop: Shop, processes: Processes, bank: tuple[int, list[str]], has_scopes: bool
 ) -> None:
     upstream, received = bank
     routes: dict[str, str] = {}
     for name in ["mail", "billing"]:
         (shop.folder / name).write_text(name)
         routes[name] = f'[[route]]\npath = "/hook"\nupstream = ["http://127.0.0.1:{upstream}"]\n'
-        routes[name] += f'webhook = {{ sender = "stripe", secret_file = "{name}" }}\n'
+        routes[name] += f'webhook = {{ sender = "stripe", secret_file = "{name}" }}\n' + BY_USER * has_scopes
     gateways = {name: start_gateway(shop.node, processes, shop.folder, route) for name, route in routes.items()}
 
     def deliver(name: str, *events: str) -> list[str]:
@@ -141,9 +142,18 @@ def test_the_second_receiver_of_an_endpoint_runs_no_event_twice(
     shop = restore(shop, processes, backup)
     gateways["billing"] = start_gateway(shop.node, processes, shop.folder, routes["billing"])
 
-    for keys, flags in [(stored, []), (["between"], ["--key-name", "stripe", "--scope", "POST /hook"])]:
-        export(shop, keys)
-        assert not shop.seal("--endpoint", "POST /hook", *flags)[1]
+    def seal(keys: dict[str, str], *flags: str) -> dict[str, str]:
+        """Takes the key of each event, and returns the unprotected ones."""
+        rows = (f"{key},ch_{event},user {event}\n" for event, key in keys.items())
+        shop.effects.write_text("key,effect,user\n" + "".join(rows))
+        return shop.seal("--endpoint", "POST /hook", *flags)[1]
+
+    by_event, scopes = dict(zip(["before", "after"], stored, strict=True)), USER_COLUMN * has_scopes
+    if has_scopes:
+        for missing_or_wrong in [(), ("--scope-column", "effect")]:
+            assert ["--scope-column" in why for why in seal(by_event, *missing_or_wrong).values()] == [True, True]
+    assert not seal(by_event, *scopes)
+    assert not seal({"between": "between"}, "--key-name", "stripe", "--scope", "POST /hook", *scopes)
     assert deliver("billing", "before", "between", "after") == []
 
 

@@ -96,6 +96,9 @@ pub(super) fn read_effects(
     lines::read(path, |number, line| {
         if let Some(effect) = parser.push(number, line).map_err(|bad| lines::refuse(path, &bad))? {
             facts.push(effect.key.as_str(), &Fact::Effect(effect.id, effect.response))?;
+            if let Some(scope) = effect.event_scope {
+                facts.push(effect.key.as_str(), &Fact::EventScope(scope))?;
+            }
         }
         Ok(())
     })?;

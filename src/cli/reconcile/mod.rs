@@ -206,7 +206,7 @@ impl Reconcile {
         };
         let (signature, parser) = (self.signature()?, self.parser(clock::wall_unix_ms())?);
         let store = self.connect(tenant, endpoint).await?;
-        let mut sealing = Sealing::prepare(&store, &signature, effects, parser, self.scope.is_some()).await?;
+        let mut sealing = Sealing::prepare(&store, &signature, effects, parser).await?;
         let ended = sealing.run().await;
         let exit = self.print(&sealing.document())?;
         ended.map(|()| exit)

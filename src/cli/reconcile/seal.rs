@@ -21,20 +21,20 @@ use crate::cli::exit::CommandError;
 use crate::cli::output;
 use crate::reports::governance::Document;
 use crate::reports::reconciliation::effects::{EffectsFile, FileFacts, Response};
-use crate::reports::reconciliation::key_forms::receiver_keys;
+use crate::reports::reconciliation::key_forms::{EventScope, receiver_keys};
 use crate::reports::reconciliation::record::Found;
 use crate::reports::reconciliation::sealing::{MARKER_PREFIX, SealStep, Standing, Survey};
 use crate::reports::reconciliation::summary::SealCounts;
 use crate::rules::reservation::record::RecordState;
 
-const UNKNOWN_RECEIVERS: &str = "warning: these events have the scopes of callers. If several receivers share the \
-    endpoint's name, an event can run again until the stored keys of all of them are sealed";
+const UNKNOWN_SCOPE: &str = "the event can run again under another receiver's key, which cannot be computed without its \
+    scope: set --scope-column to the column with the caller's scope, and check --endpoint";
 
 /// A file whose keys were looked up, and may be sealed.
 pub(super) struct Sealing<'a> {
     sealer: Sealer<'a>,
     file: FileFacts,
-    tasks: Sorted<Task>,
+    tasks: Sorted<(Task, Option<EventScope>)>,
     counts: SealCounts,
     /// The key whose verdict stands for this run in the audit log. `None` if there is nothing to change.
     marker: Option<String>,
@@ -52,8 +52,6 @@ struct Sealer<'a> {
     store: &'a Store,
     signature: &'a v1::Signature,
     survey: Survey,
-    /// Whether `--scope` has made the keys, so that they do not show the receiver of a webhook.
-    are_keys_computed: bool,
 }
 
 impl<'a> Sealing<'a> {
@@ -63,14 +61,13 @@ impl<'a> Sealing<'a> {
         signature: &'a v1::Signature,
         effects: &Path,
         parser: EffectsFile,
-        are_keys_computed: bool,
     ) -> Result<Self, CommandError> {
         let mut facts = Sorter::new(limits::SORTED_RUN_BYTES);
         let file = read_effects(effects, parser, &mut facts)?;
         let mut facts = facts.finish()?;
         let mut survey = Survey::new(&store.endpoint, store.retention_ms().await?);
         let (mut tasks, mut counts) = (Sorter::new(limits::SORTED_RUN_BYTES), SealCounts::default());
-        let (mut has_changes, mut has_unknown_receivers, mut last_key) = (false, false, String::new());
+        let (mut has_changes, mut last_key) = (false, String::new());
 
         let pacer = &Pacer::new();
         let lookups = stream::iter(std::iter::from_fn(|| next_case(&mut facts).transpose())).map(|case| async move {
@@ -90,13 +87,12 @@ impl<'a> Sealing<'a> {
                 Found::Record(_) | Found::InDoubt(_) | Found::Unanswered(_) => Task::Finish(response),
             };
             counts.keys += 1;
-            let others = receiver_keys(&case.key, &store.endpoint, are_keys_computed);
-            has_unknown_receivers |= others.is_none();
+            let others = receiver_keys(&case.key, &store.endpoint, case.event_scope.as_ref());
             has_changes |= !matches!(task, Task::Nothing) || others.is_some_and(|keys| !keys.is_empty());
             if case.key > last_key {
                 last_key.clone_from(&case.key);
             }
-            tasks.push(&case.key, &task)
+            tasks.push(&case.key, &(task, case.event_scope))
         });
         looking.await?;
 
@@ -106,20 +102,11 @@ impl<'a> Sealing<'a> {
                 "nothing is sealed, because the file has no key in common with the endpoint: {cause}"
             )));
         }
-        if has_unknown_receivers {
-            output::emit_stderr(UNKNOWN_RECEIVERS);
-        }
         // The same command has the same marker, so it finishes one that a kill has left with an unknown outcome.
         let run = format!("{}\n{}\n{}\n{last_key}", store.endpoint, signature.actor, signature.reason);
         let marker =
             has_changes.then(|| format!("{MARKER_PREFIX}{}-keys.{:?}", counts.keys, Digest::of(run.as_bytes())));
-        Ok(Self {
-            sealer: Sealer { store, signature, survey, are_keys_computed },
-            file,
-            tasks: tasks.finish()?,
-            counts,
-            marker,
-        })
+        Ok(Self { sealer: Sealer { store, signature, survey }, file, tasks: tasks.finish()?, counts, marker })
     }
 
     /// Protects the keys. After an error, the report counts the remaining ones as waiting.
@@ -130,7 +117,7 @@ impl<'a> Sealing<'a> {
         }
         let pacer = &Pacer::new();
         let results = stream::iter(std::iter::from_fn(|| tasks.pop().transpose())).map(|entry| async move {
-            let (key, task) = entry?;
+            let (key, (task, scope)) = entry?;
             let result = match (sealer.survey.doubt(&key), &task) {
                 (Some(doubt), _) => Err(doubt.to_owned()),
                 (None, Task::Nothing) => Ok(()),
@@ -141,7 +128,7 @@ impl<'a> Sealing<'a> {
                 }
             };
             let result = match result {
-                Ok(()) => pacer.retry(|| sealer.stop_deliveries(&key)).await?,
+                Ok(()) => pacer.retry(|| sealer.stop_deliveries(&key, scope.as_ref())).await?,
                 Err(why) => Err(why),
             };
             Ok::<_, CommandError>((key, task, result))
@@ -192,8 +179,9 @@ impl Sealer<'_> {
     }
 
     /// Seals the first free key that another delivery of a webhook's event would try. No delivery gets past a seal.
-    async fn stop_deliveries(&self, key: &str) -> Result<(), Setback> {
-        for other in receiver_keys(key, &self.store.endpoint, self.are_keys_computed).unwrap_or_default() {
+    async fn stop_deliveries(&self, key: &str, scope: Option<&EventScope>) -> Result<(), Setback> {
+        let others = receiver_keys(key, &self.store.endpoint, scope);
+        for other in others.ok_or_else(|| Setback::Refused(UNKNOWN_SCOPE.to_owned()))? {
             let standing = seal_calls::look_up(self.store, other.as_str()).await?;
             match &standing.found {
                 Found::Record(record) if !record.is_seal && record.state == RecordState::Completed => {}

@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::effects::Response;
+use super::key_forms::EventScope;
 use super::plan::{Action, Finding, Line};
 use super::record::{Found, KeyRecord};
 use super::{Period, rfc3339};
@@ -53,6 +54,9 @@ pub enum Fact {
     /// The file has an effect with this id. The names are short because millions are written to disk.
     #[serde(rename = "e")]
     Effect(String, Option<Response>),
+    /// The file has a signed webhook's event in this scope.
+    #[serde(rename = "s")]
+    EventScope(EventScope),
     /// The store lists the key.
     #[serde(rename = "l")]
     Listed(Listed),
@@ -79,6 +83,8 @@ pub struct Case {
     pub key: String,
     /// Its entry in the store's list.
     pub listed: Option<Listed>,
+    /// Its scope, if it is the key of a signed webhook.
+    pub event_scope: Option<EventScope>,
     runs: u64,
     /// The ids of the first effects.
     effects: Vec<String>,
@@ -144,6 +150,7 @@ impl Case {
                     changed_ms: listed.changed_ms.max(other.changed_ms),
                 });
             }
+            Fact::EventScope(scope) => self.event_scope = self.event_scope.take().max(Some(scope)),
             Fact::Conflict(id) => self.conflict = Some(id),
             Fact::Effect(id, response) => {
                 if id != self.last_effect {

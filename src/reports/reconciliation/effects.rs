@@ -9,7 +9,7 @@ use serde::de::{MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
 
-use super::key_forms::KeyRecipe;
+use super::key_forms::{EventScope, KeyRecipe};
 use super::rows::{self, Item, Row, Rows};
 use super::{BadLine, Period};
 use crate::base::ids::IdempotencyKey;
@@ -34,6 +34,8 @@ pub struct Effect {
     pub id: String,
     /// The response, if the file has it.
     pub response: Option<Response>,
+    /// The scope, if it is given and the key is that of a signed webhook.
+    pub event_scope: Option<EventScope>,
 }
 
 /// The response with which a key is completed.
@@ -238,13 +240,14 @@ impl EffectsFile {
             }
             (Some(_), _) => Some(identifier(scope_column, scope)?),
         };
-        let key = self.recipe.key(key, caller).map_err(|error| format!("{} is no key: {error}", excerpt(key)))?;
+        let stored = self.recipe.key(key, caller).map_err(|error| format!("{} is no key: {error}", excerpt(key)))?;
         if id.len() > limits::MAX_EFFECT_BYTES || id.contains(char::is_control) {
             let most = limits::MAX_EFFECT_BYTES;
             return Err(format!("{} is no effect: write one line of at most {most} bytes", excerpt(id)));
         }
         self.facts.rows += 1;
-        Ok(Effect { key, id: id.to_owned(), response: Response::parse(status, body)? })
+        let event_scope = self.recipe.event_scope(&stored, key, caller);
+        Ok(Effect { key: stored, id: id.to_owned(), response: Response::parse(status, body)?, event_scope })
     }
 }
 

@@ -5,6 +5,8 @@
 
 use std::collections::BTreeSet;
 
+use serde::{Deserialize, Serialize};
+
 use crate::base::ids::IdempotencyKey;
 
 /// The beginnings of the keys of signed webhooks. Only their receivers can share the name of an endpoint.
@@ -23,6 +25,15 @@ pub struct KeyRecipe {
     pub scope_column: Option<String>,
 }
 
+/// The scope that a row and the flags give to a signed webhook's event. Its stored key has only a digest of the scope, from
+/// which the keys of other receivers cannot be computed.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct EventScope {
+    /// The file has only the id of the event, which does not show its receiver. Of two rows, such a one is the greater.
+    is_computed: bool,
+    text: String,
+}
+
 /// What can be seen of the way in which a key was made.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct KeyForm {
@@ -36,22 +47,28 @@ pub struct KeyForm {
 impl KeyRecipe {
     /// The stored key of a row. `caller` is its cell in the column of scopes.
     pub(super) fn key(&self, cell: &str, caller: Option<&str>) -> Result<IdempotencyKey, String> {
-        // No client can send a scoped key, so it is the stored one already. A gateway passes it on in quotes.
-        let quoted = cell.strip_prefix('"').and_then(|rest| rest.strip_suffix('"'));
-        let bare = quoted.filter(|inner| !inner.contains(['"', '\\'])).unwrap_or(cell);
-        if let Some(key) = IdempotencyKey::parse(bare).ok().filter(IdempotencyKey::is_scoped) {
+        if let Some(key) = stored_key(cell) {
             return Ok(key);
         }
         let key = match (IdempotencyKey::parse(cell), &self.name) {
             (_, Some(name)) => IdempotencyKey::from_parts(name, &[cell]).ok_or("--key-name is empty")?,
             (parsed, None) => parsed.map_err(|error| error.to_string())?,
         };
-        let scope = match (self.scope.as_deref(), caller) {
-            (None, None) => return Ok(key),
-            (Some(scope), None) | (None, Some(scope)) => scope.to_owned(),
-            (Some(endpoint), Some(caller)) => format!("{endpoint} {caller}"),
-        };
+        let Some(scope) = self.scope_of(caller) else { return Ok(key) };
         key.scoped(&scope).ok_or_else(|| "--scope is empty".to_owned())
+    }
+
+    /// The scope of a row whose stored key is `key`, if that belongs to a signed webhook.
+    pub(super) fn event_scope(&self, key: &IdempotencyKey, cell: &str, caller: Option<&str>) -> Option<EventScope> {
+        signed_event(key)?;
+        Some(EventScope { is_computed: stored_key(cell).is_none(), text: self.scope_of(caller)? })
+    }
+
+    fn scope_of(&self, caller: Option<&str>) -> Option<String> {
+        match (self.scope.as_deref(), caller) {
+            (Some(endpoint), Some(caller)) => Some(format!("{endpoint} {caller}")),
+            (scope, caller) => scope.or(caller).map(str::to_owned),
+        }
     }
 }
 
@@ -94,23 +111,37 @@ impl KeyForm {
 }
 
 /// The keys under which a signed webhook's event may run again although `key` is completed, in the order in which a
-/// delivery tries them. Empty for any other key. `None` if they cannot be computed, because the caller has a scope too.
+/// delivery tries them. Empty for any other key. `None` if neither `endpoint` nor `given` yields the scope of `key`.
 ///
 /// Receivers that share an endpoint name take the first key of the event that no other receiver owns. A restore loses
 /// the owners, so the second receiver would take the first key. If `key` was computed from the id of the event, the
 /// receiver may also have had any later one.
 #[must_use]
-pub fn receiver_keys(key: &str, endpoint: &str, is_computed: bool) -> Option<Vec<IdempotencyKey>> {
-    let scoped = IdempotencyKey::parse(key).ok().filter(IdempotencyKey::is_scoped);
-    let event = scoped.and_then(|key| IdempotencyKey::parse(key.unscoped()).ok());
-    let Some(event) = event.filter(|event| SIGNED_EVENTS.iter().any(|name| event.as_str().starts_with(*name))) else {
+pub fn receiver_keys(key: &str, endpoint: &str, given: Option<&EventScope>) -> Option<Vec<IdempotencyKey>> {
+    let Some(event) = IdempotencyKey::parse(key).ok().as_ref().and_then(signed_event) else {
         return Some(Vec::new());
     };
-    let later = (2..=MAX_RECEIVERS).filter_map(|number| event.scoped(&format!("#{number} {endpoint}")));
-    let mut keys: Vec<IdempotencyKey> = event.scoped(endpoint).into_iter().chain(later).collect();
-    let own = keys.iter().position(|other| other.as_str() == key)?;
-    if !is_computed {
-        keys.truncate(own);
-    }
-    Some(keys)
+    let scopes = given.into_iter().flat_map(|given| [given.text.clone(), format!("{endpoint} {}", given.text)]);
+    scopes.chain([endpoint.to_owned()]).find_map(|scope| {
+        let later = (2..=MAX_RECEIVERS).filter_map(|number| event.scoped(&format!("#{number} {scope}")));
+        let mut keys: Vec<IdempotencyKey> = event.scoped(&scope).into_iter().chain(later).collect();
+        let own = keys.iter().position(|other| other.as_str() == key)?;
+        if given.is_none_or(|given| !given.is_computed) {
+            keys.truncate(own);
+        }
+        Some(keys)
+    })
+}
+
+/// The key without its scope, if it is that of a signed webhook.
+fn signed_event(key: &IdempotencyKey) -> Option<IdempotencyKey> {
+    let is_event = key.is_scoped() && SIGNED_EVENTS.iter().any(|name| key.unscoped().starts_with(*name));
+    if is_event { IdempotencyKey::parse(key.unscoped()).ok() } else { None }
+}
+
+/// No client can send a scoped key, so a cell with one has the stored key already. A gateway passes it on in quotes.
+fn stored_key(cell: &str) -> Option<IdempotencyKey> {
+    let quoted = cell.strip_prefix('"').and_then(|rest| rest.strip_suffix('"'));
+    let bare = quoted.filter(|inner| !inner.contains(['"', '\\'])).unwrap_or(cell);
+    IdempotencyKey::parse(bare).ok().filter(IdempotencyKey::is_scoped)
 }
