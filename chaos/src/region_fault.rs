@@ -177,7 +177,7 @@ impl RegionFault {
 
 #[test]
 fn the_page_on_proof_lists_every_fault() {
-    let page = include_str!("../../docs/reference/proof.md");
+    let page = include_str!("../../docs/internals/proof.md");
     for fault in RegionFault::value_variants() {
         assert!(page.contains(&format!("`{fault:?}`")), "{fault:?}");
     }

@@ -2,7 +2,7 @@
 //! replaces.
 //!
 //! [`simulate`] replaces the real machine with a simulated one on the current thread. All nodes on that thread then run
-//! as its tasks, in an order that a seed determines ([ADR 0016](../../docs/adr/0016-simulation.md)).
+//! as its tasks, in an order that a seed determines ([ADR 0016](../../docs/internals/adr/0016-simulation.md)).
 //!
 //! Clocks are in [`crate::base::clock`]. Files are not simulated: RocksDB uses real ones.
 

@@ -1,4 +1,4 @@
-//! The background work of encryption and erasure (docs/adr/0035-encryption-and-erasure.md).
+//! The background work of encryption and erasure (docs/internals/adr/0035-encryption-and-erasure.md).
 //!
 //! | file | subject |
 //! |---|---|

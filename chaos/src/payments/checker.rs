@@ -381,7 +381,7 @@ mod tests {
 
     #[test]
     fn the_page_on_proof_has_every_rule() {
-        let page = include_str!("../../../docs/reference/proof.md");
+        let page = include_str!("../../../docs/internals/proof.md");
         for rule in Rule::ALL {
             assert!(page.contains(&format!("`{rule:?}`")), "{rule:?}");
         }

@@ -82,7 +82,7 @@ def _arguments() -> argparse.Namespace:
 async def _suite(folder: Path, prefixes: list[str]) -> AsyncGenerator[Suite]:
     scenarios = [each for each in scenario.load() if each.rule.startswith(tuple(prefixes))]
     if not scenarios:
-        raise SystemExit(f"conformance: no rule begins with {prefixes}: docs/reference/conformance.md lists them")
+        raise SystemExit(f"conformance: no rule begins with {prefixes}: docs/internals/conformance.md lists them")
     suite = Suite(scenarios, folder, single_node(folder, "refusing", "--auth", "require"), Clients(folder))
     try:
         await suite.refusing.start()
@@ -138,7 +138,7 @@ async def _test(folder: Path) -> bool:
     if missed or any(failed) or any("FAILED" in figures for figures in short):
         return False
     if page != table.PAGE.read_text():
-        print("FAILED: the table in docs/reference/conformance.md differs: run REWRITE=1 sdk/conformance/check test")
+        print("FAILED: the table in docs/internals/conformance.md differs: run REWRITE=1 sdk/conformance/check test")
         return False
     return True
 

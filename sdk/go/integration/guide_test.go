@@ -30,6 +30,7 @@ func TestTheGuideWorksInANewProject(t *testing.T) {
 	scripts := regexp.MustCompile("(?s)```sh\n(.*?)```").FindAllStringSubmatch(guide, -1)
 	shell(project, strings.Replace(scripts[0][1], "ssh://git@code.example.com/team/holdfast.git", "file://"+repository, 1))
 
+	guide += string(check.Must(os.ReadFile("../../../docs/guides/testing.md")))
 	// The default ServeMux would panic at the wider pattern.
 	local := strings.NewReplacer("127.0.0.1:7400", store.Address, "127.0.0.1:3000", "127.0.0.1:0", `"POST /charges"`, `"POST /"`)
 	for _, file := range regexp.MustCompile("(?s)```go\n// (\\w+\\.go)\n(.*?)```").FindAllStringSubmatch(guide, -1) {

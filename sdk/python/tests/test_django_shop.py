@@ -26,7 +26,7 @@ def address(request: pytest.FixtureRequest, store: str, tmp_path: Path) -> Itera
     with contextlib.ExitStack() as stack:
         address = stack.enter_context(running_shop(tmp_path, store, "none" if request.param == "gateway" else "first"))
         if request.param == "gateway":
-            guide = (support.GUIDES.parent / "keys.md").read_text().partition("## Forms")[2]
+            guide = (support.GUIDES.parent / "forms.md").read_text()
             route = re.findall(r"```toml\n(.*?)```", guide, re.DOTALL)[0].replace("127.0.0.1:9000", address)
             of_form = route.partition("\n\n")[0] + "\n"
             route += "".join(of_form.replace("/checkout", path) for path in ("/add", "/register", "/login", "/logout"))

@@ -1,4 +1,4 @@
-"""The procedures of docs/guides/keys.md, on a service that has earlier keys."""
+"""The procedures of docs/guides/keys.md and webhooks.md, on a service that has earlier keys."""
 
 import contextlib
 import hmac
@@ -23,8 +23,8 @@ GITHUB = 'webhook = { sender = "github", secret_file = "github.secret" }\n'
 RENAMED = 'endpoint = "billing"\n' + GITHUB
 
 
-def block(heading: str, language: str) -> str:
-    section = (GUIDES.parent / "keys.md").read_text().partition(f"# {heading}\n")[2]
+def block(page: str, heading: str, language: str) -> str:
+    section = (GUIDES.parent / page).read_text().partition(f"# {heading}\n")[2]
     return textwrap.dedent(re.findall(rf"```{language}\n(.*?)```", section, re.DOTALL)[0])
 
 
@@ -101,7 +101,7 @@ def shell(script: str, store: str, folder: Path) -> str:
 def test_only_a_direct_switch_repeats_an_effect(service: Service, before: str, after: str, tenant: str | None) -> None:
     old, new = service.gateway(OWN_ROUTE + before), service.gateway(OWN_ROUTE + after, tenant)
     both = service.gateway(
-        block("Use both keys", "toml").replace(RENAMED, after).replace("127.0.0.1:8080", old), tenant
+        block("keys.md", "Use both keys", "toml").replace(RENAMED, after).replace("127.0.0.1:8080", old), tenant
     )
     service.failing = {"failed"}
     service.send(old, "failed")
@@ -147,7 +147,7 @@ def test_a_route_is_added_beside_a_catch_all_route(service: Service, catch_all: 
 
 
 def test_mishandled_events_run_once_more(service: Service, store: str, tmp_path: Path) -> None:
-    live = service.gateway(block("Keys from bodies, callers and webhooks", "toml"), "shop")
+    live = service.gateway(block("webhooks.md", "Webhooks", "toml"), "shop")
     service.failing = {"failed"}
     for event in ("good", "lost1", "lost2", "failed"):
         service.send(live, event, "/hooks/stripe")
@@ -156,8 +156,8 @@ def test_mishandled_events_run_once_more(service: Service, store: str, tmp_path:
     exported = ("failed", "lost1", "lost2", "pending")
     for event in exported:
         (tmp_path / f"events/{event}.json").write_text(json.dumps({"id": event}))
-    private = service.start(block("Run events again", "toml").replace(":8099", ":0"))
-    loop = block("Run events again", "sh").replace("127.0.0.1:8099", private)
+    private = service.start(block("webhooks.md", "Run events again", "toml").replace(":8099", ":0"))
+    loop = block("webhooks.md", "Run events again", "sh").replace("127.0.0.1:8099", private)
 
     service.failing = {"lost2"}
     assert shell(loop, store, tmp_path) == "failed skipped\nlost1 200\nlost2 500\npending skipped\n"

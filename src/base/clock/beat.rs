@@ -1,4 +1,4 @@
-//! The beat: the moments at which periodic work begins ([ADR 0038](../../../docs/adr/0038-the-beat.md)).
+//! The beat: the moments at which periodic work begins ([ADR 0038](../../../docs/internals/adr/0038-the-beat.md)).
 //!
 //! Work that begins at the same moment shares the wake-ups of the process and the syncs of the log.
 //! So periodic tasks do not each count their own time: they wait for the next multiple of their period on the wall

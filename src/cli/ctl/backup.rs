@@ -244,7 +244,7 @@ fn warn_of_unrelated(backups: &[String]) {
     output::emit_stderr(&format!(
         "holdfast: warning: the backups of another cluster with the same id stay ({}, the newest is {newest}). If this \
          cluster has started empty in its place, it grants that cluster's keys again: stop the callers and restore. \
-         Otherwise delete those backups (docs/operations/restore.md#another-cluster-with-the-same-id)",
+         Otherwise delete those backups (docs/operations/backups.md#another-cluster-with-the-same-id)",
         backups.len()
     ));
 }

@@ -1,4 +1,4 @@
-//! Notices a data directory that went back in time or runs twice (docs/adr/0036-runs.md).
+//! Notices a data directory that went back in time or runs twice (docs/internals/adr/0036-runs.md).
 //!
 //! Every start of a node begins a *run* with a random id. A *mark* names a run and the end of the node's synced log. Nodes
 //! send their mark with their messages, and remember the latest mark of each peer. A directory that lacks a mark that its

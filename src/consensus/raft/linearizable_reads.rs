@@ -2,7 +2,7 @@
 //! it. Callers that arrive while one is in progress share the next.
 //!
 //! openraft's ReadIndex must not be used: it relies on heartbeats, and [`heartbeat`](super::heartbeat) lets a late reply
-//! answer a later one. docs/adr/0011-reads.md has the reasons for this choice.
+//! answer a later one. docs/internals/adr/0011-reads.md has the reasons for this choice.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Refuses work by measured delay ([ADR 0039](../../../docs/adr/0039-overload.md)).
+//! Refuses work by measured delay ([ADR 0039](../../../docs/internals/adr/0039-overload.md)).
 //!
 //! Every completion, extension and vote follows from a grant. So [`GrantGate`] limits only new grants, and thereby keeps
 //! the queues short for all other work. [`Saturation`] refuses replays too, if that is not enough. [`Shedding`]

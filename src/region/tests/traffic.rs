@@ -125,7 +125,7 @@ async fn the_global_group_inherits_sums_and_reporters() {
     assert_eq!(summary(&node).endpoints[&id(0)].requests(), 2, "a late copy changes nothing");
 }
 
-/// The row of docs/adr/0031-traffic.md: four verdicts, three client versions, counts of up to a million.
+/// The row of docs/internals/adr/0031-traffic.md: four verdicts, three client versions, counts of up to a million.
 #[tokio::test]
 async fn a_usual_row_has_the_documented_size() {
     let node = Fixture::sole_voter().await;

@@ -1,5 +1,5 @@
 //! The wrapped keys of a cluster, and its cleanups: erasures, and the encryption of what was stored before a change of
-//! keys (docs/adr/0035-encryption-and-erasure.md). `encryption` uses the keys; here they are only bytes.
+//! keys (docs/internals/adr/0035-encryption-and-erasure.md). `encryption` uses the keys; here they are only bytes.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -17,7 +17,7 @@
 //! | [`steps`], [`placement`], [`route`] | a `Reserve`: its next step, the home of its key, and who may grant it |
 //! | [`controller`], [`home_lease`], [`key_resolution`] | the leader's next step for a home, the length of its lease, and how it reads a key |
 //!
-//! The rules R1 to R22 are in docs/reference/protocol.md.
+//! The rules R1 to R22 are in docs/internals/protocol.md.
 //!
 //! This module has no clock, randomness, storage or logging. The wait of a failover candidate and the check of a lease
 //! before a response belong to `region/`. The home of a key is not checked against its tenant, which is stored in

@@ -200,13 +200,13 @@ pub struct RouteSettings {
     /// `{ name = "refund", members = ["/order/id"] }`
     pub key: Option<KeySettings>,
 
-    /// Header that names the caller, who then has [keys of their own](../guides/keys.md#scopes). A proxy before the
+    /// Header that names the caller, who then has [keys of their own](../guides/scopes.md). A proxy before the
     /// gateway has to set it, and remove the client's
     pub scope_header: Option<String>,
 
-    /// [Verifies deliveries](../guides/keys.md#webhooks) of `stripe`, `github` or `standard`, and takes their id as the
+    /// [Verifies deliveries](../guides/webhooks.md) of `stripe`, `github` or `standard`, and takes their id as the
     /// key: `{ sender = "stripe", secret_file = "stripe.secret" }`. The file has one secret a line; SIGHUP reads it
-    /// again. For [another sender](../guides/keys.md#other-senders), which the upstream verifies:
+    /// again. For [another sender](../guides/webhooks.md#other-senders), which the upstream verifies:
     /// `{ receiver = "billing", header = "x-event-id" }`, or with `members`
     pub webhook: Option<WebhookSettings>,
 

@@ -1,4 +1,4 @@
-//! A model of the failover protocol, which checks its properties: docs/reference/model.md.
+//! A model of the failover protocol, which checks its properties: docs/internals/model.md.
 //!
 //! It has one key, one partition and one home. `global` has the global log, `region` a region's log, `reserve` the
 //! decisions of a leader, `granting` who may grant the key, `choices` the possible actions, `model` their effects, `heal` the properties, and `world` the

@@ -1,7 +1,7 @@
 //! The rules that a check can switch off, one by one.
 
 /// A part of a rule of the failover protocol that can be switched off. Each name begins with the number of its rule in
-/// docs/reference/protocol.md.
+/// docs/internals/protocol.md.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Rule {
     /// `TakeOver` is accepted only for the epoch after the current one.

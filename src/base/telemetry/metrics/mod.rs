@@ -5,7 +5,7 @@
 //! limit on labels that clients choose, and `exposition` the text format. If a test runs several nodes in one process,
 //! their counts add up.
 //!
-//! Deliberately absent: a metrics library (docs/adr/0008-dependencies.md has the reasons).
+//! Deliberately absent: a metrics library (docs/internals/adr/0008-dependencies.md has the reasons).
 
 pub mod catalog;
 mod exposition;

@@ -64,7 +64,7 @@ pub enum BucketError {
     )]
     Url,
     /// The provider failed, or refused a request.
-    #[error("{}: {} (docs/operations/restore.md#buckets)", with_cause(.0), advice(.0))]
+    #[error("{}: {} (docs/operations/backups.md#buckets)", with_cause(.0), advice(.0))]
     Provider(Box<object_store::Error>),
     /// An object does not exist.
     #[error("the object {0} is missing")]

@@ -1,7 +1,7 @@
 //! The rules of registration that a check can switch off, one by one.
 
 /// A part of R18 to R22 that can be switched off. Each name begins with the number of its rule in
-/// docs/reference/protocol.md.
+/// docs/internals/protocol.md.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Rule {
     /// Every new grant needs a registration, also of a key whose merged record names the home.

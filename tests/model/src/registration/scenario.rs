@@ -72,7 +72,7 @@ pub struct Scenario {
 }
 
 impl Scenario {
-    /// Every scenario. docs/reference/model.md says what each explores.
+    /// Every scenario. docs/internals/model.md says what each explores.
     pub const ALL: &[Scenario] = &[
         Scenario { name: "vote-rivals", homes: &[0, 1, 2], budget: Budget { reserves: 3, ..NOTHING }, ..BASE },
         Scenario { name: "vote-ends", budget: Budget { reserves: 3, ends: 1, drops: 1, ..NOTHING }, ..BASE },
