@@ -125,7 +125,7 @@ fn restore_region(restore: Restore) -> Result<Exit, CommandError> {
         }
         return restart(&data_dir, &erasures, &gone, retention, signature);
     };
-    backup::unpack(source::open(&file)?, &data_dir).map_err(anyhow::Error::new)?;
+    unpack(&file, &data_dir)?;
     let mut next = "without --from".to_owned();
     if let Some(folder) = source::folder_of(&file) {
         // The cluster had scheduled backups. Once it has several regions again, nothing else shows that they have ended.
@@ -140,9 +140,33 @@ fn restore_region(restore: Restore) -> Result<Exit, CommandError> {
     })
 }
 
+/// Unpacks a backup. Leaves nothing if it was chosen as the newest, and its cluster turns out to have started empty.
+fn unpack(file: &Location, data_dir: &Path) -> Result<(), CommandError> {
+    let (archive, unknown) = source::open(file)?;
+    backup::unpack(archive, data_dir).map_err(anyhow::Error::new)?;
+    let Some(unknown) = unknown else { return Ok(()) };
+    let refusal = match RestoreSource::open(data_dir).and_then(|data| data.continues(unknown.earlier_unix_ms)) {
+        Ok(true) => return Ok(()),
+        Ok(false) => source::several_clusters(&unknown.choices).into(),
+        Err(error) => node_start_error(error),
+    };
+    if let Err(error) = backup::discard(data_dir) {
+        output::emit_stderr(&format!("holdfast: warning: {error}: empty {} before you retry", data_dir.display()));
+    }
+    Err(refusal)
+}
+
 /// Verifies a backup and says what it has.
 fn verify(file: &Location) -> Result<Exit, CommandError> {
-    let found = backup::check(source::open(file)?).map_err(anyhow::Error::new)?;
+    let (archive, unknown) = source::open(file)?;
+    if let Some(unknown) = unknown {
+        output::emit_stderr(&format!(
+            "holdfast: warning: an earlier backup has a longer log, so the cluster was restored or has started empty. If \
+             its data shows an empty start, a restore refuses the folder: then name {}",
+            unknown.choices
+        ));
+    }
+    let found = backup::check(archive).map_err(anyhow::Error::new)?;
     output::emit(&format!(
         "the backup is complete: {} files with {}, from node {} of region {}, cluster {}, at {}\n",
         found.files.len(),

@@ -136,6 +136,16 @@ impl RestoreSource {
         list.cluster_id == self.identity.cluster_id && list.until_unix_ms >= self.config_time.unix_ms()
     }
 
+    /// Whether the cluster continues one that existed at this time, and has not started empty since.
+    pub(crate) fn continues(&self, unix_ms: u64) -> Result<bool, NodeError> {
+        let mut keys = Vec::new();
+        for group in self.groups.iter().filter(|group| group.group().partition() == PartitionId(0)) {
+            keys.extend(self.store.group(group.group()).state()?.unwrap_or_default().cluster_keys);
+        }
+        let epoch = self.groups.iter().map(raft::RecoveredGroup::epoch).max().unwrap_or(Epoch::FIRST);
+        Ok(continues(&keys, epoch, unix_ms))
+    }
+
     /// Makes the restore repeat those erasures of a list that the directory lacks.
     ///
     /// # Errors
@@ -295,6 +305,13 @@ impl RestoreSource {
         }
         regions
     }
+}
+
+/// Cluster keys outlast a restore, so their age is a lower bound of the cluster's. If the time of the first key is unknown, as
+/// after two rotations, a restore since `unix_ms` shows in the epoch, which it takes from the clock.
+fn continues(keys: &[pb::ClusterKey], epoch: Epoch, unix_ms: u64) -> bool {
+    let dated = || keys.iter().filter(|key| key.made_unix_ms > 0);
+    dated().any(|key| key.made_unix_ms <= unix_ms) || (dated().all(|key| key.key_id != 1) && epoch.0 >= unix_ms)
 }
 
 /// Opens the data directory of a node that does not run.

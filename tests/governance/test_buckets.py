@@ -1,6 +1,7 @@
 """Backups in a real S3 server, and the runbook that restores one without a second charge."""
 
 import base64
+import hashlib
 import json
 import os
 import subprocess
@@ -232,6 +233,50 @@ def test_an_empty_cluster_with_the_same_id_prunes_only_its_own_backups(
     unnamed = empty.run("restore", "--check", lost.url, check=False)
     assert unnamed.returncode == 1
     assert kept[lost.url] in unnamed.stderr
+
+
+@pytest.mark.parametrize("rotations", [0, 2])
+@pytest.mark.parametrize("is_restored", [True, False])
+def test_the_data_of_an_old_backup_tells_a_restored_cluster_from_an_empty_one(
+    s3: S3, holdfast: Path, processes: Processes, tmp_path: Path, is_restored: bool, rotations: int
+) -> None:
+    site = Site(s3, start_server(holdfast, processes, tmp_path / "lost"), processes, tmp_path)
+
+    def back_up_without_origin(of: Site, name: str) -> str:
+        """As 0.5.0 does, after compactions have left no table in common."""
+        url = of.back_up(keep=9)
+        path = url.removeprefix("s3://backups/")
+        index = json.loads(site.s3.call("GET", path))
+        index["backup"]["manifest"].pop("origin", None)
+        for file in index["backup"]["files"]:
+            file["table_id"] = file["table_id"] and name
+        index["sha256"] = hashlib.sha256(json.dumps(index["backup"]).encode()).hexdigest()
+        site.s3.call("PUT", path, json.dumps(index).encode())
+        return url
+
+    site.order("first")
+    older = site.node.run("ctl", "backup", "--to", site.folder / "local", "--keep=1").stdout.split()[0]
+    for number in range(40):
+        site.order(f"order-{number}")
+    longer = back_up_without_origin(site, "before")
+    site.node.process.kill()
+    if is_restored:
+        site.run("restore", "--from", older, "--data-dir", tmp_path / "next", *SIGNED)
+    node = start_server(holdfast, processes, tmp_path / "next")
+    for _ in range(rotations):
+        node.run("ctl", "rotate-cluster-key", "--end-running", *SIGNED)
+    newest = back_up_without_origin(replace(site, node=node), "after")
+    node.process.kill()
+
+    checked = site.run("restore", "--check", site.url)
+    assert newest in checked.stdout
+    assert longer in checked.stderr
+    command = ["restore", "--data-dir", site.folder / "again", *SIGNED, "--from"]
+    unnamed = site.run(*command, site.url, check=is_restored)
+    if not is_restored:
+        assert unnamed.returncode == 1
+        assert longer in unnamed.stderr
+        site.run(*command, longer)
 
 
 def test_a_restored_cluster_prunes_the_backup_that_it_came_from(site: Site) -> None:

@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::io::{self, Read};
 
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, anyhow, bail};
 
 use crate::cli::exit::CommandError;
 use crate::cli::location::Location;
@@ -11,17 +11,33 @@ use crate::cli::output;
 use crate::storage::backup::backups_in;
 use crate::storage::backup::bucket::{Bucket, BucketError};
 
-pub(super) fn open(backup: &Location) -> Result<Box<dyn Read>, CommandError> {
+/// The newest backup of a folder is of a restored cluster or of one that has started empty. Its manifest is from before
+/// 0.6.0, so only its data shows which.
+pub(super) struct UnknownOrigin {
+    /// When a backup with a longer log was made. A cluster that has started empty is younger.
+    pub(super) earlier_unix_ms: u64,
+    /// The backups among which the operator would have to choose.
+    pub(super) choices: String,
+}
+
+pub(super) fn several_clusters(choices: &str) -> anyhow::Error {
+    anyhow!(
+        "the folder has backups of several clusters with the same id, and one that was created later may have started \
+         empty after a loss: name {choices}"
+    )
+}
+
+pub(super) fn open(backup: &Location) -> Result<(Box<dyn Read>, Option<UnknownOrigin>), CommandError> {
     match backup {
-        Location::Local(file) if file.as_os_str() == "-" => Ok(Box::new(io::stdin())),
+        Location::Local(file) if file.as_os_str() == "-" => Ok((Box::new(io::stdin()), None)),
         Location::Local(file) => {
             let opened = File::open(file).with_context(|| format!("cannot open {}", file.display()));
-            Ok(Box::new(opened.map_err(CommandError::usage)?))
+            Ok((Box::new(opened.map_err(CommandError::usage)?), None))
         }
         Location::Remote(url) => {
             let bucket = url.open()?;
-            let name = url.object.clone().map_or_else(|| newest(&bucket), Ok)?;
-            Ok(Box::new(bucket.archive(&name).context("the backup cannot be read")?))
+            let (name, unknown) = url.object.clone().map_or_else(|| newest(&bucket), |name| Ok((name, None)))?;
+            Ok((Box::new(bucket.archive(&name).context("the backup cannot be read")?), unknown))
         }
     }
 }
@@ -38,7 +54,7 @@ pub(super) fn folder_of(backup: &Location) -> Option<std::ffi::OsString> {
 }
 
 /// The name of the newest backup, unless the folder has those of several clusters.
-fn newest(bucket: &Bucket) -> anyhow::Result<String> {
+fn newest(bucket: &Bucket) -> anyhow::Result<(String, Option<UnknownOrigin>)> {
     let mut backups = bucket.backups()?;
     let newest = backups.pop().with_context(|| format!("{} has no backup", bucket.url_of("")))?;
     let cluster = bucket.manifest(&newest)?.cluster_id;
@@ -53,17 +69,15 @@ fn newest(bucket: &Bucket) -> anyhow::Result<String> {
         }
     }
     let clusters = bucket.clusters(&newest)?;
-    if clusters.len() > 1 {
-        let choices = clusters.iter().map(|backup| {
-            let founded = backup.founded_unix_ms.map_or_else(|| "an unknown time".to_owned(), output::rfc3339);
-            format!("{} ({}, cluster created at {founded})", bucket.url_of(&backup.name), output::bytes(backup.bytes))
-        });
-        bail!(
-            "the folder has backups of several clusters with the id {cluster}, and one that was created later may have \
-             started empty after a loss: name {}",
-            choices.collect::<Vec<_>>().join(", or ")
-        );
+    let choices = clusters.iter().map(|backup| {
+        let founded = backup.founded_unix_ms.map_or_else(|| "an unknown time".to_owned(), output::rfc3339);
+        format!("{} ({}, cluster created at {founded})", bucket.url_of(&backup.name), output::bytes(backup.bytes))
+    });
+    let choices = choices.collect::<Vec<_>>().join(", or ");
+    if clusters.iter().skip(1).any(|backup| !backup.is_uncertain) {
+        return Err(several_clusters(&choices));
     }
     output::emit(&format!("the newest backup is {}\n", bucket.url_of(&newest)))?;
-    Ok(newest)
+    let earlier = clusters.iter().skip(1).map(|backup| backup.created_unix_ms).min();
+    Ok((newest, earlier.map(|earlier_unix_ms| UnknownOrigin { earlier_unix_ms, choices })))
 }

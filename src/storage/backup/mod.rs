@@ -31,6 +31,7 @@ use tar::{EntryType, Header};
 pub(crate) use self::folder::unrelated_to;
 pub use self::folder::{BackupFolder, backups_in};
 pub(crate) use self::origin::BackupOrigin;
+pub(crate) use self::reader::discard;
 pub use self::reader::{check, manifest_of, unpack};
 pub use self::writer::ArchiveWriter;
 use crate::rules::cluster_config::erasures::ErasureList;

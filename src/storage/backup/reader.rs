@@ -71,6 +71,21 @@ pub fn unpack(archive: impl Read, directory: &Path) -> Result<Manifest, BackupEr
     unpacked
 }
 
+/// Empties a directory that [`unpack`] has filled.
+pub(crate) fn discard(directory: &Path) -> std::io::Result<()> {
+    // First, so that no restore accepts what a kill leaves.
+    fs::remove_file(directory.join(IDENTITY))?;
+    for entry in fs::read_dir(directory)? {
+        let entry = entry?;
+        if !entry.file_type()?.is_dir() {
+            fs::remove_file(entry.path())?;
+        } else if entry.file_name() != LOST_AND_FOUND {
+            fs::remove_dir_all(entry.path())?;
+        }
+    }
+    Ok(())
+}
+
 /// The manifest of a backup, if it can be read and has its checksum. The other files are skipped, and may be damaged.
 #[must_use]
 pub fn manifest_of(backup: &Path) -> Option<Manifest> {
