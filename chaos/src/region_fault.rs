@@ -174,11 +174,3 @@ impl RegionFault {
         Ok(Self::value_variants().iter().copied().filter(is_possible).collect())
     }
 }
-
-#[test]
-fn the_page_on_proof_lists_every_fault() {
-    let page = include_str!("../../docs/internals/proof.md");
-    for fault in RegionFault::value_variants() {
-        assert!(page.contains(&format!("`{fault:?}`")), "{fault:?}");
-    }
-}

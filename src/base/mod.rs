@@ -2,6 +2,8 @@
 
 pub mod clock;
 pub mod files;
+#[cfg(test)]
+pub(crate) mod golden_files;
 pub mod hashing;
 pub mod humanize;
 pub mod ids;

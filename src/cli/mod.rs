@@ -14,8 +14,6 @@ mod exit;
 #[cfg(test)]
 mod fake_node;
 mod gateway;
-#[cfg(test)]
-pub(crate) mod golden_files;
 mod governance;
 mod incident;
 mod location;

@@ -71,7 +71,7 @@ fn help_without(command: Command, is_omitted: impl Fn(&Arg) -> bool) -> String {
 
 #[test]
 fn cli_reference() -> anyhow::Result<()> {
-    crate::cli::golden_files::check("docs/reference/cli.md", &page())
+    crate::base::golden_files::check("docs/reference/cli.md", &page())
 }
 
 #[test]

@@ -11,8 +11,6 @@ use crate::harness::{self, Node, NodeCommand, START_DEADLINE, TestFolder};
 use crate::markers::{Marked, expect_nowhere, root_key};
 use crate::{http, soak};
 
-const GUIDE: &str = include_str!("../../docs/guides/personal-data.md");
-
 fn server(place: &TestFolder, command: &str) -> anyhow::Result<NodeCommand> {
     let start = NodeCommand::member(place.data(), harness::free_address()?);
     Ok(start.flag("--region", "eu").flag("--partitions", 1).flag("--root-key-command", command))
@@ -83,7 +81,8 @@ async fn soak_the_examples_of_the_guide_work_with_a_vault_that_was_down_or_seale
         return Ok(());
     }
     let place = TestFolder::new()?;
-    let guide = GUIDE.replace("/etc/holdfast", &place.root().to_string_lossy());
+    let guide = fs::read_to_string(format!("{}/docs/guides/personal-data.md", crate::REPOSITORY))?;
+    let guide = guide.replace("/etc/holdfast", &place.root().to_string_lossy());
     let section = guide.split_once("### A root key from Vault").context("no such section")?.1;
     let setup = section.split("```").nth(1).and_then(|block| block.strip_prefix("sh")).context("no commands")?;
     let examples = section.lines().filter_map(|line| line.strip_prefix("root_key_command = '")?.strip_suffix('\''));

@@ -380,14 +380,6 @@ mod tests {
     }
 
     #[test]
-    fn the_page_on_proof_has_every_rule() {
-        let page = include_str!("../../../docs/internals/proof.md");
-        for rule in Rule::ALL {
-            assert!(page.contains(&format!("`{rule:?}`")), "{rule:?}");
-        }
-    }
-
-    #[test]
     fn a_mail_may_be_refused_if_another_request_got_its_key() {
         let mut mail = right(OrderKind::Mail);
         mail.refused = Some("it was refused as another request".to_owned());

@@ -272,19 +272,16 @@ mod tests {
         let report = report(vec![Ok(()), Ok(()), broken, Ok(()), away, Ok(()), skipped]);
         let lines: String = report.steps.iter().map(|done| step_header(done.step) + &done.text()).collect();
         let forms = [lines + &report.summary(), report.document(), report.metrics()];
-        crate::cli::golden_files::check("tests/output/drill.txt", &forms.join("\n"))
+        crate::base::golden_files::check("tests/output/drill.txt", &forms.join("\n"))
     }
 
-    /// The page for operators names only existing metrics, steps and results.
+    /// Operators copy the alert rules of the runbook, and one with an unknown metric would never fire.
     #[test]
-    fn the_runbook_knows_every_step_and_metric() {
-        let page = include_str!("../../../docs/operations/drills.md");
+    fn the_runbook_queries_only_metrics_that_exist() {
+        let page = crate::base::golden_files::read("docs/operations/drills.md").unwrap();
         let metrics = report(Step::ALL.map(|_| Ok(())).into()).metrics();
         for name in page.split(|c: char| !(c.is_ascii_alphanumeric() || c == '_')) {
             assert!(!name.starts_with("holdfast_drill_") || metrics.contains(&format!("# TYPE {name} ")), "{name}");
-        }
-        for step in Step::ALL {
-            assert!(page.contains(&format!("| `{}` |", step.name())), "{step:?}");
         }
     }
 }

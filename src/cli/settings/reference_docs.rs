@@ -93,7 +93,7 @@ fn page() -> String {
 
 #[test]
 fn configuration_reference() -> anyhow::Result<()> {
-    crate::cli::golden_files::check("docs/reference/configuration.md", &page())
+    crate::base::golden_files::check("docs/reference/configuration.md", &page())
 }
 
 #[test]

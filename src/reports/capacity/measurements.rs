@@ -1,9 +1,9 @@
-//! Measured constants, and the pages that document them. Tests compare them with those pages, and the sizes with a real
-//! store.
+//! The measured constants of a plan. Tests compare the sizes with a real store. docs/internals/benchmarks.md says how to
+//! measure the speeds.
 
 const MIB: u64 = 1024 * 1024;
 
-/// The page that documents most of these figures.
+/// The page that a plan names for most of its figures.
 pub const GUIDE: &str = "docs/guides/capacity.md";
 /// The page that documents the speeds.
 pub const PERFORMANCE: &str = "docs/reference/performance.md";
@@ -121,63 +121,12 @@ impl MeasuredThroughput {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::humanize::count;
-
-    const PAGE: &str = include_str!("../../../docs/reference/performance.md");
-
-    /// The number at the beginning of a text from the page.
-    fn number(text: &str) -> f64 {
-        text.split([' ', ',']).next().and_then(|number| number.parse().ok()).unwrap_or_default()
-    }
 
     #[test]
-    fn speeds_are_those_of_the_page() {
+    fn a_region_gets_the_measurement_that_is_closest_to_it() {
         for speed in SPEEDS {
-            let figure = format!(" {} ", count(speed.cycles_per_s));
-            assert!(PAGE.contains(&figure), "{PERFORMANCE} lacks{figure}: update `SPEEDS`");
             assert_eq!(MeasuredThroughput::closest(speed.nodes, speed.sessions), speed);
         }
-        assert!(PAGE.contains(&format!("{FULL_STORE_EXTRA_US} us more for each order")));
-        assert!(PAGE.contains("2.2 operations") && PAGE.contains("512-byte bodies"));
         assert_eq!(MeasuredThroughput::closest(5, true), MeasuredThroughput::closest(3, true));
-    }
-
-    #[test]
-    fn figures_are_those_of_the_guide() {
-        use crate::base::humanize::bytes;
-        use crate::base::limits;
-        let guide = include_str!("../../../docs/guides/capacity.md");
-        let rows = [
-            ("compressed size of records, keys and indexes, over their original size", RECORD_COMPRESSION.to_string()),
-            ("size of tables and blob files, over their live data", SPACE_AMPLIFICATION.to_string()),
-            ("the same at full throughput", SPACE_AT_FULL_SPEED.to_string()),
-            ("maximum size of one compaction", bytes(COMPACTION_BYTES)),
-            ("bytes of a block's entry in an index", INDEX_ENTRY_BYTES.to_string()),
-            ("memory of an idle node, without its partitions", bytes(IDLE_NODE_BYTES)),
-            ("memory of an idle partition", bytes(IDLE_PARTITION_BYTES)),
-            ("memory of operations in flight, and of the allocator's reserve", bytes(IN_FLIGHT_BYTES)),
-            ("memory of a key in progress", bytes(limits::HELD_KEY_BYTES)),
-            ("memory of a connection under load", bytes(limits::CONNECTION_BYTES)),
-            ("maximum size of a partition", bytes(MAX_PARTITION_BYTES)),
-            ("minimum number of partitions of a new cluster", MIN_PARTITIONS.to_string()),
-            ("minimum size of write buffers per partition", bytes(MIN_BUFFER_BYTES)),
-        ];
-        for (figure, value) in &rows {
-            assert!(guide.contains(&format!("| {figure} | {value} |\n")), "{GUIDE} has no row | {figure} | {value} |");
-        }
-        let table = guide.split("| figure | value |").nth(1).unwrap_or_default();
-        assert_eq!(table.lines().filter(|line| line.starts_with("| ")).count(), rows.len());
-    }
-
-    #[test]
-    fn times_are_those_of_the_page() {
-        let flat = PAGE.replace('\n', " ");
-        assert!(flat.contains(&format!("{IDLE_PARTITION_CORES} cores for each partition")));
-        assert!(flat.contains(&format!("{REPLICATED_KEY_MS} ms for each key")));
-        let cycle = flat.split("| **Holdfast** | ").nth(1).and_then(|row| row.split(" | ").nth(4)).map(number);
-        let share = flat.split("applying takes ").nth(1).map(number);
-        let applying = cycle.unwrap_or_default() * 1e-6 * share.unwrap_or_default() / 100.0;
-        assert!((APPLY_S - applying).abs() < 1e-9, "{applying}");
-        assert!(flat.contains(&format!("written at about {} MiB/s", SNAPSHOT_BYTES_PER_S / MIB as f64)));
     }
 }

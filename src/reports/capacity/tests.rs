@@ -154,11 +154,8 @@ fn one_node_sends_nothing_and_keeps_no_log_for_others() {
 
 #[test]
 fn ten_million_records_take_the_memory_that_was_measured() {
-    // The peak that the page documents for a node with the default settings and 256 clients.
-    let page = include_str!("../../../docs/reference/performance.md");
-    let peak =
-        page.split("memory peaks at ").nth(1).and_then(|rest| rest.split(' ').next()).and_then(|mib| mib.parse().ok());
-    let peak: u64 = peak.map(|mib: u64| mib << 20).unwrap();
+    // The peak in `make soak ARGS=ten_million`, of a node with the default settings and 256 clients.
+    let peak: u64 = 445 << 20;
     let settings =
         "nodes = 1\nconnections = 4\npartitions = 4\nblock_cache_bytes = 134_217_728\nwrite_buffer_bytes = 100_663_296";
     let plan = plan(10_000_000, settings, "retention = \"1d\"\npeak_factor = 1\nlease = \"1s\"");

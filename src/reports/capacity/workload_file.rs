@@ -251,7 +251,7 @@ retention = \"36h\"
 
     #[test]
     fn the_example_of_the_guide_is_one() {
-        let guide = include_str!("../../../docs/guides/capacity.md");
+        let guide = crate::base::golden_files::read("docs/guides/capacity.md").unwrap();
         let text = guide.split("```toml\n").nth(1).and_then(|rest| rest.split("```").next()).unwrap_or_default();
         assert_eq!(parse(text).map(|workload| workload.endpoints.len()), Ok(1));
     }
@@ -332,7 +332,7 @@ retention = \"36h\"
 
     #[test]
     fn the_guide_has_every_field_with_its_bounds_and_default() {
-        let guide = include_str!("../../../docs/guides/capacity.md");
+        let guide = crate::base::golden_files::read("docs/guides/capacity.md").unwrap();
         let rows = rows();
         for (name, values, default) in &rows {
             let found = guide.lines().find(|line| line.starts_with(&format!("| `{name}` | ")));

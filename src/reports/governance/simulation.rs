@@ -9,8 +9,8 @@ use super::evidence::{ExerciseKind, Listed, Scope, Stored};
 use super::quarter::{self, Quarter};
 use super::render::{Format, render};
 use super::{checklist, maturity};
+use crate::base::golden_files;
 use crate::base::limits;
-use crate::cli::golden_files;
 use crate::rules::policy::set::{PolicySet, Source};
 use crate::rules::traffic::{Day, Gap};
 

@@ -5,9 +5,9 @@ use std::fmt::Write as _;
 
 use serde_json::Value;
 
+use crate::base::golden_files;
 use crate::base::limits;
 use crate::base::time::Span;
-use crate::cli::golden_files;
 use crate::rules::policy::Severity;
 use crate::rules::policy::document::{Document, FIELDS};
 use crate::rules::policy::exemption::ChecklistRow;

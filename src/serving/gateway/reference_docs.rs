@@ -8,8 +8,8 @@ use serde_json::Value;
 use super::route_table::RouteTable;
 use super::settings::{ClientTlsSettings, RetrySettings, RouteSettings, Settings};
 use crate::base::clock::Monotonic;
+use crate::base::golden_files;
 use crate::base::telemetry::metrics::gateway::SECTIONS;
-use crate::cli::golden_files;
 
 const HEAD: &str = "\
 # The gateway's settings

@@ -137,7 +137,8 @@ mod tests {
             )
         };
         let table: String = Profile::ALL.map(row).concat();
-        let guide = include_str!("../../../../docs/reference/middleware.md");
+        let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/middleware.md");
+        let guide = std::fs::read_to_string(page).unwrap();
         assert!(guide.contains(&table), "docs/reference/middleware.md must have:\n{table}");
     }
 }

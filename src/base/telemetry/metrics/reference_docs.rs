@@ -187,7 +187,7 @@ fn buckets() -> String {
 
 #[test]
 fn metrics_reference() -> anyhow::Result<()> {
-    crate::cli::golden_files::check("docs/reference/metrics.md", &page())
+    crate::base::golden_files::check("docs/reference/metrics.md", &page())
 }
 
 /// All names in a text that look like metrics of Holdfast.

@@ -1,9 +1,9 @@
 //! Tests with the entries of a fake node: two pages in each of two partitions.
 
 use super::*;
+use crate::base::golden_files;
 use crate::cli::client::{Address, Credentials, RESPONSE_TIMEOUT};
 use crate::cli::fake_node::{FakeNode, Fault};
-use crate::cli::golden_files;
 
 /// Returns the entries of region eu after the given sequences, and which of them are missing.
 fn entries(after: &[(u32, u64)]) -> anyhow::Result<(Vec<v1::AuditEntry>, Vec<String>)> {

@@ -8,8 +8,8 @@ use std::net::TcpListener;
 use super::metric_sources::MetricSample;
 use super::prometheus_text::MetricsPage;
 use super::*;
+use crate::base::golden_files;
 use crate::base::telemetry::metrics::{Page as Written, catalog};
-use crate::cli::golden_files;
 
 const EXAMPLE: &str = include_str!("../../../../deploy/capacity/payments.toml");
 const START_S: u64 = 1_795_000_000;
@@ -106,7 +106,7 @@ fn the_example_prints() -> anyhow::Result<()> {
 #[test]
 fn the_guide_shows_what_the_example_prints() -> anyhow::Result<()> {
     const FENCES: [&str; 2] = ["```text\n", "```\n"];
-    let guide = include_str!("../../../../docs/guides/capacity.md");
+    let guide = golden_files::read("docs/guides/capacity.md")?;
     let (before, rest) = guide.split_once(FENCES[0]).ok_or_else(|| anyhow!("no example"))?;
     let (_, after) = rest.split_once(FENCES[1]).ok_or_else(|| anyhow!("no end of the example"))?;
     let workload = plan_file::parse(EXAMPLE).map_err(|wrong| anyhow!("{wrong:?}"))?;

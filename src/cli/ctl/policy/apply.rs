@@ -203,7 +203,7 @@ fn names(names: &[PolicyName]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::golden_files;
+    use crate::base::golden_files;
 
     const OLD: &str = "\
 [policy.charges]

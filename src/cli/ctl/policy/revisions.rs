@@ -173,7 +173,7 @@ fn toml_value(value: &Value) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::golden_files;
+    use crate::base::golden_files;
 
     const SAMPLE: &str = include_str!("../../../../deploy/policies/payments.toml");
 

@@ -6,8 +6,8 @@ use serde_json::Value;
 
 use super::format::*;
 use super::*;
+use crate::base::golden_files;
 use crate::base::limits;
-use crate::cli::golden_files;
 use crate::rules::policy::set::PolicyError;
 
 /// Policies with a finding of each level.

@@ -128,7 +128,7 @@ fn size(bytes: u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::golden_files;
+    use crate::base::golden_files;
 
     fn acme() -> v1::Tenant {
         let usage = |endpoint: &str, keys, bytes| v1::EndpointUsage { endpoint: endpoint.to_owned(), keys, bytes };

@@ -417,16 +417,9 @@ fn a_tenant_below_its_rate_is_seldom_refused() {
 }
 
 #[test]
-fn the_table_of_bursts_is_as_the_guide_says() {
-    let page = include_str!("../../../../docs/guides/policies.md");
-    for rate in [1, 10, 100, 1_000] {
-        let three = Region::new().bursts(rate);
-        let thousands = |number: u64| match number {
-            0..1_000 => number.to_string(),
-            _ => format!("{},{:03}", number / 1_000, number % 1_000),
-        };
-        let row = format!("| {} | {} | {} |", thousands(rate), thousands(share(16, 16).burst(rate)), thousands(three));
-        assert!(page.contains(&row), "the guide lacks: {row}");
+fn three_nodes_admit_a_larger_burst_than_one() {
+    for (rate, of_three) in [(1, 6), (10, 19), (100, 130), (1_000, 1_090)] {
+        assert_eq!((share(16, 16).burst(rate), Region::new().bursts(rate)), (rate, of_three));
     }
 }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde_json::{Map, Value, json};
 
 use super::VERSION;
-use crate::cli::golden_files;
+use crate::base::golden_files;
 use crate::reports::governance::document::Table;
 use crate::reports::governance::evidence::Scope;
 use crate::reports::governance::quarter::{self, Quarter};

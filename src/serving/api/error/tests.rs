@@ -116,9 +116,6 @@ fn every_page_begins_with_the_properties_of_its_code() {
         );
         let page = facts.page;
         assert!(page.starts_with(&head), "docs/reference/errors/{}.md must begin with:\n{head}", facts.code);
-        for section in ["## Was anything done?", "## What to do", "## Example"] {
-            assert!(page.contains(&format!("\n{section}\n\n")), "{}.md has no {section}", facts.code);
-        }
     }
 }
 

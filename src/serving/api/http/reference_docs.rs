@@ -4,5 +4,5 @@
 #[test]
 fn openapi_reference() -> anyhow::Result<()> {
     let document: serde_json::Value = serde_json::from_slice(&super::openapi::document())?;
-    crate::cli::golden_files::check("proto/openapi.json", &format!("{document:#}\n"))
+    crate::base::golden_files::check("proto/openapi.json", &format!("{document:#}\n"))
 }

@@ -1,10 +1,17 @@
 //! Generated files in the repository: tests compare them with the current output, and `REWRITE=1` writes them.
 
+use std::path::{Path, PathBuf};
+
 use anyhow::Context as _;
+
+/// Reads a file of the repository. With `include_str!`, every edit of a page would compile all unit tests again.
+pub(crate) fn read(path: &str) -> anyhow::Result<String> {
+    std::fs::read_to_string(in_repository(path)).with_context(|| format!("reading {path}"))
+}
 
 /// Compares a file of the repository with the expected text, or writes it if `REWRITE` is set.
 pub(crate) fn check(path: &str, expected: &str) -> anyhow::Result<()> {
-    let file = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join(path);
+    let file = in_repository(path);
     if std::env::var_os("REWRITE").is_some() {
         return std::fs::write(&file, expected).with_context(|| format!("writing {path}"));
     }
@@ -17,4 +24,8 @@ pub(crate) fn check(path: &str, expected: &str) -> anyhow::Result<()> {
         "{path} is outdated from line {line} on: run this test with REWRITE=1, and review the diff"
     );
     Ok(())
+}
+
+fn in_repository(path: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join(path)
 }
