@@ -2,8 +2,8 @@
 //! cluster with several regions, the region of that node remains.
 //!
 //! Entries that are missing in the directory are unknown from then on, which never counts as "not granted": every home
-//! continues in a new epoch, and older keys are granted with `possible_duplicate` (docs/internals/adr/0018-restore.md). The
-//! directory gets a new name, so that former members do not accept its node if they return.
+//! continues in a new epoch, and older keys are granted with `possible_duplicate` (docs/internals/adr/0018-restore.md).
+//! The directory gets a new name, so that former members do not accept its node if they return.
 //!
 //! The operator has to know that the other nodes are gone. They are recorded as gone, so that one that returns is noticed.
 

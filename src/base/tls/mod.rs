@@ -3,8 +3,8 @@
 //! [`PortTls`] has the mode of a port, runs its handshakes and reloads its files. `credentials` reads and checks the
 //! files, `verifier` decides whether the other side's certificate is trusted, and `refusals` logs why it is not.
 //!
-//! Deliberately absent: session resumption and revocation lists ([ADR 0023](../../../docs/internals/adr/0023-tls.md)), and TLS in
-//! simulations. The TLS of clients is in `holdfast_client::tls`.
+//! Deliberately absent: session resumption and revocation lists ([ADR 0023](../../../docs/internals/adr/0023-tls.md)),
+//! and TLS in simulations. The TLS of clients is in `holdfast_client::tls`.
 
 mod certificate;
 mod credentials;

@@ -37,7 +37,7 @@ Examples:
   holdfast ctl backup --max-speed 200MiB | ssh backup@10.0.0.9 'umask 077; cat > holdfast.tar'
 
 The file has every stored response, and the keys that sign tokens, unencrypted unless the cluster has a root key. \
-docs/operations/restore.md describes \
+docs/operations/backups.md describes \
 where to keep it, and how to restore it.")]
 pub(super) struct Backup {
     /// Folder for the backups of one cluster, in place of stdout: a path, or an s3://, gs:// or az:// URL, to which only new

@@ -1,4 +1,5 @@
-//! Encrypts, decrypts and erases responses and checkpoints, as pure functions (docs/internals/adr/0035-encryption-and-erasure.md).
+//! Encrypts, decrypts and erases responses and checkpoints, as pure functions
+//! (docs/internals/adr/0035-encryption-and-erasure.md).
 //!
 //! | file | subject |
 //! |---|---|

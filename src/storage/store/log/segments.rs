@@ -1,5 +1,5 @@
-//! The logs of all groups in one sequence of preallocated, recycled files (docs/internals/adr/0025-log-segments.md). A batch takes
-//! one write and one `fdatasync`, which changes no metadata of the file system.
+//! The logs of all groups in one sequence of preallocated, recycled files (docs/internals/adr/0025-log-segments.md). A
+//! batch takes one write and one `fdatasync`, which changes no metadata of the file system.
 //!
 //! | file | subject |
 //! |---|---|
