@@ -39,3 +39,14 @@ pub const MAX_DISK_READ_WAIT_MS: u64 = 2_000;
 pub const SLOW_SYNC_MS: u64 = 100;
 /// They also have to take this many times as long as on a majority of the voters, or no other leader would be faster.
 pub const SLOW_SYNC_FACTOR: u64 = 8;
+/// How late a node's tasks have to run before it paces replays, in milliseconds. An order waits that long dozens of times.
+pub const BUSY_DELAY_MS: u64 = 10;
+/// For how many beats it then paces them, which is ten seconds. Pacing itself ends the delay, so a prompt beat does not
+/// show that the storm is over.
+pub const PACED_BEATS: u32 = 40;
+/// The replays of one tenant that a busy node returns in a round of its tasks, for each core.
+pub const PACED_REPLAYS_PER_CORE: usize = 4;
+/// The longest time from the receipt of a call until a paced replay is returned, in milliseconds. Clients wait for 3 s.
+pub const MAX_PACED_REPLAY_MS: u64 = 1_500;
+/// Bytes of the bodies of all replays that wait for their turns. Further ones are returned at once.
+pub const PACED_REPLAY_BYTES: usize = 64 * 1024 * 1024;

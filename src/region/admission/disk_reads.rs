@@ -3,17 +3,16 @@
 //! A consumer whose offset was reset replays a day's keys, and none of them is cached. Each tenant's calls therefore wait in
 //! a queue of their own, and only the first few of each reach the common one.
 
-use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
-use crate::base::hashing::KeyedHasher;
 use crate::base::ids::{RecordKey, TenantId};
 use crate::base::telemetry::metrics::Overload;
 use crate::base::{limits, platform};
+use crate::region::admission::tenant_queues::TenantQueues;
 use crate::region::failure::{Failure, overloaded};
 use crate::region::partition::Partition;
 use crate::storage::store::GroupStore;
@@ -29,18 +28,16 @@ pub(crate) enum Queueing {
 
 /// The reads of one node.
 pub(crate) struct DiskReads {
-    per_tenant: usize,
     all: Arc<Semaphore>,
-    tenants: Mutex<HashMap<TenantId, Weak<Semaphore>, KeyedHasher>>,
+    tenants: TenantQueues,
 }
 
 impl DiskReads {
     pub(crate) fn new(cores: usize) -> Self {
         let per_tenant = cores.max(limits::MIN_DISK_READS);
         Self {
-            per_tenant,
             all: Arc::new(Semaphore::new(per_tenant * limits::DISK_READS_FACTOR)),
-            tenants: Mutex::default(),
+            tenants: TenantQueues::new(per_tenant),
         }
     }
 
@@ -79,7 +76,7 @@ impl DiskReads {
     ) -> Result<[Option<OwnedSemaphorePermit>; 2], Failure> {
         let turn = async {
             let own = match queueing {
-                Queueing::Behind => self.queue_of(tenant).acquire_owned().await.ok(),
+                Queueing::Behind => Some(self.tenants.turn(tenant).await),
                 Queueing::Ahead => None,
             };
             [own, Arc::clone(&self.all).acquire_owned().await.ok()]
@@ -89,19 +86,6 @@ impl DiskReads {
         timeout(Duration::from_millis(limits::MAX_DISK_READ_WAIT_MS), turn)
             .await
             .map_err(|_| overloaded(Overload::DiskReads))
-    }
-
-    fn queue_of(&self, tenant: &TenantId) -> Arc<Semaphore> {
-        let mut tenants = self.tenants.lock().unwrap_or_else(PoisonError::into_inner);
-        tenants.get(tenant).and_then(Weak::upgrade).unwrap_or_else(|| {
-            // Clients may choose the names of tenants, so those without calls are removed before the table grows.
-            if tenants.len() == tenants.capacity() {
-                tenants.retain(|_, queue| queue.strong_count() > 0);
-            }
-            let queue = Arc::new(Semaphore::new(self.per_tenant));
-            tenants.insert(tenant.clone(), Arc::downgrade(&queue));
-            queue
-        })
     }
 }
 
@@ -120,12 +104,5 @@ mod tests {
         assert!(reads.wait_for_turn(&busy, Queueing::Ahead).await.is_ok());
         drop(turns);
         assert!(reads.wait_for_turn(&busy, Queueing::Behind).await.is_ok());
-    }
-
-    #[test]
-    fn tenants_without_calls_are_forgotten() {
-        let reads = DiskReads::new(1);
-        (0..1_000).for_each(|number| drop(reads.queue_of(&TenantId::parse(&format!("t{number}")).unwrap())));
-        assert!(reads.tenants.lock().unwrap().len() < 10);
     }
 }

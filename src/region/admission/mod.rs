@@ -1,6 +1,7 @@
 //! Whether a new grant may be made: `free_disk`, `overload`, `quotas`, `rate_limit`, and for capacity that tenants
 //! share, `fair_share` and `tenant_demand`. `client_anomalies` reports clients that misuse keys, and refuses nothing.
-//! `disk_reads` admits the reads of keys that are not cached.
+//! `disk_reads` admits the reads of keys that are not cached, and `replay_pacing` shares the processors with replays;
+//! both wait in `tenant_queues`.
 
 pub(super) mod client_anomalies;
 pub(super) mod disk_reads;
@@ -9,7 +10,9 @@ pub mod free_disk;
 pub(super) mod overload;
 pub(super) mod quotas;
 pub(super) mod rate_limit;
+mod replay_pacing;
 mod tenant_demand;
+mod tenant_queues;
 
 use std::time::Duration;
 
@@ -20,6 +23,7 @@ use self::free_disk::FreeDisk;
 use self::overload::{Saturation, Shedding};
 use self::quotas::{AdmissionDecision, CurrentUsage, KeyLimits, NewKey, PendingKeyGuard, Quotas};
 use self::rate_limit::{KeyRateLimiter, PartitionShare};
+use self::replay_pacing::ReplayPacing;
 use self::tenant_demand::TenantDemand;
 use crate::base::ids::TenantId;
 use crate::base::telemetry::metrics::{self, Overload};
@@ -35,6 +39,7 @@ pub(crate) struct Admission {
     partitions: Partitions,
     pub(crate) disk: FreeDisk,
     pub(crate) reads: DiskReads,
+    pub(crate) replays: ReplayPacing,
     pub(crate) saturation: Saturation,
     pub(crate) shedding: Shedding,
     pub(crate) demand: TenantDemand,
@@ -45,10 +50,12 @@ pub(crate) struct Admission {
 impl Admission {
     pub(crate) fn new(partitions: Partitions, min_free_disk_bytes: u64) -> Self {
         let disk = FreeDisk::new(min_free_disk_bytes);
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
         Self {
             partitions,
             disk,
-            reads: DiskReads::new(std::thread::available_parallelism().map_or(1, usize::from)),
+            reads: DiskReads::new(cores),
+            replays: ReplayPacing::new(cores),
             saturation: Saturation::default(),
             shedding: Shedding::default(),
             demand: TenantDemand::default(),

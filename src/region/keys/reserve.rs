@@ -102,6 +102,16 @@ impl KeyService {
         };
         let located = run.take_steps().await?;
         self.record_outcome(call, &located.outcome);
+        if let ReserveOutcome::Replay(replay) = &located.outcome
+            && self.admission.replays.is_on()
+        {
+            drop(run);
+            // Middleware takes a timeout for an outage, so half of the call's time is left for the way back.
+            let allowed = (until.since(call.received) / 2).min(Duration::from_millis(limits::MAX_PACED_REPLAY_MS));
+            let patience = call.received.plus(allowed).since(clock::monotonic());
+            Box::pin(self.admission.replays.wait_for_turn(&call.key.tenant, replay.envelope.body.len(), patience))
+                .await;
+        }
         Ok(located)
     }
 

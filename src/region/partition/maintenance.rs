@@ -49,6 +49,7 @@ impl Region {
             self.keys.refresh_cluster_keys();
             let late = clock::beat(clock::BEAT).await;
             self.keys.admission.saturation.record(late);
+            self.keys.admission.replays.record(late);
         }
     }
 }
