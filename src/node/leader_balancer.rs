@@ -16,7 +16,7 @@ use crate::base::clock::{self, Monotonic};
 use crate::base::ids::{GroupId, PartitionId};
 use crate::base::limits;
 use crate::consensus::raft::{Group, NodeId};
-use crate::node::leader_fitness::{SlowDisks, Unfit, unfit_voters};
+use crate::node::leader_fitness::{SLOW_DISK, SlowDisks, Unfit, unfit_voters};
 use crate::node::peer_monitor;
 use crate::router::cluster::Cluster;
 use crate::router::quorum_rules::GroupView;
@@ -28,6 +28,9 @@ const STEADY_PERIOD: Duration = Duration::from_secs(5);
 /// How long a leader must have been less fit than another voter before the transfer. The voter's last report is up to
 /// a round of queries old, and the nodes of a returning region notice one after another that they are behind.
 const UNFIT_PERIOD: Duration = Duration::from_secs(3);
+/// The same for a slow disk, which delays every call meanwhile. It has taken three writes to show, and if all disks have
+/// become slow, the others report that within a round of queries.
+const SLOW_DISK_PERIOD: Duration = Duration::from_secs(2);
 /// How long to wait after a failed transfer.
 const RETRY: Duration = Duration::from_secs(30);
 /// How long the transfers before a stop may take in total. Then the node stops anyway.
@@ -108,7 +111,8 @@ fn decide_on_unfitness(
     let since = seen.and_then(|seen| seen.unfit_since).unwrap_or(now);
     let (to, seen) = decide_on_failure(view, unfit, seen, now);
     let seen = seen.map(|seen| LeaderObservation { unfit_since: Some(since), ..seen });
-    (to.filter(|_| now.since(since) >= UNFIT_PERIOD), seen)
+    let period = if unfit.get(&view.leader) == Some(&SLOW_DISK) { SLOW_DISK_PERIOD } else { UNFIT_PERIOD };
+    (to.filter(|_| now.since(since) >= period), seen)
 }
 
 /// Why the leader of a group has to give way at once, if it has to. Its followers still get its heartbeats, so they

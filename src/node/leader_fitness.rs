@@ -11,9 +11,12 @@ use crate::reports::health::{Contact, Nodes};
 /// The voters that should not lead a group, each with the reason.
 pub(super) type Unfit = BTreeMap<NodeId, &'static str>;
 
+/// The reason of a voter that would only delay new keys.
+pub(super) const SLOW_DISK: &str = "its disk is slow";
+
 /// A disk that has been slow for this long gets no group for [`SLOW_DISK_PAUSE`] after it has recovered. If leading is what
 /// overloads a volume, the group would otherwise go back and forth.
-const LASTING_SLOWNESS: Duration = Duration::from_secs(2);
+const LASTING_SLOWNESS: Duration = Duration::from_secs(1);
 const SLOW_DISK_PAUSE: Duration = Duration::from_secs(30);
 
 /// Which voters of the regional groups, or of the global ones, have disks that are much slower than those of a majority.
@@ -39,9 +42,7 @@ impl SlowDisks {
     /// Adds these voters to the unfit ones, unless the leader is among those: a slow grant is better than a refusal.
     pub(super) fn add_to(&self, mut unfit: Unfit, leader: NodeId) -> Unfit {
         if !unfit.contains_key(&leader) {
-            unfit.extend(
-                self.slow_since.keys().chain(self.paused_until.keys()).map(|voter| (*voter, "its disk is slow")),
-            );
+            unfit.extend(self.slow_since.keys().chain(self.paused_until.keys()).map(|voter| (*voter, SLOW_DISK)));
         }
         unfit
     }

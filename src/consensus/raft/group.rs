@@ -545,7 +545,7 @@ impl Group {
     /// How long a write of the node's log has usually taken of late.
     #[must_use]
     pub fn usual_log_write_duration(&self) -> Duration {
-        self.log.sync_times().usual()
+        self.log.sync_times().usual(clock::monotonic())
     }
 
     /// The positions of the log.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::base::clock::Monotonic;
 
-/// The writes of which the median is taken. With syncs of a second, it shows after three.
+/// The writes of which the median is taken. With syncs of a second, it shows during the third.
 const SAMPLES: usize = 5;
 
 /// The durations of the last writes. Clones share them.
@@ -37,12 +37,33 @@ impl SyncTimes {
     }
 
     /// The median of the last writes. Every volume has a slow sync now and then, which must not move leaders.
-    pub(super) fn usual(&self) -> Duration {
-        let mut last = self.state().last;
+    /// The running write will replace the oldest, so it counts as soon as it has taken longer than that.
+    pub(super) fn usual(&self, now: Monotonic) -> Duration {
+        let state = self.state();
+        let mut last = state.last;
+        let [.., oldest] = &mut last;
+        *oldest = now.since(state.begun.unwrap_or(now)).max(*oldest);
         *last.select_nth_unstable(SAMPLES / 2).1
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn two_slow_writes_are_not_usual_but_a_third_is_before_it_ends() {
+        let (times, at) = (SyncTimes::default(), |ms| Monotonic::at(Duration::from_millis(ms)));
+        for begun in [0, 1_000] {
+            times.begin(at(begun));
+            times.end(at(begun + 1_000));
+        }
+        assert_eq!(times.usual(at(2_000)), Duration::ZERO);
+        times.begin(at(2_000));
+        assert_eq!(times.usual(at(2_300)), Duration::from_millis(300));
     }
 }

@@ -16,6 +16,9 @@ use super::world::{World, host};
 /// Time for the leaders to reach their preferred voters, or to leave a slow one.
 const SETTLED: Duration = Duration::from_secs(10);
 
+/// Time from the first slow write until another node leads.
+const HANDOVER: Duration = Duration::from_millis(5_500);
+
 /// Places five orders a second at node 3 for that time, whatever becomes of them.
 async fn settle(regions: &Regions) -> anyhow::Result<()> {
     let client = regions.at(3)?;
@@ -25,6 +28,10 @@ async fn settle(regions: &Regions) -> anyhow::Result<()> {
     }));
     orders.take_until(sleep(SETTLED)).count().await;
     Ok(())
+}
+
+fn terms(world: &World) -> Option<Vec<u64>> {
+    world.running(3).map(|node| node.groups().map(|group| group.leader().term).collect())
 }
 
 fn findings(world: &World) -> anyhow::Result<Vec<String>> {
@@ -40,7 +47,11 @@ fn a_leader_gives_way_for_as_long_as_its_disk_is_slow_or_hangs() -> anyhow::Resu
             settle(&regions).await?;
             ensure!(leaders(world, 3).await? == [1, 2]);
             environment::set_sync_duration_of(host(1), Duration::from_secs(sync_s));
-            settle(&regions).await?;
+            let (_, soon) = tokio::try_join!(settle(&regions), async {
+                sleep(HANDOVER).await;
+                leaders(world, 3).await
+            })?;
+            ensure!(!soon.contains(&1), "node 1 still leads");
             let lasting = async {
                 sleep(2 * SETTLED).await;
                 Ok(())
@@ -65,16 +76,26 @@ fn a_leader_gives_way_for_as_long_as_its_disk_is_slow_or_hangs() -> anyhow::Resu
 }
 
 #[test]
+fn no_leader_moves_if_all_disks_become_slow_at_once() -> anyhow::Result<()> {
+    run_scenario_in(&three_nodes(), 1, async |regions| {
+        settle(&regions).await?;
+        let before = terms(&regions.world);
+        (1..=3).for_each(|node| environment::set_sync_duration_of(host(node), Duration::from_millis(200)));
+        settle(&regions).await?;
+        ensure!(terms(&regions.world) == before);
+        Ok(())
+    })
+}
+
+#[test]
 fn no_leader_moves_unless_a_majority_has_faster_disks() -> anyhow::Result<()> {
     run_scenario_in(&three_nodes(), 1, async |regions| {
-        let terms =
-            || regions.world.running(3).map(|node| Vec::from_iter(node.groups().map(|group| group.leader().term)));
         settle(&regions).await?;
-        let before = terms();
+        let before = terms(&regions.world);
         for slow in [&[1, 2][..], &[3]] {
             slow.iter().for_each(|node| environment::set_sync_duration_of(host(*node), Duration::from_millis(200)));
             settle(&regions).await?;
-            ensure!(terms() == before, "{slow:?}");
+            ensure!(terms(&regions.world) == before, "{slow:?}");
         }
         Ok(())
     })
