@@ -4,12 +4,14 @@
 //
 // It is a model. All requests share one queue with the baseline of AWS's gp3: 3,000 a second and 125 MiB/s. A read then takes
 // 1 ms and a sync 2 ms. The page cache has the tables of the last 20 s, and 16 MiB of the others. Only tables are ever cold.
+// While the file that VOLUME_SLOW_FILE names exists, the volume is degraded: a sync takes 1 s.
 #define _GNU_SOURCE
 #include <fcntl.h>
 #include <pthread.h>
 #include <stdbool.h>
 #include <stdint.h>
 #include <stdio.h>
+#include <stdlib.h>
 #include <string.h>
 #include <sys/stat.h>
 #include <sys/syscall.h>
@@ -83,12 +85,17 @@ ssize_t write(int fd, const void *buffer, size_t count) {
   return syscall(SYS_write, fd, buffer, count);
 }
 
+static void wait_for_sync(void) {
+  const char *slow = getenv("VOLUME_SLOW_FILE");
+  request(0, REQUEST_NS, slow && !access(slow, F_OK) ? SECOND : SYNC_NS);
+}
+
 int fdatasync(int fd) {
-  request(0, REQUEST_NS, SYNC_NS);
+  wait_for_sync();
   return syscall(SYS_fdatasync, fd);
 }
 
 int fsync(int fd) {
-  request(0, REQUEST_NS, SYNC_NS);
+  wait_for_sync();
   return syscall(SYS_fsync, fd);
 }

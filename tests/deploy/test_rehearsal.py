@@ -1,12 +1,14 @@
 """The rehearsal of a release: what happens to orders while the cluster of the guide is upgraded, fails and recovers.
 
-`SOAK_MIB` is the size of the stored responses, and `SOAK_SECONDS` the duration of each failure.
+`SOAK_MIB` is the size of the stored responses, and `SOAK_SECONDS` the duration of each failure. `SOAK_RELEASED` names
+the program of the last release, which is built otherwise.
 """
 
 import dataclasses
 import json
 import os
 import shutil
+import socket
 import time
 from collections.abc import Callable, Generator
 from contextlib import ExitStack, contextmanager
@@ -16,8 +18,9 @@ import pytest
 
 from support import REPOSITORY
 from support.bank import Bank
+from support.distance import separate
 from support.machines import Workstation, build_packages
-from support.network import Host
+from support.network import Host, Network
 from support.orders import SLOW_S, Customers, Shop, table, violations
 from support.processes import Processes, run
 from support.s3 import install_s3
@@ -31,12 +34,15 @@ FAILURE_S = int(os.environ.get("SOAK_SECONDS", "180"))
 #: The shortest event. What a recovery sets off, such as the return of leaders and homes, falls into it.
 EVENT_S = FAILURE_S / 3
 ORDERS_PER_S = 16
+ROUND_TRIP_S = 0.08
 BANK_PORT = 9000
 
 
 @pytest.fixture(scope="module")
 def released() -> Path:
     """The program of the last release."""
+    if program := os.environ.get("SOAK_RELEASED"):
+        return Path(program)
     script = REPOSITORY / "scripts/released"
     version = run([script, "--list"]).stdout.splitlines()[-1].split()[0]
     return Path(run([script, version], seconds=3600).stdout.strip())
@@ -74,7 +80,10 @@ def test_the_rehearsal(
         for host in [workstation.host, *cluster.hosts[::3]]:
             with host.entered():
                 stack.enter_context(bank.serving(BANK_PORT))
+        cluster.separate(ROUND_TRIP_S, processes)
         cluster.create(released)
+        # First, so that the stock and the restarts of the upgrade remove them from memory.
+        old_orders = cluster.store_old_orders(released, max(1, STOCK_MIB // 8))
         cluster.fill(released, STOCK_MIB, retention_step_s=FAILURE_S * 4 // 3)
         shops = [Shop(f"gateway {number + 1}", 8080, cluster.hosts[number]) for number in (0, 3, 6)]
         settings = cluster.client_settings() | {"driver": f"http://127.0.0.1:{BANK_PORT}"}
@@ -99,6 +108,13 @@ def test_the_rehearsal(
                 stocked = cluster.stocked_keys()
             with event("the upgrade"):
                 cluster.upgrade()
+            with event("a storm of old replays"):
+                storm = old_orders.storm(workstation.host, EVENT_S)
+                note(f"the storm got {dict(storm)}")
+            with ExitStack() as failure, event("a disk is slow"):
+                failure.enter_context(cluster.slow_disk(3))
+            with event("the disk recovers"):
+                cluster.wait_until_healthy()
             with ExitStack() as failure, event("a node is away", FAILURE_S):
                 failure.enter_context(cluster.silent(ADDRESSES[1:2]))
                 cluster.machine(2).run("systemctl kill --signal=KILL holdfast; systemctl stop holdfast")
@@ -111,6 +127,8 @@ def test_the_rehearsal(
                 cluster.wait_until_healthy()
             with event("a backup to a bucket"):
                 note(cluster.back_up(processes))
+        assert storm["wrong"] == 0, "an old order is lost"
+        assert storm["replay"] > 0
         assert cluster.stocked_keys() < stocked, "no key has expired"
 
 
@@ -126,6 +144,15 @@ def judge(customers: Customers, bank: Bank, note: Callable[[str], None], out: Pa
     assert [order for order in repeated.values() if order.outcome == "failed"] == []
     fast = sum(order.is_fast for order in orders) / len(orders)
     note(f"none charged twice, none lost; {fast:.2%} confirmed within {SLOW_S} s, of the 99 % that a release needs")
+
+
+def test_a_connection_to_another_region_takes_a_round_trip(network: Network, processes: Processes) -> None:
+    distant = network.add_host()
+    separate([[network.hub], [distant]], ROUND_TRIP_S, processes)
+    with distant.entered(), socket.create_server((distant.address, 0)) as server, network.hub.entered():
+        began = time.monotonic()
+        socket.create_connection(server.getsockname(), timeout=30).close()
+        assert time.monotonic() - began >= ROUND_TRIP_S
 
 
 def test_the_judgement_finds_a_second_charge_and_a_lost_order() -> None:

@@ -6,6 +6,8 @@ from collections.abc import Generator
 from contextlib import contextmanager
 from pathlib import Path
 
+from support import REPOSITORY, old_orders
+from support.distance import separate
 from support.guides import LOGIN, READY, shell_blocks
 from support.machines import Machine, Workstation
 from support.network import Host
@@ -17,6 +19,8 @@ ADDRESSES = [f"10.{(number - 1) // 3}.0.{number}" for number in range(1, 10)]
 _CTL = "holdfast ctl --address unix:/var/lib/holdfast/admin.sock"
 #: Without these, each node would count on a quarter of the memory that all nine share.
 _SMALL_CACHES = f"[Service]\nEnvironment=HOLDFAST_BLOCK_CACHE_BYTES={128 << 20} HOLDFAST_WRITE_BUFFER_BYTES={96 << 20}"
+_SLOW_FILE = "/opt/slow-disk"
+_VOLUME = f"[Service]\nEnvironment=LD_PRELOAD=/opt/volume.so VOLUME_SLOW_FILE={_SLOW_FILE}"
 _STOCK_PARTS = 8
 _STOCK_BODY_KIB = 32
 
@@ -29,13 +33,35 @@ class ThreeRegions:
     def machine(self, number: int) -> Machine:
         return self.workstation.machines[number - 1]
 
+    def separate(self, round_trip_s: float, processes: Processes) -> None:
+        """Delays the packets between the regions. The workstation and its services are in `eu`."""
+        hosts = [Host(host.namespace, address) for host, address in zip(self.hosts, ADDRESSES, strict=True)]
+        separate([[self.workstation.host, *hosts[:3]], hosts[3:6], hosts[6:]], round_trip_s, processes)
+
     def create(self, program: Path) -> None:
+        """Runs the guide. Each node has the model of a cloud's volume."""
+        volume = self.workstation.folder / "volume.so"
+        run(["cc", "-O2", "-shared", "-fPIC", "-o", volume, REPOSITORY / "chaos/volume.c"])
         for machine in self.workstation.machines:
+            run(["install", volume, machine.root / "opt"])
+            machine.write("etc/systemd/system/holdfast.service.d/volume.conf", _VOLUME)
             machine.write("etc/systemd/system/holdfast.service.d/caches.conf", _SMALL_CACHES)
             machine.run("systemctl daemon-reload")
         dataclasses.replace(self.workstation, holdfast=program).run(
             "".join(shell_blocks("guides/deploy/three-regions.md"))
         )
+
+    def store_old_orders(self, program: Path, mib: int) -> old_orders.OldOrders:
+        """Stores them through the nodes of `eu`, where most customers order."""
+        # With the operator's token, each replay would wait for an audit entry.
+        tenant = f"""holdfast ctl tenant create {old_orders.TENANT} --reason storm
+            holdfast ctl token create storm --role service --tenant {old_orders.TENANT} --expires 90d > storm.token"""
+        dataclasses.replace(self.workstation, holdfast=program).run(LOGIN + tenant)
+        nodes, folder = [f"{address}:7400" for address in ADDRESSES[:3]], self.workstation.folder
+        count = mib * 1024 // old_orders.BODY_KIB
+        orders = old_orders.OldOrders(nodes, str(folder / "payments/ca.pem"), str(folder / "storm.token"), count)
+        orders.store(self.workstation.host)
+        return orders
 
     def fill(self, program: Path, mib: int, retention_step_s: int) -> None:
         """Stores responses in all regions. Each part has a shorter retention, so that they expire one after another."""
@@ -87,6 +113,22 @@ class ThreeRegions:
         yield
         for host in hosts:
             run([*host.prefix, "nft", "delete table ip silence"])
+
+    @contextmanager
+    def slow_disk(self, number: int) -> Generator[None]:
+        """Makes each sync of a node take a second."""
+        before = self._slow_syncs(number)
+        self.machine(number).run(f"touch {_SLOW_FILE}")
+        yield
+        self.machine(number).run(f"rm {_SLOW_FILE}")
+        # A program starts also if its LD_PRELOAD fails.
+        assert self._slow_syncs(number) > before, f"node {number} does not run on the modelled volume"
+
+    def _slow_syncs(self, number: int) -> int:
+        lines = self.machine(number).run("curl -fsS http://127.0.0.1:7402/metrics").stdout.splitlines()
+        name = "holdfast_log_sync_duration_seconds"
+        values = dict(line.removeprefix(name).split() for line in lines if line.startswith(name))
+        return int(values["_count"]) - int(values['_bucket{le="1"}'])
 
     def wait_until_healthy(self) -> None:
         for machine in self.workstation.machines:
