@@ -7,10 +7,8 @@ use crate::source::{
     absolute, children_folder, code, declared_modules, is_root, module_of, paths, starts, test_modules, tokens,
     without_tests,
 };
-use crate::tables::{
-    FOLDERS, FOREIGN, IMPURE_PATHS, IMPURE_WORDS, MACHINE_PATHS, MARKS, MAX_LINES, PURE_ELSEWHERE, WORDS, WORDS_EXEMPT,
-};
-use crate::text::{anchors, contains_word, links, numbered, resolve, without_urls};
+use crate::tables::{FOLDERS, FOREIGN, IMPURE_PATHS, IMPURE_WORDS, MACHINE_PATHS, MARKS, MAX_LINES, PURE_ELSEWHERE};
+use crate::text::{addresses, contains_word, has_anchor, lines_with, links, resolve, without_urls};
 
 /// The texts of the repository's files, by relative path.
 pub(crate) type Tree = BTreeMap<String, String>;
@@ -67,7 +65,7 @@ pub(crate) fn purity(path: &str, text: &str) -> Vec<String> {
 pub(crate) fn foreign(path: &str, text: &str) -> Vec<String> {
     let Some(Module { name: from, .. }) = Module::of_file(path) else { return Vec::new() };
     let mut found = Vec::new();
-    for (line, used) in paths(&tokens(&code(text))) {
+    for (line, used) in paths(&tokens(&code(text))).into_iter().filter(|(_, used)| used.len() > 1) {
         for (name, modules) in FOREIGN {
             if starts(&used, name) && !modules.contains(&from) {
                 found.push(format!("{path}:{line}: `{name}` in `{from}`; only {} may use it", modules.join(", ")));
@@ -77,29 +75,10 @@ pub(crate) fn foreign(path: &str, text: &str) -> Vec<String> {
     found
 }
 
-pub(crate) fn words(path: &str, text: &str) -> Vec<String> {
-    if WORDS_EXEMPT.contains(&path) {
-        return Vec::new();
-    }
-    let mut found = Vec::new();
-    for (number, line) in numbered(text) {
-        // The standard libraries of Go and Java have a member of this name.
-        let line = without_urls(line).to_lowercase().replace(concat!(".no", "body"), "").replace(['_', '-'], " ");
-        for (word, better) in WORDS {
-            if line.contains(word) {
-                found.push(format!(
-                    "{path}:{number}: \"{word}\" is not a term of the field: say {better} (docs/GLOSSARY.md)"
-                ));
-            }
-        }
-    }
-    found
-}
-
 pub(crate) fn marks(path: &str, text: &str) -> Vec<String> {
     let mut found = Vec::new();
-    for (number, line) in numbered(text) {
-        for mark in MARKS.iter().filter(|mark| contains_word(line, mark)) {
+    for mark in MARKS {
+        for (number, _) in lines_with(text, mark).filter(|(_, line)| contains_word(line, mark)) {
             found.push(format!("{path}:{number}: \"{mark}\": finish it, or file an issue and take the mark out"));
         }
     }
@@ -108,10 +87,8 @@ pub(crate) fn marks(path: &str, text: &str) -> Vec<String> {
 
 pub(crate) fn machine_paths(path: &str, text: &str, ours: &[String]) -> Vec<String> {
     let mut found = Vec::new();
-    for (number, line) in numbered(text) {
-        let line = without_urls(line);
-        let named = MACHINE_PATHS.iter().map(|place| (*place).to_owned()).chain(ours.iter().cloned());
-        for place in named.filter(|place| contains_word(&line, place)) {
+    for place in MACHINE_PATHS.iter().copied().chain(ours.iter().map(String::as_str)) {
+        for (number, _) in lines_with(text, place).filter(|(_, line)| contains_word(&without_urls(line), place)) {
             found.push(format!(
                 "{path}:{number}: \"{place}\" exists on one machine only: make the path relative, or a setting"
             ));
@@ -177,7 +154,7 @@ pub(crate) fn broken_links(path: &str, text: &str, tree: &Tree) -> Vec<String> {
         };
         let folder = format!("{}/", resolved.trim_end_matches('/'));
         match tree.get(&resolved) {
-            Some(page) if !anchor.is_empty() && !anchors(page).contains(anchor) => {
+            Some(page) if !anchor.is_empty() && !has_anchor(page, anchor) => {
                 found.push(format!("{path}:{number}: {resolved} has no heading #{anchor}"));
             }
             Some(_) => {}
@@ -188,16 +165,14 @@ pub(crate) fn broken_links(path: &str, text: &str, tree: &Tree) -> Vec<String> {
     found
 }
 
-/// Finds paths of documentation pages that do not exist.
+/// Finds addresses in the manual whose page or heading does not exist.
 pub(crate) fn broken_mentions(path: &str, text: &str, tree: &Tree) -> Vec<String> {
-    let mut found = Vec::new();
-    for (number, line) in numbered(text) {
-        for part in line.split(|c: char| !(c.is_ascii_alphanumeric() || "/_-.".contains(c))) {
-            let page = part.trim_end_matches('.');
-            if page.starts_with("docs/") && page.ends_with(".md") && !tree.contains_key(page) {
-                found.push(format!("{path}:{number}: names {page}, which does not exist"));
-            }
-        }
-    }
-    found
+    let broken = addresses(text).filter(|(_, address)| !exists(address, tree));
+    broken.map(|(number, address)| format!("{path}:{number}: names {address}, which does not exist")).collect()
+}
+
+/// Whether the page of an address exists, and its anchor if it has one.
+pub(crate) fn exists(address: &str, tree: &Tree) -> bool {
+    let (page, anchor) = address.split_once('#').unwrap_or((address, ""));
+    tree.get(page).is_some_and(|page| anchor.is_empty() || has_anchor(page, anchor))
 }

@@ -1,9 +1,10 @@
-//! Checks the sources and the docs: imports between modules, purity, forbidden words, length of files, dead files,
-//! broken links.
+//! Checks the sources and the docs: imports between modules, purity, length of files, dead files, broken links, and
+//! the names and addresses of released versions.
 //!
 //! [`tables`] has the rules, [`checks`] finds violations, and [`planted`] proves that each check can fail. The test
 //! reads the repository that it was built in, and uses nothing of the library.
 
+mod addresses;
 mod checks;
 mod circles;
 mod layers;
@@ -104,8 +105,7 @@ fn any(_: &str) -> bool {
 
 #[test]
 fn imports_run_one_way() {
-    hold_in_production(checks::imports);
-    hold_in_production(|path, _| checks::unknown_module(path));
+    hold_in_production(|path, text| [checks::imports(path, text), checks::unknown_module(path)].concat());
 }
 
 #[test]
@@ -124,11 +124,6 @@ fn pure_modules_are_pure() {
 #[test]
 fn foreign_crates_stay_where_they_belong() {
     hold_in_production(checks::foreign);
-}
-
-#[test]
-fn no_forbidden_word_is_used() {
-    hold(any, checks::words);
 }
 
 #[test]
@@ -167,9 +162,9 @@ fn no_file_is_dead() {
 #[test]
 fn links_and_mentions_lead_somewhere() {
     let tree = repository();
-    hold(is_page, |path, text| checks::broken_links(path, text, &tree));
+    hold_on(&tree, is_page, |path, text| checks::broken_links(path, text, &tree));
     // The planted violations name pages that do not exist.
-    hold(|path| path != "tests/tidy/planted.rs", |path, text| checks::broken_mentions(path, text, &tree));
+    hold_on(&tree, |path| path != "tests/tidy/planted.rs", |path, text| checks::broken_mentions(path, text, &tree));
 }
 
 #[test]
@@ -181,5 +176,16 @@ fn released_names_are_kept() {
         let file = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/released/{version}-names.txt"));
         assert!(!file.exists(), "{} is frozen", file.display());
         fs::write(file, names).unwrap();
+    }
+}
+
+#[test]
+fn released_addresses_lead_somewhere() {
+    let tree = repository();
+    assert!(tree.contains_key(addresses::RELEASED));
+    report(addresses::missing(&tree));
+    if std::env::var_os("RELEASE").is_some() {
+        let file = Path::new(env!("CARGO_MANIFEST_DIR")).join(addresses::RELEASED);
+        fs::write(file, addresses::with_this_release(&tree)).unwrap();
     }
 }

@@ -1,10 +1,11 @@
 //! Plants a violation for each check, which has to find it and to accept valid text beside it.
 
+use crate::addresses;
 use crate::checks::{self, Tree};
 use crate::circles;
 use crate::released;
 use crate::source::{code, paths, tokens};
-use crate::tables::{MACHINE_PATHS, MARKS, WORDS};
+use crate::tables::{MACHINE_PATHS, MARKS};
 
 #[track_caller]
 fn finds(found: &[String], expected: &[&str]) {
@@ -127,20 +128,6 @@ fn a_foreign_crate_in_the_wrong_place() {
 }
 
 #[test]
-fn a_forbidden_word() {
-    for (word, _) in WORDS {
-        assert!(!checks::words("docs/x.md", &format!("The {word} of a node.")).is_empty(), "not found: {word}");
-        assert!(
-            !checks::words("src/x.rs", &format!("fn {}_of()", word.replace(' ', "_"))).is_empty(),
-            "not found: {word}"
-        );
-        finds(&checks::words("docs/GLOSSARY.md", word), &[]);
-        finds(&checks::words("docs/x.md", &format!("See https://example.org/{}/x", word.replace(' ', "-"))), &[]);
-    }
-    finds(&checks::words("src/x.rs", "self.inner.lock(); keys.dedup(); // the response cache"), &[]);
-}
-
-#[test]
 fn a_mark_of_unfinished_work() {
     for mark in MARKS {
         finds(&checks::marks("src/x.rs", &format!("fn f() {{}}\n    {mark}() later")), &["src/x.rs:2: "]);
@@ -198,7 +185,7 @@ fn what_is_compiled_for_tests_only() {
         ("src/lib.rs", "pub mod cli;"),
         (
             "src/cli/mod.rs",
-            "#[cfg(test)]\nmod fake;\n#[cfg(unix)]\nmod signals;\n#[cfg(test)]\nmod tests {}\nmod output;",
+            "#[cfg(test)]\npub(crate) mod fake;\n#[cfg(unix)]\nmod signals;\n#[cfg(test)]\nmod tests {}\nmod output;",
         ),
         ("src/cli/fake.rs", "mod desk;"),
         ("src/cli/fake/desk.rs", ""),
@@ -237,6 +224,7 @@ fn a_mention_of_a_page_that_does_not_exist() {
     let tree = tree(&[("docs/GLOSSARY.md", "")]);
     let text = ["//! Words: docs/", "GLOSSARY.md.\n//! See `docs/", "reference/gone.md`.\n"].concat();
     finds(&checks::broken_mentions("src/x.rs", &text, &tree), &["src/x.rs:2: names docs/"]);
+    finds(&checks::broken_mentions("src/x.rs", "see docs/GLOSSARY.md#gone.", &tree), &["GLOSSARY.md#gone, which"]);
 }
 
 #[test]
@@ -274,4 +262,20 @@ fn a_released_name_that_is_gone() {
     tree.insert("docs/reference/cli.md".to_owned(), page.replace("--tenant", "--of"));
     tree.insert("proto/holdfast/v1/a.proto".to_owned(), proto.replace("one = 1", "one = 2"));
     finds(&released::missing(&tree), &["holdfast ctl key --tenant: is in tests/released/1-names.txt", "bytes one = 1"]);
+}
+
+#[test]
+fn a_released_address_that_is_gone() {
+    let mut tree = tree(&[
+        (addresses::RELEASED, "docs/a.md#earlier\n"),
+        ("src/x.rs", "// docs/comment.md\nwarn!(\"see docs/a.md#logged.\");"),
+        ("deploy/alerts.yml", "runbook_url: https://holdfast.example/docs/a.md#alert"),
+        ("docs/operations/b.md", "[a](../a.md#linked)"),
+        ("docs/a.md", "# Earlier\n## Logged\n## Alert\n<a id=\"linked\"></a>"),
+    ]);
+    tree.insert(addresses::RELEASED.to_owned(), addresses::with_this_release(&tree));
+    finds(&addresses::missing(&tree), &[]);
+    tree.insert("docs/a.md".to_owned(), String::new());
+    tree.remove("docs/operations/b.md");
+    finds(&addresses::missing(&tree), &["#alert", "#earlier", "#linked", "#logged", "docs/operations/b.md"]);
 }

@@ -1,7 +1,7 @@
 //! A minimal reader of Rust: blanks comments and literals, and finds paths and `mod` lines. It does not support macros,
 //! `#[path]`, and other syntax that this project does not use.
 
-use crate::text::numbered;
+use crate::text::{lines_with, numbered};
 
 /// The module path of a file in `src/`: `src/region/calls.rs` is `["region", "calls"]`.
 pub(crate) fn module_of(path: &str) -> Option<Vec<String>> {
@@ -161,7 +161,7 @@ fn path_at(tokens: &[(usize, String)], start: usize, prefix: &[String], out: &mu
 
 /// Modules that are declared by `mod name;`.
 pub(crate) fn declared_modules(text: &str) -> Vec<String> {
-    let tokens = tokens(&code(text));
+    let tokens = tokens(&code(until_last_module(text)));
     let names = tokens.windows(3).filter_map(|three| match three {
         [(_, keyword), (_, name), (_, end)] if keyword == "mod" && end == ";" => Some(name.clone()),
         _ => None,
@@ -169,14 +169,21 @@ pub(crate) fn declared_modules(text: &str) -> Vec<String> {
     names.collect()
 }
 
-/// Modules that are declared by `#[cfg(test)] mod name;`.
+/// Modules that are declared by `#[cfg(test)] mod name;`, also with `pub(crate)`.
 pub(crate) fn test_modules(text: &str) -> Vec<String> {
-    let tokens: Vec<String> = tokens(&code(text)).into_iter().map(|(_, token)| token).collect();
-    let ends = |window: &[String]| window.concat() == "#[cfg(test)]mod";
-    let after = (8..tokens.len()).filter(|at| tokens.get(at - 8..*at).is_some_and(ends));
-    after
-        .filter_map(|at| tokens.get(at).filter(|_| tokens.get(at + 1).is_some_and(|end| end == ";")).cloned())
-        .collect()
+    let code: String = code(until_last_module(text)).split_whitespace().collect();
+    let name = |item: &str| {
+        let (name, _) = item.trim_start_matches("pub(crate)").strip_prefix("mod")?.split_once(';')?;
+        name.chars().all(is_word).then(|| name.to_owned())
+    };
+    code.split("#[cfg(test)]").skip(1).filter_map(name).collect()
+}
+
+/// The text up to the last line that may declare a module. Most files have none, and need not be parsed.
+fn until_last_module(text: &str) -> &str {
+    let last = lines_with(text, "mod ").filter(|(_, line)| line.contains(';')).last();
+    let lines = text.split_inclusive('\n').take(last.map_or(0, |(number, _)| number));
+    text.split_at(lines.map(str::len).sum()).0
 }
 
 /// Whether cargo compiles the file as the root of a crate, without a `mod` line.

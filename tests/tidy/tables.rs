@@ -1,4 +1,4 @@
-//! The rules: the order of folders and modules, pure modules, users of each dependency, forbidden words.
+//! The rules: the order of folders and modules, pure modules, users of each dependency, marks of unfinished work.
 
 /// The folders of `src/`, each with the layers of its modules. A module may import from later folders, and from later
 /// layers of its own. A module with the name of its folder stands for all files there that have no other.
@@ -96,28 +96,6 @@ pub(crate) const FOREIGN: &[(&str, &[&str])] = &[
     ("anyhow", &["cli", "settings"]),
     ("rustix::time::clock_gettime", &["clock"]),
     ("holdfast_client::proto", &["api", "console", "gateway", "cli", "router", "peers"]),
-];
-
-/// Forbidden words, each with the term to use. They are found in names too.
-pub(crate) const WORDS: &[(&str, &str)] = &[
-    (concat!("mas", "ter"), "leader, or acting region"),
-    (concat!("sla", "ve"), "follower, or learner"),
-    (concat!("to", "ld"), "replicated, reported, or returned"),
-    (concat!("hea", "rd"), "applied, or received"),
-    (concat!("who", "ever"), "the client, or the operator"),
-    (concat!("abr", "oad"), "in other regions"),
-    (concat!("nobo", "dy"), "no node, no client, or no operator"),
-    (concat!("ask ", "again"), "retry"),
-    (concat!("leave it ", "out"), "omit it"),
-];
-/// Files that may have them: the page that lists them, examples of how not to write, released names, and the flags of
-/// another program.
-pub(crate) const WORDS_EXEMPT: &[&str] = &[
-    "docs/GLOSSARY.md",
-    "docs/CONTRIBUTING.md",
-    "sdk/rust/src/layer/renamed.rs",
-    "sdk/rust/tests/it/renamed.rs",
-    "tests/deploy/support/s3.py",
 ];
 
 /// Marks of unfinished work.

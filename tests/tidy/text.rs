@@ -1,11 +1,26 @@
 //! A minimal reader of Markdown: lines, words, links and headings.
 
-use std::collections::BTreeSet;
-
 use crate::source::is_word;
 
 pub(crate) fn numbered(text: &str) -> impl Iterator<Item = (usize, &str)> {
     text.lines().enumerate().map(|(at, line)| (at + 1, line))
+}
+
+/// The lines that contain the needle. Most files have none, and one search of the whole text is much faster than a
+/// search of each line.
+pub(crate) fn lines_with<'a>(text: &'a str, needle: &'a str) -> impl Iterator<Item = (usize, &'a str)> {
+    numbered(if text.contains(needle) { text } else { "" }).filter(move |(_, line)| line.contains(needle))
+}
+
+/// The pages of the manual that a text names by their path from the root, each with its anchor and line number.
+pub(crate) fn addresses(text: &str) -> impl Iterator<Item = (usize, &str)> {
+    lines_with(text, "docs/").flat_map(|(number, line)| {
+        line.split(|c: char| !(c.is_ascii_alphanumeric() || "/_-.#".contains(c)))
+            // Alerts have this placeholder for the host of the manual.
+            .map(|part| part.trim_start_matches("//holdfast.example/").trim_end_matches('.'))
+            .filter(|part| part.starts_with("docs/") && (part.ends_with(".md") || part.contains(".md#")))
+            .map(move |address| (number, address))
+    })
 }
 
 pub(crate) fn without_urls(line: &str) -> String {
@@ -41,13 +56,13 @@ pub(crate) fn links(text: &str) -> Vec<(usize, String)> {
     out
 }
 
-/// The anchors of a page's headings.
-pub(crate) fn anchors(page: &str) -> BTreeSet<String> {
+/// Whether a heading has this anchor, or an `<a id>` that was left for a section that has moved.
+pub(crate) fn has_anchor(page: &str, anchor: &str) -> bool {
     let title = |line: &str| line.starts_with('#').then(|| line.trim_start_matches('#').trim().to_lowercase());
     let slug = |title: String| {
         title.chars().filter(|c| is_word(*c) || " -".contains(*c)).collect::<String>().replace(' ', "-")
     };
-    page.lines().filter_map(title).map(slug).collect()
+    page.lines().filter_map(title).any(|title| slug(title) == anchor) || page.contains(&format!("<a id=\"{anchor}\">"))
 }
 
 /// The target of a link as a path from the repository's root; `None` if it is outside.
