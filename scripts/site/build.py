@@ -3,7 +3,7 @@
     python3 scripts/site/build.py MDBOOK FOLDER
 
 The pages are written to be read in the repository. mdBook gets a copy, in which every file that they link outside
-docs/ is a page too.
+docs/ is a page too. The site has two books, so that users find no internals in their contents and their search.
 """
 
 import json
@@ -14,6 +14,7 @@ import subprocess
 import sys
 import tempfile
 from pathlib import Path
+from typing import NamedTuple
 
 import http_api
 import links
@@ -21,36 +22,68 @@ import links
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parent.parent
 DOCS = ROOT / "docs"
-SUMMARY = DOCS / "SUMMARY.md"
-# The contents name only the index of these folders. Their other pages follow it, in the order of their names.
-LISTED_BY_NAME = ["adr", "reference/errors"]
+INTERNALS = DOCS / "internals"
+# Pages of the internals that are where a visitor of the repository looks for them.
+DOORS = [DOCS / "ARCHITECTURE.md", DOCS / "CONTRIBUTING.md"]
+SUMMARY = "SUMMARY.md"
+# A page that is kept only because a released program prints its address.
+MOVED = re.compile(r"# Moved\n.*?\]\((?P<path>[^)]+)\.md\)", re.DOTALL)
 # Code is matched first, so that nothing in it is taken for a link.
 CODE_OR_LINK = re.compile(r"(`+).*?\1|\]\((?P<path>[^)#:\s]+)(?=[)#])", re.DOTALL)
 
 
+class Book(NamedTuple):
+    title: str
+    folder: Path
+    # The contents name only the index of this folder. Its other pages follow it, in the order of their names.
+    listed_by_name: str
+    not_searched: str
+
+
+# mdBook empties the folder that it writes, so the outer book is first.
+BOOKS = [
+    Book("Holdfast", DOCS, "reference/errors", "CHANGELOG.md"),
+    Book("Holdfast internals", INTERNALS, "adr", "source"),
+]
+
+
+def book_of(file: Path) -> Book:
+    manual, internals = BOOKS
+    return internals if (DOCS / place(file)).is_relative_to(INTERNALS) else manual
+
+
 def place(file: Path) -> Path:
     """The path of a file or folder in mdBook's copy."""
+    if file in DOORS:
+        return Path(INTERNALS.name, file.name)
     if file.is_relative_to(DOCS):
         return file.relative_to(DOCS).with_name("index.md" if file.name == "README.md" else file.name)
-    return Path("source", f"{file.relative_to(ROOT)}.md")
+    return Path(INTERNALS.name, "source", f"{file.relative_to(ROOT)}.md")
 
 
-def contents() -> str:
-    text = SUMMARY.read_text()
-    for folder in LISTED_BY_NAME:
-        entries = index = f"({folder}/README.md)\n"
-        for page in sorted((DOCS / folder).glob("*.md")):
-            if (link := f"({folder}/{page.name})") not in text:
-                entries += f"  - [{page.read_text().splitlines()[0].removeprefix('# ')}]{link}\n"
-        text = text.replace(index, entries)
-    pages = [page.relative_to(DOCS) for page in sorted(DOCS.rglob("*.md")) if page != SUMMARY]
-    refuse([f"docs/{page}: add it to docs/SUMMARY.md" for page in pages if f"]({page})" not in text])
+def pages() -> list[Path]:
+    return [page for page in sorted(DOCS.rglob("*.md")) if not MOVED.match(page.read_text())]
+
+
+def contents(book: Book) -> str:
+    summary, folder = book.folder / SUMMARY, book.listed_by_name
+    text = summary.read_text()
+    entries = index = f"({folder}/README.md)\n"
+    for page in sorted((book.folder / folder).glob("*.md")):
+        if (link := f"({folder}/{page.name})") not in text:
+            entries += f"  - [{page.read_text().splitlines()[0].removeprefix('# ')}]{link}\n"
+    text = text.replace(index, entries)
+    own = [os.path.relpath(page, book.folder) for page in pages() if book_of(page) == book and page != summary]
+    refuse([f"add {page} to {summary.relative_to(ROOT)}" for page in own if f"]({page})" not in text])
     return text
 
 
 def markdown(file: Path) -> str:
-    if file == SUMMARY:
-        return contents()
+    if file.name == SUMMARY:
+        return contents(book_of(file))
+    if file == INTERNALS / "conformance.md":
+        matrix = [sys.executable, "-B", "-X", "utf8", "-m", "driver.table"]
+        return file.read_text() + subprocess.check_output(matrix, cwd=ROOT / "sdk/conformance", text=True)
     if file == DOCS / "reference/http-api.md":
         return file.read_text() + http_api.render(json.loads((ROOT / "proto/openapi.json").read_text()))
     if file.suffix == ".md":
@@ -83,7 +116,7 @@ def relinked(file: Path) -> tuple[str, set[Path]]:
 
 def copy_pages(copy: Path) -> None:
     shutil.copytree(DOCS, copy, ignore=shutil.ignore_patterns("*.md"))
-    waiting, sources = list(DOCS.rglob("*.md")), set()
+    waiting, sources = pages(), set()
     while waiting:
         file = waiting.pop()
         text, outside = relinked(file)
@@ -91,9 +124,10 @@ def copy_pages(copy: Path) -> None:
         sources |= outside
         (copy / place(file)).parent.mkdir(parents=True, exist_ok=True)
         (copy / place(file)).write_text(text)
-    with (copy / SUMMARY.name).open("a") as summary:
-        summary.write("- [Linked source files]()\n")
-        summary.writelines(f"  - [{file.relative_to(ROOT)}]({place(file)})\n" for file in sorted(sources))
+    with (copy / INTERNALS.name / SUMMARY).open("a") as summary:
+        summary.write("\n# Sources\n\n- [Linked source files]()\n")
+        for file in sorted(sources):
+            summary.write(f"  - [{file.relative_to(ROOT)}]({place(file).relative_to(INTERNALS.name)})\n")
 
 
 def refuse(problems: list[str]) -> None:
@@ -101,17 +135,38 @@ def refuse(problems: list[str]) -> None:
         sys.exit("\n".join(f"site: {problem}" for problem in problems))
 
 
-def main(mdbook: str, site: Path) -> None:
-    with tempfile.TemporaryDirectory() as book:
-        for name in ("book.toml", "site.css", "site.js"):
-            shutil.copy(HERE / name, book)
-        copy_pages(Path(book, "src"))
-        command = [mdbook, "build", book, "--dest-dir", site]
-        quiet = os.environ | {"MDBOOK_LOG": "warn"}
-        built = subprocess.run(command, check=False, env=quiet, stderr=subprocess.PIPE, text=True)
+def build(mdbook: str, book: Book, work: Path, site: Path) -> None:
+    folder = book.folder.relative_to(DOCS)
+    settings = (HERE / "book.toml").read_text()
+    settings = settings.replace("[book]", f'[book]\ntitle = "{book.title}"\nsrc = "{"src" / folder}"')
+    (work / "book.toml").write_text(f'{settings}chapter."{book.not_searched}".enable = false\n')
+    command = [mdbook, "build", work, "--dest-dir", site / folder]
+    quiet = os.environ | {"MDBOOK_LOG": "warn"}
+    built = subprocess.run(command, check=False, env=quiet, stderr=subprocess.PIPE, text=True)
     # A warning means that text is lost, such as a `<name>` that was taken for HTML.
     refuse(built.stderr.splitlines())
     built.check_returncode()
+
+
+def write_redirects(site: Path) -> None:
+    for page in DOCS.rglob("*.md"):
+        if moved := MOVED.match(page.read_text()):
+            file, target = site / place(page).with_suffix(".html"), f"{moved['path']}.html"
+            file.parent.mkdir(exist_ok=True)
+            file.write_text(
+                f'<!doctype html><title>Moved</title><a href="{target}">This page has moved.</a>\n'
+                f'<script>location.replace("{target}" + location.hash)</script>\n'
+            )
+
+
+def main(mdbook: str, site: Path) -> None:
+    with tempfile.TemporaryDirectory() as work:
+        for name in ("site.css", "site.js"):
+            shutil.copy(HERE / name, work)
+        copy_pages(Path(work, "src"))
+        for book in BOOKS:
+            build(mdbook, book, Path(work), site)
+    write_redirects(site)
     refuse(links.broken(site))
     print(f"site: open {site / 'index.html'}")
 

@@ -1,4 +1,4 @@
-// The site of the manual, in the browser that the console's tests have: its search, and its widest tables.
+// The site of the manual, in the browser that the console's tests have: its two books, and its widest tables.
 
 import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
@@ -40,9 +40,27 @@ describe("the site", NEEDS_CHROMIUM, () => {
     });
   }
 
-  for (const name of ["configuration", "conformance"]) {
-    test(`shows all columns of reference/${name} at 1,280 px`, async () => {
-      await page.goto(`${site}reference/${name}.html`);
+  test("has the internals only in the contents and the search of their own book", async () => {
+    for (const book of ["", "internals/"]) {
+      await page.goto(`${site}${book}index.html?search=epoch`);
+      for (const list of ["#mdbook-searchresults", "#mdbook-sidebar"]) {
+        const links = page.locator(`${list} a[href]`);
+        await links.first().waitFor();
+        for (const target of await links.evaluateAll((all) => all.map((link) => (link as HTMLAnchorElement).href))) {
+          assert.equal(target.startsWith(`${site}internals/`), book !== "", target);
+        }
+      }
+    }
+  });
+
+  test("leads from the address of a moved page to the same section at its new place", async () => {
+    await page.goto(`${site}reference/formats.html#versions-of-a-cluster`, { waitUntil: "commit" });
+    await page.waitForURL(`${site}internals/formats.html#versions-of-a-cluster`);
+  });
+
+  for (const name of ["reference/configuration", "internals/conformance"]) {
+    test(`shows all columns of ${name} at 1,280 px`, async () => {
+      await page.goto(`${site}${name}.html`);
       const tables = page.locator(".table-wrapper");
       const hidden = await tables.evaluateAll((all) => all.map((table) => table.scrollWidth - table.clientWidth));
       assert.equal(Math.max(...hidden), 0);

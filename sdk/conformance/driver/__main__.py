@@ -15,7 +15,7 @@ import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
 from pathlib import Path
 
-from . import incident, planted, scenario, table
+from . import incident, planted, scenario
 from .bug import Bug
 from .clients import Clients
 from .soak import kills, languages, latency, sagas
@@ -53,7 +53,7 @@ _SHORT_RUNS = {"kills": 8, "sagas": 30, "languages": 1}
 def _arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="check", description="Runs the conformance suite; see README.md.")
     commands = parser.add_subparsers(dest="command", required=True)
-    commands.add_parser("test", help="run all scenarios, planted bugs and a few kills; compare the table in the docs")
+    commands.add_parser("test", help="run all scenarios, planted bugs and a few kills")
     run = commands.add_parser("run", help="run the scenarios against targets")
     run.add_argument("targets", nargs="+", choices=TARGETS)
     plant = commands.add_parser("plant", help="show how each planted bug is found")
@@ -82,7 +82,7 @@ def _arguments() -> argparse.Namespace:
 async def _suite(folder: Path, prefixes: list[str]) -> AsyncGenerator[Suite]:
     scenarios = [each for each in scenario.load() if each.rule.startswith(tuple(prefixes))]
     if not scenarios:
-        raise SystemExit(f"conformance: no rule begins with {prefixes}: docs/internals/conformance.md lists them")
+        raise SystemExit(f"conformance: no rule begins with {prefixes}: sdk/conformance/scenarios has them")
     suite = Suite(scenarios, folder, single_node(folder, "refusing", "--auth", "require"), Clients(folder))
     try:
         await suite.refusing.start()
@@ -132,15 +132,7 @@ async def _test(folder: Path) -> bool:
     few = {name: Setup(_targets_of(name, _ONE_OF_EACH_LANGUAGE), folder, seed=1) for name in _SHORT_RUNS}
     short = await asyncio.gather(*(_outcome(_SOAKS[name], few[name], size) for name, size in _SHORT_RUNS.items()))
     print("\n".join(f"{name}: {figures}" for name, figures in zip(_SHORT_RUNS, short, strict=True)))
-    page = table.page_with(table.render(suite.scenarios, dict(zip(TARGETS, failed, strict=True))))
-    if os.environ.get("REWRITE"):
-        table.PAGE.write_text(page)
-    if missed or any(failed) or any("FAILED" in figures for figures in short):
-        return False
-    if page != table.PAGE.read_text():
-        print("FAILED: the table in docs/internals/conformance.md differs: run REWRITE=1 sdk/conformance/check test")
-        return False
-    return True
+    return not (missed or any(failed) or any("FAILED" in figures for figures in short))
 
 
 async def _soak(folder: Path, arguments: argparse.Namespace) -> bool:

@@ -13,6 +13,8 @@ await packedPackage();
 
 for (const name of readdirSync(GUIDES)) {
   const sections = [...sectionsOf(name)].filter(([title]) => !HEAVY_RECIPES.includes(title));
+  // The example of a test needs a project, and the guide of the client makes one.
+  if (name === "client.md") sections.push(["", sectionsOf("../testing.md").get("TypeScript") ?? assert.fail()]);
   const text = sections.map(([, section]) => section).join("");
   if (!text.includes("```console")) continue;
   test(`the guide ${name} runs as written`, async () => {
