@@ -95,7 +95,7 @@ test-governance: programs ## Tests inventory, reports, reconciliation and incide
 site: ## Builds the manual as a site with search, and checks its contents and links.
 	@mdbook=$$(scripts/prebuilt mdbook) && python3 -B -X utf8 scripts/site/build.py "$$mdbook" '$(BUILDS)/site'
 
-screenshots: ## Takes the pictures of docs/guides/console.md.
+screenshots: ## Takes the picture of docs/guides/console.md.
 	@scripts/setup build system
 	$(CARGO) build --release --locked --bin holdfast
 	$(call programs,release) tests/console/check screenshots
