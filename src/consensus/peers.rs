@@ -8,6 +8,7 @@ mod commit_delay;
 pub(crate) mod forward_stream;
 mod introductions;
 mod link;
+mod patches;
 mod probe;
 mod runs;
 
@@ -31,6 +32,7 @@ use crate::base::platform;
 use crate::base::telemetry::LogThrottle;
 use crate::base::tls::{PortTls, TlsMode};
 use crate::consensus::peers::link::Link;
+use crate::consensus::peers::patches::LastReplies;
 use crate::reports::health::Contact;
 use crate::rules::cluster_config::version::ClusterVersion;
 
@@ -111,6 +113,7 @@ struct PeerState {
     /// How far its wall clock was ahead of ours at the last reading, in milliseconds.
     clock_ahead_ms: Option<i64>,
     link: Link,
+    last_replies: Arc<LastReplies>,
 }
 
 /// This node and the other nodes of the cluster.
@@ -241,6 +244,7 @@ impl Peers {
             last_contact: None,
             clock_ahead_ms: None,
             link: Link::default(),
+            last_replies: Arc::default(),
         };
         self.states.write().unwrap_or_else(PoisonError::into_inner).insert(node.node_id, known);
     }

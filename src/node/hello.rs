@@ -19,7 +19,7 @@ pub(super) const TIMEOUT: Duration = Duration::from_secs(2);
 /// Why there is no reply.
 pub(super) async fn ask(client: Option<Client>) -> Result<HelloReply, String> {
     let mut client = client.ok_or("its address is invalid")?;
-    match timeout(TIMEOUT, client.hello(HelloRequest {})).await {
+    match timeout(TIMEOUT, client.hello(HelloRequest::default())).await {
         Ok(Ok(reply)) => Ok(reply.into_inner()),
         Ok(Err(status)) => Err(status.message().to_owned()),
         Err(_) => Err("it did not respond in time".to_owned()),

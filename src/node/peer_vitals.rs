@@ -7,7 +7,7 @@ use std::sync::Arc;
 use futures_util::future::join_all;
 use tokio::time::timeout;
 
-use crate::base::peer_proto::v1::{HelloReply, HomeVitals, NodeReport, PartitionVitals, ReportRequest, Vitals};
+use crate::base::peer_proto::v1::{HelloReply, HomeVitals, NodeReport, PartitionVitals, Vitals};
 use crate::consensus::peers::Peers;
 use crate::consensus::raft::NodeId;
 use crate::node::hello;
@@ -33,9 +33,7 @@ async fn record_one(peers: &Peers, node_id: NodeId, hello: &HelloReply) {
 }
 
 async fn ask_for_report(peers: &Peers, node_id: NodeId) -> Option<NodeReport> {
-    let mut client = peers.client(node_id)?;
-    let reply = timeout(hello::TIMEOUT, client.report(ReportRequest { with_clients: false })).await;
-    Some(reply.ok()?.ok()?.into_inner())
+    timeout(hello::TIMEOUT, peers.fetch_report(node_id, false)).await.ok()?
 }
 
 fn from_report(report: NodeReport) -> Option<Vitals> {

@@ -256,6 +256,7 @@ impl Cluster {
             introduction: None,
             known_nodes: Vec::new(),
             vitals: None,
+            patch: bytes::Bytes::new(),
         }
     }
 

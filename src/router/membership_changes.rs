@@ -67,7 +67,7 @@ impl Cluster {
         for node_id in nodes.iter().copied().filter(|id| *id != self.peers().me().node_id) {
             let client = self.peers().client(node_id);
             queries.spawn(async move {
-                let reply = timeout(HELLO_TIMEOUT, client?.hello(v1::HelloRequest {})).await;
+                let reply = timeout(HELLO_TIMEOUT, client?.hello(v1::HelloRequest::default())).await;
                 let reply = reply.ok()?.ok()?.into_inner();
                 // The replacement of a lost node may have its address.
                 (reply.node.as_ref()?.node_id == node_id).then_some((node_id, reply))

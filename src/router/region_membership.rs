@@ -264,7 +264,7 @@ impl Cluster {
                 return (node_id, self.hello().unreplicated_local);
             }
             let Some(mut client) = self.peers().client(node_id) else { return (node_id, None) };
-            let answer = timeout(HELLO_TIMEOUT, client.hello(v1::HelloRequest {})).await;
+            let answer = timeout(HELLO_TIMEOUT, client.hello(v1::HelloRequest::default())).await;
             (node_id, answer.ok().and_then(Result::ok).and_then(|reply| reply.into_inner().unreplicated_local))
         };
         let nodes = self.global_nodes().into_iter().filter(|node| node.region == region.as_str());

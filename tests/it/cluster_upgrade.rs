@@ -345,7 +345,7 @@ async fn activate_unchecked(cluster: &Cluster) -> anyhow::Result<bool> {
     let address = cluster.addresses(1)?.peer.to_string();
     let stranger = Peers::new(wire::Node::default(), wire::Facts::default());
     let mut client = stranger.client_for_address(&address).context("an address")?;
-    let hello = client.hello(wire::HelloRequest {}).await?.into_inner();
+    let hello = client.hello(wire::HelloRequest::default()).await?.into_inner();
     let caller = wire::Node { node_id: 9, disk: "planted".to_owned(), ..wire::Node::default() };
     let caller = Peers::new(caller, hello.facts.unwrap_or_default());
     let node = hello.node.context("a node")?;

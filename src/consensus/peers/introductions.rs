@@ -10,7 +10,7 @@ use tonic::metadata::{MetadataMap, MetadataValue};
 
 use super::{CLUSTER_HEADER, CallerRefused, Client, Peers, RunMismatch, TO_HEADER};
 use crate::base::limits;
-use crate::base::peer_proto::v1::{HelloReply, HelloRequest, Introduction, Node};
+use crate::base::peer_proto::v1::{HelloReply, Introduction, Node};
 use crate::base::telemetry::metrics::{self, Hazard};
 use crate::storage::codec;
 use crate::storage::codec::pb::RunMark;
@@ -79,8 +79,8 @@ impl Peers {
 
     /// Sends a `Hello` to a member. `None` unless that very member replies in time, with data that is not outdated: what
     /// any other process at its address says about the cluster does not count.
-    pub(super) async fn ask(&self, member: &Node, mut client: Client, limit: Duration) -> Option<HelloReply> {
-        let reply = timeout(limit, client.hello(HelloRequest {})).await.ok()?.ok()?.into_inner();
+    pub(super) async fn ask(&self, member: &Node, client: Client, limit: Duration) -> Option<HelloReply> {
+        let reply = timeout(limit, self.fetch_hello(member.node_id, client)).await.ok()??;
         let found = reply.node.as_ref()?;
         if found.node_id != member.node_id || !member.disk.is_empty() && found.disk != member.disk {
             self.runs.check_restore(&member.peer, &reply.known_nodes);

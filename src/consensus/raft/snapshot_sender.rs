@@ -87,7 +87,7 @@ async fn transfer(
     let client = || peers.bulk_client(target).ok_or_else(|| unreachable(format!("node {target} has no address")));
     // Checks that the node answers before a snapshot is written for it.
     let mut probe = client()?;
-    let hello = timeout(STALL, probe.hello(HelloRequest {})).await;
+    let hello = timeout(STALL, probe.hello(HelloRequest::default())).await;
     hello.map_err(|_| unreachable("the follower does not answer"))?.map_err(unreachable)?;
     let _sending = outgoing.begin_transfer(target).ok_or_else(|| unreachable("the group is stopping"))?;
     let export = outgoing.export().await.map_err(|error| match error {

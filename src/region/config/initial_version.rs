@@ -83,7 +83,7 @@ impl Region {
         }
         loop {
             if let Some(mut client) = self.peers.client(node_id)
-                && let Ok(reply) = client.hello(HelloRequest {}).await
+                && let Ok(reply) = client.hello(HelloRequest::default()).await
                 && let Some(version) = reported_version(reply.get_ref())
             {
                 return version;

@@ -34,6 +34,7 @@ const PEER_LIMITS: ConnectionLimits = ConnectionLimits {
     connection_window: 16 * 1024 * 1024,
     ping_period: Duration::from_secs(2),
     ping_timeout: Duration::from_secs(4),
+    sends_date: false,
 };
 
 /// How long running calls may take at a shutdown. Streams end at once: their callers continue with the next leader.
@@ -122,13 +123,14 @@ impl v1::peer_server::Peer for PeerService {
         if reply.introduction.is_some() {
             reply.vitals = self.cluster.region().map(|region| region.health().vitals());
         }
-        Ok(Response::new(reply))
+        Ok(Response::new(self.cluster.peers().patch_hello(&request, reply)))
     }
 
     async fn report(&self, request: Request<v1::ReportRequest>) -> Result<Response<v1::NodeReport>, Status> {
         self.check(&request)?;
         let report = own_report(&self.cluster, request.get_ref().with_clients).await;
-        report.map(Response::new).ok_or_else(|| Status::aborted("this node is starting"))
+        let report = report.ok_or_else(|| Status::aborted("this node is starting"))?;
+        Ok(Response::new(self.cluster.peers().patch_report(&request, report)))
     }
 
     async fn read_audit(&self, request: Request<v1::ReadAuditRequest>) -> Result<Response<v1::ReadAuditReply>, Status> {

@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, timeout};
 
 use super::history::{Client, History, SAMPLE_MS};
-use crate::base::peer_proto::v1::{Node, NodeReport, ReportRequest};
+use crate::base::peer_proto::v1::{Node, NodeReport};
 use crate::base::{clock, limits, platform};
 use crate::region::Region;
 use crate::reports::health::Judgement;
@@ -186,11 +186,13 @@ async fn ask(cluster: &Cluster, health: &Judgement, node_id: u64, with_clients: 
     if node_id == peers.me().node_id {
         return own_report(cluster, with_clients).await.map_or(Contact::NoReport, reported);
     }
-    let Some(mut client) = peers.client(node_id) else { return Contact::NoReport };
-    match timeout(PEER_TIMEOUT, client.report(ReportRequest { with_clients })).await {
-        Ok(Ok(report)) => reported(report.into_inner()),
-        Ok(Err(_)) | Err(_) if health.silent_nodes.contains(&node_id) => Contact::Down,
-        Ok(Err(_)) | Err(_) => Contact::NoReport,
+    if peers.client(node_id).is_none() {
+        return Contact::NoReport;
+    }
+    match timeout(PEER_TIMEOUT, peers.fetch_report(node_id, with_clients)).await {
+        Ok(Some(report)) => reported(report),
+        Ok(None) | Err(_) if health.silent_nodes.contains(&node_id) => Contact::Down,
+        Ok(None) | Err(_) => Contact::NoReport,
     }
 }
 

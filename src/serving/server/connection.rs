@@ -56,6 +56,8 @@ pub struct ConnectionLimits {
     pub ping_period: Duration,
     /// How long the peer may take to answer a ping.
     pub ping_timeout: Duration,
+    /// Whether HTTP/2 responses have a `date` header. It changes every second, so header compression does not remove it.
+    pub sends_date: bool,
 }
 
 impl ConnectionLimits {
@@ -71,6 +73,7 @@ impl ConnectionLimits {
             connection_window: 2 * 1024 * 1024,
             ping_period: Duration::from_secs(20),
             ping_timeout: Duration::from_secs(20),
+            sends_date: true,
         }
     }
 }
@@ -249,6 +252,7 @@ fn builder(executor: StreamExecutor, bounds: ConnectionLimits) -> auto::Builder<
         .initial_stream_window_size(bounds.stream_window)
         .initial_connection_window_size(bounds.connection_window)
         .max_frame_size(FRAME_BYTES)
+        .auto_date_header(bounds.sends_date)
         .keep_alive_interval(bounds.ping_period)
         .keep_alive_timeout(bounds.ping_timeout);
     builder

@@ -54,16 +54,36 @@ async fn only_calls_to_this_node_are_accepted_but_hello_works_for_any_caller() {
         assert!(status.message().contains(text), "{status}");
         let status = client.append(stream::iter([v1::AppendRequest::default()])).await.unwrap_err();
         assert_eq!(status.code(), code, "{status}");
-        let hello = client.hello(v1::HelloRequest {}).await.unwrap().into_inner();
+        let hello = client.hello(v1::HelloRequest::default()).await.unwrap().into_inner();
         assert_eq!((hello.node, hello.made), (Some(node(1, &address, "a")), false));
     }
     let peers = Peers::new(node(2, "127.0.0.1:1", "b"), facts("c"));
     let mut stranger = peers.client_for_address(&address).unwrap();
-    assert!(stranger.hello(v1::HelloRequest {}).await.is_ok());
+    assert!(stranger.hello(v1::HelloRequest::default()).await.is_ok());
     assert_eq!(stranger.vote(vote()).await.unwrap_err().code(), Code::FailedPrecondition, "it names no intended node");
     let mut client = v1::peer_client::PeerClient::new(connect(&address).await);
     let status = client.vote(vote()).await.unwrap_err();
     assert!(status.message().contains("does not identify its caller"), "{status}");
+}
+
+#[tokio::test]
+async fn only_a_caller_that_permits_a_patch_gets_one_and_it_restores_the_whole_reply() {
+    let mut tasks = JoinSet::new();
+    let (server, _stop) = serve_node_with_peers(&mut tasks).await;
+    let caller = Peers::new(Node { region: "us".to_owned(), ..node(2, "127.0.0.1:1", "b") }, facts("c"));
+    server.update_peer(caller.me());
+    caller.update_peer(&Node { region: "eu".to_owned(), ..server.me().clone() });
+    let hello = async |base| caller.client(1).unwrap().hello(v1::HelloRequest { base }).await.unwrap().into_inner();
+    let query = async || caller.query(1, Duration::from_secs(30)).await;
+
+    let whole = hello(None).await;
+    assert!(whole.patch.is_empty() && whole.introduction.is_some());
+    assert!(!hello(Some(7)).await.patch.is_empty());
+    for _ in 0..3 {
+        assert_eq!(query().await.as_ref(), Some(&whole));
+    }
+    server.runs().refuse("it is an older copy".to_owned());
+    assert_eq!(query().await, None, "the introduction in a patch is checked");
 }
 
 #[tokio::test]
@@ -145,11 +165,11 @@ async fn a_shutdown_ends_the_server_with_open_connections() {
     let mut tasks = JoinSet::new();
     let (address, stop) = serve_node(&mut tasks).await;
     let mut client = v1::peer_client::PeerClient::new(connect(&address).await);
-    client.hello(v1::HelloRequest {}).await.unwrap();
+    client.hello(v1::HelloRequest::default()).await.unwrap();
     stop.send_replace(true);
     let ended = timeout(Duration::from_secs(30), tasks.join_next()).await;
     assert!(matches!(ended, Ok(Some(Ok(())))), "{ended:?}");
-    assert!(client.hello(v1::HelloRequest {}).await.is_err());
+    assert!(client.hello(v1::HelloRequest::default()).await.is_err());
 }
 
 async fn connect(address: &str) -> tonic::transport::Channel {
