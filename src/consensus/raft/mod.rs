@@ -7,6 +7,7 @@
 //!
 //! Deliberately absent: the meaning of a command (`state_machine`), and the timing of leases (`region`).
 
+mod abridgement;
 mod apply_lag;
 mod batcher;
 mod commit_notices;
@@ -42,6 +43,7 @@ mod tests;
 mod timers;
 mod types;
 
+pub(crate) use abridgement::{Abridger, Unabridger};
 pub use gauges::Gauges;
 pub use group::{Group, GroupSettings, LogProgress, Membership};
 pub use leadership::Leadership;

@@ -26,6 +26,7 @@ use crate::base::ids::GroupId;
 use crate::base::limits;
 use crate::base::peer_proto::v1;
 use crate::consensus::peers::{Client, Peers};
+use crate::consensus::raft::abridgement::{Abridger, Unabridger};
 use crate::consensus::raft::commit_notices::hold_back;
 use crate::consensus::raft::heartbeat::Heartbeats;
 use crate::consensus::raft::log_retention::LogRetention;
@@ -159,12 +160,17 @@ where
     let has_more = !matches!(Pin::new(&mut input).peek().now_or_never(), Some(None));
     let requests = has_more.then_some(requests);
     let mut client = client(target)?;
-    let call = client.append(stream::poll_fn(move |context| queued.poll_recv(context)));
+    let mut opening = tonic::Request::new(stream::poll_fn(move |context| queued.poll_recv(context)));
+    Unabridger::announce(opening.metadata_mut());
+    let call = client.append(opening);
     let replies = match timeout(Duration::from_millis(limits::APPEND_STALL_MS), call).await {
-        Ok(replies) => replies.map_err(|status| rpc_error(&status))?.into_inner(),
+        Ok(replies) => replies.map_err(|status| rpc_error(&status))?,
         Err(_) => return Err(rpc_error(&Status::deadline_exceeded("the peer did not accept the stream of entries"))),
     };
-    Ok(Box::pin(Pipeline::new(target.clone(), input, requests, &first, replies).into_replies()))
+    let (abridger, mut unabridger) = (Abridger::new(replies.metadata()), Unabridger::default());
+    let replies = replies.into_inner().map(move |reply| reply.map(|reply| unabridger.reply(reply)));
+    let pipeline = Pipeline::new(target.clone(), input, requests, &first, replies).with_abridger(abridger);
+    Ok(Box::pin(pipeline.into_replies()))
 }
 
 impl NetStreamAppend<Types> for PeerClient {

@@ -24,6 +24,7 @@ use crate::base::limits;
 use crate::base::peer_proto::v1::append_reply::Outcome;
 use crate::base::peer_proto::v1::{AppendReply, AppendRequest};
 use crate::consensus::peers::Peers;
+use crate::consensus::raft::abridgement::Abridger;
 use crate::consensus::raft::entry_compression::{compress_entries, entries_bytes};
 use crate::consensus::raft::log_retention::LogRetention;
 use crate::consensus::raft::network::rpc_error;
@@ -89,6 +90,7 @@ pub(super) struct Pipeline<S, R> {
     input: Option<S>,
     /// `None` once everything is sent, or the transport accepts no more.
     requests: Option<mpsc::Sender<AppendRequest>>,
+    abridger: Abridger,
     replies: R,
     /// The bytes of each unanswered request.
     in_flight: VecDeque<usize>,
@@ -118,12 +120,18 @@ where
             target,
             input: Some(input),
             requests,
+            abridger: Abridger::default(),
             replies,
             in_flight: VecDeque::from([entries_bytes(first)]),
             bytes_in_flight: entries_bytes(first),
             step,
             silent_steps: 0,
         }
+    }
+
+    /// Abridges the requests after the first.
+    pub(super) fn with_abridger(self, abridger: Abridger) -> Self {
+        Self { abridger, ..self }
     }
 
     /// Returns one reply for each request, in order. The stream ends after the last one, or after the first error or
@@ -174,7 +182,7 @@ where
         }
         self.in_flight.push_back(bytes);
         self.bytes_in_flight = self.bytes_in_flight.saturating_add(bytes);
-        let next = self.target.prepare(next);
+        let next = self.abridger.request(self.target.prepare(next));
         if self.requests.as_ref().is_some_and(|requests| requests.try_send(next).is_err()) {
             self.requests = None;
         }

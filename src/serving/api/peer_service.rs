@@ -21,7 +21,7 @@ use crate::base::limits;
 use crate::base::peer_proto::v1;
 use crate::base::peer_proto::v1::peer_server::PeerServer;
 use crate::base::platform::{self, Listener};
-use crate::consensus::raft::{Group, PeerMessageError};
+use crate::consensus::raft::{Abridger, Group, PeerMessageError, Unabridger};
 use crate::router::cluster::Cluster;
 use crate::serving::server::{self, ConnectionLimits};
 
@@ -147,17 +147,22 @@ impl v1::peer_server::Peer for PeerService {
     ) -> Result<Response<Self::AppendStream>, Status> {
         let leader = self.check(&request)?;
         let peers = Arc::clone(self.cluster.peers());
+        let (mut abridger, mut unabridger) = (Abridger::new(request.metadata()), Unabridger::default());
         let mut requests = request.into_inner();
-        let first = first_message(&mut requests).await?;
+        let first = unabridger.request(first_message(&mut requests).await?);
         peers.record_contact(leader);
         let group = self.group(first.partition)?;
         // A broken stream ends here: its sender opens a new one.
         let rest = requests.scan((), move |(), request| {
             peers.record_contact(leader);
-            std::future::ready(request.ok().filter(|request| peers.record_mark(leader, request.mark).is_ok()))
+            let request = request.ok().map(|request| unabridger.request(request));
+            std::future::ready(request.filter(|request| peers.record_mark(leader, request.mark).is_ok()))
         });
         let answers = group.peer_append(stream::iter([first]).chain(rest));
-        Ok(Response::new(self.until_shutdown(answers.map(|answer| answer.map_err(refusal_status)))))
+        let answers = answers.map(move |answer| answer.map(|reply| abridger.reply(reply)).map_err(refusal_status));
+        let mut response = Response::new(self.until_shutdown(answers));
+        Unabridger::announce(response.metadata_mut());
+        Ok(response)
     }
 
     async fn vote(&self, request: Request<v1::VoteRequest>) -> Result<Response<v1::VoteReply>, Status> {
