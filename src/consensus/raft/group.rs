@@ -18,6 +18,7 @@ use crate::consensus::peers::Peers;
 use crate::consensus::raft::apply_lag::ApplyLag;
 use crate::consensus::raft::batcher::Batcher;
 use crate::consensus::raft::entry_applier::EntryApplier;
+use crate::consensus::raft::gathering;
 use crate::consensus::raft::leadership::Leadership;
 use crate::consensus::raft::linearizable_reads::LinearizableReads;
 use crate::consensus::raft::log_compaction::CompactionProgress;
@@ -58,8 +59,6 @@ const REGIONAL_TIMEOUTS: RaftTimeouts = RaftTimeouts { heartbeat_ms: 250, electi
 const GLOBAL_TIMEOUTS: RaftTimeouts = RaftTimeouts { heartbeat_ms: 300, election_ms: (1_100, 1_400) };
 /// A follower that has acknowledged a message of the last half beat gets no heartbeat, in milliseconds.
 const FRESH_ACK_MS: u64 = 125;
-/// How much longer than half a round trip a periodic operation may take to arrive: a commit in its own region.
-const GATHER_MARGIN: Duration = Duration::from_millis(20);
 /// Maximum number of log entries in one message to a follower. The limit on bytes is usually reached first.
 const MESSAGE_ENTRIES: u64 = 1_000;
 /// Timeout for sending and installing a snapshot, in milliseconds.
@@ -342,7 +341,7 @@ impl Group {
         operation: LogOperation,
         urgency: Urgency,
     ) -> Result<OperationReply, ProposeError> {
-        let not_before = if urgency == Urgency::Periodic { self.gathered_at() } else { None };
+        let not_before = if urgency == Urgency::Periodic { self.gathered_at(&operation) } else { None };
         let outcome = self.batcher.propose(operation, not_before).await;
         if outcome.is_err() {
             self.stop_if_failed();
@@ -371,8 +370,9 @@ impl Group {
 
     /// When the operations have arrived that the farthest member sent on the last beat. `None` if they have by now, or if
     /// they take too long to be waited for.
-    fn gathered_at(&self) -> Option<Monotonic> {
-        let way = Some(self.round_trip()? / 2 + GATHER_MARGIN).filter(|way| *way <= BEAT / 2)?;
+    fn gathered_at(&self, operation: &LogOperation) -> Option<Monotonic> {
+        let commit_delay = self.peers.commit_delay().recent(clock::monotonic());
+        let way = gathering::arrival(operation, self.round_trip()?, commit_delay)?;
         let left = way.checked_sub(BEAT - clock::until_beat(BEAT))?;
         Some(clock::monotonic().plus(left))
     }

@@ -14,6 +14,7 @@ mod commit_notices;
 mod early_election;
 mod entry_applier;
 mod entry_compression;
+mod gathering;
 mod gauges;
 mod group;
 mod heartbeat;
