@@ -18,10 +18,10 @@ use futures_util::FutureExt as _;
 use holdfast::base::platform::{Duplex, SimulatedConnections, SimulatedMachine, simulate};
 use hyper_util::rt::TokioIo;
 use rand::{Rng as _, RngCore as _};
-use tokio::io::{AsyncRead, ReadBuf};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::mpsc;
 use tonic::transport::{Channel, Endpoint};
-use turmoil::net::tcp::OwnedReadHalf;
+use turmoil::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 
 use crate::http;
 use crate::rng::SeededRng;
@@ -57,6 +57,8 @@ thread_local! {
     static SYNCS: Cell<u64> = const { Cell::new(0) };
     /// For each inode, the sectors that were overwritten since its last sync.
     static OVERWRITTEN: RefCell<BTreeMap<u64, OldSectors>> = const { RefCell::new(BTreeMap::new()) };
+    /// The bytes so far on the connections from a client to a server, in both directions.
+    static TRAFFIC: RefCell<BTreeMap<(IpAddr, IpAddr), usize>> = const { RefCell::new(BTreeMap::new()) };
     /// Pairs of a client and a server whose connections hang.
     static BLOCKED: RefCell<BTreeSet<(IpAddr, IpAddr)>> = const { RefCell::new(BTreeSet::new()) };
 }
@@ -164,6 +166,39 @@ pub(super) fn allow_calls(from: String, to: String) {
     BLOCKED.with_borrow_mut(|blocked| blocked.remove(&(turmoil::lookup(from), turmoil::lookup(to))));
 }
 
+/// The bytes so far on the connections from one host to another, in both directions.
+pub(super) fn traffic(from: String, to: String) -> usize {
+    let link = (turmoil::lookup(from), turmoil::lookup(to));
+    TRAFFIC.with_borrow(|links| links.get(&link).copied().unwrap_or_default())
+}
+
+fn count_traffic(link: (IpAddr, IpAddr), bytes: usize) {
+    TRAFFIC.with_borrow_mut(|links| *links.entry(link).or_default() += bytes);
+}
+
+/// Counts what a server sends on a connection.
+#[derive(Debug)]
+struct Meter {
+    sent: OwnedWriteHalf,
+    link: (IpAddr, IpAddr),
+}
+
+impl AsyncWrite for Meter {
+    fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        let written = ready!(Pin::new(&mut self.sent).poll_write(context, bytes))?;
+        count_traffic(self.link, written);
+        Poll::Ready(Ok(written))
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.sent).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.sent).poll_shutdown(context)
+    }
+}
+
 /// What a server receives on a connection: nothing once its client is blocked.
 #[derive(Debug)]
 struct Firewall {
@@ -176,6 +211,7 @@ impl AsyncRead for Firewall {
         let (is_blocked, before) = (BLOCKED.with_borrow(|blocked| blocked.contains(&self.link)), into.filled().len());
         loop {
             ready!(Pin::new(&mut self.received).poll_read(context, into))?;
+            count_traffic(self.link, into.filled().len() - before);
             if !is_blocked || into.filled().len() == before {
                 return Poll::Ready(Ok(()));
             }
@@ -219,7 +255,8 @@ impl SimulatedMachine for Turmoil {
                 };
                 let Ok(here) = stream.local_addr() else { return };
                 let (received, sent) = stream.into_split();
-                let received = Firewall { received, link: (peer.ip(), here.ip()) };
+                let link = (peer.ip(), here.ip());
+                let (received, sent) = (Firewall { received, link }, Meter { sent, link });
                 let stream: Box<dyn Duplex> = Box::new(tokio::io::join(received, sent));
                 if sender.send((stream, peer)).await.is_err() {
                     return;

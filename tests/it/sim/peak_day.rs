@@ -11,11 +11,11 @@ use tokio::time::{sleep, timeout};
 use super::orders::{order, receipt, uuid};
 use super::regions::{Regions, THREE, run_scenario_in};
 use super::registration::{apart, run};
-use super::world::Setting;
+use super::world::{Setting, World, host};
 use super::{environment, operator};
 use crate::client::Client;
 use crate::key_calls::{self, LONG_MS, ReserveCall};
-use crate::{clock, policies};
+use crate::{clock, harness, policies};
 
 const ROUND_TRIP: Duration = Duration::from_millis(80);
 const MILLISECOND: Duration = Duration::from_millis(1);
@@ -138,6 +138,32 @@ fn idle_partitions_share_their_syncs() -> anyhow::Result<()> {
         // Each node writes 64 entries a second: twice for each partition, three renewals and one entry before its own.
         let each_second = (environment::syncs() - before) / 5 / 3;
         ensure!(each_second <= 16, "an idle node syncs {each_second} times a second");
+        Ok(())
+    })
+}
+
+/// The bytes so far between nodes of different regions, with the frames and headers of HTTP/2.
+fn bytes_between_regions(world: &World) -> usize {
+    let links = world.nodes().flat_map(|from| world.nodes().map(move |to| (from, to)));
+    let far = links.filter(|(from, to)| world.region(*from) != world.region(*to));
+    far.map(|(from, to)| environment::traffic(host(from), host(to))).sum()
+}
+
+/// Simulated nodes have no console, whose reports add 3 kB a second.
+#[test]
+fn nine_idle_nodes_send_little_between_regions_also_with_slow_disks() -> anyhow::Result<()> {
+    const NINE: &[&str] = &["eu", "eu", "eu", "us", "us", "us", "ap", "ap", "ap"];
+    run_scenario_in(&Setting { partitions: 4, ..apart(NINE, ROUND_TRIP)? }, 1, async |regions| {
+        let mut rates = Vec::new();
+        for (sync, settled) in [(MILLISECOND, SETTLED), (15 * MILLISECOND, Duration::from_secs(1))] {
+            environment::set_sync_duration(sync);
+            sleep(settled).await;
+            let before = bytes_between_regions(&regions.world);
+            sleep(Duration::from_secs(3)).await;
+            rates.push((bytes_between_regions(&regions.world) - before) / 3);
+        }
+        harness::report(&format!("bytes a second with fast and with slow disks: {rates:?}"));
+        ensure!(rates.iter().all(|rate| (1..=37_000).contains(rate)), "idle nodes send {rates:?} bytes a second");
         Ok(())
     })
 }
