@@ -56,6 +56,10 @@ struct Flags {
     #[arg(long, default_value = "10000000")]
     stored_keys: u64,
 
+    /// Partitions of holdfast9. The other stores of Holdfast have 16, the default of a node
+    #[arg(long, default_value = "4")]
+    partitions: NonZeroU16,
+
     /// The holdfast program. Repeat it with labels to compare builds
     #[arg(long, value_name = "[LABEL=]PATH", default_value = "holdfast", value_parser = parse_build)]
     holdfast: Vec<Build>,
@@ -85,7 +89,7 @@ async fn main() -> Result<()> {
 
 async fn compare(flags: &Flags) -> Result<()> {
     let mut all = Vec::new();
-    for store in Store::find_all(&flags.stores, &flags.holdfast).await? {
+    for store in Store::find_all(&flags.stores, &flags.holdfast, flags.partitions).await? {
         all.push(StoreResults::new(store));
     }
     let mut failures = 0;

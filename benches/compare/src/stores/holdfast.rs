@@ -1,4 +1,4 @@
-//! Holdfast with its default number of partitions, through its Rust client.
+//! Holdfast, through its Rust client.
 
 pub(super) mod http;
 
@@ -20,7 +20,7 @@ use crate::program;
 
 const TENANT: &str = "bench";
 /// The default of a node. A region file has to state it.
-const PARTITIONS: NonZeroU16 = NonZeroU16::new(16).expect("16 is not zero");
+pub(super) const PARTITIONS: NonZeroU16 = NonZeroU16::new(16).expect("16 is not zero");
 pub(super) const REGIONS: [&str; 3] = ["eu", "us", "ap"];
 const SERVER: &str = "server --tenants any --linger-ms 0 --health-listen 127.0.0.1:0";
 const TOKEN_FILE: &str = "service.token";
@@ -51,7 +51,7 @@ pub(super) async fn start_secure_node(program: &Path, cluster: &Cluster) -> Resu
 
 /// Starts a node in each of `regions`.
 pub(super) async fn start_cluster(program: &Path, cluster: &Cluster, regions: [&str; 3]) -> Result<()> {
-    write_region_file(cluster, &regions, |node| node.peer.to_string())?;
+    write_region_file(cluster, &regions, PARTITIONS, |node| node.peer.to_string())?;
     for node in &cluster.nodes {
         spawn(program, cluster, node, &member_arguments(node))?;
     }
@@ -60,9 +60,9 @@ pub(super) async fn start_cluster(program: &Path, cluster: &Cluster, regions: [&
 
 /// Starts three nodes in each of three regions. A node has one address for all its peers, so that address is a name. In
 /// the node's region it resolves to the node, and in the others to the proxy that delays its traffic.
-pub(super) async fn start_nine_nodes(program: &Path, cluster: &Cluster) -> Result<()> {
+pub(super) async fn start_nine_nodes(program: &Path, cluster: &Cluster, partitions: NonZeroU16) -> Result<()> {
     let regions = REGIONS.map(|region| [region; NODES_PER_REGION]).concat();
-    write_region_file(cluster, &regions, Node::named_peer)?;
+    write_region_file(cluster, &regions, partitions, Node::named_peer)?;
     for node in &cluster.nodes {
         let file = cluster.hosts_file(node)?;
         spawn_command(cluster, node, program::command_with_hosts(program, &member_arguments(node), &file)?)?;
@@ -124,8 +124,13 @@ async fn create_certificates(program: &Path, cluster: &Cluster) -> Result<()> {
 }
 
 /// `regions` has the region of each node.
-fn write_region_file(cluster: &Cluster, regions: &[&str], peer: impl Fn(&Node) -> String) -> Result<()> {
-    let mut text = format!("cluster_id = 'bench'\npartitions = {PARTITIONS}\n");
+fn write_region_file(
+    cluster: &Cluster,
+    regions: &[&str],
+    partitions: NonZeroU16,
+    peer: impl Fn(&Node) -> String,
+) -> Result<()> {
+    let mut text = format!("cluster_id = 'bench'\npartitions = {partitions}\n");
     for (node, region) in cluster.nodes.iter().zip(regions) {
         let Node { id, api, .. } = node;
         text += &format!("[[node]]\nid = {id}\nregion = '{region}'\napi = '{api}'\npeer = '{}'\n", peer(node));

@@ -6,6 +6,7 @@ mod holdfast;
 mod postgres;
 mod redis;
 
+use std::num::NonZeroU16;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -140,24 +141,32 @@ pub(crate) struct Store {
     pub(crate) name: String,
     pub(crate) version: String,
     program: PathBuf,
+    /// Those of [`Kind::Holdfast9`].
+    partitions: NonZeroU16,
 }
 
 impl Store {
     /// One store for each kind and build. Fails if a program is missing.
-    pub(crate) async fn find_all(kinds: &[Kind], holdfast_builds: &[Build]) -> Result<Vec<Self>> {
+    pub(crate) async fn find_all(
+        kinds: &[Kind],
+        holdfast_builds: &[Build],
+        partitions: NonZeroU16,
+    ) -> Result<Vec<Self>> {
         let mut stores = Vec::new();
         for &kind in kinds {
             let value = kind.to_possible_value().expect("every kind is a value of --stores");
             let name = value.get_name();
+            let name =
+                if kind == Kind::Holdfast9 { format!("{name}, {partitions} partitions") } else { name.to_owned() };
             for Build { label, path } in kind.find_builds(holdfast_builds)? {
-                let name = label.map_or(name.to_owned(), |label| format!("{name} ({label})"));
+                let name = label.map_or(name.clone(), |label| format!("{name} ({label})"));
                 let output = match kind {
                     Kind::Nginx => String::from_utf8(program::command(&path, "-v").output()?.stderr)?,
                     _ => program::run(program::command(&path, "--version")).await?,
                 };
                 // Redis continues with details of its build.
                 let version = output.lines().flat_map(|line| line.split(" sha=")).next().unwrap_or_default();
-                stores.push(Self { kind, name, version: version.to_owned(), program: path });
+                stores.push(Self { kind, name, version: version.to_owned(), program: path, partitions });
             }
         }
         Ok(stores)
@@ -175,7 +184,7 @@ impl Store {
             Kind::HoldfastSecure => holdfast::start_secure_node(&self.program, cluster).await,
             Kind::Holdfast3 => holdfast::start_cluster(&self.program, cluster, ["local"; 3]).await,
             Kind::HoldfastRegions => holdfast::start_cluster(&self.program, cluster, holdfast::REGIONS).await,
-            Kind::Holdfast9 => holdfast::start_nine_nodes(&self.program, cluster).await,
+            Kind::Holdfast9 => holdfast::start_nine_nodes(&self.program, cluster, self.partitions).await,
             Kind::Redis | Kind::Redis3 => redis::start(&self.program, cluster).await,
             Kind::Postgres => postgres::start(&self.program, cluster).await,
             Kind::Etcd | Kind::Etcd3 | Kind::EtcdRegions | Kind::Etcd9 => etcd::start(&self.program, cluster),
@@ -190,10 +199,12 @@ impl Store {
             Kind::Holdfast | Kind::HoldfastEncrypted | Kind::HoldfastFull | Kind::Holdfast3 => {
                 Arc::new(holdfast::connect(cluster, clients).await?)
             }
-            Kind::HoldfastHttp => Arc::new(HttpDriver::new(&cluster.nodes)),
+            Kind::HoldfastHttp => Arc::new(HttpDriver::new(&cluster.nodes, holdfast::PARTITIONS)),
             Kind::Holdfast9 => {
                 let regions = cluster.nodes.chunks(NODES_PER_REGION);
-                Arc::new(Regions(regions.map(|nodes| Arc::new(HttpDriver::new(nodes)) as Arc<dyn Driver>).collect()))
+                Arc::new(Regions(
+                    regions.map(|nodes| Arc::new(HttpDriver::new(nodes, self.partitions)) as Arc<dyn Driver>).collect(),
+                ))
             }
             Kind::HoldfastSecure => Arc::new(holdfast::connect_securely(cluster, clients).await?),
             Kind::Redis | Kind::Redis3 => Arc::new(redis::connect(cluster, clients).await?),

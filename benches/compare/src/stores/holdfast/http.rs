@@ -2,6 +2,7 @@
 //! of its partition, on a connection that is kept open. Unlike those clients, this one never sends a call again.
 
 use std::fmt::Write as _;
+use std::num::NonZeroU16;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -16,7 +17,7 @@ use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioExecutor;
 use serde_json::{Value, json};
 
-use super::{PARTITIONS, TENANT};
+use super::TENANT;
 use crate::cluster::Node;
 use crate::driver::{Driver, Grant, Overloaded, Request, Reservation};
 
@@ -24,23 +25,25 @@ use crate::driver::{Driver, Grant, Overloaded, Request, Reservation};
 pub(crate) struct HttpDriver {
     client: Client<HttpConnector, Full<Bytes>>,
     addresses: Vec<String>,
+    partitions: NonZeroU16,
     /// The leader of each partition, as a position in `addresses`. Responses correct it.
     leaders: Vec<AtomicUsize>,
 }
 
 impl HttpDriver {
-    pub(crate) fn new(nodes: &[Node]) -> Self {
+    pub(crate) fn new(nodes: &[Node], partitions: NonZeroU16) -> Self {
         let mut connector = HttpConnector::new();
         connector.set_nodelay(true);
         Self {
             client: Client::builder(TokioExecutor::new()).build(connector),
             addresses: nodes.iter().map(|node| node.api.to_string()).collect(),
-            leaders: (0..PARTITIONS.get()).map(|_| AtomicUsize::new(0)).collect(),
+            partitions,
+            leaders: (0..partitions.get()).map(|_| AtomicUsize::new(0)).collect(),
         }
     }
 
     async fn call(&self, name: &str, body: Value) -> Result<Value> {
-        let partition = partition(TENANT, &IdempotencyKey::parse(text(&body, "/key")?)?, PARTITIONS);
+        let partition = partition(TENANT, &IdempotencyKey::parse(text(&body, "/key")?)?, self.partitions);
         let leader = self.leaders.get(usize::from(partition)).expect("every partition has an entry");
         let address = self.addresses.get(leader.load(Relaxed)).context("the region has no node")?;
         let request = hyper::Request::post(format!("http://{address}/v1/{name}"))
