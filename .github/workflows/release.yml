@@ -1,4 +1,4 @@
-# A tag such as v0.3.0 becomes a release with the files of `make dist`, for x86-64 and arm64.
+# A tag such as v0.3.0 becomes a release with the files of `make dist`, for x86-64 and arm64, if .ci/run passes.
 name: release
 
 on:
@@ -13,6 +13,9 @@ defaults:
     shell: bash
 
 jobs:
+  check:
+    uses: ./.github/workflows/ci.yml
+
   build:
     strategy:
       matrix:
@@ -57,7 +60,7 @@ jobs:
           if-no-files-found: error
 
   publish:
-    needs: build
+    needs: [check, build]
     runs-on: ubuntu-24.04
     timeout-minutes: 15
     permissions:
