@@ -31,8 +31,8 @@
 //!
 //! Reading order: `types` (requests and outcomes), `call` (one call with its resends), `grant`, `tenant_move`, the
 //! queries (`key_queries`, `contract`, `conflicts`), `traffic`; below them `lease_keepalive`, `recent_completions`,
-//! `withdrawals`, `cluster_view` (the cached topology), `probes`, `node`, `session`, `access_token`;
-//! and the pure `retry` and `routing`.
+//! `withdrawals`, `cluster_view` (the cached topology), `probes`, `questions`, `node`, `session`, `access_token`;
+//! and the pure `retry`, `routing` and `silence`.
 
 mod access_token;
 mod builder;
@@ -48,11 +48,13 @@ mod key_queries;
 pub(crate) mod lease_keepalive;
 mod node;
 mod probes;
+mod questions;
 mod recent_completions;
 mod renamed;
 mod retry;
 mod routing;
 mod session;
+mod silence;
 mod tenant_move;
 #[cfg(feature = "tower")]
 mod traffic;
@@ -75,7 +77,7 @@ use self::grant::{GrantDeadlines, GrantId};
 use self::recent_completions::RecentCompletions;
 use self::retry::Backoff;
 use self::types::from_millis;
-use self::withdrawals::Withdrawals;
+use self::withdrawals::{LostReserve, Withdrawals};
 use crate::http::Quota;
 use crate::keys::{IdempotencyKey, KeyError, KeyKind, TaggedKey};
 use crate::proto::v1;
@@ -266,7 +268,7 @@ impl Client {
             && fails_closed
             && withdrawals::may_leave_grant(&result)
         {
-            self.0.withdrawals.add(request);
+            self.0.withdrawals.add(LostReserve::new(request));
         }
         let CallResponse { response: answer, sent, earlier } = result?;
         use v1::reserve_response::Outcome as Wire;
@@ -278,7 +280,12 @@ impl Client {
         let outcome = match outcome {
             Wire::Granted(granted) => {
                 let token = granted.token.clone();
-                Outcome::Granted(self.grant(GrantId { tenant, key, token, partition }, granted, sent)?)
+                let lost = if let (Call::Reserve(request), Certainty::Indefinite) = (&call, earlier) {
+                    Some(LostReserve::new(request))
+                } else {
+                    None
+                };
+                Outcome::Granted(self.grant(GrantId { tenant, key, token, partition, lost }, granted, sent)?)
             }
             Wire::Replay(replay) => Outcome::Replay(Replay {
                 envelope: Envelope::from_message(replay.envelope.ok_or_else(unknown)?),
@@ -367,7 +374,7 @@ impl Client {
                 let granted = claimed.grant.ok_or_else(unknown)?;
                 let token = granted.token.clone();
                 ClaimOutcome::Claimed(Box::new(Claimed {
-                    grant: self.grant(GrantId { tenant, key, token, partition }, granted, sent)?,
+                    grant: self.grant(GrantId { tenant, key, token, partition, lost: None }, granted, sent)?,
                     endpoint: claimed.endpoint,
                     fingerprint: claimed.fingerprint,
                 }))
@@ -484,14 +491,29 @@ impl Client {
         receiver.await.unwrap_or_else(|_| Err(lost()))
     }
 
+    async fn release(&self, names: GrantId) -> Result<Held, Error> {
+        let GrantId { tenant, key, token, partition, lost } = names;
+        let call = Call::Release(v1::ReleaseRequest { tenant, key, token });
+        let answered = self.call(call, CallOptions { partition, wait: Duration::ZERO }).await?;
+        let Answer::Release(v1::ReleaseResponse { outcome: Some(outcome), .. }) = answered.response else {
+            return Err(SendError::unknown_outcome().into_error(Certainty::Definite));
+        };
+        let held = match outcome {
+            v1::release_response::Outcome::Released(_) => Held::Done,
+            v1::release_response::Outcome::StaleToken(stale) => Held::Stale(KeyState::from_message(stale.state)),
+        };
+        if let Some(lost) = lost.filter(|_| withdrawals::follows_release(held)) {
+            self.0.withdrawals.add(lost);
+        }
+        Ok(held)
+    }
+
     /// Releases an unused grant in the background.
     fn release_in_background(&self, names: GrantId) {
         let client = self.clone();
-        let GrantId { tenant, key, token, partition } = names;
-        let call = Call::Release(v1::ReleaseRequest { tenant, key, token });
         // If the task limit is reached or the call fails, the grant lapses.
         self.spawn_background(async move {
-            let _lapses = client.call(call, CallOptions { partition, wait: Duration::ZERO }).await;
+            let _lapses = client.release(names).await;
         });
     }
 

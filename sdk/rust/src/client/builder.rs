@@ -113,7 +113,8 @@ impl Builder {
     }
 
     /// Timeout of one send, after which the call goes to the next node. The wait of
-    /// [`Reserve::wait`](super::Reserve::wait) is added. Default: 3 s.
+    /// [`Reserve::wait`](super::Reserve::wait) is added. A call leaves a silent node or a replaced leader earlier.
+    /// Default: 3 s.
     pub fn attempt_timeout(mut self, timeout: Duration) -> Self {
         self.settings.attempt_timeout = timeout;
         self

@@ -4,6 +4,7 @@
 //! An overload is no outage. Other nodes would forward the call to the same leader, and other regions have their own
 //! load. So a call that is refused as `overloaded` pauses, returns to the same node, and tries no further region.
 
+use std::pin::pin;
 use std::sync::{MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -13,6 +14,7 @@ use super::clock::Moment;
 use super::cluster_view::{ClusterView, Picked};
 use super::error::{Certainty, Error, SendError, codes};
 use super::node::GrpcChannel;
+use super::questions::{WatchedSend, reach_of_moves};
 use super::retry::Backoff;
 use super::{Client, Inner};
 use crate::proto::v1;
@@ -58,6 +60,13 @@ struct Dispatch {
 struct Resending {
     reach: Reach,
     is_reserve: bool,
+    /// Where a late send may move before its time limit.
+    moves: Option<Reach>,
+}
+
+impl Resending {
+    /// For what every node answers from memory.
+    const READ: Self = Self { reach: Reach::AnyRegion, is_reserve: false, moves: Some(Reach::AnyRegion) };
 }
 
 /// How far a call has come when one of its sends fails.
@@ -96,7 +105,11 @@ impl Client {
                 Ok(answer)
             }
         };
-        let resending = Resending { reach: Reach::AnyRegion, is_reserve: matches!(call, Call::Reserve(_)) };
+        let resending = Resending {
+            reach: Reach::AnyRegion,
+            is_reserve: matches!(call, Call::Reserve(_)),
+            moves: reach_of_moves(call),
+        };
         self.send_with_resends(sending, resending, send, is_in_progress).await
     }
 
@@ -110,11 +123,30 @@ impl Client {
     where
         F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
     {
+        self.request_with(Resending { reach, is_reserve: false, moves: None }, wait, method).await
+    }
+
+    /// Like [`Client::request`], for a method that changes nothing and that every node answers at once.
+    pub(super) async fn read<T, F>(&self, method: impl Fn(GrpcChannel, Duration) -> F) -> Result<T, Error>
+    where
+        F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
+    {
+        self.request_with(Resending::READ, Duration::ZERO, method).await
+    }
+
+    async fn request_with<T, F>(
+        &self,
+        resending: Resending,
+        wait: Duration,
+        method: impl Fn(GrpcChannel, Duration) -> F,
+    ) -> Result<T, Error>
+    where
+        F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
+    {
         let method = &method;
         let send = |Dispatch { picked, wait_left, limit }| async move {
             picked.node.request(limit, |channel| method(channel, wait_left)).await
         };
-        let resending = Resending { reach, is_reserve: false };
         Ok(Box::pin(self.send_with_resends(CallOptions { partition: None, wait }, resending, send, |_| false))
             .await?
             .response)
@@ -127,8 +159,7 @@ impl Client {
             self.0.view().apply_topology(topology.clone(), picked.far, &self.0.settings);
             Ok(topology)
         };
-        let resending = Resending { reach: Reach::AnyRegion, is_reserve: false };
-        Ok(Box::pin(self.send_with_resends(CallOptions::default(), resending, send, |_| false)).await?.response)
+        Ok(Box::pin(self.send_with_resends(CallOptions::default(), Resending::READ, send, |_| false)).await?.response)
     }
 
     async fn send_with_resends<T, F: Future<Output = Result<T, SendError>>>(
@@ -148,29 +179,41 @@ impl Client {
         let mut has_changed_token = false;
         let mut denied: Option<SendError> = None;
         let mut overload: Option<Box<SendError>> = None;
-        let mut busy_node: Option<Picked> = None;
+        let mut next_node: Option<Picked> = None;
         let mut may_wait = !resending.is_reserve;
         self.start_probes();
         loop {
             let sent = Moment::now();
             let wait_left = if may_wait { wait_until.since(sent) } else { Duration::ZERO };
-            let Some(picked) = busy_node.take().or_else(|| self.0.pick(partition, resending.reach, &tried)) else {
+            let Some(picked) = next_node.take().or_else(|| self.0.pick(partition, resending.reach, &tried)) else {
                 let message = "no node address is configured".to_owned();
                 return Err(SendError::permanent(codes::UNREACHABLE, Certainty::Definite, message).into_error(earlier));
             };
             let limit = deadline.since(sent).min(settings.attempt_timeout.saturating_add(wait_left));
             let token_generation = settings.auth.generation();
-            let mut failed = match send(Dispatch { picked: picked.clone(), wait_left, limit }).await {
-                Ok(answer) => {
-                    self.0.view().trust(picked.serial);
+            // A send that waits for another attempt is late on purpose.
+            let moves = resending.moves.filter(|_| wait_left.is_zero() && overload.is_none());
+            let watched = moves.and_then(|reach| self.0.watched(&picked, &tried, partition, sent, reach));
+            let is_timed = watched.is_some();
+            let result =
+                self.watch_send(watched, pin!(send(Dispatch { picked: picked.clone(), wait_left, limit }))).await;
+            let mut failed = match result {
+                // The send is dropped, never released: a grant that it gets is the one that the next send returns.
+                Err(destination) => {
+                    tried.push(picked.serial);
+                    (earlier, next_node) = (Certainty::Indefinite, Some(destination));
+                    continue;
+                }
+                Ok(Ok(answer)) => {
+                    self.0.record_response(&picked, is_timed.then_some(sent));
                     if may_wait || !is_in_progress(&answer) || Moment::now() >= wait_until {
                         return Ok(CallResponse { response: answer, sent, earlier });
                     }
                     // A node that waits looks like a silent one, so only one that has just responded may.
-                    (may_wait, busy_node) = (true, Some(picked));
+                    (may_wait, next_node) = (true, Some(picked));
                     continue;
                 }
-                Err(failed) => failed,
+                Ok(Err(failed)) => failed,
             };
             may_wait = !resending.is_reserve;
             if failed.code == codes::UNAUTHENTICATED && !has_changed_token {
@@ -193,7 +236,7 @@ impl Client {
             }
             if failed.is_overloaded() {
                 overload = Some(Box::new(failed.clone()));
-                busy_node = Some(picked);
+                next_node = Some(picked);
                 resending.reach = Reach::OwnRegion;
             }
             earlier = combined_certainty(earlier, failed.certainty);
@@ -235,6 +278,38 @@ impl Inner {
             view.overload_budget.record_send();
         }
         view.pick(partition, reach, tried)
+    }
+
+    /// `None` if the send cannot move. A move is a resend, so the application's limits on resends apply.
+    fn watched<'a>(
+        &self,
+        to: &Picked,
+        tried: &'a [u32],
+        partition: Option<u16>,
+        sent: Moment,
+        reach: Reach,
+    ) -> Option<WatchedSend<'a>> {
+        let view = self.view();
+        let has_attempt = u32::try_from(tried.len() + 1).is_ok_and(|sends| sends < self.settings.attempts);
+        let (leader, late_after) = (view.leader(partition), view.watcher.late_after);
+        (has_attempt && !to.far && !view.budget.is_off() && view.has_several_nodes()).then_some(WatchedSend {
+            serial: to.serial,
+            tried,
+            partition,
+            leader,
+            sent,
+            late_after,
+            reach,
+        })
+    }
+
+    fn record_response(&self, from: &Picked, watched_since: Option<Moment>) {
+        let latency = watched_since.map(|sent| Moment::now().since(sent));
+        let mut view = self.view();
+        view.trust(from.serial);
+        if let Some(latency) = latency {
+            view.watcher.record_latency(latency);
+        }
     }
 
     /// Sets the fields of a call that differ between its sends.
@@ -365,7 +440,7 @@ mod tests {
             assert_eq!(pick_after_topology(), 1);
             let now = Moment::now();
             let progress = Progress { tried: &[1], sent: now, deadline: now, has_met_overload: false };
-            client.0.decide_retry(&failed, Some(0), Resending { reach: Reach::AnyRegion, is_reserve: true }, progress);
+            client.0.decide_retry(&failed, Some(0), Resending { is_reserve: true, ..Resending::READ }, progress);
             client.0.view().set_leader(0, 2);
             assert_eq!(pick_after_topology(), 2);
             client.0.view().record_work(1, now);

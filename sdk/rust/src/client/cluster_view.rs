@@ -13,8 +13,10 @@ use super::Settings;
 use super::call::Reach;
 use super::clock::Moment;
 use super::node::Node;
+use super::questions::WatchedSend;
 use super::retry::RetryBudget;
-use super::routing::{Candidate, choose};
+use super::routing::{Candidate, LateSend, choose, destination, is_region_silent};
+use super::silence::{Contact, Watcher};
 use crate::proto::v1;
 
 /// Maximum number of nodes in the view. A region has a handful; the limit bounds what a response can make the client
@@ -48,6 +50,7 @@ pub(super) struct ClusterView {
     /// For Reserves that were refused as `overloaded`. They would leave nothing of `budget` to completions and failovers.
     pub(super) overload_budget: RetryBudget,
     pub(super) random: StdRng,
+    pub(super) watcher: Watcher,
 }
 
 #[derive(Debug)]
@@ -64,9 +67,8 @@ struct Member {
     probe_at: Option<Moment>,
     /// Length of its last suspicion; zero after the response to a call.
     suspicion: Duration,
-    /// When it last answered a call on a key, or refused one as `overloaded`.
-    worked_at: Option<Moment>,
-    /// It has failed a call since then.
+    contact: Contact,
+    /// It has failed a call since it last worked.
     is_failing: bool,
 }
 
@@ -101,6 +103,7 @@ impl ClusterView {
             budget,
             overload_budget: budget,
             random: StdRng::from_os_rng(),
+            watcher: Watcher::new(),
         };
         let nodes = nodes.into_iter().map(|node| (node, false));
         for (node, far) in nodes.chain(fallback.into_iter().map(|node| (node, true))) {
@@ -122,7 +125,7 @@ impl ClusterView {
             standing: if given { Standing::Trusted } else { Standing::New },
             probe_at: None,
             suspicion,
-            worked_at: None,
+            contact: Contact::default(),
             is_failing: false,
         });
     }
@@ -152,12 +155,75 @@ impl ClusterView {
 
     /// Picks the node of the next send of a call that was sent to `tried` before.
     pub(super) fn pick(&mut self, partition: Option<u16>, reach: Reach, tried: &[u32]) -> Option<Picked> {
-        let leader = partition.and_then(|partition| self.leaders.get(usize::from(partition)).copied());
+        let leader = self.leader(partition);
         let random = self.random.random();
         let members = || self.within(reach);
-        let candidates: Vec<Candidate> = members().map(|member| member.candidate(tried)).collect();
-        let member = members().nth(choose(&candidates, leader.filter(|id| *id != 0), random)?)?;
+        let candidates: Vec<Candidate> = members().map(|member| member.candidate(tried, &self.watcher)).collect();
+        let member = members().nth(choose(&candidates, leader, random)?)?;
         Some(member.picked())
+    }
+
+    pub(super) fn leader(&self, partition: Option<u16>) -> Option<u64> {
+        self.leaders.get(usize::from(partition?)).copied().filter(|id| *id != 0)
+    }
+
+    /// Whether a late send could go anywhere else.
+    pub(super) fn has_several_nodes(&self) -> bool {
+        self.within(Reach::AnyRegion).nth(1).is_some()
+    }
+
+    /// Returns the nodes to ask now. Other regions are asked only if this one may turn out to be silent.
+    pub(super) fn begin_questions(&mut self, now: Moment) -> Vec<Picked> {
+        let at_worst = |member: &Member| Candidate {
+            silent: member.contact.is_overdue(now),
+            ..member.candidate(&[], &self.watcher)
+        };
+        let asks_far = is_region_silent(&self.within(Reach::OwnRegion).map(at_worst).collect::<Vec<_>>());
+        let asked =
+            self.members.iter_mut().filter(|member| member.standing == Standing::Trusted && (asks_far || !member.far));
+        asked.filter_map(|member| member.contact.begin_question(now).then(|| member.picked())).collect()
+    }
+
+    /// Takes the leaders that a node has named; `None` if its question has failed.
+    pub(super) fn end_question(&mut self, serial: u32, leaders: Option<Vec<u64>>, now: Moment) {
+        let Some(member) = self.members.iter_mut().find(|member| member.serial == serial) else { return };
+        let Some(leaders) = leaders else {
+            let was_silent = self.watcher.is_silent(&member.contact);
+            member.contact.fail_question(now);
+            if was_silent {
+                self.suspect(serial, now);
+            }
+            return;
+        };
+        self.watcher.record_answer(&mut member.contact);
+        // A node whose disk hangs names itself long after it was replaced. Behind an alias or a balancer, that cannot be
+        // told from naming another node.
+        let Some(own_id) = member.node_id.filter(|_| !member.far) else { return };
+        for (known, named) in self.leaders.iter_mut().zip(leaders) {
+            // A leader that is failing counts too: it may have recovered, and only a call can show that.
+            if named != 0 && named != own_id {
+                *known = named;
+            }
+        }
+    }
+
+    /// The node to which a late send moves now, if any.
+    pub(super) fn destination(&self, send: &WatchedSend<'_>) -> Option<Picked> {
+        let members = || self.within(Reach::AnyRegion);
+        let tried = [send.tried, &[send.serial]].concat();
+        let candidate = |member: &Member| Candidate {
+            responds: member.contact.has_answered_since(send.sent),
+            ..member.candidate(&tried, &self.watcher)
+        };
+        let leader = self.leader(send.partition);
+        let late = LateSend {
+            is_node_silent: members()
+                .any(|member| member.serial == send.serial && self.watcher.is_silent(&member.contact)),
+            has_leader_changed: send.leader.is_some() && send.leader != leader,
+            may_leave_region: send.reach == Reach::AnyRegion,
+        };
+        let candidates: Vec<Candidate> = members().map(candidate).collect();
+        members().nth(destination(&candidates, leader, late)?).map(Member::picked)
     }
 
     /// Whether there is a node within reach that this call was not sent to and that is not a suspect.
@@ -216,7 +282,7 @@ impl ClusterView {
     /// count: a node whose disk hangs still serves them from memory.
     pub(super) fn record_work(&mut self, serial: u32, now: Moment) {
         if let Some(member) = self.members.iter_mut().find(|member| member.serial == serial) {
-            (member.worked_at, member.is_failing) = (Some(now), false);
+            (member.contact.worked_at, member.is_failing) = (Some(now), false);
         }
     }
 
@@ -231,7 +297,7 @@ impl ClusterView {
     /// first half does not count, because the node may have stopped just after the send began.
     pub(super) fn was_silent(&self, serial: u32, sent: Moment, now: Moment) -> bool {
         let middle = sent.plus(now.since(sent) / 2);
-        !self.members.iter().any(|member| member.serial == serial && member.worked_at > Some(middle))
+        !self.members.iter().any(|member| member.serial == serial && member.contact.worked_at > Some(middle))
     }
 
     /// Records the leader of a partition. Returns whether its address is known.
@@ -317,9 +383,16 @@ impl ClusterView {
 }
 
 impl Member {
-    fn candidate(&self, tried: &[u32]) -> Candidate {
+    fn candidate(&self, tried: &[u32], watcher: &Watcher) -> Candidate {
         let Self { node_id, standing, far, .. } = *self;
-        Candidate { node_id, suspect: standing == Standing::Suspect, tried: tried.contains(&self.serial), far }
+        Candidate {
+            node_id,
+            suspect: standing == Standing::Suspect,
+            tried: tried.contains(&self.serial),
+            far,
+            silent: watcher.is_silent(&self.contact),
+            responds: false,
+        }
     }
 
     fn picked(&self) -> Picked {

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use super::call::Reach;
 use super::error::SendError;
 use super::key_queries::non_empty;
 use super::types::from_millis;
@@ -45,7 +44,7 @@ impl Client {
             let request = v1::GetContractRequest { tenant: tenant.to_owned(), endpoint: endpoint.to_owned() };
             QueriesClient::new(channel).get_contract(request).await
         };
-        let message = self.request(Reach::AnyRegion, Duration::ZERO, method).await?;
+        let message = self.read(method).await?;
         Contract::from_message(message).ok_or_else(|| SendError::unknown_outcome().into_error(Certainty::Definite))
     }
 }

@@ -13,6 +13,7 @@ use super::clock::Moment;
 use super::error::{Error, SendError};
 use super::tenant_move::{held_in_both, in_both};
 use super::types::{Checkpoint, Completed, Envelope, FencingToken, Held, KeyState, Recorded, from_millis, millis};
+use super::withdrawals::LostReserve;
 use super::{Client, OnDrop};
 use crate::http::FENCING_TOKEN;
 use crate::keys::{IdempotencyKey, child_of_granted};
@@ -58,6 +59,8 @@ pub(super) struct GrantId {
     pub(super) key: String,
     pub(super) token: String,
     pub(super) partition: Option<u16>,
+    /// It is withdrawn if the grant is released.
+    pub(super) lost: Option<LostReserve>,
 }
 
 /// The grant may no longer be started: drop it.
@@ -278,7 +281,7 @@ impl Grant {
     async fn complete_here(&self, envelope: Envelope, retention_ms: Option<u64>) -> Result<Completed, Error> {
         // A response implies that the effect was executed.
         self.advance(STARTED);
-        let GrantId { tenant, key, token, partition: _ } = self.id.clone();
+        let GrantId { tenant, key, token, .. } = self.id.clone();
         let envelope = Some(envelope.into_message());
         let request = v1::CompleteRequest { tenant, key, token, envelope, retention_ms };
         let kept = self.client.0.recent.as_ref().map(|recent| (recent, request.encode_to_vec()));
@@ -317,16 +320,7 @@ impl Grant {
     }
 
     async fn release_here(&self) -> Result<Held, Error> {
-        let GrantId { tenant, key, token, partition: _ } = self.id.clone();
-        let call = Call::Release(v1::ReleaseRequest { tenant, key, token });
-        let answered = self.client.call(call, self.call_options()).await?;
-        let Answer::Release(v1::ReleaseResponse { outcome: Some(outcome), .. }) = answered.response else {
-            return Err(unknown_outcome());
-        };
-        let held = match outcome {
-            v1::release_response::Outcome::Released(_) => Held::Done,
-            v1::release_response::Outcome::StaleToken(stale) => Held::Stale(KeyState::from_message(stale.state)),
-        };
+        let held = self.client.release(self.id.clone()).await?;
         self.advance(FINISHED);
         Ok(held)
     }
@@ -343,7 +337,7 @@ impl Grant {
     }
 
     async fn extend_here(&self, lease: Duration) -> Result<Held, Error> {
-        let GrantId { tenant, key, token, partition: _ } = self.id.clone();
+        let GrantId { tenant, key, token, .. } = self.id.clone();
         let call = Call::Extend(v1::ExtendRequest { tenant, key, token, lease_ms: millis(lease) });
         let answered = self.client.call(call, self.call_options()).await?;
         let Answer::Extend(v1::ExtendResponse { outcome: Some(outcome), .. }) = answered.response else {
@@ -381,7 +375,7 @@ impl Grant {
     }
 
     async fn checkpoint_here(&self, checkpoint: Checkpoint) -> Result<Held, Error> {
-        let GrantId { tenant, key, token, partition: _ } = self.id.clone();
+        let GrantId { tenant, key, token, .. } = self.id.clone();
         let Checkpoint { name, data } = checkpoint;
         let checkpoint = Some(v1::CheckpointData { name, data });
         let call = Call::Checkpoint(v1::CheckpointRequest { tenant, key, token, checkpoint });

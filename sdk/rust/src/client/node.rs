@@ -71,7 +71,7 @@ struct Connection {
     session: Option<Session>,
     /// Of the token that opened the session.
     token_generation: u64,
-    /// Counts the responses of the node.
+    /// Counts the responses to calls on keys, and refusals.
     received: AtomicUsize,
 }
 
@@ -147,7 +147,10 @@ impl Node {
         let response =
             async { method(connection.channel.clone()).await.map_err(|status| SendError::from_status(&status)) };
         let response = with_timeout(limit, response).await;
-        line.note_result(&connection, received, response.as_ref().err());
+        // A node whose disk hangs still answers these methods. That must not keep a balancer's connection to it open.
+        if let Err(failed) = &response {
+            line.note_result(&connection, received, Some(failed));
+        }
         Ok(response?.into_inner())
     }
 

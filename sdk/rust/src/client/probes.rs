@@ -10,7 +10,7 @@ use super::clock::Moment;
 use super::cluster_view::Picked;
 use super::{Client, Inner};
 
-const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Client {
     /// Starts the probes that are due. Each receiver resolves when its probe has ended, and may be dropped.
@@ -18,12 +18,17 @@ impl Client {
         let due = self.0.view().begin_probes(Moment::now());
         let start = |picked| {
             let (running, ended) = oneshot::channel();
-            let mut tasks = self.0.refresh_tasks.lock().unwrap_or_else(PoisonError::into_inner);
-            while tasks.try_join_next().is_some() {}
-            tasks.spawn_on(probe(Arc::downgrade(&self.0), picked, running), &self.0.runtime);
+            self.spawn_upkeep(probe(Arc::downgrade(&self.0), picked, running));
             ended
         };
         due.into_iter().map(start).collect()
+    }
+
+    /// Starts a task that ends with the client, and for which `settle` does not wait.
+    pub(super) fn spawn_upkeep(&self, task: impl Future<Output = ()> + Send + 'static) {
+        let mut tasks = self.0.refresh_tasks.lock().unwrap_or_else(PoisonError::into_inner);
+        while tasks.try_join_next().is_some() {}
+        tasks.spawn_on(task, &self.0.runtime);
     }
 }
 

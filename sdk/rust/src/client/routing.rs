@@ -11,6 +11,18 @@ pub(super) struct Candidate {
     pub(super) tried: bool,
     /// It is in another region.
     pub(super) far: bool,
+    /// It leaves a question open, while another node answers later ones.
+    pub(super) silent: bool,
+    /// It has answered a question since the late send began.
+    pub(super) responds: bool,
+}
+
+/// A late send to a node of the client's region.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct LateSend {
+    pub(super) is_node_silent: bool,
+    pub(super) has_leader_changed: bool,
+    pub(super) may_leave_region: bool,
 }
 
 /// Nodes of its own region that a call tries before one of another region: the whole region may be down, and a call has
@@ -21,20 +33,45 @@ const MAX_LOCAL_TRIES: usize = 2;
 ///
 /// 1. This call has not been sent to it.
 /// 2. It is not suspect.
-/// 3. It is in the client's region, or in another one if [`MAX_LOCAL_TRIES`] nodes of this region have failed the call.
-/// 4. It leads the partition.
+/// 3. Neither it nor its region is silent. A silent leader keeps its calls until it is replaced: other nodes would
+///    forward them to it and fail them, and those resends would use up the retry budget.
+/// 4. It is in the client's region, or in another one if [`MAX_LOCAL_TRIES`] nodes of this region have failed the call.
+/// 5. It leads the partition.
 pub(super) fn choose(candidates: &[Candidate], leader: Option<u64>, random: u64) -> Option<usize> {
     let leaves_region =
         candidates.iter().filter(|candidate| candidate.tried && !candidate.far).count() >= MAX_LOCAL_TRIES;
+    let is_region_silent = is_region_silent(candidates);
     let rank = |candidate: &Candidate| {
         let leads = leader.is_some() && candidate.node_id == leader;
-        (candidate.tried, candidate.suspect, candidate.far != leaves_region, !leads)
+        let is_avoided = (candidate.silent && !leads) || (is_region_silent && !candidate.far);
+        (candidate.tried, candidate.suspect, is_avoided, candidate.far != leaves_region, !leads)
     };
     let best = candidates.iter().map(rank).min()?;
     let equals = || candidates.iter().enumerate().filter(|(_, candidate)| rank(candidate) == best);
     let count = u64::try_from(equals().count()).unwrap_or(u64::MAX);
     let index = usize::try_from(random.checked_rem(count)?).ok()?;
     equals().nth(index).map(|(index, _)| index)
+}
+
+/// The node to which a late send moves; `None` if it keeps waiting. Its own node counts as tried.
+pub(super) fn destination(candidates: &[Candidate], leader: Option<u64>, send: LateSend) -> Option<usize> {
+    let is_region_silent = is_region_silent(candidates);
+    candidates.iter().position(|to| {
+        let helps = if to.far {
+            is_region_silent && send.may_leave_region
+        } else if leader.is_some() {
+            to.node_id == leader && (send.is_node_silent || send.has_leader_changed)
+        } else {
+            send.is_node_silent
+        };
+        helps && to.responds && !(to.tried || to.suspect || to.silent)
+    })
+}
+
+/// Whether silent nodes leave the client's region without a majority.
+pub(super) fn is_region_silent(candidates: &[Candidate]) -> bool {
+    let near = || candidates.iter().filter(|node| !node.far);
+    near().any(|node| node.silent) && 2 * near().filter(|node| node.silent || node.suspect).count() > near().count()
 }
 
 #[cfg(test)]
@@ -72,6 +109,33 @@ mod tests {
             "a suspect before nodes that failed this call"
         );
         assert_eq!(picked(&[tried(1), tried(2), tried(3)], Some(2)), [1], "all were tried: the leader again");
+    }
+
+    #[test]
+    fn late_sends_and_new_calls_go_where_the_shared_cases_say() {
+        let cases: Vec<serde_json::Value> =
+            serde_json::from_str(include_str!("../../../conformance/moves.json")).unwrap();
+        for case in cases {
+            let field = |name: &str| case.get(name).unwrap();
+            let has = |name, id: u64| case.get(name).is_some_and(|ids| ids.as_array().unwrap().contains(&id.into()));
+            let candidate = |id| Candidate {
+                far: id == 3,
+                suspect: has("suspect", id),
+                silent: has("silent", id),
+                responds: has("responds", id),
+                ..node(id)
+            };
+            let mut candidates = [0, 1, 2, 3].map(candidate);
+            let leader = field("leader").as_u64();
+            assert_eq!(&serde_json::json!(picked(&candidates, leader)), field("picks"), "{case}");
+            candidates[0].tried = true;
+            let send = LateSend {
+                is_node_silent: has("silent", 0),
+                has_leader_changed: field("changed") == true,
+                may_leave_region: field("reserve") == false,
+            };
+            assert_eq!(&serde_json::json!(destination(&candidates, leader, send)), field("to"), "{case}");
+        }
     }
 
     #[test]

@@ -3,9 +3,12 @@
 //! A send of a Reserve that failed as indefinite may be granted all the same. Its nonce belongs to that call alone, and
 //! the call has returned no grant. So a grant for this nonce was never executed, and releasing it leaves earlier
 //! attempts as they are.
+//!
+//! The same holds once the application has released the grant that a call did return. A lost send that arrives after
+//! that release is granted anew.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -14,7 +17,7 @@ use prost::Message as _;
 use super::call::{CallOptions, CallResponse};
 use super::clock::Moment;
 use super::error::{Certainty, Error, codes};
-use super::{Client, Inner};
+use super::{Client, Held, Inner};
 use crate::proto::v1::reserve_response::Outcome;
 use crate::proto::v1::session_answer::Answer;
 use crate::proto::v1::session_call::Call;
@@ -34,22 +37,39 @@ const PERIOD: Duration = Duration::from_secs(1);
 #[derive(Default)]
 pub(super) struct Withdrawals(Mutex<VecDeque<Failed>>);
 
+/// An encoded Reserve of which a send may still arrive. It is a copy, because the application's body may keep a larger
+/// buffer or a budget alive.
+#[derive(Clone)]
+pub(super) struct LostReserve(Arc<[u8]>);
+
+impl LostReserve {
+    pub(super) fn new(reserve: &v1::ReserveRequest) -> Self {
+        Self(reserve.encode_to_vec().into())
+    }
+}
+
+/// Omits the request.
+impl std::fmt::Debug for LostReserve {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("LostReserve").finish_non_exhaustive()
+    }
+}
+
 struct Failed {
-    /// The encoded call. It is a copy, because the application's body may keep a larger buffer or a budget alive.
-    reserve: Vec<u8>,
+    reserve: Arc<[u8]>,
     until: Moment,
     checks_left: u8,
 }
 
 impl Withdrawals {
     /// Takes a call that has ended, and whose request is not executed.
-    pub(super) fn add(&self, reserve: &v1::ReserveRequest) {
+    pub(super) fn add(&self, LostReserve(reserve): LostReserve) {
         let mut queue = self.queue();
         let bytes: usize = queue.iter().map(|each| each.reserve.len()).sum();
         // The first failures of an outage are the likeliest to be granted, so a full queue takes no more.
-        if queue.len() < MAX_RESERVES && bytes + reserve.encoded_len() <= MAX_BYTES {
+        if queue.len() < MAX_RESERVES && bytes + reserve.len() <= MAX_BYTES {
             let until = Moment::now().plus(MAX_AGE);
-            queue.push_back(Failed { reserve: reserve.encode_to_vec(), until, checks_left: CHECKS });
+            queue.push_back(Failed { reserve, until, checks_left: CHECKS });
         }
     }
 
@@ -75,6 +95,13 @@ pub(super) fn may_leave_grant(result: &Result<CallResponse, Error>) -> bool {
             *earlier == Certainty::Indefinite && !matches!(outcome, Some(Outcome::Granted(_) | Outcome::Replay(_)))
         }
     }
+}
+
+/// Whether a lost Reserve is withdrawn after this answer to the release of its grant. A resent Release is stale if that
+/// Reserve was granted in between. Other states do not count: after a completion the request has run, and a failover may
+/// bring its grant back.
+pub(super) fn follows_release(answer: Held) -> bool {
+    matches!(answer, Held::Done | Held::Stale(super::KeyState::Held))
 }
 
 /// Runs until the client is dropped.
@@ -130,4 +157,18 @@ async fn check(client: &Client, reserve: &[u8]) -> Result<KeyState, Error> {
         }
     }
     Ok(state)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::follows_release;
+    use crate::client::{Held, KeyState};
+
+    #[test]
+    fn a_stale_release_starts_a_withdrawal_only_if_the_key_is_in_progress() {
+        assert!(follows_release(Held::Stale(KeyState::Held)));
+        for state in [KeyState::Completed, KeyState::Absent, KeyState::Unknown] {
+            assert!(!follows_release(Held::Stale(state)), "{state:?}");
+        }
+    }
 }

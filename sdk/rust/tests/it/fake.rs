@@ -31,6 +31,8 @@ pub(crate) enum Fault {
     None,
     /// Executes calls after this time.
     Slow(Duration),
+    /// Executes calls, and answers neither them nor requests for the topology.
+    Silent,
     /// Executes calls, and never answers.
     LosesResponses,
     /// Executes calls, and breaks the connection.
@@ -82,6 +84,7 @@ struct World {
     in_flight: u32,
     most_in_flight: u32,
     topology: v1::TopologyResponse,
+    topology_requests: usize,
     position: u64,
     start_within_ms: u32,
     /// Remaining lease in a grant, if it is not the whole lease.
@@ -279,6 +282,10 @@ impl Region {
         self.received().iter().filter(|arrived| matches!(arrived.call, Call::Release(_))).count()
     }
 
+    pub(crate) fn topology_requests(&self) -> usize {
+        self.world().topology_requests
+    }
+
     pub(crate) fn most_in_flight(&self) -> u32 {
         self.world().most_in_flight
     }
@@ -349,6 +356,7 @@ impl Server {
             Fault::Slow(time) => tokio::time::sleep(time).await,
             Fault::None
             | Fault::LosesResponses
+            | Fault::Silent
             | Fault::ResetsConnection
             | Fault::Closes
             | Fault::RefusesCompletions
@@ -358,7 +366,7 @@ impl Server {
         self.wait(&call).await;
         let answer = self.region.world().apply(call);
         match fault {
-            Fault::LosesResponses => Err(NoResponse::Lost),
+            Fault::LosesResponses | Fault::Silent => Err(NoResponse::Lost),
             Fault::ResetsConnection => Err(NoResponse::Broken),
             _ => Ok(answer),
         }
@@ -488,6 +496,10 @@ macro_rules! calls {
                 &self,
                 _: Request<v1::TopologyRequest>,
             ) -> Result<Response<v1::TopologyResponse>, Status> {
+                self.region.world().topology_requests += 1;
+                if self.region.world().faults.get(&self.node) == Some(&Fault::Silent) {
+                    std::future::pending::<()>().await;
+                }
                 Ok(Response::new(self.region.world().topology.clone()))
             }
         }

@@ -11,6 +11,7 @@ mod fingerprint;
 mod fingerprint_v2;
 mod keys;
 mod layer;
+mod moves;
 mod overload;
 mod queries;
 mod renamed;
