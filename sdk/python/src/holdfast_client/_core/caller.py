@@ -17,12 +17,16 @@ from ..errors import StoreError
 from ..model import InProgress
 from . import wire
 from .retry import RetryBudget, RetryPolicy
-from .runtime import NodeError, PerProcess, Reply, Runtime, Send
+from .runtime import NodeError, PerProcess, Reply, Runtime, Send, Watch
+from .silence import WatchedSend
 from .view import Node, View
 
 T = TypeVar("T")
 
 _PROBE_TIMEOUT = 3.0
+# A send that is given up may still arrive, even after later calls. A late copy of another call would replace a newer
+# checkpoint or lease, or claim the key again.
+_MOVABLE = ("/v1/reserve", "/v1/complete", "/v1/release", "/v1/keys/", "/v1/contract")
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,19 +106,24 @@ class Caller:
         definite, has_changed_token = True, False
         denied: StoreError | None = None
         overload: StoreError | None = None
-        busy_node: Node | None = None
+        next_node: Node | None = None
         may_wait = not call.is_reserve
         view.record_call()
         while True:
             sent_at = runtime.now()
             partition = view.partition(*call.key) if call.key else None
-            node = busy_node or view.pick(partition, tried, may_leave_region=not call.is_regional)
+            node = next_node or view.pick(partition, tried, may_leave_region=not call.is_regional)
             wait = max(call.wait - (sent_at - started), 0.0) if may_wait else 0.0
-            send = self._prepare(call, node, partition, wait, min(deadline - sent_at, settings.attempt_timeout + wait))
+            # A send that waits for another attempt is late on purpose.
+            watch = None if wait else self._watch(view, call, node, partition, tried)
+            timeout = min(deadline - sent_at, settings.attempt_timeout + wait)
+            send = self._prepare(call, node, partition, wait, timeout, watch)
             leader = None
             try:
                 reply = await runtime.send(send)
                 if reply.status == 200 or (reply.status == 304 and call.etag):
+                    if watch:
+                        view.watcher.record_latency(runtime.now() - sent_at)
                     if call.key:
                         node.record_work(runtime.now())
                     view.learn(node, reply.headers)
@@ -122,13 +131,20 @@ class Caller:
                     if may_wait or not isinstance(value, InProgress) or runtime.now() >= started + call.wait:
                         return Answer(value, reply, sent_at, definite)
                     # A node that waits looks like a silent one, so only one that has just responded may.
-                    may_wait, busy_node = True, node
+                    may_wait, next_node = True, node
                     continue
                 leader = None if node.is_far else reply.headers.get("holdfast-leader")
                 failed = wire.failure(reply)
             except StoreError as error:
                 failed = error
             may_wait = not call.is_reserve
+            if watch and watch.destination:
+                # The send is dropped, never released: a grant that it gets is the one that the next send returns.
+                tried.append(node)
+                definite, next_node = False, watch.destination
+                # Otherwise the next topology of a node whose disk hangs would draw the calls back to it.
+                node.is_failing = True
+                continue
             definite &= failed.definite
             message = failed.message
             if failed.is_access_denied:
@@ -144,8 +160,8 @@ class Caller:
             if leader and partition is not None:
                 view.set_leader(partition, leader)
             # Other nodes would forward the call to the same leader, and other regions have their own load.
-            busy_node = node if failed.code == "overloaded" else None
-            if busy_node:
+            next_node = node if failed.code == "overloaded" else None
+            if next_node:
                 overload = failed
                 call = replace(call, is_regional=True)
             is_silent = isinstance(failed, NodeError) and not overload and node.was_silent(sent_at, runtime.now())
@@ -197,6 +213,34 @@ class Caller:
             raise wire.failure(reply)
         return _decode(reply, decode)
 
+    def _watch(
+        self, view: View, call: Call, node: Node, partition: int | None, tried: Sequence[Node]
+    ) -> Watch[Node] | None:
+        """Returns `None` if the send cannot move. A move is a resend, so the application's limits on resends apply."""
+        is_movable = call.target.startswith(_MOVABLE) and not call.is_regional and not node.is_far
+        if not is_movable or len(tried) + 1 >= self.settings.retry.attempts or not view.allows_moves():
+            return None
+        # The key of a Reserve may be `local`. Two regions would both grant it, and report a conflict.
+        send = WatchedSend(node, tried, partition, view.leader(partition), self.runtime.now(), not call.is_reserve)
+        return Watch(send.sent_at + view.watcher.late_after, partial(self._check_late_send, send))
+
+    def _check_late_send(self, send: WatchedSend) -> Node | None:
+        due, destination = self.view.check_late_send(send, self.runtime.now())
+        for node in due:
+            if not self.runtime.spawn(partial(self._ask, node, node.asked_at), is_upkeep=True):
+                self.view.end_question(node, None, self.runtime.now())
+        return destination
+
+    async def _ask(self, node: Node, asked_at: float | None) -> None:
+        leaders = None
+        try:
+            with contextlib.suppress(StoreError):
+                _, leaders, _ = await self.send_once(node, Call("/v1/topology"), wire.topology, _PROBE_TIMEOUT)
+        finally:
+            # The end of a forgotten question must not count for a newer one.
+            if node.asked_at == asked_at:
+                self.view.end_question(node, leaders, self.runtime.now())
+
     def _start_probes(self) -> None:
         for node in self.view.begin_probes(self.runtime.now()):
             self.runtime.spawn(partial(self._probe, node), is_upkeep=True)
@@ -215,7 +259,15 @@ class Caller:
         with contextlib.suppress(StoreError):
             await self.refresh()
 
-    def _prepare(self, call: Call, node: Node, partition: int | None, wait: float, timeout: float) -> Send:
+    def _prepare(
+        self,
+        call: Call,
+        node: Node,
+        partition: int | None,
+        wait: float,
+        timeout: float,
+        watch: Watch[Node] | None = None,
+    ) -> Send:
         headers: list[tuple[str, str]] = []
         if self.settings.token:
             headers.append(("authorization", self.settings.token.header()))
@@ -223,7 +275,7 @@ class Caller:
             headers.append(("if-none-match", call.etag))
         if call.body is None:
             target = f"{call.target}&wait_ms={wire.millis(wait)}" if call.is_watch else call.target
-            return Send(node.url, target, headers, None, timeout, True)
+            return Send(node.url, target, headers, None, timeout, True, watch=watch)
         fields = dict(call.body)
         if call.is_reserve:
             # Positions of one region's log mean nothing in another's.
@@ -231,7 +283,7 @@ class Caller:
             fields["wait_ms"] = wire.millis(wait) or None
         body = json.dumps({name: value for name, value in fields.items() if value is not None}, separators=(",", ":"))
         headers.append(("content-type", "application/json"))
-        return Send(node.url, call.target, headers, body.encode(), timeout, not call.is_of_grant)
+        return Send(node.url, call.target, headers, body.encode(), timeout, not call.is_of_grant, watch=watch)
 
     def _record_failure(self, call: Call, node: Node, failed: StoreError) -> None:
         if call.is_background:

@@ -40,6 +40,7 @@ class GrantState:
         self.granted = granted
         self.is_started = False
         self.is_finished = False
+        self.on_release: Callable[[], None] | None = None
         self._recent = recent
         self._start_by = sent_at + min(granted.start_within, granted.finish_within)
         self._finish_by = sent_at + granted.finish_within
@@ -72,7 +73,12 @@ class GrantState:
     async def release(self, deadline: float | None = None) -> bool:
         # Even a release that fails may have given the key to another attempt.
         self.is_finished = True
-        return (await self._call("/v1/release", {}, wire.is_current, deadline)).value
+        is_released, is_held = (await self._call("/v1/release", {}, wire.released, deadline)).value
+        # A resent Release is stale if a lost Reserve was granted in between. Other states do not count: after a
+        # completion the request has run, and a failover may bring its grant back.
+        if (is_released or is_held) and self.on_release:
+            self.on_release()
+        return is_released
 
     async def try_release(self, deadline: float | None = None) -> bool:
         """Returns whether the key is known to be released. Otherwise its lease expires."""

@@ -21,6 +21,22 @@ Cancel: TypeAlias = Callable[[], object]
 
 log = logging.getLogger("holdfast")
 
+# How often a late send looks at what the nodes have answered.
+_CHECK_PERIOD = 0.05
+
+
+@dataclass(slots=True)
+class Watch(Generic[T]):
+    """Ends a send before its timeout. While the runtime waits for the node, it calls `gives_up` at each `check_at`."""
+
+    check_at: float
+    find_destination: Callable[[], T | None]
+    destination: T | None = None
+
+    def gives_up(self, now: float) -> bool:
+        self.check_at, self.destination = now + _CHECK_PERIOD, self.find_destination()
+        return self.destination is not None
+
 
 @dataclass(frozen=True, slots=True)
 class Send:
@@ -34,6 +50,7 @@ class Send:
     is_limited: bool
     is_upkeep: bool = False
     """It takes none of the connections that the limit allows to calls."""
+    watch: Watch[Any] | None = None
 
 
 @dataclass(frozen=True, slots=True)

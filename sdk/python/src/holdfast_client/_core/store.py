@@ -79,7 +79,7 @@ class Store:
             raise
         outcome = answer.value
         if isinstance(outcome, wire.Granted):
-            outcome = self._grant(tenant, key, outcome, answer.sent_at)
+            outcome = self._grant(tenant, key, outcome, answer.sent_at, None if answer.earlier_were_definite else call)
         elif reservation.fails_closed and not answer.earlier_were_definite and not isinstance(outcome, model.Replay):
             # An outcome such as in_doubt says nothing about an earlier send that was lost.
             self._withdrawals.get().add(tenant, key, call)
@@ -168,8 +168,13 @@ class Store:
         body = {"id": conflict_id, "worker": worker, "reason": reason, "compensated": compensated}
         await self.caller.call(Call("/v1/conflicts/close", body), dict)
 
-    def _grant(self, tenant: str, key: str, granted: wire.Granted, sent_at: float) -> GrantState:
+    def _grant(
+        self, tenant: str, key: str, granted: wire.Granted, sent_at: float, lost: Call | None = None
+    ) -> GrantState:
         grant = GrantState(self.caller, self._recent, tenant, key, granted, sent_at)
+        if lost:
+            # A lost send that arrives after the release is granted anew.
+            grant.on_release = lambda: self._withdrawals.get().add(tenant, key, lost)
         if grant.remaining() > 0:
             return grant
         grant.abandon()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import copy
+import math
 import re
 import threading
 from collections.abc import Mapping, Sequence
@@ -12,6 +13,7 @@ from typing import Literal
 
 from .. import keys
 from .retry import RANDOM, RetryBudget
+from .silence import WatchedSend, Watcher
 
 _MAX_NODES = 64
 _MAX_EPOCHS = 65_536
@@ -57,6 +59,11 @@ class Node:
     worked_at: float = 0.0
     is_failing: bool = False
     """It has failed a call since `worked_at`."""
+    asked_at: float | None = None
+    """When its open question was asked."""
+    answered: float = -math.inf
+    """When the last question that it answered was asked."""
+    next_question: float = -math.inf
 
     def record_work(self, now: float) -> None:
         """Records that a node has answered a call on a key, or refused one as overloaded.
@@ -77,12 +84,14 @@ class View:
     """Nodes, leaders, positions, epochs and the retry budget of one process."""
 
     def __init__(self, scheme: str, near: Sequence[str], far: Sequence[str], budget: RetryBudget) -> None:
+        self.watcher = Watcher()
         self._lock = threading.Lock()
         self._scheme = scheme
         self._budget = budget
         # For reserves that were refused as `overloaded`. They would leave no resend to completions and failovers.
         self._overload_budget = copy.copy(budget)
         self._nodes = [Node(url, True) for url in near] + [Node(url, True, True) for url in far]
+        self._published: set[str] = set()
         self._partitions = 0
         self._leaders: dict[int, str] = {}
         self._positions: dict[int, int] = {}
@@ -109,16 +118,54 @@ class View:
         return sorted(nodes, key=lambda node: (node.is_far, node.standing == "suspect"))
 
     def pick(self, partition: int | None, tried: Sequence[Node], *, may_leave_region: bool) -> Node:
-        """Prefers, in this order: untried, not suspect, the right region, the leader. Equals are picked at random."""
+        """Prefers, in this order: untried, not suspect, not silent, the right region, the leader. Then at random."""
         leaves_region = len({node for node in tried if not node.is_far}) >= _MAX_LOCAL_TRIES
-        leader = None if partition is None else self._leaders.get(partition)
+        leader = self.leader(partition)
+        avoided = self.watcher.avoided(self._nodes, leader)
         ranks = {
-            node: (node in tried, node.standing == "suspect", node.is_far != leaves_region, node.url != leader)
+            node: (
+                node in tried,
+                node.standing == "suspect",
+                node in avoided,
+                node.is_far != leaves_region,
+                node.url != leader,
+            )
             for node in self._nodes
             if node.standing != "new" and (may_leave_region or not node.is_far)
         }
         best = min(ranks.values())
         return RANDOM.choice([node for node, rank in ranks.items() if rank == best])
+
+    def leader(self, partition: int | None) -> str | None:
+        return None if partition is None else self._leaders.get(partition) or None
+
+    def allows_moves(self) -> bool:
+        return not self._budget.is_off and sum(node.standing != "new" for node in self._nodes) > 1
+
+    def check_late_send(self, send: WatchedSend, now: float) -> tuple[list[Node], Node | None]:
+        """Returns the nodes to ask now, and the one to which the send moves."""
+        # A node that answers other calls is busy. Questions and copies would add to its load.
+        if not send.node.was_silent(send.sent_at, now):
+            return [], None
+        with self._lock:
+            self.watcher.record_check(self._nodes, send.sent_at, now)
+            due = self.watcher.begin_questions(self._nodes, now)
+            return due, self.watcher.destination(self._nodes, self.leader(send.partition), send)
+
+    def end_question(self, node: Node, leaders: Sequence[str] | None, now: float) -> None:
+        """Takes the leaders that a node has named; `None` if its question has failed."""
+        if leaders is None and self.watcher.is_silent(node):
+            self.suspect(node, now)
+        with self._lock:
+            self.watcher.end_question(node, now, is_answered=leaders is not None)
+            # Behind an alias or a balancer, the client cannot tell whether a node names itself.
+            if not leaders or node.is_far or node.url not in self._published:
+                return
+            for partition, address in enumerate(leaders[: self._partitions]):
+                with contextlib.suppress(ValueError):
+                    # A node whose disk hangs names itself long after it was replaced.
+                    if (url := node_url(address, self._scheme)) != node.url:
+                        self._leaders[partition] = url
 
     def has_untried_node(self, tried: Sequence[Node], *, may_leave_region: bool) -> bool:
         nodes = (node for node in self._nodes if may_leave_region or not node.is_far)
@@ -138,6 +185,7 @@ class View:
     def begin_probes(self, now: float) -> list[Node]:
         """Returns the nodes whose probe is due. The next one is scheduled at once, so a probe may fail or get lost."""
         with self._lock:
+            self.watcher.forget_lost_questions(self._nodes, now)
             due = [node for node in self._nodes if node.standing != "trusted" and now >= node.probe_at]
             for node in due:
                 node.probe_at = now + (_NEW_PROBE_PERIOD if node.standing == "new" else _PROBE_PERIOD)
@@ -197,6 +245,7 @@ class View:
             self._partitions = partitions
             if source.is_far:
                 return
+            self._published = set(urls.values())
             kept = {node.url: node for node in self._nodes if node.is_configured or node.url in urls.values()}
             self._nodes = [*kept.values(), *(Node(url, standing="new") for url in set(urls.values()) - kept.keys())]
             named = {partition: urls[leader] for partition, leader in enumerate(leaders) if leader in urls}

@@ -120,6 +120,11 @@ def is_current(answer: Json) -> bool:
     return _one_of(answer["outcome"], "released", "extended", "checkpointed", "stale_token") != "stale_token"
 
 
+def released(answer: Json) -> tuple[bool, bool]:
+    """Returns whether the grant is released, and whether another one is in progress."""
+    return is_current(answer), answer.get("state") == "held"
+
+
 def extended_lease(answer: Json) -> float | None:
     return answer["lease_ms"] / 1000 if is_current(answer) else None
 

@@ -67,7 +67,8 @@ class Pool(Generic[C]):
     def __init__(self, limit: int) -> None:
         self._limit = limit
         self._lock = threading.Lock()
-        self._idle: list[tuple[Route, float, C]] = []
+        # With the time of its last send, and whether that was upkeep.
+        self._idle: list[tuple[Route, float, C, bool]] = []
         self._in_flight = 0
         self._is_closed = False
 
@@ -92,7 +93,7 @@ class Pool(Generic[C]):
         with self._lock:
             self._in_flight -= not send.is_upkeep
             if connection and is_reusable and not self._is_closed:
-                self._idle.append((route, now(), connection))
+                self._idle.append((route, now(), connection, send.is_upkeep))
                 connection = self._idle.pop(0)[2] if len(self._idle) > _MAX_IDLE else None
         if connection:
             connection.close()
@@ -100,7 +101,8 @@ class Pool(Generic[C]):
     def close_idle(self, route: Route, since: float) -> None:
         """Closes what was idle during a send that timed out: a load balancer may give a new connection another node."""
         with self._lock:
-            closed = [connection for to, used, connection in self._idle if to == route and used <= since]
+            # A node whose disk hangs still answers questions and probes.
+            closed = [each for to, used, each, is_upkeep in self._idle if to == route and (is_upkeep or used <= since)]
             self._idle = [idle for idle in self._idle if idle[2] not in closed]
         for connection in closed:
             connection.close()
@@ -108,7 +110,7 @@ class Pool(Generic[C]):
     def close(self) -> None:
         with self._lock:
             idle, self._idle, self._is_closed = self._idle, [], True
-        for _, _, connection in idle:
+        for _, _, connection, _ in idle:
             connection.close()
 
 

@@ -8,7 +8,7 @@ import threading
 from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar, cast
 
-from .._core.runtime import Bridge, Cancel, PerProcess, Reply, Send, Signal, Work, log
+from .._core.runtime import Bridge, Cancel, PerProcess, Reply, Send, Signal, Watch, Work, log
 from . import clock
 from .connections import Network, Pool, Route, send_failure
 from .http1 import ProtocolError, ResponseParser, encode_request
@@ -41,8 +41,10 @@ class TaskRuntime:
         pool, route, deadline = self._state().pool, self._network.route(send.node), clock.now() + send.timeout
         connection, parser = pool.begin(send, route), ResponseParser()
         try:
-            connection = connection or await _connect(route, min(send.timeout, self._network.connect_timeout))
-            return await connection.exchange(encode_request(send), parser, deadline - clock.now())
+            connection = connection or await _connect(
+                route, min(send.timeout, self._network.connect_timeout), send.watch
+            )
+            return await connection.exchange(encode_request(send), parser, deadline, send.watch)
         except (OSError, UnicodeError, asyncio.TimeoutError) as error:
             if connection and isinstance(error, TimeoutError):
                 pool.close_idle(route, deadline - send.timeout)
@@ -114,12 +116,27 @@ class _Connection(asyncio.Protocol):
         self._pending: tuple[ResponseParser, asyncio.Future[Reply]] | None = None
         self._failure: Exception | None = None
 
-    async def exchange(self, request: bytes, parser: ResponseParser, timeout: float) -> Reply:
+    async def exchange(
+        self, request: bytes, parser: ResponseParser, deadline: float, watch: Watch[Any] | None
+    ) -> Reply:
         if self._failure:
             raise self._failure
         loop = asyncio.get_running_loop()
         reply: asyncio.Future[Reply] = loop.create_future()
-        self._pending, timer = (parser, reply), loop.call_later(timeout, self._fail, TimeoutError())
+
+        def next_timer() -> asyncio.TimerHandle:
+            if watch and watch.check_at < deadline:
+                return loop.call_later(watch.check_at - clock.now(), check, watch)
+            return loop.call_later(deadline - clock.now(), self._fail, TimeoutError())
+
+        def check(watch: Watch[Any]) -> None:
+            nonlocal timer
+            if not reply.done() and watch.gives_up(clock.now()):
+                self.close()
+            else:
+                timer = next_timer()
+
+        self._pending, timer = (parser, reply), next_timer()
         try:
             self._transport.write(request)
             return await reply
@@ -160,7 +177,29 @@ class _Connection(asyncio.Protocol):
             self._transport.abort()
 
 
-async def _connect(route: Route, timeout: float) -> _Connection:
+async def _connect(route: Route, timeout: float, watch: Watch[Any] | None) -> _Connection:
+    if not watch:
+        return await _open(route, timeout)
+
+    def discard(task: asyncio.Task[_Connection]) -> None:
+        if not task.cancelled() and not task.exception():
+            task.result().close()
+
+    opening = asyncio.create_task(_open(route, timeout))
+    try:
+        while True:
+            await asyncio.wait([opening], timeout=watch.check_at - clock.now())
+            if opening.done():
+                return opening.result()
+            if watch.gives_up(clock.now()):
+                raise ConnectionAbortedError
+    except BaseException:
+        opening.cancel()
+        opening.add_done_callback(discard)
+        raise
+
+
+async def _open(route: Route, timeout: float) -> _Connection:
     host, port, context, name = route
     connecting = asyncio.get_running_loop().create_connection(
         _Connection, host, port, ssl=context, server_hostname=name

@@ -3,10 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import math
-import socket
-import ssl
 import threading
 import time
 from collections.abc import Callable, Coroutine
@@ -14,8 +11,9 @@ from typing import Any, TypeVar
 
 from .._core.runtime import Bridge, Cancel, PerProcess, Reply, Send, Signal, Work, log, run_blocking
 from . import clock
-from .connections import Network, Pool, Route, send_failure
+from .connections import Network, Pool, send_failure
 from .http1 import ResponseParser, encode_request
+from .sockets import BlockingConnection
 
 T = TypeVar("T")
 
@@ -27,7 +25,7 @@ class ThreadRuntime:
 
     def __init__(self, network: Network) -> None:
         self._network = network
-        self._pool = PerProcess(lambda: Pool[_Connection](network.max_connections))
+        self._pool = PerProcess(lambda: Pool[BlockingConnection](network.max_connections))
         self._background = PerProcess(_Background)
 
     def now(self) -> float:
@@ -37,8 +35,10 @@ class ThreadRuntime:
         pool, route, deadline = self._pool.get(), self._network.route(send.node), clock.now() + send.timeout
         connection, parser = pool.begin(send, route), ResponseParser()
         try:
-            connection = connection or _Connection(route, min(deadline, clock.now() + self._network.connect_timeout))
-            return connection.exchange(encode_request(send), parser, deadline)
+            connection = connection or BlockingConnection(
+                route, min(deadline, clock.now() + self._network.connect_timeout), send.watch
+            )
+            return connection.exchange(encode_request(send), parser, deadline, send.watch)
         except (OSError, UnicodeError) as error:
             if connection and isinstance(error, TimeoutError):
                 pool.close_idle(route, deadline - send.timeout)
@@ -69,40 +69,6 @@ class ThreadRuntime:
 
     def close(self) -> None:
         self._pool.get().close()
-
-
-class _Connection:
-    def __init__(self, route: Route, deadline: float) -> None:
-        self._socket = socket.create_connection((route.host, route.port), _left(deadline))
-        try:
-            self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            if route.context:
-                self._socket.settimeout(_left(deadline))
-                self._socket = route.context.wrap_socket(self._socket, server_hostname=route.server_name)
-        except BaseException:
-            self.close()
-            raise
-
-    def exchange(self, request: bytes, parser: ResponseParser, deadline: float) -> Reply:
-        self._socket.settimeout(_left(deadline))
-        # A server that closes early may have sent its reason: a response, or a TLS alert.
-        with contextlib.suppress(ConnectionError, ssl.SSLEOFError):
-            self._socket.sendall(request)
-        while True:
-            self._socket.settimeout(_left(deadline))
-            if reply := parser.feed(self._socket.recv(64 * 1024)):
-                return reply
-
-    def is_ready(self) -> bool:
-        try:
-            self._socket.settimeout(0)
-            self._socket.recv(1)
-        except OSError as error:
-            return isinstance(error, BlockingIOError | ssl.SSLWantReadError)
-        return False
-
-    def close(self) -> None:
-        self._socket.close()
 
 
 class _Bridge:
@@ -192,9 +158,3 @@ def _start(target: Callable[[], None]) -> bool:
         # The system has no more threads, or the interpreter is shutting down.
         return False
     return True
-
-
-def _left(deadline: float) -> float:
-    if (left := deadline - clock.now()) <= 0:
-        raise TimeoutError
-    return left
