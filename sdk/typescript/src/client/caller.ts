@@ -18,6 +18,7 @@ import {
 } from "./errors.js";
 import { NodeTransport } from "./node-transport.js";
 import { type ClientOptions, type Settings, settingsOf } from "./options.js";
+import { PROBE_TIMEOUT_MS, type Watch, watchSend } from "./questions.js";
 import { RecentCompletions } from "./recent-completions.js";
 import { fetchTransport, type Transport } from "./transport.js";
 import type { HomeEpoch } from "./types.js";
@@ -27,7 +28,6 @@ import { type Message, parseEpoch } from "./wire.js";
 const TOPOLOGY_PERIOD_MS = 30_000;
 const TOPOLOGY_PAUSE_MS = 500;
 const TOPOLOGY: Call = { request: () => ({ path: "/v1/topology" }) };
-const PROBE_TIMEOUT_MS = 3000;
 /** How long `connect` waits for the probes of the discovered nodes, so that the first calls go to their leaders. */
 const FIRST_PROBES_MS = 1000;
 /** Sends in flight or waiting for a connection. */
@@ -43,6 +43,12 @@ export interface Call {
   /** Its cursors and positions are those of one region, so it never goes to another. */
   isRegional?: boolean;
   isReserve?: boolean;
+  /**
+   * A late send may be given up for another node. It may still arrive after later calls, so this is not for a call
+   * whose copy would replace a newer checkpoint or lease, or claim the key again.
+   */
+  mayMove?: boolean;
+  isQuestion?: boolean;
   /** The shorter deadline of a call that no request waits for. Its failures do not turn other calls from a node. */
   backgroundLimitMs?: number;
   headers?: Record<string, string>;
@@ -103,7 +109,7 @@ export class Caller {
     let [resends, isFirstEffect, hasChangedToken] = [0, true, false];
     let denied: SendFailure | undefined;
     let overload: SendFailure | undefined;
-    let busyNode: Member | undefined;
+    let nextNode: Member | undefined;
     let mayWait = !call.isReserve;
     let isRegional = call.isRegional ?? false;
     this.budget.recordSend();
@@ -111,27 +117,36 @@ export class Caller {
     for (;;) {
       signal?.throwIfAborted();
       const sentAt = now();
-      const node: Member = busyNode ?? this.view.pick(partition, tried, Math.random(), isRegional);
+      const node: Member = nextNode ?? this.view.pick(partition, tried, Math.random(), isRegional);
       const waitMs = mayWait ? Math.max(0, Math.ceil(waitUntil - sentAt)) : 0;
       const limitMs = Math.min(deadline - sentAt, this.settings.attemptTimeoutMs + waitMs);
       const authorization = this.token.header;
-      const result = await this.#send(
-        node,
-        call,
-        waitMs,
-        node.far ? undefined : this.view.position(partition),
-        limitMs,
-      );
+      const seen = node.far ? undefined : this.view.position(partition);
+      // A send that waits for another attempt is late on purpose.
+      const watch: Watch | undefined =
+        waitMs > 0 || overload ? undefined : this.#watch(call, node, { partition, tried, resends, sentAt });
+      const result = await this.#send(node, call, waitMs, seen, limitMs, watch?.signal).finally(() => watch?.stop());
       if ("status" in result) {
+        if (watch) this.view.watcher.recordLatency(now() - sentAt);
         if (route) this.view.recordWork(node, now());
         const answer = { ...result, sentAt, isFirstEffect, epoch: this.#observe(result, node) };
         if (mayWait || result.message.outcome !== "in_progress" || now() >= waitUntil) return answer;
         // A node that waits looks like a silent one, so only one that has just responded may.
-        [mayWait, busyNode] = [true, node];
+        [mayWait, nextNode] = [true, node];
         continue;
       }
       mayWait = !call.isReserve;
       signal?.throwIfAborted();
+      if (watch?.destination) {
+        // The send is dropped, never released: a grant that it gets is the one that the next send returns.
+        tried.add(node);
+        resends++;
+        isFirstEffect = false;
+        nextNode = watch.destination;
+        // Otherwise the next topology of a node whose disk hangs would draw the calls back to it.
+        this.view.recordFailure(node);
+        continue;
+      }
       isFirstEffect &&= result.definite;
       if (isAccessDenied(result)) denied = result;
       if (result.code === "unauthenticated" && !hasChangedToken) {
@@ -142,10 +157,10 @@ export class Caller {
       }
       tried.add(node);
       // Other nodes would forward the call to the same leader, and other regions have their own load.
-      busyNode = undefined;
+      nextNode = undefined;
       if (result.code === "overloaded") {
         overload = result;
-        busyNode = node;
+        nextNode = node;
         isRegional = true;
       }
       const progress = {
@@ -203,6 +218,20 @@ export class Caller {
     if (this.#refreshing && this.view.lacksPartitions) await within(limitMs, this.#refreshing);
   }
 
+  /** Returns `undefined` if the send cannot move. A move is a resend, so the application's limits on resends apply. */
+  #watch(
+    call: Call,
+    node: Member,
+    progress: Pick<Progress, "partition" | "tried" | "resends" | "sentAt">,
+  ): Watch | undefined {
+    const { partition, tried, resends, sentAt } = progress;
+    const mayResend = resends + 1 < this.settings.attempts && !this.budget.isOff;
+    if (!call.mayMove || call.signal || node.far || !mayResend || !this.view.hasSeveralNodes) return undefined;
+    // The key of a Reserve may be `local`. Two regions would both grant it, and report a conflict.
+    const mayLeaveRegion = !call.isReserve;
+    return watchSend(this, { node, tried, partition, leader: this.view.leader(partition), sentAt, mayLeaveRegion });
+  }
+
   #startProbes(): Promise<void>[] {
     return this.view.beginProbes(now()).map((node) => this.#probe(node).catch(() => {}));
   }
@@ -240,6 +269,7 @@ export class Caller {
     waitMs: number,
     seen: number | undefined,
     limitMs: number,
+    signal = call.signal,
   ): Promise<Received | SendFailure> {
     if (this.#isClosed) return { code: "client-closed", message: "the client was closed", definite: true };
     if (this.#sends >= MAX_SENDS) {
@@ -252,7 +282,7 @@ export class Caller {
     if (this.token.header) headers.authorization = this.token.header;
     const request = { origin: node.origin, path, headers, body: body && JSON.stringify(body), limitMs };
     this.#sends++;
-    const sending = this.#transport.send({ ...request, mayWait: waitMs > 0, signal: call.signal });
+    const sending = this.#transport.send({ ...request, mayWait: waitMs > 0, isQuestion: call.isQuestion, signal });
     const response = await sending.finally(() => this.#sends--);
     if (!("status" in response)) return response;
     const { status, header, text } = response;

@@ -3,6 +3,7 @@
 
 import { partitionOf } from "../keys.js";
 import { originOf, type Settings } from "./options.js";
+import { type WatchedSend, Watcher } from "./silence.js";
 import type { HomeEpoch } from "./types.js";
 
 /** Limits of what responses can make the client store. */
@@ -30,6 +31,11 @@ export interface Member {
   workedAt: number;
   /** It has failed a call since `workedAt`. */
   isFailing: boolean;
+  /** When its open question was asked. */
+  askedAt: number | undefined;
+  /** When the last question that it answered was asked. */
+  answered: number;
+  nextQuestion: number;
 }
 
 export interface Topology {
@@ -39,6 +45,7 @@ export interface Topology {
 }
 
 export class ClusterView {
+  readonly watcher: Watcher = new Watcher();
   readonly #settings: Pick<Settings, "scheme" | "discover">;
   #members: Member[];
   #partitions: number | undefined;
@@ -81,20 +88,56 @@ export class ClusterView {
 
   /**
    * Picks the node of a send by these criteria, in this order; equal ones at random. The call was not sent to it; it
-   * is not suspect; it is in this region, or in another one after two failures here; it leads the partition.
+   * is not suspect; it is not silent; it is in this region, or in another one after two failures here; it leads
+   * the partition.
    */
   pick(partition: number | undefined, tried: ReadonlySet<Member>, random: number, isRegional = false): Member {
-    const leader = partition === undefined ? undefined : this.#leaders.get(partition);
+    const leader = this.leader(partition);
+    const avoided = this.watcher.avoided(this.#members, leader);
     const leavesRegion = [...tried].filter(({ far }) => !far).length >= MAX_LOCAL_TRIES;
     const rank = (node: Member) =>
-      (node.standing === "new" || (isRegional && node.far) ? 16 : 0) +
-      (tried.has(node) ? 8 : 0) +
-      (node.standing === "suspect" ? 4 : 0) +
+      (node.standing === "new" || (isRegional && node.far) ? 32 : 0) +
+      (tried.has(node) ? 16 : 0) +
+      (node.standing === "suspect" ? 8 : 0) +
+      (avoided.includes(node) ? 4 : 0) +
       (node.far !== leavesRegion ? 2 : 0) +
       (node.origin !== leader ? 1 : 0);
     const best = Math.min(...this.#members.map(rank));
     const equals = this.#members.filter((node) => rank(node) === best);
     return equals[Math.floor(random * equals.length)] as Member;
+  }
+
+  leader(partition: number | undefined): string | undefined {
+    return partition === undefined ? undefined : this.#leaders.get(partition);
+  }
+
+  /** Whether a late send could go anywhere else. */
+  get hasSeveralNodes(): boolean {
+    return this.#members.filter(({ standing }) => standing !== "new").length > 1;
+  }
+
+  /** Returns the nodes to ask now, and the one to which the send moves. */
+  checkLateSend(send: WatchedSend, nowMs: number): { due: Member[]; destination?: Member | undefined } {
+    // A node that answers other calls is busy. Questions and copies would add to its load.
+    if (!this.wasSilent(send.node, send.sentAt, nowMs)) return { due: [] };
+    this.watcher.recordCheck(this.#members, send.sentAt, nowMs);
+    const due = this.watcher.beginQuestions(this.#members, nowMs);
+    return { due, destination: this.watcher.destination(this.#members, this.leader(send.partition), send) };
+  }
+
+  /** Takes the leaders that a node has named. Without a topology its question has failed. */
+  endQuestion(node: Member, topology: Topology | undefined, nowMs: number): void {
+    if (!topology && this.watcher.isSilent(node)) this.suspect(node, nowMs);
+    this.watcher.endQuestion(node, topology !== undefined, nowMs);
+    if (!topology || node.far) return;
+    const origins = this.#origins(topology.nodes);
+    // Behind an alias or a balancer, the client cannot tell whether a node names itself.
+    if (![...origins.values()].includes(node.origin)) return;
+    for (const [partition, id] of topology.leaders.slice(0, topology.partitions).entries()) {
+      const named = origins.get(id);
+      // A node whose disk hangs names itself long after it was replaced.
+      if (named && named !== node.origin) this.#leaders.set(partition, named);
+    }
   }
 
   hasUntried(tried: ReadonlySet<Member>, isRegional = false): boolean {
@@ -114,6 +157,7 @@ export class ClusterView {
 
   /** Returns the nodes whose probe is due. The next one is scheduled at once, so a probe may fail or get lost. */
   beginProbes(nowMs: number): Member[] {
+    this.watcher.forgetLostQuestions(this.#members, nowMs);
     const due = this.#members.filter(({ standing, probeAt }) => standing !== "trusted" && nowMs >= probeAt);
     for (const node of due) node.probeAt = nowMs + (node.standing === "new" ? NEW_PROBE_PERIOD_MS : PROBE_PERIOD_MS);
     return due;
@@ -172,11 +216,7 @@ export class ClusterView {
     }
     this.#partitions = partitions;
     if (from.far) return;
-    const origins = new Map<number | null, string>();
-    for (const { node_id, address } of nodes.slice(0, MAX_NODES)) {
-      const origin = originOf(address, this.#settings.scheme);
-      if (origin) origins.set(node_id, origin);
-    }
+    const origins = this.#origins(nodes);
     for (const [partition, id] of leaders.slice(0, partitions).entries()) {
       const named = origins.get(id);
       // A hung node never learns that it was replaced. Its topology would draw the calls back to it.
@@ -188,6 +228,15 @@ export class ClusterView {
     this.#members = this.#members.filter(({ configured, origin }) => configured || named.has(origin));
     for (const { origin } of this.#members) named.delete(origin);
     for (const origin of named) this.#members.push(member(origin, { far: false, configured: false }));
+  }
+
+  #origins(nodes: Topology["nodes"]): Map<number | null, string> {
+    const origins = new Map<number | null, string>();
+    for (const { node_id, address } of nodes.slice(0, MAX_NODES)) {
+      const origin = originOf(address, this.#settings.scheme);
+      if (origin) origins.set(node_id, origin);
+    }
+    return origins;
   }
 }
 
@@ -207,5 +256,8 @@ function member(origin: string, kind: Pick<Member, "far" | "configured">): Membe
     suspicionMs: 0,
     workedAt: 0,
     isFailing: false,
+    askedAt: undefined,
+    answered: Number.NEGATIVE_INFINITY,
+    nextQuestion: 0,
   };
 }

@@ -30,11 +30,17 @@ export class Grant {
   readonly #caller: Caller;
   readonly #token: string;
   readonly #startBy: number;
+  readonly #onRelease: (() => void) | undefined;
   #finishBy: number;
   #isStarted = false;
 
   /** @internal The times count from before the send; the store counts from its receipt, which is later. */
-  constructor(caller: Caller, { tenant, key }: { tenant: string; key: string }, { message, sentAt }: Answer) {
+  constructor(
+    caller: Caller,
+    { tenant, key }: { tenant: string; key: string },
+    { message, sentAt }: Answer,
+    onRelease?: () => void,
+  ) {
     this.tenant = tenant;
     this.key = key;
     this.fencing = wire.fencing(message);
@@ -44,6 +50,7 @@ export class Grant {
     this.previousCheckpoint = wire.optional(message.checkpoint, wire.checkpoint);
     this.leaseMs = wire.number(message.lease_ms);
     this.#caller = caller;
+    this.#onRelease = onRelease;
     this.#token = wire.text(message.token);
     this.#finishBy = sentAt + wire.number(message.finish_within_ms);
     this.#startBy = Math.min(sentAt + wire.number(message.start_within_ms), this.#finishBy);
@@ -87,7 +94,7 @@ export class Grant {
   async complete(response: EnvelopeInit, options: { retentionMs?: number | undefined } = {}): Promise<Completed> {
     this.#isStarted = true;
     const members = { envelope: wire.envelopeMessage(response), retention_ms: options.retentionMs };
-    const { message, epoch } = await this.#call("/v1/complete", members);
+    const { message, epoch } = await this.#call("/v1/complete", members, { mayMove: true });
     const recorded = wire.oneOf(message.recorded, "answer", "repeated", "late");
     const expiresAt = wire.date(message.expires_at_unix_ms);
     // Only its own region completes a `local` grant, which has epoch 0.
@@ -103,7 +110,11 @@ export class Grant {
 
   /** Gives the grant back: **nothing was executed**, and the next attempt may execute. */
   async release(): Promise<Held> {
-    return wire.held((await this.#call("/v1/release", {})).message, "released");
+    const result = wire.held((await this.#call("/v1/release", {}, { mayMove: true })).message, "released");
+    // A resent Release is stale if a lost Reserve was granted in between. Other states do not count: after a
+    // completion the request has run, and a failover may bring its grant back.
+    if (result.held || result.state === "held") this.#onRelease?.();
+    return result;
   }
 
   /** Restarts the lease, counted from before the request is sent. After an error, assume that it was not extended. */
@@ -125,9 +136,13 @@ export class Grant {
     return this.#caller.budget.tryResend(now());
   }
 
-  #call(path: string, members: object): Promise<Answer> {
+  #call(path: string, members: object, { mayMove = false } = {}): Promise<Answer> {
     const route = { tenant: this.tenant, key: this.key };
-    return this.#caller.call({ route, request: () => ({ path, body: { ...route, token: this.#token, ...members } }) });
+    return this.#caller.call({
+      route,
+      mayMove,
+      request: () => ({ path, body: { ...route, token: this.#token, ...members } }),
+    });
   }
 }
 

@@ -21,6 +21,7 @@ export class NodeTransport implements Transport {
   readonly #answeredAt = new WeakMap<object, number>();
   readonly #prompt: Agent;
   readonly #waiting: Agent;
+  readonly #questions: Agent;
 
   constructor({ tls, connections, connectTimeoutMs }: Settings) {
     const net = requiredBuiltin("node:net", "tls");
@@ -40,15 +41,18 @@ export class NodeTransport implements Transport {
     };
     const options = { keepAlive: true, maxSockets: connections, maxFreeSockets: connections, timeout: IDLE_MS };
     this.#prompt = Object.assign(new this.#http.Agent(options), { createConnection });
+    this.#questions = Object.assign(new this.#http.Agent(options), { createConnection });
     this.#waiting = Object.assign(new this.#http.Agent(options), { createConnection });
   }
 
-  send({ origin, path, headers, body, limitMs, mayWait, signal }: WireRequest): Promise<WireResponse | SendFailure> {
+  send(wire: WireRequest): Promise<WireResponse | SendFailure> {
+    const { origin, path, headers, body, limitMs, mayWait, isQuestion, signal } = wire;
+    const callAgent = mayWait ? this.#waiting : this.#prompt;
     const { hostname, host, port, protocol } = new URL(origin);
     const address = { host: hostname.replace(/^\[|\]$/g, ""), port: port || (protocol === "https:" ? 443 : 80) };
     return new Promise((resolve) => {
       const request = this.#http.request({
-        agent: mayWait ? this.#waiting : this.#prompt,
+        agent: isQuestion ? this.#questions : callAgent,
         ...address,
         method: body === undefined ? "GET" : "POST",
         path,
@@ -96,11 +100,12 @@ export class NodeTransport implements Transport {
   close(): void {
     this.#prompt.destroy();
     this.#waiting.destroy();
+    this.#questions.destroy();
   }
 
   /** Closes what was idle during a send that timed out: a load balancer may give a new connection another node. */
   #closeIdle(address: ClientRequestArgs, since: number): void {
-    for (const agent of [this.#prompt, this.#waiting]) {
+    for (const agent of [this.#prompt, this.#waiting, this.#questions]) {
       for (const socket of agent.freeSockets[agent.getName(address)] ?? []) {
         if ((this.#answeredAt.get(socket) ?? since) <= since) socket.destroy();
       }

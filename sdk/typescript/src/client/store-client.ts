@@ -107,7 +107,8 @@ export class StoreClient {
   async lookup(tenant: string, key: string): Promise<types.KeyRecord | undefined> {
     const path = `/v1/keys/${encodeURIComponent(tenant)}/${encodeURIComponent(key)}`;
     try {
-      return wire.record((await this.#caller.call({ route: { tenant, key }, request: () => ({ path }) })).message);
+      const call = { route: { tenant, key }, request: () => ({ path }), mayMove: true };
+      return wire.record((await this.#caller.call(call)).message);
     } catch (error) {
       if (error instanceof HoldfastError && error.code === "key-unknown") return undefined;
       throw error;
@@ -141,6 +142,7 @@ export class StoreClient {
     const { status, message, header } = await this.#caller.call({
       request: () => ({ path: wire.withQuery("/v1/contract", { tenant, endpoint }) }),
       headers: known?.etag ? { "if-none-match": known.etag } : {},
+      mayMove: true,
     });
     return status === 304 && known ? known : wire.contract(message, header("etag"));
   }
@@ -202,7 +204,7 @@ export class StoreClient {
       client_version: reserve.clientVersion || this.#clientVersion,
     };
     const request: Call["request"] = (wait_ms, seen) => ({ path: "/v1/reserve", body: { ...members, wait_ms, seen } });
-    const call = { route: { tenant, key }, request, waitMs, isReserve: true };
+    const call = { route: { tenant, key }, request, waitMs, isReserve: true, mayMove: true };
     const { answer, grant } = await this.#callForGrant(call, "granted", signal, () => {
       if (reserve.failsClosed) this.#withdrawals.add(call);
     });
@@ -217,7 +219,10 @@ export class StoreClient {
   async #callForGrant(call: KeyCall, granted: string, signal: AbortSignal | undefined, onLostSend?: () => void) {
     signal?.throwIfAborted();
     const calling = this.#caller.call(call).then((answer: Answer) => {
-      const grant = answer.message.outcome === granted ? new Grant(this.#caller, call.route, answer) : undefined;
+      // A lost send that arrives after the release is granted anew.
+      const onRelease = call.isReserve && !answer.isFirstEffect ? () => this.#withdrawals.add(call) : undefined;
+      const grant =
+        answer.message.outcome === granted ? new Grant(this.#caller, call.route, answer, onRelease) : undefined;
       // An outcome such as in_doubt says nothing about an earlier send that was lost.
       if (!grant && !answer.isFirstEffect && answer.message.outcome !== "replay") onLostSend?.();
       return { answer, grant };

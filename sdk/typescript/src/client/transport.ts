@@ -16,6 +16,8 @@ export interface WireRequest {
   limitMs: number;
   /** The node may hold the call back, so it must not occupy a connection that completions need. */
   mayWait: boolean;
+  /** It must not wait behind calls for a connection, because a busy node would then look silent. */
+  isQuestion?: boolean | undefined;
   signal: AbortSignal | undefined;
 }
 
