@@ -64,6 +64,8 @@ type Grant struct {
 	retention   time.Duration
 	traceparent string
 	omitted     string // The value of omittedHeader, or empty.
+	// A lost send of this call is granted anew if it arrives after the release. Nil if no send was lost.
+	lostReserve *pb.ReserveRequest
 
 	mu                sync.Mutex
 	startBy, finishBy time.Time
@@ -118,6 +120,9 @@ func (g *Grant) Release(ctx context.Context) error {
 	g.setFinishBy(time.Time{})
 	request := &pb.ReleaseRequest{Tenant: g.Tenant, Key: g.Key, Token: g.Token}
 	answer, err := g.call(ctx, &pb.SessionCall{Call: &pb.SessionCall_Release{Release: request}})
+	if g.lostReserve != nil && rpc.StartsWithdrawal(answer.GetRelease()) {
+		g.client.cluster.Withdraw(g.lostReserve)
+	}
 	return g.check(err, answer.GetRelease().GetReleased() != nil, answer.GetRelease().GetStaleToken())
 }
 

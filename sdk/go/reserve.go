@@ -195,6 +195,9 @@ func (c *Client) reserve(ctx context.Context, call reserveCall) (d decision) {
 	if granted := response.GetGranted(); granted != nil {
 		d.grant = c.newGrant(call.tenant, call.key, granted, answer.Sent)
 		d.grant.retention, d.grant.traceparent = call.retention, call.traceparent
+		if answer.HasLostSend {
+			d.grant.lostReserve = proto.CloneOf(request)
+		}
 	} else if d.replay = response.GetReplay(); d.replay == nil {
 		d.err = errorOfOutcome(response)
 	}

@@ -28,7 +28,8 @@ type route struct {
 	wait         time.Duration // How long the store may wait for another attempt.
 	ownRegion    bool
 	isReserve    bool
-	busy         *node       // It has answered the last send as overloaded or in progress, and gets the next one.
+	mayMove      bool        // A late send may be given up for another node.
+	busy         *node       // It gets the next send: it has answered as overloaded or in progress, or the call moves there.
 	isInProgress func() bool // Whether the last answer says that another attempt runs. It is set if wait is.
 }
 
@@ -51,6 +52,9 @@ func (c *Cluster) Call(ctx context.Context, tenant, key string, call *pb.Session
 	reserve := call.GetReserve()
 	r := route{slot: new(keys.Slot(tenant, key)), wait: time.Duration(reserve.GetWaitMs()) * time.Millisecond}
 	r.isReserve = reserve != nil
+	// A send that is given up may still arrive, even after later calls. A late copy of another call would replace a
+	// newer checkpoint or lease, or claim the key again.
+	r.mayMove = r.isReserve || call.GetComplete() != nil || call.GetRelease() != nil || call.GetLookup() != nil
 	r.isInProgress = func() bool { return a.GetReserve().GetInProgress() != nil }
 	failure := c.resend(ctx, r, func(ctx context.Context, to target) (failure *Failure) {
 		if reserve != nil {
@@ -83,7 +87,8 @@ func (c *Cluster) Invoke(ctx context.Context, method string, request, response p
 	}
 	// A cursor means nothing in another region.
 	_, ownRegion := request.(*pb.ListKeysRequest)
-	return c.resend(ctx, route{ownRegion: ownRegion}, func(ctx context.Context, to target) *Failure {
+	_, mayMove := request.(*pb.GetContractRequest)
+	return c.resend(ctx, route{ownRegion: ownRegion, mayMove: mayMove}, func(ctx context.Context, to target) *Failure {
 		return to.invoke(ctx, method, request, response)
 	})
 }
@@ -112,7 +117,7 @@ func (c *Cluster) resend(caller context.Context, r route, send func(context.Cont
 			to.wait = max(time.Until(waitUntil), 0)
 		}
 		sent := time.Now()
-		failure := c.sendOnce(ctx, to, c.config.SendTimeout+to.wait, send)
+		failure := c.sendWatched(ctx, r, tried, to, send)
 		if failure == nil {
 			c.noteAnswer(r, to.node)
 			if mayWait || time.Until(waitUntil) <= 0 || !r.isInProgress() {
@@ -142,7 +147,10 @@ func (c *Cluster) resend(caller context.Context, r route, send func(context.Cont
 			}
 		}
 		tried = append(tried, to.node)
-		r.busy = nil
+		// A send that moves is dropped, never released: a grant that it gets is the one that the next send returns.
+		if r.busy = failure.movesTo; r.busy != nil {
+			continue
+		}
 		budget := &c.Budget
 		// Other nodes would forward the call to the same leader, and other regions have their own load.
 		if failure.isOverload() {

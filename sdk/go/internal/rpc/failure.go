@@ -23,6 +23,7 @@ type Failure struct {
 
 	leader       uint64
 	unresponsive bool
+	movesTo      *node // The send was given up for this node.
 }
 
 func (f *Failure) Error() string { return f.Code + ": " + f.Message }

@@ -42,6 +42,10 @@ type node struct {
 	suspicion time.Duration
 	workedAt  time.Time
 	isFailing bool // It has failed a call since workedAt.
+
+	askedAt      time.Time // When its open question was asked; zero without one.
+	answered     time.Time // When the last question that it answered was asked.
+	nextQuestion time.Time
 }
 
 func (n *node) isSuspect() bool { return n.standing == suspect }
@@ -67,6 +71,7 @@ func (n *node) retire() {
 // view is what the client knows of its cluster. All of it is a hint, except the positions: they prevent an answer that
 // is older than an earlier one.
 type view struct {
+	watcher
 	nodes      []*node
 	partitions []partition
 	epochs     map[homePartition]uint64
@@ -99,16 +104,21 @@ func (v *view) pick(r route, tried []*node) *node {
 		}
 	}
 	var best *node
+	isRegionSilent := v.lacksMajority(v.isSilent)
 	leader, bestRank, first := v.partitionOf(r.slot).leader, 0, rand.N(len(v.nodes))
 	for i := range v.nodes {
 		n, rank := v.nodes[(first+i)%len(v.nodes)], 0
+		leads := leader != 0 && n.id == leader
 		// The worst flaw comes first.
 		for _, flaw := range [...]bool{
 			n.standing == newNode || n.far && r.ownRegion,
 			slices.Contains(tried, n),
 			n.isSuspect(),
+			// A silent leader keeps its calls until it is replaced: other nodes would forward them to it and fail them,
+			// and those resends would use up the retry budget.
+			v.isSilent(n) && !leads || isRegionSilent && !n.far,
 			n.far != (localTries >= maxLocalTries),
-			leader == 0 || n.id != leader,
+			!leads,
 		} {
 			if rank <<= 1; flaw {
 				rank++

@@ -53,6 +53,13 @@ func (c *Cluster) Withdraw(reserve *pb.ReserveRequest) {
 	}
 }
 
+// StartsWithdrawal reports whether a lost Reserve is withdrawn after this answer to the release of its grant. A resent
+// Release is stale if a lost Reserve was granted in between. Other states do not count: after a completion the request
+// has run, and a failover may bring its grant back.
+func StartsWithdrawal(answer *pb.ReleaseResponse) bool {
+	return answer.GetReleased() != nil || answer.GetStaleToken().GetState() == pb.KeyState_KEY_STATE_HELD
+}
+
 // withdrawalRound doubles its batches until one fails as a whole, so an outage costs one call at a time.
 func (c *Cluster) withdrawalRound() {
 	c.withdrawals.mu.Lock()
