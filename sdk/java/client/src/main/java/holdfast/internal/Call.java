@@ -18,6 +18,7 @@ import java.util.Set;
  */
 public record Call(String name, String rest, Map<String, Object> body, String tenant, String key, Deadline limit) {
     private static final Set<String> OF_GRANT = Set.of("complete", "release", "extend", "checkpoint");
+    private static final Set<String> MOVABLE = Set.of("reserve", "complete", "release", "keys", "contract");
 
     public static Call get(String name, String rest) {
         return new Call(name, rest, null, null, null, null);
@@ -47,6 +48,14 @@ public record Call(String name, String rest, Map<String, Object> body, String te
 
     boolean isOfGrant() {
         return OF_GRANT.contains(name);
+    }
+
+    /**
+     * A send that is given up may still arrive, even after later calls. A late copy of another call would replace a
+     * newer checkpoint or lease, or claim the key again.
+     */
+    boolean mayMove() {
+        return MOVABLE.contains(name) && mayLeaveRegion();
     }
 
     /** No other region knows the cursor of a list. */

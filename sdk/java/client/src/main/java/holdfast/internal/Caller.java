@@ -28,7 +28,7 @@ public final class Caller implements AutoCloseable {
     /** An eighth of the connections that a node accepts by default. */
     private static final int MAX_CALLS = 512;
 
-    private static final Duration PROBE_TIMEOUT = Duration.ofSeconds(3);
+    static final Duration PROBE_TIMEOUT = Duration.ofSeconds(3);
     private static final Set<String> NODE_FAILURES =
             Set.of("unreachable", "deadline-passed", "connection-lost", "status-foreign");
 
@@ -41,6 +41,7 @@ public final class Caller implements AutoCloseable {
     private final Tasks tasks = new Tasks();
     private final Transport transport;
     private final RecentCompletions recent;
+    private final Questions questions;
     private final Semaphore slots = new Semaphore(MAX_CALLS);
 
     /** The settings of a client. {@code tls} and {@code token} may be null. */
@@ -69,6 +70,7 @@ public final class Caller implements AutoCloseable {
         overloadBudget = new RetryBudget(settings.retry());
         transport =
                 new Transport(settings.tls(), settings.connectTimeout(), tasks, new Resolver(InetAddress::getByName));
+        questions = new Questions(this, view, settings.retry().attempts());
         recent = new RecentCompletions(this, view, settings.attemptTimeout());
         if (!settings.elsewhere().isEmpty()) {
             tasks.everySecond(recent::round);
@@ -187,25 +189,23 @@ public final class Caller implements AutoCloseable {
         boolean isDefinite = true;
         StoreException denied = earlierRefusal;
         StoreException overload = null;
-        ClusterView.Node busyNode = null;
+        ClusterView.Node nextNode = null;
         boolean mayWait = false;
         boolean mayLeaveRegion = call.mayLeaveRegion();
-        budget.recordCall();
-        overloadBudget.recordCall();
+        recordCall();
         while (true) {
-            ClusterView.Node node = busyNode != null ? busyNode : view.pick(partition, tried, mayLeaveRegion);
+            ClusterView.Node node = nextNode != null ? nextNode : view.pick(partition, tried, mayLeaveRegion);
             Deadline sentAt = Deadline.now();
             long sentAtUnixMs = System.currentTimeMillis();
             Duration wait = mayWait ? waitEnd.remaining() : Duration.ZERO;
+            Watch watch = mayWait || overload != null ? null : questions.watch(call, node, partition, tried);
             boolean namesLeader = false;
             StoreException failure;
             try {
-                Reply reply = transport.send(
-                        node.url,
-                        request(call, node, partition, wait),
-                        end.orEarlier(sentAt.plus(wait).plus(settings.attemptTimeout())));
+                Deadline sendEnd = end.orEarlier(sentAt.plus(wait).plus(settings.attemptTimeout()));
+                Reply reply = transport.send(node.url, request(call, node, partition, wait), sendEnd, watch);
                 if (reply.status() == 200) {
-                    recordAnswer(call, node, reply);
+                    recordAnswer(call, node, reply, watch == null ? null : sentAt);
                     Json json = decoded(() -> Json.parse(reply.body()));
                     if (mayWait || waitEnd.hasPassed() || !isInProgress(json)) {
                         String epoch = reply.headers().get("holdfast-epoch");
@@ -214,7 +214,7 @@ public final class Caller implements AutoCloseable {
                     }
                     // A node that waits looks like a silent one, so only one that has just responded may.
                     mayWait = true;
-                    busyNode = node;
+                    nextNode = node;
                     continue;
                 }
                 namesLeader = view.learnLeader(node, partition, reply.headers());
@@ -223,22 +223,22 @@ public final class Caller implements AutoCloseable {
                 failure = e;
             }
             mayWait = false;
-            isDefinite &= failure.isDefinite();
             tried.add(node);
+            nextNode = watch == null ? null : watch.destination();
+            isDefinite &= failure.isDefinite() && nextNode == null;
+            if (nextNode != null) {
+                continue; // The send is dropped, never released: its grant is the one that the next send returns.
+            }
             boolean isOfNode = NODE_FAILURES.contains(failure.code());
             recordFailure(call, node, failure);
             // Other nodes would forward the call to the same leader, and other regions have their own load.
             boolean isOverloaded = failure.code().equals("overloaded");
-            busyNode = isOverloaded ? node : null;
+            nextNode = isOverloaded ? node : null;
             overload = isOverloaded ? failure : overload;
             mayLeaveRegion &= !isOverloaded;
             boolean triesAnother = (isOfNode || namesLeader) && !isOverloaded && view.hasUntried(tried, mayLeaveRegion);
-            // Another node that is down must not turn a refused certificate into an outage, which may fail open.
-            if (failure.isAccessDenied()) {
-                denied = failure;
-            } else if (denied != null && isOfNode && failure.retryAfter().isPresent()) {
-                failure = denied;
-            }
+            denied = failure.isAccessDenied() ? failure : denied;
+            failure = keepingRefusal(failure, denied);
             boolean isSilent = isOfNode && overload == null && view.wasSilent(node, sentAt);
             if (!pauseForResend(call, failure, tried.size(), triesAnother, isSilent, end)) {
                 throw failureOfCall(failure, overload, isDefinite);
@@ -246,7 +246,15 @@ public final class Caller implements AutoCloseable {
         }
     }
 
-    private void recordAnswer(Call call, ClusterView.Node node, Reply reply) {
+    private void recordCall() {
+        budget.recordCall();
+        overloadBudget.recordCall();
+    }
+
+    private void recordAnswer(Call call, ClusterView.Node node, Reply reply, Deadline watchedSince) {
+        if (watchedSince != null) {
+            view.recordLatency(Duration.ofNanos(System.nanoTime() - watchedSince.nanoTime()));
+        }
         if (call.key() != null) {
             view.recordWork(node);
         }
@@ -266,6 +274,13 @@ public final class Caller implements AutoCloseable {
         } else if (failure.retryAfter().isPresent()) {
             view.recordFailure(node);
         }
+    }
+
+    /** Another node that is down must not turn a refused certificate into an outage, which may fail open. */
+    private static StoreException keepingRefusal(StoreException failure, StoreException denied) {
+        boolean isDown =
+                NODE_FAILURES.contains(failure.code()) && failure.retryAfter().isPresent();
+        return denied != null && isDown ? denied : failure;
     }
 
     /** A resend that fails must not turn an overload into an outage, which may fail open. */

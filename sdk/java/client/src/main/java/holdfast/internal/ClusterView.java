@@ -36,6 +36,7 @@ final class ClusterView {
 
     private final String scheme;
     private final Map<URI, Node> nodes = new LinkedHashMap<>();
+    private final Watcher watcher = new Watcher(nodes.values());
     private final Set<URI> configured;
     /** The nodes of the last topology, by the address that they publish. */
     private final Map<String, Node> published = new HashMap<>();
@@ -48,7 +49,7 @@ final class ClusterView {
     private boolean isRefreshing;
     private boolean isStale;
 
-    private enum Standing {
+    enum Standing {
         TRUSTED,
         SUSPECT,
         NEW
@@ -58,10 +59,16 @@ final class ClusterView {
     static final class Node {
         final URI url;
         final boolean isFar;
-        private Standing standing = Standing.NEW;
+        Standing standing = Standing.NEW;
         private Deadline probeAt = Deadline.now();
         private int suspicionS;
-        private Deadline workedAt = Deadline.now();
+        Deadline workedAt = Deadline.now();
+        /** When its open question was asked; null without one. */
+        Deadline askedAt;
+        /** When the last question that it answered was asked; null before the first. */
+        Deadline answered;
+
+        Deadline nextQuestion = Deadline.now();
         /** It has failed a call since it last worked. */
         private boolean isFailing;
 
@@ -103,17 +110,23 @@ final class ClusterView {
         return epochs.getOrDefault(home + "/" + partition, 0L);
     }
 
-    /** Prefers, in this order: untried, not suspect, the right region, the leader. Equals are picked at random. */
+    /** Prefers, in this order: untried, not suspect, not silent, the right region, the leader. Then at random. */
     synchronized Node pick(int partition, List<Node> tried, boolean mayLeaveRegion) {
         boolean leavesRegion = tried.size() >= MAX_LOCAL_TRIES
                 && tried.stream().filter(node -> !node.isFar).distinct().count() >= MAX_LOCAL_TRIES;
+        boolean isRegionSilent = watcher.isRegionSilent();
         Node best = null;
         double bestRank = Double.MAX_VALUE;
         for (Node node : nodes.values()) {
-            double rank = (tried.contains(node) ? 8 : 0)
-                    + (node.standing == Standing.TRUSTED ? 0 : 4)
+            boolean leads = node == leaders.get(partition);
+            // A silent leader keeps its calls until it is replaced: other nodes would forward them to it and fail them,
+            // and those resends would use up the retry budget.
+            boolean isAvoided = (watcher.isSilent(node) && !leads) || (isRegionSilent && !node.isFar);
+            double rank = (tried.contains(node) ? 16 : 0)
+                    + (node.standing == Standing.TRUSTED ? 0 : 8)
+                    + (isAvoided ? 4 : 0)
                     + (node.isFar == leavesRegion ? 0 : 2)
-                    + (node == leaders.get(partition) ? 0 : 1)
+                    + (leads ? 0 : 1)
                     + ThreadLocalRandom.current().nextDouble();
             if (rank < bestRank && node.standing != Standing.NEW && (mayLeaveRegion || !node.isFar)) {
                 best = node;
@@ -126,6 +139,61 @@ final class ClusterView {
     synchronized boolean hasUntried(List<Node> tried, boolean mayLeaveRegion) {
         Node next = pick(NO_PARTITION, tried, mayLeaveRegion);
         return !tried.contains(next) && next.standing == Standing.TRUSTED;
+    }
+
+    synchronized Node leader(int partition) {
+        return leaders.get(partition);
+    }
+
+    /** Returns null if a late send could go nowhere else. */
+    synchronized Watcher.Send beginSend(Node node, List<Node> tried, int partition, boolean mayLeaveRegion) {
+        for (Node other : nodes.values()) {
+            if (other != node && other.standing != Standing.NEW) {
+                return new Watcher.Send(node, tried, partition, leader(partition), Deadline.now(), mayLeaveRegion);
+            }
+        }
+        return null;
+    }
+
+    Duration lateAfter() {
+        return watcher.lateAfter();
+    }
+
+    synchronized void recordLatency(Duration latency) {
+        watcher.recordLatency(latency);
+    }
+
+    synchronized List<Node> beginQuestions(Deadline now) {
+        return watcher.beginQuestions(now);
+    }
+
+    /** Takes the addresses of the leaders that a node has named; null if its question has failed. */
+    synchronized void endQuestion(Node node, List<String> named) {
+        if (named == null && watcher.isSilent(node)) {
+            suspect(node);
+        }
+        watcher.endQuestion(node, named != null, Deadline.now());
+        // Behind an alias or a balancer, the client cannot tell whether a node names itself.
+        if (named == null || node.isFar || !published.containsValue(node)) {
+            return;
+        }
+        for (int partition = 0; partition < Math.min(named.size(), partitions); partition++) {
+            Node leader = published.get(named.get(partition));
+            // A node whose disk hangs names itself long after it was replaced.
+            if (leader != null && leader != node) {
+                leaders.put(partition, leader);
+            }
+        }
+    }
+
+    /** Returns the node to which a late send moves now, or null if it keeps waiting. */
+    synchronized Node destination(Watcher.Send send) {
+        Node destination = watcher.destination(send, leaders.get(send.partition()));
+        if (destination != null) {
+            // Otherwise the next topology of a node whose disk hangs would draw the calls back to it.
+            recordFailure(send.node());
+        }
+        return destination;
     }
 
     synchronized void suspect(Node node) {
@@ -248,7 +316,7 @@ final class ClusterView {
         nodes.values().removeIf(node -> !isConfigured(node) && !published.containsValue(node));
         Map<Integer, Node> known = new HashMap<>(leaders);
         leaders.clear();
-        for (Long id : topology.get("leaders").list(Json::unsigned)) {
+        for (Long id : topology.get("leaders").list(leader -> leader.orNull(Json::unsigned))) {
             int partition = leaders.size();
             // A hung node never learns that it was replaced. Its topology would draw the calls back to it.
             leaders.put(partition, isFailing(byId.get(id)) ? known.get(partition) : byId.get(id));

@@ -29,6 +29,9 @@ public final class Grant {
 
     private final Store store;
     private final Facts facts;
+    /** A lost send of this call is granted anew if it arrives after the release. Null if no send was lost. */
+    private final Call lostReserve;
+
     private final Duration lease;
     private final Duration retention;
     private final Duration workLimit;
@@ -56,6 +59,7 @@ public final class Grant {
         this.store = store;
         this.retention = retention;
         this.workLimit = workLimit;
+        lostReserve = answer.hasLostSend() && call.name().equals("reserve") ? call : null;
         Json json = answer.json();
         Json fencing = json.get("fencing");
         facts = new Facts(
@@ -115,7 +119,12 @@ public final class Grant {
     /** States that nothing was executed. Returns whether the store has confirmed that; otherwise the lease expires. */
     public boolean release(Deadline limit) {
         try {
-            return store.caller().call(call("release").until(limit), Wire::isCurrent);
+            return store.caller().call(call("release").until(limit), answer -> {
+                if (lostReserve != null && Withdrawals.followsRelease(answer)) {
+                    store.withdraw(lostReserve);
+                }
+                return Wire.isCurrent(answer);
+            });
         } catch (StoreException e) {
             Tasks.LOG.log(Level.WARNING, "a key was not released: {0}", e.getMessage());
             return false;

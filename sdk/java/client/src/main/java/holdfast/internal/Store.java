@@ -89,6 +89,10 @@ public final class Store {
         }
     }
 
+    void withdraw(Call reserve) {
+        withdrawals.add(reserve);
+    }
+
     /** Takes a key whose outcome is unknown. Empty if it is in another state. */
     public Optional<Grant> claim(String owner, String key, String worker, Duration workLimit) {
         checkPendingCompletions();

@@ -29,6 +29,7 @@ public final class Tasks implements AutoCloseable {
             new ScheduledThreadPoolExecutor(1, daemons("holdfast-timer"), new ThreadPoolExecutor.DiscardPolicy());
     private final ThreadPoolExecutor workers =
             new ThreadPoolExecutor(0, MAX_THREADS, 30, SECONDS, new SynchronousQueue<>(), daemons("holdfast-worker"));
+    private volatile Future<?> placeholder;
 
     Tasks() {
         timer.setRemoveOnCancelPolicy(true);
@@ -71,6 +72,17 @@ public final class Tasks implements AutoCloseable {
     /** Runs a task that never blocks, on the thread of the timer. */
     Future<?> alarm(Duration delay, Runnable task) {
         return timer.schedule(task, delay.toNanos(), NANOSECONDS);
+    }
+
+    /**
+     * Like {@link #alarm}, for a short one that most calls set and cancel. Each new head of the timer's queue wakes its
+     * thread, so an earlier alarm that does nothing keeps that place.
+     */
+    Future<?> unlikelyAlarm(Duration delay, Runnable task) {
+        if (placeholder == null || placeholder.isDone()) {
+            placeholder = alarm(delay.dividedBy(2), () -> {});
+        }
+        return alarm(delay, task);
     }
 
     /** Waits for a future, and returns whether it is done. An interrupt ends the wait, and stays set. */

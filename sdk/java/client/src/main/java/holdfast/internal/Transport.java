@@ -55,8 +55,18 @@ final class Transport implements AutoCloseable {
         sweep();
     }
 
-    /** Throws a {@link StoreException}, which is definite only if no node can have read the request. */
+    /** Sends a request of the client's upkeep, such as a question or a probe. */
     Reply send(URI node, byte[] request, Deadline deadline) {
+        return send(node, request, deadline, null, true);
+    }
+
+    /** Sends a call. The watch may be null. */
+    Reply send(URI node, byte[] request, Deadline deadline, Watch watch) {
+        return send(node, request, deadline, watch, false);
+    }
+
+    /** Throws a {@link StoreException}, which is definite only if no node can have read the request. */
+    private Reply send(URI node, byte[] request, Deadline deadline, Watch watch, boolean isUpkeep) {
         Connection connection = null;
         Future<?> alarm = null;
         Deadline began = Deadline.now();
@@ -69,11 +79,15 @@ final class Transport implements AutoCloseable {
             }
             // Unlike the timeout of a socket, this also ends a write and a response that trickles.
             alarm = tasks.alarm(deadline.remaining(), connection::close);
+            if (watch != null) {
+                watch.start(connection::close);
+            }
             connection.connect(deadline);
             isSent = true;
             connection.out.write(request);
             Reply reply = Reply.read(connection.in);
             isReusable = reply.isReusable();
+            connection.wasUpkeep = isUpkeep;
             return reply;
         } catch (IOException e) {
             if (isSent && deadline.hasPassed()) {
@@ -81,6 +95,9 @@ final class Transport implements AutoCloseable {
             }
             throw failure(node, e, isSent, deadline);
         } finally {
+            if (watch != null) {
+                watch.stop();
+            }
             if (alarm != null) {
                 alarm.cancel(false);
             }
@@ -107,10 +124,10 @@ final class Transport implements AutoCloseable {
     }
 
     /** Closes what was idle during a send that timed out: a load balancer may give a new connection another node. */
-    private synchronized void closeIdle(URI node, Deadline since) {
+    synchronized void closeIdle(URI node, Deadline since) {
         long latest = since.plus(MAX_IDLE_TIME).nanoTime();
         var unused = idle.stream()
-                .filter(each -> each.node.equals(node) && each.idleUntil.nanoTime() - latest <= 0)
+                .filter(each -> each.node.equals(node) && (each.wasUpkeep || each.idleUntil.nanoTime() - latest <= 0))
                 .toList();
         idle.removeAll(unused);
         unused.forEach(Connection::close);
@@ -161,6 +178,8 @@ final class Transport implements AutoCloseable {
         InputStream in;
         OutputStream out;
         Deadline idleUntil;
+        /** Its last answer proves nothing: a node whose disk hangs still answers questions and probes. */
+        boolean wasUpkeep;
 
         Connection(URI node) throws IOException {
             this.node = node;

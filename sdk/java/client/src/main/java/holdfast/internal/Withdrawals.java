@@ -33,6 +33,14 @@ final class Withdrawals {
         this.store = store;
     }
 
+    /** Whether a lost Reserve is withdrawn after this answer to the release of its grant. */
+    static boolean followsRelease(Caller.Answer answer) {
+        // A resent Release is stale if a lost Reserve was granted in between. Other states do not count: after a
+        // completion the request has run, and a failover may bring its grant back.
+        Json state = answer.json().get("state");
+        return Wire.isCurrent(answer) || "held".equals(state.orNull(Json::text));
+    }
+
     /** Takes a call that has ended, and whose request is not executed. */
     synchronized void add(Call reserve) {
         // The first failures of an outage are the likeliest to be granted, so a full queue takes no more.

@@ -20,6 +20,28 @@ class TransportTest {
     private static final byte[] REQUEST = "GET / HTTP/1.1\r\nhost: node\r\n\r\n".getBytes(UTF_8);
 
     @Test
+    void anAnsweredQuestionKeepsNoConnectionAfterATimeout() throws Exception {
+        var connections = new AtomicInteger();
+        var resolver = new Resolver(host -> {
+            connections.incrementAndGet();
+            return InetAddress.getLoopbackAddress();
+        });
+        try (var node = new ScriptedServer(request -> Envelope.of(200));
+                var tasks = new Tasks();
+                var transport = new Transport(null, Waiting.LIMIT, tasks, resolver)) {
+            URI url = URI.create(node.url());
+            Deadline began = Deadline.now();
+            transport.send(url, REQUEST, Deadline.in(Waiting.LIMIT), null);
+            transport.closeIdle(url, began);
+            transport.send(url, REQUEST, Deadline.in(Waiting.LIMIT));
+            assertThat(connections).hasValue(1);
+            transport.closeIdle(url, began);
+            transport.send(url, REQUEST, Deadline.in(Waiting.LIMIT));
+            assertThat(connections).hasValue(2);
+        }
+    }
+
+    @Test
     void aLookupThatHangsIsSharedAndEndsEachSendAtItsDeadline() throws Exception {
         var ended = new CompletableFuture<Void>();
         var lookups = new AtomicInteger();
