@@ -21,7 +21,8 @@ fn imports(tree: &Tree, top: &str) -> Imports {
         let full = match used.first().map(String::as_str) {
             Some("crate") => used.get(1..)?.to_vec(),
             Some("self") => [from, used.get(1..)?].concat(),
-            Some("super") => {
+            // Alone, the word is the visibility `pub(super)`, which imports nothing.
+            Some("super") if used.len() > 1 => {
                 let up = used.iter().take_while(|part| *part == "super").count();
                 [from.get(..from.len().checked_sub(up)?)?, used.get(up..)?].concat()
             }

@@ -163,6 +163,13 @@ fn tree(files: &[(&str, &str)]) -> Tree {
 }
 
 #[test]
+fn a_visibility_is_no_import() {
+    let with = |child| tree(&[("src/region/mod.rs", "use self::a::A;"), ("src/region/a.rs", child)]);
+    finds(&circles::find(&with("pub(super) struct A;"), &["region"]), &[]);
+    finds(&circles::find(&with("pub(super) struct A(super::B);"), &["region"]), &["in a circle"]);
+}
+
+#[test]
 fn a_dead_file() {
     let tree = tree(&[
         ("src/lib.rs", "pub mod store;\n#[cfg(test)]\nmod probe;\n// mod dead;\n"),
