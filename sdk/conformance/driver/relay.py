@@ -16,6 +16,8 @@ class Relay:
         self.node_port = node_port
         #: All that was passed to the node.
         self.passed = bytearray()
+        #: All that was sent on connections after they were silenced.
+        self.dropped = bytearray()
         #: A call with these bytes ends its client's connection, and is kept for `deliver`.
         self.trap: bytes | None = None
         self._trapped: list[tuple[bytes, asyncio.StreamWriter]] = []
@@ -56,6 +58,8 @@ class Relay:
             if client in self._live:
                 self.passed += data
                 node.write(data)
+            else:
+                self.dropped += data
         node.close()
 
     async def _responses(self, reader: asyncio.StreamReader, client: asyncio.StreamWriter) -> None:

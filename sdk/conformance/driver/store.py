@@ -53,10 +53,10 @@ def single_node(folder: Path, name: str, *flags: str) -> Node:
     return Node(folder, name, port, [*cluster, *flags])
 
 
-def three_nodes(folder: Path) -> list[Node]:
+def three_nodes(folder: Path, partitions: int = 4) -> list[Node]:
     """Returns the nodes of a region."""
     ports = {number: free_port() for number in (1, 2, 3)}
-    text = f'cluster_id = "conformance"\nregion = "{REGION}"\npartitions = 4\ntenants = "any"\n'
+    text = f'cluster_id = "conformance"\nregion = "{REGION}"\npartitions = {partitions}\ntenants = "any"\n'
     for number, port in ports.items():
         text += f'[[node]]\nid = {number}\napi = "{HOST}:{port}"\npeer = "{HOST}:{free_port()}"\n'
     file = folder / "region.toml"

@@ -15,8 +15,8 @@ from driver.link import Link
 from driver.processes import eventually, free_port
 from driver.relay import Relay
 from driver.shop import Shop
-from driver.store import TENANT, Node, Store, single_node
-from driver.wire import HOST
+from driver.store import TENANT, Node, Store, single_node, three_nodes
+from driver.wire import HOST, Request, send
 
 #: One target for each client. Python has one with tasks, and one with threads in a forked worker.
 TARGETS = os.environ.get("TARGETS", "tower hono starlette flask nethttp spring").split()
@@ -95,6 +95,7 @@ class Clients(unittest.IsolatedAsyncioTestCase):
         await self.in_all(self.only_a_grant_that_never_ran_is_released)
         await self.in_all(self.the_outage_was_not_logged_for_each_order)
         await self.in_all(self.a_lost_send_is_withdrawn_after_a_refusal)
+        await self.in_all(self.a_send_that_arrives_after_the_release_is_withdrawn)
         await self.in_all(self.no_order_probes_a_silent_node)
         await self.in_all(self.a_silent_region_delays_one_order)
         await self.in_all(self.a_silent_connection_is_replaced)
@@ -121,6 +122,36 @@ class Clients(unittest.IsolatedAsyncioTestCase):
             await link.connect(port)
         await self.in_all(self.the_last_order_is_replayed)
 
+    async def test_calls_follow_the_successor_of_a_silent_leader(self) -> None:
+        await self.start(three_nodes(self.folder, partitions=1))
+        await self.in_all(self.orders_bypass_the_configured_addresses)
+        running = [await self.begin_order(shop, shop.name) for shop in self.shops]
+        topology = (await send(self.store.nodes[0].port, Request("GET", "/v1/topology"))).json()
+        leader = self.store.nodes[int(topology["leaders"][0]) - 1].process
+        await leader.pause()
+        for shop in self.shops:
+            shop.statuses[shop.name].set_result(201)
+        await self.in_all(self.no_order_waits_for_the_time_limit)
+        self.assertEqual(set(await asyncio.gather(*running)), {EXECUTED})
+        # The node now reads the sends that were given up.
+        leader.resume()
+        await self.in_all(self.every_order_ran_once)
+
+    async def orders_bypass_the_configured_addresses(self, shop: Shop) -> None:
+        async def is_direct() -> bool:
+            key = secrets.token_hex()
+            return await shop.order(key) == EXECUTED and key.encode() not in shop.near.passed + shop.far.passed
+
+        self.assertTrue(await eventually(is_direct, LIMIT_S))
+
+    async def no_order_waits_for_the_time_limit(self, shop: Shop) -> None:
+        await self.order_within(shop, SEND_TIMEOUT_S)
+
+    async def every_order_ran_once(self, shop: Shop) -> None:
+        for key, executions in shop.executions.items():
+            self.assertEqual(await shop.order(key), "201 replayed")
+            self.assertEqual([each and each["possible_duplicate"] for each in executions], [False])
+
     async def the_last_order_is_replayed(self, shop: Shop) -> None:
         await self.state_becomes(shop.name, "completed")
         self.assertEqual(await shop.order(shop.name), "201 replayed")
@@ -143,8 +174,16 @@ class Clients(unittest.IsolatedAsyncioTestCase):
         shop.near.silence_connections()
         try:
             # The contract of `required` is not cached. Without it, the request would run.
-            _, keyless = await asyncio.gather(self.order_within(shop, WAIT_S), shop.order_without_key("required"))
-            self.assertEqual(keyless, 400)
+            key, began = secrets.token_hex(), time.monotonic()
+            order = asyncio.create_task(shop.order(key))
+            self.assertEqual(await shop.order_without_key("required"), 400)
+            self.assertLess(time.monotonic() - began, SEND_TIMEOUT_S)
+            self.assertEqual(await order, EXECUTED)
+            took_s = time.monotonic() - began
+            self.assertLess(took_s, WAIT_S)
+            # A Reserve that was sent does not move to another region, because its key may be `local`.
+            if key.encode() in shop.near.dropped:
+                self.assertGreater(took_s, SEND_TIMEOUT_S - 0.1)
             await self.no_order_probes_a_silent_node(shop)
         finally:
             shop.near.node_port = node_port
@@ -210,6 +249,23 @@ class Clients(unittest.IsolatedAsyncioTestCase):
 
         self.assertTrue(await eventually(was_granted, LIMIT_S))
         await self.state_becomes(key, "released")
+        await self.orders_use_the_own_region(shop)
+
+    async def a_send_that_arrives_after_the_release_is_withdrawn(self, shop: Shop) -> None:
+        key = f"overtaken-{shop.name}"
+        shop.near.trap = key.encode()
+        order = await self.begin_order(shop, key)
+        shop.near.trap = None
+        shop.statuses.pop(key).set_result(429)
+        await order
+        await self.state_becomes(key, "released")
+        shop.near.deliver(key)
+
+        async def is_released_again() -> bool:
+            record = await self.store.record(TENANT, key)
+            return (record["attempt"], record["state"]) == (2, "released")
+
+        self.assertTrue(await eventually(is_released_again, LIMIT_S))
         await self.orders_use_the_own_region(shop)
 
     async def a_reused_key_is_refused_after_a_restore(self, shop: Shop) -> None:
