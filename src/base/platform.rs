@@ -8,6 +8,7 @@
 
 mod machine;
 
+use std::any::Any;
 use std::cell::Cell;
 use std::fmt::Debug;
 use std::io;
@@ -17,11 +18,12 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Wake};
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UnixListener};
 use tokio::sync::mpsc;
-use tokio::task::JoinHandle;
+use tokio::task::{JoinError, JoinHandle};
 use tonic::transport::{Channel, Endpoint};
 
 pub use self::machine::{Machine, Memory};
@@ -81,9 +83,17 @@ pub fn open_file_limit() -> u64 {
     getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
 }
 
-/// Runs blocking work on a separate thread. In a simulation it is a task.
+/// Starts blocking work on a separate thread. In a simulation it is a task. It goes on if the future is dropped.
+pub fn run_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> BoxFuture<'static, Result<T, JoinError>> {
+    let task = start_blocking(Box::new(move || Box::new(work())));
+    Box::pin(async move { Ok(*task.await?.downcast::<T>().expect("the result is that of the work")) })
+}
+
+/// Is not generic, since Tokio compiles its code for tasks three times for each type of work.
 #[expect(clippy::disallowed_methods, reason = "the caller awaits the task, as on a real machine")]
-pub fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
+fn start_blocking(work: Box<dyn FnOnce() -> Box<dyn Any + Send> + Send>) -> JoinHandle<Box<dyn Any + Send>> {
     match simulated_machine() {
         None => tokio::task::spawn_blocking(work),
         Some(_) => tokio::spawn(async move { work() }),

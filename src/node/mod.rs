@@ -44,6 +44,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use tokio::sync::watch as signal;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -198,15 +199,15 @@ impl Node {
         drop(handle);
         // Before peers and probes see the groups run: a caller who has learned that from them must not be refused.
         let (address, listener) = (client_port.address, client_port.listen()?);
-        tasks.spawn(run.clone().watch(Arc::clone(&region)));
+        tasks.spawn(run.clone().watch(Arc::clone(&region)).boxed());
         cluster.set_region(&region);
         health.set_region(&region);
         store_founders(&settings, &BTreeMap::new()).await?;
         let router = Router::new(Arc::clone(&region), Arc::clone(cluster.peers()));
         let refused = start_tasks(&cluster, &router, &store, &settings, new, &mut tasks);
-        tasks.spawn(reinstatement::audit(run.clone(), router.clone()));
+        tasks.spawn(reinstatement::audit(run.clone(), router.clone()).boxed());
         if configured != settings.node_id {
-            tasks.spawn(rejoin::take_vote(Arc::clone(&cluster), configured));
+            tasks.spawn(rejoin::take_vote(Arc::clone(&cluster), configured).boxed());
         }
         let is_alone = is_only_voter(&region, settings.node_id).await;
         if is_alone {
@@ -222,7 +223,7 @@ impl Node {
         }
         if !is_alone || region.global().is_some() {
             region.health().set_catching_up(true);
-            tasks.spawn(catch_up::run(router.clone()));
+            tasks.spawn(catch_up::run(router.clone()).boxed());
         }
         if let Some(why) = protection::missing_root_key(&router).await {
             return Err(NodeError::Refused(why));
@@ -461,14 +462,14 @@ fn start_tasks(
     tasks: &mut JoinSet<()>,
 ) -> signal::Receiver<Option<String>> {
     let (refuse, refused) = signal::channel(None);
-    tasks.spawn(leader_balancer::balance_leaders(Arc::clone(cluster)));
-    tasks.spawn(peer_monitor::monitor_other_regions(Arc::clone(cluster)));
-    tasks.spawn(expansion::expand(Arc::clone(cluster), settings.data_dir.clone()));
+    tasks.spawn(leader_balancer::balance_leaders(Arc::clone(cluster)).boxed());
+    tasks.spawn(peer_monitor::monitor_other_regions(Arc::clone(cluster)).boxed());
+    tasks.spawn(expansion::expand(Arc::clone(cluster), settings.data_dir.clone()).boxed());
     if settings.peer_listen.is_some() {
-        tasks.spawn(join::announce(Arc::clone(cluster), settings.cluster_source.clone()));
+        tasks.spawn(join::announce(Arc::clone(cluster), settings.cluster_source.clone()).boxed());
     }
     if !settings.all_founders().is_empty() {
-        tasks.spawn(bootstrap::create_global_groups(Arc::clone(cluster), settings.all_founders().to_vec()));
+        tasks.spawn(bootstrap::create_global_groups(Arc::clone(cluster), settings.all_founders().to_vec()).boxed());
     }
     let (known, sender) = (Arc::clone(cluster), refuse.clone());
     tasks.spawn(async move {
@@ -483,7 +484,7 @@ fn start_tasks(
     tasks.spawn(async move {
         sender.send_replace(Some(region_bootstrap::wait_for_removal(known).await));
     });
-    tasks.spawn(verdict_watch::run(router.clone()));
+    tasks.spawn(verdict_watch::run(router.clone()).boxed());
     protection::start(router, cluster, store, settings.scrub_interval, tasks);
     let (missing, sender) = (protection::wait_for_missing_root_key(router.clone()), refuse.clone());
     tasks.spawn(async move {
@@ -493,7 +494,7 @@ fn start_tasks(
     match &settings.cluster_source {
         ClusterSource::Join(join) => {
             let addresses = join.addresses.clone();
-            tasks.spawn(region_bootstrap::bootstrap_region(Arc::clone(cluster)));
+            tasks.spawn(region_bootstrap::bootstrap_region(Arc::clone(cluster)).boxed());
             tasks.spawn(async move {
                 if let Some(why) = join::join_groups(known, addresses).await {
                     refuse.send_replace(Some(why));

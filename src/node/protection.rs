@@ -13,6 +13,7 @@ mod scrubber;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use tokio::task::JoinSet;
 
 use crate::base::clock;
@@ -35,9 +36,9 @@ pub(super) fn start(
     scrub_interval: Duration,
     tasks: &mut JoinSet<()>,
 ) {
-    tasks.spawn(coordinator::run(router.clone(), Arc::clone(cluster)));
-    tasks.spawn(rewriter::run(router.clone()));
-    tasks.spawn(scrubber::run(router.clone(), Arc::clone(store), scrub_interval));
+    tasks.spawn(coordinator::run(router.clone(), Arc::clone(cluster)).boxed());
+    tasks.spawn(rewriter::run(router.clone()).boxed());
+    tasks.spawn(scrubber::run(router.clone(), Arc::clone(store), scrub_interval).boxed());
 }
 
 /// Waits until a node that needs no other has applied its configuration. The erasures that a restore repeats are at the

@@ -31,6 +31,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use tokio::sync::{Mutex, Semaphore};
 use tokio::task::JoinSet;
 
@@ -152,10 +153,10 @@ impl Region {
         });
         region.disk().measure(&region.store);
         for partition in region.partitions.iter() {
-            tasks.spawn(Arc::clone(&region).serve_when_leading(partition.clone()));
-            tasks.spawn(partition.clone().take_snapshots());
+            tasks.spawn(Arc::clone(&region).serve_when_leading(partition.clone()).boxed());
+            tasks.spawn(partition.clone().take_snapshots().boxed());
         }
-        tasks.spawn(Arc::clone(&region).monitor());
+        tasks.spawn(Arc::clone(&region).monitor().boxed());
         Ok(region)
     }
 

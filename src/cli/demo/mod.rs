@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::Context as _;
+use futures_util::FutureExt as _;
 use tokio::task::JoinSet;
 
 use self::regions::{NAMES, SHOP, wait_for};
@@ -105,8 +106,8 @@ async fn run_demo(demo: &Demo, dir: &TemporaryDir) -> anyhow::Result<Exit> {
     teller.print(&format!("each region acts for its own home; customers place {} orders per second", demo.rate))?;
 
     let (mut customers, mut reporting) = (JoinSet::new(), JoinSet::new());
-    customers.spawn(place_orders(Arc::clone(&shop), demo.rate));
-    reporting.spawn(progress(Arc::clone(&shop), teller.0));
+    customers.spawn(place_orders(Arc::clone(&shop), demo.rate).boxed());
+    reporting.spawn(progress(Arc::clone(&shop), teller.0).boxed());
     tokio::time::sleep(BEFORE_FAILURE).await;
 
     let homes = killed.homes().await.unwrap_or_default();

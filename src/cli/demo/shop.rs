@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::{StreamExt as _, stream};
+use futures_util::{FutureExt as _, StreamExt as _, stream};
 use holdfast_client::client::{Certainty, Client, Envelope, FencingToken, Grant, Outcome, Reserve, ReserveResponse};
 use holdfast_client::keys::{IdempotencyKey, KeyKind};
 use rand::rngs::StdRng;
@@ -113,7 +113,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 fn spawn(tasks: &Mutex<JoinSet<()>>, task: impl Future<Output = ()> + Send + 'static) {
     let mut tasks = lock(tasks);
     while tasks.try_join_next().is_some() {}
-    tasks.spawn(task);
+    tasks.spawn(task.boxed());
 }
 
 fn increment(counter: &AtomicU64) {

@@ -15,6 +15,7 @@ mod replica;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 use tokio::task::JoinSet;
 
@@ -53,8 +54,8 @@ impl GlobalGroups {
         let groups = partitions.all().map(|id| store.group(GroupId::global(id))).zip(hooks).collect();
         for (group, changed) in Group::start_all(groups, settings, log, &peers, tasks).await?.into_iter().zip(changes) {
             let replica = Replica::new(group, changed);
-            tasks.spawn(maintenance::maintain(replica.clone()));
-            tasks.spawn(preview::maintain(replica.clone(), Arc::clone(&peers)));
+            tasks.spawn(maintenance::maintain(replica.clone()).boxed());
+            tasks.spawn(preview::maintain(replica.clone(), Arc::clone(&peers)).boxed());
             replicas.push(replica);
         }
         Ok(Arc::new(Self { replicas, peers }))

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::{Config, Raft, SnapshotPolicy};
@@ -213,15 +214,15 @@ impl Group {
         exports.start();
         let (leadership_sender, leadership) = watch::channel(Leadership::default());
         let (batcher, serve) = Batcher::new(id, raft.clone(), Arc::clone(&peers), leadership.clone());
-        tasks().spawn(serve);
+        tasks().spawn(serve.boxed());
         let (reads, serve) = LinearizableReads::new(batcher.clone());
-        tasks().spawn(serve);
+        tasks().spawn(serve.boxed());
         let (membership_sender, membership) = watch::channel(Membership::default());
         let (successor, received) = watch::channel((0, 0));
         let senders = (leadership_sender, membership_sender);
-        tasks().spawn(members::publish_changes(id, raft.clone(), Arc::clone(&peers), received, senders));
+        tasks().spawn(members::publish_changes(id, raft.clone(), Arc::clone(&peers), received, senders).boxed());
         let stops: Arc<Notify> = Arc::default();
-        tasks().spawn(shutdown_on_stop(raft.clone(), Arc::clone(&stops)));
+        tasks().spawn(shutdown_on_stop(raft.clone(), Arc::clone(&stops)).boxed());
         let group = Self {
             id,
             raft,
@@ -242,10 +243,10 @@ impl Group {
             successor,
             membership,
         };
-        tasks().spawn(group.clone().replace_lost_leaders());
-        tasks().spawn(group.clone().send_heartbeats());
+        tasks().spawn(group.clone().replace_lost_leaders().boxed());
+        tasks().spawn(group.clone().send_heartbeats().boxed());
         if let Some(led) = led {
-            tasks().spawn(group.clone().resign(led));
+            tasks().spawn(group.clone().resign(led).boxed());
         }
         group.initialize(&settings.founders).await?;
         if group.raft.voter_ids().eq([settings.node_id]) && !group.raft.is_leader() {

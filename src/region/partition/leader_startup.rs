@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use tokio::task::JoinSet;
 
 use crate::base::clock;
@@ -85,21 +86,21 @@ impl Region {
         partition.slot.serve(&leader);
         tracing::info!(partition = %partition.id(), term, held = partition.held_keys(), "serving a partition");
         let mut tasks = JoinSet::new();
-        tasks.spawn(maintenance::lapse_leases(partition.clone(), Arc::clone(&leader)));
+        tasks.spawn(maintenance::lapse_leases(partition.clone(), Arc::clone(&leader)).boxed());
         let (accepts_clock_jump, turn) = (self.settings.accept_clock_jump, Arc::clone(&self.sweep_permit));
-        tasks.spawn(maintenance::maintain(partition.clone(), accepts_clock_jump, turn));
+        tasks.spawn(maintenance::maintain(partition.clone(), accepts_clock_jump, turn).boxed());
         if let Some(view) = &partition.global_view {
-            tasks.spawn(voter::clean_up_votes(partition.clone(), Arc::clone(view), Arc::clone(&leader)));
-            tasks.spawn(doubt_watch::watch(partition.clone(), Arc::clone(view), Arc::clone(&leader)));
+            tasks.spawn(voter::clean_up_votes(partition.clone(), Arc::clone(view), Arc::clone(&leader)).boxed());
+            tasks.spawn(doubt_watch::watch(partition.clone(), Arc::clone(view), Arc::clone(&leader)).boxed());
         }
         let mut homes = BTreeSet::new();
         loop {
             // A region that is added brings a home.
             for controller in self.home_controllers(partition, &leader) {
                 if homes.insert(controller.home.clone()) {
-                    tasks.spawn(controller.clone().ship(StreamKind::Epochs));
-                    tasks.spawn(controller.clone().ship_local());
-                    tasks.spawn(controller.run());
+                    tasks.spawn(controller.clone().ship(StreamKind::Epochs).boxed());
+                    tasks.spawn(controller.clone().ship_local().boxed());
+                    tasks.spawn(controller.run().boxed());
                 }
             }
             match tokio::time::timeout(clock::until_beat(HOMES_POLL), tasks.join_next()).await {

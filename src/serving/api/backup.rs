@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::{TryStreamExt as _, stream};
+use futures_util::{FutureExt as _, TryStreamExt as _, stream};
 use holdfast_client::proto::v1::{BackupChunk, BackupRequest};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -69,7 +69,7 @@ pub(super) async fn start(
     caller.audit_read(&services.router, ReadKind::Backup, &target).await?;
     let (queue, chunks) = mpsc::channel(limits::MAX_WAITING_BACKUP_CHUNKS);
     let mut sender = JoinSet::new();
-    sender.spawn(send(Arc::clone(&services.cluster), archive, speed, queue));
+    sender.spawn(send(Arc::clone(&services.cluster), archive, speed, queue).boxed());
     let parts = stream::unfold(Some((chunks, sender)), async |open| {
         let (mut chunks, mut sender) = open?;
         if let Some(data) = chunks.recv().await {

@@ -54,6 +54,7 @@ use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use holdfast_client::proto::v1::data_protection_server::DataProtectionServer;
 use holdfast_client::proto::v1::queries_server::QueriesServer;
 use tokio::sync::watch;
@@ -190,7 +191,7 @@ pub(crate) async fn serve(
     let gate = Gate::new(router.clone(), settings.auth, issuers);
     let service = |origin| ConnectionService { dispatch: Arc::clone(&dispatch), gate: gate.clone(), origin };
 
-    background.spawn(report_health(reporter.clone(), router));
+    background.spawn(report_health(reporter.clone(), router).boxed());
     let ApiListeners { clients, tls, admin_socket } = listeners;
     let mut admin_shutdown = shutdown.clone();
     let accept_admins = async {

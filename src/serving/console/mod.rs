@@ -133,7 +133,9 @@ pub(crate) fn start(
         None => any(async || (StatusCode::NOT_FOUND, OFF)),
         Some(sessions) => {
             let (pages, mut queued) = mpsc::channel(limits::MAX_CONSOLE_PAGES);
-            tasks.spawn(stream::poll_fn(move |context| queued.poll_recv(context)).for_each_concurrent(None, make_page));
+            tasks.spawn(
+                stream::poll_fn(move |context| queued.poll_recv(context)).for_each_concurrent(None, make_page).boxed(),
+            );
             let console = Arc::new(Console {
                 services,
                 settings,

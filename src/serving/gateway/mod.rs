@@ -48,6 +48,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use holdfast_client::client::codes;
 use holdfast_client::http::{MAX_BODY_BYTES, Stage};
 use holdfast_client::layer::{Builder, IdempotencyLayer, Verdict};
@@ -193,11 +194,11 @@ impl Gateway {
         }
 
         let mut watchers = JoinSet::new();
-        watchers.spawn(reload::refresh_policies(Arc::clone(&store), Arc::clone(&views)));
-        watchers.spawn(reload::check_upstreams(proxy.upstreams.clone(), Arc::clone(&views)));
+        watchers.spawn(reload::refresh_policies(Arc::clone(&store), Arc::clone(&views)).boxed());
+        watchers.spawn(reload::check_upstreams(proxy.upstreams.clone(), Arc::clone(&views)).boxed());
         if let Some((path, text)) = file {
             let hangup = signal(SignalKind::hangup()).map_err(GatewayError::Signals)?;
-            watchers.spawn(reload::watch_file(path, text, Arc::clone(&views), overrides, hangup));
+            watchers.spawn(reload::watch_file(path, text, Arc::clone(&views), overrides, hangup).boxed());
         }
 
         let (stop, mut stopping) = flag::channel(false);

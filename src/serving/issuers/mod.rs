@@ -19,6 +19,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::{Arc, PoisonError, RwLock};
 
+use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 use tokio::task::JoinSet;
 
@@ -43,7 +44,7 @@ impl Issuers {
     pub(crate) fn start(settings: &[IssuerSettings], data_dir: &Path, tasks: &mut JoinSet<()>) -> Self {
         let all: Vec<_> = settings.iter().map(|one| Arc::new(Issuer::load(one.clone(), data_dir))).collect();
         for issuer in &all {
-            tasks.spawn(Arc::clone(issuer).run());
+            tasks.spawn(Arc::clone(issuer).run().boxed());
         }
         Self { all, verified: RwLock::default() }
     }

@@ -9,8 +9,8 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::TryFutureExt as _;
 use futures_util::future::{MapOk, poll_immediate};
+use futures_util::{FutureExt as _, TryFutureExt as _};
 use http::{Method, Request, Response};
 use hyper::body::{Body, Incoming};
 use hyper::rt::Executor;
@@ -111,7 +111,7 @@ where
             Some(ended) = handshakes.join_next() => {
                 match ended {
                     Ok(Some((stream, remote))) => {
-                        connections.spawn(serve(stream, tls.port(), service(&remote), bounds, shutdown.clone()));
+                        connections.spawn(serve(stream, tls.port(), service(&remote), bounds, shutdown.clone()).boxed());
                     }
                     Ok(None) => {}
                     Err(error) => report_panic(Err(error)),
@@ -139,7 +139,7 @@ where
                 }
                 if tls.mode() == TlsMode::Off {
                     let service = service(&Remote::plaintext(peer));
-                    connections.spawn(serve(stream, tls.port(), service, bounds, shutdown.clone()));
+                    connections.spawn(serve(stream, tls.port(), service, bounds, shutdown.clone()).boxed());
                 } else {
                     oldest_handshakes.push_back(handshakes.spawn(tls.clone().accept(stream, peer)));
                 }
