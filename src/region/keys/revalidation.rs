@@ -99,7 +99,7 @@ impl LeaderCall<'_> {
         if reason == Some(LocalReason::Endpoint) {
             return Ok(());
         }
-        if !grant.repeated {
+        if !grant.repeated && self.leader.grant_leases.take_back(&call.key, grant.token) {
             Box::pin(self.void(&call.key, grant)).await;
         }
         Err(not_returned("the key's endpoint is no longer `local`"))

@@ -27,6 +27,8 @@ struct GrantLease {
     due: Due,
     /// A client may have received the grant, so it cannot be voided.
     returned: bool,
+    /// Only one call has been allowed to return it.
+    returned_once: bool,
     /// The grant is being voided, so it may not be returned any more.
     voided: bool,
 }
@@ -88,7 +90,8 @@ impl LeaseTable {
         let due = self.next_due(deadline);
         self.due.insert(due, key.clone());
         self.counts.add(&key.tenant);
-        self.held.insert(key, GrantLease { grant: holding, deadline, due, returned, voided: false });
+        self.held
+            .insert(key, GrantLease { grant: holding, deadline, due, returned, returned_once: false, voided: false });
         // A held key that is never due would never lapse.
         debug_assert_eq!(self.due.len(), self.held.len(), "each held key is due once");
         debug_assert_eq!(self.counts.total(), self.held.len(), "each held key counts once for its tenant");
@@ -189,6 +192,7 @@ impl GrantLeases {
         let successor_deadline = led.plus(Duration::from_millis(u64::from(lease.grant.lease_ms)));
         let deadline = lease.deadline.min(successor_deadline);
         if now < deadline {
+            lease.returned_once = !lease.returned;
             lease.returned = true;
             // The client counts from when it sent the request, which was earlier, so it never has more time than this.
             // The time that the call waited is added: else a grant after a long wait would have expired before the
@@ -200,6 +204,19 @@ impl GrantLeases {
         }
         lease.voided = true;
         GrantCheck::Void
+    }
+
+    /// For a call that has passed [`Self::check_grant`], and does not return the grant after all. Returns whether it may
+    /// void the grant. It may not if a copy of the call has passed too: that client is executing the request, and a retry
+    /// would run beside it without a flag.
+    pub(crate) fn take_back(&self, key: &RecordKey, token: FencingToken) -> bool {
+        let mut table = self.table();
+        let Some(lease) = table.held.get_mut(key).filter(|lease| lease.grant.token == token && lease.returned_once)
+        else {
+            return false;
+        };
+        (lease.returned, lease.returned_once, lease.voided) = (false, false, true);
+        true
     }
 
     /// The time left of a key's lease, if the key is held.
@@ -314,6 +331,20 @@ mod tests {
         leases.apply(&key("b"), Some(grant), at(7_000));
         let late = leases.check_grant(&key("b"), grant.token, (at(0), at(10)), at(7_001));
         assert_eq!(late, GrantCheck::Void, "a successor may have granted the key again");
+    }
+
+    #[test]
+    fn a_grant_is_taken_back_only_if_no_copy_of_the_call_has_it() {
+        let (leases, grant) = (GrantLeases::default(), holding(1, 50, 0));
+        let passes = |name| leases.check_grant(&key(name), grant.token, (at(0), at(0)), at(1)) != GrantCheck::Gone;
+        leases.apply(&key("alone"), Some(grant), at(0));
+        assert!(passes("alone") && leases.take_back(&key("alone"), grant.token));
+        assert!(!passes("alone"), "a copy that arrives while the grant is voided");
+
+        leases.apply(&key("copied"), Some(grant), at(0));
+        assert!((0..2).all(|_| passes("copied")) && !leases.take_back(&key("copied"), grant.token));
+        leases.load(key("inherited"), grant, at(0));
+        assert!(passes("inherited") && !leases.take_back(&key("inherited"), grant.token));
     }
 
     #[test]
