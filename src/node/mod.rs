@@ -463,7 +463,8 @@ fn start_tasks(
 ) -> signal::Receiver<Option<String>> {
     let (refuse, refused) = signal::channel(None);
     tasks.spawn(leader_balancer::balance_leaders(Arc::clone(cluster)).boxed());
-    tasks.spawn(peer_monitor::monitor_other_regions(Arc::clone(cluster)).boxed());
+    let (publish_replies, replies) = signal::channel(peer_monitor::Replies::new());
+    tasks.spawn(peer_monitor::monitor_other_regions(Arc::clone(cluster), publish_replies).boxed());
     tasks.spawn(expansion::expand(Arc::clone(cluster), settings.data_dir.clone()).boxed());
     if settings.peer_listen.is_some() {
         tasks.spawn(join::announce(Arc::clone(cluster), settings.cluster_source.clone()).boxed());
@@ -482,7 +483,7 @@ fn start_tasks(
     });
     let (known, sender) = (Arc::clone(cluster), refuse.clone());
     tasks.spawn(async move {
-        sender.send_replace(Some(region_bootstrap::wait_for_removal(known).await));
+        sender.send_replace(Some(region_bootstrap::wait_for_removal(known, replies).await));
     });
     tasks.spawn(verdict_watch::run(router.clone()).boxed());
     protection::start(router, cluster, store, settings.scrub_interval, tasks);

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use tokio::sync::watch;
 
 use crate::base::peer_proto::v1::HelloReply;
 use crate::base::telemetry::LogThrottle;
@@ -20,6 +21,9 @@ const QUERY_PERIOD: Duration = Duration::from_secs(1);
 const ROUNDS_BEFORE_STOP: u32 = 6;
 /// How often the log says that another node has another `severity`.
 const NOTICE_PERIOD: Duration = Duration::from_secs(60);
+
+/// The replies to one round of queries, by the node that sent them.
+pub(super) type Replies = BTreeMap<NodeId, HelloReply>;
 
 /// Monitors the other members for as long as the node runs. Returns the reason if the node has to stop.
 pub(super) async fn monitor_members(cluster: Arc<Cluster>) -> String {
@@ -56,8 +60,8 @@ pub(super) async fn monitor_members(cluster: Arc<Cluster>) -> String {
 }
 
 /// Queries the nodes of other regions for as long as the node runs. Not in the rounds of [`monitor_members`], which a
-/// lost region would delay.
-pub(super) async fn monitor_other_regions(cluster: Arc<Cluster>) {
+/// lost region would delay. Publishes the replies of each round in `latest`.
+pub(super) async fn monitor_other_regions(cluster: Arc<Cluster>, latest: watch::Sender<Replies>) {
     let mut notices = LogThrottle::new(NOTICE_PERIOD);
     loop {
         tokio::time::sleep(QUERY_PERIOD).await;
@@ -67,11 +71,12 @@ pub(super) async fn monitor_other_regions(cluster: Arc<Cluster>) {
         record_replies(&cluster, &others, &hellos);
         peer_vitals::record(cluster.peers(), &hellos).await;
         report_other_severity(&cluster, &hellos, &mut notices);
+        latest.send_replace(hellos);
     }
 }
 
 /// Logs a member with another `severity`. That stops no node, because the setting is changed one node at a time.
-fn report_other_severity(cluster: &Cluster, hellos: &BTreeMap<NodeId, HelloReply>, notices: &mut LogThrottle) {
+fn report_other_severity(cluster: &Cluster, hellos: &Replies, notices: &mut LogThrottle) {
     let Some(here) = cluster.region().map(|region| region.config().unnamed_severity().as_str()) else { return };
     if let Some((node_id, hello)) = hellos.iter().find(|(_, hello)| !["", here].contains(&hello.severity.as_str()))
         && notices.count().is_some()
@@ -86,7 +91,7 @@ fn report_other_severity(cluster: &Cluster, hellos: &BTreeMap<NodeId, HelloReply
 }
 
 /// Records a round of queries, and logs what has changed.
-fn record_replies(cluster: &Cluster, asked: &BTreeSet<NodeId>, hellos: &BTreeMap<NodeId, HelloReply>) {
+fn record_replies(cluster: &Cluster, asked: &BTreeSet<NodeId>, hellos: &Replies) {
     let peers = cluster.peers();
     for &node_id in asked {
         let state = || (peers.is_silent(node_id), peers.cannot_call(node_id, peers.me().node_id));
@@ -106,7 +111,7 @@ fn record_replies(cluster: &Cluster, asked: &BTreeSet<NodeId>, hellos: &BTreeMap
 
 /// Whether this node considers itself a member while the leaders of all groups do not. A deposed leader may still
 /// claim a group, so every node that claims it has to agree.
-fn is_removed(me: NodeId, memberships: &[Membership], hellos: &BTreeMap<NodeId, HelloReply>) -> bool {
+fn is_removed(me: NodeId, memberships: &[Membership], hellos: &Replies) -> bool {
     let excludes = |partition: usize| {
         let leads = hellos.values().flat_map(|hello| &hello.leads);
         let mut claims = leads.filter(|lead| usize::try_from(lead.partition) == Ok(partition)).peekable();
@@ -133,7 +138,7 @@ pub(super) fn other_members(me: NodeId, memberships: &[Membership]) -> BTreeSet<
     memberships.iter().flat_map(|members| members.nodes.keys().copied()).filter(|id| *id != me).collect()
 }
 
-pub(super) async fn query_members(cluster: &Cluster, others: &BTreeSet<NodeId>) -> BTreeMap<NodeId, HelloReply> {
+pub(super) async fn query_members(cluster: &Cluster, others: &BTreeSet<NodeId>) -> Replies {
     let query = async |node_id: &NodeId| Some((*node_id, cluster.peers().query(*node_id, hello::TIMEOUT).await?));
     join_all(others.iter().map(query)).await.into_iter().flatten().collect()
 }

@@ -8,12 +8,15 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::sync::watch;
+
 use crate::base::clock;
 use crate::base::ids::RegionName;
 use crate::base::peer_proto::v1::{HelloReply, Node};
 use crate::base::telemetry::LogThrottle;
 use crate::consensus::raft::{Address, NodeId};
 use crate::node::hello;
+use crate::node::peer_monitor::Replies;
 use crate::region::Region;
 use crate::router::cluster::Cluster;
 use crate::rules::cluster_config::command::{ConfigChange, ConfigCommand};
@@ -25,7 +28,7 @@ use crate::storage::codec::cluster_config::region_from;
 const CHECK_PERIOD: Duration = Duration::from_secs(1);
 /// How often the log says what is missing.
 const NOTICE_PERIOD: Duration = Duration::from_secs(5);
-/// How often nodes of other regions are asked whether this region was removed.
+/// How often the replies of other regions are checked for the removal of this region.
 const REMOVAL_CHECK_PERIOD: Duration = Duration::from_secs(5);
 /// How long the cluster may take to record that the region is created.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(2);
@@ -138,12 +141,18 @@ async fn create_region(region: &Region, me: &Node, voters: &BTreeMap<NodeId, Add
 
 /// Waits until a node of another region reports that this region was removed from the cluster. Returns why the node has
 /// to stop.
-pub(super) async fn wait_for_removal(cluster: Arc<Cluster>) -> String {
+///
+/// It reads the replies that the monitor has fetched anyway: asking again would be a third of what an idle cluster sends.
+/// Only the nodes without such a reply are asked, because the monitor ignores a successor at a member's address, and
+/// after a long absence there may be no other node left to report the removal.
+pub(super) async fn wait_for_removal(cluster: Arc<Cluster>, monitored: watch::Receiver<Replies>) -> String {
     loop {
         tokio::time::sleep(REMOVAL_CHECK_PERIOD).await;
         let me = cluster.peers().me();
         let others = cluster.global_nodes().into_iter().filter(|node| node.region != me.region);
-        let hellos = hello::ask_all(others.map(|node| (node.node_id, cluster.peers().client(node.node_id)))).await;
+        let mut hellos = monitored.borrow().clone();
+        let missing = Vec::from_iter(others.map(|node| node.node_id).filter(|node_id| !hellos.contains_key(node_id)));
+        hellos.extend(hello::ask_all(missing.into_iter().map(|id| (id, cluster.peers().client(id)))).await);
         // Another cluster may have taken over the address of a member, and may use the same names for its regions.
         let cluster_id = &cluster.peers().facts().cluster_id;
         let is_of_cluster =

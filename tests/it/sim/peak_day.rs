@@ -163,7 +163,7 @@ fn nine_idle_nodes_send_little_between_regions_also_with_slow_disks() -> anyhow:
             rates.push((bytes_between_regions(&regions.world) - before) / 3);
         }
         harness::report(&format!("bytes a second with fast and with slow disks: {rates:?}"));
-        ensure!(rates.iter().all(|rate| (1..=65_000).contains(rate)), "idle nodes send {rates:?} bytes a second");
+        ensure!(rates.iter().all(|rate| (1..=45_000).contains(rate)), "idle nodes send {rates:?} bytes a second");
         Ok(())
     })
 }
