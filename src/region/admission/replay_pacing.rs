@@ -36,7 +36,9 @@ impl ReplayPacing {
 
     /// Records how late a task was continued on a beat.
     pub(crate) fn record(&self, late: Duration) {
-        let beats_left = match late >= Duration::from_millis(limits::BUSY_DELAY_MS) {
+        // Pacing makes the node prompt. If it ended for that reason, all waiting clients would return at once.
+        let is_storm = self.is_on() && self.tenants.is_any_full();
+        let beats_left = match is_storm || late >= Duration::from_millis(limits::BUSY_DELAY_MS) {
             true => limits::PACED_BEATS,
             false => self.beats_left.load(Ordering::Relaxed).saturating_sub(1),
         };
@@ -117,11 +119,15 @@ mod tests {
         assert!(timeout(patience / 2, too_large).await.is_ok());
     }
 
-    #[test]
-    fn pacing_ends_when_the_node_is_prompt_again() {
-        let pacing = ReplayPacing::new(1);
+    #[tokio::test]
+    async fn pacing_ends_when_the_node_is_prompt_and_no_replay_has_to_wait() {
+        let (pacing, tenant) = (ReplayPacing::new(1), TenantId::parse("shop").unwrap());
         pacing.record(BUSY);
+        let turns = (0..limits::PACED_REPLAYS_PER_CORE).map(|_| pacing.tenants.turn(&tenant));
+        let storm = futures_util::future::join_all(turns).await;
+        (0..limits::PACED_BEATS).for_each(|_| pacing.record(Duration::ZERO));
         assert!(pacing.is_on());
+        drop(storm);
         (0..limits::PACED_BEATS).for_each(|_| pacing.record(Duration::ZERO));
         assert!(!pacing.is_on());
     }

@@ -24,6 +24,12 @@ impl TenantQueues {
         self.queue_of(tenant).acquire_owned().await.expect("a queue is never closed")
     }
 
+    /// Whether the next call of some tenant would have to wait.
+    pub(super) fn is_any_full(&self) -> bool {
+        let tenants = self.tenants.lock().unwrap_or_else(PoisonError::into_inner);
+        tenants.values().filter_map(Weak::upgrade).any(|queue| queue.available_permits() == 0)
+    }
+
     fn queue_of(&self, tenant: &TenantId) -> Arc<Semaphore> {
         let mut tenants = self.tenants.lock().unwrap_or_else(PoisonError::into_inner);
         tenants.get(tenant).and_then(Weak::upgrade).unwrap_or_else(|| {
