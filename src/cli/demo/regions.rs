@@ -113,7 +113,11 @@ pub(super) async fn wait_for<T>(
         if let Some(found) = check().await? {
             return Ok(found);
         }
-        ensure!(clock::monotonic() < end, "{what}: not within {} s", timeout.as_secs());
+        ensure!(
+            clock::monotonic() < end,
+            "{what}: not within {} s; if this machine is busy, run the demo again when it is idle",
+            timeout.as_secs()
+        );
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
