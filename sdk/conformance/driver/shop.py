@@ -17,9 +17,9 @@ from .values import Object
 
 
 class Shop:
-    """Sends orders to a server, and records their executions."""
+    """Sends orders to a server, and records their executions. With `is_one_region`, both relays are in its region."""
 
-    def __init__(self, name: str, folder: Path, near: Node, far: Node) -> None:
+    def __init__(self, name: str, folder: Path, near: Node, far: Node, *, is_one_region: bool = False) -> None:
         self.name = name
         self.near = Relay(near.port)
         self.far = Relay(far.port)
@@ -30,7 +30,10 @@ class Shop:
         self._ledger = Ledger()
         # Each process finds a silent node by itself. A single worker is forked like several.
         target = dataclasses.replace(TARGETS[name], workers=1)
-        self.server = Server(target, folder, self._ledger, [self.near.port], {"plain": {}})
+        ports = [self.near.port, self.far.port] if is_one_region else [self.near.port]
+        self.server = Server(target, folder, self._ledger, ports, {"plain": {}})
+        if is_one_region:
+            return
         config = self.server.processes[self.server.port].log.with_suffix(".config")
         config.write_text(json.dumps(json.loads(config.read_text()) | {"elsewhere": [f"{wire.HOST}:{self.far.port}"]}))
 

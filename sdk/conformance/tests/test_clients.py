@@ -49,14 +49,15 @@ class Clients(unittest.IsolatedAsyncioTestCase):
         self.addCleanup(self.stack.close)
         self.folder = Path(self.stack.enter_context(tempfile.TemporaryDirectory(prefix="holdfast-clients-")))
 
-    async def start(self, nodes: list[Node]) -> None:
+    async def start(self, nodes: list[Node], *, is_one_region: bool = False) -> None:
         """The clients are in the region of the last node, and fail over to the first."""
         self.store = Store(nodes)
         self.stack.callback(self.store.kill)
         await self.store.start()
-        self.shops = [Shop(name, self.folder, nodes[-1], nodes[0]) for name in TARGETS]
+        self.shops = [Shop(name, self.folder, nodes[-1], nodes[0], is_one_region=is_one_region) for name in TARGETS]
         await asyncio.gather(*(shop.start(self.stack) for shop in self.shops))
-        await self.in_all(self.orders_use_the_own_region)
+        if not is_one_region:
+            await self.in_all(self.orders_use_the_own_region)
 
     async def in_all(self, case: Callable[[Shop], Awaitable[None]]) -> None:
         results = await asyncio.gather(*map(case, self.shops), return_exceptions=True)
@@ -103,6 +104,13 @@ class Clients(unittest.IsolatedAsyncioTestCase):
         listening.close()
         await self.store.nodes[0].restore()
         await self.in_all(self.a_reused_key_is_refused_after_a_restore)
+
+    async def test_behind_a_nat(self) -> None:
+        # With another region, the client's poll for failovers would find the forgotten connections before a call does.
+        node = single_node(self.folder, "store", "--advertise", f"{HOST}:{free_port()}")
+        await self.start([node], is_one_region=True)
+        await self.in_all(self.forgotten_connections_cost_one_time_limit)
+        await self.in_all(self.every_order_ran_once)
 
     async def test_completions_are_repeated_after_a_failover(self) -> None:
         nodes, peers = three_regions(self.folder)
@@ -188,6 +196,13 @@ class Clients(unittest.IsolatedAsyncioTestCase):
         finally:
             shop.near.node_port = node_port
         await self.orders_use_the_own_region(shop)
+
+    async def forgotten_connections_cost_one_time_limit(self, shop: Shop) -> None:
+        # A client with a pool gets several idle connections to each address.
+        await asyncio.gather(*(shop.order() for _ in range(24)))
+        shop.near.silence_connections()
+        shop.far.silence_connections()
+        await self.order_within(shop, 2 * SEND_TIMEOUT_S)
 
     async def a_silent_connection_is_replaced(self, shop: Shop) -> None:
         # A client with a pool gets more idle connections than a call has sends.

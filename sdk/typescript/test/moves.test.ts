@@ -5,6 +5,8 @@ import { test } from "node:test";
 import { Caller } from "../src/client/caller.js";
 import { ClusterView, type Member } from "../src/client/cluster-view.js";
 import { Grant } from "../src/client/grant.js";
+import { NodeTransport } from "../src/client/node-transport.js";
+import { settingsOf } from "../src/client/options.js";
 import { sleep } from "../src/platform/timers.js";
 import { GRANTED, readJson, scriptedNode } from "./support.js";
 
@@ -99,4 +101,19 @@ test("a stale release starts a withdrawal only if the key is in progress", async
     await new Grant(caller, { tenant: "shop", key: "k" }, answer, () => withdrawn.push(state)).release();
   }
   assert.deepEqual(withdrawn, ["held"]);
+});
+
+test("a timeout also closes the idle connections to other nodes", async () => {
+  const [silent, other] = await Promise.all([scriptedNode(() => undefined), scriptedNode(() => GRANTED)]);
+  const settings = settingsOf({ nodes: [silent.address, other.address] });
+  const [toSilent, toOther] = settings.nodes as [string, string];
+  const transport = new NodeTransport(settings);
+  const send = (origin: string, path: string, limitMs = 60_000) =>
+    transport.send({ origin, path, headers: {}, body: undefined, limitMs, mayWait: false, signal: undefined });
+  await send(toOther, "/v1/reserve");
+  await send(toSilent, "/v1/topology");
+  await send(toSilent, "/v1/reserve", 200);
+  await send(toOther, "/v1/reserve");
+  transport.close();
+  assert.equal(new Set(other.calls.map(({ req }) => req.socket)).size, 2);
 });

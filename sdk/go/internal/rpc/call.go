@@ -210,15 +210,24 @@ func (c *Cluster) sendOnce(caller context.Context, to target, limit time.Duratio
 	}
 	received := to.session.received.Load()
 	failure := send(ctx, to)
-	if failure != nil && failure.Code == "deadline-passed" && caller.Err() == nil && to.session.received.Load() == received {
-		c.mu.Lock()
-		defer c.mu.Unlock()
-		// Through a load balancer, a new connection may reach another node.
-		if to.node.session == to.session {
-			to.node.retire()
-		}
+	if failure != nil && failure.Code == "deadline-passed" && caller.Err() == nil && c.retireIfSilent(to, received) {
+		silent := *failure
+		silent.connectionSilent = true
+		return &silent
 	}
 	return failure
+}
+
+// retireIfSilent reports whether a session still has this count of messages, and then gives it no further send. Through
+// a load balancer, a new connection may reach another node.
+func (c *Cluster) retireIfSilent(to target, received uint64) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	isSilent := to.session.received.Load() == received
+	if isSilent && to.node.session == to.session {
+		to.node.retire()
+	}
+	return isSilent
 }
 
 func (c *Cluster) noteAnswer(r route, n *node) {
@@ -231,7 +240,7 @@ func (c *Cluster) noteAnswer(r route, n *node) {
 }
 
 // noteFailure updates the view, and returns the pause before a resend: none if another node can take the call.
-// leavesSilence means that the resend goes from a silent node to a trusted one.
+// leavesSilence means that the resend goes from a silent node or connection to a trusted node.
 func (c *Cluster) noteFailure(r route, tried []*node, failure *Failure, sent time.Time) (pause time.Duration, leavesSilence bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -240,7 +249,10 @@ func (c *Cluster) noteFailure(r route, tried []*node, failure *Failure, sent tim
 	if namesLeader {
 		c.view.partitionOf(r.slot).leader = failure.leader
 	}
-	if failure.unresponsive {
+	wasNodeSilent := failed.wasSilent(sent, time.Now())
+	// The node works on a newer connection. If every node became a suspect for its old one, no resend would be free.
+	isReconnected := failure.connectionSilent && !wasNodeSilent
+	if failure.unresponsive && !isReconnected {
 		c.view.suspect(failed, time.Now())
 	}
 	if failure.isOverload() {
@@ -251,7 +263,7 @@ func (c *Cluster) noteFailure(r route, tried []*node, failure *Failure, sent tim
 	if failure.unresponsive || namesLeader && !failure.isOverload() {
 		c.markStale()
 		if next := c.view.pick(r, tried); !next.isSuspect() && !slices.Contains(tried, next) {
-			return 0, failure.unresponsive && failed.wasSilent(sent, time.Now())
+			return 0, failure.unresponsive && (wasNodeSilent || isReconnected)
 		}
 	}
 	return failure.RetryAfter + retry.Backoff(len(tried)), false

@@ -7,6 +7,7 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+	"time"
 
 	"google.golang.org/grpc"
 
@@ -25,6 +26,19 @@ func idleNode(t *testing.T, options ...grpc.ServerOption) string {
 	go server.Serve(listener)
 	t.Cleanup(server.Stop)
 	return listener.Addr().String()
+}
+
+func TestLeavingASilentConnectionNeedsNoBudgetAlthoughItsNodeWorks(t *testing.T) {
+	for _, connectionSilent := range []bool{true, false} {
+		sent := time.Now()
+		c := &Cluster{view: view{nodes: []*node{{}, {}}}}
+		failure := &Failure{Code: "deadline-passed", Retryable: true, unresponsive: true, connectionSilent: connectionSilent}
+		for _, n := range c.view.nodes {
+			n.recordWork(sent.Add(time.Hour))
+			_, isFree := c.noteFailure(route{}, []*node{n}, failure, sent)
+			check.Equal(t, isFree, connectionSilent)
+		}
+	}
 }
 
 func TestARefusedTokenThatIsReplacedIsNoOutage(t *testing.T) {

@@ -24,6 +24,8 @@ type Failure struct {
 	leader       uint64
 	unresponsive bool
 	movesTo      *node // The send was given up for this node.
+	// The send timed out on a connection that received nothing meanwhile. The node may be answering on a newer one.
+	connectionSilent bool
 }
 
 func (f *Failure) Error() string { return f.Code + ": " + f.Message }

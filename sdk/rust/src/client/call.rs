@@ -357,7 +357,10 @@ impl Inner {
         let now = Moment::now();
         let mut view = self.view();
         let mut stale = failed.node_unresponsive;
-        if failed.node_unresponsive {
+        let was_node_silent = view.was_silent(serial, sent, now);
+        // The node works on a newer connection. If every node became a suspect for its old one, no resend would be free.
+        let is_reconnected = failed.connection_silent && !was_node_silent;
+        if failed.node_unresponsive && !is_reconnected {
             view.suspect(serial, now);
         }
         if failed.is_overloaded() {
@@ -383,7 +386,7 @@ impl Inner {
         // All calls in flight on a silent node fail together, and may be more than the budget holds. Moving them
         // multiplies no load, and refusing them would fail open while other nodes serve.
         let leaves_silence =
-            another_node && failed.node_unresponsive && !has_met_overload && view.was_silent(serial, sent, now);
+            another_node && failed.node_unresponsive && !has_met_overload && (was_node_silent || is_reconnected);
         let is_shed = resending.is_reserve && failed.is_overloaded();
         let budget = if is_shed { &mut view.overload_budget } else { &mut view.budget };
         let is_free = leaves_silence && !budget.is_off();
@@ -445,6 +448,22 @@ mod tests {
             assert_eq!(pick_after_topology(), 2);
             client.0.view().record_work(1, now);
             assert_eq!(pick_after_topology(), 1);
+        }
+    }
+
+    #[tokio::test]
+    async fn leaving_a_silent_connection_needs_no_budget_although_its_node_works() {
+        let timeout = SendError::connection_error(codes::DEADLINE, Certainty::Indefinite, String::new());
+        for connection_silent in [true, false] {
+            let client = Client::builder().nodes(["127.0.0.1:1", "127.0.0.1:2"]).connect_lazy().unwrap();
+            let failed = SendError { connection_silent, ..timeout.clone() };
+            let (sent, deadline) = (Moment::now(), Moment::now().plus(Duration::from_secs(3_600)));
+            let are_all_resent = (0..10_000).map(|call| 1 + call % 2).all(|serial| {
+                client.0.view().record_work(serial, deadline);
+                let progress = Progress { tried: &[serial], sent, deadline, has_met_overload: false };
+                client.0.decide_retry(&failed, None, Resending::READ, progress) != RetryDecision::Fail
+            });
+            assert_eq!(are_all_resent, connection_silent);
         }
     }
 

@@ -139,13 +139,23 @@ pub(super) struct SendError {
     pub(super) leader: Option<u64>,
     /// The node is unreachable or does not respond.
     pub(super) node_unresponsive: bool,
+    /// The send timed out on a connection that received nothing meanwhile. The node may be answering on a newer one.
+    pub(super) connection_silent: bool,
 }
 
 impl SendError {
     /// A failure of the connection, not of the call.
     pub(super) fn connection_error(code: &'static str, certainty: Certainty, message: String) -> Self {
         let code = Cow::Borrowed(code);
-        Self { code, message, certainty, retry_after: Some(Duration::ZERO), leader: None, node_unresponsive: true }
+        Self {
+            code,
+            message,
+            certainty,
+            retry_after: Some(Duration::ZERO),
+            leader: None,
+            node_unresponsive: true,
+            connection_silent: false,
+        }
     }
 
     /// This client's queue is full. Nothing was sent, and the node is not suspected.
@@ -158,7 +168,15 @@ impl SendError {
     /// A failure that no resend can change, on any node.
     pub(super) fn permanent(code: &'static str, certainty: Certainty, message: String) -> Self {
         let code = Cow::Borrowed(code);
-        Self { code, message, certainty, retry_after: None, leader: None, node_unresponsive: false }
+        Self {
+            code,
+            message,
+            certainty,
+            retry_after: None,
+            leader: None,
+            node_unresponsive: false,
+            connection_silent: false,
+        }
     }
 
     /// The response has an outcome that this version does not know.
@@ -177,6 +195,7 @@ impl SendError {
             retry_after: (retry_after_ms > 0).then(|| Duration::from_millis(u64::from(retry_after_ms))),
             leader: (leader != 0).then_some(leader),
             node_unresponsive: false,
+            connection_silent: false,
         }
     }
 
@@ -196,6 +215,7 @@ impl SendError {
             retry_after,
             leader: info.metadata.get("leader").and_then(|leader| leader.parse().ok()).filter(|leader| *leader != 0),
             node_unresponsive: false,
+            connection_silent: false,
         }
     }
 

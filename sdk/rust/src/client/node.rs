@@ -1,6 +1,7 @@
 //! One node and its connections. A connection is opened on first use and after a failure. A call that could not connect
 //! was not sent, so its failure is definite.
 
+use std::pin::pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -123,12 +124,12 @@ impl Node {
         let line = self.next_slot()?;
         let (connection, limit) = self.connection(line, limit).await?;
         let received = connection.received.load(Ordering::Relaxed);
-        let response = match &connection.session {
+        let mut response = match &connection.session {
             Some(session) => session.call(call, limit).await,
             // Boxed, like connecting: both are many times larger than a call in a session.
             None => Box::pin(with_timeout(limit, unary_call(connection.client.clone(), call))).await,
         };
-        line.note_result(&connection, received, response.as_ref().err());
+        line.note_result(&connection, received, response.as_mut().err());
         response
     }
 
@@ -146,9 +147,9 @@ impl Node {
         let received = connection.received.load(Ordering::Relaxed);
         let response =
             async { method(connection.channel.clone()).await.map_err(|status| SendError::from_status(&status)) };
-        let response = with_timeout(limit, response).await;
+        let mut response = with_timeout(limit, response).await;
         // A node whose disk hangs still answers these methods. That must not keep a balancer's connection to it open.
-        if let Err(failed) = &response {
+        if let Err(failed) = &mut response {
             line.note_result(&connection, received, Some(failed));
         }
         Ok(response?.into_inner())
@@ -166,6 +167,29 @@ impl Node {
             }
         };
         self.request(limit, method).await
+    }
+
+    /// Like [`Node::topology`], but gives up the connections that have received nothing after half of `limit`.
+    ///
+    /// A NAT that restarts forgets the connections to all nodes. The late send that causes this question reaches its own
+    /// limit first, so its resend would take a forgotten connection to this node, and wait for a second limit.
+    pub(super) async fn question(&self, limit: Duration) -> Result<v1::TopologyResponse, SendError> {
+        let mut open = Vec::new();
+        for slot in &self.slots {
+            if let Some(connection) = slot.connection(self.auth.generation()) {
+                open.push((slot, connection.received.load(Ordering::Relaxed), connection));
+            }
+        }
+        let mut asking = pin!(self.topology(limit));
+        if let Ok(answer) = tokio::time::timeout(limit / 2, &mut asking).await {
+            return answer;
+        }
+        for (slot, received, connection) in open {
+            if connection.received.load(Ordering::Relaxed) == received {
+                slot.discard(&connection);
+            }
+        }
+        asking.await
     }
 
     fn next_slot(&self) -> Result<&ConnectionSlot, SendError> {
@@ -242,15 +266,21 @@ impl ConnectionSlot {
 
     /// Discards a connection that is lost, or that was silent during a send which began at the count `received`. Through a
     /// load balancer, a new connection may reach another node.
-    fn note_result(&self, connection: &Arc<Connection>, received: usize, failed: Option<&SendError>) {
+    fn note_result(&self, connection: &Arc<Connection>, received: usize, failed: Option<&mut SendError>) {
         let Some(failed) = failed.filter(|failed| failed.node_unresponsive) else {
             connection.received.fetch_add(1, Ordering::Relaxed);
             return;
         };
-        let is_silent = failed.code == codes::DEADLINE && connection.received.load(Ordering::Relaxed) == received;
-        if is_silent || failed.code == codes::CONNECTION_LOST {
-            self.open.lock().unwrap_or_else(PoisonError::into_inner).take_if(|open| Arc::ptr_eq(open, connection));
+        failed.connection_silent =
+            failed.code == codes::DEADLINE && connection.received.load(Ordering::Relaxed) == received;
+        if failed.connection_silent || failed.code == codes::CONNECTION_LOST {
+            self.discard(connection);
         }
+    }
+
+    /// Later sends open a new connection. Those in flight keep this one.
+    fn discard(&self, connection: &Arc<Connection>) {
+        self.open.lock().unwrap_or_else(PoisonError::into_inner).take_if(|open| Arc::ptr_eq(open, connection));
     }
 }
 

@@ -81,7 +81,7 @@ impl Client {
 }
 
 async fn ask(client: Weak<Inner>, picked: Picked) {
-    let leaders = picked.node.topology(PROBE_TIMEOUT).await.ok().map(|topology| topology.leaders);
+    let leaders = picked.node.question(PROBE_TIMEOUT).await.ok().map(|topology| topology.leaders);
     if let Some(client) = client.upgrade() {
         client.view().end_question(picked.serial, leaders, Moment::now());
     }

@@ -73,8 +73,9 @@ export class NodeTransport implements Transport {
         finish(connectionFailure("deadline-passed", !wasSent(), message));
         request.destroy();
       };
+      const began = now();
       const cancelTimer = after(limitMs, () => {
-        if (wasSent()) this.#closeIdle(address, now() - limitMs);
+        if (wasSent()) this.#closeIdle(began);
         expire();
       });
       signal?.addEventListener("abort", expire);
@@ -103,10 +104,13 @@ export class NodeTransport implements Transport {
     this.#questions.destroy();
   }
 
-  /** Closes what was idle during a send that timed out: a load balancer may give a new connection another node. */
-  #closeIdle(address: ClientRequestArgs, since: number): void {
+  /**
+   * Closes what was idle during a send that timed out. A load balancer may give a new connection another node, and a
+   * NAT that has forgotten this connection has forgotten those to the other nodes too.
+   */
+  #closeIdle(since: number): void {
     for (const agent of [this.#prompt, this.#waiting, this.#questions]) {
-      for (const socket of agent.freeSockets[agent.getName(address)] ?? []) {
+      for (const socket of Object.values(agent.freeSockets).flatMap((sockets) => sockets ?? [])) {
         if ((this.#answeredAt.get(socket) ?? since) <= since) socket.destroy();
       }
     }

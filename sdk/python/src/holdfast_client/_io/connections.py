@@ -99,10 +99,14 @@ class Pool(Generic[C]):
             connection.close()
 
     def close_idle(self, route: Route, since: float) -> None:
-        """Closes what was idle during a send that timed out: a load balancer may give a new connection another node."""
+        """Closes what was idle during a send that timed out.
+
+        A load balancer may give a new connection another node, and a NAT that has forgotten this connection has
+        forgotten those to the other nodes too.
+        """
         with self._lock:
             # A node whose disk hangs still answers questions and probes.
-            closed = [each for to, used, each, is_upkeep in self._idle if to == route and (is_upkeep or used <= since)]
+            closed = [each for to, used, each, is_upkeep in self._idle if (is_upkeep and to == route) or used <= since]
             self._idle = [idle for idle in self._idle if idle[2] not in closed]
         for connection in closed:
             connection.close()

@@ -123,11 +123,14 @@ final class Transport implements AutoCloseable {
         return new Connection(node);
     }
 
-    /** Closes what was idle during a send that timed out: a load balancer may give a new connection another node. */
+    /**
+     * Closes what was idle during a send that timed out. A load balancer may give a new connection another node, and a
+     * NAT that has forgotten this connection has forgotten those to the other nodes too.
+     */
     synchronized void closeIdle(URI node, Deadline since) {
         long latest = since.plus(MAX_IDLE_TIME).nanoTime();
         var unused = idle.stream()
-                .filter(each -> each.node.equals(node) && (each.wasUpkeep || each.idleUntil.nanoTime() - latest <= 0))
+                .filter(each -> (each.wasUpkeep && each.node.equals(node)) || each.idleUntil.nanoTime() - latest <= 0)
                 .toList();
         idle.removeAll(unused);
         unused.forEach(Connection::close);
