@@ -32,6 +32,8 @@ async fn service(allowed: &'static [&'static str]) -> anyhow::Result<Upstream> {
             lines.extend([
                 "access-control-allow-methods: POST",
                 "access-control-allow-headers: content-type, idempotency-key",
+                // A request on a pooled connection to a service that is stopping would have an unknown outcome.
+                "connection: close",
             ]);
             return Behaviour::Answer(answer("200 OK", &lines, ""));
         }
@@ -136,7 +138,7 @@ async fn a_script_can_read_that_the_service_is_unavailable() -> anyhow::Result<(
         [origin.as_str(), "access-control-request-method: POST", "access-control-request-headers: idempotency-key"];
     let preflight = gateway.send("OPTIONS /v1/charges", &asks, "").await?;
     ensure!(preflight.status == 200 && can_read(&preflight, SHOP), "{preflight:?}");
-    drop(service);
+    service.stop().await;
     let away = charge(&gateway, SHOP, "k", "{}").await?;
     ensure!(code(&away) == "upstream-unreachable" && can_read(&away, SHOP), "{away:?}");
     let unknown = charge(&gateway, STRANGER, "k", "{}").await?;

@@ -52,7 +52,7 @@ pub(super) struct Upstream {
     pub(super) address: SocketAddr,
     effects: Arc<AtomicUsize>,
     arrived: Arc<Mutex<Vec<ReceivedRequest>>>,
-    _task: JoinSet<()>,
+    task: JoinSet<()>,
 }
 
 /// Builds a response with a body.
@@ -96,7 +96,12 @@ impl Upstream {
                 });
             }
         });
-        Ok(Self { address, effects, arrived, _task: task })
+        Ok(Self { address, effects, arrived, task })
+    }
+
+    /// Returns when new connections are refused. Dropping the upstream does not wait for that.
+    pub(super) async fn stop(mut self) {
+        self.task.shutdown().await;
     }
 
     /// Returns the number of executed requests.
