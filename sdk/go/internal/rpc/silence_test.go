@@ -34,6 +34,7 @@ func TestLeavingANodeThatWorksTakesFromTheBudget(t *testing.T) {
 				for c.Budget.Spend() {
 				}
 				inTurn(t, c, route{slot: new(uint64(0)), busy: to.node}, otherResult)
+				to.session.received.Add(1) // The scripted answer did not pass the session, which counts a real one.
 				return timedOut
 			})
 			return sends == 1
