@@ -394,6 +394,7 @@ fn every_file_is_read() {
         "record-v1-minimal.hex",
         "record-v1-presumed.hex",
         "record-v1-registered.hex",
+        "record-v1-saga-stage.hex",
         "record-v1.hex",
         "region-v1.hex",
         "registration-keys-v1.hex",

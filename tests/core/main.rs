@@ -21,6 +21,7 @@ mod golden_ended;
 mod golden_protection;
 mod golden_registration;
 mod golden_runs;
+mod golden_saga_stages;
 mod golden_tenant_moves;
 mod golden_traffic;
 mod invariants;

@@ -11,7 +11,7 @@
 //!          key; and answered=elsewhere, if another region answered the key)
 //! release key=a token=1.1
 //! extend key=a token=1.1 lease=500
-//! checkpoint key=a token=1.1 name=step data=x
+//! checkpoint key=a token=1.1 name=step data=x stage=2
 //! claim key=a nonce=n lease=500 worker=w
 //! resolve key=a token=1.1 executed=e actor=w reason=r, or without executed: it was not executed
 //! lapse key=a token=1.1 revision=0
@@ -34,6 +34,7 @@ use holdfast::base::time::LogTime;
 use holdfast::rules::reservation::command::{ClaimScope, Complete, Doubt, KeyFacts, KeyVerdict, Reserve};
 use holdfast::rules::reservation::presume::{Intent, Presume};
 use holdfast::rules::reservation::record::{Checkpoint, GrantTerms, OnLapse};
+use holdfast::rules::reservation::saga_stage::SagaStage;
 use holdfast::rules::reservation::sweep::SweepDecision;
 use holdfast::rules::reservation::{CommandKind, KeyCommand};
 
@@ -245,6 +246,13 @@ impl Arguments {
         self.text("nonce").map(|name| nonce(&name))
     }
 
+    fn checkpoint(&mut self) -> CommandKind {
+        let token = self.token();
+        let saga_stage = self.number("stage").map(|number| Box::new(SagaStage { token, number }));
+        let plain = Checkpoint::new(self.needed("name").into(), self.needed("data").into_bytes().into());
+        CommandKind::Checkpoint { token, checkpoint: Checkpoint { saga_stage, ..plain } }
+    }
+
     fn presume(&mut self, endpoint: &EndpointName) -> Presume {
         let terms = self.terms();
         let at = LogTime::from_unix_ms(self.number("at").unwrap_or(0));
@@ -279,10 +287,7 @@ impl Arguments {
             })),
             "release" => CommandKind::Release { token: self.token() },
             "extend" => CommandKind::Extend { token: self.token(), lease_ms: self.small("lease").unwrap_or(30_000) },
-            "checkpoint" => CommandKind::Checkpoint {
-                token: self.token(),
-                checkpoint: Checkpoint::new(self.needed("name").into(), self.needed("data").into_bytes().into()),
-            },
+            "checkpoint" => self.checkpoint(),
             "claim" => CommandKind::Claim {
                 scope: match self.text("scope").as_deref() {
                     None => ClaimScope::OutcomeUnknown,

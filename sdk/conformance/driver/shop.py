@@ -27,6 +27,8 @@ class Shop:
         self.executions = collections.defaultdict[str, list[Object | None]](list)
         #: The handler of such a key waits for the status of its response. Others return 201 at once.
         self.statuses: dict[str, asyncio.Future[int]] = {}
+        #: Each call of a saga, such as `undo a`, with the answer that it waits for.
+        self.saga_calls = asyncio.Queue[tuple[str, asyncio.Future[Object]]]()
         self._ledger = Ledger()
         # Each process finds a silent node by itself. A single worker is forked like several.
         target = dataclasses.replace(TARGETS[name], workers=1)
@@ -44,11 +46,11 @@ class Shop:
         await asyncio.gather(self.near.start(stack), self.far.start(stack))
         await self.server.start()
 
-    async def order(self, key: str | None = None, policy: str = "long") -> str:
+    async def order(self, key: str | None = None, policy: str = "long", body: Object | None = None) -> str:
         """Returns the status of the response, with its `Idempotency-Status` if it has one."""
         key = key or secrets.token_hex()
         headers = [*wire.JSON, ("idempotency-key", key), ("conformance-case", key)]
-        request = wire.Request("POST", f"/plain/{policy}", headers=headers, body=b"{}")
+        request = wire.Request("POST", f"/plain/{policy}", headers=headers, body=json.dumps(body or {}).encode())
         response = await wire.send(self.server.port, request)
         return f"{response.status} {response.header('idempotency-status') or ''}".strip()
 
@@ -60,6 +62,11 @@ class Shop:
 
     async def _answer_handler(self, request: wire.Request, writer: asyncio.StreamWriter) -> None:
         report = request.json()
+        if "action" in report:
+            answer = asyncio.Future[Object]()
+            self.saga_calls.put_nowait((f"{report['action']} {report['step']}", answer))
+            writer.write(wire.json_response(await answer).encode())
+            return
         key = report["case"]
         self.executions[key].append(report["execution"])
         status = await self.statuses[key] if key in self.statuses else 201

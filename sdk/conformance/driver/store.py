@@ -34,6 +34,12 @@ class Node:
         self.process.start()
         await self.process.wait_until(is_ready)
 
+    async def checkpoints(self) -> int:
+        """Returns the number of checkpoints that the node has confirmed."""
+        lines = (await send(self._health_port, Request("GET", "/metrics"))).body.decode().splitlines()
+        counts = (line for line in lines if line.startswith("holdfast_calls_total"))
+        return sum(int(line.split()[-1]) for line in counts if '"checkpoint"' in line and '"done"' in line)
+
     def kill(self) -> None:
         """Ends the node with SIGKILL."""
         self.process.kill()

@@ -11,11 +11,13 @@ import unittest
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
+from driver import targets
 from driver.link import Link
 from driver.processes import eventually, free_port
 from driver.relay import Relay
 from driver.shop import Shop
 from driver.store import TENANT, Node, Store, single_node, three_nodes
+from driver.values import Object
 from driver.wire import HOST, Request, send
 
 #: One target for each client. Python has one with tasks, and one with threads in a forked worker.
@@ -97,6 +99,11 @@ class Clients(unittest.IsolatedAsyncioTestCase):
         await self.in_all(self.the_outage_was_not_logged_for_each_order)
         await self.in_all(self.a_lost_send_is_withdrawn_after_a_refusal)
         await self.in_all(self.a_send_that_arrives_after_the_release_is_withdrawn)
+        # One after the other, because the node counts the checkpoints of all clients together.
+        for shop in self.shops:
+            if targets.TARGETS[shop.name].has_sagas:
+                with self.subTest(target=shop.name):
+                    await self.a_late_checkpoint_does_not_replace_a_refusal(shop)
         await self.in_all(self.no_order_probes_a_silent_node)
         await self.in_all(self.a_silent_region_delays_one_order)
         await self.in_all(self.a_silent_connection_is_replaced)
@@ -281,6 +288,35 @@ class Clients(unittest.IsolatedAsyncioTestCase):
             return (record["attempt"], record["state"]) == (2, "released")
 
         self.assertTrue(await eventually(is_released_again, LIMIT_S))
+        await self.orders_use_the_own_region(shop)
+
+    async def a_late_checkpoint_does_not_replace_a_refusal(self, shop: Shop) -> None:
+        """The first send of the first checkpoint arrives while the saga is undone."""
+
+        async def next_call(expected: str) -> asyncio.Future[Object]:
+            call, answer = await asyncio.wait_for(shop.saga_calls.get(), LIMIT_S)
+            self.assertEqual(call, expected)
+            return answer
+
+        key, node = f"late-{shop.name}", self.store.nodes[0]
+        steps = [{"name": "charge", "undo": True}, {"name": "ship", "undo": False}]
+        shop.near.trap = b"saga:order"
+        order = asyncio.create_task(shop.order(key, "saga", {"case": key, "steps": steps}))
+        (await next_call("do charge")).set_result({"result": 1})
+        shop.near.trap = None
+        (await next_call("do ship")).set_result({"refused": {"detail": "sold out", "status": 422}})
+        undo = await next_call("undo charge")
+        before = await node.checkpoints()
+        shop.near.deliver(key)
+
+        async def has_arrived() -> bool:
+            return await node.checkpoints() > before
+
+        self.assertTrue(await eventually(has_arrived, LIMIT_S))
+        checkpoint = (await self.store.record(TENANT, key))["checkpoint"]["text"]
+        undo.set_result({"result": None})
+        self.assertEqual(await order, "422 executed")
+        self.assertIn("sold out", checkpoint)
         await self.orders_use_the_own_region(shop)
 
     async def a_reused_key_is_refused_after_a_restore(self, shop: Shop) -> None:

@@ -30,6 +30,7 @@ use crate::rules::reservation::KeyReply;
 use crate::rules::reservation::command::{ClaimScope, CommandKind, Complete, KeyVerdict};
 use crate::rules::reservation::record::{GrantTerms, Homing, RecordState};
 use crate::rules::reservation::reply::CompletionResult;
+use crate::rules::reservation::saga_stage::SagaStage;
 use crate::storage::codec;
 use crate::storage::codec::token::Claims;
 use crate::storage::encryption::Vault;
@@ -257,8 +258,15 @@ impl KeyService {
     /// # Errors
     /// If there is no outcome. The failure says whether it is definite.
     pub async fn checkpoint(&self, call: &CheckpointCall, until: Monotonic) -> Result<Located<GrantOutcome>, Failure> {
-        let checkpoint = call.checkpoint.clone();
-        self.change_grant(&call.grant, until, |token| CommandKind::Checkpoint { token, checkpoint }).await
+        let mut checkpoint = call.checkpoint.clone();
+        let command = |token| {
+            // A replica of an older program would store a checkpoint that the others ignore.
+            if self.config.cluster_config().version.has_saga_stages() {
+                checkpoint.saga_stage = SagaStage::of(token, &checkpoint.name, &checkpoint.data).map(Box::new);
+            }
+            CommandKind::Checkpoint { token, checkpoint }
+        };
+        self.change_grant(&call.grant, until, command).await
     }
 
     /// The scope of a Claim: the widest one that the caller accepts and every node applies.

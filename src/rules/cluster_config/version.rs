@@ -11,6 +11,7 @@
 //! | 12 | 0.3.0 | the role and the audit action `backup`; registration of untagged keys; home leases below 9 s; restores of several regions; scoped keys; response filters; roles for JWTs; encryption and erasure |
 //! | 13 | 0.4.0 | an accepted jump of the clock shortens no retention; presumed grants; the time of an erasure in its audit entry; moves of tenants |
 //! | 14 | 0.5.0 | ended records are stored by their expiry; policies that store cookies |
+//! | 15 | 0.6.0 | a saga's checkpoints have an order |
 
 use std::fmt;
 
@@ -26,7 +27,7 @@ impl ClusterVersion {
     /// The first version whose nodes store ended records by their expiry.
     pub const RECORDS_BY_EXPIRY: Self = Self(14);
     /// The newest version that this program knows.
-    pub const NEWEST: Self = Self(14);
+    pub const NEWEST: Self = Self(15);
 
     /// Whether nodes keep their Raft log in segment files.
     #[must_use]
@@ -62,6 +63,12 @@ impl ClusterVersion {
     #[must_use]
     pub const fn has_stored_cookies(self) -> bool {
         self.0 >= 14
+    }
+
+    /// Whether every node stores the stage of a saga, and ignores a checkpoint of an earlier one.
+    #[must_use]
+    pub const fn has_saga_stages(self) -> bool {
+        self.0 >= 15
     }
 
     /// Whether a Claim may take keys whose outcome is not unknown.

@@ -4,7 +4,7 @@
 //! [`decide`](mod@decide) (Reserve and its precedence), [`complete`] (records outcomes), [`settle`] (ends, extends or
 //! takes over grants), [`import`] (adds grants of other regions), [`presume`] (adds one that they may have made),
 //! [`sweep`] (decides when a record is removed), [`summary`] (what lists show of a record),
-//! [`invariants`] (what every change of a record keeps).
+//! [`saga_stage`] (the order of a saga's checkpoints), [`invariants`] (what every change of a record keeps).
 //!
 //! Deliberately absent: clocks, randomness, storage, logging. Time and positions come from the log entry; a refusal is
 //! a value. Leases are not counted here: the region counts them and proposes a [`CommandKind::Lapse`].
@@ -17,6 +17,7 @@ pub mod invariants;
 pub mod presume;
 pub mod record;
 pub mod reply;
+pub mod saga_stage;
 pub mod settle;
 pub mod summary;
 pub mod sweep;

@@ -6,6 +6,7 @@ use crate::base::ids::{Digest, EndpointName, Epoch, FencingToken, Fingerprint, H
 use crate::base::limits;
 use crate::base::time::LogTime;
 use crate::rules::reservation::command::{ClaimScope, KeyContext};
+use crate::rules::reservation::saga_stage::SagaStage;
 
 /// The terms that a key was granted under. Later changes of the policy do not affect them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -94,19 +95,29 @@ pub struct Checkpoint {
     pub is_protected: bool,
     /// Log time at its proposal, by which an erasure covers it. 0 if it is unknown. No decision uses it.
     pub stored_at: LogTime,
+    /// The stage, if this is a saga's checkpoint from version 15 on. The leader reads it before `data` is encrypted.
+    pub saga_stage: Option<Box<SagaStage>>,
 }
 
 impl Checkpoint {
     /// A checkpoint as callers see it.
     #[must_use]
     pub const fn new(name: Box<str>, data: Box<[u8]>) -> Self {
-        Self { name, data, is_protected: false, stored_at: LogTime::from_unix_ms(0) }
+        Self { name, data, is_protected: false, stored_at: LogTime::from_unix_ms(0), saga_stage: None }
     }
 
     /// The same step with its data in the protected form.
     #[must_use]
     pub fn with_protected(&self, data: &[u8]) -> Self {
-        Self { name: self.name.clone(), data: data.into(), is_protected: true, stored_at: self.stored_at }
+        let (name, saga_stage) = (self.name.clone(), self.saga_stage.clone());
+        Self { name, data: data.into(), is_protected: true, stored_at: self.stored_at, saga_stage }
+    }
+
+    /// Whether one attempt of a saga has written this checkpoint before `other`.
+    #[must_use]
+    pub fn precedes(&self, other: &Self) -> bool {
+        let stages = self.saga_stage.as_deref().zip(other.saga_stage.as_deref());
+        self.name == other.name && stages.is_some_and(|(own, other)| own.precedes(*other))
     }
 }
 

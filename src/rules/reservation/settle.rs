@@ -96,7 +96,8 @@ pub(super) fn extend(record: Option<&Record>, token: FencingToken, lease_ms: u32
     KeyDecision::changed(KeyReply::Extended { lease_ms }, next)
 }
 
-/// Stores a checkpoint for the running grant.
+/// Stores a checkpoint for the running grant. The [late copy](super::saga_stage) of a saga's earlier checkpoint changes
+/// nothing. Its reply is the same as if it had arrived in time, and had been replaced since.
 pub(super) fn checkpoint(
     record: Option<&Record>,
     token: FencingToken,
@@ -107,6 +108,9 @@ pub(super) fn checkpoint(
         Ok(next) => next,
         Err(refused) => return refused,
     };
+    if next.checkpoint.as_ref().is_some_and(|stored| checkpoint.precedes(stored)) {
+        return KeyDecision::unchanged(KeyReply::Checkpointed);
+    }
     next.add_event(context.now, EventKind::Checkpointed, token, &checkpoint.name);
     next.set_checkpoint(Some(checkpoint.clone()), context);
     next.set_position(context);

@@ -13,6 +13,7 @@ use crate::base::time::LogTime;
 use crate::rules::reservation::record::{
     Attempt, Checkpoint, EventKind, GrantTerms, HistoryEvent, OnLapse, Phase, Record, StoredAnswer, StoredHome,
 };
+use crate::rules::reservation::saga_stage::SagaStage;
 use crate::storage::codec::{CodecError, decode_message, encode_message, pb, required};
 
 pub use encode::encode_to;
@@ -185,6 +186,11 @@ pub(super) fn checkpoint_to(checkpoint: &Checkpoint) -> pb::Checkpoint {
         data: Bytes::copy_from_slice(&checkpoint.data),
         protected: checkpoint.is_protected,
         stored_at_unix_ms: checkpoint.stored_at.unix_ms(),
+        saga_stage: checkpoint.saga_stage.as_deref().map(|SagaStage { token, number }| pb::SagaStage {
+            epoch: token.epoch.0,
+            sequence: token.sequence,
+            number: *number,
+        }),
     }
 }
 
@@ -194,6 +200,9 @@ pub(super) fn checkpoint_from(checkpoint: pb::Checkpoint) -> Checkpoint {
         data: checkpoint.data.as_ref().into(),
         is_protected: checkpoint.protected,
         stored_at: LogTime::from_unix_ms(checkpoint.stored_at_unix_ms),
+        saga_stage: checkpoint.saga_stage.map(|pb::SagaStage { epoch, sequence, number }| {
+            Box::new(SagaStage { token: FencingToken { epoch: Epoch(epoch), sequence }, number })
+        }),
     }
 }
 

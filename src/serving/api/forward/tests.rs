@@ -21,6 +21,8 @@ use crate::region::fixture::{
 use crate::router::admin_calls::{AcceptClockCall, RotateCall};
 use crate::router::call::Call;
 use crate::router::proto_convert;
+use crate::rules::cluster_config::version::ClusterVersion;
+use crate::rules::cluster_config::{ConfigChange, ConfigCommand};
 use crate::rules::reservation::record::Checkpoint;
 
 /// Returns the answers to calls on one stream.
@@ -63,6 +65,24 @@ fn grant(response: v1::ReserveResponse) -> (String, v1::FencingToken) {
 
 fn signature() -> crate::rules::cluster_config::Signature {
     crate::rules::cluster_config::Signature { actor: "ada".into(), reason: "a test".into() }
+}
+
+#[tokio::test]
+async fn a_late_checkpoint_of_a_saga_is_ignored_from_version_15_on() {
+    let node = Fixture::sole_voter().await;
+    let (first, second) = (r#"{"v":1,"steps":[{}]}"#, r#"{"v":1,"steps":[{},{}]}"#);
+    for (version, name, kept) in [(14, "a", first), (15, "b", second)] {
+        let command = ConfigCommand { signature: signature(), kind: ConfigChange::SetVersion(ClusterVersion(version)) };
+        node.region.config().change(command, test_deadline()).await.unwrap();
+        let named = GrantCall { key: key(name), token: grant(served(&node, &reserve(name)).await).0 };
+        for data in [first, second, first] {
+            let checkpoint = Checkpoint::new("saga:order".into(), data.as_bytes().into());
+            let stored = served(&node, &CheckpointCall { grant: named.clone(), checkpoint }).await;
+            assert_eq!(stored.outcome, Some(checkpoint_response::Outcome::Checkpointed(v1::Checkpointed {})));
+        }
+        let record = served(&node, &LookupCall(key(name))).await.record.unwrap();
+        assert_eq!(record.checkpoint.unwrap().data, kept, "version {version}");
+    }
 }
 
 #[tokio::test]
