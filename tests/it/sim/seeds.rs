@@ -168,7 +168,7 @@ async fn work_in(
     books.history.events = world.events();
     ensure!(books.unexpected_failures.is_empty(), "unexpected failures: {:#?}", books.unexpected_failures);
     let (mut broken, mut conflicts) = (Vec::new(), 0);
-    for _ in 0..LOOKS {
+    for look in 0..LOOKS {
         let ledger = ledger(world, &books).await?;
         conflicts = ledger.as_ref().map_or(0, Ledger::len);
         let (severity, ledger) = (world.setting.severity, ledger.as_ref());
@@ -179,6 +179,14 @@ async fn work_in(
             break;
         }
         sleep(Duration::from_secs(1)).await;
+        // All regions may have replayed one answer while a better completion of a `local` key was still unreplicated.
+        // Without newer replays, that completion would be neither the last answer nor in the ledger, and look lost.
+        crowd.books.replace(books);
+        let mut service = crowd.service(u64::from(2 * SERVICES + look));
+        for key in ledger.into_iter().flat_map(Ledger::keys) {
+            service.retry_until_completed(*key).await?;
+        }
+        books = crowd.books.take();
     }
     ensure!(broken.is_empty(), "{} broken promises:\n{}", broken.len(), broken.join("\n"));
     let FaultCounts { takeovers, restarts, .. } = marks;
