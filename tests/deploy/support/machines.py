@@ -24,10 +24,10 @@ class Machine:
     root: Path
     prefix: Command
 
-    def run(self, script: str, check: bool = True) -> subprocess.CompletedProcess[str]:
+    def run(self, script: str, check: bool = True, seconds: float = 600) -> subprocess.CompletedProcess[str]:
         """Runs a script as root in /srv. The first command that fails ends it."""
         shell = [*_CLEAN_SHELL, "-euo", "pipefail", "-c", f"cd /srv\n{script}"]
-        return run([*self.prefix, *shell], check=check, seconds=600)
+        return run([*self.prefix, *shell], check=check, seconds=seconds)
 
     def write(self, path: str, text: str) -> None:
         """Writes a file that all users can read. `path` is relative to the root."""

@@ -146,7 +146,8 @@ class ThreeRegions:
         variables = s3.environment() | {"TO": "s3://backups/holdfast"}
         self.machine(1).write("etc/holdfast/backup.env", "\n".join(map("=".join, variables.items())))
         check = 'set -a; source /etc/holdfast/backup.env; holdfast restore --check "$TO"'
-        return self.machine(1).run(f"systemctl start holdfast-backup; {check}").stdout.strip()
+        # The two take ten minutes on slow cores. The limit only ends a run that hangs.
+        return self.machine(1).run(f"systemctl start holdfast-backup; {check}", seconds=1800).stdout.strip()
 
     def stocked_keys(self) -> int:
         tenants = (self.machine(number).run(f"{_CTL} tenant list --output json").stdout for number in (1, 4, 7))
