@@ -107,6 +107,7 @@ pub struct Cluster {
     /// Output of the processes that have ended.
     outputs: Vec<(u64, String)>,
     place: TestFolder,
+    created_at: Duration,
 }
 
 /// Runs a test on a new cluster of three nodes, or as many as `config` has. If it fails, the nodes' output and the
@@ -144,6 +145,7 @@ impl Cluster {
             events: Vec::new(),
             outputs: Vec::new(),
             place: TestFolder::new()?,
+            created_at: clock::now(),
         };
         let mut spots = BTreeMap::new();
         let last = node_count(&cluster.config);

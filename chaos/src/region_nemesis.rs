@@ -429,6 +429,7 @@ impl RegionNemesis {
         let _moved = cluster.ctl(node, &move_command(region, to)).await;
         inside.iter().try_for_each(|node| cluster.start(*node))?;
         ctl_until_done(cluster, &[&["region", "failover", "automatic"][..], &SIGNATURE_FLAGS].concat()).await?;
+        cluster.allow_for_recovery().await?;
         move_home(cluster, region, to).await
     }
 
@@ -441,6 +442,7 @@ impl RegionNemesis {
         ctl_until_done(cluster, &[&["region", "lost", region][..], &SIGNATURE_FLAGS].concat()).await?;
         self.wait(AWAY_MS).await;
         inside.iter().try_for_each(|node| cluster.start(*node))?;
+        cluster.allow_for_recovery().await?;
         cluster.until_tails_are_merged().await?;
         if let Some(last) = self.lost_periods.last_mut() {
             last.declared.end = clock::now();

@@ -1,11 +1,13 @@
 //! Queries to the nodes of a cluster, and functions that wait until the nodes report a certain state.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::ErrorKind;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use holdfast_client::proto::v1 as api;
 use holdfast_client::proto::v1::reservations_client::ReservationsClient;
+use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
 use super::{Cluster, PARTITIONS, SERVING_DEADLINE};
@@ -16,11 +18,37 @@ use crate::http;
 
 /// Timeout of one query. A paused node does not respond.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
+/// Nodes may take this share of the cluster's age to apply their logs again. They need about a tenth of the processor time
+/// that they have used since their last flush, and the load of a run can keep all cores of the machine busy.
+const RECOVERY_SHARE: f64 = 0.2;
 
 impl Cluster {
+    /// Waits until every running node has applied its log, or has had the time for that. After a kill this time grows
+    /// with the log, so a fixed deadline would fail long runs on slow machines.
+    ///
+    /// # Errors
+    /// If a node has ended unexpectedly.
+    pub async fn allow_for_recovery(&mut self) -> anyhow::Result<()> {
+        let end = clock::now() + clock::now().saturating_sub(self.created_at).mul_f64(RECOVERY_SHARE);
+        for node in self.running() {
+            while clock::now() < end && self.is_starting(node).await? {
+                self.check_running(node)?;
+                sleep(Duration::from_millis(20)).await;
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether a node refuses connections of clients, as it does until it has applied its log.
+    async fn is_starting(&self, node: u64) -> anyhow::Result<bool> {
+        let connected = timeout(QUERY_TIMEOUT, TcpStream::connect(self.addresses(node)?.api)).await;
+        Ok(matches!(connected, Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused))
+    }
+
     /// Waits until every running node is healthy, and the nodes of each region agree on a running leader for every
-    /// partition.
+    /// partition. The deadline begins after the [recovery](Self::allow_for_recovery).
     pub async fn until_serving(&mut self, deadline: Duration) -> anyhow::Result<()> {
+        self.allow_for_recovery().await?;
         let end = clock::now() + deadline;
         loop {
             for node in self.nodes() {
