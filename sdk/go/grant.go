@@ -147,6 +147,11 @@ func (g *Grant) Checkpoint(ctx context.Context, name string, data []byte) error 
 		Tenant: g.Tenant, Key: g.Key, Token: g.Token, Checkpoint: &pb.CheckpointData{Name: name, Data: data},
 	}
 	answer, err := g.call(ctx, &pb.SessionCall{Call: &pb.SessionCall_Checkpoint{Checkpoint: request}})
+	// The store keeps only the checkpoints of a saga in order.
+	if answer.HasLostSend && !strings.HasPrefix(name, "saga:") {
+		g.client.log.Warn("a lost send of a checkpoint can replace a later one, so a retry may repeat steps without a flag",
+			"checkpoint", name)
+	}
 	return g.check(err, answer.GetCheckpoint().GetCheckpointed() != nil, answer.GetCheckpoint().GetStaleToken())
 }
 

@@ -27,6 +27,8 @@ class Shop:
         self.executions = collections.defaultdict[str, list[Object | None]](list)
         #: The handler of such a key waits for the status of its response. Others return 201 at once.
         self.statuses: dict[str, asyncio.Future[int]] = {}
+        #: The handler of such a key stores a checkpoint with this name.
+        self.checkpoints: dict[str, str] = {}
         #: Each call of a saga, such as `undo a`, with the answer that it waits for.
         self.saga_calls = asyncio.Queue[tuple[str, asyncio.Future[Object]]]()
         self._ledger = Ledger()
@@ -70,4 +72,7 @@ class Shop:
         key = report["case"]
         self.executions[key].append(report["execution"])
         status = await self.statuses[key] if key in self.statuses else 201
-        writer.write(wire.json_response({"status": status, "headers": [], "body_base64": ""}).encode())
+        script: Object = {"status": status, "headers": [], "body_base64": ""}
+        if key in self.checkpoints:
+            script["checkpoint"] = {"name": self.checkpoints[key], "data": ""}
+        writer.write(wire.json_response(script).encode())

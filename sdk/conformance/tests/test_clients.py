@@ -104,6 +104,7 @@ class Clients(unittest.IsolatedAsyncioTestCase):
             if targets.TARGETS[shop.name].has_sagas:
                 with self.subTest(target=shop.name):
                     await self.a_late_checkpoint_does_not_replace_a_refusal(shop)
+        await self.in_all(self.a_lost_send_of_a_checkpoint_is_logged)
         await self.in_all(self.no_order_probes_a_silent_node)
         await self.in_all(self.a_silent_region_delays_one_order)
         await self.in_all(self.a_silent_connection_is_replaced)
@@ -317,6 +318,23 @@ class Clients(unittest.IsolatedAsyncioTestCase):
         undo.set_result({"result": None})
         self.assertEqual(await order, "422 executed")
         self.assertIn("sold out", checkpoint)
+        await self.orders_use_the_own_region(shop)
+
+    async def a_lost_send_of_a_checkpoint_is_logged(self, shop: Shop) -> None:
+        """Neither a checkpoint that was sent once nor the lost one of the saga before is logged."""
+        whole, lost = f"whole-{shop.name}", f"resent-{shop.name}"
+        shop.checkpoints |= {whole: "sent-once", lost: "sent-twice"}
+        self.assertEqual(await shop.order(whole), EXECUTED)
+        shop.near.trap = b"sent-twice"
+        self.assertEqual(await shop.order(lost), EXECUTED)
+        shop.near.trap = None
+        log = shop.server.processes[shop.server.port].log
+
+        async def is_logged() -> bool:
+            return "sent-twice" in log.read_text()
+
+        self.assertTrue(await eventually(is_logged, LIMIT_S))
+        self.assertEqual(log.read_text().count("a lost send of a checkpoint"), 1)
         await self.orders_use_the_own_region(shop)
 
     async def a_reused_key_is_refused_after_a_restore(self, shop: Shop) -> None:

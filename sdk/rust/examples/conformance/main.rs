@@ -84,6 +84,7 @@ async fn recover(State(app): State<App>, headers: HeaderMap) -> (StatusCode, Str
 
 #[tokio::main(worker_threads = 2)]
 async fn main() -> anyhow::Result<()> {
+    tracing_subscriber::fmt().with_max_level(tracing::Level::WARN).with_writer(std::io::stderr).init();
     let path = std::env::args().nth(1).context("usage: conformance CONFIG")?;
     let config: Config = serde_json::from_slice(&std::fs::read(&path).with_context(|| path.clone())?)?;
     let mut builder = Client::builder().nodes(config.nodes).fallback_nodes(config.elsewhere);

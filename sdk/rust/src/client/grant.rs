@@ -10,7 +10,7 @@ use prost::Message as _;
 
 use super::call::CallOptions;
 use super::clock::Moment;
-use super::error::{Error, SendError};
+use super::error::{Certainty, Error, SendError};
 use super::tenant_move::{held_in_both, in_both};
 use super::types::{Checkpoint, Completed, Envelope, FencingToken, Held, KeyState, Recorded, from_millis, millis};
 use super::withdrawals::LostReserve;
@@ -377,9 +377,16 @@ impl Grant {
     async fn checkpoint_here(&self, checkpoint: Checkpoint) -> Result<Held, Error> {
         let GrantId { tenant, key, token, .. } = self.id.clone();
         let Checkpoint { name, data } = checkpoint;
-        let checkpoint = Some(v1::CheckpointData { name, data });
+        let checkpoint = Some(v1::CheckpointData { name: name.clone(), data });
         let call = Call::Checkpoint(v1::CheckpointRequest { tenant, key, token, checkpoint });
         let answered = self.client.call(call, self.call_options()).await?;
+        // The store keeps only the checkpoints of a saga in order.
+        if answered.earlier == Certainty::Indefinite && !name.starts_with("saga:") {
+            tracing::warn!(
+                checkpoint = name,
+                "a lost send of a checkpoint can replace a later one, so a retry may repeat steps without a flag"
+            );
+        }
         let Answer::Checkpoint(v1::CheckpointResponse { outcome: Some(outcome), .. }) = answered.response else {
             return Err(unknown_outcome());
         };
@@ -403,7 +410,7 @@ impl Drop for Grant {
 }
 
 fn unknown_outcome() -> Error {
-    SendError::unknown_outcome().into_error(super::Certainty::Definite)
+    SendError::unknown_outcome().into_error(Certainty::Definite)
 }
 
 #[cfg(test)]

@@ -1,12 +1,15 @@
 // A grant as the application holds it: when it may be started, and the calls that end it.
 
 import { childKey } from "../keys.js";
+import type { Log } from "../log.js";
 import { base64, toBytes } from "../platform/bytes.js";
 import { now } from "../platform/clock.js";
 import type { Answer, Caller } from "./caller.js";
 import { HoldfastError } from "./errors.js";
 import type { Checkpoint, Completed, EnvelopeInit, FencingToken, Held } from "./types.js";
 import * as wire from "./wire.js";
+
+const LATE_COPY = "a lost send of a checkpoint can replace a later one, so a retry may repeat steps without a flag";
 
 /**
  * The permission to execute one request once. Call {@link start}, execute the effect, then call {@link complete}; if
@@ -31,6 +34,7 @@ export class Grant {
   readonly #token: string;
   readonly #startBy: number;
   readonly #onRelease: (() => void) | undefined;
+  readonly #log: Log | undefined;
   #finishBy: number;
   #isStarted = false;
 
@@ -40,6 +44,7 @@ export class Grant {
     { tenant, key }: { tenant: string; key: string },
     { message, sentAt }: Answer,
     onRelease?: () => void,
+    log?: Log,
   ) {
     this.tenant = tenant;
     this.key = key;
@@ -51,6 +56,7 @@ export class Grant {
     this.leaseMs = wire.number(message.lease_ms);
     this.#caller = caller;
     this.#onRelease = onRelease;
+    this.#log = log;
     this.#token = wire.text(message.token);
     this.#finishBy = sentAt + wire.number(message.finish_within_ms);
     this.#startBy = Math.min(sentAt + wire.number(message.start_within_ms), this.#finishBy);
@@ -128,7 +134,10 @@ export class Grant {
   /** Stores a checkpoint, for the next attempt or a worker that claims the key. A text is stored as its UTF-8. */
   async checkpoint(name: string, data?: string | Uint8Array): Promise<Held> {
     const checkpoint = { name, data_base64: base64(toBytes(data)) };
-    return wire.held((await this.#call("/v1/checkpoint", { checkpoint })).message, "checkpointed");
+    const { message, isFirstEffect } = await this.#call("/v1/checkpoint", { checkpoint });
+    // The store keeps only the checkpoints of a saga in order.
+    if (!isFirstEffect && !name.startsWith("saga:")) this.#log?.(LATE_COPY, { checkpoint: name });
+    return wire.held(message, "checkpointed");
   }
 
   /** @internal Takes one resend from the client's retry budget, for a call that is made again. */

@@ -222,7 +222,9 @@ export class StoreClient {
       // A lost send that arrives after the release is granted anew.
       const onRelease = call.isReserve && !answer.isFirstEffect ? () => this.#withdrawals.add(call) : undefined;
       const grant =
-        answer.message.outcome === granted ? new Grant(this.#caller, call.route, answer, onRelease) : undefined;
+        answer.message.outcome === granted
+          ? new Grant(this.#caller, call.route, answer, onRelease, this.log)
+          : undefined;
       // An outcome such as in_doubt says nothing about an earlier send that was lost.
       if (!grant && !answer.isFirstEffect && answer.message.outcome !== "replay") onLostSend?.();
       return { answer, grant };

@@ -11,10 +11,11 @@ from ..model import Checkpoint, Completed, Envelope
 from . import wire
 from .caller import Answer, Call, Caller
 from .recent_completions import RecentCompletions
-from .runtime import Cancel, PerProcess, Signal
+from .runtime import Cancel, PerProcess, Signal, log
 
 T = TypeVar("T")
 
+_LATE_COPY = "a lost send of a checkpoint can replace a later one, so a retry may repeat steps without a flag"
 _MIN_PAUSE = 0.005
 _MIN_LEASE, _MAX_LEASE = 0.05, 3600.0
 # A record keeps 64 lapsed attempts, and is not granted after more. Those before this number flag every later grant.
@@ -99,7 +100,11 @@ class GrantState:
 
     async def checkpoint(self, checkpoint: Checkpoint) -> bool:
         fields = {"checkpoint": wire.encode_checkpoint(checkpoint)}
-        return (await self._call("/v1/checkpoint", fields, wire.is_current, None)).value
+        answer = await self._call("/v1/checkpoint", fields, wire.is_current, None)
+        # The store keeps only the checkpoints of a saga in order.
+        if not answer.earlier_were_definite and not checkpoint.name.startswith("saga:"):
+            log.warning("%s: checkpoint=%r", _LATE_COPY, checkpoint.name)
+        return answer.value
 
     async def _call(
         self, target: str, fields: wire.Json, decode: Callable[[wire.Json], T], deadline: float | None

@@ -23,6 +23,8 @@ public final class Grant {
     private static final int MAX_LAPSED_FAILURES = 32;
 
     private static final Duration MIN_PAUSE = Duration.ofMillis(5);
+    private static final String LATE_COPY =
+            "a lost send of a checkpoint can replace a later one, so a retry may repeat steps without a flag";
 
     /** Is completed when the client has nothing left to do for the grant. */
     final CompletableFuture<Void> ended = new CompletableFuture<>();
@@ -105,7 +107,13 @@ public final class Grant {
 
     public boolean checkpoint(Checkpoint checkpoint) {
         var members = Json.object("name", checkpoint.name(), "data_base64", checkpoint.data());
-        return store.caller().call(call("checkpoint", "checkpoint", members), Wire::isCurrent);
+        return store.caller().call(call("checkpoint", "checkpoint", members), answer -> {
+            // The store keeps only the checkpoints of a saga in order.
+            if (answer.hasLostSend() && !checkpoint.name().startsWith("saga:")) {
+                Tasks.LOG.log(Level.WARNING, LATE_COPY + ": checkpoint={0}", checkpoint.name());
+            }
+            return Wire.isCurrent(answer);
+        });
     }
 
     /** Reports the response, and goes on with that in the background if the limit passes. */
