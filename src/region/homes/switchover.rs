@@ -38,16 +38,17 @@ impl HomeController {
         let started = clock::monotonic();
         let Some(wish) = self.next_epoch(known) else { return Ok(()) };
         let result = self.switch_over(&wish, known, own).await;
-        let to = &wish.region;
+        let (to, reason) = (&wish.region, wish.reason(known));
         match &result {
             Ok(()) => tracing::info!(
-                partition = %self.partition.id(), home = %self.home, %to, took = ?clock::monotonic().since(started),
+                partition = %self.partition.id(), home = %self.home, %to, reason,
+                took = ?clock::monotonic().since(started),
                 "a home was switched over"
             ),
             Err(error) => {
                 self.leader.switchovers.pause(&self.home, clock::monotonic().plus(RETRY_PAUSE));
                 tracing::warn!(
-                    partition = %self.partition.id(), home = %self.home, %to, %error,
+                    partition = %self.partition.id(), home = %self.home, %to, reason, %error,
                     "the switchover of a home failed: it is tried again after a pause"
                 );
             }

@@ -66,6 +66,22 @@ pub(crate) struct NextEpoch {
     pub(crate) electorate: Option<Electorate>,
 }
 
+impl NextEpoch {
+    /// Why it follows the current epoch of the home, for the log. If there are several reasons, this is the first.
+    pub(crate) fn reason(&self, known: &Home) -> &'static str {
+        let Self { region, is_global, consistency, electorate } = self;
+        if *region != known.acting {
+            "another region is preferred"
+        } else if is_global.is_some() || consistency.is_some() {
+            "the consistency has changed"
+        } else if electorate.is_some() {
+            "the registration of keys has changed"
+        } else {
+            "the home lease has become shorter"
+        }
+    }
+}
+
 /// Held by a running call on a home's key: a switchover waits for it.
 pub(crate) type InFlightPermit = OwnedSemaphorePermit;
 
@@ -246,6 +262,21 @@ mod tests {
         };
         assert!(ends(3, 0) && ends(3, 1), "a switchover that failed is tried again");
         assert_eq!([ends(4, 30), ends(4, 600), ends(4, 601), ends(5, 630)], [false, false, true, false]);
+    }
+
+    #[test]
+    fn the_next_epoch_names_its_reason() {
+        let (moves, eu, now) = (Switchovers::default(), region("eu").home(), Monotonic::at(Duration::ZERO));
+        let known = home("eu", "us", false);
+        let reason = |pending, lease_ms| moves.next_epoch(&eu, &known, pending, lease_ms, now).unwrap().reason(&known);
+        let electorate = Electorate { revision: 1, voters: ["eu", "us", "ap"].map(region).into() };
+        assert_eq!(reason((None, None), 9_000), "the home lease has become shorter");
+        assert_eq!(reason((None, Some(electorate)), 10_000), "the registration of keys has changed");
+        assert_eq!(reason((Some(ConsistencyRevision::default()), None), 10_000), "the consistency has changed");
+        moves.request_global(&eu, true, now);
+        assert_eq!(reason((None, None), 10_000), "the consistency has changed");
+        moves.request_home(&eu, region("us"), now);
+        assert_eq!(reason((None, None), 10_000), "another region is preferred");
     }
 
     #[test]
