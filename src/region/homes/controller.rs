@@ -234,6 +234,12 @@ impl HomeController {
         if own.open.is_none() && first.is_some_and(|first| first.group().state().cluster_keys.is_empty()) {
             return Err(ProposeError::Definite("the cluster has no version yet".to_owned()));
         }
+        // In a new cluster, this partition's replica may learn its voters after partition 0 has the key. An epoch without
+        // an electorate would give untagged keys fixed homes, until a switchover has paused the calls to correct that.
+        let members = self.global_view.replica.group().members();
+        if own.open.is_none() && (members.voters.is_empty() || members.changing) {
+            return Err(ProposeError::Definite("the voters of the global group are not known yet".to_owned()));
+        }
         let (home, acting, order) = (self.home.clone(), self.global_view.own_region.clone(), self.order.clone());
         if let Some((epoch, at, retention_ms)) = self.partition.group.state().home(&home).last_restore() {
             let restored = AdoptRestored { home, region: acting, epoch, incarnation: 0, at, retention_ms };

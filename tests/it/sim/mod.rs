@@ -7,7 +7,7 @@
 //! | `regions`, `operator` | what a scenario asks of a cluster, and does to it |
 //! | `workload`, `orders`, `services` | three loads: every call of the API at random; new orders that must succeed; services that fail |
 //! | `leases`, `unknown_outcomes`, `quotas`, `nodes`, `queries`, `held_clock` | scenarios, mostly of one region |
-//! | `scenarios`, `failover`, `hidden_keys`, `local_grants`, `registration`, `bursts`, `growth`, `erasure` | scenarios of several regions |
+//! | `scenarios`, `founding`, `failover`, `hidden_keys`, `local_grants`, `registration`, `bursts`, `growth`, `erasure` | scenarios of several regions |
 //! | `outdated_data`, `mistakes` | older copies of disks and reused numbers: scenarios, and at random after the faults of a seed |
 //! | `absences` | a node or region returns, within the kept log and beyond it |
 //! | `addresses`, `strangers`, `verdicts` | nodes at new addresses; mistaken restores and other clusters; wrong verdicts |
@@ -27,6 +27,7 @@ mod environment;
 mod erasure;
 mod failover;
 mod fault_schedule;
+mod founding;
 mod growth;
 mod health;
 mod held_clock;
