@@ -91,6 +91,18 @@ pub fn run_blocking<T: Send + 'static>(
     Box::pin(async move { Ok(*task.await?.downcast::<T>().expect("the result is that of the work")) })
 }
 
+/// Like [`run_blocking`], for a future that computes or reads the disk for long between its waits. In a simulation the
+/// caller's task runs it.
+///
+/// # Errors
+/// If the work panics, or the runtime shuts down before it begins.
+pub(crate) async fn run_blocking_future<T: Send + 'static>(work: BoxFuture<'static, T>) -> Result<T, JoinError> {
+    match simulated_machine() {
+        None => run_blocking(move || tokio::runtime::Handle::current().block_on(work)).await,
+        Some(_) => Ok(work.await),
+    }
+}
+
 /// Is not generic, since Tokio compiles its code for tasks three times for each type of work.
 #[expect(clippy::disallowed_methods, reason = "the caller awaits the task, as on a real machine")]
 fn start_blocking(work: Box<dyn FnOnce() -> Box<dyn Any + Send> + Send>) -> JoinHandle<Box<dyn Any + Send>> {

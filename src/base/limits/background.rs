@@ -67,7 +67,7 @@ pub const SCAN_PAGE_ROWS: usize = 1_000;
 pub const MAX_SCAN_MOVES: usize = 10_000;
 /// Bytes of tables that a scan reads in the time of one random read of a network volume.
 pub const RANDOM_READ_BYTES: u64 = 32 * 1024;
-/// Groups that start at the same time. Each has the entries in memory that it applies again.
+/// Groups that start at the same time. Each has a thread, and the entries in memory that it applies again.
 pub const MAX_STARTING_GROUPS: usize = 8;
 /// Tables of new writes at which a group compacts them. Each such compaction rewrites the whole next level.
 pub const LEVEL0_TABLES: u64 = 8;

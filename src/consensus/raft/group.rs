@@ -14,6 +14,7 @@ use tokio::task::JoinSet;
 use crate::base::clock::{self, BEAT, Monotonic};
 use crate::base::ids::{EndpointName, Epoch, GroupId, HomeId, PartitionId, RecordKey, RegionName};
 use crate::base::limits;
+use crate::base::platform;
 use crate::base::time::LogTime;
 use crate::consensus::peers::Peers;
 use crate::consensus::raft::apply_lag::ApplyLag;
@@ -209,7 +210,11 @@ impl Group {
         let (appended_bytes, _, _) = log.bytes(0);
         let retention = Arc::new(LogRetention::new(settings.min_free_disk_bytes, appended_bytes));
         let network = NetworkFactory::new(id, Arc::clone(&peers), Arc::clone(&retention));
-        let raft = Raft::new(settings.node_id, config, network, log.clone(), applier).await.map_err(disk_error)?;
+        // After a crash, `build` applies the log since the last flush. In the caller's task, all groups would share one
+        // core for that. On the runtime's threads, it would stall the groups that run already, and could fail `/livez`.
+        let building = Raft::build(settings.node_id, config, network, log.clone(), applier).boxed();
+        let raft = platform::run_blocking_future(building).await.map_err(disk_error)?.map_err(disk_error)?;
+        raft.run();
         let recovery = Recovery::new(was_clean, &log, last, applied.state().position());
         exports.start();
         let (leadership_sender, leadership) = watch::channel(Leadership::default());

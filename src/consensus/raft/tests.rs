@@ -7,4 +7,5 @@ pub(super) mod cluster;
 mod failover;
 mod faulty_service;
 mod membership;
+mod restart;
 mod suite;
