@@ -103,11 +103,16 @@ test("Nodes equals ctl members", async () => {
 test("Regions equals ctl homes", async () => {
   await passes(async () => {
     const { homes } = await node.ctl("homes");
-    const expected = new Set(sorted(homes.map(({ home, acting, epoch }: Json) => [home, acting, epoch])));
+    const expected = nodes.map(({ region }) => {
+      const partitions: Json[] = homes.filter(({ home }: Json) => home === region);
+      // On a busy machine, one partition alone may begin an epoch to shorten its home lease.
+      const epochs = partitions.map(({ epoch }) => epoch);
+      const range = new Set([Math.min(...epochs), Math.max(...epochs)]);
+      return [region, ...new Set(partitions.map(({ acting }) => acting)), [...range].join(" to ")];
+    });
     const page = await visitor.page("regions");
-    assert.deepEqual(sorted(page.rows("Home").map((row) => [row.Home, row["Acting region"], row.Epoch])), [
-      ...expected,
-    ]);
+    const shown = page.rows("Home").map((row) => [row.Home, row["Acting region"], row.Epoch]);
+    assert.deepEqual(sorted(shown), sorted(expected));
     const regions = page
       .rows("Acts for")
       .map((row) => [row.Region, row["Acts for"], row["In doubt if it were lost now"]]);
