@@ -9,7 +9,7 @@
 //! | `bootstrap`, `join`, `member_search` | creates a cluster, or joins one; finds members at new addresses |
 //! | `region_bootstrap`, `expansion` | adds a region to a cluster; prepares a single-region cluster for a second one |
 //! | `leader_balancer`, `peer_monitor`, `peer_vitals` | distributes Raft leaders; monitors the other members; keeps their state |
-//! | `catch_up` | keeps a node from being ready until it has caught up |
+//! | `catch_up`, `only_voter` | keeps a node from being ready until it has caught up; finds out whether it needs other nodes |
 //! | `protection`, `verdict_watch` | encrypts and erases in the background; reports contradicted verdicts |
 //! | `hello` | asks other nodes for their identity and state |
 //! | `ports`, `admin_socket` | when each port begins to listen; the Unix socket in the data directory |
@@ -25,6 +25,7 @@ mod join;
 mod leader_balancer;
 mod leader_fitness;
 mod member_search;
+mod only_voter;
 mod peer_monitor;
 mod peer_vitals;
 mod ports;
@@ -71,8 +72,6 @@ use crate::serving::issuers::Issuers;
 use crate::storage::codec::pb;
 use crate::storage::store::{self, Store, StoreError, StoreResources, StoreSettings};
 
-/// How long to wait for a group's members, which it reads from the disk.
-const MEMBERS_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long the only node of a region waits for other nodes before it serves clients.
 const READY_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often to check whether every group has stopped.
@@ -209,7 +208,7 @@ impl Node {
         if configured != settings.node_id {
             tasks.spawn(rejoin::take_vote(Arc::clone(&cluster), configured).boxed());
         }
-        let is_alone = is_only_voter(&region, settings.node_id).await;
+        let is_alone = only_voter::votes_alone(&region, settings.node_id).await;
         if is_alone {
             // The node may lack records that only other regions have. It then waits without a limit, so that the
             // problem is visible.
@@ -438,18 +437,6 @@ async fn store_founders(settings: &NodeSettings, founders: &BTreeMap<NodeId, Add
         store::set_founders(&path, founders)
     });
     Ok(write.await.map_err(|error| StoreError::Disk(error.to_string()))??)
-}
-
-/// Whether this node is the only voter of all the region's groups. Then no other node is needed to serve them.
-async fn is_only_voter(region: &Region, me: NodeId) -> bool {
-    for group in region.groups() {
-        let mut membership = group.membership();
-        let known = timeout(MEMBERS_TIMEOUT, membership.wait_for(|members| !members.nodes.is_empty())).await;
-        if !matches!(known, Ok(Ok(_))) || !group.members().voters.iter().eq([&me]) {
-            return false;
-        }
-    }
-    true
 }
 
 /// Starts the background tasks of a cluster member. The receiver gets the reason if the region refuses the node.
