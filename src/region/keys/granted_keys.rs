@@ -263,6 +263,15 @@ impl KeyService {
             // A replica of an older program would store a checkpoint that the others ignore.
             if self.config.cluster_config().version.has_saga_stages() {
                 checkpoint.saga_stage = SagaStage::of(token, &checkpoint.name, &checkpoint.data).map(Box::new);
+            } else if SagaStage::of(token, &checkpoint.name, &checkpoint.data).is_some() {
+                // Clients do not warn of a saga's lost send, because they rely on the store to keep the order.
+                static WARNING: std::sync::Once = std::sync::Once::new();
+                WARNING.call_once(|| {
+                    tracing::warn!(
+                        "before version 15 of the cluster, a late checkpoint can make a saga repeat steps without a \
+                         flag: run `holdfast ctl upgrade finish`"
+                    );
+                });
             }
             CommandKind::Checkpoint { token, checkpoint }
         };
