@@ -94,6 +94,27 @@ async fn only_the_first_start_of_a_single_node_sets_its_version() -> anyhow::Res
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_warns_once_if_sagas_run_before_version_15() -> anyhow::Result<()> {
+    for (version, name, warnings) in [(14, "saga:order", 1), (14, "card-charged", 0), (15, "saga:order", 0)] {
+        let place = TestFolder::new()?;
+        let node = place.start().flag("--initial-version", version).run().await?;
+        let client = Client::grpc(node.address())?;
+        for key in ["first", "second"] {
+            let token = ReserveCall::new(key, 1).granted(&client).await?.token;
+            let checkpoint = Some(api::CheckpointData { name: name.into(), data: r#"{"v":1,"steps":[{}]}"#.into() });
+            let request = api::CheckpointRequest { tenant: TENANT.into(), key: key.into(), token, checkpoint };
+            let stored = client.checkpoint(request).await;
+            ensure!(stored.is_ok(), "{stored:?}");
+        }
+        let output = node.output();
+        let warned = output.lines().filter(|line| line.contains("WARN") && line.contains("saga"));
+        ensure!(warned.count() == warnings, "{name} at version {version}: {output}");
+        node.stop().await?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn logs_are_migrated_under_load_and_kills() -> anyhow::Result<()> {
     let seed = harness::seed(98)?;
     cluster::with_cluster(ClusterConfig::default().flag("--initial-version", 10), async |cluster| {
