@@ -16,7 +16,7 @@ WORKSPACE = --locked --workspace
 FAST_CARGO = RUSTC_WORKSPACE_WRAPPER='$(CURDIR)/scripts/rustc-fast' $(CARGO)
 # benches/compare is a workspace of its own.
 COMPARE_MANIFEST = --manifest-path benches/compare/Cargo.toml
-COMPARE = --release --locked $(COMPARE_MANIFEST) --target-dir '$(BUILDS)'
+COMPARE = --locked $(COMPARE_MANIFEST) --target-dir '$(BUILDS)'
 # The packages for other languages and the conformance suite. Each has a script `check`, which installs its own dependencies.
 SDKS ?= python go java typescript conformance
 export HOLDFAST_SDK_CACHE ?= $(abspath $(BUILDS))/sdk
@@ -163,7 +163,7 @@ bench: setup-build ## Measures: the micro benchmarks, then a whole node with `ho
 compare: ## Measures Holdfast beside Redis, PostgreSQL, etcd and nginx, which it installs. ARGS are its flags: --help lists them.
 	@scripts/setup build compare
 	$(CARGO) build --release --locked --bin holdfast
-	$(CARGO) run $(COMPARE) -- --holdfast '$(BUILDS)/release/holdfast' $(ARGS)
+	$(CARGO) run --release $(COMPARE) -- --holdfast '$(BUILDS)/release/holdfast' $(ARGS)
 
 lint: ## Checks formatting, lints, types and docs, in all languages; any warning fails.
 	@scripts/setup build system lint
