@@ -19,6 +19,7 @@ use crate::base::telemetry;
 use crate::consensus::peers::{self, Peers};
 use crate::consensus::raft::{Address, Group, Membership, ProposeError};
 use crate::region::Region;
+use crate::router::membership_changes::HELLO_TIMEOUT;
 use crate::router::quorum_rules::{self, GroupView, RegionLoad};
 use crate::router::region_membership::{RegionRemoval, expanded_voters};
 use crate::rules::cluster_config::regions::RegionState;
@@ -26,6 +27,9 @@ use crate::rules::cluster_config::version::ClusterVersion;
 use crate::rules::multi_region::state::Home;
 use crate::storage::codec::cluster_config::region_to;
 use crate::storage::codec::pb::RegisteredRegion;
+
+/// How often a leader checks whether a member has replied to it for the first time.
+const FIRST_REPLY_PERIOD: Duration = Duration::from_millis(20);
 
 /// This node as a member of its region. The peer service uses it to reply before the groups have started.
 pub struct Cluster {
@@ -327,6 +331,9 @@ impl Cluster {
         if let Change::Transfer(node_id) = change {
             return self.transfer_group(&group, *node_id).await;
         }
+        if let Change::Voters(VoterChange { promote: Some(node_id), .. }) = change {
+            self.await_first_reply(&group, *node_id).await;
+        }
         let _one_at_a_time = self.change_lock.lock().await;
         // The membership is read after this, so that changes of an earlier leader are included.
         match group.confirm_read().await {
@@ -349,6 +356,19 @@ impl Cluster {
             }
             Change::Voters(change) => self.change_group_voters(&group, *change).await,
             Change::RemoveRegion(change) => self.remove_region_from_group(&group, change).await,
+        }
+    }
+
+    /// Gives a member that runs the time to reply to this leader. A leader that has just taken the group over, as from
+    /// the node that is being replaced, knows nothing of the member's log, and would refuse it as down or far behind.
+    async fn await_first_reply(&self, group: &Group, node_id: u64) {
+        let is_unknown = || group.replicated().contains(&(node_id, 0));
+        if !self.peers.is_reachable(node_id) && self.peers.query(node_id, HELLO_TIMEOUT).await.is_none() {
+            return;
+        }
+        let deadline = clock::monotonic().plus(HELLO_TIMEOUT);
+        while is_unknown() && clock::monotonic() < deadline {
+            tokio::time::sleep(FIRST_REPLY_PERIOD).await;
         }
     }
 

@@ -42,7 +42,7 @@ pub struct Member {
     pub learner_of: u32,
     /// Number of groups that it leads.
     pub leader_of: u32,
-    /// The largest number of entries that it is behind a leader. `None` if the leader of one of its groups did not
+    /// The largest number of entries that it is behind a leader. `None` if the leader of one of the groups did not
     /// report.
     pub behind: Option<u64>,
     /// Whether it replies to this node.
@@ -306,7 +306,8 @@ fn member(node_id: u64, groups: &[(Membership, Leadership)], hellos: &BTreeMap<u
     }
 }
 
-/// The largest number of entries that a member is behind, if the leaders of all its groups report it.
+/// The largest number of entries that a member is behind, if the leaders of all groups report it. A joining node lacks
+/// the whole log of a group that has not added it yet, so it is not shown as caught up while a promotion would fail.
 fn entries_behind(
     node_id: u64,
     groups: &[(Membership, Leadership)],
@@ -321,8 +322,7 @@ fn entries_behind(
         let matched = lead.matched.iter().find(|matched| matched.node_id == node_id).map_or(0, |matched| matched.index);
         Some(if leader == node_id { 0 } else { lead.last.saturating_sub(matched) })
     };
-    let its = groups.iter().enumerate().filter(|(_, (members, _))| members.nodes.contains_key(&node_id));
-    its.map(|(partition, _)| of_group(partition)).try_fold(0, |most: u64, behind| Some(most.max(behind?)))
+    (0..groups.len()).map(of_group).try_fold(0, |most: u64, behind| Some(most.max(behind?)))
 }
 
 #[cfg(test)]
@@ -349,6 +349,10 @@ mod tests {
         assert!(!learner.reachable);
         hellos.insert(2, hello(1, 50, &[(1, 50), (3, 50)]));
         assert_eq!(member(3, &groups, &hellos).behind, Some(60));
+        let mut joining = groups.clone();
+        joining[0].0.nodes.remove(&3);
+        let half_added = BTreeMap::from([(1, hello(0, 100, &[])), (2, hello(1, 50, &[(3, 50)]))]);
+        assert_eq!(member(3, &joining, &half_added).behind, Some(100));
         let voter = member(2, &groups, &hellos);
         assert_eq!((voter.voter_of, voter.leader_of, voter.behind, voter.reachable), (2, 1, Some(10), true));
     }

@@ -11,6 +11,7 @@ use holdfast_client::proto::v1::reserve_response::Outcome;
 use rand::Rng as _;
 use tokio::time::sleep;
 
+use super::operator;
 use super::orders::{order, uuid};
 use super::regions::{Regions, granted, run_scenario_in};
 use super::workload::{check_workload, run_workload, under_workload};
@@ -177,6 +178,26 @@ fn a_forwarded_call_ends_soon_after_its_silent_leader_is_replaced() -> anyhow::R
         ensure!(first.is_err(), "the call may have reached the leader: {first:?}");
         order(client, &key).await?;
         ensure!(clock::now() - sent < Duration::from_millis(1_500), "{:?}", clock::now() - sent);
+        Ok(())
+    })
+}
+
+#[test]
+fn a_leader_is_replaced_as_soon_as_the_new_node_is_shown_as_caught_up() -> anyhow::Result<()> {
+    run_scenario_in(&Setting { founders: 3, ..Setting::new(1, &["eu"; 4]) }, 4, async |regions| {
+        let world = &regions.world;
+        regions.until_granted(1, "eu").await?;
+        let old = *leaders(world, 1).await?.first().context("no leader")?;
+        world.retire(old);
+        world.start(&[4]).await;
+        crate::harness::until("node 4 has caught up", Duration::from_secs(60), async || {
+            let members = operator::members(world, old).await?;
+            Ok(members.iter().any(|member| member.node_id == 4 && member.behind == Some(0)).then_some(()))
+        })
+        .await?;
+        let signature = policies::signature();
+        let request = api::ChangeMembersRequest { promote_node_id: 4, remove_node_id: old, signature };
+        client::admin(world.api(old)?)?.change_members(request).await?;
         Ok(())
     })
 }
