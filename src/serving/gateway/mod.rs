@@ -50,7 +50,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use holdfast_client::client::codes;
-use holdfast_client::http::{MAX_BODY_BYTES, Stage};
+use holdfast_client::http::{MAX_BODY_BYTES, Stage, Status};
 use holdfast_client::layer::{Builder, IdempotencyLayer, Verdict};
 use http::Method;
 use tokio::net::TcpListener;
@@ -79,7 +79,7 @@ pub use self::warnings::warnings;
 const MAX_ADMIN_CONNECTIONS: usize = 64;
 /// How long a start waits for the policies. Trying the nodes of all regions could outlast a liveness probe.
 const FIRST_POLICIES_TIMEOUT: Duration = Duration::from_secs(15);
-/// Shortest time between two log messages about refused credentials, or a refused tenant.
+/// Shortest time between two log messages about refused credentials, a refused tenant, or unprotected requests.
 const LOG_WINDOW: Duration = Duration::from_secs(10);
 /// Shortest time between two log messages about failed traffic reports.
 const REPORT_LOG_WINDOW: Duration = Duration::from_secs(600);
@@ -308,6 +308,7 @@ fn build_layer(settings: &Settings, credentials: &StoreCredentials) -> Result<Id
     }
     let methods = settings.protect.iter().map(method).collect::<Result<Vec<_>, _>>()?;
     let refusals = Mutex::new(LogThrottle::new(LOG_WINDOW));
+    let unprotected = Mutex::new(LogThrottle::new(LOG_WINDOW));
     let failed_reports = Mutex::new(LogThrottle::new(REPORT_LOG_WINDOW));
     let builder: Builder = IdempotencyLayer::builder(client)
         .tenant(settings.tenant.as_str())
@@ -333,6 +334,12 @@ fn build_layer(settings: &Settings, credentials: &StoreCredentials) -> Result<Id
                 && let Some(count) = refusals.lock().unwrap_or_else(PoisonError::into_inner).count()
             {
                 tracing::error!(%error, count, "the store refuses the gateway's tenant");
+            }
+            if let Some(error) = event.error.filter(|_| event.verdict == Verdict::Answered(Status::Unprotected))
+                && let Some(count) = unprotected.lock().unwrap_or_else(PoisonError::into_inner).count()
+            {
+                let endpoint = event.endpoint;
+                tracing::warn!(%error, count, endpoint, "failing open: requests run unprotected, and their retries run again");
             }
             if event.stage == Stage::Observe {
                 let (endpoint, verdict) = (event.endpoint, event.verdict.as_str());

@@ -272,6 +272,7 @@ async fn an_endpoint_that_fails_open_runs_unprotected_without_its_store() -> any
     let page = String::from_utf8_lossy(&http::get(gateway.admin, "/metrics").await?.body).into_owned();
     let counted = page.lines().any(|line| line.contains("verdict=\"unprotected\"") && line.ends_with(" 2"));
     ensure!(counted, "{page}");
+    until("it is logged", http::DEADLINE, async || Ok(gateway.output().contains("failing open").then_some(()))).await?;
     gateway.stop().await
 }
 
