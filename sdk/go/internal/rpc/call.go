@@ -128,6 +128,7 @@ func (c *Cluster) resend(caller context.Context, r route, send func(context.Cont
 			continue
 		}
 		mayWait = false
+		failure = c.attributeToLoad(failure, to.node, sent)
 		refused := failure.isRefusal()
 		definite = definite && failure.Definite
 		failure = failure.withDefinite(definite)
@@ -239,6 +240,26 @@ func (c *Cluster) noteAnswer(r route, n *node) {
 	}
 }
 
+// attributeToLoad turns the failure of a send into an overload if it has spent its time behind other calls. As an outage
+// it would fail open, and execute a key again that the store could replay. A node that has stopped answering is an
+// outage, however long its queue is.
+func (c *Cluster) attributeToLoad(failure *Failure, n *node, sent time.Time) *Failure {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	now := time.Now()
+	if failure.isOverload() {
+		n.refusedAt = now
+		n.recordWork(now)
+		return failure
+	}
+	mayBeOutage := failure.Retryable && !failure.isRefusal() && failure.movesTo == nil
+	isBusy := failure.isBehind || !n.refusedAt.Before(sent) && !n.wasSilent(sent, now)
+	if mayBeOutage && isBusy && now.Sub(sent) >= min(c.config.SendTimeout, c.config.Timeout)/3 {
+		return failure.asOverload()
+	}
+	return failure
+}
+
 // noteFailure updates the view, and returns the pause before a resend: none if another node can take the call.
 // leavesSilence means that the resend goes from a silent node or connection to a trusted node.
 func (c *Cluster) noteFailure(r route, tried []*node, failure *Failure, sent time.Time) (pause time.Duration, leavesSilence bool) {
@@ -255,9 +276,7 @@ func (c *Cluster) noteFailure(r route, tried []*node, failure *Failure, sent tim
 	if failure.unresponsive && !isReconnected {
 		c.view.suspect(failed, time.Now())
 	}
-	if failure.isOverload() {
-		failed.recordWork(time.Now())
-	} else if failure.Retryable {
+	if failure.Retryable && !failure.isOverload() {
 		failed.isFailing = true
 	}
 	if failure.unresponsive || namesLeader && !failure.isOverload() {

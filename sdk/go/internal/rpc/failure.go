@@ -26,6 +26,8 @@ type Failure struct {
 	movesTo      *node // The send was given up for this node.
 	// The send timed out on a connection that received nothing meanwhile. The node may be answering on a newer one.
 	connectionSilent bool
+	// The send timed out behind other calls of its session, which the node is still answering.
+	isBehind bool
 }
 
 func (f *Failure) Error() string { return f.Code + ": " + f.Message }
@@ -41,6 +43,12 @@ func (f *Failure) isTemporary() bool {
 }
 
 func (f *Failure) isOverload() bool { return f.Code == "overloaded" }
+
+// asOverload returns the same failure, with the load of its node as the cause. The pause is the one that nodes request.
+func (f *Failure) asOverload() *Failure {
+	return &Failure{Code: "overloaded", Message: "the node is behind, and answers other calls (" + f.Message + ")",
+		Definite: f.Definite, Retryable: true, RetryAfter: 200 * time.Millisecond}
+}
 
 func (f *Failure) withDefinite(definite bool) *Failure {
 	changed := *f

@@ -65,3 +65,23 @@ func TestOverloadedReservesHaveABudgetAndLeaveThatOfCompletions(t *testing.T) {
 	_, failure := inTurn(t, c, route{}, overloaded, overloaded, nil)
 	check.Equal(t, failure == nil, true)
 }
+
+func TestTimeBehindOtherCallsIsAnOverloadUnlessTheNodeIsSilent(t *testing.T) {
+	c, now := twoRegions(t), time.Now()
+	sent := now.Add(-check.Patience)
+	for _, each := range []struct {
+		node                 node
+		isBehind, isOverload bool
+	}{
+		{node{workedAt: now}, true, true},
+		{node{workedAt: now, refusedAt: now}, false, true},
+		{node{workedAt: now}, false, false},
+		{node{workedAt: sent, refusedAt: sent}, false, false},
+	} {
+		timeout := connectionFailure("deadline-passed", "")
+		timeout.isBehind = each.isBehind
+		failure := c.attributeToLoad(timeout, &each.node, sent)
+		check.Equal(t, failure.isOverload(), each.isOverload)
+		check.Equal(t, failure.Definite, false)
+	}
+}

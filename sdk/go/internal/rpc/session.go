@@ -42,13 +42,21 @@ type session struct {
 	received atomic.Uint64 // Counts the messages of the node.
 	outbox   chan *pending
 
-	ready chan struct{} // Closed when the next three fields are set.
+	ready chan struct{} // Closed when the next four fields are set.
 	conn  *grpc.ClientConn
 	// A call in flight has a slot. Reserves that wait may take only three quarters of them, because the completion
-	// that they wait for may need one.
-	slots, waitSlots chan struct{}
+	// that they wait for may need one. An eighth is only for the calls of grants: behind a storm of Reserves their
+	// leases would expire, and flag or hold keys whose requests have run.
+	slots, waitSlots, newSlots chan struct{}
 
 	sent sync.Map // From id to *pending.
+	// The last call that the node has decided or refused for its load. Its caller may have left.
+	lastAnswer atomic.Pointer[answered]
+}
+
+type answered struct {
+	id uint64
+	at time.Time
 }
 
 type pending struct {
@@ -127,6 +135,7 @@ func (s *session) open(address string, config *tls.Config) (grpc.ClientStream, *
 	}
 	most := min(max(hello.MaxInFlight, 1), maxCalls)
 	s.slots, s.waitSlots = make(chan struct{}, most), make(chan struct{}, most-most/4)
+	s.newSlots = make(chan struct{}, most-most/8)
 	return stream, nil
 }
 
@@ -173,16 +182,27 @@ func (s *session) call(ctx context.Context, call *pb.SessionCall) (*pb.SessionAn
 		return nil, failure
 	}
 	p := &pending{id: call.Id, encoded: encoded, answer: make(chan *pb.SessionAnswer, 1)}
+	began, wasQueued := time.Now(), false
+	interruption := func(definite bool) *Failure {
+		failure := s.interruption(ctx, definite)
+		last := s.lastAnswer.Load()
+		isAnswering := s.ctx.Err() == nil && last != nil && time.Since(last.at) < time.Since(began)/2
+		failure.isBehind = isAnswering && (wasQueued || definite || last.id < p.id)
+		return failure
+	}
 	take := func(slots chan struct{}) bool {
+		wasQueued = wasQueued || len(slots) == cap(slots)
 		ok := offer(ctx, s, slots, struct{}{})
 		if ok {
 			p.slots = append(p.slots, slots)
 		}
 		return ok
 	}
-	if call.GetReserve().GetWaitMs() > 0 && !take(s.waitSlots) || !take(s.slots) || !offer(ctx, s, s.outbox, p) {
+	isOfGrant := call.GetComplete() != nil || call.GetRelease() != nil || call.GetExtend() != nil || call.GetCheckpoint() != nil
+	if call.GetReserve().GetWaitMs() > 0 && !take(s.waitSlots) || !isOfGrant && !take(s.newSlots) ||
+		!take(s.slots) || !offer(ctx, s, s.outbox, p) {
 		p.freeSlots()
-		return nil, s.interruption(ctx, true)
+		return nil, interruption(true)
 	}
 	select {
 	case answer := <-p.answer:
@@ -193,7 +213,7 @@ func (s *session) call(ctx context.Context, call *pb.SessionCall) (*pb.SessionAn
 	case <-s.ctx.Done():
 	case <-ctx.Done():
 	}
-	return nil, s.interruption(ctx, false)
+	return nil, interruption(false)
 }
 
 // write sends all waiting calls in one message. No call waits for a batch to fill.
@@ -237,6 +257,9 @@ func (s *session) read(stream grpc.ClientStream) *Failure {
 		}
 		s.received.Add(1)
 		for _, answer := range response.Answers {
+			if failure := answer.GetFailure(); failure == nil || failure.Code == "overloaded" {
+				s.lastAnswer.Store(&answered{answer.Id, time.Now()})
+			}
 			if sent, ok := s.sent.LoadAndDelete(answer.Id); ok {
 				p := sent.(*pending)
 				p.freeSlots()

@@ -41,7 +41,8 @@ type node struct {
 	probeAt   time.Time
 	suspicion time.Duration
 	workedAt  time.Time
-	isFailing bool // It has failed a call since workedAt.
+	refusedAt time.Time // When it last refused a call as overloaded.
+	isFailing bool      // It has failed a call since workedAt.
 
 	askedAt      time.Time // When its open question was asked; zero without one.
 	answered     time.Time // When the last question that it answered was asked.

@@ -213,7 +213,7 @@ impl Client {
                     (may_wait, next_node) = (true, Some(picked));
                     continue;
                 }
-                Ok(Err(failed)) => failed,
+                Ok(Err(failed)) => self.0.attribute_to_load(failed, picked.serial, sent, limit),
             };
             may_wait = !resending.is_reserve;
             if failed.code == codes::UNAUTHENTICATED && !has_changed_token {
@@ -344,6 +344,20 @@ impl Inner {
         }
     }
 
+    /// Turns the failure of a send into an overload if it has spent its time behind other calls. As an outage it would
+    /// fail open, and execute a key again that the store could replay. A node that has stopped answering is an outage,
+    /// however long its queue is.
+    fn attribute_to_load(&self, failed: SendError, serial: u32, sent: Moment, limit: Duration) -> SendError {
+        let (now, mut view) = (Moment::now(), self.view());
+        if failed.is_overloaded() {
+            view.record_refusal(serial, now);
+            return failed;
+        }
+        let is_temporary = failed.retry_after.is_some() && !codes::is_access_denied(&failed.code);
+        let is_busy = failed.is_behind || (view.has_refused_since(serial, sent) && !view.was_silent(serial, sent, now));
+        if is_temporary && is_busy && now.since(sent) >= limit / 3 { failed.into_overload() } else { failed }
+    }
+
     /// Records a failure and decides what follows.
     fn decide_retry(
         &self,
@@ -363,9 +377,7 @@ impl Inner {
         if failed.node_unresponsive && !is_reconnected {
             view.suspect(serial, now);
         }
-        if failed.is_overloaded() {
-            view.record_work(serial, now);
-        } else if failed.retry_after.is_some() {
+        if failed.retry_after.is_some() && !failed.is_overloaded() {
             view.record_failure(serial);
         }
         if let (Some(partition), Some(leader)) = (partition, failed.leader) {

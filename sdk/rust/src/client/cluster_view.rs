@@ -286,6 +286,19 @@ impl ClusterView {
         }
     }
 
+    /// Records that a node has refused a call as `overloaded`.
+    pub(super) fn record_refusal(&mut self, serial: u32, now: Moment) {
+        self.record_work(serial, now);
+        if let Some(member) = self.members.iter_mut().find(|member| member.serial == serial) {
+            member.contact.refused_at = Some(now);
+        }
+    }
+
+    /// Whether a node has refused a call as `overloaded` since that moment.
+    pub(super) fn has_refused_since(&self, serial: u32, since: Moment) -> bool {
+        self.members.iter().any(|member| member.serial == serial && member.contact.refused_at >= Some(since))
+    }
+
     /// Records that a node has failed a call which a resend may get through.
     pub(super) fn record_failure(&mut self, serial: u32) {
         if let Some(member) = self.members.iter_mut().find(|member| member.serial == serial) {

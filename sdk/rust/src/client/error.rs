@@ -10,6 +10,8 @@ use crate::proto::v1;
 
 /// `ErrorInfo.domain` in failures that a node reports.
 const DOMAIN: &str = "holdfast";
+/// The pause after an overload that the client has found. A node requests the same.
+const OVERLOAD_PAUSE: Duration = Duration::from_millis(200);
 
 /// Codes of errors that arise in the client, and of those that programs handle. All codes of nodes are in
 /// docs/reference/errors.
@@ -141,6 +143,8 @@ pub(super) struct SendError {
     pub(super) node_unresponsive: bool,
     /// The send timed out on a connection that received nothing meanwhile. The node may be answering on a newer one.
     pub(super) connection_silent: bool,
+    /// The send timed out behind other calls of its session, which the node is still answering.
+    pub(super) is_behind: bool,
 }
 
 impl SendError {
@@ -155,6 +159,7 @@ impl SendError {
             leader: None,
             node_unresponsive: true,
             connection_silent: false,
+            is_behind: false,
         }
     }
 
@@ -176,6 +181,7 @@ impl SendError {
             leader: None,
             node_unresponsive: false,
             connection_silent: false,
+            is_behind: false,
         }
     }
 
@@ -196,6 +202,7 @@ impl SendError {
             leader: (leader != 0).then_some(leader),
             node_unresponsive: false,
             connection_silent: false,
+            is_behind: false,
         }
     }
 
@@ -216,6 +223,7 @@ impl SendError {
             leader: info.metadata.get("leader").and_then(|leader| leader.parse().ok()).filter(|leader| *leader != 0),
             node_unresponsive: false,
             connection_silent: false,
+            is_behind: false,
         }
     }
 
@@ -238,6 +246,12 @@ impl SendError {
             | Code::OutOfRange
             | Code::DataLoss => Self::connection_error(codes::STATUS_FOREIGN, Certainty::Indefinite, message),
         }
+    }
+
+    /// The same failure, with the load of its node as the cause. Its certainty stays.
+    pub(super) fn into_overload(self) -> Self {
+        let message = format!("the node is behind, and answers other calls ({})", self.message);
+        Self { retry_after: Some(OVERLOAD_PAUSE), ..Self::permanent(codes::OVERLOADED, self.certainty, message) }
     }
 
     pub(super) fn is_overloaded(&self) -> bool {

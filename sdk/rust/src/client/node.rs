@@ -267,7 +267,7 @@ impl ConnectionSlot {
     /// Discards a connection that is lost, or that was silent during a send which began at the count `received`. Through a
     /// load balancer, a new connection may reach another node.
     fn note_result(&self, connection: &Arc<Connection>, received: usize, failed: Option<&mut SendError>) {
-        let Some(failed) = failed.filter(|failed| failed.node_unresponsive) else {
+        let Some(failed) = failed.filter(|failed| failed.node_unresponsive && !failed.is_behind) else {
             connection.received.fetch_add(1, Ordering::Relaxed);
             return;
         };

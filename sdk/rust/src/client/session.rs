@@ -18,6 +18,7 @@ use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 
 use super::BearerAuth;
+use super::clock::Moment;
 use super::error::{Certainty, SendError, codes};
 use crate::proto::v1;
 use crate::proto::v1::reservations_client::ReservationsClient;
@@ -53,6 +54,9 @@ struct Shared(Mutex<SessionState>);
 #[derive(Debug, Default)]
 struct SessionState {
     next_id: u64,
+    /// Completions and the other calls of a grant. They are sent first: behind a storm of Reserves their leases would
+    /// expire, and flag or hold keys whose requests have run.
+    grant_calls: VecDeque<v1::SessionCall>,
     queue: VecDeque<v1::SessionCall>,
     /// `Reserve` calls that may wait at the node for another attempt. They are sent last and leave a quarter of the
     /// places in flight free, because the completion that they wait for may use this session too.
@@ -61,6 +65,8 @@ struct SessionState {
     /// Calls that were sent and have no response yet.
     in_flight: usize,
     max_in_flight: usize,
+    /// The last call that the node has decided or refused for its load, and when. Its caller may have left.
+    last_answer: Option<(u64, Moment)>,
     send_waker: Option<Waker>,
     /// The session has ended.
     ended: bool,
@@ -69,7 +75,15 @@ struct SessionState {
 impl SessionState {
     /// Number of calls that wait to be sent.
     fn queued(&self) -> usize {
-        self.queue.len().saturating_add(self.waiting_reserves.len())
+        self.grant_calls.len() + self.queue.len() + self.waiting_reserves.len()
+    }
+
+    fn queue_of(&mut self, call: &v1::SessionCall) -> &mut VecDeque<v1::SessionCall> {
+        match &call.call {
+            Some(Call::Complete(_) | Call::Release(_) | Call::Extend(_) | Call::Checkpoint(_)) => &mut self.grant_calls,
+            Some(Call::Reserve(reserve)) if reserve.wait_ms.is_some() => &mut self.waiting_reserves,
+            Some(Call::Reserve(_) | Call::Lookup(_) | Call::Claim(_) | Call::Resolve(_)) | None => &mut self.queue,
+        }
     }
 }
 
@@ -139,16 +153,16 @@ impl Session {
         }
         let id = inside.next_id;
         inside.next_id = id.wrapping_add(1);
-        let waits = matches!(&call, Call::Reserve(reserve) if reserve.wait_ms.is_some());
-        let queue = if waits { &mut inside.waiting_reserves } else { &mut inside.queue };
-        queue.push_back(v1::SessionCall { id, timeout_ms, traceparent, call: Some(call) });
+        let was_queued = inside.in_flight + inside.queued() >= inside.max_in_flight;
+        let call = v1::SessionCall { id, timeout_ms, traceparent, call: Some(call) };
+        inside.queue_of(&call).push_back(call);
         inside.slots.insert(id, Slot::Queued(sender));
         let waker = if inside.in_flight < inside.max_in_flight { inside.send_waker.take() } else { None };
         drop(inside);
         if let Some(waker) = waker {
             waker.wake();
         }
-        Ok((PendingCall { shared: &self.0.shared, id, done: false }, answer))
+        Ok((PendingCall { shared: &self.0.shared, id, was_queued, done: false }, answer))
     }
 }
 
@@ -162,6 +176,8 @@ impl Drop for Handle {
 struct PendingCall<'a> {
     shared: &'a Shared,
     id: u64,
+    /// The session had no free place when the call began.
+    was_queued: bool,
     done: bool,
 }
 
@@ -170,7 +186,10 @@ impl PendingCall<'_> {
     fn timeout_error(&mut self, limit: Duration) -> SendError {
         let certainty = self.abandon();
         let message = format!("no response within {} ms", limit.as_millis());
-        SendError::connection_error(codes::DEADLINE, certainty, message)
+        let was_queued = self.was_queued || certainty == Certainty::Definite;
+        let last_answer = self.shared.state().last_answer.filter(|(_, at)| Moment::now().since(*at) < limit / 2);
+        let is_behind = last_answer.is_some_and(|(id, _)| was_queued || id < self.id);
+        SendError { is_behind, ..SendError::connection_error(codes::DEADLINE, certainty, message) }
     }
 
     /// Abandons the call. `Definite` if it was not sent, and never will be.
@@ -210,7 +229,11 @@ impl Shared {
     fn deliver(&self, answers: Vec<v1::SessionAnswer>) {
         let mut ready = Vec::with_capacity(answers.len());
         let mut inside = self.state();
+        let now = Moment::now();
         for v1::SessionAnswer { id, answer } in answers {
+            if !matches!(&answer, Some(Answer::Failure(failure)) if failure.code != codes::OVERLOADED) {
+                inside.last_answer = Some((id, now));
+            }
             match inside.slots.remove(&id) {
                 Some(Slot::Sent(caller)) => {
                     inside.in_flight = inside.in_flight.saturating_sub(1);
@@ -244,6 +267,7 @@ impl Shared {
     fn end(&self, failed: &SendError) {
         let mut inside = self.state();
         inside.ended = true;
+        inside.grant_calls.clear();
         inside.queue.clear();
         inside.waiting_reserves.clear();
         let slots = std::mem::take(&mut inside.slots);
@@ -304,17 +328,13 @@ fn next_batch(inside: &mut SessionState) -> Vec<v1::SessionCall> {
     let mut calls = Vec::with_capacity(room);
     let mut bytes = 0_usize;
     while calls.len() < room {
-        let is_patient = inside.queue.is_empty();
-        if is_patient && calls.len() >= for_patient {
-            break;
-        }
-        let queue = if is_patient { &mut inside.waiting_reserves } else { &mut inside.queue };
-        let Some(call) = queue.pop_front() else { break };
+        let prompt = inside.grant_calls.pop_front().or_else(|| inside.queue.pop_front());
+        let next = prompt.or_else(|| inside.waiting_reserves.pop_front_if(|_| calls.len() < for_patient));
+        let Some(call) = next else { break };
         let Entry::Occupied(mut slot) = inside.slots.entry(call.id) else { continue };
         let weight = approximate_bytes(&call);
         if !calls.is_empty() && bytes.saturating_add(weight) > FRAME_BYTES {
-            let queue = if is_patient { &mut inside.waiting_reserves } else { &mut inside.queue };
-            queue.push_front(call);
+            inside.queue_of(&call).push_front(call);
             break;
         }
         bytes = bytes.saturating_add(weight);

@@ -21,6 +21,8 @@ const PAUSE_AFTER_FAILURE: Duration = Duration::from_secs(2);
 pub(super) struct Contact {
     /// When it last answered a call on a key, or refused one as `overloaded`.
     pub(super) worked_at: Option<Moment>,
+    /// When it last refused a call as `overloaded`.
+    pub(super) refused_at: Option<Moment>,
     /// When its open question was asked.
     asked_at: Option<Moment>,
     /// When the last question that it answered was asked.

@@ -1,6 +1,9 @@
 //! The client against an overloaded region. `layer::overload` has what the callers of a service see.
 
+use std::time::Duration;
+
 use anyhow::{Context as _, ensure};
+use futures_util::future::join_all;
 use holdfast_client::client::{Certainty, Envelope, Transport, codes};
 
 use crate::client::{PATIENCE, TRANSPORTS, builder, granted, reserve_call};
@@ -60,5 +63,35 @@ async fn refused_reserves_have_a_budget_and_leave_that_of_completions() -> anyho
     ensure!(region.reserves().len() == 1 + 8 + 10);
     region.next_faults([Fault::Overloaded, Fault::None]);
     grant.complete(Envelope::new(201, "paid")).await?;
+    Ok(())
+}
+
+#[tokio::test]
+async fn time_in_the_queue_is_an_overload_unless_the_node_is_silent() -> anyhow::Result<()> {
+    let slow = Fault::Slow(Duration::from_millis(50));
+    for (fault, code) in [(slow, codes::OVERLOADED), (Fault::Silent, codes::DEADLINE)] {
+        let (region, nodes) = Region::start(1)?;
+        let client = builder(&nodes, Transport::Session).attempts(1).connect().await?;
+        region.fault(1, fault);
+        let results = join_all((0..400).map(|key| client.reserve(reserve_call(&key.to_string())))).await;
+        let errors = Vec::from_iter(results.into_iter().filter_map(Result::err));
+        ensure!(!errors.is_empty() && errors.iter().all(|error| error.code() == code), "{errors:?}");
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_completion_overtakes_the_reserves_that_wait() -> anyhow::Result<()> {
+    let (region, nodes) = Region::start(1)?;
+    let client = builder(&nodes, Transport::Session).attempt_timeout(PATIENCE).connect().await?;
+    let grant = granted(&client, "running").await?;
+    region.fault(1, Fault::Slow(Duration::from_millis(50)));
+    let storm = join_all((0..400).map(|key| client.reserve(reserve_call(&key.to_string()))));
+    tokio::select! {
+        biased;
+        _ = storm => {}
+        completed = grant.complete(Envelope::new(201, "paid")) => drop(completed?),
+    }
+    ensure!(region.reserves().len() < 100, "{} reserves went first", region.reserves().len());
     Ok(())
 }
