@@ -7,6 +7,33 @@ from .processes import free_port
 from .wire import HOST
 
 
+class Processor:
+    """The one processor of a small node. A new connection takes it for as long as three calls, as a handshake does."""
+
+    CALL_S = 0.02
+
+    def __init__(self, mark: bytes) -> None:
+        """`mark` is in each call once."""
+        self.connections = 0
+        self._mark = mark
+        self._free_at = 0.0
+
+    async def connect(self) -> None:
+        """Waits until a new connection has had its turn."""
+        self.connections += 1
+        await self._work(3)
+
+    async def read(self, data: bytes) -> None:
+        """Waits until the calls in these bytes have had their turns."""
+        if calls := data.count(self._mark):
+            await self._work(calls)
+
+    async def _work(self, calls: int) -> None:
+        now = asyncio.get_running_loop().time()
+        self._free_at = max(self._free_at, now) + calls * self.CALL_S
+        await asyncio.sleep(self._free_at - now)
+
+
 class Relay:
     """A TCP proxy. It knows no protocol, so it serves clients over HTTP/JSON and over gRPC alike."""
 
@@ -20,6 +47,8 @@ class Relay:
         self.dropped = bytearray()
         #: A call with these bytes ends its client's connection, and is kept for `deliver`.
         self.trap: bytes | None = None
+        #: With it, the node is slow.
+        self.processor: Processor | None = None
         self._trapped: list[tuple[bytes, asyncio.StreamWriter]] = []
         self._live: set[asyncio.StreamWriter] = set()
 
@@ -42,6 +71,8 @@ class Relay:
                 await from_client.read()
                 return
             self._live.add(client)
+            if self.processor:
+                await self.processor.connect()
             from_node, node = await asyncio.open_connection(HOST, self.node_port)
             with contextlib.closing(node):
                 await asyncio.gather(self._calls(from_client, client, node), self._responses(from_node, client))
@@ -49,7 +80,9 @@ class Relay:
     async def _calls(
         self, reader: asyncio.StreamReader, client: asyncio.StreamWriter, node: asyncio.StreamWriter
     ) -> None:
-        while data := await reader.read(65_536):
+        while data := await reader.read(1024 if self.processor else 65_536):
+            if self.processor:
+                await self.processor.read(data)
             if self.trap and self.trap in data:
                 self._trapped.append((data, node))
                 self._live.discard(client)

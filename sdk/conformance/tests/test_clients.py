@@ -14,7 +14,7 @@ from pathlib import Path
 from driver import targets
 from driver.link import Link
 from driver.processes import eventually, free_port
-from driver.relay import Relay
+from driver.relay import Processor, Relay
 from driver.shop import Shop
 from driver.store import TENANT, Node, Store, single_node, three_nodes
 from driver.values import Object
@@ -119,6 +119,7 @@ class Clients(unittest.IsolatedAsyncioTestCase):
         await self.start([node], is_one_region=True)
         await self.in_all(self.forgotten_connections_cost_one_time_limit)
         await self.in_all(self.every_order_ran_once)
+        await self.in_all(self.a_rush_of_retries_is_no_outage_and_ends_with_its_orders)
 
     async def test_completions_are_repeated_after_a_failover(self) -> None:
         nodes, peers = three_regions(self.folder)
@@ -211,6 +212,25 @@ class Clients(unittest.IsolatedAsyncioTestCase):
         shop.near.silence_connections()
         shop.far.silence_connections()
         await self.order_within(shop, 2 * SEND_TIMEOUT_S)
+
+    async def a_rush_of_retries_is_no_outage_and_ends_with_its_orders(self, shop: Shop) -> None:
+        """For three seconds, an endpoint that fails open gets three times the retries that its node can replay."""
+
+        async def retry(number: int) -> str:
+            await asyncio.sleep(number * Processor.CALL_S / 3)
+            return await shop.order(key, "medium")
+
+        async def is_served() -> bool:
+            return await shop.order(key, "medium") == "201 replayed"
+
+        key = f"rush-{shop.name}"
+        self.assertEqual(await shop.order(key, "medium"), EXECUTED)
+        processor = shop.near.processor = shop.far.processor = Processor(b"POST /plain/medium")
+        answers = await asyncio.gather(*map(retry, range(450)))
+        self.assertEqual(set(answers) - {"503"}, {"201 replayed"})
+        self.assertTrue(await eventually(is_served, LIMIT_S))
+        self.assertEqual(len(shop.executions[key]), 1)
+        self.assertLess(processor.connections, len(answers) / 4)
 
     async def a_silent_connection_is_replaced(self, shop: Shop) -> None:
         # A client with a pool gets more idle connections than a call has sends.

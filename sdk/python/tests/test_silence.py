@@ -22,7 +22,7 @@ IN_DOUBT = reply({"outcome": "in_doubt", "retry_after_ms": 5})
     [
         (0.001, 0.1, ANSWER, "aax"),
         (0.001, 2.9, ANSWER, "aa"),
-        (0.001, 2.9, problem("overloaded", retry_after_ms=60_000), "aa"),
+        (0.001, 2.9, problem("overloaded", retry_after_ms=60_000), "aaa"),
         (0, 0.1, ANSWER, "aa"),
     ],
 )

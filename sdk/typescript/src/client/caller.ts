@@ -2,36 +2,27 @@
 // and nonce, so the store counts them as one attempt. Calls, not timers, renew topology and token and start probes.
 // docs/reference/clients.md has the rules.
 
-import { IS_NODE } from "../platform/builtins.js";
 import { now } from "../platform/clock.js";
 import { sleep, within } from "../platform/timers.js";
 import { backoffMs, RetryBudget } from "../retry.js";
 import { AccessToken } from "./access-token.js";
 import { ClusterView, isTopology, type Member } from "./cluster-view.js";
-import {
-  connectionFailure,
-  failureOfResponse,
-  HoldfastError,
-  isAccessDenied,
-  type SendFailure,
-  UNKNOWN_ANSWER,
-} from "./errors.js";
-import { NodeTransport } from "./node-transport.js";
+import { HoldfastError, isAccessDenied, type SendFailure, UNKNOWN_ANSWER } from "./errors.js";
 import { type ClientOptions, type Settings, settingsOf } from "./options.js";
-import { PROBE_TIMEOUT_MS, type Watch, watchSend } from "./questions.js";
+import { PROBE_TIMEOUT_MS, Watch } from "./questions.js";
 import { RecentCompletions } from "./recent-completions.js";
-import { fetchTransport, type Transport } from "./transport.js";
+import { type Received, Sender } from "./sender.js";
 import type { HomeEpoch } from "./types.js";
-import { type Message, parseEpoch } from "./wire.js";
+import { parseEpoch } from "./wire.js";
 
 /** How often the topology is fetched, and how soon again when responses show that it has changed. */
 const TOPOLOGY_PERIOD_MS = 30_000;
 const TOPOLOGY_PAUSE_MS = 500;
+/** A quiet client would need a further connection each time. Responses still tell it of a leader that it does not know. */
+const QUIET_TOPOLOGY_PERIOD_MS = 300_000;
 const TOPOLOGY: Call = { request: () => ({ path: "/v1/topology" }) };
 /** How long `connect` waits for the probes of the discovered nodes, so that the first calls go to their leaders. */
 const FIRST_PROBES_MS = 1000;
-/** Sends in flight or waiting for a connection. */
-const MAX_SENDS = 16_384;
 
 export interface Call {
   /** Builds one send from the wait that is left and the position seen. A send without a body is a GET. */
@@ -43,6 +34,9 @@ export interface Call {
   /** Its cursors and positions are those of one region, so it never goes to another. */
   isRegional?: boolean;
   isReserve?: boolean;
+  isOfGrant?: boolean;
+  /** Middleware makes it for a request that has not begun. Requests arrive however many wait, so it may be refused. */
+  isNewRequest?: boolean | undefined;
   /**
    * A late send may be given up for another node. It may still arrive after later calls, so this is not for a call
    * whose copy would replace a newer checkpoint or lease, or claim the key again.
@@ -55,15 +49,7 @@ export interface Call {
   signal?: AbortSignal | undefined;
 }
 
-interface Received {
-  status: number;
-  message: Message;
-  header(name: string): string | undefined;
-}
-
 export interface Answer extends Received {
-  /** When the send that was answered began. */
-  sentAt: number;
   /** Every send before it is known to have changed nothing. */
   isFirstEffect: boolean;
   epoch: HomeEpoch | undefined;
@@ -77,9 +63,7 @@ export class Caller {
   readonly recent: RecentCompletions = new RecentCompletions(this);
   /** For reserves that were refused as `overloaded`. They would leave no resend to completions and failovers. */
   readonly #overloadBudget: RetryBudget;
-  readonly #transport: Transport;
-  #sends = 0;
-  #isClosed = false;
+  readonly #sender: Sender;
   #refreshing: Promise<SendFailure | undefined> | undefined;
   #refreshedAt = Number.NEGATIVE_INFINITY;
   #isStale = true;
@@ -91,10 +75,7 @@ export class Caller {
     this.token = new AccessToken(options.token, options.tokenFile);
     this.budget = new RetryBudget(this.settings.retryBudget, now());
     this.#overloadBudget = new RetryBudget(this.settings.retryBudget, now());
-    this.#transport =
-      !options.fetch && (IS_NODE || options.tls)
-        ? new NodeTransport(this.settings)
-        : fetchTransport(options.fetch ?? ((...args) => fetch(...args)));
+    this.#sender = new Sender(options, this.settings, this.view, this.token);
   }
 
   /** @throws {HoldfastError} Or the reason of the call's signal. */
@@ -103,7 +84,11 @@ export class Caller {
     const waitUntil = now() + (call.waitMs ?? 0);
     const deadlineMs = Math.min(this.settings.deadlineMs, call.backgroundLimitMs ?? Number.POSITIVE_INFINITY);
     const deadline = waitUntil + deadlineMs;
-    await this.#upkeep(deadlineMs);
+    this.view.recordCall(now());
+    const upkeepLimitMs = Math.min(this.settings.attemptTimeoutMs, deadlineMs / 4);
+    if (this.token.isDue) await within(upkeepLimitMs, this.token.reload());
+    this.#startUpkeep();
+    if (this.#refreshing && this.view.lacksPartitions) await within(upkeepLimitMs, this.#refreshing);
     const partition = route && this.view.partition(route.tenant, route.key);
     const tried = new Set<Member>();
     let [resends, isFirstEffect, hasChangedToken] = [0, true, false];
@@ -125,11 +110,16 @@ export class Caller {
       // A send that waits for another attempt is late on purpose.
       const watch: Watch | undefined =
         waitMs > 0 || overload ? undefined : this.#watch(call, node, { partition, tried, resends, sentAt });
-      const result = await this.#send(node, call, waitMs, seen, limitMs, watch?.signal).finally(() => watch?.stop());
+      let result: Received | SendFailure;
+      try {
+        result = await this.#sender.send(call, { node, waitMs, seen, limitMs, deadline, signal: watch ?? signal });
+      } finally {
+        watch?.stop();
+      }
       if ("status" in result) {
         if (watch) this.view.watcher.recordLatency(now() - sentAt);
         if (route) this.view.recordWork(node, now());
-        const answer = { ...result, sentAt, isFirstEffect, epoch: this.#observe(result, node) };
+        const answer = Object.assign(result, { isFirstEffect, epoch: this.#observe(result, node) });
         if (mayWait || result.message.outcome !== "in_progress" || now() >= waitUntil) return answer;
         // A node that waits looks like a silent one, so only one that has just responded may.
         [mayWait, nextNode] = [true, node];
@@ -201,21 +191,18 @@ export class Caller {
 
   /** Sends a call of the client's upkeep to one node, and leaves the view as it is. */
   sendOnce(node: Member, call: Call, limitMs: number): Promise<Received | SendFailure> {
-    return this.#send(node, call, 0, undefined, limitMs);
+    const deadline = now() + limitMs;
+    return this.#sender.send(call, { node, waitMs: 0, seen: undefined, limitMs, deadline, signal: call.signal });
   }
 
   close(): void {
-    this.#isClosed = true;
-    this.#transport.close();
+    this.#sender.close();
   }
 
-  async #upkeep(deadlineMs: number): Promise<void> {
-    const limitMs = Math.min(this.settings.attemptTimeoutMs, deadlineMs / 4);
-    if (this.token.isDue) await within(limitMs, this.token.reload());
-    if (now() - this.#refreshedAt >= (this.#isStale ? TOPOLOGY_PAUSE_MS : TOPOLOGY_PERIOD_MS))
-      this.refresh().catch(() => {});
+  #startUpkeep(): void {
+    const periodMs = this.view.isQuiet ? QUIET_TOPOLOGY_PERIOD_MS : TOPOLOGY_PERIOD_MS;
+    if (now() - this.#refreshedAt >= (this.#isStale ? TOPOLOGY_PAUSE_MS : periodMs)) this.refresh().catch(() => {});
     this.#startProbes();
-    if (this.#refreshing && this.view.lacksPartitions) await within(limitMs, this.#refreshing);
   }
 
   /** Returns `undefined` if the send cannot move. A move is a resend, so the application's limits on resends apply. */
@@ -229,7 +216,7 @@ export class Caller {
     if (!call.mayMove || call.signal || node.far || !mayResend || !this.view.hasSeveralNodes) return undefined;
     // The key of a Reserve may be `local`. Two regions would both grant it, and report a conflict.
     const mayLeaveRegion = !call.isReserve;
-    return watchSend(this, { node, tried, partition, leader: this.view.leader(partition), sentAt, mayLeaveRegion });
+    return new Watch(this, { node, tried, partition, leader: this.view.leader(partition), sentAt, mayLeaveRegion });
   }
 
   #startProbes(): Promise<void>[] {
@@ -263,37 +250,6 @@ export class Caller {
     return last;
   }
 
-  async #send(
-    node: Member,
-    call: Call,
-    waitMs: number,
-    seen: number | undefined,
-    limitMs: number,
-    signal = call.signal,
-  ): Promise<Received | SendFailure> {
-    if (this.#isClosed) return { code: "client-closed", message: "the client was closed", definite: true };
-    if (this.#sends >= MAX_SENDS) {
-      const message = `${MAX_SENDS} calls are waiting for the store: make fewer at a time`;
-      return { code: "client-overloaded", message, definite: true, retryAfterMs: 10 };
-    }
-    const { path, body } = call.request(waitMs, seen);
-    const headers = { ...call.headers };
-    if (body) headers["content-type"] = "application/json";
-    if (this.token.header) headers.authorization = this.token.header;
-    const request = { origin: node.origin, path, headers, body: body && JSON.stringify(body), limitMs };
-    this.#sends++;
-    const sending = this.#transport.send({ ...request, mayWait: waitMs > 0, isQuestion: call.isQuestion, signal });
-    const response = await sending.finally(() => this.#sends--);
-    if (!("status" in response)) return response;
-    const { status, header, text } = response;
-    const message = status === 304 ? {} : parseObject(text);
-    if (message && (status === 200 || status === 304)) return { status, header, message };
-    if (status === 400 && text.startsWith("this port requires TLS")) {
-      return connectionFailure("unreachable", true, `${node.origin} requires TLS: write https://HOST:PORT`);
-    }
-    return failureOfResponse(status, message, header);
-  }
-
   #observe({ header }: Received, node: Member): HomeEpoch | undefined {
     this.view.trust(node);
     const epoch = parseEpoch(header("holdfast-epoch"));
@@ -315,8 +271,7 @@ export class Caller {
     const isOverloaded = failure.code === "overloaded";
     if (call.backgroundLimitMs === undefined) {
       if (failure.unresponsive) this.view.suspect(node, at);
-      if (isOverloaded) this.view.recordWork(node, at);
-      else if (failure.retryAfterMs !== undefined) this.view.recordFailure(node);
+      if (!isOverloaded && failure.retryAfterMs !== undefined) this.view.recordFailure(node);
     }
     const isLeaderUnknown = partition !== undefined && leader !== undefined && !this.view.setLeader(partition, leader);
     if (failure.unresponsive || isLeaderUnknown) this.#isStale = true;
@@ -343,13 +298,4 @@ interface Progress {
   hasMetOverload: boolean;
   deadline: number;
   isRegional: boolean;
-}
-
-function parseObject(text: string): Message | undefined {
-  try {
-    const value: unknown = JSON.parse(text);
-    return typeof value === "object" && value !== null ? (value as Message) : undefined;
-  } catch {
-    return undefined;
-  }
 }

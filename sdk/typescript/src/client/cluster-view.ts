@@ -18,6 +18,11 @@ const PROBE_PERIOD_MS = 2000;
 const NEW_PROBE_PERIOD_MS = 30_000;
 /** Nodes of its own region that a call tries before one of another: the whole region may be down. */
 const MAX_LOCAL_TRIES = 2;
+/** After such a pause the client is quiet, for the calls of two or three requests. */
+const QUIET_PAUSE_MS = 5000;
+const QUIET_CALLS = 8;
+/** A node that has answered in this time still has an idle connection. */
+const CONNECTED_MS = 29_000;
 
 export interface Member {
   readonly origin: string;
@@ -49,6 +54,8 @@ export class ClusterView {
   readonly #settings: Pick<Settings, "scheme" | "discover">;
   #members: Member[];
   #partitions: number | undefined;
+  #calledAt = Number.POSITIVE_INFINITY;
+  #quietCalls = 0;
   readonly #leaders = new Map<number, string | undefined>();
   readonly #positions = new Map<number, number>();
   readonly #epochs = new Map<string, Map<number, bigint>>();
@@ -64,6 +71,15 @@ export class ClusterView {
   /** Whether a response has named a position that cannot be sent, because keys cannot be mapped to partitions yet. */
   get lacksPartitions(): boolean {
     return this.#partitions === undefined && this.#positions.size > 0;
+  }
+
+  get isQuiet(): boolean {
+    return this.#quietCalls > 0;
+  }
+
+  recordCall(nowMs: number): void {
+    this.#quietCalls = nowMs - this.#calledAt >= QUIET_PAUSE_MS ? QUIET_CALLS : Math.max(this.#quietCalls - 1, 0);
+    this.#calledAt = nowMs;
   }
 
   /** The nodes that may get calls: those of this region first, suspects last in each. */
@@ -89,11 +105,12 @@ export class ClusterView {
   /**
    * Picks the node of a send by these criteria, in this order; equal ones at random. The call was not sent to it; it
    * is not suspect; it is not silent; it is in this region, or in another one after two failures here; it leads
-   * the partition.
+   * the partition, or is the one to which a quiet client is connected.
    */
   pick(partition: number | undefined, tried: ReadonlySet<Member>, random: number, isRegional = false): Member {
     const leader = this.leader(partition);
     const avoided = this.watcher.avoided(this.#members, leader);
+    const preferred = this.isQuiet && tried.size === 0 ? this.#connectedOr(leader) : leader;
     const leavesRegion = [...tried].filter(({ far }) => !far).length >= MAX_LOCAL_TRIES;
     const rank = (node: Member) =>
       (node.standing === "new" || (isRegional && node.far) ? 32 : 0) +
@@ -101,7 +118,7 @@ export class ClusterView {
       (node.standing === "suspect" ? 8 : 0) +
       (avoided.includes(node) ? 4 : 0) +
       (node.far !== leavesRegion ? 2 : 0) +
-      (node.origin !== leader ? 1 : 0);
+      (node.origin !== preferred ? 1 : 0);
     const best = Math.min(...this.#members.map(rank));
     const equals = this.#members.filter((node) => rank(node) === best);
     return equals[Math.floor(random * equals.length)] as Member;
@@ -195,7 +212,9 @@ export class ClusterView {
 
   /** Records the leader of a partition. Returns false if only a new topology can make it a member. */
   setLeader(partition: number, address: string): boolean {
-    const leader = originOf(address, this.#settings.scheme);
+    // Nearly every response names a member, and parsing a URL is slow.
+    const isOrigin = this.#members.some(({ origin }) => origin === address);
+    const leader = isOrigin ? address : originOf(address, this.#settings.scheme);
     this.#leaders.set(partition, leader);
     return !this.#settings.discover || this.#members.some(({ origin }) => origin === leader);
   }
@@ -228,6 +247,14 @@ export class ClusterView {
     this.#members = this.#members.filter(({ configured, origin }) => configured || named.has(origin));
     for (const { origin } of this.#members) named.delete(origin);
     for (const origin of named) this.#members.push(member(origin, { far: false, configured: false }));
+  }
+
+  /** A hop to the leader costs less than a handshake with it, which a quiet client would need for most requests. */
+  #connectedOr(leader: string | undefined): string | undefined {
+    const since = Math.max(this.#calledAt - CONNECTED_MS, 0);
+    const connected = this.#members.filter(({ far, isFailing, workedAt }) => !far && !isFailing && workedAt > since);
+    if (connected.some(({ origin }) => origin === leader)) return leader;
+    return connected.sort((one, other) => other.workedAt - one.workedAt)[0]?.origin ?? leader;
   }
 
   #origins(nodes: Topology["nodes"]): Map<number | null, string> {

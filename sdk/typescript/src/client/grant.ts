@@ -150,6 +150,7 @@ export class Grant {
     return this.#caller.call({
       route,
       mayMove,
+      isOfGrant: true,
       request: () => ({ path, body: { ...route, token: this.#token, ...members } }),
     });
   }

@@ -10,8 +10,8 @@ import type { Settings } from "./options.js";
 import { tlsConnector } from "./tls.js";
 import { MAX_RESPONSE_BYTES, type Transport, type WireRequest, type WireResponse } from "./transport.js";
 
-/** An idle connection is closed before a node would close it, so that no call meets a closing one. */
-const IDLE_MS = 5000;
+/** An idle connection is closed before a NAT may forget it, and before a node that has room would close it. */
+const IDLE_MS = 30_000;
 /** Alerts of a node that refuses the client's certificate. In TLS 1.3 they arrive after the client's handshake. */
 const CERTIFICATE_REFUSED = /^ERR_SSL_.*ALERT_(.*CERTIFICATE.*|UNKNOWN_CA|ACCESS_DENIED|DECRYPT_ERROR)$/;
 

@@ -6,30 +6,41 @@ import { after } from "../platform/timers.js";
 import type { Call, Caller } from "./caller.js";
 import { isTopology, type Member } from "./cluster-view.js";
 import type { WatchedSend } from "./silence.js";
+import type { SendSignal } from "./transport.js";
 
 /** How often a late send looks at the answers. */
 const CHECK_PERIOD_MS = 50;
 const QUESTION: Call = { request: () => ({ path: "/v1/topology" }), isQuestion: true };
 export const PROBE_TIMEOUT_MS = 3000;
 
-export interface Watch {
-  /** Aborts when the call moves to `destination`. */
-  readonly signal: AbortSignal;
-  destination?: Member | undefined;
-  stop(): void;
-}
+/** Aborts its send when the call moves to `destination`. A send waits in one place at a time, so it has one listener. */
+export class Watch implements SendSignal {
+  destination: Member | undefined;
+  stop: () => void;
+  #onAbort: (() => void) | undefined;
 
-export function watchSend(caller: Caller, send: WatchedSend): Watch {
-  const controller = new AbortController();
-  const check = () => {
-    const { due, destination } = caller.view.checkLateSend(send, now());
-    for (const node of due) ask(caller, node).catch(() => {});
-    watch.destination = destination;
-    if (destination) controller.abort();
-    else watch.stop = after(CHECK_PERIOD_MS, check);
-  };
-  const watch: Watch = { signal: controller.signal, stop: after(caller.view.watcher.lateAfterMs, check) };
-  return watch;
+  constructor(caller: Caller, send: WatchedSend) {
+    const check = () => {
+      const { due, destination } = caller.view.checkLateSend(send, now());
+      for (const node of due) ask(caller, node).catch(() => {});
+      this.destination = destination;
+      if (destination) this.#onAbort?.();
+      else this.stop = after(CHECK_PERIOD_MS, check);
+    };
+    this.stop = after(caller.view.watcher.lateAfterMs, check);
+  }
+
+  get aborted(): boolean {
+    return this.destination !== undefined;
+  }
+
+  addEventListener(_: "abort", listener: () => void): void {
+    this.#onAbort = listener;
+  }
+
+  removeEventListener(): void {
+    this.#onAbort = undefined;
+  }
 }
 
 async function ask(caller: Caller, node: Member): Promise<void> {

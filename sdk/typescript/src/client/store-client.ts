@@ -105,14 +105,15 @@ export class StoreClient {
 
   /** Returns the record of a key, or `undefined` if there is none. */
   async lookup(tenant: string, key: string): Promise<types.KeyRecord | undefined> {
-    const path = `/v1/keys/${encodeURIComponent(tenant)}/${encodeURIComponent(key)}`;
-    try {
-      const call = { route: { tenant, key }, request: () => ({ path }), mayMove: true };
-      return wire.record((await this.#caller.call(call)).message);
-    } catch (error) {
-      if (error instanceof HoldfastError && error.code === "key-unknown") return undefined;
-      throw error;
-    }
+    return this.#lookup(tenant, key, false);
+  }
+
+  /** @internal Whether the store shows that no attempt has run or is running; false if it does not answer. */
+  showsUnused(tenant: string, key: string): Promise<boolean> {
+    return this.#lookup(tenant, key, true).then(
+      (record) => !record || ["absent", "released"].includes(record.state),
+      () => false,
+    );
   }
 
   /** Lists the keys of a tenant, without their responses. Pages are fetched as the iteration needs them. */
@@ -191,8 +192,19 @@ export class StoreClient {
     return !this.#caller.view.hasUntried(new Set());
   }
 
+  async #lookup(tenant: string, key: string, isNewRequest: boolean): Promise<types.KeyRecord | undefined> {
+    const path = `/v1/keys/${encodeURIComponent(tenant)}/${encodeURIComponent(key)}`;
+    try {
+      const call = { route: { tenant, key }, request: () => ({ path }), mayMove: true, isNewRequest };
+      return wire.record((await this.#caller.call(call)).message);
+    } catch (error) {
+      if (error instanceof HoldfastError && error.code === "key-unknown") return undefined;
+      throw error;
+    }
+  }
+
   async #reserve(reserve: types.Reserve): Promise<{ outcome: Outcome; isFirstEffect: boolean }> {
-    const { tenant, key, endpoint, digest, request: described, leaseMs, waitMs = 0, signal } = reserve;
+    const { tenant, key, endpoint, digest, request: described, leaseMs, waitMs = 0, isNewRequest, signal } = reserve;
     const members = {
       tenant,
       key,
@@ -204,7 +216,7 @@ export class StoreClient {
       client_version: reserve.clientVersion || this.#clientVersion,
     };
     const request: Call["request"] = (wait_ms, seen) => ({ path: "/v1/reserve", body: { ...members, wait_ms, seen } });
-    const call = { route: { tenant, key }, request, waitMs, isReserve: true, mayMove: true };
+    const call = { route: { tenant, key }, request, waitMs, isReserve: true, isNewRequest, mayMove: true };
     const { answer, grant } = await this.#callForGrant(call, "granted", signal, () => {
       if (reserve.failsClosed) this.#withdrawals.add(call);
     });

@@ -7,6 +7,13 @@ import { connectionFailure, type SendFailure } from "./errors.js";
 /** Bytes of a response: a page of conflicts with their envelopes is the largest. */
 export const MAX_RESPONSE_BYTES = 64 * 1024 * 1024;
 
+/** What a send uses of an `AbortSignal`. Creating a real one for each send would be a large part of its cost. */
+export interface SendSignal {
+  readonly aborted: boolean;
+  addEventListener(type: "abort", listener: () => void): void;
+  removeEventListener(type: "abort", listener: () => void): void;
+}
+
 export interface WireRequest {
   origin: string;
   path: string;
@@ -18,7 +25,7 @@ export interface WireRequest {
   mayWait: boolean;
   /** It must not wait behind calls for a connection, because a busy node would then look silent. */
   isQuestion?: boolean | undefined;
-  signal: AbortSignal | undefined;
+  signal: SendSignal | undefined;
 }
 
 export interface WireResponse {

@@ -48,7 +48,8 @@ export class Withdrawals {
     const size = JSON.stringify(reserve.request(0, undefined)).length;
     // The first failures of an outage are the likeliest to be granted, so a full queue takes no more.
     if (this.#queue.length < MAX_RESERVES && this.#queue.reduce((sum, each) => sum + each.size, size) <= MAX_BYTES) {
-      this.#queue.push({ reserve: { ...reserve, waitMs: 0 }, size, until: now() + MAX_AGE_MS, checksLeft: CHECKS });
+      const resend = { ...reserve, waitMs: 0, isNewRequest: false };
+      this.#queue.push({ reserve: resend, size, until: now() + MAX_AGE_MS, checksLeft: CHECKS });
     }
     this.#wake();
   }

@@ -34,7 +34,8 @@ export class ProtectedRequest {
     let outcome: Outcome;
     try {
       // A receiver does not wait for the attempt of another.
-      outcome = await context.shared.client.reserve(this.#search ? { ...this.#reserve, waitMs: 0 } : this.#reserve);
+      const waitMs = this.#search ? 0 : this.#reserve.waitMs;
+      outcome = await context.shared.client.reserve({ ...this.#reserve, waitMs, isNewRequest: true });
     } catch (error) {
       if (!(error instanceof HoldfastError)) throw error;
       if (error.code === "request-not-comparable") return this.#redirectOrRefuse(refusalOfError(error), error);
@@ -98,10 +99,7 @@ export class ProtectedRequest {
     if (error.code !== "overloaded") return isOutage(error) && error.code !== "grant-late";
     // An overloaded store may refuse a replay too, so it has to show that the key is unused.
     const { tenant, key } = this.#reserve;
-    const isFree = await this.#context.shared.client.lookup(tenant, key).then(
-      (record) => !record || ["absent", "released"].includes(record.state),
-      () => false,
-    );
+    const isFree = await this.#context.shared.client.showsUnused(tenant, key);
     return isFree && !(await this.#search?.mayHaveSecondReceiver(tenant));
   }
 

@@ -15,11 +15,12 @@ from typing import Any, Generic, TypeVar
 from ..credentials import AccessToken
 from ..errors import StoreError
 from ..model import InProgress
-from . import wire
+from . import load, wire
 from .retry import RetryBudget, RetryPolicy
 from .runtime import NodeError, PerProcess, Reply, Runtime, Send, Watch
 from .silence import WatchedSend
 from .view import Node, View
+from .window import Place
 
 T = TypeVar("T")
 
@@ -59,6 +60,8 @@ class Call:
     is_reserve: bool = False
     is_of_grant: bool = False
     """Calls of a grant are not limited, so that waiting reserves cannot block the completion that they wait for."""
+    is_new_request: bool = False
+    """Middleware makes it for a request that has not begun. Requests arrive however many wait, so it may be refused."""
     is_watch: bool = False
     is_regional: bool = False
     """Lists and watches stay in their region, because no other knows their cursors and positions."""
@@ -97,6 +100,7 @@ class Caller:
         """Raises `StoreError`, which is indefinite if any send was."""
         runtime, settings, view = self.runtime, self.settings, self.view
         started = runtime.now()
+        view.record_call(started)
         if view.begin_refresh(started):
             runtime.spawn(self._refresh_quietly, is_upkeep=True)
         self._start_probes()
@@ -108,7 +112,6 @@ class Caller:
         overload: StoreError | None = None
         next_node: Node | None = None
         may_wait = not call.is_reserve
-        view.record_call()
         while True:
             sent_at = runtime.now()
             partition = view.partition(*call.key) if call.key else None
@@ -120,7 +123,7 @@ class Caller:
             send = self._prepare(call, node, partition, wait, timeout, watch)
             leader = None
             try:
-                reply = await runtime.send(send)
+                reply, left_at = await self._send(call, node, send, deadline, waits=wait > 0)
                 if reply.status == 200 or (reply.status == 304 and call.etag):
                     if watch:
                         view.watcher.record_latency(runtime.now() - sent_at)
@@ -129,12 +132,14 @@ class Caller:
                     view.learn(node, reply.headers)
                     value = _decode(reply, decode)
                     if may_wait or not isinstance(value, InProgress) or runtime.now() >= started + call.wait:
-                        return Answer(value, reply, sent_at, definite)
+                        return Answer(value, reply, left_at, definite)
                     # A node that waits looks like a silent one, so only one that has just responded may.
                     may_wait, next_node = True, node
                     continue
                 leader = None if node.is_far else reply.headers.get("holdfast-leader")
                 failed = wire.failure(reply)
+                if not call.is_background:
+                    load.record_problem(node, failed, runtime.now())
             except StoreError as error:
                 failed = error
             may_wait = not call.is_reserve
@@ -145,6 +150,7 @@ class Caller:
                 # Otherwise the next topology of a node whose disk hangs would draw the calls back to it.
                 node.is_failing = True
                 continue
+            failed = load.attribute_to_load(node, failed, sent_at, timeout, runtime.now())
             definite &= failed.definite
             message = failed.message
             if failed.is_access_denied:
@@ -212,6 +218,15 @@ class Caller:
         if reply.status != 200:
             raise wire.failure(reply)
         return _decode(reply, decode)
+
+    async def _send(self, call: Call, node: Node, send: Send, deadline: float, *, waits: bool) -> tuple[Reply, float]:
+        now = self.runtime.now()
+        # A send that waits for another attempt must not keep that attempt's completion from its place.
+        if waits or not call.key:
+            return await self.runtime.send(send), now
+        if call.is_new_request and node.window.refuses(now):
+            raise load.overload(node, "the call was not sent", definite=True)
+        return await load.send_in_turn(self.runtime, node, Place(call.is_of_grant, send.timeout, now), send, deadline)
 
     def _watch(
         self, view: View, call: Call, node: Node, partition: int | None, tried: Sequence[Node]
@@ -290,9 +305,7 @@ class Caller:
             return
         if isinstance(failed, NodeError):
             self.view.suspect(node, self.runtime.now())
-        if failed.code == "overloaded":
-            node.record_work(self.runtime.now())
-        elif failed.retry_after is not None:
+        if failed.retry_after is not None and failed.code != "overloaded":
             node.is_failing = True
 
     def _pause(

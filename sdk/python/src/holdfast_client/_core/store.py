@@ -59,7 +59,9 @@ class Store:
         """Reserves a key. If the caller is cancelled, the call goes on, and its grant is released."""
         return await self.runtime.detach(lambda: self.reserve_in_place(reservation), lambda r: _abandon(r.outcome))
 
-    async def reserve_in_place(self, reservation: Reservation, deadline: float | None = None) -> Reserved:
+    async def reserve_in_place(
+        self, reservation: Reservation, deadline: float | None = None, *, is_new_request: bool = False
+    ) -> Reserved:
         """Reserves a key for a caller that is not cancelled."""
         tenant, key = reservation.tenant, reservation.key
         body = wire.encode_fingerprint(reservation.request) | {
@@ -70,7 +72,15 @@ class Store:
             "client_version": reservation.client_version or self.caller.settings.client_version or None,
             "lease_ms": None if reservation.lease is None else wire.millis(reservation.lease),
         }
-        call = Call("/v1/reserve", body, (tenant, key), reservation.wait, deadline, is_reserve=True)
+        call = Call(
+            "/v1/reserve",
+            body,
+            (tenant, key),
+            reservation.wait,
+            deadline,
+            is_reserve=True,
+            is_new_request=is_new_request,
+        )
         try:
             answer = await self.caller.call(call, wire.reserve_outcome)
         except StoreError as error:
@@ -121,8 +131,8 @@ class Store:
 
         return await self.runtime.detach(claim, _abandon)
 
-    async def lookup(self, tenant: str, key: str) -> model.Record | None:
-        call = Call(f"/v1/keys/{_segment(tenant)}/{_segment(key)}", key=(tenant, key))
+    async def lookup(self, tenant: str, key: str, *, is_new_request: bool = False) -> model.Record | None:
+        call = Call(f"/v1/keys/{_segment(tenant)}/{_segment(key)}", key=(tenant, key), is_new_request=is_new_request)
         try:
             return (await self.caller.call(call, wire.record)).value
         except StoreError as error:

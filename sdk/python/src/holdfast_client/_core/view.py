@@ -8,12 +8,13 @@ import math
 import re
 import threading
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Literal
 
 from .. import keys
 from .retry import RANDOM, RetryBudget
 from .silence import WatchedSend, Watcher
+from .window import Window
 
 _MAX_NODES = 64
 _MAX_EPOCHS = 65_536
@@ -25,6 +26,12 @@ _NEW_PROBE_PERIOD = 30.0
 # The whole region may be down, and a call has few attempts.
 _MAX_LOCAL_TRIES = 2
 _TOPOLOGY_PERIOD, _TOPOLOGY_PAUSE = 30.0, 0.5
+# After such a pause the client is quiet, for the calls of two or three requests.
+_QUIET_PAUSE, _QUIET_CALLS = 5.0, 8
+# A quiet client would need a further connection each time. Responses still tell it of a leader that it does not know.
+_QUIET_TOPOLOGY_PERIOD = 300.0
+# A node that has answered in this time still has an idle connection.
+_CONNECTED = 29.0
 _ADDRESS = re.compile(r"(?:(https?)://)?((?:[A-Za-z0-9._-]+|\[[0-9A-Fa-f:.]+\])(?::([0-9]{1,5}))?)/?")
 _EPOCH = re.compile(r"([a-z0-9-]{1,32})/([0-9]{1,5})=([0-9]{1,20})")
 _POSITION = re.compile(r"[0-9]{1,20}")
@@ -64,6 +71,7 @@ class Node:
     answered: float = -math.inf
     """When the last question that it answered was asked."""
     next_question: float = -math.inf
+    window: Window = field(default_factory=Window)
 
     def record_work(self, now: float) -> None:
         """Records that a node has answered a call on a key, or refused one as overloaded.
@@ -98,6 +106,8 @@ class View:
         self._epochs: dict[tuple[str, int], int] = {}
         self._refreshed_at = -_TOPOLOGY_PERIOD
         self._is_stale = True
+        self._called_at = math.inf
+        self._quiet_calls = 0
 
     def partition(self, tenant: str, key: str) -> int | None:
         """Returns the partition of a valid key, once the number of partitions is known."""
@@ -122,13 +132,14 @@ class View:
         leaves_region = len({node for node in tried if not node.is_far}) >= _MAX_LOCAL_TRIES
         leader = self.leader(partition)
         avoided = self.watcher.avoided(self._nodes, leader)
+        preferred = self._connected_or(leader) if self._quiet_calls and not tried else leader
         ranks = {
             node: (
                 node in tried,
                 node.standing == "suspect",
                 node in avoided,
                 node.is_far != leaves_region,
-                node.url != leader,
+                node.url != preferred,
             )
             for node in self._nodes
             if node.standing != "new" and (may_leave_region or not node.is_far)
@@ -223,7 +234,8 @@ class View:
     def begin_refresh(self, now: float) -> bool:
         """Returns true if the topology is due, and the caller is the one to request it."""
         with self._lock:
-            if now - self._refreshed_at < (_TOPOLOGY_PAUSE if self._is_stale else _TOPOLOGY_PERIOD):
+            period = _QUIET_TOPOLOGY_PERIOD if self._quiet_calls else _TOPOLOGY_PERIOD
+            if now - self._refreshed_at < (_TOPOLOGY_PAUSE if self._is_stale else period):
                 return False
             # No other refresh begins until this one has ended, or its task is lost.
             self._refreshed_at, self._is_stale = now + _TOPOLOGY_PERIOD, False
@@ -255,8 +267,10 @@ class View:
                 for partition, url in named.items()
             }
 
-    def record_call(self) -> None:
+    def record_call(self, now: float) -> None:
         with self._lock:
+            self._quiet_calls = _QUIET_CALLS if now - self._called_at >= _QUIET_PAUSE else max(self._quiet_calls - 1, 0)
+            self._called_at = now
             self._budget.record_call()
             self._overload_budget.record_call()
 
@@ -267,6 +281,12 @@ class View:
             return not self._budget.is_off
         with self._lock:
             return (self._overload_budget if is_overloaded_reserve else self._budget).try_resend(now)
+
+    def _connected_or(self, leader: str | None) -> str | None:
+        """A hop to the leader costs less than a handshake, which a quiet client would need for most requests."""
+        since = max(self._called_at - _CONNECTED, 0.0)
+        connected = [node for node in self._nodes if node.worked_at > since and not (node.is_far or node.is_failing)]
+        return max(connected, key=lambda node: (node.url == leader, node.worked_at)).url if connected else leader
 
     def _is_failing(self, url: str | None) -> bool:
         return any(node.is_failing and node.url == url for node in self._nodes)

@@ -51,7 +51,8 @@ class Withdrawals:
         with self._lock:
             # The first failures of an outage are the likeliest to be granted, so a full queue takes no more.
             if len(self._queue) < _MAX_RESERVES and size + sum(each.size for each in self._queue) <= _MAX_BYTES:
-                self._queue.append(_Failed(tenant, key, replace(reserve, wait=0.0, deadline=None), size, until))
+                resend = replace(reserve, wait=0.0, deadline=None, is_new_request=False)
+                self._queue.append(_Failed(tenant, key, resend, size, until))
         self._rounds.wake()
 
     async def _round(self) -> None:

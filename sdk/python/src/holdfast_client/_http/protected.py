@@ -41,7 +41,7 @@ class ProtectedRequest(RequestBody):
         # A receiver does not wait for the attempt of another.
         first = replace(reservation, wait=0.0) if admitted.receiver else reservation
         try:
-            reserved = await shared.store.reserve_in_place(first)
+            reserved = await shared.store.reserve_in_place(first, is_new_request=True)
         except StoreError as error:
             if error.code == problems.NOT_COMPARABLE.code:
                 return await self._redirect_or_refuse(reservation, problems.NOT_COMPARABLE, None, error)
@@ -115,7 +115,7 @@ class ProtectedRequest(RequestBody):
         # An overloaded store may refuse a replay too, so it has to show that the key is unused.
         tenant = self._admitted.tenant
         try:
-            record = await self._shared.store.lookup(tenant, self._admitted.key.key)
+            record = await self._shared.store.lookup(tenant, self._admitted.key.key, is_new_request=True)
         except StoreError:
             return False
         is_free = record is None or record.state in ("absent", "released")

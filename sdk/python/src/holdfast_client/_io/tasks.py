@@ -222,17 +222,40 @@ class _Bridge:
 
 
 class _Signal:
+    """Any thread may set it: the event loops that share a client also share the windows of its nodes."""
+
     def __init__(self) -> None:
-        self._event = asyncio.Event()
+        self._is_set = False
+        self._waiters: dict[asyncio.Future[None], int] = {}
 
     def set(self) -> None:
-        self._event.set()
+        self._is_set = True
+        for waiter, thread in list(self._waiters.items()):
+            # The loop may have been closed.
+            with contextlib.suppress(RuntimeError):
+                if thread == threading.get_ident():
+                    _wake(waiter)
+                else:
+                    waiter.get_loop().call_soon_threadsafe(_wake, waiter)
 
     async def wait(self, timeout: float) -> bool:
-        if not self._event.is_set():
-            with contextlib.suppress(asyncio.TimeoutError):
-                await asyncio.wait_for(self._event.wait(), timeout)
-        return self._event.is_set()
+        if self._is_set:
+            return True
+        loop = asyncio.get_running_loop()
+        waiter: asyncio.Future[None] = loop.create_future()
+        self._waiters[waiter], timer = threading.get_ident(), loop.call_later(timeout, _wake, waiter)
+        try:
+            if not self._is_set:
+                await waiter
+            return self._is_set
+        finally:
+            timer.cancel()
+            del self._waiters[waiter]
+
+
+def _wake(waiter: asyncio.Future[None]) -> None:
+    if not waiter.done():
+        waiter.set_result(None)
 
 
 def _keep(tasks: set[asyncio.Task[Any]], task: asyncio.Task[T]) -> asyncio.Task[T]:

@@ -15,10 +15,23 @@ import java.util.Set;
  * @param body null for a GET
  * @param key with the tenant, it selects the leader; may be null
  * @param limit an earlier end than the client's deadline; may be null
+ * @param isNewRequest the filter makes it for a request that has not begun. Requests arrive however many wait, so it
+ *     may be refused
  */
-public record Call(String name, String rest, Map<String, Object> body, String tenant, String key, Deadline limit) {
+public record Call(
+        String name,
+        String rest,
+        Map<String, Object> body,
+        String tenant,
+        String key,
+        Deadline limit,
+        boolean isNewRequest) {
     private static final Set<String> OF_GRANT = Set.of("complete", "release", "extend", "checkpoint");
     private static final Set<String> MOVABLE = Set.of("reserve", "complete", "release", "keys", "contract");
+
+    public Call(String name, String rest, Map<String, Object> body, String tenant, String key, Deadline limit) {
+        this(name, rest, body, tenant, key, limit, false);
+    }
 
     public static Call get(String name, String rest) {
         return new Call(name, rest, null, null, null, null);
@@ -38,7 +51,11 @@ public record Call(String name, String rest, Map<String, Object> body, String te
     }
 
     public Call until(Deadline end) {
-        return new Call(name, rest, body, tenant, key, end);
+        return new Call(name, rest, body, tenant, key, end, isNewRequest);
+    }
+
+    Call ofNewRequest() {
+        return new Call(name, rest, body, tenant, key, limit, true);
     }
 
     /** How long the store may delay its response on purpose. */

@@ -29,7 +29,7 @@ public final class Caller implements AutoCloseable {
     private static final int MAX_CALLS = 512;
 
     static final Duration PROBE_TIMEOUT = Duration.ofSeconds(3);
-    private static final Set<String> NODE_FAILURES =
+    static final Set<String> NODE_FAILURES =
             Set.of("unreachable", "deadline-passed", "connection-lost", "status-foreign");
 
     private final Settings settings;
@@ -91,6 +91,7 @@ public final class Caller implements AutoCloseable {
         boolean wasInterrupted = call.isOfGrant() && Thread.interrupted();
         long began = System.nanoTime();
         try {
+            view.recordCall(Deadline.now());
             if (view.beginRefresh()) {
                 tasks.run(this::refresh);
             }
@@ -195,21 +196,20 @@ public final class Caller implements AutoCloseable {
         recordCall();
         while (true) {
             ClusterView.Node node = nextNode != null ? nextNode : view.pick(partition, tried, mayLeaveRegion);
-            Deadline sentAt = Deadline.now();
-            long sentAtUnixMs = System.currentTimeMillis();
             Duration wait = mayWait ? waitEnd.remaining() : Duration.ZERO;
+            var send = new Send(call, node, wait, settings.attemptTimeout(), end);
             Watch watch = mayWait || overload != null ? null : questions.watch(call, node, partition, tried);
             boolean namesLeader = false;
             StoreException failure;
             try {
-                Deadline sendEnd = end.orEarlier(sentAt.plus(wait).plus(settings.attemptTimeout()));
-                Reply reply = transport.send(node.url, request(call, node, partition, wait), sendEnd, watch);
+                Reply reply = send.inTurn(
+                        watch, until -> transport.send(node.url, request(call, node, partition, wait), until, watch));
                 if (reply.status() == 200) {
-                    recordAnswer(call, node, reply, watch == null ? null : sentAt);
+                    recordAnswer(call, node, reply, watch == null ? null : send.began);
                     Json json = decoded(() -> Json.parse(reply.body()));
                     if (mayWait || waitEnd.hasPassed() || !isInProgress(json)) {
                         String epoch = reply.headers().get("holdfast-epoch");
-                        var answer = new Answer(json, epoch, node.isFar, sentAt, sentAtUnixMs, !isDefinite);
+                        var answer = new Answer(json, epoch, node.isFar, send.sentAt, send.sentAtUnixMs, !isDefinite);
                         return decoded(() -> decode.apply(answer));
                     }
                     // A node that waits looks like a silent one, so only one that has just responded may.
@@ -218,7 +218,7 @@ public final class Caller implements AutoCloseable {
                     continue;
                 }
                 namesLeader = view.learnLeader(node, partition, reply.headers());
-                failure = Wire.failure(reply);
+                failure = send.problem(reply, view);
             } catch (StoreException e) {
                 failure = e;
             }
@@ -229,6 +229,7 @@ public final class Caller implements AutoCloseable {
             if (nextNode != null) {
                 continue; // The send is dropped, never released: its grant is the one that the next send returns.
             }
+            failure = send.attributeToLoad(failure, view);
             boolean isOfNode = NODE_FAILURES.contains(failure.code());
             recordFailure(call, node, failure);
             // Other nodes would forward the call to the same leader, and other regions have their own load.
@@ -239,7 +240,7 @@ public final class Caller implements AutoCloseable {
             boolean triesAnother = (isOfNode || namesLeader) && !isOverloaded && view.hasUntried(tried, mayLeaveRegion);
             denied = failure.isAccessDenied() ? failure : denied;
             failure = keepingRefusal(failure, denied);
-            boolean isSilent = isOfNode && overload == null && view.wasSilent(node, sentAt);
+            boolean isSilent = isOfNode && overload == null && view.wasSilent(node, send.began);
             if (!pauseForResend(call, failure, tried.size(), triesAnother, isSilent, end)) {
                 throw failureOfCall(failure, overload, isDefinite);
             }
@@ -269,9 +270,7 @@ public final class Caller implements AutoCloseable {
         if (NODE_FAILURES.contains(failure.code())) {
             view.suspect(node);
         }
-        if (failure.code().equals("overloaded")) {
-            view.recordWork(node);
-        } else if (failure.retryAfter().isPresent()) {
+        if (failure.retryAfter().isPresent() && !failure.code().equals("overloaded")) {
             view.recordFailure(node);
         }
     }

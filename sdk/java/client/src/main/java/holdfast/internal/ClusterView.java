@@ -3,6 +3,7 @@ package holdfast.internal;
 import holdfast.Keys;
 import java.net.URI;
 import java.time.Duration;
+import java.util.Comparator;
 import java.util.HashMap;
 import java.util.LinkedHashMap;
 import java.util.List;
@@ -29,6 +30,15 @@ final class ClusterView {
 
     private static final Duration REFRESH_PERIOD = Duration.ofSeconds(30);
     private static final Duration REFRESH_PAUSE = Duration.ofMillis(500);
+    /** A quiet client would need a further connection each time. Responses still tell it of an unknown leader. */
+    private static final Duration QUIET_REFRESH_PERIOD = Duration.ofMinutes(5);
+    /** After such a pause the client is quiet, for the calls of two or three requests. */
+    private static final Duration QUIET_PAUSE = Duration.ofSeconds(5);
+
+    private static final int QUIET_CALLS = 8;
+    /** A node that has answered in this time still has an idle connection. */
+    private static final Duration CONNECTED = Duration.ofSeconds(29);
+
     private static final Pattern ADDRESS =
             Pattern.compile("(?:(https?)://)?([\\w.-]+|\\[[\\p{XDigit}:.]+])(?::(\\d{1,5}))?/?");
     private static final Pattern EPOCH = Pattern.compile("([a-z0-9-]{1,32}/(\\d{1,5}))=(\\d{1,18})");
@@ -48,6 +58,8 @@ final class ClusterView {
     private Deadline refreshedAt = Deadline.in(REFRESH_PERIOD.negated());
     private boolean isRefreshing;
     private boolean isStale;
+    private Deadline calledAt;
+    private int quietCalls;
 
     enum Standing {
         TRUSTED,
@@ -59,10 +71,11 @@ final class ClusterView {
     static final class Node {
         final URI url;
         final boolean isFar;
+        final Window window = new Window();
         Standing standing = Standing.NEW;
         private Deadline probeAt = Deadline.now();
         private int suspicionS;
-        Deadline workedAt = Deadline.now();
+        Deadline workedAt = Deadline.in(CONNECTED.negated());
         /** When its open question was asked; null without one. */
         Deadline askedAt;
         /** When the last question that it answered was asked; null before the first. */
@@ -110,15 +123,23 @@ final class ClusterView {
         return epochs.getOrDefault(home + "/" + partition, 0L);
     }
 
+    synchronized void recordCall(Deadline now) {
+        boolean hasPaused = calledAt != null && now.nanoTime() - calledAt.nanoTime() >= QUIET_PAUSE.toNanos();
+        quietCalls = hasPaused ? QUIET_CALLS : Math.max(quietCalls - 1, 0);
+        calledAt = now;
+    }
+
     /** Prefers, in this order: untried, not suspect, not silent, the right region, the leader. Then at random. */
     synchronized Node pick(int partition, List<Node> tried, boolean mayLeaveRegion) {
         boolean leavesRegion = tried.size() >= MAX_LOCAL_TRIES
                 && tried.stream().filter(node -> !node.isFar).distinct().count() >= MAX_LOCAL_TRIES;
         boolean isRegionSilent = watcher.isRegionSilent();
+        Node leader = leaders.get(partition);
+        Node preferred = quietCalls > 0 && tried.isEmpty() ? connectedOr(leader) : leader;
         Node best = null;
         double bestRank = Double.MAX_VALUE;
         for (Node node : nodes.values()) {
-            boolean leads = node == leaders.get(partition);
+            boolean leads = node == leader;
             // A silent leader keeps its calls until it is replaced: other nodes would forward them to it and fail them,
             // and those resends would use up the retry budget.
             boolean isAvoided = (watcher.isSilent(node) && !leads) || (isRegionSilent && !node.isFar);
@@ -126,7 +147,7 @@ final class ClusterView {
                     + (node.standing == Standing.TRUSTED ? 0 : 8)
                     + (isAvoided ? 4 : 0)
                     + (node.isFar == leavesRegion ? 0 : 2)
-                    + (leads ? 0 : 1)
+                    + (node == preferred ? 0 : 1)
                     + ThreadLocalRandom.current().nextDouble();
             if (rank < bestRank && node.standing != Standing.NEW && (mayLeaveRegion || !node.isFar)) {
                 best = node;
@@ -281,8 +302,9 @@ final class ClusterView {
 
     /** Returns true if the topology is due, and the caller is the one to request it. */
     synchronized boolean beginRefresh() {
+        Duration period = quietCalls > 0 ? QUIET_REFRESH_PERIOD : REFRESH_PERIOD;
         boolean isDue = !isRefreshing
-                && refreshedAt.plus(isStale ? REFRESH_PAUSE : REFRESH_PERIOD).hasPassed();
+                && refreshedAt.plus(isStale ? REFRESH_PAUSE : period).hasPassed();
         isRefreshing |= isDue;
         return isDue;
     }
@@ -321,6 +343,17 @@ final class ClusterView {
             // A hung node never learns that it was replaced. Its topology would draw the calls back to it.
             leaders.put(partition, isFailing(byId.get(id)) ? known.get(partition) : byId.get(id));
         }
+    }
+
+    /** A hop to the leader costs less than a handshake with it, which a quiet client would need for most requests. */
+    private Node connectedOr(Node leader) {
+        return nodes.values().stream()
+                .filter(node -> !node.isFar
+                        && !node.isFailing
+                        && !node.workedAt.plus(CONNECTED).hasPassed())
+                .max(Comparator.comparing((Node node) -> node == leader)
+                        .thenComparing(node -> node.workedAt.nanoTime()))
+                .orElse(leader);
     }
 
     private static boolean isFailing(Node node) {

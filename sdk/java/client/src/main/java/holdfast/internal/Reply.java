@@ -8,6 +8,7 @@ import java.net.ProtocolException;
 import java.util.HashMap;
 import java.util.Locale;
 import java.util.Map;
+import java.util.Set;
 import java.util.regex.Pattern;
 
 /** An HTTP/1.1 response of a node. Header names are in lower case. */
@@ -18,6 +19,8 @@ record Reply(int status, Map<String, String> headers, byte[] body, boolean isReu
     private static final int MAX_LINE_BYTES = 8192;
     private static final int MAX_HEADERS = 128;
     private static final Pattern STATUS = Pattern.compile("HTTP/1\\.[01] [2-5]\\d\\d( .*)?");
+    /** If a refusal or the lookup of a new key closed its connection, each would cost a busy node a handshake. */
+    private static final Set<Integer> REUSABLE = Set.of(200, 404, 429, 503, 504);
 
     /** Reads one response. Whatever is malformed, cut off or too long throws. */
     static Reply read(InputStream in) throws IOException {
@@ -27,8 +30,9 @@ record Reply(int status, Map<String, String> headers, byte[] body, boolean isReu
         }
         int status = Integer.parseInt(first, 9, 12, 10);
         Map<String, String> headers = headers(in);
-        boolean isReusable =
-                status == 200 && first.charAt(7) == '1' && !"close".equalsIgnoreCase(headers.get("connection"));
+        boolean isReusable = REUSABLE.contains(status)
+                && first.charAt(7) == '1'
+                && !"close".equalsIgnoreCase(headers.get("connection"));
         if (headers.containsKey("transfer-encoding")) {
             return new Reply(status, headers, chunks(in), isReusable);
         }

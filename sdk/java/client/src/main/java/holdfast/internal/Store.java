@@ -61,14 +61,27 @@ public final class Store {
 
     /** With {@code failsClosed} nothing is executed if the call fails, so a grant left behind can be released. */
     public Reserved reserve(Reservation reservation, String product, Deadline limit, boolean failsClosed) {
-        checkPendingCompletions();
+        return reserve(reservation, reserveCall(reservation, product).until(limit), failsClosed);
+    }
+
+    /** Reserves the key of a request that has just arrived. The call is refused at once while its node is behind. */
+    public Reserved reserveNewRequest(Reservation reservation, String product, boolean failsClosed) {
+        return reserve(reservation, reserveCall(reservation, product).ofNewRequest(), failsClosed);
+    }
+
+    private Call reserveCall(Reservation reservation, String product) {
         String owner = Objects.requireNonNullElse(reservation.tenant(), tenant);
         Call call = Call.onKey("reserve", owner, reservation.key(), "nonce", nonce(), "wait_ms", reservation.waitFor());
         call.body().putAll(Json.object("endpoint", reservation.endpoint(), "lease_ms", reservation.lease()));
         call.body().putAll(Json.object("client_version", product.isEmpty() ? clientVersion : product));
         call.body().putAll(describe(reservation.fingerprint()));
+        return call;
+    }
+
+    private Reserved reserve(Reservation reservation, Call call, boolean failsClosed) {
+        checkPendingCompletions();
         try {
-            return caller.call(call.until(limit), answer -> {
+            return caller.call(call, answer -> {
                 String name = answer.json().get("outcome").text();
                 if (name.equals("granted")) {
                     Grant grant = open(call, answer, reservation.retention(), reservation.workLimit());
@@ -110,7 +123,19 @@ public final class Store {
 
     /** Returns a part of a key's record. The limit may be null. */
     public <T> Optional<T> lookup(String owner, String key, Deadline limit, Function<Json, T> read) {
-        var call = new Call("keys", "/" + Call.escape(owner) + "/" + Call.escape(key), null, owner, key, limit);
+        return lookup(lookupCall(owner, key, limit), read);
+    }
+
+    /** Looks up the key of a request that has just arrived. The call is refused at once while its node is behind. */
+    public Optional<KeyRecord> lookupNewRequest(String owner, String key) {
+        return lookup(lookupCall(owner, key, null).ofNewRequest(), Wire::keyRecord);
+    }
+
+    private static Call lookupCall(String owner, String key, Deadline limit) {
+        return new Call("keys", "/" + Call.escape(owner) + "/" + Call.escape(key), null, owner, key, limit);
+    }
+
+    private <T> Optional<T> lookup(Call call, Function<Json, T> read) {
         try {
             return Optional.of(caller.call(call, answer -> read.apply(answer.json())));
         } catch (StoreException e) {

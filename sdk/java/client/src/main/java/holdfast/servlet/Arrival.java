@@ -276,7 +276,7 @@ final class Arrival {
         String product = verdict.source().product();
         if (!(source instanceof Webhook webhook)) {
             return new Receivers.Own(
-                    reservation, shared.store().reserve(reservation, product, null, !rules.failsOpen()), false);
+                    reservation, shared.store().reserveNewRequest(reservation, product, !rules.failsOpen()), false);
         }
         var mark = ReceiverMark.of(webhook, host(), request.getRequestURI(), key.key());
         return new Receivers(shared, rules, mark, product).reserve(reservation, scope, key.key());
@@ -297,7 +297,7 @@ final class Arrival {
         // An overloaded store may refuse a replay too, so it has to show that the key is unused.
         Store store = shared.store();
         try {
-            KeyRecord.State state = store.lookup(tenant, reservation.key(), null)
+            KeyRecord.State state = store.lookupNewRequest(tenant, reservation.key())
                     .map(KeyRecord::state)
                     .orElse(KeyRecord.State.ABSENT);
             boolean isFree = state == KeyRecord.State.ABSENT || state == KeyRecord.State.RELEASED;

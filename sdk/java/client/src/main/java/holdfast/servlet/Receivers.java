@@ -34,7 +34,8 @@ record Receivers(IdempotencyFilter.Shared shared, Rules rules, ReceiverMark mark
 
     /** After the first call the event may be known, so only an overload still throws {@link StoreException}. */
     Own reserve(Reservation first, String scope, String event) throws Refusal {
-        Store.Reserved ofFirst = send(first.withWaitFor(Duration.ZERO));
+        Store.Reserved ofFirst =
+                shared.store().reserveNewRequest(first.withWaitFor(Duration.ZERO), product, !rules.failsOpen());
         try {
             for (int number = 1; number <= MAX_RECEIVERS; number++) {
                 Reservation candidate = first.withKey(key(scope, event, number));

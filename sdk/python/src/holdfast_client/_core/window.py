@@ -1,0 +1,112 @@
+"""Limits the calls that are in flight on one node. docs/internals/client-rules.md has the rule. Time is passed in.
+
+Each call in flight needs a connection, and each timeout closes one. Without a limit, a slow node gets a handshake for
+every call, which keeps it slow after the load has fallen. A fixed limit would throttle a node that is only distant.
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass
+
+_FIRST_LIMIT, _MIN_LIMIT = 16, 4
+# An answer is slow after this many times the latency under light load, within the two bounds.
+_SLOW_FACTOR, _MIN_SLOW, _MAX_SLOW = 3, 0.25, 1.0
+# A node is behind for this long after a slow answer. One that has stopped answering is an outage, and may fail open.
+_BEHIND = 1.0
+# The wait of the oldest call from which new requests are refused. Until then a burst is admitted whole.
+_MAX_QUEUE = 0.25
+# With fewer calls in the queue, a delay comes from a fault and not from load.
+_MIN_QUEUE_CALLS = 16
+
+
+@dataclass(eq=False, slots=True)
+class Place:
+    """The place of one send, first in the queue and then in flight."""
+
+    is_of_grant: bool
+    """Such a call goes first, or the lease of a request that has run would expire behind new ones."""
+    timeout: float
+    since: float
+    """From when its timeout counts."""
+    started_at: float | None = None
+    """When it left the queue."""
+    is_light: bool = False
+    """Few sends were in flight at its start. If that also holds at its end, its latency shows the node's distance."""
+    on_start: Callable[[], object] | None = None
+
+
+class Window:
+    """`busy_at` is when a call was last refused for the node's load, or was answered after half of its timeout."""
+
+    def __init__(self) -> None:
+        self.busy_at = -math.inf
+        # The garbage collector ends the sends of a dropped event loop, possibly while this thread has the lock.
+        self._lock = threading.RLock()
+        self._in_flight: dict[Place, None] = {}
+        self._of_grants, self._others = deque[Place](), deque[Place]()
+        self._limit: float = _FIRST_LIMIT
+        self._usual: float | None = None
+        self._answered_at = self._slow_at = -math.inf
+
+    def refuses(self, now: float) -> bool:
+        """Whether a new request is refused at once: it would join a standing queue for a node that is behind."""
+        with self._lock:
+            is_short = len(self._others) < _MIN_QUEUE_CALLS or now - self._others[0].since < _MAX_QUEUE
+            if is_short or now - self._slow_at >= _BEHIND:
+                return False
+            self.busy_at = now
+            return True
+
+    def enter(self, place: Place, now: float) -> None:
+        """Starts a send, or queues it. Either way it has to `leave`."""
+        with self._lock:
+            # A platform may drop a send with its invocation, and its place would be taken for ever.
+            while (oldest := next(iter(self._in_flight), None)) and now >= oldest.since + 2 * oldest.timeout:
+                del self._in_flight[oldest]
+            self._queue_of(place).append(place)
+            self._start_next(now, takes_oldest=False)
+
+    def leave(self, place: Place, now: float, *, is_answered: bool) -> None:
+        """Ends a send. `is_answered` if the node has decided the call, or has refused it for its load."""
+        with self._lock:
+            if place.started_at is None:
+                self._queue_of(place).remove(place)
+                return
+            if is_answered:
+                self._record_answer(place, now - place.started_at, now)
+            else:
+                self._limit = max(self._limit - 0.5, _MIN_LIMIT)
+            self._in_flight.pop(place, None)
+            # After a timeout the oldest call has no time left either. It would only open a connection and close it.
+            self._start_next(now, takes_oldest=is_answered)
+
+    def _record_answer(self, place: Place, latency: float, now: float) -> None:
+        self._answered_at = now
+        if latency > place.timeout / 2:
+            self.busy_at = now
+        if self._usual is None:
+            self._usual = latency
+        if place.is_light and len(self._in_flight) <= _MIN_LIMIT:
+            self._usual += (latency - self._usual) / 8
+        if latency > min(max(_SLOW_FACTOR * self._usual, _MIN_SLOW), max(_MAX_SLOW, place.timeout / 3)):
+            self._slow_at = now
+            self._limit = max(min(self._limit, len(self._in_flight)) - 0.5, _MIN_LIMIT)
+        elif self._limit < max(2 * len(self._in_flight), _FIRST_LIMIT):
+            self._limit += 1
+
+    def _start_next(self, now: float, *, takes_oldest: bool) -> None:
+        while (queue := self._of_grants or self._others) and len(self._in_flight) < self._limit:
+            place = queue.popleft() if takes_oldest else queue.pop()
+            # A wait for a node that answers does not count: the send would time out, and leave a grant that never runs.
+            place.since = max(place.since, self._answered_at)
+            place.started_at, place.is_light = now, len(self._in_flight) < _MIN_LIMIT
+            self._in_flight[place] = None
+            if place.on_start:
+                place.on_start()
+
+    def _queue_of(self, place: Place) -> deque[Place]:
+        return self._of_grants if place.is_of_grant else self._others
