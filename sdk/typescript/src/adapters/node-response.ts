@@ -32,9 +32,11 @@ export function sendWhole(res: ServerResponse, { status, headers, body, trailers
 }
 
 export function linesOf(headers: OutgoingHttpHeaders): HeaderLines {
-  return Object.entries(headers).flatMap(([name, value = []]) =>
-    [value].flat().map((line): [string, string] => [name.toLowerCase(), String(line)]),
-  );
+  const lines: HeaderLines = [];
+  for (const [name, value = []] of Object.entries(headers)) {
+    for (const line of Array.isArray(value) ? value : [value]) lines.push([name.toLowerCase(), String(line)]);
+  }
+  return lines;
 }
 
 export class ResponseCapture implements HeldResponse {

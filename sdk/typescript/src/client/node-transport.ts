@@ -14,11 +14,20 @@ import { MAX_RESPONSE_BYTES, type Transport, type WireRequest, type WireResponse
 const IDLE_MS = 30_000;
 /** Alerts of a node that refuses the client's certificate. In TLS 1.3 they arrive after the client's handshake. */
 const CERTIFICATE_REFUSED = /^ERR_SSL_.*ALERT_(.*CERTIFICATE.*|UNKNOWN_CA|ACCESS_DENIED|DECRYPT_ERROR)$/;
+/** Addresses that are kept in parsed form. A topology may name new ones for ever. */
+const MAX_ADDRESSES = 256;
+
+interface Address {
+  host: string;
+  port: number;
+  authority: string;
+}
 
 export class NodeTransport implements Transport {
   readonly #http = requiredBuiltin("node:http", "tls");
   readonly #connected = new WeakSet<object>();
   readonly #answeredAt = new WeakMap<object, number>();
+  readonly #addresses = new Map<string, Address>();
   readonly #prompt: Agent;
   readonly #waiting: Agent;
   readonly #questions: Agent;
@@ -48,15 +57,15 @@ export class NodeTransport implements Transport {
   send(wire: WireRequest): Promise<WireResponse | SendFailure> {
     const { origin, path, headers, body, limitMs, mayWait, isQuestion, signal } = wire;
     const callAgent = mayWait ? this.#waiting : this.#prompt;
-    const { hostname, host, port, protocol } = new URL(origin);
-    const address = { host: hostname.replace(/^\[|\]$/g, ""), port: port || (protocol === "https:" ? 443 : 80) };
+    const { host, port, authority } = this.#addressOf(origin);
     return new Promise((resolve) => {
       const request = this.#http.request({
         agent: isQuestion ? this.#questions : callAgent,
-        ...address,
+        host,
+        port,
         method: body === undefined ? "GET" : "POST",
         path,
-        headers: { host, ...headers },
+        headers: { host: authority, ...headers },
       });
       const wasSent = () => request.socket !== null && this.#connected.has(request.socket);
       const finish = (result: WireResponse | SendFailure) => {
@@ -102,6 +111,17 @@ export class NodeTransport implements Transport {
     this.#prompt.destroy();
     this.#waiting.destroy();
     this.#questions.destroy();
+  }
+
+  #addressOf(origin: string): Address {
+    const known = this.#addresses.get(origin);
+    if (known) return known;
+    const url = new URL(origin);
+    const port = Number(url.port || (url.protocol === "https:" ? 443 : 80));
+    const address = { host: url.hostname.replace(/^\[|\]$/g, ""), port, authority: url.host };
+    if (this.#addresses.size >= MAX_ADDRESSES) this.#addresses.clear();
+    this.#addresses.set(origin, address);
+    return address;
   }
 
   /**

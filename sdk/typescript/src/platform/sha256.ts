@@ -1,7 +1,7 @@
 // SHA-256 (FIPS 180-4). WebCrypto is asynchronous, cannot hash a stream and is absent from pages without TLS, so
 // runtimes without `node:crypto` use the implementation here.
 
-import { builtin } from "./builtins.js";
+import { builtin, IS_NODE } from "./builtins.js";
 import { toBytes } from "./bytes.js";
 
 /** A digest in progress. `digest` ends it. */
@@ -18,6 +18,8 @@ export function createSha256(): Hash {
 
 /** The digest of all parts together. Text counts as its UTF-8. */
 export function sha256(...parts: (string | Uint8Array)[]): Uint8Array {
+  // Each call hashes its key. A `Hash` is a native object, and costs several times as much as the digest itself.
+  if (parts.length === 1 && IS_NODE && nodeCrypto?.hash) return nodeCrypto.hash("sha256", parts[0] ?? "", "buffer");
   const hash = createSha256();
   for (const part of parts) hash.update(toBytes(part));
   return hash.digest();

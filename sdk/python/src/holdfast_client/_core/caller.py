@@ -25,6 +25,8 @@ from .window import Place
 T = TypeVar("T")
 
 _PROBE_TIMEOUT = 3.0
+# With arguments, `json.dumps` builds an encoder each time.
+_JSON = json.JSONEncoder(separators=(",", ":"))
 # A send that is given up may still arrive, even after later calls. A late copy of another call would replace a newer
 # checkpoint or lease, or claim the key again.
 _MOVABLE = ("/v1/reserve", "/v1/complete", "/v1/release", "/v1/keys/", "/v1/contract")
@@ -44,7 +46,7 @@ class Settings:
     client_version: str
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Call:
     """What all sends of a call share, the nonce in `body` included. Without a body it is a GET."""
 
@@ -69,7 +71,7 @@ class Call:
     """No request waits for it, so its failures do not turn other calls from a node."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Answer(Generic[T]):
     """A response, when its send began, and whether all earlier sends are known to have changed nothing."""
 
@@ -103,7 +105,8 @@ class Caller:
         view.record_call(started)
         if view.begin_refresh(started):
             runtime.spawn(self._refresh_quietly, is_upkeep=True)
-        self._start_probes()
+        if not view.is_calm():
+            self._start_probes()
         limit = settings.deadline if call.deadline is None else min(call.deadline, settings.deadline)
         deadline = started + limit + call.wait
         tried: list[Node] = []
@@ -296,7 +299,7 @@ class Caller:
             # Positions of one region's log mean nothing in another's.
             fields["seen"] = None if node.is_far else self.view.position(partition)
             fields["wait_ms"] = wire.millis(wait) or None
-        body = json.dumps({name: value for name, value in fields.items() if value is not None}, separators=(",", ":"))
+        body = _JSON.encode({name: value for name, value in fields.items() if value is not None})
         headers.append(("content-type", "application/json"))
         return Send(node.url, call.target, headers, body.encode(), timeout, not call.is_of_grant, watch=watch)
 
@@ -336,7 +339,7 @@ class Caller:
 
 def _decode(reply: Reply, decode: Callable[[wire.Json], T]) -> T:
     try:
-        return decode({} if reply.status == 304 else json.loads(reply.body))
+        return decode({} if reply.status == 304 else json.loads(reply.body.decode()))
     except wire.MALFORMED as error:
         message = "the response has an outcome that this client version does not know: update it"
         raise StoreError("answer-unknown", message, False) from error

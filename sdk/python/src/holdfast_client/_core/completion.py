@@ -17,7 +17,7 @@ _LONG_PAUSE = 5.0
 _ENVELOPE_REFUSALS = ("envelope-too-large", "envelope-invalid", "body-too-large")
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Recorded:
     """Every retry gets this outcome. `unavailable`: why they do not get its body."""
 

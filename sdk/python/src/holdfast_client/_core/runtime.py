@@ -38,7 +38,7 @@ class Watch(Generic[T]):
         return self.destination is not None
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Send:
     """One HTTP request to one node. `is_limited`: it counts against the limit of connections."""
 
@@ -53,7 +53,7 @@ class Send:
     watch: Watch[Any] | None = None
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Reply:
     """The response to a `Send`. Header names are in lower case."""
 
@@ -152,7 +152,7 @@ class PerProcess(Generic[T]):
 
     def get(self) -> T:
         current = surroundings()
-        if current not in self._values:
-            # If two threads race, `setdefault` gives both the same value.
-            self._values.setdefault(current, self._make())
-        return self._values[current]
+        if (value := self._values.get(current)) is not None:
+            return value
+        # If two threads race, `setdefault` gives both the same value.
+        return self._values.setdefault(current, self._make())

@@ -21,7 +21,7 @@ from .withdrawals import Withdrawals
 _NONCE_BYTES = 16
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Reservation:
     """The arguments of a Reserve."""
 
@@ -36,7 +36,7 @@ class Reservation:
     """Nothing is executed if the call fails, so a grant that the call leaves behind can be released."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Reserved:
     """The outcome of a Reserve, and the header `Holdfast-Epoch` that came with it."""
 

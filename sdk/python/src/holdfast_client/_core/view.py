@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import copy
+import functools
 import math
 import re
 import threading
@@ -35,6 +36,8 @@ _CONNECTED = 29.0
 _ADDRESS = re.compile(r"(?:(https?)://)?((?:[A-Za-z0-9._-]+|\[[0-9A-Fa-f:.]+\])(?::([0-9]{1,5}))?)/?")
 _EPOCH = re.compile(r"([a-z0-9-]{1,32})/([0-9]{1,5})=([0-9]{1,20})")
 _POSITION = re.compile(r"[0-9]{1,20}")
+# The calls of a grant follow their Reserve, and need not check and hash its key again.
+_partition_of = functools.lru_cache(1024)(keys.partition)
 
 
 def node_url(address: str, scheme: str) -> str:
@@ -47,6 +50,7 @@ def node_url(address: str, scheme: str) -> str:
     return f"{scheme}://{found[2]}"
 
 
+@functools.lru_cache(256)
 def parse_epoch(header: str | None) -> tuple[str, int, int] | None:
     """Returns home, partition and epoch of a `Holdfast-Epoch` header."""
     found = _EPOCH.fullmatch(header or "")
@@ -112,7 +116,7 @@ class View:
     def partition(self, tenant: str, key: str) -> int | None:
         """Returns the partition of a valid key, once the number of partitions is known."""
         try:
-            return keys.partition(tenant, key, self._partitions) if self._partitions else None
+            return _partition_of(tenant, key, self._partitions) if self._partitions else None
         except ValueError:
             return None
 
@@ -129,10 +133,15 @@ class View:
 
     def pick(self, partition: int | None, tried: Sequence[Node], *, may_leave_region: bool) -> Node:
         """Prefers, in this order: untried, not suspect, not silent, the right region, the leader. Then at random."""
-        leaves_region = len({node for node in tried if not node.is_far}) >= _MAX_LOCAL_TRIES
         leader = self.leader(partition)
-        avoided = self.watcher.avoided(self._nodes, leader)
         preferred = self._connected_or(leader) if self._quiet_calls and not tried else leader
+        # Nearly every send ends here, with the node that the ranks would give it.
+        if not tried and self.is_calm():
+            for node in self._nodes:
+                if node.url == preferred and not node.is_far:
+                    return node
+        leaves_region = len({node for node in tried if not node.is_far}) >= _MAX_LOCAL_TRIES
+        avoided = self.watcher.avoided(self._nodes, leader)
         ranks = {
             node: (
                 node in tried,
@@ -146,6 +155,10 @@ class View:
         }
         best = min(ranks.values())
         return RANDOM.choice([node for node, rank in ranks.items() if rank == best])
+
+    def is_calm(self) -> bool:
+        """Whether every node is trusted and has no open question, so that none is probed or avoided."""
+        return not [node for node in self._nodes if node.standing != "trusted" or node.asked_at is not None]
 
     def leader(self, partition: int | None) -> str | None:
         return None if partition is None else self._leaders.get(partition) or None

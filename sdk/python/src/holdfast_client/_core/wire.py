@@ -20,7 +20,7 @@ MALFORMED = (LookupError, TypeError, ValueError, AttributeError, ArithmeticError
 _REFUSED_OUTRIGHT = frozenset({400, 401, 403, 404, 405, 407, 411, 413, 414, 415, 431, 501})
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Granted:
     """A grant as the store sent it. The durations count from before the request was sent."""
 

@@ -25,7 +25,7 @@ _KEY_LINE = re.compile(r'(?:^|,)\s*("(?:[^"\\]|\\.)*"(?=\s*(?:,|$))|[^,]*)')
 _FIXDATE = re.compile(r"(\w{3}, \d\d \w{3} \d{4} \d\d:\d\d):([0-5]\d|60) GMT", re.ASCII)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Head:
     """The head of a request. `target` is path and query as they were sent; header names are in lower case."""
 
@@ -35,7 +35,7 @@ class Head:
     has_joined_lines: bool = False
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class KeyHeader:
     """A key, and the header value that responses echo."""
 

@@ -33,7 +33,12 @@ class _Reader:
         self._buffered = request
         while request.wants_more():
             pending = self._ask()
-            await asyncio.wait([pending, self._wake], timeout=request.time_left(), return_when=asyncio.FIRST_COMPLETED)
+            # A body usually arrives with its head, and needs no timer.
+            await asyncio.sleep(0)
+            if not pending.done():
+                await asyncio.wait(
+                    [pending, self._wake], timeout=request.time_left(), return_when=asyncio.FIRST_COMPLETED
+                )
             if not pending.done():
                 if not request.body:
                     log.info("no request body arrived: if middleware reads it, mount that behind this one")

@@ -171,7 +171,7 @@ class Endpoint:
         return with_length(refusal.response(self.rules, epoch, self.shared.pages, self.shared.challenge))
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Arrival:
     """A request whose rules are known. If it `needs_body`, the adapter buffers that for `Engine.classify`."""
 

@@ -33,7 +33,10 @@ class Outcome:
 
 def header(headers: Headers, name: str) -> str | None:
     """Returns the first value of a header; `name` is in lower case."""
-    return next((value for other, value in headers if other.lower() == name), None)
+    for other, value in headers:
+        if other.lower() == name:
+            return value
+    return None
 
 
 def content_length(headers: Headers) -> int | None:
@@ -73,7 +76,7 @@ def with_length(response: Envelope) -> Envelope:
     return Envelope(response.status, response.body, (*response.headers, ("content-length", str(len(response.body)))))
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Marks:
     """The headers that are added to a response of the application. `key_line` is the key as it was sent."""
 

@@ -17,7 +17,7 @@ from .memory import Share
 RETURN_TIMEOUT = 0.1
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Opening:
     """The head of the response with the bytes so far. `is_replay`: it replaces that of the application."""
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import ssl
 import threading
 from dataclasses import dataclass
@@ -45,8 +46,8 @@ class Network:
     max_connections: int
 
     def route(self, node: str) -> Route:
-        url, tls = urlsplit(node), self.tls
-        host, port = url.hostname or "", (443 if tls else 80) if url.port is None else url.port
+        tls = self.tls
+        host, port = _host_and_port(node, 443 if tls else 80)
         return Route(host, port, tls.context(), tls.server_name or host) if tls else Route(host, port, None, None)
 
 
@@ -128,3 +129,9 @@ def send_failure(send: Send, error: Exception, *, was_connected: bool) -> StoreE
     if isinstance(error, TimeoutError):
         return NodeError("deadline-passed", f"{send.node} did not respond within {send.timeout:.3g} s", False)
     return NodeError("connection-lost", f"the connection ended at {detail}", False)
+
+
+@functools.lru_cache(256)
+def _host_and_port(node: str, default_port: int) -> tuple[str, int]:
+    url = urlsplit(node)
+    return url.hostname or "", default_port if url.port is None else url.port

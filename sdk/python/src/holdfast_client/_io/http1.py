@@ -5,6 +5,7 @@ Each protected request makes two calls. Through httpx they take more processor t
 
 from __future__ import annotations
 
+import functools
 import re
 from collections.abc import Generator
 from typing import TypeVar
@@ -86,9 +87,7 @@ class ResponseParser:
         first, *lines = (yield from self._until(b"\r\n\r\n")).split("\r\n")
         minor_version, status = _matched(_STATUS_LINE, first).groups()
         headers: dict[str, str] = {}
-        for line in lines:
-            name, value = _matched(_HEADER_LINE, line).groups()
-            name, value = name.lower(), value.strip(" \t")
+        for name, value in map(_header, lines):
             headers[name] = f"{headers[name]}, {value}" if name in headers else value
         return int(status), headers, minor_version == "1" and "close" not in headers.get("connection", "").lower()
 
@@ -115,6 +114,13 @@ class ResponseParser:
         taken = bytes(self._buffer[:count])
         del self._buffer[:count]
         return taken
+
+
+@functools.lru_cache(64)
+def _header(line: str) -> tuple[str, str]:
+    """Most lines are the same in every response."""
+    name, value = _matched(_HEADER_LINE, line).groups()
+    return name.lower(), value.strip(" \t")
 
 
 def _matched(pattern: re.Pattern[str], text: str) -> re.Match[str]:
