@@ -18,7 +18,7 @@ from pathlib import Path
 from . import incident, planted, scenario
 from .bug import Bug
 from .clients import Clients
-from .soak import kills, languages, latency, sagas
+from .soak import cost, kills, languages, latency, sagas
 from .soak.fleet import Setup
 from .store import single_node
 from .suite import Failure, Suite
@@ -45,6 +45,7 @@ _SOAKS = {
     "sagas": _Soak(sagas.run, 500, [(bug, 40, "list of effects") for bug in planted.SAGA_BUGS]),
     "languages": _Soak(languages.run, 5, [(planted.BUGS["replay"], 1, "there are 2 effects")]),
     "latency": _Soak(latency.run, 1000, [(Bug("pauses before each call", call_delay_s=0.003), 50, "are added by")]),
+    "cost": _Soak(cost.run, 4000, []),
 }
 #: The long tests of which `test` has a short run, with its size.
 _SHORT_RUNS = {"kills": 8, "sagas": 30, "languages": 1}

@@ -121,8 +121,7 @@ class Process:
         """Sends SIGSTOP to the group, and waits until each thread has stopped: the others run until one takes it."""
 
         async def has_stopped() -> bool:
-            pids = [int(name) for name in os.listdir("/proc") if name.isdigit() and self.has_process(int(name))]
-            return all(state in "TZ" for pid in pids for state in _thread_states(pid))
+            return all(state in "TZ" for pid in self._pids() for state in _thread_states(pid))
 
         self._signal_group(signal.SIGSTOP)
         if not await eventually(has_stopped, START_LIMIT_S):
@@ -138,6 +137,14 @@ class Process:
         if self._child:
             self._child.wait()
             self._child = None
+
+    def processor_time_s(self) -> float:
+        """Returns the time that the running processes of the group have used, in user mode and in the kernel."""
+        stats = (Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split() for pid in self._pids())
+        return sum(int(fields[11]) + int(fields[12]) for fields in stats) / os.sysconf("SC_CLK_TCK")
+
+    def _pids(self) -> list[int]:
+        return [int(name) for name in os.listdir("/proc") if name.isdigit() and self.has_process(int(name))]
 
     def _signal_group(self, number: signal.Signals) -> None:
         if self._child:

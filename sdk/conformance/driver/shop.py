@@ -36,10 +36,8 @@ class Shop:
         target = dataclasses.replace(TARGETS[name], workers=1)
         ports = [self.near.port, self.far.port] if is_one_region else [self.near.port]
         self.server = Server(target, folder, self._ledger, ports, {"plain": {}})
-        if is_one_region:
-            return
-        config = self.server.processes[self.server.port].log.with_suffix(".config")
-        config.write_text(json.dumps(json.loads(config.read_text()) | {"elsewhere": [f"{wire.HOST}:{self.far.port}"]}))
+        if not is_one_region:
+            self.server.configure({"elsewhere": [f"{wire.HOST}:{self.far.port}"]})
 
     async def start(self, stack: contextlib.ExitStack) -> None:
         """Serves until the stack is closed."""

@@ -80,6 +80,11 @@ class Server:
             file.write_text(text)
             self.processes[port] = Process(target.command(file), file.with_suffix(".log"))
 
+    def configure(self, members: Object) -> None:
+        """Adds members to the configuration of a server that is no gateway, before its start."""
+        file = self.processes[self.port].log.with_suffix(".config")
+        file.write_text(json.dumps(json.loads(file.read_text()) | members))
+
     def port_of(self, path: str) -> int:
         """Returns the port that serves a path."""
         return self._ports.get(path.split("/")[1], self.port)

@@ -1,0 +1,25 @@
+"""FastAPI with idemkit. Arguments: the folder of idemkit, its port, the port of Redis, and the certificate of Redis."""
+
+import importlib
+import sys
+
+import uvicorn
+from fastapi import FastAPI, Request, Response
+from fastapi.responses import JSONResponse
+
+packages, port, redis_port, ca_file = sys.argv[1:]
+sys.path.append(packages)
+idemkit = importlib.import_module("idemkit")
+app, mount = FastAPI(), FastAPI()
+
+
+@mount.post("/bare")
+async def bare(request: Request) -> Response:
+    await request.body()
+    return JSONResponse({"ok": True}, 201)
+
+
+backend = idemkit.RedisBackend.from_url(f"rediss://127.0.0.1:{redis_port}?ssl_ca_certs={ca_file}")
+mount.add_middleware(idemkit.IdempotencyMiddleware, backend=backend, config=idemkit.HttpConfig(scope=lambda _: "shop"))
+app.mount("/plain", mount)
+uvicorn.run(app, host="127.0.0.1", port=int(port), log_level="warning")
