@@ -3,7 +3,8 @@
 import asyncio
 import contextlib
 import sqlite3
-from collections.abc import Iterator
+import threading
+from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Any, cast
 
@@ -19,7 +20,7 @@ from django.test import Client as Browser
 from django.test import override_settings
 from django.urls import path
 from simulation import execution_of
-from support import Received, Response, state_of
+from support import LIMIT, Received, Response, state_of
 
 from holdfast_client import Checkpoint, Client, FormKey, current_execution, current_step
 
@@ -57,6 +58,25 @@ def upload(request: HttpRequest) -> HttpResponse:
     return HttpResponse(cast(Any, request).FILES["file"].read())
 
 
+def slow(request: Any) -> HttpResponse:
+    request.scope["has_begun"].set()
+    assert request.scope["has_hung_up"].wait(LIMIT)
+    return HttpResponse(b"paid", status=201)
+
+
+@transaction.non_atomic_requests
+async def slow_async(request: HttpRequest) -> HttpResponse:
+    return await asyncio.to_thread(slow, request)
+
+
+def events(request: HttpRequest) -> StreamingHttpResponse:
+    async def endless() -> AsyncIterator[bytes]:
+        yield await asyncio.Future[bytes]()
+
+    slow(request)
+    return StreamingHttpResponse(cast(Any, endless()))
+
+
 def select_schema(get_response: Any) -> Any:
     """A temporary table hides that of the same name, for one connection."""
 
@@ -76,7 +96,9 @@ def read_form(get_response: Any) -> Any:
     return middleware
 
 
-urlpatterns: list[Any] = [path(view.__name__, view) for view in (charge, note, step, rows, upload)]
+urlpatterns: list[Any] = [
+    path(view.__name__, view) for view in (charge, note, step, rows, upload, slow, slow_async, events)
+]
 
 
 @pytest.fixture
@@ -170,3 +192,48 @@ def test_an_async_view_under_asgi(committed: list[int]) -> None:
 
     found = [(response.content, response.headers["idempotency-status"]) for response in asyncio.run(twice())]
     assert found == [(b"text", "executed"), (b"text", "replayed")]
+
+
+async def hang_up(view: str, *headers: tuple[bytes, bytes]) -> list[Any]:
+    """Disconnects while the view runs, and returns what Django still sends."""
+    has_begun, has_hung_up, sent = threading.Event(), threading.Event(), list[Any]()
+    messages = [{"type": "http.request"}]
+
+    async def release_view() -> None:
+        # The cancellation takes a few turns of the loop to pass through the tasks of Django and asgiref.
+        for _ in range(50):
+            await asyncio.sleep(0)
+        has_hung_up.set()
+
+    async def receive() -> Any:
+        if messages:
+            return messages.pop()
+        await asyncio.to_thread(has_begun.wait, LIMIT)
+        scope["release"] = asyncio.create_task(release_view())
+        return {"type": "http.disconnect"}
+
+    async def send(message: Any) -> None:
+        sent.append(message)
+
+    scope: Any = {"type": "http", "method": "POST", "path": f"/{view}", "headers": headers}
+    scope |= {"has_begun": has_begun, "has_hung_up": has_hung_up}
+    app: Any = get_asgi_application()
+    await asyncio.wait_for(app(scope, receive, send), LIMIT)
+    await scope["release"]
+    return sent
+
+
+@pytest.mark.parametrize("view", ["slow", "slow_async"])
+def test_the_retry_of_a_caller_that_hung_up_under_asgi_is_replayed(
+    committed: list[int], client: Client, view: str
+) -> None:
+    asyncio.run(hang_up(view, (b"idempotency-key", b"k")))
+    assert state_of(client, "k") == "completed"
+    retry = send(view)
+    assert (retry.content, retry.headers["idempotency-status"]) == (b"paid", "replayed")
+
+
+def test_a_stream_and_a_request_without_a_key_are_still_cancelled(committed: list[int], client: Client) -> None:
+    assert asyncio.run(hang_up("slow_async")) == []
+    assert asyncio.run(hang_up("events", (b"idempotency-key", b"k"))) == []
+    assert state_of(client, "k") == "completed"

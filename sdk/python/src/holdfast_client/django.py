@@ -16,6 +16,7 @@ from urllib.parse import quote
 
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
+from django.core.handlers.asgi import ASGIRequest
 from django.core.signals import got_request_exception
 from django.db import connections, transaction
 from django.http import HttpRequest, HttpResponse, StreamingHttpResponse
@@ -27,6 +28,7 @@ from ._http import problems
 from ._http.admission import Head
 from ._http.attempt import Attempt
 from ._http.blocking import Binding, Input, ResponsePump, head_of, raising, watched
+from ._http.django_asgi import ShieldedView
 from ._http.engine import Admitted, Arrival, Engine
 from ._http.envelopes import Marks, content_length
 from ._http.key_advice import CHANGES_KEYS
@@ -111,13 +113,23 @@ class IdempotencyMiddleware:
             return to_response(decision)
 
     def _execute(self, attempt: Attempt, request: HttpRequest) -> HttpResponseBase:
+        if not isinstance(request, ASGIRequest):
+            return self._record_view(attempt, request, self._get_response)
+        view = ShieldedView(self._get_response)
+        response = self._record_view(attempt, request, view)
+        view.cancel_stream(response)
+        return response
+
+    def _record_view(
+        self, attempt: Attempt, request: HttpRequest, view: Callable[[HttpRequest], HttpResponseBase]
+    ) -> HttpResponseBase:
         recorder = Recorder(attempt)
         request.META[_ON_EXCEPTION] = recorder.note_exception
         with contextlib.ExitStack() as cleanup, bound(EXECUTION, attempt.execution), bound(STEP, None):
             cleanup.callback(lambda: run_blocking(recorder.close()))
             outer_session = getattr(request, "session", None)
             # With ATOMIC_REQUESTS the view's transaction has committed when this returns.
-            response = self._get_response(request)
+            response = view(request)
             if _needs_new_cookie(outer_session, request):
                 self._engine.shared.warn_once(_OUTER_SESSION, attempt.endpoint.name)
             open_aliases = [c.alias for c in connections.all(initialized_only=True) if c.in_atomic_block]
