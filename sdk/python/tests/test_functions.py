@@ -5,6 +5,7 @@ import enum
 import functools
 import hashlib
 import json
+import sys
 from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import date, datetime, time, timedelta, timezone
@@ -200,3 +201,10 @@ def test_an_endpoint_that_is_named_later(client: Client) -> None:
     client.run("k", Request.json(7), lambda _: Envelope(204))
     with pytest.raises(NotExecutedError, match="Mismatch"):
         client.run("k", Request.json(7), lambda _: Envelope(204), endpoint="refund")
+
+
+@pytest.mark.skipif(sys.version_info < (3, 14), reason="earlier versions evaluate an annotation at the definition")
+def test_an_annotation_may_be_imported_only_for_type_checking(client: Client) -> None:
+    module: dict[str, Any] = {}
+    exec("def refund(order: Order) -> Receipt: return order", module)
+    assert client.idempotent("refund", key=str)(module["refund"])("7") == "7"

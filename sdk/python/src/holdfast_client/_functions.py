@@ -8,6 +8,7 @@ import hashlib
 import inspect
 import itertools
 import json
+import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, TypeAlias, TypedDict
 
@@ -64,7 +65,7 @@ class KeyedFunction:
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
             raise TypeError(f"{name} is a generator, which works after its call has returned: return a list")
         self._name = name
-        self._signature = inspect.signature(function)
+        self._signature = _signature(function)
         parameters = self._signature.parameters.values()
         self._defaults = {each.name: each.default for each in parameters if each.default is not each.empty}
         self._key = key
@@ -158,6 +159,15 @@ class CallResult:
             return _typed_json.loads(envelope.body)
         except Exception as error:
             raise NotExecutedError(ReplayUnavailable(envelope.status)) from error
+
+
+def _signature(function: Callable[..., object]) -> inspect.Signature:
+    if sys.version_info < (3, 14):
+        return inspect.signature(function)
+    import annotationlib
+
+    # By default this would evaluate the annotations, whose names may be imported only under `TYPE_CHECKING`.
+    return inspect.signature(function, annotation_format=annotationlib.Format.STRING)
 
 
 def _repeated_fields(value: object) -> Iterator[object]:
