@@ -17,8 +17,8 @@ const (
 	// A contract is renewed after the first time, and an unknown one is requested again after the second.
 	contractPeriod, unknownContractPeriod = 5 * time.Second, time.Second
 	// After a longer pause requests wait for the renewal, so that they do not run under outdated rules.
-	maxContractIdle    = 25 * time.Second
-	outageContractWait = 3 * time.Second
+	maxContractIdle   = 25 * time.Second
+	shortContractWait = 3 * time.Second
 )
 
 // contracts fetches the policy of an endpoint at its first use, renews it in the background, and keeps it while the
@@ -38,23 +38,23 @@ type contractEntry struct {
 	waitUntil time.Time
 }
 
-func (c *contracts) ofName(tenant, name string) *pb.Contract {
-	return c.get(&c.entries, tenant, name)
+func (c *contracts) ofName(tenant, name string, own Stage) *pb.Contract {
+	return c.get(&c.entries, tenant, name, own)
 }
 
 // holdingPolicy returns the policy of a request's path if it holds keys that named would grant again, or else "".
-func (c *contracts) holdingPolicy(tenant, pathName string, named *pb.Contract) string {
+func (c *contracts) holdingPolicy(tenant, pathName string, named *pb.Contract, own Stage) string {
 	if !slices.ContainsFunc(named.PathPrefixes, func(prefix string) bool { return strings.HasPrefix(pathName, prefix) }) {
 		return ""
 	}
-	found := c.get(&c.paths, tenant, pathName)
+	found := c.get(&c.paths, tenant, pathName, own)
 	if found.OnLapse != "hold" || found.Stage == "off" || found.Stage == "observe" {
 		return ""
 	}
 	return found.Policy
 }
 
-func (c *contracts) get(cache *lru.Map[[2]string, contractEntry], tenant, endpoint string) *pb.Contract {
+func (c *contracts) get(cache *lru.Map[[2]string, contractEntry], tenant, endpoint string, own Stage) *pb.Contract {
 	// The store refuses such names, and the cache must not keep them.
 	if len(tenant) > maxNameBytes || len(endpoint) > maxNameBytes {
 		return unknownContract
@@ -65,7 +65,7 @@ func (c *contracts) get(cache *lru.Map[[2]string, contractEntry], tenant, endpoi
 	if overdue := time.Since(entry.renewAt); overdue >= 0 && entry.fetching == nil {
 		entry.fetching = make(chan struct{})
 		if overdue >= maxContractIdle {
-			entry.waitUntil = time.Now().Add(c.waitLimit())
+			entry.waitUntil = time.Now().Add(c.waitLimit(entry, own))
 		}
 		go c.fetch(&pb.GetContractRequest{Tenant: tenant, Endpoint: endpoint}, entry)
 	}
@@ -80,11 +80,11 @@ func (c *contracts) get(cache *lru.Map[[2]string, contractEntry], tenant, endpoi
 	return cmp.Or(entry.known, unknownContract)
 }
 
-func (c *contracts) waitLimit() time.Duration {
+func (c *contracts) waitLimit(entry *contractEntry, own Stage) time.Duration {
 	// Without its contract, a request that lacks a required key would run. So it waits for the resends too, unless
-	// every node has failed already.
-	if c.client.cluster.IsInOutage() {
-		return outageContractWait
+	// every node has failed already, or the middleware's own stage requires no key.
+	if entry.known != nil || own == StageObserve || own == StageOptional || c.client.cluster.IsInOutage() {
+		return shortContractWait
 	}
 	return c.client.cluster.Timeout()
 }

@@ -66,11 +66,11 @@ func (m *Middleware) arrive(r *http.Request) *exchange {
 }
 
 func (x *exchange) findContract(known *contracts) *pb.Contract {
-	named, pathName := known.ofName(x.source.Tenant, x.source.Endpoint), endpointName(x.method+" "+x.path())
+	named, pathName := known.ofName(x.source.Tenant, x.source.Endpoint, x.Stage), endpointName(x.method+" "+x.path())
 	if pathName == x.source.Endpoint {
 		return named
 	}
-	policy := known.holdingPolicy(x.source.Tenant, pathName, named)
+	policy := known.holdingPolicy(x.source.Tenant, pathName, named, x.Stage)
 	if policy == "" {
 		return named
 	}

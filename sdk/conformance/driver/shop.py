@@ -35,7 +35,7 @@ class Shop:
         # Each process finds a silent node by itself. A single worker is forked like several.
         target = dataclasses.replace(TARGETS[name], workers=1)
         ports = [self.near.port, self.far.port] if is_one_region else [self.near.port]
-        self.server = Server(target, folder, self._ledger, ports, {"plain": {}})
+        self.server = Server(target, folder, self._ledger, ports, {"plain": {}, "observing": {"stage": "observe"}})
         if not is_one_region:
             self.server.configure({"elsewhere": [f"{wire.HOST}:{self.far.port}"]})
 
@@ -54,10 +54,10 @@ class Shop:
         response = await wire.send(self.server.port, request)
         return f"{response.status} {response.header('idempotency-status') or ''}".strip()
 
-    async def order_without_key(self, policy: str) -> int | None:
+    async def order_without_key(self, policy: str, mount: str = "plain") -> int | None:
         """Returns the status of the response."""
         headers = [*wire.JSON, ("conformance-case", "no-key")]
-        request = wire.Request("POST", f"/plain/{policy}", headers=headers, body=b"{}")
+        request = wire.Request("POST", f"/{mount}/{policy}", headers=headers, body=b"{}")
         return (await wire.send(self.server.port, request)).status
 
     async def _answer_handler(self, request: wire.Request, writer: asyncio.StreamWriter) -> None:

@@ -120,6 +120,7 @@ class Clients(unittest.IsolatedAsyncioTestCase):
         await self.in_all(self.forgotten_connections_cost_one_time_limit)
         await self.in_all(self.every_order_ran_once)
         await self.in_all(self.a_rush_of_retries_is_no_outage_and_ends_with_its_orders)
+        await self.in_all(self.an_observed_request_waits_for_one_send_of_its_contract)
 
     async def test_completions_are_repeated_after_a_failover(self) -> None:
         nodes, peers = three_regions(self.folder)
@@ -231,6 +232,17 @@ class Clients(unittest.IsolatedAsyncioTestCase):
         self.assertTrue(await eventually(is_served, LIMIT_S))
         self.assertEqual(len(shop.executions[key]), 1)
         self.assertLess(processor.connections, len(answers) / 4)
+
+    async def an_observed_request_waits_for_one_send_of_its_contract(self, shop: Shop) -> None:
+        # The tower layer gets its rules from the application, which fetches the contract itself.
+        if shop.name == "tower":
+            return
+        for relay in (shop.near, shop.far):
+            relay.node_port = None
+            relay.silence_connections()
+        began = time.monotonic()
+        self.assertEqual(await shop.order_without_key("required", "observing"), 201)
+        self.assertLess(time.monotonic() - began, 2 * SEND_TIMEOUT_S)
 
     async def a_silent_connection_is_replaced(self, shop: Shop) -> None:
         # A client with a pool gets more idle connections than a call has sends.

@@ -1,6 +1,7 @@
 """The client with nodes that are silent, slow or hung."""
 
 import contextlib
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from simulation import Simulation, in_turn, problem, reply
@@ -82,3 +83,13 @@ def test_a_request_waits_for_all_sends_of_its_contract_unless_the_outage_is_know
     assert len(simulation.sends) == 4
     run_blocking(contracts.get("shop", "POST /second"))
     assert len(simulation.sends) == 5
+
+
+def test_a_request_after_a_pause_waits_for_one_send_if_its_contract_is_known() -> None:
+    simulation = Simulation(in_turn(TIMEOUT))
+    fetch = simulation.store.contract = AsyncMock(return_value=(Mock(), None))
+    contracts = Contracts(simulation.store)
+    for _ in range(2):
+        run_blocking(contracts.get("shop", "POST /orders"))
+        simulation.advance(60)
+    assert [call.args[-1] for call in fetch.call_args_list] == [15, 3]

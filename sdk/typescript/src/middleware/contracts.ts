@@ -8,8 +8,8 @@ import { within } from "../platform/timers.js";
 const RENEW_MS = 5000;
 /** Pause between two tries while there is no contract at all. */
 const RETRY_MS = 1000;
-/** How long requests wait for the first fetch during an outage, before the defaults apply. */
-const OUTAGE_WAIT_MS = 3000;
+/** How long requests wait for the first fetch during an outage or where no key is required. Then the defaults apply. */
+const SHORT_WAIT_MS = 3000;
 /** The same at other times: the default deadline of a call. A platform may drop a fetch, which then never ends. */
 const MAX_WAIT_MS = 15_000;
 /** Callers choose paths, so the number of endpoints has no limit of its own. */
@@ -34,7 +34,7 @@ export class ContractCache {
   }
 
   /** The last contract that was fetched; `undefined` if none ever was. Never rejects. */
-  async get(tenant: string, endpoint: string): Promise<Contract | undefined> {
+  async get(tenant: string, endpoint: string, ownStage?: string): Promise<Contract | undefined> {
     const name = JSON.stringify([tenant, endpoint]);
     const known = this.#entries.get(name);
     const entry = known ?? { dueAt: 0 };
@@ -44,8 +44,9 @@ export class ContractCache {
     if (now() >= entry.dueAt) {
       const fetching = this.#fetch(entry, tenant, endpoint);
       // Without its contract, a request that lacks a required key would run. So it waits for the resends too, unless
-      // every node has failed already.
-      if (!known) entry.first = within(this.#client.isInOutage ? OUTAGE_WAIT_MS : MAX_WAIT_MS, fetching);
+      // every node has failed already, or the middleware's own stage requires no key.
+      const isShort = this.#client.isInOutage || ownStage === "observe" || ownStage === "optional";
+      if (!known) entry.first = within(isShort ? SHORT_WAIT_MS : MAX_WAIT_MS, fetching);
     }
     await entry.first;
     entry.first = undefined;
@@ -53,9 +54,14 @@ export class ContractCache {
   }
 
   /** Returns the contract of a request's path if its policy holds keys: the name's, with `hold`. */
-  async ofPath(tenant: string, pathName: string, named: Contract | undefined): Promise<Contract | undefined> {
+  async ofPath(
+    tenant: string,
+    pathName: string,
+    named: Contract | undefined,
+    ownStage?: string,
+  ): Promise<Contract | undefined> {
     if (!named?.pathPrefixes?.some((prefix) => pathName.startsWith(prefix))) return undefined;
-    const found = await this.get(tenant, pathName);
+    const found = await this.get(tenant, pathName, ownStage);
     if (!found?.policy || found.onLapse !== "hold" || ["off", "observe"].includes(found.stage)) return undefined;
     return { ...named, policy: found.policy, onLapse: "hold" };
   }

@@ -196,8 +196,9 @@ export class Middleware<Request extends object> implements Settling {
     const options = typeof rulesOf === "function" ? rulesOf({ tenant, endpoint, request }) : rulesOf;
     if (options !== rulesOf) checkRuleOptions(options);
     const needsContract = tenant && options.stage !== "off" && (isMethodProtected || options.profile === "oasis");
-    const contract = needsContract ? await this.#contracts.get(tenant, endpoint) : undefined;
-    const ofPath = tenant && pathName !== endpoint && (await this.#pathContracts.ofPath(tenant, pathName, contract));
+    const contract = needsContract ? await this.#contracts.get(tenant, endpoint, options.stage) : undefined;
+    const ofPath =
+      tenant && pathName !== endpoint && (await this.#pathContracts.ofPath(tenant, pathName, contract, options.stage));
     const webhook = this.#options.webhook && (this.#source?.webhook ? "signed" : "unverified");
     if (ofPath && webhook) this.#shared.warnOnce(HIDDEN_PATH, { endpoint, policy: ofPath.policy });
     const applied = (!webhook && ofPath) || contract;

@@ -16,7 +16,7 @@ _RENEW_AFTER = 5.0
 _RETRY_UNKNOWN_AFTER = 1.0
 # The first request after a longer pause waits for the renewal, so that it does not run under outdated rules.
 _MAX_IDLE = 25.0
-# For a fetch in the background, or during an outage.
+# For a renewal, during an outage, or where no key is required. A server may kill a worker that waits longer.
 _SHORT_LIMIT = 3.0
 
 
@@ -38,7 +38,7 @@ class Contracts:
         self._lock = threading.Lock()
         self._entries: OrderedDict[tuple[str, str], _Entry] = OrderedDict()
 
-    async def get(self, tenant: str, endpoint: str) -> Contract | None:
+    async def get(self, tenant: str, endpoint: str, own_stage: str | None = None) -> Contract | None:
         runtime, name = self._store.runtime, (tenant, endpoint)
         now = runtime.now()
         with self._lock:
@@ -52,7 +52,7 @@ class Contracts:
             if now >= entry.renew_at + _MAX_IDLE:
                 entry.fetched = entry.fetched or runtime.signal()
             if is_due:
-                entry.limit = self._wait_limit() if entry.fetched else _SHORT_LIMIT
+                entry.limit = self._wait_limit(own_stage) if entry.fetched and not entry.known else _SHORT_LIMIT
                 entry.renew_at = now + entry.limit + _RENEW_AFTER
         if is_due and not runtime.spawn(lambda: self._fetch(tenant, endpoint, entry), is_upkeep=True):
             # No fetch runs, so a long wait would be in vain.
@@ -61,18 +61,22 @@ class Contracts:
             await fetched.wait(entry.limit)
         return entry.known[0] if entry.known else None
 
-    async def of_path(self, tenant: str, path_name: str, named: Contract | None) -> Contract | None:
+    async def of_path(
+        self, tenant: str, path_name: str, named: Contract | None, own_stage: str | None
+    ) -> Contract | None:
         """Returns the contract of a request's path if its policy holds keys: the name's, with `hold`."""
         if named is None or not path_name.startswith(named.path_prefixes):
             return None
-        found = await self.get(tenant, path_name)
+        found = await self.get(tenant, path_name, own_stage)
         if found is None or not found.policy or found.on_lapse != "hold" or found.stage in ("off", "observe"):
             return None
         return replace(named, policy=found.policy, on_lapse="hold")
 
-    def _wait_limit(self) -> float:
+    def _wait_limit(self, own_stage: str | None) -> float:
         # Without its contract, a request that lacks a required key would run. So it waits for the resends too, unless
-        # every node has failed already.
+        # every node has failed already, or the middleware's own stage requires no key.
+        if own_stage in ("observe", "optional"):
+            return _SHORT_LIMIT
         caller = self._store.caller
         return caller.settings.deadline if caller.view.has_untried_node((), may_leave_region=True) else _SHORT_LIMIT
 

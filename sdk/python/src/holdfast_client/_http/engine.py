@@ -293,10 +293,12 @@ class Engine(Generic[R]):
         source = _checked_source(webhook or (self._key(request) if callable(self._key) else self._key))
         is_protected = head.method in self._methods
         needs_contract = given.stage != "off" and (is_protected or given.profile == "oasis")
-        contract = await shared.contracts.get(tenant, name) if needs_contract and tenant is not None else None
+        contract = (
+            await shared.contracts.get(tenant, name, given.stage) if needs_contract and tenant is not None else None
+        )
         of_path = None
         if tenant is not None and path_name != name:
-            of_path = await shared.path_contracts.of_path(tenant, path_name, contract)
+            of_path = await shared.path_contracts.of_path(tenant, path_name, contract, given.stage)
         if of_path and _webhook_kind(source):
             shared.warn_once(_HIDDEN_PATH, name, of_path.policy)
             of_path = None

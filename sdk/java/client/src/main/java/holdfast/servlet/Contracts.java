@@ -21,10 +21,11 @@ final class Contracts {
     /** The first request after a longer pause waits for the renewal, so that it does not run under outdated rules. */
     private static final Duration MAX_IDLE = Duration.ofSeconds(25);
 
-    /** For a fetch in the background, or during an outage. */
+    /** For a renewal, during an outage, or where no key is required. */
     private static final Duration SHORT_LIMIT = Duration.ofSeconds(3);
 
     private final Caller caller;
+    private final boolean mayRequireKey;
     private final RecentMap<List<String>, Entry> entries = new RecentMap<>(MAX_ENTRIES);
     /** Paths may contain ids, and must not evict the contracts of names. */
     private final RecentMap<List<String>, Entry> paths = new RecentMap<>(MAX_ENTRIES);
@@ -44,8 +45,10 @@ final class Contracts {
         }
     }
 
-    Contracts(Caller caller) {
+    /** {@code ownStage} is that of the filter's options, and may be null. */
+    Contracts(Caller caller, Stage ownStage) {
         this.caller = caller;
+        mayRequireKey = ownStage != Stage.OBSERVE && ownStage != Stage.OPTIONAL;
     }
 
     static Call query(String tenant, String endpoint) {
@@ -71,7 +74,8 @@ final class Contracts {
             boolean isOutdated = entry.renewAt.plus(MAX_IDLE).hasPassed();
             // Without its contract, a request that lacks a required key would run. So it waits for the resends too,
             // unless every node has failed already.
-            Duration limit = isOutdated && !caller.isInOutage() ? caller.deadline() : SHORT_LIMIT;
+            boolean needsResends = isOutdated && entry.known == null && mayRequireKey;
+            Duration limit = needsResends && !caller.isInOutage() ? caller.deadline() : SHORT_LIMIT;
             Future<?> fetch = entry.renew(tenant, endpoint, limit);
             if (isOutdated) {
                 Tasks.await(fetch, Deadline.in(limit));

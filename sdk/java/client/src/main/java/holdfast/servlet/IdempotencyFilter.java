@@ -62,7 +62,7 @@ public final class IdempotencyFilter implements Filter {
         shared = new Shared(
                 store,
                 options,
-                new Contracts(store.caller()),
+                new Contracts(store.caller(), options.stage),
                 new SetupChecks(store.caller()),
                 new Semaphore(options.maxBufferedBytes),
                 new Semaphore(options.maxBufferedBytes),
