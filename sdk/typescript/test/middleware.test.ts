@@ -59,6 +59,17 @@ for (const [name, express] of Object.entries({ express4, express5 })) {
       assert.equal(await shown(await post(address, key)), "200 replayed got 1");
     });
 
+    test("a caller that closes its side while the key is reserved still has its body parsed", async () => {
+      const app = express().use((req, _res, next) => void req.socket.once("end", () => next()));
+      app.use(forExpress.idempotency(client), express.json(), (req, res) => void res.end(`got ${req.body?.n}`));
+      // Without this option the socket is in that state for a moment only, which a busy service meets.
+      const address = await serve(Object.assign(createServer(app), { httpAllowHalfOpen: true }));
+      const caller = request(`http://${address}/`, { method: "POST", headers: headersOf(newKey()) });
+      caller.end('{"n":1}', () => caller.socket?.end());
+      const [response] = await once(caller, "response");
+      assert.equal(`${await once(response, "data")}`, "got 1");
+    });
+
     test("a body reaches its parser whenever it arrives, and the execution its handler", async () => {
       const app = express().use((req, _res, next) =>
         req.query.late ? void eventually(() => req.complete).then(() => next()) : next(),

@@ -272,6 +272,8 @@ function keepReadable(req: IncomingMessage): () => void {
   const pinSocket = () =>
     req.complete && Object.defineProperty(socket, "readable", { configurable: true, value: true });
   if (req.httpVersionMajor === 1) socket?.once?.("end", pinSocket);
+  // The caller may have closed its side while the key was reserved.
+  if (req.httpVersionMajor === 1 && socket?.readableEnded) pinSocket();
   req.destroy = (error) => {
     if (!req.complete || (error as NodeJS.ErrnoException | undefined)?.code !== "ECONNRESET")
       return destroy.call(req, error);
