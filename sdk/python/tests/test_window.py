@@ -28,7 +28,9 @@ def test_shared_cases(case: dict[str, Any]) -> None:
     for step in case["steps"]:
         now = step["at"] / 1000
         for _ in range(step["count"]):
-            if step["do"] in ("answer", "fail"):
+            if step["do"] == "miss":
+                window.record_no_connection(now)
+            if step["do"] in ("answer", "fail", "miss"):
                 window.leave(in_flight.pop(0), now, is_answered=step["do"] == "answer")
                 continue
             places.append(place := Place(step["do"] == "complete", 3, now))

@@ -276,6 +276,14 @@ export class Caller {
     const isLeaderUnknown = partition !== undefined && leader !== undefined && !this.view.setLeader(partition, leader);
     if (failure.unresponsive || isLeaderUnknown) this.#isStale = true;
     if (failure.retryAfterMs === undefined || resends + 1 >= this.settings.attempts) return undefined;
+    // Its caller has waited for most of a time limit, and would have left before the request got through a second queue.
+    if (
+      call.isNewRequest &&
+      isOverloaded &&
+      failure.definite &&
+      at - sentAt >= (2 * this.settings.attemptTimeoutMs) / 3
+    )
+      return undefined;
     const isWrongNode = failure.unresponsive || (leader !== undefined && !isOverloaded);
     const hasOtherNode = isWrongNode && this.view.hasUntried(tried, isRegional);
     const pauseMs = hasOtherNode ? 0 : failure.retryAfterMs + backoffMs(this.settings.backoff, resends, Math.random());

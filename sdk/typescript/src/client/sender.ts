@@ -78,7 +78,10 @@ export class Sender {
           ? connectionFailure("deadline-passed", true, `${node.origin} took no call in ${Math.ceil(limitMs)} ms`)
           : await this.#exchange(call, send, sentAt, Math.min((place?.since ?? began) + limitMs, send.deadline));
       isAnswered = "status" in result || result.code === "overloaded" || result.retryAfterMs === undefined;
-      return "status" in result ? result : this.#attributeToLoad(result, call, send, began);
+      if ("status" in result) return result;
+      const failure = this.#attributeToLoad(result, call, send, began);
+      if (place && result.code === "unreachable" && failure !== result) window.recordNoConnection(now());
+      return failure;
     } finally {
       this.#sends--;
       if (place) window.leave(place, isAnswered, now());

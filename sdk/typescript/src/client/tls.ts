@@ -1,6 +1,7 @@
 // TLS connections from PEM files that may change. There is no way to skip the verification of a node.
 
 import type { Socket } from "node:net";
+import type { SecureContext } from "node:tls";
 import { requiredBuiltin } from "../platform/builtins.js";
 import { now } from "../platform/clock.js";
 import { textOfFile } from "../platform/text-file.js";
@@ -24,12 +25,18 @@ export function tlsConnector(options: TlsOptions): (host: string, port: number) 
     if (!contents.has(path) || fs.statSync(path).isFile()) contents.set(path, checkedPem(path, fs.readFileSync(path)));
     return contents.get(path);
   };
+  let loaded: { files: string; context: SecureContext } | undefined;
   const load = () => {
     try {
       const ca = read(caFile);
       // `createSecureContext` accepts a file without a certificate, and then trusts no node.
       if (ca?.includes("CERTIFICATE-----") === false) throw new Error(`${caFile} has no certificate`);
-      return tls.createSecureContext({ ca, cert: read(certificateFile), key: read(keyFile), minVersion: "TLSv1.2" });
+      const [cert, key] = [read(certificateFile), read(keyFile)];
+      const files = [ca, cert, key].join();
+      // A context costs more than the handshake that it is for.
+      if (loaded?.files !== files)
+        loaded = { files, context: tls.createSecureContext({ ca, cert, key, minVersion: "TLSv1.2" }) };
+      return loaded.context;
     } catch (cause) {
       const files = [...new Set([caFile, certificateFile, keyFile])].filter(Boolean).join(", ");
       throw new Error(`the tls files are not usable (${files}): ${(cause as Error).message}`, { cause });

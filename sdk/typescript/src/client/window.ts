@@ -13,8 +13,11 @@ const MAX_SLOW_MS = 1000;
 const BEHIND_MS = 1000;
 /** The wait of the oldest call from which new requests are refused. Until then a burst is admitted whole. */
 const MAX_QUEUE_MS = 250;
-/** With fewer calls in the queue, a delay comes from a fault and not from load. */
+/** A queue with fewer calls may come from a short fault and not from load, and has the longer time. */
 const MIN_QUEUE_CALLS = 16;
+const MAX_SHORT_QUEUE_MS = 1000;
+/** After a node has had no time for a handshake, the connections to it may double in this time. */
+const DOUBLING_MS = 4000;
 
 /** The place of one send, first in the queue and then in flight. */
 export interface Place {
@@ -41,6 +44,7 @@ export class Window {
   #usualMs: number | undefined;
   #answeredAt = Number.NEGATIVE_INFINITY;
   #slowAt = Number.NEGATIVE_INFINITY;
+  #ceiling = { connections: Number.POSITIVE_INFINITY, at: 0 };
 
   constructor(maxLimit: number) {
     this.#maxLimit = maxLimit;
@@ -48,10 +52,20 @@ export class Window {
 
   /** Whether a new request is refused at once, because it would join a standing queue for a node that is behind. */
   refuses(nowMs: number): boolean {
-    const oldest = this.#others.length >= MIN_QUEUE_CALLS && this.#others[0];
-    if (!oldest || nowMs - oldest.since < MAX_QUEUE_MS || nowMs - this.#slowAt >= BEHIND_MS) return false;
+    const oldest = this.#others[0];
+    const allowedMs = this.#others.length < MIN_QUEUE_CALLS ? MAX_SHORT_QUEUE_MS : MAX_QUEUE_MS;
+    if (!oldest || nowMs - oldest.since < allowedMs) return false;
+    if (nowMs - (this.#lacksConnections(nowMs) ? this.#answeredAt : this.#slowAt) >= BEHIND_MS) return false;
     this.busyAt = nowMs;
     return true;
+  }
+
+  /**
+   * Records that a send in flight got no connection from a node that answers on others. Their answers may be prompt,
+   * so the window would keep growing, and each further call would wait for a handshake in vain.
+   */
+  recordNoConnection(nowMs: number): void {
+    this.#ceiling = { connections: Math.max(this.#inFlight.size - 1, 1), at: nowMs };
   }
 
   /** Starts a send, or queues it. Either way it has to {@link leave}. */
@@ -92,7 +106,7 @@ export class Window {
   }
 
   #startNext(end: "oldest" | "newest", nowMs: number): void {
-    while (this.#inFlight.size < Math.min(this.#limit, this.#maxLimit)) {
+    while (this.#inFlight.size < Math.min(this.#limit, this.#maxLimit) && !this.#lacksConnections(nowMs)) {
       const queue = this.#ofGrants.length > 0 ? this.#ofGrants : this.#others;
       const place = end === "oldest" ? queue.shift() : queue.pop();
       if (!place) return;
@@ -103,6 +117,11 @@ export class Window {
       this.#inFlight.add(place);
       place.onStart?.();
     }
+  }
+
+  #lacksConnections(nowMs: number): boolean {
+    const { connections, at } = this.#ceiling;
+    return this.#inFlight.size + 1 > connections * 2 ** (Math.max(nowMs - at, 0) / DOUBLING_MS);
   }
 
   #queueOf({ isOfGrant }: Place): Place[] {

@@ -174,7 +174,9 @@ class Caller:
                 overload = failed
                 call = replace(call, is_regional=True)
             is_silent = isinstance(failed, NodeError) and not overload and node.was_silent(sent_at, runtime.now())
-            pause = self._pause(call, failed, tried, deadline, names_leader=leader is not None, is_silent=is_silent)
+            pause = self._pause(
+                call, failed, tried, sent_at, deadline, names_leader=leader is not None, is_silent=is_silent
+            )
             # A node that is down must not turn refused credentials into an outage, which may fail open.
             if denied and denied is not failed and isinstance(failed, NodeError):
                 failed, message = denied, denied.message
@@ -316,6 +318,7 @@ class Caller:
         call: Call,
         failed: StoreError,
         tried: Sequence[Node],
+        sent_at: float,
         deadline: float,
         *,
         names_leader: bool,
@@ -327,6 +330,10 @@ class Caller:
             return None
         has_another = self.view.has_untried_node(tried, may_leave_region=not call.is_regional)
         is_overloaded = failed.code == "overloaded"
+        # Its caller has waited for most of a time limit, and would have left before the end of a second queue.
+        has_waited = now - sent_at >= 2 / 3 * self.settings.attempt_timeout
+        if call.is_new_request and is_overloaded and failed.definite and has_waited:
+            return None
         tries_another = (names_leader or isinstance(failed, NodeError)) and has_another and not is_overloaded
         pause = 0.0 if tries_another else failed.retry_after + retry.pause(len(tried) - 1)
         if now + pause >= deadline:

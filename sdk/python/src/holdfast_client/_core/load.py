@@ -15,8 +15,8 @@ _OVERLOAD_PAUSE = 0.2
 
 async def send_in_turn(runtime: Runtime, node: Node, place: Place, send: Send, deadline: float) -> tuple[Reply, float]:
     """Returns the response, and when its request left the queue. Raises `StoreError` if there is no response."""
-    is_answered = False
-    node.window.enter(place, place.since)
+    is_answered, began = False, place.since
+    node.window.enter(place, began)
     try:
         sent_at = place.started_at
         if sent_at is None:
@@ -25,6 +25,11 @@ async def send_in_turn(runtime: Runtime, node: Node, place: Place, send: Send, d
         reply = await runtime.send(send)
         is_answered = reply.status < 500
         return reply, sent_at
+    except NodeError as error:
+        now = runtime.now()
+        if error.code == "unreachable" and attribute_to_load(node, error, began, place.timeout, now) is not error:
+            node.window.record_no_connection(now)
+        raise
     finally:
         node.window.leave(place, runtime.now(), is_answered=is_answered)
 

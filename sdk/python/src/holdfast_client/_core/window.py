@@ -19,8 +19,10 @@ _SLOW_FACTOR, _MIN_SLOW, _MAX_SLOW = 3, 0.25, 1.0
 _BEHIND = 1.0
 # The wait of the oldest call from which new requests are refused. Until then a burst is admitted whole.
 _MAX_QUEUE = 0.25
-# With fewer calls in the queue, a delay comes from a fault and not from load.
-_MIN_QUEUE_CALLS = 16
+# A queue with fewer calls may come from a short fault and not from load, and has the longer time.
+_MIN_QUEUE_CALLS, _MAX_SHORT_QUEUE = 16, 1.0
+# After a node has had no time for a handshake, the connections to it may double in this time.
+_DOUBLING = 4.0
 
 
 @dataclass(eq=False, slots=True)
@@ -51,15 +53,26 @@ class Window:
         self._limit: float = _FIRST_LIMIT
         self._usual: float | None = None
         self._answered_at = self._slow_at = -math.inf
+        self._connections, self._counted_at = 1, -math.inf
 
     def refuses(self, now: float) -> bool:
         """Whether a new request is refused at once: it would join a standing queue for a node that is behind."""
         with self._lock:
-            is_short = len(self._others) < _MIN_QUEUE_CALLS or now - self._others[0].since < _MAX_QUEUE
-            if is_short or now - self._slow_at >= _BEHIND:
+            allowed = _MAX_SHORT_QUEUE if len(self._others) < _MIN_QUEUE_CALLS else _MAX_QUEUE
+            if not self._others or now - self._others[0].since < allowed:
+                return False
+            if now - (self._answered_at if self._lacks_connections(now) else self._slow_at) >= _BEHIND:
                 return False
             self.busy_at = now
             return True
+
+    def record_no_connection(self, now: float) -> None:
+        """Records that a send in flight got no connection from a node that answers on others.
+
+        Their answers may be prompt, so the window would keep growing, and further calls wait for handshakes in vain.
+        """
+        with self._lock:
+            self._connections, self._counted_at = max(len(self._in_flight) - 1, 1), now
 
     def enter(self, place: Place, now: float) -> None:
         """Starts a send, or queues it. Either way it has to `leave`."""
@@ -100,6 +113,8 @@ class Window:
 
     def _start_next(self, now: float, *, takes_oldest: bool) -> None:
         while (queue := self._of_grants or self._others) and len(self._in_flight) < self._limit:
+            if self._lacks_connections(now):
+                return
             place = queue.popleft() if takes_oldest else queue.pop()
             # A wait for a node that answers does not count: the send would time out, and leave a grant that never runs.
             place.since = max(place.since, self._answered_at)
@@ -107,6 +122,9 @@ class Window:
             self._in_flight[place] = None
             if place.on_start:
                 place.on_start()
+
+    def _lacks_connections(self, now: float) -> bool:
+        return math.log2((len(self._in_flight) + 1) / self._connections) > max(now - self._counted_at, 0) / _DOUBLING
 
     def _queue_of(self, place: Place) -> deque[Place]:
         return self._of_grants if place.is_of_grant else self._others

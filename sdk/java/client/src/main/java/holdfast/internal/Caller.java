@@ -197,7 +197,7 @@ public final class Caller implements AutoCloseable {
         while (true) {
             ClusterView.Node node = nextNode != null ? nextNode : view.pick(partition, tried, mayLeaveRegion);
             Duration wait = mayWait ? waitEnd.remaining() : Duration.ZERO;
-            var send = new Send(call, node, wait, settings.attemptTimeout(), end);
+            var send = new Send(view, call, node, wait, settings.attemptTimeout(), end);
             Watch watch = mayWait || overload != null ? null : questions.watch(call, node, partition, tried);
             boolean namesLeader = false;
             StoreException failure;
@@ -218,7 +218,7 @@ public final class Caller implements AutoCloseable {
                     continue;
                 }
                 namesLeader = view.learnLeader(node, partition, reply.headers());
-                failure = send.problem(reply, view);
+                failure = send.problem(reply);
             } catch (StoreException e) {
                 failure = e;
             }
@@ -229,7 +229,7 @@ public final class Caller implements AutoCloseable {
             if (nextNode != null) {
                 continue; // The send is dropped, never released: its grant is the one that the next send returns.
             }
-            failure = send.attributeToLoad(failure, view);
+            failure = send.attributeToLoad(failure);
             boolean isOfNode = NODE_FAILURES.contains(failure.code());
             recordFailure(call, node, failure);
             // Other nodes would forward the call to the same leader, and other regions have their own load.
@@ -241,7 +241,7 @@ public final class Caller implements AutoCloseable {
             denied = failure.isAccessDenied() ? failure : denied;
             failure = keepingRefusal(failure, denied);
             boolean isSilent = isOfNode && overload == null && view.wasSilent(node, send.began);
-            if (!pauseForResend(call, failure, tried.size(), triesAnother, isSilent, end)) {
+            if (send.isFinal(failure) || !pauseForResend(call, failure, tried.size(), triesAnother, isSilent, end)) {
                 throw failureOfCall(failure, overload, isDefinite);
             }
         }

@@ -17,13 +17,15 @@ final class Send {
 
     long sentAtUnixMs = System.currentTimeMillis();
 
+    private final ClusterView view;
     private final Call call;
     private final ClusterView.Node node;
     private final boolean waits;
     private final Deadline end;
     private final Deadline callEnd;
 
-    Send(Call call, ClusterView.Node node, Duration wait, Duration timeout, Deadline callEnd) {
+    Send(ClusterView view, Call call, ClusterView.Node node, Duration wait, Duration timeout, Deadline callEnd) {
+        this.view = view;
         this.call = call;
         this.node = node;
         this.callEnd = callEnd;
@@ -46,13 +48,18 @@ final class Send {
             Reply reply = exchange.apply(place.started.isDone() ? end : leaveQueue(place, watch));
             isAnswered = reply.status() < 500;
             return reply;
+        } catch (StoreException e) {
+            if (e.code().equals("unreachable") && attributeToLoad(e) != e) {
+                node.window.recordNoConnection(millis(Deadline.now()));
+            }
+            throw e;
         } finally {
             node.window.leave(place, isAnswered, millis(Deadline.now()));
         }
     }
 
     /** Reads a response that is an error. Some of them show that the node works. */
-    StoreException problem(Reply reply, ClusterView view) {
+    StoreException problem(Reply reply) {
         StoreException problem = Wire.failure(reply);
         boolean isRefusal = problem.code().equals("overloaded") && !call.name().equals("traffic");
         if (isRefusal) {
@@ -68,15 +75,23 @@ final class Send {
      * Turns a failure into an overload if the send has spent its time behind other calls. As an outage it would fail
      * open, and execute a key again that the store could replay.
      */
-    StoreException attributeToLoad(StoreException failure, ClusterView view) {
+    StoreException attributeToLoad(StoreException failure) {
         boolean mayBeOutage = failure.retryAfter().isPresent()
                 && !failure.isAccessDenied()
                 && !failure.code().equals("overloaded")
                 && !failure.code().equals("interrupted");
         boolean wasNeverSent = Caller.NODE_FAILURES.contains(failure.code()) && failure.isDefinite();
         boolean isBusy = (wasNeverSent || node.window.wasBusySince(millis(began))) && !view.wasSilent(node, began);
-        boolean hasWaited = System.nanoTime() - began.nanoTime() >= (end.nanoTime() - began.nanoTime()) / 3;
-        return mayBeOutage && isBusy && hasWaited ? overload(failure.detail(), failure.isDefinite()) : failure;
+        return mayBeOutage && isBusy && hasUsed(1.0 / 3) ? overload(failure.detail(), failure.isDefinite()) : failure;
+    }
+
+    /** Whether the caller of a refused request has waited so long that it would leave during a second queue. */
+    boolean isFinal(StoreException failure) {
+        return call.isNewRequest() && failure.code().equals("overloaded") && failure.isDefinite() && hasUsed(2.0 / 3);
+    }
+
+    private boolean hasUsed(double partOfLimit) {
+        return System.nanoTime() - began.nanoTime() >= partOfLimit * (end.nanoTime() - began.nanoTime());
     }
 
     /** Returns the deadline of the exchange. Throws at the send's time limit, or if it moves to another node. */

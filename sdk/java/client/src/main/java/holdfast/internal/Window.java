@@ -24,8 +24,12 @@ final class Window {
     private static final double BEHIND_MS = 1000;
     /** The wait of the oldest call from which new requests are refused. Until then a burst is admitted whole. */
     private static final double MAX_QUEUE_MS = 250;
-    /** With fewer calls in the queue, a delay comes from a fault and not from load. */
+    /** A queue with fewer calls may come from a short fault and not from load, and has the longer time. */
     private static final int MIN_QUEUE_CALLS = 16;
+
+    private static final double MAX_SHORT_QUEUE_MS = 1000;
+    /** After a node has had no time for a handshake, the connections to it may double in this time. */
+    private static final double DOUBLING_MS = 4000;
 
     private final Deque<Place> ofGrants = new ArrayDeque<>();
     private final Deque<Place> others = new ArrayDeque<>();
@@ -34,6 +38,8 @@ final class Window {
     private double usualMs = Double.NaN;
     private double answeredAt = Double.NEGATIVE_INFINITY;
     private double slowAt = Double.NEGATIVE_INFINITY;
+    private int connections = 1;
+    private double countedAt = Double.NEGATIVE_INFINITY;
     private double busyAt = Double.NEGATIVE_INFINITY;
 
     /** The place of one send, first in the queue and then in flight. */
@@ -57,12 +63,22 @@ final class Window {
 
     /** Whether a new request is refused at once, because it would join a standing queue for a node that is behind. */
     synchronized boolean refuses(double now) {
-        boolean isShort = others.size() < MIN_QUEUE_CALLS || now - others.getFirst().queuedAt < MAX_QUEUE_MS;
-        if (isShort || now - slowAt >= BEHIND_MS) {
+        double allowedMs = others.size() < MIN_QUEUE_CALLS ? MAX_SHORT_QUEUE_MS : MAX_QUEUE_MS;
+        boolean isStanding = !others.isEmpty() && now - others.getFirst().queuedAt >= allowedMs;
+        if (!isStanding || now - (lacksConnections(now) ? answeredAt : slowAt) >= BEHIND_MS) {
             return false;
         }
         busyAt = now;
         return true;
+    }
+
+    /**
+     * Records that a send in flight got no connection from a node that answers on others. Their answers may be prompt,
+     * so the window would keep growing, and each further call would wait for a handshake in vain.
+     */
+    synchronized void recordNoConnection(double now) {
+        connections = Math.max(inFlight - 1, 1);
+        countedAt = now;
     }
 
     synchronized void recordRefusal(double now) {
@@ -121,8 +137,12 @@ final class Window {
         }
     }
 
+    private boolean lacksConnections(double now) {
+        return inFlight + 1 > connections * Math.pow(2, Math.max(now - countedAt, 0) / DOUBLING_MS);
+    }
+
     private void startNext(boolean takesOldest, double now) {
-        while (inFlight < limit && !(ofGrants.isEmpty() && others.isEmpty())) {
+        while (inFlight < limit && !(ofGrants.isEmpty() && others.isEmpty()) && !lacksConnections(now)) {
             Deque<Place> queue = ofGrants.isEmpty() ? others : ofGrants;
             Place place = takesOldest ? queue.removeFirst() : queue.removeLast();
             place.startedAt = now;

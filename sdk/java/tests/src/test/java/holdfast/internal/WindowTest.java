@@ -51,7 +51,10 @@ class WindowTest {
             int at = step.get("at").integer();
             String action = step.get("do").text();
             for (int done = 0; done < step.get("count").integer(); done++) {
-                if (action.equals("answer") || action.equals("fail")) {
+                if (action.equals("miss")) {
+                    window.recordNoConnection(at);
+                }
+                if (List.of("answer", "fail", "miss").contains(action)) {
                     window.leave(inFlight.removeFirst(), action.equals("answer"), at);
                 } else {
                     Window.Place place = window.enter(action.equals("complete"), 3000, at);
