@@ -27,6 +27,8 @@ export class NodeTransport implements Transport {
   readonly #http = requiredBuiltin("node:http", "tls");
   readonly #connected = new WeakSet<object>();
   readonly #answeredAt = new WeakMap<object, number>();
+  /** For connections whose last answer was to a question. A node whose disk hangs still gives those. */
+  readonly #askedNode = new WeakMap<object, string>();
   readonly #addresses = new Map<string, Address>();
   readonly #prompt: Agent;
   readonly #waiting: Agent;
@@ -60,7 +62,7 @@ export class NodeTransport implements Transport {
     const { host, port, authority } = this.#addressOf(origin);
     return new Promise((resolve) => {
       const request = this.#http.request({
-        agent: isQuestion ? this.#questions : callAgent,
+        agent: isQuestion && this.#isFull(host, port) ? this.#questions : callAgent,
         host,
         port,
         method: body === undefined ? "GET" : "POST",
@@ -84,12 +86,14 @@ export class NodeTransport implements Transport {
       };
       const began = now();
       const cancelTimer = after(limitMs, () => {
-        if (wasSent()) this.#closeIdle(began);
+        if (wasSent()) this.#closeIdle(origin, began);
         expire();
       });
       signal?.addEventListener("abort", expire);
       request.on("error", fail).on("response", (response) => {
         this.#answeredAt.set(response.socket, now());
+        if (isQuestion) this.#askedNode.set(response.socket, origin);
+        else this.#askedNode.delete(response.socket);
         const chunks: Buffer[] = [];
         let bytes = 0;
         response.on("error", fail).on("data", (chunk: Buffer) => {
@@ -113,6 +117,12 @@ export class NodeTransport implements Transport {
     this.#questions.destroy();
   }
 
+  /** Questions share the connections of calls while they need not wait for one, or each would cost a handshake. */
+  #isFull(host: string, port: number): boolean {
+    const agent = this.#prompt as Agent & { getName(address: ClientRequestArgs): string };
+    return (agent.sockets[agent.getName({ host, port })]?.length ?? 0) >= agent.maxSockets;
+  }
+
   #addressOf(origin: string): Address {
     const known = this.#addresses.get(origin);
     if (known) return known;
@@ -128,10 +138,11 @@ export class NodeTransport implements Transport {
    * Closes what was idle during a send that timed out. A load balancer may give a new connection another node, and a
    * NAT that has forgotten this connection has forgotten those to the other nodes too.
    */
-  #closeIdle(since: number): void {
+  #closeIdle(origin: string, since: number): void {
     for (const agent of [this.#prompt, this.#waiting, this.#questions]) {
       for (const socket of Object.values(agent.freeSockets).flatMap((sockets) => sockets ?? [])) {
-        if ((this.#answeredAt.get(socket) ?? since) <= since) socket.destroy();
+        if ((this.#answeredAt.get(socket) ?? since) <= since || this.#askedNode.get(socket) === origin)
+          socket.destroy();
       }
     }
   }
