@@ -246,6 +246,19 @@ groups:
           description: "If another node fails, every new request waits for it. `holdfast ctl status` names the node."
           runbook_url: https://holdfast.example/docs/operations/slow-node.md
 
+      - alert: HoldfastHandshakeStorm
+        expr: >-
+          max by (cluster_id) (
+            holdfast_findings{kind="handshake_storm"} * on (job, instance) group_left (cluster_id) holdfast_node_info
+          ) > 0
+        for: 2m
+        labels:
+          severity: ticket
+        annotations:
+          summary: "a node of cluster {{ $labels.cluster_id }} gets more TLS handshakes than it has time for"
+          description: "A client that gets no connection may fail open. `holdfast ctl status` names the node."
+          runbook_url: https://holdfast.example/docs/operations/slow-node.md
+
       - alert: HoldfastReplicationLag
         expr: holdfast_raft_replication_lag_entries > 10000
         for: 5m

@@ -431,6 +431,8 @@ tests:
         values: 0 1 1 0 1x76
       - series: holdfast_findings{job="holdfast", instance="eu-1", kind="not_encrypted"}
         values: 0 1 1 0 1x76
+      - series: holdfast_findings{job="holdfast", instance="eu-1", kind="handshake_storm"}
+        values: 0 1 1 0 1x76
       - series: holdfast_findings{job="holdfast", instance="eu-1", kind="disk_slow"}
         values: 0 1 1 0 1x76
       - series: holdfast_findings{job="holdfast", instance="eu-1", kind="certificate_expired"}
@@ -496,6 +498,16 @@ tests:
               summary: "cluster pay stores responses unencrypted"
               description: "Its nodes do not have the same root key. `holdfast ctl status` names them."
               runbook_url: https://holdfast.example/docs/operations/health.md#something-is-configured-but-not-in-force
+      - eval_time: 30s
+        alertname: HoldfastHandshakeStorm
+      - eval_time: 17m
+        alertname: HoldfastHandshakeStorm
+        exp_alerts:
+          - exp_labels: { severity: ticket, cluster_id: pay }
+            exp_annotations:
+              summary: "a node of cluster pay gets more TLS handshakes than it has time for"
+              description: "A client that gets no connection may fail open. `holdfast ctl status` names the node."
+              runbook_url: https://holdfast.example/docs/operations/slow-node.md
       - eval_time: 30s
         alertname: HoldfastDiskSlow
       - eval_time: 17m

@@ -50,3 +50,24 @@ pub const PACED_REPLAYS_PER_CORE: usize = 4;
 pub const MAX_PACED_REPLAY_MS: u64 = 1_500;
 /// Bytes of the bodies of all replays that wait for their turns. Further ones are returned at once.
 pub const PACED_REPLAY_BYTES: usize = 64 * 1024 * 1024;
+/// The handshakes of clients get at most one in this many parts of a node's processor time, so that callers without a
+/// pool are served while the node has time.
+pub(crate) const HANDSHAKE_DIVISOR: u32 = 2;
+/// The divisor on a node whose tasks run [`BUSY_DELAY_MS`] late. It needs the rest to keep its leaders and to serve the
+/// open connections, whose timeouts would cause further handshakes.
+pub(crate) const BUSY_HANDSHAKE_DIVISOR: u32 = 16;
+/// For how long one late task keeps that divisor in force, in milliseconds: longer than the pause that it can cause.
+pub(crate) const BUSY_HANDSHAKES_MS: u64 = 2_000;
+/// For how long the share is saved while it is not used, in milliseconds, so that a service which starts opens its
+/// connections at once.
+pub(crate) const HANDSHAKE_SAVINGS_MS: u64 = 500;
+/// The most that one step of a handshake counts, in milliseconds: the period in which Linux throttles a container. A
+/// longer step was a pause of the process, after which clients need new connections.
+pub(crate) const MAX_HANDSHAKE_STEP_MS: u64 = 100;
+/// How long a handshake waits for its turn, in milliseconds. The clients give up after 2 or 3 s.
+pub(crate) const MAX_HANDSHAKE_WAIT_MS: u64 = 5_000;
+/// A wait that shows a storm of handshakes, in milliseconds: half of the time that clients allow for connecting.
+pub(crate) const DELAYED_HANDSHAKE_MS: u64 = 1_000;
+/// How long a node keeps an idle HTTP/1.1 connection while it has room, in milliseconds. Clients use one for 30 s, and
+/// a call on a connection that is just being closed would fail as indefinite.
+pub(crate) const IDLE_CONNECTION_MS: u64 = 35_000;

@@ -2,12 +2,14 @@
 //!
 //! [`PortTls`] has the mode of a port, runs its handshakes and reloads its files. `credentials` reads and checks the
 //! files, `verifier` decides whether the other side's certificate is trusted, and `refusals` logs why it is not.
+//! `handshake_budget` keeps the handshakes of clients from taking all processors of a node.
 //!
 //! Deliberately absent: session resumption and revocation lists ([ADR 0023](../../../docs/internals/adr/0023-tls.md)),
 //! and TLS in simulations. The TLS of clients is in `holdfast_client::tls`.
 
 mod certificate;
 mod credentials;
+mod handshake_budget;
 mod port;
 mod refusals;
 mod verifier;
@@ -17,6 +19,7 @@ use std::str::FromStr;
 
 pub(crate) use self::certificate::host_of;
 pub use self::credentials::{TlsError, TlsFiles, TrustedCallers};
+pub(crate) use self::handshake_budget::HandshakeBudget;
 pub use self::port::{PortTls, Remote};
 
 /// Which connections a port accepts. A cluster moves through the modes in this order.

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use holdfast_client::tls::{GrpcConnector, TlsConnector};
 use http::Uri;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, Interest};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
@@ -17,9 +17,11 @@ use tower::Service;
 use super::TlsMode;
 use super::certificate::{CertificateInfo, date, host_of};
 use super::credentials::{Credentials, TlsError, TlsFiles};
+use super::handshake_budget::HandshakeBudget;
 use super::refusals::{self, Refusal, RefusalLog};
 use crate::base::platform::{self, Stream};
 use crate::base::telemetry::metrics;
+use crate::base::{clock, limits};
 
 /// Time from accepting a connection to the end of its handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -111,11 +113,16 @@ impl PortTls {
     }
 
     /// Runs the handshake of a new connection, if it begins with one. Returns `None` if the caller has left or is
-    /// refused, which is logged.
-    pub(crate) async fn accept(self, stream: Stream, address: SocketAddr) -> Option<(Stream, Remote)> {
+    /// refused, which is logged, or if `budget` has no time for it.
+    pub(crate) async fn accept(
+        self,
+        stream: Stream,
+        address: SocketAddr,
+        budget: Option<Arc<HandshakeBudget>>,
+    ) -> Option<(Stream, Remote)> {
         let Some(tls) = self.enabled else { return Some((stream, Remote::plaintext(address))) };
         let Stream::Tcp(stream) = stream else { return None };
-        let accepted = timeout(HANDSHAKE_TIMEOUT, tls.accept(stream, address)).await;
+        let accepted = timeout(HANDSHAKE_TIMEOUT, tls.accept(stream, address, budget.as_deref())).await;
         accepted.unwrap_or_else(|_| {
             tls.refuse(address, None, "the handshake timed out");
             None
@@ -158,12 +165,19 @@ impl PortTls {
 }
 
 impl EnabledTls {
-    async fn accept(&self, stream: TcpStream, address: SocketAddr) -> Option<(Stream, Remote)> {
+    async fn accept(
+        &self,
+        stream: TcpStream,
+        address: SocketAddr,
+        budget: Option<&HandshakeBudget>,
+    ) -> Option<(Stream, Remote)> {
         let mut first = [0];
         // A connection that ends without a byte is the check of a load balancer, not a refused caller.
         stream.peek(&mut first).await.ok().filter(|bytes| *bytes > 0)?;
         if first == [HANDSHAKE_RECORD] {
-            return self.handshake(stream, address).await;
+            let Some(budget) = budget else { return self.handshake(stream, address).await };
+            self.await_turn(&stream, budget).await?;
+            return budget.charge(self.handshake(stream, address)).await;
         }
         if self.mode != TlsMode::Require {
             return Some((Stream::Tcp(stream), Remote::plaintext(address)));
@@ -171,6 +185,19 @@ impl EnabledTls {
         self.refuse(address, None, "plaintext, but TLS is required");
         close(stream, TLS_REQUIRED).await;
         None
+    }
+
+    /// Returns `None` if the handshake is not worth beginning: its caller has left, or will have by now.
+    async fn await_turn(&self, stream: &TcpStream, budget: &HandshakeBudget) -> Option<()> {
+        let arrived = clock::monotonic();
+        let turn = timeout(Duration::from_millis(limits::MAX_HANDSHAKE_WAIT_MS), budget.turn()).await;
+        if clock::monotonic().since(arrived) >= Duration::from_millis(limits::DELAYED_HANDSHAKE_MS) {
+            metrics::count_delayed_handshake(self.port);
+        }
+        turn.ok()?;
+        // The caller's hello is unread, so a read would not show the end of the connection behind it.
+        let has_left = stream.ready(Interest::READABLE).await.ok()?.is_read_closed();
+        (!has_left).then_some(())
     }
 
     async fn handshake(&self, stream: TcpStream, address: SocketAddr) -> Option<(Stream, Remote)> {

@@ -185,7 +185,7 @@ pub(crate) struct Settings {
     #[arg(long, env = "HOLDFAST_MAX_ENVELOPE_BODY_BYTES", hide_env_values = true, value_name = "BYTES")]
     pub(crate) max_envelope_body_bytes: Option<u64>,
 
-    /// Maximum number of connections; further ones wait to be accepted
+    /// Maximum number of connections; further ones are closed at once
     #[arg(long, env = "HOLDFAST_MAX_CONNECTIONS", hide_env_values = true, value_name = "COUNT")]
     pub(crate) max_connections: Option<u64>,
 

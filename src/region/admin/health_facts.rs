@@ -70,6 +70,7 @@ impl Health<'_> {
             certificate_expired: readings::has_expired_certificate(),
             certificate_remaining_s,
             tls_files_invalid,
+            handshake_storm: metrics::has_handshake_storm(),
             met_outdated_node: metrics::is_recent_hazard(Hazard::OutdatedNode),
             broken_invariant: metrics::is_recent_hazard(Hazard::BrokenInvariant),
             severity: region.config().unnamed_severity().to_string(),

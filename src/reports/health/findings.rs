@@ -178,6 +178,15 @@ fn of_machine(found: &mut Findings, node_id: u64, vitals: &Vitals) {
         };
         found.add(&kinds::DISK_LOW, format!("Node {node_id} has {} of disk left", humanize::bytes(free_bytes)), advice);
     }
+    if vitals.handshake_storm {
+        let advice = "Open connections are served first. A client that gets no new one may fail open. Upgrade clients to \
+                      0.7.0 or later, keep one client for each process, or add processors.";
+        found.add(
+            &kinds::HANDSHAKE_STORM,
+            format!("Node {node_id} gets more TLS handshakes than it has time for"),
+            advice,
+        );
+    }
     if vitals.tls_files_invalid {
         let advice = "It uses the previous ones, but would not start again. Its log has the reason.";
         found.add(&kinds::TLS_FILES, format!("Node {node_id} cannot use its changed TLS files"), advice);

@@ -73,7 +73,7 @@ use crate::base::tls::PortTls;
 use crate::router::Router;
 use crate::router::cluster::Cluster;
 use crate::serving::issuers::Issuers;
-use crate::serving::server::{self, ConnectionLimits};
+use crate::serving::server::{self, Callers, ConnectionLimits};
 
 /// How often the health service checks the node.
 const HEALTH_PERIOD: Duration = Duration::from_secs(1);
@@ -207,7 +207,14 @@ pub(crate) async fn serve(
         .await
     };
     let bounds = ConnectionLimits::for_clients(settings.max_connections);
-    let accept_clients = server::accept(clients, tls, |remote| service(remote.into()), bounds, &mut shutdown);
+    let accept_clients = server::accept_from(
+        Callers::StoreClients,
+        clients,
+        tls,
+        |remote| service(remote.into()),
+        bounds,
+        &mut shutdown,
+    );
     let (mut connections, mut admin_connections) = tokio::join!(accept_clients, accept_admins);
     background.shutdown().await;
     stop_health(reporter).await;

@@ -27,7 +27,7 @@ use crate::base::limits;
 use crate::base::platform::{Listener, Stream};
 use crate::base::telemetry::LogThrottle;
 use crate::base::telemetry::metrics::PlaintextConnection;
-use crate::base::tls::{PortTls, Remote, TlsMode};
+use crate::base::tls::{HandshakeBudget, PortTls, Remote, TlsMode};
 
 /// Shortest time between two log messages about refused connections, or about connections that cannot be accepted.
 const LOG_WINDOW: Duration = Duration::from_secs(10);
@@ -78,6 +78,29 @@ impl ConnectionLimits {
     }
 }
 
+/// Who connects to a port.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Callers {
+    /// Services, which keep pools of connections to a node.
+    StoreClients,
+    /// Other nodes, whose handshakes must not wait, or the callers of a gateway, for which handshakes are usual work.
+    Others,
+}
+
+impl Callers {
+    fn handshake_budget(self) -> Option<Arc<HandshakeBudget>> {
+        let threads = tokio::runtime::Handle::current().metrics().num_workers();
+        (self == Self::StoreClients).then(|| Arc::new(HandshakeBudget::new(threads)))
+    }
+
+    /// How long an HTTP/1.1 connection that is accepted beside `open` others may take for each request head, including
+    /// the time for which it is idle. Only half of the places get the long time, or quiet workers could take them all.
+    fn head_timeout(self, open: usize, bounds: ConnectionLimits) -> Duration {
+        let may_idle = self == Self::StoreClients && open < bounds.connections / 2;
+        Duration::from_millis(if may_idle { limits::IDLE_CONNECTION_MS } else { limits::HEAD_TIMEOUT_MS })
+    }
+}
+
 /// Accepts connections until the shutdown begins. Returns those that are still open; each of them shuts down
 /// gracefully. `service` creates the service of a connection after its handshake. A service may upgrade an HTTP/1.1
 /// connection, and owns it from then on. The files of `tls` are reloaded meanwhile.
@@ -93,7 +116,25 @@ where
     S::Future: Send + 'static,
     B: Body<Data = Bytes, Error: Into<Box<dyn std::error::Error + Send + Sync>>> + Send + Unpin + 'static,
 {
+    accept_from(Callers::Others, listener, tls, service, bounds, shutdown).await
+}
+
+/// Like [`accept`], with the limits on handshakes and idle connections that suit the callers.
+pub(crate) async fn accept_from<S, B>(
+    callers: Callers,
+    listener: impl Into<Listener>,
+    tls: PortTls,
+    service: impl Fn(&Remote) -> S,
+    bounds: ConnectionLimits,
+    shutdown: &mut watch::Receiver<bool>,
+) -> JoinSet<()>
+where
+    S: Service<Request<Incoming>, Response = Response<B>, Error = Infallible> + Send + 'static,
+    S::Future: Send + 'static,
+    B: Body<Data = Bytes, Error: Into<Box<dyn std::error::Error + Send + Sync>>> + Send + Unpin + 'static,
+{
     let mut listener = listener.into();
+    let budget = callers.handshake_budget();
     let mut connections = JoinSet::new();
     let mut handshakes = JoinSet::new();
     let mut oldest_handshakes = VecDeque::new();
@@ -102,6 +143,7 @@ where
     let mut refused = LogThrottle::new(LOG_WINDOW);
     let mut failed = LogThrottle::new(LOG_WINDOW);
     loop {
+        let head_timeout = callers.head_timeout(connections.len(), bounds);
         let accepted = tokio::select! {
             () = shutdown_begun(shutdown) => return connections,
             Some(ended) = connections.join_next() => {
@@ -111,7 +153,8 @@ where
             Some(ended) = handshakes.join_next() => {
                 match ended {
                     Ok(Some((stream, remote))) => {
-                        connections.spawn(serve(stream, tls.port(), service(&remote), bounds, shutdown.clone()).boxed());
+                        let served = serve(stream, tls.port(), service(&remote), bounds, head_timeout, shutdown.clone());
+                        connections.spawn(served.boxed());
                     }
                     Ok(None) => {}
                     Err(error) => report_panic(Err(error)),
@@ -120,7 +163,8 @@ where
             }
             accepted = listener.accept() => accepted,
         };
-        oldest_handshakes.retain(|handshake: &AbortHandle| !handshake.is_finished());
+        // Only the front: in a storm, a search of all waiting handshakes would cost more than accepting one.
+        while oldest_handshakes.pop_front_if(|handshake: &mut AbortHandle| handshake.is_finished()).is_some() {}
         let is_full = connections.len() + handshakes.len() >= bounds.connections;
         match accepted {
             Ok((stream, peer)) if is_full && oldest_handshakes.is_empty() => {
@@ -139,9 +183,11 @@ where
                 }
                 if tls.mode() == TlsMode::Off {
                     let service = service(&Remote::plaintext(peer));
-                    connections.spawn(serve(stream, tls.port(), service, bounds, shutdown.clone()).boxed());
+                    connections
+                        .spawn(serve(stream, tls.port(), service, bounds, head_timeout, shutdown.clone()).boxed());
                 } else {
-                    oldest_handshakes.push_back(handshakes.spawn(tls.clone().accept(stream, peer)));
+                    oldest_handshakes
+                        .push_back(handshakes.spawn(tls.clone().accept(stream, peer, budget.clone()).boxed()));
                 }
             }
             Err(error) if is_peer_error(&error) => tracing::debug!(%error, "connection ended before it began"),
@@ -174,6 +220,7 @@ async fn serve<S, B>(
     port: &'static str,
     service: S,
     bounds: ConnectionLimits,
+    head_timeout: Duration,
     mut shutdown: watch::Receiver<bool>,
 ) where
     S: Service<Request<Incoming>, Response = Response<B>, Error = Infallible> + Send + 'static,
@@ -186,7 +233,7 @@ async fn serve<S, B>(
     let ended = {
         // When the connection ends, this set is dropped, which aborts the tasks of its streams.
         let streams = Arc::default();
-        let builder = builder(StreamExecutor(Arc::downgrade(&streams)), bounds);
+        let builder = builder(StreamExecutor(Arc::downgrade(&streams)), bounds, head_timeout);
         let mut connection =
             pin!(builder.serve_connection_with_upgrades(TokioIo::new(socket), MonitoredService(service)));
         tokio::select! {
@@ -236,12 +283,16 @@ where
     }
 }
 
-fn builder(executor: StreamExecutor, bounds: ConnectionLimits) -> auto::Builder<StreamExecutor> {
+fn builder(
+    executor: StreamExecutor,
+    bounds: ConnectionLimits,
+    head_timeout: Duration,
+) -> auto::Builder<StreamExecutor> {
     let mut builder = auto::Builder::new(executor);
     builder
         .http1()
         .timer(TokioTimer::new())
-        .header_read_timeout(Duration::from_millis(limits::HEAD_TIMEOUT_MS))
+        .header_read_timeout(head_timeout)
         .max_buf_size(limits::MAX_REQUEST_HEAD_BYTES as usize);
     builder
         .http2()
@@ -311,11 +362,35 @@ mod tests {
         let service = service_fn(|_| async { Ok(Response::new(Empty::<Bytes>::new())) });
         let mut connection = JoinSet::new();
         let bounds = ConnectionLimits::for_clients(1);
-        connection.spawn(serve(Stream::Other(Box::new(server)), "test", service, bounds, shutdown));
+        connection.spawn(serve(
+            Stream::Other(Box::new(server)),
+            "test",
+            service,
+            bounds,
+            Callers::Others.head_timeout(0, bounds),
+            shutdown,
+        ));
         client.write_all(b"GET / HTTP/1.1\r\nhost: a\r\n\r\n").await.unwrap();
         assert!(client.read(&mut [0; 1_000]).await.unwrap() > 0);
         stop.send(true).unwrap();
         tokio::time::timeout(Duration::from_millis(1), connection.join_all()).await.unwrap();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_node_keeps_an_idle_connection_for_longer_than_its_clients_while_it_has_room() {
+        let bounds = ConnectionLimits::for_clients(100);
+        for (callers, open, is_kept) in
+            [(Callers::StoreClients, 49, true), (Callers::StoreClients, 50, false), (Callers::Others, 0, false)]
+        {
+            let (mut client, server) = duplex(1_000);
+            let (_stop, shutdown) = watch::channel(false);
+            let service = service_fn(|_| async { Ok(Response::new(Empty::<Bytes>::new())) });
+            let (mut connection, head_timeout) = (JoinSet::new(), callers.head_timeout(open, bounds));
+            connection.spawn(serve(Stream::Other(Box::new(server)), "test", service, bounds, head_timeout, shutdown));
+            client.write_all(b"GET / HTTP/1.1\r\nhost: a\r\n\r\n").await.unwrap();
+            let closed = tokio::time::timeout(Duration::from_secs(31), client.read_to_end(&mut Vec::new())).await;
+            assert_eq!(closed.is_err(), is_kept, "{callers:?} beside {open}");
+        }
     }
 
     #[tokio::test]

@@ -8,5 +8,6 @@ mod lingering_close;
 mod socket;
 mod stalled_streams;
 
+pub(crate) use self::connection::{Callers, accept_from};
 pub use self::connection::{ConnectionLimits, accept, drain};
 pub use crate::base::tls::Remote;

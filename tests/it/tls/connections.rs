@@ -5,6 +5,7 @@ use std::os::unix::fs::symlink;
 use std::time::Duration;
 
 use anyhow::ensure;
+use rustix::process::Signal;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -179,5 +180,21 @@ async fn swapped_files_are_used_unless_they_do_not_fit() -> anyhow::Result<()> {
     })
     .await?;
     assert_eq!(curl(address, &old.ca, Some(&client), &[]).await?, "200 2");
+    node.stop().await
+}
+
+#[tokio::test]
+async fn no_handshake_is_begun_for_a_caller_that_has_left() -> anyhow::Result<()> {
+    let folder = TestFolder::new()?;
+    let own = Authority::new(folder.root(), "ours")?.node()?;
+    let node = own.on_client_port(server(&folder)).run_secured().await?;
+    node.pause()?;
+    let mut caller = TcpStream::connect(node.address()).await?;
+    // An empty hello, which a handshake answers with an alert.
+    caller.write_all(&[22, 3, 1, 0, 4, 1, 0, 0, 0]).await?;
+    caller.shutdown().await?;
+    node.signal(Signal::CONT)?;
+    let answer = timeout(DEADLINE, caller.read_u8()).await?;
+    ensure!(answer.is_err(), "the node has read the hello: {answer:?}");
     node.stop().await
 }

@@ -289,6 +289,8 @@ table! {
             "Accepted connections without TLS, including those that were too short for a scrape to see.";
         TLS_REFUSED = Counter, "holdfast_tls_refused_total" ["port"]
             "Incoming connections whose handshake failed or timed out, and those in plaintext where TLS is required. The log has the reasons.";
+        TLS_DELAYED = Counter, "holdfast_tls_handshakes_delayed_total" ["port"]
+            "Incoming handshakes that waited for a second or longer, because handshakes had used up their share of the processors. Only the port listen of a node has such a share.";
         TLS_RELOAD_FAILING = Gauge, "holdfast_tls_reload_failing" ["port"]
             "1 while the TLS files of the port cannot be used. The previous ones stay in use, but the node would not start again.";
         CERTIFICATE_REMAINING = Gauge, "holdfast_tls_certificate_remaining_seconds" ["setting"]

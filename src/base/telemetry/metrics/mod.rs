@@ -41,4 +41,5 @@ pub use retries::{Retry, count_retry};
 pub use security::{
     PlaintextConnection, count_access_refusal, count_tls_refusal, set_certificate_expiry, set_tls_reload_failing,
 };
+pub(crate) use security::{count_delayed_handshake, has_handshake_storm};
 pub use spans::count_spans;

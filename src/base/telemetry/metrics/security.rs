@@ -2,18 +2,25 @@
 
 use std::collections::BTreeMap;
 use std::sync::{LazyLock, Mutex, PoisonError};
+use std::time::Duration;
 
 use super::catalog;
 use super::exposition::Page;
 use super::label_sets::{LABEL_SET_LIMITS, LabelSets, OTHER};
+use crate::base::clock::Monotonic;
 use crate::base::ids::TenantId;
 use crate::base::{clock, limits};
+
+/// For how long a delayed handshake is a finding: a scrape or an operator has to see a storm that comes in waves.
+const STORM_MEMORY: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Copy, Debug, Default)]
 struct PortCounts {
     plaintext_open: u64,
     plaintext_accepted: u64,
     refused: u64,
+    delayed_handshakes: u64,
+    handshake_delayed_at: Option<Monotonic>,
     is_reload_failing: bool,
 }
 
@@ -51,6 +58,20 @@ impl Drop for PlaintextConnection {
 /// Counts a connection that was refused before its first request.
 pub fn count_tls_refusal(port: &'static str) {
     update(port, |counts| counts.refused += 1);
+}
+
+/// Counts a handshake that has waited long for its turn.
+pub(crate) fn count_delayed_handshake(port: &'static str) {
+    update(port, |counts| {
+        counts.delayed_handshakes += 1;
+        counts.handshake_delayed_at = Some(clock::monotonic());
+    });
+}
+
+/// Whether a handshake has waited long for its turn in the last minute.
+pub(crate) fn has_handshake_storm() -> bool {
+    let ports = PORTS.lock().unwrap_or_else(PoisonError::into_inner);
+    ports.values().filter_map(|port| port.handshake_delayed_at).any(|at| clock::monotonic().since(at) < STORM_MEMORY)
 }
 
 /// Records whether the TLS files of a port could not be used when they were last read.
@@ -107,6 +128,7 @@ pub(super) fn write_tls(page: &mut Page) {
     by_port(&catalog::PLAINTEXT_OPEN, |counts| counts.plaintext_open);
     by_port(&catalog::PLAINTEXT_ACCEPTED, |counts| counts.plaintext_accepted);
     by_port(&catalog::TLS_REFUSED, |counts| counts.refused);
+    by_port(&catalog::TLS_DELAYED, |counts| counts.delayed_handshakes);
     by_port(&catalog::TLS_RELOAD_FAILING, |counts| counts.is_reload_failing.into());
     let now_unix_s = (clock::wall_unix_ms() / 1_000).cast_signed();
     let mut samples = page.metric(&catalog::CERTIFICATE_REMAINING);
