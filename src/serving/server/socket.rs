@@ -1,7 +1,8 @@
 //! A client's socket, with timeouts for the start of a connection and for reading responses.
 //!
 //! The HTTP library limits the time for a request head once it has detected the version of HTTP. This module covers the
-//! time before that, and clients that do not read their responses.
+//! time before that, and clients that do not read their responses. It also limits the first head: the library's limit
+//! includes the time for which a connection is idle, and is longer on a node.
 
 use std::io;
 use std::pin::Pin;
@@ -24,6 +25,8 @@ pub(super) struct Socket {
     stream: Stream,
     /// Set until the version of HTTP is detected.
     detection: Option<VersionDetection>,
+    /// Set until the first request head has ended.
+    first_head: Option<FirstHead>,
     /// Runs while the client accepts no data.
     stall_timer: Option<Pin<Box<Sleep>>>,
     /// Whether the sending side was shut down in order.
@@ -48,13 +51,32 @@ impl VersionDetection {
     }
 }
 
+#[derive(Debug)]
+struct FirstHead {
+    is_at_line_start: bool,
+    deadline: Pin<Box<Sleep>>,
+}
+
+impl FirstHead {
+    /// Whether these bytes have the empty line that ends a head. The preface of HTTP/2 has one too.
+    fn receive(&mut self, bytes: &[u8]) -> bool {
+        let mut line_ends = bytes.iter().filter(|byte| **byte != b'\r').map(|byte| *byte == b'\n');
+        line_ends.any(|is_line_end| std::mem::replace(&mut self.is_at_line_start, is_line_end) && is_line_end)
+    }
+}
+
 impl Socket {
     /// The receiver gets the stream back once the HTTP library has shut it down in order and dropped the socket.
     pub(super) fn new(stream: Stream) -> (Self, oneshot::Receiver<Stream>) {
         let deadline = Box::pin(sleep(Duration::from_millis(limits::HEAD_TIMEOUT_MS)));
         let detection = Some(VersionDetection { received_bytes: 0, deadline });
+        let deadline = Box::pin(sleep(Duration::from_millis(limits::HEAD_TIMEOUT_MS)));
+        let first_head = Some(FirstHead { is_at_line_start: false, deadline });
         let (closer, half_closed) = oneshot::channel();
-        (Self { stream, detection, stall_timer: None, is_shut_down: false, closer: Some(closer) }, half_closed)
+        (
+            Self { stream, detection, first_head, stall_timer: None, is_shut_down: false, closer: Some(closer) },
+            half_closed,
+        )
     }
 
     /// Returns the progress of a write, or an error if the client accepts no data for too long.
@@ -84,14 +106,18 @@ impl AsyncRead for Socket {
     fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let before = into.filled().len();
         let progress = Pin::new(&mut self.stream).poll_read(context, into);
-        let Some(opening) = &mut self.detection else { return progress };
         if progress.is_pending() {
-            ready!(opening.deadline.as_mut().poll(context));
+            let Self { detection, first_head, .. } = &mut *self;
+            let deadline = match (detection, first_head) {
+                (Some(VersionDetection { deadline, .. }), _) | (None, Some(FirstHead { deadline, .. })) => deadline,
+                (None, None) => return progress,
+            };
+            ready!(deadline.as_mut().poll(context));
             return Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, "the client sent no request in time")));
         }
-        if opening.receive(into.filled().get(before..).unwrap_or_default()) {
-            self.detection = None;
-        }
+        let received = into.filled().get(before..).unwrap_or_default();
+        self.detection.take_if(|opening| opening.receive(received));
+        self.first_head.take_if(|head| head.receive(received));
         progress
     }
 }
