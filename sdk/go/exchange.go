@@ -223,7 +223,7 @@ func (x *exchange) refuse(err error) *Refusal {
 	if errors.Is(err, refusal) {
 		err = nil
 	}
-	if refusal.outcome != nil && x.isPartial() {
+	if refusal.outcome != nil && !refusal.sealed && x.isPartial() {
 		refusal.Detail = fmt.Sprintf("the request was executed with status %d, and is longer than max_request_bytes, "+
 			"so its response was not stored: do not send it again", refusal.outcome.Status)
 	}

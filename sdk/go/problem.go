@@ -57,6 +57,7 @@ type problem struct {
 	Retryable bool           `json:"retryable"`
 	Reason    string         `json:"reason,omitempty"`
 	Response  *storedOutcome `json:"response,omitempty"`
+	Sealed    bool           `json:"sealed,omitempty"`
 	Error     *stripeError   `json:"error,omitempty"`
 }
 
@@ -67,7 +68,7 @@ type stripeError struct {
 }
 
 func (r *Refusal) response(o *Options, epoch string) Response {
-	p := problem{o.Pages + r.Code, catalog[r.Code].title, r.status(o), r.Detail, r.Code, r.Retryable(), r.reason, r.outcome, nil}
+	p := problem{o.Pages + r.Code, catalog[r.Code].title, r.status(o), r.Detail, r.Code, r.Retryable(), r.reason, r.outcome, r.sealed, nil}
 	if o.Profile == ProfileStripe {
 		p.Error = &stripeError{"invalid_request_error", r.Code, r.Detail}
 		switch {

@@ -35,6 +35,7 @@ type Refusal struct {
 	header  http.Header
 	reason  string
 	outcome *storedOutcome
+	sealed  bool
 }
 
 type storedOutcome struct {
@@ -119,6 +120,14 @@ func replayUnavailable(status int, reason, sha256 string) *Refusal {
 	if sha256 != "" {
 		r.outcome.SHA256 = &sha256
 	}
+	return r
+}
+
+// sealedKey names no status in its detail, since that of a seal was never sent by the service.
+func sealedKey(status int, reason string) *Refusal {
+	r := refuse(CodeReplayUnavailable, "a request with this key was executed, and an operator sealed the key because "+
+		"its response was lost: do not send it again, and ask the service for the result")
+	r.reason, r.outcome, r.sealed = reason, &storedOutcome{Status: status}, true
 	return r
 }
 

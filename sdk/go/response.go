@@ -18,6 +18,7 @@ import (
 const (
 	unavailableHeader = "holdfast-replay-unavailable"
 	sha256Header      = "holdfast-body-sha256"
+	withheldHeader    = "holdfast-withheld"
 	trailerPrefix     = "holdfast-trailer-"
 )
 
@@ -82,6 +83,9 @@ func decode(envelope *pb.Envelope) (Response, *Refusal) {
 	response := Response{int(envelope.GetStatus()), http.Header{}, envelope.GetBody()}
 	valid := response.Status >= 100 && response.Status <= 999
 	if reason := valueOf(envelope, unavailableHeader); valid && (reason == sizeExceeded || reason == streaming) {
+		if valueOf(envelope, withheldHeader) == "sealed" {
+			return Response{}, sealedKey(response.Status, reason)
+		}
 		return Response{}, replayUnavailable(response.Status, reason, valueOf(envelope, sha256Header))
 	}
 	for _, line := range envelope.GetHeaders() {

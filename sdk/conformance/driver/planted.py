@@ -242,6 +242,11 @@ BUGS: dict[str, Bug] = {
     "page-headers": _stored("does not store X-Frame-Options", _without_header("x-frame-options")),
     "cookies": _header("gives the cookies to any caller", "cookie", lambda _: None),
     "shared-cookies": _header("computes another digest of the caller", "cookie", str.upper),
+    "sealed": _outcome(
+        "takes a seal for a response that was too large",
+        "replay",
+        envelope={"status": 200, "headers": [["holdfast-replay-unavailable", "size-exceeded"]], "body_base64": ""},
+    ),
     "chosen-headers": _contract("ignores the policy's headers", headers=["content-type", "location"]),
     "response-bodies": _MANGLES_BYTES,
     "long-response": _stored("stores no digest", _without_header("holdfast-body-sha256")),

@@ -337,11 +337,16 @@ impl Refusal {
     /// Returns the HTTP response.
     #[must_use]
     pub fn http_response(&self, about: &ProblemContext<'_>) -> ProblemResponse {
-        self.http_response_with(about, &self.detail_under(about.rules))
+        self.http_response_with(about, &self.detail_under(about.rules), false)
     }
 
-    /// Returns the HTTP response with another description.
-    pub(crate) fn http_response_with(&self, about: &ProblemContext<'_>, detail: &str) -> ProblemResponse {
+    /// Returns the HTTP response with another description, and with the member `sealed` if `is_sealed` is set.
+    pub(crate) fn http_response_with(
+        &self,
+        about: &ProblemContext<'_>,
+        detail: &str,
+        is_sealed: bool,
+    ) -> ProblemResponse {
         let status = self.status(about.rules);
         let mut headers = self.headers(about);
         headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/problem+json"));
@@ -351,7 +356,7 @@ impl Refusal {
         if status == StatusCode::METHOD_NOT_ALLOWED {
             headers.insert(header::ALLOW, PASSED_METHODS);
         }
-        ProblemResponse { status, headers, body: Bytes::from(self.problem(status, about, detail)) }
+        ProblemResponse { status, headers, body: Bytes::from(self.problem(status, about, detail, is_sealed)) }
     }
 
     /// Returns the gRPC response: headers only, including the status.
@@ -437,7 +442,7 @@ impl Refusal {
         headers
     }
 
-    fn problem(&self, status: StatusCode, about: &ProblemContext<'_>, detail: &str) -> String {
+    fn problem(&self, status: StatusCode, about: &ProblemContext<'_>, detail: &str, is_sealed: bool) -> String {
         let (facts, pages) = (self.facts_under(about.rules), about.pages);
         let mut problem = format!(
             "{{\"type\":{},\"title\":{},\"status\":{},\"detail\":{},\"code\":{},\"retryable\":{}",
@@ -454,6 +459,9 @@ impl Refusal {
             let stored =
                 format!(",\"reason\":{reason},\"response\":{{\"status\":{},\"sha256\":{sha256}}}", status.as_u16());
             problem.push_str(&stored);
+        }
+        if is_sealed {
+            problem.push_str(",\"sealed\":true");
         }
         if about.rules.profile() == Profile::Stripe {
             // Stripe's libraries build their exceptions from this member. RFC 9457 allows additional members.

@@ -33,6 +33,10 @@ pub(super) type CallerResult<R, E> = Result<Result<Response<LayerBody<R>>, E>, B
 /// Minimum time before a retry after a failure of the store.
 const MIN_RETRY_AFTER: Duration = Duration::from_secs(1);
 
+/// The detail for a sealed key. It names no status, since that of a seal was never sent by the service.
+const SEALED: &str = "a request with this key was executed, and an operator sealed the key because its response was \
+    lost: do not send it again, and ask the service for the result";
+
 /// A buffered request, ready to be reserved and executed.
 pub(super) struct ProtectedRequest<S, B: Body> {
     pub(super) endpoint: Arc<Endpoint>,
@@ -83,11 +87,18 @@ where
         if let Outcome::Replay(replay) = &outcome {
             self.endpoint.note_replay(replay);
         }
+        let is_sealed = matches!(&outcome, Outcome::Replay(replay) if is_seal(replay));
         let refusal = match outcome {
             Outcome::Granted(grant) => return self.execute(grant, requested, epoch, answer).await,
             Outcome::Replay(replay) => match replay_response(&self.endpoint, &self.input, replay, epoch.as_deref()) {
                 Ok(response) => {
                     self.endpoint.report(Verdict::Answered(Status::Replayed), None);
+                    let _gone = answer.send(Ok(Ok(response)));
+                    return;
+                }
+                Err(refusal @ Refusal::ReplayUnavailable { .. }) if is_sealed => {
+                    self.endpoint.report(Verdict::Refused(refusal.code()), None);
+                    let response = self.endpoint.refusal_response(&refusal, SEALED, true, epoch.as_deref());
                     let _gone = answer.send(Ok(Ok(response)));
                     return;
                 }
@@ -123,7 +134,7 @@ where
         } else {
             refusal.detail_under(&self.endpoint.rules)
         };
-        let _gone = answer.send(Ok(Ok(self.endpoint.refusal_response(refusal, &detail, epoch))));
+        let _gone = answer.send(Ok(Ok(self.endpoint.refusal_response(refusal, &detail, false, epoch))));
     }
 
     /// Handles a failed Reserve call: executes the request unprotected, or refuses it.
@@ -236,6 +247,11 @@ where
             }
         }
     }
+}
+
+/// Whether `holdfast reconcile` has completed the key without knowing its request.
+fn is_seal(replay: &Replay) -> bool {
+    replay.envelope.headers.iter().any(|(name, value)| name == "holdfast-withheld" && value == "sealed")
 }
 
 /// Decodes a stored response and marks it as a replay.

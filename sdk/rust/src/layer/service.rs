@@ -92,13 +92,14 @@ impl Endpoint {
         &self,
         refusal: &Refusal,
         detail: &str,
+        is_sealed: bool,
         epoch: Option<&str>,
     ) -> Response<LayerBody<R>> {
         let about = ProblemContext { rules: &self.rules, epoch, pages: &self.shared.pages };
         let answer = if self.is_grpc {
             refusal.grpc_response_with(&about, detail)
         } else {
-            refusal.http_response_with(&about, detail)
+            refusal.http_response_with(&about, detail, is_sealed)
         };
         let mut response = Response::new(LayerBody::buffered(answer.body, None));
         *response.status_mut() = answer.status;
@@ -142,7 +143,7 @@ impl Endpoint {
 
     fn refuse<R: Body>(&self, refusal: &Refusal) -> Response<LayerBody<R>> {
         self.report(Verdict::Refused(refusal.facts_under(&self.rules).code), None);
-        self.refusal_response(refusal, &refusal.detail_under(&self.rules), None)
+        self.refusal_response(refusal, &refusal.detail_under(&self.rules), false, None)
     }
 }
 

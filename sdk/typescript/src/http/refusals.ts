@@ -18,7 +18,14 @@ export type Refusal = { retryAfterMs?: number } & (
   | { code: "outcome-unknown"; attempt: number }
   | { code: "superseded"; epoch: number | bigint }
   | ({ code: "rate-limited" | "quota-exceeded" } & Omit<Limited, "outcome">)
-  | { code: "replay-unavailable"; reason: Unavailable; status: number; sha256: string | undefined; isPartial?: boolean }
+  | {
+      code: "replay-unavailable";
+      reason: Unavailable;
+      status: number;
+      sha256: string | undefined;
+      isPartial?: boolean;
+      isSealed?: boolean;
+    }
 );
 
 /** `rejected`: OASIS clients get `Repeatability-Result: rejected`. `shouldRetry`: the status alone would mislead. */
@@ -87,6 +94,7 @@ export function problemResponse(refusal: Refusal, { rules, pages, epoch, challen
     ...("reason" in refusal && {
       reason: refusal.reason,
       response: { status: refusal.status, sha256: refusal.sha256 ?? null },
+      ...(refusal.isSealed && { sealed: true }),
     }),
     // Stripe's libraries build their exceptions from this member.
     ...(rules.profile === "stripe" && { error: { ...stripeError(code, status), message: detail } }),
@@ -204,6 +212,9 @@ function detailOf(refusal: Refusal): string {
     case "quota-exceeded":
       return `the quota ${JSON.stringify(refusal.limit)} is used up: retry later, or request a higher quota`;
     case "replay-unavailable": {
+      // The status of a seal was never sent by the service.
+      if (refusal.isSealed)
+        return "a request with this key was executed, and an operator sealed the key because its response was lost: do not send it again, and ask the service for the result";
       if (refusal.isPartial)
         return `the request was executed with status ${refusal.status}, and is longer than max_request_bytes, so its response was not stored: do not send it again`;
       const why =

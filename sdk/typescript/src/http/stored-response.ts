@@ -11,6 +11,7 @@ import type { Rules } from "./rules.js";
 const TRAILER_PREFIX = "holdfast-trailer-";
 const UNAVAILABLE = "holdfast-replay-unavailable";
 const SHA256 = "holdfast-body-sha256";
+const WITHHELD = "holdfast-withheld";
 
 /** A response that is completely in memory. */
 export interface WholeResponse extends Envelope {
@@ -41,7 +42,8 @@ export function decodeEnvelope({ status, headers, body }: Envelope): WholeRespon
   if (status < 100 || status > 999) return invalid;
   const [reason] = valuesOf(headers, UNAVAILABLE);
   if (reason === "size-exceeded" || reason === "streaming") {
-    return { code: "replay-unavailable", reason, status, sha256: valuesOf(headers, SHA256)[0] };
+    const seal = valuesOf(headers, WITHHELD)[0] === "sealed" && { isSealed: true };
+    return { code: "replay-unavailable", reason, status, sha256: valuesOf(headers, SHA256)[0], ...seal };
   }
   if (reason !== undefined) return invalid;
   const response: Required<WholeResponse> = { status, headers: [], body, trailers: [] };

@@ -15,6 +15,7 @@ Status: TypeAlias = Literal["executed", "replayed", "released", "unknown", "unre
 
 _UNAVAILABLE = "holdfast-replay-unavailable"
 _SHA256 = "holdfast-body-sha256"
+_WITHHELD = "holdfast-withheld"
 _HEADER_VALUE = re.compile(r"[\t\x20-\x7e\x80-\xff]*")
 _MARKS = frozenset(
     """idempotency-status idempotency-expires idempotent-replayed idempotency-replay-unavailable holdfast-epoch
@@ -29,6 +30,7 @@ class Outcome:
     status: int
     reason: Unavailable
     sha256: str | None
+    is_sealed: bool = False
 
 
 def header(headers: Headers, name: str) -> str | None:
@@ -65,7 +67,8 @@ def decode_envelope(envelope: Envelope) -> Envelope | Outcome | None:
             is_valid = all(HEADER_NAME.fullmatch(name) and _HEADER_VALUE.fullmatch(value) for name, value in lines)
             return Envelope(envelope.status, envelope.body, lines) if is_valid else None
         case "size-exceeded" | "streaming" as reason:
-            return Outcome(envelope.status, reason, header(envelope.headers, _SHA256))
+            is_sealed = header(envelope.headers, _WITHHELD) == "sealed"
+            return Outcome(envelope.status, reason, header(envelope.headers, _SHA256), is_sealed)
         case _:
             return None
 

@@ -159,6 +159,13 @@ def replay_unavailable(outcome: Outcome, *, is_request_partial: bool = False) ->
         why = "its response was streamed, not stored"
     detail = f"the request was executed with status {outcome.status}, and {why}: do not send it again"
     members = {"reason": outcome.reason, "response": {"status": outcome.status, "sha256": outcome.sha256}}
+    if outcome.is_sealed:
+        # The status of a seal was never sent by the service.
+        detail = (
+            "a request with this key was executed, and an operator sealed the key because its response was lost: "
+            "do not send it again, and ask the service for the result"
+        )
+        return Refusal("replay-unavailable", detail, members={**members, "sealed": True})
     return Refusal("replay-unavailable", detail, members=members)
 
 

@@ -115,12 +115,19 @@ final class Refusal extends Exception {
         } else if (isStream) {
             why = "its response was streamed, not stored";
         }
-        var refusal = new Refusal(
-                Problem.REPLAY_UNAVAILABLE,
-                "the request was executed with status " + stored.status() + ", and " + why + ": do not send it again");
+        // The status of a seal was never sent by the service.
+        boolean isSealed = stored.header("holdfast-withheld").orElse("").equals("sealed");
+        String detail = isSealed
+                ? "a request with this key was executed, and an operator sealed the key because its response was lost: "
+                        + "do not send it again, and ask the service for the result"
+                : "the request was executed with status " + stored.status() + ", and " + why + ": do not send it again";
+        var refusal = new Refusal(Problem.REPLAY_UNAVAILABLE, detail);
         var response = Json.object("status", stored.status());
         response.put("sha256", stored.header(Envelopes.BODY_SHA256).orElse(null));
         refusal.members.putAll(Json.object("reason", reason, "response", response));
+        if (isSealed) {
+            refusal.members.put("sealed", true);
+        }
         return refusal;
     }
 
