@@ -2,10 +2,7 @@
 
 import hmac
 import json
-import threading
 import time
-from collections.abc import Iterator
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 import pytest
@@ -42,25 +39,6 @@ ROUTES: dict[str, tuple[str, list[str]]] = {
 @pytest.fixture
 def shop(holdfast: Path, processes: Processes, tmp_path: Path) -> Shop:
     return Shop(start_node(holdfast, processes, tmp_path / "shop", "--severity", "critical"), tmp_path)
-
-
-@pytest.fixture
-def bank() -> Iterator[tuple[int, list[str]]]:
-    """The port of a service, and the key that it has received with each request."""
-    received: list[str] = []
-
-    class Charges(BaseHTTPRequestHandler):
-        def do_POST(self) -> None:
-            self.rfile.read(int(self.headers.get("content-length", 0)))
-            received.append(self.headers.get("idempotency-key", ""))
-            self.send_response(201)
-            self.send_header("content-length", "0")
-            self.end_headers()
-
-    with ThreadingHTTPServer(("127.0.0.1", 0), Charges) as server:
-        threading.Thread(target=server.serve_forever, args=[0.05]).start()
-        yield server.server_port, received
-        server.shutdown()
 
 
 def export(shop: Shop, keys: list[str]) -> None:
@@ -182,7 +160,9 @@ def test_a_key_in_any_state_is_protected_or_named(
     named = ["held-for-long", "refund", "saga", "suspended", CHILD, SCOPED + "lost", '"quoted"']
 
     export(shop, replayed + refused + named)
+    predicted = shop.seal("--dry-run")
     counts, unprotected = shop.seal()
+    assert predicted[1].keys() >= set(named) - {"suspended"}
     assert counts == {"already_done": 1, "sealed": 2, "completed": 4, "unprotected": len(named)}
     assert unprotected.keys() == set(named)
     assert [shop.reserve(key)["outcome"] for key in replayed + refused] == ["replay"] * 3 + ["mismatch"] * 4

@@ -38,3 +38,8 @@ pub const RECONCILE_PATIENCE_MS: u64 = 75_000;
 pub const MAX_SHOWN_UNPROTECTED: usize = 1_000;
 /// Milliseconds by which the clock of a bank or warehouse may be behind log time.
 pub const TARGET_CLOCK_SKEW_MS: u64 = 300_000;
+/// Values of a column, kinds of bad lines, and lines of each kind that a message names. Further ones are counted.
+pub(crate) const MAX_SHOWN_VALUES: usize = 30;
+/// Mean intervals between its rows by which an export may end before a loss. Of complete exports of requests that
+/// arrive at random, one in 22,000 ends earlier.
+pub(crate) const MAX_QUIET_INTERVALS: u64 = 10;

@@ -10,7 +10,7 @@ use anyhow::Context as _;
 use futures_util::future::try_join_all;
 use tempfile::NamedTempFile;
 
-use super::lines;
+use super::export::{Export, warn};
 use super::sorter::{NO_ROOM, Sorted, Sorter};
 use super::store::{Store, is_of_request};
 use crate::base::ids::{EndpointName, TenantId};
@@ -20,7 +20,6 @@ use crate::cli::exit::CommandError;
 use crate::reports::governance::Document;
 use crate::reports::reconciliation::Period;
 use crate::reports::reconciliation::decide::{Case, Coverage, Fact, Scope, Triage};
-use crate::reports::reconciliation::effects::{EffectsFile, FileFacts};
 use crate::reports::reconciliation::lookalikes::{Lookalikes, fold};
 use crate::reports::reconciliation::plan::{Action, Binding, Finding, Line};
 use crate::reports::reconciliation::record::Found;
@@ -32,8 +31,7 @@ pub(super) struct Comparison<'a> {
     pub(super) endpoint: EndpointName,
     pub(super) period: Period,
     pub(super) margin: Option<Span>,
-    pub(super) effects: &'a Path,
-    pub(super) parser: EffectsFile,
+    pub(super) export: Export<'a>,
     pub(super) plan: &'a Path,
 }
 
@@ -51,14 +49,16 @@ struct Draft {
 
 /// Writes the plan, and returns the report. The plan appears whole or not at all.
 pub(super) async fn run(store: &Store, comparison: Comparison<'_>) -> Result<Document, CommandError> {
-    let Comparison { tenant, endpoint, period, margin, effects, parser, plan } = comparison;
+    let Comparison { tenant, endpoint, period, margin, export, plan } = comparison;
     let unwritable = || format!("cannot write {}", plan.display());
     let folder = plan.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let output = NamedTempFile::new_in(folder).with_context(unwritable).map_err(CommandError::usage)?;
 
     let mut facts = Sorter::new(limits::SORTED_RUN_BYTES);
-    let file = read_effects(effects, parser, &mut facts)?;
     let mut draft = Draft::new()?;
+    export.confirmed_keys.iter().for_each(|key| draft.lookalikes.add_stored_key(key));
+    let (file, review) = export.read(&mut facts)?;
+    warn(&review);
     let mut has_keys = false;
     let listing = store.list(|key, listed| {
         if !is_of_request(key) {
@@ -84,25 +84,7 @@ pub(super) async fn run(store: &Store, comparison: Comparison<'_>) -> Result<Doc
     let binding = Binding { cluster: store.cluster.clone(), tenant, endpoint, coverage };
     let counts = draft.write(&binding, output.as_file()).with_context(unwritable)?;
     output.persist(plan).with_context(unwritable)?;
-    Ok(counts.document(&binding, &scope, &file, &plan.display().to_string(), now_ms))
-}
-
-/// Adds the effects of a file to `facts`.
-pub(super) fn read_effects(
-    path: &Path,
-    mut parser: EffectsFile,
-    facts: &mut Sorter<Fact>,
-) -> Result<FileFacts, CommandError> {
-    lines::read(path, |number, line| {
-        if let Some(effect) = parser.push(number, line).map_err(|bad| lines::refuse(path, &bad))? {
-            facts.push(effect.key.as_str(), &Fact::Effect(effect.id, effect.response))?;
-            if let Some(scope) = effect.event_scope {
-                facts.push(effect.key.as_str(), &Fact::EventScope(scope))?;
-            }
-        }
-        Ok(())
-    })?;
-    parser.finish().map_err(|bad| lines::refuse(path, &bad))
+    Ok(review.annotate(counts.document(&binding, &scope, &file, &plan.display().to_string(), now_ms)))
 }
 
 async fn compare(store: &Store, scope: &Scope, mut facts: Sorted<Fact>, draft: &mut Draft) -> Result<(), CommandError> {

@@ -3,6 +3,7 @@
 
 mod apply;
 mod compare;
+mod export;
 mod json_array;
 mod lines;
 mod pacer;
@@ -14,10 +15,12 @@ mod store;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, anyhow};
+use chrono::FixedOffset;
 use holdfast_client::proto::v1;
 
 use self::apply::Plan;
 use self::compare::Comparison;
+use self::export::Export;
 use self::seal::Sealing;
 use self::store::Store;
 use crate::base::ids::{EndpointName, TenantId};
@@ -31,6 +34,8 @@ use crate::reports::governance::Document;
 use crate::reports::governance::render::{self, Format};
 use crate::reports::reconciliation::effects::EffectsFile;
 use crate::reports::reconciliation::key_forms::KeyRecipe;
+use crate::reports::reconciliation::selection::{ColumnValues, Selection};
+use crate::reports::reconciliation::timeline::Timeline;
 use crate::reports::reconciliation::{Period, plan, summary};
 
 const COMPARE: &str = "Make a plan";
@@ -45,14 +50,15 @@ Examples:
       --from 2026-11-24 --to 2026-11-25 --effects bank.csv --plan plan.csv
   holdfast reconcile --apply plan.csv --actor ada --reason 'incident 41'
   holdfast reconcile --seal --tenant shop --endpoint 'POST /v1/charges' \\
-      --effects bank.csv --actor ada --reason 'restore, incident 41'
+      --effects bank.csv --keep Status=Paid,Refunded --skip Status=Failed \\
+      --actor ada --reason 'restore, incident 41' --dry-run
 
 A key is released only if the last line of the effects file declares it complete, with --margin, and with \
 --confirm-releases:
   # complete from=2026-11-01T00:00:00Z to=2026-11-08T00:00:00Z rows=1234
 
 Exits with 1 if the plan has lines, if lines were skipped or wait for the next run, or if --seal leaves a key \
-unprotected.")]
+unprotected or finds that the file ends before --lost-at.")]
 pub(crate) struct Reconcile {
     /// Address of a node: `http://HOST:PORT`, `https://HOST:PORT`, or `unix:PATH` of `admin.sock` in its data directory.
     /// Of several URLs with commas between them, the first that can be reached is used
@@ -90,7 +96,7 @@ pub(crate) struct Reconcile {
     #[arg(long, value_name = "FILE", required_unless_present = "apply", help_heading = COMPARE)]
     effects: Option<PathBuf>,
 
-    /// Column with the idempotency key
+    /// Column with the idempotency key. The name of any column may be a path into JSON, such as `metadata.order`
     #[arg(long, value_name = "NAME", default_value = "key", help_heading = COMPARE)]
     key_column: String,
 
@@ -110,6 +116,24 @@ pub(crate) struct Reconcile {
     #[arg(long, value_name = "NAME", conflicts_with = "apply", help_heading = COMPARE)]
     key_name: Option<String>,
 
+    /// Rows that are effects, such as `Status=Paid,Refunded`. Every value of that column then needs --keep or --skip.
+    /// `*` keeps all others that show no failure. May be repeated
+    #[arg(long, value_name = "COLUMN=VALUES", conflicts_with = "apply", help_heading = COMPARE)]
+    keep: Vec<ColumnValues>,
+
+    /// Rows that are no effects, such as `Status=Failed`. Their requests may run again. May be repeated
+    #[arg(long, value_name = "COLUMN=VALUES", conflicts_with = "apply", help_heading = COMPARE)]
+    skip: Vec<ColumnValues>,
+
+    /// Skip and count the rows without a key, such as fees. If there are any, no key is released
+    #[arg(long, conflicts_with = "apply", help_heading = COMPARE)]
+    skip_keyless: bool,
+
+    /// A key of the file that the endpoint did store, although it now has none of that form, such as a child key. All
+    /// keys of its form can then be sealed. May be repeated
+    #[arg(long, value_name = "KEY", allow_hyphen_values = true, conflicts_with = "apply", help_heading = COMPARE)]
+    confirm_key: Vec<String>,
+
     /// Longest time from the end of an attempt until its effect is booked, such as 3d. Without it, no key is released
     #[arg(long, value_name = "DURATION", value_parser = plan::margin, help_heading = COMPARE)]
     margin: Option<Span>,
@@ -122,6 +146,24 @@ pub(crate) struct Reconcile {
     #[arg(long, requires = "reason", help_heading = SEAL)]
     #[arg(conflicts_with_all = ["apply", "from", "to", "margin", "plan"])]
     seal: bool,
+
+    /// Only report what --seal would do. A seal cannot be taken back
+    #[arg(long, conflicts_with_all = ["apply", "from"], help_heading = SEAL)]
+    dry_run: bool,
+
+    /// When the last request could run: 2026-11-24T08:00:00Z, or 2h ago. The command fails if the file ends earlier
+    #[arg(long, value_name = "TIME", value_parser = parse::since, requires = "time_column", help_heading = SEAL)]
+    #[arg(conflicts_with_all = ["apply", "from"])]
+    lost_at: Option<u64>,
+
+    /// Column with the time at which each row was created, for --lost-at
+    #[arg(long, value_name = "NAME", requires = "lost_at", conflicts_with_all = ["apply", "from"], help_heading = SEAL)]
+    time_column: Option<String>,
+
+    /// Offset from UTC of the times that have none, such as +01:00. Not needed if the column's name ends with UTC
+    #[arg(long, value_name = "OFFSET", allow_hyphen_values = true, value_parser = offset, help_heading = SEAL)]
+    #[arg(requires = "time_column", conflicts_with_all = ["apply", "from"])]
+    time_offset: Option<FixedOffset>,
 
     /// Plan whose lines `complete` and `release` are carried out, at most 1,000 in a run
     #[arg(long, value_name = "PLAN", requires = "reason", help_heading = APPLY)]
@@ -169,13 +211,12 @@ impl Reconcile {
                 "the period {period} is empty: --to is the first moment after it"
             )));
         }
-        let parser = self.parser(now_ms)?;
+        let export = self.export(effects, now_ms)?;
         if self.plan.canonicalize().is_ok_and(|plan| effects.canonicalize().is_ok_and(|effects| effects == plan)) {
             return Err(CommandError::usage(anyhow!("the plan would replace the effects: set another --plan")));
         }
         let store = self.connect(&tenant, &endpoint).await?;
-        let comparison =
-            Comparison { tenant, endpoint, period, margin: self.margin, effects, parser, plan: &self.plan };
+        let comparison = Comparison { tenant, endpoint, period, margin: self.margin, export, plan: &self.plan };
         self.print(&compare::run(&store, comparison).await?)
     }
 
@@ -204,15 +245,15 @@ impl Reconcile {
         let (Some(tenant), Some(endpoint), Some(effects)) = (&self.tenant, &self.endpoint, &self.effects) else {
             return Err(CommandError::usage(anyhow!("set --tenant, --endpoint and --effects")));
         };
-        let (signature, parser) = (self.signature()?, self.parser(clock::wall_unix_ms())?);
+        let (signature, export) = (self.signature()?, self.export(effects, clock::wall_unix_ms())?);
         let store = self.connect(tenant, endpoint).await?;
-        let mut sealing = Sealing::prepare(&store, &signature, effects, parser).await?;
+        let mut sealing = Sealing::prepare(&store, &signature, export, self.dry_run).await?;
         let ended = sealing.run().await;
-        let exit = self.print(&sealing.document())?;
+        let exit = self.print(&sealing.finish())?;
         ended.map(|()| exit)
     }
 
-    fn parser(&self, now_ms: u64) -> Result<EffectsFile, CommandError> {
+    fn export<'a>(&'a self, path: &'a Path, now_ms: u64) -> Result<Export<'a>, CommandError> {
         if self.key_column.eq_ignore_ascii_case(&self.effect_column) {
             return Err(CommandError::usage(anyhow!("--key-column and --effect-column are equal: name two columns")));
         }
@@ -221,7 +262,12 @@ impl Reconcile {
             scope: self.scope.clone(),
             scope_column: self.scope_column.clone(),
         };
-        Ok(EffectsFile::with_recipe(&self.key_column, &self.effect_column, recipe, now_ms))
+        let selection = Selection::new(&self.keep, &self.skip, self.skip_keyless)
+            .map_err(|why| CommandError::usage(anyhow!(why)))?;
+        let times = self.time_column.as_deref().zip(self.lost_at);
+        let timeline = times.map(|(column, lost_at_ms)| Timeline::new(column, self.time_offset, lost_at_ms));
+        let parser = EffectsFile::with_recipe(&self.key_column, &self.effect_column, recipe, now_ms);
+        Ok(Export { path, parser: parser.with_checks(selection, timeline), confirmed_keys: &self.confirm_key })
     }
 
     fn signature(&self) -> Result<v1::Signature, CommandError> {
@@ -241,6 +287,10 @@ impl Reconcile {
         output::emit(&text.map_err(anyhow::Error::msg)?)?;
         Ok(if document.has_failed { Exit::Failed } else { Exit::Ok })
     }
+}
+
+fn offset(text: &str) -> Result<FixedOffset, &'static str> {
+    text.parse().map_err(|_| "write hours and minutes, such as +01:00 or -08:00")
 }
 
 /// Checks a part of the signature as the node will, before a key is sealed that could then not be resolved.

@@ -3,14 +3,13 @@
 //! Nothing is changed before all lookups have shown that the file has the endpoint's keys. Nothing is kept between
 //! runs: the record of a key shows how far a killed run has come, and from its Reserve on no request is granted.
 
-use std::path::Path;
-
 use anyhow::{Context as _, anyhow};
 use futures_util::{StreamExt as _, stream};
 use holdfast_client::proto::v1;
 use serde::{Deserialize, Serialize};
 
-use super::compare::{next_case, read_effects};
+use super::compare::next_case;
+use super::export::{Export, warn};
 use super::pacer::Pacer;
 use super::seal_calls::{self, Setback};
 use super::sorter::{Sorted, Sorter};
@@ -20,9 +19,10 @@ use crate::base::{clock, limits};
 use crate::cli::exit::CommandError;
 use crate::cli::output;
 use crate::reports::governance::Document;
-use crate::reports::reconciliation::effects::{EffectsFile, FileFacts, Response};
-use crate::reports::reconciliation::key_forms::{EventScope, receiver_keys};
+use crate::reports::reconciliation::effects::{FileFacts, Response};
+use crate::reports::reconciliation::key_forms::{EventScope, receiver_keys, with_confirmation};
 use crate::reports::reconciliation::record::Found;
+use crate::reports::reconciliation::review::Review;
 use crate::reports::reconciliation::sealing::{MARKER_PREFIX, SealStep, Standing, Survey};
 use crate::reports::reconciliation::summary::SealCounts;
 use crate::rules::reservation::record::RecordState;
@@ -34,6 +34,7 @@ const UNKNOWN_SCOPE: &str = "the event can run again under another receiver's ke
 pub(super) struct Sealing<'a> {
     sealer: Sealer<'a>,
     file: FileFacts,
+    review: Review,
     tasks: Sorted<(Task, Option<EventScope>)>,
     counts: SealCounts,
     /// The key whose verdict stands for this run in the audit log. `None` if there is nothing to change.
@@ -52,6 +53,8 @@ struct Sealer<'a> {
     store: &'a Store,
     signature: &'a v1::Signature,
     survey: Survey,
+    /// Keys are only looked up.
+    is_dry_run: bool,
 }
 
 impl<'a> Sealing<'a> {
@@ -59,11 +62,12 @@ impl<'a> Sealing<'a> {
     pub(super) async fn prepare(
         store: &'a Store,
         signature: &'a v1::Signature,
-        effects: &Path,
-        parser: EffectsFile,
+        export: Export<'_>,
+        is_dry_run: bool,
     ) -> Result<Self, CommandError> {
         let mut facts = Sorter::new(limits::SORTED_RUN_BYTES);
-        let file = read_effects(effects, parser, &mut facts)?;
+        let confirmed_keys = export.confirmed_keys;
+        let (file, mut review) = export.read(&mut facts)?;
         let mut facts = facts.finish()?;
         let mut survey = Survey::new(&store.endpoint, store.retention_ms().await?);
         let (mut tasks, mut counts) = (Sorter::new(limits::SORTED_RUN_BYTES), SealCounts::default());
@@ -102,11 +106,15 @@ impl<'a> Sealing<'a> {
                 "nothing is sealed, because the file has no key in common with the endpoint: {cause}"
             )));
         }
+        // Only now, because a confirmed key does not show that the export begins before the backup.
+        confirmed_keys.iter().for_each(|key| survey.confirm(key));
+        review.warnings.extend(survey.outdated_warning());
         // The same command has the same marker, so it finishes one that a kill has left with an unknown outcome.
         let run = format!("{}\n{}\n{}\n{last_key}", store.endpoint, signature.actor, signature.reason);
-        let marker =
-            has_changes.then(|| format!("{MARKER_PREFIX}{}-keys.{:?}", counts.keys, Digest::of(run.as_bytes())));
-        Ok(Self { sealer: Sealer { store, signature, survey }, file, tasks: tasks.finish()?, counts, marker })
+        let marker = (has_changes && !is_dry_run)
+            .then(|| format!("{MARKER_PREFIX}{}-keys.{:?}", counts.keys, Digest::of(run.as_bytes())));
+        let sealer = Sealer { store, signature, survey, is_dry_run };
+        Ok(Self { sealer, file, review, tasks: tasks.finish()?, counts, marker })
     }
 
     /// Protects the keys. After an error, the report counts the remaining ones as waiting.
@@ -119,7 +127,7 @@ impl<'a> Sealing<'a> {
         let results = stream::iter(std::iter::from_fn(|| tasks.pop().transpose())).map(|entry| async move {
             let (key, (task, scope)) = entry?;
             let result = match (sealer.survey.doubt(&key), &task) {
-                (Some(doubt), _) => Err(doubt.to_owned()),
+                (Some(doubt), _) => Err(with_confirmation(doubt)),
                 (None, Task::Nothing) => Ok(()),
                 (None, Task::Seal(response) | Task::Finish(response)) => {
                     // Reserve decides anew whether the key is free, so the first attempt needs no second lookup.
@@ -134,7 +142,8 @@ impl<'a> Sealing<'a> {
             Ok::<_, CommandError>((key, task, result))
         });
         let (total, results) = (counts.keys, results.buffer_unordered(limits::SEAL_CALLS));
-        let sealing = pacer.drain("sealing", total, results, |(key, task, result)| {
+        let activity = if sealer.is_dry_run { "checking" } else { "sealing" };
+        let sealing = pacer.drain(activity, total, results, |(key, task, result)| {
             match (result, task) {
                 (Ok(()), Task::Nothing) => counts.already_done += 1,
                 (Ok(()), Task::Seal(_)) => counts.sealed += 1,
@@ -151,9 +160,11 @@ impl<'a> Sealing<'a> {
         sealing.await
     }
 
-    pub(super) fn document(self) -> Document {
-        let store = self.sealer.store;
-        self.counts.document(&store.tenant, &store.endpoint, &self.file, clock::wall_unix_ms())
+    /// Prints the warnings, after all lines of progress, and returns the report.
+    pub(super) fn finish(self) -> Document {
+        let (Sealer { store, is_dry_run, .. }, now_ms) = (self.sealer, clock::wall_unix_ms());
+        warn(&self.review);
+        self.review.annotate(self.counts.report(&store.tenant, &store.endpoint, &self.file, now_ms, is_dry_run))
     }
 }
 
@@ -166,6 +177,7 @@ impl Sealer<'_> {
         };
         let token = match self.survey.next(&standing) {
             SealStep::Done => None,
+            SealStep::Seal | SealStep::Claim | SealStep::Resolve(_) | SealStep::Wait(_) if self.is_dry_run => None,
             SealStep::Seal => seal_calls::reserve(self.store, key, limits::BULK_SEAL_LEASE_MS).await?,
             SealStep::Claim => Some(seal_calls::claim(self.store, key, &self.signature.actor).await?),
             SealStep::Resolve(grant) => {

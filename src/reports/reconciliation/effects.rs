@@ -3,15 +3,16 @@
 //! Its last line may declare it complete for a period. That line is last and counts the rows, so a file that was cut
 //! off or filtered declares nothing, or is refused.
 
-use std::fmt;
+use serde::{Deserialize, Serialize};
 
-use serde::de::{MapAccess, Visitor};
-use serde::{Deserialize, Deserializer, Serialize};
-use serde_json::value::RawValue;
-
+use super::cells::{Cells, Members};
 use super::key_forms::{EventScope, KeyRecipe};
+use super::review::Review;
 use super::rows::{self, Item, Row, Rows};
+use super::selection::Selection;
+use super::timeline::Timeline;
 use super::{BadLine, Period};
+use crate::base::humanize::shell_word;
 use crate::base::ids::IdempotencyKey;
 use crate::base::limits;
 
@@ -21,8 +22,6 @@ pub(super) const RESPONSE_STATUS: &str = "response_status";
 pub(super) const RESPONSE_BODY: &str = "response_body";
 /// First words of the rows that exports append.
 const FOOTER_WORDS: [&str; 9] = ["total", "totals", "subtotal", "sum", "summe", "gesamt", "count", "rows", "end"];
-/// The largest integer that every JSON writer keeps exactly.
-const MAX_EXACT_NUMBER: u64 = (1 << 53) - 1;
 const DECLARATION: &str = "# complete from=2026-11-01T00:00:00Z to=2026-11-08T00:00:00Z rows=1234";
 
 /// One run of a request.
@@ -63,20 +62,26 @@ pub struct FileFacts {
 /// Reads the lines of an effects file.
 #[derive(Debug)]
 pub struct EffectsFile {
-    /// The columns of key, effect, status, body and scope. Without scopes, the last is that of the key.
-    names: [String; 5],
-    /// Their positions in a CSV file, once a row is read.
-    columns: Option<[Option<usize>; 5]>,
-    recipe: KeyRecipe,
     rows: Rows,
     is_json: bool,
-    now_ms: u64,
-    facts: FileFacts,
+    content: Content,
+    /// The last line of a CSV file, if it is an effect that may continue: it has neither a line end nor a closing quote.
+    open_end: Option<u64>,
 }
 
-/// The members of a JSON object as they were written, also repeated ones, under their column names.
-#[derive(Default)]
-struct Members(Vec<(String, Box<RawValue>)>);
+/// Turns the rows of either format into effects.
+#[derive(Debug)]
+struct Content {
+    /// The columns of key, effect and scope. Without scopes, the last is that of the key.
+    names: [String; 3],
+    recipe: KeyRecipe,
+    selection: Selection,
+    timeline: Option<Timeline>,
+    now_ms: u64,
+    facts: FileFacts,
+    /// The rows with an effect, and the skipped and bad ones. The program that declares their number knows no flags.
+    all_rows: u64,
+}
 
 impl Response {
     /// Parses the two cells. `None` if both are empty.
@@ -113,15 +118,26 @@ impl EffectsFile {
     #[must_use]
     pub fn with_recipe(key_column: &str, effect_column: &str, recipe: KeyRecipe, now_ms: u64) -> Self {
         let scope_column = recipe.scope_column.as_deref().unwrap_or(key_column);
-        Self {
-            names: [key_column, effect_column, RESPONSE_STATUS, RESPONSE_BODY, scope_column].map(rows::column_name),
-            columns: None,
+        let content = Content {
+            names: [key_column, effect_column, scope_column].map(rows::column_name),
             recipe,
-            rows: Rows::new([key_column, effect_column]),
-            is_json: false,
+            selection: Selection::default(),
+            timeline: None,
             now_ms,
             facts: FileFacts::default(),
-        }
+            all_rows: 0,
+        };
+        Self { rows: Rows::new([key_column, effect_column]), is_json: false, content, open_end: None }
+    }
+
+    /// Takes only the selected rows for effects, and notes the times of all.
+    pub(crate) fn with_checks(self, selection: Selection, timeline: Option<Timeline>) -> Self {
+        Self { content: Content { selection, timeline, ..self.content }, ..self }
+    }
+
+    /// Whether the format is known, so that the lines after a bad one can be read.
+    pub(crate) const fn has_format(&self) -> bool {
+        self.is_json || self.rows.has_header()
     }
 
     /// Takes the next line, with its line end. Returns the effect that ends in it.
@@ -140,11 +156,51 @@ impl EffectsFile {
                 Err(bad("the declaration stands before the effects: move it to the end of the file".to_owned()))
             }
             Some(Item::Title(row)) => {
-                self.facts.last_title = Some(row.number);
+                self.content.facts.last_title = Some(row.number);
                 Ok(None)
             }
-            None => Ok(None),
-            Some(Item::Data(row)) => self.push_row(&row),
+            None => {
+                self.content.selection.find_status_columns(self.rows.names().iter());
+                Ok(None)
+            }
+            Some(Item::Data(row)) => {
+                let effect = self.push_row(&row).map_err(|why| row.bad(why))?;
+                if let Some(number) = self.content.facts.footer.take_if(|_| effect.is_some()) {
+                    let why =
+                        format!("the row is no effect, and line {} after it is one: --skip or correct it", row.number);
+                    return Err(BadLine { number, why });
+                }
+                self.open_end = (effect.is_some() && !line.ends_with(['\n', '\r', '"'])).then_some(number);
+                Ok(effect)
+            }
+        }
+    }
+
+    /// The findings on the file, after its last line.
+    pub(crate) fn review(&self) -> Review {
+        let Content { names: [key, _, scope], selection, timeline, facts, .. } = &self.content;
+        let shortfall = timeline.as_ref().and_then(|timeline| timeline.shortfall(facts.complete));
+        // Some programs write no last line end, so this fails only for an operator who has asked for a check of the end.
+        let may_cut_key =
+            self.open_end.is_some() && self.rows.names().last().is_some_and(|last| last == key || last == scope);
+        let cut = self.open_end.map(|number| {
+            format!(
+                "Line {number} has no line end, so the file may be cut off there: export it again, or add the line end \
+                 if that row is whole and the last."
+            )
+        });
+        let no_release = (facts.complete.is_some() && selection.has_skipped_keyless())
+            .then(|| "The file's declaration does not count: a row without a key may be the effect of any.".to_owned());
+        Review {
+            problems: selection.problems().collect(),
+            notes: selection
+                .notes()
+                .into_iter()
+                .chain(no_release)
+                .chain(timeline.as_ref().and_then(Timeline::note))
+                .collect(),
+            is_incomplete: shortfall.is_some() || (may_cut_key && timeline.is_some()),
+            warnings: shortfall.into_iter().chain(cut).collect(),
         }
     }
 
@@ -156,52 +212,91 @@ impl EffectsFile {
         if !self.is_json {
             self.rows.finish()?;
         }
-        Ok(self.facts)
+        let Content { facts, selection, .. } = self.content;
+        // A key whose effect is among the rows without a key would be released, and run again.
+        Ok(FileFacts { complete: facts.complete.filter(|_| !selection.has_skipped_keyless()), ..facts })
     }
 
-    fn push_row(&mut self, row: &Row) -> Result<Option<Effect>, BadLine> {
+    fn push_row(&mut self, row: &Row) -> Result<Option<Effect>, String> {
+        let (names, content) = (self.rows.names(), &mut self.content);
+        let (cells, [key_column, ..]) = (Cells::Csv { names, row }, &content.names);
         let first = row.cells.iter().find(|cell| !cell.is_empty()).map_or("", String::as_str);
-        let columns = *self.columns.get_or_insert_with(|| self.names.each_ref().map(|name| self.rows.column(name)));
-        let cells = columns.map(|column| row.cell(column));
-        let [key, ..] = cells;
         // A first cell such as `# 17` or `Total Ltd` does not make a comment or a footer of a row with a key.
-        let has_key = key != first && !key.is_empty();
+        let has_key = match cells.text(key_column) {
+            Ok(key) => key.is_some_and(|key| key != first && !key.is_empty()),
+            Err(_) => row.cells.len() > 1,
+        };
         if first.starts_with("# ") && !has_key {
-            return self.push_comment(first).map(|()| None).map_err(|why| row.bad(why));
+            return content.push_comment(first).map(|()| None);
         }
-        if is_footer(first, row) && !has_key && !self.rows.has_other_separator(row) {
-            self.facts.footer.get_or_insert(row.number);
+        let is_last = is_footer(first, row) && !has_key && !self.rows.has_other_separator(row);
+        let width = self.rows.check_width(row);
+        if !is_last && width.is_ok() {
+            return content.push(&cells);
+        }
+        // The other cells of such a row may be in the wrong columns, and must not decide that it is skipped.
+        let (column, label) = (names.first().map_or("", String::as_str), row.cell(Some(0)));
+        if content.selection.skip_by(column, label) {
             return Ok(None);
         }
-        if let Some(number) = self.facts.footer {
-            let why = format!("the row is no effect, and line {} after it is one: remove or correct it", row.number);
-            return Err(BadLine { number, why });
+        if is_last {
+            content.facts.footer.get_or_insert(row.number);
+            return Ok(None);
         }
-        self.rows.check_width(row).and_then(|()| self.effect(cells)).map(Some).map_err(|why| row.bad(why))
+        content.all_rows += 1;
+        let [skip, keep] = ["VALUE", "*"].map(|value| shell_word(&format!("{column}={value}")));
+        width.map(|()| None).map_err(|why| format!("{why}. For a trailer, set --skip {skip} --keep {keep}"))
     }
 
     fn push_json(&mut self, line: &str) -> Result<Option<Effect>, String> {
+        let content = &mut self.content;
         if line.is_empty() || line.starts_with('#') {
-            return self.push_comment(line).map(|()| None);
+            return content.push_comment(line).map(|()| None);
         }
         let object: Members = serde_json::from_str(line).map_err(|error| {
             format!("no JSON object (column {}): write one whole object on each line", error.column())
         })?;
-        let [key, id, status, body, scope] = self.names.each_ref().map(|name| object.get(name));
-        let (key, id, scope) = (key?, id?, scope?);
-        if let (None, Some(declared)) = (key, object.get("complete")?) {
-            let declared: Members = serde_json::from_str(declared).unwrap_or_default();
-            let [from, to, count] = ["from", "to", "rows"].map(|name| declared.get(name).and_then(json_text));
-            return self.declare(&from?, &to?, &count?).map(|()| None);
+        let (cells, [key_column, ..]) = (Cells::Json(&object), &content.names);
+        if cells.text("complete")?.is_some_and(|json| json.starts_with('{')) && cells.text(key_column)?.is_none() {
+            let [from, to, count] = ["complete.from", "complete.to", "complete.rows"]
+                .map(|path| cells.text(path).map(Option::unwrap_or_default));
+            return content.declare(&from?, &to?, &count?).map(|()| None);
         }
-        let is_name = |json: &str| {
-            json.starts_with('"') || json == "null" || json.parse().is_ok_and(|number: u64| number <= MAX_EXACT_NUMBER)
-        };
-        if let Some(json) = [key, id, scope].into_iter().flatten().find(|json| !is_name(json)) {
-            return Err(format!("{} may have lost digits, or is no name: write a string", excerpt(json)));
+        content.selection.find_status_columns(object.names());
+        content.push(&cells)
+    }
+}
+
+impl Content {
+    /// Returns the effect of a row, unless the operator has chosen to skip it.
+    fn push(&mut self, cells: &Cells<'_>) -> Result<Option<Effect>, String> {
+        self.all_rows += 1;
+        // A skipped row also shows how far the export reaches, but it need not have a time.
+        let timed = self.timeline.as_mut().map_or(Ok(()), |timeline| {
+            let text = cells.text(&timeline.column)?.unwrap_or_default();
+            timeline.add(&text, self.now_ms)
+        });
+        if self.selection.skip(cells)? {
+            return Ok(None);
         }
-        let texts = [json_text(key)?, json_text(id)?, json_text(status?)?, json_text(body?)?, json_text(scope)?];
-        self.effect(texts.each_ref().map(|text| rows::trim(text))).map(Some)
+        let [key_column, effect_column, scope_column] = &self.names;
+        let key = cells.exact_text(key_column)?.unwrap_or_default();
+        if key.is_empty() {
+            if self.selection.skip_keyless() {
+                return Ok(None);
+            }
+            return Err(format!("`{key_column}` is empty: if no request caused such rows, set --skip-keyless"));
+        }
+        let [status, body] =
+            [RESPONSE_STATUS, RESPONSE_BODY].map(|name| cells.text(name).map(Option::unwrap_or_default));
+        let (status, body) = (status?, body?);
+        self.selection.keep(cells, status.parse().is_ok_and(|status: u16| status >= 400))?;
+        let (id, scope) = (cells.exact_text(effect_column)?.unwrap_or_default(), cells.exact_text(scope_column)?);
+        if scope.is_none() && matches!(cells, Cells::Csv { .. }) && !scope_column.contains('.') {
+            return Err(format!("the header lacks `{scope_column}`: check --scope-column"));
+        }
+        let effect = self.effect([&key, &id, &status, &body, &scope.unwrap_or_default()])?;
+        timed.map(|()| Some(effect))
     }
 
     fn push_comment(&mut self, comment: &str) -> Result<(), String> {
@@ -218,8 +313,8 @@ impl EffectsFile {
         if period.to_ms > self.now_ms {
             return Err(format!("the file declares itself complete up to {to}, which is in the future: correct it"));
         }
-        if count != self.facts.rows {
-            return Err(format!("the file declares {count} rows and has {}: export it again", self.facts.rows));
+        if count != self.facts.rows && count != self.all_rows {
+            return Err(format!("the file declares {count} rows and has {}: export it again", self.all_rows));
         }
         match self.facts.complete.replace(period) {
             None => Ok(()),
@@ -231,15 +326,9 @@ impl EffectsFile {
         if self.facts.complete.is_some() {
             return Err("an effect follows the declaration: move that to the end of the file".to_owned());
         }
-        let [key_column, effect_column, .., scope_column] = &self.names;
+        let [key_column, effect_column, scope_column] = &self.names;
         let (key, id) = (identifier(key_column, key)?, identifier(effect_column, id)?);
-        let caller = match (&self.recipe.scope_column, self.columns) {
-            (None, _) => None,
-            (Some(_), Some([.., None])) => {
-                return Err(format!("the header lacks `{scope_column}`: check --scope-column"));
-            }
-            (Some(_), _) => Some(identifier(scope_column, scope)?),
-        };
+        let caller = self.recipe.scope_column.as_ref().map(|_| identifier(scope_column, scope)).transpose()?;
         let stored = self.recipe.key(key, caller).map_err(|error| format!("{} is no key: {error}", excerpt(key)))?;
         if id.len() > limits::MAX_EFFECT_BYTES || id.contains(char::is_control) {
             let most = limits::MAX_EFFECT_BYTES;
@@ -248,38 +337,6 @@ impl EffectsFile {
         self.facts.rows += 1;
         let event_scope = self.recipe.event_scope(&stored, key, caller);
         Ok(Effect { key: stored, id: id.to_owned(), response: Response::parse(status, body)?, event_scope })
-    }
-}
-
-impl Members {
-    /// The JSON of a member.
-    fn get(&self, name: &str) -> Result<Option<&str>, String> {
-        let mut found = self.0.iter().filter(|(given, _)| given == name).map(|(_, value)| value.get());
-        match (found.next(), found.next()) {
-            (json, None) => Ok(json),
-            (_, Some(_)) => Err(format!("the object repeats `{name}`: write one effect on each line")),
-        }
-    }
-}
-
-impl<'de> Deserialize<'de> for Members {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_map(Self::default())
-    }
-}
-
-impl<'de> Visitor<'de> for Members {
-    type Value = Self;
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("an object")
-    }
-
-    fn visit_map<A: MapAccess<'de>>(mut self, mut map: A) -> Result<Self, A::Error> {
-        while let Some((name, value)) = map.next_entry::<String, _>()? {
-            self.0.push((rows::column_name(&name), value));
-        }
-        Ok(self)
     }
 }
 
@@ -304,7 +361,7 @@ fn identifier<'a>(column: &str, cell: &'a str) -> Result<&'a str, String> {
     // Exports write `="007"` to keep a spreadsheet from reading a number.
     let text = cell.strip_prefix("=\"").and_then(|rest| rest.strip_suffix('"')).unwrap_or(cell);
     if text.is_empty() {
-        return Err(format!("`{column}` is empty: fill it in, or remove the row"));
+        return Err(format!("`{column}` is empty: fill it in, or --skip the row"));
     }
     let is_number = |part: &str| !part.is_empty() && part.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'.' | b','));
     let is_rounded = text
@@ -315,15 +372,4 @@ fn identifier<'a>(column: &str, cell: &'a str) -> Result<&'a str, String> {
         return Err(format!("a spreadsheet has changed `{column}` to {text}: use the file as it was exported"));
     }
     Ok(text)
-}
-
-/// The content of a JSON string. Any other value is kept as it was written, so that no number is rounded.
-fn json_text(json: Option<&str>) -> Result<String, String> {
-    match json {
-        None | Some("null") => Ok(String::new()),
-        Some(json) if json.starts_with('"') => {
-            serde_json::from_str(json).map_err(|_| format!("{} is no Unicode text: correct its escapes", excerpt(json)))
-        }
-        Some(json) => Ok(json.to_owned()),
-    }
 }

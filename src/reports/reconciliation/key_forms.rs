@@ -133,6 +133,12 @@ pub fn receiver_keys(key: &str, endpoint: &str, given: Option<&EventScope>) -> O
     })
 }
 
+/// Adds to a [`KeyForm::difference`] how an operator overrules it. An endpoint may get keys of several forms, and a
+/// backup need not have one of each.
+pub(crate) fn with_confirmation(difference: &str) -> String {
+    format!("{difference}. If the endpoint did store this key, name it with --confirm-key")
+}
+
 /// The key without its scope, if it is that of a signed webhook.
 fn signed_event(key: &IdempotencyKey) -> Option<IdempotencyKey> {
     let is_event = key.is_scoped() && SIGNED_EVENTS.iter().any(|name| key.unscoped().starts_with(*name));

@@ -7,7 +7,7 @@
 
 use std::collections::BTreeSet;
 
-use super::key_forms::KeyForm;
+use super::key_forms::{KeyForm, with_confirmation};
 use super::plan::{Action, Finding, Line};
 use crate::base::ids::IdempotencyKey;
 use crate::base::limits;
@@ -109,7 +109,7 @@ impl Lookalikes {
         if line.finding == Finding::UnknownKey
             && let Some(difference) = KeyForm::of(&line.key).unlike(&self.stored_forms)
         {
-            return look(line, difference);
+            return look(line, &with_confirmation(difference));
         }
         let folded = fold(&line.key);
         let has_twin =

@@ -5,6 +5,10 @@
 //! |---|---|
 //! | [`rows`] | the rows of a CSV file, as people and spreadsheets save it |
 //! | [`effects`] | the effects file, and the period that it declares complete |
+//! | `cells` | a value of a row, by its name or its path into JSON |
+//! | `selection` | the rows of an export that are effects |
+//! | `timeline` | whether an export reaches the loss of the cluster |
+//! | `review` | the problems of a file, and the warnings about it |
 //! | [`key_forms`] | the stored key of a row, and keys that cannot be the stored ones |
 //! | [`record`] | what the store knows of a key |
 //! | [`decide`] | the finding and the action for a key |
@@ -16,18 +20,24 @@
 //!
 //! A released key runs again, so every doubt ends in `look`.
 
+mod cells;
 pub mod decide;
 pub mod effects;
+#[cfg(test)]
+mod export_tests;
 pub mod key_forms;
 pub mod lookalikes;
 pub mod plan;
 pub mod record;
+pub(crate) mod review;
 pub mod rows;
 pub mod sealing;
+pub(crate) mod selection;
 pub mod step;
 pub mod summary;
 #[cfg(test)]
 mod tests;
+pub(crate) mod timeline;
 
 use std::fmt;
 

@@ -89,6 +89,11 @@ impl Rows {
         self.header.is_some()
     }
 
+    /// The names of the columns, as they are compared. Empty before the header.
+    pub(super) fn names(&self) -> &[String] {
+        self.header.as_ref().map(|header| header.names.as_slice()).unwrap_or_default()
+    }
+
     /// The position of a column, from 0.
     #[must_use]
     pub fn column(&self, name: &str) -> Option<usize> {
@@ -134,7 +139,9 @@ impl Rows {
         let (number, parsed) = match &mut self.open {
             None => (number, split(line, *separator)),
             Some((first, text)) if text.len() + line.len() > limits::MAX_RECONCILED_ROW_BYTES => {
-                return Err(open_quote(*first));
+                let bad = open_quote(*first);
+                self.open = None;
+                return Err(bad);
             }
             Some((first, text)) => {
                 text.push_str(line);
@@ -160,6 +167,7 @@ impl Rows {
                 Ok(None)
             }
             Err(Malformed::TextAfterQuote) => {
+                self.open = None;
                 let why = "a cell continues after its closing quote: write a quote inside quotes as \"\"".to_owned();
                 Err(BadLine { number, why })
             }
@@ -191,8 +199,14 @@ impl Rows {
             let Ok(cells) = split(line, separator) else { continue };
             let row = Row::new(number, cells);
             let names: Vec<String> = row.cells.iter().map(|cell| column_name(cell)).collect();
-            let counts = self.required.each_ref().map(|wanted| names.iter().filter(|name| *name == wanted).count());
+            // The path `metadata.order` needs the column `metadata`, unless a column has its whole name.
+            let required = self.required.each_ref().map(|wanted| match wanted.split_once('.') {
+                Some((column, _)) if !names.contains(wanted) => column.to_owned(),
+                Some(_) | None => wanted.clone(),
+            });
+            let counts = required.each_ref().map(|wanted| names.iter().filter(|name| *name == wanted).count());
             if counts == [1, 1] {
+                self.required = required;
                 self.header = Some(Header { separator, names, width: row.width });
                 return Ok(None);
             }

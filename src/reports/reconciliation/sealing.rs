@@ -60,6 +60,8 @@ pub struct Survey {
     common_forms: BTreeSet<KeyForm>,
     longest_kept_ms: u64,
     unfinished: usize,
+    /// Whether the file has an effect that the backup knew nothing of. A seal counts, or a second run would warn.
+    has_lost_key: bool,
     example: Option<String>,
     other_endpoint: Option<String>,
 }
@@ -79,6 +81,8 @@ impl Survey {
     /// Notes a key of the file.
     pub fn add(&mut self, key: &str, standing: &Standing) {
         self.example.get_or_insert_with(|| key.to_owned());
+        self.has_lost_key |=
+            !matches!(&standing.found, Found::Record(record) if !record.is_seal && !record.state.is_free());
         let Found::Record(record @ KeyRecord { is_seal: false, .. }) = &standing.found else { return };
         if record.endpoint != self.endpoint {
             self.other_endpoint.get_or_insert_with(|| record.endpoint.clone());
@@ -95,7 +99,19 @@ impl Survey {
         !self.common_forms.is_empty()
     }
 
-    /// Why the file may have none, and what to do. `stored` is any key of the endpoint, if one was found.
+    /// Takes the operator's word that the endpoint stores keys of this key's form.
+    pub(crate) fn confirm(&mut self, key: &str) {
+        self.common_forms.insert(KeyForm::of(key));
+    }
+
+    /// The warning of a file that seems to end before the backup. All keys have to be added before.
+    pub(crate) fn outdated_warning(&self) -> Option<String> {
+        let warning = "Nothing in the file is newer than the backup: the store knows all of its keys. If requests ran \
+            after the backup, this export is too old, and they can run again.";
+        (!self.has_lost_key).then(|| warning.to_owned())
+    }
+
+    /// Why the file may have no common key, and what to do. `stored` is any key of the endpoint, if one was found.
     #[must_use]
     pub fn likely_cause(&self, stored: Option<&str>) -> String {
         const EARLIER: &str = "let the export begin before the backup";

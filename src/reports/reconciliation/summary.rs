@@ -257,6 +257,18 @@ impl SealCounts {
     /// The report. It fails unless every key is known to be protected.
     #[must_use]
     pub fn document(self, tenant: &str, endpoint: &str, file: &FileFacts, now_ms: u64) -> Document {
+        self.report(tenant, endpoint, file, now_ms, false)
+    }
+
+    /// The report of a run or of a dry run, whose verdict must not say that keys are protected.
+    pub(crate) fn report(
+        self,
+        tenant: &str,
+        endpoint: &str,
+        file: &FileFacts,
+        now_ms: u64,
+        is_dry_run: bool,
+    ) -> Document {
         let open = self.keys.saturating_sub(self.already_done + self.sealed + self.completed);
         let counts = [
             ("already_done", self.already_done),
@@ -266,6 +278,7 @@ impl SealCounts {
             ("waiting", open.saturating_sub(self.unprotected)),
         ];
         let verdict = match open {
+            _ if is_dry_run => "Nothing was changed. These would be the results without --dry-run.".to_owned(),
             0 => "No key of the file can run again. An effect that the file lacks is not protected.".to_owned(),
             _ => format!("Keys that can run again: {}. Keep callers out until this command succeeds.", count(open)),
         };
