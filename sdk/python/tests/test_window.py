@@ -28,6 +28,9 @@ def test_shared_cases(case: dict[str, Any]) -> None:
     for step in case["steps"]:
         now = step["at"] / 1000
         for _ in range(step["count"]):
+            if step["do"] == "overtake":
+                window.leave(in_flight.pop(), now, is_answered=True)
+                continue
             if step["do"] == "miss":
                 window.record_no_connection(now)
             if step["do"] in ("answer", "fail", "miss"):

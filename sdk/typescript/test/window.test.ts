@@ -14,6 +14,10 @@ for (const { name, steps } of readJson("sdk/conformance/window.json")) {
     const [all, inFlight]: [Place[], Place[]] = [[], []];
     for (const step of steps) {
       for (let done = 0; done < step.count; done++) {
+        if (step.do === "overtake") {
+          window.leave(inFlight.pop() as Place, true, step.at);
+          continue;
+        }
         if (step.do === "miss") window.recordNoConnection(step.at);
         if (["answer", "fail", "miss"].includes(step.do)) {
           window.leave(inFlight.shift() as Place, step.do === "answer", step.at);

@@ -11,7 +11,13 @@ const MIN_SLOW_MS = 250;
 const MAX_SLOW_MS = 1000;
 /** A node is behind for this long after a slow answer. One that has stopped answering is an outage, and may fail open. */
 const BEHIND_MS = 1000;
-/** The wait of the oldest call from which new requests are refused. Until then a burst is admitted whole. */
+/** A node that is behind for this long is overloaded. A burst, a pause or a new distance is over sooner. */
+const OVERLOAD_MS = 3000;
+/** Refusals begin when a call has waited for this part of its time limit. A shorter queue is still served in time. */
+const FULL_QUEUE = 2 / 3;
+/** They then keep the queue short for this long. Without an end, callers that retry at once would be refused for ever. */
+const REFUSING_MS = 5000;
+/** The wait of the oldest call from which new requests are refused in that time. */
 const MAX_QUEUE_MS = 250;
 /** A queue with fewer calls may come from a short fault and not from load, and has the longer time. */
 const MIN_QUEUE_CALLS = 16;
@@ -30,6 +36,8 @@ export interface Place {
   startedAt?: number;
   /** Few sends were in flight at its start. If that also holds at its end, its latency shows the node's distance. */
   isLight?: boolean;
+  /** The size of the window at its start. */
+  window?: number;
   onStart?: () => void;
 }
 
@@ -43,7 +51,12 @@ export class Window {
   #limit = FIRST_LIMIT;
   #usualMs: number | undefined;
   #answeredAt = Number.NEGATIVE_INFINITY;
-  #slowAt = Number.NEGATIVE_INFINITY;
+  /** The longest time without any answer, which counts as a new distance until an answer contradicts that. */
+  #gapMs = 0;
+  /** The first and the last of the answers that show the node to be behind. */
+  #behindSince = 0;
+  #behindAt = Number.NEGATIVE_INFINITY;
+  #fullAt = Number.NEGATIVE_INFINITY;
   #ceiling = { connections: Number.POSITIVE_INFINITY, at: 0 };
 
   constructor(maxLimit: number) {
@@ -53,9 +66,15 @@ export class Window {
   /** Whether a new request is refused at once, because it would join a standing queue for a node that is behind. */
   refuses(nowMs: number): boolean {
     const oldest = this.#others[0];
+    if (!oldest || nowMs - this.#behindAt >= BEHIND_MS) return false;
+    const waitedMs = nowMs - oldest.since;
+    if (this.#behindAt - this.#behindSince >= OVERLOAD_MS && waitedMs >= FULL_QUEUE * oldest.limitMs) {
+      this.#fullAt = nowMs;
+      // The gap may have been a pause, and would keep the window too wide for the whole overload.
+      this.#gapMs = 0;
+    }
     const allowedMs = this.#others.length < MIN_QUEUE_CALLS ? MAX_SHORT_QUEUE_MS : MAX_QUEUE_MS;
-    if (!oldest || nowMs - oldest.since < allowedMs) return false;
-    if (nowMs - (this.#lacksConnections(nowMs) ? this.#answeredAt : this.#slowAt) >= BEHIND_MS) return false;
+    if (nowMs - this.#fullAt >= REFUSING_MS || waitedMs < allowedMs) return false;
     this.busyAt = nowMs;
     return true;
   }
@@ -94,15 +113,38 @@ export class Window {
   }
 
   #recordAnswer({ isLight, limitMs }: Place, latencyMs: number, nowMs: number): void {
+    const maxSlowMs = Math.max(MAX_SLOW_MS, limitMs / 3);
+    // A node that works off a queue keeps answering, so a gap is no sign of load. Without this, the window of a node
+    // that has become distant would shrink to its minimum before it grows, and calls would time out in the queue.
+    const gapMs = Math.min(latencyMs, nowMs - this.#answeredAt);
+    // The handshakes of a busy node cause gaps too, but those are only a part of the latency.
+    const isDistance = gapMs > Math.max(MIN_SLOW_MS / 2, 0.75 * latencyMs) && gapMs <= maxSlowMs;
+    if (isDistance && nowMs - this.#behindAt >= OVERLOAD_MS) this.#gapMs = Math.max(this.#gapMs, gapMs);
+    // Distance explains neither. With a new connection, a call takes three round trips.
+    if (latencyMs < this.#gapMs / 2 || latencyMs > 4 * this.#gapMs) this.#gapMs = 0;
     this.#answeredAt = nowMs;
     if (latencyMs > limitMs / 2) this.busyAt = nowMs;
     this.#usualMs ??= latencyMs;
     if (isLight && this.#inFlight.size <= MIN_LIMIT) this.#usualMs += (latencyMs - this.#usualMs) / 8;
-    const slowMs = Math.min(Math.max(SLOW_FACTOR * this.#usualMs, MIN_SLOW_MS), Math.max(MAX_SLOW_MS, limitMs / 3));
-    if (latencyMs > slowMs) {
-      this.#slowAt = nowMs;
-      this.#limit = Math.max(Math.min(this.#limit, this.#inFlight.size) - 0.5, MIN_LIMIT);
-    } else if (this.#limit < Math.max(2 * this.#inFlight.size, FIRST_LIMIT)) this.#limit++;
+    const isSlow = latencyMs > Math.min(Math.max(SLOW_FACTOR * this.#usualMs, 2 * this.#gapMs, MIN_SLOW_MS), maxSlowMs);
+    if (isSlow || this.#lacksConnections(nowMs)) this.#recordBehind(nowMs);
+    if (isSlow) this.#limit = Math.max(Math.min(this.#limit, this.#inFlight.size) - 0.5, MIN_LIMIT);
+    else if (this.#limit < Math.max(2 * this.#inFlight.size, FIRST_LIMIT) && !this.#hasDoubled(nowMs)) this.#limit++;
+  }
+
+  /**
+   * Whether the window of a node that was behind has doubled during the oldest send.
+   * Quick answers on open connections would widen the window without end, while the new ones get no handshake.
+   */
+  #hasDoubled(nowMs: number): boolean {
+    if (this.#gapMs > 0 || nowMs - this.#behindAt >= OVERLOAD_MS) return false;
+    const [oldest] = this.#inFlight;
+    return oldest?.window !== undefined && this.#limit >= 2 * oldest.window;
+  }
+
+  #recordBehind(nowMs: number): void {
+    if (nowMs - this.#behindAt >= OVERLOAD_MS) this.#behindSince = nowMs;
+    this.#behindAt = nowMs;
   }
 
   #startNext(end: "oldest" | "newest", nowMs: number): void {
@@ -114,6 +156,7 @@ export class Window {
       place.since = Math.max(place.since, this.#answeredAt);
       place.startedAt = nowMs;
       place.isLight = this.#inFlight.size < MIN_LIMIT;
+      place.window = this.#limit;
       this.#inFlight.add(place);
       place.onStart?.();
     }

@@ -17,7 +17,13 @@ _FIRST_LIMIT, _MIN_LIMIT = 16, 4
 _SLOW_FACTOR, _MIN_SLOW, _MAX_SLOW = 3, 0.25, 1.0
 # A node is behind for this long after a slow answer. One that has stopped answering is an outage, and may fail open.
 _BEHIND = 1.0
-# The wait of the oldest call from which new requests are refused. Until then a burst is admitted whole.
+# A node that is behind for this long is overloaded. A burst, a pause or a new distance is over sooner.
+_OVERLOAD = 3.0
+# Refusals begin when a call has waited for this part of its timeout. A shorter queue is still served in time.
+_FULL_QUEUE = 2 / 3
+# They then keep the queue short for this long. Without an end, callers that retry at once would be refused for ever.
+_REFUSING = 5.0
+# The wait of the oldest call from which new requests are refused in that time.
 _MAX_QUEUE = 0.25
 # A queue with fewer calls may come from a short fault and not from load, and has the longer time.
 _MIN_QUEUE_CALLS, _MAX_SHORT_QUEUE = 16, 1.0
@@ -38,6 +44,8 @@ class Place:
     """When it left the queue."""
     is_light: bool = False
     """Few sends were in flight at its start. If that also holds at its end, its latency shows the node's distance."""
+    window: float = 0.0
+    """The size of the window at its start."""
     on_start: Callable[[], object] | None = None
 
 
@@ -52,16 +60,25 @@ class Window:
         self._of_grants, self._others = deque[Place](), deque[Place]()
         self._limit: float = _FIRST_LIMIT
         self._usual: float | None = None
-        self._answered_at = self._slow_at = -math.inf
+        self._answered_at = self._full_at = -math.inf
+        # The longest time without any answer, which counts as a new distance until an answer contradicts that.
+        self._gap = 0.0
+        # The first and the last of the answers that show the node to be behind.
+        self._behind_since, self._behind_at = 0.0, -math.inf
         self._connections, self._counted_at = 1, -math.inf
 
     def refuses(self, now: float) -> bool:
         """Whether a new request is refused at once: it would join a standing queue for a node that is behind."""
         with self._lock:
-            allowed = _MAX_SHORT_QUEUE if len(self._others) < _MIN_QUEUE_CALLS else _MAX_QUEUE
-            if not self._others or now - self._others[0].since < allowed:
+            if not self._others or now - self._behind_at >= _BEHIND:
                 return False
-            if now - (self._answered_at if self._lacks_connections(now) else self._slow_at) >= _BEHIND:
+            oldest = self._others[0]
+            waited = now - oldest.since
+            if self._behind_at - self._behind_since >= _OVERLOAD and waited >= _FULL_QUEUE * oldest.timeout:
+                # The gap may have been a pause, and would keep the window too wide for the whole overload.
+                self._full_at, self._gap = now, 0.0
+            allowed = _MAX_SHORT_QUEUE if len(self._others) < _MIN_QUEUE_CALLS else _MAX_QUEUE
+            if now - self._full_at >= _REFUSING or waited < allowed:
                 return False
             self.busy_at = now
             return True
@@ -98,6 +115,16 @@ class Window:
             self._start_next(now, takes_oldest=is_answered)
 
     def _record_answer(self, place: Place, latency: float, now: float) -> None:
+        max_slow = max(_MAX_SLOW, place.timeout / 3)
+        # A node that works off a queue keeps answering, so a gap is no sign of load. Without this, the window of a node
+        # that has become distant would shrink to its minimum before it grows, and calls would time out in the queue.
+        gap = min(latency, now - self._answered_at)
+        # The handshakes of a busy node cause gaps too, but those are only a part of the latency.
+        if max(_MIN_SLOW / 2, 0.75 * latency) < gap <= max_slow and now - self._behind_at >= _OVERLOAD:
+            self._gap = max(self._gap, gap)
+        # Distance explains neither. With a new connection, a call takes three round trips.
+        if latency < self._gap / 2 or latency > 4 * self._gap:
+            self._gap = 0.0
         self._answered_at = now
         if latency > place.timeout / 2:
             self.busy_at = now
@@ -105,11 +132,25 @@ class Window:
             self._usual = latency
         if place.is_light and len(self._in_flight) <= _MIN_LIMIT:
             self._usual += (latency - self._usual) / 8
-        if latency > min(max(_SLOW_FACTOR * self._usual, _MIN_SLOW), max(_MAX_SLOW, place.timeout / 3)):
-            self._slow_at = now
+        is_slow = latency > min(max(_SLOW_FACTOR * self._usual, 2 * self._gap, _MIN_SLOW), max_slow)
+        if is_slow or self._lacks_connections(now):
+            if now - self._behind_at >= _OVERLOAD:
+                self._behind_since = now
+            self._behind_at = now
+        if is_slow:
             self._limit = max(min(self._limit, len(self._in_flight)) - 0.5, _MIN_LIMIT)
-        elif self._limit < max(2 * len(self._in_flight), _FIRST_LIMIT):
+        elif self._limit < max(2 * len(self._in_flight), _FIRST_LIMIT) and not self._has_doubled(now):
             self._limit += 1
+
+    def _has_doubled(self, now: float) -> bool:
+        """Whether the window of a node that was behind has doubled during the oldest send.
+
+        Quick answers on open connections would widen the window without end, while the new ones get no handshake.
+        """
+        if self._gap or now - self._behind_at >= _OVERLOAD:
+            return False
+        oldest = next(iter(self._in_flight), None)
+        return oldest is not None and self._limit >= 2 * oldest.window
 
     def _start_next(self, now: float, *, takes_oldest: bool) -> None:
         while (queue := self._of_grants or self._others) and len(self._in_flight) < self._limit:
@@ -119,6 +160,7 @@ class Window:
             # A wait for a node that answers does not count: the send would time out, and leave a grant that never runs.
             place.since = max(place.since, self._answered_at)
             place.started_at, place.is_light = now, len(self._in_flight) < _MIN_LIMIT
+            place.window = self._limit
             self._in_flight[place] = None
             if place.on_start:
                 place.on_start()

@@ -10,6 +10,7 @@ import java.util.List;
 import java.util.Map;
 import java.util.Set;
 import java.util.concurrent.ThreadLocalRandom;
+import java.util.concurrent.atomic.AtomicInteger;
 import java.util.regex.Matcher;
 import java.util.regex.Pattern;
 
@@ -43,6 +44,9 @@ final class ClusterView {
             Pattern.compile("(?:(https?)://)?([\\w.-]+|\\[[\\p{XDigit}:.]+])(?::(\\d{1,5}))?/?");
     private static final Pattern EPOCH = Pattern.compile("([a-z0-9-]{1,32}/(\\d{1,5}))=(\\d{1,18})");
     private static final Pattern POSITION = Pattern.compile("\\d{1,18}");
+
+    /** The threads that have a place in the window of any node. */
+    final AtomicInteger sendingThreads = new AtomicInteger();
 
     private final String scheme;
     private final Map<URI, Node> nodes = new LinkedHashMap<>();
@@ -129,11 +133,16 @@ final class ClusterView {
         calledAt = now;
     }
 
+    Node pick(int partition, List<Node> tried, boolean mayLeaveRegion) {
+        return pick(partition, tried, mayLeaveRegion, false);
+    }
+
     /** Prefers, in this order: untried, not suspect, not silent, the right region, the leader. Then at random. */
-    synchronized Node pick(int partition, List<Node> tried, boolean mayLeaveRegion) {
+    synchronized Node pick(int partition, List<Node> tried, boolean mayLeaveRegion, boolean isLocal) {
         boolean leavesRegion = tried.size() >= MAX_LOCAL_TRIES
                 && tried.stream().filter(node -> !node.isFar).distinct().count() >= MAX_LOCAL_TRIES;
         boolean isRegionSilent = watcher.isRegionSilent();
+        boolean staysInRegion = isRegionSilent && isLocal && tried.isEmpty();
         Node leader = leaders.get(partition);
         Node preferred = quietCalls > 0 && tried.isEmpty() ? connectedOr(leader) : leader;
         Node best = null;
@@ -145,7 +154,7 @@ final class ClusterView {
             boolean isAvoided = (watcher.isSilent(node) && !leads) || (isRegionSilent && !node.isFar);
             double rank = (tried.contains(node) ? 16 : 0)
                     + (node.standing == Standing.TRUSTED ? 0 : 8)
-                    + (isAvoided ? 4 : 0)
+                    + (isAvoided && !staysInRegion ? 4 : 0)
                     + (node.isFar == leavesRegion ? 0 : 2)
                     + (node == preferred ? 0 : 1)
                     + ThreadLocalRandom.current().nextDouble();

@@ -39,11 +39,12 @@ final class Send {
         if (waits || call.key() == null) {
             return exchange.apply(end);
         }
-        if (call.isNewRequest() && node.window.refuses(millis(began))) {
+        if (call.isNewRequest() && node.window.refuses(millis(began), view.sendingThreads.get())) {
             throw overload("the call was not sent", true);
         }
         Window.Place place = node.window.enter(call.isOfGrant(), millis(end) - millis(began), millis(began));
         boolean isAnswered = false;
+        view.sendingThreads.incrementAndGet();
         try {
             Reply reply = exchange.apply(place.started.isDone() ? end : leaveQueue(place, watch));
             isAnswered = reply.status() < 500;
@@ -54,6 +55,7 @@ final class Send {
             }
             throw e;
         } finally {
+            view.sendingThreads.decrementAndGet();
             node.window.leave(place, isAnswered, millis(Deadline.now()));
         }
     }

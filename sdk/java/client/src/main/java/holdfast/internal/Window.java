@@ -2,6 +2,8 @@ package holdfast.internal;
 
 import java.util.ArrayDeque;
 import java.util.Deque;
+import java.util.LinkedHashSet;
+import java.util.Set;
 import java.util.concurrent.CompletableFuture;
 
 /**
@@ -22,7 +24,18 @@ final class Window {
     private static final double MAX_SLOW_MS = 1000;
     /** A node is behind for this long after a slow answer. One that has stopped answering may be an outage. */
     private static final double BEHIND_MS = 1000;
-    /** The wait of the oldest call from which new requests are refused. Until then a burst is admitted whole. */
+    /** A node that is behind for this long is overloaded. A burst, a pause or a new distance is over sooner. */
+    private static final double OVERLOAD_MS = 3000;
+    /** Refusals begin when a call has waited for this part of its limit. A shorter queue is still served in time. */
+    private static final double FULL_QUEUE = 2.0 / 3;
+    /**
+     * They also begin when this many threads wait for the store. Tomcat and Jetty have 200, and further requests wait
+     * in front of them. So the queue here would never get full, and requests would run after their callers have left.
+     */
+    private static final int MANY_THREADS = 150;
+    /** They keep the queue short for this long. Without an end, callers that retry at once would stay refused. */
+    private static final double REFUSING_MS = 5000;
+    /** The wait of the oldest call from which new requests are refused in that time. */
     private static final double MAX_QUEUE_MS = 250;
     /** A queue with fewer calls may come from a short fault and not from load, and has the longer time. */
     private static final int MIN_QUEUE_CALLS = 16;
@@ -33,11 +46,17 @@ final class Window {
 
     private final Deque<Place> ofGrants = new ArrayDeque<>();
     private final Deque<Place> others = new ArrayDeque<>();
-    private int inFlight;
+    private final Set<Place> inFlight = new LinkedHashSet<>();
     private double limit = FIRST_LIMIT;
     private double usualMs = Double.NaN;
     private double answeredAt = Double.NEGATIVE_INFINITY;
-    private double slowAt = Double.NEGATIVE_INFINITY;
+    /** The longest time without any answer, which counts as a new distance until an answer contradicts that. */
+    private double gapMs;
+    /** The first and the last of the answers that show the node to be behind. */
+    private double behindSince;
+
+    private double behindAt = Double.NEGATIVE_INFINITY;
+    private double fullAt = Double.NEGATIVE_INFINITY;
     private int connections = 1;
     private double countedAt = Double.NEGATIVE_INFINITY;
     private double busyAt = Double.NEGATIVE_INFINITY;
@@ -53,6 +72,8 @@ final class Window {
         private double startedAt = Double.NaN;
         /** Few sends were in flight at its start. If so at its end too, its latency shows the node's distance. */
         private boolean isLight;
+        /** The size of the window at its start. */
+        private double window;
 
         private Place(Deque<Place> queue, double limitMs, double queuedAt) {
             this.queue = queue;
@@ -61,11 +82,24 @@ final class Window {
         }
     }
 
-    /** Whether a new request is refused at once, because it would join a standing queue for a node that is behind. */
-    synchronized boolean refuses(double now) {
+    /**
+     * Whether a new request is refused at once, because it would join a standing queue for a node that is behind.
+     * {@code threads} are those of the client that have a place in the window of any node.
+     */
+    synchronized boolean refuses(double now, int threads) {
+        Place oldest = others.peekFirst();
+        if (oldest == null || now - behindAt >= BEHIND_MS) {
+            return false;
+        }
+        double waitedMs = now - oldest.queuedAt;
+        double fullMs = threads < MANY_THREADS ? FULL_QUEUE * oldest.limitMs : MAX_QUEUE_MS;
+        if (behindAt - behindSince >= OVERLOAD_MS && waitedMs >= fullMs) {
+            fullAt = now;
+            // The gap may have been a pause, and would keep the window too wide for the whole overload.
+            gapMs = 0;
+        }
         double allowedMs = others.size() < MIN_QUEUE_CALLS ? MAX_SHORT_QUEUE_MS : MAX_QUEUE_MS;
-        boolean isStanding = !others.isEmpty() && now - others.getFirst().queuedAt >= allowedMs;
-        if (!isStanding || now - (lacksConnections(now) ? answeredAt : slowAt) >= BEHIND_MS) {
+        if (now - fullAt >= REFUSING_MS || waitedMs < allowedMs) {
             return false;
         }
         busyAt = now;
@@ -77,7 +111,7 @@ final class Window {
      * so the window would keep growing, and each further call would wait for a handshake in vain.
      */
     synchronized void recordNoConnection(double now) {
-        connections = Math.max(inFlight - 1, 1);
+        connections = Math.max(inFlight.size() - 1, 1);
         countedAt = now;
     }
 
@@ -112,12 +146,25 @@ final class Window {
         } else {
             limit = Math.max(limit - 0.5, MIN_LIMIT);
         }
-        inFlight--;
+        inFlight.remove(place);
         // After a timeout the oldest call has no time left either. It would only open a connection and close it.
         startNext(isAnswered, now);
     }
 
     private void recordAnswer(Place place, double latencyMs, double now) {
+        double maxSlowMs = Math.max(MAX_SLOW_MS, place.limitMs / 3);
+        // A node that works off a queue keeps answering, so a gap is no sign of load. Without this, the window of a
+        // node that has become distant would shrink to its minimum first, and calls would time out in the queue.
+        double lastGapMs = Math.min(latencyMs, now - answeredAt);
+        // The handshakes of a busy node cause gaps too, but those are only a part of the latency.
+        boolean isDistance = lastGapMs > Math.max(MIN_SLOW_MS / 2, 0.75 * latencyMs) && lastGapMs <= maxSlowMs;
+        if (isDistance && now - behindAt >= OVERLOAD_MS) {
+            gapMs = Math.max(gapMs, lastGapMs);
+        }
+        // Distance explains neither. With a new connection, a call takes three round trips.
+        if (latencyMs < gapMs / 2 || latencyMs > 4 * gapMs) {
+            gapMs = 0;
+        }
         answeredAt = now;
         if (latencyMs > place.limitMs / 2) {
             busyAt = now;
@@ -125,29 +172,44 @@ final class Window {
         if (Double.isNaN(usualMs)) {
             usualMs = latencyMs;
         }
-        if (place.isLight && inFlight <= MIN_LIMIT) {
+        if (place.isLight && inFlight.size() <= MIN_LIMIT) {
             usualMs += (latencyMs - usualMs) / 8;
         }
-        double maxSlowMs = Math.max(MAX_SLOW_MS, place.limitMs / 3);
-        if (latencyMs > Math.min(Math.max(SLOW_FACTOR * usualMs, MIN_SLOW_MS), maxSlowMs)) {
-            slowAt = now;
-            limit = Math.max(Math.min(limit, inFlight) - 0.5, MIN_LIMIT);
-        } else if (limit < Math.max(2 * inFlight, FIRST_LIMIT)) {
+        double slowMs = Math.max(Math.max(SLOW_FACTOR * usualMs, 2 * gapMs), MIN_SLOW_MS);
+        boolean isSlow = latencyMs > Math.min(slowMs, maxSlowMs);
+        if (isSlow || lacksConnections(now)) {
+            behindSince = now - behindAt >= OVERLOAD_MS ? now : behindSince;
+            behindAt = now;
+        }
+        if (isSlow) {
+            limit = Math.max(Math.min(limit, inFlight.size()) - 0.5, MIN_LIMIT);
+        } else if (limit < Math.max(2 * inFlight.size(), FIRST_LIMIT) && !hasDoubled(now)) {
             limit++;
         }
     }
 
+    /**
+     * Whether the window of a node that was behind has doubled during the oldest send. Quick answers on open
+     * connections would widen the window without end, while the new ones get no handshake.
+     */
+    private boolean hasDoubled(double now) {
+        return gapMs == 0
+                && now - behindAt < OVERLOAD_MS
+                && limit >= 2 * inFlight.iterator().next().window;
+    }
+
     private boolean lacksConnections(double now) {
-        return inFlight + 1 > connections * Math.pow(2, Math.max(now - countedAt, 0) / DOUBLING_MS);
+        return inFlight.size() + 1 > connections * Math.pow(2, Math.max(now - countedAt, 0) / DOUBLING_MS);
     }
 
     private void startNext(boolean takesOldest, double now) {
-        while (inFlight < limit && !(ofGrants.isEmpty() && others.isEmpty()) && !lacksConnections(now)) {
+        while (inFlight.size() < limit && !(ofGrants.isEmpty() && others.isEmpty()) && !lacksConnections(now)) {
             Deque<Place> queue = ofGrants.isEmpty() ? others : ofGrants;
             Place place = takesOldest ? queue.removeFirst() : queue.removeLast();
             place.startedAt = now;
-            place.isLight = inFlight < MIN_LIMIT;
-            inFlight++;
+            place.isLight = inFlight.size() < MIN_LIMIT;
+            place.window = limit;
+            inFlight.add(place);
             // A wait for a node that answers does not count: the send would time out, and leave an unused grant.
             place.started.complete(Math.max(place.queuedAt, answeredAt));
         }

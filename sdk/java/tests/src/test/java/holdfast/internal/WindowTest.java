@@ -22,6 +22,21 @@ class WindowTest {
     }
 
     @Test
+    void aShortQueueIsRefusedOnlyIfTheServerRunsOutOfThreads() {
+        var window = new Window();
+        window.leave(window.enter(false, 3000, 0), true, 5);
+        List<Window.Place> places = new ArrayList<>();
+        for (int call = 0; call < 60; call++) {
+            places.add(window.enter(false, 3000, call < 18 ? 10 : 4000));
+        }
+        window.leave(places.get(0), true, 1100);
+        window.leave(places.get(1), true, 2700);
+        window.leave(places.get(2), true, 4300);
+        assertThat(window.refuses(4300, 149)).isFalse();
+        assertThat(window.refuses(4300, 150)).isTrue();
+    }
+
+    @Test
     void aRefusalKeepsItsConnection() throws IOException {
         byte[] refusal = "HTTP/1.1 429 Too Many Requests\r\ncontent-length: 0\r\n\r\n".getBytes(UTF_8);
         assertThat(Reply.read(new ByteArrayInputStream(refusal)).isReusable()).isTrue();
@@ -56,6 +71,8 @@ class WindowTest {
                 }
                 if (List.of("answer", "fail", "miss").contains(action)) {
                     window.leave(inFlight.removeFirst(), action.equals("answer"), at);
+                } else if (action.equals("overtake")) {
+                    window.leave(inFlight.removeLast(), true, at);
                 } else {
                     Window.Place place = window.enter(action.equals("complete"), 3000, at);
                     place.started.thenRun(() -> inFlight.add(place));
@@ -64,7 +81,7 @@ class WindowTest {
             }
             String name = shared.get("name").text() + " at " + at;
             assertThat(inFlight).as(name).hasSize(step.get("in_flight").integer());
-            assertThat(window.refuses(at))
+            assertThat(window.refuses(at, 0))
                     .as(name)
                     .isEqualTo(!step.get("refuses").isNull());
             if (!step.get("last").isNull()) {
