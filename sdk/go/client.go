@@ -51,6 +51,24 @@ type Config struct {
 	Logger *slog.Logger
 }
 
+// Format prints the configuration without its token.
+func (c Config) Format(f fmt.State, verb rune) {
+	fmt.Fprintf(f, fmt.FormatString(f, verb), c.redacted())
+}
+
+// LogValue logs the configuration without its token.
+func (c Config) LogValue() slog.Value { return slog.AnyValue(c.redacted()) }
+
+// redactedConfig lacks the methods of Config, which would call themselves.
+type redactedConfig Config
+
+func (c Config) redacted() redactedConfig {
+	if c.Token != "" {
+		c.Token = "(hidden)"
+	}
+	return redactedConfig(c)
+}
+
 // Client calls a cluster. It is safe for concurrent use, and a process needs only one.
 type Client struct {
 	cluster   *rpc.Cluster

@@ -33,8 +33,8 @@ type KeySource struct {
 	readStart  func(header http.Header, start []byte) foundKey // For a long body. Without it, that is refused.
 	read       func(header http.Header, body []byte) foundKey
 	verify     func(header http.Header, body []byte, now time.Time) *Refusal
-	secrets    []string // Those with which verify checks a signature.
-	unverified bool     // A webhook whose signature the application checks.
+	secrets    func() []string // Those of verify. A slice would be printed with the options.
+	unverified bool            // A webhook whose signature the application checks.
 	err        error
 }
 

@@ -40,7 +40,7 @@ const (
 	otherReceiver       likeness = "other"
 )
 
-func markOf(host, path string, secrets []string, sent string) receiverMark {
+func markOf(host, path string, secretsOf func() []string, sent string) receiverMark {
 	address := []byte(host)
 	for i, b := range address {
 		if 'A' <= b && b <= 'Z' {
@@ -49,6 +49,7 @@ func markOf(host, path string, secrets []string, sent string) receiverMark {
 	}
 	digest := sha256.Sum256(append(address, path...))
 	mark := digest[:markBlockBytes]
+	secrets := secretsOf()
 	for _, secret := range secrets[:min(len(secrets), maxMarkedSecrets)] {
 		mac := hmac.New(sha256.New, []byte(secret))
 		mac.Write([]byte("holdfast receiver v1\x00" + sent))

@@ -113,7 +113,7 @@ func webhook(secrets []string, read func(http.Header, []byte) foundKey, claimsOf
 		}
 		return nil
 	}
-	return KeySource{place: "the id of the delivery", needsBody: true, read: read, verify: verify, secrets: secrets}
+	return KeySource{place: "the id of the delivery", needsBody: true, read: read, verify: verify, secrets: func() []string { return secrets }}
 }
 
 func (c claims) isSignedBy(secret string, body []byte) bool {

@@ -92,7 +92,7 @@ const PARTIAL_DOMAIN: &[u8] = b"holdfast-compared-first-v1";
 const CONTENT_TYPE: &str = "content-type";
 
 /// The request that a fingerprint is computed of.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy)]
 pub struct Request<'a> {
     /// The HTTP method as it was sent.
     pub method: &'a str,
@@ -104,6 +104,16 @@ pub struct Request<'a> {
     pub headers: &'a [(&'a str, &'a [u8])],
     /// The whole body; empty if there is none.
     pub body: &'a [u8],
+}
+
+/// Omits the headers, which may have credentials.
+impl std::fmt::Debug for Request<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Request")
+            .field("method", &self.method)
+            .field("endpoint", &self.endpoint)
+            .finish_non_exhaustive()
+    }
 }
 
 /// The form in which a body is hashed. The discriminants are part of the hash and never change. Version 1 uses the

@@ -12,6 +12,7 @@ from ._core.runtime import Runtime
 from ._core.store import Store
 from ._core.view import node_url
 from ._io.connections import Network
+from ._redaction import without_locals
 from .credentials import AccessToken, FilePath, Tls
 from .execution import GrantFacts
 
@@ -24,6 +25,7 @@ STOP_TIMEOUT = 10.0
 class BaseClient(Generic[R]):
     _make_runtime: Callable[[Network], R]
 
+    @without_locals
     def __init__(
         self,
         nodes: str | Iterable[str],

@@ -12,6 +12,7 @@ from typing import TypeAlias
 
 from ._core.runtime import surroundings
 from ._io.files import Pem, invalid_pem, read_text
+from ._redaction import without_locals
 
 __all__ = ["AccessToken", "Tls"]
 
@@ -25,6 +26,7 @@ _RELOAD_PERIOD = 1.0
 class AccessToken:
     """A token from `holdfast ctl token create`, or a JWT. Raises `ValueError` if the text is not one."""
 
+    @without_locals
     def __init__(self, token: str) -> None:
         self._token = ""
         self._file: Path | None = None
@@ -32,6 +34,7 @@ class AccessToken:
         self.replace(token)
 
     @classmethod
+    @without_locals
     def from_file(cls, path: FilePath) -> AccessToken:
         """Reads a token, and again at most every second. While the file is invalid, the last token stays in use."""
         if _TOKEN.fullmatch(os.fspath(path).strip()):
@@ -42,6 +45,7 @@ class AccessToken:
         token._file = file if file.is_file() else None
         return token
 
+    @without_locals
     def replace(self, token: str) -> None:
         """Uses another token for all later calls, for example from a secret manager."""
         if not _TOKEN.fullmatch(token.strip()):
@@ -76,6 +80,7 @@ class Tls:
         server_name: The name that every node's certificate must have. Default: the host of each address.
     """
 
+    @without_locals
     def __init__(
         self,
         *,

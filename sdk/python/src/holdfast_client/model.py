@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal, NamedTuple, TypeAlias
 
+from ._redaction import redacted
 from ._typed_json import as_plain
 
 Headers: TypeAlias = Sequence[tuple[str, str]]
@@ -78,6 +79,9 @@ class Envelope:
         if isinstance(self.body, str) or isinstance(self.headers, Mapping):
             raise TypeError("an envelope takes its body as bytes, and its headers as a list of (name, value)")
         object.__setattr__(self, "headers", tuple((name, value) for name, value in self.headers))
+
+    def __repr__(self) -> str:
+        return f"Envelope(status={self.status!r}, body={self.body!r}, headers={redacted(self.headers)!r})"
 
     @classmethod
     def json(cls, status: int, value: object) -> Envelope:

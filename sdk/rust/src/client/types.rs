@@ -13,7 +13,7 @@ use crate::keys::IdempotencyKey;
 use crate::proto::v1;
 
 /// A stored response. Every retry gets it unchanged.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Default, PartialEq, Eq)]
 pub struct Envelope {
     /// HTTP status, 100 to 599.
     pub status: u16,
@@ -21,6 +21,17 @@ pub struct Envelope {
     pub headers: Vec<(String, Bytes)>,
     /// The body.
     pub body: Bytes,
+}
+
+/// Omits the values of headers, which may have a session cookie.
+impl fmt::Debug for Envelope {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Envelope")
+            .field("status", &self.status)
+            .field("headers", &self.headers.iter().map(|(name, _)| name).collect::<Vec<_>>())
+            .field("body", &self.body)
+            .finish_non_exhaustive()
+    }
 }
 
 impl Envelope {
@@ -51,13 +62,25 @@ impl Envelope {
 
 /// A request for the permission to execute. Built with its methods, sent with
 /// [`Client::reserve`](super::Client::reserve).
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 #[must_use = "a request does nothing until it is sent"]
 pub struct Reserve {
     pub(super) request: v1::ReserveRequest,
     pub(super) wait: Duration,
     /// Nothing is executed if the call fails, so a grant that the call leaves behind can be released.
     pub(crate) fails_closed: bool,
+}
+
+/// Omits the request, whose headers may have credentials.
+impl fmt::Debug for Reserve {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Reserve")
+            .field("tenant", &self.request.tenant)
+            .field("key", &self.request.key)
+            .field("endpoint", &self.request.endpoint)
+            .field("wait", &self.wait)
+            .finish_non_exhaustive()
+    }
 }
 
 impl Reserve {

@@ -11,7 +11,7 @@ use super::request_digest::ComparedBody;
 use super::rules::{Rules, Stage};
 
 /// A received request.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy)]
 pub struct RequestHead<'a> {
     /// Its method.
     pub method: &'a Method,
@@ -21,6 +21,16 @@ pub struct RequestHead<'a> {
     pub method_is_protected: bool,
     /// Time of arrival, in milliseconds since the Unix epoch. Used only for the age that a request states.
     pub now_unix_ms: u64,
+}
+
+/// Omits the headers, which may have credentials.
+impl std::fmt::Debug for RequestHead<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("RequestHead")
+            .field("method", &self.method)
+            .field("method_is_protected", &self.method_is_protected)
+            .finish_non_exhaustive()
+    }
 }
 
 /// What happens to a request.

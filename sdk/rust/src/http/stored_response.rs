@@ -13,7 +13,7 @@ use super::storable::is_never_stored;
 use crate::client::Envelope;
 
 /// A complete response.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 pub struct Response {
     /// The status.
     pub status: StatusCode,
@@ -23,6 +23,17 @@ pub struct Response {
     pub body: Bytes,
     /// The trailers, such as those of a gRPC call.
     pub trailers: Option<HeaderMap>,
+}
+
+/// Omits the values of headers, which may have a session cookie.
+impl std::fmt::Debug for Response {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Response")
+            .field("status", &self.status)
+            .field("headers", &self.headers.keys().collect::<Vec<_>>())
+            .field("body", &self.body)
+            .finish_non_exhaustive()
+    }
 }
 
 /// Why the body of a response is not stored.

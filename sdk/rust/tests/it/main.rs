@@ -13,6 +13,7 @@ mod keys;
 mod layer;
 mod moves;
 mod overload;
+mod printing;
 mod queries;
 mod renamed;
 mod saga;

@@ -10,7 +10,7 @@ import logging
 import os
 import socket
 from collections.abc import Callable, Coroutine, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Generic, Protocol, TypeAlias, TypeVar
 
 from ..errors import StoreError
@@ -44,8 +44,8 @@ class Send:
 
     node: str
     target: str
-    headers: list[tuple[str, str]]
-    body: bytes | None
+    headers: list[tuple[str, str]] = field(repr=False)
+    body: bytes | None = field(repr=False)
     timeout: float
     is_limited: bool
     is_upkeep: bool = False
@@ -59,7 +59,7 @@ class Reply:
 
     status: int
     headers: Mapping[str, str]
-    body: bytes
+    body: bytes = field(repr=False)
 
 
 class NodeError(StoreError):

@@ -6,7 +6,7 @@ import email.utils
 import hashlib
 import re
 from collections.abc import Collection
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime, timezone
 from typing import TypeAlias
 
@@ -31,7 +31,7 @@ class Head:
 
     method: str
     target: str
-    headers: Headers
+    headers: Headers = field(repr=False)
     has_joined_lines: bool = False
 
 

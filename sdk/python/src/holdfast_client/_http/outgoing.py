@@ -13,6 +13,7 @@ from collections.abc import Callable, Collection, Mapping, MutableMapping
 from .._core.retry import RetryBudget, RetryPolicy
 from .._core.runtime import PerProcess, log
 from .._lost_context import warn_if_lost
+from .._redaction import without_locals
 from ..execution import EXECUTION, current_step
 from ..keys import InvalidKeyError, is_child_key, is_uuid_key
 from .key_advice import REPEATS_CALL
@@ -33,6 +34,7 @@ class Outgoing:
         self._now = now
         self._budgets = PerProcess(lambda: (threading.Lock(), OrderedDict[str, RetryBudget]()))
 
+    @without_locals
     def begin(self, method: str, origin: str, path: str, headers: MutableMapping[str, str]) -> Operation | None:
         """Adds the headers of an operation that are missing. `None` for a call without a key, which is sent once."""
         has_key = method.upper() in self._methods or "idempotency-key" in headers

@@ -10,6 +10,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Literal
 
+from .._redaction import without_locals
 from ..keys import child_key, scoped_key
 from ..model import Headers
 from .admission import FoundKey, Head
@@ -37,6 +38,7 @@ class Webhook:
 
     place = "the id of the delivery"
 
+    @without_locals
     def __init__(self, sender: Literal["stripe", "github", "standard"], secrets: Sequence[str]) -> None:
         if sender not in ("stripe", "github", "standard"):
             raise ValueError("the sender of the webhook is unknown: write one of stripe, github, standard")

@@ -28,7 +28,8 @@ class ProtocolError(ConnectionError):
     """The response is malformed, incomplete or too large."""
 
 
-def encode_request(send: Send) -> bytes:
+def encode_request(send: Send) -> memoryview:
+    """Unlike bytes, a view does not show the access token in the frames that an error report has."""
     lines = [
         f"{'GET' if send.body is None else 'POST'} {send.target} HTTP/1.1",
         f"host: {send.node.partition('//')[2]}",
@@ -36,7 +37,7 @@ def encode_request(send: Send) -> bytes:
     lines += [f"{name}: {value}" for name, value in send.headers]
     if send.body is not None:
         lines.append(f"content-length: {len(send.body)}")
-    return "\r\n".join([*lines, "", ""]).encode("latin-1") + (send.body or b"")
+    return memoryview("\r\n".join([*lines, "", ""]).encode("latin-1") + (send.body or b""))
 
 
 class ResponseParser:

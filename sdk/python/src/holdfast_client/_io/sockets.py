@@ -35,8 +35,8 @@ class BlockingConnection:
             self.close()
             raise
 
-    def exchange(self, request: bytes, parser: ResponseParser, deadline: float, watch: Watch[Any] | None) -> Reply:
-        unsent = memoryview(request)
+    def exchange(self, request: memoryview, parser: ResponseParser, deadline: float, watch: Watch[Any] | None) -> Reply:
+        unsent = request
         # A server that closes early may have sent its reason: a response, or a TLS alert.
         with contextlib.suppress(ConnectionError, ssl.SSLEOFError):
             while unsent:

@@ -117,7 +117,7 @@ class _Connection(asyncio.Protocol):
         self._failure: Exception | None = None
 
     async def exchange(
-        self, request: bytes, parser: ResponseParser, deadline: float, watch: Watch[Any] | None
+        self, request: memoryview, parser: ResponseParser, deadline: float, watch: Watch[Any] | None
     ) -> Reply:
         if self._failure:
             raise self._failure
