@@ -136,6 +136,11 @@ func (x *exchange) classify(r *http.Request, body []byte, unread *Refusal) *Refu
 		x.report("no-key", nil)
 	case x.key == "":
 		x.count("passed")
+		// A caller that sends a key believes that it may retry.
+		if !x.keyless && x.stage() != StageOff {
+			x.warn("a request has a key, but its method is not protected, so a retry runs again, without a flag: "+
+				"add the method to Methods", "method", x.method)
+		}
 	case !x.observed:
 		x.checkMounting(r)
 	}

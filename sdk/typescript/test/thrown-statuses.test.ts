@@ -1,6 +1,7 @@
 // A framework answers with the status of an exception: that of a provider after an effect, or that of a limiter.
 
 import assert from "node:assert/strict";
+import { execFileSync } from "node:child_process";
 import { readFileSync, writeFileSync } from "node:fs";
 import { createRequire } from "node:module";
 import { join } from "node:path";
@@ -15,7 +16,7 @@ import Stripe from "stripe";
 import * as forExpress from "../src/adapters/express.js";
 import * as forFastify from "../src/adapters/fastify.js";
 import * as forHono from "../src/adapters/hono.js";
-import { Client, currentExecution, type MiddlewareOptions, newKey } from "../src/index.js";
+import { Client, childKey, currentExecution, type MiddlewareOptions, newKey } from "../src/index.js";
 import { blocksOf } from "./guides.js";
 import { resultOf } from "./services.js";
 import { type Json, REPOSITORY, serve, start, startStore, storeBinary, temporaryFolder } from "./support.js";
@@ -118,6 +119,23 @@ test("@fastify/rate-limit uses up no attempts, and leaves nothing to resolve or 
   isOpen = true;
   assert.equal(await resultOf(address, request), "executed");
 });
+
+// The first has the default retention, and the second a longer one.
+for (const severity of ["high", "critical"]) {
+  test(`${severity}: notes take nothing from the quota of an endpoint, and are kept as long as its keys`, async () => {
+    const { address } = await startStore("--severity", "high");
+    const [caller, file] = [new Client({ nodes: [address] }), join(temporaryFolder(), "policies.toml")];
+    writeFileSync(file, `[policy.pay]\nendpoints = ["POST /"]\nseverity = "${severity}"\nlimits = { max_keys = 24 }\n`);
+    const apply = ["policy", "apply", file, "--actor", "test", "--reason", "test", "--shorten"];
+    execFileSync(storeBinary(), ["ctl", "--address", `http://${address}`, ...apply], { stdio: "pipe" });
+    for (let order = 0; order < 20; order++)
+      assert.equal(await attempts(SERVICES.Fastify, refuse(401), twice(), {}, caller), FLAGGED, `order ${order}`);
+    const key = newKey();
+    await attempts(SERVICES.Fastify, refuse(401), [keyed(key)], {}, caller);
+    const expiry = async (of: string) => Number((await caller.lookup("default", of))?.expiresAt);
+    assert.ok((await expiry(key)) - (await expiry(childKey(key, "holdfast-thrown-status"))) < 60_000);
+  });
+}
 
 test("a note that cannot be read or written loses no flag", async (t) => {
   const blind = newClient();

@@ -47,7 +47,7 @@ impl<S, B: ForwardableBody, R: ForwardableBody> InnerService<B, R> for S where
 }
 
 /// The request that rules are selected for.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy)]
 #[non_exhaustive]
 pub struct Subject<'a> {
     /// The tenant, if there is one.
@@ -56,6 +56,16 @@ pub struct Subject<'a> {
     pub endpoint: &'a str,
     /// The head of the request.
     pub parts: &'a Parts,
+}
+
+/// Omits the headers, which may have credentials.
+impl std::fmt::Debug for Subject<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Subject")
+            .field("tenant", &self.tenant)
+            .field("endpoint", &self.endpoint)
+            .finish_non_exhaustive()
+    }
 }
 
 /// The endpoint of one request, with its rules. All tasks of the request share it, so it is dropped when the request has
@@ -189,6 +199,7 @@ where
     endpoint.shared.warnings.check_key_source(&endpoint.name, &admission);
     match admission {
         Admission::Pass => {
+            endpoint.shared.warnings.check_method(&endpoint.name, &arrived, &endpoint.rules);
             let counts = method_is_protected && endpoint.rules.stage() != Stage::Off;
             if counts {
                 endpoint.report(Verdict::NoKey, None);

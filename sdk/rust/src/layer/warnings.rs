@@ -5,7 +5,7 @@ use std::sync::Once;
 use http::HeaderMap;
 use http::header::{CONTENT_SECURITY_POLICY, CONTENT_TYPE, SET_COOKIE, X_FRAME_OPTIONS};
 
-use crate::http::{Admission, Rules};
+use crate::http::{Admission, RequestHead, Rules, Stage};
 
 /// Request headers that usually identify a caller.
 pub(super) const CREDENTIALS: [&str; 4] = ["authorization", "cookie", "x-api-key", "api-key"];
@@ -18,6 +18,7 @@ pub(super) struct Warnings {
     unstored_headers: [Once; 3],
     withheld_cookies: Once,
     unreadable_body: Once,
+    unprotected_method: Once,
 }
 
 impl Warnings {
@@ -29,6 +30,7 @@ impl Warnings {
             unstored_headers: [const { Once::new() }; 3],
             withheld_cookies: Once::new(),
             unreadable_body: Once::new(),
+            unprotected_method: Once::new(),
         }
     }
 
@@ -49,6 +51,22 @@ impl Warnings {
                  docs/guides/keys.md#change-the-identity-of-keys"
             );
         });
+    }
+
+    /// Checks a write that passes. A caller that sends a key believes that it may retry.
+    pub(super) fn check_method(&self, endpoint: &str, head: &RequestHead<'_>, rules: &Rules) {
+        let has_key =
+            || rules.key_source().header_name(rules.profile()).is_some_and(|name| head.headers.contains_key(name));
+        if !head.method_is_protected && rules.stage() != Stage::Off && has_key() {
+            self.unprotected_method.call_once(|| {
+                tracing::warn!(
+                    endpoint,
+                    method = head.method.as_str(),
+                    "a request has a key, but its method is not protected, so a retry runs again, without a flag: add \
+                     the method to protect, or to methods in a tower layer"
+                );
+            });
+        }
     }
 
     /// Reports a body that cannot be searched for its key. Otherwise only the client would learn that a key source

@@ -39,6 +39,9 @@ const MAX_REPORT_PERIOD_MS = 60_000;
 const CHANGING_METHODS = ["POST", "PUT", "PATCH", "DELETE"];
 const HIDDEN_PATH =
   "the policy of a request's path is not in force for a webhook: add the endpoint's name to that policy";
+const UNPROTECTED_METHOD =
+  "a request has a key, but its method is not protected, so a retry runs again, without a flag: " +
+  "add the method to methods";
 const UNSCOPED =
   "requests have credentials, but their keys have no scope: " +
   `a caller who sends another's key and request gets that response; set scope. A new scope ${CHANGES_KEYS}`;
@@ -54,7 +57,6 @@ export class Middleware<Request extends object> implements Settling {
   readonly #handled: WeakSet<Request> | undefined;
   readonly #methods: readonly string[];
   readonly #limits: { maxProtected: number; maxObserved: number };
-  readonly #contracts: ContractCache;
   /** Paths may contain ids, and must not evict the contracts of names. */
   readonly #pathContracts: ContractCache;
   readonly #reporter: TrafficReporter | undefined;
@@ -84,11 +86,20 @@ export class Middleware<Request extends object> implements Settling {
     this.#handled = (options.webhook ?? options.scope ?? options.key) && new WeakSet();
     this.#reporter = reporterOf(client, options);
     this.#methods = (options.methods ?? ["POST", "PATCH"]).map((method) => method.toUpperCase());
-    this.#contracts = new ContractCache(client);
+    const contracts = new ContractCache(client);
     this.#pathContracts = new ContractCache(client);
     const budgets = { requests: new MemoryBudget(maxBufferedBytes), responses: new MemoryBudget(maxBufferedBytes) };
     const report = (event: RequestEvent) => this.#report(event);
-    this.#shared = { client, pages, challenge, ...times, ...budgets, report, warnOnce: onceEach(client.log) };
+    this.#shared = {
+      client,
+      contracts,
+      pages,
+      challenge,
+      ...times,
+      ...budgets,
+      report,
+      warnOnce: onceEach(client.log),
+    };
   }
 
   /**
@@ -143,13 +154,16 @@ export class Middleware<Request extends object> implements Settling {
     request: Request,
     context: RequestContext,
     tenant: string | undefined,
-    { admitted, unverified }: Identification,
+    { found, admitted, unverified }: Identification,
   ): Promise<void> {
     const { exchange, rules } = context;
     if (unverified) return context.refuse(unverified);
     if (!admitted) {
       if (this.#methods.includes(exchange.method) && rules.stage !== "off") context.report("no-key");
       else context.count?.addVerdict("passed");
+      // A caller that sends a key believes that it may retry.
+      if (found && rules.stage !== "off" && !this.#methods.includes(exchange.method))
+        this.#shared.warnOnce(UNPROTECTED_METHOD, { endpoint: context.endpoint, method: exchange.method });
       return exchange.pass();
     }
     if ("code" in admitted) return this.#turnDown(context, admitted);
@@ -196,7 +210,7 @@ export class Middleware<Request extends object> implements Settling {
     const options = typeof rulesOf === "function" ? rulesOf({ tenant, endpoint, request }) : rulesOf;
     if (options !== rulesOf) checkRuleOptions(options);
     const needsContract = tenant && options.stage !== "off" && (isMethodProtected || options.profile === "oasis");
-    const contract = needsContract ? await this.#contracts.get(tenant, endpoint, options.stage) : undefined;
+    const contract = needsContract ? await this.#shared.contracts.get(tenant, endpoint, options.stage) : undefined;
     const ofPath =
       tenant && pathName !== endpoint && (await this.#pathContracts.ofPath(tenant, pathName, contract, options.stage));
     const webhook = this.#options.webhook && (this.#source?.webhook ? "signed" : "unverified");

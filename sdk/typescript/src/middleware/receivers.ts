@@ -14,7 +14,7 @@ import { hex } from "../platform/bytes.js";
 import type { RequestContext } from "./request-context.js";
 
 const MAX_RECEIVERS = 8;
-const OWNER_ENDPOINT = "(webhook receivers)";
+export const OWNER_ENDPOINT = "(webhook receivers)";
 const MARK_PART = /.{16}/g;
 const ASSUMED =
   "an event came again with another address or other secrets, and counts as a duplicate: " +

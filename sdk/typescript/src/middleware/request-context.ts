@@ -10,6 +10,7 @@ import { decodeEnvelope } from "../http/stored-response.js";
 import type { Log } from "../log.js";
 import { EMPTY } from "../platform/bytes.js";
 import { bufferRequest, type ComparedBody, type MemoryBudget } from "./buffering.js";
+import type { ContractCache } from "./contracts.js";
 import type { Exchange } from "./exchange.js";
 import type { RequestEvent, Verdict } from "./options.js";
 import type { RequestCount } from "./request-count.js";
@@ -20,6 +21,7 @@ const WITHHELD = "a replay lacks its cookies, because the retry has other creden
 /** What all requests of a middleware share. */
 export interface Shared {
   client: StoreClient;
+  contracts: ContractCache;
   pages: string;
   challenge: string | undefined;
   requestLimitMs: number;

@@ -4,23 +4,35 @@
 // repeat the effect without a flag. A lapse would hold the limiter's keys, and refuse a corrected request. So the key
 // is released after a note is written, and later attempts look for the note.
 //
-// The note is a released record under a child key. It has the request's endpoint, so it is kept for as long as the
-// released key, and neither reconciliation nor a worker takes it for an execution.
+// The note is a released record under a child key, so neither reconciliation nor a worker takes it for an execution.
+// Under the request's endpoint, notes would use up its quota, and orders would be refused. So they share the endpoint
+// of owner records, which the reports of all released stores leave out.
 
 import type { Grant } from "../client/grant.js";
 import type { Reserve } from "../client/types.js";
 import { type Execution, THROWN_STATUS } from "../execution.js";
 import { childKey } from "../keys.js";
 import { within } from "../platform/timers.js";
+import { OWNER_ENDPOINT } from "./receivers.js";
 import type { Shared } from "./request-context.js";
 
 /** Returns whether later attempts will find the note. If not, the key must not be released. Never rejects. */
-export async function noteThrownStatus({ client }: Shared, reserve: Reserve, execution: Execution): Promise<boolean> {
+export async function noteThrownStatus(shared: Shared, reserve: Reserve, execution: Execution): Promise<boolean> {
   const key = childKey(reserve.key, THROWN_STATUS);
-  const note = await client.reserve({ ...reserve, key, waitMs: 0, failsClosed: true }).catch(() => undefined);
-  // The record is a note in any state.
-  if (note?.outcome === "granted") await note.grant.release().catch(() => {});
-  if (note && ["granted", "replay", "mismatch", "in_progress", "outcome_unknown"].includes(note.outcome)) return true;
+  const write = async (call: Reserve) => {
+    const note = await shared.client.reserve({ ...call, key, waitMs: 0, failsClosed: true }).catch(() => undefined);
+    // The record is a note in any state.
+    if (note?.outcome === "granted") await note.grant.release().catch(() => {});
+    return note && ["granted", "replay", "mismatch", "in_progress", "outcome_unknown"].includes(note.outcome);
+  };
+  // With the request in place of a digest, the store would report that this endpoint hides the policy of a path.
+  const apart = { tenant: reserve.tenant, key, endpoint: OWNER_ENDPOINT, digest: new Uint8Array(1) };
+  if ((await keepsNotesLongEnough(shared, reserve)) && (await write(apart))) return true;
+  // A key keeps its longest retention when its endpoint changes.
+  if (await write(reserve)) {
+    await write(apart);
+    return true;
+  }
   // In a flood a quota may refuse the second key, just when a limiter throws. A checkpoint needs none, but it binds the
   // key to this request, and must not replace the progress of the application.
   if (execution.hasCheckpoint) return false;
@@ -45,4 +57,15 @@ export function isFromOtherService(error: unknown): boolean {
   const { headers, response } = (error ?? {}) as { headers?: Received; response?: { headers?: Received } };
   const received = response?.headers ?? headers;
   return Boolean(typeof received?.get === "function" ? received.get("date") : received?.date);
+}
+
+/** A note that expired before its key would lose the flag. False if that is not known. */
+async function keepsNotesLongEnough(
+  { contracts }: Shared,
+  { tenant, endpoint = "", request }: Reserve,
+): Promise<boolean> {
+  // Under another name, the policy of the request's path may add retention.
+  if (request && endpoint !== `${request.method} ${request.path.split("?", 1)[0]}`) return false;
+  const [own, ofNotes] = await Promise.all([endpoint, OWNER_ENDPOINT].map((name) => contracts.get(tenant, name)));
+  return own !== undefined && ofNotes !== undefined && ofNotes.retentionMs >= own.retentionMs;
 }

@@ -62,6 +62,10 @@ _UNREADABLE = (
     "exclude the paths of uploads from this key source. On an excluded path a key in the "
     "body is ignored, so a retry runs again, without a flag: see docs/guides/keys.md#uploads: endpoint=%r"
 )
+_UNPROTECTED_METHOD = (
+    "a request has a key, but its method is not protected, so a retry runs again, without a flag: "
+    "add the method to methods: endpoint=%r method=%s"
+)
 _UNSCOPED = (
     "requests have credentials, but their keys have no scope: "
     "a caller who sends another's key and request gets that response; set scope. "
@@ -329,6 +333,9 @@ class Engine(Generic[R]):
                 endpoint.report("no-key")
             elif count:
                 count.add_verdict("passed")
+            # A caller that sends a key believes that it may retry.
+            if found and endpoint.rules.stage != "off" and head.method not in self._methods:
+                endpoint.shared.warn_once(_UNPROTECTED_METHOD, endpoint.name, head.method)
             return passing
         if (
             isinstance(key, KeyHeader)

@@ -95,6 +95,7 @@ final class Arrival {
             verify();
             SentKey key = readKey();
             if (key == null) {
+                shared.checks().checkMethod(head, endpoint, rules, source);
                 verdict.report(Admission.usesKey(head, rules) ? "no-key" : "passed");
                 return true;
             }

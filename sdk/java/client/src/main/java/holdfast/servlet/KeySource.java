@@ -17,6 +17,11 @@ public abstract class KeySource {
             }
 
             @Override
+            boolean hasKeyHeader(Head head) {
+                return !head.values(name).isEmpty();
+            }
+
+            @Override
             String place() {
                 return "the header " + name;
             }
@@ -67,6 +72,11 @@ public abstract class KeySource {
 
     /** Completes the sentence "The key is". */
     abstract String place();
+
+    /** Whether a request shows its key without a look at its body. */
+    boolean hasKeyHeader(Head head) {
+        return false;
+    }
 
     private static void checkHeader(String name) {
         if (!Envelopes.HEADER_NAME.matcher(name).matches()) {

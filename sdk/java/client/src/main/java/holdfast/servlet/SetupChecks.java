@@ -37,6 +37,7 @@ final class SetupChecks {
     private final AtomicBoolean hasReportedOtherReceiver = new AtomicBoolean();
     private final AtomicBoolean hasReportedCookies = new AtomicBoolean();
     private final AtomicBoolean hasReportedUnreadableBody = new AtomicBoolean();
+    private final AtomicBoolean hasReportedMethod = new AtomicBoolean();
     private final Set<String> reportedHeaders = ConcurrentHashMap.newKeySet();
 
     SetupChecks(Caller caller) {
@@ -60,6 +61,18 @@ final class SetupChecks {
                                 + KeyAdvice.CHANGES_KEYS + ": endpoint=" + endpoint
                                 + " header=" + header.name());
             }
+        }
+    }
+
+    /** For a write that passes. A caller that sends a key believes that it may retry. The source may be null. */
+    void checkMethod(Head head, String endpoint, Rules rules, KeySource source) {
+        boolean hasKey = source == null ? !head.values(rules.keyHeader()).isEmpty() : source.hasKeyHeader(head);
+        boolean isIgnored = rules.stage() != Stage.OFF && !Admission.usesKey(head, rules);
+        if (hasKey && isIgnored && !hasReportedMethod.getAndSet(true)) {
+            Tasks.LOG.log(
+                    Level.WARNING,
+                    "a request has a key, but its method is not protected, so a retry runs again, without a flag: "
+                            + "add the method to methods: endpoint=" + endpoint + " method=" + head.method());
         }
     }
 
