@@ -46,18 +46,20 @@ class Shop:
         await asyncio.gather(self.near.start(stack), self.far.start(stack))
         await self.server.start()
 
-    async def order(self, key: str | None = None, policy: str = "long", body: Object | None = None) -> str:
+    async def order(
+        self, key: str | None = None, policy: str = "long", body: Object | None = None, method: str = "POST"
+    ) -> str:
         """Returns the status of the response, with its `Idempotency-Status` if it has one."""
         key = key or secrets.token_hex()
         headers = [*wire.JSON, ("idempotency-key", key), ("conformance-case", key)]
-        request = wire.Request("POST", f"/plain/{policy}", headers=headers, body=json.dumps(body or {}).encode())
+        request = wire.Request(method, f"/plain/{policy}", headers=headers, body=json.dumps(body or {}).encode())
         response = await wire.send(self.server.port, request)
         return f"{response.status} {response.header('idempotency-status') or ''}".strip()
 
-    async def order_without_key(self, policy: str, mount: str = "plain") -> int | None:
+    async def order_without_key(self, policy: str, mount: str = "plain", method: str = "POST") -> int | None:
         """Returns the status of the response."""
         headers = [*wire.JSON, ("conformance-case", "no-key")]
-        request = wire.Request("POST", f"/{mount}/{policy}", headers=headers, body=b"{}")
+        request = wire.Request(method, f"/{mount}/{policy}", headers=headers, body=b"{}")
         return (await wire.send(self.server.port, request)).status
 
     async def _answer_handler(self, request: wire.Request, writer: asyncio.StreamWriter) -> None:

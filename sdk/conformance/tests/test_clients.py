@@ -107,6 +107,7 @@ class Clients(unittest.IsolatedAsyncioTestCase):
         await self.in_all(self.a_lost_send_of_a_checkpoint_is_logged)
         await self.in_all(self.no_order_probes_a_silent_node)
         await self.in_all(self.a_silent_region_delays_one_order)
+        await self.in_all(self.only_a_local_order_waits_for_a_silent_region)
         await self.in_all(self.a_silent_connection_is_replaced)
         # A restore is refused while the advertised address accepts connections.
         listening.close()
@@ -119,6 +120,7 @@ class Clients(unittest.IsolatedAsyncioTestCase):
         await self.start([node], is_one_region=True)
         await self.in_all(self.forgotten_connections_cost_one_time_limit)
         await self.in_all(self.every_order_ran_once)
+        await self.in_all(self.a_key_on_an_unprotected_write_is_logged_once)
         await self.in_all(self.a_rush_of_retries_is_no_outage_and_ends_with_its_orders)
         await self.in_all(self.an_observed_request_waits_for_one_send_of_its_contract)
 
@@ -206,6 +208,38 @@ class Clients(unittest.IsolatedAsyncioTestCase):
         finally:
             shop.near.node_port = node_port
         await self.orders_use_the_own_region(shop)
+
+    async def only_a_local_order_waits_for_a_silent_region(self, shop: Shop) -> None:
+        """If the region has only paused, it grants the first copy of an order, and another would grant the second."""
+        # This fetches the contract. A grant would show that a single node has no `local` keys.
+        self.assertEqual(await shop.order_without_key("low"), 201)
+        node_port, shop.near.node_port = shop.near.node_port, None
+        shop.near.silence_connections()
+        try:
+            # The request for this contract, which is not cached, finds the region silent.
+            self.assertEqual(await shop.order_without_key("narrow"), 201)
+            local, other = secrets.token_hex(), secrets.token_hex()
+            waiting = asyncio.create_task(shop.order(local, "low"))
+            self.assertEqual(await shop.order(other), EXECUTED)
+            has_left = [key.encode() in shop.far.passed for key in (local, other)]
+            self.assertEqual((has_left, await waiting), ([False, True], EXECUTED))
+        finally:
+            shop.near.node_port = node_port
+        await self.orders_use_the_own_region(shop)
+
+    async def a_key_on_an_unprotected_write_is_logged_once(self, shop: Shop) -> None:
+        async def warnings() -> int:
+            return shop.server.processes[shop.server.port].log.read_text().count("its method is not protected")
+
+        async def is_logged() -> bool:
+            return await warnings() > 0
+
+        await shop.order(method="GET")
+        await shop.order_without_key("long", method="PUT")
+        self.assertEqual(await warnings(), 0)
+        self.assertEqual([await shop.order(method=method) for method in ("PUT", "DELETE")], ["201"] * 2)
+        self.assertTrue(await eventually(is_logged, LIMIT_S))
+        self.assertEqual(await warnings(), 1)
 
     async def forgotten_connections_cost_one_time_limit(self, shop: Shop) -> None:
         # A client with a pool gets several idle connections to each address.

@@ -46,6 +46,7 @@ mod grant;
 mod key_queries;
 #[cfg(any(feature = "saga", feature = "tower"))]
 pub(crate) mod lease_keepalive;
+mod local_endpoints;
 mod node;
 mod probes;
 mod questions;

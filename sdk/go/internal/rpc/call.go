@@ -28,6 +28,7 @@ type route struct {
 	wait         time.Duration // How long the store may wait for another attempt.
 	ownRegion    bool
 	isReserve    bool
+	isLocal      bool        // It reserves a key of one of the localEndpoints.
 	mayMove      bool        // A late send may be given up for another node.
 	busy         *node       // It gets the next send: it has answered as overloaded or in progress, or the call moves there.
 	isInProgress func() bool // Whether the last answer says that another attempt runs. It is set if wait is.
@@ -52,6 +53,8 @@ func (c *Cluster) Call(ctx context.Context, tenant, key string, call *pb.Session
 	reserve := call.GetReserve()
 	r := route{slot: new(keys.Slot(tenant, key)), wait: time.Duration(reserve.GetWaitMs()) * time.Millisecond}
 	r.isReserve = reserve != nil
+	reserved := endpoint{tenant, reserve.GetEndpoint()}
+	r.isLocal = r.isReserve && c.local.has(reserved)
 	// A send that is given up may still arrive, even after later calls. A late copy of another call would replace a
 	// newer checkpoint or lease, or claim the key again.
 	r.mayMove = r.isReserve || call.GetComplete() != nil || call.GetRelease() != nil || call.GetLookup() != nil
@@ -73,6 +76,7 @@ func (c *Cluster) Call(ctx context.Context, tenant, key string, call *pb.Session
 		}
 		return failure
 	})
+	c.local.recordGrant(reserved, a.GetReserve().GetGranted())
 	if completed := a.GetComplete(); completed != nil && len(c.config.OtherRegions) > 0 {
 		c.recent.keep(call.GetComplete(), completed)
 	}
@@ -87,10 +91,14 @@ func (c *Cluster) Invoke(ctx context.Context, method string, request, response p
 	}
 	// A cursor means nothing in another region.
 	_, ownRegion := request.(*pb.ListKeysRequest)
-	_, mayMove := request.(*pb.GetContractRequest)
-	return c.resend(ctx, route{ownRegion: ownRegion, mayMove: mayMove}, func(ctx context.Context, to target) *Failure {
+	query, mayMove := request.(*pb.GetContractRequest)
+	failure := c.resend(ctx, route{ownRegion: ownRegion, mayMove: mayMove}, func(ctx context.Context, to target) *Failure {
 		return to.invoke(ctx, method, request, response)
 	})
+	if contract, ok := response.(*pb.Contract); ok && failure == nil {
+		c.local.record(endpoint{query.GetTenant(), query.GetEndpoint()}, contract.Consistency == "local" && contract.OnLapse != "hold")
+	}
+	return failure
 }
 
 func (t target) invoke(ctx context.Context, method string, request, response proto.Message) *Failure {

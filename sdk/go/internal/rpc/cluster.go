@@ -50,6 +50,7 @@ type Cluster struct {
 
 	withdrawals withdrawals
 	recent      recentCompletions
+	local       localEndpoints
 
 	mu    sync.Mutex // Also guards the fields of nodes.
 	view  view

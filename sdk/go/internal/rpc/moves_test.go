@@ -100,3 +100,12 @@ func TestAStaleReleaseStartsAWithdrawalOnlyIfTheKeyIsInProgress(t *testing.T) {
 		check.Equal(t, StartsWithdrawal(&pb.ReleaseResponse{Outcome: stale}), name == "KEY_STATE_HELD")
 	}
 }
+
+func TestTheLastUnflaggedGrantShowsWhetherAnEndpointIsLocal(t *testing.T) {
+	var known localEndpoints
+	after := func(epoch uint64, flagged bool) bool {
+		known.recordGrant(endpoint{"shop", "mail"}, &pb.Granted{Fencing: &pb.FencingToken{Epoch: epoch}, PossibleDuplicate: flagged})
+		return known.has(endpoint{"shop", "mail"})
+	}
+	check.Equal(t, []bool{after(0, true), after(0, false), after(2, false)}, []bool{false, true, false})
+}

@@ -106,6 +106,7 @@ func (v *view) pick(r route, tried []*node) *node {
 	}
 	var best *node
 	isRegionSilent := v.lacksMajority(v.isSilent)
+	staysInRegion := isRegionSilent && r.isLocal && len(tried) == 0
 	leader, bestRank, first := v.partitionOf(r.slot).leader, 0, rand.N(len(v.nodes))
 	for i := range v.nodes {
 		n, rank := v.nodes[(first+i)%len(v.nodes)], 0
@@ -117,7 +118,7 @@ func (v *view) pick(r route, tried []*node) *node {
 			n.isSuspect(),
 			// A silent leader keeps its calls until it is replaced: other nodes would forward them to it and fail them,
 			// and those resends would use up the retry budget.
-			v.isSilent(n) && !leads || isRegionSilent && !n.far,
+			!staysInRegion && (v.isSilent(n) && !leads || isRegionSilent && !n.far),
 			n.far != (localTries >= maxLocalTries),
 			!leads,
 		} {

@@ -60,13 +60,16 @@ struct Dispatch {
 struct Resending {
     reach: Reach,
     is_reserve: bool,
+    /// It reserves a key of an endpoint that is known to be `local`.
+    is_local: bool,
     /// Where a late send may move before its time limit.
     moves: Option<Reach>,
 }
 
 impl Resending {
     /// For what every node answers from memory.
-    const READ: Self = Self { reach: Reach::AnyRegion, is_reserve: false, moves: Some(Reach::AnyRegion) };
+    const READ: Self =
+        Self { reach: Reach::AnyRegion, is_reserve: false, is_local: false, moves: Some(Reach::AnyRegion) };
 }
 
 /// How far a call has come when one of its sends fails.
@@ -98,16 +101,17 @@ impl Client {
     /// Like [`Client::call`], for a caller that needs the call afterwards.
     pub(super) async fn call_borrowed(&self, call: &Call, sending: CallOptions) -> Result<CallResponse, Error> {
         let send = |Dispatch { picked, wait_left, limit }| {
-            let call = self.0.prepare(call.clone(), sending.partition, wait_left, picked.far);
+            let prepared = self.0.prepare(call.clone(), sending.partition, wait_left, picked.far);
             async move {
-                let answer = picked.node.call(call, limit).await?;
-                self.0.update_view(&answer, &picked);
+                let answer = picked.node.call(prepared, limit).await?;
+                self.0.update_view(call, &answer, &picked);
                 Ok(answer)
             }
         };
         let resending = Resending {
             reach: Reach::AnyRegion,
             is_reserve: matches!(call, Call::Reserve(_)),
+            is_local: matches!(call, Call::Reserve(of) if self.0.view().local_endpoints.contains(&of.tenant, &of.endpoint)),
             moves: reach_of_moves(call),
         };
         self.send_with_resends(sending, resending, send, is_in_progress).await
@@ -123,7 +127,7 @@ impl Client {
     where
         F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
     {
-        self.request_with(Resending { reach, is_reserve: false, moves: None }, wait, method).await
+        self.request_with(Resending { reach, is_reserve: false, is_local: false, moves: None }, wait, method).await
     }
 
     /// Like [`Client::request`], for a method that changes nothing and that every node answers at once.
@@ -185,7 +189,7 @@ impl Client {
         loop {
             let sent = Moment::now();
             let wait_left = if may_wait { wait_until.since(sent) } else { Duration::ZERO };
-            let Some(picked) = next_node.take().or_else(|| self.0.pick(partition, resending.reach, &tried)) else {
+            let Some(picked) = next_node.take().or_else(|| self.0.pick(partition, resending, &tried)) else {
                 let message = "no node address is configured".to_owned();
                 return Err(SendError::permanent(codes::UNREACHABLE, Certainty::Definite, message).into_error(earlier));
             };
@@ -271,13 +275,13 @@ impl Inner {
     }
 
     /// Picks the node of a send.
-    fn pick(&self, partition: Option<u16>, reach: Reach, tried: &[u32]) -> Option<Picked> {
+    fn pick(&self, partition: Option<u16>, resending: Resending, tried: &[u32]) -> Option<Picked> {
         let mut view = self.view();
         if tried.is_empty() {
             view.budget.record_send();
             view.overload_budget.record_send();
         }
-        view.pick(partition, reach, tried)
+        view.pick(partition, resending.reach, tried, resending.is_local)
     }
 
     /// `None` if the send cannot move. A move is a resend, so the application's limits on resends apply.
@@ -324,7 +328,7 @@ impl Inner {
         call
     }
 
-    fn update_view(&self, answer: &Answer, from: &Picked) {
+    fn update_view(&self, call: &Call, answer: &Answer, from: &Picked) {
         let epoch = match answer {
             Answer::Reserve(answer) => &answer.epoch,
             Answer::Complete(answer) => &answer.epoch,
@@ -339,6 +343,9 @@ impl Inner {
         let Some(epoch) = epoch else { return };
         let mut view = self.view();
         view.record_work(from.serial, Moment::now());
+        if let (Call::Reserve(request), Answer::Reserve(response)) = (call, answer) {
+            view.local_endpoints.record_outcome(request, response);
+        }
         if !view.update(epoch, from.far) {
             self.stale.notify_one();
         }
@@ -450,7 +457,7 @@ mod tests {
                 let mut view = client.0.view();
                 view.trust(1);
                 view.apply_topology(topology, false, &client.0.settings);
-                view.pick(Some(0), Reach::AnyRegion, &[]).unwrap().serial
+                view.pick(Some(0), Reach::AnyRegion, &[], false).unwrap().serial
             };
             assert_eq!(pick_after_topology(), 1);
             let now = Moment::now();

@@ -12,6 +12,7 @@ use rand::{Rng as _, SeedableRng as _};
 use super::Settings;
 use super::call::Reach;
 use super::clock::Moment;
+use super::local_endpoints::LocalEndpoints;
 use super::node::Node;
 use super::questions::WatchedSend;
 use super::retry::RetryBudget;
@@ -51,6 +52,7 @@ pub(super) struct ClusterView {
     pub(super) overload_budget: RetryBudget,
     pub(super) random: StdRng,
     pub(super) watcher: Watcher,
+    pub(super) local_endpoints: LocalEndpoints,
 }
 
 #[derive(Debug)]
@@ -104,6 +106,7 @@ impl ClusterView {
             overload_budget: budget,
             random: StdRng::from_os_rng(),
             watcher: Watcher::new(),
+            local_endpoints: LocalEndpoints::default(),
         };
         let nodes = nodes.into_iter().map(|node| (node, false));
         for (node, far) in nodes.chain(fallback.into_iter().map(|node| (node, true))) {
@@ -130,6 +133,23 @@ impl ClusterView {
         });
     }
 
+    /// Replaces the configured nodes of this region. Those that stay keep their connections and their standing.
+    pub(super) fn configure(&mut self, nodes: Vec<Node>) {
+        for member in self.members.iter_mut().filter(|member| !member.far) {
+            member.configured = nodes.iter().any(|node| node.address() == member.node.address());
+            if member.configured && member.standing == Standing::New {
+                member.standing = Standing::Trusted;
+            }
+        }
+        // A node with an id is in the topology, and would be discovered again.
+        self.members.retain(|member| member.configured || member.node_id.is_some());
+        for node in nodes {
+            if self.members.iter().all(|member| member.node.address() != node.address()) {
+                self.add(node, true, false);
+            }
+        }
+    }
+
     /// The nodes that may get calls, in order of configuration: those of this region first, suspects last in each.
     pub(super) fn nodes(&self) -> Vec<Picked> {
         let mut members: Vec<&Member> = self.within(Reach::AnyRegion).collect();
@@ -153,12 +173,24 @@ impl ClusterView {
         self.epochs.get(home).and_then(|epochs| epochs.get(usize::from(partition))).copied().unwrap_or_default()
     }
 
-    /// Picks the node of the next send of a call that was sent to `tried` before.
-    pub(super) fn pick(&mut self, partition: Option<u16>, reach: Reach, tried: &[u32]) -> Option<Picked> {
+    /// Picks the node of the next send of a call that was sent to `tried` before. `is_local` if it reserves a key of one
+    /// of the [`LocalEndpoints`].
+    pub(super) fn pick(
+        &mut self,
+        partition: Option<u16>,
+        reach: Reach,
+        tried: &[u32],
+        is_local: bool,
+    ) -> Option<Picked> {
         let leader = self.leader(partition);
         let random = self.random.random();
         let members = || self.within(reach);
-        let candidates: Vec<Candidate> = members().map(|member| member.candidate(tried, &self.watcher)).collect();
+        let mut candidates: Vec<Candidate> = members().map(|member| member.candidate(tried, &self.watcher)).collect();
+        if is_local && tried.is_empty() && is_region_silent(&candidates) {
+            for candidate in &mut candidates {
+                candidate.silent = false;
+            }
+        }
         let member = members().nth(choose(&candidates, leader, random)?)?;
         Some(member.picked())
     }

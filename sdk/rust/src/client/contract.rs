@@ -45,6 +45,8 @@ impl Client {
             QueriesClient::new(channel).get_contract(request).await
         };
         let message = self.read(method).await?;
+        let is_local = message.consistency == "local" && message.on_lapse != "hold";
+        self.0.view().local_endpoints.record(tenant, endpoint, is_local);
         Contract::from_message(message).ok_or_else(|| SendError::unknown_outcome().into_error(Certainty::Definite))
     }
 }

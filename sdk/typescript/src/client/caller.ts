@@ -34,6 +34,8 @@ export interface Call {
   /** Its cursors and positions are those of one region, so it never goes to another. */
   isRegional?: boolean;
   isReserve?: boolean;
+  /** It reserves a key of an endpoint that is known to be `local`. */
+  isLocal?: boolean;
   isOfGrant?: boolean;
   /** Middleware makes it for a request that has not begun. Requests arrive however many wait, so it may be refused. */
   isNewRequest?: boolean | undefined;
@@ -102,7 +104,7 @@ export class Caller {
     for (;;) {
       signal?.throwIfAborted();
       const sentAt = now();
-      const node: Member = nextNode ?? this.view.pick(partition, tried, Math.random(), isRegional);
+      const node: Member = nextNode ?? this.view.pick(partition, tried, Math.random(), isRegional, call.isLocal);
       const waitMs = mayWait ? Math.max(0, Math.ceil(waitUntil - sentAt)) : 0;
       const limitMs = Math.min(deadline - sentAt, this.settings.attemptTimeoutMs + waitMs);
       const authorization = this.token.header;

@@ -107,9 +107,15 @@ export class ClusterView {
    * is not suspect; it is not silent; it is in this region, or in another one after two failures here; it leads
    * the partition, or is the one to which a quiet client is connected.
    */
-  pick(partition: number | undefined, tried: ReadonlySet<Member>, random: number, isRegional = false): Member {
+  pick(
+    partition: number | undefined,
+    tried: ReadonlySet<Member>,
+    random: number,
+    isRegional = false,
+    isLocal = false,
+  ): Member {
     const leader = this.leader(partition);
-    const avoided = this.watcher.avoided(this.#members, leader);
+    const avoided = this.watcher.avoided(this.#members, leader, isLocal && tried.size === 0);
     const preferred = this.isQuiet && tried.size === 0 ? this.#connectedOr(leader) : leader;
     const leavesRegion = [...tried].filter(({ far }) => !far).length >= MAX_LOCAL_TRIES;
     const rank = (node: Member) =>

@@ -80,8 +80,9 @@ export class Watcher {
    * A silent leader keeps its calls until it is replaced: other nodes would forward them to it and fail them, and those
    * resends would use up the retry budget.
    */
-  avoided(nodes: Member[], leader: string | undefined): Member[] {
+  avoided(nodes: Member[], leader: string | undefined, staysInRegion = false): Member[] {
     const isRegionSilent = lacksMajority(nodes, (node) => this.isSilent(node));
+    if (isRegionSilent && staysInRegion) return [];
     return nodes.filter((node) => (this.isSilent(node) && node.origin !== leader) || (isRegionSilent && !node.far));
   }
 

@@ -8,6 +8,7 @@ import { TrafficReporter } from "../traffic/reporter.js";
 import { type Answer, type Call, Caller } from "./caller.js";
 import { HoldfastError } from "./errors.js";
 import { Grant, lateGrant } from "./grant.js";
+import { LocalEndpoints } from "./local-endpoints.js";
 import type { ClientOptions } from "./options.js";
 import type * as types from "./types.js";
 import * as wire from "./wire.js";
@@ -40,6 +41,7 @@ export class StoreClient {
   readonly log: Log;
   readonly #caller: Caller;
   readonly #withdrawals: Withdrawals;
+  readonly #localEndpoints = new LocalEndpoints();
   readonly #clientVersion: string | undefined;
   /** Releases of grants that never reached the application. */
   readonly #background = new Set<Promise<unknown>>();
@@ -145,7 +147,9 @@ export class StoreClient {
       headers: known?.etag ? { "if-none-match": known.etag } : {},
       mayMove: true,
     });
-    return status === 304 && known ? known : wire.contract(message, header("etag"));
+    const contract = status === 304 && known ? known : wire.contract(message, header("etag"));
+    this.#localEndpoints.record(tenant, endpoint, contract.consistency === "local" && contract.onLapse !== "hold");
+    return contract;
   }
 
   /** Lists the open conflicts, of one tenant or of all. This and the next two need the role `worker`. */
@@ -216,10 +220,12 @@ export class StoreClient {
       client_version: reserve.clientVersion || this.#clientVersion,
     };
     const request: Call["request"] = (wait_ms, seen) => ({ path: "/v1/reserve", body: { ...members, wait_ms, seen } });
-    const call = { route: { tenant, key }, request, waitMs, isReserve: true, isNewRequest, mayMove: true };
+    const isLocal = this.#localEndpoints.has(tenant, endpoint ?? "");
+    const call = { route: { tenant, key }, request, waitMs, isReserve: true, isLocal, isNewRequest, mayMove: true };
     const { answer, grant } = await this.#callForGrant(call, "granted", signal, () => {
       if (reserve.failsClosed) this.#withdrawals.add(call);
     });
+    if (grant) this.#localEndpoints.recordGrant(tenant, endpoint ?? "", grant);
     const outcome = grant ? ({ outcome: "granted", grant } as const) : wire.replayOrDenial(answer.message);
     return { outcome: { ...outcome, epoch: answer.epoch }, isFirstEffect: answer.isFirstEffect };
   }

@@ -8,10 +8,11 @@ from __future__ import annotations
 import contextlib
 import json
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, Generic, TypeVar
 
+from .._redaction import without_locals
 from ..credentials import AccessToken
 from ..errors import StoreError
 from ..model import InProgress
@@ -51,7 +52,7 @@ class Call:
     """What all sends of a call share, the nonce in `body` included. Without a body it is a GET."""
 
     target: str
-    body: Mapping[str, Any] | None = None
+    body: Mapping[str, Any] | None = field(default=None, repr=False)
     key: tuple[str, str] | None = None
     """Tenant and key, to find the leader."""
     wait: float = 0.0
@@ -60,6 +61,8 @@ class Call:
     """A shorter limit than that of the client."""
     etag: str | None = None
     is_reserve: bool = False
+    is_local: bool = False
+    """It reserves a key of an endpoint that is known to be `local`."""
     is_of_grant: bool = False
     """Calls of a grant are not limited, so that waiting reserves cannot block the completion that they wait for."""
     is_new_request: bool = False
@@ -118,7 +121,9 @@ class Caller:
         while True:
             sent_at = runtime.now()
             partition = view.partition(*call.key) if call.key else None
-            node = next_node or view.pick(partition, tried, may_leave_region=not call.is_regional)
+            node = next_node or view.pick(
+                partition, tried, may_leave_region=not call.is_regional, is_local=call.is_local
+            )
             wait = max(call.wait - (sent_at - started), 0.0) if may_wait else 0.0
             # A send that waits for another attempt is late on purpose.
             watch = None if wait else self._watch(view, call, node, partition, tried)
@@ -279,6 +284,7 @@ class Caller:
         with contextlib.suppress(StoreError):
             await self.refresh()
 
+    @without_locals
     def _prepare(
         self,
         call: Call,

@@ -86,14 +86,14 @@ class Watcher:
             return False
         return self._answered >= max(asked_at, node.worked_at) + max(self.late_after, _MIN_SILENCE)
 
-    def avoided(self, nodes: Sequence[Node], leader: str | None) -> list[Node]:
+    def avoided(self, nodes: Sequence[Node], leader: str | None, *, stays_in_region: bool = False) -> list[Node]:
         """A silent leader keeps its calls until it is replaced.
 
         Other nodes would forward them to it and fail them, and those resends would use up the retry budget.
         """
         silent = [node for node in nodes if self.is_silent(node)]
         if silent and _lacks_majority(nodes, self.is_silent):
-            return [node for node in nodes if node in silent or not node.is_far]
+            return [] if stays_in_region else [node for node in nodes if node in silent or not node.is_far]
         return [node for node in silent if node.url != leader]
 
     def destination(self, nodes: Sequence[Node], leader: str | None, send: WatchedSend) -> Node | None:

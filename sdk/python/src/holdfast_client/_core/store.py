@@ -13,6 +13,7 @@ from ..errors import StoreError
 from . import wire
 from .caller import Call, Caller
 from .grant import GrantState
+from .local_endpoints import LocalEndpoints
 from .recent_completions import RecentCompletions
 from .runtime import PerProcess
 from .view import parse_epoch
@@ -52,6 +53,7 @@ class Store:
         self.caller = caller
         self.runtime = caller.runtime
         self.reporters = Reporters(caller)
+        self._local_endpoints = LocalEndpoints()
         self._recent = PerProcess(lambda: RecentCompletions(caller))
         self._withdrawals = PerProcess(lambda: Withdrawals(caller, self.lookup))
 
@@ -64,7 +66,7 @@ class Store:
     ) -> Reserved:
         """Reserves a key for a caller that is not cancelled."""
         tenant, key = reservation.tenant, reservation.key
-        body = wire.encode_fingerprint(reservation.request) | {
+        fields = {
             "tenant": tenant,
             "key": key,
             "endpoint": reservation.endpoint,
@@ -74,11 +76,13 @@ class Store:
         }
         call = Call(
             "/v1/reserve",
-            body,
+            # In a variable, the caller's headers would be in error reports.
+            wire.encode_fingerprint(reservation.request) | fields,
             (tenant, key),
             reservation.wait,
             deadline,
             is_reserve=True,
+            is_local=self._local_endpoints.has(tenant, reservation.endpoint),
             is_new_request=is_new_request,
         )
         try:
@@ -89,6 +93,7 @@ class Store:
             raise
         outcome = answer.value
         if isinstance(outcome, wire.Granted):
+            self._local_endpoints.record_grant(tenant, reservation.endpoint, outcome)
             outcome = self._grant(tenant, key, outcome, answer.sent_at, None if answer.earlier_were_definite else call)
         elif reservation.fails_closed and not answer.earlier_were_definite and not isinstance(outcome, model.Replay):
             # An outcome such as in_doubt says nothing about an earlier send that was lost.
@@ -164,6 +169,8 @@ class Store:
         answer = await self.caller.call(
             call, lambda fields: known[0] if known and not fields else wire.contract(fields)
         )
+        is_local = answer.value.consistency == "local" and answer.value.on_lapse != "hold"
+        self._local_endpoints.record(tenant, endpoint, is_local=is_local)
         return answer.value, answer.reply.headers.get("etag", call.etag)
 
     async def conflict_page(self, tenant: str | None, after: str | None) -> tuple[list[model.Conflict], str | None]:

@@ -131,7 +131,9 @@ class View:
         nodes = (node for node in self._nodes if node.standing != "new")
         return sorted(nodes, key=lambda node: (node.is_far, node.standing == "suspect"))
 
-    def pick(self, partition: int | None, tried: Sequence[Node], *, may_leave_region: bool) -> Node:
+    def pick(
+        self, partition: int | None, tried: Sequence[Node], *, may_leave_region: bool, is_local: bool = False
+    ) -> Node:
         """Prefers, in this order: untried, not suspect, not silent, the right region, the leader. Then at random."""
         leader = self.leader(partition)
         preferred = self._connected_or(leader) if self._quiet_calls and not tried else leader
@@ -141,7 +143,7 @@ class View:
                 if node.url == preferred and not node.is_far:
                     return node
         leaves_region = len({node for node in tried if not node.is_far}) >= _MAX_LOCAL_TRIES
-        avoided = self.watcher.avoided(self._nodes, leader)
+        avoided = self.watcher.avoided(self._nodes, leader, stays_in_region=is_local and not tried)
         ranks = {
             node: (
                 node in tried,

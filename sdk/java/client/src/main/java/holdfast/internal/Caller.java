@@ -42,6 +42,7 @@ public final class Caller implements AutoCloseable {
     private final Transport transport;
     private final RecentCompletions recent;
     private final Questions questions;
+    private final LocalEndpoints localEndpoints = new LocalEndpoints();
     private final Semaphore slots = new Semaphore(MAX_CALLS);
 
     /** The settings of a client. {@code tls} and {@code token} may be null. */
@@ -130,6 +131,10 @@ public final class Caller implements AutoCloseable {
         return tasks;
     }
 
+    public LocalEndpoints localEndpoints() {
+        return localEndpoints;
+    }
+
     public RetryBudget budget() {
         return budget;
     }
@@ -193,9 +198,10 @@ public final class Caller implements AutoCloseable {
         ClusterView.Node nextNode = null;
         boolean mayWait = false;
         boolean mayLeaveRegion = call.mayLeaveRegion();
+        boolean isLocal = localEndpoints.isLocalReserve(call);
         recordCall();
         while (true) {
-            ClusterView.Node node = nextNode != null ? nextNode : view.pick(partition, tried, mayLeaveRegion);
+            ClusterView.Node node = nextNode != null ? nextNode : view.pick(partition, tried, mayLeaveRegion, isLocal);
             Duration wait = mayWait ? waitEnd.remaining() : Duration.ZERO;
             var send = new Send(view, call, node, wait, settings.attemptTimeout(), end);
             Watch watch = mayWait || overload != null ? null : questions.watch(call, node, partition, tried);

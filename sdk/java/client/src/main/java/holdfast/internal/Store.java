@@ -84,6 +84,7 @@ public final class Store {
             return caller.call(call, answer -> {
                 String name = answer.json().get("outcome").text();
                 if (name.equals("granted")) {
+                    caller.localEndpoints().recordGrant(call, answer.json());
                     Grant grant = open(call, answer, reservation.retention(), reservation.workLimit());
                     return new Reserved(grant, null, answer.epoch());
                 }

@@ -99,7 +99,10 @@ final class Contracts {
         private void fetch(String tenant, String endpoint, Duration limit) {
             Call call = query(tenant, endpoint);
             try {
-                known = caller.call(call.until(Deadline.in(limit)), answer -> Fetched.of(answer.json()));
+                known = caller.call(call.until(Deadline.in(limit)), answer -> {
+                    caller.localEndpoints().recordContract(tenant, endpoint, answer.json());
+                    return Fetched.of(answer.json());
+                });
             } catch (StoreException e) {
                 Tasks.LOG.log(Level.INFO, "a contract was not renewed: {0}", e.getMessage());
             }
