@@ -101,7 +101,8 @@ async fn a_node_warns_once_if_sagas_run_before_version_15() -> anyhow::Result<()
         let client = Client::grpc(node.address())?;
         for key in ["first", "second"] {
             let token = ReserveCall::new(key, 1).granted(&client).await?.token;
-            let checkpoint = Some(api::CheckpointData { name: name.into(), data: r#"{"v":1,"steps":[{}]}"#.into() });
+            let checkpoint =
+                Some(api::CheckpointData { name: name.into(), data: r#"{"v":1,"input":1,"steps":[]}"#.into() });
             let request = api::CheckpointRequest { tenant: TENANT.into(), key: key.into(), token, checkpoint };
             let stored = client.checkpoint(request).await;
             ensure!(stored.is_ok(), "{stored:?}");

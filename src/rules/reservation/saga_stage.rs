@@ -6,6 +6,10 @@
 //!
 //! The order is read from the checkpoint itself, so it also holds for clients that send nothing else to order their calls.
 //! Other checkpoints have none: their data is opaque, and an application may store an earlier one again on purpose.
+//! That includes those of a hand-written saga with a similar name, whose list of steps may shrink. So only the whole form of
+//! the SDKs has an order.
+
+use std::collections::BTreeMap;
 
 use serde::Deserialize;
 use serde::de::IgnoredAny;
@@ -26,13 +30,31 @@ pub struct SagaStage {
     pub number: u64,
 }
 
-/// The members of a saga's checkpoint that determine its stage.
+/// The names in a JSON object. Its values are skipped, because some are valid only in the saga's own language.
+type Members = BTreeMap<String, IgnoredAny>;
+
+/// The data of a saga's checkpoint.
 #[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
 struct Progress {
     v: u32,
-    steps: Vec<IgnoredAny>,
-    refused: Option<IgnoredAny>,
+    #[serde(rename = "input")]
+    _input: IgnoredAny,
+    steps: Vec<Members>,
+    refused: Option<Members>,
     undone: Option<u64>,
+}
+
+impl Progress {
+    /// Whether an SDK could have written it. Steps run one at a time, so only the last one can lack its result.
+    fn is_of_sdk(&self) -> bool {
+        let is_complete = |step: &Members| step.keys().eq(["name", "result"]);
+        let is_refusal = |refused: &Members| refused.keys().filter(|name| *name != "step").eq(["detail", "status"]);
+        self.v == VERSION
+            && self.steps.iter().rev().skip(1).all(is_complete)
+            && self.steps.last().is_none_or(|last| is_complete(last) || last.keys().eq(["name"]))
+            && self.refused.as_ref().is_none_or(is_refusal)
+    }
 }
 
 impl SagaStage {
@@ -42,10 +64,10 @@ impl SagaStage {
         if !name.starts_with(NAME_PREFIX) {
             return None;
         }
-        let Progress { v, steps, refused, undone } = serde_json::from_slice(data).ok()?;
+        let Progress { steps, refused, undone, .. } = serde_json::from_slice(data).ok().filter(Progress::is_of_sdk)?;
         let begun = u64::try_from(steps.len()).ok()?;
         let number = begun.saturating_add(refused.is_some().into()).saturating_add(undone.unwrap_or_default());
-        (v == VERSION).then_some(Self { token, number })
+        Some(Self { token, number })
     }
 
     /// Whether one attempt has reached this stage before `other`. The stages of two attempts have no order: a worker
@@ -87,8 +109,8 @@ mod tests {
 
     #[test]
     fn other_checkpoints_have_no_stage() {
-        assert_eq!(stage("charged", r#"{"v":1,"steps":[]}"#), None);
-        for data in ["", "text", "{}", r#"{"v":2,"steps":[]}"#, r#"{"v":1,"steps":3}"#] {
+        assert_eq!(stage("charged", r#"{"v":1,"input":1,"steps":[]}"#), None);
+        for data in ["", "text", "{}", r#"{"v":2,"input":1,"steps":[]}"#, r#"{"v":1,"input":1,"steps":3}"#] {
             assert_eq!(stage("saga:order", data), None, "{data}");
         }
     }

@@ -70,7 +70,7 @@ fn signature() -> crate::rules::cluster_config::Signature {
 #[tokio::test]
 async fn a_late_checkpoint_of_a_saga_is_ignored_from_version_15_on() {
     let node = Fixture::sole_voter().await;
-    let (first, second) = (r#"{"v":1,"steps":[{}]}"#, r#"{"v":1,"steps":[{},{}]}"#);
+    let (first, second) = (r#"{"v":1,"input":1,"steps":[]}"#, r#"{"v":1,"input":1,"steps":[{"name":"a"}]}"#);
     for (version, name, kept) in [(14, "a", first), (15, "b", second)] {
         let command = ConfigCommand { signature: signature(), kind: ConfigChange::SetVersion(ClusterVersion(version)) };
         node.region.config().change(command, test_deadline()).await.unwrap();
