@@ -58,6 +58,7 @@ pub struct ReserveCall {
     /// Name of the endpoint, which selects the policy.
     pub endpoint: EndpointName,
     /// Method and path of the request, if they are known and are not that name. Their policy may apply instead.
+    /// `(job)` for a job.
     pub path: Option<EndpointName>,
     /// Fingerprint of the request.
     pub fingerprint: Fingerprint,

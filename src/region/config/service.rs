@@ -24,7 +24,7 @@ use crate::rules::cluster_config::state::{AllowedTenants, Revision};
 use crate::rules::cluster_config::{self, ClusterConfig};
 use crate::rules::policy::Severity;
 use crate::rules::policy::contract::Contract;
-use crate::rules::policy::path_policy::{NamedEndpoint, terms_at_path};
+use crate::rules::policy::path_policy::{JOB_PATH, NamedEndpoint, terms_at_path};
 use crate::rules::policy::set::PolicySet;
 
 /// How long a call waits for this node to apply a tenant or a selection that other nodes know.
@@ -88,6 +88,11 @@ impl ConfigService {
         let (config, tenant) = (self.recovered_config()?, &call.key.tenant);
         let parsed = self.policies.current(&config)?;
         let mut named = self.policies.effective(&parsed, tenant, &call.endpoint);
+        if call.path.as_ref().is_some_and(|path| path.as_str() == JOB_PATH) {
+            let job = NamedEndpoint::new(&parsed.policies, &self.policies.defaults.contract, tenant, &call.endpoint);
+            named.terms.retention_ms = job.job_retention_ms();
+            return Ok(then(named, &config));
+        }
         let of_path =
             call.path.as_ref().and_then(|path| self.policies.of_path(&parsed, (tenant, &call.endpoint), path));
         named.terms =

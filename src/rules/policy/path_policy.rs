@@ -18,6 +18,9 @@ use crate::rules::reservation::record::{GrantTerms, OnLapse};
 /// The prefixes in a contract, of which middleware caches thousands. More are shortened until they coincide.
 const MAX_PREFIXES: usize = 32;
 
+/// Stands for the path of a job. It begins with no method, so no policy of a path matches it, also on an older leader.
+pub(crate) const JOB_PATH: &str = "(job)";
+
 /// An endpoint under the name that its caller has given it.
 pub struct NamedEndpoint<'a> {
     policies: &'a PolicySet,
@@ -61,6 +64,13 @@ impl<'a> NamedEndpoint<'a> {
     #[must_use]
     pub fn path_policy(&self, path: &EndpointName) -> Option<Rule<'a>> {
         self.rule_at(path).filter(|rule| self.yields_to(rule))
+    }
+
+    /// Returns the retention of a job, in milliseconds. Clients send a job as `POST /`, and users of 0.5.0 rely on the longer
+    /// retention of that path's policy. Without it, a late retry of the job would run again without a flag.
+    pub(crate) fn job_retention_ms(&self) -> u64 {
+        let rule = path_name(self.name, "POST", "/").and_then(|root| self.path_policy(&root));
+        rule.map_or(0, |rule| rule.policy.complete.contract.retention_ms).max(self.contract.retention_ms)
     }
 
     /// Returns the policy that a path would have as an endpoint of its own.

@@ -23,7 +23,7 @@ use crate::region::calls::{
 };
 use crate::rules::cluster_config::Signature;
 use crate::rules::policy::coverage::DEFAULT_ENDPOINT;
-use crate::rules::policy::path_policy::path_name;
+use crate::rules::policy::path_policy::{JOB_PATH, path_name};
 
 /// A Reserve call, with a digest or with the request to fingerprint.
 #[derive(Clone, Debug)]
@@ -172,10 +172,13 @@ pub(super) fn reserve(request: v1::ReserveRequest, received: Monotonic) -> Resul
             (endpoint, none_yet, Some(Box::new(request)))
         }
     };
-    let over_http = request.as_deref().filter(|request| !describes_job(request, &endpoint, &client_version));
+    let path = request.as_deref().and_then(|request| match describes_job(request, &endpoint, &client_version) {
+        true => EndpointName::parse(JOB_PATH).ok(),
+        false => path_name(&endpoint, &request.method, &request.path),
+    });
     let call = Box::new(ReserveCall {
         key,
-        path: over_http.and_then(|request| path_name(&endpoint, &request.method, &request.path)),
+        path,
         endpoint,
         fingerprint,
         nonce: validate::nonce(&nonce)?,
