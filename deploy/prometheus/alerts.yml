@@ -73,6 +73,19 @@ groups:
           description: "Forgotten keys run again, flagged. `holdfast ctl status` names the node that still has them: keep its directory."
           runbook_url: https://holdfast.example/docs/operations/outdated-data.md#forgotten-entries
 
+      - alert: HoldfastWentBack
+        expr: >-
+          max by (cluster_id) (
+            holdfast_findings{kind="went_back"} * on (job, instance) group_left (cluster_id) holdfast_node_info
+          ) > 0
+        for: 1m
+        labels:
+          severity: page
+        annotations:
+          summary: "cluster {{ $labels.cluster_id }} may have lost data: a client has seen more of its log"
+          description: "After a start on snapshots or empty disks, lost keys run again. Stop the callers, restore, and seal."
+          runbook_url: https://holdfast.example/docs/operations/outdated-data.md#the-whole-cluster-went-back
+
       - alert: HoldfastNotEncrypted
         expr: >-
           max by (cluster_id) (

@@ -18,6 +18,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Wake};
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -35,6 +36,10 @@ pub trait SimulatedMachine: Sync {
     fn uptime(&self) -> Duration;
     /// The duration of the next disk sync.
     fn next_sync_duration(&self) -> Duration;
+    /// How long it takes to read a key from the disk. With zero, every key counts as cached.
+    fn read_duration(&self) -> Duration {
+        Duration::ZERO
+    }
     /// Listens on an address and returns its connections. The address is free again once the receiver is dropped.
     ///
     /// # Errors
@@ -89,6 +94,15 @@ pub fn run_blocking<T: Send + 'static>(
 ) -> BoxFuture<'static, Result<T, JoinError>> {
     let task = start_blocking(Box::new(move || Box::new(work())));
     Box::pin(async move { Ok(*task.await?.downcast::<T>().expect("the result is that of the work")) })
+}
+
+/// Like [`run_blocking`], for work that reads keys into the cache. A simulated machine lets it wait for its disk.
+#[expect(clippy::disallowed_methods, reason = "the read outlives a caller that leaves, as on a real machine")]
+pub(crate) async fn run_disk_read(work: Box<dyn FnOnce() + Send>) {
+    let _read_again_anyway = match simulated_machine().map(SimulatedMachine::read_duration) {
+        None => run_blocking(work).await,
+        Some(duration) => tokio::spawn(tokio::time::sleep(duration).map(|()| work())).await,
+    };
 }
 
 /// Like [`run_blocking`], for a future that computes or reads the disk for long between its waits. In a simulation the

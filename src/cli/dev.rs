@@ -111,6 +111,7 @@ pub(crate) fn run(dev: Dev) -> Result<Exit, CommandError> {
         ..Settings::default()
     };
     let mut resolved = data.resolve(settings)?;
+    resolved.process.is_dev = true;
     resolved.process.traces = dev.traces.settings()?;
     telemetry::init(resolved.log, resolved.log_format).map_err(anyhow::Error::new)?;
     let has_console = resolved.node.console != ConsoleMode::Off;

@@ -70,7 +70,8 @@ async fn run(
         health.set_busy_with(Some("starting"));
     }
     let shutdown_limit = process.linger + settings.drain + SHUTDOWN_MARGIN;
-    let Some(node) = signals.unless_signaled(Node::start(settings, &health)).await else { return Ok(Exit::Ok) };
+    let starting = Node::start_as(settings, &health, process.is_dev);
+    let Some(node) = signals.unless_signaled(starting).await else { return Ok(Exit::Ok) };
     let node = node.map_err(node_start_error)?;
     let exporter =
         start_traces(process.traces, Source::Node { region: node.region().as_str(), node_id: node.node_id() });

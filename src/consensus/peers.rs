@@ -11,6 +11,7 @@ mod link;
 mod patches;
 mod probe;
 mod runs;
+mod term_boundaries;
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
@@ -24,6 +25,7 @@ use tonic::{Request, Status};
 
 pub use self::commit_delay::CommitDelay;
 pub use self::runs::{Newness, RunMismatch, RunTracker, restored_peer};
+pub(crate) use self::term_boundaries::TermBoundaries;
 use crate::base::clock::{self, Monotonic};
 use crate::base::limits;
 use crate::base::peer_proto::v1::peer_client::PeerClient;

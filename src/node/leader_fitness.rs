@@ -48,7 +48,7 @@ impl SlowDisks {
     }
 }
 
-/// The voters that would refuse new keys.
+/// The voters that would refuse new keys, or the retries of old ones.
 pub(super) fn unfit_voters(group: GroupId, voters: &BTreeSet<NodeId>, nodes: &Nodes) -> Unfit {
     let vitals_of = |voter: &NodeId| {
         let Contact::Reported(vitals) = &nodes.all.get(voter)?.contact else { return None };
@@ -59,6 +59,9 @@ pub(super) fn unfit_voters(group: GroupId, voters: &BTreeSet<NodeId>, nodes: &No
     let can_spare_full = reported.iter().filter(|(_, vitals)| !vitals.disk_full).count() > voters.len() / 2;
     let unfit = reported.into_iter().filter_map(|(voter, vitals)| {
         let partition = vitals.partitions.get(usize::from(group.partition().0))?;
+        if vitals.hung_read_ms > 0 {
+            return Some((voter, "its reads hang"));
+        }
         let grants = !group.is_global();
         if partition.global_behind || grants && partition.regional_behind {
             return Some((voter, "it is catching up"));

@@ -112,6 +112,8 @@ impl NodeRun {
             biased;
             reason = self.peers.runs().until_refused() => {
                 region.all_groups().for_each(|group| group.stop_serving(&reason));
+                // The others may have forgotten the very policy with the longest retention.
+                region.homes().limit_flag_of_lost_entries().await;
                 // The process may be killed before its shutdown gets that far.
                 self.end().await;
             }
@@ -133,6 +135,7 @@ impl NodeRun {
         let mut saved_at = clock::monotonic();
         loop {
             sleep(CHECK_PERIOD).await;
+            region.homes().limit_flag_of_lost_entries().await;
             let members = region.all_groups().map(Group::members).flat_map(|members| members.nodes.into_values());
             let others = members.map(|at| at.disk).filter(|disk| *disk != self.peers.me().disk);
             self.peers.runs().set_members(others.collect::<BTreeSet<_>>().into_iter().collect());

@@ -81,7 +81,8 @@ pub enum Failure {
     /// No attempt is recorded that may have executed, and an epoch that may have granted the key is lost. Whether it
     /// did can no longer be determined. Nothing was done.
     #[error(
-        "a region that was declared lost, or restored, may have granted the key: whether it did cannot be determined"
+        "a region that was declared lost, was restored or has forgotten entries may have granted the key: whether it did \
+         cannot be determined"
     )]
     GrantUnknown,
     /// A failure that the leader of the key's partition returned.
@@ -278,7 +279,10 @@ pub enum InvalidInput {
     #[error("the token is for another tenant or key")]
     TokenForAnotherKey,
     /// The tenant does not exist.
-    #[error("tenant {tenant} does not exist: an operator creates it with `holdfast ctl tenant create {tenant}`")]
+    #[error(
+        "tenant {tenant} does not exist: if it did before, the cluster has lost data and needs `holdfast restore`. \
+         Otherwise an operator creates it with `holdfast ctl tenant create {tenant}`"
+    )]
     TenantUnknown {
         /// The tenant.
         tenant: String,

@@ -21,7 +21,7 @@ fn the_file_of_runs_keeps_its_bytes() {
         member_disks: vec!["d2".to_owned()],
         refusal: "a copy".to_owned(),
         reinstatement: None,
-        lost_entries: None,
+        ..pb::Runs::default()
     };
     frozen("runs-v1", &runs, &codec::encode_message(&runs), |bytes| codec::decode_message("runs", bytes.to_vec()));
 }

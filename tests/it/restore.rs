@@ -14,6 +14,7 @@ use holdfast::storage::codec::pb;
 use holdfast::storage::store::{self, Store, StoreSettings};
 use holdfast_client::proto::v1 as api;
 use holdfast_client::proto::v1::admin_client::AdminClient;
+use holdfast_client::proto::v1::reserve_response::Outcome;
 
 use crate::client::{self, Client};
 use crate::cluster::{self, ClusterConfig, SERVING_DEADLINE};
@@ -340,5 +341,22 @@ async fn a_restore_flags_for_any_severity_and_refuses_data_of_a_later_program() 
     store::set_version(place.data(), ClusterVersion(ClusterVersion::NEWEST.0 + 1))?;
     let refusal = refused(place.data(), &[]).await?;
     ensure!(refusal.contains("start a later program"), "{refusal}");
+    Ok(())
+}
+
+/// Tests empty their store while its clients keep running.
+#[tokio::test]
+async fn a_client_that_has_seen_more_is_flagged_by_a_server_and_not_in_development() -> anyhow::Result<()> {
+    for is_server in [true, false] {
+        let place = TestFolder::new()?;
+        let node = if is_server { place.start().server() } else { place.start() }.run().await?;
+        let request = api::ReserveRequest { seen: Some(1_000), ..ReserveCall::new("order", 1).message() };
+        let outcome = Client::grpc(node.address())?.reserve(request).await.map(|response| response.outcome);
+        ensure!(
+            matches!(&outcome, Ok(Some(Outcome::Granted(grant))) if grant.possible_duplicate == is_server),
+            "{outcome:?}"
+        );
+        node.stop().await?;
+    }
     Ok(())
 }

@@ -35,6 +35,9 @@ pub const DISK_READS_FACTOR: usize = 2;
 /// How long a call waits for its turn to read the disk, in milliseconds. After 3 s its client would take the node for
 /// dead, and bring the same load to the next one.
 pub const MAX_DISK_READ_WAIT_MS: u64 = 2_000;
+/// How long a disk counts as hanging after a read that has hung, in milliseconds. A follower hardly reads, so only leading
+/// shows whether the disk has recovered, and each failed try costs seconds. A single read stays below the alert's 5 minutes.
+pub(crate) const HUNG_READ_PAUSE_MS: u64 = 240_000;
 /// Syncs of the log that usually take this long make a disk slow, in milliseconds: ten times those of a modest volume.
 pub const SLOW_SYNC_MS: u64 = 100;
 /// They also have to take this many times as long as on a majority of the voters, or no other leader would be faster.

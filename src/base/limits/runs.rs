@@ -9,3 +9,9 @@ pub const GREETING_TIMEOUT_MS: u64 = 1_000;
 /// How often a node stores how far the logs of its peers have grown, in milliseconds. It takes two syncs. A crash loses
 /// what the node has seen since.
 pub const SAVE_MARKS_MS: u64 = 5_000;
+/// Changes of a group's leader that a node remembers: about 2 KB in the file of runs. A member that has missed more cannot
+/// tell whether a snapshot has its committed entries.
+pub(crate) const MAX_LEADER_CHANGES: usize = 64;
+/// How long a node reports a client that had seen more of a log than its leader, in milliseconds. The log may outgrow that
+/// position in seconds, but the keys stay lost, so the report has to outlast a weekend.
+pub(crate) const CLIENT_AHEAD_MS: u64 = 3 * 24 * 3_600_000;

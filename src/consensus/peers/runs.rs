@@ -15,6 +15,7 @@ use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 
 use tokio::sync::watch;
 
+use super::term_boundaries::TermBoundaries;
 use crate::base::limits;
 use crate::base::peer_proto::v1::{Introduction, Node};
 use crate::storage::codec::pb::{KnownNode, LostEntries, Reinstatement, Run, RunMark, Runs};
@@ -59,6 +60,9 @@ pub struct RunTracker {
     lost_in_region: OnceLock<LostEntries>,
     /// Takes precedence, because it concerns the other regions too.
     lost_globally: OnceLock<LostEntries>,
+    /// Of all losses, the one whose flag ends last. Calls take its lock only if one of the two above is set.
+    latest_loss: Mutex<Option<LostEntries>>,
+    pub(crate) term_boundaries: TermBoundaries,
 }
 
 #[derive(Default)]
@@ -94,6 +98,7 @@ impl RunTracker {
         if let Some(lost) = stored.lost_entries {
             tracker.record_lost_entries(lost);
         }
+        tracker.term_boundaries.load(stored.term_boundaries);
         tracker
     }
 
@@ -112,7 +117,8 @@ impl RunTracker {
             member_disks: state.member_disks.clone(),
             refusal: self.refusal.borrow().clone(),
             reinstatement: state.reinstatement.clone(),
-            lost_entries: self.lost_entries().cloned(),
+            lost_entries: self.latest_loss(),
+            term_boundaries: self.term_boundaries.to_stored(),
         }
     }
 
@@ -149,7 +155,7 @@ impl RunTracker {
             refused: self.refusal().is_some(),
             peer: state.announced.peer.clone(),
             api: state.announced.api.clone(),
-            lost_entries: self.lost_entries().cloned(),
+            lost_entries: self.latest_loss(),
         }
     }
 
@@ -316,16 +322,27 @@ impl RunTracker {
         });
     }
 
-    /// Records for good that a majority has forgotten committed entries. Returns whether that is new.
+    /// Records that a majority has forgotten committed entries, or when the flag for that ends. Returns whether the loss is
+    /// new.
     pub fn record_lost_entries(&self, lost: LostEntries) -> bool {
         let place = if lost.region.is_empty() { &self.lost_globally } else { &self.lost_in_region };
-        place.set(lost).is_ok()
+        let is_first = place.set(lost.clone()).is_ok();
+        let mut latest = self.latest_loss.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = latest.take().unwrap_or_else(|| lost.clone());
+        let witness = known.node_id;
+        latest.insert(later_loss(known, lost)).node_id != witness || is_first
     }
 
-    /// Whether the logs of this node lack committed entries. Any key that seems new may then have been executed.
+    /// The first report that the logs of this node lack committed entries, also if its flag has ended.
     #[must_use]
     pub fn lost_entries(&self) -> Option<&LostEntries> {
         self.lost_globally.get().or(self.lost_in_region.get())
+    }
+
+    /// The loss whose flag ends last.
+    pub(crate) fn latest_loss(&self) -> Option<LostEntries> {
+        self.lost_entries()?;
+        self.latest_loss.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Whether an introduction is from a known node that is neither left behind by a restore nor a copy. What any other
@@ -366,6 +383,19 @@ impl From<KnownNode> for Node {
 #[must_use]
 pub fn restored_peer(refusal: &str) -> Option<&str> {
     Some(refusal.strip_prefix(LEFT_BEHIND)?.split_once(". ")?.0)
+}
+
+/// Merges two reports. A node stops for good when it finds a loss, so two that name the same node are of the same loss. An
+/// older program repeats that one without its end, which must not begin the flag anew.
+fn later_loss(known: LostEntries, reported: LostEntries) -> LostEntries {
+    if known.node_id == reported.node_id {
+        let flagged_until_unix_ms = known.flagged_until_unix_ms.max(reported.flagged_until_unix_ms);
+        let wider = if reported.region.is_empty() { reported } else { known };
+        return LostEntries { flagged_until_unix_ms, ..wider };
+    }
+    let end =
+        |lost: &LostEntries| (lost.flagged_until_unix_ms == 0, lost.flagged_until_unix_ms, lost.region.is_empty());
+    if end(&reported) > end(&known) { reported } else { known }
 }
 
 fn last_mark(runs: &[Run], log_end: u64) -> Option<RunMark> {

@@ -9,6 +9,7 @@ use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine, Snapsh
 
 use crate::base::ids::RegionName;
 use crate::base::platform;
+use crate::consensus::peers::TermBoundaries;
 use crate::consensus::raft::log_store::GroupLog;
 use crate::consensus::raft::snapshot_builder::{FlushBuilder, GroupSnapshot, SnapshotData};
 use crate::consensus::raft::snapshot_exports::{Meta, SnapshotExports};
@@ -30,6 +31,7 @@ pub(super) struct EntryApplier {
     pub(super) exports: Arc<SnapshotExports>,
     /// The metadata of the state on disk when this process started.
     initial_meta: Meta,
+    boundaries: TermBoundaries,
 }
 
 /// The replies to applied entries that are not written yet, each with the call that waits for it.
@@ -55,6 +57,7 @@ impl EntryApplier {
         hooks: ApplyHooks,
         log: GroupLog,
         region: RegionName,
+        boundaries: TermBoundaries,
     ) -> Result<Self, StoreError> {
         let exports = SnapshotExports::new(store.clone());
         let machine = StateMachine::open(store, hooks, region)?;
@@ -62,7 +65,7 @@ impl EntryApplier {
         if let Some(applied) = initial_meta.last_log_id {
             log.mark_applied(applied.index);
         }
-        Ok(Self { machine, log, exports, initial_meta })
+        Ok(Self { machine, log, exports, initial_meta, boundaries })
     }
 
     /// Whether applied entries have to be marked as committed. The only member of a group commits its whole log at its
@@ -119,6 +122,7 @@ impl RaftStateMachine<Types> for EntryApplier {
                 self.write(&mut replies).await?;
             }
             let position = entry_id_to(&entry.log_id);
+            self.boundaries.observe(self.machine.reader().store().id(), self.machine.state().applied, position);
             let mut reply = Replies::default();
             match &entry.payload {
                 EntryPayload::Normal(LoggedBatch { batch, received_at, .. }) => {
@@ -152,9 +156,9 @@ impl RaftStateMachine<Types> for EntryApplier {
             return Err(io::Error::new(io::ErrorKind::Unsupported, "only a snapshot from a leader can be installed"));
         };
         let reader = Arc::clone(self.machine.reader());
+        let ReceivedSnapshot { received, permits, term_boundaries } = *arrived;
         let purging = Arc::clone(&self.log.purging).lock_owned().await;
         let installed = platform::run_blocking(move || {
-            let ReceivedSnapshot { received, permits } = *arrived;
             let installed = reader.store().install(received, entry_id_to(&last));
             drop((permits, purging));
             installed.and_then(|()| reader.load())
@@ -166,6 +170,7 @@ impl RaftStateMachine<Types> for EntryApplier {
         }
         tracing::info!(group = %self.machine.reader().store().id(), %last, "a snapshot is installed");
         self.machine.replace(state).map_err(io::Error::other)?;
+        self.boundaries.extend(self.machine.reader().store().id(), &term_boundaries);
         self.log.mark_applied(last.index);
         Ok(())
     }

@@ -5,7 +5,6 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use futures_util::future::join_all;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::{Config, Raft, SnapshotPolicy};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, watch};
@@ -13,7 +12,6 @@ use tokio::task::JoinSet;
 
 use crate::base::clock::{self, BEAT, Monotonic};
 use crate::base::ids::{EndpointName, Epoch, GroupId, HomeId, PartitionId, RecordKey, RegionName};
-use crate::base::limits;
 use crate::base::platform;
 use crate::base::time::LogTime;
 use crate::consensus::peers::Peers;
@@ -162,33 +160,8 @@ fn config(id: GroupId, settings: &GroupSettings) -> Config {
 }
 
 impl Group {
-    /// Starts groups, several at a time, and returns them in the same order. One after the other, each would wait alone for
-    /// its syncs, and for the reads of the entries that it applies again.
-    ///
-    /// # Errors
-    /// If the disk fails, stored data is damaged, or a group does not start.
-    pub async fn start_all(
-        groups: Vec<(GroupStore, ApplyHooks)>,
-        settings: &GroupSettings,
-        log: &LogHandle,
-        peers: &Arc<Peers>,
-        tasks: &mut JoinSet<()>,
-    ) -> Result<Vec<Self>, StoreError> {
-        let (tasks, turns) = (&Mutex::new(tasks), &Semaphore::new(limits::MAX_STARTING_GROUPS));
-        let start = |(store, hooks): (GroupStore, ApplyHooks)| async move {
-            let _turn = turns.acquire().await;
-            Self::start(store.id(), settings, store, log.clone(), hooks, Arc::clone(peers), tasks).await
-        };
-        let starting = join_all(groups.into_iter().map(start));
-        starting.await.into_iter().collect()
-    }
-
-    /// Starts the group from its data on disk. Does not wait for a leader: see [`Group::leadership`]. `tasks` owns the
-    /// background tasks.
-    ///
-    /// # Errors
-    /// If the disk fails, or stored data is damaged.
-    pub(super) async fn start(
+    /// [`Group::start`], while other groups add their tasks to the same set.
+    pub(super) async fn start_beside_others(
         id: GroupId,
         settings: &GroupSettings,
         store: GroupStore,
@@ -201,7 +174,8 @@ impl Group {
         let stored_bounds = LogBounds::read(id, &log.store)?;
         let log = GroupLog::open(id, log)?;
         let was_clean = store.was_clean();
-        let applier = EntryApplier::open(store, hooks, log.clone(), settings.region.clone())?;
+        let boundaries = peers.runs().term_boundaries.clone();
+        let applier = EntryApplier::open(store, hooks, log.clone(), settings.region.clone(), boundaries)?;
         let (applied, exports) = (Arc::clone(applier.machine.reader()), Arc::clone(&applier.exports));
         stored_bounds.check_applied(id, applied.state().applied.as_ref().map(entry_id_from))?;
         let last = log.log_bounds().last;
@@ -328,6 +302,11 @@ impl Group {
     #[must_use]
     pub fn position(&self) -> u64 {
         self.state().position()
+    }
+
+    /// The index of the last entry in this node's log. Unlike that of [`Group::progress`], it is never outdated.
+    pub(crate) fn last_index(&self) -> u64 {
+        self.log.log_bounds().last.map_or(0, |id| id.index)
     }
 
     /// Proposes an operation and waits until it is committed and applied.

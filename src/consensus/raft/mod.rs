@@ -25,6 +25,7 @@ mod log_retention;
 mod log_size;
 mod log_store;
 mod log_thread;
+mod lost_entries;
 mod members;
 mod network;
 mod pipeline;
@@ -38,6 +39,7 @@ mod snapshot_exports;
 mod snapshot_followers;
 mod snapshot_receiver;
 mod snapshot_sender;
+mod startup;
 mod sync_times;
 #[cfg(test)]
 mod tests;

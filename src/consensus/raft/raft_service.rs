@@ -20,9 +20,8 @@ use crate::consensus::raft::group::Group;
 use crate::consensus::raft::types::{
     LogEntry, Members, Types, decode_entry, entry_id_from, entry_id_to, vote_message, vote_of,
 };
-use crate::consensus::state_machine::report_broken;
 use crate::storage::codec::CodecError;
-use crate::storage::codec::pb::{LostEntries, RunMark};
+use crate::storage::codec::pb::RunMark;
 
 /// Why a message of a peer was refused. It had no effect.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -94,24 +93,6 @@ impl Group {
         self.stop_reason().map_or(Ok(()), |reason| Err(PeerMessageError::Stopped(reason.to_owned())))
     }
 
-    /// Stops the node if the log of a leader contradicts the entries that this node has applied: a majority has then
-    /// forgotten them. openraft does not compare committed entries, and would continue the one log with the other.
-    fn require_committed_entries(&self, request: &AppendEntriesRequest<Types>) -> Result<(), PeerMessageError> {
-        let Some(applied) = self.applied() else { return Ok(()) };
-        let mut ids = request.prev_log_id.into_iter().chain(request.entries.iter().map(|entry| entry.log_id));
-        // In one log, ids and indexes have the same order. A deposed leader may have any entries, and is refused.
-        if ids.any(|id| id.cmp(&applied) != id.index.cmp(&applied.index)) && Some(request.vote) >= self.log.vote() {
-            let reason = report_broken(self.id(), "a leader has every committed entry").to_string();
-            self.stop_serving(&reason);
-            let me = self.peers.me();
-            let region = if self.id().is_global() { String::new() } else { me.region.clone() };
-            self.peers.runs().record_lost_entries(LostEntries { node_id: me.node_id, region });
-            // After a power cut the node might not know that they are committed, and would let the leader replace them.
-            self.peers.runs().refuse(reason);
-        }
-        self.require_running()
-    }
-
     /// Refuses new entries in which this node's number belongs to another data directory. A restored node has such
     /// entries in its log already, and a leader may send them again.
     fn require_own_number(&self, entries: &[LogEntry]) -> Result<(), PeerMessageError> {
@@ -149,7 +130,9 @@ impl Group {
             let _stopped = Box::pin(self.raft.wait(None).applied_index_at_least(committed, "room for entries")).await;
         }
         self.require_own_number(&request.entries)?;
-        self.require_committed_entries(&request)?;
+        let ids = request.prev_log_id.into_iter().chain(request.entries.iter().map(|entry| entry.log_id));
+        self.stop_if_contradicted(request.vote, ids);
+        self.require_running()?;
         self.retention.set_shared_index(shared_index.unwrap_or_default());
         self.observe_commit(request.leader_commit.map_or(0, |id| id.index));
         let (known, sender) = (self.leader(), (request.vote.leader_id.term, request.vote.leader_id.node_id));

@@ -24,7 +24,7 @@ use crate::consensus::raft::group::Group;
 use crate::consensus::raft::snapshot_builder::SnapshotData;
 use crate::consensus::raft::snapshot_exports::Meta;
 use crate::consensus::raft::types::{EntryId, Vote, entry_id_from, stored_members_from, vote_message, vote_of};
-use crate::storage::codec::CodecError;
+use crate::storage::codec::{CodecError, pb};
 use crate::storage::store::{FilePosition, IncomingSnapshot, ReceiveError, ReceivedFiles, SnapshotFile};
 
 const STALL: Duration = Duration::from_millis(limits::SNAPSHOT_STALL_MS);
@@ -34,6 +34,7 @@ const STALL: Duration = Duration::from_millis(limits::SNAPSHOT_STALL_MS);
 pub(super) struct ReceivedSnapshot {
     pub(super) received: ReceivedFiles,
     pub(super) permits: ReceivePermits,
+    pub(super) term_boundaries: Vec<pb::LogId>,
 }
 
 /// The permits for receiving a snapshot: the group's only one, and one of the node's.
@@ -45,6 +46,7 @@ struct IncomingTransfer<S> {
     group: Group,
     vote: Vote,
     meta: Meta,
+    term_boundaries: Vec<pb::LogId>,
     incoming: IncomingSnapshot,
     permits: ReceivePermits,
     parts: S,
@@ -111,12 +113,15 @@ async fn begin_transfer<S>(
     header: SnapshotHeader,
     parts: S,
 ) -> Result<(SnapshotProgress, ReceivePhase<S>), Status> {
-    if let Some(reason) = group.stop_reason() {
-        return Err(Status::unavailable(format!("the partition has stopped: {reason}")));
-    }
     let vote = vote_of(&header.vote.ok_or_else(|| Status::invalid_argument("a snapshot without a vote"))?);
     let last = header.last.as_ref().map(entry_id_from);
     let last = last.ok_or_else(|| Status::invalid_argument("a snapshot without its last entry"))?;
+    let term_boundaries = header.term_boundaries;
+    // The snapshot would replace this node's state, which may be the only proof that a majority has forgotten entries.
+    group.stop_if_contradicted(vote, term_boundaries.iter().map(entry_id_from).chain([last]));
+    if let Some(reason) = group.stop_reason() {
+        return Err(Status::unavailable(format!("the partition has stopped: {reason}")));
+    }
     let mine = group.my_vote();
     if mine > vote || group.applied() >= Some(last) {
         return Ok((progress_message(Progress::Installed(vote_message(&mine))), ReceivePhase::End));
@@ -137,7 +142,8 @@ async fn begin_transfer<S>(
     let at = incoming.position().unwrap_or(FilePosition { file: header.files.len(), offset: 0 });
     let file = u32::try_from(at.file).unwrap_or(u32::MAX);
     let from = progress_message(Progress::From(SnapshotPosition { file, offset: at.offset }));
-    Ok((from, ReceivePhase::Receive(Box::new(IncomingTransfer { group, vote, meta, incoming, permits, parts }))))
+    let transfer = IncomingTransfer { group, vote, meta, term_boundaries, incoming, permits, parts };
+    Ok((from, ReceivePhase::Receive(Box::new(transfer))))
 }
 
 /// Refuses a snapshot that contradicts the entries committed here, or its own leader: openraft would stop the group for
@@ -165,7 +171,7 @@ where
     }
 
     async fn install(self: Box<Self>) -> ProgressResult {
-        let Self { group, vote, meta, mut incoming, permits, mut parts } = *self;
+        let Self { group, vote, meta, term_boundaries, mut incoming, permits, mut parts } = *self;
         while incoming.position().is_some() {
             let part = timeout(STALL, parts.next()).await;
             let part = part.map_err(|_| Status::deadline_exceeded("no part of the snapshot was received in time"))?;
@@ -178,7 +184,7 @@ where
             incoming = blocking(move || incoming.append(at, &chunk.data).map(|()| incoming)).await?;
         }
         let received = blocking(move || incoming.finish()).await?;
-        let snapshot = SnapshotData::Received(Box::new(ReceivedSnapshot { received, permits }));
+        let snapshot = SnapshotData::Received(Box::new(ReceivedSnapshot { received, permits, term_boundaries }));
         let installed = group.raft.install_full_snapshot(vote, Snapshot { meta, snapshot }).await;
         let response = installed.map_err(|fatal| {
             group.stop_if_failed();

@@ -104,6 +104,7 @@ async fn transfer(
         membership: Some(stored_members_to(&meta.last_membership)),
         snapshot_id: format!("{}-{}", peers.me().node_id, outgoing.id()),
         files: export.files().iter().map(|file| SnapshotFile { bytes: file.bytes, crc32c: file.crc32c }).collect(),
+        term_boundaries: peers.runs().term_boundaries.through(group, meta.last_log_id.map_or(0, |id| id.index)),
     };
     exchange(client()?, header, export).await.map_err(unreachable).map(SnapshotResponse::new)
 }

@@ -1,11 +1,12 @@
-//! How long a region that is declared lost may hide keys: for the longest retention that was in force (R4).
+//! How long a region that is declared lost, or a log that has lost entries, may hide keys: for the longest retention that
+//! was in force (R4).
 
-use crate::base::limits;
-use crate::base::platform;
 use crate::base::time::LogTime;
+use crate::base::{clock, limits, platform};
 use crate::consensus::raft::{Group, longest_retention_of};
 use crate::region::admin::homes::HomeAdmin;
 use crate::region::failure::{Failure, storage_failure, unexpected_reply};
+use crate::storage::codec::pb::LostEntries;
 use crate::storage::store::StoreError;
 
 impl HomeAdmin<'_> {
@@ -16,14 +17,31 @@ impl HomeAdmin<'_> {
         else {
             return Ok(None);
         };
+        self.retention_covering(global.replicas().map(|replica| replica.group().clone()).collect()).await.map(Some)
+    }
+
+    /// Determines when the flag for lost entries ends, unless that is known. Until this has succeeded, it has no end.
+    pub(crate) async fn limit_flag_of_lost_entries(self) {
+        let (runs, groups) = (self.region.peers.runs(), || self.region.all_groups());
+        if let Some(lost) = runs.latest_loss().filter(|lost| lost.flagged_until_unix_ms == 0)
+            && self.region.config().is_recovered()
+            && let Ok(retention_ms) = self.retention_covering(groups().cloned().collect()).await
+        {
+            let now = groups().map(|group| group.state().log_time.unix_ms()).fold(clock::wall_unix_ms(), u64::max);
+            let until = LogTime::from_unix_ms(now).plus_ms(retention_ms).plus_ms(limits::MAX_KEY_TIME_AHEAD_MS);
+            runs.record_lost_entries(LostEntries { flagged_until_unix_ms: until.unix_ms(), ..lost });
+        }
+    }
+
+    /// The longest retention of the policies, and of the records in these groups.
+    async fn retention_covering(self, replicas: Vec<Group>) -> Result<u64, Failure> {
         let (config, unnamed_ms) =
             (self.region.config.client.group().clone(), self.region.config().unnamed_severity().terms().retention_ms);
-        let replicas: Vec<Group> = global.replicas().map(|replica| replica.group().clone()).collect();
         let read = platform::run_blocking(move || {
             let of_policies = of_policies(&config)?.max(unnamed_ms);
             replicas.iter().try_fold(of_policies, covering_records)
         });
-        read.await.map_err(|panicked| unexpected_reply(&panicked))?.map(Some).map_err(|error| storage_failure(&error))
+        read.await.map_err(|panicked| unexpected_reply(&panicked))?.map_err(|error| storage_failure(&error))
     }
 }
 
@@ -35,7 +53,7 @@ fn of_policies(config: &Group) -> Result<u64, StoreError> {
     })
 }
 
-/// Doubles a retention until no merged record expires later: a `Complete` may ask for more than its policy.
+/// Doubles a retention until no record expires later: a `Complete` may ask for more than its policy.
 fn covering_records(mut retention_ms: u64, replica: &Group) -> Result<u64, StoreError> {
     let now = replica.state().log_time.plus_ms(limits::MAX_KEY_TIME_AHEAD_MS);
     while retention_ms < *limits::RETENTION_MS.end()

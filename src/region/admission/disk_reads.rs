@@ -55,17 +55,24 @@ impl DiskReads {
         if cold.iter().all(Option::is_none) {
             return Ok(());
         }
+        // A follower reads a key only to spare the leader a replay. Callers that know only this node would otherwise keep
+        // waiting for its disk after it has given way.
+        let leadership = partition.group.leader();
+        if !leadership.leads && leadership.leader.is_some() && partition.group.store().hung_read().is_some() {
+            return Err(Failure::NotLeader { leader: leadership.leader });
+        }
         Box::pin(self.load(cold, key.clone(), queueing)).await
     }
 
     async fn load(&self, stores: [Option<GroupStore>; 2], key: RecordKey, queueing: Queueing) -> Result<(), Failure> {
         let turn = self.wait_for_turn(&key.tenant, queueing).await?;
+        let running = stores.iter().flatten().next().map(GroupStore::begin_read);
         // The work owns the turn, so callers that leave cannot pile up threads behind a slow disk.
-        let loading = platform::run_blocking(move || {
+        platform::run_disk_read(Box::new(move || {
             stores.iter().flatten().for_each(|store| store.load_into_cache(&key));
-            drop(turn);
-        });
-        let _read_again_anyway = loading.await;
+            drop((running, turn));
+        }))
+        .await;
         Ok(())
     }
 

@@ -3,7 +3,7 @@
 //!
 //! In a multi-region cluster it reads the global state of a key before a proposal, imports what the regional record
 //! lacks, and waits for replication where a response needs it. A single-region cluster has no global state: there, only
-//! grants that a restore has forgotten can be in doubt.
+//! grants that a restore or a majority has forgotten can be in doubt.
 
 use std::sync::Arc;
 
@@ -208,11 +208,13 @@ impl<'a> LeaderCall<'a> {
         {
             return Err(Failure::OtherRegion { region });
         }
+        // If the log has lost entries, any key may have been executed.
+        let forgotten = partition.group.lost_entries().map_or(EarlierEpochs::Settled, |_| EarlierEpochs::Lost);
         let Some(view) = partition.shared_view(&self.home) else {
             // A completed key is never in doubt.
             let past = match own.is_some_and(Record::is_answered) {
                 true => EarlierEpochs::Settled,
-                false => partition.group.past_epochs(&self.home, Epoch(key.key.mint_epoch())),
+                false => partition.group.past_epochs(&self.home, Epoch(key.key.mint_epoch())).max(forgotten),
             };
             return Ok(Some(KeyView { earlier_epochs: past, ..KeyView::default() }));
         };
@@ -236,7 +238,7 @@ impl<'a> LeaderCall<'a> {
                     }
                     Some(Precaution::Wait) => EarlierEpochs::Unsettled,
                     Some(Precaution::None) | None if is_answered => past,
-                    Some(Precaution::None) | None => past.max(self.past.hidden),
+                    Some(Precaution::None) | None => past.max(self.past.hidden).max(forgotten),
                 };
                 KeyView { answer_record: None, earlier_epochs, tokens }
             }

@@ -8,8 +8,10 @@
 //! | `leader_call`, `replays` | reads and proposals on the leader; responses of completed keys |
 //! | `registration`, `voter` | collects the votes of the regions; votes |
 //! | `presumed_grants` | records the grants that an unreachable region may have made |
+//! | `clients_ahead` | notices a client that has seen more of a log than its leader has |
 //! | `revalidation`, `token_signer` | the last checks of a grant, and its token |
 
+mod clients_ahead;
 mod granted_keys;
 pub(super) mod leader_call;
 mod local_grants;
@@ -27,6 +29,7 @@ pub(super) mod voter;
 
 use std::sync::Arc;
 
+use self::clients_ahead::ClientsAhead;
 use self::token_signer::TokenSigner;
 use crate::base::ids::RegionName;
 use crate::consensus::peers::Peers;
@@ -47,6 +50,7 @@ pub struct KeyService {
     pub(super) admission: Admission,
     pub(super) tokens: TokenSigner,
     anomaly_detector: AnomalyDetector,
+    pub(crate) clients_ahead: ClientsAhead,
 }
 
 impl KeyService {
@@ -65,6 +69,7 @@ impl KeyService {
             peers,
             tokens: TokenSigner::default(),
             anomaly_detector: AnomalyDetector::default(),
+            clients_ahead: ClientsAhead::default(),
         }
     }
 }

@@ -66,6 +66,8 @@ struct ReserveRun<'a> {
     wait_permit: Option<FairPermit>,
     /// The call has begun again for a new epoch or home lease, which it does once.
     has_restarted: bool,
+    /// The caller has seen entries that this leader lacked. That stays true if the log grows during the call.
+    is_client_ahead: bool,
 }
 
 impl KeyService {
@@ -99,6 +101,7 @@ impl KeyService {
             grant_permit: None,
             wait_permit: None,
             has_restarted: false,
+            is_client_ahead: false,
         };
         let located = run.take_steps().await?;
         self.record_outcome(call, &located.outcome);
@@ -195,6 +198,7 @@ impl<'a> ReserveRun<'a> {
         let Self { partition, call, .. } = *self;
         served.check_term()?;
         let is_recent = call.seen_position.is_none_or(|seen| seen <= partition.group.position());
+        self.is_client_ahead |= !is_recent && self.service.clients_ahead.is_ahead(call, partition);
         let own = partition.read(partition.group.record(&call.key))?;
         // A record of another home cannot be discarded while a lost epoch has a vote, and a replay does not need that.
         if own.as_ref().is_some_and(|own| served.is_of_other_home(&call.key, own))
@@ -210,7 +214,7 @@ impl<'a> ReserveRun<'a> {
         if served.has_expired(call, record.as_ref(), earlier_epochs, &tokens)? {
             return Ok(Break(ReserveOutcome::Expired));
         }
-        let doubt = served.doubt(&self.terms, earlier_epochs, self.service.peers.runs().lost_entries().is_some());
+        let doubt = served.doubt(&self.terms, earlier_epochs, self.is_client_ahead);
         let command = reserve_command(call, record.as_ref(), (served.scope.epoch(), self.terms.policy.terms), doubt);
         let preview = partition.read(partition.group.preview(&call.key, &call.endpoint, record.as_ref(), &command))?;
         let is_new = record.is_none() && tokens.is_empty();
@@ -329,6 +333,9 @@ impl<'a> ReserveRun<'a> {
         let until = call.received.plus(Duration::from_millis(limits::CALL_TIMEOUT_MS).saturating_add(call.wait));
         let times = CallTimes { received: call.received, led_at, until };
         let outcome = served.convert_reply(self.service, call, &self.terms, known, reply, times).await?;
+        if self.is_client_ahead && served.check_term().is_ok() {
+            self.service.clients_ahead.report(call, self.partition);
+        }
         Ok(outcome.map_or(Continue(Finding::Outdated), Break))
     }
 

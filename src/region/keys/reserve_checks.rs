@@ -129,7 +129,7 @@ impl KeyService {
         let state = served.partition.group.state();
         if state.clock_held && served.partition.with_vault(|vault| Ok(vault.is_erased(key, state.log_time)))? {
             let why = "log time has stopped, so a running erasure would erase this key's response too: check the \
-                       clock, and run `holdfast ctl clock accept`";
+                       clock, and that the data is no older copy, then run `holdfast ctl clock accept`";
             return Err(Cause::other(why, LONGEST_RETRY).definite());
         }
         if self.tokens.current_key().is_none() {
@@ -172,10 +172,10 @@ impl KeyService {
 }
 
 impl LeaderCall<'_> {
-    /// What apply has to assume of earlier epochs. If the log has lost entries, any key may have been executed.
-    pub(super) fn doubt(&self, terms: &ReserveTerms, past: EarlierEpochs, has_lost_entries: bool) -> Doubt {
+    /// What apply has to assume of earlier epochs. A client that has seen entries which are lost may have executed any key.
+    pub(super) fn doubt(&self, terms: &ReserveTerms, past: EarlierEpochs, is_client_ahead: bool) -> Doubt {
         match past {
-            EarlierEpochs::Settled if !self.is_flagged && !has_lost_entries => Doubt::Settled,
+            EarlierEpochs::Settled if !self.is_flagged && !is_client_ahead => Doubt::Settled,
             EarlierEpochs::Settled | EarlierEpochs::Lost => Doubt::Lost,
             EarlierEpochs::Unsettled if terms.policy.fails_open => Doubt::UnsettledFailOpen,
             EarlierEpochs::Unsettled => Doubt::UnsettledFailClosed,

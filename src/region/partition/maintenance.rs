@@ -118,7 +118,8 @@ async fn maintain_as_leader(
                 partition = %partition.id(),
                 log_time_unix_ms = state.log_time.unix_ms(),
                 clock_unix_ms = clock::wall_unix_ms(),
-                "the clock is over an hour ahead of log time, so nothing expires: check it, then `holdfast ctl clock accept`"
+                "the clock is over an hour ahead of log time, so nothing expires: if the data is an older copy, it \
+                 has lost keys and needs `holdfast restore`; otherwise check the clock, then `holdfast ctl clock accept`"
             );
         }
     }

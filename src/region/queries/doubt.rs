@@ -51,9 +51,9 @@ pub enum Gap {
          replicated are listed"
     )]
     FixedHome(HomeId),
-    /// The cluster was restored.
+    /// The cluster was restored, or a majority has forgotten committed entries.
     #[error(
-        "the cluster was restored, and the keys that were granted after the backup cannot be known: a key without a \
+        "the cluster was restored, or has forgotten entries, and the keys that it has lost cannot be known: a key without a \
          record, such as any new UUID, is granted with the flag, also under `hold`"
     )]
     Restore,
@@ -156,7 +156,7 @@ impl Partition {
 
     /// The kinds of keys that an earlier epoch may have granted without leaving a trace.
     fn unknowable_keys(&self) -> BTreeSet<Gap> {
-        let mut gaps = BTreeSet::new();
+        let mut gaps = BTreeSet::from_iter(self.group.lost_entries().map(|_| Gap::Restore));
         let is_restored = |home| self.group.past_epochs(home, Epoch::FIRST) != EarlierEpochs::Settled;
         let Some(view) = &self.global_view else {
             gaps.extend(self.homes.hashed().iter().any(is_restored).then_some(Gap::Restore));

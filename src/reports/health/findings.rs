@@ -76,7 +76,7 @@ fn of_new_keys(found: &mut Findings, facts: &Facts, new_keys: &NewKeys) {
         let summary =
             format!("{place} has forgotten committed entries that node {} has, and flags every grant", lost.node_id);
         let advice = "The retry of a forgotten key runs again, also under `hold`. Keep the directory of that node, and \
-            restore from it. Replacing the node does not end this.";
+            restore from it. Otherwise this ends a day after the longest retention, also if you replace the node.";
         found.add(&kinds::ENTRIES_LOST, summary, advice);
     }
     if facts.restore_flags_for_ms > 0 {
@@ -154,8 +154,18 @@ fn of_groups(found: &mut Findings, node_id: u64, vitals: &Vitals) {
     }
     if vitals.partitions.iter().any(|partition| partition.clock_held && partition.leads) {
         let summary = format!("The clock of node {node_id} is over an hour ahead of log time");
-        let advice = "Requests are served, but nothing expires. Check the clock, and accept it if it is right.";
+        let advice = "Requests are served, but nothing expires. If the nodes were started on an older copy of their data, \
+            lost keys run again: use `holdfast restore`. Otherwise check the clock, and accept it if it is right.";
         found.add(&kinds::CLOCK_HELD, summary, advice);
+    }
+    if !vitals.tenant_ahead.is_empty() {
+        let summary = format!(
+            "The cluster may have lost data: a client of tenant {} has seen more of the log than node {node_id} had",
+            vitals.tenant_ahead
+        );
+        let advice = "If the nodes were started on snapshots or empty disks, lost keys run again, and only the first ones \
+            are flagged. Stop the callers, then run `holdfast restore` and `holdfast reconcile --seal`.";
+        found.add(&kinds::WENT_BACK, summary, advice);
     }
     if vitals.met_outdated_node {
         let summary = format!("Node {node_id} has met a node that was started on outdated data, in the last hour");
@@ -177,6 +187,12 @@ fn of_machine(found: &mut Findings, node_id: u64, vitals: &Vitals) {
             false => "No request is affected yet. It will refuse new ones soon: free some space.",
         };
         found.add(&kinds::DISK_LOW, format!("Node {node_id} has {} of disk left", humanize::bytes(free_bytes)), advice);
+    }
+    if vitals.hung_read_ms > 0 {
+        let summary = format!("The disk of node {node_id} hangs: a read has taken {}", duration(vitals.hung_read_ms));
+        let advice = "If another voter's disk works, that node leads and replays in its place. Otherwise retries of older \
+            keys are refused. Check the disk, and the limits of its volume.";
+        found.add(&kinds::DISK_SLOW, summary, advice);
     }
     if vitals.handshake_storm {
         let advice = "Open connections are served first. A client that gets no new one may fail open. Upgrade clients to \

@@ -39,6 +39,7 @@ kinds! {
     /// The kinds of a judgement, worst first. A cause stands before its symptoms.
     OF_CLUSTER:
     ENTRIES_LOST = "entries_lost" PAGE "HoldfastEntriesLost" "outdated-data";
+    WENT_BACK = "went_back" PAGE "HoldfastWentBack" "outdated-data";
     OUTDATED_NODE = "outdated_node" PAGE "HoldfastOutdatedNode" "outdated-data";
     BROKEN_INVARIANT = "broken_invariant" PAGE "HoldfastInvariantBroken" "stopped-partition";
     CERTIFICATE_EXPIRED = "certificate_expired" PAGE "HoldfastCertificateExpired" "certificates";

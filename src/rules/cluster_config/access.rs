@@ -54,7 +54,10 @@ pub enum AccessRefusal {
     )]
     Malformed,
     /// The cluster does not have the token.
-    #[error("the access token is unknown or revoked: `holdfast ctl token create` makes a new one")]
+    #[error(
+        "the access token is unknown or revoked: if it has worked and was not revoked, the cluster has lost data and needs \
+         `holdfast restore`. Otherwise `holdfast ctl token create` makes a new one"
+    )]
     UnknownToken,
     /// No name of the client certificate has a role.
     #[error("no name in the client certificate has a role: send a token, or run `holdfast ctl token bind`")]

@@ -31,6 +31,7 @@ mod live_copy;
 mod log;
 mod options;
 mod read_ahead;
+mod read_times;
 mod recent_rows;
 mod record_reads;
 mod record_scan;
@@ -162,6 +163,7 @@ struct Inner {
     /// Bytes of recent rows at which a group writes them back.
     recent_bytes: usize,
     hints: expiry_hints::ExpiryHints,
+    reads: read_times::ReadTimes,
     partitions: PartitionCount,
     group_count: usize,
     _lock: File,
@@ -238,6 +240,7 @@ impl Store {
             writes_by_expiry: writes_by_expiry.into(),
             recent_bytes,
             hints: expiry_hints::ExpiryHints::default(),
+            reads: read_times::ReadTimes::default(),
             partitions,
             group_count,
             _lock,

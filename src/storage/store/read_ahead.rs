@@ -11,6 +11,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use rocksdb::{ReadOptions, ReadTier};
 
+use super::read_times::RunningRead;
 use super::{GroupStore, StoreError};
 use crate::base::ids::{Digest, RecordKey};
 use crate::base::time::LogTime;
@@ -42,7 +43,10 @@ impl GroupStore {
     #[must_use]
     pub fn is_cached(&self, key: &RecordKey) -> bool {
         // The cache depends on RocksDB's own threads, so a simulation that asked it could not be repeated.
-        platform::simulated_machine().is_some() || self.touch_key(key, Tier::Cache).is_ok()
+        match platform::simulated_machine() {
+            Some(machine) => machine.read_duration().is_zero(),
+            None => self.touch_key(key, Tier::Cache).is_ok(),
+        }
     }
 
     /// Reads the record and the response of a key into the cache. Blocks on the disk.
@@ -50,11 +54,26 @@ impl GroupStore {
         let _left_to_the_caller = self.touch_key(key, Tier::Disk);
     }
 
-    /// The same for many keys, without blocking.
+    /// Times the read of one key, until the result is dropped.
+    pub(crate) fn begin_read(&self) -> RunningRead {
+        self.inner.reads.begin()
+    }
+
+    /// The duration of a read that hangs, or has hung of late, in any group of this node.
+    pub(crate) fn hung_read(&self) -> Option<Duration> {
+        self.inner.reads.hung()
+    }
+
+    /// Reads many keys into the cache, without blocking.
     async fn read_ahead_keys(&self, keys: Vec<RecordKey>) {
         let read = |part: &[RecordKey]| {
             let part = part.to_vec();
-            self.read_ahead(move |store| part.iter().try_for_each(|key| store.touch_key(key, Tier::Disk)))
+            self.read_ahead(move |store| {
+                part.iter().try_for_each(|key| {
+                    let _running = store.begin_read();
+                    store.touch_key(key, Tier::Disk)
+                })
+            })
         };
         join_all(keys.chunks(keys.len().div_ceil(limits::MIN_DISK_READS).max(1)).map(read)).await;
     }

@@ -51,6 +51,8 @@ thread_local! {
     static SYNC_DURATION: Cell<Option<Duration>> = const { Cell::new(None) };
     /// The same for single hosts.
     static SLOW_DISKS: RefCell<BTreeMap<String, Duration>> = const { RefCell::new(BTreeMap::new()) };
+    /// How long the read of a key takes, for the hosts that have none in their cache.
+    static SLOW_READS: RefCell<BTreeMap<String, Duration>> = const { RefCell::new(BTreeMap::new()) };
     /// The name of each host that was started.
     static HOSTS: RefCell<Vec<(tokio::runtime::Id, String)>> = const { RefCell::new(Vec::new()) };
     /// The syncs of all logs so far.
@@ -127,12 +129,17 @@ pub(super) fn set_sync_duration_of(host: String, duration: Duration) {
     SLOW_DISKS.with_borrow_mut(|disks| disks.insert(host, duration));
 }
 
-/// How long a sync of the running host takes, if that is set for it.
-fn own_sync_duration() -> Option<Duration> {
+/// Lets every read of a key on one host take this long from now on.
+pub(super) fn set_read_duration_of(host: String, duration: Duration) {
+    SLOW_READS.with_borrow_mut(|disks| disks.insert(host, duration));
+}
+
+/// The duration that is set for the running host.
+fn own_duration(disks: &BTreeMap<String, Duration>) -> Option<Duration> {
     let running = tokio::runtime::Handle::try_current().ok()?.id();
     HOSTS.with_borrow(|hosts| {
         let (_, name) = hosts.iter().rfind(|(id, _)| *id == running)?;
-        SLOW_DISKS.with_borrow(|disks| disks.get(name).copied())
+        disks.get(name).copied()
     })
 }
 
@@ -230,11 +237,16 @@ impl SimulatedMachine for Turmoil {
         if rate < 0 { UPTIME + now - wrong } else { UPTIME + now + wrong }
     }
 
+    fn read_duration(&self) -> Duration {
+        SLOW_READS.with_borrow(own_duration).unwrap_or_default()
+    }
+
     fn next_sync_duration(&self) -> Duration {
         let mut random = next_generator().unwrap_or_else(|| SeededRng::new(0));
         let most_ms = if random.random_bool(0.02) { 60 } else { 4 };
         SYNCS.set(SYNCS.get() + 1);
-        own_sync_duration()
+        SLOW_DISKS
+            .with_borrow(own_duration)
             .or(SYNC_DURATION.get())
             .unwrap_or_else(|| Duration::from_millis(random.random_range(0..most_ms)))
     }

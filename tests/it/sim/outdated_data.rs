@@ -18,10 +18,10 @@ use super::{environment, operator};
 use crate::harness;
 use crate::key_calls::{AGREEMENT_TIMEOUT, ReserveCall, until};
 
-const ONE_REGION: &[&str] = &["eu"; 3];
+pub(super) const ONE_REGION: &[&str] = &["eu"; 3];
 
 /// Copies the disks of nodes, then completes an order at node 1, which the copies lack. Returns its key.
-async fn order_after_copy(regions: &Regions, nodes: &[u64]) -> anyhow::Result<[String; 1]> {
+pub(super) async fn order_after_copy(regions: &Regions, nodes: &[u64]) -> anyhow::Result<[String; 1]> {
     sleep(SEEN).await;
     regions.world.keep(nodes).await;
     let key = uuid();
@@ -31,7 +31,7 @@ async fn order_after_copy(regions: &Regions, nodes: &[u64]) -> anyhow::Result<[S
 }
 
 /// Cuts the power of nodes and deletes their runs, as if they had run a program that records none.
-async fn erase_runs(world: &World, nodes: &[u64]) -> anyhow::Result<()> {
+pub(super) async fn erase_runs(world: &World, nodes: &[u64]) -> anyhow::Result<()> {
     world.crash(nodes).await;
     Ok(nodes.iter().try_for_each(|node| fs::remove_file(world.disk(*node).join("runs")))?)
 }

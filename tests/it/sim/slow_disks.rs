@@ -4,14 +4,16 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use futures_util::StreamExt as _;
+use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::environment;
 use super::nodes::{leaders, three_nodes};
-use super::orders::{order, under_load, uuid};
+use super::orders::{expect_replayed, order, under_load, uuid};
 use super::regions::{Regions, run_scenario_in};
 use super::world::{World, host};
+use crate::key_calls::ReserveCall;
 
 /// Time for the leaders to reach their preferred voters, or to leave a slow one.
 const SETTLED: Duration = Duration::from_secs(10);
@@ -97,6 +99,50 @@ fn no_leader_moves_unless_a_majority_has_faster_disks() -> anyhow::Result<()> {
             settle(&regions).await?;
             ensure!(terms(&regions.world) == before, "{slow:?}");
         }
+        Ok(())
+    })
+}
+
+#[test]
+fn a_leader_whose_reads_hang_gives_way_and_forwards_its_calls() -> anyhow::Result<()> {
+    run_scenario_in(&three_nodes(), 1, async |regions| {
+        let world = &regions.world;
+        let wait = async |time| {
+            sleep(time).await;
+            Ok(())
+        };
+        let keys = under_load(&regions, &[3], wait(SETTLED / 5)).await?;
+        sleep(SETTLED).await;
+        ensure!(leaders(world, 3).await? == [1, 2]);
+        environment::set_read_duration_of(host(1), Duration::from_secs(12));
+        settle(&regions).await?;
+        ensure!(!leaders(world, 3).await?.contains(&1), "node 1 still leads");
+        timeout(Duration::from_secs(1), expect_replayed(&regions, &[1], &keys)).await??;
+        under_load(&regions, &[1, 2, 3], wait(SETTLED / 5)).await?;
+        let found = findings(world)?;
+        ensure!(found.iter().any(|summary| summary.starts_with("The disk of node 1 hangs: a read")), "{found:?}");
+
+        environment::set_read_duration_of(host(1), Duration::ZERO);
+        sleep(SETTLED * 3 / 2).await;
+        ensure!(!leaders(world, 3).await?.contains(&1), "only leading would show whether the disk has recovered");
+        Ok(())
+    })
+}
+
+#[test]
+fn no_leader_moves_for_a_long_queue_of_reads() -> anyhow::Result<()> {
+    run_scenario_in(&three_nodes(), 1, async |regions| {
+        settle(&regions).await?;
+        let (client, key, before) = (regions.at(1)?, uuid(), terms(&regions.world));
+        order(client, &key).await?;
+        environment::set_read_duration_of(host(1), Duration::from_secs(2));
+        let retry = &ReserveCall::new(&key, 2);
+        let storm = join_all((0..100).map(|number| async move {
+            sleep(SETTLED * number / 100).await;
+            retry.send(client).await
+        }));
+        ensure!(storm.await.iter().any(Result::is_err), "the disk has kept up");
+        ensure!(terms(&regions.world) == before && findings(&regions.world)?.is_empty());
         Ok(())
     })
 }

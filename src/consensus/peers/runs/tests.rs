@@ -152,3 +152,17 @@ fn a_restore_leaves_only_the_former_nodes_behind() {
     joined.add_node(&node("a"));
     assert!(!is_refused(joined));
 }
+
+#[test]
+fn the_flag_of_lost_entries_begins_anew_only_for_another_loss() {
+    let runs = RunTracker::default();
+    let report = |node_id, flagged_until_unix_ms| {
+        let is_new = runs.record_lost_entries(LostEntries { node_id, region: "eu".into(), flagged_until_unix_ms });
+        (is_new, runs.to_stored().lost_entries.unwrap().flagged_until_unix_ms)
+    };
+    assert_eq!([report(1, 0), report(1, 50), report(1, 0)], [(true, 0), (false, 50), (false, 50)]);
+    assert_eq!(
+        [report(2, 0), report(1, 50), report(2, 90), report(1, 50)],
+        [(true, 0), (false, 0), (false, 90), (false, 90)]
+    );
+}

@@ -125,7 +125,7 @@ fn state_never_gets_ahead_of_the_log_on_the_disk() {
     let mut log = GroupLog::open(PARTITION, handle).unwrap();
     let hooks = ApplyHooks { before: Box::new(|_| ()), after: Box::new(|_| ()), state_replaced: Box::new(|| ()) };
     let group = store.group(PARTITION);
-    let mut machine = EntryApplier::open(group.clone(), hooks, log.clone(), region()).unwrap();
+    let mut machine = EntryApplier::open(group.clone(), hooks, log.clone(), region(), Default::default()).unwrap();
     append(&mut log, vec![blank(1, 0)]);
     {
         // Two other nodes have the entry, so it is committed.

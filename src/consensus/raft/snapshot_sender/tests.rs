@@ -75,9 +75,7 @@ async fn try_node(path: &Path, peers: Arc<Peers>, founds: bool) -> Result<Node, 
         min_free_disk_bytes: 0,
     };
     let mut tasks = JoinSet::new();
-    let group =
-        Group::start(PARTITION, &settings, store.group(PARTITION), handle, hooks, peers, &Mutex::new(&mut tasks))
-            .await?;
+    let group = Group::start(PARTITION, &settings, store.group(PARTITION), handle, hooks, peers, &mut tasks).await?;
     Ok(Node { store, group, log, tasks, replaced })
 }
 

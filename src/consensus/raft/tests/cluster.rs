@@ -106,8 +106,7 @@ impl Node {
         let group = runtime.block_on(async {
             let mut tasks = JoinSet::new();
             let state = store.group(self.group_id);
-            let shared = std::sync::Mutex::new(&mut tasks);
-            let started = Group::start(self.group_id, &settings, state, handle, hooks, Arc::clone(&peers), &shared);
+            let started = Group::start(self.group_id, &settings, state, handle, hooks, Arc::clone(&peers), &mut tasks);
             let group = started.await.unwrap();
             let listener = tokio::net::TcpListener::bind(address).await.unwrap();
             let service = PeerServer::new(Service { peers, group: group.clone(), faults });

@@ -32,7 +32,8 @@ impl StoreBuilder<Types, GroupLog, EntryApplier, Resources> for Builder {
         let (thread, handle) = LogThread::start(store.log()).unwrap();
         let log = GroupLog::open(GroupId(0), handle).unwrap();
         let hooks = ApplyHooks { before: Box::new(|_| ()), after: Box::new(|_| ()), state_replaced: Box::new(|| ()) };
-        let machine = EntryApplier::open(store.group(GroupId(0)), hooks, log.clone(), region()).unwrap();
+        let machine =
+            EntryApplier::open(store.group(GroupId(0)), hooks, log.clone(), region(), Default::default()).unwrap();
         Ok((Resources { thread, _store: store, _directory: directory }, log, machine))
     }
 }

@@ -119,6 +119,7 @@ pub(super) fn clock_form(visit: &Visit<'_>) -> Result<Form, Refusal> {
             ("Stopped in", cell(counted(held.len(), "partition"))),
         ]))
         p {
+            "If the nodes were started on an older copy of their data, they have lost keys, and need a restore first. "
             "Log time will jump ahead by " (duration(jump_ms)) ", and never goes back. "
             "The skipped time does not count toward the retention of records. " (runbook_link("held-clock", "Runbook"))
         }
