@@ -13,7 +13,26 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let out = PathBuf::from(std::env::var("OUT_DIR")?);
     std::fs::write(out.join("holdfast_v1.bin"), prost_bytes(&descriptors))?;
     tonic_prost_build::configure().bytes(".").btree_map(".holdfast.v1.EndpointTraffic").compile_fds(descriptors)?;
+    let generated = out.join("holdfast.v1.rs");
+    std::fs::write(&generated, with_default_bodies(&std::fs::read_to_string(&generated)?))?;
     Ok(())
+}
+
+/// Lets every method of the server traits answer `UNIMPLEMENTED` by default. Otherwise each new method of the API would
+/// break the fakes in users' tests. tonic's own option for this removes the associated types of streams, which those
+/// fakes define.
+fn with_default_bodies(code: &str) -> String {
+    const BODY: &str = r#" { drop(request); Err(tonic::Status::unimplemented("this server lacks the method")) }"#;
+    let mut is_in_signature = false;
+    let lines = code.lines().map(|line| {
+        // The methods of clients begin with `pub`.
+        is_in_signature |= line.trim_start().starts_with("async fn ");
+        match line.strip_suffix(';') {
+            Some(end) if std::mem::take(&mut is_in_signature) => format!("{end}{BODY}\n"),
+            _ => format!("{line}\n"),
+        }
+    });
+    lines.collect()
 }
 
 fn prost_bytes(descriptors: &tonic_prost_build::FileDescriptorSet) -> Vec<u8> {

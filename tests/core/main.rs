@@ -31,6 +31,7 @@ mod policies;
 mod properties;
 mod reference;
 mod refused_records;
+mod released_items;
 mod render;
 mod samples;
 mod script;

@@ -330,6 +330,14 @@ fn split_name<T>(bytes: &[u8], parse: impl FnOnce(&str) -> Result<T, IdError>) -
     Some((parse(name).ok()?, bytes.get(at + 1..)?))
 }
 
+/// The range of all records after a key's.
+#[must_use]
+pub fn records_after(key: &RecordKey) -> (Vec<u8>, Vec<u8>) {
+    let mut next = record(key);
+    next.push(0);
+    (next, vec![RECORD + 1])
+}
+
 /// The rows that are ordered by tenant and key, and have no other part in their key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeyedRows {

@@ -6,6 +6,7 @@ use super::group::require_parsed;
 use super::{GroupBatch, GroupStore, StoreError};
 use crate::base::ids::{Digest, RecordKey, TenantId};
 use crate::rules::cluster_config::protection::KeySelection;
+use crate::rules::reservation::Record;
 use crate::storage::codec;
 use crate::storage::codec::keys::{self, KeyedRows};
 
@@ -36,6 +37,17 @@ impl GroupStore {
         let (first, end) = index.all();
         let start = after.map_or(first, |key| index.of_tenant(&key.tenant, key.key.as_str()).0);
         self.rows((start, end), limit, |key, _| require_parsed(index.parse(key), "a record"))
+    }
+
+    /// The first `limit` records after a key, in the order of keys. `None` starts with the first one. Each may take a read
+    /// of the disk, so [`GroupStore::scan_records`] is far faster for many.
+    ///
+    /// # Errors
+    /// If the disk fails or stored data is damaged.
+    pub fn records(&self, after: Option<&RecordKey>, limit: usize) -> Result<Vec<(RecordKey, Record)>, StoreError> {
+        let range = after.map_or_else(|| KeyedRows::Records.all(), keys::records_after);
+        let rows = self.keyed_rows(KeyedRows::Records, range, limit)?;
+        rows.into_iter().map(|(key, value)| Ok((key, codec::record::decode(&value)?))).collect()
     }
 
     /// The first `limit` selected keys that have a record. `None` selects all.
