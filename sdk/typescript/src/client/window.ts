@@ -70,8 +70,6 @@ export class Window {
     const waitedMs = nowMs - oldest.since;
     if (this.#behindAt - this.#behindSince >= OVERLOAD_MS && waitedMs >= FULL_QUEUE * oldest.limitMs) {
       this.#fullAt = nowMs;
-      // The gap may have been a pause, and would keep the window too wide for the whole overload.
-      this.#gapMs = 0;
     }
     const allowedMs = this.#others.length < MIN_QUEUE_CALLS ? MAX_SHORT_QUEUE_MS : MAX_QUEUE_MS;
     if (nowMs - this.#fullAt >= REFUSING_MS || waitedMs < allowedMs) return false;
@@ -120,8 +118,7 @@ export class Window {
     // The handshakes of a busy node cause gaps too, but those are only a part of the latency.
     const isDistance = gapMs > Math.max(MIN_SLOW_MS / 2, 0.75 * latencyMs) && gapMs <= maxSlowMs;
     if (isDistance && nowMs - this.#behindAt >= OVERLOAD_MS) this.#gapMs = Math.max(this.#gapMs, gapMs);
-    // Distance explains neither. With a new connection, a call takes three round trips.
-    if (latencyMs < this.#gapMs / 2 || latencyMs > 4 * this.#gapMs) this.#gapMs = 0;
+    if (latencyMs < this.#gapMs / 2) this.#gapMs = 0;
     this.#answeredAt = nowMs;
     if (latencyMs > limitMs / 2) this.busyAt = nowMs;
     this.#usualMs ??= latencyMs;
@@ -137,14 +134,16 @@ export class Window {
    * Quick answers on open connections would widen the window without end, while the new ones get no handshake.
    */
   #hasDoubled(nowMs: number): boolean {
-    if (this.#gapMs > 0 || nowMs - this.#behindAt >= OVERLOAD_MS) return false;
+    if (nowMs - this.#behindAt >= OVERLOAD_MS) return false;
     const [oldest] = this.#inFlight;
-    return oldest?.window !== undefined && this.#limit >= 2 * oldest.window;
+    return oldest?.window !== undefined && this.#limit >= Math.max(2 * oldest.window, FIRST_LIMIT);
   }
 
   #recordBehind(nowMs: number): void {
     if (nowMs - this.#behindAt >= OVERLOAD_MS) this.#behindSince = nowMs;
     this.#behindAt = nowMs;
+    // The gap may have come from load after all, and would keep the window too wide.
+    this.#gapMs = 0;
   }
 
   #startNext(end: "oldest" | "newest", nowMs: number): void {

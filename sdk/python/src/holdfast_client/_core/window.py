@@ -75,8 +75,7 @@ class Window:
             oldest = self._others[0]
             waited = now - oldest.since
             if self._behind_at - self._behind_since >= _OVERLOAD and waited >= _FULL_QUEUE * oldest.timeout:
-                # The gap may have been a pause, and would keep the window too wide for the whole overload.
-                self._full_at, self._gap = now, 0.0
+                self._full_at = now
             allowed = _MAX_SHORT_QUEUE if len(self._others) < _MIN_QUEUE_CALLS else _MAX_QUEUE
             if now - self._full_at >= _REFUSING or waited < allowed:
                 return False
@@ -122,8 +121,7 @@ class Window:
         # The handshakes of a busy node cause gaps too, but those are only a part of the latency.
         if max(_MIN_SLOW / 2, 0.75 * latency) < gap <= max_slow and now - self._behind_at >= _OVERLOAD:
             self._gap = max(self._gap, gap)
-        # Distance explains neither. With a new connection, a call takes three round trips.
-        if latency < self._gap / 2 or latency > 4 * self._gap:
+        if latency < self._gap / 2:
             self._gap = 0.0
         self._answered_at = now
         if latency > place.timeout / 2:
@@ -136,7 +134,8 @@ class Window:
         if is_slow or self._lacks_connections(now):
             if now - self._behind_at >= _OVERLOAD:
                 self._behind_since = now
-            self._behind_at = now
+            # The gap may have come from load after all, and would keep the window too wide.
+            self._behind_at, self._gap = now, 0.0
         if is_slow:
             self._limit = max(min(self._limit, len(self._in_flight)) - 0.5, _MIN_LIMIT)
         elif self._limit < max(2 * len(self._in_flight), _FIRST_LIMIT) and not self._has_doubled(now):
@@ -147,10 +146,10 @@ class Window:
 
         Quick answers on open connections would widen the window without end, while the new ones get no handshake.
         """
-        if self._gap or now - self._behind_at >= _OVERLOAD:
+        if now - self._behind_at >= _OVERLOAD:
             return False
         oldest = next(iter(self._in_flight), None)
-        return oldest is not None and self._limit >= 2 * oldest.window
+        return oldest is not None and self._limit >= max(2 * oldest.window, _FIRST_LIMIT)
 
     def _start_next(self, now: float, *, takes_oldest: bool) -> None:
         while (queue := self._of_grants or self._others) and len(self._in_flight) < self._limit:

@@ -95,8 +95,6 @@ final class Window {
         double fullMs = threads < MANY_THREADS ? FULL_QUEUE * oldest.limitMs : MAX_QUEUE_MS;
         if (behindAt - behindSince >= OVERLOAD_MS && waitedMs >= fullMs) {
             fullAt = now;
-            // The gap may have been a pause, and would keep the window too wide for the whole overload.
-            gapMs = 0;
         }
         double allowedMs = others.size() < MIN_QUEUE_CALLS ? MAX_SHORT_QUEUE_MS : MAX_QUEUE_MS;
         if (now - fullAt >= REFUSING_MS || waitedMs < allowedMs) {
@@ -161,8 +159,7 @@ final class Window {
         if (isDistance && now - behindAt >= OVERLOAD_MS) {
             gapMs = Math.max(gapMs, lastGapMs);
         }
-        // Distance explains neither. With a new connection, a call takes three round trips.
-        if (latencyMs < gapMs / 2 || latencyMs > 4 * gapMs) {
+        if (latencyMs < gapMs / 2) {
             gapMs = 0;
         }
         answeredAt = now;
@@ -180,6 +177,8 @@ final class Window {
         if (isSlow || lacksConnections(now)) {
             behindSince = now - behindAt >= OVERLOAD_MS ? now : behindSince;
             behindAt = now;
+            // The gap may have come from load after all, and would keep the window too wide.
+            gapMs = 0;
         }
         if (isSlow) {
             limit = Math.max(Math.min(limit, inFlight.size()) - 0.5, MIN_LIMIT);
@@ -193,9 +192,8 @@ final class Window {
      * connections would widen the window without end, while the new ones get no handshake.
      */
     private boolean hasDoubled(double now) {
-        return gapMs == 0
-                && now - behindAt < OVERLOAD_MS
-                && limit >= 2 * inFlight.iterator().next().window;
+        return now - behindAt < OVERLOAD_MS
+                && limit >= Math.max(2 * inFlight.iterator().next().window, FIRST_LIMIT);
     }
 
     private boolean lacksConnections(double now) {
