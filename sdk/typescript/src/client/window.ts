@@ -136,7 +136,7 @@ export class Window {
   #hasDoubled(nowMs: number): boolean {
     if (nowMs - this.#behindAt >= OVERLOAD_MS) return false;
     const [oldest] = this.#inFlight;
-    return oldest?.window !== undefined && this.#limit >= Math.max(2 * oldest.window, FIRST_LIMIT);
+    return oldest?.window !== undefined && this.#limit >= 2 * oldest.window;
   }
 
   #recordBehind(nowMs: number): void {

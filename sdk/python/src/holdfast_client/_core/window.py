@@ -149,7 +149,7 @@ class Window:
         if now - self._behind_at >= _OVERLOAD:
             return False
         oldest = next(iter(self._in_flight), None)
-        return oldest is not None and self._limit >= max(2 * oldest.window, _FIRST_LIMIT)
+        return oldest is not None and self._limit >= 2 * oldest.window
 
     def _start_next(self, now: float, *, takes_oldest: bool) -> None:
         while (queue := self._of_grants or self._others) and len(self._in_flight) < self._limit:

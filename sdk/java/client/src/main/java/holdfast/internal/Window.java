@@ -192,8 +192,7 @@ final class Window {
      * connections would widen the window without end, while the new ones get no handshake.
      */
     private boolean hasDoubled(double now) {
-        return now - behindAt < OVERLOAD_MS
-                && limit >= Math.max(2 * inFlight.iterator().next().window, FIRST_LIMIT);
+        return now - behindAt < OVERLOAD_MS && limit >= 2 * inFlight.iterator().next().window;
     }
 
     private boolean lacksConnections(double now) {
