@@ -8,6 +8,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use bytes::Bytes;
+
 use crate::base::clock::Monotonic;
 use crate::base::hashing::KeyedHasher;
 use crate::base::ids::PolicyName;
@@ -16,8 +18,12 @@ use crate::base::peer_proto::v1::missed_policy::Cause;
 use crate::base::peer_proto::v1::{MissedPolicy, PolicyUse};
 use crate::region::calls::ReserveCall;
 use crate::rules::policy::contract::Contract;
-use crate::rules::policy::coverage::{CallNames, Coverage, MissCause};
+use crate::rules::policy::coverage::{
+    CallNames, Coverage, MissCause, holding_rule_with_method, is_protected_by_default, write_method,
+};
+use crate::rules::policy::pattern::Pattern;
 use crate::rules::policy::set::PolicySet;
+use crate::rules::traffic::{EndpointId, Report};
 
 /// How long gateways and middleware may still follow the previous revision. Raising a stage must not page an operator.
 const ROLLOUT: Duration = Duration::from_secs(120);
@@ -34,9 +40,24 @@ pub(super) struct PolicyTracker {
 #[derive(Default)]
 struct State {
     first_call: Option<Monotonic>,
-    applied: BTreeSet<PolicyName>,
-    /// With the time of the last call. The gravest causes come first, and stay if there are too many.
-    missed: BTreeMap<(MissCause, PolicyName), (MissedPolicy, Monotonic)>,
+    /// With the endpoints and patterns that have selected them.
+    applied: BTreeMap<PolicyName, BTreeSet<Pattern>>,
+    /// With the time of the last call. The gravest causes come first, and stay if there are too many. `None` stands for
+    /// requests that made no call.
+    missed: BTreeMap<(Option<MissCause>, PolicyName), (MissedPolicy, Monotonic)>,
+}
+
+impl State {
+    fn has_applied(&self, policy: &PolicyName, pattern: &Pattern) -> bool {
+        self.applied.get(policy).is_some_and(|patterns| patterns.contains(pattern))
+    }
+
+    fn add_miss(&mut self, cause: Option<MissCause>, policy: &PolicyName, message: MissedPolicy, now: Monotonic) {
+        self.missed.insert((cause, policy.clone()), (message, now));
+        if self.missed.len() > limits::MAX_MISSED_POLICIES {
+            self.missed.pop_last();
+        }
+    }
 }
 
 impl PolicyTracker {
@@ -51,7 +72,11 @@ impl PolicyTracker {
         }
         let Coverage { applied, missed, may_be_outdated } = names.coverage(policies, defaults);
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
-        state.applied.extend(applied.iter().map(|rule| rule.name.clone()));
+        for rule in applied {
+            if !state.has_applied(rule.name, &rule.target.pattern) {
+                state.applied.entry(rule.name.clone()).or_default().insert(rule.target.pattern.clone());
+            }
+        }
         let is_new = now.since(*state.first_call.get_or_insert(now)) < ROLLOUT;
         let Some((rule, cause)) = missed.filter(|_| !(may_be_outdated && is_new)) else { return };
         let message = MissedPolicy {
@@ -65,9 +90,30 @@ impl PolicyTracker {
                 .map(|(name, _)| name.to_string())
                 .unwrap_or_default(),
         };
-        state.missed.insert((cause, rule.name.clone()), (message, now));
-        if state.missed.len() > limits::MAX_MISSED_POLICIES {
-            state.missed.pop_last();
+        state.add_miss(Some(cause), rule.name, message, now);
+    }
+
+    /// Records the requests of a traffic report that were passed on without a call, although their policy holds keys.
+    pub(super) fn record_traffic(&self, report: &Report, policies: &PolicySet, now: Monotonic) {
+        let passed = report.endpoints.iter().filter(|(_, counts)| counts.verdict("passed") > 0);
+        for EndpointId { tenant, endpoint } in passed.filter_map(|(id, _)| id.as_ref()) {
+            let Some(rule) = holding_rule_with_method(policies, tenant.as_ref(), endpoint) else { continue };
+            let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+            // With a protected method they were in the stage `off`, perhaps that of the previous revision.
+            let is_protected = write_method(endpoint).is_some_and(is_protected_by_default)
+                || state.has_applied(rule.name, &rule.target.pattern);
+            if is_protected && now.since(*state.first_call.get_or_insert(now)) < ROLLOUT {
+                continue;
+            }
+            let message = MissedPolicy {
+                policy: rule.name.to_string(),
+                target: rule.target.pattern.to_string(),
+                cause: Cause::Passed.into(),
+                tenant: tenant.as_ref().map(ToString::to_string).unwrap_or_default(),
+                endpoint: endpoint.to_string(),
+                endpoint_policy: rule.name.to_string(),
+            };
+            state.add_miss(None, rule.name, message, now);
         }
     }
 
@@ -75,13 +121,21 @@ impl PolicyTracker {
     pub(super) fn report(&self, revision: u32, policies: &PolicySet, now: Monotonic) -> PolicyUse {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         state.missed.retain(|_, (_, at)| now.since(*at) < Duration::from_millis(limits::MISSED_POLICY_MS));
-        let bits = Vec::from_iter(policies.policies().keys().map(|name| u8::from(state.applied.contains(name))));
+        let targets = policies
+            .policies()
+            .iter()
+            .flat_map(|(name, policy)| policy.targets.iter().map(move |target| (name, target)));
         PolicyUse {
             revision,
-            applied: bits.chunks(8).map(|bits| bits.iter().rfold(0, |byte, bit| byte << 1 | bit)).collect(),
+            applied: bitmap(policies.policies().keys().map(|name| state.applied.contains_key(name))),
+            applied_targets: bitmap(targets.map(|(name, target)| state.has_applied(name, &target.pattern))),
             missed: state.missed.values().map(|(message, _)| message.clone()).collect(),
         }
     }
+}
+
+fn bitmap(bits: impl Iterator<Item = bool>) -> Bytes {
+    Vec::from_iter(bits.map(u8::from)).chunks(8).map(|bits| bits.iter().rfold(0, |byte, bit| byte << 1 | bit)).collect()
 }
 
 const fn encode(cause: MissCause) -> Cause {

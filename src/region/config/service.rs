@@ -26,6 +26,7 @@ use crate::rules::policy::Severity;
 use crate::rules::policy::contract::Contract;
 use crate::rules::policy::path_policy::{JOB_PATH, NamedEndpoint, terms_at_path};
 use crate::rules::policy::set::PolicySet;
+use crate::rules::traffic::Report;
 
 /// How long a call waits for this node to apply a tenant or a selection that other nodes know.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -104,6 +105,13 @@ impl ConfigService {
     pub(crate) fn track_policies(&self, call: &ReserveCall, now: Monotonic) {
         if let Some(parsed) = self.active_policies().filter(|parsed| !parsed.policies.policies().is_empty()) {
             parsed.tracker.record(call, &parsed.policies, &self.policies.defaults.contract, now);
+        }
+    }
+
+    /// Records which policies the requests in a traffic report have missed.
+    pub(crate) fn track_traffic(&self, report: &Report) {
+        if let Some(parsed) = self.active_policies() {
+            parsed.tracker.record_traffic(report, &parsed.policies, clock::monotonic());
         }
     }
 

@@ -58,6 +58,28 @@ pub fn holds_keys(contract: &Contract) -> bool {
     contract.on_lapse == OnLapse::Hold && contract.stage > Stage::Observe
 }
 
+/// The method that an endpoint or a pattern begins with, if it changes something.
+pub(crate) fn write_method(endpoint: &EndpointName) -> Option<&'static str> {
+    let (method, _) = endpoint.as_str().split_once(' ')?;
+    ["POST", "PATCH", "PUT", "DELETE"].into_iter().find(|known| known.eq_ignore_ascii_case(method))
+}
+
+/// Whether gateway and middleware protect a method unless their settings list others.
+pub(crate) fn is_protected_by_default(method: &str) -> bool {
+    matches!(method, "POST" | "PATCH")
+}
+
+/// The policy of an endpoint, if it holds keys and spells the method out. A pattern such as `*` also matches every DELETE,
+/// but does not show that its author expects those to be protected.
+pub(crate) fn holding_rule_with_method<'a>(
+    policies: &'a PolicySet,
+    tenant: Option<&TenantId>,
+    endpoint: &EndpointName,
+) -> Option<Rule<'a>> {
+    let rule = policies.find_rule(tenant, endpoint)?;
+    (holds_keys(contract_of(rule)) && write_method(rule.target.pattern.as_endpoint()).is_some()).then_some(rule)
+}
+
 impl<'a> CallNames<'a> {
     /// `path` has the method and the path of the request, unless they are the endpoint's name.
     #[must_use]

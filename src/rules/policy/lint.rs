@@ -9,6 +9,7 @@ use std::fmt;
 use crate::base::ids::{EndpointName, PolicyName, TenantId};
 use crate::base::time::Span;
 use crate::rules::policy::contract::Contract;
+use crate::rules::policy::coverage::{is_protected_by_default, write_method};
 use crate::rules::policy::document::Document;
 use crate::rules::policy::pattern::Pattern;
 use crate::rules::policy::set::{Policy, PolicySet, Rule};
@@ -138,6 +139,9 @@ codes! {
         "Two policies are equally specific for one request, as `GET /v1/{id}` and `GET /v1/{name}` are: the one \
          with the worse severity applies";
     FileWithoutPolicy = "file-without-policy", Warning, "A file without a policy";
+    MethodNotProtected = "method-not-protected", Note,
+        "An endpoint with PUT or DELETE: gateway and middleware protect only POST and PATCH, unless `protect` or \
+         `methods` lists more";
 }
 
 /// One finding.
@@ -418,6 +422,14 @@ fn endpoints(document: &Document, found: Reporter<'_>) {
     for pattern in document.endpoints.iter().filter_map(|text| Pattern::parse(text).ok()) {
         if let Some(advice) = unmatchable::advice(&pattern) {
             found(Code::EndpointMatchesNothing, "endpoints", format!("{:?}: {advice}", pattern.to_string()));
+        }
+        let method = write_method(pattern.as_endpoint()).filter(|method| !is_protected_by_default(method));
+        if let Some(method) = method.filter(|_| document.stage != Some(Stage::Off)) {
+            let text = format!(
+                "{:?}: every retry runs, unless `protect` of the gateway or `methods` of the middleware lists {method}",
+                pattern.to_string()
+            );
+            found(Code::MethodNotProtected, "endpoints", text);
         }
     }
 }

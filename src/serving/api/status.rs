@@ -56,7 +56,9 @@ pub(super) async fn respond(region: &Region, asked: &MetadataMap) -> Response<v1
     if let Some(absence) = region.health().max_absence() {
         metadata.insert(MAX_ABSENCE_HEADER, absence.as_secs().into());
     }
-    let unused = Vec::from_iter(status.health.policies.unused_holds().map(ToString::to_string));
+    let endpoints =
+        status.health.policies.unused_endpoints_of_holds().map(|(policy, endpoint)| format!("{policy} at {endpoint}"));
+    let unused = Vec::from_iter(status.health.policies.unused_holds().map(ToString::to_string).chain(endpoints));
     if !unused.is_empty()
         && let Ok(names) = humanize::first_of(&unused).parse()
     {
@@ -74,7 +76,11 @@ pub(super) async fn respond(region: &Region, asked: &MetadataMap) -> Response<v1
 fn requests_of(in_force: &PoliciesInForce, policy: &PolicyName) -> Vec<String> {
     let applied = in_force.is_applied(policy).map(|is_applied| {
         let who = if is_applied { "some have" } else { "none has" };
-        format!("{who} got this policy since it was applied, or the nodes started")
+        let but = match in_force.unused_endpoints(policy) {
+            [] => String::new(),
+            unused => format!(", but none at {}", humanize::first_of(unused)),
+        };
+        format!("{who} got this policy since it was applied, or the nodes started{but}")
     });
     let misses = in_force.misses(policy).iter();
     misses.map(|miss| format!("NOT IN FORCE: {}. See `holdfast ctl status`", miss.summary)).chain(applied).collect()

@@ -51,6 +51,7 @@ pub(super) async fn report(
         router.region().config().knows_tenant(tenant) && caller.may(Permission::UseKeys, tenant.as_str())
     };
     let report = parse(request, is_accepted)?;
+    router.region().config().track_traffic(&report);
     Ok(router.report_traffic(report).await?)
 }
 

@@ -6,6 +6,7 @@ use http::StatusCode;
 use maud::{Markup, html};
 use tokio::sync::Mutex;
 
+use crate::base::humanize;
 use crate::base::ids::PolicyName;
 use crate::region::Region;
 use crate::region::failure::Failure;
@@ -155,7 +156,7 @@ fn policies(visit: &Visit<'_>, set: &PolicySet, is_active: bool) -> Markup {
 
 /// Whether requests get a policy.
 fn requests(in_force: &PoliciesInForce, policy: &PolicyName) -> Markup {
-    let misses = in_force.misses(policy);
+    let (misses, unused) = (in_force.misses(policy), in_force.unused_endpoints(policy));
     html! {
         @match (misses.first(), in_force.is_applied(policy)) {
             (Some(worst), _) if worst.kind.is_urgent => (badge(Level::Urgent, "overridden")),
@@ -165,6 +166,7 @@ fn requests(in_force: &PoliciesInForce, policy: &PolicyName) -> Markup {
             (None, Some(false)) => "none yet",
             (None, None) => "",
         }
+        @if !unused.is_empty() { div.hint { "None yet at " (user(&humanize::first_of(unused))) } }
         @for miss in misses { div.hint { (user(&miss.summary)) } }
     }
 }
