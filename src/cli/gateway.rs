@@ -1,6 +1,6 @@
 //! `holdfast gateway`: the reverse proxy, with an external store or one in the same process.
 
-use std::net::SocketAddr;
+use std::net::{SocketAddr, TcpListener};
 use std::path::PathBuf;
 
 use crate::base::telemetry::traces::{Source, TraceSettings};
@@ -96,6 +96,8 @@ pub(crate) fn run(flags: Gateway) -> Result<Exit, CommandError> {
     if flags.check {
         return check(&flags);
     }
+    // Before any thread starts, because it removes its variables from the environment.
+    let socket = listenfd::ListenFd::from_env().take_tcp_listener(0).ok().flatten();
     let mut start = match &flags.config {
         Some(path) => GatewayConfig::from_file(path.clone()).map_err(CommandError::usage)?,
         None => GatewayConfig::catch_all(flags.upstream.clone()),
@@ -103,6 +105,12 @@ pub(crate) fn run(flags: Gateway) -> Result<Exit, CommandError> {
     telemetry::init(log, LogFormat::Text).map_err(anyhow::Error::new)?;
     start.overrides = overrides(&flags);
     warn_of_ignored_nodes(&flags);
+    if flags.embedded && flags.data_dir.is_none() {
+        output::emit_stderr(
+            "holdfast: warning: without --data-dir, the embedded store forgets all keys at exit. After a restart, the retry \
+             of an earlier request RUNS AGAIN, without a flag",
+        );
+    }
     let embedded = flags.embedded.then(|| {
         let settings = Settings {
             // Only this process uses the store.
@@ -115,7 +123,7 @@ pub(crate) fn run(flags: Gateway) -> Result<Exit, CommandError> {
         DevData::open(flags.data_dir, settings).map(|(data, resolved)| (data, resolved.node))
     });
     let (data, node) = embedded.transpose()?.unzip();
-    run_server(serve(start, node, data.as_ref(), traces))
+    run_server(serve(start, socket, node, data.as_ref(), traces))
 }
 
 fn overrides(flags: &Gateway) -> Overrides {
@@ -172,6 +180,7 @@ fn routes_text(routes: &[(String, Vec<String>)]) -> String {
 /// Runs the gateway. `embedded` and `data` are the settings of the store in this process, and its data directory.
 async fn serve(
     mut start: GatewayConfig,
+    socket: Option<TcpListener>,
     embedded: Option<NodeSettings>,
     data: Option<&DevData>,
     traces: Option<TraceSettings>,
@@ -187,7 +196,7 @@ async fn serve(
         if let Some(node) = &node {
             start.overrides.nodes = Some(vec![node.local_addr().to_string()]);
         }
-        match gateway::Gateway::start(start).await {
+        match gateway::Gateway::start_on(start, socket).await {
             Ok(gateway) => Ok((node, gateway)),
             Err(error) => {
                 stop_store(node).await;

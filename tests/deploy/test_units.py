@@ -9,7 +9,7 @@ from support import REPOSITORY
 from support.needs import need_program
 from support.processes import run
 
-UNITS = [*sorted((REPOSITORY / "deploy/systemd").iterdir()), REPOSITORY / "deploy/gateway/holdfast-gateway.service"]
+UNITS = sorted([*REPOSITORY.glob("deploy/systemd/*"), *REPOSITORY.glob("deploy/gateway/holdfast-gateway.*")])
 SERVICES = [unit for unit in UNITS if unit.suffix == ".service"]
 # In tenths, on the scale of systemd from 0 to 10. What remains is mostly the network.
 MAX_EXPOSURE = 15

@@ -85,8 +85,15 @@ fn add_paths_of_policies(config: &ConfigSnapshot, places: &mut Places) {
             let retry = retry_at(config, route, &method, uri.path());
             let place = format!("{method} {}{uri}", route.settings.host.as_deref().unwrap_or_default());
             if holds_keys(&rule.policy.complete.contract) && matches!(retry.0, Retry::Flagged | Retry::Unprotected) {
-                let why = format!("its policy {} is NOT IN FORCE on the route {}", rule.name, route.settings.path);
-                places.entry(retry).or_default().insert(format!("{place}: {why}, see docs/guides/keys.md#add-a-route"));
+                let why = if config.protects(method.as_str()) {
+                    format!("on the route {}, see docs/guides/keys.md#add-a-route", route.settings.path)
+                } else {
+                    format!("until the setting `protect` lists {method}")
+                };
+                places
+                    .entry(retry)
+                    .or_default()
+                    .insert(format!("{place}: its policy {} is NOT IN FORCE {why}", rule.name));
             } else if retry != retry_at(config, route, &method, &route.settings.path) {
                 places.entry(retry).or_default().insert(place);
             }
@@ -107,8 +114,7 @@ fn retry_at(config: &ConfigSnapshot, route: &Route, method: &Method, path: &str)
     let path_holds =
         route.settings.webhook.is_none() && config.holding_policy(&endpoint, method.as_str(), path).is_some();
     let rules = config.rules(route, &endpoint, path_holds);
-    if rules.stage() <= Stage::Observe || !config.settings.protect.iter().any(|protected| protected == method.as_str())
-    {
+    if rules.stage() <= Stage::Observe || !config.protects(method.as_str()) {
         return (Retry::Unprotected, false);
     }
     let replays_failures = rules.stores_status(StatusCode::INTERNAL_SERVER_ERROR);

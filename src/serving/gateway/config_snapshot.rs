@@ -4,8 +4,9 @@
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
-use holdfast_client::http::{OnLapse, Rules, Stage};
+use holdfast_client::http::{OnLapse, Rules, Stage, endpoint_name};
 use holdfast_client::proto::v1;
+use http::Method;
 
 use super::effective_rules::rules;
 use super::route::Route;
@@ -15,6 +16,7 @@ use super::warnings::log_warnings;
 use crate::base::clock::monotonic;
 use crate::base::ids::{EndpointName, PolicyName, TenantId};
 use crate::rules::policy::Severity;
+use crate::rules::policy::coverage::holding_rule_with_method;
 use crate::rules::policy::path_policy::{NamedEndpoint, path_name};
 use crate::rules::policy::salvage::salvage;
 use crate::rules::policy::set::{PolicySet, Source};
@@ -90,6 +92,27 @@ impl ConfigSnapshot {
         Self { settings, table, policies, rules_cache: Mutex::default(), unused_policies: Mutex::default() }
     }
 
+    /// The endpoint of a request. If its method is not protected although a policy that holds keys lists it, that is the
+    /// name in the policy: a traffic report on `PUT /{*rest}` could not tell the store that the policy is missed.
+    pub(super) fn endpoint(&self, route: &Route, method: &Method, path: &str) -> String {
+        let endpoint = route.endpoint(method, path);
+        if method.is_safe() || self.protects(method.as_str()) {
+            return endpoint;
+        }
+        let tenant = TenantId::parse(&self.settings.tenant).ok();
+        let rule = |name: &str| {
+            holding_rule_with_method(&self.policies.set, tenant.as_ref(), &EndpointName::parse(name).ok()?)
+        };
+        match rule(&endpoint_name(method.as_str(), path)) {
+            Some(listed) if rule(&endpoint).is_none() => listed.target.pattern.as_endpoint().to_string(),
+            Some(_) | None => endpoint,
+        }
+    }
+
+    pub(super) fn protects(&self, method: &str) -> bool {
+        self.settings.protect.iter().any(|protected| protected == method)
+    }
+
     /// Whether the policy of a request's path holds its key, which that of the endpoint's name would not. Warns once if
     /// the store cannot apply that policy.
     pub(super) fn path_holds(&self, route: &Route, endpoint: &str, method: &str, path: &str) -> bool {
@@ -109,7 +132,7 @@ impl ConfigSnapshot {
     /// The policy of a path, if it adds `hold` to that of the endpoint's name.
     pub(super) fn holding_policy(&self, endpoint: &str, method: &str, path: &str) -> Option<PolicyName> {
         let set = &self.policies.set;
-        if set.policies().is_empty() || !self.settings.protect.iter().any(|protected| protected == method) {
+        if set.policies().is_empty() || !self.protects(method) {
             return None;
         }
         let (tenant, name) = (TenantId::parse(&self.settings.tenant).ok()?, EndpointName::parse(endpoint).ok()?);
@@ -170,11 +193,15 @@ impl CurrentConfig {
         *view = Arc::new(ConfigSnapshot::new(Arc::clone(&view.settings), Arc::clone(&view.table), Arc::new(policies)));
     }
 
-    /// Replaces the settings.
+    /// Replaces the settings. If they have other `nodes`, it calls `set_nodes` after all checks.
     ///
     /// # Errors
     /// If they are invalid, or change a setting that requires a restart. The current view is then kept.
-    pub(super) fn reload(&self, settings: Settings) -> Result<(), InvalidSettings> {
+    pub(super) fn reload(
+        &self,
+        settings: Settings,
+        set_nodes: impl FnOnce(&Settings) -> Result<(), InvalidSettings>,
+    ) -> Result<(), InvalidSettings> {
         let fixed = self.snapshot().settings.changes_that_need_restart(&settings);
         if !fixed.is_empty() {
             return Err(InvalidSettings(format!(
@@ -184,6 +211,9 @@ impl CurrentConfig {
         }
         let before = Arc::clone(&self.snapshot().table);
         let table = Arc::new(RouteTable::new(&settings, Some(&before), monotonic())?);
+        if settings.nodes != self.snapshot().settings.nodes {
+            set_nodes(&settings)?;
+        }
         log_warnings(&settings);
         let mut view = self.0.write().unwrap_or_else(PoisonError::into_inner);
         *view = Arc::new(ConfigSnapshot::new(Arc::new(settings), table, Arc::clone(&view.policies)));
@@ -196,7 +226,7 @@ mod tests {
     use std::time::Duration;
 
     use holdfast_client::http::FailMode;
-    use http::{Method, Uri};
+    use http::Uri;
 
     use super::*;
     use crate::serving::gateway::settings::RouteSettings;
@@ -269,11 +299,11 @@ mod tests {
         views.set_policies(
             StorePolicies::parse(answer(1, "low", ""), &StorePolicies::default()).expect("valid policies"),
         );
-        views.reload(settings(&["/a", "/b"])).expect("valid settings");
+        views.reload(settings(&["/a", "/b"]), |_| Ok(())).expect("valid settings");
         assert_eq!(rules_of(&views, "/b").fail(), FailMode::Open);
-        assert!(views.reload(settings(&[])).is_err());
+        assert!(views.reload(settings(&[]), |_| Ok(())).is_err());
         let other_tenant = Settings { tenant: "other".to_owned(), ..settings(&["/a"]) };
-        let message = views.reload(other_tenant).err().map(|wrong| wrong.to_string());
+        let message = views.reload(other_tenant, |_| Ok(())).err().map(|wrong| wrong.to_string());
         assert_eq!(message.as_deref(), Some("tenant cannot change while the gateway runs: restart it"));
         assert_eq!(views.snapshot().table.routes().len(), 2);
         assert!(CurrentConfig::new(Settings { tenant: "a b".to_owned(), ..settings(&["/a"]) }).is_err());

@@ -6,7 +6,7 @@ use super::credentials::{self, StoreCredentials};
 use super::reload::{self, PolicyFetcher};
 use super::route_table::RouteTable;
 use super::settings::{InvalidSettings, RouteSettings, Settings};
-use super::{Overrides, build_layer, validation};
+use super::{Overrides, build_layer, store_client, validation};
 use crate::base::clock::monotonic;
 use crate::base::files::lenient_toml;
 use crate::base::ids::TenantId;
@@ -57,7 +57,7 @@ pub fn check_settings(settings: Settings, overrides: &Overrides) -> Result<Valid
     let credentials =
         StoreCredentials::load(&settings.cluster()).map_err(|mistake| wrong.push(mistake)).unwrap_or_default();
     let nodes = PolicyFetcher::new(&settings, &credentials);
-    wrong.extend(nodes.and_then(|_| build_layer(&settings, &credentials)).err());
+    wrong.extend(nodes.and_then(|_| build_layer(&settings, store_client::connect(&settings, &credentials)?)).err());
     // The table stops at the first mistake, which may be in the list already.
     match RouteTable::new(&settings, None, now) {
         Ok(table) if wrong.is_empty() => {

@@ -12,6 +12,7 @@ use http::{HeaderMap, Method, Request, Response, Version};
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use hyper::service::Service;
+use tokio::sync::watch;
 use tower::{Layer as _, ServiceExt as _};
 
 use super::body::{self, AnyBody, ClientBody};
@@ -33,6 +34,25 @@ pub(super) struct GatewayState {
     pub(super) tunnels: Tunnels,
     pub(super) recent_failures: Mutex<RecentFailures>,
     pub(super) cors_permissions: PermissionCache,
+    /// Only if the socket outlives this process.
+    pub(super) running: Option<RunningRequests>,
+}
+
+/// Lets a shutdown wait for the requests that have no response yet, while further ones are served.
+#[derive(Default)]
+pub(super) struct RunningRequests(Mutex<watch::Sender<()>>);
+
+impl RunningRequests {
+    /// Waits for the requests that are running now.
+    pub(super) async fn until_present_ones_end(&self) {
+        let present = std::mem::take(&mut *self.0.lock().unwrap_or_else(PoisonError::into_inner));
+        present.closed().await;
+    }
+
+    /// A request counts as running until the result is dropped.
+    fn enter(&self) -> watch::Receiver<()> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).subscribe()
+    }
 }
 
 /// Serves the connections of one client.
@@ -82,6 +102,7 @@ async fn handle(handler: Handler, mut request: Request<Incoming>) -> Response<An
         let response = shared.tunnels.upgrade(upstreams, &context, request).await;
         return watched.finish(response);
     }
+    let _running = shared.running.as_ref().map(RunningRequests::enter);
     request.extensions_mut().insert(Arc::clone(&context));
     request.extensions_mut().insert(UpstreamRetries::default());
     let idle = view.settings.body_idle.duration();
@@ -111,7 +132,7 @@ fn route_request(
     let refused = |refused: header_filter::InvalidHead| Refusal::RequestRefused { detail: refused.to_string() };
     let host = header_filter::validated_host(request.version(), request.uri(), request.headers()).map_err(refused)?;
     let route = view.table.find(&host, request.method(), request.uri()).ok_or(Refusal::RouteUnknown)?;
-    let endpoint = route.endpoint(request.method(), request.uri().path());
+    let endpoint = view.endpoint(route, request.method(), request.uri().path());
     let path_holds = view.path_holds(route, &endpoint, request.method().as_str(), request.uri().path());
     let onward = if route.settings.http2 { Version::HTTP_2 } else { Version::HTTP_11 };
     let hop = Hop { client: peer, is_tls, host, version: request.version(), upstream_version: onward };

@@ -221,6 +221,8 @@ pub(super) fn prepare_for_upstream(headers: &mut HeaderMap, hop: &Hop, forwarded
 fn add_forwarding(headers: &mut HeaderMap, hop: &Hop) {
     let Hop { client, host, .. } = hop;
     let scheme = if hop.is_tls { "https" } else { "http" };
+    let is_proxied = is_internal(*client)
+        && [&X_FORWARDED_FOR, &X_FORWARDED_PROTO, &X_FORWARDED_HOST].into_iter().any(|name| headers.contains_key(name));
     append(headers, &X_FORWARDED_FOR, &client.to_string());
     for (name, value) in [(&X_FORWARDED_PROTO, scheme), (&X_FORWARDED_HOST, host.as_str())] {
         // The values of the first hop take precedence.
@@ -231,12 +233,29 @@ fn add_forwarding(headers: &mut HeaderMap, hop: &Hop) {
             headers.insert(name, value);
         }
     }
+    // Rack and Spring prefer `Forwarded` to `X-Forwarded-*`. If it began here, they would take the proxy for the client,
+    // and its plaintext hop for the client's scheme.
+    if is_proxied && !headers.contains_key(FORWARDED) {
+        return;
+    }
+    // Rack reads the last `proto`.
+    let is_proxied_tls = is_proxied && headers.get(X_FORWARDED_PROTO).is_some_and(|proto| proto == "https");
+    let scheme = if is_proxied_tls { "https" } else { scheme };
     let node = match client {
         IpAddr::V4(client) => client.to_string(),
         IpAddr::V6(client) => format!("\"[{client}]\""),
     };
     let host = if host.is_empty() { String::new() } else { format!("host=\"{host}\";") };
     append(headers, &FORWARDED, &format!("for={node};{host}proto={scheme}"));
+}
+
+/// Whether a peer may be a proxy of the same network. Frameworks trust the same ranges by default. Any other peer is a
+/// caller, who must not be able to suppress or choose the gateway's own element of `Forwarded`.
+fn is_internal(peer: IpAddr) -> bool {
+    match peer.to_canonical() {
+        IpAddr::V4(peer) => peer.is_loopback() || peer.is_private(),
+        IpAddr::V6(peer) => peer.is_loopback() || peer.is_unique_local(),
+    }
 }
 
 /// Appends an element to a list header.
@@ -359,7 +378,7 @@ mod tests {
         };
         assert_eq!(
             of(Forwarded::Append, Version::HTTP_11),
-            "forwarded: for=1.2.3.4, for=10.0.0.7;host=\"shop.example\";proto=http | via: 1.1 holdfast | \
+            "forwarded: for=1.2.3.4, for=10.0.0.7;host=\"shop.example\";proto=https | via: 1.1 holdfast | \
              x-forwarded-for: 1.2.3.4, 10.0.0.7 | x-forwarded-host: shop.example | x-forwarded-proto: https"
         );
         assert_eq!(
@@ -371,6 +390,27 @@ mod tests {
             of(Forwarded::Off, Version::HTTP_10),
             "forwarded: for=1.2.3.4 | via: 1.0 holdfast | x-forwarded-for: 1.2.3.4 | x-forwarded-proto: https"
         );
+    }
+
+    #[test]
+    fn only_a_proxy_of_the_same_network_decides_the_scheme() {
+        for (peer, forwarded, is_begun) in [
+            ("10.0.0.7", Forwarded::Append, false),
+            ("::ffff:127.0.0.1", Forwarded::Append, false),
+            ("fd00::7", Forwarded::Append, false),
+            ("203.0.113.7", Forwarded::Append, true),
+            ("2001:db8::7", Forwarded::Append, true),
+            ("10.0.0.7", Forwarded::Replace, true),
+        ] {
+            let mut request = headers(&[("x-forwarded-proto", "https")]);
+            prepare_for_upstream(
+                &mut request,
+                &Hop { client: peer.parse().unwrap(), ..hop(Version::HTTP_11) },
+                forwarded,
+            );
+            let is_plaintext = request.get(FORWARDED).map(|value| value.as_bytes().ends_with(b"proto=http"));
+            assert_eq!(is_plaintext, is_begun.then_some(true), "{peer}, {forwarded:?}");
+        }
     }
 
     #[test]

@@ -49,7 +49,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use holdfast_client::client::codes;
+use holdfast_client::client::{Client, codes};
 use holdfast_client::http::{MAX_BODY_BYTES, Stage, Status};
 use holdfast_client::layer::{Builder, IdempotencyLayer, Verdict};
 use http::Method;
@@ -62,7 +62,7 @@ use self::admin::Admin;
 use self::config_snapshot::CurrentConfig;
 use self::cors::PermissionCache;
 use self::credentials::StoreCredentials;
-use self::handler::{GatewayState, Handler};
+use self::handler::{GatewayState, Handler, RunningRequests};
 use self::proxy::{Proxy, RequestContext};
 use self::reload::PolicyFetcher;
 use self::settings::{InvalidSettings, Settings};
@@ -176,18 +176,31 @@ impl Gateway {
     /// # Errors
     /// If a setting is invalid, or an address is in use.
     pub async fn start(start: GatewayConfig) -> Result<Self, GatewayError> {
+        Self::start_on(start, None).await
+    }
+
+    /// Like [`Self::start`], on the socket of a process manager if there is one. Connections wait there during a restart.
+    pub(crate) async fn start_on(
+        start: GatewayConfig,
+        inherited: Option<std::net::TcpListener>,
+    ) -> Result<Self, GatewayError> {
         let GatewayConfig { settings, file, overrides } = start;
         let (settings, is_embedded) = (overrides.apply(settings), overrides.is_embedded);
         let tls = credentials::listener_tls(&settings)?;
         let credentials = StoreCredentials::load(&settings.cluster())?;
         let scheme = if tls.mode() == TlsMode::Off { "http" } else { "https" };
-        let (listener, address) = bind(settings.listen).await?;
+        let has_inherited_socket = inherited.is_some();
+        let (listener, address) = match inherited {
+            Some(socket) => adopt(socket, settings.listen)?,
+            None => bind(settings.listen).await?,
+        };
         let (admin_listener, admin_address) = bind(settings.admin_listen).await?;
         let store = Arc::new(PolicyFetcher::new(&settings, &credentials)?);
         let drain = settings.drain.duration();
         let max_tunnels = settings.max_tunnels;
         let bounds = ConnectionLimits::for_clients(settings.max_connections);
-        let (proxy, layer) = (Proxy::new(&settings), build_layer(&settings, &credentials)?);
+        let client = store_client::connect(&settings, &credentials)?;
+        let (proxy, layer) = (Proxy::new(&settings), build_layer(&settings, client.clone())?);
         let views = Arc::new(CurrentConfig::new(settings)?);
         if tokio::time::timeout(FIRST_POLICIES_TIMEOUT, store.refresh(&views)).await.is_err() {
             tracing::warn!("starting without the store's policies: every endpoint has severity high, and fails closed");
@@ -198,7 +211,10 @@ impl Gateway {
         watchers.spawn(reload::check_upstreams(proxy.upstreams.clone(), Arc::clone(&views)).boxed());
         if let Some((path, text)) = file {
             let hangup = signal(SignalKind::hangup()).map_err(GatewayError::Signals)?;
-            watchers.spawn(reload::watch_file(path, text, Arc::clone(&views), overrides, hangup).boxed());
+            let fetcher = Arc::clone(&store);
+            let set_nodes =
+                move |settings: &Settings| store_client::set_nodes(&client, &fetcher, settings, &credentials);
+            watchers.spawn(reload::watch_file(path, text, Arc::clone(&views), overrides, hangup, set_nodes).boxed());
         }
 
         let (stop, mut stopping) = flag::channel(false);
@@ -211,6 +227,7 @@ impl Gateway {
             tunnels,
             recent_failures: recent,
             cors_permissions: PermissionCache::default(),
+            running: has_inherited_socket.then(RunningRequests::default),
         });
         let (front_state, mut front_stop) = (Arc::clone(&shared), stopping.clone());
         let admin_state = Arc::clone(&shared);
@@ -274,6 +291,12 @@ impl Gateway {
     /// executions whose callers have gone (up to `settle`, plus 2 s to extend the leases of those that are aborted, and
     /// to send the last traffic report), then closes WebSockets.
     pub async fn shutdown(mut self) {
+        if let Some(running) = &self.shared.running {
+            // New connections wait from the last accept until the next process starts. Without this step, one slow payment
+            // would delay them all by its remaining time.
+            let drain = self.shared.config.snapshot().settings.drain.duration();
+            let _drained_below = tokio::time::timeout(drain, running.until_present_ones_end()).await;
+        }
         // An error means that the servers have already ended.
         let _ = self.stop.send(true);
         while self.servers.join_next().await.is_some() {}
@@ -294,8 +317,7 @@ impl Gateway {
 }
 
 /// Builds the layer from the settings.
-fn build_layer(settings: &Settings, credentials: &StoreCredentials) -> Result<IdempotencyLayer, InvalidSettings> {
-    let client = store_client::connect(settings, credentials)?;
+fn build_layer(settings: &Settings, client: Client) -> Result<IdempotencyLayer, InvalidSettings> {
     let method = |text: &String| {
         text.parse::<Method>()
             .map_err(|_| InvalidSettings(format!("protect: {text:?} is not a method: write one such as POST")))
@@ -359,6 +381,19 @@ fn build_layer(settings: &Settings, credentials: &StoreCredentials) -> Result<Id
 
 fn request_context(parts: &http::request::Parts) -> Option<&Arc<RequestContext>> {
     parts.extensions.get()
+}
+
+/// Takes over a listening socket, which has to have the address in the settings.
+fn adopt(socket: std::net::TcpListener, address: SocketAddr) -> Result<(TcpListener, SocketAddr), GatewayError> {
+    let listening = |source| GatewayError::Listen { address, source };
+    let local = socket.local_addr().map_err(listening)?;
+    if local != address {
+        return Err(InvalidSettings(format!(
+            "listen is {address}, and systemd passes a socket on {local}: write the same address in ListenStream= of holdfast-gateway.socket"
+        )).into());
+    }
+    socket.set_nonblocking(true).map_err(listening)?;
+    Ok((TcpListener::from_std(socket).map_err(listening)?, local))
 }
 
 async fn bind(address: SocketAddr) -> Result<(TcpListener, SocketAddr), GatewayError> {

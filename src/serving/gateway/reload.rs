@@ -2,8 +2,8 @@
 //! upstreams, and reload the settings file.
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use holdfast_client::client::BearerAuth;
@@ -37,7 +37,7 @@ const HEALTH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Fetches policies from the store's nodes.
 pub(super) struct PolicyFetcher {
-    nodes: Vec<AdminClient<InterceptedService<Channel, BearerAuth>>>,
+    nodes: Mutex<Vec<AdminClient<InterceptedService<Channel, BearerAuth>>>>,
     is_reachable: AtomicBool,
 }
 
@@ -64,9 +64,15 @@ impl PolicyFetcher {
             return Err(InvalidSettings("nodes: is empty: write at least one node of the store".to_owned()));
         }
         Ok(Self {
-            nodes: nodes.iter().map(node).collect::<Result<_, InvalidSettings>>()?,
+            nodes: Mutex::new(nodes.iter().map(node).collect::<Result<_, InvalidSettings>>()?),
             is_reachable: AtomicBool::new(false),
         })
+    }
+
+    /// Fetches from the nodes of `other` from now on.
+    pub(super) fn take_nodes(&self, other: Self) {
+        *self.nodes.lock().unwrap_or_else(PoisonError::into_inner) =
+            other.nodes.into_inner().unwrap_or_else(PoisonError::into_inner);
     }
 
     /// Returns true if the last fetch succeeded.
@@ -76,8 +82,8 @@ impl PolicyFetcher {
 
     async fn fetch(&self) -> Result<v1::GetPoliciesResponse, String> {
         let mut failed = String::new();
-        for node in &self.nodes {
-            let mut node = node.clone();
+        let nodes = self.nodes.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        for mut node in nodes {
             let call = node.get_policies(v1::GetPoliciesRequest { revision: None });
             match tokio::time::timeout(POLICIES_TIMEOUT, call).await {
                 Ok(Ok(answer)) => return Ok(answer.into_inner()),
@@ -187,6 +193,7 @@ pub(super) async fn watch_file(
     views: Arc<CurrentConfig>,
     overrides: Overrides,
     mut hangup: Signal,
+    set_nodes: impl Fn(&Settings) -> Result<(), InvalidSettings>,
 ) {
     let mut seen = Ok(seen);
     loop {
@@ -202,7 +209,7 @@ pub(super) async fn watch_file(
         }
         seen.clone_from(&found);
         let settings = found.and_then(|text| parse_settings(&path, &text));
-        match settings.and_then(|settings| views.reload(overrides.apply(settings))) {
+        match settings.and_then(|settings| views.reload(overrides.apply(settings), &set_nodes)) {
             Ok(()) => {
                 let routes = views.snapshot().table.routes().len();
                 tracing::info!(file = %path.display(), routes, "applied the changed settings");
@@ -238,7 +245,7 @@ mod tests {
         let views = Arc::new(CurrentConfig::new(settings).expect("valid view"));
         let hangup = signal(SignalKind::hangup())?;
         let mut following = JoinSet::new();
-        following.spawn(watch_file(path.clone(), seen, Arc::clone(&views), Overrides::default(), hangup));
+        following.spawn(watch_file(path.clone(), seen, Arc::clone(&views), Overrides::default(), hangup, |_| Ok(())));
         for route in ["/b", "/c"] {
             write(&path, route)?;
             File::options().write(true).open(&path)?.set_times(time)?;

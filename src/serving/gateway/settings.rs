@@ -41,7 +41,7 @@ pub struct Settings {
     pub admin_listen: SocketAddr,
 
     /// Nodes of the store, as `HOST:PORT` or `https://HOST:PORT`. Any node reports the others; list several in case
-    /// one is down
+    /// one is down. A changed list is applied without a restart if it keeps one of the nodes
     pub nodes: Vec<String>,
     /// Nodes of the store in other regions. A call is sent there if it failed on those in `nodes`
     pub elsewhere: Vec<String>,
@@ -112,7 +112,8 @@ pub struct Settings {
     /// How often upstreams are checked, on routes with a `health_path`
     pub health_every: Span,
 
-    /// How long a shutdown waits for requests in flight
+    /// How long a shutdown waits for requests in flight. Set it to the longest `upstream_timeout`, so that a
+    /// [restart](../guides/gateway.md#restart-without-refusals) loses no response
     pub drain: Span,
 
     /// How long a shutdown then waits for executions whose callers have disconnected, and for outcomes that are not
@@ -410,7 +411,8 @@ impl Settings {
         let differ = [
             ("listen", self.listen != new.listen),
             ("admin_listen", self.admin_listen != new.admin_listen),
-            ("nodes", self.nodes != new.nodes),
+            // A list without any of the present nodes may be that of another cluster, which lacks the keys.
+            ("nodes", self.nodes != new.nodes && !self.nodes.iter().any(|node| new.nodes.contains(node))),
             ("elsewhere", self.elsewhere != new.elsewhere),
             ("tls", self.tls != new.tls),
             ("tls_cert", self.tls_cert != new.tls_cert),
@@ -478,7 +480,8 @@ mod tests {
     fn the_unit_for_systemd_waits_for_a_stop() {
         let unit = include_str!("../../../deploy/gateway/holdfast-gateway.service");
         let stop_timeout = unit.lines().find_map(|line| line.strip_prefix("TimeoutStopSec=")?.parse::<u64>().ok());
-        let Settings { drain, settle, .. } = Settings::default();
+        // The guides set `drain` to the time limit of the upstream.
+        let (drain, settle) = (upstream_timeout(), Settings::default().settle);
         assert!(
             stop_timeout.is_some_and(|seconds| seconds * 1_000 >= 2 * (drain.ms() + settle.ms())),
             "{stop_timeout:?}"

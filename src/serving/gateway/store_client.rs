@@ -5,6 +5,7 @@ use std::time::Duration;
 use holdfast_client::client::{Builder, Client, OnDrop};
 
 use super::credentials::StoreCredentials;
+use super::reload::PolicyFetcher;
 use super::settings::{ClusterSettings, InvalidSettings, Settings};
 
 /// Time limit of a call to the store, including resends. A client waits for it.
@@ -26,6 +27,24 @@ pub(super) fn connect(settings: &Settings, credentials: &StoreCredentials) -> Re
             Err(InvalidSettings("set both move_id and move_to, or neither: see `holdfast ctl tenant move`".to_owned()))
         }
     }
+}
+
+/// Gives the client and the fetcher of a running gateway the `nodes` of changed settings.
+///
+/// # Errors
+/// If an address is invalid. Neither changes then.
+pub(super) fn set_nodes(
+    client: &Client,
+    fetcher: &PolicyFetcher,
+    settings: &Settings,
+    credentials: &StoreCredentials,
+) -> Result<(), InvalidSettings> {
+    // What a start would refuse is refused now, such as a node that is also in `move_to`.
+    connect(settings, credentials)?;
+    let changed = PolicyFetcher::new(settings, credentials)?;
+    client.set_nodes(&settings.nodes).map_err(|error| InvalidSettings(format!("nodes: {}", error.message())))?;
+    fetcher.take_nodes(changed);
+    Ok(())
 }
 
 fn connect_new(new: &ClusterSettings, settings: &Settings) -> Result<Client, InvalidSettings> {

@@ -46,6 +46,50 @@ async fn an_overridden_policy_is_urgent_and_the_named_route_mends_it() -> anyhow
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_listed_method_that_is_not_protected_is_urgent_on_any_route() -> anyhow::Result<()> {
+    const TRANSFERS: &str = "[policy.transfers]\nendpoints = ['PUT /v1/transfers/{id}']\nseverity = 'critical'\n";
+    for paths in [&["/{*rest}"][..], &["/v1/transfers/{id}", "/{*rest}"]] {
+        let (place, upstream) = (TestFolder::new()?, Upstream::counting().await?);
+        let node = place.start().run().await?;
+        apply(node.address(), 0, &format!("{TRANSFERS}{REST}severity = 'critical'")).await?;
+        let gateway = with_routes(&place, node.address(), &upstream, paths, &[]).await?;
+        for request in ["DELETE /v1/carts/7", "PUT /v1/transfers/7"] {
+            gateway.send(request, &["idempotency-key: k"], "{}").await?;
+        }
+        let banner = gateway.output();
+        // It sends its last traffic report.
+        gateway.stop().await?;
+        let status =
+            until_printed(node.address(), "status", "urgent: The policy transfers lists PUT /v1/transfers/{id}")
+                .await?;
+        ensure!(status.contains("`protect`") && !status.contains("The policy rest"), "{status}");
+        ensure!(banner.contains("until the setting `protect` lists PUT"), "{banner}");
+        node.stop().await?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_node_in_the_file_gets_calls_without_a_restart() -> anyhow::Result<()> {
+    let (place, upstream) = (TestFolder::new()?, Upstream::counting().await?);
+    let (node, gone) = (place.start().run().await?, crate::harness::free_address()?);
+    apply(node.address(), 0, &format!("{CHARGES}stage = 'required'")).await?;
+    let gateway = with_routes(&place, gone, &upstream, &["/v1/charges"], &[]).await?;
+    let file = place.root().join("gateway-1.toml");
+    let before = fs::read_to_string(&file)?;
+    for (nodes, logged) in [
+        (node.address().to_string(), "nodes cannot change"),
+        (format!("{gone}', '{}", node.address()), "applied the policies"),
+    ] {
+        fs::write(&file, before.replace(&gone.to_string(), &nodes))?;
+        until(logged, DEADLINE, async || Ok(gateway.output().contains(logged).then_some(()))).await?;
+    }
+    ensure!(gateway.charge("order-1", "{}").await?.status == 201);
+    gateway.stop().await?;
+    node.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_node_reports_what_the_clients_of_another_have_missed() -> anyhow::Result<()> {
     with_cluster(ClusterConfig::default(), async |cluster| {
         let (called, asked) = (cluster.process(1)?.address(), cluster.process(2)?.address());
@@ -67,7 +111,8 @@ async fn every_node_reports_what_the_clients_of_another_have_missed() -> anyhow:
             until_printed(asked, EXPLAIN, expected).await?;
         }
         let status = until_printed(asked, "status", "warning: Jobs named refund").await?;
-        ensure!(!status.contains("/api/") && !status.contains("note:"), "{status}");
+        ensure!(!status.contains("/api/") && status.contains("started: charges at refund\n"), "{status}");
+        until_printed(asked, EXPLAIN, "but none at refund").await?;
         Ok(())
     })
     .await

@@ -206,3 +206,25 @@ impl Builder {
         Ok(Client::new(settings, view))
     }
 }
+
+impl Client {
+    /// Replaces the addresses that [`Builder::nodes`] has set. Calls in flight and grants are not affected. The new nodes
+    /// have to belong to the same region of the same cluster, because the client keeps the log positions that it has seen.
+    ///
+    /// # Errors
+    /// If there is no address, or one is invalid. Nothing changes then.
+    pub fn set_nodes(&self, addresses: &[String]) -> Result<(), Error> {
+        let settings = &self.0.settings;
+        let invalid = |message: String| {
+            SendError::permanent(codes::UNREACHABLE, Certainty::Definite, message).into_error(Certainty::Definite)
+        };
+        if addresses.is_empty() {
+            return Err(invalid("there is no address: name at least one node".to_owned()));
+        }
+        let nodes = addresses.iter().map(|address| Node::new(&url(address, settings), settings));
+        let nodes = nodes.collect::<Result<_, _>>().map_err(invalid)?;
+        self.0.view().configure(nodes);
+        self.0.stale.notify_one();
+        Ok(())
+    }
+}
