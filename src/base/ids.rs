@@ -434,7 +434,7 @@ impl fmt::Display for RecordKey {
 }
 
 /// The Levenshtein distance: how many characters have to be added, removed or changed.
-fn edit_distance(a: &str, b: &str) -> usize {
+pub(crate) fn edit_distance(a: &str, b: &str) -> usize {
     let b: Vec<char> = b.chars().collect();
     let mut row: Vec<usize> = (0..=b.len()).collect();
     for (i, from) in a.chars().enumerate() {

@@ -1,6 +1,8 @@
 //! All limits of the store, with unit and reason. They are constants; the bounds of configurable values are here too.
 
 mod background;
+mod console;
+mod drill;
 mod inventory;
 mod issuers;
 mod overload;
@@ -15,6 +17,8 @@ mod traffic;
 use std::ops::RangeInclusive;
 
 pub use self::background::*;
+pub use self::console::*;
+pub(crate) use self::drill::*;
 pub use self::inventory::*;
 pub use self::issuers::*;
 pub use self::overload::*;
@@ -308,18 +312,6 @@ pub const SNAPSHOT_INSTALL_MS: u64 = 120_000;
 pub const SNAPSHOT_FREE_DISK_BYTES: u64 = DEFAULT_MIN_FREE_DISK_BYTES;
 /// How long a snapshot that an operator requests may take, in milliseconds: it flushes the memory of one group.
 pub const SNAPSHOT_TIMEOUT_MS: u64 = 60_000;
-/// Pages of the console that a node makes at a time. Further requests get 503.
-pub const MAX_CONSOLE_PAGES: usize = 16;
-/// Rows of a list in the console, and keys that one form resolves.
-pub const CONSOLE_ROWS: usize = 100;
-/// Bytes of a form of the console: 100 keys of the greatest length, escaped, and a response that is typed by hand.
-pub const MAX_CONSOLE_FORM_BYTES: usize = 256 * 1024;
-/// Duration of a session of the console: one incident, not a shift.
-pub const CONSOLE_SESSION_MS: u64 = 3_600_000;
-/// Sessions of the console on one node. A further login ends the oldest of the caller that has the most.
-pub const MAX_CONSOLE_SESSIONS: usize = 256;
-/// Client versions of endpoints that the console lists, the busiest first: at most half a MiB.
-pub const MAX_CONSOLE_CLIENTS: usize = 1_000;
 /// Unknown outcomes that the console lists, the oldest first: at most 1 MiB.
 pub const MAX_BACKLOG_KEYS: usize = 1_000;
 /// Open conflicts that the console counts.

@@ -76,7 +76,7 @@ enum Command {
     Reconcile(Box<reconcile::Reconcile>),
     /// Run three regions on this machine, kill one under load, and verify that every payment is made exactly once
     Demo(demo::Demo),
-    /// Verify the guarantees of a running deployment with test payments
+    /// Verify the guarantees of a running deployment with test payments, or of your own service with its requests
     Drill(drill::Drill),
     /// Write what the store knows of some keys into a Markdown file, with a regression test
     Incident(incident::Incident),

@@ -25,6 +25,12 @@ impl FromStr for AddressList {
     }
 }
 
+impl From<Vec<Address>> for AddressList {
+    fn from(addresses: Vec<Address>) -> Self {
+        Self(addresses)
+    }
+}
+
 impl std::fmt::Display for AddressList {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(&self.0.iter().map(ToString::to_string).collect::<Vec<_>>().join(","))

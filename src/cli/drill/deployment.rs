@@ -385,7 +385,7 @@ fn receipt(payment: &Payment, token: FencingToken) -> v1::Envelope {
     v1::Envelope { status: 201, headers, body: (0..=u8::MAX).collect::<Vec<u8>>().into() }
 }
 
-fn random<const BYTES: usize>() -> [u8; BYTES] {
+pub(super) fn random<const BYTES: usize>() -> [u8; BYTES] {
     StdRng::from_os_rng().random()
 }
 

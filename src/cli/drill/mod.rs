@@ -2,7 +2,7 @@
 //!
 //! It runs a payments service with a simulated bank in a tenant of its own, so a duplicate charge costs nothing.
 //! Reading order: `steps` (the checks), `failover` and `outage` (the optional ones), `deployment` (calls to the store),
-//! `report` (results).
+//! `report` (results). With a file of requests, `service` tries the user's own service instead.
 //!
 //! Deliberately absent: faults. The drill causes none, and declares no region lost.
 
@@ -10,12 +10,14 @@ mod deployment;
 mod failover;
 mod outage;
 mod report;
+mod service;
 mod steps;
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Context as _;
+use clap::builder::ArgPredicate;
 use holdfast_client::proto::v1;
 
 use self::deployment::Deployment;
@@ -36,26 +38,47 @@ const MIN_PERIOD: Duration = Duration::from_secs(60);
 /// Flags of `holdfast drill`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Takes about five seconds, and leaves six keys in its tenant. If tenants have to be registered, create the tenant first:
+With a FILE, the drill sends its requests to your service, which EXECUTES THEM: use a staging system. Without --yes, it \
+only says what it would send.
+
+Without a FILE, it tries the store with a simulated service. That takes about five seconds, and leaves six keys in its \
+tenant. If tenants have to be registered, create the tenant first:
   holdfast ctl tenant create drill --max-keys 10000 --reason drills
 
 Examples:
+  holdfast drill charges.http --yes
+  holdfast drill charges.http --yes --second http://10.0.0.2:8080 --address 10.0.0.1:7400 --tenant shop
   holdfast drill
   holdfast drill --address 10.0.0.1:7400,10.0.0.2:7400,10.1.0.4:7400
   holdfast drill --failover eu --to us --reason 'before the maintenance in eu'
   holdfast drill --address 10.0.0.1:7400,10.1.0.4:7400 --outage eu
   holdfast drill --every 1h --metrics-file /var/lib/node_exporter/holdfast-drill.prom
 
-Exits with 0 if every step that ran has passed, and with 1 if the store violated a guarantee. There is no result if it \
-exits with 2, because something has to be configured first, or with 3, because the store does not respond. \
+Exits with 0 if every step that ran has passed, and with 1 if a guarantee is broken. There is no result if it \
+exits with 2, because something has to be configured first, or with 3, because the store or the service does not respond. \
 docs/operations/drills.md describes each step, and what to do when one fails.")]
 pub(crate) struct Drill {
-    /// Nodes of the deployment, in one region or several. The guarantees are verified at each of them
+    /// Requests to your own service, as an .http file
+    #[arg(value_name = "FILE", conflicts_with_all = ["failover", "outage"])]
+    requests: Option<PathBuf>,
+
+    /// Send the requests of FILE, although they have real effects
+    #[arg(long, requires = "requests")]
+    yes: bool,
+
+    /// Another instance of that service or its gateway, which has to replay what the first has executed. It gets the same
+    /// headers, including Host and credentials
+    #[arg(long, value_name = "URL", requires = "requests")]
+    second: Option<service::Origin>,
+
+    /// Nodes of the deployment, in one region or several. The guarantees are verified at each of them. With a FILE there
+    /// is no default, and a node is asked which policy each request has got
     #[arg(long, env = "HOLDFAST_ADDRESS", hide_env_values = true, value_name = "URL", value_delimiter = ',')]
-    #[arg(default_value = Address::DEFAULT)]
+    #[arg(default_value = Address::DEFAULT, default_value_if("requests", ArgPredicate::IsPresent, None))]
     address: Vec<Address>,
 
-    /// Tenant of the keys, reserved for drills
+    /// Tenant of the keys, reserved for drills. With a FILE: that of your service, and `default` if omitted
+    #[arg(default_value_if("requests", ArgPredicate::IsPresent, "default"))]
     #[arg(long, value_name = "TENANT", allow_hyphen_values = true, default_value = "drill", value_parser = TenantId::parse)]
     tenant: TenantId,
 
@@ -100,6 +123,18 @@ pub(crate) struct Drill {
     credentials: AccessArgs,
 }
 
+impl Drill {
+    fn is_json(&self) -> bool {
+        self.json || self.output == Output::Json
+    }
+}
+
+/// What the schedule needs of a drill that has ended.
+struct Ended {
+    exit: Exit,
+    metrics: String,
+}
+
 fn period(text: &str) -> Result<Duration, String> {
     match parse::duration(text)? {
         period if period < MIN_PERIOD => Err(format!("{text} is too short: write 1m or more")),
@@ -113,16 +148,26 @@ pub(crate) fn run(drill: Drill) -> Result<Exit, CommandError> {
     let actor = if drill.failover.is_none() { drill.who.clone().or("drill") } else { drill.who.clone() };
     let signature = v1::Signature { actor: actor.required()?, reason: drill.reason.clone() };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().context("cannot start")?;
-    runtime.block_on(run_drills(&drill, &signature))
+    match &drill.requests {
+        Some(file) => {
+            // Read once: the consent covers these requests, and not a later edit of the file.
+            let requests = service::prepare(&drill, file)?;
+            runtime.block_on(run_drills(&drill, async || service::run(&drill, &requests).await))
+        }
+        None => runtime.block_on(run_drills(&drill, async || run_drill(&drill, &signature).await)),
+    }
 }
 
 /// Runs the drills and returns the worst exit code.
-async fn run_drills(flags: &Drill, signature: &v1::Signature) -> Result<Exit, CommandError> {
+async fn run_drills(
+    flags: &Drill,
+    run_one: impl AsyncFn() -> Result<Ended, CommandError>,
+) -> Result<Exit, CommandError> {
     let (mut signals, mut worst, mut is_last) = (Signals::new()?, Exit::Ok, flags.every.is_none());
     loop {
         let begun = clock::monotonic();
         let report = {
-            let mut drill = std::pin::pin!(run_drill(flags, signature));
+            let mut drill = std::pin::pin!(run_one());
             let mut is_stopping = false;
             // A drill that has started runs to its end, so that a moved home returns.
             loop {
@@ -138,9 +183,9 @@ async fn run_drills(flags: &Drill, signature: &v1::Signature) -> Result<Exit, Co
                 }
             }
         };
-        worst = report::worse_exit(worst, report.exit());
+        worst = report::worse_exit(worst, report.exit);
         if let Some(path) = &flags.metrics_file
-            && let Err(error) = replace_file(path, &report.metrics())
+            && let Err(error) = replace_file(path, &report.metrics)
         {
             output::emit_stderr(&format!("holdfast: cannot write {}: {error}", path.display()));
             // Readers of the file would take the previous result for this one.
@@ -155,8 +200,8 @@ async fn run_drills(flags: &Drill, signature: &v1::Signature) -> Result<Exit, Co
 }
 
 /// Runs one drill and prints each step.
-async fn run_drill(flags: &Drill, signature: &v1::Signature) -> Result<DrillReport, CommandError> {
-    let is_json = flags.json || flags.output == Output::Json;
+async fn run_drill(flags: &Drill, signature: &v1::Signature) -> Result<Ended, CommandError> {
+    let is_json = flags.is_json();
     let print = |text: &str| if is_json { Ok(()) } else { output::emit(text) };
     let (begun, mut store, mut steps) = (clock::monotonic(), None, Vec::new());
     for step in Step::ALL {
@@ -179,7 +224,7 @@ async fn run_drill(flags: &Drill, signature: &v1::Signature) -> Result<DrillRepo
     if let Some(store) = &store {
         record_result(flags, signature, store, report.audited_verdict()).await;
     }
-    Ok(report)
+    Ok(Ended { exit: report.exit(), metrics: report.metrics() })
 }
 
 /// Runs one step. The first one connects to the deployment for the others.

@@ -15,7 +15,7 @@ use crate::cli::output;
 use crate::reports::governance::exercises::WITH_FAILOVER;
 
 /// Version of the JSON document. It increases when a field changes its meaning or is removed.
-const DOCUMENT_VERSION: u32 = 1;
+pub(super) const DOCUMENT_VERSION: u32 = 1;
 
 /// The result of a step.
 pub(super) type StepResult = Result<(), StepFailure>;
@@ -174,9 +174,21 @@ impl DrillReport {
     /// Metrics for the textfile collector of Prometheus' node exporter.
     pub(super) fn metrics(&self) -> String {
         let tenant = &self.tenant;
-        let ended_at = Duration::from_millis(self.ended_at_unix_ms).as_secs();
-        let mut text = format!(
-            "\
+        let mut text = metrics_head(tenant, self.ended_at_unix_ms, self.took);
+        for done in &self.steps {
+            let (step, (result, _)) = (done.step.name(), done.result());
+            let _infallible =
+                writeln!(text, "holdfast_drill_step{{tenant=\"{tenant}\",step=\"{step}\",result=\"{result}\"}} 1");
+        }
+        text
+    }
+}
+
+/// The metrics of a drill, up to the samples of its steps.
+pub(super) fn metrics_head(tenant: &str, ended_at_unix_ms: u64, took: Duration) -> String {
+    let ended_at = Duration::from_millis(ended_at_unix_ms).as_secs();
+    format!(
+        "\
 # HELP holdfast_drill_ended_timestamp_seconds When the last drill ended.
 # TYPE holdfast_drill_ended_timestamp_seconds gauge
 holdfast_drill_ended_timestamp_seconds{{tenant=\"{tenant}\"}} {ended_at}
@@ -186,15 +198,8 @@ holdfast_drill_duration_seconds{{tenant=\"{tenant}\"}} {}
 # HELP holdfast_drill_step Result of each step of the last drill: passed, failed, not-judged or skipped.
 # TYPE holdfast_drill_step gauge
 ",
-            self.took.as_secs_f64()
-        );
-        for done in &self.steps {
-            let (step, (result, _)) = (done.step.name(), done.result());
-            let _infallible =
-                writeln!(text, "holdfast_drill_step{{tenant=\"{tenant}\",step=\"{step}\",result=\"{result}\"}} 1");
-        }
-        text
-    }
+        took.as_secs_f64()
+    )
 }
 
 /// The start of a step's line, printed before the step runs.
@@ -207,7 +212,7 @@ pub(super) fn worse_exit(before: Exit, now: Exit) -> Exit {
     if before == Exit::Failed || now == Exit::Ok { before } else { now }
 }
 
-fn millis(duration: Duration) -> u64 {
+pub(super) fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 

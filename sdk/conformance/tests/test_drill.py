@@ -1,0 +1,161 @@
+"""`holdfast drill FILE` passes with the middleware of every language, and finds the cause of each planted mistake."""
+
+import asyncio
+import collections
+import contextlib
+import dataclasses
+import json
+import os
+import tempfile
+import unittest
+from pathlib import Path
+
+from driver import wire
+from driver.ledger import Ledger
+from driver.processes import Process, free_port, required_path
+from driver.store import TENANT, Store, single_node
+from driver.targets import MOUNTS, TARGETS, Server
+from driver.values import Object
+
+NAMES = os.environ.get("TARGETS", "tower express5 fastapi django nethttp spring").split()
+SECRET = "s3cr3t"
+POLICIES = """[policy]
+pay = { endpoints = ["POST /v1/charges", "PUT /v1/cards/{id}", "POST /v1/refund"], severity = "critical" }
+keyed = { endpoints = ["POST /v1/payouts"], severity = "critical", stage = "required" }
+rest = { endpoints = ["*"], severity = "medium" }
+"""
+#: The work of a slow handler. The drill hangs up after more than half of it.
+WORK_S = 3
+
+
+@dataclasses.dataclass
+class Report:
+    exit: int | None
+    printed: str
+    document: Object
+
+    def steps(self, result: str) -> list[str]:
+        return [step["step"] for step in self.document["steps"] if step["result"] == result]
+
+
+class Drill(unittest.IsolatedAsyncioTestCase):
+    async def asyncSetUp(self) -> None:
+        asyncio.get_running_loop().set_debug(False)
+        self.stack = contextlib.ExitStack()
+        self.addCleanup(self.stack.close)
+        self.folder = Path(self.stack.enter_context(tempfile.TemporaryDirectory(prefix="holdfast-drill-")))
+        self.node = single_node(self.folder, "node")
+        self.stack.callback(self.node.kill)
+        (self.folder / "pay.toml").write_text(POLICIES)
+        await Store([self.node]).start(self.folder / "pay.toml")
+        self.asking = ["--address", f"{wire.HOST}:{self.node.port}", "--tenant", TENANT]
+        self.effects = collections.Counter[str]()
+        self.ledger, self.upstream = Ledger(), free_port()
+        self.stack.callback((await wire.serve(self.answer_handler, self.ledger.port)).close)
+        self.stack.callback((await wire.serve(self.answer_gateway, self.upstream)).close)
+
+    async def answer_handler(self, request: wire.Request, writer: asyncio.StreamWriter) -> None:
+        self.effects[request.json()["case"]] += 1
+        await asyncio.sleep(WORK_S)
+        writer.write(wire.json_response({"status": 201, "headers": wire.JSON, "body_base64": "e30="}).encode())
+
+    async def answer_gateway(self, request: wire.Request, writer: asyncio.StreamWriter) -> None:
+        """All bodies are equal, and have the secret. A case that is a number is the status."""
+        case = request.header("conformance-case") or ""
+        self.effects[case] += 1
+        await asyncio.sleep(WORK_S if case.startswith("slow") else 0)
+        lines = f"location: /moved\r\ncontent-length: {len(SECRET)}\r\nconnection: close\r\n"
+        if case == "slow and cancelled" and self.effects[case] == 3:
+            lines += "holdfast-disposition: released\r\n"
+        writer.write(f"HTTP/1.1 {case if case.isdigit() else 201} X\r\n{lines}\r\n{SECRET}".encode())
+
+    async def gateway(self, route: str, *flags: str) -> int:
+        port = free_port()
+        file = self.folder / f"{port}.toml"
+        file.write_text(f"""listen = "{wire.HOST}:{port}"
+            admin_listen = "{wire.HOST}:0"
+            nodes = ["{wire.HOST}:{self.node.port}"]
+            tenant = "{TENANT}"
+            [[route]]
+            path = "/{{*rest}}"
+            upstream = ["http://{wire.HOST}:{self.upstream}"]
+            {route}""")
+        process = Process(
+            [required_path("HOLDFAST_BIN"), "gateway", "--config", file, *flags], file.with_suffix(".log")
+        )
+        self.stack.callback(process.kill)
+        process.start()
+        await process.wait_until(lambda: wire.send(port, wire.Request("OPTIONS", "*")))
+        return port
+
+    async def proxy_that_drops_the_key(self, target: int) -> int:
+        async def forward(request: wire.Request, writer: asyncio.StreamWriter) -> None:
+            headers = [(name, value) for name, value in request.headers if name.startswith("conformance-")]
+            response = await wire.send(target, dataclasses.replace(request, headers=headers))
+            writer.write(dataclasses.replace(response, headers=[]).encode())
+
+        port = free_port()
+        self.stack.callback((await wire.serve(forward, port)).close)
+        return port
+
+    async def drill(self, case: str, port: int, request: str, *flags: str) -> Report:
+        file = self.folder / f"{case}.http"
+        method, path = request.split()
+        lines = [f"{method} {wire.HOST}:{port}{path}?token={SECRET}", "Conformance-Caller: {{$processEnv TOKEN}}"]
+        file.write_text("\n".join([*lines, f"Conformance-Case: {case}", "Content-Type: application/json", "", "{}"]))
+        pipe, command = asyncio.subprocess.PIPE, [required_path("HOLDFAST_BIN"), "drill", file, "--json", *flags]
+        child = await asyncio.create_subprocess_exec(*command, env={"TOKEN": SECRET}, stdout=pipe, stderr=pipe)
+        document, notes = await child.communicate()
+        self.assertNotIn(SECRET.encode(), document + notes)
+        return Report(child.returncode, (document + notes).decode(), json.loads(document or "{}"))
+
+    async def test_a_service_with_scopes_passes_in_every_language(self) -> None:
+        targets = [dataclasses.replace(TARGETS[name], workers=1) for name in NAMES]
+        servers = [
+            Server(one, self.folder, self.ledger, [self.node.port], {"scoped": MOUNTS["scoped"]}) for one in targets
+        ]
+        for server in servers:
+            self.stack.callback(server.kill)
+        await asyncio.gather(*(server.start() for server in servers))
+        route = 'endpoint_by_path = true\nscope_header = "conformance-caller"'
+        ports = {server.target.name: server.port for server in servers} | {"slow gateway": await self.gateway(route)}
+        flags = ["--yes", *self.asking, "--second", f"http://{wire.HOST}:{await self.gateway(route)}"]
+        drills = (self.drill(name, port, "POST /scoped/required", *flags) for name, port in ports.items())
+        for name, report in zip(ports, await asyncio.gather(*drills), strict=True):
+            with self.subTest(name):
+                self.assertEqual(
+                    (report.exit, len(report.steps("passed")), self.effects[name]), (0, 7, 3), report.printed
+                )
+                self.assertIn({"policy": "pay", "endpoint": "POST /v1/refund"}, report.document["untried"])
+
+    async def test_each_mistake_is_found_with_its_cause(self) -> None:
+        named, catch_all = await self.gateway("endpoint_by_path = true"), await self.gateway("")
+        lax = await self.gateway('endpoint_by_path = true\nstage = "optional"')
+        one, other = await self.gateway("", "--embedded"), await self.gateway("", "--embedded")
+        proxy, asking = await self.proxy_that_drops_the_key(named), self.asking
+        second, charge = ["--second", f"http://{wire.HOST}:{other}"], "POST /v1/charges"
+        cases: list[tuple[str, int, str, list[str], int, str, str]] = [
+            ("method", named, "PUT /v1/cards/7", [], 1, "replay", "`protect`"),
+            ("misspelt", named, "POST /v1/refunds", asking, 1, "policy", "lists POST /v1/refund, which no request"),
+            ("hidden", catch_all, charge, asking, 1, "policy", "catch-all route"),
+            ("dropped", proxy, charge, [], 1, "replay", "a proxy drops the header"),
+            ("dropped and required", proxy, "POST /v1/payouts", [], 1, "replay", "a proxy drops the header"),
+            ("embedded", one, charge, second, 1, "second", "embedded store"),
+            ("lower stage", lax, "POST /v1/payouts", asking, 1, "no-key", "another stage"),
+            ("slow and cancelled", named, charge, [], 1, "hang-up", "cancels the handler"),
+            ("another store", one, charge, asking, 2, "policy", "does not have the key"),
+            ("401", named, charge, [], 2, "replay", "valid credentials"),
+            ("307", named, charge, [], 2, "replay", "redirects are not followed"),
+            ("500", named, charge, [], 3, "replay", "does not serve"),
+        ]
+        drills = (self.drill(case, port, request, "--yes", *flags) for case, port, request, flags, *_ in cases)
+        for (case, *_, code, step, cause), report in zip(cases, await asyncio.gather(*drills), strict=True):
+            with self.subTest(case):
+                steps = report.steps("failed" if code == 1 else "not-judged")
+                self.assertEqual((report.exit, steps), (code, [step]), report.printed)
+                self.assertIn(cause, report.printed)
+        self.assertEqual([self.effects[case] for case in ("method", "307", "500")], [1, 1, 1])
+
+        report = await self.drill("no consent", named, charge)
+        self.assertEqual((report.exit, self.effects["no consent"]), (2, 0))
+        self.assertIn("at most 16 executions", report.printed)

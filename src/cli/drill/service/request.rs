@@ -1,0 +1,316 @@
+//! Makes the requests that a drill sends from those in a file: one for each new key, and variants of it.
+
+use std::io::Read as _;
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use holdfast_client::http::endpoint_name;
+use http::{HeaderMap, HeaderName, HeaderValue, Method, Uri, header};
+use uuid::Uuid;
+
+use super::http_file::{HttpFile, WrittenRequest};
+use super::variables::{Expansion, Variables};
+use super::wire::Origin;
+use crate::base::ids::EndpointName;
+use crate::base::limits::{MAX_DRILL_REQUEST_BYTES, MAX_DRILL_REQUESTS};
+use crate::base::{clock, files};
+use crate::cli::drill::deployment::random;
+use crate::cli::output;
+
+const KEY_HEADER: &str = "idempotency-key";
+const FORM: &str = "application/x-www-form-urlencoded";
+/// The member, field or parameter that makes a request a different one. A changed amount would do harm if it ran.
+const EXTRA: &str = "holdfast_drill";
+/// A shorter value, such as `v1`, is no secret, and hiding it would make an endpoint unreadable.
+const MIN_SECRET_BYTES: usize = 4;
+
+/// A request of the file that changes something.
+pub(in crate::cli::drill) struct Template {
+    /// Method and URL as they are written, without the query.
+    pub(super) label: String,
+    pub(super) line: usize,
+    pub(super) origin: Origin,
+    /// Method and path, as a policy would list them.
+    pub(super) path: EndpointName,
+    written: WrittenRequest,
+    source: Rc<Source>,
+}
+
+/// What the requests of a file share.
+struct Source {
+    variables: Variables,
+    folder: PathBuf,
+}
+
+/// A request with a key. It has no `Debug`, because it may have secrets.
+#[derive(Clone)]
+pub(super) struct Request {
+    pub(super) key: String,
+    pub(super) method: Method,
+    pub(super) origin: Origin,
+    /// Path and query.
+    pub(super) target: String,
+    pub(super) headers: HeaderMap,
+    pub(super) body: Bytes,
+    url_variables: Vec<(String, String)>,
+}
+
+impl Template {
+    /// Reads a file. Every request is built once, so that a mistake in the last one is found before the first has an effect.
+    pub(super) fn read_all(path: &Path) -> Result<Vec<Self>, String> {
+        let read =
+            |path: &Path| files::read_text(path, MAX_DRILL_REQUEST_BYTES as u64).map_err(|error| error.to_string());
+        let (name, folder) = (path.display(), path.parent().unwrap_or(path).to_owned());
+        let HttpFile { variables: defined, requests } =
+            HttpFile::parse(&read(path)?).map_err(|error| format!("{name}:{error}"))?;
+        let environment =
+            std::env::vars_os().filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
+        let dotenv = read(&folder.join(".env")).unwrap_or_default();
+        let source =
+            Rc::new(Source { variables: Variables { defined, environment: environment.collect(), dotenv }, folder });
+        let (writes, reads): (Vec<_>, Vec<_>) =
+            requests.into_iter().partition(|request| matches!(request.method, "POST" | "PUT" | "PATCH" | "DELETE"));
+        if !(1..=MAX_DRILL_REQUESTS).contains(&writes.len()) {
+            return Err(format!(
+                "{name} has {} requests with POST, PUT, PATCH or DELETE: write 1 to {MAX_DRILL_REQUESTS}",
+                writes.len()
+            ));
+        }
+        for WrittenRequest { line, method, .. } in reads {
+            output::emit_stderr(&format!("holdfast: {name}:{line}: not sent, because {method} changes nothing"));
+        }
+        let template = |written: WrittenRequest| {
+            let line = written.line;
+            Self::new(written, Rc::clone(&source)).map_err(|why| format!("{name}:{line}: {why}"))
+        };
+        writes.into_iter().map(template).collect()
+    }
+
+    fn new(written: WrittenRequest, source: Rc<Source>) -> Result<Self, String> {
+        let sample = source.build(&written)?;
+        let path = EndpointName::parse(&endpoint_name(written.method, without_query(&sample.target)))
+            .map_err(|_| "the path is not valid")?;
+        let label = format!("{} {}", written.method, without_query(&written.url));
+        Ok(Self { label, line: written.line, origin: sample.origin, path, written, source })
+    }
+
+    /// Builds the request with a new key. It fails only if an included file has changed.
+    pub(super) fn with_new_key(&self) -> Result<Request, String> {
+        self.source.build(&self.written)
+    }
+}
+
+impl Source {
+    fn build(&self, written: &WrittenRequest) -> Result<Request, String> {
+        let key = uuid::Builder::from_random_bytes(random()).into_uuid();
+        let mut expansion = Expansion::new(&self.variables, key, clock::wall_unix_ms());
+        let url = expansion.expand(&written.url)?;
+        let url_variables = expansion.uses.clone();
+        let mut headers = build_headers(written, key, &mut expansion)?;
+        let uri = parse_url(&url, &headers)?;
+        let origin = Origin::of(&uri)?;
+        headers.entry(header::HOST).or_insert(origin.host());
+        Ok(Request {
+            key: key.to_string(),
+            method: written.method.parse().map_err(|_| "the method is not valid")?,
+            origin,
+            target: uri.query().map_or_else(|| uri.path().to_owned(), |query| format!("{}?{query}", uri.path())),
+            body: self.build_body(&written.body, &content_type(&headers), &mut expansion)?,
+            headers,
+            url_variables,
+        })
+    }
+
+    fn build_body(&self, lines: &[String], content_type: &str, expansion: &mut Expansion<'_>) -> Result<Bytes, String> {
+        let (is_form, is_multipart) = (content_type.starts_with(FORM), content_type.starts_with("multipart/"));
+        let mut body = Vec::new();
+        for line in lines {
+            if let Some(name) = line.strip_prefix("< ") {
+                body.extend(self.read(name)?);
+            } else if let Some(name) = line.strip_prefix("<@ ") {
+                body.extend(expansion.expand(&String::from_utf8_lossy(&self.read(name)?))?.bytes());
+            } else if is_form {
+                body.extend(expansion.expand(&line.trim().replace(" = ", "=").replace(" &", "&"))?.bytes());
+            } else {
+                body.extend(expansion.expand(line)?.bytes());
+            }
+            if !is_form {
+                body.extend(if is_multipart { "\r\n" } else { "\n" }.bytes());
+            }
+            if body.len() > MAX_DRILL_REQUEST_BYTES {
+                return Err(format!(
+                    "the body has over {MAX_DRILL_REQUEST_BYTES} bytes, and cannot be replayed: shorten it"
+                ));
+            }
+        }
+        if !is_form && !is_multipart {
+            body.pop();
+        }
+        Ok(body.into())
+    }
+
+    /// Reads an included file, up to one byte beyond the limit.
+    fn read(&self, name: &str) -> Result<Vec<u8>, String> {
+        let (path, mut bytes) = (self.folder.join(name.trim()), Vec::new());
+        std::fs::File::open(&path)
+            .and_then(|file| file.take(MAX_DRILL_REQUEST_BYTES as u64 + 1).read_to_end(&mut bytes))
+            .map_err(|error| format!("cannot read {}: {error}", path.display()))?;
+        Ok(bytes)
+    }
+}
+
+impl Request {
+    /// The same key with another body: an object or a form gets a further member. Any other request gets another query.
+    pub(super) fn with_other_payload(&self) -> Self {
+        let content_type = content_type(&self.headers);
+        let body = match self.body.trim_ascii().strip_prefix(b"{") {
+            Some(rest) if content_type.contains("json") => {
+                let comma = if rest.trim_ascii() == b"}" { "" } else { "," };
+                [format!("{{\"{EXTRA}\":1{comma}").as_bytes(), rest].concat()
+            }
+            _ if content_type.starts_with(FORM) => [format!("{EXTRA}=1&").as_bytes(), &self.body].concat(),
+            _ => return self.with_other_query(),
+        };
+        Self { body: body.into(), ..self.clone() }
+    }
+
+    /// The same key with a further parameter in the query.
+    pub(super) fn with_other_query(&self) -> Self {
+        let separator = if self.target.contains('?') { '&' } else { '?' };
+        Self { target: format!("{}{separator}{EXTRA}=1", self.target), ..self.clone() }
+    }
+
+    /// The same request to another instance. It keeps its `Host`, which may select the route.
+    pub(super) fn with_origin(&self, origin: &Origin) -> Self {
+        Self { origin: origin.clone(), ..self.clone() }
+    }
+
+    /// Removes every header that has the key.
+    pub(super) fn without_key(self) -> Self {
+        let kept = self.headers.iter().filter(|(_, value)| !value.to_str().is_ok_and(|text| text.contains(&self.key)));
+        Self { headers: kept.map(|(name, value)| (name.clone(), value.clone())).collect(), ..self }
+    }
+
+    /// Hides the values of the URL's variables in the name of an endpoint, which may be the whole path.
+    pub(super) fn redact(&self, endpoint: &str) -> String {
+        let secrets = self.url_variables.iter().map(|(name, value)| {
+            // Of a variable with a whole URL, only the path can be in the name.
+            let path = value.split_once("://").and_then(|(_, rest)| rest.split_once('/'));
+            (name, path.map_or(value.as_str(), |(_, path)| without_query(path)))
+        });
+        secrets.filter(|(_, value)| value.len() >= MIN_SECRET_BYTES).fold(endpoint.to_owned(), |text, (name, value)| {
+            text.replace(&percent_encoded(value), &format!("{{{{{name}}}}}"))
+        })
+    }
+}
+
+fn build_headers(written: &WrittenRequest, key: Uuid, expansion: &mut Expansion<'_>) -> Result<HeaderMap, String> {
+    // Lengths are computed. Responses are asked for without compression, which may differ between equal ones.
+    const REPLACED: [&str; 5] = [KEY_HEADER, "content-length", "transfer-encoding", "expect", "accept-encoding"];
+    let (mut headers, own) = (HeaderMap::new(), (KEY_HEADER.to_owned(), key.to_string()));
+    for (name, value) in written.headers.iter().filter(|(name, _)| !REPLACED.contains(&name.as_str())).chain([&own]) {
+        let mut value = expansion.expand(value)?;
+        // Editors encode `Basic user password` and `Basic user:password`.
+        if name == "authorization"
+            && let Some((user, password)) =
+                value.strip_prefix("Basic ").and_then(|rest| rest.trim().split_once([' ', ':']))
+        {
+            value = format!("Basic {}", STANDARD.encode(format!("{user}:{password}")));
+        }
+        let (Ok(header), Ok(value)) = (HeaderName::try_from(name), HeaderValue::try_from(value.trim())) else {
+            return Err(format!("the header {name} has a line break or another control character: remove it"));
+        };
+        headers.try_append(header, value).map_err(|_| "it has too many headers")?;
+    }
+    headers
+        .entry(header::USER_AGENT)
+        .or_insert(HeaderValue::from_static(concat!("holdfast-drill/", env!("CARGO_PKG_VERSION"))));
+    Ok(headers)
+}
+
+/// Parses a URL that may lack its scheme, or have its host in the header `Host`.
+fn parse_url(url: &str, headers: &HeaderMap) -> Result<Uri, String> {
+    let host = headers
+        .get(header::HOST)
+        .and_then(|host| host.to_str().ok())
+        .filter(|_| url.starts_with('/'))
+        .unwrap_or_default();
+    let scheme = match without_query(url).contains("://") {
+        true => "",
+        false if host.ends_with(":443") => "https://",
+        false => "http://",
+    };
+    percent_encoded(&format!("{scheme}{host}{url}"))
+        .parse()
+        .map_err(|_| "the URL is not valid: write https://HOST/PATH".to_owned())
+}
+
+/// Encodes the characters that editors accept in a URL, and HTTP does not.
+fn percent_encoded(url: &str) -> String {
+    let encode = |byte: u8| match byte.is_ascii_graphic() && !b"\"<>`".contains(&byte) {
+        true => char::from(byte).to_string(),
+        false => format!("%{byte:02X}"),
+    };
+    url.bytes().map(encode).collect()
+}
+
+fn without_query(url: &str) -> &str {
+    url.split_once(['?', '#']).map_or(url, |(path, _)| path)
+}
+
+fn content_type(headers: &HeaderMap) -> String {
+    headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or_default().to_ascii_lowercase()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn built(text: &str) -> Result<Request, String> {
+        let folder = tempfile::tempdir().unwrap();
+        std::fs::write(folder.path().join("a.http"), text).unwrap();
+        std::fs::write(folder.path().join("part"), "{{a}}").unwrap();
+        Template::read_all(&folder.path().join("a.http"))?[0].with_new_key()
+    }
+
+    #[test]
+    fn bodies_are_sent_as_editors_send_them_and_vary_by_their_type() {
+        for (content_type, written, sent, other) in [
+            (
+                "application/json",
+                "{\n \"a\": {{a}}\n}\n\n",
+                "{\n \"a\": 1\n}",
+                "/ {\"holdfast_drill\":1,\n \"a\": 1\n}",
+            ),
+            ("application/json", "{ }", "{ }", "/ {\"holdfast_drill\":1 }"),
+            (FORM, "a = 1 &\nb=2\n&c=3", "a=1&b=2&c=3", "/ holdfast_drill=1&a=1&b=2&c=3"),
+            ("text/plain", "<@ ./part", "1", "/?holdfast_drill=1 1"),
+            ("multipart/mixed", "--b\n\n< part", "--b\r\n\r\n{{a}}\r\n", "/?holdfast_drill=1 --b\r\n\r\n{{a}}\r\n"),
+        ] {
+            let request = built(&format!("@a = 1\nPOST shop.test\nContent-Type: {content_type}\n\n{written}")).unwrap();
+            let Request { target, body, .. } = request.with_other_payload();
+            assert_eq!(request.body, sent);
+            assert_eq!(format!("{target} {}", String::from_utf8_lossy(&body)), other);
+        }
+    }
+
+    #[test]
+    fn the_head_gets_a_new_key_and_keeps_its_secrets() {
+        let request = built(
+            "@secret = s3cr3t\nPUT /é/{{secret}}\n  ?a=b c\nHost: shop.test:443\nIdempotency-Key: old\nX-Order: {{$uuid}}\n\
+             Authorization: Basic ada {{secret}}",
+        )
+        .unwrap();
+        assert_eq!(format!("{}{}", request.origin, request.target), "https://shop.test:443/%C3%A9/s3cr3t?a=b%20c");
+        assert_eq!(request.headers["authorization"], "Basic YWRhOnMzY3IzdA==");
+        assert!(request.headers[KEY_HEADER] == request.key && request.headers["x-order"] == request.key);
+        assert_eq!(request.redact("PUT /a/s3cr3t"), "PUT /a/{{secret}}");
+        assert_eq!(request.without_key().headers.len(), 3);
+        for text in ["POST http://ada:s3cr3t@shop.test", "POST ftp://s3cr3t", "POST /s3cr3t", "GET http://s3cr3t"] {
+            assert!(built(text).is_err_and(|why| !why.contains("s3cr3t")), "{text}");
+        }
+    }
+}
