@@ -22,8 +22,15 @@ from support.web import Response, call
 
 pytestmark = pytest.mark.soak
 
-UNITS = "holdfast.service holdfast-gateway.service holdfast-{backup,governance}.{service,timer}"
+UNITS = "holdfast.service holdfast-gateway.{service,socket} holdfast-{backup,governance}.{service,timer}"
 SINGLE_NODE = 'region = "eu"\ndata_dir = "/var/lib/holdfast"\npartitions = 2\nlinger_ms = 0'
+ORDERS_DURING_A_RESTART = """
+    order() { curl -fsS -X POST -H "idempotency-key: $1" "127.0.0.1:8080/v1/charges$2"; }
+    count=0
+    order slow '?slow' & slow=$!
+    systemctl restart holdfast-gateway & restart=$!
+    while kill -0 $restart; do order "restart-$((++count))" ''; done
+    wait $slow; wait $restart"""
 
 
 @pytest.fixture(scope="module")
@@ -152,7 +159,7 @@ def test_a_gateway_that_was_installed_by_hand_is_left_alone(machine: Machine) ->
 def test_the_guide_for_three_regions(
     workstation: Workstation, add_machine: Callable[[str], Host], processes: Processes
 ) -> None:
-    *cluster, policy, gateways = shell_blocks("guides/deploy/three-regions.md")
+    *cluster, policy, gateways, drill = shell_blocks("guides/deploy/three-regions.md")
     script = "".join(cluster)
     before, region_file, after = re.split(r"<<'END'$|^END$", script, flags=re.MULTILINE)
     parts = {part.strip() for part in re.split(r"[\n;|&]", before + after)}
@@ -164,6 +171,7 @@ def test_the_guide_for_three_regions(
     services = [start_service(processes, host) for host in hosts[::3]]
     workstation.run(LOGIN + policy + gateways)
     assert_charged_once([partial(failing_charge, host) for host in hosts[::3]], *services)
+    assert workstation.run(drill).stdout.count("a retry is held") == 3
 
     status = json.loads(workstation.run(LOGIN + "holdfast ctl data status --output json").stdout)
     assert status["root_key_id"]
@@ -180,7 +188,7 @@ def test_the_guide_for_three_machines(
     workstation: Workstation, add_machine: Callable[[str], Host], processes: Processes
 ) -> None:
     blocks = shell_blocks("guides/deploy/three-machines.md")
-    _package, create, start, login, tokens, policy, gateway, backups, upgrade = blocks
+    _package, create, start, login, tokens, policy, gateway, backups, drill, upgrade = blocks
     hosts = [add_machine(f"10.0.0.{n}") for n in [1, 2, 3]]
     machines = workstation.machines
     first = machines[0]
@@ -194,6 +202,8 @@ def test_the_guide_for_three_machines(
     first.run(gateway)
     response = charge(hosts[0])
     assert_charged_once([partial(failing_charge, hosts[0])], service)
+    assert "a retry is held" in first.run(drill).stdout
+    first.run(ORDERS_DURING_A_RESTART)
     first.run("systemctl reload holdfast-gateway")
     audit = "holdfast ctl --address unix:/var/lib/holdfast/admin.sock audit --action backup"
     assert "admin.sock: backup" in first.run(f"systemctl start holdfast-backup; {audit}").stdout

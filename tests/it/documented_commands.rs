@@ -199,12 +199,13 @@ async fn run_steps(steps: Vec<Step>, renamed: &[(&str, String)]) -> anyhow::Resu
 }
 
 /// Replacements for a tutorial with an upstream and a gateway: free ports, and the path of the binary.
-fn gateway_tour() -> anyhow::Result<[(&'static str, String); 4]> {
+fn gateway_tour() -> anyhow::Result<[(&'static str, String); 5]> {
     let (upstream, gateway) = (free_port()?, free_port()?);
     let binary = crate::binary();
     let started = format!("{binary} gateway --listen 127.0.0.1:{gateway} --admin-listen 127.0.0.1:0");
     Ok([
         ("holdfast gateway", started),
+        ("holdfast drill", format!("{binary} drill")),
         ("9000", upstream.to_string()),
         ("localhost:8080", format!("127.0.0.1:{gateway}")),
         ("127.0.0.1:8080", format!("127.0.0.1:{gateway}")),

@@ -47,8 +47,10 @@ class ThreeRegions:
             machine.write("etc/systemd/system/holdfast.service.d/volume.conf", _VOLUME)
             machine.write("etc/systemd/system/holdfast.service.d/caches.conf", _SMALL_CACHES)
             machine.run("systemctl daemon-reload")
+        # 0.6.0 takes neither a socket from systemd nor a file of requests.
+        *blocks, _drill = shell_blocks("guides/deploy/three-regions.md")
         dataclasses.replace(self.workstation, holdfast=program).run(
-            "".join(shell_blocks("guides/deploy/three-regions.md"))
+            "".join(blocks).replace(" holdfast-gateway.socket", "")
         )
 
     def store_old_orders(self, program: Path, mib: int) -> old_orders.OldOrders:
