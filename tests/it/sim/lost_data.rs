@@ -171,7 +171,7 @@ fn forgotten_keys_are_unknown_for_the_longest_retention() -> anyhow::Result<()> 
     run_scenario_in(&Setting { severity: Severity::Low, ..Setting::new(1, ONE_REGION) }, 1, async |regions| {
         let world = &regions.world;
         let policy = "[policy.rare]\nendpoints = ['rare']\nseverity = 'high'\nretention = '30h'\n";
-        policies::apply(world.api(1)?, 0, policy).await?;
+        policies::apply(world.api(1)?, 1, policy).await?;
         let key = forget_an_order(&regions).await?;
         return_with_the_proof(world).await?;
         for (hours, is_unknown) in [(53, true), (4, false)] {
