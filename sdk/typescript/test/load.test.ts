@@ -16,9 +16,11 @@ interface Scenario {
   distanceMs?: number;
   capacity?: number;
   pauseMs?: number;
+  /** The round trips of a new connection. */
+  trips?: number;
 }
 
-function simulate({ nodes, callers = 0, rate = 0, distanceMs = 5, capacity = 5000, pauseMs = 0 }: Scenario) {
+function simulate({ nodes, callers = 0, rate = 0, distanceMs = 5, capacity = 5000, pauseMs = 0, trips = 0 }: Scenario) {
   let [now, seed] = [0, 11_111];
   const random = () => {
     seed = (seed * 48_271) % 2_147_483_647;
@@ -26,7 +28,7 @@ function simulate({ nodes, callers = 0, rate = 0, distanceMs = 5, capacity = 500
   };
   const events = Array.from({ length: END_AT }, (): (() => void)[] => []);
   const at = (time: number, event: () => void) => events[Math.ceil(time)]?.push(event);
-  const store = Array.from({ length: nodes }, () => ({ window: new Window(256), freeAt: 0 }));
+  const store = Array.from({ length: nodes }, () => ({ window: new Window(256), freeAt: 0, idle: 0 }));
   const orders: { isServed: boolean; tookMs: number }[] = [];
 
   function order(next?: () => void): void {
@@ -38,14 +40,17 @@ function simulate({ nodes, callers = 0, rate = 0, distanceMs = 5, capacity = 500
     const send = (isOfGrant: boolean) => {
       const place: Place = { isOfGrant, limitMs: LIMIT_MS, since: now };
       const leave = (isAnswered: boolean) => {
+        if (isAnswered) node.idle++;
         node.window.leave(place, isAnswered, now);
         if (isAnswered && !isOfGrant) send(true);
         else end(isAnswered);
       };
       place.onStart = () => {
+        const handshake = node.idle > 0 ? 0 : trips;
+        node.idle = Math.max(node.idle - 1, 0);
         if (now < CHANGE_AT) return at(now + 5, () => leave(true));
         node.freeAt = Math.max(node.freeAt, now, CHANGE_AT + pauseMs) + (1000 * nodes * random()) / capacity;
-        return at(node.freeAt + distanceMs * (0.8 + 0.4 * random()), () => leave(true));
+        return at(node.freeAt + distanceMs * (handshake + 0.8 + 0.4 * random()), () => leave(true));
       };
       node.window.enter(place, now);
       at(now + LIMIT_MS, () => place.startedAt === undefined && leave(false));
@@ -67,6 +72,8 @@ for (const scenario of [
   { nodes: 1, callers: 200, distanceMs: 400 },
   { nodes: 1, callers: 48, distanceMs: 800 },
   { nodes: 1, rate: 200, distanceMs: 400 },
+  { nodes: 1, rate: 100, distanceMs: 400, trips: 2 },
+  { nodes: 3, rate: 300, distanceMs: 400, trips: 3 },
   { nodes: 3, rate: 200, capacity: 600, pauseMs: 2000 },
   { nodes: 3, callers: 48, capacity: 135 },
   { nodes: 1, callers: 100, capacity: 135 },

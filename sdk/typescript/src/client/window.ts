@@ -24,6 +24,9 @@ const MIN_QUEUE_CALLS = 16;
 const MAX_SHORT_QUEUE_MS = 1000;
 /** After a node has had no time for a handshake, the connections to it may double in this time. */
 const DOUBLING_MS = 4000;
+/** The round trips of TCP and TLS before a call, and how long an idle connection is kept. */
+const HANDSHAKE_TRIPS = 3;
+const IDLE_MS = 30_000;
 
 /** The place of one send, first in the queue and then in flight. */
 export interface Place {
@@ -38,6 +41,8 @@ export interface Place {
   isLight?: boolean;
   /** The size of the window at its start. */
   window?: number;
+  /** More sends are in flight than there have been of late, so it needs a new connection. */
+  connects?: boolean;
   onStart?: () => void;
 }
 
@@ -57,6 +62,7 @@ export class Window {
   #behindSince = 0;
   #behindAt = Number.NEGATIVE_INFINITY;
   #fullAt = Number.NEGATIVE_INFINITY;
+  #peak = { sends: 0, at: 0 };
   #ceiling = { connections: Number.POSITIVE_INFINITY, at: 0 };
 
   constructor(maxLimit: number) {
@@ -110,7 +116,7 @@ export class Window {
     this.#startNext(isAnswered ? "oldest" : "newest", nowMs);
   }
 
-  #recordAnswer({ isLight, limitMs }: Place, latencyMs: number, nowMs: number): void {
+  #recordAnswer({ isLight, limitMs, connects }: Place, latencyMs: number, nowMs: number): void {
     const maxSlowMs = Math.max(MAX_SLOW_MS, limitMs / 3);
     // A node that works off a queue keeps answering, so a gap is no sign of load. Without this, the window of a node
     // that has become distant would shrink to its minimum before it grows, and calls would time out in the queue.
@@ -123,7 +129,11 @@ export class Window {
     if (latencyMs > limitMs / 2) this.busyAt = nowMs;
     this.#usualMs ??= latencyMs;
     if (isLight && this.#inFlight.size <= MIN_LIMIT) this.#usualMs += (latencyMs - this.#usualMs) / 8;
-    const isSlow = latencyMs > Math.min(Math.max(SLOW_FACTOR * this.#usualMs, 2 * this.#gapMs, MIN_SLOW_MS), maxSlowMs);
+    // Otherwise each handshake with a distant node would be a slow answer, and shrink the window that has just grown.
+    const distanceMs = Math.max(this.#usualMs, this.#gapMs);
+    const isDistant = distanceMs > MIN_SLOW_MS && distanceMs <= maxSlowMs;
+    const callMs = connects && isDistant ? latencyMs - HANDSHAKE_TRIPS * distanceMs : latencyMs;
+    const isSlow = callMs > Math.min(Math.max(SLOW_FACTOR * this.#usualMs, 2 * this.#gapMs, MIN_SLOW_MS), maxSlowMs);
     if (isSlow || this.#lacksConnections(nowMs)) this.#recordBehind(nowMs);
     if (isSlow) this.#limit = Math.max(Math.min(this.#limit, this.#inFlight.size) - 0.5, MIN_LIMIT);
     else if (this.#limit < Math.max(2 * this.#inFlight.size, FIRST_LIMIT) && !this.#hasDoubled(nowMs)) this.#limit++;
@@ -157,6 +167,8 @@ export class Window {
       place.isLight = this.#inFlight.size < MIN_LIMIT;
       place.window = this.#limit;
       this.#inFlight.add(place);
+      place.connects = this.#inFlight.size > this.#peak.sends || nowMs - this.#peak.at > IDLE_MS;
+      if (place.connects) this.#peak = { sends: this.#inFlight.size, at: nowMs };
       place.onStart?.();
     }
   }

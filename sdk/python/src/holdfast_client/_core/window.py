@@ -29,6 +29,8 @@ _MAX_QUEUE = 0.25
 _MIN_QUEUE_CALLS, _MAX_SHORT_QUEUE = 16, 1.0
 # After a node has had no time for a handshake, the connections to it may double in this time.
 _DOUBLING = 4.0
+# The round trips of TCP and TLS before a call, and how long an idle connection is kept.
+_HANDSHAKE_TRIPS, _IDLE = 3, 30.0
 
 
 @dataclass(eq=False, slots=True)
@@ -46,6 +48,8 @@ class Place:
     """Few sends were in flight at its start. If that also holds at its end, its latency shows the node's distance."""
     window: float = 0.0
     """The size of the window at its start."""
+    connects: bool = False
+    """More sends are in flight than there have been of late, so it needs a new connection."""
     on_start: Callable[[], object] | None = None
 
 
@@ -65,6 +69,7 @@ class Window:
         self._gap = 0.0
         # The first and the last of the answers that show the node to be behind.
         self._behind_since, self._behind_at = 0.0, -math.inf
+        self._peak, self._peak_at = 0, 0.0
         self._connections, self._counted_at = 1, -math.inf
 
     def refuses(self, now: float) -> bool:
@@ -130,6 +135,9 @@ class Window:
             self._usual = latency
         if place.is_light and len(self._in_flight) <= _MIN_LIMIT:
             self._usual += (latency - self._usual) / 8
+        # Otherwise each handshake with a distant node would be a slow answer, and shrink the window that has grown.
+        if place.connects and _MIN_SLOW < (distance := max(self._usual, self._gap)) <= max_slow:
+            latency -= _HANDSHAKE_TRIPS * distance
         is_slow = latency > min(max(_SLOW_FACTOR * self._usual, 2 * self._gap, _MIN_SLOW), max_slow)
         if is_slow or self._lacks_connections(now):
             if now - self._behind_at >= _OVERLOAD:
@@ -161,6 +169,8 @@ class Window:
             place.started_at, place.is_light = now, len(self._in_flight) < _MIN_LIMIT
             place.window = self._limit
             self._in_flight[place] = None
+            if len(self._in_flight) > self._peak or now - self._peak_at > _IDLE:
+                place.connects, self._peak, self._peak_at = True, len(self._in_flight), now
             if place.on_start:
                 place.on_start()
 

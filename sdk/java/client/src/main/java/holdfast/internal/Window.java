@@ -43,6 +43,10 @@ final class Window {
     private static final double MAX_SHORT_QUEUE_MS = 1000;
     /** After a node has had no time for a handshake, the connections to it may double in this time. */
     private static final double DOUBLING_MS = 4000;
+    /** The round trips of TCP and TLS before a call. */
+    private static final int HANDSHAKE_TRIPS = 3;
+    /** How long an idle connection is kept. */
+    private static final double IDLE_MS = 30_000;
 
     private final Deque<Place> ofGrants = new ArrayDeque<>();
     private final Deque<Place> others = new ArrayDeque<>();
@@ -57,6 +61,8 @@ final class Window {
 
     private double behindAt = Double.NEGATIVE_INFINITY;
     private double fullAt = Double.NEGATIVE_INFINITY;
+    private int peak;
+    private double peakAt;
     private int connections = 1;
     private double countedAt = Double.NEGATIVE_INFINITY;
     private double busyAt = Double.NEGATIVE_INFINITY;
@@ -74,6 +80,8 @@ final class Window {
         private boolean isLight;
         /** The size of the window at its start. */
         private double window;
+        /** More sends are in flight than there have been of late, so it needs a new connection. */
+        private boolean connects;
 
         private Place(Deque<Place> queue, double limitMs, double queuedAt) {
             this.queue = queue;
@@ -173,7 +181,11 @@ final class Window {
             usualMs += (latencyMs - usualMs) / 8;
         }
         double slowMs = Math.max(Math.max(SLOW_FACTOR * usualMs, 2 * gapMs), MIN_SLOW_MS);
-        boolean isSlow = latencyMs > Math.min(slowMs, maxSlowMs);
+        // Otherwise each handshake with a distant node would be a slow answer, and shrink the window that has grown.
+        double distanceMs = Math.max(usualMs, gapMs);
+        boolean isDistant = distanceMs > MIN_SLOW_MS && distanceMs <= maxSlowMs;
+        double handshakeMs = place.connects && isDistant ? HANDSHAKE_TRIPS * distanceMs : 0;
+        boolean isSlow = latencyMs - handshakeMs > Math.min(slowMs, maxSlowMs);
         if (isSlow || lacksConnections(now)) {
             behindSince = now - behindAt >= OVERLOAD_MS ? now : behindSince;
             behindAt = now;
@@ -207,6 +219,11 @@ final class Window {
             place.isLight = inFlight.size() < MIN_LIMIT;
             place.window = limit;
             inFlight.add(place);
+            if (inFlight.size() > peak || now - peakAt > IDLE_MS) {
+                place.connects = true;
+                peak = inFlight.size();
+                peakAt = now;
+            }
             // A wait for a node that answers does not count: the send would time out, and leave an unused grant.
             place.started.complete(Math.max(place.queuedAt, answeredAt));
         }
