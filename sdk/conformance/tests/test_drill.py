@@ -84,8 +84,12 @@ class Drill(unittest.IsolatedAsyncioTestCase):
             [required_path("HOLDFAST_BIN"), "gateway", "--config", file, *flags], file.with_suffix(".log")
         )
         self.stack.callback(process.kill)
+
+        async def answers() -> bool:
+            return (await wire.send(port, wire.Request("OPTIONS", "*"))).status == 200
+
         process.start()
-        await process.wait_until(lambda: wire.send(port, wire.Request("OPTIONS", "*")))
+        await process.wait_until(answers)
         return port
 
     async def proxy_that_drops_the_key(self, target: int) -> int:
