@@ -3,7 +3,7 @@
 use std::convert::Infallible;
 use std::net::IpAddr;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, Once, PoisonError};
 
 use holdfast_client::http::{Disposition, Refusal, grpc, product};
 use holdfast_client::layer::{IdempotencyLayer, UpstreamRetries, Verdict};
@@ -34,6 +34,8 @@ pub(super) struct GatewayState {
     pub(super) tunnels: Tunnels,
     pub(super) recent_failures: Mutex<RecentFailures>,
     pub(super) cors_permissions: PermissionCache,
+    /// Any caller can cause this warning, so it is logged once.
+    pub(super) scheme_warning: Once,
     /// Only if the socket outlives this process.
     pub(super) running: Option<RunningRequests>,
 }
@@ -89,6 +91,15 @@ async fn handle(handler: Handler, mut request: Request<Incoming>) -> Response<An
             return refusal_response(&refusal, &view.settings.pages, is_grpc, Disposition::Released);
         }
     };
+    if header_filter::contradicts_arrived_scheme(request.headers(), &context.hop, view.settings.forwarded) {
+        shared.scheme_warning.call_once(|| {
+            tracing::warn!(
+                %peer,
+                "the upstream gets another scheme in Forwarded than arrived in X-Forwarded-Proto, and Rack and Spring believe \
+                 Forwarded: write forwarded = \"off\" if this peer is your proxy, or \"replace\" if callers connect directly"
+            );
+        });
+    }
     header_filter::remove_reserved(request.headers_mut());
     header_filter::join_cookies(request.headers_mut());
     let script = CrossOriginRequest::from_request(&request);

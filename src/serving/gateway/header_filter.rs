@@ -13,12 +13,12 @@ use http::{HeaderMap, Method, Uri, Version};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Deserialize, serde::Serialize, schemars::JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Forwarded {
-    /// Adds this hop to the client's headers: for a gateway behind a trusted proxy.
+    /// Adds this hop to the client's headers: for an upstream that should see every hop.
     #[default]
     Append,
     /// Replaces the client's headers: for a gateway that clients reach directly.
     Replace,
-    /// Passes the client's headers on unchanged.
+    /// Passes the client's headers on unchanged: for a gateway behind a trusted proxy.
     Off,
 }
 
@@ -184,6 +184,22 @@ pub(super) struct Hop {
     pub(super) upstream_version: Version,
 }
 
+impl Hop {
+    /// The scheme of the client's connection.
+    fn scheme(&self) -> &'static str {
+        if self.is_tls { "https" } else { "http" }
+    }
+}
+
+/// Returns true if the upstream would get two schemes for this request: the one that arrived in `X-Forwarded-Proto`, and
+/// that of this hop in `Forwarded`, which Rack and Spring prefer. Only the operator knows which is right: if the gateway
+/// took the peer for a proxy, a caller that connects directly could choose the scheme.
+pub(super) fn contradicts_arrived_scheme(headers: &HeaderMap, hop: &Hop, forwarded: Forwarded) -> bool {
+    let first_hop = || headers.get(X_FORWARDED_PROTO)?.to_str().ok()?.split(',').next();
+    forwarded == Forwarded::Append
+        && first_hop().is_some_and(|scheme| !scheme.trim().eq_ignore_ascii_case(hop.scheme()))
+}
+
 /// Converts the headers of a client's request into those of the upstream request, except for the host.
 pub(super) fn prepare_for_upstream(headers: &mut HeaderMap, hop: &Hop, forwarded: Forwarded) {
     let takes_trailers = headers.get_all(TE).iter().any(|value| has_token(value, "trailers"));
@@ -220,9 +236,7 @@ pub(super) fn prepare_for_upstream(headers: &mut HeaderMap, hop: &Hop, forwarded
 /// Adds this hop to the forwarding headers.
 fn add_forwarding(headers: &mut HeaderMap, hop: &Hop) {
     let Hop { client, host, .. } = hop;
-    let scheme = if hop.is_tls { "https" } else { "http" };
-    let is_proxied = is_internal(*client)
-        && [&X_FORWARDED_FOR, &X_FORWARDED_PROTO, &X_FORWARDED_HOST].into_iter().any(|name| headers.contains_key(name));
+    let scheme = hop.scheme();
     append(headers, &X_FORWARDED_FOR, &client.to_string());
     for (name, value) in [(&X_FORWARDED_PROTO, scheme), (&X_FORWARDED_HOST, host.as_str())] {
         // The values of the first hop take precedence.
@@ -233,29 +247,12 @@ fn add_forwarding(headers: &mut HeaderMap, hop: &Hop) {
             headers.insert(name, value);
         }
     }
-    // Rack and Spring prefer `Forwarded` to `X-Forwarded-*`. If it began here, they would take the proxy for the client,
-    // and its plaintext hop for the client's scheme.
-    if is_proxied && !headers.contains_key(FORWARDED) {
-        return;
-    }
-    // Rack reads the last `proto`.
-    let is_proxied_tls = is_proxied && headers.get(X_FORWARDED_PROTO).is_some_and(|proto| proto == "https");
-    let scheme = if is_proxied_tls { "https" } else { scheme };
     let node = match client {
         IpAddr::V4(client) => client.to_string(),
         IpAddr::V6(client) => format!("\"[{client}]\""),
     };
     let host = if host.is_empty() { String::new() } else { format!("host=\"{host}\";") };
     append(headers, &FORWARDED, &format!("for={node};{host}proto={scheme}"));
-}
-
-/// Whether a peer may be a proxy of the same network. Frameworks trust the same ranges by default. Any other peer is a
-/// caller, who must not be able to suppress or choose the gateway's own element of `Forwarded`.
-fn is_internal(peer: IpAddr) -> bool {
-    match peer.to_canonical() {
-        IpAddr::V4(peer) => peer.is_loopback() || peer.is_private(),
-        IpAddr::V6(peer) => peer.is_loopback() || peer.is_unique_local(),
-    }
 }
 
 /// Appends an element to a list header.
@@ -378,7 +375,7 @@ mod tests {
         };
         assert_eq!(
             of(Forwarded::Append, Version::HTTP_11),
-            "forwarded: for=1.2.3.4, for=10.0.0.7;host=\"shop.example\";proto=https | via: 1.1 holdfast | \
+            "forwarded: for=1.2.3.4, for=10.0.0.7;host=\"shop.example\";proto=http | via: 1.1 holdfast | \
              x-forwarded-for: 1.2.3.4, 10.0.0.7 | x-forwarded-host: shop.example | x-forwarded-proto: https"
         );
         assert_eq!(
@@ -393,24 +390,31 @@ mod tests {
     }
 
     #[test]
-    fn only_a_proxy_of_the_same_network_decides_the_scheme() {
-        for (peer, forwarded, is_begun) in [
-            ("10.0.0.7", Forwarded::Append, false),
-            ("::ffff:127.0.0.1", Forwarded::Append, false),
-            ("fd00::7", Forwarded::Append, false),
-            ("203.0.113.7", Forwarded::Append, true),
-            ("2001:db8::7", Forwarded::Append, true),
-            ("10.0.0.7", Forwarded::Replace, true),
-        ] {
-            let mut request = headers(&[("x-forwarded-proto", "https")]);
-            prepare_for_upstream(
-                &mut request,
-                &Hop { client: peer.parse().unwrap(), ..hop(Version::HTTP_11) },
-                forwarded,
-            );
-            let is_plaintext = request.get(FORWARDED).map(|value| value.as_bytes().ends_with(b"proto=http"));
-            assert_eq!(is_plaintext, is_begun.then_some(true), "{peer}, {forwarded:?}");
+    fn no_address_lets_a_caller_choose_the_last_scheme_in_forwarded() {
+        for peer in ["10.0.0.7", "::ffff:127.0.0.1", "fd00::7", "203.0.113.7"] {
+            for forwarded in [Forwarded::Append, Forwarded::Replace] {
+                let mut request = headers(&[("x-forwarded-proto", "https")]);
+                let hop = Hop { client: peer.parse().unwrap(), ..hop(Version::HTTP_11) };
+                prepare_for_upstream(&mut request, &hop, forwarded);
+                assert!(request[FORWARDED].as_bytes().ends_with(b"proto=http"), "{peer}, {forwarded:?}");
+            }
         }
+    }
+
+    #[test]
+    fn only_append_contradicts_the_scheme_that_arrived() {
+        for (arrived, is_tls, forwarded, contradicts) in [
+            ("https", false, Forwarded::Append, true),
+            ("https, http", false, Forwarded::Append, true),
+            ("http", true, Forwarded::Append, true),
+            ("HTTPS", true, Forwarded::Append, false),
+            ("https", false, Forwarded::Replace, false),
+            ("https", false, Forwarded::Off, false),
+        ] {
+            let (request, hop) = (headers(&[("x-forwarded-proto", arrived)]), Hop { is_tls, ..hop(Version::HTTP_11) });
+            assert_eq!(contradicts_arrived_scheme(&request, &hop, forwarded), contradicts, "{arrived}, {forwarded:?}");
+        }
+        assert!(!contradicts_arrived_scheme(&HeaderMap::new(), &hop(Version::HTTP_11), Forwarded::Append));
     }
 
     #[test]

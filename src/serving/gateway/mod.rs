@@ -45,7 +45,7 @@ mod warnings;
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, Once, PoisonError};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
@@ -227,6 +227,7 @@ impl Gateway {
             tunnels,
             recent_failures: recent,
             cors_permissions: PermissionCache::default(),
+            scheme_warning: Once::new(),
             running: has_inherited_socket.then(RunningRequests::default),
         });
         let (front_state, mut front_stop) = (Arc::clone(&shared), stopping.clone());

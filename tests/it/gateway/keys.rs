@@ -75,7 +75,7 @@ async fn an_upstream_gets_execution_headers_that_clients_cannot_forge() -> anyho
         ("x-forwarded-for", Some("10.1.1.1, 127.0.0.1")),
         ("x-forwarded-host", Some("shop.example")),
         ("x-forwarded-proto", Some("http")),
-        ("forwarded", None),
+        ("forwarded", Some("for=127.0.0.1;host=\"shop.example\";proto=http")),
         ("content-length", Some("2")),
     ] {
         ensure!(arrived.header(name) == expected, "{name}: {}", arrived.head);
