@@ -99,6 +99,15 @@ def test_questions_of_an_earlier_invocation_make_no_node_silent(were_silent: boo
     assert view.watcher.is_silent(first) == were_silent
 
 
+@pytest.mark.parametrize(("latency", "period"), [(0.001, 0.1), (0.05, 0.4), (0.4, 1.0)])
+def test_a_node_that_answers_questions_slowly_is_asked_less_often(latency: float, period: float) -> None:
+    view = four_nodes()
+    nodes = view.nodes()[:1]
+    view.watcher.begin_questions(nodes, 0)
+    view.watcher.end_question(nodes[0], latency, is_answered=True)
+    assert [view.watcher.begin_questions(nodes, now) for now in (period - 0.001, period)] == [[], nodes]
+
+
 @pytest.mark.parametrize("is_upkeep", [False, True])
 def test_only_an_answered_call_keeps_a_connection_after_a_timeout(is_upkeep: bool) -> None:
     pool, route, connection = Pool[Any](1), Route("a", 1, None, None), Mock()

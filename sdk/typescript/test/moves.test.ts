@@ -92,6 +92,21 @@ test("questions of an earlier invocation make no node silent", () => {
   }
 });
 
+test("a node that answers questions slowly is asked less often", () => {
+  for (const [latencyMs, periodMs] of [
+    [1, 100],
+    [50, 400],
+    [400, 1000],
+  ] as const) {
+    const view = fourNodes();
+    const nodes = view.members().slice(0, 1);
+    view.watcher.beginQuestions(nodes, 0);
+    view.watcher.endQuestion(nodes[0] as Member, true, latencyMs);
+    const due = [periodMs - 1, periodMs].map((nowMs) => view.watcher.beginQuestions(nodes, nowMs));
+    assert.deepEqual(due, [[], nodes], `after ${latencyMs} ms`);
+  }
+});
+
 test("a stale release starts a withdrawal only if the key is in progress", async () => {
   const withdrawn: string[] = [];
   for (const state of ["held", "completed", "absent"]) {

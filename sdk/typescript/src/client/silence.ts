@@ -11,6 +11,12 @@ const MAX_LATE_MS = 1000;
 /** Longer than TCP takes to repeat one lost packet. */
 const MIN_SILENCE_MS = 300;
 const QUESTION_PERIOD_MS = 100;
+/**
+ * A node of the region that answers a question slowly is busy, so its period is this many times that latency, up to the
+ * bound. Many workers with few calls each would otherwise send it several questions for every call.
+ */
+const BUSY_PERIOD_FACTOR = 8;
+const MAX_QUESTION_PERIOD_MS = 1000;
 /** Without it, a proxy that refuses the topology would get ten requests a second from each client. */
 const PAUSE_AFTER_FAILURE_MS = 2000;
 /** A platform may drop a question with the invocation that began it. Its node would stay silent for ever. */
@@ -59,8 +65,12 @@ export class Watcher {
   }
 
   endQuestion(node: Member, isAnswered: boolean, nowMs: number): void {
-    if (isAnswered) node.answered = node.askedAt ?? node.answered;
-    else node.nextQuestion = nowMs + PAUSE_AFTER_FAILURE_MS;
+    if (!isAnswered) node.nextQuestion = nowMs + PAUSE_AFTER_FAILURE_MS;
+    else if (node.askedAt !== undefined) {
+      node.answered = node.askedAt;
+      const periodMs = node.far ? 0 : Math.min(BUSY_PERIOD_FACTOR * (nowMs - node.askedAt), MAX_QUESTION_PERIOD_MS);
+      node.nextQuestion = Math.max(node.nextQuestion, node.askedAt + periodMs);
+    }
     this.#answered = Math.max(this.#answered, node.answered);
     node.askedAt = undefined;
   }

@@ -19,9 +19,11 @@ const FULL_QUEUE = 2 / 3;
 const REFUSING_MS = 5000;
 /** The wait of the oldest call from which new requests are refused in that time. */
 const MAX_QUEUE_MS = 250;
-/** A queue with fewer calls may come from a short fault and not from load, and has the longer time. */
-const MIN_QUEUE_CALLS = 16;
-const MAX_SHORT_QUEUE_MS = 1000;
+/**
+ * After a slow answer the window grows by this factor in a round trip. Each new place costs a handshake, so a window
+ * that doubled would take the latency from slow to the time limit, and the timeouts would close its connections.
+ */
+const CAUTIOUS_GROWTH = 1.25;
 /** After a node has had no time for a handshake, the connections to it may double in this time. */
 const DOUBLING_MS = 4000;
 /** The round trips of TCP and TLS before a call, and how long an idle connection is kept. */
@@ -77,8 +79,7 @@ export class Window {
     if (this.#behindAt - this.#behindSince >= OVERLOAD_MS && waitedMs >= FULL_QUEUE * oldest.limitMs) {
       this.#fullAt = nowMs;
     }
-    const allowedMs = this.#others.length < MIN_QUEUE_CALLS ? MAX_SHORT_QUEUE_MS : MAX_QUEUE_MS;
-    if (nowMs - this.#fullAt >= REFUSING_MS || waitedMs < allowedMs) return false;
+    if (nowMs - this.#fullAt >= REFUSING_MS || waitedMs < MAX_QUEUE_MS) return false;
     this.busyAt = nowMs;
     return true;
   }
@@ -136,17 +137,17 @@ export class Window {
     const isSlow = callMs > Math.min(Math.max(SLOW_FACTOR * this.#usualMs, 2 * this.#gapMs, MIN_SLOW_MS), maxSlowMs);
     if (isSlow || this.#lacksConnections(nowMs)) this.#recordBehind(nowMs);
     if (isSlow) this.#limit = Math.max(Math.min(this.#limit, this.#inFlight.size) - 0.5, MIN_LIMIT);
-    else if (this.#limit < Math.max(2 * this.#inFlight.size, FIRST_LIMIT) && !this.#hasDoubled(nowMs)) this.#limit++;
+    else if (this.#limit < Math.max(2 * this.#inFlight.size, FIRST_LIMIT) && !this.#hasGrown(nowMs)) this.#limit++;
   }
 
   /**
-   * Whether the window of a node that was behind has doubled during the oldest send.
+   * Whether the window of a node that was behind has grown by all that it may during the oldest send.
    * Quick answers on open connections would widen the window without end, while the new ones get no handshake.
    */
-  #hasDoubled(nowMs: number): boolean {
+  #hasGrown(nowMs: number): boolean {
     if (nowMs - this.#behindAt >= OVERLOAD_MS) return false;
     const [oldest] = this.#inFlight;
-    return oldest?.window !== undefined && this.#limit >= 2 * oldest.window;
+    return oldest?.window !== undefined && this.#limit >= CAUTIOUS_GROWTH * oldest.window;
   }
 
   #recordBehind(nowMs: number): void {

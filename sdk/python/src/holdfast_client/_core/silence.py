@@ -19,6 +19,9 @@ _MIN_LATE, _MAX_LATE = 0.15, 1.0
 # Longer than TCP takes to repeat one lost packet.
 _MIN_SILENCE = 0.3
 _QUESTION_PERIOD = 0.1
+# A node of the region that answers a question slowly is busy, so its period is this many times that latency, up to the
+# bound. Many workers with few calls each would otherwise send it several questions for every call.
+_BUSY_PERIOD_FACTOR, _MAX_QUESTION_PERIOD = 8, 1.0
 # Without it, a proxy that refuses the topology would get ten requests a second from each client.
 _PAUSE_AFTER_FAILURE = 2.0
 # A question ends without a result if its event loop is closed. Its node would stay silent for ever.
@@ -72,6 +75,8 @@ class Watcher:
     def end_question(self, node: Node, now: float, *, is_answered: bool) -> None:
         if is_answered and node.asked_at is not None:
             node.answered, self._answered = node.asked_at, max(self._answered, node.asked_at)
+            period = 0.0 if node.is_far else min(_BUSY_PERIOD_FACTOR * (now - node.asked_at), _MAX_QUESTION_PERIOD)
+            node.next_question = max(node.next_question, node.asked_at + period)
         else:
             node.next_question = now + _PAUSE_AFTER_FAILURE
         node.asked_at = None

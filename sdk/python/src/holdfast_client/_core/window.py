@@ -25,8 +25,9 @@ _FULL_QUEUE = 2 / 3
 _REFUSING = 5.0
 # The wait of the oldest call from which new requests are refused in that time.
 _MAX_QUEUE = 0.25
-# A queue with fewer calls may come from a short fault and not from load, and has the longer time.
-_MIN_QUEUE_CALLS, _MAX_SHORT_QUEUE = 16, 1.0
+# After a slow answer the window grows by this factor in a round trip. Each new place costs a handshake, so a window
+# that doubled would take the latency from slow to the timeout, and the timeouts would close its connections.
+_CAUTIOUS_GROWTH = 1.25
 # After a node has had no time for a handshake, the connections to it may double in this time.
 _DOUBLING = 4.0
 # The round trips of TCP and TLS before a call, and how long an idle connection is kept.
@@ -81,8 +82,7 @@ class Window:
             waited = now - oldest.since
             if self._behind_at - self._behind_since >= _OVERLOAD and waited >= _FULL_QUEUE * oldest.timeout:
                 self._full_at = now
-            allowed = _MAX_SHORT_QUEUE if len(self._others) < _MIN_QUEUE_CALLS else _MAX_QUEUE
-            if now - self._full_at >= _REFUSING or waited < allowed:
+            if now - self._full_at >= _REFUSING or waited < _MAX_QUEUE:
                 return False
             self.busy_at = now
             return True
@@ -146,18 +146,18 @@ class Window:
             self._behind_at, self._gap = now, 0.0
         if is_slow:
             self._limit = max(min(self._limit, len(self._in_flight)) - 0.5, _MIN_LIMIT)
-        elif self._limit < max(2 * len(self._in_flight), _FIRST_LIMIT) and not self._has_doubled(now):
+        elif self._limit < max(2 * len(self._in_flight), _FIRST_LIMIT) and not self._has_grown(now):
             self._limit += 1
 
-    def _has_doubled(self, now: float) -> bool:
-        """Whether the window of a node that was behind has doubled during the oldest send.
+    def _has_grown(self, now: float) -> bool:
+        """Whether the window of a node that was behind has grown by all that it may during the oldest send.
 
         Quick answers on open connections would widen the window without end, while the new ones get no handshake.
         """
         if now - self._behind_at >= _OVERLOAD:
             return False
         oldest = next(iter(self._in_flight), None)
-        return oldest is not None and self._limit >= 2 * oldest.window
+        return oldest is not None and self._limit >= _CAUTIOUS_GROWTH * oldest.window
 
     def _start_next(self, now: float, *, takes_oldest: bool) -> None:
         while (queue := self._of_grants or self._others) and len(self._in_flight) < self._limit:

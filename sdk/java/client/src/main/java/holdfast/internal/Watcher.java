@@ -21,6 +21,13 @@ final class Watcher {
     private static final int MIN_SILENCE_MS = 300;
 
     private static final Duration QUESTION_PERIOD = Duration.ofMillis(100);
+    /**
+     * A node of the region that answers a question slowly is busy, so its period is this many times that latency, up to
+     * the bound. Many processes with few calls each would otherwise send it several questions for every call.
+     */
+    private static final int BUSY_PERIOD_FACTOR = 8;
+
+    private static final Duration MAX_QUESTION_PERIOD = Duration.ofSeconds(1);
     /** Without it, a proxy that refuses the topology would get ten requests a second from each client. */
     private static final Duration PAUSE_AFTER_FAILURE = Duration.ofSeconds(2);
 
@@ -65,6 +72,10 @@ final class Watcher {
         if (isAnswered) {
             node.answered = node.askedAt;
             answered = hasReached(answered, node.askedAt) ? answered : node.askedAt;
+            Duration period = Duration.ofNanos(BUSY_PERIOD_FACTOR * (now.nanoTime() - node.askedAt.nanoTime()));
+            if (!node.isFar && period.compareTo(QUESTION_PERIOD) > 0) {
+                node.nextQuestion = node.askedAt.plus(period).orEarlier(node.askedAt.plus(MAX_QUESTION_PERIOD));
+            }
         } else {
             node.nextQuestion = now.plus(PAUSE_AFTER_FAILURE);
         }

@@ -37,10 +37,11 @@ final class Window {
     private static final double REFUSING_MS = 5000;
     /** The wait of the oldest call from which new requests are refused in that time. */
     private static final double MAX_QUEUE_MS = 250;
-    /** A queue with fewer calls may come from a short fault and not from load, and has the longer time. */
-    private static final int MIN_QUEUE_CALLS = 16;
-
-    private static final double MAX_SHORT_QUEUE_MS = 1000;
+    /**
+     * After a slow answer the window grows by this factor in a round trip. Each new place costs a handshake, so a
+     * window that doubled would take the latency from slow to the time limit, and the timeouts would close connections.
+     */
+    private static final double CAUTIOUS_GROWTH = 1.25;
     /** After a node has had no time for a handshake, the connections to it may double in this time. */
     private static final double DOUBLING_MS = 4000;
     /** The round trips of TCP and TLS before a call. */
@@ -104,8 +105,8 @@ final class Window {
         if (behindAt - behindSince >= OVERLOAD_MS && waitedMs >= fullMs) {
             fullAt = now;
         }
-        double allowedMs = others.size() < MIN_QUEUE_CALLS ? MAX_SHORT_QUEUE_MS : MAX_QUEUE_MS;
-        if (now - fullAt >= REFUSING_MS || waitedMs < allowedMs) {
+        // Even a short queue would take the last threads, and the requests in front of them would never be refused.
+        if (now - fullAt >= REFUSING_MS || (waitedMs < MAX_QUEUE_MS && threads < MANY_THREADS)) {
             return false;
         }
         busyAt = now;
@@ -194,17 +195,18 @@ final class Window {
         }
         if (isSlow) {
             limit = Math.max(Math.min(limit, inFlight.size()) - 0.5, MIN_LIMIT);
-        } else if (limit < Math.max(2 * inFlight.size(), FIRST_LIMIT) && !hasDoubled(now)) {
+        } else if (limit < Math.max(2 * inFlight.size(), FIRST_LIMIT) && !hasGrown(now)) {
             limit++;
         }
     }
 
     /**
-     * Whether the window of a node that was behind has doubled during the oldest send. Quick answers on open
-     * connections would widen the window without end, while the new ones get no handshake.
+     * Whether the window of a node that was behind has grown by all that it may during the oldest send. Quick answers
+     * on open connections would widen the window without end, while the new ones get no handshake.
      */
-    private boolean hasDoubled(double now) {
-        return now - behindAt < OVERLOAD_MS && limit >= 2 * inFlight.iterator().next().window;
+    private boolean hasGrown(double now) {
+        return now - behindAt < OVERLOAD_MS
+                && limit >= CAUTIOUS_GROWTH * inFlight.iterator().next().window;
     }
 
     private boolean lacksConnections(double now) {

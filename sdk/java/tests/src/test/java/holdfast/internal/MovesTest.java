@@ -19,6 +19,8 @@ import java.util.concurrent.TimeUnit;
 import java.util.function.Function;
 import java.util.stream.Stream;
 import org.junit.jupiter.api.Test;
+import org.junit.jupiter.params.ParameterizedTest;
+import org.junit.jupiter.params.provider.CsvSource;
 
 /** Late sends that move to another node, and those that must not. */
 class MovesTest {
@@ -55,6 +57,20 @@ class MovesTest {
             view.endQuestion(nodes.get(source), List.of("a:1"));
             assertThat(view.leader(0)).isSameAs(nodes.get(source == 2 ? 0 : 2));
         }
+    }
+
+    @ParameterizedTest
+    @CsvSource({"1, 100", "50, 400", "400, 1000"})
+    void aNodeThatAnswersQuestionsSlowlyIsAskedLessOften(int latencyMs, int periodMs) {
+        List<Node> nodes = new ClusterView(false, List.of("a:1"), List.of()).nodes(false);
+        var watcher = new Watcher(nodes);
+        Deadline asked = Deadline.now();
+        watcher.beginQuestions(asked);
+        watcher.endQuestion(nodes.get(0), true, asked.plus(Duration.ofMillis(latencyMs)));
+        assertThat(watcher.beginQuestions(asked.plus(Duration.ofMillis(periodMs - 1))))
+                .isEmpty();
+        assertThat(watcher.beginQuestions(asked.plus(Duration.ofMillis(periodMs))))
+                .isEqualTo(nodes);
     }
 
     @Test

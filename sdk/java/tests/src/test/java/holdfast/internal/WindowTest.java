@@ -34,6 +34,11 @@ class WindowTest {
         window.leave(places.get(2), true, 4300);
         assertThat(window.refuses(4300, 149)).isFalse();
         assertThat(window.refuses(4300, 150)).isTrue();
+
+        places.stream().filter(place -> !place.started.isDone()).forEach(queued -> window.leave(queued, false, 4300));
+        window.enter(false, 3000, 4300);
+        assertThat(window.refuses(4300, 149)).isFalse();
+        assertThat(window.refuses(4300, 150)).isTrue();
     }
 
     @Test
