@@ -11,13 +11,14 @@ import { Grant } from "./grant.js";
 import { rounds } from "./rounds.js";
 import type { KeyRecord } from "./types.js";
 
-const MAX_RESERVES = 1024;
+/** As many as a client can have in flight. */
+const MAX_RESERVES = 16_384;
 const MAX_BYTES = 16 * 1024 * 1024;
 const MAX_AGE_MS = 3_600_000;
 /** A send may still be on its way when the store answers again, so a key is checked in several rounds. */
 const CHECKS = 5;
 /** Keys that are checked at a time. A full queue has to be checked well within a lease. */
-const MAX_BATCH = 16;
+const MAX_BATCH = 128;
 
 export type KeyCall = Call & Required<Pick<Call, "route">>;
 type Lookup = (tenant: string, key: string) => Promise<KeyRecord | undefined>;
@@ -32,9 +33,10 @@ interface Failed {
 export class Withdrawals {
   readonly #caller: Caller;
   readonly #lookup: Lookup;
-  readonly #queue: Failed[] = [];
+  readonly #queue = new Set<Failed>();
+  #bytes = 0;
   readonly #wake = rounds(
-    () => this.#queue.length > 0,
+    () => this.#queue.size > 0,
     () => this.#round(),
   );
 
@@ -47,32 +49,36 @@ export class Withdrawals {
   add(reserve: KeyCall): void {
     const size = JSON.stringify(reserve.request(0, undefined)).length;
     // The first failures of an outage are the likeliest to be granted, so a full queue takes no more.
-    if (this.#queue.length < MAX_RESERVES && this.#queue.reduce((sum, each) => sum + each.size, size) <= MAX_BYTES) {
+    if (this.#queue.size < MAX_RESERVES && this.#bytes + size <= MAX_BYTES) {
       const resend = { ...reserve, waitMs: 0, isNewRequest: false };
-      this.#queue.push({ reserve: resend, size, until: now() + MAX_AGE_MS, checksLeft: CHECKS });
+      this.#bytes += size;
+      this.#queue.add({ reserve: resend, size, until: now() + MAX_AGE_MS, checksLeft: CHECKS });
     }
     this.#wake();
   }
 
   /** Batches double in size until one fails as a whole, so an outage costs one call at a time. */
   async #round(): Promise<void> {
-    for (let left = this.#queue.length, size = 1; left > 0; left -= size, size = Math.min(2 * size, MAX_BATCH)) {
-      const checks = Array.from({ length: Math.min(left, size) }, () => this.#checkNext());
+    const due = [...this.#queue];
+    for (let first = 0, size = 1; first < due.length; first += size, size = Math.min(2 * size, MAX_BATCH)) {
+      const checks = due.slice(first, first + size).map((failed) => this.#checkAndRequeue(failed));
       if (!(await Promise.all(checks)).includes(true)) return;
     }
   }
 
   /** Returns false if the store has failed. */
-  async #checkNext(): Promise<boolean> {
-    const failed = this.#queue.shift();
-    if (!failed) return true;
+  async #checkAndRequeue(failed: Failed): Promise<boolean> {
     try {
       await this.#check(failed);
     } catch (error) {
       if (error instanceof HoldfastError && (error.retryAfterMs !== undefined || isAccessDenied(error))) return false;
       failed.checksLeft = 0;
     } finally {
-      if (failed.checksLeft > 0 && now() < failed.until) this.#queue.push(failed);
+      // It goes to the end, or one key that always fails would keep all others from their checks.
+      if (this.#queue.delete(failed)) {
+        if (failed.checksLeft > 0 && now() < failed.until) this.#queue.add(failed);
+        else this.#bytes -= failed.size;
+      }
     }
     return true;
   }
