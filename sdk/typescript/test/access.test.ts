@@ -2,8 +2,9 @@
 
 import assert from "node:assert/strict";
 import { copyFileSync, readFileSync, writeFileSync } from "node:fs";
+import http from "node:http";
 import { join } from "node:path";
-import { test } from "node:test";
+import { type TestContext, test } from "node:test";
 import { inspect } from "node:util";
 import { AccessToken } from "../src/client/access-token.js";
 import { Client, type ClientOptions } from "../src/index.js";
@@ -19,11 +20,13 @@ const tls = filesOf(data);
 const token = await createToken("shop");
 const WRONG_TOKEN = `hfat_${"a".repeat(43)}`;
 
-async function createToken(tenant: string): Promise<string> {
-  const flags = ["--role", "service", "--tenant", tenant, "--actor", "test", "--reason", "test"];
-  return (
-    await run(storeBinary(), ["ctl", "--address", `unix:${data}/admin.sock`, "token", "create", tenant, ...flags])
-  ).stdout;
+async function ctl(...command: string[]): Promise<string> {
+  const flags = ["--actor", "test", "--reason", "test"];
+  return (await run(storeBinary(), ["ctl", "--address", `unix:${data}/admin.sock`, ...command, ...flags])).stdout;
+}
+
+function createToken(tenant: string, name = tenant): Promise<string> {
+  return ctl("token", "create", name, "--role", "service", "--tenant", tenant);
 }
 
 const clientOf = (options: Partial<ClientOptions>) =>
@@ -131,6 +134,57 @@ test("a token in memory can be replaced", async () => {
   assert.equal((await failureOf(call(client))).code, "unauthenticated");
   client.replaceToken(token);
   assert.equal(await call(client), undefined);
+});
+
+/** Returns a client whose calls go into a session, and the paths of the single requests that it sends from then on. */
+async function withSession(t: TestContext, options: Partial<ClientOptions>) {
+  const client = clientOf(options);
+  const request = t.mock.method(http, "request");
+  const paths = () => request.mock.calls.map(({ arguments: [options] }) => Object(options).path);
+  await eventually(async () => {
+    await Promise.all(Array.from({ length: 8 }, () => call(client)));
+    request.mock.resetCalls();
+    await call(client);
+    return paths().length === 0;
+  });
+  return { client, paths };
+}
+
+test("an invalid call in a session fails alone, and as its single request does", async (t) => {
+  const reserve = (members: object) => (client: Client) =>
+    client.reserve({ tenant: "shop", key: "k", digest: new Uint8Array(16), ...members });
+  const calls = [
+    reserve({ key: "" }),
+    reserve({ key: "\ud800" }),
+    reserve({ leaseMs: -1 }),
+    reserve({ tenant: "other" }),
+    reserve({ digest: undefined, request: { method: "POST", path: "/", body: "x".repeat(1_600_000) } }),
+    ...["", "\n", "k".repeat(300), "k".repeat(9000)].map((key) => (client: Client) => client.lookup("shop", key)),
+  ];
+  const failures = async (client: Client) => {
+    const found = [];
+    for (const invalid of calls) found.push(await failureOf(invalid(client)));
+    return found.map((error) => ({ ...error, message: error.message }));
+  };
+  const expected = await failures(clientOf({ token }));
+  const { client, paths } = await withSession(t, { token });
+  assert.deepEqual(await failures(client), expected);
+  await call(client);
+  assert.equal(paths().filter((path) => path !== "/v1/topology").length, 3);
+});
+
+test("a session serves neither a replaced token nor a revoked one", async (t) => {
+  const [replaced, revoked] = [await withSession(t, { token }), await createToken("shop", "revoked")];
+  replaced.client.replaceToken(WRONG_TOKEN);
+  assert.equal((await failureOf(call(replaced.client))).code, "unauthenticated");
+  const { client } = await withSession(t, { token: revoked });
+  await ctl("token", "revoke", "revoked");
+  await eventually(() =>
+    call(client).then(
+      () => false,
+      ({ code }) => code === "unauthenticated",
+    ),
+  );
 });
 
 test("a token file may hold a long JWT", () => {

@@ -132,10 +132,15 @@ export interface Received {
   res: ServerResponse;
 }
 
-/** A node whose answers a test writes. `answer` returns the JSON of a 200, or nothing if it has used `res`. */
+/** A node without sessions, whose answers a test writes. `answer` returns the JSON of a 200, or nothing if it has used `res`. */
 export async function scriptedNode(answer: (call: Received, nth: number) => unknown, topology?: () => object) {
   const calls: Received[] = [];
+  const upgrades: IncomingMessage[] = [];
   const address = await serve(async (req, res) => {
+    if (req.url === "/v1/session") {
+      upgrades.push(req);
+      return void res.writeHead(404).end();
+    }
     const call = { path: req.url ?? "", body: JSON.parse((await text(req)) || "null"), req, res };
     const isTopology = call.path === "/v1/topology";
     const message = isTopology
@@ -143,7 +148,7 @@ export async function scriptedNode(answer: (call: Received, nth: number) => unkn
       : await answer(call, calls.push(call) - 1);
     if (message && !res.headersSent && !req.socket.destroyed) res.end(JSON.stringify(message));
   });
-  return { address, calls };
+  return { address, calls, upgrades };
 }
 
 export function problem(res: ServerResponse, code: string, members: object = {}): void {

@@ -7,11 +7,12 @@ import { sleep, within } from "../platform/timers.js";
 import { backoffMs, RetryBudget } from "../retry.js";
 import { AccessToken } from "./access-token.js";
 import { ClusterView, isTopology, type Member } from "./cluster-view.js";
-import { HoldfastError, isAccessDenied, type SendFailure, UNKNOWN_ANSWER } from "./errors.js";
+import { gotNoConnection, HoldfastError, isAccessDenied, type SendFailure, UNKNOWN_ANSWER } from "./errors.js";
 import { type ClientOptions, type Settings, settingsOf } from "./options.js";
-import { PROBE_TIMEOUT_MS, Watch } from "./questions.js";
+import { PROBE_TIMEOUT_MS, TOPOLOGY, Watch } from "./questions.js";
 import { RecentCompletions } from "./recent-completions.js";
-import { type Received, Sender } from "./sender.js";
+import { Sender } from "./sender.js";
+import type { Received } from "./transport.js";
 import type { HomeEpoch } from "./types.js";
 import { parseEpoch } from "./wire.js";
 
@@ -20,7 +21,6 @@ const TOPOLOGY_PERIOD_MS = 30_000;
 const TOPOLOGY_PAUSE_MS = 500;
 /** A quiet client would need a further connection each time. Responses still tell it of a leader that it does not know. */
 const QUIET_TOPOLOGY_PERIOD_MS = 300_000;
-const TOPOLOGY: Call = { request: () => ({ path: "/v1/topology" }) };
 /** How long `connect` waits for the probes of the discovered nodes, so that the first calls go to their leaders. */
 const FIRST_PROBES_MS = 1000;
 
@@ -120,7 +120,6 @@ export class Caller {
       }
       if ("status" in result) {
         if (watch) this.view.watcher.recordLatency(now() - sentAt);
-        if (route) this.view.recordWork(node, now());
         const answer = Object.assign(result, { isFirstEffect, epoch: this.#observe(result, node) });
         if (mayWait || result.message.outcome !== "in_progress" || now() >= waitUntil) return answer;
         // A node that waits looks like a silent one, so only one that has just responded may.
@@ -129,17 +128,16 @@ export class Caller {
       }
       mayWait = !call.isReserve;
       signal?.throwIfAborted();
+      isFirstEffect &&= result.definite;
       if (watch?.destination) {
         // The send is dropped, never released: a grant that it gets is the one that the next send returns.
         tried.add(node);
         resends++;
-        isFirstEffect = false;
         nextNode = watch.destination;
         // Otherwise the next topology of a node whose disk hangs would draw the calls back to it.
         this.view.recordFailure(node);
         continue;
       }
-      isFirstEffect &&= result.definite;
       if (isAccessDenied(result)) denied = result;
       if (result.code === "unauthenticated" && !hasChangedToken) {
         await within(deadline - now(), this.token.reload());
@@ -159,7 +157,7 @@ export class Caller {
         partition,
         tried,
         resends: resends++,
-        sentAt,
+        sentAt: result.sentAt ?? sentAt,
         deadline,
         call,
         isRegional,
@@ -277,24 +275,22 @@ export class Caller {
     }
     const isLeaderUnknown = partition !== undefined && leader !== undefined && !this.view.setLeader(partition, leader);
     if (failure.unresponsive || isLeaderUnknown) this.#isStale = true;
-    if (failure.retryAfterMs === undefined || resends + 1 >= this.settings.attempts) return undefined;
-    // Its caller has waited for most of a time limit, and would have left before the request got through a second queue.
-    if (
-      call.isNewRequest &&
-      isOverloaded &&
-      failure.definite &&
-      at - sentAt >= (2 * this.settings.attemptTimeoutMs) / 3
-    )
+    if (failure.retryAfterMs === undefined || failure.isFinal || resends + 1 >= this.settings.attempts)
       return undefined;
     const isWrongNode = failure.unresponsive || (leader !== undefined && !isOverloaded);
-    const hasOtherNode = isWrongNode && this.view.hasUntried(tried, isRegional);
+    // The last node of a region fails new keys and becomes suspect, but it still replays.
+    const isUnsent = gotNoConnection(failure);
+    const hasOtherNode = isWrongNode && this.view.hasUntried(tried, isRegional, isUnsent);
     const pauseMs = hasOtherNode ? 0 : failure.retryAfterMs + backoffMs(this.settings.backoff, resends, Math.random());
     const budget = isOverloaded && call.isReserve ? this.#overloadBudget : this.budget;
     // All calls in flight on a silent node fail together, and may be more than the budget holds. Moving them
     // multiplies no load, and refusing them would fail open while other nodes serve.
-    const isSilent = failure.unresponsive && !hasMetOverload && this.view.wasSilent(node, sentAt, at);
-    const isFree = isSilent && hasOtherNode && !budget.isOff;
-    return at + pauseMs < deadline && (isFree || budget.tryResend(at)) ? pauseMs : undefined;
+    const isSilent = isUnsent || (failure.unresponsive && this.view.wasSilent(node, sentAt, at));
+    const isFree = isSilent && !hasMetOverload && hasOtherNode && !budget.isOff;
+    // With less than half a time limit, the grant of a node that is behind would arrive after its caller has left.
+    const { attemptTimeoutMs, deadlineMs } = this.settings;
+    const neededMs = isOverloaded && call.isReserve ? Math.min(attemptTimeoutMs, deadlineMs) / 2 : 0;
+    return at + pauseMs + neededMs < deadline && (isFree || budget.tryResend(at)) ? pauseMs : undefined;
   }
 }
 

@@ -163,8 +163,9 @@ export class ClusterView {
     }
   }
 
-  hasUntried(tried: ReadonlySet<Member>, isRegional = false): boolean {
-    return this.#members.some((node) => !tried.has(node) && node.standing === "trusted" && !(isRegional && node.far));
+  hasUntried(tried: ReadonlySet<Member>, isRegional = false, takesSuspects = false): boolean {
+    const isUsable = ({ standing }: Member) => standing === "trusted" || (takesSuspects && standing === "suspect");
+    return this.#members.some((node) => !tried.has(node) && isUsable(node) && !(isRegional && node.far));
   }
 
   /** Records that a node does not respond. Many calls that fail at once count as one failure. */

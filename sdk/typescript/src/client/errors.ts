@@ -39,11 +39,30 @@ export interface SendFailure extends Failure {
   unresponsive?: boolean;
   /** The address of the partition's leader, if the failure names one. */
   leader?: string | undefined;
+  /** When the send got its place; for one that got none, since when it has heard nothing of the node. */
+  sentAt?: number;
+  /** The client's queue has refused a new request. Its caller would have left before it got through a second one. */
+  isFinal?: boolean;
 }
 
 /** A failure of the connection, not of the call: another node may take it at once. */
 export function connectionFailure(code: string, definite: boolean, message: string, cause?: unknown): SendFailure {
   return { code, message, definite, retryAfterMs: 0, unresponsive: true, cause };
+}
+
+export function timeoutFailure(origin: string, limitMs: number, definite: boolean): SendFailure {
+  return connectionFailure("deadline-passed", definite, `${origin} did not respond in ${Math.ceil(limitMs)} ms`);
+}
+
+/** An overload that the client has found. Its pause is the one that a node requests. */
+export function overloadFailure(origin: string, detail: string, definite: boolean): SendFailure {
+  const message = `${origin} is behind, and answers other calls (${detail})`;
+  return { code: "overloaded", message, definite, retryAfterMs: 200 };
+}
+
+/** Whether a send has failed before it reached the node. */
+export function gotNoConnection(failure: SendFailure): boolean {
+  return !!failure.unresponsive && failure.definite && !isAccessDenied(failure);
 }
 
 export const UNKNOWN_ANSWER: Failure = {

@@ -4,14 +4,15 @@ import type { Agent, ClientRequestArgs } from "node:http";
 import type { Socket } from "node:net";
 import { requiredBuiltin } from "../platform/builtins.js";
 import { now } from "../platform/clock.js";
-import { after } from "../platform/timers.js";
-import { connectionFailure, type SendFailure } from "./errors.js";
+import { afterLimit } from "../platform/timers.js";
+import { connectionFailure, type SendFailure, timeoutFailure } from "./errors.js";
 import type { Settings } from "./options.js";
+import { Session, type SessionHost } from "./session.js";
 import { tlsConnector } from "./tls.js";
-import { MAX_RESPONSE_BYTES, type Transport, type WireRequest, type WireResponse } from "./transport.js";
+import { IDLE_MS, MAX_RESPONSE_BYTES, type Transport, type WireRequest, type WireResponse } from "./transport.js";
 
-/** An idle connection is closed before a NAT may forget it, and before a node that has room would close it. */
-const IDLE_MS = 30_000;
+/** The period of TCP keepalive. A balancer may silently forget a connection long before it is closed as idle. */
+const KEEPALIVE_MS = 5000;
 /** Alerts of a node that refuses the client's certificate. In TLS 1.3 they arrive after the client's handshake. */
 const CERTIFICATE_REFUSED = /^ERR_SSL_.*ALERT_(.*CERTIFICATE.*|UNKNOWN_CA|ACCESS_DENIED|DECRYPT_ERROR)$/;
 /** Addresses that are kept in parsed form. A topology may name new ones for ever. */
@@ -25,11 +26,13 @@ interface Address {
 
 export class NodeTransport implements Transport {
   readonly #http = requiredBuiltin("node:http", "tls");
-  readonly #connected = new WeakSet<object>();
+  readonly #connectedAt = new WeakMap<object, number>();
   readonly #answeredAt = new WeakMap<object, number>();
   /** For connections whose last answer was to a question. A node whose disk hangs still gives those. */
   readonly #askedNode = new WeakMap<object, string>();
   readonly #addresses = new Map<string, Address>();
+  readonly #sessions = new Set<Session>();
+  readonly #connect: (address: ClientRequestArgs) => Socket;
   readonly #prompt: Agent;
   readonly #waiting: Agent;
   readonly #questions: Agent;
@@ -38,19 +41,20 @@ export class NodeTransport implements Transport {
     const net = requiredBuiltin("node:net", "tls");
     const connect = tls ? tlsConnector(tls) : (host: string, port: number) => net.connect({ host, port });
     const createConnection = ({ host, port }: ClientRequestArgs): Socket => {
-      const socket = connect(String(host), Number(port)).setNoDelay(true);
+      const socket = connect(String(host), Number(port)).setNoDelay(true).setKeepAlive(true, KEEPALIVE_MS);
       // A node may refuse a request that is still being written. The error then comes after the call has ended.
       socket.on("error", () => {});
-      const cancel = after(connectTimeoutMs, () =>
-        socket.destroy(new Error(`no connection in ${connectTimeoutMs} ms`)),
-      );
+      const giveUp = () => socket.destroy(new Error(`no connection in ${connectTimeoutMs} ms`));
+      const cancel = afterLimit(connectTimeoutMs, giveUp, { keepsAlive: false });
       socket.once("close", cancel).once(tls ? "secureConnect" : "connect", () => {
         cancel();
-        this.#connected.add(socket);
+        this.#connectedAt.set(socket, now());
       });
       return socket;
     };
-    const options = { keepAlive: true, maxSockets: connections, maxFreeSockets: connections, timeout: IDLE_MS };
+    this.#connect = createConnection;
+    const sizes = { maxSockets: connections, maxFreeSockets: connections };
+    const options = { ...sizes, keepAlive: true, keepAliveMsecs: KEEPALIVE_MS, timeout: IDLE_MS };
     this.#prompt = Object.assign(new this.#http.Agent(options), { createConnection });
     this.#questions = Object.assign(new this.#http.Agent(options), { createConnection });
     this.#waiting = Object.assign(new this.#http.Agent(options), { createConnection });
@@ -69,7 +73,7 @@ export class NodeTransport implements Transport {
         path,
         headers: { host: authority, ...headers },
       });
-      const wasSent = () => request.socket !== null && this.#connected.has(request.socket);
+      const wasSent = () => request.socket !== null && this.#connectedAt.has(request.socket);
       const finish = (result: WireResponse | SendFailure) => {
         cancelTimer();
         signal?.removeEventListener("abort", expire);
@@ -80,12 +84,15 @@ export class NodeTransport implements Transport {
         request.destroy();
       };
       const expire = () => {
-        const message = `${origin} did not respond in ${Math.ceil(limitMs)} ms`;
-        finish(connectionFailure("deadline-passed", !wasSent(), message));
+        finish(timeoutFailure(origin, limitMs, !wasSent()));
         request.destroy();
       };
       const began = now();
-      const cancelTimer = after(limitMs, () => {
+      let assignedAt = began;
+      request.on("socket", () => {
+        assignedAt = now();
+      });
+      const cancelTimer = afterLimit(limitMs, () => {
         if (wasSent()) this.#closeIdle(origin, began);
         expire();
       });
@@ -94,6 +101,7 @@ export class NodeTransport implements Transport {
         this.#answeredAt.set(response.socket, now());
         if (isQuestion) this.#askedNode.set(response.socket, origin);
         else this.#askedNode.delete(response.socket);
+        const sentAt = Math.max(assignedAt, this.#connectedAt.get(response.socket) ?? began);
         const chunks: Buffer[] = [];
         let bytes = 0;
         response.on("error", fail).on("data", (chunk: Buffer) => {
@@ -104,14 +112,49 @@ export class NodeTransport implements Transport {
         });
         response.on("end", () => {
           const header = (name: string) => response.headers[name]?.toString();
-          finish({ status: response.statusCode ?? 0, header, text: Buffer.concat(chunks).toString() });
+          finish({ status: response.statusCode ?? 0, header, text: Buffer.concat(chunks).toString(), sentAt });
         });
       });
       request.end(body);
     });
   }
 
+  /** The upgrade goes through `node:http`, so that mocks see it. It has a connection of its own. */
+  openSession(
+    headers: Record<string, string>,
+    user: Omit<SessionHost, "isConnected" | "onTimeout" | "onClose">,
+  ): Session {
+    const { host, port, authority } = this.#addressOf(user.origin);
+    let socket: Socket | undefined;
+    const createConnection = (address: ClientRequestArgs) => {
+      socket = this.#connect(address).unref();
+      return socket;
+    };
+    const request = this.#http.request({
+      agent: Object.assign(new this.#http.Agent(), { createConnection }),
+      host,
+      port,
+      path: "/v1/session",
+      headers: { host: authority, connection: "upgrade", upgrade: "holdfast-session", ...headers },
+    });
+    const session: Session = new Session(request, {
+      ...user,
+      // A mock opens no connection, and would refuse every further upgrade too.
+      isConnected: () => !socket || this.#connectedAt.has(socket),
+      onTimeout: (sentAt) => this.#closeIdle(user.origin, sentAt),
+      onClose: () => this.#sessions.delete(session),
+    });
+    this.#sessions.add(session);
+    return session;
+  }
+
+  /** Retires the sessions whose access token was replaced. */
+  checkTokens(): void {
+    for (const session of [...this.#sessions]) session.mayTakeCalls();
+  }
+
   close(): void {
+    for (const session of this.#sessions) session.close();
     this.#prompt.destroy();
     this.#waiting.destroy();
     this.#questions.destroy();
@@ -139,6 +182,7 @@ export class NodeTransport implements Transport {
    * NAT that has forgotten this connection has forgotten those to the other nodes too.
    */
   #closeIdle(origin: string, since: number): void {
+    for (const session of this.#sessions) session.retireIfSilent(since);
     for (const agent of [this.#prompt, this.#waiting, this.#questions]) {
       for (const socket of Object.values(agent.freeSockets).flatMap((sockets) => sockets ?? [])) {
         if ((this.#answeredAt.get(socket) ?? since) <= since || this.#askedNode.get(socket) === origin)

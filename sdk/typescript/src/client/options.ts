@@ -37,11 +37,14 @@ export interface ClientOptions extends RetryOptions {
   attemptTimeoutMs?: number | undefined;
   /** Limit for opening a connection, in Node.js. Default: 2,000. */
   connectTimeoutMs?: number | undefined;
-  /** Connections to each node, in Node.js. Calls that may wait for another attempt have as many. Default: 256. */
+  /**
+   * Single requests in flight on a node that offers no session. In Node.js, calls that wait for another attempt have
+   * as many connections. Default: 256.
+   */
   connections?: number | undefined;
   /** The client's name in the store's metrics, such as `acme-pay/2.3.1`. */
   clientVersion?: string | undefined;
-  /** Sends the calls. Default: `node:http` in Node.js, the global `fetch` in other runtimes. */
+  /** Sends the calls, without sessions. Default: `node:http` in Node.js, the global `fetch` in other runtimes. */
   fetch?: typeof fetch | undefined;
   /** Receives errors of sagas, middleware and recovery. Default: `console.error`. */
   log?: Log | undefined;

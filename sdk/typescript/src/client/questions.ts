@@ -10,7 +10,7 @@ import type { SendSignal } from "./transport.js";
 
 /** How often a late send looks at the answers. */
 const CHECK_PERIOD_MS = 50;
-const QUESTION: Call = { request: () => ({ path: "/v1/topology" }), isQuestion: true };
+export const TOPOLOGY: Call = { request: () => ({ path: "/v1/topology" }), isQuestion: true };
 export const PROBE_TIMEOUT_MS = 3000;
 
 /** Aborts its send when the call moves to `destination`. A send waits in one place at a time, so it has one listener. */
@@ -21,11 +21,14 @@ export class Watch implements SendSignal {
 
   constructor(caller: Caller, send: WatchedSend) {
     const check = () => {
-      const { due, destination } = caller.view.checkLateSend(send, now());
+      const at = now();
+      const { due, destination } = caller.view.checkLateSend(send, at);
       for (const node of due) ask(caller, node).catch(() => {});
       this.destination = destination;
+      // Until then the node counts as busy. Checks in between would cost a long queue the square of its length.
+      const busyUntil = 2 * send.node.workedAt - send.sentAt;
       if (destination) this.#onAbort?.();
-      else this.stop = after(CHECK_PERIOD_MS, check);
+      else this.stop = after(Math.max(busyUntil - at, CHECK_PERIOD_MS), check);
     };
     this.stop = after(caller.view.watcher.lateAfterMs, check);
   }
@@ -45,7 +48,7 @@ export class Watch implements SendSignal {
 
 async function ask(caller: Caller, node: Member): Promise<void> {
   const { askedAt } = node;
-  const { message } = await caller.sendOnce(node, QUESTION, PROBE_TIMEOUT_MS);
+  const { message } = await caller.sendOnce(node, TOPOLOGY, PROBE_TIMEOUT_MS);
   // The end of a forgotten question must not count for a newer one.
   if (node.askedAt === askedAt) caller.view.endQuestion(node, isTopology(message) ? message : undefined, now());
 }

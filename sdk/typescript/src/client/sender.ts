@@ -1,22 +1,32 @@
-// One send of a call to one node: waits for a place in the node's window, and tells load from an outage.
+// One send of a call to one node: takes a place, goes as a single request or in a session, and interprets the response.
 
 import { IS_NODE } from "../platform/builtins.js";
+import { utf8 } from "../platform/bytes.js";
 import { now } from "../platform/clock.js";
-import { after } from "../platform/timers.js";
+import { activeTraceparent } from "../platform/tracing.js";
 import type { AccessToken } from "./access-token.js";
 import type { Call } from "./caller.js";
 import type { ClusterView, Member } from "./cluster-view.js";
-import { connectionFailure, failureOfResponse, isAccessDenied, type SendFailure } from "./errors.js";
+import {
+  connectionFailure,
+  failureOfResponse,
+  gotNoConnection,
+  isAccessDenied,
+  overloadFailure,
+  type SendFailure,
+} from "./errors.js";
 import { NodeTransport } from "./node-transport.js";
 import type { ClientOptions, Settings } from "./options.js";
-import { fetchTransport, type SendSignal, type Transport } from "./transport.js";
-import { type Place, Window } from "./window.js";
-import type { Message } from "./wire.js";
+import { Places, type Waiter } from "./places.js";
+import { MAX_BODY_BYTES, Session } from "./session.js";
+import { fetchTransport, type RawAnswer, type Received, type SendSignal, type Transport } from "./transport.js";
 
 /** Sends in flight or in a queue. */
 const MAX_SENDS = 16_384;
-/** The pause after an overload that the client has found. A node requests the same. */
-const OVERLOAD_PAUSE_MS = 200;
+/** The path of a lookup with a longer or an empty part is refused with another error than its line would be. */
+const USUAL_LOOKUP = /^\/v1\/keys\/[^/]{1,1024}\/[^/]{1,4096}$/;
+
+type Result = Received | SendFailure;
 
 /** What differs between the sends of a call. */
 export interface Send {
@@ -29,20 +39,13 @@ export interface Send {
   signal: SendSignal | undefined;
 }
 
-export interface Received {
-  status: number;
-  message: Message;
-  header(name: string): string | undefined;
-  /** When the send that was answered left the client's queue. */
-  sentAt: number;
-}
-
 export class Sender {
   readonly #transport: Transport;
   readonly #view: ClusterView;
   readonly #token: AccessToken;
-  readonly #windows = new WeakMap<Member, Window>();
-  readonly #maxWindow: number;
+  readonly #settings: Settings;
+  readonly #places = new WeakMap<Member, Places>();
+  #authorization: string | undefined;
   #sends = 0;
   #isClosed = false;
 
@@ -51,40 +54,62 @@ export class Sender {
     this.#transport = hasPool
       ? new NodeTransport(settings)
       : fetchTransport(options.fetch ?? ((...args) => fetch(...args)));
-    this.#maxWindow = hasPool ? settings.connections : MAX_SENDS;
+    this.#settings = settings;
     this.#view = view;
     this.#token = token;
   }
 
-  async send(call: Call, send: Send): Promise<Received | SendFailure> {
-    if (this.#sends >= MAX_SENDS) {
+  async send(call: Call, send: Send): Promise<Result> {
+    if (this.#sends >= MAX_SENDS && !call.isQuestion) {
       const message = `${MAX_SENDS} calls are waiting for the store: make fewer at a time`;
       return { code: "client-overloaded", message, definite: true, retryAfterMs: 10 };
     }
-    const { node, limitMs } = send;
-    const [window, began] = [this.#windowOf(node), now()];
+    const { node, deadline, signal } = send;
+    const { path, body } = call.request(send.waitMs, send.seen);
+    const json = body && JSON.stringify(body);
+    const [places, since] = [this.#placesOf(node), now()];
+    if (this.#authorization !== this.#token.header && this.#transport instanceof NodeTransport) {
+      this.#authorization = this.#token.header;
+      this.#transport.checkTokens();
+    }
+    const waiter: Waiter = {
+      since,
+      resumedAt: since,
+      limitMs: Math.min(this.#settings.attemptTimeoutMs, this.#settings.deadlineMs),
+      deadline,
+      signal,
+      isNewRequest: !!call.isNewRequest,
+      isOfGrant: !!call.isOfGrant,
+    };
     // A send that waits for another attempt must not keep that attempt's completion from its place.
-    const needsPlace = call.route && send.waitMs === 0;
-    if (needsPlace && call.isNewRequest && window.refuses(began)) return overload(node, "the call was not sent", true);
-    const place: Place | undefined = needsPlace ? { isOfGrant: !!call.isOfGrant, limitMs, since: began } : undefined;
-    let isAnswered = false;
+    const members = call.route && send.waitMs === 0 && this.#membersOf(call.route, path, json);
+    let [sentAt, limitMs] = [since, send.limitMs];
+    const begin = () => {
+      sentAt = now();
+      limitMs = Math.max(Math.min(send.limitMs, deadline - sentAt), 1);
+    };
+    const read = (answer: RawAnswer) => this.#read(answer, call, node);
+    const take = (resolve: (turn: Promise<Result> | "single" | SendFailure) => void) =>
+      places.enter(waiter, (turn) => {
+        if (turn === "single" || turn instanceof Session) begin();
+        if (!(turn instanceof Session)) return resolve(turn);
+        resolve(turn.send({ members: members as string, isNew: !call.isOfGrant, limitMs, sentAt, signal, read }));
+      });
     this.#sends++;
+    let turn: Result | "single" | undefined;
     try {
-      if (place) window.enter(place, began);
-      if (place && place.startedAt === undefined) await leavesQueue(place, send.signal);
-      const sentAt = place ? place.startedAt : began;
-      const result =
-        sentAt === undefined || send.signal?.aborted
-          ? connectionFailure("deadline-passed", true, `${node.origin} took no call in ${Math.ceil(limitMs)} ms`)
-          : await this.#exchange(call, send, sentAt, Math.min((place?.since ?? began) + limitMs, send.deadline));
-      isAnswered = "status" in result || result.code === "overloaded" || result.retryAfterMs === undefined;
-      if ("status" in result) return result;
-      const failure = this.#attributeToLoad(result, call, send, began);
-      if (place && result.code === "unreachable" && failure !== result) window.recordNoConnection(now());
-      return failure;
+      turn = members ? await new Promise<Result | "single">(take) : undefined;
+      const isSingle = turn === undefined || turn === "single";
+      const result = isSingle ? await this.#exchange(call, { ...send, limitMs }, path, json, sentAt) : (turn as Result);
+      if ("status" in result || result.sentAt !== undefined || result.code === "overloaded") return result;
+      const mayBeLoad =
+        call.backgroundLimitMs === undefined && result.retryAfterMs !== undefined && !isAccessDenied(result);
+      const failed = { since, sentAt, limitMs, gotNoConnection: gotNoConnection(result) };
+      const isLoad = mayBeLoad && places.load.explains(failed, now());
+      return isLoad ? overloadFailure(node.origin, result.message, result.definite) : { ...result, sentAt };
     } finally {
       this.#sends--;
-      if (place) window.leave(place, isAnswered, now());
+      if (turn === "single") places.leave(waiter);
     }
   }
 
@@ -93,81 +118,86 @@ export class Sender {
     this.#transport.close();
   }
 
-  /**
-   * Turns the failure of a send into an overload if it has spent its time behind other calls. As an outage it would
-   * fail open, and execute a key again that the store could replay.
-   */
-  #attributeToLoad(failure: SendFailure, call: Call, { node, limitMs }: Send, began: number): SendFailure {
-    if (call.backgroundLimitMs !== undefined) return failure;
-    const [window, at] = [this.#windowOf(node), now()];
-    if (failure.code === "overloaded") window.busyAt = at;
-    if (failure.code === "overloaded" || failure.code === "key-unknown") {
-      this.#view.recordWork(node, at);
-      return failure;
-    }
-    const isTemporary = failure.retryAfterMs !== undefined && !isAccessDenied(failure);
-    const wasNeverSent = failure.unresponsive && failure.definite;
-    const isBusy = (wasNeverSent || window.busyAt >= began) && !this.#view.wasSilent(node, began, at);
-    const isLoad = isTemporary && isBusy && at - began >= limitMs / 3;
-    return isLoad ? overload(node, failure.message, failure.definite) : failure;
+  /** The members of a call's line. A call without them is a single request, and takes no place: it is about to fail. */
+  #membersOf(
+    { tenant, key }: { tenant: string; key: string },
+    path: string,
+    json: string | undefined,
+  ): string | undefined {
+    if (json === undefined ? !USUAL_LOOKUP.test(path) : isTooLarge(json)) return undefined;
+    const method = json === undefined ? "lookup" : path.slice("/v1/".length);
+    const body = json ?? JSON.stringify({ tenant: `${tenant}`, key: `${key}` });
+    const traceparent = activeTraceparent();
+    return `"method":"${method}",${traceparent ? `"traceparent":"${traceparent}",` : ""}"body":${body}`;
   }
 
-  async #exchange(call: Call, send: Send, sentAt: number, until: number): Promise<Received | SendFailure> {
+  async #exchange(call: Call, send: Send, path: string, body: string | undefined, began: number): Promise<Result> {
     if (this.#isClosed) return { code: "client-closed", message: "the client was closed", definite: true };
-    const { node, waitMs, seen, signal } = send;
-    const { path, body } = call.request(waitMs, seen);
+    const { node, waitMs, limitMs, signal } = send;
+    const { origin } = node;
     const headers = { ...call.headers };
     if (body) headers["content-type"] = "application/json";
     if (this.#token.header) headers.authorization = this.#token.header;
+    const { isQuestion } = call;
     const response = await this.#transport.send({
-      origin: node.origin,
+      origin,
       path,
       headers,
-      body: body && JSON.stringify(body),
-      limitMs: Math.round(until - sentAt),
+      body,
+      limitMs,
       mayWait: waitMs > 0,
-      isQuestion: call.isQuestion,
+      isQuestion,
       signal,
     });
     if (!("status" in response)) return response;
-    const { status, header, text } = response;
-    const message = status === 304 ? {} : parseObject(text);
-    if (message && (status === 200 || status === 304)) return { status, header, message, sentAt };
+    const { status, header, text, sentAt = began } = response;
     if (status === 400 && text.startsWith("this port requires TLS")) {
-      return connectionFailure("unreachable", true, `${node.origin} requires TLS: write https://HOST:PORT`);
+      return connectionFailure("unreachable", true, `${origin} requires TLS: write https://HOST:PORT`);
     }
-    return failureOfResponse(status, message, header);
+    return this.#read({ status, header, message: status === 304 ? {} : parseJson(text), sentAt }, call, node);
   }
 
-  #windowOf(node: Member): Window {
-    if (!this.#windows.has(node)) this.#windows.set(node, new Window(this.#maxWindow));
-    return this.#windows.get(node) as Window;
+  #read(answer: RawAnswer, call: Call, node: Member): Result {
+    const { status, message, header, sentAt } = answer;
+    const isOutcome = typeof message === "object" && message !== null && (status === 200 || status === 304);
+    const failure = isOutcome ? undefined : failureOfResponse(status, message, header);
+    if (call.route && (!failure || failure.code === "overloaded" || failure.code === "key-unknown")) {
+      const at = now();
+      this.#view.recordWork(node, at);
+      this.#placesOf(node).load.recordAnswer(sentAt, failure?.code === "overloaded", at);
+    }
+    return failure ?? (answer as Received);
   }
-}
 
-/** Resolves when the send starts, has reached its time limit, or moves to another node. */
-function leavesQueue(place: Place, signal: SendSignal | undefined): Promise<void> {
-  return new Promise((resolve) => {
-    const end = () => {
-      cancelTimer();
-      signal?.removeEventListener("abort", end);
-      resolve();
+  #placesOf(node: Member): Places {
+    const known = this.#places.get(node);
+    if (known) return known;
+    const [transport, { origin }] = [this.#transport, node];
+    const open = (onChange: () => void) => {
+      if (this.#isClosed) return undefined;
+      const authorization = this.#token.header;
+      const hasToken = () => this.#token.header === authorization;
+      const user = { origin, limitMs: this.#settings.attemptTimeoutMs, hasToken, onChange };
+      return (transport as NodeTransport).openSession(authorization ? { authorization } : {}, user);
     };
-    const cancelTimer = after(place.limitMs, end);
-    signal?.addEventListener("abort", end);
-    place.onStart = end;
-  });
+    const places = new Places(
+      origin,
+      this.#settings.connections,
+      transport instanceof NodeTransport ? open : undefined,
+    );
+    this.#places.set(node, places);
+    return places;
+  }
 }
 
-function overload({ origin }: Member, detail: string, definite: boolean): SendFailure {
-  const message = `${origin} is behind, and answers other calls (${detail})`;
-  return { code: "overloaded", message, definite, retryAfterMs: OVERLOAD_PAUSE_MS };
+/** A character has at most three bytes, so most calls need no counting. */
+function isTooLarge(json: string): boolean {
+  return 3 * json.length > MAX_BODY_BYTES && utf8(json).length > MAX_BODY_BYTES;
 }
 
-function parseObject(text: string): Message | undefined {
+function parseJson(text: string): unknown {
   try {
-    const value: unknown = JSON.parse(text);
-    return typeof value === "object" && value !== null ? (value as Message) : undefined;
+    return JSON.parse(text);
   } catch {
     return undefined;
   }

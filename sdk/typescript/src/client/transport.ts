@@ -1,11 +1,14 @@
 // One HTTP exchange with one node, and its implementation over `fetch`.
 
 import { concat, fromUtf8 } from "../platform/bytes.js";
-import { after } from "../platform/timers.js";
-import { connectionFailure, type SendFailure } from "./errors.js";
+import { afterLimit } from "../platform/timers.js";
+import { connectionFailure, type SendFailure, timeoutFailure } from "./errors.js";
+import type { Message } from "./wire.js";
 
 /** Bytes of a response: a page of conflicts with their envelopes is the largest. */
 export const MAX_RESPONSE_BYTES = 64 * 1024 * 1024;
+/** An idle connection is closed before a NAT may forget it, and before a node that has room would close it. */
+export const IDLE_MS = 30_000;
 
 /** What a send uses of an `AbortSignal`. Creating a real one for each send would be a large part of its cost. */
 export interface SendSignal {
@@ -32,7 +35,20 @@ export interface WireResponse {
   status: number;
   header(name: string): string | undefined;
   text: string;
+  /** When the request was written, if the transport knows that. */
+  sentAt?: number;
 }
+
+export interface Received {
+  status: number;
+  message: Message;
+  header(name: string): string | undefined;
+  /** A time just before the send that was answered was written. */
+  sentAt: number;
+}
+
+/** A response whose body has not been checked. */
+export type RawAnswer = Omit<Received, "message"> & { message: unknown };
 
 export interface Transport {
   /** Never rejects, and ends within the limit of the request or when its signal aborts. */
@@ -50,7 +66,7 @@ export function fetchTransport(fetcher: typeof fetch): Transport {
     async send({ origin, path, headers, body, limitMs, signal }) {
       const controller = new AbortController();
       const abort = () => controller.abort();
-      const cancelTimer = after(limitMs, abort);
+      const cancelTimer = afterLimit(limitMs, abort);
       signal?.addEventListener("abort", abort);
       try {
         const method = body === undefined ? "GET" : "POST";
@@ -59,9 +75,7 @@ export function fetchTransport(fetcher: typeof fetch): Transport {
         const header = (name: string) => response.headers.get(name) ?? undefined;
         return { status: response.status, header, text: await limitedText(response) };
       } catch (error) {
-        if (controller.signal.aborted) {
-          return connectionFailure("deadline-passed", false, `${origin} did not respond in ${Math.ceil(limitMs)} ms`);
-        }
+        if (controller.signal.aborted) return timeoutFailure(origin, limitMs, false);
         const { code, cause } = (error ?? {}) as { code?: unknown; cause?: { code?: unknown } };
         const isUnsent = NOT_CONNECTED.test(String(cause?.code ?? code));
         return connectionFailure(isUnsent ? "unreachable" : "connection-lost", isUnsent, `${origin}: ${error}`, error);

@@ -1,5 +1,8 @@
 // Waiting, with limits.
 
+import { IS_NODE } from "./builtins.js";
+
+const LIMIT_STEPS = 4;
 /** Timers fire at once if their delay exceeds 31 bits. */
 const MAX_DELAY_MS = 2 ** 31 - 1;
 
@@ -14,6 +17,27 @@ export function afterUnlessEnded(ms: number, callback: () => void): () => void {
   const timer = setTimeout(callback, Math.min(ms, MAX_DELAY_MS));
   timer.unref?.();
   return () => clearTimeout(timer);
+}
+
+/** Calls `callback` when what has arrived on the connections was read. Timers run before that. */
+export function afterReads(callback: () => void): () => void {
+  if (!IS_NODE) return after(0, callback);
+  const immediate = setImmediate(callback);
+  return () => clearImmediate(immediate);
+}
+
+/**
+ * Like {@link after}, for the time limit of an exchange. It runs in steps, so an application that blocks the event loop
+ * uses up only one of them. Otherwise a request would time out before it was written, or with its response unread.
+ */
+export function afterLimit(ms: number, callback: () => void, { keepsAlive = true } = {}): () => void {
+  let cancel: () => void;
+  const step = (left: number) => {
+    const timer = keepsAlive ? after : afterUnlessEnded;
+    cancel = left > 0 ? timer(ms / LIMIT_STEPS, () => step(left - 1)) : afterReads(callback);
+  };
+  step(LIMIT_STEPS);
+  return () => cancel();
 }
 
 /** Resolves after `ms`, or rejects with the reason of `signal`. */
