@@ -63,6 +63,11 @@ public record Call(
         return body != null && body.get("wait_ms") instanceof Duration wait ? wait : Duration.ZERO;
     }
 
+    /** The name of a call on a key in a session. */
+    String method() {
+        return name.equals("keys") ? "lookup" : name;
+    }
+
     boolean isOfGrant() {
         return OF_GRANT.contains(name);
     }

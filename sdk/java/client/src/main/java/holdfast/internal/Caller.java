@@ -10,14 +10,17 @@ import java.net.InetAddress;
 import java.nio.ByteBuffer;
 import java.time.Duration;
 import java.util.ArrayList;
+import java.util.Collections;
 import java.util.LinkedHashMap;
 import java.util.List;
 import java.util.Map;
+import java.util.Objects;
 import java.util.Set;
 import java.util.concurrent.Semaphore;
 import java.util.function.Consumer;
 import java.util.function.Function;
 import java.util.function.Supplier;
+import java.util.stream.Stream;
 import javax.net.ssl.SSLContext;
 
 /**
@@ -25,12 +28,15 @@ import javax.net.ssl.SSLContext;
  * docs/reference/clients.md has the rules.
  */
 public final class Caller implements AutoCloseable {
-    /** An eighth of the connections that a node accepts by default. */
-    private static final int MAX_CALLS = 512;
+    /** The calls that may wait or be in flight, besides those of grants. */
+    static final int MAX_CALLS = 16_384;
 
     static final Duration PROBE_TIMEOUT = Duration.ofSeconds(3);
     static final Set<String> NODE_FAILURES =
             Set.of("unreachable", "deadline-passed", "connection-lost", "status-foreign");
+
+    /** For the sends that take no place: those with a wait, and those without a key. */
+    final Semaphore ownConnections = new Semaphore(Places.MAX_CONNECTIONS);
 
     private final Settings settings;
     private final ClusterView view;
@@ -82,11 +88,7 @@ public final class Caller implements AutoCloseable {
     public <T> T call(Call call, Function<Answer, T> decode) {
         // Calls of a grant are not limited, so that waiting reserves cannot block the completion that they wait for.
         if (!call.isOfGrant() && !slots.tryAcquire()) {
-            throw new StoreException(
-                    "client-overloaded",
-                    MAX_CALLS + " calls are in flight: make fewer at a time",
-                    true,
-                    Duration.ofMillis(10));
+            throw tooManyCalls(MAX_CALLS);
         }
         // An outcome is reported even by a thread whose work was cancelled.
         boolean wasInterrupted = call.isOfGrant() && Thread.interrupted();
@@ -94,7 +96,7 @@ public final class Caller implements AutoCloseable {
         try {
             view.recordCall(Deadline.now());
             if (view.beginRefresh()) {
-                tasks.run(this::refresh);
+                tasks.runAtOnce(this::refresh);
             }
             startProbes();
             T value = sendWithCurrentToken(call, answer -> {
@@ -160,13 +162,49 @@ public final class Caller implements AutoCloseable {
         tasks.close();
     }
 
+    static StoreException tooManyCalls(int limit) {
+        String detail = limit + " calls are in flight: make fewer at a time";
+        return new StoreException("client-overloaded", detail, true, Duration.ofMillis(10));
+    }
+
+    ClusterView view() {
+        return view;
+    }
+
+    Transport transport() {
+        return transport;
+    }
+
+    Duration attemptTimeout() {
+        return settings.attemptTimeout();
+    }
+
+    /** Records a response to a call on a key, if it shows that the node works. */
+    void recordReply(ClusterView.Node node, Reply reply, Deadline sentAt) {
+        String code = reply.status() == 200 ? null : Wire.failure(reply).code();
+        if (code == null || code.equals("key-unknown") || code.equals("overloaded")) {
+            node.places.recordAnswer(sentAt, "overloaded".equals(code), Deadline.now());
+            view.recordWork(node);
+        }
+    }
+
+    /** Follows a timeout. A NAT that has forgotten one connection has forgotten those to the other nodes too. */
+    void dropSilentConnections(ClusterView.Node node, Deadline since) {
+        transport.closeIdle(node.url, since);
+        Stream.of(List.of(node), view.nodes(false), view.nodes(true))
+                .flatMap(List::stream)
+                .map(each -> each.places.session())
+                .filter(Objects::nonNull)
+                .forEach(session -> session.retireIfSilent(since));
+    }
+
     /** Sends a call of the client's upkeep to one node, and leaves the view as it is. Without a body it is a GET. */
     <T> T sendOnce(ClusterView.Node node, String name, byte[] body, Function<Json, T> decode, Duration timeout) {
         Reply reply = transport.send(node.url, encode(node, name, body), Deadline.in(timeout));
         if (reply.status() != 200) {
             throw Wire.failure(reply);
         }
-        return decoded(() -> decode.apply(Json.parse(reply.body())));
+        return decoded(() -> decode.apply(reply.json()));
     }
 
     /** A call that has done nothing begins again if its token was refused, and the file has another one. */
@@ -190,6 +228,7 @@ public final class Caller implements AutoCloseable {
         Deadline waitEnd = Deadline.in(call.waitFor());
         Deadline own = waitEnd.plus(settings.deadline());
         Deadline end = call.limit() == null ? own : own.orEarlier(call.limit());
+        Duration limit = Collections.min(List.of(settings.attemptTimeout(), end.remaining()));
         int partition = view.partition(call.tenant(), call.key());
         List<ClusterView.Node> tried = new ArrayList<>();
         boolean isDefinite = true;
@@ -203,19 +242,19 @@ public final class Caller implements AutoCloseable {
         while (true) {
             ClusterView.Node node = nextNode != null ? nextNode : view.pick(partition, tried, mayLeaveRegion, isLocal);
             Duration wait = mayWait ? waitEnd.remaining() : Duration.ZERO;
-            var send = new Send(view, call, node, wait, settings.attemptTimeout(), end);
-            Watch watch = mayWait || overload != null ? null : questions.watch(call, node, partition, tried);
+            var send = new Send(this, call, node, wait, limit, end);
+            boolean mayMove = !mayWait && overload == null;
             boolean namesLeader = false;
             StoreException failure;
             try {
-                Reply reply = send.inTurn(
-                        watch, until -> transport.send(node.url, request(call, node, partition, wait), until, watch));
+                Reply reply = send.run(
+                        () -> body(call, node, partition, wait),
+                        () -> mayMove ? questions.watch(call, node, partition, tried) : null);
                 if (reply.status() == 200) {
-                    recordAnswer(call, node, reply, watch == null ? null : send.began);
-                    Json json = decoded(() -> Json.parse(reply.body()));
+                    recordAnswer(node, reply, send.watch == null ? null : send.sentAt);
+                    Json json = decoded(reply::json);
                     if (mayWait || waitEnd.hasPassed() || !isInProgress(json)) {
-                        String epoch = reply.headers().get("holdfast-epoch");
-                        var answer = new Answer(json, epoch, node.isFar, send.sentAt, send.sentAtUnixMs, !isDefinite);
+                        Answer answer = send.answer(reply, json, !isDefinite);
                         return decoded(() -> decode.apply(answer));
                     }
                     // A node that waits looks like a silent one, so only one that has just responded may.
@@ -224,14 +263,14 @@ public final class Caller implements AutoCloseable {
                     continue;
                 }
                 namesLeader = view.learnLeader(node, partition, reply.headers());
-                failure = send.problem(reply);
+                failure = Wire.failure(reply);
             } catch (StoreException e) {
                 failure = e;
             }
             mayWait = false;
             tried.add(node);
-            nextNode = watch == null ? null : watch.destination();
-            isDefinite &= failure.isDefinite() && nextNode == null;
+            nextNode = send.watch == null ? null : send.watch.destination();
+            isDefinite &= failure.isDefinite();
             if (nextNode != null) {
                 continue; // The send is dropped, never released: its grant is the one that the next send returns.
             }
@@ -243,14 +282,26 @@ public final class Caller implements AutoCloseable {
             nextNode = isOverloaded ? node : null;
             overload = isOverloaded ? failure : overload;
             mayLeaveRegion &= !isOverloaded;
-            boolean triesAnother = (isOfNode || namesLeader) && !isOverloaded && view.hasUntried(tried, mayLeaveRegion);
+            boolean isPassedOn = isPassedOn(failure, tried, mayLeaveRegion);
+            boolean triesAnother = isPassedOn
+                    || ((isOfNode || namesLeader) && !isOverloaded && view.hasUntried(tried, mayLeaveRegion));
             denied = failure.isAccessDenied() ? failure : denied;
             failure = keepingRefusal(failure, denied);
-            boolean isSilent = isOfNode && overload == null && view.wasSilent(node, send.began);
-            if (send.isFinal(failure) || !pauseForResend(call, failure, tried.size(), triesAnother, isSilent, end)) {
+            boolean isSilent = isOfNode && overload == null && (isPassedOn || view.wasSilent(node, send.sentAt));
+            Deadline lastStart = isShed(call, failure) ? end.plus(limit.dividedBy(-2)) : end;
+            if (send.isFinal || !pauseForResend(call, failure, tried.size(), triesAnother, isSilent, lastStart)) {
                 throw failureOfCall(failure, overload, isDefinite);
             }
         }
+    }
+
+    /**
+     * Whether a send got no connection, and any other node is left. The last node of a region fails new keys and
+     * becomes suspect, but it still replays.
+     */
+    private boolean isPassedOn(StoreException failure, List<ClusterView.Node> tried, boolean mayLeaveRegion) {
+        return failure.code().equals("unreachable")
+                && !tried.contains(view.pick(ClusterView.NO_PARTITION, tried, mayLeaveRegion));
     }
 
     private void recordCall() {
@@ -258,19 +309,16 @@ public final class Caller implements AutoCloseable {
         overloadBudget.recordCall();
     }
 
-    private void recordAnswer(Call call, ClusterView.Node node, Reply reply, Deadline watchedSince) {
+    private void recordAnswer(ClusterView.Node node, Reply reply, Deadline watchedSince) {
         if (watchedSince != null) {
             view.recordLatency(Duration.ofNanos(System.nanoTime() - watchedSince.nanoTime()));
-        }
-        if (call.key() != null) {
-            view.recordWork(node);
         }
         view.learn(node, reply.headers());
     }
 
     private void recordFailure(Call call, ClusterView.Node node, StoreException failure) {
         // No request waits for a traffic report, so its failure does not turn other calls from a node.
-        if (call.name().equals("traffic")) {
+        if (call.name().equals("traffic") || failure.code().equals("client-overloaded")) {
             return;
         }
         if (NODE_FAILURES.contains(failure.code())) {
@@ -296,6 +344,11 @@ public final class Caller implements AutoCloseable {
         return new StoreException(failure.code(), failure.detail(), isDefinite, retryAfter, failure.getCause());
     }
 
+    /** Such a call is resent only with half a time limit left, or its grant would arrive after its caller has left. */
+    private static boolean isShed(Call call, StoreException failure) {
+        return call.name().equals("reserve") && failure.code().equals("overloaded");
+    }
+
     private static boolean isInProgress(Json answer) {
         return decoded(() -> answer.get("outcome").text()).equals("in_progress");
     }
@@ -318,11 +371,11 @@ public final class Caller implements AutoCloseable {
         Duration pause = triesAnother
                 ? Duration.ZERO
                 : failure.retryAfter().get().plus(settings.retry().pause(sends));
-        boolean isShed = call.name().equals("reserve") && failure.code().equals("overloaded");
         // All calls in flight on a silent node fail together, and may be more than the budget holds. Moving them
         // multiplies no load, and refusing them would fail open while other nodes serve.
         boolean isFree = isSilent && triesAnother && !budget.isOff();
-        if (pause.compareTo(end.remaining()) >= 0 || !(isFree || (isShed ? overloadBudget : budget).tryResend())) {
+        if (pause.compareTo(end.remaining()) >= 0
+                || !(isFree || (isShed(call, failure) ? overloadBudget : budget).tryResend())) {
             return false;
         }
         try {
@@ -334,25 +387,27 @@ public final class Caller implements AutoCloseable {
         }
     }
 
-    private byte[] request(Call call, ClusterView.Node node, int partition, Duration wait) {
+    private byte[] body(Call call, ClusterView.Node node, int partition, Duration wait) {
         if (call.body() == null) {
-            return encode(node, call.name() + call.rest(), null);
+            return null;
         }
         Map<String, Object> members = new LinkedHashMap<>(call.body());
         if (call.name().equals("reserve")) {
             // Positions of one region's log mean nothing in another's.
             members.putAll(Json.object("wait_ms", wait, "seen", node.isFar ? null : view.position(partition)));
         }
-        return encode(node, call.name() + call.rest(), Json.write(members));
+        return Json.write(members);
     }
 
-    private byte[] encode(ClusterView.Node node, String target, byte[] body) {
-        var head = new StringBuilder(256).append(body == null ? "GET" : "POST");
-        head.append(" /v1/").append(target);
+    /** Returns the start of a request, without the end of its last line. The token may be null. */
+    static StringBuilder head(String method, ClusterView.Node node, String target, String token) {
+        var head = new StringBuilder(256).append(method).append(" /v1/").append(target);
         head.append(" HTTP/1.1\r\nhost: ").append(node.url.getAuthority());
-        if (settings.token() != null) {
-            head.append("\r\nauthorization: Bearer ").append(token());
-        }
+        return token == null ? head : head.append("\r\nauthorization: Bearer ").append(token);
+    }
+
+    byte[] encode(ClusterView.Node node, String target, byte[] body) {
+        StringBuilder head = head(body == null ? "GET" : "POST", node, target, token());
         if (body == null) {
             return head.append("\r\n\r\n").toString().getBytes(ISO_8859_1);
         }
@@ -364,16 +419,19 @@ public final class Caller implements AutoCloseable {
                 .array();
     }
 
-    private String token() {
+    /** Returns null if the client has no token. */
+    String token() {
         try {
-            return TokenFile.checked(settings.token().get());
+            return settings.token() == null
+                    ? null
+                    : TokenFile.checked(settings.token().get());
         } catch (RuntimeException e) {
             throw new StoreException("unauthenticated", "the supplier returned no access token", true, null, e);
         }
     }
 
     private void startProbes() {
-        view.beginProbes().forEach(node -> tasks.run(() -> probe(node)));
+        view.beginProbes().forEach(node -> tasks.runAtOnce(() -> probe(node)));
     }
 
     private void probe(ClusterView.Node node) {

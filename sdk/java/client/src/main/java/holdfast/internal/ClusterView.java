@@ -10,7 +10,6 @@ import java.util.List;
 import java.util.Map;
 import java.util.Set;
 import java.util.concurrent.ThreadLocalRandom;
-import java.util.concurrent.atomic.AtomicInteger;
 import java.util.regex.Matcher;
 import java.util.regex.Pattern;
 
@@ -45,9 +44,6 @@ final class ClusterView {
     private static final Pattern EPOCH = Pattern.compile("([a-z0-9-]{1,32}/(\\d{1,5}))=(\\d{1,18})");
     private static final Pattern POSITION = Pattern.compile("\\d{1,18}");
 
-    /** The threads that have a place in the window of any node. */
-    final AtomicInteger sendingThreads = new AtomicInteger();
-
     private final String scheme;
     private final Map<URI, Node> nodes = new LinkedHashMap<>();
     private final Watcher watcher = new Watcher(nodes.values());
@@ -75,7 +71,7 @@ final class ClusterView {
     static final class Node {
         final URI url;
         final boolean isFar;
-        final Window window = new Window();
+        final Places places = new Places();
         Standing standing = Standing.NEW;
         private Deadline probeAt = Deadline.now();
         private int suspicionS;
@@ -274,6 +270,11 @@ final class ClusterView {
      */
     synchronized boolean wasSilent(Node node, Deadline sentAt) {
         return node.workedAt.nanoTime() - sentAt.nanoTime() <= (System.nanoTime() - sentAt.nanoTime()) / 2;
+    }
+
+    /** Returns the time until {@link #wasSilent} can be true for a send. */
+    synchronized Duration busyFor(Node node, Deadline sentAt) {
+        return new Deadline(2 * node.workedAt.nanoTime() - sentAt.nanoTime()).remaining();
     }
 
     /** Takes epoch, position and leader from a successful response. */

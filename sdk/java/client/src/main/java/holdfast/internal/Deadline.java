@@ -17,7 +17,11 @@ public record Deadline(long nanoTime) {
     }
 
     public Deadline orEarlier(Deadline other) {
-        return nanoTime - other.nanoTime < 0 ? this : other;
+        return isBefore(other) ? this : other;
+    }
+
+    boolean isBefore(Deadline other) {
+        return nanoTime - other.nanoTime < 0;
     }
 
     /** Is never negative. */

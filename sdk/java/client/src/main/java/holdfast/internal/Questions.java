@@ -28,7 +28,10 @@ final class Questions {
         // The key of a Reserve may be local. Two regions would both grant it, and report a conflict.
         boolean mayLeaveRegion = !call.name().equals("reserve");
         Watcher.Send send = view.beginSend(node, tried, partition, mayLeaveRegion);
-        return send == null ? null : new Watch(caller.tasks(), view.lateAfter(), () -> check(send));
+        return send == null
+                ? null
+                : new Watch(
+                        caller.tasks(), view.lateAfter(), () -> check(send), () -> view.busyFor(node, send.sentAt()));
     }
 
     private Node check(Watcher.Send send) {
@@ -36,7 +39,7 @@ final class Questions {
         if (!view.wasSilent(send.node(), send.sentAt())) {
             return null;
         }
-        view.beginQuestions(Deadline.now()).forEach(node -> caller.tasks().run(() -> ask(node)));
+        view.beginQuestions(Deadline.now()).forEach(node -> caller.tasks().runAtOnce(() -> ask(node)));
         return view.destination(send);
     }
 

@@ -11,10 +11,10 @@ import java.util.Map;
 import java.util.Set;
 import java.util.regex.Pattern;
 
-/** An HTTP/1.1 response of a node. Header names are in lower case. */
-record Reply(int status, Map<String, String> headers, byte[] body, boolean isReusable) {
+/** A response of a node. Header names are in lower case. In a session it has {@code parsed} in place of a body. */
+record Reply(int status, Map<String, String> headers, byte[] body, Json parsed, boolean isReusable) {
     /** A stored response of 1 MiB, as base64 and as escaped text, with its history. */
-    private static final int MAX_BODY_BYTES = 16 << 20;
+    static final int MAX_BODY_BYTES = 16 << 20;
 
     private static final int MAX_LINE_BYTES = 8192;
     private static final int MAX_HEADERS = 128;
@@ -34,13 +34,39 @@ record Reply(int status, Map<String, String> headers, byte[] body, boolean isReu
                 && first.charAt(7) == '1'
                 && !"close".equalsIgnoreCase(headers.get("connection"));
         if (headers.containsKey("transfer-encoding")) {
-            return new Reply(status, headers, chunks(in), isReusable);
+            return new Reply(status, headers, chunks(in), null, isReusable);
         }
         if (headers.containsKey("content-length")) {
             return new Reply(
-                    status, headers, exactly(in, size(headers.get("content-length"), 10, MAX_BODY_BYTES)), isReusable);
+                    status,
+                    headers,
+                    exactly(in, size(headers.get("content-length"), 10, MAX_BODY_BYTES)),
+                    null,
+                    isReusable);
         }
-        return new Reply(status, headers, in.readNBytes(MAX_BODY_BYTES), false);
+        return new Reply(status, headers, in.readNBytes(MAX_BODY_BYTES), null, false);
+    }
+
+    /** Reads the head of the response that opens a session. Any other response throws. */
+    static void readUpgrade(InputStream in) throws IOException {
+        if (!line(in).matches("HTTP/1\\.1 101( .*)?")) {
+            throw new ProtocolException("the upgrade to a session was refused");
+        }
+        headers(in);
+    }
+
+    /** Reads an answer in a session. Throws {@link IllegalArgumentException}. */
+    static Reply ofLine(Json line) {
+        Map<String, String> headers = new HashMap<>();
+        if (line.get("headers").value() instanceof Map<?, ?> members) {
+            members.forEach((name, value) -> headers.put((String) name, value instanceof String text ? text : ""));
+        }
+        return new Reply(line.get("status").integer(), headers, new byte[0], line.get("body"), true);
+    }
+
+    /** Throws {@link IllegalArgumentException}. */
+    Json json() {
+        return parsed != null ? parsed : Json.parse(body);
     }
 
     private static Map<String, String> headers(InputStream in) throws IOException {

@@ -1,76 +1,78 @@
 package holdfast.internal;
 
 import holdfast.StoreException;
+import holdfast.internal.Places.Place;
+import holdfast.internal.Places.Verdict;
 import java.time.Duration;
-import java.util.function.Function;
+import java.util.function.Supplier;
 
-/** One send of a call to one node: waits for a place in the node's window, and tells load from an outage. */
+/** One send of a call to one node: waits for a place, goes in a session or alone, and tells load from an outage. */
 final class Send {
     /** The pause after an overload that the client has found. A node requests the same. */
     private static final Duration OVERLOAD_PAUSE = Duration.ofMillis(200);
+    /** Longer than any valid tenant and key, with each byte escaped. */
+    private static final int MAX_LOOKUP_PATH = 4096;
 
-    private static final double NANOS_PER_MS = 1e6;
+    /** The time before it was written. Leases and the time limit count from here. */
+    Deadline sentAt = Deadline.now();
 
-    final Deadline began = Deadline.now();
-    /** When it left the queue, by both clocks. Leases count from here. */
-    Deadline sentAt = began;
+    /** Null if the send cannot move. */
+    Watch watch;
+    /** The call fails with this send. */
+    boolean isFinal;
 
-    long sentAtUnixMs = System.currentTimeMillis();
-
-    private final ClusterView view;
+    private final Deadline began = sentAt;
+    private final Caller caller;
     private final Call call;
     private final ClusterView.Node node;
-    private final boolean waits;
-    private final Deadline end;
+    private final Duration wait;
+    private final Duration limit;
     private final Deadline callEnd;
+    private long sentAtUnixMs;
+    private boolean isInQueue;
 
-    Send(ClusterView view, Call call, ClusterView.Node node, Duration wait, Duration timeout, Deadline callEnd) {
-        this.view = view;
+    /** {@code limit} is the shorter of the time limits of a send and of the whole call. */
+    Send(Caller caller, Call call, ClusterView.Node node, Duration wait, Duration limit, Deadline callEnd) {
+        this.caller = caller;
         this.call = call;
         this.node = node;
+        this.wait = wait;
+        this.limit = limit;
         this.callEnd = callEnd;
-        waits = !wait.isZero();
-        end = callEnd.orEarlier(began.plus(wait).plus(timeout));
     }
 
-    /** Runs {@code exchange} with its deadline once the node has room. The watch may be null. */
-    Reply inTurn(Watch watch, Function<Deadline, Reply> exchange) {
+    /** Throws a {@link StoreException}. The body is null for a GET, and {@code watches} may return null. */
+    Reply run(Supplier<byte[]> body, Supplier<Watch> watches) {
+        watch = watches.get();
         // A send that waits for another attempt must not keep that attempt's completion from its place.
-        if (waits || call.key() == null) {
-            return exchange.apply(end);
+        if (!wait.isZero() || call.key() == null) {
+            return sendWithoutPlace(body.get());
         }
-        if (call.isNewRequest() && node.window.refuses(millis(began), view.sendingThreads.get())) {
-            throw overload("the call was not sent", true);
-        }
-        Window.Place place = node.window.enter(call.isOfGrant(), millis(end) - millis(began), millis(began));
-        boolean isAnswered = false;
-        view.sendingThreads.incrementAndGet();
-        try {
-            Reply reply = exchange.apply(place.started.isDone() ? end : leaveQueue(place, watch));
-            isAnswered = reply.status() < 500;
-            return reply;
-        } catch (StoreException e) {
-            if (e.code().equals("unreachable") && attributeToLoad(e) != e) {
-                node.window.recordNoConnection(millis(Deadline.now()));
+        Reply reply = null;
+        while (reply == null) {
+            Place place = takePlace(watches);
+            try {
+                byte[] bytes = body.get();
+                if (place.session == null || !fitsLine(bytes)) {
+                    return sendAlone(bytes);
+                }
+                byte[] line =
+                        bytes != null ? bytes : Json.write(Json.object("tenant", call.tenant(), "key", call.key()));
+                var exchange = new Session.Exchange(place, line);
+                place = null; // The session frees it when the node has answered.
+                reply = sendInSession(exchange);
+            } finally {
+                if (place != null) {
+                    node.places.leave(place, Deadline.now());
+                }
             }
-            throw e;
-        } finally {
-            view.sendingThreads.decrementAndGet();
-            node.window.leave(place, isAnswered, millis(Deadline.now()));
         }
+        return reply;
     }
 
-    /** Reads a response that is an error. Some of them show that the node works. */
-    StoreException problem(Reply reply) {
-        StoreException problem = Wire.failure(reply);
-        boolean isRefusal = problem.code().equals("overloaded") && !call.name().equals("traffic");
-        if (isRefusal) {
-            node.window.recordRefusal(millis(Deadline.now()));
-        }
-        if (isRefusal || problem.code().equals("key-unknown")) {
-            view.recordWork(node);
-        }
-        return problem;
+    Caller.Answer answer(Reply reply, Json json, boolean hasLostSend) {
+        String epoch = reply.headers().get("holdfast-epoch");
+        return new Caller.Answer(json, epoch, node.isFar, sentAt, sentAtUnixMs, hasLostSend);
     }
 
     /**
@@ -82,44 +84,126 @@ final class Send {
                 && !failure.isAccessDenied()
                 && !failure.code().equals("overloaded")
                 && !failure.code().equals("interrupted");
-        boolean wasNeverSent = Caller.NODE_FAILURES.contains(failure.code()) && failure.isDefinite();
-        boolean isBusy = (wasNeverSent || node.window.wasBusySince(millis(began))) && !view.wasSilent(node, began);
-        return mayBeOutage && isBusy && hasUsed(1.0 / 3) ? overload(failure.detail(), failure.isDefinite()) : failure;
+        boolean hasUsedThird = 3 * (System.nanoTime() - sentAt.nanoTime()) >= end().nanoTime() - sentAt.nanoTime();
+        boolean isBusy = failure.code().equals("unreachable") || node.places.isBusy(began, sentAt);
+        return mayBeOutage
+                        && !isInQueue
+                        && hasUsedThird
+                        && isBusy
+                        && !caller.view().wasSilent(node, sentAt)
+                ? overload(failure.detail(), failure.isDefinite())
+                : failure;
     }
 
-    /** Whether the caller of a refused request has waited so long that it would leave during a second queue. */
-    boolean isFinal(StoreException failure) {
-        return call.isNewRequest() && failure.code().equals("overloaded") && failure.isDefinite() && hasUsed(2.0 / 3);
-    }
-
-    private boolean hasUsed(double partOfLimit) {
-        return System.nanoTime() - began.nanoTime() >= partOfLimit * (end.nanoTime() - began.nanoTime());
-    }
-
-    /** Returns the deadline of the exchange. Throws at the send's time limit, or if it moves to another node. */
-    private Deadline leaveQueue(Window.Place place, Watch watch) {
-        if (watch != null) {
-            watch.start(() -> place.started.complete(null));
+    private Place takePlace(Supplier<Watch> watches) {
+        Session session = node.places.session();
+        if (session != null) {
+            session.retireIfOutdated(caller.token(), Deadline.now());
         }
-        boolean hasEnded = Tasks.await(place.started, end);
+        var place = new Place(call, began, limit, callEnd);
+        isInQueue = true;
+        node.places.enter(place, Deadline.now());
+        boolean waits = !place.verdict.isDone();
+        if (waits) {
+            awaitVerdict(place);
+        }
+        if (place.verdict.join() != Verdict.PLACED) {
+            throw failureOfWait(place.verdict.join());
+        }
+        isInQueue = false;
+        // The answers during the wait would make a node that stops now look busy for as long again.
+        watch = waits ? watches.get() : watch;
+        return place;
+    }
+
+    private void awaitVerdict(Place place) {
+        Session.openIfDue(caller, node);
+        if (watch != null) {
+            watch.start(() -> node.places.cancel(place));
+        }
+        while (!Tasks.await(place.verdict, node.places.check(place, Deadline.now()))) {
+            if (Thread.currentThread().isInterrupted()) {
+                node.places.cancel(place);
+            }
+        }
         if (watch != null) {
             watch.stop();
         }
-        if (!hasEnded || (watch != null && watch.destination() != null)) {
-            String code = Thread.currentThread().isInterrupted() ? "interrupted" : "deadline-passed";
-            throw new StoreException(code, node.url + " took no call in time", true, Duration.ZERO);
+    }
+
+    private StoreException failureOfWait(Verdict verdict) {
+        isFinal = verdict == Verdict.REFUSED;
+        if (verdict == Verdict.REFUSED || verdict == Verdict.TOO_LATE) {
+            return overload("the call was not sent", true);
         }
+        if (verdict == Verdict.OUTAGE && !callEnd.hasPassed()) {
+            sentAt = Deadline.in(limit.negated());
+            // Calls that have moved may hold all places of a silent session, so that no call times out in it.
+            caller.dropSilentConnections(node, sentAt);
+        }
+        String code = Thread.currentThread().isInterrupted() ? "interrupted" : "deadline-passed";
+        return new StoreException(code, node.url + " took no call in time", true, Duration.ZERO);
+    }
+
+    /** A single request gets the node's error for a body that is too large, or for a path with an empty segment. */
+    private boolean fitsLine(byte[] body) {
+        return body != null
+                ? body.length <= Session.MAX_BODY_BYTES
+                : !call.tenant().isEmpty() && call.rest().length() <= MAX_LOOKUP_PATH;
+    }
+
+    private Reply sendInSession(Session.Exchange exchange) {
+        try {
+            return exchange.place.session.send(exchange, watch);
+        } catch (StoreException e) {
+            throw afterFailure(e, exchange.sentAt);
+        } finally {
+            sentAt = exchange.sentAt;
+            sentAtUnixMs = exchange.sentAtUnixMs;
+        }
+    }
+
+    private Reply sendWithoutPlace(byte[] body) {
+        if (!caller.ownConnections.tryAcquire()) {
+            isFinal = true;
+            throw Caller.tooManyCalls(Places.MAX_CONNECTIONS);
+        }
+        try {
+            return sendAlone(body);
+        } finally {
+            caller.ownConnections.release();
+        }
+    }
+
+    private Reply sendAlone(byte[] body) {
+        byte[] request = caller.encode(node, call.name() + call.rest(), body);
         sentAt = Deadline.now();
         sentAtUnixMs = System.currentTimeMillis();
-        return callEnd.orEarlier(end.plus(Duration.ofMillis((long) (place.started.join() - millis(began)))));
+        try {
+            Reply reply = caller.transport().send(node.url, request, end(), watch);
+            // Topologies and contracts show no work: a node whose disk hangs still serves them from memory.
+            if (call.key() != null || (reply.status() != 200 && !call.name().equals("traffic"))) {
+                caller.recordReply(node, reply, sentAt);
+            }
+            return reply;
+        } catch (StoreException e) {
+            throw afterFailure(e, sentAt);
+        }
+    }
+
+    private StoreException afterFailure(StoreException failure, Deadline since) {
+        if (failure.code().equals("deadline-passed")) {
+            caller.dropSilentConnections(node, since);
+        }
+        return failure;
+    }
+
+    private Deadline end() {
+        return callEnd.orEarlier(sentAt.plus(wait).plus(limit));
     }
 
     private StoreException overload(String detail, boolean isDefinite) {
         String text = node.url + " is behind, and answers other calls (" + detail + ")";
         return new StoreException("overloaded", text, isDefinite, OVERLOAD_PAUSE);
-    }
-
-    private static double millis(Deadline moment) {
-        return moment.nanoTime() / NANOS_PER_MS;
     }
 }

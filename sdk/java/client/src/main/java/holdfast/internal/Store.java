@@ -64,7 +64,7 @@ public final class Store {
         return reserve(reservation, reserveCall(reservation, product).until(limit), failsClosed);
     }
 
-    /** Reserves the key of a request that has just arrived. The call is refused at once while its node is behind. */
+    /** Reserves the key of a request that has just arrived. The call waits only briefly for a node that is behind. */
     public Reserved reserveNewRequest(Reservation reservation, String product, boolean failsClosed) {
         return reserve(reservation, reserveCall(reservation, product).ofNewRequest(), failsClosed);
     }
@@ -127,7 +127,7 @@ public final class Store {
         return lookup(lookupCall(owner, key, limit), read);
     }
 
-    /** Looks up the key of a request that has just arrived. The call is refused at once while its node is behind. */
+    /** Looks up the key of a request that has just arrived. The call waits only briefly for a node that is behind. */
     public Optional<KeyRecord> lookupNewRequest(String owner, String key) {
         return lookup(lookupCall(owner, key, null).ofNewRequest(), Wire::keyRecord);
     }

@@ -29,6 +29,14 @@ public final class Tasks implements AutoCloseable {
             new ScheduledThreadPoolExecutor(1, daemons("holdfast-timer"), new ThreadPoolExecutor.DiscardPolicy());
     private final ThreadPoolExecutor workers =
             new ThreadPoolExecutor(0, MAX_THREADS, 30, SECONDS, new SynchronousQueue<>(), daemons("holdfast-worker"));
+    private final ThreadPoolExecutor upkeep = new ThreadPoolExecutor(
+            0,
+            Integer.MAX_VALUE,
+            30,
+            SECONDS,
+            new SynchronousQueue<>(),
+            daemons("holdfast-upkeep"),
+            new ThreadPoolExecutor.DiscardPolicy());
     private volatile Future<?> placeholder;
 
     Tasks() {
@@ -42,6 +50,11 @@ public final class Tasks implements AutoCloseable {
         } catch (RejectedExecutionException e) {
             later(BUSY_PAUSE, task);
         }
+    }
+
+    /** Runs a question or a probe, of which each node has few. All workers may be waiting for a silent node. */
+    void runAtOnce(Runnable task) {
+        upkeep.execute(task);
     }
 
     /** Runs a task that may block, after a delay. It may still run after it was cancelled. */
@@ -101,6 +114,7 @@ public final class Tasks implements AutoCloseable {
     public void close() {
         timer.shutdownNow();
         workers.shutdownNow();
+        upkeep.shutdownNow();
     }
 
     static ThreadFactory daemons(String name) {

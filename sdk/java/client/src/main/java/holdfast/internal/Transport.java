@@ -8,6 +8,7 @@ import java.io.OutputStream;
 import java.lang.System.Logger.Level;
 import java.net.InetSocketAddress;
 import java.net.Socket;
+import java.net.SocketOption;
 import java.net.URI;
 import java.nio.ByteBuffer;
 import java.nio.channels.SocketChannel;
@@ -31,7 +32,10 @@ import javax.net.ssl.SSLSocket;
 final class Transport implements AutoCloseable {
     private static final int MAX_IDLE = 256;
     /** A firewall may forget an idle connection without closing it. */
-    private static final Duration MAX_IDLE_TIME = Duration.ofSeconds(30);
+    static final Duration MAX_IDLE_TIME = Duration.ofSeconds(30);
+
+    /** A balancer may forget a connection much sooner, unless it sees packets. */
+    private static final int KEEPALIVE_S = 5;
 
     private static final Duration SWEEP_PERIOD = Duration.ofSeconds(1);
     /** With TLS 1.3 a node refuses a certificate after the handshake, but before it reads a request. */
@@ -60,7 +64,7 @@ final class Transport implements AutoCloseable {
         return send(node, request, deadline, null, true);
     }
 
-    /** Sends a call. The watch may be null. */
+    /** Sends a call, whose sender calls {@link #closeIdle} after a timeout. The watch may be null. */
     Reply send(URI node, byte[] request, Deadline deadline, Watch watch) {
         return send(node, request, deadline, watch, false);
     }
@@ -74,9 +78,7 @@ final class Transport implements AutoCloseable {
         boolean isReusable = false;
         try {
             connection = take(node);
-            if (isClosed) {
-                throw new StoreException("client-closed", "the client is closed", true, null);
-            }
+            checkOpen();
             // Unlike the timeout of a socket, this also ends a write and a response that trickles.
             alarm = tasks.alarm(deadline.remaining(), connection::close);
             if (watch != null) {
@@ -90,7 +92,7 @@ final class Transport implements AutoCloseable {
             connection.wasUpkeep = isUpkeep;
             return reply;
         } catch (IOException e) {
-            if (isSent && deadline.hasPassed()) {
+            if (isUpkeep && isSent && deadline.hasPassed()) {
                 closeIdle(node, began);
             }
             throw failure(node, e, isSent, deadline);
@@ -107,10 +109,32 @@ final class Transport implements AutoCloseable {
         }
     }
 
+    /** Opens a connection outside the pool, which closes with the transport at the latest. */
+    Connection connect(URI node, Deadline deadline) throws IOException {
+        var connection = new Connection(node);
+        Future<?> alarm = tasks.alarm(deadline.remaining(), connection::close);
+        try {
+            checkOpen();
+            connection.connect(deadline);
+            return connection;
+        } catch (IOException | RuntimeException e) {
+            connection.close();
+            throw e;
+        } finally {
+            alarm.cancel(false);
+        }
+    }
+
     @Override
     public void close() {
         isClosed = true;
         open.forEach(Connection::close);
+    }
+
+    private void checkOpen() {
+        if (isClosed) {
+            throw new StoreException("client-closed", "the client is closed", true, null);
+        }
     }
 
     private Connection take(URI node) throws IOException {
@@ -175,7 +199,8 @@ final class Transport implements AutoCloseable {
                 Thread.currentThread().isInterrupted() ? "interrupted" : code, detail, !isSent, Duration.ZERO, cause);
     }
 
-    private final class Connection {
+    /** A connection to a node, with TLS if the client has it. */
+    final class Connection {
         final URI node;
         final SocketChannel channel;
         InputStream in;
@@ -196,6 +221,13 @@ final class Transport implements AutoCloseable {
             }
             Socket socket = channel.socket();
             socket.setTcpNoDelay(true);
+            socket.setKeepAlive(true);
+            // They are found by name, since a system or a trimmed runtime may lack them.
+            for (SocketOption<?> option : channel.supportedOptions()) {
+                if (option.name().equals("TCP_KEEPIDLE") || option.name().equals("TCP_KEEPINTERVAL")) {
+                    setKeepalive(option);
+                }
+            }
             // URI has no host for a name with an underscore, which container networks allow.
             String authority = node.getAuthority();
             String host = authority.substring(0, authority.lastIndexOf(':'));
@@ -214,6 +246,19 @@ final class Transport implements AutoCloseable {
             }
             in = new BufferedInputStream(socket.getInputStream());
             out = socket.getOutputStream();
+        }
+
+        private <T> void setKeepalive(SocketOption<T> option) throws IOException {
+            channel.setOption(option, option.type().cast(KEEPALIVE_S));
+        }
+
+        /** Whether bytes have arrived. Unlike {@code in}, this does not wait for a thread that reads. */
+        boolean hasUnread() {
+            try {
+                return channel.socket().getInputStream().available() > 0;
+            } catch (IOException e) {
+                return false;
+            }
         }
 
         /** Whether the node has neither closed the connection nor sent anything since its last response. */

@@ -11,11 +11,16 @@ final class Watch {
     private final Tasks tasks;
     private final Duration lateAfter;
     private final Supplier<ClusterView.Node> findDestination;
+    private final Supplier<Duration> busyFor;
     private Future<?> alarm;
     private ClusterView.Node destination;
 
-    /** {@code findDestination} must not block. It returns null while the send keeps waiting. */
-    Watch(Tasks tasks, Duration lateAfter, Supplier<ClusterView.Node> findDestination) {
+    /**
+     * The suppliers must not block. {@code findDestination} returns null while the send keeps waiting, as it does for
+     * the time that {@code busyFor} returns.
+     */
+    Watch(Tasks tasks, Duration lateAfter, Supplier<ClusterView.Node> findDestination, Supplier<Duration> busyFor) {
+        this.busyFor = busyFor;
         this.tasks = tasks;
         this.lateAfter = lateAfter;
         this.findDestination = findDestination;
@@ -44,7 +49,9 @@ final class Watch {
         }
         destination = findDestination.get();
         if (destination == null) {
-            alarm = tasks.alarm(CHECK_PERIOD, () -> check(giveUp));
+            // If each call of a long queue were checked in each period, the queue would cost the square of its length.
+            Duration pause = busyFor.get();
+            alarm = tasks.alarm(pause.compareTo(CHECK_PERIOD) > 0 ? pause : CHECK_PERIOD, () -> check(giveUp));
         } else {
             giveUp.run();
         }

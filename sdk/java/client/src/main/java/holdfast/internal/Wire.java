@@ -91,7 +91,7 @@ public final class Wire {
     /** Converts a response that is no success. It is indefinite unless it shows that nothing was done. */
     static StoreException failure(Reply reply) {
         try {
-            Json problem = Json.parse(reply.body());
+            Json problem = reply.json();
             Duration delay =
                     Objects.requireNonNullElse(problem.get("retry_after_ms").orNull(Json::duration), Duration.ZERO);
             return new StoreException(

@@ -16,16 +16,19 @@ import java.util.concurrent.LinkedBlockingQueue;
  * they are.
  */
 final class Withdrawals {
-    private static final int MAX_RESERVES = 1024;
     private static final int MAX_BYTES = 16 << 20;
     private static final Duration MAX_AGE = Duration.ofHours(1);
     /** A send may still be on its way when the store answers again, so a key is checked in several rounds. */
     private static final int CHECKS = 5;
     /** Keys that are checked at a time. A full queue has to be checked well within a lease. */
-    private static final int MAX_BATCH = 16;
+    private static final int MAX_BATCH = 128;
 
     private final Store store;
     private final Queue<Failed> queue = new LinkedBlockingQueue<>();
+    /** Both include the calls that are being checked. */
+    private int count;
+
+    private int bytes;
 
     private record Failed(Call reserve, int size, Deadline until, int checksLeft) {}
 
@@ -44,13 +47,15 @@ final class Withdrawals {
     /** Takes a call that has ended, and whose request is not executed. */
     synchronized void add(Call reserve) {
         // The first failures of an outage are the likeliest to be granted, so a full queue takes no more.
-        if (queue.size() >= MAX_RESERVES) {
+        if (count >= Caller.MAX_CALLS) {
             return;
         }
         Map<String, Object> body = new HashMap<>(reserve.body());
         body.remove("wait_ms");
         int size = Json.write(body).length;
-        if (size + queue.stream().mapToInt(Failed::size).sum() <= MAX_BYTES) {
+        if (size + bytes <= MAX_BYTES) {
+            count++;
+            bytes += size;
             var call = new Call(reserve.name(), "", body, reserve.tenant(), reserve.key(), null);
             queue.add(new Failed(call, size, Deadline.in(MAX_AGE), CHECKS));
         }
@@ -79,9 +84,16 @@ final class Withdrawals {
         } finally {
             if (checksLeft > 0 && !failed.until().hasPassed()) {
                 queue.add(new Failed(failed.reserve(), failed.size(), failed.until(), checksLeft));
+            } else {
+                forget(failed);
             }
         }
         return true;
+    }
+
+    private synchronized void forget(Failed failed) {
+        count--;
+        bytes -= failed.size();
     }
 
     /** Returns the state in which it has found the key. */

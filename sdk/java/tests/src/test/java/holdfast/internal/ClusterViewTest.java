@@ -3,6 +3,7 @@ package holdfast.internal;
 import static java.nio.charset.StandardCharsets.UTF_8;
 import static org.assertj.core.api.Assertions.assertThat;
 
+import java.time.Duration;
 import java.util.List;
 import java.util.Map;
 import org.junit.jupiter.api.BeforeEach;
@@ -19,6 +20,22 @@ class ClusterViewTest {
         view.apply(Json.parse(topology.getBytes(UTF_8)), false);
         assertThat(view.pick(0, List.of(), true).url).hasHost("a");
         view.beginProbes().forEach(view::passProbe);
+    }
+
+    @Test
+    void aQuietClientStaysWithTheNodeToWhichItIsConnectedAndABusyOneCallsTheLeader() {
+        var view = new ClusterView(false, List.of("a:1", "b:1"), List.of());
+        String topology = """
+                {"partitions": 1, "leaders": [2], "nodes": [{"node_id": 2, "address": "b:1"}]}""";
+        view.apply(Json.parse(topology.getBytes(UTF_8)), false);
+        view.recordWork(view.nodes(false).get(0));
+        Deadline began = Deadline.now();
+        var picked = new StringBuilder();
+        for (int call = 0; call < 10; call++) {
+            view.recordCall(began.plus(Duration.ofSeconds(call == 0 ? 0 : 15)));
+            picked.append(view.pick(0, List.of(), true).url.getHost());
+        }
+        assertThat(picked).hasToString("baaaaaaaab");
     }
 
     @Test

@@ -10,6 +10,7 @@ import holdfast.support.Seeded;
 import java.io.ByteArrayInputStream;
 import java.io.IOException;
 import java.net.ProtocolException;
+import java.util.ArrayList;
 import java.util.Arrays;
 import java.util.List;
 import java.util.Map;
@@ -17,6 +18,32 @@ import java.util.Random;
 import org.junit.jupiter.api.Test;
 
 class ParsersTest {
+    @Test
+    void linesDoNotDependOnHowTheirBytesArrive() {
+        Seeded.check(random -> {
+            String text = Seeded.text(random, "ab€\r\n", 60);
+            byte[] bytes = text.getBytes(UTF_8);
+            var lines = new Lines(bytes.length);
+            List<String> found = new ArrayList<>();
+            for (int at = 0, length; at < bytes.length; at += length) {
+                length = random.nextInt(bytes.length - at + 1);
+                lines.split(
+                        Arrays.copyOfRange(bytes, at, bytes.length),
+                        length,
+                        line -> found.add(new String(line, UTF_8)));
+            }
+            List<String> parts = List.of(text.split("\n", -1));
+            assertThat(found).isEqualTo(parts.subList(0, parts.size() - 1));
+        });
+    }
+
+    @Test
+    void aLineIsRefusedAsSoonAsItIsTooLong() throws IOException {
+        var lines = new Lines(3);
+        lines.split("abc\nabc".getBytes(UTF_8), 7, line -> {});
+        assertThatThrownBy(() -> lines.split(new byte[1], 1, line -> {})).isInstanceOf(ProtocolException.class);
+    }
+
     @Test
     void aResponseIsReadToItsEndAndNoFurther() {
         Seeded.check(random -> {

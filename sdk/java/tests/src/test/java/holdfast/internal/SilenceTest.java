@@ -10,6 +10,8 @@ import holdfast.RetryPolicy;
 import holdfast.support.ScriptedServer;
 import holdfast.support.Waiting;
 import java.io.IOException;
+import java.net.InetSocketAddress;
+import java.net.Socket;
 import java.time.Duration;
 import java.util.List;
 import java.util.Map;
@@ -21,6 +23,37 @@ class SilenceTest {
     private static final String TOPOLOGY = """
             {"partitions": 1, "leaders": [1], "nodes": [{"node_id": 1, "address": "%s"}]}""";
     private static final Envelope ANSWER = Envelope.json(200, TOPOLOGY.formatted(""));
+
+    @Test
+    void aSendWithoutAConnectionGoesOnToASuspectNodeWithoutBudgetOrPause() throws IOException {
+        var retry = new RetryPolicy(4, Waiting.LIMIT, Waiting.LIMIT, 1e-9, 0);
+        try (var down = new Socket();
+                var last = new ScriptedServer(
+                        request -> request.target().equals("/v1/topology") ? Envelope.of(404) : ANSWER)) {
+            down.bind(new InetSocketAddress("127.0.0.1", 0));
+            List<String> nodes = List.of("127.0.0.1:" + down.getLocalPort(), last.url());
+            try (var caller = new Caller(new Caller.Settings(
+                    nodes,
+                    List.of(),
+                    null,
+                    null,
+                    Waiting.LIMIT,
+                    Waiting.LIMIT,
+                    Waiting.LIMIT,
+                    retry,
+                    new HoldfastListener() {}))) {
+                for (int i = 0; i < 10; i++) {
+                    caller.budget().tryResend();
+                }
+                for (int i = 0; i < 20; i++) {
+                    caller.view().suspect(caller.view().nodes(false).get(1));
+                    caller.view().passProbe(caller.view().nodes(false).get(0));
+                    assertThat(caller.call(Call.onKey("reserve", "shop", "k"), Caller.Answer::hasLostSend))
+                            .isFalse();
+                }
+            }
+        }
+    }
 
     @Test
     void onlyLeavingASilentNodeNeedsNoBudget() throws IOException {

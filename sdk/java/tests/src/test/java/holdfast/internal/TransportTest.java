@@ -8,16 +8,39 @@ import holdfast.Envelope;
 import holdfast.StoreException;
 import holdfast.support.ScriptedServer;
 import holdfast.support.Waiting;
+import java.io.ByteArrayInputStream;
+import java.io.IOException;
 import java.net.InetAddress;
+import java.net.StandardSocketOptions;
 import java.net.URI;
 import java.net.UnknownHostException;
 import java.time.Duration;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.atomic.AtomicInteger;
+import jdk.net.ExtendedSocketOptions;
 import org.junit.jupiter.api.Test;
 
 class TransportTest {
     private static final byte[] REQUEST = "GET / HTTP/1.1\r\nhost: node\r\n\r\n".getBytes(UTF_8);
+
+    @Test
+    void aRefusalKeepsItsConnection() throws IOException {
+        byte[] refusal = "HTTP/1.1 429 Too Many Requests\r\ncontent-length: 0\r\n\r\n".getBytes(UTF_8);
+        assertThat(Reply.read(new ByteArrayInputStream(refusal)).isReusable()).isTrue();
+    }
+
+    @Test
+    void connectionsSendKeepalives() throws IOException {
+        try (var node = new ScriptedServer(request -> Envelope.of(200));
+                var tasks = new Tasks();
+                var transport = new Transport(null, Waiting.LIMIT, tasks, new Resolver(InetAddress::getByName))) {
+            var channel = transport.connect(URI.create(node.url()), Deadline.in(Waiting.LIMIT)).channel;
+            assertThat(channel.getOption(StandardSocketOptions.SO_KEEPALIVE)).isTrue();
+            assertThat(channel.getOption(ExtendedSocketOptions.TCP_KEEPIDLE)).isEqualTo(5);
+            assertThat(channel.getOption(ExtendedSocketOptions.TCP_KEEPINTERVAL))
+                    .isEqualTo(5);
+        }
+    }
 
     @Test
     void anAnsweredQuestionKeepsNoConnectionAfterATimeout() throws Exception {
