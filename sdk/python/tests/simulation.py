@@ -46,7 +46,7 @@ class Simulation(ThreadRuntime):
         elsewhere: Sequence[str] = "",
         retry: RetryPolicy | None = None,
     ) -> None:
-        super().__init__(Network(None, 2, 1))
+        super().__init__(Network(None, 2, 512))
         self.script = script
         self.time = 1000.0
         self.sends: list[Send] = []

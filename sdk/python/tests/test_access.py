@@ -1,5 +1,6 @@
 """TLS and access tokens, against a store that requires both."""
 
+import asyncio
 import os
 import shutil
 import subprocess
@@ -15,7 +16,7 @@ import pytest
 import support
 from support import REQUEST, eventually, granted, new_name
 
-from holdfast_client import AccessToken, Client, Envelope, RetryPolicy, StoreError, Tls
+from holdfast_client import AccessToken, AsyncClient, Client, Envelope, RetryPolicy, StoreError, Tls
 
 MakeClient = Callable[..., Client]
 UNKNOWN_TOKEN = "hfat_" + "A" * 43
@@ -96,6 +97,26 @@ def test_a_replaced_token_is_used(make_client: MakeClient, secured: Secured) -> 
     assert failure(client) is not None
     token.replace(secured.token)
     assert failure(client) is None
+
+
+def test_a_session_ends_with_its_token_and_the_next_one_has_the_new_token(secured: Secured) -> None:
+    async def burst(client: AsyncClient) -> set[str | None]:
+        ends = await asyncio.gather(*(client.lookup(new_name()) for _ in range(50)), return_exceptions=True)
+        return {getattr(end, "code", None) for end in ends}
+
+    async def revoke() -> None:
+        async with AsyncClient(secured.address, tls=secured.tls(), token=token, tenant="shop") as client:
+            assert [await burst(client), await burst(client)] == [{None}] * 2
+            await asyncio.to_thread(subprocess.check_output, [*ctl, "revoke", "old"], cwd=folder)
+            while await burst(client) != {"unauthenticated"}:  # noqa: ASYNC110 - the node checks by a timer
+                await asyncio.sleep(0.1)
+            token.replace(secured.token)
+            assert await burst(client) == {None}
+
+    folder, role = secured.data.parent, ["--role", "service", "--tenant", "shop", "--expires", "1d"]
+    ctl = [os.environ["HOLDFAST_BIN"], "ctl", "--address", "unix:data/admin.sock", "token"]
+    token = AccessToken(subprocess.check_output([*ctl, "create", "old", *role], cwd=folder, text=True))
+    asyncio.run(revoke())
 
 
 def test_changed_certificates_are_used(secured: Secured, tmp_path: Path) -> None:

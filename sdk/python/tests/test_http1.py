@@ -6,6 +6,7 @@ import socket
 import threading
 import time
 from collections.abc import Callable, Generator
+from typing import Any, cast
 
 import pytest
 from support import LIMIT, REQUEST
@@ -112,6 +113,18 @@ def test_a_connection_is_reused_until_the_node_closes_it(make_client: Callable[.
         client.settle()
         assert client.reserve("k", REQUEST) == Mismatch()
     assert used[0] is used[1] is not used[2]
+
+
+def test_connections_have_tcp_keepalive(make_client: Callable[..., Client], monkeypatch: pytest.MonkeyPatch) -> None:
+    def record(opened: socket.socket, *option: int) -> None:
+        options.add(option)
+        set_option(opened, *option)
+
+    options, set_option = set[tuple[int, ...]](), cast(Any, socket.socket.setsockopt)
+    monkeypatch.setattr(socket.socket, "setsockopt", record)
+    with node(lambda connection: connection.sendall(MISMATCH)) as address:
+        make_client(address).reserve("k", REQUEST)
+    assert {(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1), (socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 5)} <= options
 
 
 def test_a_response_that_trickles_ends_at_the_deadline(make_client: Callable[..., Client]) -> None:

@@ -46,6 +46,21 @@ def test_only_leaving_a_silent_node_needs_no_budget(
     assert simulation.nodes() == nodes
 
 
+@pytest.mark.parametrize(("failure", "sends"), [(NodeError("unreachable", "", True), 3), (TIMEOUT, 1)])
+def test_a_send_without_a_connection_needs_no_budget_to_try_a_suspect_node(failure: StoreError, sends: int) -> None:
+    simulation = Simulation(in_turn(failure, failure, ANSWER), "abc")
+    caller = simulation.store.caller
+    run_blocking(caller.refresh())
+    for node in caller.view.nodes():
+        caller.view.suspect(node, simulation.time)
+    caller.view.end_refresh(simulation.time, has_succeeded=True)
+    while caller.try_resend():
+        pass
+    with contextlib.suppress(StoreError):
+        simulation.reserve()
+    assert (len(set(simulation.nodes())), simulation.pauses) == (sends, [])
+
+
 @pytest.mark.parametrize("failure", [TIMEOUT, UNAVAILABLE])
 def test_a_topology_does_not_return_a_partition_to_a_node_that_fails_calls(failure: Reply | StoreError) -> None:
     simulation = Simulation(in_turn(failure, ANSWER), "ab")

@@ -1,10 +1,12 @@
 """What a failed Reserve leaves in the store."""
 
 import support
-from simulation import problem
+from simulation import Simulation, in_turn, problem
 from support import REQUEST, eventually, state_of
 
 from holdfast_client import Client, Grant, StoreError
+from holdfast_client._core.caller import Call
+from holdfast_client._core.withdrawals import Withdrawals
 
 
 def test_a_program_that_executes_after_a_failed_reserve_has_its_retry_flagged(store: str) -> None:
@@ -26,3 +28,17 @@ def test_a_program_that_executes_after_a_failed_reserve_has_its_retry_flagged(st
         retry = client.reserve("k", REQUEST)
         assert isinstance(retry, Grant)
         assert (effects, retry.possible_duplicate) == (["unprotected"], True)
+
+
+def test_as_many_calls_are_withdrawn_as_can_be_in_flight_and_each_makes_room_when_it_ends() -> None:
+    async def lookup(_tenant: str, key: str) -> None:
+        checked.append(key)
+        raise StoreError("key-invalid", "", True)
+
+    simulation, checked = Simulation(in_turn(problem("key-unknown"))), list[str]()
+    withdrawals = Withdrawals(simulation.store.caller, lookup)
+    for count in (16_385, 1):
+        for number in range(count):
+            withdrawals.add("shop", str(number), Call("/v1/reserve", {}))
+        simulation.advance(1)
+    assert checked == [*map(str, range(16_384)), "0"]

@@ -55,13 +55,16 @@ class BaseClient(Generic[R]):
             attempt_timeout: Seconds for one send, before the next node is tried.
             connect_timeout: Seconds for opening a connection.
             retry: Attempts, backoff and retry budget.
-            max_connections: Calls in flight at a time. Calls of a grant are never refused for it.
+            max_connections: Calls in flight at a node without a session; further ones wait. While as many calls wait
+                for other attempts or have no key, those that need a connection are refused, except calls of a grant.
             client_version: The client's name in the store's metrics, such as `acme-pay/2.3.1`.
         """
         near, far = _addresses(nodes), _addresses(elsewhere)
         if not near:
             raise ValueError("no node address is configured: pass at least one, such as 127.0.0.1:7400")
-        if not all(limit > 0 for limit in (deadline, attempt_timeout, connect_timeout, max_connections)):
+        if not all(
+            limit > 0 for limit in (deadline, attempt_timeout, connect_timeout, max_connections, attempt_timeout)
+        ):
             raise ValueError("deadline, attempt_timeout, connect_timeout and max_connections must be above 0")
         if token is not None and token_file is not None:
             raise ValueError("both token and token_file are set: pass one of them")
@@ -81,7 +84,7 @@ class BaseClient(Generic[R]):
             client_version=client_version,
         )
         self.tenant = tenant
-        self._runtime = self._make_runtime(Network(tls, connect_timeout, max_connections))
+        self._runtime = self._make_runtime(Network(tls, connect_timeout, max_connections, attempt_timeout))
         self._store = Store(Caller(self._runtime, settings))
 
     def mint_key(self, home: str, *, tenant: str | None = None) -> str:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -17,17 +18,21 @@ from ..credentials import AccessToken
 from ..errors import StoreError
 from ..model import InProgress
 from . import load, wire
+from .places import Place
 from .retry import RetryBudget, RetryPolicy
 from .runtime import NodeError, PerProcess, Reply, Runtime, Send, Watch
 from .silence import WatchedSend
 from .view import Node, View
-from .window import Place
 
 T = TypeVar("T")
 
 _PROBE_TIMEOUT = 3.0
 # With arguments, `json.dumps` builds an encoder each time.
-_JSON = json.JSONEncoder(separators=(",", ":"))
+_JSON = json.JSONEncoder(separators=(",", ":"), allow_nan=False)
+# A node ends a session at a line of more than 2 MiB, and all its calls would fail.
+_MAX_SESSION_BODY_BYTES = 2 * 1024 * 1024 - 256
+# No valid tenant or key is longer.
+_MAX_NAME = 1024
 # A send that is given up may still arrive, even after later calls. A late copy of another call would replace a newer
 # checkpoint or lease, or claim the key again.
 _MOVABLE = ("/v1/reserve", "/v1/complete", "/v1/release", "/v1/keys/", "/v1/contract")
@@ -64,7 +69,7 @@ class Call:
     is_local: bool = False
     """It reserves a key of an endpoint that is known to be `local`."""
     is_of_grant: bool = False
-    """Calls of a grant are not limited, so that waiting reserves cannot block the completion that they wait for."""
+    """Calls of a grant go first and are never refused: waiting reserves must not block the completion they wait for."""
     is_new_request: bool = False
     """Middleware makes it for a request that has not begun. Requests arrive however many wait, so it may be refused."""
     is_watch: bool = False
@@ -111,7 +116,7 @@ class Caller:
         if not view.is_calm():
             self._start_probes()
         limit = settings.deadline if call.deadline is None else min(call.deadline, settings.deadline)
-        deadline = started + limit + call.wait
+        deadline, time_limit = started + limit + call.wait, min(limit, settings.attempt_timeout)
         tried: list[Node] = []
         definite, has_changed_token = True, False
         denied: StoreError | None = None
@@ -129,36 +134,32 @@ class Caller:
             watch = None if wait else self._watch(view, call, node, partition, tried)
             timeout = min(deadline - sent_at, settings.attempt_timeout + wait)
             send = self._prepare(call, node, partition, wait, timeout, watch)
-            leader = None
+            send.deadline, leader = deadline, None
             try:
-                reply, left_at = await self._send(call, node, send, deadline, waits=wait > 0)
+                reply = await self._send(call, node, send, time_limit)
                 if reply.status == 200 or (reply.status == 304 and call.etag):
                     if watch:
-                        view.watcher.record_latency(runtime.now() - sent_at)
-                    if call.key:
-                        node.record_work(runtime.now())
+                        view.watcher.record_latency(runtime.now() - send.sent_at)
                     view.learn(node, reply.headers)
                     value = _decode(reply, decode)
                     if may_wait or not isinstance(value, InProgress) or runtime.now() >= started + call.wait:
-                        return Answer(value, reply, left_at, definite)
+                        return Answer(value, reply, send.sent_at, definite)
                     # A node that waits looks like a silent one, so only one that has just responded may.
                     may_wait, next_node = True, node
                     continue
                 leader = None if node.is_far else reply.headers.get("holdfast-leader")
                 failed = wire.failure(reply)
-                if not call.is_background:
-                    load.record_problem(node, failed, runtime.now())
             except StoreError as error:
                 failed = error
             may_wait = not call.is_reserve
             if watch and watch.destination:
                 # The send is dropped, never released: a grant that it gets is the one that the next send returns.
                 tried.append(node)
-                definite, next_node = False, watch.destination
+                definite, next_node = definite and isinstance(failed, load.NotTakenError), watch.destination
                 # Otherwise the next topology of a node whose disk hangs would draw the calls back to it.
                 node.is_failing = True
                 continue
-            failed = load.attribute_to_load(node, failed, sent_at, timeout, runtime.now())
+            failed = load.attribute_to_load(node, failed, send, sent_at, runtime.now())
             definite &= failed.definite
             message = failed.message
             if failed.is_access_denied:
@@ -178,10 +179,11 @@ class Caller:
             if next_node:
                 overload = failed
                 call = replace(call, is_regional=True)
-            is_silent = isinstance(failed, NodeError) and not overload and node.was_silent(sent_at, runtime.now())
-            pause = self._pause(
-                call, failed, tried, sent_at, deadline, names_leader=leader is not None, is_silent=is_silent
-            )
+            is_gone = isinstance(failed, NodeError) and not overload
+            is_gone = is_gone and (failed.code == "unreachable" or node.was_silent(send.sent_at, runtime.now()))
+            # With less than half a time limit, a grant would arrive after its caller has left.
+            latest = deadline - time_limit / 2 if call.is_reserve and failed.code == "overloaded" else deadline
+            pause = self._pause(call, failed, tried, latest, names_leader=leader is not None, is_gone=is_gone)
             # A node that is down must not turn refused credentials into an outage, which may fail open.
             if denied and denied is not failed and isinstance(failed, NodeError):
                 failed, message = denied, denied.message
@@ -224,19 +226,19 @@ class Caller:
     async def send_once(self, node: Node, call: Call, decode: Callable[[wire.Json], T], timeout: float) -> T:
         """Sends a call of the client's upkeep to one node, and leaves the view as it is. Raises `StoreError`."""
         send = self._prepare(call, node, None, 0.0, timeout)
-        reply = await self.runtime.send(replace(send, is_limited=False, is_upkeep=True))
+        reply = await self.runtime.send(replace(send, is_limited=False, is_upkeep=True, key=None))
         if reply.status != 200:
             raise wire.failure(reply)
         return _decode(reply, decode)
 
-    async def _send(self, call: Call, node: Node, send: Send, deadline: float, *, waits: bool) -> tuple[Reply, float]:
-        now = self.runtime.now()
-        # A send that waits for another attempt must not keep that attempt's completion from its place.
-        if waits or not call.key:
-            return await self.runtime.send(send), now
-        if call.is_new_request and node.window.refuses(now):
-            raise load.overload(node, "the call was not sent", definite=True)
-        return await load.send_in_turn(self.runtime, node, Place(call.is_of_grant, send.timeout, now), send, deadline)
+    async def _send(self, call: Call, node: Node, send: Send, time_limit: float) -> Reply:
+        if send.key:
+            wait = load.Wait(send.sent_at, send.deadline, time_limit, call.is_new_request)
+            return await load.send_in_turn(self.runtime, Place(node, call.is_of_grant), send, wait)
+        reply = await self.runtime.send(send)
+        if call.key:
+            node.record_reply(reply, math.inf, self.runtime.now())
+        return reply
 
     def _watch(
         self, view: View, call: Call, node: Node, partition: int | None, tried: Sequence[Node]
@@ -294,22 +296,34 @@ class Caller:
         timeout: float,
         watch: Watch[Node] | None = None,
     ) -> Send:
-        headers: list[tuple[str, str]] = []
+        headers, now = list[tuple[str, str]](), self.runtime.now()
         if self.settings.token:
             headers.append(("authorization", self.settings.token.header()))
         if call.etag:
             headers.append(("if-none-match", call.etag))
+        # A send that waits for another attempt must not keep that attempt's completion from its place.
+        key = None if wait else call.key
         if call.body is None:
+            # An invalid name is an error of the path, which a session would report differently.
+            if key and not all(type(name) is str and 0 < len(name) <= _MAX_NAME for name in key):
+                key = None
             target = f"{call.target}&wait_ms={wire.millis(wait)}" if call.is_watch else call.target
-            return Send(node.url, target, headers, None, timeout, True, watch=watch)
+            return Send(node.url, target, headers, None, timeout, True, False, watch, key, sent_at=now)
         fields = dict(call.body)
         if call.is_reserve:
             # Positions of one region's log mean nothing in another's.
             fields["seen"] = None if node.is_far else self.view.position(partition)
             fields["wait_ms"] = wire.millis(wait) or None
-        body = _JSON.encode({name: value for name, value in fields.items() if value is not None})
+        fields = {name: value for name, value in fields.items() if value is not None}
+        try:
+            body = _JSON.encode(fields).encode()
+        except ValueError:
+            # NaN is not JSON. The node refuses a single request for it, but would end a session.
+            body, key = json.dumps(fields).encode(), None
+        if len(body) > _MAX_SESSION_BODY_BYTES:
+            key = None
         headers.append(("content-type", "application/json"))
-        return Send(node.url, call.target, headers, body.encode(), timeout, not call.is_of_grant, watch=watch)
+        return Send(node.url, call.target, headers, body, timeout, not call.is_of_grant, False, watch, key, sent_at=now)
 
     def _record_failure(self, call: Call, node: Node, failed: StoreError) -> None:
         if call.is_background:
@@ -320,39 +334,33 @@ class Caller:
             node.is_failing = True
 
     def _pause(
-        self,
-        call: Call,
-        failed: StoreError,
-        tried: Sequence[Node],
-        sent_at: float,
-        deadline: float,
-        *,
-        names_leader: bool,
-        is_silent: bool,
+        self, call: Call, failed: StoreError, tried: Sequence[Node], latest: float, *, names_leader: bool, is_gone: bool
     ) -> float | None:
-        """Returns the pause before the next send; `None` if there is none."""
+        """Returns the pause before the next send; `None` if there is none. `is_gone`: silent, or not connected."""
         retry, now = self.settings.retry, self.runtime.now()
         if failed.retry_after is None or len(tried) >= retry.attempts:
             return None
-        has_another = self.view.has_untried_node(tried, may_leave_region=not call.is_regional)
-        is_overloaded = failed.code == "overloaded"
-        # Its caller has waited for most of a time limit, and would have left before the end of a second queue.
-        has_waited = now - sent_at >= 2 / 3 * self.settings.attempt_timeout
-        if call.is_new_request and is_overloaded and failed.definite and has_waited:
+        # Its caller would have left before the end of a second queue.
+        if call.is_new_request and isinstance(failed, load.NoPlaceError):
             return None
+        # The last node of a region fails new keys and becomes suspect, but it still replays.
+        has_another = self.view.has_untried_node(
+            tried, may_leave_region=not call.is_regional, may_be_suspect=is_gone and failed.code == "unreachable"
+        )
+        is_overloaded = failed.code == "overloaded"
         tries_another = (names_leader or isinstance(failed, NodeError)) and has_another and not is_overloaded
         pause = 0.0 if tries_another else failed.retry_after + retry.pause(len(tried) - 1)
-        if now + pause >= deadline:
+        if now + pause >= latest:
             return None
         may_resend = self.view.try_resend(
-            now, is_overloaded_reserve=is_overloaded and call.is_reserve, leaves_silence=is_silent and tries_another
+            now, is_overloaded_reserve=is_overloaded and call.is_reserve, leaves_silence=is_gone and tries_another
         )
         return pause if may_resend else None
 
 
 def _decode(reply: Reply, decode: Callable[[wire.Json], T]) -> T:
     try:
-        return decode({} if reply.status == 304 else json.loads(reply.body.decode()))
+        return decode({} if reply.status == 304 else reply.json())
     except wire.MALFORMED as error:
         message = "the response has an outcome that this client version does not know: update it"
         raise StoreError("answer-unknown", message, False) from error

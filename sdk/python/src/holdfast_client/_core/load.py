@@ -1,72 +1,117 @@
-"""One send to a node that may be behind: waits for a place in the node's window, and tells load from an outage."""
+"""One send to a node that may be behind: how long it waits for a place, and whether its failure is an outage.
+
+The node says how much it takes, so nothing here estimates load. docs/internals/client-rules.md has the rules.
+"""
 
 from __future__ import annotations
 
-from dataclasses import replace
+from dataclasses import dataclass
 
 from ..errors import StoreError
+from .places import Place, Places, Room, SessionEndedError
 from .runtime import NodeError, Reply, Runtime, Send
 from .view import Node
-from .window import Place
 
 # The pause after an overload that the client has found. A node requests the same.
 _OVERLOAD_PAUSE = 0.2
+# Requests arrive however many wait. With a longer queue before a node that is behind, they would take all threads of a
+# server, and run after their callers have left.
+_NEW_REQUEST_WAIT = 0.5
+# How often a call looks whether the node has answered or is behind, once that would end its wait.
+_CHECK_PERIOD = 0.1
 
 
-async def send_in_turn(runtime: Runtime, node: Node, place: Place, send: Send, deadline: float) -> tuple[Reply, float]:
-    """Returns the response, and when its request left the queue. Raises `StoreError` if there is no response."""
-    is_answered, began = False, place.since
-    node.window.enter(place, began)
-    try:
-        sent_at = place.started_at
-        if sent_at is None:
-            sent_at = await _leave_queue(runtime, place, send)
-            send = replace(send, timeout=min(place.since + place.timeout, deadline) - sent_at)
-        reply = await runtime.send(send)
-        is_answered = reply.status < 500
-        return reply, sent_at
-    except NodeError as error:
-        now = runtime.now()
-        if error.code == "unreachable" and attribute_to_load(node, error, began, place.timeout, now) is not error:
-            node.window.record_no_connection(now)
-        raise
-    finally:
-        node.window.leave(place, runtime.now(), is_answered=is_answered)
+class NoPlaceError(StoreError):
+    """A call has waited for too long at a node that answers others."""
 
 
-def record_problem(node: Node, problem: StoreError, now: float) -> None:
-    """Records the responses that are errors, and yet show that the node works."""
-    if problem.code == "overloaded":
-        node.window.busy_at = now
-    if problem.code in ("overloaded", "key-unknown"):
-        node.record_work(now)
+class NotTakenError(NodeError):
+    """A call has left the queue of a node that is silent."""
 
 
-def attribute_to_load(node: Node, failed: StoreError, began: float, timeout: float, now: float) -> StoreError:
+@dataclass(slots=True)
+class Wait:
+    """The limits of a send's wait for a place. Time is passed in."""
+
+    since: float
+    deadline: float
+    time_limit: float
+    """The shorter of that of a send and that of the whole call."""
+    is_new_request: bool
+
+    def outage_at(self, node: Node, blocked: float) -> float:
+        """While the application has `blocked` the event loop, no call could be sent and no answer read."""
+        return min(max(self.since, node.worked_at) + self.time_limit + blocked, self.deadline)
+
+    def overload_at(self, blocked: float, *, is_behind: bool) -> float:
+        # With less time left, a grant would arrive after its caller has left.
+        latest = self.deadline - self.time_limit / 2
+        if not self.is_new_request:
+            return latest
+        longest = min(self.time_limit, _NEW_REQUEST_WAIT) if is_behind else self.time_limit
+        return min(self.since + longest + blocked, latest)
+
+
+async def send_in_turn(runtime: Runtime, place: Place, send: Send, wait: Wait) -> Reply:
+    """Sends a call on a key when it has a place. Raises `StoreError` if there is no response."""
+    places = runtime.places(send)
+    while True:
+        try:
+            places.enter(place)
+            if (room := place.room) is None:
+                room = await _wait_for_place(runtime, places, place, send, wait)
+            if room.exchange:
+                return await room.exchange(send, place)
+            reply = await runtime.send(send)
+            place.node.record_reply(reply, place.order, runtime.now())
+            return reply
+        except SessionEndedError:
+            continue
+        finally:
+            send.order, send.met_lowered_limit = place.order, places.is_lowered
+            if not place.is_in_session:
+                places.leave(place)
+
+
+def attribute_to_load(node: Node, failed: StoreError, send: Send, since: float, now: float) -> StoreError:
     """Turns the failure of a send into an overload if it has spent its time behind other calls.
 
-    As an outage it would fail open, and execute a key again that the store could replay.
+    As an outage it would fail open, and execute a key again that the store could replay. A node whose disk hangs
+    answers later replays but no earlier grant, which stays an outage.
     """
     may_be_outage = failed.retry_after is not None and not failed.is_access_denied and failed.code != "overloaded"
-    was_never_sent = isinstance(failed, NodeError) and failed.definite
-    is_busy = (was_never_sent or node.window.busy_at >= began) and not node.was_silent(began, now)
-    if may_be_outage and is_busy and now - began >= timeout / 3:
-        return overload(node, failed.message, definite=failed.definite)
+    if not may_be_outage or now - send.sent_at < send.timeout / 3 or node.was_silent(send.sent_at, now):
+        return failed
+    is_behind = send.met_lowered_limit or node.refused_at >= since
+    if is_behind or node.answered_order < send.order or failed.code == "unreachable":
+        return StoreError("overloaded", _behind(node, failed.message), failed.definite, _OVERLOAD_PAUSE)
     return failed
 
 
-def overload(node: Node, detail: str, *, definite: bool) -> StoreError:
-    message = f"{node.url} is behind, and answers other calls ({detail})"
-    return StoreError("overloaded", message, definite, _OVERLOAD_PAUSE)
-
-
-async def _leave_queue(runtime: Runtime, place: Place, send: Send) -> float:
-    """Returns when the send started. Raises `NodeError` at its timeout, or if it moves to another node."""
-    started, watch, until = runtime.signal(), send.watch, place.since + place.timeout
+async def _wait_for_place(runtime: Runtime, places: Places, place: Place, send: Send, wait: Wait) -> Room:
+    node, watch, started, blocked_before = place.node, send.watch, runtime.signal(), runtime.blocked()
     place.on_start = started.set
-    while place.started_at is None:
-        now = runtime.now()
-        if now >= until or (watch and now >= watch.check_at and watch.gives_up(now)):
-            raise NodeError("deadline-passed", f"{send.node} took no call within {send.timeout:.3g} s", True)
-        await started.wait((min(watch.check_at, until) if watch else until) - now)
-    return place.started_at
+    while True:
+        now, blocked, room = runtime.now(), runtime.blocked() - blocked_before, place.room
+        outage_at = wait.outage_at(node, blocked)
+        overload_at = wait.overload_at(blocked, is_behind=places.is_lowered or node.refused_at >= wait.since)
+        if node.worked_at > wait.since and now >= overload_at and (room or overload_at < outage_at):
+            raise NoPlaceError("overloaded", _behind(node, "the call was not sent"), True, _OVERLOAD_PAUSE)
+        if room and now < wait.deadline:
+            send.sent_at, send.timeout = now, min(send.timeout, wait.deadline - now)
+            return room
+        if now >= outage_at or (watch and now >= watch.check_at and watch.gives_up(now)):
+            send.sent_at = max(wait.since, node.worked_at)
+            raise NotTakenError("deadline-passed", f"{node.url} took no call within {wait.time_limit:.3g} s", True)
+        earliest = wait.overload_at(blocked, is_behind=True)
+        until = min(outage_at, earliest if earliest > now else now + _CHECK_PERIOD)
+        if watch:
+            # No check finds the node silent before that. Checks of all calls at a fixed period would make the work
+            # grow with the square of the queue.
+            watch.check_at = max(watch.check_at, 2 * node.worked_at - wait.since)
+            until = min(until, watch.check_at)
+        await started.wait(until - now)
+
+
+def _behind(node: Node, detail: str) -> str:
+    return f"{node.url} is behind, and answers other calls ({detail})"

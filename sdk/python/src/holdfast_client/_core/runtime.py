@@ -6,14 +6,19 @@ runtime blocks instead, so a coroutine never suspends, and `run_blocking` runs i
 
 from __future__ import annotations
 
+import json
 import logging
+import math
 import os
 import socket
 from collections.abc import Callable, Coroutine, Mapping
 from dataclasses import dataclass, field
-from typing import Any, Generic, Protocol, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeAlias, TypeVar
 
 from ..errors import StoreError
+
+if TYPE_CHECKING:
+    from .places import Places
 
 T = TypeVar("T")
 Work: TypeAlias = Callable[[], Coroutine[Any, Any, object]]
@@ -40,7 +45,7 @@ class Watch(Generic[T]):
 
 @dataclass(slots=True)
 class Send:
-    """One HTTP request to one node. `is_limited`: it counts against the limit of connections."""
+    """One request to one node. `is_limited`: it is refused while calls without a place have all connections."""
 
     node: str
     target: str
@@ -51,6 +56,16 @@ class Send:
     is_upkeep: bool = False
     """It takes none of the connections that the limit allows to calls."""
     watch: Watch[Any] | None = None
+    key: tuple[str, str] | None = field(default=None, repr=False)
+    """Tenant and key, if it needs a place. Only such a send may go into a session."""
+    deadline: float = math.inf
+    """That of its call."""
+    sent_at: float = 0.0
+    """When its time limit began, which is before its first byte was written."""
+    order: int = 0
+    """That of its place."""
+    met_lowered_limit: bool = False
+    """When it ended, the node took fewer new calls than it does when it keeps up."""
 
 
 @dataclass(slots=True)
@@ -60,6 +75,11 @@ class Reply:
     status: int
     headers: Mapping[str, str]
     body: bytes = field(repr=False)
+    parsed: Any = field(default=None, repr=False)
+    """In place of `body`, if it came in a session."""
+
+    def json(self) -> Any:
+        return json.loads(self.body.decode()) if self.parsed is None else self.parsed
 
 
 class NodeError(StoreError):
@@ -98,8 +118,16 @@ class Runtime(Protocol):
         """Returns seconds on a clock that counts suspend."""
         ...
 
+    def blocked(self) -> float:
+        """Returns a count of the seconds in which the application has kept calls from being sent or answered."""
+        ...
+
+    def places(self, send: Send) -> Places:
+        """Returns the places at the node of a send that has just been prepared."""
+        ...
+
     async def send(self, send: Send) -> Reply:
-        """Raises `StoreError` if there is no response."""
+        """Sends a single request. Raises `StoreError` if there is no response."""
         ...
 
     async def sleep(self, seconds: float) -> None: ...

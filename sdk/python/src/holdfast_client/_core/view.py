@@ -5,17 +5,19 @@ from __future__ import annotations
 import contextlib
 import copy
 import functools
+import itertools
 import math
 import re
 import threading
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Literal
 
 from .. import keys
+from . import wire
 from .retry import RANDOM, RetryBudget
+from .runtime import Reply
 from .silence import WatchedSend, Watcher
-from .window import Window
 
 _MAX_NODES = 64
 _MAX_EPOCHS = 65_536
@@ -75,7 +77,20 @@ class Node:
     answered: float = -math.inf
     """When the last question that it answered was asked."""
     next_question: float = -math.inf
-    window: Window = field(default_factory=Window)
+    refused_at: float = -math.inf
+    """When it last refused a call as `overloaded`."""
+    sends: Iterator[int] = field(default_factory=lambda: itertools.count(1))
+    answered_order: float = math.inf
+    """The number that `sends` gave to the send of its last answer."""
+
+    def record_reply(self, reply: Reply, order: float, now: float) -> None:
+        """Records the response to a call on a key. Two errors also show that the node works."""
+        code = None if reply.status == 200 else wire.failure(reply).code
+        if code == "overloaded":
+            self.refused_at = now
+        if code in (None, "overloaded", "key-unknown"):
+            self.answered_order = order
+            self.record_work(now)
 
     def record_work(self, now: float) -> None:
         """Records that a node has answered a call on a key, or refused one as overloaded.
@@ -193,9 +208,9 @@ class View:
                     if (url := node_url(address, self._scheme)) != node.url:
                         self._leaders[partition] = url
 
-    def has_untried_node(self, tried: Sequence[Node], *, may_leave_region: bool) -> bool:
-        nodes = (node for node in self._nodes if may_leave_region or not node.is_far)
-        return any(node not in tried and node.standing == "trusted" for node in nodes)
+    def has_untried_node(self, tried: Sequence[Node], *, may_leave_region: bool, may_be_suspect: bool = False) -> bool:
+        nodes = (node for node in self._nodes if node not in tried and (may_leave_region or not node.is_far))
+        return any(node.standing == "trusted" or (may_be_suspect and node.standing == "suspect") for node in nodes)
 
     def suspect(self, node: Node, now: float) -> None:
         with self._lock:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import base64
-import json
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -60,7 +59,7 @@ def encode_checkpoint(checkpoint: model.Checkpoint) -> Json:
 def failure(reply: Reply) -> StoreError:
     """Converts a response that is not a success. It is indefinite unless it shows that nothing was done."""
     try:
-        problem: Json = json.loads(reply.body)
+        problem: Json = reply.json()
         code, definite, retryable = str(problem["code"]), problem["definite"] is True, problem["retryable"] is True
         # Nodes of version 0.1 have only the header, in seconds.
         delay_ms = problem.get("retry_after_ms", 1000 * int(reply.headers.get("retry-after", 0)))

@@ -18,11 +18,11 @@ from . import wire
 from .caller import Call, Caller
 from .rounds import Rounds, run_batch
 
-_MAX_RESERVES, _MAX_BYTES, _MAX_AGE = 1024, 16 * 1024 * 1024, 3600.0
+_MAX_RESERVES, _MAX_BYTES, _MAX_AGE = 16_384, 16 * 1024 * 1024, 3600.0
 # A send may still be on its way when the store answers again, so a key is checked in several rounds.
 _CHECKS = 5
 # Keys that are checked at a time. A full queue has to be checked well within a lease.
-_MAX_BATCH = 16
+_MAX_BATCH = 128
 
 
 @dataclass(slots=True)
@@ -43,6 +43,8 @@ class Withdrawals:
         self._lookup = lookup
         self._lock = threading.Lock()
         self._queue = deque[_Failed]()
+        # Including the calls that are being checked.
+        self._count = self._bytes = 0
         self._rounds = Rounds(caller, lambda: bool(self._queue), self._round)
 
     def add(self, tenant: str, key: str, reserve: Call) -> None:
@@ -50,7 +52,8 @@ class Withdrawals:
         size, until = len(json.dumps(reserve.body)), self._caller.runtime.now() + _MAX_AGE
         with self._lock:
             # The first failures of an outage are the likeliest to be granted, so a full queue takes no more.
-            if len(self._queue) < _MAX_RESERVES and size + sum(each.size for each in self._queue) <= _MAX_BYTES:
+            if self._count < _MAX_RESERVES and self._bytes + size <= _MAX_BYTES:
+                self._count, self._bytes = self._count + 1, self._bytes + size
                 resend = replace(reserve, wait=0.0, deadline=None, is_new_request=False)
                 self._queue.append(_Failed(tenant, key, resend, size, until))
         self._rounds.wake()
@@ -77,6 +80,8 @@ class Withdrawals:
             with self._lock:
                 if failed.checks_left > 0 and self._caller.runtime.now() < failed.until:
                     self._queue.append(failed)
+                else:
+                    self._count, self._bytes = self._count - 1, self._bytes - failed.size
         return True
 
     async def _check(self, failed: _Failed) -> None:

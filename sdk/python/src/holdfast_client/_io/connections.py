@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
+import socket
 import ssl
 import threading
 from dataclasses import dataclass
@@ -16,7 +18,9 @@ from .clock import now
 
 _MAX_IDLE = 256
 # A firewall may forget an idle connection without closing it.
-_MAX_IDLE_TIME = 30.0
+MAX_IDLE_TIME = 30.0
+# A balancer may forget a connection after a few idle seconds, and the next call on it would time out.
+_KEEPALIVE_PERIOD = 5
 # With TLS 1.3 a server refuses a client certificate after the handshake, but before it reads a request.
 _CERTIFICATE_ALERTS = (
     "ALERT_CERTIFICATE",
@@ -44,6 +48,7 @@ class Network:
     tls: Tls | None
     connect_timeout: float
     max_connections: int
+    attempt_timeout: float = 3.0
 
     def route(self, node: str) -> Route:
         tls = self.tls
@@ -63,7 +68,7 @@ C = TypeVar("C", bound=Connection)
 
 
 class Pool(Generic[C]):
-    """Counts the calls in flight, and keeps idle connections, the most recently used one last."""
+    """Counts the calls that have no place, and keeps idle connections, the most recently used one last."""
 
     def __init__(self, limit: int) -> None:
         self._limit = limit
@@ -79,8 +84,8 @@ class Pool(Generic[C]):
             if send.is_limited and self._in_flight >= self._limit:
                 message = f"{self._in_flight} calls are in flight: make fewer at a time, or raise max_connections"
                 raise StoreError("client-overloaded", message, True, 0.01)
-            self._in_flight += not send.is_upkeep
-            while self._idle and now() - self._idle[0][1] > _MAX_IDLE_TIME:
+            self._in_flight += not (send.is_upkeep or send.key)
+            while self._idle and now() - self._idle[0][1] > MAX_IDLE_TIME:
                 self._idle.pop(0)[2].close()
             for index in reversed(range(len(self._idle))):
                 if self._idle[index][0] == route:
@@ -92,7 +97,7 @@ class Pool(Generic[C]):
 
     def end(self, send: Send, route: Route, connection: C | None, *, is_reusable: bool) -> None:
         with self._lock:
-            self._in_flight -= not send.is_upkeep
+            self._in_flight -= not (send.is_upkeep or send.key)
             if connection and is_reusable and not self._is_closed:
                 self._idle.append((route, now(), connection, send.is_upkeep))
                 connection = self._idle.pop(0)[2] if len(self._idle) > _MAX_IDLE else None
@@ -117,6 +122,15 @@ class Pool(Generic[C]):
             idle, self._idle, self._is_closed = self._idle, [], True
         for _, _, connection, _ in idle:
             connection.close()
+
+
+def keep_alive(opened: socket.socket) -> None:
+    """Turns on TCP keepalive, as far as the system has its options. macOS calls the first period `TCP_KEEPALIVE`."""
+    with contextlib.suppress(OSError):
+        opened.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        for name in ("TCP_KEEPIDLE", "TCP_KEEPALIVE", "TCP_KEEPINTVL"):
+            if hasattr(socket, name):
+                opened.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), _KEEPALIVE_PERIOD)
 
 
 def send_failure(send: Send, error: Exception, *, was_connected: bool) -> StoreError:

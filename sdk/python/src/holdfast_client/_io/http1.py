@@ -17,7 +17,7 @@ T = TypeVar("T")
 Reading = Generator[None, None, T]
 
 _MAX_HEAD_BYTES = 64 * 1024
-_MAX_RESPONSE_BYTES = 64 * 1024 * 1024
+MAX_RESPONSE_BYTES = 64 * 1024 * 1024
 _STATUS_LINE = re.compile(r"HTTP/1\.([01]) ([1-9][0-9][0-9])(?: [^\r\n]*)?")
 _HEADER_LINE = re.compile(r"([!-9;-~]+):([^\0\r\n]*)")
 _LENGTH = re.compile(r"[0-9]{1,18}")
@@ -55,8 +55,8 @@ class ResponseParser:
         self._buffer += data
         self._received += len(data)
         self._has_ended = not data
-        if self._received > _MAX_RESPONSE_BYTES:
-            raise ProtocolError(f"the response has over {_MAX_RESPONSE_BYTES} bytes")
+        if self._received > MAX_RESPONSE_BYTES:
+            raise ProtocolError(f"the response has over {MAX_RESPONSE_BYTES} bytes")
         try:
             next(self._reading)
         except StopIteration as end:

@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 
 from .._core.runtime import Reply, Watch
 from . import clock
-from .connections import Route
+from .connections import Route, keep_alive
 from .http1 import ResponseParser
 
 T = TypeVar("T")
@@ -26,6 +26,7 @@ class BlockingConnection:
         self._socket = _connect(route, _left(deadline), watch)
         try:
             self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            keep_alive(self._socket)
             if route.context:
                 self._socket = route.context.wrap_socket(
                     self._socket, server_hostname=route.server_name, do_handshake_on_connect=False

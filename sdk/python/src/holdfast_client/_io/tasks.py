@@ -6,12 +6,15 @@ import asyncio
 import contextlib
 import threading
 from collections.abc import Callable, Coroutine
-from typing import Any, TypeVar, cast
+from functools import partial
+from typing import Any, TypeVar
 
-from .._core.runtime import Bridge, Cancel, PerProcess, Reply, Send, Signal, Watch, Work, log
+from .._core.places import Places
+from .._core.runtime import Bridge, Cancel, PerProcess, Reply, Send, Signal, Work, log
 from . import clock
-from .connections import Network, Pool, Route, send_failure
-from .http1 import ProtocolError, ResponseParser, encode_request
+from .connections import Network
+from .links import Links
+from .timers import Timers
 
 T = TypeVar("T")
 
@@ -21,8 +24,8 @@ _MAX_TASKS = 65_536
 class _LoopState:
     """Connections and tasks belong to one event loop. Test clients use one loop after the other."""
 
-    def __init__(self, network: Network) -> None:
-        self.pool = Pool[_Connection](network.max_connections)
+    def __init__(self, links: Links) -> None:
+        self.links = links
         self.awaited: set[asyncio.Task[Any]] = set()
         self.upkeep: set[asyncio.Task[Any]] = set()
 
@@ -37,26 +40,20 @@ class TaskRuntime:
     def now(self) -> float:
         return clock.now()
 
+    def blocked(self) -> float:
+        return self._state().links.timers.blocked(clock.now())
+
+    def places(self, send: Send) -> Places:
+        return self._state().links.places(send)
+
     async def send(self, send: Send) -> Reply:
-        pool, route, deadline = self._state().pool, self._network.route(send.node), clock.now() + send.timeout
-        connection, parser = pool.begin(send, route), ResponseParser()
-        try:
-            connection = connection or await _connect(
-                route, min(send.timeout, self._network.connect_timeout), send.watch
-            )
-            return await connection.exchange(encode_request(send), parser, deadline, send.watch)
-        except (OSError, UnicodeError, asyncio.TimeoutError) as error:
-            if connection and isinstance(error, TimeoutError):
-                pool.close_idle(route, deadline - send.timeout)
-            raise send_failure(send, error, was_connected=connection is not None) from error
-        finally:
-            pool.end(send, route, connection, is_reusable=parser.is_reusable)
+        return await self._state().links.send(send)
 
     async def sleep(self, seconds: float) -> None:
         await asyncio.sleep(seconds)
 
     def signal(self) -> Signal:
-        return _Signal()
+        return _Signal(lambda: self._state().links.timers)
 
     def spawn(self, work: Work, *, is_upkeep: bool = False) -> bool:
         state = self._state()
@@ -97,7 +94,7 @@ class TaskRuntime:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
-        state.pool.close()
+        state.links.close()
         # The sockets are closed in the next iteration of the loop.
         await asyncio.sleep(0)
 
@@ -106,105 +103,8 @@ class TaskRuntime:
         if loop not in states:
             for closed in [other for other in list(states) if other.is_closed()]:
                 states.pop(closed, None)
-            states[loop] = _LoopState(self._network)
+            states[loop] = _LoopState(Links(self._network, Timers(loop), partial(self.spawn, is_upkeep=True)))
         return states[loop]
-
-
-class _Connection(asyncio.Protocol):
-    def __init__(self) -> None:
-        self._transport: asyncio.Transport
-        self._pending: tuple[ResponseParser, asyncio.Future[Reply]] | None = None
-        self._failure: Exception | None = None
-
-    async def exchange(
-        self, request: memoryview, parser: ResponseParser, deadline: float, watch: Watch[Any] | None
-    ) -> Reply:
-        if self._failure:
-            raise self._failure
-        loop = asyncio.get_running_loop()
-        reply: asyncio.Future[Reply] = loop.create_future()
-
-        def next_timer() -> asyncio.TimerHandle:
-            if watch and watch.check_at < deadline:
-                return loop.call_later(watch.check_at - clock.now(), check, watch)
-            return loop.call_later(deadline - clock.now(), self._fail, TimeoutError())
-
-        def check(watch: Watch[Any]) -> None:
-            nonlocal timer
-            if not reply.done() and watch.gives_up(clock.now()):
-                self.close()
-            else:
-                timer = next_timer()
-
-        self._pending, timer = (parser, reply), next_timer()
-        try:
-            self._transport.write(request)
-            return await reply
-        finally:
-            self._pending = None
-            timer.cancel()
-
-    def is_ready(self) -> bool:
-        return self._failure is None and not self._transport.is_closing()
-
-    def close(self) -> None:
-        self._fail(ConnectionAbortedError())
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = cast(asyncio.Transport, transport)
-
-    def data_received(self, data: bytes) -> None:
-        if self._pending is None or self._pending[1].done():
-            return self._fail(ProtocolError("the node sent bytes without a request"))
-        try:
-            if reply := self._pending[0].feed(data):
-                self._pending[1].set_result(reply)
-        except ProtocolError as error:
-            self._fail(error)
-
-    def connection_lost(self, exc: Exception | None) -> None:
-        # Set first, so that nothing aborts the transport, which has ended.
-        self._failure = self._failure or (exc if isinstance(exc, OSError) else ProtocolError("there is no response"))
-        if exc is None and self._pending:
-            self.data_received(b"")
-        self._fail(self._failure)
-
-    def _fail(self, error: Exception) -> None:
-        if self._pending and not self._pending[1].done():
-            self._pending[1].set_exception(error)
-        if self._failure is None:
-            self._failure = error
-            self._transport.abort()
-
-
-async def _connect(route: Route, timeout: float, watch: Watch[Any] | None) -> _Connection:
-    if not watch:
-        return await _open(route, timeout)
-
-    def discard(task: asyncio.Task[_Connection]) -> None:
-        if not task.cancelled() and not task.exception():
-            task.result().close()
-
-    opening = asyncio.create_task(_open(route, timeout))
-    try:
-        while True:
-            await asyncio.wait([opening], timeout=watch.check_at - clock.now())
-            if opening.done():
-                return opening.result()
-            if watch.gives_up(clock.now()):
-                raise ConnectionAbortedError
-    except BaseException:
-        opening.cancel()
-        opening.add_done_callback(discard)
-        raise
-
-
-async def _open(route: Route, timeout: float) -> _Connection:
-    host, port, context, name = route
-    connecting = asyncio.get_running_loop().create_connection(
-        _Connection, host, port, ssl=context, server_hostname=name
-    )
-    return (await asyncio.wait_for(connecting, timeout))[1]
 
 
 class _Bridge:
@@ -222,9 +122,10 @@ class _Bridge:
 
 
 class _Signal:
-    """Any thread may set it: the event loops that share a client also share the windows of its nodes."""
+    """Any thread may set it: the event loops that share a client also share its background work."""
 
-    def __init__(self) -> None:
+    def __init__(self, timers: Callable[[], Timers]) -> None:
+        self._timers = timers
         self._is_set = False
         self._waiters: dict[asyncio.Future[None], int] = {}
 
@@ -241,16 +142,17 @@ class _Signal:
     async def wait(self, timeout: float) -> bool:
         if self._is_set:
             return True
-        loop = asyncio.get_running_loop()
-        waiter: asyncio.Future[None] = loop.create_future()
-        self._waiters[waiter], timer = threading.get_ident(), loop.call_later(timeout, _wake, waiter)
+        timers = self._timers()
+        waiter: asyncio.Future[None] = timers.loop.create_future()
+        self._waiters[waiter] = threading.get_ident()
         try:
             if not self._is_set:
-                await waiter
-            return self._is_set
+                await timers.wait(waiter, timeout, clock.now() + timeout)
+        except TimeoutError:
+            pass
         finally:
-            timer.cancel()
             del self._waiters[waiter]
+        return self._is_set
 
 
 def _wake(waiter: asyncio.Future[None]) -> None:

@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
+from .._core.places import Places
 from .._core.runtime import Bridge, Cancel, PerProcess, Reply, Send, Signal, Work, log, run_blocking
 from . import clock
 from .connections import Network, Pool, send_failure
@@ -26,10 +27,18 @@ class ThreadRuntime:
     def __init__(self, network: Network) -> None:
         self._network = network
         self._pool = PerProcess(lambda: Pool[BlockingConnection](network.max_connections))
+        self._places = PerProcess(dict[str, Places])
         self._background = PerProcess(_Background)
 
     def now(self) -> float:
         return clock.now()
+
+    def blocked(self) -> float:
+        return 0.0
+
+    def places(self, send: Send) -> Places:
+        places = self._places.get()
+        return places.get(send.node) or places.setdefault(send.node, Places(self._network.max_connections))
 
     async def send(self, send: Send) -> Reply:
         pool, route, deadline = self._pool.get(), self._network.route(send.node), clock.now() + send.timeout

@@ -1,0 +1,111 @@
+"""The places of calls on keys at one node, and the queue before them. `load` says how long a call may wait."""
+
+from __future__ import annotations
+
+import threading
+from collections import OrderedDict
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+
+from .runtime import Reply, Send
+from .view import Node
+
+
+class SessionEndedError(Exception):
+    """The session of a place has ended before the call was written, so the call waits for another place."""
+
+
+@dataclass(eq=False, slots=True)
+class Room:
+    """The places of one session, or those of single requests. `exchange` sends a call in the session."""
+
+    limit: int
+    new_limit: int
+    exchange: Callable[[Send, Place], Awaitable[Reply]] | None = None
+    taken: int = 0
+    taken_by_new: int = 0
+
+
+@dataclass(eq=False, slots=True)
+class Place:
+    """The place of one send. It has no `room` while it waits, and after it has left."""
+
+    node: Node
+    is_of_grant: bool
+    """Such a call goes first, or the lease of a request that has run would expire behind new ones."""
+    room: Room | None = None
+    order: int = 0
+    """Its number among the sends to its node; 0 until it gets a place."""
+    is_in_session: bool = False
+    """The session frees it, when the node has answered. The node works on the call even if its caller has left."""
+    on_start: Callable[[], object] | None = None
+
+
+class Places:
+    """Those of one event loop, or of all threads. `on_wait` is called when a call has to wait."""
+
+    def __init__(self, singles: int, on_wait: Callable[[], object] = lambda: None) -> None:
+        # The garbage collector ends the sends of a dropped event loop, possibly while this thread has the lock.
+        self._lock = threading.RLock()
+        self._on_wait = on_wait
+        self._room = self._singles = Room(singles, singles)
+        # Calls of grants, new calls that have lost their place, and other new calls. Any call may leave its queue, for
+        # which a deque would take linear time.
+        self._queues = [OrderedDict[Place, None]() for _ in range(3)]
+
+    @property
+    def has_waiting(self) -> bool:
+        return any(self._queues)
+
+    @property
+    def is_lowered(self) -> bool:
+        """Whether the node takes fewer new calls from its session than it does when it keeps up."""
+        return 8 * self._room.new_limit < 7 * self._room.limit
+
+    def enter(self, place: Place) -> None:
+        """Gives a send a place, or queues it. Either way it has to `leave`."""
+        with self._lock:
+            if self._try_take(place):
+                return
+            self._queue_of(place)[place] = None
+        self._on_wait()
+
+    def leave(self, place: Place) -> None:
+        with self._lock:
+            room, place.room = place.room, None
+            if room is None:
+                self._queue_of(place).pop(place, None)
+                return
+            room.taken -= 1
+            room.taken_by_new -= not place.is_of_grant
+            self._start_waiting()
+
+    def use_session(self, room: Room | None) -> None:
+        """Gives further calls the places of a session, or those of single requests. Call it after a limit changes."""
+        with self._lock:
+            self._room = room or self._singles
+            self._start_waiting()
+
+    def limit_singles(self, limit: int) -> None:
+        with self._lock:
+            self._singles.limit = self._singles.new_limit = limit
+            self._start_waiting()
+
+    def _start_waiting(self) -> None:
+        for queue in self._queues:
+            while queue and self._try_take(place := next(iter(queue))):
+                del queue[place]
+                if place.on_start:
+                    place.on_start()
+
+    def _try_take(self, place: Place) -> bool:
+        room = self._room
+        if room.taken >= room.limit or (room.taken_by_new >= room.new_limit and not place.is_of_grant):
+            return False
+        room.taken += 1
+        room.taken_by_new += not place.is_of_grant
+        place.order, place.room = next(place.node.sends), room
+        return True
+
+    def _queue_of(self, place: Place) -> OrderedDict[Place, None]:
+        return self._queues[0 if place.is_of_grant else 1 if place.order else 2]
