@@ -193,6 +193,10 @@ async fn no_handshake_is_begun_for_a_caller_that_has_left() -> anyhow::Result<()
     // An empty hello, which a handshake answers with an alert.
     caller.write_all(&[22, 3, 1, 0, 4, 1, 0, 0, 0]).await?;
     caller.shutdown().await?;
+    // The system may pace the packet with the end, which would then arrive after the node has looked. 08 is CLOSE_WAIT.
+    let at_the_node = format!(":{:04X} 08 ", caller.local_addr()?.port());
+    let has_ended = async || Ok(std::fs::read_to_string("/proc/net/tcp")?.contains(&at_the_node).then_some(()));
+    harness::until("the end of the connection arrives", DEADLINE, has_ended).await?;
     node.signal(Signal::CONT)?;
     let answer = timeout(DEADLINE, caller.read_u8()).await?;
     ensure!(answer.is_err(), "the node has read the hello: {answer:?}");
