@@ -18,7 +18,15 @@ use crate::region::partition::Partition;
 #[derive(Default)]
 pub(crate) struct ClientsAhead {
     is_off: AtomicBool,
-    last: Mutex<Option<(TenantId, Monotonic)>>,
+    last: Mutex<Option<(ClientAhead, Monotonic)>>,
+}
+
+/// Names such a client, because its own mistake may be the cause.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct ClientAhead {
+    pub(crate) tenant: String,
+    /// The `client_version` of its call.
+    pub(crate) version: String,
 }
 
 impl ClientsAhead {
@@ -27,10 +35,10 @@ impl ClientsAhead {
         self.is_off.store(true, Ordering::Relaxed);
     }
 
-    /// The tenant of the last such client, for as long as that is reported.
-    pub(crate) fn recent_tenant(&self, now: Monotonic) -> Option<String> {
-        let (tenant, at) = self.last.lock().unwrap_or_else(PoisonError::into_inner).clone()?;
-        (now.since(at) < Duration::from_millis(limits::CLIENT_AHEAD_MS)).then(|| tenant.to_string())
+    /// The last such client, for as long as that is reported.
+    pub(crate) fn recent(&self, now: Monotonic) -> Option<ClientAhead> {
+        let (client, at) = self.last.lock().unwrap_or_else(PoisonError::into_inner).clone()?;
+        (now.since(at) < Duration::from_millis(limits::CLIENT_AHEAD_MS)).then_some(client)
     }
 
     /// Whether the caller has seen entries that this node lacks. If this node still leads, they are lost.
@@ -45,7 +53,7 @@ impl ClientsAhead {
     /// its successor, although nothing is lost.
     pub(super) fn report(&self, call: &ReserveCall, partition: &Partition) {
         let (group, tenant, now) = (&partition.group, &call.key.tenant, clock::monotonic());
-        if self.recent_tenant(now).is_none() {
+        if self.recent(now).is_none() {
             tracing::error!(
                 %tenant,
                 client = call.client_version,
@@ -56,7 +64,8 @@ impl ClientsAhead {
                  docs/operations/outdated-data.md"
             );
         }
-        *self.last.lock().unwrap_or_else(PoisonError::into_inner) = Some((tenant.clone(), now));
+        let client = ClientAhead { tenant: tenant.to_string(), version: call.client_version.clone() };
+        *self.last.lock().unwrap_or_else(PoisonError::into_inner) = Some((client, now));
     }
 }
 
@@ -75,9 +84,10 @@ mod tests {
     #[test]
     fn a_client_is_reported_for_a_limited_time() {
         let at = |ms| Monotonic::at(Duration::from_millis(ms));
-        let last = Mutex::new(Some((TenantId::parse("shop").unwrap(), at(0))));
+        let client = ClientAhead { tenant: "shop".to_owned(), version: "web/1".to_owned() };
+        let last = Mutex::new(Some((client.clone(), at(0))));
         let clients = ClientsAhead { last, ..ClientsAhead::default() };
-        assert_eq!(clients.recent_tenant(at(limits::CLIENT_AHEAD_MS - 1)).as_deref(), Some("shop"));
-        assert_eq!(clients.recent_tenant(at(limits::CLIENT_AHEAD_MS)), None);
+        assert_eq!(clients.recent(at(limits::CLIENT_AHEAD_MS - 1)), Some(client));
+        assert_eq!(clients.recent(at(limits::CLIENT_AHEAD_MS)), None);
     }
 }

@@ -159,12 +159,18 @@ fn of_groups(found: &mut Findings, node_id: u64, vitals: &Vitals) {
         found.add(&kinds::CLOCK_HELD, summary, advice);
     }
     if !vitals.tenant_ahead.is_empty() {
+        let client = match vitals.client_ahead.as_str() {
+            "" => "a client".to_owned(),
+            version => format!("the client {version:?}"),
+        };
         let summary = format!(
-            "The cluster may have lost data: a client of tenant {} has seen more of the log than node {node_id} had",
+            "The cluster may have lost data: {client} of tenant {} has seen more of the log than node {node_id} had",
             vitals.tenant_ahead
         );
         let advice = "If the nodes were started on snapshots or empty disks, lost keys run again, and only the first ones \
-            are flagged. Stop the callers, then run `holdfast restore` and `holdfast reconcile --seal`.";
+            are flagged. Stop the callers, then run `holdfast restore` and `holdfast reconcile --seal`. \
+            If they were not, look at that client: one of your own causes this if it sends the `seen` of one partition \
+            with a key of another. It has to keep a position for each partition, or omit `seen`.";
         found.add(&kinds::WENT_BACK, summary, advice);
     }
     if vitals.met_outdated_node {
@@ -196,7 +202,7 @@ fn of_machine(found: &mut Findings, node_id: u64, vitals: &Vitals) {
     }
     if vitals.handshake_storm {
         let advice = "Open connections are served first. A client that gets no new one may fail open. Upgrade clients to \
-                      0.7.0 or later, keep one client for each process, or add processors.";
+                      0.8.0 or later, keep one client for each process, or add processors.";
         found.add(
             &kinds::HANDSHAKE_STORM,
             format!("Node {node_id} gets more TLS handshakes than it has time for"),
