@@ -185,7 +185,7 @@ pub(crate) struct Settings {
     #[arg(long, env = "HOLDFAST_MAX_ENVELOPE_BODY_BYTES", hide_env_values = true, value_name = "BYTES")]
     pub(crate) max_envelope_body_bytes: Option<u64>,
 
-    /// Maximum number of connections; further ones are closed at once
+    /// Maximum number of connections; a further one replaces an idle one, or is closed
     #[arg(long, env = "HOLDFAST_MAX_CONNECTIONS", hide_env_values = true, value_name = "COUNT")]
     pub(crate) max_connections: Option<u64>,
 

@@ -85,7 +85,7 @@ pub struct Settings {
     /// trace
     pub propagate: bool,
 
-    /// Maximum number of open client connections. Further ones are closed at once
+    /// Maximum number of open client connections. A further one replaces an idle one, or is closed
     pub max_connections: usize,
 
     /// Memory for the bodies of all protected requests together, in bytes. The same amount is allowed for responses,

@@ -9,9 +9,9 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::{MapOk, poll_immediate};
-use futures_util::{FutureExt as _, TryFutureExt as _};
-use http::{Method, Request, Response};
+use futures_util::FutureExt as _;
+use futures_util::future::{poll_immediate, select};
+use http::{Request, Response};
 use hyper::body::{Body, Incoming};
 use hyper::rt::Executor;
 use hyper::service::Service;
@@ -20,9 +20,12 @@ use hyper_util::server::conn::auto;
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinError, JoinSet};
 
+use super::idle::{Activity, IdleConnections};
 use super::lingering_close;
+use super::monitored_service::MonitoredService;
 use super::socket::Socket;
-use super::stalled_streams::{self, MonitoredBody};
+use super::stalled_streams;
+use crate::base::clock::{self, Monotonic};
 use crate::base::limits;
 use crate::base::platform::{Listener, Stream};
 use crate::base::telemetry::LogThrottle;
@@ -93,12 +96,21 @@ impl Callers {
         (self == Self::StoreClients).then(|| Arc::new(HandshakeBudget::new(threads)))
     }
 
-    /// How long an HTTP/1.1 connection that is accepted beside `open` others may take for each request head, including
-    /// the time for which it is idle. Only half of the places get the long time, or quiet workers could take them all.
-    fn head_timeout(self, open: usize, bounds: ConnectionLimits) -> Duration {
-        let may_idle = self == Self::StoreClients && open < bounds.connections / 2;
-        Duration::from_millis(if may_idle { limits::IDLE_CONNECTION_MS } else { limits::HEAD_TIMEOUT_MS })
+    /// How long an HTTP/1.1 connection may take for each request head, including the time for which it is idle.
+    const fn head_timeout(self) -> Duration {
+        Duration::from_millis(match self {
+            Self::StoreClients => limits::IDLE_CONNECTION_MS,
+            Self::Others => limits::HEAD_TIMEOUT_MS,
+        })
     }
+}
+
+/// What the connections of a port have in common.
+#[derive(Clone, Copy, Debug)]
+struct Port {
+    name: &'static str,
+    callers: Callers,
+    bounds: ConnectionLimits,
 }
 
 /// Accepts connections until the shutdown begins. Returns those that are still open; each of them shuts down
@@ -137,13 +149,14 @@ where
     let budget = callers.handshake_budget();
     let mut connections = JoinSet::new();
     let mut handshakes = JoinSet::new();
-    let mut oldest_handshakes = VecDeque::new();
+    let mut oldest_handshakes: VecDeque<(Monotonic, AbortHandle)> = VecDeque::new();
+    let mut idle = IdleConnections::default();
+    let port = Port { name: tls.port(), callers, bounds };
     let mut reloader = JoinSet::new();
     reloader.spawn(tls.clone().reload_forever());
     let mut refused = LogThrottle::new(LOG_WINDOW);
     let mut failed = LogThrottle::new(LOG_WINDOW);
     loop {
-        let head_timeout = callers.head_timeout(connections.len(), bounds);
         let accepted = tokio::select! {
             () = shutdown_begun(shutdown) => return connections,
             Some(ended) = connections.join_next() => {
@@ -153,8 +166,7 @@ where
             Some(ended) = handshakes.join_next() => {
                 match ended {
                     Ok(Some((stream, remote))) => {
-                        let served = serve(stream, tls.port(), service(&remote), bounds, head_timeout, shutdown.clone());
-                        connections.spawn(served.boxed());
+                        connections.spawn(serve(stream, port, service(&remote), idle.add(), shutdown.clone()).boxed());
                     }
                     Ok(None) => {}
                     Err(error) => report_panic(Err(error)),
@@ -164,8 +176,12 @@ where
             accepted = listener.accept() => accepted,
         };
         // Only the front: in a storm, a search of all waiting handshakes would cost more than accepting one.
-        while oldest_handshakes.pop_front_if(|handshake: &mut AbortHandle| handshake.is_finished()).is_some() {}
-        let is_full = connections.len() + handshakes.len() >= bounds.connections;
+        while oldest_handshakes.pop_front_if(|(_, handshake)| handshake.is_finished()).is_some() {}
+        // An idle connection or a handshake makes room, whichever is older, so that a flood of silent sockets closes no
+        // connection that is in regular use.
+        let is_full = accepted.is_ok()
+            && connections.len() + handshakes.len() >= bounds.connections
+            && !idle.close_oldest(oldest_handshakes.front().map(|(accepted_at, _)| *accepted_at));
         match accepted {
             Ok((stream, peer)) if is_full && oldest_handshakes.is_empty() => {
                 drop(stream);
@@ -175,7 +191,7 @@ where
             }
             Ok((stream, peer)) => {
                 // Otherwise silent sockets would keep out callers that have a certificate.
-                if let Some(oldest) = oldest_handshakes.pop_front_if(|_| is_full) {
+                if let Some((_, oldest)) = oldest_handshakes.pop_front_if(|_| is_full) {
                     oldest.abort();
                 }
                 if let Err(error) = stream.set_nodelay() {
@@ -183,11 +199,10 @@ where
                 }
                 if tls.mode() == TlsMode::Off {
                     let service = service(&Remote::plaintext(peer));
-                    connections
-                        .spawn(serve(stream, tls.port(), service, bounds, head_timeout, shutdown.clone()).boxed());
+                    connections.spawn(serve(stream, port, service, idle.add(), shutdown.clone()).boxed());
                 } else {
-                    oldest_handshakes
-                        .push_back(handshakes.spawn(tls.clone().accept(stream, peer, budget.clone()).boxed()));
+                    let handshake = handshakes.spawn(tls.clone().accept(stream, peer, budget.clone()).boxed());
+                    oldest_handshakes.push_back((clock::monotonic(), handshake));
                 }
             }
             Err(error) if is_peer_error(&error) => tracing::debug!(%error, "connection ended before it began"),
@@ -217,29 +232,29 @@ pub async fn drain(connections: &mut JoinSet<()>, timeout: Duration) {
 /// Serves one connection until it ends.
 async fn serve<S, B>(
     stream: Stream,
-    port: &'static str,
+    port: Port,
     service: S,
-    bounds: ConnectionLimits,
-    head_timeout: Duration,
+    activity: Arc<Activity>,
     mut shutdown: watch::Receiver<bool>,
 ) where
     S: Service<Request<Incoming>, Response = Response<B>, Error = Infallible> + Send + 'static,
     S::Future: Send + 'static,
     B: Body<Data = Bytes, Error: Into<Box<dyn std::error::Error + Send + Sync>>> + Send + Unpin + 'static,
 {
-    let _counted = matches!(stream, Stream::Tcp(_)).then(|| PlaintextConnection::count(port));
-    let (socket, mut half_closed) = Socket::new(stream);
+    let _counted = matches!(stream, Stream::Tcp(_)).then(|| PlaintextConnection::count(port.name));
+    let (socket, mut half_closed) = Socket::new(stream, Arc::clone(&activity));
     let mut was_idle = false;
     let ended = {
         // When the connection ends, this set is dropped, which aborts the tasks of its streams.
         let streams = Arc::default();
-        let builder = builder(StreamExecutor(Arc::downgrade(&streams)), bounds, head_timeout);
-        let mut connection =
-            pin!(builder.serve_connection_with_upgrades(TokioIo::new(socket), MonitoredService(service)));
+        let builder = builder(StreamExecutor(Arc::downgrade(&streams)), port.bounds, port.callers.head_timeout());
+        let service = MonitoredService { service, activity: Arc::clone(&activity) };
+        let mut connection = pin!(builder.serve_connection_with_upgrades(TokioIo::new(socket), service));
+        let (shutting_down, evicted) = (pin!(shutdown_begun(&mut shutdown)), pin!(activity.evicted()));
         tokio::select! {
             biased;
             ended = connection.as_mut() => ended,
-            () = shutdown_begun(&mut shutdown) => {
+            _ = select(shutting_down, evicted) => {
                 connection.as_mut().graceful_shutdown();
                 // Only an HTTP/1.1 connection without a request ends at once: HTTP/2 waits for the answer to a ping.
                 let at_once = poll_immediate(connection.as_mut()).await;
@@ -254,32 +269,16 @@ async fn serve<S, B>(
     if let Err(error) = ended {
         tracing::debug!(error, "connection ended with an error");
     }
+    let half_closed = match port.callers {
+        // A session in JSON has taken the socket over. It keeps its place among the connections until it ends.
+        Callers::StoreClients => half_closed.await.ok(),
+        Callers::Others => half_closed.try_recv().ok(),
+    };
     // A client's pool notices that an idle connection has ended only at its next use, which would delay the shutdown.
-    if let Ok(stream) = half_closed.try_recv()
+    if let Some(stream) = half_closed
         && !was_idle
     {
         lingering_close::wait_for_client(stream).await;
-    }
-}
-
-/// Wraps a service so that the transfer of its responses is monitored.
-struct MonitoredService<S>(S);
-
-impl<S, B: Body> Service<Request<Incoming>> for MonitoredService<S>
-where
-    S: Service<Request<Incoming>, Response = Response<B>, Error = Infallible>,
-{
-    type Response = Response<MonitoredBody<B>>;
-    type Error = Infallible;
-    type Future = MapOk<S::Future, fn(Response<B>) -> Response<MonitoredBody<B>>>;
-
-    fn call(&self, request: Request<Incoming>) -> Self::Future {
-        let answered = if request.method() == Method::HEAD {
-            stalled_streams::monitor_head_response
-        } else {
-            stalled_streams::monitor_response
-        };
-        self.0.call(request).map_ok(answered)
     }
 }
 
@@ -355,21 +354,18 @@ mod tests {
 
     use super::*;
 
+    fn port(callers: Callers) -> Port {
+        Port { name: "test", callers, bounds: ConnectionLimits::for_clients(1) }
+    }
+
     #[tokio::test(start_paused = true)]
     async fn an_idle_connection_does_not_delay_a_shutdown() {
         let (mut client, server) = duplex(1_000);
         let (stop, shutdown) = watch::channel(false);
         let service = service_fn(|_| async { Ok(Response::new(Empty::<Bytes>::new())) });
         let mut connection = JoinSet::new();
-        let bounds = ConnectionLimits::for_clients(1);
-        connection.spawn(serve(
-            Stream::Other(Box::new(server)),
-            "test",
-            service,
-            bounds,
-            Callers::Others.head_timeout(0, bounds),
-            shutdown,
-        ));
+        let activity = IdleConnections::default().add();
+        connection.spawn(serve(Stream::Other(Box::new(server)), port(Callers::Others), service, activity, shutdown));
         client.write_all(b"GET / HTTP/1.1\r\nhost: a\r\n\r\n").await.unwrap();
         assert!(client.read(&mut [0; 1_000]).await.unwrap() > 0);
         stop.send(true).unwrap();
@@ -377,19 +373,16 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_node_keeps_an_idle_connection_for_longer_than_its_clients_while_it_has_room() {
-        let bounds = ConnectionLimits::for_clients(100);
-        for (callers, open, is_kept) in
-            [(Callers::StoreClients, 49, true), (Callers::StoreClients, 50, false), (Callers::Others, 0, false)]
-        {
+    async fn a_node_keeps_an_idle_connection_for_longer_than_its_clients() {
+        for (callers, is_kept) in [(Callers::StoreClients, true), (Callers::Others, false)] {
             let (mut client, server) = duplex(1_000);
             let (_stop, shutdown) = watch::channel(false);
             let service = service_fn(|_| async { Ok(Response::new(Empty::<Bytes>::new())) });
-            let (mut connection, head_timeout) = (JoinSet::new(), callers.head_timeout(open, bounds));
-            connection.spawn(serve(Stream::Other(Box::new(server)), "test", service, bounds, head_timeout, shutdown));
+            let (mut connection, activity) = (JoinSet::new(), IdleConnections::default().add());
+            connection.spawn(serve(Stream::Other(Box::new(server)), port(callers), service, activity, shutdown));
             client.write_all(b"GET / HTTP/1.1\r\nhost: a\r\n\r\n").await.unwrap();
             let closed = tokio::time::timeout(Duration::from_secs(31), client.read_to_end(&mut Vec::new())).await;
-            assert_eq!(closed.is_err(), is_kept, "{callers:?} beside {open}");
+            assert_eq!(closed.is_err(), is_kept, "{callers:?}");
         }
     }
 

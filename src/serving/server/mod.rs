@@ -4,7 +4,9 @@
 //! Deliberately absent: the services themselves. TLS handshakes are in [`crate::base::tls`].
 
 mod connection;
+mod idle;
 mod lingering_close;
+mod monitored_service;
 mod socket;
 mod stalled_streams;
 

@@ -6,6 +6,7 @@
 
 use std::io;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -13,6 +14,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::oneshot;
 use tokio::time::{Sleep, sleep};
 
+use super::idle::Activity;
 use crate::base::limits;
 use crate::base::platform::Stream;
 
@@ -23,6 +25,7 @@ const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 #[derive(Debug)]
 pub(super) struct Socket {
     stream: Stream,
+    activity: Arc<Activity>,
     /// Set until the version of HTTP is detected.
     detection: Option<VersionDetection>,
     /// Set until the first request head has ended.
@@ -67,14 +70,22 @@ impl FirstHead {
 
 impl Socket {
     /// The receiver gets the stream back once the HTTP library has shut it down in order and dropped the socket.
-    pub(super) fn new(stream: Stream) -> (Self, oneshot::Receiver<Stream>) {
+    pub(super) fn new(stream: Stream, activity: Arc<Activity>) -> (Self, oneshot::Receiver<Stream>) {
         let deadline = Box::pin(sleep(Duration::from_millis(limits::HEAD_TIMEOUT_MS)));
         let detection = Some(VersionDetection { received_bytes: 0, deadline });
         let deadline = Box::pin(sleep(Duration::from_millis(limits::HEAD_TIMEOUT_MS)));
         let first_head = Some(FirstHead { is_at_line_start: false, deadline });
         let (closer, half_closed) = oneshot::channel();
         (
-            Self { stream, detection, first_head, stall_timer: None, is_shut_down: false, closer: Some(closer) },
+            Self {
+                stream,
+                activity,
+                detection,
+                first_head,
+                stall_timer: None,
+                is_shut_down: false,
+                closer: Some(closer),
+            },
             half_closed,
         )
     }
@@ -96,7 +107,7 @@ impl Drop for Socket {
     fn drop(&mut self) {
         if let Some(closer) = self.closer.take().filter(|_| self.is_shut_down) {
             let stream = std::mem::replace(&mut self.stream, Stream::Other(Box::new(tokio::io::empty())));
-            // An upgraded connection has no receiver any more, and is closed here.
+            // An upgraded connection of a gateway has no receiver any more, and is closed here.
             drop(closer.send(stream));
         }
     }
@@ -116,6 +127,7 @@ impl AsyncRead for Socket {
             return Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, "the client sent no request in time")));
         }
         let received = into.filled().get(before..).unwrap_or_default();
+        self.activity.begin();
         self.detection.take_if(|opening| opening.receive(received));
         self.first_head.take_if(|head| head.receive(received));
         progress
@@ -144,7 +156,11 @@ impl AsyncWrite for Socket {
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         // TLS buffers what is written, so a flush can stall too. One that ends is no proof that the client reads.
         let progress = Pin::new(&mut self.stream).poll_flush(context);
-        if progress.is_ready() { progress } else { self.check_stall(context, progress) }
+        if progress.is_pending() {
+            return self.check_stall(context, progress);
+        }
+        self.activity.flushed();
+        progress
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {

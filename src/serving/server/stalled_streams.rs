@@ -15,6 +15,8 @@ use http::{HeaderValue, Response};
 use hyper::body::{Body, Frame, SizeHint};
 use tokio::time::{Sleep, sleep};
 
+use super::idle::Responding;
+
 /// Maximum size of a data frame that the library receives at once. The library takes a frame as soon as one of its
 /// bytes may be sent, and polls again only when all are sent. So a client has to accept each piece of this size within
 /// the timeout.
@@ -75,7 +77,7 @@ pub(super) async fn with_write_timeout(stream: impl Future<Output = ()>, patienc
 /// Wraps a response so that its progress is recorded.
 pub(super) fn monitor_response<B>(response: Response<B>) -> Response<MonitoredBody<B>> {
     record_frame();
-    response.map(|body| MonitoredBody { body, rest: Bytes::new(), is_head_response: false })
+    response.map(|body| MonitoredBody { body, rest: Bytes::new(), is_head_response: false, responding: None })
 }
 
 /// The same for a response to HEAD, which has the length of the body, but no body (RFC 9110 section 9.3.2). In HTTP/2
@@ -86,7 +88,7 @@ pub(super) fn monitor_head_response<B: Body>(response: Response<B>) -> Response<
     if let Some(length @ 1..) = body.size_hint().exact() {
         parts.headers.entry(CONTENT_LENGTH).or_insert_with(|| HeaderValue::from(length));
     }
-    Response::from_parts(parts, MonitoredBody { body, rest: Bytes::new(), is_head_response: true })
+    Response::from_parts(parts, MonitoredBody { body, rest: Bytes::new(), is_head_response: true, responding: None })
 }
 
 fn record_frame() {
@@ -102,6 +104,8 @@ pub(super) struct MonitoredBody<B> {
     rest: Bytes,
     /// Set for a response to HEAD: the body is not sent.
     is_head_response: bool,
+    /// Set if the connection is idle once this body is sent.
+    pub(super) responding: Option<Responding>,
 }
 
 /// Cuts a frame to the next piece and returns the rest.
