@@ -530,7 +530,7 @@ pub const CONNECTIONS: RangeInclusive<u64> = 1..=65_536;
 pub const CONNECTION_BYTES: u64 = 100 * 1024;
 /// Connections to a node, by default.
 pub const MAX_CONNECTIONS: usize = 4_096;
-/// Sessions of a node: each may use as much as the next limits allow.
+/// Sessions of a node over gRPC, and as many in JSON: each may use as much as the next limits allow.
 pub const MAX_SESSIONS: usize = 1_024;
 /// Calls in flight on one session: enough for a busy service, few enough to be answered within one sync.
 pub const MAX_CALLS_PER_SESSION: u32 = 1_024;

@@ -52,10 +52,17 @@ pub fn monotonic() -> Monotonic {
     if let Some(machine) = platform::simulated_machine() {
         return Monotonic(machine.uptime());
     }
-    let now = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
-    let seconds = u64::try_from(now.tv_sec).unwrap_or_default();
-    let nanos = u32::try_from(now.tv_nsec).unwrap_or_default();
-    Monotonic(Duration::new(seconds, nanos))
+    Monotonic(read(rustix::time::ClockId::Boottime))
+}
+
+/// The processor time that this thread has used. Work takes no time in a simulation.
+pub(crate) fn thread_time() -> Duration {
+    if platform::simulated_machine().is_some() { Duration::ZERO } else { read(rustix::time::ClockId::ThreadCPUTime) }
+}
+
+fn read(clock: rustix::time::ClockId) -> Duration {
+    let now = rustix::time::clock_gettime(clock);
+    Duration::new(u64::try_from(now.tv_sec).unwrap_or_default(), u32::try_from(now.tv_nsec).unwrap_or_default())
 }
 
 /// Calls `find` now and after every notification until it returns a value, at the latest at `deadline`. Some changes

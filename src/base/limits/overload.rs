@@ -6,6 +6,14 @@ pub const GRANT_DELAY_STEP_MS: u64 = 100;
 /// Grants of the lowest severity that a region may always have in the making, shared among its partitions. Each higher
 /// severity gets as many more. With so few, a delay comes from a fault and not from load.
 pub const ASSURED_GRANTS_STEP: usize = 48;
+/// New calls in flight on one session, unless the node is behind. The other places are for the calls of grants, whose
+/// leases would expire behind a storm of Reserves.
+pub(crate) const MAX_NEW_CALLS_PER_SESSION: u32 = super::MAX_CALLS_PER_SESSION - super::MAX_CALLS_PER_SESSION / 8;
+/// New calls that every session may have in flight, beyond its share. They let a small session gain on large ones.
+pub(crate) const MIN_NEW_CALLS_PER_SESSION: u32 = 2;
+/// For how long the calls that a node which is behind takes from its sessions keep it busy, in milliseconds: the delay
+/// that critical grants may have.
+pub(crate) const SESSION_DELAY_MS: u64 = 4 * GRANT_DELAY_STEP_MS;
 /// Grants in a second that a node shares among its smaller tenants in any overload: a small part of what any machine does.
 pub const MIN_SHARED_GRANTS: u32 = 100;
 /// The percentage of new grants that are delayed, and the period at which it then writes batches, in milliseconds. Each
@@ -53,11 +61,8 @@ pub const PACED_REPLAYS_PER_CORE: usize = 4;
 pub const MAX_PACED_REPLAY_MS: u64 = 1_500;
 /// Bytes of the bodies of all replays that wait for their turns. Further ones are returned at once.
 pub const PACED_REPLAY_BYTES: usize = 64 * 1024 * 1024;
-/// The handshakes of clients get at most one in this many parts of a node's processor time, so that callers without a
-/// pool are served while the node has time.
-pub(crate) const HANDSHAKE_DIVISOR: u32 = 2;
-/// The divisor on a node whose tasks run [`BUSY_DELAY_MS`] late. It needs the rest to keep its leaders and to serve the
-/// open connections, whose timeouts would cause further handshakes.
+/// The handshakes of clients get one in this many parts of the processor time of a node whose tasks run [`BUSY_DELAY_MS`]
+/// late. It needs the rest to keep its leaders and to serve the open connections, whose timeouts would cause further handshakes.
 pub(crate) const BUSY_HANDSHAKE_DIVISOR: u32 = 16;
 /// For how long one late task keeps that divisor in force, in milliseconds: longer than the pause that it can cause.
 pub(crate) const BUSY_HANDSHAKES_MS: u64 = 2_000;
@@ -71,6 +76,6 @@ pub(crate) const MAX_HANDSHAKE_STEP_MS: u64 = 100;
 pub(crate) const MAX_HANDSHAKE_WAIT_MS: u64 = 5_000;
 /// A wait that shows a storm of handshakes, in milliseconds: half of the time that clients allow for connecting.
 pub(crate) const DELAYED_HANDSHAKE_MS: u64 = 1_000;
-/// How long a node keeps an idle HTTP/1.1 connection while it has room, in milliseconds. Clients use one for 30 s, and
+/// How long a node keeps an idle HTTP/1.1 connection or session in JSON, in milliseconds. Clients use one for 30 s, and
 /// a call on a connection that is just being closed would fail as indefinite.
 pub(crate) const IDLE_CONNECTION_MS: u64 = 35_000;

@@ -1,8 +1,11 @@
-//! Limits the time that a port spends on handshakes.
+//! Limits the time that a port spends on handshakes while the node's other work is late.
 //!
 //! A client over HTTP/1.1 closes the connection of a call that times out, and opens another. A handshake costs as much as
 //! several calls, and admission never sees it. Without a limit, handshakes take the processors of a slow node, so that
 //! all calls time out and cause further handshakes, long after the load has fallen.
+//!
+//! The processor time of the handshakes themselves is no sign of that. With a large RSA key each one takes as long as a
+//! late task waits, and an idle node would throttle its callers.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -15,7 +18,7 @@ use tokio::time::sleep;
 use crate::base::clock::{self, Monotonic};
 use crate::base::limits;
 
-/// Lets handshakes begin one after the other, as long as they stay within their share of the time.
+/// Lets handshakes begin one after the other, and on a busy node only within their share of the time.
 #[derive(Debug)]
 pub(crate) struct HandshakeBudget {
     /// Has one permit, which goes to the newest handshake. In the order of arrival, each would get its turn just when its
@@ -35,19 +38,22 @@ impl HandshakeBudget {
 
     /// Waits until a handshake may begin.
     pub(super) async fn turn(&self) {
-        // Calls and the messages of peers go first. The time that they take shows whether the node is busy.
-        let arrived = clock::monotonic();
-        tokio::task::yield_now().await;
-        self.account().record_delay(arrived, clock::monotonic());
-
         self.turn.notified().await;
         let _held = Turn(&self.turn);
         let now = clock::monotonic();
-        let pause = self.account().pause(now);
-        if !pause.is_zero() {
-            sleep(pause).await;
-            self.account().record_delay(now.plus(pause), clock::monotonic());
+        let (pause, worked_before) = {
+            let account = self.account();
+            (account.pause(now), account.worked)
+        };
+        // Calls and the messages of peers get a round between any two handshakes. Its length shows whether the node is busy.
+        if pause.is_zero() {
+            tokio::task::yield_now().await
+        } else {
+            sleep(pause).await
         }
+        let mut account = self.account();
+        let of_handshakes = account.worked - worked_before;
+        account.record_delay(now.plus(pause + of_handshakes), clock::monotonic());
     }
 
     /// Runs a handshake, and charges the time in which it occupies a thread. That includes the time for which the system
@@ -55,9 +61,9 @@ impl HandshakeBudget {
     pub(super) async fn charge<T>(&self, handshake: impl Future<Output = T>) -> T {
         let mut handshake = pin!(handshake);
         poll_fn(|context| {
-            let began = clock::monotonic();
+            let (began, used) = (clock::monotonic(), clock::thread_time());
             let progress = handshake.as_mut().poll(context);
-            self.account().charge(began, clock::monotonic());
+            self.account().charge(began, clock::monotonic(), clock::thread_time() - used);
             progress
         })
         .await
@@ -82,13 +88,15 @@ struct Account {
     threads: u32,
     /// When the handshakes so far will have taken no more than their share.
     paid_off_at: Monotonic,
-    /// Until then the node lacks processor time, and handshakes get the smaller share.
+    /// Until then the node lacks processor time, and handshakes are charged.
     busy_until: Monotonic,
+    /// The processor time of all handshakes so far.
+    worked: Duration,
 }
 
 impl Account {
     fn new(threads: u32, now: Monotonic) -> Self {
-        Self { threads, paid_off_at: now, busy_until: now }
+        Self { threads, paid_off_at: now, busy_until: now, worked: Duration::ZERO }
     }
 
     /// Records that a task which was ready at `due` has got its work done only `now`.
@@ -98,11 +106,14 @@ impl Account {
         }
     }
 
-    fn charge(&mut self, began: Monotonic, ended: Monotonic) {
-        let spent = ended.since(began).min(Duration::from_millis(limits::MAX_HANDSHAKE_STEP_MS));
-        let divisor = if began < self.busy_until { limits::BUSY_HANDSHAKE_DIVISOR } else { limits::HANDSHAKE_DIVISOR };
-        self.paid_off_at = self.paid_off_at.max(began).plus(spent * divisor / self.threads);
-        self.record_delay(began, ended);
+    /// Records a step of a handshake, which has had the processor for `worked` of its time.
+    fn charge(&mut self, began: Monotonic, ended: Monotonic, worked: Duration) {
+        if began < self.busy_until {
+            let spent = ended.since(began).min(Duration::from_millis(limits::MAX_HANDSHAKE_STEP_MS));
+            self.paid_off_at = self.paid_off_at.max(began).plus(spent * limits::BUSY_HANDSHAKE_DIVISOR / self.threads);
+        }
+        self.worked += worked;
+        self.record_delay(began.plus(worked), ended);
     }
 
     fn pause(&self, now: Monotonic) -> Duration {
@@ -119,25 +130,29 @@ mod tests {
     const START: Monotonic = Monotonic::at(Duration::ZERO);
 
     #[test]
-    fn an_endless_storm_gets_half_of_the_time_and_a_sixteenth_on_a_busy_node() {
-        for (delay_ms, expected_s) in [(0, 80), (limits::BUSY_DELAY_MS, 10)] {
+    fn an_endless_storm_gets_a_sixteenth_of_a_busy_node_and_all_of_an_idle_one_however_long_a_handshake_takes() {
+        let busy = limits::BUSY_DELAY_MS;
+        // How late other work is, how long a handshake works, and for how long the system withholds the processor in it.
+        for (late_ms, work_ms, withheld_ms, expected_s) in
+            [(0, 1, 0, 160), (0, 2 * busy, 0, 160), (busy, 1, 0, 10), (0, 1, busy, 10)]
+        {
             let (mut account, mut now, mut spent_ms) = (Account::new(1, START), START, 0);
             while now.since(START) < Duration::from_secs(160) {
                 let due = now.plus(account.pause(now));
-                let began = due.plus(Duration::from_millis(delay_ms));
+                let began = due.plus(Duration::from_millis(late_ms));
                 account.record_delay(due, began);
-                now = began.plus(Duration::from_millis(1));
-                account.charge(began, now);
-                spent_ms += 1;
+                now = began.plus(Duration::from_millis(work_ms + withheld_ms));
+                account.charge(began, now, Duration::from_millis(work_ms));
+                spent_ms += work_ms + withheld_ms;
             }
-            assert_eq!(spent_ms / 1_000, expected_s);
+            assert_eq!(spent_ms / 1_000, expected_s, "{late_ms} {work_ms} {withheld_ms}");
         }
     }
 
     #[test]
     fn a_pause_of_the_process_leaves_no_debt() {
         let (mut account, resumed) = (Account::new(1, START), START.plus(Duration::from_secs(4)));
-        account.charge(START, resumed);
+        account.charge(START, resumed, Duration::ZERO);
         assert_eq!(account.pause(resumed), Duration::ZERO);
     }
 
@@ -147,8 +162,7 @@ mod tests {
         budget.account().paid_off_at = clock::monotonic().plus(Duration::from_secs(3_600));
         let [mut first, mut older, mut newest] = [(); 3].map(|()| Box::pin(budget.turn()));
         for waiting in [&mut first, &mut older, &mut newest] {
-            // The first poll only yields.
-            assert!(poll_immediate(&mut *waiting).await.is_none() && poll_immediate(waiting).await.is_none());
+            assert!(poll_immediate(waiting).await.is_none());
         }
         budget.account().paid_off_at = START;
         drop(first);

@@ -14,6 +14,7 @@ mod replay_pacing;
 mod tenant_demand;
 mod tenant_queues;
 
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use holdfast_client::http::Quota;
@@ -43,6 +44,8 @@ pub(crate) struct Admission {
     pub(crate) saturation: Saturation,
     pub(crate) shedding: Shedding,
     pub(crate) demand: TenantDemand,
+    /// See [`crate::region::Region::is_behind`].
+    pub(crate) is_behind: AtomicBool,
     quotas: Quotas,
     rates: KeyRateLimiter,
 }
@@ -59,6 +62,7 @@ impl Admission {
             saturation: Saturation::default(),
             shedding: Shedding::default(),
             demand: TenantDemand::default(),
+            is_behind: AtomicBool::default(),
             quotas: Quotas::default(),
             rates: KeyRateLimiter::default(),
         }

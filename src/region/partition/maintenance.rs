@@ -2,6 +2,7 @@
 //! the disk and the groups.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::sync::Semaphore;
@@ -38,6 +39,9 @@ impl Region {
             self.disk().measure(&self.store);
             self.keys.admission.demand.next_beat();
             let batch_period = self.keys.admission.shedding.next_batch_period();
+            let is_behind = !batch_period.is_zero() && self.keys.admission.replays.is_on();
+            self.keys.admission.is_behind.store(is_behind, Ordering::Relaxed);
+            self.store.count_beat();
             for partition in self.partitions.iter() {
                 partition.group.set_batch_period(batch_period);
                 partition.group.stop_if_failed();

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use axum::routing::RouterIntoService;
-use futures_util::future;
+use futures_util::{FutureExt as _, future};
 use holdfast_client::proto::v1::reservations_server::ReservationsServer;
 use holdfast_client::trace::{self, TraceContext};
 use http::{HeaderMap, HeaderName, Request, Response, header};
@@ -33,6 +33,8 @@ use crate::rules::cluster_config::access::AccessRefusal;
 const RESERVATIONS: &str = "/holdfast.v1.Reservations/";
 /// The only path of that service that is not a single call.
 const SESSION: &str = "/holdfast.v1.Reservations/Session";
+/// The path at which a connection is upgraded to a session in JSON.
+const JSON_SESSION: &str = "/v1/session";
 
 /// Present in the head of a response only if the call failed.
 const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
@@ -106,9 +108,15 @@ impl Dispatch {
         if request.uri().path() == SESSION && is_grpc(request.headers()) {
             let messages = MessageCounter::default();
             let body = |incoming| RequestBody::for_stream(incoming, buffered.clone(), messages.clone());
-            return ResponseFuture::Grpc(self.sessions.open(request.map(body), messages.clone()));
+            return ResponseFuture::Grpc(self.sessions.open_grpc(request.map(body), messages.clone()));
         }
-        let request = request.map(|incoming| RequestBody::new(incoming, buffered.clone()));
+        let mut request = request.map(|incoming| RequestBody::new(incoming, buffered.clone()));
+        if request.uri().path() == JSON_SESSION {
+            return ResponseFuture::Http(match self.sessions.open_json(&mut request) {
+                Ok(response) => Box::pin(future::ok(response)),
+                Err(error) => Box::pin(refuse(request.map(axum::body::Body::new), error).map(Ok)),
+            });
+        }
         let context = TraceContext::from_headers(request.headers());
         if request.uri().path().starts_with(RESERVATIONS) && is_grpc(request.headers()) {
             let answer = self.reservations.clone().call(request);

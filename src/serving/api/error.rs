@@ -370,7 +370,7 @@ impl ApiError {
     }
 
     /// The leader of the key's partition, if that is another node.
-    fn leader(&self) -> Option<&LeaderNode> {
+    pub(super) fn leader(&self) -> Option<&LeaderNode> {
         if let Self::Failure(failed) = self { failed.leader.as_ref() } else { None }
     }
 

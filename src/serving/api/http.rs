@@ -14,6 +14,7 @@ mod reference_docs;
 mod requests;
 mod responses;
 mod schemas;
+pub(super) mod session_messages;
 mod strict_json;
 mod traffic;
 
@@ -153,25 +154,29 @@ struct KeyResponse<T> {
     leader: Option<String>,
 }
 
-impl HttpState {
-    fn key_response<T>(&self, answer: Option<T>, epoch: Option<v1::Epoch>) -> KeyResult<T> {
+impl<T> KeyResponse<T> {
+    fn new(answer: Option<T>, epoch: Option<v1::Epoch>, router: &Router) -> KeyResult<T> {
         let (Some(answer), Some(epoch)) = (answer, epoch) else { return Err(ApiError::ResponseIncomplete) };
-        let region = self.router.region();
+        let region = router.region();
         let is_known_and_other = epoch.leader > 0 && epoch.leader != region.node_id();
         let leader = is_known_and_other.then(|| region.leader_node(epoch.leader).api);
-        Ok(KeyResponse { answer, epoch, leader })
+        Ok(Self { answer, epoch, leader })
     }
+}
+
+/// The value of [`EPOCH_HEADER`].
+fn epoch_text(v1::Epoch { home, partition, epoch, .. }: &v1::Epoch) -> String {
+    format!("{home}/{partition}={epoch}")
 }
 
 impl<T: Serialize> IntoResponse for KeyResponse<T> {
     fn into_response(self) -> Response {
-        let v1::Epoch { home, partition, epoch, position, leader: _ } = self.epoch;
         let mut response = Json(self.answer).into_response();
         let headers = response.headers_mut();
-        if let Ok(value) = HeaderValue::try_from(format!("{home}/{partition}={epoch}")) {
+        if let Ok(value) = HeaderValue::try_from(epoch_text(&self.epoch)) {
             headers.insert(EPOCH_HEADER, value);
         }
-        headers.insert(POSITION_HEADER, HeaderValue::from(position));
+        headers.insert(POSITION_HEADER, HeaderValue::from(self.epoch.position));
         if let Some(Ok(address)) = self.leader.map(HeaderValue::try_from) {
             headers.insert(LEADER_HEADER, address);
         }
@@ -212,7 +217,7 @@ async fn reserve(State(app): AppState, caller: Caller, request: Request) -> KeyR
     let input = decode::reserve(message, received)?;
     let response = reserve_call::reserve(&app.router, input, None).await?;
     read.audit(&app.router, &response).await?;
-    app.key_response(response.outcome.and_then(ReserveAnswer::from_outcome), response.epoch)
+    KeyResponse::new(response.outcome.and_then(ReserveAnswer::from_outcome), response.epoch, &app.router)
 }
 
 /// Stores the response that retries get.
@@ -225,7 +230,7 @@ async fn complete(State(app): AppState, caller: Caller, request: Request) -> Key
     let body: requests::CompleteRequest = extract::parse_call(request).await?;
     let call = decode::complete(caller.authorize(body.into_message()?)?, app.max_envelope_body_bytes)?;
     let response = app.router.call(&call, default_deadline(received)).await?;
-    app.key_response(response.outcome.and_then(CompleteAnswer::from_outcome), response.epoch)
+    KeyResponse::new(response.outcome.and_then(CompleteAnswer::from_outcome), response.epoch, &app.router)
 }
 
 /// Releases a grant.
@@ -238,7 +243,7 @@ async fn release(State(app): AppState, caller: Caller, request: Request) -> KeyR
     let body: requests::ReleaseRequest = extract::parse_call(request).await?;
     let call = decode::release(caller.authorize(body.into_message())?)?;
     let response = app.router.call(&call, default_deadline(received)).await?;
-    app.key_response(response.outcome.and_then(ReleaseAnswer::from_outcome), response.epoch)
+    KeyResponse::new(response.outcome.and_then(ReleaseAnswer::from_outcome), response.epoch, &app.router)
 }
 
 /// Restarts the lease of a grant.
@@ -249,7 +254,7 @@ async fn extend(State(app): AppState, caller: Caller, request: Request) -> KeyRe
     let body: requests::ExtendRequest = extract::parse_call(request).await?;
     let call = decode::extend(caller.authorize(body.into_message())?)?;
     let response = app.router.call(&call, default_deadline(received)).await?;
-    app.key_response(response.outcome.and_then(ExtendAnswer::from_outcome), response.epoch)
+    KeyResponse::new(response.outcome.and_then(ExtendAnswer::from_outcome), response.epoch, &app.router)
 }
 
 /// Stores a named recovery point with a grant.
@@ -260,7 +265,7 @@ async fn checkpoint(State(app): AppState, caller: Caller, request: Request) -> K
     let body: requests::CheckpointRequest = extract::parse_call(request).await?;
     let call = decode::checkpoint(caller.authorize(body.into_message()?)?)?;
     let response = app.router.call(&call, default_deadline(received)).await?;
-    app.key_response(response.outcome.and_then(CheckpointAnswer::from_outcome), response.epoch)
+    KeyResponse::new(response.outcome.and_then(CheckpointAnswer::from_outcome), response.epoch, &app.router)
 }
 
 /// Claims a key whose outcome is unknown, with its checkpoint.
@@ -276,7 +281,7 @@ async fn claim(State(app): AppState, caller: Caller, request: Request) -> KeyRes
     let call = decode::claim(message, received)?;
     let response = app.router.call(&call, default_deadline(received)).await?;
     read.audit(&app.router, &response).await?;
-    app.key_response(response.outcome.and_then(ClaimAnswer::from_outcome), response.epoch)
+    KeyResponse::new(response.outcome.and_then(ClaimAnswer::from_outcome), response.epoch, &app.router)
 }
 
 /// Records an operator's verdict on a key whose outcome is unknown.
@@ -298,7 +303,7 @@ async fn resolve(State(app): AppState, caller: Caller, request: Request) -> KeyR
     caller.attribute(&mut message.actor);
     let call = decode::resolve(message, app.max_envelope_body_bytes)?;
     let response = app.router.call(&call, default_deadline(received)).await?;
-    app.key_response(response.outcome.and_then(ResolveAnswer::from_outcome), response.epoch)
+    KeyResponse::new(response.outcome.and_then(ResolveAnswer::from_outcome), response.epoch, &app.router)
 }
 
 /// Returns the record of a key, with its history.
@@ -336,7 +341,7 @@ async fn lookup(
     let response = app.router.call(&call, default_deadline(clock::monotonic())).await?;
     read.audit(&app.router, &response).await?;
     let record = response.record.ok_or(ApiError::KeyUnknown)?;
-    app.key_response(KeyAnswer::from_record(&call.0, record), response.epoch)
+    KeyResponse::new(KeyAnswer::from_record(&call.0, record), response.epoch, &app.router)
 }
 
 /// Returns the epoch of every home in every partition, and the number of partitions.

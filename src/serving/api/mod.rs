@@ -132,7 +132,7 @@ pub struct ApiListeners {
 pub struct ApiSettings {
     /// Bytes of an envelope's body, at most [`limits::MAX_ENVELOPE_BODY_BYTES`].
     pub max_envelope_body_bytes: usize,
-    /// Maximum number of open connections. Further ones are closed at once.
+    /// Maximum number of open connections. A further one takes the place of an idle one, or is closed at once.
     pub max_connections: usize,
     /// How long running requests may take at a shutdown.
     pub drain: Duration,

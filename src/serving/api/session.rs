@@ -1,11 +1,15 @@
-//! Sessions: many calls on one stream. `codec` splits messages into calls, `event_loop` starts them, `running_calls` has
-//! those in flight, and `send_queue` the answers that the connection has not sent yet.
+//! Sessions: many calls on one stream. `event_loop` starts them, `running_calls` has those in flight, `new_calls` the
+//! limit that the client is told, and `send_queue` the answers that the connection has not sent yet. The `framing` is
+//! that of gRPC (`codec`), or JSON on an upgraded connection (`json_lines`).
 //!
 //! A session is limited in calls and in bytes, in both directions. At a limit the node stops reading, and the flow
-//! control of HTTP/2 stops the client. If the client disconnects, running calls still complete.
+//! control of HTTP/2 or TCP stops the client. If the client disconnects, running calls still complete.
 
 mod codec;
 mod event_loop;
+mod framing;
+mod json_lines;
+mod new_calls;
 mod running_calls;
 mod send_queue;
 
@@ -14,18 +18,22 @@ use std::future::Ready;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use http::Request as HttpRequest;
+use axum::response::IntoResponse as _;
+use http::{HeaderValue, Method, Request as HttpRequest, StatusCode, header};
+use hyper::upgrade::OnUpgrade;
+use hyper_util::rt::TokioIo;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 use tonic::codegen::BoxFuture;
 use tonic::server::{Grpc, StreamingService};
 use tonic::{Request, Response, Status, Streaming};
 
-use self::codec::{Calls, SessionCodec};
+use self::codec::{Calls, GrpcFraming, SessionCodec};
 use self::event_loop::Session;
+pub(super) use self::framing::Malformed;
 use self::send_queue::{SendQueue, SendStream};
 use super::access::Caller;
-use super::error::ApiError;
+use super::error::{ApiError, Code};
 use super::grpc::Services;
 use super::request_body::{MessageCounter, RequestBody};
 use crate::base::limits;
@@ -34,6 +42,9 @@ use crate::region::failure::{Cause, Failure};
 /// Retry time when there are too many sessions, or when the node shuts down.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
+/// The value of `Upgrade` for a session in JSON.
+const JSON_PROTOCOL: &str = "holdfast-session";
+
 /// The sessions of a node. Clones share them.
 #[derive(Clone)]
 pub(super) struct Sessions {
@@ -41,17 +52,19 @@ pub(super) struct Sessions {
     /// True once the node shuts down.
     shutdown: watch::Receiver<bool>,
     tasks: Arc<Mutex<JoinSet<()>>>,
-    permits: Arc<Semaphore>,
+    grpc_places: Arc<Semaphore>,
+    /// Counted apart: many workers could otherwise lock out the clients over gRPC, which cannot do without a session.
+    json_places: Arc<Semaphore>,
 }
 
 impl Sessions {
-    pub(super) fn new(services: Services, closing: watch::Receiver<bool>) -> Self {
-        let places = Arc::new(Semaphore::new(limits::MAX_SESSIONS));
-        Self { services, shutdown: closing, tasks: Arc::default(), permits: places }
+    pub(super) fn new(services: Services, shutdown: watch::Receiver<bool>) -> Self {
+        let places = || Arc::new(Semaphore::new(limits::MAX_SESSIONS));
+        Self { services, shutdown, tasks: Arc::default(), grpc_places: places(), json_places: places() }
     }
 
-    /// Opens a session. `messages` counts the messages that are read.
-    pub(super) fn open(
+    /// Opens a session over gRPC. `messages` counts the messages that are read.
+    pub(super) fn open_grpc(
         &self,
         request: HttpRequest<RequestBody>,
         messages: MessageCounter,
@@ -61,6 +74,21 @@ impl Sessions {
             let mut grpc = Grpc::new(SessionCodec).max_decoding_message_size(limits::MAX_GRPC_MESSAGE_BYTES);
             Ok(grpc.streaming(opening, request).await)
         })
+    }
+
+    /// Opens a session in JSON. It begins when the connection has sent the response.
+    pub(super) fn open_json<B>(&self, request: &mut HttpRequest<B>) -> Result<axum::response::Response, ApiError> {
+        let upgrade = take_upgrade(request)?;
+        let caller = Caller::of(request.extensions());
+        let (services, shutdown) = (self.services.clone(), self.shutdown.clone());
+        self.start(&self.json_places, async move {
+            let Ok(connection) = upgrade.await else { return };
+            let (queue, answers) = SendQueue::new();
+            let (framing, writing) = json_lines::open(TokioIo::new(connection), answers, services.router.clone());
+            tokio::join!(Session::new(&services, caller, framing, queue).run(shutdown), writing);
+        })?;
+        let headers = [(header::CONNECTION, "upgrade"), (header::UPGRADE, JSON_PROTOCOL)];
+        Ok((StatusCode::SWITCHING_PROTOCOLS, headers).into_response())
     }
 
     /// Waits until every session has ended. Aborts those that are open after `timeout`. No session may be opened
@@ -74,21 +102,18 @@ impl Sessions {
         }
     }
 
+    /// Runs a session in one of these places, unless none is free or the node shuts down.
     fn start(
         &self,
-        caller: Caller,
-        incoming: Streaming<Calls>,
-        messages: MessageCounter,
-    ) -> Result<SendStream, ApiError> {
+        places: &Arc<Semaphore>,
+        session: impl Future<Output = ()> + Send + 'static,
+    ) -> Result<(), ApiError> {
         if *self.shutdown.borrow() {
             let reason = "the node is shutting down: open the session on another one";
             return Err(ApiError::from(Cause::other(reason, RETRY_AFTER).definite()));
         }
-        let place = Arc::clone(&self.permits).try_acquire_owned();
+        let place = Arc::clone(places).try_acquire_owned();
         let place = place.map_err(|_| ApiError::from(Failure::Overloaded { retry_after: RETRY_AFTER }))?;
-        let (queue, answers) = SendQueue::new();
-        answers.send_hello();
-        let (services, shutdown) = (self.services.clone(), self.shutdown.clone());
         let mut tasks = self.tasks.lock().unwrap_or_else(PoisonError::into_inner);
         while let Some(ended) = tasks.try_join_next() {
             if let Err(error) = ended {
@@ -96,14 +121,14 @@ impl Sessions {
             }
         }
         tasks.spawn(async move {
-            Session::new(&services, caller, incoming, messages, queue).run(shutdown).await;
+            session.await;
             drop(place);
         });
-        Ok(answers)
+        Ok(())
     }
 }
 
-/// A session that is being opened.
+/// A session over gRPC that is being opened.
 struct SessionHandler {
     sessions: Sessions,
     messages: MessageCounter,
@@ -115,8 +140,29 @@ impl StreamingService<Calls> for SessionHandler {
     type Future = Ready<Result<Response<SendStream>, Status>>;
 
     fn call(&mut self, request: Request<Streaming<Calls>>) -> Self::Future {
-        let answers =
-            self.sessions.start(Caller::of(request.extensions()), request.into_inner(), self.messages.clone());
-        std::future::ready(answers.map(Response::new).map_err(Status::from))
+        let Self { sessions, messages } = self;
+        let caller = Caller::of(request.extensions());
+        let framing = GrpcFraming::new(request.into_inner(), messages.clone());
+        let (services, shutdown) = (sessions.services.clone(), sessions.shutdown.clone());
+        let (queue, answers) = SendQueue::new();
+        let session = async move { Session::new(&services, caller, framing, queue).run(shutdown).await };
+        let started = sessions.start(&sessions.grpc_places, session);
+        std::future::ready(started.map(|()| Response::new(answers)).map_err(Status::from))
     }
+}
+
+/// Returns the connection of a request that asks for a session in JSON, once it is upgraded.
+fn take_upgrade<B>(request: &mut HttpRequest<B>) -> Result<OnUpgrade, ApiError> {
+    if request.method() != Method::GET {
+        return Err(ApiError::MethodNotAllowed { method: request.method().to_string() });
+    }
+    let is_ours = |protocol: &HeaderValue| protocol.as_bytes().eq_ignore_ascii_case(JSON_PROTOCOL.as_bytes());
+    let is_asked = request.headers().get(header::UPGRADE).is_some_and(is_ours);
+    request.extensions_mut().remove::<OnUpgrade>().filter(|_| is_asked).ok_or_else(|| ApiError::Input {
+        code: Code::InputInvalid,
+        field: "upgrade",
+        detail: format!(
+            "a session needs HTTP/1.1 and the header `Upgrade: {JSON_PROTOCOL}`: send single requests if a proxy removes it"
+        ),
+    })
 }

@@ -12,7 +12,7 @@ use futures_util::future::join_all;
 use rocksdb::{ReadOptions, ReadTier};
 
 use super::read_times::RunningRead;
-use super::{GroupStore, StoreError};
+use super::{GroupStore, Store, StoreError};
 use crate::base::ids::{Digest, RecordKey};
 use crate::base::time::LogTime;
 use crate::base::{clock, limits, platform};
@@ -36,6 +36,13 @@ static CACHE_ONLY: LazyLock<ReadOptions> = LazyLock::new(|| {
 enum Tier {
     Cache,
     Disk,
+}
+
+impl Store {
+    /// Advances the time by which reads hang. The node calls it on every beat.
+    pub(crate) fn count_beat(&self) {
+        self.inner.reads.count_beat();
+    }
 }
 
 impl GroupStore {

@@ -3,11 +3,13 @@
 //!
 //! Only the read of one key is timed, and not the wait for its turn. A storm of replays fills the queue of any disk, and would
 //! follow the leader from node to node.
+//!
+//! Time is counted in the beats on which the node has run. By a clock, every read during a pause of the process would hang.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use crate::base::clock::{self, Monotonic};
+use crate::base::clock::BEAT;
 use crate::base::limits;
 
 const STALL: Duration = Duration::from_millis(limits::DISK_STALL_MS);
@@ -19,27 +21,36 @@ pub(super) struct ReadTimes(Arc<Mutex<State>>);
 
 #[derive(Default)]
 struct State {
+    /// The beats so far.
+    now: Duration,
     /// When each running read began. Each has a thread, so they are few.
-    running: Vec<Monotonic>,
+    running: Vec<Duration>,
     /// The end and the duration of the last read that has hung.
-    last_hung: Option<(Monotonic, Duration)>,
+    last_hung: Option<(Duration, Duration)>,
 }
 
 /// A read that runs until this is dropped.
 pub(crate) struct RunningRead {
     times: ReadTimes,
-    begun: Monotonic,
+    begun: Duration,
 }
 
 impl ReadTimes {
     pub(super) fn begin(&self) -> RunningRead {
-        let begun = clock::monotonic();
-        self.state().running.push(begun);
+        let mut state = self.state();
+        let begun = state.now;
+        state.running.push(begun);
         RunningRead { times: self.clone(), begun }
     }
 
+    pub(super) fn count_beat(&self) {
+        self.state().now += BEAT;
+    }
+
     pub(super) fn hung(&self) -> Option<Duration> {
-        self.state().hung(clock::monotonic())
+        let state = self.state();
+        let oldest = state.running.iter().map(|begun| state.now - *begun).max().filter(|so_far| *so_far > STALL);
+        oldest.max(state.last_hung.filter(|(ended, _)| state.now - *ended < PAUSE).map(|(_, took)| took))
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -49,23 +60,14 @@ impl ReadTimes {
 
 impl Drop for RunningRead {
     fn drop(&mut self) {
-        self.times.state().end(self.begun, clock::monotonic());
-    }
-}
-
-impl State {
-    fn end(&mut self, begun: Monotonic, now: Monotonic) {
-        if let Some(at) = self.running.iter().position(|other| *other == begun) {
-            self.running.swap_remove(at);
+        let mut state = self.times.state();
+        if let Some(at) = state.running.iter().position(|other| *other == self.begun) {
+            state.running.swap_remove(at);
         }
-        if now.since(begun) > STALL {
-            self.last_hung = Some((now, now.since(begun)));
+        let took = state.now - self.begun;
+        if took > STALL {
+            state.last_hung = Some((state.now, took));
         }
-    }
-
-    fn hung(&self, now: Monotonic) -> Option<Duration> {
-        let oldest = self.running.iter().map(|begun| now.since(*begun)).max().filter(|so_far| *so_far > STALL);
-        oldest.max(self.last_hung.filter(|(ended, _)| now.since(*ended) < PAUSE).map(|(_, took)| took))
     }
 }
 
@@ -73,13 +75,23 @@ impl State {
 mod tests {
     use super::*;
 
+    fn run_for(times: &ReadTimes, time: Duration) {
+        (0..time.as_millis() / BEAT.as_millis()).for_each(|_| times.count_beat());
+    }
+
     #[test]
     fn a_read_counts_from_the_limit_until_a_while_after_its_end() {
-        let (at, begun) = (Monotonic::at, Monotonic::at(Duration::ZERO));
-        let mut state = State { running: vec![begun, begun], last_hung: None };
-        state.end(begun, at(STALL));
-        assert_eq!([state.hung(at(STALL)), state.hung(at(2 * STALL))], [None, Some(2 * STALL)]);
-        state.end(begun, at(2 * STALL));
-        assert_eq!([state.hung(at(STALL + PAUSE)), state.hung(at(2 * STALL + PAUSE))], [Some(2 * STALL), None]);
+        let times = ReadTimes::default();
+        let (prompt, hung) = (times.begin(), times.begin());
+        run_for(&times, STALL);
+        drop(prompt);
+        assert_eq!(times.hung(), None);
+        run_for(&times, STALL);
+        assert_eq!(times.hung(), Some(2 * STALL));
+        drop(hung);
+        run_for(&times, PAUSE - BEAT);
+        assert_eq!(times.hung(), Some(2 * STALL));
+        times.count_beat();
+        assert_eq!(times.hung(), None);
     }
 }

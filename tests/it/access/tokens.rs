@@ -14,6 +14,7 @@ use super::{admin, code, ctl, request, send, session, start};
 use crate::certificates::{Authority, CLIENT_NAME, Identity};
 use crate::client::{self, Client};
 use crate::harness::{self, NodeCommand, TestFolder};
+use crate::json_session::{self, JsonSession};
 use crate::key_calls::{LAPSE_TIMEOUT, ReserveCall, TENANT};
 use crate::session::RawSession;
 use crate::{http, payload};
@@ -48,11 +49,17 @@ async fn an_expired_token_completes_its_grants_until_it_is_revoked() -> anyhow::
     ensure!(code(open, reserve("a")).await? == "unauthenticated", "it reads no response");
     ensure!(admin(place.data(), "token list")?.contains("(expired)"));
 
+    let mut in_json = JsonSession::open(node.address(), Some(&token)).await?;
     admin(place.data(), "token revoke shop")?;
     ensure!(code(open, third.clone()).await? == "unauthenticated");
+    let refused = in_json.call("release", &json!({ "tenant": TENANT, "key": "c", "token": "t" })).await?;
+    ensure!(refused.pointer("/body/code") == Some(&json!("unauthenticated")), "{refused}");
     let next = admin(place.data(), "token create shop --role service --tenant acme")?;
     ensure!(code(open, third.clone()).await? == "unauthenticated", "the name does not bring the old token back");
     ensure!(open.next().await?.is_none(), "the node ends the idle session");
+    ensure!(in_json.next().await?.is_none(), "and the one in JSON");
+    drop(in_json);
+    ensure!(JsonSession::open(node.address(), Some(&token)).await.is_err());
     node.stop().await?;
     let node = start(place.data(), "require").await?;
     ensure!(session(node.address(), &token).await.is_err());
@@ -103,6 +110,10 @@ async fn a_refusal_does_not_show_whether_a_tenant_or_a_key_exists() -> anyhow::R
     let owner = admin(place.data(), "token create shop --role service --tenant acme")?;
     let other = admin(place.data(), "token create other --role service --tenant other")?;
     grant(&mut session(node.address(), &owner).await?, "held").await?;
+    let mut foreign = JsonSession::open(node.address(), Some(&other)).await?;
+    let refused = foreign.call("reserve", &json_session::reserve("held", "a1")).await?;
+    ensure!(refused.pointer("/body/code") == Some(&json!("forbidden")), "{refused}");
+    drop(foreign);
     for (token, status) in [(None, 401), (Some(other.as_str()), 403)] {
         let lookup = async |key| send(node.address(), &format!("GET /v1/keys/{key}"), &Value::Null, token).await;
         let existing = lookup("acme/held").await?;

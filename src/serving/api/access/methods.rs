@@ -94,6 +94,7 @@ const TABLE: &[(&str, Rule)] = &[
     ("/grpc.health.v1.Health/Check", Public),
     ("/grpc.health.v1.Health/Watch", Public),
     ("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo", Public),
+    ("/v1/session", Needs(FinishGrant)),
     ("/v1/reserve", OnKey(v1::ReserveRequest::PERMISSION)),
     ("/v1/complete", OnKey(v1::CompleteRequest::PERMISSION)),
     ("/v1/release", OnKey(v1::ReleaseRequest::PERMISSION)),

@@ -5,13 +5,14 @@ use prost::Message;
 use serde::de::DeserializeOwned;
 
 use super::traffic::TrafficReport;
-use super::{extract, requests};
+use super::{extract, requests, session_messages};
 use crate::base::clock;
 use crate::base::limits::MAX_ENVELOPE_BODY_BYTES;
 use crate::serving::api::error::{ApiError, Code};
 use crate::serving::api::{decode, traffic};
 
-/// Parses bytes as each call on a key and as a report, in JSON and as a gRPC message. Returns the codes of the errors.
+/// Parses bytes as each call on a key and as a report, in JSON, as a line of a session and as a gRPC message.
+/// Returns the codes of the errors.
 #[must_use]
 pub fn refusals(bytes: &[u8]) -> Vec<Code> {
     fn json<T: DeserializeOwned, C>(bytes: &[u8], call: impl FnOnce(T) -> Result<C, ApiError>) -> Option<Code> {
@@ -38,6 +39,7 @@ pub fn refusals(bytes: &[u8]) -> Vec<Code> {
         grpc(bytes, |message: v1::LookupRequest| decode::lookup(&message)),
         grpc(bytes, |message: v1::ClaimRequest| decode::claim(message, now)),
         grpc(bytes, |message: v1::ResolveRequest| decode::resolve(message, MAX_ENVELOPE_BODY_BYTES)),
+        session_messages::parse_call(bytes).err().map(|malformed| malformed.error.code()),
         json(bytes, |body: TrafficReport| traffic::parse(body.into_message(), |_| true)),
         grpc(bytes, |message: v1::ReportTrafficRequest| traffic::parse(message, |_| true)),
     ];

@@ -1,19 +1,25 @@
-//! Encodes and decodes the messages of a session. Calls stay undecoded bytes at first, so that a malformed call fails
-//! alone. Answers are encoded into frames when they are ready.
+//! The framing of a session over gRPC. Calls stay undecoded bytes at first, so that a malformed call fails alone. Answers
+//! are encoded into frames when they are ready.
+
+use std::collections::VecDeque;
+use std::task::{Context, Poll, ready};
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use futures_util::StreamExt as _;
 use holdfast_client::proto::v1;
 use prost::Message;
-use tonic::Status;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
+use tonic::{Status, Streaming};
 
+use super::framing::{Framing, Malformed, Received, ResponseFrames};
 use crate::base::limits;
+use crate::serving::api::call_runner::CallResult;
+use crate::serving::api::error::{ApiError, from_decode_status};
+use crate::serving::api::request_body::MessageCounter;
 
-/// The tag of `SessionResponse.answers`.
+/// The tags of `SessionResponse`.
 const ANSWERS_TAG: u32 = 1;
-
-/// Bytes by which a frame grows: it holds tens of answers, and must not be copied for each.
-const FRAME_GROWTH_BYTES: usize = 4 * 1024;
+const LIMIT_TAG: u32 = 2;
 
 /// A `SessionRequest` with undecoded calls.
 #[derive(Clone, PartialEq, Eq, Message)]
@@ -25,42 +31,87 @@ pub(super) struct Calls {
 
 /// The only field that is read of a malformed `SessionCall`.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
-pub(super) struct CallId {
+struct CallId {
     /// `SessionCall.id`.
     #[prost(uint64, tag = "1")]
-    pub(super) id: u64,
+    id: u64,
 }
 
-/// Encoded `SessionResponse`s under construction.
-#[derive(Debug, Default)]
-pub(super) struct ResponseFrames {
-    full: Vec<BytesMut>,
-    last: BytesMut,
+/// The request stream of a session.
+pub(super) struct GrpcFraming {
+    incoming: Streaming<Calls>,
+    messages: MessageCounter,
+    final_status: Option<Status>,
 }
 
-impl ResponseFrames {
-    /// The first message of a session.
-    pub(super) fn with_hello() -> Self {
-        let hello = v1::SessionResponse { answers: Vec::new(), max_in_flight: limits::MAX_CALLS_PER_SESSION };
-        Self { full: Vec::new(), last: BytesMut::from(hello.encode_to_vec().as_slice()) }
+impl GrpcFraming {
+    /// `messages` counts the messages that are read.
+    pub(super) fn new(incoming: Streaming<Calls>, messages: MessageCounter) -> Self {
+        Self { incoming, messages, final_status: None }
+    }
+}
+
+impl Framing for GrpcFraming {
+    fn write_hello(&mut self, out: &mut ResponseFrames) {
+        push_limit(limits::MAX_CALLS_PER_SESSION, out);
     }
 
-    /// Adds an answer, to a new frame if the last one is full.
-    pub(super) fn push(&mut self, answer: &v1::SessionAnswer) {
-        let bytes = answer.encoded_len();
-        if !self.last.is_empty() && self.last.len().saturating_add(bytes) > limits::SESSION_FRAME_BYTES {
-            self.full.push(std::mem::take(&mut self.last));
+    fn poll_read(&mut self, context: &mut Context<'_>, pending: &mut VecDeque<Bytes>) -> Poll<Received> {
+        Poll::Ready(match ready!(self.incoming.poll_next_unpin(context)) {
+            Some(Ok(Calls { calls })) => {
+                self.messages.increment();
+                pending.extend(calls);
+                Received::Calls
+            }
+            Some(Err(status)) => {
+                self.final_status = Some(from_decode_status(&status).map_or(status, Status::from));
+                Received::End
+            }
+            None => Received::End,
+        })
+    }
+
+    fn decode(&self, bytes: Bytes) -> Result<v1::SessionCall, Malformed> {
+        v1::SessionCall::decode(bytes.clone()).map_err(|error| {
+            let id = CallId::decode(bytes).ok().map(|CallId { id }| id);
+            let subject = if id.is_some() { "the call" } else { "a call" };
+            Malformed { id, error: ApiError::Body(format!("{subject} cannot be decoded: {error}")) }
+        })
+    }
+
+    fn write_answer(&mut self, id: u64, result: CallResult, out: &mut ResponseFrames) {
+        match result {
+            Ok(answer) => push_answer(&v1::SessionAnswer { id, answer: Some(answer) }, out),
+            Err(error) => self.write_refusal(id, &error, out),
         }
-        // The reserve covers the tag and the length.
-        self.last.reserve(bytes.saturating_add(16).max(FRAME_GROWTH_BYTES));
-        prost::encoding::message::encode(ANSWERS_TAG, answer, &mut self.last);
     }
 
-    /// Returns the frames, in order.
-    pub(super) fn take(&mut self) -> impl Iterator<Item = BytesMut> {
-        let last = std::mem::take(&mut self.last);
-        std::mem::take(&mut self.full).into_iter().chain((!last.is_empty()).then_some(last))
+    fn write_refusal(&mut self, id: u64, error: &ApiError, out: &mut ResponseFrames) {
+        error.report();
+        let failure = v1::session_answer::Answer::Failure(error.to_failure());
+        push_answer(&v1::SessionAnswer { id, answer: Some(failure) }, out);
     }
+
+    fn write_max_new_calls(&mut self, limit: u32, out: &mut ResponseFrames) {
+        push_limit(limit, out);
+    }
+
+    fn fail(&mut self, error: ApiError) {
+        self.final_status = Some(error.to_status());
+    }
+
+    fn finish(&mut self, _: &mut ResponseFrames) -> Option<Status> {
+        self.final_status.take()
+    }
+}
+
+fn push_answer(answer: &v1::SessionAnswer, out: &mut ResponseFrames) {
+    prost::encoding::message::encode(ANSWERS_TAG, answer, out.frame_for(answer.encoded_len()));
+}
+
+/// If frames are joined, the last limit counts.
+fn push_limit(limit: u32, out: &mut ResponseFrames) {
+    prost::encoding::uint32::encode(LIMIT_TAG, &limit, out.frame_for(0));
 }
 
 /// Decodes [`Calls`] and writes encoded frames.
@@ -113,11 +164,12 @@ mod tests {
             let failure = v1::Failure { message: "m".repeat(bytes), ..v1::Failure::default() };
             v1::SessionAnswer { id, answer: Some(v1::session_answer::Answer::Failure(failure)) }
         };
-        let mut frames = ResponseFrames::with_hello();
+        let mut frames = ResponseFrames::default();
+        push_limit(limits::MAX_CALLS_PER_SESSION, &mut frames);
         let sizes =
             [10, limits::SESSION_FRAME_BYTES / 2, limits::SESSION_FRAME_BYTES / 2, limits::SESSION_FRAME_BYTES * 2, 1];
         for (id, bytes) in (1..).zip(sizes) {
-            frames.push(&answer(id, bytes));
+            push_answer(&answer(id, bytes), &mut frames);
         }
         let encoded: Vec<BytesMut> = frames.take().collect();
         assert_eq!(frames.take().count(), 0);

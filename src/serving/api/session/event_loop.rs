@@ -8,18 +8,19 @@
 //! running ones complete: another client may wait for one of them.
 
 use std::collections::VecDeque;
-use std::pin::{Pin, pin};
+use std::pin::pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::Stream as _;
 use holdfast_client::proto::v1;
-use prost::Message as _;
+use holdfast_client::proto::v1::reserve_response::Outcome;
+use holdfast_client::proto::v1::session_answer::Answer;
+use holdfast_client::proto::v1::session_call::Call;
 use tokio::sync::watch;
-use tonic::{Status, Streaming};
 
-use super::codec::{CallId, Calls, ResponseFrames};
+use super::framing::{Framing, Malformed, Received, ResponseFrames};
+use super::new_calls::{NewCallLimit, TimedGrant};
 use super::running_calls::{CallHead, RunningCalls};
 use super::send_queue::SendQueue;
 use crate::base::clock::{self, Monotonic};
@@ -27,11 +28,10 @@ use crate::base::limits;
 use crate::consensus::raft::propose_together;
 use crate::region::failure::Cause;
 use crate::serving::api::access::Caller;
-use crate::serving::api::call_runner::run_session_call;
-use crate::serving::api::error::{ApiError, from_decode_status};
+use crate::serving::api::call_runner::{CallResult, run_session_call};
+use crate::serving::api::error::ApiError;
 use crate::serving::api::grpc::Services;
 use crate::serving::api::key_reads::KeyRead;
-use crate::serving::api::request_body::MessageCounter;
 
 /// Calls that are started before the size of the send queue is checked again.
 const STARTS_PER_ROUND: usize = 64;
@@ -41,39 +41,37 @@ const ROUNDS_PER_POLL: usize = 16;
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 
 /// A session.
-pub(super) struct Session<'a> {
+pub(super) struct Session<'a, F> {
     services: &'a Services,
     caller: Caller,
-    /// `None` once no more calls are read.
-    incoming: Option<Streaming<Calls>>,
-    messages: MessageCounter,
+    framing: F,
+    /// `false` once no more calls are read.
+    is_reading: bool,
     send_queue: SendQueue,
     /// Calls that were read but not started, because too many are in flight.
     pending: VecDeque<Bytes>,
     running: RunningCalls<'a>,
     /// Bytes of the calls that were read but not answered.
     held_bytes: usize,
-    final_status: Option<Status>,
+    new_calls: NewCallLimit,
 }
 
-impl<'a> Session<'a> {
-    pub(super) fn new(
-        services: &'a Services,
-        caller: Caller,
-        incoming: Streaming<Calls>,
-        messages: MessageCounter,
-        send_queue: SendQueue,
-    ) -> Self {
+impl<'a, F: Framing> Session<'a, F> {
+    /// Creates a session, and queues its first message.
+    pub(super) fn new(services: &'a Services, caller: Caller, mut framing: F, send_queue: SendQueue) -> Self {
+        let mut hello = ResponseFrames::default();
+        framing.write_hello(&mut hello);
+        send_queue.push(hello.take());
         Self {
             services,
             caller,
-            incoming: Some(incoming),
-            messages,
+            framing,
+            is_reading: true,
             send_queue,
             pending: VecDeque::new(),
             running: RunningCalls::default(),
             held_bytes: 0,
-            final_status: None,
+            new_calls: NewCallLimit::default(),
         }
     }
 
@@ -90,8 +88,8 @@ impl<'a> Session<'a> {
                 open = false;
                 self.shut_down(&mut out);
             }
-            if self.incoming.is_some() && expired.as_mut().poll(context).is_ready() {
-                self.incoming = None;
+            if self.is_reading && expired.as_mut().poll(context).is_ready() {
+                self.is_reading = false;
             }
             self.poll(context, out)
         })
@@ -122,30 +120,27 @@ impl<'a> Session<'a> {
                 break;
             }
         }
-        let over = self.incoming.is_none() && self.pending.is_empty() && self.running.count() == 0;
+        let over = !self.is_reading && self.pending.is_empty() && self.running.count() == 0;
         if !over {
             return Poll::Pending;
         }
-        self.send_queue.close(self.final_status.take());
+        let final_status = self.framing.finish(&mut out);
+        self.send_queue.push(out.take());
+        self.send_queue.close(final_status);
         Poll::Ready(())
     }
 
     /// Reads one message of calls, if there is one and the limits allow it. Returns whether the state changed.
     fn read(&mut self, context: &mut Context<'_>) -> bool {
-        let room = self.pending.is_empty() && self.is_below_limits();
-        let Some(incoming) = self.incoming.as_mut().filter(|_| room) else { return false };
-        match Pin::new(incoming).poll_next(context) {
-            Poll::Pending => return false,
-            Poll::Ready(Some(Ok(Calls { calls }))) => {
-                self.messages.increment();
-                self.held_bytes = calls.iter().fold(self.held_bytes, |sum, call| sum.saturating_add(call.len()));
-                self.pending.extend(calls);
-            }
-            Poll::Ready(Some(Err(status))) => {
-                self.final_status = Some(from_decode_status(&status).map_or(status, Status::from));
-                self.incoming = None;
-            }
-            Poll::Ready(None) => self.incoming = None,
+        if !(self.is_reading && self.pending.is_empty() && self.is_below_limits()) {
+            return false;
+        }
+        let Poll::Ready(received) = self.framing.poll_read(context, &mut self.pending) else { return false };
+        self.held_bytes = self.pending.iter().fold(self.held_bytes, |sum, call| sum.saturating_add(call.len()));
+        match received {
+            Received::Calls => {}
+            Received::End => self.is_reading = false,
+            Received::Disconnect => self.disconnect(),
         }
         true
     }
@@ -169,11 +164,12 @@ impl<'a> Session<'a> {
 
     fn start_call(&mut self, bytes: Bytes, received: Monotonic, out: &mut ResponseFrames) {
         let held = bytes.len();
-        let refused = match v1::SessionCall::decode(bytes.clone()) {
+        let (id, error) = match self.framing.decode(bytes) {
             Ok(mut call) if !self.running.contains(call.id) => match self.caller.authorize_in_session(&mut call) {
                 Ok(()) => {
-                    let head = head_of(&call, held, received);
+                    let head = head_of(&call, held, received, self.new_calls.decided());
                     let read = KeyRead::in_session(&self.caller, &call);
+                    self.framing.begin(&call);
                     let call = run_session_call(self.services, call, received);
                     return self.running.push(head, read.audit_after(&self.services.router, call));
                 }
@@ -183,37 +179,54 @@ impl<'a> Session<'a> {
                 let error = ApiError::Body(format!("the call id {} is already in flight on this session", call.id));
                 (call.id, error)
             }
-            Err(error) => {
-                let Ok(CallId { id }) = CallId::decode(bytes) else {
-                    self.final_status = Some(ApiError::Body(format!("a call cannot be decoded: {error}")).to_status());
-                    return self.stop_reading();
-                };
-                (id, ApiError::Body(format!("the call cannot be decoded: {error}")))
+            Err(Malformed { id: Some(id), error }) => (id, error),
+            Err(Malformed { id: None, error }) => {
+                self.framing.fail(error);
+                return self.stop_reading();
             }
         };
         self.held_bytes = self.held_bytes.saturating_sub(held);
-        let (id, error) = refused;
-        out.push(&failure_answer(id, &error));
+        self.framing.write_refusal(id, &error, out);
     }
 
     /// Runs the calls that can go on, and encodes the answers. Returns whether there were any.
     fn collect(&mut self, context: &mut Context<'_>, out: &mut ResponseFrames) -> bool {
         let before = self.running.count();
-        self.running.advance(context, |CallHead { id, bytes, timeout_ms, .. }, answer| {
-            self.held_bytes = self.held_bytes.saturating_sub(bytes);
-            out.push(&match answer.unwrap_or_else(|| Err(timeout_error(timeout_ms))) {
-                Ok(answer) => v1::SessionAnswer { id, answer: Some(answer) },
-                Err(error) => failure_answer(id, &error),
-            });
+        let mut oldest_grant: Option<CallHead> = None;
+        self.running.advance(context, |head, result| {
+            self.held_bytes = self.held_bytes.saturating_sub(head.bytes);
+            let result = result.unwrap_or_else(|| Err(timeout_error(head.timeout_ms)));
+            if head.is_new && result.is_ok() {
+                self.new_calls.count_decided();
+            }
+            if head.is_new && is_grant(&result) && oldest_grant.is_none_or(|oldest| head.received < oldest.received) {
+                oldest_grant = Some(head);
+            }
+            self.framing.write_answer(head.id, result, out);
         });
-        self.running.count() < before
+        let answered = before - self.running.count();
+        if answered > 0 {
+            self.adjust_new_calls(answered, oldest_grant, out);
+        }
+        answered > 0
+    }
+
+    fn adjust_new_calls(&mut self, answered: usize, oldest_grant: Option<CallHead>, out: &mut ResponseFrames) {
+        if !self.services.router.region().is_behind() {
+            self.new_calls.raise(answered);
+        } else if let Some(CallHead { received, decided_before, .. }) = oldest_grant {
+            self.new_calls.fit_to(TimedGrant { took: clock::monotonic().since(received), decided_before });
+        }
+        if let Some(limit) = self.new_calls.take_change() {
+            self.framing.write_max_new_calls(limit, out);
+        }
     }
 
     /// The node shuts down: nothing more is read, waiting calls are sent to another node, the others are answered.
     fn shut_down(&mut self, out: &mut ResponseFrames) {
-        self.incoming = None;
+        self.is_reading = false;
         for waiting in self.running.cancel(|call| call.may_wait) {
-            out.push(&failure_answer(waiting.id, &shutdown_error()));
+            self.framing.write_answer(waiting.id, Err(shutdown_error()), out);
         }
     }
 
@@ -225,20 +238,23 @@ impl<'a> Session<'a> {
     }
 
     fn stop_reading(&mut self) {
-        self.incoming = None;
+        self.is_reading = false;
         self.pending.clear();
     }
 }
 
-fn head_of(call: &v1::SessionCall, bytes: usize, received: Monotonic) -> CallHead {
-    let may_wait = matches!(&call.call, Some(v1::session_call::Call::Reserve(reserve)) if reserve.wait_ms() > 0);
-    let is_reserve = matches!(call.call, Some(v1::session_call::Call::Reserve(_)));
-    CallHead { id: call.id, bytes, may_wait, is_reserve, received, timeout_ms: call.timeout_ms }
+fn head_of(call: &v1::SessionCall, bytes: usize, received: Monotonic, decided_before: u64) -> CallHead {
+    let may_wait = matches!(&call.call, Some(Call::Reserve(reserve)) if reserve.wait_ms() > 0);
+    let is_reserve = matches!(call.call, Some(Call::Reserve(_)));
+    let is_new = match call.call {
+        Some(Call::Reserve(_) | Call::Lookup(_) | Call::Claim(_) | Call::Resolve(_)) => !may_wait,
+        Some(Call::Complete(_) | Call::Release(_) | Call::Extend(_) | Call::Checkpoint(_)) | None => false,
+    };
+    CallHead { id: call.id, bytes, may_wait, is_reserve, is_new, decided_before, received, timeout_ms: call.timeout_ms }
 }
 
-fn failure_answer(id: u64, error: &ApiError) -> v1::SessionAnswer {
-    error.report();
-    v1::SessionAnswer { id, answer: Some(v1::session_answer::Answer::Failure(error.to_failure())) }
+fn is_grant(result: &CallResult) -> bool {
+    matches!(result, Ok(Answer::Reserve(v1::ReserveResponse { outcome: Some(Outcome::Granted(_)), .. })))
 }
 
 fn timeout_error(timeout_ms: u32) -> ApiError {

@@ -27,6 +27,10 @@ pub(super) struct CallHead {
     pub(super) may_wait: bool,
     /// The call is a Reserve, which is of no use once its caller has left.
     pub(super) is_reserve: bool,
+    /// The call counts against the client's limit of new calls.
+    pub(super) is_new: bool,
+    /// The new calls that the session had decided when this one started.
+    pub(super) decided_before: u64,
     pub(super) received: Monotonic,
     /// 0: none.
     pub(super) timeout_ms: u32,
@@ -132,8 +136,16 @@ mod tests {
         let (mut running, received, mut ended) = (RunningCalls::default(), clock::monotonic(), Vec::new());
         // Timeout and duration in minutes. The timer is set for call 2, which is answered before.
         for (id, (timeout, takes)) in (0..).zip([(50, 999), (10, 999), (2, 1), (0, 500), (400, 30)]) {
-            let head =
-                CallHead { id, bytes: 0, may_wait: false, is_reserve: false, received, timeout_ms: timeout * 60_000 };
+            let head = CallHead {
+                id,
+                bytes: 0,
+                may_wait: false,
+                is_reserve: false,
+                is_new: true,
+                decided_before: 0,
+                received,
+                timeout_ms: timeout * 60_000,
+            };
             let call = sleep(Duration::from_secs(takes * 60)).map(|()| Ok(Answer::Lookup(LookupResponse::default())));
             running.push(head, Box::pin(call));
         }

@@ -12,7 +12,6 @@ use bytes::BytesMut;
 use futures_util::Stream;
 use tonic::Status;
 
-use super::codec::ResponseFrames;
 use crate::base::limits;
 
 /// The session's end of the queue.
@@ -101,13 +100,6 @@ impl SendQueue {
         let taker = inside.connection_waker.take();
         drop(inside);
         wake(taker);
-    }
-}
-
-impl SendStream {
-    /// Adds the first message of the session.
-    pub(super) fn send_hello(&self) {
-        self.0.push(ResponseFrames::with_hello().take());
     }
 }
 
