@@ -46,6 +46,7 @@ mod grant;
 mod key_queries;
 #[cfg(any(feature = "saga", feature = "tower"))]
 pub(crate) mod lease_keepalive;
+mod load;
 mod local_endpoints;
 mod node;
 mod probes;
@@ -256,7 +257,7 @@ impl Client {
 
     /// Reserves a key in this client's own cluster.
     async fn reserve_here(&self, reserve: Reserve, nonce_prefix: &[u8]) -> Result<ReserveResponse, Error> {
-        let Reserve { mut request, wait, fails_closed } = reserve;
+        let Reserve { mut request, wait, fails_closed, is_new_request } = reserve;
         request.nonce = [nonce_prefix, &self.nonce()].concat().into();
         if request.client_version.is_empty() {
             request.client_version.clone_from(&self.0.settings.client_version);
@@ -264,7 +265,7 @@ impl Client {
         let (tenant, key) = (request.tenant.clone(), request.key.clone());
         let partition = self.partition(&tenant, &key);
         let call = Call::Reserve(request);
-        let result = self.call_borrowed(&call, CallOptions { partition, wait }).await;
+        let result = self.call_borrowed(&call, CallOptions { partition, wait, is_new_request }).await;
         if let Call::Reserve(request) = &call
             && fails_closed
             && withdrawals::may_leave_grant(&result)
@@ -364,7 +365,7 @@ impl Client {
         let (tenant, key) = (request.tenant.clone(), request.key.clone());
         let partition = self.partition(&tenant, &key);
         let CallResponse { response: answer, sent, .. } =
-            self.call(Call::Claim(request), CallOptions { partition, wait: Duration::ZERO }).await?;
+            self.call(Call::Claim(request), CallOptions::on(partition)).await?;
         use v1::claim_response::Outcome as Wire;
         let unknown = || SendError::unknown_outcome().into_error(Certainty::Definite);
         let Answer::Claim(v1::ClaimResponse { outcome: Some(outcome), .. }) = answer else {
@@ -392,15 +393,25 @@ impl Client {
     /// # Errors
     /// If no node responds.
     pub async fn lookup(&self, tenant: &str, key: &str) -> Result<Option<v1::Record>, Error> {
+        self.lookup_for(tenant, key, false).await
+    }
+
+    /// The lookup for a new request of the layer waits only briefly for a node that is behind.
+    pub(crate) async fn lookup_for(
+        &self,
+        tenant: &str,
+        key: &str,
+        is_new_request: bool,
+    ) -> Result<Option<v1::Record>, Error> {
         match &self.0.settings.move_to {
-            None => self.lookup_here(tenant, key).await,
+            None => self.lookup_here(tenant, key, is_new_request).await,
             Some(new) => Box::pin(tenant_move::lookup(self, new, tenant, key)).await,
         }
     }
 
-    async fn lookup_here(&self, tenant: &str, key: &str) -> Result<Option<v1::Record>, Error> {
+    async fn lookup_here(&self, tenant: &str, key: &str, is_new_request: bool) -> Result<Option<v1::Record>, Error> {
         let call = Call::Lookup(v1::LookupRequest { tenant: tenant.to_owned(), key: key.to_owned() });
-        let sending = CallOptions { partition: self.partition(tenant, key), wait: Duration::ZERO };
+        let sending = CallOptions { is_new_request, ..CallOptions::on(self.partition(tenant, key)) };
         let Answer::Lookup(v1::LookupResponse { record, .. }) = self.call(call, sending).await?.response else {
             return Err(SendError::unknown_outcome().into_error(Certainty::Definite));
         };
@@ -495,7 +506,7 @@ impl Client {
     async fn release(&self, names: GrantId) -> Result<Held, Error> {
         let GrantId { tenant, key, token, partition, lost } = names;
         let call = Call::Release(v1::ReleaseRequest { tenant, key, token });
-        let answered = self.call(call, CallOptions { partition, wait: Duration::ZERO }).await?;
+        let answered = self.call(call, CallOptions::on(partition)).await?;
         let Answer::Release(v1::ReleaseResponse { outcome: Some(outcome), .. }) = answered.response else {
             return Err(SendError::unknown_outcome().into_error(Certainty::Definite));
         };

@@ -11,8 +11,9 @@ use std::time::Duration;
 use rand::Rng as _;
 
 use super::clock::Moment;
-use super::cluster_view::{ClusterView, Picked};
+use super::cluster_view::{ClusterView, Picked, Standing};
 use super::error::{Certainty, Error, SendError, codes};
+use super::load::Patience;
 use super::node::GrpcChannel;
 use super::questions::{WatchedSend, reach_of_moves};
 use super::retry::Backoff;
@@ -37,6 +38,15 @@ pub(super) struct CallOptions {
     pub(super) partition: Option<u16>,
     /// How long the store may wait for another attempt that is in flight.
     pub(super) wait: Duration,
+    /// See [`Patience`].
+    pub(super) is_new_request: bool,
+}
+
+impl CallOptions {
+    /// For a call that does not wait for another attempt.
+    pub(super) fn on(partition: Option<u16>) -> Self {
+        Self { partition, ..Self::default() }
+    }
 }
 
 /// The nodes that may answer a call.
@@ -52,7 +62,7 @@ struct Dispatch {
     picked: Picked,
     /// What is left of the call's wait.
     wait_left: Duration,
-    limit: Duration,
+    patience: Patience,
 }
 
 /// What limits the resends of a call.
@@ -79,7 +89,7 @@ struct Progress<'a> {
     tried: &'a [u32],
     /// When the last send began.
     sent: Moment,
-    deadline: Moment,
+    patience: Patience,
     has_met_overload: bool,
 }
 
@@ -100,12 +110,12 @@ impl Client {
 
     /// Like [`Client::call`], for a caller that needs the call afterwards.
     pub(super) async fn call_borrowed(&self, call: &Call, sending: CallOptions) -> Result<CallResponse, Error> {
-        let send = |Dispatch { picked, wait_left, limit }| {
+        let send = |Dispatch { picked, wait_left, patience }| {
             let prepared = self.0.prepare(call.clone(), sending.partition, wait_left, picked.far);
             async move {
-                let answer = picked.node.call(prepared, limit).await?;
+                let (answer, sent) = picked.node.call(prepared, patience).await?;
                 self.0.update_view(call, &answer, &picked);
-                Ok(answer)
+                Ok((answer, sent))
             }
         };
         let resending = Resending {
@@ -114,7 +124,10 @@ impl Client {
             is_local: matches!(call, Call::Reserve(of) if self.0.view().local_endpoints.contains(&of.tenant, &of.endpoint)),
             moves: reach_of_moves(call),
         };
-        self.send_with_resends(sending, resending, send, is_in_progress).await
+        // Leases count from when the send has left the queue. A long wait there would use them up.
+        let CallResponse { response: (response, sent), earlier, .. } =
+            self.send_with_resends(sending, resending, send, |(answer, _)| is_in_progress(answer)).await?;
+        Ok(CallResponse { response, sent, earlier })
     }
 
     /// Like [`Client::call`], for a method that sessions do not carry. `method` gets what is left of `wait`.
@@ -148,18 +161,18 @@ impl Client {
         F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
     {
         let method = &method;
-        let send = |Dispatch { picked, wait_left, limit }| async move {
-            picked.node.request(limit, |channel| method(channel, wait_left)).await
+        let send = |Dispatch { picked, wait_left, patience }| async move {
+            picked.node.request(patience.limit, |channel| method(channel, wait_left)).await
         };
-        Ok(Box::pin(self.send_with_resends(CallOptions { partition: None, wait }, resending, send, |_| false))
+        Ok(Box::pin(self.send_with_resends(CallOptions { wait, ..CallOptions::default() }, resending, send, |_| false))
             .await?
             .response)
     }
 
     /// Requests the topology with the resends of a call, and updates the view.
     pub(super) async fn topology(&self) -> Result<v1::TopologyResponse, Error> {
-        let send = |Dispatch { picked, limit, .. }| async move {
-            let topology = picked.node.topology(limit).await?;
+        let send = |Dispatch { picked, patience, .. }| async move {
+            let topology = picked.node.topology(patience.limit).await?;
             self.0.view().apply_topology(topology.clone(), picked.far, &self.0.settings);
             Ok(topology)
         };
@@ -173,7 +186,7 @@ impl Client {
         send: impl Fn(Dispatch) -> F,
         is_in_progress: fn(&T) -> bool,
     ) -> Result<CallResponse<T>, Error> {
-        let CallOptions { partition, wait } = sending;
+        let CallOptions { partition, wait, is_new_request } = sending;
         let settings = &self.0.settings;
         let started = Moment::now();
         let wait_until = started.plus(wait);
@@ -194,13 +207,15 @@ impl Client {
                 return Err(SendError::permanent(codes::UNREACHABLE, Certainty::Definite, message).into_error(earlier));
             };
             let limit = deadline.since(sent).min(settings.attempt_timeout.saturating_add(wait_left));
+            let least_left = settings.attempt_timeout.min(settings.deadline) / 2;
+            let patience = Patience { limit, deadline, least_left, is_new_request };
             let token_generation = settings.auth.generation();
             // A send that waits for another attempt is late on purpose.
             let moves = resending.moves.filter(|_| wait_left.is_zero() && overload.is_none());
             let watched = moves.and_then(|reach| self.0.watched(&picked, &tried, partition, sent, reach));
             let is_timed = watched.is_some();
             let result =
-                self.watch_send(watched, pin!(send(Dispatch { picked: picked.clone(), wait_left, limit }))).await;
+                self.watch_send(watched, pin!(send(Dispatch { picked: picked.clone(), wait_left, patience }))).await;
             let mut failed = match result {
                 // The send is dropped, never released: a grant that it gets is the one that the next send returns.
                 Err(destination) => {
@@ -244,7 +259,7 @@ impl Client {
                 resending.reach = Reach::OwnRegion;
             }
             earlier = combined_certainty(earlier, failed.certainty);
-            let progress = Progress { tried: &tried, sent, deadline, has_met_overload: overload.is_some() };
+            let progress = Progress { tried: &tried, sent, patience, has_met_overload: overload.is_some() };
             match self.0.decide_retry(&failed, partition, resending, progress) {
                 RetryDecision::Fail => {
                     // A resend that fails must not turn an overload into an outage either.
@@ -357,7 +372,9 @@ impl Inner {
     fn attribute_to_load(&self, failed: SendError, serial: u32, sent: Moment, limit: Duration) -> SendError {
         let (now, mut view) = (Moment::now(), self.view());
         if failed.is_overloaded() {
-            view.record_refusal(serial, now);
+            if !failed.got_no_place {
+                view.record_refusal(serial, now);
+            }
             return failed;
         }
         let is_temporary = failed.retry_after.is_some() && !codes::is_access_denied(&failed.code);
@@ -373,7 +390,7 @@ impl Inner {
         resending: Resending,
         progress: Progress<'_>,
     ) -> RetryDecision {
-        let Progress { tried, sent, deadline, has_met_overload } = progress;
+        let Progress { tried, sent, patience, has_met_overload } = progress;
         let Some(&serial) = tried.last() else { return RetryDecision::Fail };
         let now = Moment::now();
         let mut view = self.view();
@@ -395,11 +412,17 @@ impl Inner {
         }
         let Some(retry_after) = failed.retry_after else { return RetryDecision::Fail };
         let resends = u32::try_from(tried.len().saturating_sub(1)).unwrap_or(u32::MAX);
-        if resends.saturating_add(1) >= self.settings.attempts {
+        // A call that got no place has waited for as long as it may.
+        if resends.saturating_add(1) >= self.settings.attempts || failed.got_no_place {
             return RetryDecision::Fail;
         }
         let is_wrong_node = failed.node_unresponsive || (failed.leader.is_some() && !failed.is_overloaded());
-        let another_node = is_wrong_node && view.has_untried_node(resending.reach, tried);
+        // It has cost no node any work. The last node of a region is suspect, because it fails new keys, but it still replays.
+        let leaves_refusal = failed.code == codes::UNREACHABLE
+            && now.since(sent) < patience.limit / 3
+            && view.has_untried_node(resending.reach, tried, Standing::Suspect);
+        let another_node =
+            leaves_refusal || (is_wrong_node && view.has_untried_node(resending.reach, tried, Standing::Trusted));
         let random: f64 = view.random.random();
         let pause = retry_pause(another_node, retry_after, &self.settings.backoff, resends, random);
         // All calls in flight on a silent node fail together, and may be more than the budget holds. Moving them
@@ -408,8 +431,9 @@ impl Inner {
             another_node && failed.node_unresponsive && !has_met_overload && (was_node_silent || is_reconnected);
         let is_shed = resending.is_reserve && failed.is_overloaded();
         let budget = if is_shed { &mut view.overload_budget } else { &mut view.budget };
-        let is_free = leaves_silence && !budget.is_off();
-        if pause >= deadline.since(now) || !(is_free || budget.try_resend(now)) {
+        let is_free = (leaves_silence || leaves_refusal) && !budget.is_off();
+        let needed = if is_shed { pause.saturating_add(patience.least_left) } else { pause };
+        if needed >= patience.deadline.since(now) || !(is_free || budget.try_resend(now)) {
             return RetryDecision::Fail;
         }
         RetryDecision::RetryAfter(pause)
@@ -461,7 +485,8 @@ mod tests {
             };
             assert_eq!(pick_after_topology(), 1);
             let now = Moment::now();
-            let progress = Progress { tried: &[1], sent: now, deadline: now, has_met_overload: false };
+            let progress =
+                Progress { tried: &[1], sent: now, patience: Patience::of(Duration::ZERO), has_met_overload: false };
             client.0.decide_retry(&failed, Some(0), Resending { is_reserve: true, ..Resending::READ }, progress);
             client.0.view().set_leader(0, 2);
             assert_eq!(pick_after_topology(), 2);
@@ -477,12 +502,26 @@ mod tests {
             let client = Client::builder().nodes(["127.0.0.1:1", "127.0.0.1:2"]).connect_lazy().unwrap();
             let failed = SendError { connection_silent, ..timeout.clone() };
             let (sent, deadline) = (Moment::now(), Moment::now().plus(Duration::from_secs(3_600)));
+            let patience = Patience::of(Duration::from_secs(3_600));
             let are_all_resent = (0..10_000).map(|call| 1 + call % 2).all(|serial| {
                 client.0.view().record_work(serial, deadline);
-                let progress = Progress { tried: &[serial], sent, deadline, has_met_overload: false };
+                let progress = Progress { tried: &[serial], sent, patience, has_met_overload: false };
                 client.0.decide_retry(&failed, None, Resending::READ, progress) != RetryDecision::Fail
             });
             assert_eq!(are_all_resent, connection_silent);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_refused_connection_needs_no_budget_for_the_next_node_even_if_that_is_suspect() {
+        let refused = SendError::connection_error(codes::UNREACHABLE, Certainty::Definite, String::new());
+        let client = Client::builder().nodes(["127.0.0.1:1", "127.0.0.1:2"]).connect_lazy().unwrap();
+        client.0.view().suspect(2, Moment::now());
+        let (sent, patience) = (Moment::now(), Patience::of(Duration::from_secs(3_600)));
+        let progress = Progress { tried: &[1], sent, patience, has_met_overload: false };
+        for _ in 0..10_000 {
+            let decision = client.0.decide_retry(&refused, None, Resending::READ, progress);
+            assert_eq!(decision, RetryDecision::RetryAfter(Duration::ZERO));
         }
     }
 

@@ -75,7 +75,7 @@ struct Member {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Standing {
+pub(super) enum Standing {
     Trusted,
     /// It has failed, and gets a call only if no other node is left.
     Suspect,
@@ -258,9 +258,10 @@ impl ClusterView {
         members().nth(destination(&candidates, leader, late)?).map(Member::picked)
     }
 
-    /// Whether there is a node within reach that this call was not sent to and that is not a suspect.
-    pub(super) fn has_untried_node(&self, reach: Reach, tried: &[u32]) -> bool {
-        self.within(reach).any(|member| !tried.contains(&member.serial) && member.standing == Standing::Trusted)
+    /// Whether there is a node within reach that this call was not sent to, and that is trusted or has this standing.
+    pub(super) fn has_untried_node(&self, reach: Reach, tried: &[u32], standing: Standing) -> bool {
+        let mut untried = self.within(reach).filter(|member| !tried.contains(&member.serial));
+        untried.any(|member| member.standing == Standing::Trusted || member.standing == standing)
     }
 
     fn within(&self, reach: Reach) -> impl Iterator<Item = &Member> {

@@ -145,6 +145,8 @@ pub(super) struct SendError {
     pub(super) connection_silent: bool,
     /// The send timed out behind other calls of its session, which the node is still answering.
     pub(super) is_behind: bool,
+    /// This client refused the call as `overloaded`, after its wait for a place.
+    pub(super) got_no_place: bool,
 }
 
 impl SendError {
@@ -160,6 +162,7 @@ impl SendError {
             node_unresponsive: true,
             connection_silent: false,
             is_behind: false,
+            got_no_place: false,
         }
     }
 
@@ -182,6 +185,7 @@ impl SendError {
             node_unresponsive: false,
             connection_silent: false,
             is_behind: false,
+            got_no_place: false,
         }
     }
 
@@ -203,6 +207,7 @@ impl SendError {
             node_unresponsive: false,
             connection_silent: false,
             is_behind: false,
+            got_no_place: false,
         }
     }
 
@@ -224,6 +229,7 @@ impl SendError {
             node_unresponsive: false,
             connection_silent: false,
             is_behind: false,
+            got_no_place: false,
         }
     }
 

@@ -249,7 +249,7 @@ impl Grant {
     }
 
     fn call_options(&self) -> CallOptions {
-        CallOptions { partition: self.id.partition, wait: Duration::ZERO }
+        CallOptions::on(self.id.partition)
     }
 
     /// Stores the response of the effect. Retry until it succeeds: the effect has been executed, and every retry of the

@@ -11,6 +11,7 @@ use tonic::transport::{Channel, Endpoint};
 
 use super::clock::Moment;
 use super::error::{Certainty, SendError, codes};
+use super::load::Patience;
 use super::session::{GrpcClient, Session};
 use super::{BearerAuth, Settings, Transport};
 use crate::proto::v1;
@@ -119,15 +120,19 @@ impl Node {
         &self.address
     }
 
-    /// Sends a call and waits for its response, for at most `limit`. Connects first if necessary.
-    pub(super) async fn call(&self, call: Call, limit: Duration) -> Result<Answer, SendError> {
+    /// Sends a call, and returns its response and when it was sent. Connects first if necessary.
+    pub(super) async fn call(&self, call: Call, patience: Patience) -> Result<(Answer, Moment), SendError> {
         let line = self.next_slot()?;
-        let (connection, limit) = self.connection(line, limit).await?;
+        let (connection, limit) = self.connection(line, patience.limit).await?;
         let received = connection.received.load(Ordering::Relaxed);
         let mut response = match &connection.session {
-            Some(session) => session.call(call, limit).await,
+            Some(session) => session.call(call, Patience { limit, ..patience }).await,
             // Boxed, like connecting: both are many times larger than a call in a session.
-            None => Box::pin(with_timeout(limit, unary_call(connection.client.clone(), call))).await,
+            None => {
+                let sent = Moment::now();
+                let response = Box::pin(with_timeout(limit, unary_call(connection.client.clone(), call))).await;
+                response.map(|answer| (answer, sent))
+            }
         };
         line.note_result(&connection, received, response.as_mut().err());
         response

@@ -17,6 +17,7 @@ use super::Inner;
 use super::clock::{Moment, wall_unix_ms};
 use super::cluster_view::Picked;
 use super::error::{SendError, codes};
+use super::load::Patience;
 use super::node::Node;
 use crate::proto::v1;
 use crate::proto::v1::reservations_client::ReservationsClient;
@@ -134,7 +135,7 @@ async fn repeat(node: &Node, mut completions: Vec<&mut Completion>, limit: Durat
 
 async fn send(node: &Node, request: Bytes, limit: Duration) -> Result<(), SendError> {
     let request = v1::CompleteRequest::decode(request).expect("this client has encoded the request");
-    node.call(Call::Complete(request), limit).await.map(drop)
+    node.call(Call::Complete(request), Patience::of(limit)).await.map(drop)
 }
 
 impl Queue {

@@ -3,7 +3,6 @@
 //!
 //! A caller that stops waiting abandons its call: a queued one is not sent, and the response to a sent one is dropped.
 
-use std::collections::hash_map::Entry;
 use std::collections::{HashMap, VecDeque};
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -20,6 +19,7 @@ use tonic::{Status, Streaming};
 use super::BearerAuth;
 use super::clock::Moment;
 use super::error::{Certainty, SendError, codes};
+use super::load::{NodeLoad, Patience, Waiting};
 use crate::proto::v1;
 use crate::proto::v1::reservations_client::ReservationsClient;
 use crate::proto::v1::session_answer::Answer;
@@ -34,7 +34,8 @@ const FRAME_BYTES: usize = 64 * 1024;
 
 /// The generated client, on one connection.
 pub(super) type GrpcClient = ReservationsClient<InterceptedService<Channel, BearerAuth>>;
-type CallResult = Result<Answer, SendError>;
+/// The response to a call, and when the call was sent.
+type CallResult = Result<(Answer, Moment), SendError>;
 
 /// An open session. Clones share it; it ends with the last one.
 #[derive(Clone, Debug)]
@@ -65,8 +66,10 @@ struct SessionState {
     /// Calls that were sent and have no response yet.
     in_flight: usize,
     max_in_flight: usize,
-    /// The last call that the node has decided or refused for its load, and when. Its caller may have left.
-    last_answer: Option<(u64, Moment)>,
+    /// Those of them that came from `queue`, which the node limits further while it is behind.
+    new_in_flight: usize,
+    max_new_calls: usize,
+    node: NodeLoad,
     send_waker: Option<Waker>,
     /// The session has ended.
     ended: bool,
@@ -78,24 +81,85 @@ impl SessionState {
         self.grant_calls.len() + self.queue.len() + self.waiting_reserves.len()
     }
 
-    fn queue_of(&mut self, call: &v1::SessionCall) -> &mut VecDeque<v1::SessionCall> {
-        match &call.call {
-            Some(Call::Complete(_) | Call::Release(_) | Call::Extend(_) | Call::Checkpoint(_)) => &mut self.grant_calls,
-            Some(Call::Reserve(reserve)) if reserve.wait_ms.is_some() => &mut self.waiting_reserves,
-            Some(Call::Reserve(_) | Call::Lookup(_) | Call::Claim(_) | Call::Resolve(_)) | None => &mut self.queue,
+    fn queue_of(&mut self, kind: Kind) -> &mut VecDeque<v1::SessionCall> {
+        match kind {
+            Kind::OfGrant => &mut self.grant_calls,
+            Kind::New => &mut self.queue,
+            Kind::WaitsForAttempt => &mut self.waiting_reserves,
+        }
+    }
+
+    fn has_place(&self, kind: Kind) -> bool {
+        match kind {
+            Kind::OfGrant => self.in_flight < self.max_in_flight,
+            Kind::New => self.in_flight < self.max_in_flight && self.new_in_flight < self.max_new_calls,
+            Kind::WaitsForAttempt => self.in_flight < self.max_in_flight - self.max_in_flight / 4,
+        }
+    }
+
+    /// The limit of new calls while the node is not behind.
+    fn usual_new_calls(&self) -> usize {
+        self.max_in_flight - self.max_in_flight / 8
+    }
+}
+
+/// The queue of a call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Kind {
+    OfGrant,
+    New,
+    WaitsForAttempt,
+}
+
+impl Kind {
+    fn of(call: &Call) -> Self {
+        match call {
+            Call::Complete(_) | Call::Release(_) | Call::Extend(_) | Call::Checkpoint(_) => Self::OfGrant,
+            Call::Reserve(reserve) if reserve.wait_ms.is_some() => Self::WaitsForAttempt,
+            Call::Reserve(_) | Call::Lookup(_) | Call::Claim(_) | Call::Resolve(_) => Self::New,
         }
     }
 }
 
 /// A call without a response.
 #[derive(Debug)]
-enum Slot {
-    /// In the queue.
-    Queued(oneshot::Sender<CallResult>),
-    /// Sent.
-    Sent(oneshot::Sender<CallResult>),
-    /// Sent, and its caller has stopped waiting.
-    Abandoned,
+struct Slot {
+    /// `None` once the caller of a sent call has stopped waiting.
+    caller: Option<oneshot::Sender<CallResult>>,
+    kind: Kind,
+    patience: Patience,
+    queued_at: Moment,
+    /// `None` while it is in the queue.
+    sent_at: Option<Moment>,
+}
+
+impl Slot {
+    /// When to look at the call again, or its failure. That is definite if the call was never sent.
+    fn judge(&self, id: u64, node: &NodeLoad, now: Moment) -> Result<Moment, SendError> {
+        let Some(sent) = self.sent_at else {
+            let no_place = || {
+                let message = format!("the call got no place in {} ms", now.since(self.queued_at).as_millis());
+                SendError::connection_error(codes::DEADLINE, Certainty::Definite, message)
+            };
+            return match self.patience.judge(self.queued_at, node, now) {
+                Waiting::Until(again) => Ok(again),
+                Waiting::Overload => Err(SendError { got_no_place: true, ..no_place().into_overload() }),
+                Waiting::Outage => Err(no_place()),
+            };
+        };
+        let ends_at = sent.plus(self.patience.limit).min(self.patience.deadline);
+        if now < ends_at {
+            return Ok(ends_at);
+        }
+        let message = format!("no response within {} ms", ends_at.since(sent).as_millis());
+        let timeout = SendError::connection_error(codes::DEADLINE, Certainty::Indefinite, message);
+        Err(SendError { is_behind: node.has_delayed(id, sent, now), ..timeout })
+    }
+
+    fn answer(self, result: CallResult) {
+        // The caller may have stopped waiting meanwhile.
+        let _gone = self.caller.map(|caller| caller.send(result));
+    }
 }
 
 impl Session {
@@ -110,7 +174,11 @@ impl Session {
             let message = "the node ended the session before its first message".to_owned();
             return Err(SendError::connection_error(codes::CONNECTION_LOST, Certainty::Definite, message));
         }
-        shared.state().max_in_flight = usize::try_from(most).unwrap_or(usize::MAX);
+        {
+            let mut inside = shared.state();
+            inside.max_in_flight = usize::try_from(most).unwrap_or(usize::MAX);
+            inside.max_new_calls = inside.usual_new_calls();
+        }
         let mut reader = JoinSet::new();
         reader.spawn(read_responses(answers, Arc::clone(&shared)));
         Ok(Self(Arc::new(Handle { shared, _reader: reader })))
@@ -121,24 +189,31 @@ impl Session {
         self.0.shared.state().ended
     }
 
-    /// Sends a call and waits for its response, for at most `limit`.
-    pub(super) async fn call(&self, call: Call, limit: Duration) -> CallResult {
-        let timeout_ms = u32::try_from(limit.as_millis()).unwrap_or(u32::MAX).max(1);
-        let (mut waiting, answer) = self.enqueue(call, timeout_ms)?;
-        match tokio::time::timeout(limit, answer).await {
-            Ok(Ok(answered)) => {
+    /// Waits for a place, sends a call, and waits for its response.
+    pub(super) async fn call(&self, call: Call, patience: Patience) -> CallResult {
+        let mut now = Moment::now();
+        let (mut waiting, mut answer) = self.enqueue(call, patience, now)?;
+        // What the node has said so far cannot end a wait that has just begun.
+        let mut look_at = match patience.judge(now, &NodeLoad::default(), now) {
+            Waiting::Until(again) => again,
+            Waiting::Overload | Waiting::Outage => now,
+        };
+        loop {
+            if let Ok(answered) = tokio::time::timeout(look_at.since(now), &mut answer).await {
                 waiting.done = true;
-                answered
+                return answered.unwrap_or_else(|_| Err(connection_lost(Certainty::Indefinite, "the session ended")));
             }
-            Ok(Err(_)) => Err(connection_lost(Certainty::Indefinite, "the session ended")),
-            Err(_) => Err(waiting.timeout_error(limit)),
+            // The timer counts if it is ahead of the clock, as in a test with paused time.
+            now = Moment::now().max(look_at);
+            look_at = waiting.judge(now)?;
         }
     }
 
     fn enqueue(
         &self,
         call: Call,
-        timeout_ms: u32,
+        patience: Patience,
+        now: Moment,
     ) -> Result<(PendingCall<'_>, oneshot::Receiver<CallResult>), SendError> {
         let (sender, answer) = oneshot::channel();
         let traceparent = TraceContext::current().map(|context| context.to_string()).unwrap_or_default();
@@ -153,16 +228,15 @@ impl Session {
         }
         let id = inside.next_id;
         inside.next_id = id.wrapping_add(1);
-        let was_queued = inside.in_flight + inside.queued() >= inside.max_in_flight;
-        let call = v1::SessionCall { id, timeout_ms, traceparent, call: Some(call) };
-        inside.queue_of(&call).push_back(call);
-        inside.slots.insert(id, Slot::Queued(sender));
-        let waker = if inside.in_flight < inside.max_in_flight { inside.send_waker.take() } else { None };
+        let kind = Kind::of(&call);
+        inside.queue_of(kind).push_back(v1::SessionCall { id, timeout_ms: 0, traceparent, call: Some(call) });
+        inside.slots.insert(id, Slot { caller: Some(sender), kind, patience, queued_at: now, sent_at: None });
+        let waker = if inside.has_place(kind) { inside.send_waker.take() } else { None };
         drop(inside);
         if let Some(waker) = waker {
             waker.wake();
         }
-        Ok((PendingCall { shared: &self.0.shared, id, was_queued, done: false }, answer))
+        Ok((PendingCall { shared: &self.0.shared, id, done: false }, answer))
     }
 }
 
@@ -176,47 +250,36 @@ impl Drop for Handle {
 struct PendingCall<'a> {
     shared: &'a Shared,
     id: u64,
-    /// The session had no free place when the call began.
-    was_queued: bool,
     done: bool,
 }
 
 impl PendingCall<'_> {
-    /// The failure of a call whose time is over: definite if it was never sent.
-    fn timeout_error(&mut self, limit: Duration) -> SendError {
-        let certainty = self.abandon();
-        let message = format!("no response within {} ms", limit.as_millis());
-        let was_queued = self.was_queued || certainty == Certainty::Definite;
-        let last_answer = self.shared.state().last_answer.filter(|(_, at)| Moment::now().since(*at) < limit / 2);
-        let is_behind = last_answer.is_some_and(|(id, _)| was_queued || id < self.id);
-        SendError { is_behind, ..SendError::connection_error(codes::DEADLINE, certainty, message) }
-    }
-
-    /// Abandons the call. `Definite` if it was not sent, and never will be.
-    fn abandon(&mut self) -> Certainty {
-        self.done = true;
+    /// When to look at the call again, or its failure.
+    fn judge(&mut self, now: Moment) -> Result<Moment, SendError> {
         let mut inside = self.shared.state();
-        match inside.slots.entry(self.id) {
-            Entry::Occupied(mut slot) => match slot.get() {
-                Slot::Queued(_) => {
-                    slot.remove();
-                    Certainty::Definite
-                }
-                Slot::Sent(_) | Slot::Abandoned => {
-                    slot.insert(Slot::Abandoned);
-                    Certainty::Indefinite
-                }
-            },
-            Entry::Vacant(_) => Certainty::Indefinite,
-        }
+        // Without a slot, its result is being delivered.
+        let Some(slot) = inside.slots.get(&self.id) else { return Ok(now.plus(Duration::from_millis(1))) };
+        // Under the same lock, or the call could be sent after it has failed as definite.
+        slot.judge(self.id, &inside.node, now).inspect_err(|_| {
+            self.done = true;
+            abandon(&mut inside, self.id);
+        })
     }
 }
 
 impl Drop for PendingCall<'_> {
     fn drop(&mut self) {
         if !self.done {
-            self.abandon();
+            abandon(&mut self.shared.state(), self.id);
         }
+    }
+}
+
+/// A call that was sent keeps its place until the node has answered it.
+fn abandon(inside: &mut SessionState, id: u64) {
+    match inside.slots.get_mut(&id) {
+        Some(slot) if slot.sent_at.is_some() => slot.caller = None,
+        Some(_) | None => drop(inside.slots.remove(&id)),
     }
 }
 
@@ -225,41 +288,39 @@ impl Shared {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Delivers responses to their callers.
-    fn deliver(&self, answers: Vec<v1::SessionAnswer>) {
+    /// Delivers responses to their callers, and takes the node's limit.
+    fn deliver(&self, v1::SessionResponse { answers, max_in_flight }: v1::SessionResponse) {
         let mut ready = Vec::with_capacity(answers.len());
         let mut inside = self.state();
         let now = Moment::now();
+        if max_in_flight > 0 {
+            inside.max_new_calls = usize::try_from(max_in_flight).unwrap_or(usize::MAX);
+            inside.node.takes_fewer = inside.max_new_calls < inside.usual_new_calls();
+        }
         for v1::SessionAnswer { id, answer } in answers {
-            if !matches!(&answer, Some(Answer::Failure(failure)) if failure.code != codes::OVERLOADED) {
-                inside.last_answer = Some((id, now));
+            let failure = if let Some(Answer::Failure(failure)) = &answer { Some(failure) } else { None };
+            if failure.is_none_or(|failure| failure.code == codes::OVERLOADED) {
+                inside.node.last_answer = Some((id, now));
+                inside.node.refused_at = failure.map(|_| now).or(inside.node.refused_at);
             }
-            match inside.slots.remove(&id) {
-                Some(Slot::Sent(caller)) => {
-                    inside.in_flight = inside.in_flight.saturating_sub(1);
-                    ready.push((caller, answer));
-                }
-                Some(Slot::Abandoned) => inside.in_flight = inside.in_flight.saturating_sub(1),
-                // A response to a call that was not sent yet: ignored.
-                Some(queued @ Slot::Queued(_)) => {
-                    inside.slots.insert(id, queued);
-                }
-                None => {}
-            }
+            // A response to a call that was not sent yet is ignored.
+            let Some(sent) = inside.slots.get(&id).and_then(|slot| slot.sent_at) else { continue };
+            let Some(slot) = inside.slots.remove(&id) else { continue };
+            inside.in_flight -= 1;
+            inside.new_in_flight -= usize::from(slot.kind == Kind::New);
+            ready.push((slot, answer, sent));
         }
         let waker = if inside.queued() == 0 { None } else { inside.send_waker.take() };
         drop(inside);
         if let Some(waker) = waker {
             waker.wake();
         }
-        for (caller, answer) in ready {
-            let answered = match answer {
+        for (slot, answer, sent) in ready {
+            slot.answer(match answer {
                 Some(Answer::Failure(failure)) => Err(SendError::from_failure(failure)),
-                Some(answer) => Ok(answer),
+                Some(answer) => Ok((answer, sent)),
                 None => Err(SendError::unknown_outcome()),
-            };
-            // The caller may have stopped waiting meanwhile.
-            let _gone = caller.send(answered);
+            });
         }
     }
 
@@ -277,12 +338,8 @@ impl Shared {
             waker.wake();
         }
         for slot in slots.into_values() {
-            let (caller, certainty) = match slot {
-                Slot::Queued(caller) => (caller, Certainty::Definite),
-                Slot::Sent(caller) => (caller, Certainty::Indefinite),
-                Slot::Abandoned => continue,
-            };
-            let _gone = caller.send(Err(SendError { certainty, ..failed.clone() }));
+            let certainty = if slot.sent_at.is_some() { Certainty::Indefinite } else { Certainty::Definite };
+            slot.answer(Err(SendError { certainty, ..failed.clone() }));
         }
     }
 }
@@ -291,7 +348,7 @@ impl Shared {
 async fn read_responses(mut answers: Streaming<v1::SessionResponse>, shared: Arc<Shared>) {
     let failed = loop {
         match answers.message().await {
-            Ok(Some(response)) => shared.deliver(response.answers),
+            Ok(Some(response)) => shared.deliver(response),
             Ok(None) => break connection_lost(Certainty::Indefinite, "the node ended the session"),
             Err(status) => break SendError { node_unresponsive: true, ..SendError::from_status(&status) },
         }
@@ -311,7 +368,7 @@ impl Stream for RequestStream {
         if inside.ended {
             return Poll::Ready(None);
         }
-        let calls = next_batch(&mut inside);
+        let calls = next_batch(&mut inside, Moment::now());
         if calls.is_empty() {
             inside.send_waker = Some(context.waker().clone());
             return Poll::Pending;
@@ -320,31 +377,31 @@ impl Stream for RequestStream {
     }
 }
 
-/// Takes the calls of the next message from the queues, within the node's limit and [`FRAME_BYTES`].
-fn next_batch(inside: &mut SessionState) -> Vec<v1::SessionCall> {
-    let most = inside.max_in_flight;
-    let room = most.saturating_sub(inside.in_flight).min(inside.queued());
-    let for_patient = (most - most / 4).saturating_sub(inside.in_flight);
-    let mut calls = Vec::with_capacity(room);
+/// Takes the calls of the next message from the queues, within the node's limits and [`FRAME_BYTES`].
+fn next_batch(inside: &mut SessionState, now: Moment) -> Vec<v1::SessionCall> {
+    let mut calls = Vec::with_capacity(inside.max_in_flight.saturating_sub(inside.in_flight).min(inside.queued()));
     let mut bytes = 0_usize;
-    while calls.len() < room {
-        let prompt = inside.grant_calls.pop_front().or_else(|| inside.queue.pop_front());
-        let next = prompt.or_else(|| inside.waiting_reserves.pop_front_if(|_| calls.len() < for_patient));
-        let Some(call) = next else { break };
-        let Entry::Occupied(mut slot) = inside.slots.entry(call.id) else { continue };
-        let weight = approximate_bytes(&call);
-        if !calls.is_empty() && bytes.saturating_add(weight) > FRAME_BYTES {
-            inside.queue_of(&call).push_front(call);
-            break;
+    for kind in [Kind::OfGrant, Kind::New, Kind::WaitsForAttempt] {
+        while inside.has_place(kind)
+            && let Some(mut call) = inside.queue_of(kind).pop_front()
+        {
+            let Some(slot) = inside.slots.get_mut(&call.id) else { continue };
+            if let Err(failed) = slot.judge(call.id, &inside.node, now) {
+                inside.slots.remove(&call.id).into_iter().for_each(|slot| slot.answer(Err(failed.clone())));
+                continue;
+            }
+            bytes = bytes.saturating_add(approximate_bytes(&call));
+            if !calls.is_empty() && bytes > FRAME_BYTES {
+                inside.queue_of(kind).push_front(call);
+                return calls;
+            }
+            slot.sent_at = Some(now);
+            let left = slot.patience.limit.min(slot.patience.deadline.since(now));
+            call.timeout_ms = u32::try_from(left.as_millis()).unwrap_or(u32::MAX).max(1);
+            inside.in_flight += 1;
+            inside.new_in_flight += usize::from(kind == Kind::New);
+            calls.push(call);
         }
-        bytes = bytes.saturating_add(weight);
-        let sent = match slot.insert(Slot::Abandoned) {
-            Slot::Queued(caller) | Slot::Sent(caller) => Slot::Sent(caller),
-            Slot::Abandoned => Slot::Abandoned,
-        };
-        slot.insert(sent);
-        inside.in_flight = inside.in_flight.saturating_add(1);
-        calls.push(call);
     }
     calls
 }
@@ -386,4 +443,58 @@ fn open_error(status: &Status) -> SendError {
 
 fn connection_lost(certainty: Certainty, message: &str) -> SendError {
     SendError::connection_error(codes::CONNECTION_LOST, certainty, message.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LIMIT: Duration = Duration::from_secs(3);
+
+    fn at(ms: u64) -> Moment {
+        Moment::at(Duration::from_millis(ms))
+    }
+
+    /// A session whose node has lowered its limit of new calls to one.
+    fn behind() -> Session {
+        let shared = Arc::new(Shared::default());
+        shared.state().max_in_flight = 8;
+        shared.deliver(v1::SessionResponse { answers: Vec::new(), max_in_flight: 1 });
+        Session(Arc::new(Handle { shared, _reader: JoinSet::new() }))
+    }
+
+    /// The ids and timeouts of the calls that are sent at this time, just after the node has answered a call.
+    fn sent_at(session: &Session, ms: u64) -> Vec<(u64, u32)> {
+        let mut inside = session.0.shared.state();
+        inside.node.last_answer = Some((0, at(ms)));
+        next_batch(&mut inside, at(ms)).iter().map(|call| (call.id, call.timeout_ms)).collect()
+    }
+
+    fn answer(session: &Session, id: u64) {
+        let answers = vec![v1::SessionAnswer { id, answer: Some(Answer::Lookup(v1::LookupResponse::default())) }];
+        session.0.shared.deliver(v1::SessionResponse { answers, max_in_flight: 0 });
+    }
+
+    #[test]
+    fn calls_wait_for_a_lowered_limit_and_the_node_is_told_the_time_that_is_left_then() {
+        let session = behind();
+        let enqueue = |call, is_new_request| {
+            let patience = Patience { limit: LIMIT, deadline: at(15_000), least_left: LIMIT / 2, is_new_request };
+            session.enqueue(call, patience, at(0)).unwrap()
+        };
+        let mut reserves = [false, true, false, false, false]
+            .map(|is_new_request| enqueue(Call::Reserve(v1::ReserveRequest::default()), is_new_request));
+        let _completion = enqueue(Call::Complete(v1::CompleteRequest::default()), false);
+        assert_eq!(sent_at(&session, 0), [(5, 3_000), (0, 3_000)]);
+        assert_eq!(sent_at(&session, 100), []);
+        for (answered, ms, sent) in [(0, 5_000, vec![(2, 3_000)]), (2, 13_000, vec![(3, 2_000)]), (3, 14_000, vec![])] {
+            answer(&session, answered);
+            assert_eq!(sent_at(&session, ms), sent);
+        }
+        for number in [1, 4] {
+            let refused = reserves[number].1.try_recv().unwrap().unwrap_err();
+            assert!(refused.is_overloaded() && refused.certainty == Certainty::Definite, "{refused:?}");
+        }
+        assert_eq!(reserves[3].1.try_recv().unwrap().unwrap().1, at(13_000), "its lease counts from the send");
+    }
 }

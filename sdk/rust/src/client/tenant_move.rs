@@ -66,7 +66,7 @@ async fn reserve_in(cluster: &Client, id: u32, reserve: Reserve) -> Result<Reser
 
 /// Returns the record of the cluster in which the key has come further; the old one's if there is no difference.
 pub(super) async fn lookup(old: &Client, new: &MoveTo, tenant: &str, key: &str) -> Result<Option<v1::Record>, Error> {
-    let both = join(old.lookup_here(tenant, key), new.client.lookup_here(tenant, key)).await;
+    let both = join(old.lookup_here(tenant, key, false), new.client.lookup_here(tenant, key, false)).await;
     let weight = |record: &v1::Record| match record.state() {
         KeyState::Unspecified | KeyState::Absent | KeyState::Released => 0,
         KeyState::Held | KeyState::Lapsed | KeyState::OutcomeUnknown => 1,

@@ -69,6 +69,8 @@ pub struct Reserve {
     pub(super) wait: Duration,
     /// Nothing is executed if the call fails, so a grant that the call leaves behind can be released.
     pub(crate) fails_closed: bool,
+    /// The layer makes it for a request that has not begun, so it waits only briefly for a node that is behind.
+    pub(crate) is_new_request: bool,
 }
 
 /// Omits the request, whose headers may have credentials.
@@ -87,7 +89,7 @@ impl Reserve {
     /// Creates a request for a tenant's key. Add a fingerprint with [`Reserve::digest`] or [`Reserve::request`].
     pub fn new(tenant: impl Into<String>, key: impl Into<String>) -> Self {
         let request = v1::ReserveRequest { tenant: tenant.into(), key: key.into(), ..v1::ReserveRequest::default() };
-        Self { request, wait: Duration::ZERO, fails_closed: false }
+        Self { request, wait: Duration::ZERO, fails_closed: false, is_new_request: false }
     }
 
     /// Sets the fingerprint to a digest that the application computed, such as a SHA-256: 1 to 64 bytes.

@@ -23,19 +23,38 @@ use crate::proto::v1::session_answer::Answer;
 use crate::proto::v1::session_call::Call;
 use crate::proto::v1::{self, KeyState};
 
-const MAX_RESERVES: usize = 1_024;
+/// As many as a client can have in flight: they may all fail together.
+const MAX_RESERVES: usize = 16_384;
 const MAX_BYTES: usize = 16 * 1024 * 1024;
 const MAX_AGE: Duration = Duration::from_secs(3_600);
 /// A send may still be on its way when the store answers again, so a key is checked in several rounds.
 const CHECKS: u8 = 5;
 /// Keys that are checked at a time. A full queue has to be checked well within a lease.
-const MAX_BATCH: usize = 16;
+const MAX_BATCH: usize = 128;
 /// Pause between two rounds.
 const PERIOD: Duration = Duration::from_secs(1);
 
 /// The failed reserves of a client.
 #[derive(Default)]
-pub(super) struct Withdrawals(Mutex<VecDeque<Failed>>);
+pub(super) struct Withdrawals(Mutex<Queue>);
+
+#[derive(Default)]
+struct Queue {
+    failed: VecDeque<Failed>,
+    /// The size of their Reserves.
+    bytes: usize,
+}
+
+impl Queue {
+    fn push(&mut self, failed: Failed) {
+        self.bytes += failed.reserve.len();
+        self.failed.push_back(failed);
+    }
+
+    fn pop(&mut self) -> Option<Failed> {
+        self.failed.pop_front().inspect(|failed| self.bytes -= failed.reserve.len())
+    }
+}
 
 /// An encoded Reserve of which a send may still arrive. It is a copy, because the application's body may keep a larger
 /// buffer or a budget alive.
@@ -65,15 +84,14 @@ impl Withdrawals {
     /// Takes a call that has ended, and whose request is not executed.
     pub(super) fn add(&self, LostReserve(reserve): LostReserve) {
         let mut queue = self.queue();
-        let bytes: usize = queue.iter().map(|each| each.reserve.len()).sum();
         // The first failures of an outage are the likeliest to be granted, so a full queue takes no more.
-        if queue.len() < MAX_RESERVES && bytes + reserve.len() <= MAX_BYTES {
+        if queue.failed.len() < MAX_RESERVES && queue.bytes + reserve.len() <= MAX_BYTES {
             let until = Moment::now().plus(MAX_AGE);
-            queue.push_back(Failed { reserve, until, checks_left: CHECKS });
+            queue.push(Failed { reserve, until, checks_left: CHECKS });
         }
     }
 
-    fn queue(&self) -> MutexGuard<'_, VecDeque<Failed>> {
+    fn queue(&self) -> MutexGuard<'_, Queue> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -115,7 +133,7 @@ pub(super) async fn withdraw_periodically(client: Weak<Inner>) {
 
 /// Batches double in size until one fails as a whole, so an outage costs one call at a time.
 async fn round(client: &Client) {
-    let mut left = client.0.withdrawals.queue().len();
+    let mut left = client.0.withdrawals.queue().failed.len();
     let mut size = 1;
     while left > 0 {
         let checks: Vec<_> = (0..left.min(size)).map(|_| check_next(client)).collect();
@@ -130,7 +148,7 @@ async fn round(client: &Client) {
 /// Returns false if the store has failed.
 async fn check_next(client: &Client) -> bool {
     let withdrawals = &client.0.withdrawals;
-    let Some(mut failed) = withdrawals.queue().pop_front() else { return true };
+    let Some(mut failed) = withdrawals.queue().pop() else { return true };
     let found = check(client, &failed.reserve).await;
     match &found {
         Ok(state) if *state != KeyState::Completed => failed.checks_left -= 1,
@@ -138,7 +156,7 @@ async fn check_next(client: &Client) -> bool {
         Ok(_) | Err(_) => return true,
     }
     if failed.checks_left > 0 && Moment::now() < failed.until {
-        withdrawals.queue().push_back(failed);
+        withdrawals.queue().push(failed);
     }
     found.is_ok()
 }
@@ -148,9 +166,9 @@ async fn check(client: &Client, reserve: &[u8]) -> Result<KeyState, Error> {
     let reserve = v1::ReserveRequest::decode(reserve).expect("this client has encoded the request");
     let (tenant, key) = (reserve.tenant.clone(), reserve.key.clone());
     // Without the lookup, the resend would make a grant where there is none.
-    let state = client.lookup_here(&tenant, &key).await?.map_or(KeyState::Absent, |record| record.state());
+    let state = client.lookup_here(&tenant, &key, false).await?.map_or(KeyState::Absent, |record| record.state());
     if state == KeyState::Held {
-        let options = CallOptions { partition: client.partition(&tenant, &key), wait: Duration::ZERO };
+        let options = CallOptions::on(client.partition(&tenant, &key));
         let answer = client.call(Call::Reserve(reserve), options).await?.response;
         if let Answer::Reserve(v1::ReserveResponse { outcome: Some(Outcome::Granted(granted)), .. }) = answer {
             client.call(Call::Release(v1::ReleaseRequest { tenant, key, token: granted.token }), options).await?;

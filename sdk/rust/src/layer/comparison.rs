@@ -103,6 +103,7 @@ impl ReserveInput {
         let reserve = Reserve::new(self.tenant.as_str(), self.key.key.as_str()).endpoint(endpoint.name.as_str());
         let mut reserve = reserve.wait(wait).on_behalf_of(endpoint.client_version.as_str());
         reserve.fails_closed = endpoint.fails_closed();
+        reserve.is_new_request = true;
         match endpoint.rules.lease() {
             Some(lease) => reserve.lease(lease),
             None => reserve,

@@ -310,7 +310,7 @@ fn trailer_header(trailers: &HeaderMap) -> Option<HeaderValue> {
 
 /// An overloaded store may refuse a replay too, so a request fails open only if the store shows its key as unused.
 async fn is_unused(endpoint: &Endpoint, tenant: &str, key: &IdempotencyKey, delivery: Option<&Delivery>) -> bool {
-    let Ok(record) = endpoint.shared.client.lookup(tenant, key.as_str()).await else { return false };
+    let Ok(record) = endpoint.shared.client.lookup_for(tenant, key.as_str(), true).await else { return false };
     let is_free = record.is_none_or(|record| matches!(record.state(), KeyState::Absent | KeyState::Released));
     match delivery {
         Some(delivery) => is_free && !delivery.may_have_second_receiver(endpoint, tenant).await,

@@ -71,12 +71,23 @@ async fn time_in_the_queue_is_an_overload_unless_the_node_is_silent() -> anyhow:
     let slow = Fault::Slow(Duration::from_millis(50));
     for (fault, code) in [(slow, codes::OVERLOADED), (Fault::Silent, codes::DEADLINE)] {
         let (region, nodes) = Region::start(1)?;
-        let client = builder(&nodes, Transport::Session).attempts(1).connect().await?;
+        let client = builder(&nodes, Transport::Session).attempts(1).deadline(Duration::from_secs(2)).connect().await?;
         region.fault(1, fault);
         let results = join_all((0..400).map(|key| client.reserve(reserve_call(&key.to_string())))).await;
         let errors = Vec::from_iter(results.into_iter().filter_map(Result::err));
         ensure!(!errors.is_empty() && errors.iter().all(|error| error.code() == code), "{errors:?}");
     }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_job_waits_for_longer_than_the_limit_of_a_send_while_its_node_answers() -> anyhow::Result<()> {
+    let (region, nodes) = Region::start(1)?;
+    let client = builder(&nodes, Transport::Session).attempts(1).deadline(PATIENCE).connect().await?;
+    region.fault(1, Fault::Slow(Duration::from_millis(50)));
+    let results = join_all((0..200).map(|key| client.reserve(reserve_call(&key.to_string())))).await;
+    let errors = Vec::from_iter(results.into_iter().filter_map(Result::err));
+    ensure!(errors.is_empty(), "{errors:?}");
     Ok(())
 }
 
