@@ -8,6 +8,7 @@ import (
 	"time"
 
 	pb "holdfast.invalid/holdfast/holdfastv1"
+	"holdfast.invalid/holdfast/internal/rpc"
 	"holdfast.invalid/holdfast/keys"
 )
 
@@ -60,12 +61,12 @@ func (x *exchange) decide() (d decision, mayFailOpen bool) {
 	if x.Key.isSigned() {
 		return x.reserveDelivery()
 	}
-	return x.m.client.reserve(context.Background(), x.call), true
+	return x.m.client.reserve(rpc.NewRequest(), x.call), true
 }
 
 // findsKeyUnused reports whether the store shows that no attempt has the key, and that none has completed it.
 func (x *exchange) findsKeyUnused() bool {
-	record, err := x.m.client.Lookup(context.Background(), x.call.tenant, x.key)
+	record, err := x.m.client.Lookup(rpc.NewRequest(), x.call.tenant, x.key)
 	state := record.GetState()
 	isFree := errors.Is(err, ErrNotFound) || state == pb.KeyState_KEY_STATE_ABSENT || state == pb.KeyState_KEY_STATE_RELEASED
 	return isFree && (!x.Key.isSigned() || !x.mayHaveSecondReceiver())

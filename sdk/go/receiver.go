@@ -12,6 +12,7 @@ import (
 
 	pb "holdfast.invalid/holdfast/holdfastv1"
 	"holdfast.invalid/holdfast/internal/advice"
+	"holdfast.invalid/holdfast/internal/rpc"
 	"holdfast.invalid/holdfast/keys"
 )
 
@@ -97,7 +98,7 @@ func (x *exchange) reserveDelivery() (d decision, mayFailOpen bool) {
 		// A delivery does not wait for the attempt of another receiver.
 		immediate := x.call
 		immediate.wait = 0
-		d = x.m.client.reserve(context.Background(), immediate)
+		d = x.m.client.reserve(rpc.NewRequest(), immediate)
 		mayFailOpen = number == 1 && d.err != nil && !d.isRefusedAs(CodeInProgress, CodeOutcomeUnknown)
 		d, isOthers := x.checkOwner(d, mark)
 		if !isOthers && d.isRefusedAs(CodeInProgress) && x.call.wait > 0 {

@@ -25,6 +25,8 @@ type Answer struct {
 // route says where the sends of a call may go.
 type route struct {
 	slot         *uint64
+	call         *pb.SessionCall // Without it, the call is no call of a session, and needs no place.
+	isNewRequest bool
 	wait         time.Duration // How long the store may wait for another attempt.
 	ownRegion    bool
 	isReserve    bool
@@ -40,6 +42,9 @@ type target struct {
 	session *session
 	seen    *uint64
 	wait    time.Duration
+	// With patience, the send first waits for a place of this kind, and has to pass that to [session.call].
+	patience *patience
+	kind     kind
 }
 
 // Millis rounds a duration up to the unit and the range of the API.
@@ -47,12 +52,20 @@ func Millis(d time.Duration) uint32 {
 	return uint32((min(max(d, 0), math.MaxUint32*time.Millisecond) + time.Millisecond - 1) / time.Millisecond)
 }
 
+type newRequestKey struct{}
+
+// NewRequest is the context of the calls that middleware makes for a request that has not begun. They wait only briefly
+// for a node that is behind.
+func NewRequest() context.Context {
+	return context.WithValue(context.Background(), newRequestKey{}, true)
+}
+
 // Call sends a call on a key. All sends have the same nonce or token, so the store counts them as one.
 func (c *Cluster) Call(ctx context.Context, tenant, key string, call *pb.SessionCall) (Answer, *Failure) {
 	var a Answer
 	reserve := call.GetReserve()
 	r := route{slot: new(keys.Slot(tenant, key)), wait: time.Duration(reserve.GetWaitMs()) * time.Millisecond}
-	r.isReserve = reserve != nil
+	r.call, r.isReserve, r.isNewRequest = call, reserve != nil, ctx.Value(newRequestKey{}) != nil
 	reserved := endpoint{tenant, reserve.GetEndpoint()}
 	r.isLocal = r.isReserve && c.local.has(reserved)
 	// A send that is given up may still arrive, even after later calls. A late copy of another call would replace a
@@ -64,7 +77,7 @@ func (c *Cluster) Call(ctx context.Context, tenant, key string, call *pb.Session
 			reserve.Seen, reserve.WaitMs = to.seen, new(Millis(to.wait))
 		}
 		a.Sent = time.Now()
-		a.SessionAnswer, failure = to.session.call(ctx, call)
+		a.SessionAnswer, failure = to.session.call(ctx, call, to.kind)
 		a.HasLostSend = a.HasLostSend || failure != nil && !failure.Definite
 		epoch := cmp.Or(a.GetReserve().GetEpoch(), a.GetComplete().GetEpoch(), a.GetRelease().GetEpoch(),
 			a.GetExtend().GetEpoch(), a.GetCheckpoint().GetEpoch(), a.GetLookup().GetEpoch(),
@@ -119,10 +132,15 @@ func (c *Cluster) resend(caller context.Context, r route, send func(context.Cont
 	var overload *Failure
 	waitUntil, definite, hasNewToken := time.Now().Add(r.wait), true, false
 	mayWait := false
+	deadline, _ := ctx.Deadline()
+	leastLeft := min(c.config.SendTimeout, c.config.Timeout, time.Until(deadline)) / 2
 	for {
 		to := c.pick(r, tried)
 		if mayWait {
 			to.wait = max(time.Until(waitUntil), 0)
+		}
+		if r.call != nil {
+			to.kind, to.patience = kindOf(r.call, to.wait), &patience{c.config.SendTimeout + to.wait, deadline, leastLeft, r.isNewRequest}
 		}
 		sent := time.Now()
 		failure := c.sendWatched(ctx, r, tried, to, send)
@@ -160,21 +178,22 @@ func (c *Cluster) resend(caller context.Context, r route, send func(context.Cont
 		if r.busy = failure.movesTo; r.busy != nil {
 			continue
 		}
-		budget := &c.Budget
+		budget, needed := &c.Budget, time.Duration(0)
 		// Other nodes would forward the call to the same leader, and other regions have their own load.
 		if failure.isOverload() {
 			overload = failure
 			r.busy = to.node
 			r.ownRegion = true
 			if r.isReserve {
-				budget = &c.overloadBudget
+				budget, needed = &c.overloadBudget, leastLeft
 			}
 		}
-		pause, leavesSilence := c.noteFailure(r, tried, failure, sent)
+		pause, leavesSilence, leavesRefusal := c.noteFailure(r, tried, failure, sent)
 		// All calls in flight on a silent node fail together, and may be more than the budget holds. Moving them
 		// multiplies no load, and refusing them would fail open while other nodes serve.
-		isFree := leavesSilence && overload == nil
-		if !failure.Retryable || len(tried) >= c.config.Attempts || !retry.Fits(ctx, pause) ||
+		isFree := leavesSilence && overload == nil || leavesRefusal
+		// A call that got no place has waited for as long as it may.
+		if !failure.Retryable || failure.gotNoPlace || len(tried) >= c.config.Attempts || !retry.Fits(ctx, pause+needed) ||
 			!isFree && !budget.Spend() || !retry.Sleep(ctx, pause) {
 			// Another node that is down must not turn refused credentials into an outage, which may fail open.
 			if denied != nil && failure.unresponsive {
@@ -218,7 +237,19 @@ func (c *Cluster) sendOnce(caller context.Context, to target, limit time.Duratio
 		return failure
 	}
 	received := to.session.received.Load()
-	failure := send(ctx, to)
+	var failure *Failure
+	if to.patience != nil {
+		var hasWaited bool
+		// The time limit begins anew. With the rest of it, a grant would arrive after its caller has left.
+		if hasWaited, failure = to.session.takePlace(caller, to.kind, *to.patience); hasWaited && failure == nil {
+			received = to.session.received.Load()
+			ctx, cancel = context.WithTimeout(caller, limit)
+			defer cancel()
+		}
+	}
+	if failure == nil {
+		failure = send(ctx, to)
+	}
 	if failure != nil && failure.Code == "deadline-passed" && caller.Err() == nil && c.retireIfSilent(to, received) {
 		silent := *failure
 		silent.connectionSilent = true
@@ -255,6 +286,9 @@ func (c *Cluster) attributeToLoad(failure *Failure, n *node, sent time.Time) *Fa
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	now := time.Now()
+	if failure.gotNoPlace {
+		return failure
+	}
 	if failure.isOverload() {
 		n.refusedAt = now
 		n.recordWork(now)
@@ -269,8 +303,9 @@ func (c *Cluster) attributeToLoad(failure *Failure, n *node, sent time.Time) *Fa
 }
 
 // noteFailure updates the view, and returns the pause before a resend: none if another node can take the call.
-// leavesSilence means that the resend goes from a silent node or connection to a trusted node.
-func (c *Cluster) noteFailure(r route, tried []*node, failure *Failure, sent time.Time) (pause time.Duration, leavesSilence bool) {
+// leavesSilence means that the resend goes from a silent node or connection to a trusted node, and leavesRefusal
+// that it goes from a node that refuses connections to any other.
+func (c *Cluster) noteFailure(r route, tried []*node, failure *Failure, sent time.Time) (pause time.Duration, leavesSilence, leavesRefusal bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	failed := tried[len(tried)-1]
@@ -289,9 +324,11 @@ func (c *Cluster) noteFailure(r route, tried []*node, failure *Failure, sent tim
 	}
 	if failure.unresponsive || namesLeader && !failure.isOverload() {
 		c.markStale()
-		if next := c.view.pick(r, tried); !next.isSuspect() && !slices.Contains(tried, next) {
-			return 0, failure.unresponsive && (wasNodeSilent || isReconnected)
+		// It has cost no node any work. The last node of a region is suspect, because it fails new keys, but it still replays.
+		isRefused := failure.Code == "unreachable" && time.Since(sent) < min(c.config.SendTimeout, c.config.Timeout)/3
+		if next := c.view.pick(r, tried); (isRefused || !next.isSuspect()) && !slices.Contains(tried, next) {
+			return 0, failure.unresponsive && (wasNodeSilent || isReconnected), isRefused
 		}
 	}
-	return failure.RetryAfter + retry.Backoff(len(tried)), false
+	return failure.RetryAfter + retry.Backoff(len(tried)), false, false
 }

@@ -35,7 +35,7 @@ func TestLeavingASilentConnectionNeedsNoBudgetAlthoughItsNodeWorks(t *testing.T)
 		failure := &Failure{Code: "deadline-passed", Retryable: true, unresponsive: true, connectionSilent: connectionSilent}
 		for _, n := range c.view.nodes {
 			n.recordWork(sent.Add(time.Hour))
-			_, isFree := c.noteFailure(route{}, []*node{n}, failure, sent)
+			_, isFree, _ := c.noteFailure(route{}, []*node{n}, failure, sent)
 			check.Equal(t, isFree, connectionSilent)
 		}
 	}

@@ -28,6 +28,8 @@ type Failure struct {
 	connectionSilent bool
 	// The send timed out behind other calls of its session, which the node is still answering.
 	isBehind bool
+	// This client refused the call as overloaded, after its wait for a place.
+	gotNoPlace bool
 }
 
 func (f *Failure) Error() string { return f.Code + ": " + f.Message }

@@ -85,3 +85,20 @@ func TestTimeBehindOtherCallsIsAnOverloadUnlessTheNodeIsSilent(t *testing.T) {
 		check.Equal(t, failure.Definite, false)
 	}
 }
+
+func TestAnOverloadedReserveIsNotResentWithTooLittleTimeToUseItsGrant(t *testing.T) {
+	long := &Failure{Code: "overloaded", Definite: true, Retryable: true, RetryAfter: check.Patience * 3 / 4}
+	called, _ := inTurn(t, twoRegions(t), route{isReserve: true}, long)
+	check.Equal(t, len(called), 1)
+}
+
+func TestARefusedConnectionNeedsNoBudgetForTheNextNodeEvenIfThatIsSuspect(t *testing.T) {
+	c := twoRegions(t)
+	// The first call makes the nodes suspect.
+	for range 100 {
+		for c.Budget.Spend() {
+		}
+		called, _ := inTurn(t, c, route{}, connectionFailure("unreachable", "").withDefinite(true))
+		check.Equal(t, len(called), 3)
+	}
+}

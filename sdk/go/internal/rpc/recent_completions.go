@@ -124,8 +124,9 @@ func (c *Cluster) repeat(n *node, kept *keptCompletion) {
 	c.mu.Lock()
 	to := c.targetAt(n)
 	c.mu.Unlock()
+	to.kind, to.patience = ofGrant, &patience{limit: c.config.SendTimeout, deadline: time.Now().Add(c.config.Timeout)}
 	failure := c.sendOnce(c.ctx, to, c.config.SendTimeout, func(ctx context.Context, to target) *Failure {
-		_, failure := to.session.call(ctx, &pb.SessionCall{Call: &pb.SessionCall_Complete{Complete: kept.request}})
+		_, failure := to.session.call(ctx, &pb.SessionCall{Call: &pb.SessionCall_Complete{Complete: kept.request}}, to.kind)
 		return failure
 	})
 	kept.isSettled = failure == nil || !failure.isTemporary()

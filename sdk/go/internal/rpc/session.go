@@ -42,34 +42,18 @@ type session struct {
 	received atomic.Uint64 // Counts the messages of the node.
 	outbox   chan *pending
 
-	ready chan struct{} // Closed when the next four fields are set.
-	conn  *grpc.ClientConn
-	// A call in flight has a slot. Reserves that wait may take only three quarters of them, because the completion
-	// that they wait for may need one. An eighth is only for the calls of grants: behind a storm of Reserves their
-	// leases would expire, and flag or hold keys whose requests have run.
-	slots, waitSlots, newSlots chan struct{}
+	ready  chan struct{} // Closed when the next two fields are set.
+	conn   *grpc.ClientConn
+	places places
 
 	sent sync.Map // From id to *pending.
-	// The last call that the node has decided or refused for its load. Its caller may have left.
-	lastAnswer atomic.Pointer[answered]
-}
-
-type answered struct {
-	id uint64
-	at time.Time
 }
 
 type pending struct {
 	id      uint64
 	encoded []byte
-	slots   []chan struct{}
+	kind    kind
 	answer  chan *pb.SessionAnswer
-}
-
-func (p *pending) freeSlots() {
-	for _, slots := range p.slots {
-		<-slots
-	}
 }
 
 func newSession(ctx context.Context, address, token string, config func() *tls.Config) *session {
@@ -133,9 +117,7 @@ func (s *session) open(address string, config *tls.Config) (grpc.ClientStream, *
 		failure.unresponsive = failure.Retryable
 		return nil, failure
 	}
-	most := min(max(hello.MaxInFlight, 1), maxCalls)
-	s.slots, s.waitSlots = make(chan struct{}, most), make(chan struct{}, most-most/4)
-	s.newSlots = make(chan struct{}, most-most/8)
+	s.places.open(int(min(max(hello.MaxInFlight, 1), maxCalls)))
 	return stream, nil
 }
 
@@ -172,36 +154,36 @@ func (s *session) interruption(ctx context.Context, definite bool) *Failure {
 	return nil
 }
 
-// call sends a call and waits for its answer. The failure of a call that never reached the writer is definite.
-func (s *session) call(ctx context.Context, call *pb.SessionCall) (*pb.SessionAnswer, *Failure) {
+// takePlace waits for the place of a call, until ctx or the session ends at the latest.
+func (s *session) takePlace(ctx context.Context, k kind, patience patience) (hasWaited bool, failure *Failure) {
+	if s.places.takeAtOnce(k) {
+		return false, nil
+	}
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	defer context.AfterFunc(s.ctx, func() { cancel(context.Cause(s.ctx)) })()
+	return true, s.places.await(ctx, k, patience)
+}
+
+// call sends a call that has a place, and waits for its answer. The place is free when the node has answered. The
+// failure of a call that never reached the writer is definite.
+func (s *session) call(ctx context.Context, call *pb.SessionCall, k kind) (*pb.SessionAnswer, *Failure) {
 	deadline, _ := ctx.Deadline()
 	call.Id, call.TimeoutMs = s.lastID.Add(1), max(Millis(time.Until(deadline)), 1)
 	// Each caller encodes its own call, so that an invalid one does not end the session of all.
 	encoded, failure := encode(&pb.SessionRequest{Calls: []*pb.SessionCall{call}})
 	if failure != nil {
+		s.places.free(k)
 		return nil, failure
 	}
-	p := &pending{id: call.Id, encoded: encoded, answer: make(chan *pb.SessionAnswer, 1)}
-	began, wasQueued := time.Now(), false
+	p, began := &pending{id: call.Id, encoded: encoded, kind: k, answer: make(chan *pb.SessionAnswer, 1)}, time.Now()
 	interruption := func(definite bool) *Failure {
 		failure := s.interruption(ctx, definite)
-		last := s.lastAnswer.Load()
-		isAnswering := s.ctx.Err() == nil && last != nil && time.Since(last.at) < time.Since(began)/2
-		failure.isBehind = isAnswering && (wasQueued || definite || last.id < p.id)
+		failure.isBehind = s.ctx.Err() == nil && s.places.load().hasDelayed(p.id, began, time.Now())
 		return failure
 	}
-	take := func(slots chan struct{}) bool {
-		wasQueued = wasQueued || len(slots) == cap(slots)
-		ok := offer(ctx, s, slots, struct{}{})
-		if ok {
-			p.slots = append(p.slots, slots)
-		}
-		return ok
-	}
-	isOfGrant := call.GetComplete() != nil || call.GetRelease() != nil || call.GetExtend() != nil || call.GetCheckpoint() != nil
-	if call.GetReserve().GetWaitMs() > 0 && !take(s.waitSlots) || !isOfGrant && !take(s.newSlots) ||
-		!take(s.slots) || !offer(ctx, s, s.outbox, p) {
-		p.freeSlots()
+	if !s.offer(ctx, p) {
+		s.places.free(k)
 		return nil, interruption(true)
 	}
 	select {
@@ -256,22 +238,21 @@ func (s *session) read(stream grpc.ClientStream) *Failure {
 			return failure
 		}
 		s.received.Add(1)
+		s.places.record(&response, time.Now())
 		for _, answer := range response.Answers {
-			if failure := answer.GetFailure(); failure == nil || failure.Code == "overloaded" {
-				s.lastAnswer.Store(&answered{answer.Id, time.Now()})
-			}
 			if sent, ok := s.sent.LoadAndDelete(answer.Id); ok {
 				p := sent.(*pending)
-				p.freeSlots()
+				s.places.free(p.kind)
 				p.answer <- answer
 			}
 		}
 	}
 }
 
-func offer[T any](ctx context.Context, s *session, to chan<- T, value T) bool {
+// offer hands a call to the writer.
+func (s *session) offer(ctx context.Context, p *pending) bool {
 	select {
-	case to <- value:
+	case s.outbox <- p:
 		return true
 	case <-s.ctx.Done():
 	case <-ctx.Done():

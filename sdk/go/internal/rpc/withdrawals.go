@@ -1,7 +1,6 @@
 package rpc
 
 import (
-	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -12,13 +11,14 @@ import (
 )
 
 const (
-	maxFailedReserves = 1024
+	// As many as a client can have in flight: they may all fail together.
+	maxFailedReserves = maxCalls
 	maxFailedBytes    = 16 << 20
 	maxFailedAge      = time.Hour
 	// A send may still be on its way when the store answers again, so a key is checked in several rounds.
 	withdrawalChecks = 5
 	// Keys that are checked at a time. A full queue has to be checked well within a lease.
-	maxCheckBatch = 16
+	maxCheckBatch = 128
 )
 
 // withdrawals has the Reserves that the client has given up, and whose grants it releases.
@@ -82,7 +82,7 @@ func (c *Cluster) checkNext() bool {
 	w := &c.withdrawals
 	w.mu.Lock()
 	failed := w.queue[0]
-	w.queue = slices.Delete(w.queue, 0, 1)
+	w.queue[0], w.queue = nil, w.queue[1:]
 	w.mu.Unlock()
 	failure := c.checkFailedReserve(failed)
 	isTemporary := failure != nil && failure.isTemporary()
