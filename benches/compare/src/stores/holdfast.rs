@@ -1,6 +1,7 @@
 //! Holdfast, through its Rust client.
 
 pub(super) mod http;
+mod json_session;
 
 use std::fs;
 use std::num::NonZeroU16;

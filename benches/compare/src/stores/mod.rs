@@ -28,8 +28,10 @@ pub(crate) enum Kind {
     HoldfastEncrypted,
     /// One node, with a separate gRPC request for each call
     HoldfastSingle,
-    /// One node over HTTP/JSON
+    /// One node, with a separate request in JSON for each call
     HoldfastHttp,
+    /// One node over a session in JSON
+    HoldfastJson,
     /// One node that has --stored-keys already
     HoldfastFull,
     /// Three nodes
@@ -70,7 +72,7 @@ impl Kind {
     /// What its speed is compared with.
     pub(crate) fn baseline(self) -> Self {
         match self {
-            Self::HoldfastEncrypted | Self::HoldfastSingle | Self::HoldfastFull => Self::Holdfast,
+            Self::HoldfastEncrypted | Self::HoldfastSingle | Self::HoldfastJson | Self::HoldfastFull => Self::Holdfast,
             Self::Gateway | Self::Nginx => Self::Nginx,
             _ => Self::Redis,
         }
@@ -177,7 +179,7 @@ impl Store {
         match self.kind {
             Kind::Gateway => proxies::start_gateway(&self.program, cluster),
             Kind::Nginx => proxies::start_nginx(cluster),
-            Kind::Holdfast | Kind::HoldfastSingle | Kind::HoldfastHttp | Kind::HoldfastFull => {
+            Kind::Holdfast | Kind::HoldfastSingle | Kind::HoldfastHttp | Kind::HoldfastJson | Kind::HoldfastFull => {
                 holdfast::start_node(&self.program, cluster).await
             }
             Kind::HoldfastEncrypted => holdfast::start_encrypting_node(&self.program, cluster),
@@ -200,6 +202,7 @@ impl Store {
                 Arc::new(holdfast::connect(cluster, clients).await?)
             }
             Kind::HoldfastHttp => Arc::new(HttpDriver::new(&cluster.nodes, holdfast::PARTITIONS)),
+            Kind::HoldfastJson => Arc::new(HttpDriver::with_sessions(&cluster.nodes, holdfast::PARTITIONS).await?),
             Kind::Holdfast9 => {
                 let regions = cluster.nodes.chunks(NODES_PER_REGION);
                 Arc::new(Regions(

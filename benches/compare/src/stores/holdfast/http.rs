@@ -1,5 +1,5 @@
 //! Holdfast over HTTP/1.1 and JSON, as the clients for Python, TypeScript and Java call it: each call goes to the leader
-//! of its partition, on a connection that is kept open. Unlike those clients, this one never sends a call again.
+//! of its partition, on a connection that is kept open or in a session. Unlike those clients, this one never sends a call again.
 
 use std::fmt::Write as _;
 use std::num::NonZeroU16;
@@ -15,9 +15,10 @@ use http_body_util::{BodyExt as _, Full};
 use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioExecutor;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use super::TENANT;
+use super::json_session::JsonSession;
 use crate::cluster::Node;
 use crate::driver::{Driver, Grant, Overloaded, Request, Reservation};
 
@@ -25,6 +26,8 @@ use crate::driver::{Driver, Grant, Overloaded, Request, Reservation};
 pub(crate) struct HttpDriver {
     client: Client<HttpConnector, Full<Bytes>>,
     addresses: Vec<String>,
+    /// One for each address, or none for single requests.
+    sessions: Vec<JsonSession>,
     partitions: NonZeroU16,
     /// The leader of each partition, as a position in `addresses`. Responses correct it.
     leaders: Vec<AtomicUsize>,
@@ -37,26 +40,47 @@ impl HttpDriver {
         Self {
             client: Client::builder(TokioExecutor::new()).build(connector),
             addresses: nodes.iter().map(|node| node.api.to_string()).collect(),
+            sessions: Vec::new(),
             partitions,
             leaders: (0..partitions.get()).map(|_| AtomicUsize::new(0)).collect(),
         }
     }
 
-    async fn call(&self, name: &str, body: Value) -> Result<Value> {
-        let partition = partition(TENANT, &IdempotencyKey::parse(text(&body, "/key")?)?, self.partitions);
+    pub(crate) async fn with_sessions(nodes: &[Node], partitions: NonZeroU16) -> Result<Self> {
+        let mut driver = Self::new(nodes, partitions);
+        for node in nodes {
+            driver.sessions.push(JsonSession::open(node.api).await?);
+        }
+        Ok(driver)
+    }
+
+    /// `members` follow tenant and key. No text of a call needs escapes, so the callers write them without a library,
+    /// whose time would be missing in the server on the same cores.
+    async fn call(&self, name: &str, request: &Request, members: String) -> Result<Value> {
+        let key = request.key.to_string();
+        let partition = partition(TENANT, &IdempotencyKey::parse(&key)?, self.partitions);
         let leader = self.leaders.get(usize::from(partition)).expect("every partition has an entry");
-        let address = self.addresses.get(leader.load(Relaxed)).context("the region has no node")?;
-        let request = hyper::Request::post(format!("http://{address}/v1/{name}"))
-            .header("content-type", "application/json")
-            .body(Full::new(Bytes::from(serde_json::to_vec(&body)?)))?;
-        let (head, body) = self.client.request(request).await?.into_parts();
-        if let Some(named) = head.headers.get("holdfast-leader")
-            && let Some(position) = self.addresses.iter().position(|address| named.as_bytes() == address.as_bytes())
-        {
+        let body = format!(r#"{{"tenant":"{TENANT}","key":"{key}",{members}}}"#);
+        let node = leader.load(Relaxed);
+        let (is_success, named, answer) = if let Some(session) = self.sessions.get(node) {
+            let mut line = session.call(name, &body).await?;
+            let named =
+                line.get("headers").and_then(|headers| headers.get("holdfast-leader")?.as_str()).map(str::to_owned);
+            let is_success = line.get("status").is_some_and(|status| status == 200);
+            (is_success, named, line.get_mut("body").context("an answer has no body")?.take())
+        } else {
+            let address = self.addresses.get(node).context("the region has no node")?;
+            let request = hyper::Request::post(format!("http://{address}/v1/{name}"))
+                .header("content-type", "application/json")
+                .body(Full::new(Bytes::from(body)))?;
+            let (head, body) = self.client.request(request).await?.into_parts();
+            let named = head.headers.get("holdfast-leader").and_then(|named| named.to_str().ok()).map(str::to_owned);
+            (head.status.is_success(), named, serde_json::from_slice(&body.collect().await?.to_bytes())?)
+        };
+        if let Some(position) = self.addresses.iter().position(|address| named.as_ref() == Some(address)) {
             leader.store(position, Relaxed);
         }
-        let answer: Value = serde_json::from_slice(&body.collect().await?.to_bytes())?;
-        if head.status.is_success() {
+        if is_success {
             return Ok(answer);
         }
         match text(&answer, "/code")? {
@@ -73,14 +97,9 @@ impl Driver for HttpDriver {
         for byte in request.fingerprint {
             write!(fingerprint, "{byte:02x}")?;
         }
-        let body = json!({
-            "tenant": TENANT,
-            "key": request.key.to_string(),
-            "endpoint": "POST /bench",
-            "fingerprint": fingerprint,
-            "nonce": request.token.simple().to_string(),
-        });
-        let answer = self.call("reserve", body).await?;
+        let nonce = request.token.simple();
+        let members = format!(r#""endpoint":"POST /bench","fingerprint":"{fingerprint}","nonce":"{nonce}""#);
+        let answer = self.call("reserve", request, members).await?;
         Ok(match text(&answer, "/outcome")? {
             "granted" => Reservation::Granted(Grant::Signed(text(&answer, "/token")?.to_owned())),
             "in_progress" => Reservation::InProgress,
@@ -92,13 +111,9 @@ impl Driver for HttpDriver {
 
     async fn complete(&self, request: &Request, grant: &Grant, response: Bytes) -> Result<bool> {
         let Grant::Signed(token) = grant else { bail!("the grant is from another store") };
-        let body = json!({
-            "tenant": TENANT,
-            "key": request.key.to_string(),
-            "token": token,
-            "envelope": { "status": 200, "headers": [], "body_base64": BASE64_STANDARD.encode(&response) },
-        });
-        let answer = self.call("complete", body).await?;
+        let body = BASE64_STANDARD.encode(&response);
+        let members = format!(r#""token":"{token}","envelope":{{"status":200,"headers":[],"body_base64":"{body}"}}"#);
+        let answer = self.call("complete", request, members).await?;
         Ok(text(&answer, "/recorded")? == "answer")
     }
 }
