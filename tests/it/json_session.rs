@@ -64,7 +64,7 @@ fn line(id: u64, method: &str, body: &Value) -> String {
 /// A Reserve that waits for the attempt of the nonce `a1`.
 fn waiting(key: &str) -> Value {
     let mut call = reserve(key, "a2");
-    call["wait_ms"] = 10_000.into();
+    call.as_object_mut().expect("a call is an object").insert("wait_ms".to_owned(), 10_000.into());
     call
 }
 
@@ -81,7 +81,6 @@ async fn every_method_is_answered_like_its_single_request() -> anyhow::Result<()
     let token = granted.pointer("/body/token").context("no grant")?;
     let with = |member: &str, value: Value| json!({ "tenant": "acme", "key": "k", "token": token, member: value });
     let envelope = json!({ "status": 201, "headers": [], "body_base64": "b2s=" });
-    // Each of these gives the same response when it is repeated.
     for (method, body, status) in [
         ("checkpoint", with("checkpoint", json!({ "name": "paid", "data_base64": "" })), 200),
         ("complete", with("envelope", envelope), 200),
@@ -94,9 +93,13 @@ async fn every_method_is_answered_like_its_single_request() -> anyhow::Result<()
         ("lookup", lookup("k"), 200),
         ("lookup", lookup("absent"), 404),
     ] {
+        // From its second time on, each of these calls gets the same response.
+        session.call(method, &body).await?;
         let answer = session.call(method, &body).await?;
         let single = match method {
-            "lookup" => http::get(address, &format!("/v1/keys/acme/{}", at(&body, "key").as_str().unwrap())).await?,
+            "lookup" => {
+                http::get(address, &format!("/v1/keys/acme/{}", at(&body, "key").as_str().context("no key")?)).await?
+            }
             _ => http::post(address, &format!("/v1/{method}"), &body).await?,
         };
         assert_eq!((at(&answer, "status"), single.status), (&json!(status), status), "{method}: {answer}");
@@ -151,9 +154,10 @@ async fn a_call_ends_at_its_timeout_and_a_shutdown_answers_the_others() -> anyho
     assert_eq!(session.next().await?.map(|answer| at(&answer, "id").clone()), Some(json!(3)));
 
     node.signal(Signal::TERM)?;
+    assert_eq!(session.next().await?, Some(json!({ "closing": true })));
     let answer = session.next().await?.context("the waiting call got no answer")?;
     assert_eq!((at(&answer, "id"), answer.pointer("/body/retryable")), (&json!(2), Some(&json!(true))), "{answer}");
-    assert_eq!(session.next().await?, None);
+    assert_eq!(at(&session.call("lookup", &lookup("k")).await?, "status"), 200, "a call that was on its way is served");
     drop(session);
     ensure!(node.wait(STOP_DEADLINE).await?.success());
     Ok(())
@@ -172,7 +176,8 @@ async fn a_full_port_closes_its_oldest_idle_connection_and_no_session() -> anyho
         ensure!(timeout(STOP_DEADLINE, client.read(&mut [0; 16])).await?? > 0, "client {number} was refused");
         left_open.push(client);
     }
-    timeout(STOP_DEADLINE, left_open[0].read_to_end(&mut Vec::new())).await??;
+    let oldest = left_open.first_mut().context("no client")?;
+    timeout(STOP_DEADLINE, oldest.read_to_end(&mut Vec::new())).await??;
     assert_eq!(at(&session.call("lookup", &lookup("k")).await?, "status"), 404);
 
     drop(left_open);

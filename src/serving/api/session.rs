@@ -142,7 +142,7 @@ impl StreamingService<Calls> for SessionHandler {
     fn call(&mut self, request: Request<Streaming<Calls>>) -> Self::Future {
         let Self { sessions, messages } = self;
         let caller = Caller::of(request.extensions());
-        let framing = GrpcFraming::new(request.into_inner(), messages.clone());
+        let framing = GrpcFraming::new(request, messages.clone());
         let (services, shutdown) = (sessions.services.clone(), sessions.shutdown.clone());
         let (queue, answers) = SendQueue::new();
         let session = async move { Session::new(&services, caller, framing, queue).run(shutdown).await };

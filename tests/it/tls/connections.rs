@@ -195,7 +195,7 @@ async fn no_handshake_is_begun_for_a_caller_that_has_left() -> anyhow::Result<()
     caller.shutdown().await?;
     // The system may pace the packet with the end, which would then arrive after the node has looked. 08 is CLOSE_WAIT.
     let at_the_node = format!(":{:04X} 08 ", caller.local_addr()?.port());
-    let has_ended = async || Ok(std::fs::read_to_string("/proc/net/tcp")?.contains(&at_the_node).then_some(()));
+    let has_ended = async || Ok(fs::read_to_string("/proc/net/tcp")?.contains(&at_the_node).then_some(()));
     harness::until("the end of the connection arrives", DEADLINE, has_ended).await?;
     node.signal(Signal::CONT)?;
     let answer = timeout(DEADLINE, caller.read_u8()).await?;

@@ -9,13 +9,16 @@ use futures_util::StreamExt as _;
 use holdfast_client::proto::v1;
 use prost::Message;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
-use tonic::{Status, Streaming};
+use tonic::{Request, Status, Streaming};
 
 use super::framing::{Framing, Malformed, Received, ResponseFrames};
 use crate::base::limits;
 use crate::serving::api::call_runner::CallResult;
 use crate::serving::api::error::{ApiError, from_decode_status};
 use crate::serving::api::request_body::MessageCounter;
+
+/// The metadata with which a client asks for the limit of new calls.
+const FOLLOWS_LIMIT: &str = "holdfast-follows-limit";
 
 /// The tags of `SessionResponse`.
 const ANSWERS_TAG: u32 = 1;
@@ -41,13 +44,16 @@ struct CallId {
 pub(super) struct GrpcFraming {
     incoming: Streaming<Calls>,
     messages: MessageCounter,
+    /// The client has asked for later limits. One that has not may take them for the first message.
+    follows_limit: bool,
     final_status: Option<Status>,
 }
 
 impl GrpcFraming {
     /// `messages` counts the messages that are read.
-    pub(super) fn new(incoming: Streaming<Calls>, messages: MessageCounter) -> Self {
-        Self { incoming, messages, final_status: None }
+    pub(super) fn new(request: Request<Streaming<Calls>>, messages: MessageCounter) -> Self {
+        let follows_limit = request.metadata().contains_key(FOLLOWS_LIMIT);
+        Self { incoming: request.into_inner(), messages, follows_limit, final_status: None }
     }
 }
 
@@ -93,7 +99,13 @@ impl Framing for GrpcFraming {
     }
 
     fn write_max_new_calls(&mut self, limit: u32, out: &mut ResponseFrames) {
-        push_limit(limit, out);
+        if self.follows_limit {
+            push_limit(limit, out);
+        }
+    }
+
+    fn announce_closing(&mut self, _: &mut ResponseFrames) -> bool {
+        false
     }
 
     fn fail(&mut self, error: ApiError) {

@@ -222,9 +222,9 @@ impl<'a, F: Framing> Session<'a, F> {
         }
     }
 
-    /// The node shuts down: nothing more is read, waiting calls are sent to another node, the others are answered.
+    /// The node shuts down: waiting calls are sent to another node, the others are answered.
     fn shut_down(&mut self, out: &mut ResponseFrames) {
-        self.is_reading = false;
+        self.is_reading &= self.framing.announce_closing(out);
         for waiting in self.running.cancel(|call| call.may_wait) {
             self.framing.write_answer(waiting.id, Err(shutdown_error()), out);
         }

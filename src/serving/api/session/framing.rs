@@ -37,6 +37,9 @@ pub(super) trait Framing {
     /// Tells the client how many new calls it may have in flight.
     fn write_max_new_calls(&mut self, limit: u32, out: &mut ResponseFrames);
 
+    /// Announces the node's shutdown, if the format can. Returns whether calls are still read, until the client closes.
+    fn announce_closing(&mut self, out: &mut ResponseFrames) -> bool;
+
     /// Notes why the session ends.
     fn fail(&mut self, error: ApiError);
 

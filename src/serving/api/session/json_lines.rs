@@ -45,6 +45,7 @@ pub(super) fn open<C: AsyncRead + AsyncWrite>(
         router,
         lookups: HashMap::default(),
         active_at: clock::monotonic(),
+        idle_limit: IDLE,
         idle_timer: Box::pin(sleep(IDLE)),
         failure: None,
     };
@@ -65,6 +66,7 @@ pub(super) struct JsonFraming<C> {
     lookups: HashMap<u64, v1::LookupRequest, KeyedHasher>,
     /// When the last call was read or answered.
     active_at: Monotonic,
+    idle_limit: Duration,
     /// Ends the session of a client that has vanished, or that never finishes its line.
     idle_timer: Pin<Box<Sleep>>,
     failure: Option<ApiError>,
@@ -74,7 +76,7 @@ impl<C> JsonFraming<C> {
     fn poll_idle(&mut self, context: &mut Context<'_>) -> Poll<Received> {
         loop {
             ready!(self.idle_timer.as_mut().poll(context));
-            let left = self.active_at.plus(IDLE).since(clock::monotonic());
+            let left = self.active_at.plus(self.idle_limit).since(clock::monotonic());
             if left.is_zero() {
                 return Poll::Ready(Received::End);
             }
@@ -130,6 +132,14 @@ impl<C: AsyncRead> Framing for JsonFraming<C> {
 
     fn write_max_new_calls(&mut self, limit: u32, out: &mut ResponseFrames) {
         write_line(&json!({ "max_new_calls": limit }), out);
+    }
+
+    /// The client closes when its callers have their answers. If the node did, all calls on their way would be lost together.
+    fn announce_closing(&mut self, out: &mut ResponseFrames) -> bool {
+        write_line(&json!({ "closing": true }), out);
+        self.idle_limit = Duration::from_millis(limits::CLOSE_SILENCE_MS);
+        self.idle_timer.set(sleep(Duration::ZERO));
+        true
     }
 
     fn fail(&mut self, error: ApiError) {
