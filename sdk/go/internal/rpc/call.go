@@ -133,7 +133,10 @@ func (c *Cluster) resend(caller context.Context, r route, send func(context.Cont
 	waitUntil, definite, hasNewToken := time.Now().Add(r.wait), true, false
 	mayWait := false
 	deadline, _ := ctx.Deadline()
-	leastLeft := min(c.config.SendTimeout, c.config.Timeout, time.Until(deadline)) / 2
+	var leastLeft time.Duration
+	if r.isReserve {
+		leastLeft = min(c.config.SendTimeout, c.config.Timeout, time.Until(deadline)) / 2
+	}
 	for {
 		to := c.pick(r, tried)
 		if mayWait {
@@ -154,6 +157,8 @@ func (c *Cluster) resend(caller context.Context, r route, send func(context.Cont
 			continue
 		}
 		mayWait = false
+		// Answers during a long wait for a place would make a node that has stopped since then look busy.
+		sent = sent.Add(max(time.Since(sent)-c.config.SendTimeout-to.wait, 0))
 		failure = c.attributeToLoad(failure, to.node, sent)
 		refused := failure.isRefusal()
 		definite = definite && failure.Definite

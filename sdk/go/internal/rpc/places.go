@@ -56,7 +56,7 @@ func (n nodeLoad) hasDelayed(id uint64, sent, now time.Time) bool {
 type patience struct {
 	limit        time.Duration // Of the send. It begins when the call has a place.
 	deadline     time.Time
-	leastLeft    time.Duration // With less time left, a grant would arrive after its caller has left.
+	leastLeft    time.Duration // With less time left, the grant of a Reserve would arrive after its caller has left.
 	isNewRequest bool
 }
 

@@ -100,7 +100,7 @@ func (s *session) open(address string, config *tls.Config) (grpc.ClientStream, *
 		return nil, unreachable(err)
 	}
 	var hello pb.SessionResponse
-	stream, err := s.conn.NewStream(s.authorized(s.ctx),
+	stream, err := s.conn.NewStream(metadata.AppendToOutgoingContext(s.authorized(s.ctx), "holdfast-follows-limit", "1"),
 		&grpc.StreamDesc{ClientStreams: true, ServerStreams: true}, "/holdfast.v1.Reservations/Session")
 	if err == nil {
 		err = stream.RecvMsg(&hello)

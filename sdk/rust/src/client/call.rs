@@ -191,6 +191,8 @@ impl Client {
         let started = Moment::now();
         let wait_until = started.plus(wait);
         let deadline = started.plus(settings.deadline).plus(wait);
+        let least_left =
+            if resending.is_reserve { settings.attempt_timeout.min(settings.deadline) / 2 } else { Duration::ZERO };
         let mut tried = Vec::new();
         let mut earlier = Certainty::Definite;
         let mut has_changed_token = false;
@@ -207,7 +209,6 @@ impl Client {
                 return Err(SendError::permanent(codes::UNREACHABLE, Certainty::Definite, message).into_error(earlier));
             };
             let limit = deadline.since(sent).min(settings.attempt_timeout.saturating_add(wait_left));
-            let least_left = settings.attempt_timeout.min(settings.deadline) / 2;
             let patience = Patience { limit, deadline, least_left, is_new_request };
             let token_generation = settings.auth.generation();
             // A send that waits for another attempt is late on purpose.
@@ -216,7 +217,7 @@ impl Client {
             let is_timed = watched.is_some();
             let result =
                 self.watch_send(watched, pin!(send(Dispatch { picked: picked.clone(), wait_left, patience }))).await;
-            let mut failed = match result {
+            let failed = match result {
                 // The send is dropped, never released: a grant that it gets is the one that the next send returns.
                 Err(destination) => {
                     tried.push(picked.serial);
@@ -232,8 +233,11 @@ impl Client {
                     (may_wait, next_node) = (true, Some(picked));
                     continue;
                 }
-                Ok(Err(failed)) => self.0.attribute_to_load(failed, picked.serial, sent, limit),
+                Ok(Err(failed)) => failed,
             };
+            // Answers during a long wait for a place would make a node that has stopped since then look busy.
+            let sent = sent.plus(Moment::now().since(sent).saturating_sub(limit));
+            let mut failed = self.0.attribute_to_load(failed, picked.serial, sent, limit);
             may_wait = !resending.is_reserve;
             if failed.code == codes::UNAUTHENTICATED && !has_changed_token {
                 self.0.reload_token(&mut failed, deadline).await;

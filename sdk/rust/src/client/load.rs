@@ -27,7 +27,7 @@ pub(super) struct Patience {
     pub(super) limit: Duration,
     /// The deadline of the call.
     pub(super) deadline: Moment,
-    /// With less time left, a grant would arrive after its caller has left.
+    /// With less time left, the grant of a Reserve would arrive after its caller has left. Zero for other calls.
     pub(super) least_left: Duration,
     /// Middleware makes the call for a request that has not begun.
     pub(super) is_new_request: bool,

@@ -12,6 +12,7 @@ use std::time::Duration;
 use futures_util::Stream;
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
+use tonic::metadata::MetadataValue;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Channel;
 use tonic::{Status, Streaming};
@@ -166,7 +167,9 @@ impl Session {
     /// Opens a session on a connection, and waits for the node's first message, which has its limit of calls in flight.
     pub(super) async fn open(mut client: GrpcClient) -> Result<Self, SendError> {
         let shared = Arc::new(Shared::default());
-        let opened = client.session(RequestStream(Arc::clone(&shared))).await;
+        let mut request = tonic::Request::new(RequestStream(Arc::clone(&shared)));
+        request.metadata_mut().insert("holdfast-follows-limit", MetadataValue::from_static("1"));
+        let opened = client.session(request).await;
         let mut answers = opened.map_err(|status| open_error(&status))?.into_inner();
         let hello = answers.message().await.map_err(|status| open_error(&status))?;
         let most = hello.map_or(0, |hello| hello.max_in_flight);
