@@ -98,8 +98,8 @@ async function withSession(options: Partial<ClientOptions> = {}, limits?: Parame
 test("few calls open no session", async () => {
   const node = await sessionNode(() => MISMATCH);
   const client = new Client({ nodes: [node.address] });
-  for (let round = 0; round < 3; round++) await Promise.all(times(4, () => client.reserve(RESERVE)));
-  assert.deepEqual([node.sessions.length, node.singles.length], [0, 12]);
+  for (let round = 0; round < 3; round++) await Promise.all(times(2, () => client.reserve(RESERVE)));
+  assert.deepEqual([node.sessions.length, node.singles.length], [0, 6]);
 });
 
 test("a burst uses one session and few connections, and its script exits without closing the client", async () => {
@@ -111,7 +111,7 @@ test("a burst uses one session and few connections, and its script exits without
   // An idle session that kept the process alive would be closed only after 30 s.
   const { stdout } = await run(process.execPath, ["--input-type=module", "-e", script], { timeout: 25_000 });
   assert.deepEqual([stdout, node.sessions.length, node.singles.length + node.lines.length], ["500\n", 1, 500]);
-  assert.ok(node.connections <= 6 && node.lines.length > 0, `${node.connections} connections`);
+  assert.ok(node.connections <= 4 && node.lines.length > 0, `${node.connections} connections`);
 });
 
 test("a refused upgrade fails no call, is remembered, and allows the client's limit of connections", async () => {
@@ -166,6 +166,38 @@ test("a silent session fails its call as indefinite, and is replaced", async () 
   node.script = () => MISMATCH;
   await eventually(async () => (await Promise.allSettled(times(8, reserve))) && node.lines.length > 1);
   assert.notEqual(node.lines[1]?.socket, silent);
+});
+
+test("the node's own failure at the time limit is a timeout, and its session is replaced", async () => {
+  const { reserve, line } = await withSession({ attemptTimeoutMs: 400 });
+  const failed = failureOf(reserve());
+  const { answer, socket } = await line(0);
+  block(400);
+  answer({ code: "outcome-indefinite", retryable: true }, 503);
+  assert.equal(facts(await failed), "deadline-passed false");
+  await eventually(() => socket.destroyed);
+});
+
+test("a session that its node is closing gets no further call, and loses none", async () => {
+  const { node, reserve, line } = await withSession();
+  const [first, second] = [reserve(), reserve()];
+  const { socket } = await line(1);
+  socket.write('{"closing":true}\n');
+  node.lines[0]?.answer(MISMATCH);
+  await first;
+  await reserve();
+  assert.deepEqual(node.singles, ["/v1/reserve"]);
+  node.lines[1]?.answer(MISMATCH);
+  await second;
+  await eventually(() => socket.destroyed);
+});
+
+test("a call in a session needs none of the timers that a user's test may fake", async (t) => {
+  const { node, reserve } = await withSession();
+  node.script = () => MISMATCH;
+  t.mock.timers.enable({ apis: ["setImmediate"] });
+  await reserve();
+  assert.equal(node.lines.length, 1);
 });
 
 test("a place stays taken after its caller has left, and a wait for a silent node is a definite outage", async () => {
@@ -268,6 +300,20 @@ test("a send that got no connection goes to a suspect node at once, and needs no
   caller.view.suspect(caller.view.members()[0] as Member, Number.POSITIVE_INFINITY);
   await caller.call({ route: { tenant: "shop", key: "k" }, request: () => ({ path: "/k" }) });
   assert.equal(last.calls.length, 1);
+});
+
+test("only a Reserve stops waiting half a time limit before its deadline", async () => {
+  const limits = { max_in_flight: 1, max_new_calls: 1 };
+  const { node, client, reserve, line } = await withSession({ deadlineMs: 2000 }, limits);
+  const [first, late, lookup] = [reserve(), failureOf(reserve()), client.lookup("shop", "k")];
+  const { answer } = await line(0);
+  block(1000);
+  answer(MISMATCH);
+  await first;
+  assert.equal(facts(await late), "overloaded true");
+  (await line(1)).answer({ code: "key-unknown", definite: true, retryable: false }, 404);
+  await lookup;
+  assert.equal(node.lines[1]?.call.method, "lookup");
 });
 
 test("a refused Reserve is not resent with less than half a time limit left", async () => {

@@ -10,7 +10,7 @@ import { now } from "../src/platform/clock.js";
 import { sleep } from "../src/platform/timers.js";
 import { scriptedNode } from "./support.js";
 
-const JOB = { since: 1000, resumedAt: 1000, limitMs: 3000, deadline: 16_000, isNewRequest: false };
+const JOB = { since: 1000, resumedAt: 1000, limitMs: 3000, deadline: 16_000, latestStart: 14_500, isNewRequest: false };
 const REQUEST = { ...JOB, isNewRequest: true };
 
 function loadOf({ answeredAt = 1100, sentAt = 0, isOverloaded = false, isLimited = false }): Load {
@@ -64,7 +64,9 @@ for (const [name, node, gotNoConnection, failedAt, isLoad] of [
 
 function waiterOf(members: Partial<Waiter> = {}): Waiter {
   const since = members.since ?? now();
-  return { ...JOB, since, resumedAt: since, deadline: since + 60_000, isOfGrant: false, signal: undefined, ...members };
+  const deadline = members.deadline ?? since + 60_000;
+  const times = { since, resumedAt: since, deadline, latestStart: deadline - JOB.limitMs / 2 };
+  return { ...JOB, ...times, isOfGrant: false, signal: undefined, ...members };
 }
 
 test("calls start in their order, and those of grants first", () => {

@@ -278,18 +278,20 @@ export class Caller {
     if (failure.retryAfterMs === undefined || failure.isFinal || resends + 1 >= this.settings.attempts)
       return undefined;
     const isWrongNode = failure.unresponsive || (leader !== undefined && !isOverloaded);
-    // The last node of a region fails new keys and becomes suspect, but it still replays.
-    const isUnsent = gotNoConnection(failure);
-    const hasOtherNode = isWrongNode && this.view.hasUntried(tried, isRegional, isUnsent);
+    // The last node of a region fails new keys and becomes suspect, but it still replays. Only a prompt failure counts,
+    // or in an outage every call would wait for each node in turn.
+    const { attemptTimeoutMs, deadlineMs } = this.settings;
+    const limitMs = Math.min(attemptTimeoutMs, deadlineMs);
+    const isRefused = gotNoConnection(failure) && at - sentAt < limitMs / 3;
+    const hasOtherNode = isWrongNode && this.view.hasUntried(tried, isRegional, isRefused);
     const pauseMs = hasOtherNode ? 0 : failure.retryAfterMs + backoffMs(this.settings.backoff, resends, Math.random());
     const budget = isOverloaded && call.isReserve ? this.#overloadBudget : this.budget;
     // All calls in flight on a silent node fail together, and may be more than the budget holds. Moving them
     // multiplies no load, and refusing them would fail open while other nodes serve.
-    const isSilent = isUnsent || (failure.unresponsive && this.view.wasSilent(node, sentAt, at));
+    const isSilent = isRefused || (failure.unresponsive && this.view.wasSilent(node, sentAt, at));
     const isFree = isSilent && !hasMetOverload && hasOtherNode && !budget.isOff;
     // With less than half a time limit, the grant of a node that is behind would arrive after its caller has left.
-    const { attemptTimeoutMs, deadlineMs } = this.settings;
-    const neededMs = isOverloaded && call.isReserve ? Math.min(attemptTimeoutMs, deadlineMs) / 2 : 0;
+    const neededMs = isOverloaded && call.isReserve ? limitMs / 2 : 0;
     return at + pauseMs + neededMs < deadline && (isFree || budget.tryResend(at)) ? pauseMs : undefined;
   }
 }

@@ -10,6 +10,8 @@ export interface Wait {
   /** That of a send, or of the whole call if it is shorter. */
   readonly limitMs: number;
   readonly deadline: number;
+  /** After this, the grant of a Reserve would arrive when its caller has left. For other calls it is the deadline. */
+  readonly latestStart: number;
   readonly isNewRequest: boolean;
   /** When the event loop last ran again after it was blocked. Until then the client could not hear the node. */
   resumedAt: number;
@@ -36,12 +38,11 @@ export class Load {
   }
 
   /** Why a call may not be sent even if it gets a place now. `refused` allows no resend. */
-  overloadOf({ since, limitMs, deadline, isNewRequest }: Wait, nowMs: number): "late" | "refused" | undefined {
+  overloadOf({ since, limitMs, latestStart, isNewRequest }: Wait, nowMs: number): "late" | "refused" | undefined {
     if (this.#answeredAt <= since) return undefined;
     const maxWaitMs = this.#isBehind(since) ? Math.min(SHORT_WAIT_MS, limitMs) : limitMs;
     if (isNewRequest && nowMs >= since + maxWaitMs) return "refused";
-    // With less time, a grant would arrive after its caller has left.
-    return nowMs >= deadline - limitMs / 2 ? "late" : undefined;
+    return nowMs >= latestStart ? "late" : undefined;
   }
 
   /**

@@ -8,7 +8,7 @@ import type { Session } from "./session.js";
 import type { SendSignal } from "./transport.js";
 
 /** With no more calls in flight a client keeps no session, so functions, scripts and quiet workers have none. */
-const FEW_CALLS = 4;
+const FEW_CALLS = 2;
 /** How long a node that has refused a session gets single requests. */
 const NO_SESSION_MS = 60_000;
 /** How often a call is checked whose wait the node's next answer may end. */
@@ -97,7 +97,7 @@ export class Places {
       // The calls of one turn of the event loop share a write. They get their places only then, so an application that
       // blocks the loop uses up neither their time limits nor their leases.
       this.#isScheduled = true;
-      setImmediate(() => {
+      afterReads(() => {
         this.#isScheduled = false;
         const session = this.#session?.mayTakeCalls() ? this.#session : undefined;
         this.#start(session);
@@ -146,8 +146,8 @@ export class Places {
 
   /** The time until a check. It is short against the time limit, so that a late timer shows a blocked event loop. */
   #pauseMs(waiter: Waiter, nowMs: number): number {
-    const { since, limitMs, deadline, isNewRequest } = waiter;
-    const overloadAt = Math.min(deadline - limitMs / 2, isNewRequest ? since + SHORT_WAIT_MS : deadline);
+    const { since, limitMs, deadline, latestStart, isNewRequest } = waiter;
+    const overloadAt = Math.min(latestStart, isNewRequest ? since + SHORT_WAIT_MS : deadline);
     const outageAt = Math.min(this.load.silentSince(waiter) + limitMs, deadline);
     return Math.max(Math.min(Math.max(overloadAt - nowMs, CHECK_PERIOD_MS), outageAt - nowMs, limitMs / 4), 0);
   }

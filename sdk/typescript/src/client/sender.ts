@@ -72,11 +72,13 @@ export class Sender {
       this.#authorization = this.#token.header;
       this.#transport.checkTokens();
     }
+    const timeLimitMs = Math.min(this.#settings.attemptTimeoutMs, this.#settings.deadlineMs);
     const waiter: Waiter = {
       since,
       resumedAt: since,
-      limitMs: Math.min(this.#settings.attemptTimeoutMs, this.#settings.deadlineMs),
+      limitMs: timeLimitMs,
       deadline,
+      latestStart: call.isReserve ? deadline - timeLimitMs / 2 : deadline,
       signal,
       isNewRequest: !!call.isNewRequest,
       isOfGrant: !!call.isOfGrant,
@@ -180,11 +182,11 @@ export class Sender {
       const user = { origin, limitMs: this.#settings.attemptTimeoutMs, hasToken, onChange };
       return (transport as NodeTransport).openSession(authorization ? { authorization } : {}, user);
     };
-    const places = new Places(
-      origin,
-      this.#settings.connections,
-      transport instanceof NodeTransport ? open : undefined,
-    );
+    // `fetch` has its own pool.
+    const places =
+      transport instanceof NodeTransport
+        ? new Places(origin, this.#settings.connections, open)
+        : new Places(origin, MAX_SENDS);
     this.#places.set(node, places);
     return places;
   }

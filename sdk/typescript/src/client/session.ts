@@ -69,7 +69,6 @@ export class Session {
     request.on("upgrade", (_, socket: Socket, head: Buffer) => {
       const split = lineSplitter(MAX_RESPONSE_BYTES, (line) => this.#readLine(line));
       const receive = (chunk: Buffer) => {
-        this.#receivedAt = now();
         try {
           split(chunk);
         } catch (error) {
@@ -166,16 +165,22 @@ export class Session {
 
   /** Throws if the session cannot continue. */
   #readLine(line: string): void {
-    const { id, status, headers, body, max_in_flight, max_new_calls } = JSON.parse(line);
-    const call = this.#inFlight.get(id);
+    const { id, status, headers, body, max_in_flight, max_new_calls, closing } = JSON.parse(line);
+    const [call, at] = [this.#inFlight.get(id), now()];
+    // At its time limit the node fails a call itself. As an answer, that would keep the client on a node that decides
+    // nothing, so the call times out like a single request.
+    const hasTimedOut = call && status >= 500 && at >= call.sentAt + call.limitMs;
+    if (!hasTimedOut) this.#receivedAt = at;
     if (call) {
       this.#inFlight.delete(id);
       if (call.isNew) this.#newCalls--;
+      if (hasTimedOut) return;
       const header = (name: string) => headers?.[name]?.toString();
       const result = call.read({ status, header, message: body, sentAt: call.sentAt });
       this.#callers.get(id)?.(result);
     } else if (id === undefined) {
       if (status !== undefined) throw new Error(`the node has ended the session: ${body?.detail}`);
+      if (closing) this.retire();
       if (Number.isInteger(max_in_flight)) this.#maxInFlight = max_in_flight;
       if (Number.isInteger(max_new_calls)) this.#maxNewCalls = max_new_calls;
       if (this.state !== "opening") return;

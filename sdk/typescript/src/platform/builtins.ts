@@ -8,6 +8,7 @@ interface Builtins {
   "node:http": typeof import("node:http");
   "node:net": typeof import("node:net");
   "node:os": typeof import("node:os");
+  "node:timers": typeof import("node:timers");
   "node:tls": typeof import("node:tls");
 }
 

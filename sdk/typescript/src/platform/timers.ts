@@ -1,7 +1,9 @@
 // Waiting, with limits.
 
-import { IS_NODE } from "./builtins.js";
+import { builtin, IS_NODE } from "./builtins.js";
 
+/** Fake timers of a user's test replace the global functions, and a call that needs no time would then never be sent. */
+const { setImmediate, clearImmediate } = builtin("node:timers") ?? globalThis;
 const LIMIT_STEPS = 4;
 /** Timers fire at once if their delay exceeds 31 bits. */
 const MAX_DELAY_MS = 2 ** 31 - 1;
