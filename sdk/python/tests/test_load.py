@@ -82,6 +82,13 @@ def test_what_ends_a_wait(crowded: Callable[[], Crowded], is_new_request: bool, 
     assert not simulation.crowded.has_waiting
 
 
+def test_only_a_reserve_stops_waiting_before_its_deadline() -> None:
+    simulation = Crowded(MISMATCH, 99)
+    with pytest.raises(StoreError, match=r"^overloaded"):
+        run_blocking(simulation.store.lookup("shop", "k"))
+    assert simulation.time - 1000 == pytest.approx(15, abs=0.11)
+
+
 def test_a_long_wait_at_a_node_that_answers_takes_few_checks() -> None:
     simulation = Crowded(MISMATCH, 99, free_after=13)
     assert simulation.reserve() == Mismatch()

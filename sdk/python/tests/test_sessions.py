@@ -42,10 +42,10 @@ def lookups(client: AsyncClient, count: int) -> Awaitable[list[Any]]:
 
 
 async def open_session(node: ScriptedNode, client: AsyncClient) -> None:
-    node.holds, calls = True, lookups(client, 5)
-    await until(lambda: len(node.held) == 5)
+    node.holds, calls = True, lookups(client, 3)
+    await until(lambda: len(node.held) == 3)
     node.answer_all()
-    assert await calls == [None] * 5
+    assert await calls == [None] * 3
 
 
 def failures(ends: Sequence[Any]) -> set[tuple[str, bool]]:
@@ -67,12 +67,12 @@ def skip_time(monkeypatch: pytest.MonkeyPatch) -> Callable[[float], None]:
 async def test_few_calls_open_no_session_and_a_burst_opens_one(node: ScriptedNode) -> None:
     async with client_of(node) as client:
         for _ in range(3):
-            assert await lookups(client, 4) == [None] * 4
+            assert await lookups(client, 2) == [None] * 2
         assert not node.upgrades
         assert await lookups(client, 1000) == [None] * 1000
         await client.lookup("k")
     assert (len(node.upgrades), node.taken[-1].line["body"]) == (1, {"tenant": "default", "key": "k"})
-    assert len(node.connections) <= 6
+    assert len(node.connections) <= 4
     await until(node.sessions[0].is_closing)
 
 
@@ -153,6 +153,45 @@ async def test_a_silent_session_is_replaced_and_one_that_answers_others_is_kept(
         await until(node.sessions[0].is_closing)
         await open_session(node, client)
     assert len(node.sessions) == 2
+
+
+@with_node
+async def test_the_nodes_own_failure_at_the_time_limit_is_a_timeout(node: ScriptedNode) -> None:
+    async with client_of(node, 1) as client:
+        await open_session(node, client)
+        node.holds, hung = True, lookups(client, 1)
+        await until(lambda: node.held)
+        node.held.pop().answer(503, {**OVERLOADED, "code": "outcome-indefinite", "definite": False})
+        # The answer is read when the time limit has passed, and before the client's timer.
+        time.sleep(1)  # noqa: ASYNC251 - the application blocks its loop
+        assert failures(await hung) == {("deadline-passed", False)}
+        await until(node.sessions[0].is_closing)
+
+
+@with_node
+async def test_a_session_that_its_node_is_closing_gets_no_further_call_and_loses_none(node: ScriptedNode) -> None:
+    async with client_of(node) as client:
+        await open_session(node, client)
+        node.holds, first, second = True, lookups(client, 1), lookups(client, 1)
+        await until(lambda: len(node.held) == 2)
+        write_line(node.sessions[0], closing=True)
+        node.holds = False
+        node.held.pop(0).answer()
+        assert await first == await lookups(client, 1) == [None]
+        assert not node.taken[-1].line
+        node.answer_all()
+        assert await second == [None]
+        await until(node.sessions[0].is_closing)
+
+
+@with_node
+async def test_a_client_that_is_used_after_it_was_closed_has_all_its_connections(node: ScriptedNode) -> None:
+    async with client_of(node) as client:
+        await client.lookup("k")
+    node.holds, calls = True, lookups(client, 8)
+    await until(lambda: len(node.held) == 8)
+    node.answer_all()
+    assert await calls == [None] * 8
 
 
 @pytest.mark.parametrize("is_call_left", [False, True])
@@ -237,14 +276,14 @@ async def test_lease_and_certainty_depend_on_when_a_call_is_written(
             assert node.taken[-1].line["timeout_ms"] <= 55_000
         else:
             assert failures(await asyncio.gather(reserve, return_exceptions=True)) == {("deadline-passed", True)}
-            assert len(node.taken) == 5
+            assert len(node.taken) == 3
 
 
 @with_node
 async def test_a_problem_in_a_session_is_the_error_of_a_single_request(node: ScriptedNode) -> None:
     async with client_of(node) as client:
-        node.holds, calls = True, lookups(client, 5)
-        await until(lambda: len(node.held) == 5)
+        node.holds, calls = True, lookups(client, 3)
+        await until(lambda: len(node.held) == 3)
         for call in node.held:
             call.answer(429, OVERLOADED)
         assert {(type(end), end.args) for end in await calls} == {(StoreError, ("overloaded", "busy", True, 0.2))}
@@ -258,7 +297,7 @@ async def test_a_call_that_would_end_the_session_is_a_single_request(node: Scrip
         await client.reserve("k", Request("POST", "/", body=bytes(1536 * 1024)))
         await client.reserve("k", REQUEST, endpoint=not_a_number)
         await client.reserve("k", REQUEST)
-        assert [bool(call.line) for call in node.taken[5:]] == [False, False, True]
+        assert [bool(call.line) for call in node.taken[3:]] == [False, False, True]
 
 
 def test_invalid_calls_fail_as_single_requests_do(store: str) -> None:

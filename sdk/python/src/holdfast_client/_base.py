@@ -62,9 +62,7 @@ class BaseClient(Generic[R]):
         near, far = _addresses(nodes), _addresses(elsewhere)
         if not near:
             raise ValueError("no node address is configured: pass at least one, such as 127.0.0.1:7400")
-        if not all(
-            limit > 0 for limit in (deadline, attempt_timeout, connect_timeout, max_connections, attempt_timeout)
-        ):
+        if not all(limit > 0 for limit in (deadline, attempt_timeout, connect_timeout, max_connections)):
             raise ValueError("deadline, attempt_timeout, connect_timeout and max_connections must be above 0")
         if token is not None and token_file is not None:
             raise ValueError("both token and token_file are set: pass one of them")

@@ -179,11 +179,15 @@ class Caller:
             if next_node:
                 overload = failed
                 call = replace(call, is_regional=True)
-            is_gone = isinstance(failed, NodeError) and not overload
-            is_gone = is_gone and (failed.code == "unreachable" or node.was_silent(send.sent_at, runtime.now()))
+            is_of_node = isinstance(failed, NodeError) and not overload
+            # Only a prompt failure counts, or in an outage every call would wait for each node in turn.
+            is_refused = is_of_node and failed.code == "unreachable" and runtime.now() - send.sent_at < time_limit / 3
+            is_gone = is_refused or (is_of_node and node.was_silent(send.sent_at, runtime.now()))
             # With less than half a time limit, a grant would arrive after its caller has left.
             latest = deadline - time_limit / 2 if call.is_reserve and failed.code == "overloaded" else deadline
-            pause = self._pause(call, failed, tried, latest, names_leader=leader is not None, is_gone=is_gone)
+            pause = self._pause(
+                call, failed, tried, latest, names_leader=leader is not None, is_gone=is_gone, is_refused=is_refused
+            )
             # A node that is down must not turn refused credentials into an outage, which may fail open.
             if denied and denied is not failed and isinstance(failed, NodeError):
                 failed, message = denied, denied.message
@@ -233,7 +237,7 @@ class Caller:
 
     async def _send(self, call: Call, node: Node, send: Send, time_limit: float) -> Reply:
         if send.key:
-            wait = load.Wait(send.sent_at, send.deadline, time_limit, call.is_new_request)
+            wait = load.Wait(send.sent_at, send.deadline, time_limit, call.is_new_request, call.is_reserve)
             return await load.send_in_turn(self.runtime, Place(node, call.is_of_grant), send, wait)
         reply = await self.runtime.send(send)
         if call.key:
@@ -334,9 +338,17 @@ class Caller:
             node.is_failing = True
 
     def _pause(
-        self, call: Call, failed: StoreError, tried: Sequence[Node], latest: float, *, names_leader: bool, is_gone: bool
+        self,
+        call: Call,
+        failed: StoreError,
+        tried: Sequence[Node],
+        latest: float,
+        *,
+        names_leader: bool,
+        is_gone: bool,
+        is_refused: bool,
     ) -> float | None:
-        """Returns the pause before the next send; `None` if there is none. `is_gone`: silent, or not connected."""
+        """Returns the pause before the next send; `None` if there is none. `is_gone`: silent, or `is_refused`."""
         retry, now = self.settings.retry, self.runtime.now()
         if failed.retry_after is None or len(tried) >= retry.attempts:
             return None
@@ -345,7 +357,7 @@ class Caller:
             return None
         # The last node of a region fails new keys and becomes suspect, but it still replays.
         has_another = self.view.has_untried_node(
-            tried, may_leave_region=not call.is_regional, may_be_suspect=is_gone and failed.code == "unreachable"
+            tried, may_leave_region=not call.is_regional, may_be_suspect=is_refused
         )
         is_overloaded = failed.code == "overloaded"
         tries_another = (names_leader or isinstance(failed, NodeError)) and has_another and not is_overloaded

@@ -38,14 +38,15 @@ class Wait:
     time_limit: float
     """The shorter of that of a send and that of the whole call."""
     is_new_request: bool
+    is_reserve: bool
 
-    def outage_at(self, node: Node, blocked: float) -> float:
+    def silent_at(self, node: Node, blocked: float) -> float:
         """While the application has `blocked` the event loop, no call could be sent and no answer read."""
-        return min(max(self.since, node.worked_at) + self.time_limit + blocked, self.deadline)
+        return max(self.since, node.worked_at) + self.time_limit + blocked
 
     def overload_at(self, blocked: float, *, is_behind: bool) -> float:
         # With less time left, a grant would arrive after its caller has left.
-        latest = self.deadline - self.time_limit / 2
+        latest = self.deadline - self.time_limit / 2 if self.is_reserve else self.deadline
         if not self.is_new_request:
             return latest
         longest = min(self.time_limit, _NEW_REQUEST_WAIT) if is_behind else self.time_limit
@@ -93,9 +94,10 @@ async def _wait_for_place(runtime: Runtime, places: Places, place: Place, send: 
     place.on_start = started.set
     while True:
         now, blocked, room = runtime.now(), runtime.blocked() - blocked_before, place.room
-        outage_at = wait.outage_at(node, blocked)
+        silent_at = wait.silent_at(node, blocked)
+        outage_at = min(silent_at, wait.deadline)
         overload_at = wait.overload_at(blocked, is_behind=places.is_lowered or node.refused_at >= wait.since)
-        if node.worked_at > wait.since and now >= overload_at and (room or overload_at < outage_at):
+        if node.worked_at > wait.since and now >= overload_at and (room or overload_at < silent_at):
             raise NoPlaceError("overloaded", _behind(node, "the call was not sent"), True, _OVERLOAD_PAUSE)
         if room and now < wait.deadline:
             send.sent_at, send.timeout = now, min(send.timeout, wait.deadline - now)

@@ -23,7 +23,7 @@ P = TypeVar("P", bound=asyncio.Protocol)
 Access: TypeAlias = tuple[ssl.SSLContext | None, list[tuple[str, str]]]
 
 # A function, a script or a quiet worker has no more calls in flight, and so keeps no session.
-_FEW_SINGLES = 4
+_FEW_SINGLES = 2
 # A node or a proxy that has refused a session is not asked again for this long.
 _REFUSAL = 60.0
 _UPGRADE = [("connection", "upgrade"), ("upgrade", "holdfast-session")]
@@ -87,6 +87,7 @@ class Links:
         for link in self._links.values():
             if link.session:
                 link.session.retire()
+            link.places.limit_singles(self.network.max_connections)
 
 
 class _Link:
@@ -94,7 +95,9 @@ class _Link:
 
     def __init__(self, links: Links, node: str) -> None:
         self._links, self._node = links, node
-        self._few = min(_FEW_SINGLES, links.network.max_connections)
+        # A client that is used after it was closed opens no session, so it needs all its connections.
+        most = links.network.max_connections
+        self._few = most if links.is_closed else min(_FEW_SINGLES, most)
         self._is_opening = False
         self._refused_until = math.inf
         self.places = Places(self._few, self._open_if_needed)

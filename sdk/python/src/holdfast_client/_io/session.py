@@ -66,10 +66,10 @@ class Session(asyncio.Protocol):
         self._read_line: Callable[[bytes], None] = self._read_status
         self._ids = itertools.count(1)
         self._unwritten: list[_Call] = []
-        # Also those whose callers have left.
-        self._unanswered: dict[int, tuple[Place, asyncio.Future[Reply]]] = {}
+        # Also those whose callers have left, each with the end of its time limit.
+        self._unanswered: dict[int, tuple[Place, asyncio.Future[Reply], float]] = {}
         self._callers = 0
-        # When the first call since the last received byte times out.
+        # When the first call since the last answer times out.
         self._silent_at = math.inf
         self._idle_timer: asyncio.TimerHandle | None = None
 
@@ -112,8 +112,7 @@ class Session(asyncio.Protocol):
         self._transport = cast(asyncio.Transport, transport)
 
     def data_received(self, data: bytes) -> None:
-        self.received_at = self._active_at = clock.now()
-        self._silent_at = math.inf
+        self._active_at = clock.now()
         try:
             for line in self._lines.feed(data):
                 self._read_line(line)
@@ -168,7 +167,7 @@ class Session(asyncio.Protocol):
             number, call.place.is_in_session = next(self._ids), True
             send.sent_at, send.timeout = now, min(send.timeout, send.deadline - now)
             call.limit = self._timers.start(call.reply, now, send.timeout, send.deadline, send.watch)
-            self._unanswered[number] = call.place, call.reply
+            self._unanswered[number] = call.place, call.reply, now + send.timeout
             self._silent_at = min(self._silent_at, now + send.timeout)
             lines.append(_encode(number, send))
         if lines:
@@ -184,7 +183,7 @@ class Session(asyncio.Protocol):
             self._read_line = self._read_limits
 
     def _read_limits(self, line: bytes) -> None:
-        limits, self._read_line = json.loads(line), self._read_answer
+        limits, self._read_line, self.received_at = json.loads(line), self._read_answer, self._active_at
         if not self._opened.done():
             self._room.new_limit, self._room.limit = _count(limits["max_new_calls"]), _count(limits["max_in_flight"])
             self._opened.set_result(None)
@@ -195,11 +194,17 @@ class Session(asyncio.Protocol):
         fields = json.loads(line.decode())
         if (number := fields.get("id")) in self._unanswered:
             reply = Reply(int(fields["status"]), dict(fields.get("headers", ())), b"", fields["body"])
-            place, waiter = self._unanswered.pop(number)
-            if not waiter.done():
-                waiter.set_result(reply)
-            place.node.record_reply(reply, place.order, self.received_at)
+            place, waiter, ends_at = self._unanswered.pop(number)
+            # At its time limit the node fails a call itself. As an answer, that would keep the client on a node that
+            # decides nothing, so the call times out like a single request.
+            if reply.status < 500 or self._active_at < ends_at:
+                self.received_at, self._silent_at = self._active_at, math.inf
+                if not waiter.done():
+                    waiter.set_result(reply)
+                place.node.record_reply(reply, place.order, self.received_at)
             self._places.leave(place)
+        elif number is None and fields.get("closing"):
+            self.retire()
         elif number is None and "max_new_calls" in fields and not self.is_retired:
             self._room.new_limit = _count(fields["max_new_calls"])
             self._places.use_session(self._room)
@@ -212,7 +217,7 @@ class Session(asyncio.Protocol):
 
     def _end(self, reason: str) -> None:
         unanswered, self._unanswered = self._unanswered, {}
-        for _, reply in unanswered.values():
+        for _, reply, _ in unanswered.values():
             _fail(reply, ProtocolError(reason))
         self.retire()
 
