@@ -282,7 +282,7 @@ public final class Caller implements AutoCloseable {
             nextNode = isOverloaded ? node : null;
             overload = isOverloaded ? failure : overload;
             mayLeaveRegion &= !isOverloaded;
-            boolean isPassedOn = isPassedOn(failure, tried, mayLeaveRegion);
+            boolean isPassedOn = isPassedOn(failure, send.sentAt.plus(limit.dividedBy(3)), tried, mayLeaveRegion);
             boolean triesAnother = isPassedOn
                     || ((isOfNode || namesLeader) && !isOverloaded && view.hasUntried(tried, mayLeaveRegion));
             denied = failure.isAccessDenied() ? failure : denied;
@@ -297,10 +297,13 @@ public final class Caller implements AutoCloseable {
 
     /**
      * Whether a send got no connection, and any other node is left. The last node of a region fails new keys and
-     * becomes suspect, but it still replays.
+     * becomes suspect, but it still replays. Only a prompt failure counts, or in an outage every call would wait for
+     * each node in turn.
      */
-    private boolean isPassedOn(StoreException failure, List<ClusterView.Node> tried, boolean mayLeaveRegion) {
+    private boolean isPassedOn(
+            StoreException failure, Deadline promptUntil, List<ClusterView.Node> tried, boolean mayLeaveRegion) {
         return failure.code().equals("unreachable")
+                && !promptUntil.hasPassed()
                 && !tried.contains(view.pick(ClusterView.NO_PARTITION, tried, mayLeaveRegion));
     }
 

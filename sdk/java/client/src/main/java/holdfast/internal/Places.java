@@ -14,7 +14,7 @@ final class Places {
     static final int MAX_CONNECTIONS = 512;
 
     /** A client that needs no more keeps no session. */
-    private static final int FEW_CONNECTIONS = 4;
+    private static final int FEW_CONNECTIONS = 2;
 
     private static final Duration WITHOUT_SESSION = Duration.ofMinutes(1);
     /** Requests arrive however many wait. A longer queue would take all threads of a server. */
@@ -32,6 +32,7 @@ final class Places {
     private Deadline answeredAt;
     private Deadline answeredSend;
     private Deadline refusedAt;
+    private Deadline tokenChangedAt;
 
     /** How a wait ends. */
     enum Verdict {
@@ -67,7 +68,7 @@ final class Places {
         }
 
         private Deadline lastStart() {
-            return callEnd.plus(limit.dividedBy(-2));
+            return call.name().equals("reserve") ? callEnd.plus(limit.dividedBy(-2)) : callEnd;
         }
     }
 
@@ -161,6 +162,16 @@ final class Places {
         if (pool.session == session) {
             pool.newLimit = maxNewCalls;
             startNext(now);
+        }
+    }
+
+    /** A supplier may make a token for each call. Each would open a session, so it gets single requests. */
+    synchronized void recordOtherToken(Session session, Deadline now) {
+        if (pool.session == session) {
+            if (tokenChangedAt != null && now.isBefore(tokenChangedAt.plus(WITHOUT_SESSION))) {
+                noSessionUntil = now.plus(WITHOUT_SESSION);
+            }
+            tokenChangedAt = now;
         }
     }
 

@@ -53,7 +53,7 @@ final class Send {
             Place place = takePlace(watches);
             try {
                 byte[] bytes = body.get();
-                if (place.session == null || !fitsLine(bytes)) {
+                if (place.session == null || !fitsLine(bytes) || !place.session.takes(caller.token())) {
                     return sendAlone(bytes);
                 }
                 byte[] line =
@@ -98,7 +98,7 @@ final class Send {
     private Place takePlace(Supplier<Watch> watches) {
         Session session = node.places.session();
         if (session != null) {
-            session.retireIfOutdated(caller.token(), Deadline.now());
+            session.retireIfIdle(Deadline.now());
         }
         var place = new Place(call, began, limit, callEnd);
         isInQueue = true;

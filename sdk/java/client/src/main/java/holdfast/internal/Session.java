@@ -11,6 +11,7 @@ import java.time.Duration;
 import java.util.HashMap;
 import java.util.LinkedHashSet;
 import java.util.Map;
+import java.util.Objects;
 import java.util.Set;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.locks.LockSupport;
@@ -66,6 +67,11 @@ final class Session {
             this.body = body;
         }
 
+        /** At its time limit the node fails a call itself. That has to count like the timeout of a single request. */
+        private boolean hasTimedOut(Reply answer) {
+            return answer.status() >= 500 && end().hasPassed();
+        }
+
         private Deadline end() {
             return sentAt.plus(place.limit).orEarlier(place.callEnd);
         }
@@ -102,8 +108,7 @@ final class Session {
         }
         boolean isWritten = remove(exchange);
         Reply reply = exchange.reply.getNow(null);
-        // At its time limit the node fails the call itself. That has to count as the timeout of a single request does.
-        if (reply != null && (reply.status() < 500 || !exchange.end().hasPassed())) {
+        if (reply != null && !exchange.hasTimedOut(reply)) {
             return reply;
         }
         if (!isWritten) {
@@ -118,9 +123,19 @@ final class Session {
         throw new StoreException(isInterrupted ? "interrupted" : code, detail, !isWritten, Duration.ZERO, endCause);
     }
 
-    /** The token may be null. After a freeze of the process, a call may come before the writer finds it idle. */
-    void retireIfOutdated(String currentToken, Deadline now) {
-        if ((token != null && !token.equals(currentToken)) || !now.isBefore(idleEnd(now))) {
+    /** Returns whether a call with this token, which may be null, can use the session. Otherwise it is retired. */
+    boolean takes(String ofCall) {
+        if (Objects.equals(token, ofCall)) {
+            return true;
+        }
+        node.places.recordOtherToken(this, Deadline.now());
+        retire();
+        return false;
+    }
+
+    /** After a freeze of the process, a call may come before the writer finds the session idle. */
+    void retireIfIdle(Deadline now) {
+        if (!now.isBefore(idleEnd(now))) {
             retire();
         }
     }
@@ -186,8 +201,10 @@ final class Session {
     }
 
     private void run() {
+        boolean hasToken = false;
         try {
             token = caller.token();
+            hasToken = true;
             connection = caller.transport().connect(node.url, Deadline.in(caller.attemptTimeout()));
             caller.tasks().alarm(caller.attemptTimeout(), () -> {
                 if (!isOpen) {
@@ -198,20 +215,21 @@ final class Session {
             connection.out.write((Caller.head("GET", node, "session", token) + upgrade).getBytes(US_ASCII));
             Reply.readUpgrade(connection.in);
             read();
-        } catch (IOException | IllegalArgumentException | StoreException e) {
+        } catch (IOException | RuntimeException e) {
             Tasks.LOG.log(Level.DEBUG, "a session has ended or did not open", e);
             endCause = e instanceof IOException cause ? cause : new IOException(e);
         } finally {
-            end();
+            // A supplier of tokens may work only in the threads of calls.
+            end(connection != null || !hasToken);
         }
     }
 
-    private void end() {
+    private void end(boolean isRefused) {
         if (connection != null) {
             connection.close();
         }
         if (!isOpen) {
-            node.places.failOpening(connection != null, Deadline.now());
+            node.places.failOpening(isRefused, Deadline.now());
             return;
         }
         retire();
@@ -227,7 +245,6 @@ final class Session {
         byte[] buffer = new byte[BUFFER_BYTES];
         for (int length; (length = connection.in.read(buffer)) >= 0; isParsing = false) {
             isParsing = true;
-            receivedAt = Deadline.now();
             lines.split(buffer, length, line -> receive(Json.parse(line)));
         }
         throw new EOFException("the node has closed the session");
@@ -239,6 +256,7 @@ final class Session {
             int maxInFlight = line.get("max_in_flight").integer();
             int firstMaxNewCalls = maxNewCalls.integer();
             usedAt = Deadline.now();
+            receivedAt = usedAt;
             writer.start();
             isOpen = true;
             node.places.open(this, maxInFlight, firstMaxNewCalls, Deadline.now());
@@ -246,10 +264,13 @@ final class Session {
             Reply reply = Reply.ofLine(line);
             Exchange exchange = takeUnanswered(line.get("id").unsigned());
             if (exchange != null) {
+                receivedAt = exchange.hasTimedOut(reply) ? receivedAt : Deadline.now();
                 caller.recordReply(node, reply, exchange.sentAt);
                 node.places.leave(exchange.place, Deadline.now());
                 exchange.reply.complete(reply);
             }
+        } else if (!line.get("closing").isNull()) {
+            retire();
         } else if (!maxNewCalls.isNull()) {
             node.places.limitNewCalls(this, maxNewCalls.integer(), Deadline.now());
         }

@@ -19,8 +19,8 @@ class PlacesTest {
     private final Places places = new Places();
 
     @Test
-    void theFifthCallOpensASessionAndARefusalIsRememberedForAMinute() {
-        enter(RESERVE, 4, 0);
+    void theThirdCallOpensASessionAndARefusalIsRememberedForAMinute() {
+        enter(RESERVE, 2, 0);
         assertThat(places.beginOpening(at(0))).isFalse();
         List<Place> more = enter(RESERVE, 600, 0);
         assertThat(places.beginOpening(at(0))).isTrue();
@@ -29,14 +29,14 @@ class PlacesTest {
         assertThat(placed(more)).isEmpty();
         assertThat(places.beginOpening(at(0))).isTrue();
         places.failOpening(true, at(0));
-        assertThat(placed(more)).isEqualTo(more.subList(0, 508));
+        assertThat(placed(more)).isEqualTo(more.subList(0, 510));
         assertThat(places.beginOpening(at(59_999))).isFalse();
         assertThat(places.beginOpening(at(60_000))).isTrue();
     }
 
     @Test
     void callsOfGrantsGoFirstAndNewOnesInTheirOrder() {
-        List<Place> first = enter(RESERVE, 4, 0);
+        List<Place> first = enter(RESERVE, 2, 0);
         List<Place> reserves = enter(RESERVE, 2, 0);
         List<Place> completes = enter(COMPLETE, 1, 0);
         places.leave(first.get(0), at(1));
@@ -76,7 +76,7 @@ class PlacesTest {
 
     @Test
     void aFreePlaceIsNotGivenToACallWithTooLittleTime() {
-        List<Place> first = enter(RESERVE, 4, 0);
+        List<Place> first = enter(RESERVE, 2, 0);
         var late = new Place(RESERVE, at(0), Duration.ofSeconds(3), at(3000));
         places.enter(late, at(0));
         List<Place> next = enter(RESERVE, 1, 0);
@@ -84,6 +84,15 @@ class PlacesTest {
         places.leave(first.get(0), at(1500));
         assertThat(late.verdict).isCompletedWithValue(Verdict.TOO_LATE);
         assertThat(placed(next)).hasSize(1);
+    }
+
+    @Test
+    void aCompletionGetsAPlaceUntilItsDeadline() {
+        List<Place> first = enter(RESERVE, 2, 0);
+        List<Place> completes = enter(COMPLETE, 1, 0);
+        places.recordAnswer(at(0), false, at(14_999));
+        places.leave(first.get(0), at(14_999));
+        assertThat(placed(completes)).hasSize(1);
     }
 
     @Test

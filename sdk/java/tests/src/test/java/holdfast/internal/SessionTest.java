@@ -51,10 +51,10 @@ class SessionTest {
     }
 
     @Test
-    void fourCallsOpenNoSession() throws Exception {
+    void twoCallsOpenNoSession() throws Exception {
         for (int round = 0; round < 3; round++) {
-            List<Running> calls = start(RESERVE, 4);
-            answer(take(4));
+            List<Running> calls = start(RESERVE, 2);
+            answer(take(2));
             assertAllSucceed(calls);
         }
         assertThat(node.upgrades).hasValue(0);
@@ -63,13 +63,13 @@ class SessionTest {
     @Test
     void aBurstUsesOneSessionAndFewConnections() throws Exception {
         List<Running> calls = start(RESERVE, 200);
-        answer(take(4 + 7));
-        for (int i = 4 + 7; i < 200; i++) {
+        answer(take(2 + 7));
+        for (int i = 2 + 7; i < 200; i++) {
             node.next().answer();
         }
         assertAllSucceed(calls);
         assertThat(node.upgrades).hasValue(1);
-        assertThat(node.peers).hasSizeLessThanOrEqualTo(4 + 1 + 1);
+        assertThat(node.peers).hasSizeLessThanOrEqualTo(2 + 1 + 1);
         assertThat(caller.epoch("eu", "shop", "k")).isEqualTo(7);
     }
 
@@ -171,9 +171,35 @@ class SessionTest {
     void anotherTokenGetsAnotherSession() throws Exception {
         ScriptedNode.Peer old = openSession();
         token = "hfat_" + "B".repeat(43);
-        start(RESERVE, 5);
-        assertThat(take(5)).allMatch(call -> call.authorization().equals("Bearer " + token));
+        start(RESERVE, 3);
+        assertThat(take(3)).allMatch(call -> call.authorization().equals("Bearer " + token));
         old.ended().get();
+    }
+
+    @Test
+    void aTokenThatKeepsChangingGetsSingleRequests() throws Exception {
+        for (String letter : List.of("B", "C")) {
+            openSession();
+            token = "hfat_" + letter.repeat(43);
+            Running call = start(RESERVE);
+            node.next().answer();
+            assertThat(call.end()).isEqualTo("ok");
+        }
+        start(RESERVE, 20);
+        take(20);
+        assertThat(node.upgrades).hasValue(2);
+    }
+
+    @Test
+    void aSessionThatItsNodeIsClosingLosesNoCallAndIsThenClosed() throws Exception {
+        ScriptedNode.Peer session = openSession();
+        Running call = start(RESERVE);
+        Received onItsWay = node.next();
+        session.write("{\"closing\":true}\n");
+        onItsWay.answer();
+        assertThat(call.end()).isEqualTo("ok");
+        assertThat(caller.view().nodes(false).get(0).places.session()).isNull();
+        session.ended().get();
     }
 
     @Test
@@ -181,7 +207,7 @@ class SessionTest {
         ScriptedNode.Peer peer = openSession();
         assertThat(sessionThreads()).isNotEmpty().allMatch(Thread::isDaemon);
         Session session = caller.view().nodes(false).get(0).places.session();
-        session.retireIfOutdated(token, Deadline.in(Duration.ofSeconds(30)));
+        session.retireIfIdle(Deadline.in(Duration.ofSeconds(30)));
         peer.ended().get();
         eventually("the threads end", () -> sessionThreads().isEmpty());
     }
@@ -287,8 +313,8 @@ class SessionTest {
 
     /** Returns its connection, with no call in flight. */
     private ScriptedNode.Peer openSession() throws Exception {
-        List<Running> calls = start(RESERVE, 5);
-        List<Received> received = take(5);
+        List<Running> calls = start(RESERVE, 3);
+        List<Received> received = take(3);
         answer(received);
         assertAllSucceed(calls);
         return received.stream()
