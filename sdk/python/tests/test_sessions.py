@@ -185,6 +185,18 @@ async def test_a_session_that_its_node_is_closing_gets_no_further_call_and_loses
 
 
 @with_node
+async def test_max_connections_also_limits_the_new_calls_of_a_session(node: ScriptedNode) -> None:
+    async with client_of(node, max_connections=8) as client:
+        await open_session(node, client)
+        node.holds, calls = True, lookups(client, 20)
+        await until(lambda: node.held)
+        # Calls that start together are written together.
+        assert len(node.held) == 8
+        node.answer_all()
+        assert await calls == [None] * 20
+
+
+@with_node
 async def test_a_client_that_is_used_after_it_was_closed_has_all_its_connections(node: ScriptedNode) -> None:
     async with client_of(node) as client:
         await client.lookup("k")

@@ -55,7 +55,7 @@ class BaseClient(Generic[R]):
             attempt_timeout: Seconds for one send, before the next node is tried.
             connect_timeout: Seconds for opening a connection.
             retry: Attempts, backoff and retry budget.
-            max_connections: Calls in flight at a node without a session; further ones wait. While as many calls wait
+            max_connections: New calls in flight at a node; further ones wait. While as many calls wait
                 for other attempts or have no key, those that need a connection are refused, except calls of a grant.
             client_version: The client's name in the store's metrics, such as `acme-pay/2.3.1`.
         """

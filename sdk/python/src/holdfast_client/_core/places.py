@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import threading
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable
@@ -42,12 +43,15 @@ class Place:
 
 
 class Places:
-    """Those of one event loop, or of all threads. `on_wait` is called when a call has to wait."""
+    """Those of one event loop, or of all threads. `on_wait` is called when a call has to wait.
 
-    def __init__(self, singles: int, on_wait: Callable[[], object] = lambda: None) -> None:
+    `most_new` is the application's own limit on new calls, which also holds in a session.
+    """
+
+    def __init__(self, singles: int, on_wait: Callable[[], object] = lambda: None, most_new: float = math.inf) -> None:
         # The garbage collector ends the sends of a dropped event loop, possibly while this thread has the lock.
         self._lock = threading.RLock()
-        self._on_wait = on_wait
+        self._on_wait, self._most_new = on_wait, most_new
         self._room = self._singles = Room(singles, singles)
         # Calls of grants, new calls that have lost their place, and other new calls. Any call may leave its queue, for
         # which a deque would take linear time.
@@ -100,7 +104,8 @@ class Places:
 
     def _try_take(self, place: Place) -> bool:
         room = self._room
-        if room.taken >= room.limit or (room.taken_by_new >= room.new_limit and not place.is_of_grant):
+        has_most_new = room.taken_by_new >= min(room.new_limit, self._most_new)
+        if room.taken >= room.limit or (has_most_new and not place.is_of_grant):
             return False
         room.taken += 1
         room.taken_by_new += not place.is_of_grant
