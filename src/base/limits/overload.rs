@@ -64,8 +64,6 @@ pub const PACED_REPLAY_BYTES: usize = 64 * 1024 * 1024;
 /// The handshakes of clients get one in this many parts of the processor time of a node whose tasks run [`BUSY_DELAY_MS`]
 /// late. It needs the rest to keep its leaders and to serve the open connections, whose timeouts would cause further handshakes.
 pub(crate) const BUSY_HANDSHAKE_DIVISOR: u32 = 16;
-/// For how long one late task keeps that divisor in force, in milliseconds: longer than the pause that it can cause.
-pub(crate) const BUSY_HANDSHAKES_MS: u64 = 2_000;
 /// For how long the share is saved while it is not used, in milliseconds, so that a service which starts opens its
 /// connections at once.
 pub(crate) const HANDSHAKE_SAVINGS_MS: u64 = 500;

@@ -18,6 +18,8 @@ use tokio::time::sleep;
 use crate::base::clock::{self, Monotonic};
 use crate::base::limits;
 
+const BUSY_DELAY: Duration = Duration::from_millis(limits::BUSY_DELAY_MS);
+
 /// Lets handshakes begin one after the other, and on a busy node only within their share of the time.
 #[derive(Debug)]
 pub(crate) struct HandshakeBudget {
@@ -88,32 +90,30 @@ struct Account {
     threads: u32,
     /// When the handshakes so far will have taken no more than their share.
     paid_off_at: Monotonic,
-    /// Until then the node lacks processor time, and handshakes are charged.
-    busy_until: Monotonic,
+    /// The round before the latest handshake was late. It is not remembered for longer: on a shared machine, single late
+    /// rounds would throttle an idle node all the time.
+    is_late: bool,
     /// The processor time of all handshakes so far.
     worked: Duration,
 }
 
 impl Account {
     fn new(threads: u32, now: Monotonic) -> Self {
-        Self { threads, paid_off_at: now, busy_until: now, worked: Duration::ZERO }
+        Self { threads, paid_off_at: now, is_late: false, worked: Duration::ZERO }
     }
 
     /// Records that a task which was ready at `due` has got its work done only `now`.
     fn record_delay(&mut self, due: Monotonic, now: Monotonic) {
-        if now.since(due) >= Duration::from_millis(limits::BUSY_DELAY_MS) {
-            self.busy_until = now.plus(Duration::from_millis(limits::BUSY_HANDSHAKES_MS));
-        }
+        self.is_late = now.since(due) >= BUSY_DELAY;
     }
 
     /// Records a step of a handshake, which has had the processor for `worked` of its time.
     fn charge(&mut self, began: Monotonic, ended: Monotonic, worked: Duration) {
-        if began < self.busy_until {
+        if self.is_late || ended.since(began.plus(worked)) >= BUSY_DELAY {
             let spent = ended.since(began).min(Duration::from_millis(limits::MAX_HANDSHAKE_STEP_MS));
             self.paid_off_at = self.paid_off_at.max(began).plus(spent * limits::BUSY_HANDSHAKE_DIVISOR / self.threads);
         }
         self.worked += worked;
-        self.record_delay(began.plus(worked), ended);
     }
 
     fn pause(&self, now: Monotonic) -> Duration {
@@ -146,6 +146,18 @@ mod tests {
                 spent_ms += work_ms + withheld_ms;
             }
             assert_eq!(spent_ms / 1_000, expected_s, "{late_ms} {work_ms} {withheld_ms}");
+        }
+    }
+
+    #[test]
+    fn a_late_round_now_and_then_delays_no_handshake() {
+        let (mut account, work) = (Account::new(1, START), BUSY_DELAY);
+        for number in 0..1_000 {
+            let due = START.plus(Duration::from_millis(50) * number);
+            assert_eq!(account.pause(due), Duration::ZERO, "{number}");
+            let began = if number % 20 == 0 { due.plus(2 * BUSY_DELAY) } else { due };
+            account.record_delay(due, began);
+            account.charge(began, began.plus(work), work);
         }
     }
 
