@@ -62,7 +62,8 @@ class Link:
                 await writer.drain()
 
     async def _forward(self, request: wire.Request, writer: asyncio.StreamWriter) -> None:
-        if not (self._bug_of and self._store_port):
+        # Calls in a session in JSON would pass without their bugs.
+        if not (self._bug_of and self._store_port) or request.target == "/v1/session":
             raise ConnectionResetError
         url = urlsplit(request.target)
         name = url.path.split("/")[2]

@@ -52,7 +52,10 @@ class Overload:
             await asyncio.gather(_copy(reader, to_store, self._invalidate), _copy(from_store, writer, _overload))
 
     async def _answer(self, request: wire.Request, writer: asyncio.StreamWriter) -> None:
-        is_refused = request.target == "/v1/reserve" or (self.refuses_lookups and "/v1/keys/" in request.target)
+        # Calls in a session in JSON would pass unseen.
+        is_refused = request.target in ("/v1/reserve", "/v1/session") or (
+            self.refuses_lookups and "/v1/keys/" in request.target
+        )
         response = wire.json_response(_PROBLEM, 429) if is_refused else await wire.send(self._store_port, request)
         writer.write(response.encode())
 
