@@ -219,6 +219,12 @@ final class Transport implements AutoCloseable {
             if (out != null) {
                 return;
             }
+            // URI has no host for a name with an underscore, which container networks allow.
+            String authority = node.getAuthority();
+            String host = authority.substring(0, authority.lastIndexOf(':'));
+            int port = Integer.parseInt(authority.substring(host.length() + 1));
+            // First, or a deadline that has just closed the channel would hide a lookup that hangs.
+            var address = new InetSocketAddress(resolver.resolve(host, deadline), port);
             Socket socket = channel.socket();
             socket.setTcpNoDelay(true);
             socket.setKeepAlive(true);
@@ -228,12 +234,8 @@ final class Transport implements AutoCloseable {
                     setKeepalive(option);
                 }
             }
-            // URI has no host for a name with an underscore, which container networks allow.
-            String authority = node.getAuthority();
-            String host = authority.substring(0, authority.lastIndexOf(':'));
-            int port = Integer.parseInt(authority.substring(host.length() + 1));
             int timeoutMs = (int) Math.min(Math.max(connectTimeout.toMillis(), 1), Integer.MAX_VALUE);
-            socket.connect(new InetSocketAddress(resolver.resolve(host, deadline), port), timeoutMs);
+            socket.connect(address, timeoutMs);
             if (tls != null) {
                 var secure = (SSLSocket) tls.get().getSocketFactory().createSocket(socket, host, port, true);
                 SSLParameters parameters = secure.getSSLParameters();
