@@ -129,7 +129,7 @@ def test_time_behind_other_calls_is_no_outage(reason: str, worked_at: float, now
     assert (failed.code == "overloaded", failed.definite) == (is_overload, error.definite)
 
 
-def test_threads_wait_for_a_connection_and_ask_for_no_session() -> None:
+def test_threads_beyond_a_passed_max_connections_are_refused_and_ask_for_no_session() -> None:
     def respond(received: support.Received) -> support.Response:
         if received.target != "/v1/topology":
             targets.append(received.target)
@@ -143,10 +143,12 @@ def test_threads_wait_for_a_connection_and_ask_for_no_session() -> None:
         ThreadPoolExecutor(20) as threads,
     ):
         calls = [threads.submit(client.reserve, "k", REQUEST) for _ in range(20)]
-        in_flight = eventually(lambda: len(targets) >= 6 and len(targets))
-        may_answer.set()
-        assert [call.result() for call in calls] == [Mismatch()] * 20
-    assert (in_flight, set(targets)) == (6, {"/v1/reserve"})
+        try:
+            eventually(lambda: sum(call.done() for call in calls) == 14)
+        finally:
+            may_answer.set()
+        ends = [getattr(call.exception(), "code", None) or call.result() for call in calls]
+    assert (ends.count(Mismatch()), ends.count("client-overloaded"), targets) == (6, 14, ["/v1/reserve"] * 6)
 
 
 def test_a_signal_can_be_passed_to_the_event_loop_of_another_thread() -> None:

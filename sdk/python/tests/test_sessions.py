@@ -18,6 +18,7 @@ from holdfast_client._io.http1 import ProtocolError
 from holdfast_client._io.session import LineSplitter
 
 ONCE = RetryPolicy(attempts=1)
+REFUSED = "client-overloaded", True, 0.01
 OVERLOADED = {"code": "overloaded", "detail": "busy", "definite": True, "retryable": True, "retry_after_ms": 200}
 
 
@@ -81,14 +82,14 @@ async def test_few_calls_open_no_session_and_a_burst_opens_one(node: ScriptedNod
 async def test_without_a_session_calls_use_all_connections_for_a_minute(
     node: ScriptedNode, upgrade: str, skip_time: Callable[[float], None]
 ) -> None:
-    async with client_of(node, 1 if upgrade == "ignore" else LIMIT, max_connections=8) as client:
+    async with client_of(node, 1 if upgrade == "ignore" else LIMIT) as client:
         node.upgrade = upgrade
         assert await lookups(client, 20) == [None] * 20
         await until(lambda: any(connection.is_closing() for connection in node.connections))
         node.holds, calls = True, lookups(client, 20)
-        await until(lambda: len(node.held) >= 8)
+        await until(lambda: len(node.held) >= 20)
         await client.connect()
-        assert (len(node.held), len(node.upgrades)) == (8, 1)
+        assert (len(node.held), len(node.upgrades)) == (20, 1)
         node.answer_all()
         assert await calls == [None] * 20
         node.upgrade = "accept"
@@ -185,15 +186,28 @@ async def test_a_session_that_its_node_is_closing_gets_no_further_call_and_loses
 
 
 @with_node
-async def test_max_connections_also_limits_the_new_calls_of_a_session(node: ScriptedNode) -> None:
+async def test_calls_beyond_a_passed_max_connections_are_refused_in_a_session(node: ScriptedNode) -> None:
     async with client_of(node, max_connections=8) as client:
         await open_session(node, client)
+        grant: Any = granted(await client.reserve("paid", REQUEST))
         node.holds, calls = True, lookups(client, 20)
         await until(lambda: node.held)
         # Calls that start together are written together.
         assert len(node.held) == 8
+        completion = asyncio.create_task(grant.complete(Envelope(204)))
+        await until(lambda: len(node.held) == 9)
         node.answer_all()
-        assert await calls == [None] * 20
+        ends, _ = await calls, await completion
+    assert ends[:8] == [None] * 8
+    assert [end and (end.code, end.definite, end.retry_after) for end in ends[8:]] == [REFUSED] * 12
+
+
+@with_node
+async def test_a_first_burst_above_a_passed_max_connections_waits_and_is_served(node: ScriptedNode) -> None:
+    node.limits = {"max_in_flight": 1024, "max_new_calls": 896}
+    async with client_of(node, max_connections=100) as client:
+        await open_session(node, client)
+        assert await lookups(client, 180) == [None] * 180
 
 
 @with_node

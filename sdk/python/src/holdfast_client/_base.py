@@ -20,6 +20,7 @@ R = TypeVar("R", bound=Runtime)
 
 WORK_LIMIT = 300.0
 STOP_TIMEOUT = 10.0
+_MAX_CONNECTIONS = 512
 
 
 class BaseClient(Generic[R]):
@@ -39,7 +40,7 @@ class BaseClient(Generic[R]):
         attempt_timeout: float = 3.0,
         connect_timeout: float = 2.0,
         retry: RetryPolicy | None = None,
-        max_connections: int = 512,
+        max_connections: int | None = None,
         client_version: str = "",
     ) -> None:
         """Creates a client without contacting a node. Raises `ValueError` for invalid settings.
@@ -55,14 +56,15 @@ class BaseClient(Generic[R]):
             attempt_timeout: Seconds for one send, before the next node is tried.
             connect_timeout: Seconds for opening a connection.
             retry: Attempts, backoff and retry budget.
-            max_connections: New calls in flight at a node; further ones wait. While as many calls wait
-                for other attempts or have no key, those that need a connection are refused, except calls of a grant.
+            max_connections: Calls in flight at all nodes together. Further ones fail as `client-overloaded`, except
+                calls of a grant. Without it, calls on keys wait while a node has 512.
             client_version: The client's name in the store's metrics, such as `acme-pay/2.3.1`.
         """
         near, far = _addresses(nodes), _addresses(elsewhere)
         if not near:
             raise ValueError("no node address is configured: pass at least one, such as 127.0.0.1:7400")
-        if not all(limit > 0 for limit in (deadline, attempt_timeout, connect_timeout, max_connections)):
+        most = _MAX_CONNECTIONS if max_connections is None else max_connections
+        if not all(limit > 0 for limit in (deadline, attempt_timeout, connect_timeout, most)):
             raise ValueError("deadline, attempt_timeout, connect_timeout and max_connections must be above 0")
         if token is not None and token_file is not None:
             raise ValueError("both token and token_file are set: pass one of them")
@@ -82,7 +84,8 @@ class BaseClient(Generic[R]):
             client_version=client_version,
         )
         self.tenant = tenant
-        self._runtime = self._make_runtime(Network(tls, connect_timeout, max_connections, attempt_timeout))
+        network = Network(tls, connect_timeout, most, attempt_timeout, is_bulkhead=max_connections is not None)
+        self._runtime = self._make_runtime(network)
         self._store = Store(Caller(self._runtime, settings))
 
     def mint_key(self, home: str, *, tenant: str | None = None) -> str:

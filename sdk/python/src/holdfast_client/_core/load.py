@@ -55,7 +55,7 @@ class Wait:
 
 async def send_in_turn(runtime: Runtime, place: Place, send: Send, wait: Wait) -> Reply:
     """Sends a call on a key when it has a place. Raises `StoreError` if there is no response."""
-    places = runtime.places(send)
+    places, is_refused = runtime.places(send), False
     while True:
         try:
             places.enter(place)
@@ -68,10 +68,13 @@ async def send_in_turn(runtime: Runtime, place: Place, send: Send, wait: Wait) -
             return reply
         except SessionEndedError:
             continue
+        except StoreError as error:
+            is_refused = error.code == "client-overloaded"
+            raise
         finally:
             send.order, send.met_lowered_limit = place.order, places.is_lowered
             if not place.is_in_session:
-                places.leave(place)
+                places.leave(place, is_refused=is_refused)
 
 
 def attribute_to_load(node: Node, failed: StoreError, send: Send, since: float, now: float) -> StoreError:

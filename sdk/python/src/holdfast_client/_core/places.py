@@ -11,6 +11,8 @@ from dataclasses import dataclass
 from .runtime import Reply, Send
 from .view import Node
 
+_FIRST_RAMP, _MIN_RAMP = 16, 4
+
 
 class SessionEndedError(Exception):
     """The session of a place has ended before the call was written, so the call waits for another place."""
@@ -20,8 +22,8 @@ class SessionEndedError(Exception):
 class Room:
     """The places of one session, or those of single requests. `exchange` sends a call in the session."""
 
-    limit: int
-    new_limit: int
+    limit: float
+    new_limit: float
     exchange: Callable[[Send, Place], Awaitable[Reply]] | None = None
     taken: int = 0
     taken_by_new: int = 0
@@ -45,13 +47,24 @@ class Place:
 class Places:
     """Those of one event loop, or of all threads. `on_wait` is called when a call has to wait.
 
-    `most_new` is the application's own limit on new calls, which also holds in a session.
+    `most_new` is the client's own limit on new calls, which also holds in a session.
+
+    With `has_ramp`, sends may be refused after they have got a place. The places then grow with answers and shrink with
+    refusals, or a short burst would be refused at once, although the node answers it within milliseconds.
     """
 
-    def __init__(self, singles: int, on_wait: Callable[[], object] = lambda: None, most_new: float = math.inf) -> None:
+    def __init__(
+        self,
+        singles: float,
+        on_wait: Callable[[], object] = lambda: None,
+        most_new: float = math.inf,
+        *,
+        has_ramp: bool = False,
+    ) -> None:
         # The garbage collector ends the sends of a dropped event loop, possibly while this thread has the lock.
         self._lock = threading.RLock()
         self._on_wait, self._most_new = on_wait, most_new
+        self._ramp = _FIRST_RAMP if has_ramp else math.inf
         self._room = self._singles = Room(singles, singles)
         # Calls of grants, new calls that have lost their place, and other new calls. Any call may leave its queue, for
         # which a deque would take linear time.
@@ -74,12 +87,16 @@ class Places:
             self._queue_of(place)[place] = None
         self._on_wait()
 
-    def leave(self, place: Place) -> None:
+    def leave(self, place: Place, *, is_refused: bool = False) -> None:
         with self._lock:
             room, place.room = place.room, None
             if room is None:
                 self._queue_of(place).pop(place, None)
                 return
+            if is_refused:
+                self._ramp = max(self._ramp - 0.5, _MIN_RAMP)
+            elif self._ramp < max(2 * room.taken, _FIRST_RAMP):
+                self._ramp += 1
             room.taken -= 1
             room.taken_by_new -= not place.is_of_grant
             self._start_waiting()
@@ -90,7 +107,7 @@ class Places:
             self._room = room or self._singles
             self._start_waiting()
 
-    def limit_singles(self, limit: int) -> None:
+    def limit_singles(self, limit: float) -> None:
         with self._lock:
             self._singles.limit = self._singles.new_limit = limit
             self._start_waiting()
@@ -105,7 +122,7 @@ class Places:
     def _try_take(self, place: Place) -> bool:
         room = self._room
         has_most_new = room.taken_by_new >= min(room.new_limit, self._most_new)
-        if room.taken >= room.limit or (has_most_new and not place.is_of_grant):
+        if room.taken >= min(room.limit, self._ramp) or (has_most_new and not place.is_of_grant):
             return False
         room.taken += 1
         room.taken_by_new += not place.is_of_grant

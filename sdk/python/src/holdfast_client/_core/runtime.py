@@ -45,7 +45,7 @@ class Watch(Generic[T]):
 
 @dataclass(slots=True)
 class Send:
-    """One request to one node. `is_limited`: it is refused while calls without a place have all connections."""
+    """One request to one node. `is_limited`: it is refused while `max_connections` calls are counted."""
 
     node: str
     target: str

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import math
 import socket
 import ssl
 import threading
@@ -49,6 +50,13 @@ class Network:
     connect_timeout: float
     max_connections: int
     attempt_timeout: float = 3.0
+    is_bulkhead: bool = False
+    """The application has set `max_connections`, so calls on keys count against it too, and are refused beyond it."""
+
+    @property
+    def max_places(self) -> float:
+        """The limit of new calls at a node. Behind one, no call would reach a bulkhead and be refused."""
+        return math.inf if self.is_bulkhead else self.max_connections
 
     def route(self, node: str) -> Route:
         tls = self.tls
@@ -68,23 +76,32 @@ C = TypeVar("C", bound=Connection)
 
 
 class Pool(Generic[C]):
-    """Counts the calls that have no place, and keeps idle connections, the most recently used one last."""
+    """Counts calls against `max_connections`, and keeps idle connections, the most recently used one last."""
 
-    def __init__(self, limit: int) -> None:
-        self._limit = limit
+    def __init__(self, limit: int, counts_keys: bool = False) -> None:
+        self._limit, self._counts_keys = limit, counts_keys
         self._lock = threading.Lock()
         # With the time of its last send, and whether that was upkeep.
         self._idle: list[tuple[Route, float, C, bool]] = []
         self._in_flight = 0
         self._is_closed = False
 
-    def begin(self, send: Send, route: Route) -> C | None:
-        """Returns an idle connection, if there is one. Unless this raises, the caller has to call `end`."""
+    def admit(self, send: Send) -> None:
+        """Counts a send. Unless this raises `StoreError`, the caller has to call `dismiss`."""
         with self._lock:
             if send.is_limited and self._in_flight >= self._limit:
                 message = f"{self._in_flight} calls are in flight: make fewer at a time, or raise max_connections"
                 raise StoreError("client-overloaded", message, True, 0.01)
-            self._in_flight += not (send.is_upkeep or send.key)
+            self._in_flight += self._counts(send)
+
+    def dismiss(self, send: Send) -> None:
+        with self._lock:
+            self._in_flight -= self._counts(send)
+
+    def begin(self, send: Send, route: Route) -> C | None:
+        """Returns an idle connection, if there is one. Unless this raises, the caller has to call `end`."""
+        self.admit(send)
+        with self._lock:
             while self._idle and now() - self._idle[0][1] > MAX_IDLE_TIME:
                 self._idle.pop(0)[2].close()
             for index in reversed(range(len(self._idle))):
@@ -96,8 +113,8 @@ class Pool(Generic[C]):
         return None
 
     def end(self, send: Send, route: Route, connection: C | None, *, is_reusable: bool) -> None:
+        self.dismiss(send)
         with self._lock:
-            self._in_flight -= not (send.is_upkeep or send.key)
             if connection and is_reusable and not self._is_closed:
                 self._idle.append((route, now(), connection, send.is_upkeep))
                 connection = self._idle.pop(0)[2] if len(self._idle) > _MAX_IDLE else None
@@ -122,6 +139,9 @@ class Pool(Generic[C]):
             idle, self._idle, self._is_closed = self._idle, [], True
         for _, _, connection, _ in idle:
             connection.close()
+
+    def _counts(self, send: Send) -> bool:
+        return not send.is_upkeep and (self._counts_keys or not send.key)
 
 
 def keep_alive(opened: socket.socket) -> None:

@@ -35,7 +35,7 @@ class Links:
     def __init__(self, network: Network, timers: Timers, spawn: Callable[[Work], bool]) -> None:
         self.network, self.timers, self.spawn = network, timers, spawn
         self.is_closed = False
-        self._pool = Pool[Connection](network.max_connections)
+        self.pool = Pool[Connection](network.max_connections, network.is_bulkhead)
         self._links: dict[str, _Link] = {}
 
     def places(self, send: Send) -> Places:
@@ -52,7 +52,7 @@ class Links:
     async def send(self, send: Send) -> Reply:
         """Sends a single request."""
         route = self.network.route(send.node)
-        connection, parser, timeout = self._pool.begin(send, route), ResponseParser(), send.timeout
+        connection, parser, timeout = self.pool.begin(send, route), ResponseParser(), send.timeout
         try:
             if not connection:
                 connection, timeout = await self.connect(route, Connection, send)
@@ -64,7 +64,7 @@ class Links:
                 self.drop_silent(route, send.sent_at, keeps_sessions=send.is_upkeep)
             raise send_failure(send, error, was_connected=connection is not None) from error
         finally:
-            self._pool.end(send, route, connection, is_reusable=parser.is_reusable)
+            self.pool.end(send, route, connection, is_reusable=parser.is_reusable)
 
     async def connect(self, route: Route, make: Callable[[], P], send: Send) -> tuple[P, float]:
         """Also returns what is left of the send's time limit."""
@@ -76,18 +76,18 @@ class Links:
 
     def drop_silent(self, route: Route, since: float, *, keeps_sessions: bool = False) -> None:
         """Gives up what has received nothing during a send that timed out: a NAT that restarts forgets everything."""
-        self._pool.close_idle(route, since)
+        self.pool.close_idle(route, since)
         for link in self._links.values():
             if link.session and link.session.received_at <= since and not keeps_sessions:
                 link.session.retire()
 
     def close(self) -> None:
         self.is_closed = True
-        self._pool.close()
+        self.pool.close()
         for link in self._links.values():
             if link.session:
                 link.session.retire()
-            link.places.limit_singles(self.network.max_connections)
+            link.places.limit_singles(self.network.max_places)
 
 
 class _Link:
@@ -96,11 +96,11 @@ class _Link:
     def __init__(self, links: Links, node: str) -> None:
         self._links, self._node = links, node
         # A client that is used after it was closed opens no session, so it needs all its connections.
-        most = links.network.max_connections
+        most = links.network.max_places
         self._few = most if links.is_closed else min(_FEW_SINGLES, most)
         self._is_opening = False
         self._refused_until = math.inf
-        self.places = Places(self._few, self._open_if_needed, most)
+        self.places = Places(self._few, self._open_if_needed, most, has_ramp=links.network.is_bulkhead)
         self.session: Session | None = None
         self.access: Access = None, []
 
@@ -126,7 +126,8 @@ class _Link:
         links, access = self._links, self.access
         route, timeout = links.network.route(self._node), links.network.attempt_timeout
         request = Send(self._node, "/v1/session", [*_UPGRADE, *access[1]], None, timeout, False)
-        make = partial(Session, links.timers, self.places, self._on_retired, partial(links.drop_silent, route))
+        bulkhead, on_silence = links.pool if links.network.is_bulkhead else None, partial(links.drop_silent, route)
+        make = partial(Session, links.timers, self.places, bulkhead, self._on_retired, on_silence)
         try:
             session, timeout = await links.connect(route, make, request)
             self.session = session
@@ -135,7 +136,7 @@ class _Link:
                 self._on_retired()
             if not await session.upgrade(request, timeout) and access == self.access:
                 self._refused_until = clock.now() + _REFUSAL
-                self.places.limit_singles(links.network.max_connections)
+                self.places.limit_singles(links.network.max_places)
         except (OSError, UnicodeError):
             # Without a connection nothing is known about the node, and the next call that waits tries again.
             return

@@ -15,7 +15,7 @@ from .._core.places import Place, Places, Room, SessionEndedError
 from .._core.runtime import Reply, Send
 from ..errors import StoreError
 from . import clock
-from .connections import MAX_IDLE_TIME, send_failure
+from .connections import MAX_IDLE_TIME, Pool, send_failure
 from .http1 import MAX_RESPONSE_BYTES, ProtocolError, encode_request
 from .timers import Limit, Timers
 
@@ -53,12 +53,18 @@ class Session(asyncio.Protocol):
     """It calls `on_retired` when it takes no further call, and `on_silence` with the start of a send that timed out."""
 
     def __init__(
-        self, timers: Timers, places: Places, on_retired: Callable[[], None], on_silence: Callable[[float], None]
+        self,
+        timers: Timers,
+        places: Places,
+        bulkhead: Pool[Any] | None,
+        on_retired: Callable[[], None],
+        on_silence: Callable[[float], None],
     ) -> None:
         self.is_retired = self._is_closed = False
         # While it opens, only its own time limit ends it.
         self.received_at, self._active_at = math.inf, clock.now()
         self._timers, self._places, self._on_retired, self._on_silence = timers, places, on_retired, on_silence
+        self._bulkhead = bulkhead
         self._transport: asyncio.Transport
         self._room = Room(0, 0, self._exchange)
         self._opened: asyncio.Future[None] = timers.loop.create_future()
@@ -132,6 +138,8 @@ class Session(asyncio.Protocol):
     async def _exchange(self, send: Send, place: Place) -> Reply:
         if self.is_retired:
             raise SessionEndedError
+        if self._bulkhead:
+            self._bulkhead.admit(send)
         call = _Call(send, place, self._timers.loop.create_future())
         if not self._unwritten:
             self._timers.loop.call_soon(self._write)
@@ -145,6 +153,8 @@ class Session(asyncio.Protocol):
             raise send_failure(send, error, was_connected=True) from error
         finally:
             self._callers -= 1
+            if self._bulkhead:
+                self._bulkhead.dismiss(send)
             if call.limit:
                 self._timers.stop(call.limit)
             if self.is_retired:

@@ -26,7 +26,7 @@ class ThreadRuntime:
 
     def __init__(self, network: Network) -> None:
         self._network = network
-        self._pool = PerProcess(lambda: Pool[BlockingConnection](network.max_connections))
+        self._pool = PerProcess(lambda: Pool[BlockingConnection](network.max_connections, network.is_bulkhead))
         self._places = PerProcess(dict[str, Places])
         self._background = PerProcess(_Background)
 
@@ -37,8 +37,10 @@ class ThreadRuntime:
         return 0.0
 
     def places(self, send: Send) -> Places:
-        places = self._places.get()
-        return places.get(send.node) or places.setdefault(send.node, Places(self._network.max_connections))
+        places, network = self._places.get(), self._network
+        if send.node not in places:
+            places.setdefault(send.node, Places(network.max_places, has_ramp=network.is_bulkhead))
+        return places[send.node]
 
     async def send(self, send: Send) -> Reply:
         pool, route, deadline = self._pool.get(), self._network.route(send.node), clock.now() + send.timeout
