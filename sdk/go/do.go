@@ -48,7 +48,10 @@ func (c *Client) Do(ctx context.Context, op Operation, effect func(context.Conte
 	}
 	// That one call of the effect did nothing must not read as if the whole operation did nothing.
 	if inner, ok := errors.AsType[*Error](err); ok && inner.Definite && disposition != Release {
-		err = &Error{inner.Code, "within the effect: " + err.Error(), false, inner.Retryable, inner.RetryAfter, err, false}
+		err = &Error{
+			Code: inner.Code, Message: "within the effect: " + err.Error(), Retryable: inner.Retryable, RetryAfter: inner.RetryAfter,
+			cause: err,
+		}
 	}
 	return Result{response, verdict}, err
 }

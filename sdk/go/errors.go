@@ -10,6 +10,9 @@ import (
 	"holdfast.invalid/holdfast/internal/rpc"
 )
 
+// What answers in place of the store, such as a sidecar that is starting, is often gone after this time.
+const foreignPause = time.Second
+
 var (
 	// ErrStale means that a grant is no longer the current one of its key.
 	ErrStale = errors.New("holdfast: the grant no longer holds its key")
@@ -35,6 +38,7 @@ type Error struct {
 
 	cause   error
 	refused bool // The call was rejected, so the store is not unavailable.
+	foreign bool // Something other than the store has rejected it.
 }
 
 func (e *Error) Error() string { return "holdfast: " + e.Code + ": " + e.Message }
@@ -56,7 +60,14 @@ func errorOf(ctx context.Context, f *rpc.Failure) error {
 	if f == nil {
 		return nil
 	}
-	return &Error{f.Code, f.Message, f.Definite, f.Retryable, f.RetryAfter, ctx.Err(), f.Refused}
+	e := &Error{
+		Code: f.Code, Message: f.Message, Definite: f.Definite, Retryable: f.Retryable, RetryAfter: f.RetryAfter,
+		cause: ctx.Err(), refused: f.Refused, foreign: f.IsForeign(),
+	}
+	if e.foreign {
+		e.Retryable, e.RetryAfter = true, foreignPause
+	}
+	return e
 }
 
 func hasCode(err error, codes ...string) bool {

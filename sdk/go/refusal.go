@@ -193,6 +193,8 @@ func refusalOf(err error) *Refusal {
 		return storeUnavailable("the store is overloaded", max(e.RetryAfter, time.Second))
 	case e.Code == "grant-late":
 		return storeUnavailable("the grant arrived after its start deadline", 0)
+	case e.foreign:
+		return storeUnavailable("something other than the store answered ("+e.Code+")", e.RetryAfter)
 	// These are no outage, even if an earlier send of the call had no answer.
 	case e.refused, e.Code == "answer-unknown":
 		return storeRefused(e.Code)

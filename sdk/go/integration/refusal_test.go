@@ -2,6 +2,8 @@ package integration
 
 import (
 	"net"
+	"net/http"
+	"strings"
 	"sync/atomic"
 	"testing"
 
@@ -31,5 +33,5 @@ func TestARefusalAfterALostSendIsNoOutage(t *testing.T) {
 	defer proxy.Stop()
 	client := connect(t, holdfast.Config{Nodes: []string{listener.Addr().String()}, ReportPeriod: -1})
 	address := serve(t, protection(client, holdfast.Options{}).Handler(holdfast.Response{}))
-	check.Equal(t, post(address, "k"), "500 store-refused")
+	check.Equal(t, strings.Contains(textOf(http.DefaultClient.Do(request(t.Context(), address, "k"))), foreignDetail), true)
 }

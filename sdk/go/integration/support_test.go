@@ -36,6 +36,10 @@ import (
 const policies = `[policy.held]
 endpoints = ["POST /held", "POST /elsewhere"]
 severity = "critical"
+
+[policy.open]
+endpoints = ["POST /open"]
+severity = "medium"
 `
 
 var store *holdfasttest.Store
@@ -49,7 +53,7 @@ func TestMain(m *testing.M) {
 	defer store.Close()
 	file := filepath.Join(store.DataDir, "..", "policies.toml")
 	check.Must(file, os.WriteFile(file, []byte(policies), 0o600))
-	output(program("ctl", "policy", "apply", "--address", "http://"+store.Address, "--actor", "test", "--reason", "test", file))
+	output(program("ctl", "policy", "apply", "--address", "http://"+store.Address, "--actor", "test", "--reason", "test", "--shorten", file))
 	m.Run()
 }
 
@@ -181,6 +185,11 @@ func send(r *http.Request) string {
 	json.Unmarshal(body, &problem)
 	text := fmt.Sprintln(response.StatusCode, response.Header.Get("Idempotency-Status"), cmp.Or(problem.Code, string(body)))
 	return strings.Join(strings.Fields(text), " ")
+}
+
+func textOf(response *http.Response, err error) string {
+	defer check.Must(response, err).Body.Close()
+	return string(check.Must(io.ReadAll(response.Body)))
 }
 
 // link is a TCP proxy before a node.

@@ -34,6 +34,10 @@ type Failure struct {
 
 func (f *Failure) Error() string { return f.Code + ": " + f.Message }
 
+// IsForeign reports whether something other than the store has rejected the call. It is not resent, but a later one may
+// reach the store.
+func (f *Failure) IsForeign() bool { return f.Code == "status-foreign" && !f.Retryable }
+
 // isRefusal judges the failure of one send.
 func (f *Failure) isRefusal() bool {
 	return f.Code == "unauthenticated" || f.Code == "forbidden" || f.Definite && !f.Retryable
@@ -41,7 +45,7 @@ func (f *Failure) isRefusal() bool {
 
 // isTemporary reports whether the call may succeed later, if only with other credentials.
 func (f *Failure) isTemporary() bool {
-	return f.Retryable || f.Code == "unauthenticated" || f.Code == "forbidden"
+	return f.Retryable || f.IsForeign() || f.Code == "unauthenticated" || f.Code == "forbidden"
 }
 
 func (f *Failure) isOverload() bool { return f.Code == "overloaded" }
