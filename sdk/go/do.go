@@ -50,7 +50,7 @@ func (c *Client) Do(ctx context.Context, op Operation, effect func(context.Conte
 	if inner, ok := errors.AsType[*Error](err); ok && inner.Definite && disposition != Release {
 		err = &Error{
 			Code: inner.Code, Message: "within the effect: " + err.Error(), Retryable: inner.Retryable, RetryAfter: inner.RetryAfter,
-			cause: err,
+			cause: err, key: inner.key,
 		}
 	}
 	return Result{response, verdict}, err

@@ -39,9 +39,18 @@ type Error struct {
 	cause   error
 	refused bool // The call was rejected, so the store is not unavailable.
 	foreign bool // Something other than the store has rejected it.
+
+	key      string // For [KeyOf].
+	showsKey bool   // The text has the key. Texts end up in logs, so it does only if nothing else may reach the caller.
 }
 
-func (e *Error) Error() string { return "holdfast: " + e.Code + ": " + e.Message }
+func (e *Error) Error() string {
+	text := "holdfast: " + e.Code + ": " + e.Message
+	if e.showsKey {
+		return keyHeader + " " + e.key + ": " + text
+	}
+	return text
+}
 
 // Unwrap returns the error of the caller's context, of the Base of a [Transport], or of the function of [Client.Do].
 func (e *Error) Unwrap() error { return e.cause }

@@ -30,7 +30,10 @@ const maxHosts = 1024
 // fencing token and trace are added too. Elsewhere it is random. Headers that the request has are kept.
 //
 // A request with a body is retried only if it has GetBody. If a request with a key gets no response, the error is an
-// [*Error], which is definite if nothing was ever sent.
+// [*Error], which is definite if nothing was ever sent. [KeyOf] returns its key.
+//
+// A retry loop above the transport gets a new random key for each try, so set the key before that loop. If a request
+// without a final answer comes again without a key, one warning goes to [log/slog.Default].
 type Transport struct {
 	// Base sends the requests. Default: [http.DefaultTransport].
 	Base http.RoundTripper
@@ -39,16 +42,33 @@ type Transport struct {
 	// MaxRetryAfter is the longest Retry-After that is waited for. Default: 1 min.
 	MaxRetryAfter time.Duration
 
-	mu      sync.Mutex
-	budgets lru.Map[string, retry.Budget]
+	mu         sync.Mutex
+	budgets    lru.Map[string, retry.Budget]
+	unanswered unanswered
 }
 
 // RoundTrip implements [http.RoundTripper].
 func (t *Transport) RoundTrip(original *http.Request) (*http.Response, error) {
 	r := withOperationHeaders(original)
-	if r.Header.Get(keyHeader) == "" {
+	key := r.Header.Get(keyHeader)
+	if key == "" {
 		return t.base().RoundTrip(r)
 	}
+	first := withRandomKey(r)
+	if first != nil && r.Response == nil {
+		t.unanswered.warnIfRepeated(r)
+	}
+	response, err := t.sendWithRetries(r)
+	if first != nil && (err != nil || response.StatusCode >= 500 && !isStored(response.Header)) {
+		t.unanswered.remember(first)
+	}
+	if failure, ok := err.(*Error); ok {
+		failure.key, failure.showsKey = key, first != nil && isNearClientTimeout(r)
+	}
+	return response, err
+}
+
+func (t *Transport) sendWithRetries(r *http.Request) (*http.Response, error) {
 	t.mu.Lock()
 	budget := t.budgets.At(r.URL.Host, maxHosts)
 	t.mu.Unlock()
@@ -59,7 +79,7 @@ func (t *Transport) RoundTrip(original *http.Request) (*http.Response, error) {
 	ctx := httptrace.WithClientTrace(r.Context(), &httptrace.ClientTrace{
 		GotConn: func(httptrace.GotConnInfo) { sent.Store(true) },
 	})
-	repeatable := r.Body == nil || r.Body == http.NoBody || r.GetBody != nil
+	repeatable := isRepeatable(r)
 	for sends := 1; ; sends++ {
 		response, err := t.base().RoundTrip(r.WithContext(ctx))
 		if failed, ok := errors.AsType[*net.OpError](err); !ok || failed.Op != "dial" {
@@ -133,6 +153,7 @@ func withOperationHeaders(original *http.Request) *http.Request {
 	case s.execution == nil:
 		running.WarnIfLost(r.Context(),
 			"an outgoing call gets a random key, because its context has no execution: pass that of the request or job, or set a key")
+		return markRandomKey(r)
 	default:
 		checkRepeatedCall(r, s)
 	}
@@ -175,20 +196,25 @@ func checkRepeatedCall(r *http.Request, s step) {
 
 func isTemporary(response *http.Response) bool {
 	header, status := response.Header, response.StatusCode
-	shouldRetry, verdict := strings.ToLower(header.Get("Stripe-Should-Retry")), Verdict(header.Get("Idempotency-Status"))
+	shouldRetry := strings.ToLower(header.Get("Stripe-Should-Retry"))
 	switch {
 	case status < 400 || shouldRetry == "false":
 		return false
 	case shouldRetry == "true":
 		return true
 	// A stored response is the same for every retry.
-	case verdict == Executed || verdict == Replayed || header.Get("Idempotent-Replayed") != "":
+	case isStored(header):
 		return false
 	case status == http.StatusConflict || status == http.StatusLocked:
 		return header.Get("Retry-After") != ""
 	default:
 		return slices.Contains([]int{408, 425, 429, 500, 502, 503, 504}, status)
 	}
+}
+
+func isStored(header http.Header) bool {
+	verdict := Verdict(header.Get("Idempotency-Status"))
+	return verdict == Executed || verdict == Replayed || header.Get("Idempotent-Replayed") != ""
 }
 
 // retryAfter reads seconds or a date, and returns 0 for anything else.

@@ -39,7 +39,7 @@ func TestTheGuideWorksInANewProject(t *testing.T) {
 	shell(project, "mv gin.go gin.later")
 	printed := shell(project, "go mod init shop\n"+scripts[1][1]+"go build; go test -vet=off -v; go mod graph")
 	check.Equal(t, strings.Contains(printed, "--- PASS: TestRefund"), true)
-	check.Equal(t, regexp.MustCompile(`gin-gonic|labstack|go-chi|jackc|lib/pq|honnef|protocompile`).FindString(printed), "")
+	check.Equal(t, regexp.MustCompile(`gin-gonic|labstack|go-chi|jackc|lib/pq|honnef|protocompile|hashicorp|connectrpc`).FindString(printed), "")
 	check.Equal(t, strings.Contains(shell(project, "go list -deps -tags grpcnotrace"), "x/net/trace"), false)
 
 	server := exec.Command(filepath.Join(project, "shop"))
