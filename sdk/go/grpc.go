@@ -22,6 +22,8 @@ import (
 // Unary is a [grpc.UnaryServerInterceptor]. The key is the metadata idempotency-key. The reply or the status is stored,
 // and the handler's metadata is not. Refusals are statuses with an ErrorInfo, whose reason is their code.
 //
+// Metadata such as idempotency-status is in the headers of a success or a stored status, and otherwise in the trailers.
+//
 // The functions of [Options] get a POST to the full method, with the call's context, and its metadata as headers.
 func (m *Middleware) Unary(ctx context.Context, request any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (reply any, err error) {
 	body, unframed := frame(request)
@@ -57,8 +59,8 @@ func (m *Middleware) Unary(ctx context.Context, request any, info *grpc.UnarySer
 	for name, values := range marks {
 		md.Set(name, values...)
 	}
-	// The handler may have sent its headers.
-	if grpc.SetHeader(ctx, md) != nil {
+	// A client's retry policy ignores a call that has sent headers. And the handler may have sent its own already.
+	if err != nil && !isRecorded(marks) || grpc.SetHeader(ctx, md) != nil {
 		grpc.SetTrailer(ctx, md)
 	}
 	return reply, err
@@ -83,6 +85,8 @@ func (x *exchange) protectCall(ctx context.Context, body []byte, marks http.Head
 	defer x.m.protected.free()
 	execution, replay, refusal := x.reserve(ctx, body)
 	switch {
+	case refusal != nil && refusal.Code == CodeKeyReused:
+		return nil, messageReused().grpcError()
 	case refusal != nil:
 		return nil, refusal.grpcError()
 	case replay != nil:
@@ -117,6 +121,11 @@ func (x *exchange) protectCall(ctx context.Context, body []byte, marks http.Head
 	}
 	x.recorded(marks, done)
 	return reply, err
+}
+
+// isRecorded reports whether the outcome is stored, or on its way to the store.
+func isRecorded(marks http.Header) bool {
+	return isStored(marks) || Verdict(marks.Get("Idempotency-Status")) == Unrecorded
 }
 
 func (r rules) dispositionOfCall(ended *status.Status) Disposition {

@@ -34,10 +34,13 @@ func frame(value any) ([]byte, error) {
 	if !ok {
 		return nil, fmt.Errorf("%T is not a protobuf message", value)
 	}
-	options := proto.MarshalOptions{Deterministic: true}
-	framed, err := options.MarshalAppend(make([]byte, framePrefixBytes), protoadapt.MessageV2Of(message))
+	options, adapted := proto.MarshalOptions{Deterministic: true}, protoadapt.MessageV2Of(message)
+	framed, err := options.MarshalAppend(make([]byte, framePrefixBytes), adapted)
 	if err != nil {
 		return nil, err
+	}
+	if _, ok := value.(selfEncoding); ok {
+		sortMaps(framed[framePrefixBytes:], adapted.ProtoReflect().Descriptor())
 	}
 	binary.BigEndian.PutUint32(framed[1:], uint32(len(framed)-framePrefixBytes))
 	return framed, nil

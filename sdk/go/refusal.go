@@ -87,6 +87,14 @@ func keyReused() *Refusal {
 	return refuse(CodeKeyReused, "the key was used for another request: use a new key for a new operation")
 }
 
+// messageReused is keyReused for gRPC. A map within an Any or an unknown field is compared in the order of its sender,
+// and the advice to use a new key would repeat the effect.
+func messageReused() *Refusal {
+	return refuse(CodeKeyReused, "the key was used for a message with other bytes. If this is a retry, the message was "+
+		"serialized differently, as happens with map fields: send the first bytes again, or serialize deterministically. "+
+		"With a new key the operation may be executed twice")
+}
+
 func keyExpired() *Refusal {
 	return refuse(CodeKeyExpired, "the key is older than the retention, so it is unknown whether it was executed "+
 		"before. The request was not executed now")

@@ -41,8 +41,9 @@ func serveCharges(t *testing.T, m *holdfast.Middleware, handler grpc.UnaryHandle
 	return dial(t, listener.Addr().String())
 }
 
-func dial(t *testing.T, address string) *grpc.ClientConn {
-	conn := check.Must(grpc.NewClient(address, grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithNoProxy()))
+func dial(t *testing.T, address string, options ...grpc.DialOption) *grpc.ClientConn {
+	options = append(options, grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithNoProxy())
+	conn := check.Must(grpc.NewClient(address, options...))
 	t.Cleanup(func() { conn.Close() })
 	return conn
 }
