@@ -1,7 +1,6 @@
 package holdfast
 
 import (
-	"cmp"
 	"context"
 	"net/http"
 	"slices"
@@ -80,15 +79,16 @@ func (x *exchange) observeHTTP(w http.ResponseWriter, r *http.Request, next http
 	s := x.newShadow()
 	tee(r, s.receive)
 	s.run(func() Disposition {
-		watched := &statusWriter{wrapper: wrapper{w, r.Context()}}
+		watched := newObservedWriter(x, x.watchUpload(r, nil), wrapper{w, r.Context()})
+		defer x.m.responses.Free(&watched.share)
 		next.ServeHTTP(watched, r)
-		return x.dispositionOfStatus(cmp.Or(watched.status, http.StatusOK))
+		return watched.disposition()
 	})
 }
 
 func (x *exchange) protectHTTP(w http.ResponseWriter, r *http.Request, next http.Handler, body *requestBody) *Refusal {
 	// The status of such a call is in its trailers, so a failure would be stored as a 200.
-	if kind := r.Header.Get("Content-Type"); strings.HasPrefix(kind, grpcType) && !strings.HasPrefix(kind, grpcType+"-web") {
+	if kind := r.Header.Get("Content-Type"); strings.HasPrefix(kind, grpcType) && !strings.HasPrefix(kind, webType) {
 		return x.refuse(unsupported)
 	}
 	if !x.m.protected.take() {
@@ -113,7 +113,11 @@ func (x *exchange) protectHTTP(w http.ResponseWriter, r *http.Request, next http
 	default:
 		ctx, cancel := execution.shield(r.Context())
 		defer cancel()
-		recorder := newRecorder(x, execution, wrapper{w, ctx})
+		var rest *upload
+		if len(body.bytes) > x.MaxRequestBytes {
+			rest = x.watchUpload(r, execution)
+		}
+		recorder := newRecorder(x, execution, rest, wrapper{w, ctx})
 		execution.run(ctx, func(ctx context.Context) {
 			*r = *r.WithContext(ctx)
 			next.ServeHTTP(recorder, r)

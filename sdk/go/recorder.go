@@ -39,6 +39,7 @@ type recorder struct {
 	wrapper
 	x         *exchange
 	execution *Execution
+	upload    *upload
 	live      http.Header // What the handler changes. Timers never touch it.
 
 	outerBefore      progress
@@ -49,6 +50,7 @@ type recorder struct {
 	status  int
 	header  http.Header // As it was when the status was written.
 	length  int64       // Content-Length, or -1.
+	judged  judgement
 	body    []byte
 	share   memory.Share
 	flushed bool
@@ -60,8 +62,8 @@ type recorder struct {
 	workLimit  *time.Timer
 }
 
-func newRecorder(x *exchange, execution *Execution, w wrapper) *recorder {
-	return &recorder{wrapper: w, x: x, execution: execution, live: w.Header().Clone(), outerBefore: w.outerProgress()}
+func newRecorder(x *exchange, execution *Execution, upload *upload, w wrapper) *recorder {
+	return &recorder{wrapper: w, x: x, execution: execution, upload: upload, live: w.Header().Clone(), outerBefore: w.outerProgress()}
 }
 
 // ExpectErrorPage is called by holdfastgin after a handler that has left its error to outer middleware.
@@ -145,7 +147,8 @@ func (r *recorder) Hijack() (net.Conn, *bufio.ReadWriter, error) {
 	}
 	conn, buffer, err := r.controller().Hijack()
 	if err == nil && r.state == holding {
-		r.state, r.status, r.header = outlasting, http.StatusSwitchingProtocols, http.Header{}
+		r.state = outlasting
+		r.setHead(http.StatusSwitchingProtocols, http.Header{})
 	}
 	return conn, buffer, err
 }
@@ -161,8 +164,7 @@ func (r *recorder) finish() {
 	case outer != r.outerBefore && outer.status >= http.StatusOK:
 		r.x.warn("a response was written past the middleware, and is not replayed: in Gin, use holdfastgin and no HandleContext")
 		r.state = outlasting
-		r.status = outer.status
-		r.header = r.ResponseWriter.Header().Clone()
+		r.setHead(outer.status, r.ResponseWriter.Header().Clone())
 	// A handler that has given up, or whose error is still to be answered, has not succeeded.
 	case r.ctx.Err() != nil:
 		r.x.leave(r.live, r.execution, cmp.Or(r.execution.Disposition(), Lapse))
@@ -173,7 +175,9 @@ func (r *recorder) finish() {
 		r.setOuterHeader(r.live)
 		return
 	}
-	r.begin(http.StatusOK)
+	if r.begin(http.StatusOK); r.state == holding && !r.isShort() {
+		r.judged = r.x.judgeBody(r.judged, r.body)
+	}
 	switch disposition := r.disposition(); {
 	case r.state == hashing:
 		r.recordOutcome(sizeExceeded, r.hash)
@@ -232,7 +236,8 @@ func (r *recorder) begin(status int) {
 	if r.status != 0 || r.state != holding {
 		return
 	}
-	r.status, r.header, r.length = status, r.live.Clone(), -1
+	r.setHead(status, r.live.Clone())
+	r.length = -1
 	if length, err := strconv.ParseUint(r.header.Get("Content-Length"), 10, 63); err == nil && r.allowsBody() {
 		r.length = int64(length)
 	}
@@ -241,9 +246,17 @@ func (r *recorder) begin(status int) {
 	}
 }
 
+func (r *recorder) setHead(status int, header http.Header) {
+	r.status, r.header = status, header
+	r.judged = r.x.judge(status, header, r.ResponseWriter.Header(), r.upload)
+}
+
 func (r *recorder) onSilence() {
 	r.mu.Lock()
 	defer r.mu.Unlock()
+	if r.state == holding && int64(len(r.body)) == r.length {
+		r.judged = r.x.judgeBody(r.judged, r.body)
+	}
 	switch {
 	case r.state != holding || r.isShort():
 	case (r.length >= 0 || !r.allowsBody()) && r.disposition() == Store:
@@ -322,9 +335,10 @@ func (r *recorder) envelope() *pb.Envelope {
 	}
 	outer := r.ResponseWriter.Header()
 	r.x.checkStoredHeaders(r.header, outer)
+	isWebCall := webTypeOf(r.status, r.header) != ""
 	envelope := Response{r.status, r.header, r.body}.encode(func(name string) bool {
 		inherited := len(outer.Values(name)) > 0 && slices.Equal(outer.Values(name), r.header.Values(name))
-		return name == "content-type" || r.x.storesHeader(name) && !inherited
+		return name == "content-type" || isWebCall && slices.Contains(webHeaders, name) || r.x.storesHeader(name) && !inherited
 	})
 	envelope.Headers = append(envelope.Headers, r.x.storedCookies(r.header, outer)...)
 	return envelope
@@ -361,7 +375,7 @@ func (r *recorder) setOuterHeader(header http.Header) {
 }
 
 func (r *recorder) disposition() Disposition {
-	return cmp.Or(r.execution.Disposition(), r.x.dispositionOfStatus(r.status))
+	return cmp.Or(r.execution.Disposition(), r.judged.disposition)
 }
 
 func (r *recorder) isShort() bool { return int64(len(r.body)) < r.length }

@@ -103,6 +103,14 @@ func (r rules) dispositionOfFailure() Disposition {
 	return cmp.Or(r.OnFailure, Lapse)
 }
 
+// dispositionOfBrokenBody never releases the key: an importer has had effects by then, even if its 5xx have none.
+func (r rules) dispositionOfBrokenBody() Disposition {
+	if r.dispositionOfFailure() == Lapse {
+		return Lapse
+	}
+	return r.dispositionOfUnanswered(ByOutcome)
+}
+
 // dispositionOfUnanswered is that of a handler that has returned an error to its framework. chosen is what it had set.
 func (r rules) dispositionOfUnanswered(chosen Disposition) Disposition {
 	switch {

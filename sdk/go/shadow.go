@@ -7,6 +7,8 @@ import (
 	"net/http"
 	"sync"
 	"time"
+
+	"holdfast.invalid/holdfast/internal/memory"
 )
 
 // shadow finds the would-be verdict of a request at [StageObserve], in the background. It uses a key of its own, so
@@ -90,9 +92,41 @@ func (s *shadow) follow(grant *Grant) (Verdict, error) {
 		return Executed, nil
 	case Release, lapseNow:
 		return Released, grant.Release(context.Background())
-	case Lapse:
+	case Lapse, holdNow:
 		return Unknown, nil
 	default:
 		return "died", nil
 	}
+}
+
+// observedWriter passes a response on as it comes, and judges it as a recorder would.
+type observedWriter struct {
+	statusWriter
+	x      *exchange
+	judged judgement
+	body   []byte // A copy, only while the judgement needs it.
+	share  memory.Share
+}
+
+func newObservedWriter(x *exchange, upload *upload, outer wrapper) *observedWriter {
+	w, before := &observedWriter{statusWriter: statusWriter{wrapper: outer}, x: x}, outer.Header().Clone()
+	w.beforeHeader = func() { w.judged = x.judge(w.status, w.Header(), before, upload) }
+	return w
+}
+
+func (w *observedWriter) Write(p []byte) (int, error) {
+	switch w.begin(http.StatusOK); {
+	case w.judged.unreadWebType == "":
+	case len(w.body)+len(p) <= w.x.maxResponseBytes() && w.x.m.responses.Take(&w.share, len(p)):
+		w.body = append(w.body, p...)
+	default:
+		w.judged.unreadWebType, w.body = "", nil
+		w.x.m.responses.Free(&w.share)
+	}
+	return w.statusWriter.Write(p)
+}
+
+func (w *observedWriter) disposition() Disposition {
+	w.begin(http.StatusOK)
+	return w.x.judgeBody(w.judged, w.body).disposition
 }

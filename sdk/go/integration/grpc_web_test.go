@@ -1,0 +1,104 @@
+package integration
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net/http"
+	"testing"
+
+	connectrpc "connectrpc.com/connect"
+	"github.com/gin-contrib/gzip"
+	"github.com/gin-gonic/gin"
+	"google.golang.org/genproto/googleapis/rpc/errdetails"
+
+	"holdfast.invalid/holdfast"
+	"holdfast.invalid/holdfast/holdfastgin"
+	pb "holdfast.invalid/holdfast/holdfastv1"
+	"holdfast.invalid/holdfast/internal/check"
+)
+
+// webCharges ends a call with the code that its message names. It sends the status in the headers, unless the handler
+// has sent a message.
+func webCharges(sendsMessage bool) http.Handler {
+	return connectrpc.NewServerStreamHandler("/shop.v1.Charges/Charge",
+		func(ctx context.Context, request *connectrpc.Request[pb.Header], stream *connectrpc.ServerStream[pb.Header]) error {
+			text := "observed"
+			if e := holdfast.FromContext(ctx); e != nil {
+				text = fmt.Sprint(e.Number, e.PossibleDuplicate)
+			}
+			if sendsMessage {
+				stream.Send(&pb.Header{})
+			}
+			var code connectrpc.Code
+			if code.UnmarshalText([]byte(request.Msg.Name)) != nil {
+				return nil
+			}
+			failure := connectrpc.NewError(code, errors.New(text))
+			if code == connectrpc.CodeAborted {
+				failure.AddDetail(check.Must(connectrpc.NewErrorDetail(&errdetails.ErrorInfo{Domain: "holdfast"})))
+			}
+			return failure
+		}, connectrpc.WithCompression("gzip", nil, nil))
+}
+
+func callWeb(t *testing.T, address, code string) string {
+	request := connectrpc.NewRequest(&pb.Header{Name: code})
+	request.Header().Set("Idempotency-Key", code)
+	client := connectrpc.NewClient[pb.Header, pb.Header](http.DefaultClient, address+"/shop.v1.Charges/Charge", connectrpc.WithGRPCWeb())
+	stream := check.Must(client.CallServerStream(t.Context(), request))
+	defer stream.Close()
+	for stream.Receive() {
+	}
+	return fmt.Sprint(stream.Err())
+}
+
+func TestGRPCWebIsJudgedByItsStatus(t *testing.T) {
+	t.Parallel()
+	for name, mount := range map[string]func(*holdfast.Middleware, http.Handler) http.Handler{
+		"net/http": (*holdfast.Middleware).Handler,
+		// It sets Content-Encoding before the middleware sees the uncompressed body.
+		"gin with gzip": func(m *holdfast.Middleware, handler http.Handler) http.Handler {
+			engine := gin.New()
+			engine.POST("/*path", gzip.Gzip(gzip.BestSpeed), holdfastgin.Middleware(m), gin.WrapH(handler))
+			return engine
+		},
+	} {
+		for _, sendsMessage := range []bool{false, true} {
+			t.Run(fmt.Sprint(name, ", message: ", sendsMessage), func(t *testing.T) {
+				address := serve(t, mount(protection(store.Client(t), holdfast.Options{StreamAfter: check.Patience}), webCharges(sendsMessage)))
+				for code, retry := range map[string]string{
+					"not_found": "1 false", "unavailable": "2 true", "permission_denied": fmt.Sprint(2, sendsMessage),
+					"aborted": "2 true", // It passes on a refusal.
+				} {
+					check.Equal(t, []string{callWeb(t, address, code), callWeb(t, address, code)}, []string{code + ": 1 false", code + ": " + retry})
+				}
+				check.Equal(t, []string{callWeb(t, address, "ok"), callWeb(t, address, "ok")}, []string{"<nil>", "<nil>"})
+			})
+		}
+	}
+}
+
+func TestGRPCWebIsObservedByItsStatus(t *testing.T) {
+	for _, sendsMessage := range []bool{false, true} {
+		events := make(chan holdfast.Event, 1)
+		m := protection(store.Client(t), holdfast.Options{Stage: holdfast.StageObserve, OnVerdict: func(e holdfast.Event) { events <- e }})
+		address := serve(t, m.Handler(webCharges(sendsMessage)))
+		for code, want := range map[string]holdfast.Verdict{"not_found": holdfast.Executed, "unavailable": holdfast.Released} {
+			callWeb(t, address, code)
+			check.Equal(t, check.Receive(t, events).Verdict, want)
+		}
+	}
+}
+
+func TestAGRPCWebResponseThatIsNotHeldEndsByItsHeaders(t *testing.T) {
+	for status, want := range map[string]string{"": "executed", "14": "unknown"} {
+		handler := holdfast.Response{Header: http.Header{"Content-Type": {"application/grpc-web"}}, Body: make([]byte, 1<<20)}
+		if status != "" {
+			handler.Header.Set("Grpc-Status", status)
+		}
+		response := check.Must(http.DefaultClient.Do(request(t.Context(), serve(t, protection(store.Client(t), holdfast.Options{}).Handler(handler)), "k")))
+		textOf(response, nil)
+		check.Equal(t, response.Header.Get("Idempotency-Status"), want)
+	}
+}

@@ -1,0 +1,39 @@
+package holdfast
+
+import "net/http"
+
+// judgement is what the response of an HTTP handler means for its key, unless the handler sets a disposition.
+type judgement struct {
+	disposition Disposition
+	// The type of a gRPC-Web response whose status is still to be read from its body, or "".
+	unreadWebType string
+}
+
+// judge is called when a response begins. outer has the headers from before the handler.
+func (r rules) judge(status int, header, outer http.Header, body *upload) judgement {
+	// The retry with the whole body would get the answer to half of it, for as long as the key is kept.
+	if body.brokeBefore(status) {
+		return judgement{disposition: r.dispositionOfBrokenBody()}
+	}
+	j, kind := judgement{disposition: r.dispositionOfStatus(status)}, webTypeOf(status, header)
+	if kind == "" {
+		return j
+	}
+	if ending := webEndingOfHeader(header); ending != nil {
+		j.disposition = r.dispositionOfWebCall(ending)
+	} else if !isCompressed(header, outer) {
+		j.unreadWebType = kind
+	}
+	return j
+}
+
+// judgeBody is called if the whole body of the response is known.
+func (r rules) judgeBody(j judgement, body []byte) judgement {
+	if j.unreadWebType == "" {
+		return j
+	}
+	if ending := webEndingOfBody(j.unreadWebType, body); ending != nil {
+		j.disposition = r.dispositionOfWebCall(ending)
+	}
+	return judgement{disposition: j.disposition}
+}
