@@ -26,6 +26,9 @@ import (
 const program = "holdfast-go/0.8.0"
 
 // Config configures a [Client]. Only Nodes is required.
+//
+// It is printed and logged without its token. A struct that embeds it takes over Format and LogValue, and needs its own
+// to show its other fields. encoding/json writes the token.
 type Config struct {
 	// Nodes has addresses of this region, as HOST:PORT. The client finds the region's other nodes.
 	Nodes []string
