@@ -109,7 +109,7 @@ public final class Caller implements AutoCloseable {
             return value;
         } catch (StoreException e) {
             tell(listener -> listener.onCall(call.name(), e.code(), Duration.ofNanos(System.nanoTime() - began)));
-            throw e;
+            throw ForeignAnswer.invitingRetry(e);
         } finally {
             if (!call.isOfGrant()) {
                 slots.release();
@@ -204,7 +204,7 @@ public final class Caller implements AutoCloseable {
         if (reply.status() != 200) {
             throw Wire.failure(reply);
         }
-        return decoded(() -> decode.apply(reply.json()));
+        return decoded(() -> decode.apply(Wire.success(reply)));
     }
 
     /** A call that has done nothing begins again if its token was refused, and the file has another one. */
@@ -252,7 +252,7 @@ public final class Caller implements AutoCloseable {
                         () -> mayMove ? questions.watch(call, node, partition, tried) : null);
                 if (reply.status() == 200) {
                     recordAnswer(node, reply, send.watch == null ? null : send.sentAt);
-                    Json json = decoded(reply::json);
+                    Json json = Wire.success(reply);
                     if (mayWait || waitEnd.hasPassed() || !isInProgress(json)) {
                         Answer answer = send.answer(reply, json, !isDefinite);
                         return decoded(() -> decode.apply(answer));

@@ -131,7 +131,7 @@ final class RecentCompletions {
             }
             kept.isSettled = true;
         } catch (StoreException e) {
-            kept.isSettled = e.retryAfter().isEmpty() && !e.isAccessDenied();
+            kept.isSettled = e.retryAfter().isEmpty() && !e.isAccessDenied() && !ForeignAnswer.isCauseOf(e);
         }
         return kept.isSettled;
     }

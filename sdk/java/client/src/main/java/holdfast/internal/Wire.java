@@ -104,11 +104,16 @@ public final class Wire {
                 return new StoreException("unreachable", "the node requires TLS: use https://", true, Duration.ZERO);
             }
             boolean isRefused = REFUSED_OUTRIGHT.contains(reply.status());
-            return new StoreException(
-                    "status-foreign",
-                    "status " + reply.status() + " is not from a node: check the address, and proxies on the way",
-                    isRefused,
-                    isRefused ? null : Duration.ZERO);
+            return ForeignAnswer.failure("status-foreign", reply.status(), isRefused, isRefused ? null : Duration.ZERO);
+        }
+    }
+
+    /** Reads the body of a 200. Every version of a node answers with JSON, so any other throws as a foreign answer. */
+    static Json success(Reply reply) {
+        try {
+            return reply.json();
+        } catch (IllegalArgumentException e) {
+            throw ForeignAnswer.failure("answer-unknown", reply.status(), false, null);
         }
     }
 

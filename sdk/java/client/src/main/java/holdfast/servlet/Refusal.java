@@ -7,6 +7,7 @@ import holdfast.Header;
 import holdfast.Outcome;
 import holdfast.StoreException;
 import holdfast.internal.Envelopes;
+import holdfast.internal.ForeignAnswer;
 import holdfast.internal.Json;
 import java.time.Duration;
 import java.util.ArrayList;
@@ -180,6 +181,9 @@ final class Refusal extends Exception {
         // Refused credentials are no outage, even if an earlier send of the call had no response.
         boolean isRefused = (error.retryAfter().isEmpty() && error.isDefinite()) || error.isAccessDenied();
         Duration retryAfter = error.retryAfter().filter(time -> !time.isZero()).orElse(Duration.ofSeconds(1));
+        if (ForeignAnswer.isCauseOf(error)) {
+            return storeUnavailable("something other than the store answered (" + error.code() + ")", retryAfter);
+        }
         return switch (error.code()) {
             case "key-invalid" -> keyInvalid(error.detail());
             case "request-not-comparable" -> notComparable();
@@ -192,9 +196,13 @@ final class Refusal extends Exception {
         };
     }
 
-    /** An overload is no outage: the store can still show whether a key is in use. */
+    /**
+     * An overload is no outage: the store can still show whether a key is in use. Neither is the refusal of something
+     * other than the store, or a wrong address would fail open for ever.
+     */
     static boolean isOutage(StoreException error) {
-        return !error.code().equals("overloaded") && of(error).problem == Problem.STORE_UNAVAILABLE;
+        boolean isTurnedAway = ForeignAnswer.isCauseOf(error) && error.isDefinite();
+        return !isTurnedAway && !error.code().equals("overloaded") && of(error).problem == Problem.STORE_UNAVAILABLE;
     }
 
     /** The epoch may be null. */
