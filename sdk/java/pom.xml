@@ -110,6 +110,7 @@
       </activation>
       <modules>
         <module>conformance</module>
+        <module>examples</module>
         <module>tests</module>
       </modules>
       <build>
