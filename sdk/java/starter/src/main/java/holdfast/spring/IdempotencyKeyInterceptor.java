@@ -34,7 +34,8 @@ import org.springframework.http.client.ClientHttpResponse;
  * services that honour keys.
  *
  * <p>Within an {@link Execution} the key is a child key, the same in every attempt. So is that of a call with a
- * {@link #STEP} in a task that the execution has passed to one of Spring's executors. Elsewhere it is random.
+ * {@link #STEP} in a task that the execution has passed to one of Spring's executors. Elsewhere it is random, so a
+ * retry loop above the client has to make the key itself, and set it as the header {@code Idempotency-Key}.
  */
 public final class IdempotencyKeyInterceptor implements ClientHttpRequestInterceptor {
     /**
@@ -53,6 +54,7 @@ public final class IdempotencyKeyInterceptor implements ClientHttpRequestInterce
     private final RetryPolicy retry;
     private final RecentMap<String, RetryBudget> budgets = new RecentMap<>(MAX_HOSTS);
     private final RecentMap<String, Boolean> originsWithOwnKeys = new RecentMap<>(MAX_HOSTS);
+    private final UnansweredCalls unanswered = new UnansweredCalls();
 
     public IdempotencyKeyInterceptor() {
         this(RetryPolicy.DEFAULT);
@@ -62,15 +64,44 @@ public final class IdempotencyKeyInterceptor implements ClientHttpRequestInterce
         this.retry = requireNonNull(retry);
     }
 
+    /**
+     * Returns the header {@code Idempotency-Key} of a call that has failed without a response, as it was sent. A retry
+     * has to have it. The error is that of the call, such as a {@code ResourceAccessException}, or has it as a cause.
+     */
+    public static Optional<String> keyOf(Throwable error) {
+        return KeyOfCall.in(error);
+    }
+
     @Override
     public ClientHttpResponse intercept(HttpRequest request, byte[] body, ClientHttpRequestExecution next)
             throws IOException {
         String origin = request.getURI().getScheme() + "://"
                 + request.getURI().getRawAuthority().replaceFirst(".*@", "");
-        addHeaders(request, origin);
-        if (request.getHeaders().getFirst(KEY) == null) {
+        boolean hasRandomKey = addHeaders(request, origin);
+        String key = request.getHeaders().getFirst(KEY);
+        if (key == null) {
             return next.execute(request, body);
         }
+        if (hasRandomKey) {
+            unanswered.warnIfRepeated(request, body, origin);
+        }
+        boolean isAnswered = false;
+        try {
+            ClientHttpResponse response = send(request, body, next, origin);
+            isAnswered = !leavesOutcomeOpen(response.getStatusCode().value(), response.getHeaders());
+            return response;
+        } catch (IOException | RuntimeException e) {
+            e.addSuppressed(new KeyOfCall(key));
+            throw e;
+        } finally {
+            if (hasRandomKey && !isAnswered) {
+                unanswered.add(request, body);
+            }
+        }
+    }
+
+    private ClientHttpResponse send(HttpRequest request, byte[] body, ClientHttpRequestExecution next, String origin)
+            throws IOException {
         RetryBudget budget = budgets.getOrCreate(origin, () -> new RetryBudget(retry));
         budget.recordCall();
         boolean mayHaveArrived = false;
@@ -108,7 +139,8 @@ public final class IdempotencyKeyInterceptor implements ClientHttpRequestInterce
         return error;
     }
 
-    private void addHeaders(HttpRequest request, String origin) {
+    /** Returns whether the request has got a random key. */
+    private boolean addHeaders(HttpRequest request, String origin) {
         boolean needsKey = HttpMethod.POST.equals(request.getMethod()) || HttpMethod.PATCH.equals(request.getMethod());
         Object step = request.getAttributes()
                 .getOrDefault(
@@ -117,7 +149,9 @@ public final class IdempotencyKeyInterceptor implements ClientHttpRequestInterce
         // Tasks that call one URL in parallel would share the default step, and all but one would be replayed.
         Optional<Execution> parent =
                 request.getAttributes().containsKey(STEP) ? ThreadContext.ownOrSubmitter() : ThreadContext.own();
-        if (parent.isEmpty() && needsKey && request.getHeaders().getFirst(KEY) == null) {
+        boolean getsRandomKey =
+                parent.isEmpty() && needsKey && request.getHeaders().getFirst(KEY) == null;
+        if (getsRandomKey) {
             ThreadContext.warnIfLost("an outgoing call gets a random key");
         }
         if (needsKey) {
@@ -130,6 +164,7 @@ public final class IdempotencyKeyInterceptor implements ClientHttpRequestInterce
                 request.getHeaders().set(name, value);
             }
         });
+        return getsRandomKey;
     }
 
     /** It only warns: a repeated step may be a retry, and a key of the call's own may be a stable one. */
@@ -161,16 +196,27 @@ public final class IdempotencyKeyInterceptor implements ClientHttpRequestInterce
     /** Returns null if the response is final. */
     private static Duration requestedDelay(int status, HttpHeaders headers) {
         String advice = headers.getFirst("stripe-should-retry");
-        // A stored response is the same for every retry.
-        boolean isStored = "executed".equals(headers.getFirst("idempotency-status"))
-                || headers.getFirst("idempotent-replayed") != null;
-        boolean isTemporary = RETRIED_STATUSES.contains(status)
-                || ((status == 409 || status == 423) && headers.getFirst(HttpHeaders.RETRY_AFTER) != null);
-        if (status < 400 || !(advice == null ? isTemporary && !isStored : advice.equalsIgnoreCase("true"))) {
+        boolean isTemporary = RETRIED_STATUSES.contains(status) || isInProgress(status, headers);
+        if (status < 400 || !(advice == null ? isTemporary && !isStored(headers) : advice.equalsIgnoreCase("true"))) {
             return null;
         }
         Duration delay = retryAfter(headers);
         return delay.compareTo(MAX_RETRY_AFTER) > 0 ? null : delay;
+    }
+
+    /** After a timeout, the resends of a slow request end with its key in progress. */
+    private static boolean leavesOutcomeOpen(int status, HttpHeaders headers) {
+        return (status >= 500 || isInProgress(status, headers)) && !isStored(headers);
+    }
+
+    private static boolean isInProgress(int status, HttpHeaders headers) {
+        return (status == 409 || status == 423) && headers.getFirst(HttpHeaders.RETRY_AFTER) != null;
+    }
+
+    /** A stored response is the same for every retry. */
+    private static boolean isStored(HttpHeaders headers) {
+        return "executed".equals(headers.getFirst("idempotency-status"))
+                || headers.getFirst("idempotent-replayed") != null;
     }
 
     private static Duration retryAfter(HttpHeaders headers) {

@@ -1,0 +1,184 @@
+package holdfast.spring;
+
+import static org.assertj.core.api.Assertions.assertThat;
+import static org.assertj.core.api.Assertions.catchThrowable;
+
+import holdfast.Envelope;
+import holdfast.Header;
+import holdfast.HoldfastClient;
+import holdfast.Keys;
+import holdfast.RetryPolicy;
+import holdfast.examples.RetriedCharges;
+import holdfast.internal.Logged;
+import holdfast.junit.HoldfastExtension;
+import holdfast.servlet.IdempotencyFilter;
+import holdfast.support.Jobs;
+import holdfast.support.ProtectedServlet;
+import holdfast.support.ScriptedServer;
+import io.github.resilience4j.retry.Retry;
+import io.github.resilience4j.retry.RetryConfig;
+import java.io.IOException;
+import java.io.PrintWriter;
+import java.io.StringWriter;
+import java.nio.file.Path;
+import java.time.Duration;
+import java.util.List;
+import java.util.concurrent.atomic.AtomicInteger;
+import java.util.function.Consumer;
+import org.junit.jupiter.api.Test;
+import org.junit.jupiter.api.extension.ExtendWith;
+import org.junit.jupiter.api.extension.RegisterExtension;
+import org.junit.jupiter.api.io.TempDir;
+import org.junit.jupiter.params.ParameterizedTest;
+import org.junit.jupiter.params.provider.CsvSource;
+import org.springframework.web.client.ResourceAccessException;
+import org.springframework.web.client.RestClient;
+
+/** A retry loop above the interceptor, for which each try is a new call. */
+@ExtendWith(HoldfastExtension.class)
+class RetryLoopTest {
+    private static final String WARNING = "above the retry loop";
+    private static final String KEY = "idempotency-key";
+
+    @RegisterExtension
+    final Logged logged = new Logged();
+
+    private final Retry retry = Retry.of(
+            "bank", RetryConfig.custom().waitDuration(Duration.ofMillis(1)).build());
+    private final RestClient rest = RestClient.builder()
+            .requestInterceptor(new IdempotencyKeyInterceptor(new RetryPolicy(1, Duration.ZERO, Duration.ZERO, 0.2, 0)))
+            .build();
+
+    @Test
+    void theRecipeChargesOnceAlthoughAWholeTryGetsNoResponse(HoldfastClient client, @TempDir Path folder)
+            throws Exception {
+        var charges = new AtomicInteger();
+        try (var bank = new ProtectedServlet(
+                        folder,
+                        (request, response) -> response.getWriter().print("charge " + charges.incrementAndGet()),
+                        IdempotencyFilter.builder(client).build());
+                var network = new ScriptedServer(request -> {
+                    Envelope response = bank.post("/charges", request.headers().getFirst(KEY), request.body());
+                    return request.nth() <= RetryPolicy.DEFAULT.attempts() ? null : response;
+                })) {
+            var recipe = new RetriedCharges(RestClient.builder().baseUrl(network.url()), retry);
+            assertThat(recipe.charge("{}")).isEqualTo("charge 1");
+            assertThat(recipe.charge("{}")).isEqualTo("charge 2");
+            client.run(Jobs.job("order"), execution -> Envelope.json(200, recipe.charge("{}")));
+            assertThat(keys(network, "/charges")).last().isEqualTo(Keys.child("order", "charge"));
+            assertThat(logged.text()).isEmpty();
+        }
+    }
+
+    @Test
+    void aLoopWithoutAKeyIsLoggedOnceAndGetsNewKeys() throws Exception {
+        try (var bank = new ScriptedServer(request -> null)) {
+            catchThrowable(() -> retry.executeRunnable(() -> post(bank, "/pay?card=secret", "secret")));
+            List<String> keys = keys(bank, "/pay?card=secret");
+            assertThat(keys).hasSize(3).doesNotHaveDuplicates();
+            assertThat(logged.text())
+                    .containsOnlyOnce(WARNING)
+                    .doesNotContain("secret", Keys.fromHeader(keys.get(0)), Keys.fromHeader(keys.get(1)));
+        }
+    }
+
+    @ParameterizedTest
+    @CsvSource({
+        "504, a, b, true",
+        "409, retry-after, 1, true",
+        "500, idempotency-status, executed, false",
+        "500, idempotent-replayed, true, false",
+        "409, a, b, false",
+        "400, a, b, false",
+        "201, a, b, false"
+    })
+    void onlyARequestWithoutAFinalAnswerIsRemembered(int status, String name, String value, boolean warns)
+            throws Exception {
+        try (var bank =
+                new ScriptedServer(request -> new Envelope(status, List.of(new Header(name, value)), new byte[0]))) {
+            catchThrowable(() -> post(bank, "/pay", "five"));
+            catchThrowable(() -> post(bank, "/pay", "five"));
+            assertThat(logged.text().contains(WARNING)).isEqualTo(warns);
+        }
+    }
+
+    @Test
+    void otherRequestsAndRequestsWithAKeyAreNotLogged() throws Exception {
+        try (var bank = new ScriptedServer(request -> Envelope.of(503))) {
+            var withKey = rest.mutate().defaultHeader(KEY, "own").build();
+            for (RestClient client : List.of(withKey, rest, withKey)) {
+                catchThrowable(() -> post(client, bank.url() + "/pay", "five"));
+            }
+            catchThrowable(() -> post(bank, "/pay", "nine"));
+            catchThrowable(() -> post(bank, "/pay?order=2", "five"));
+            catchThrowable(() -> rest.patch()
+                    .uri(bank.url() + "/pay")
+                    .body("five")
+                    .retrieve()
+                    .toBodilessEntity());
+            assertThat(bank.received("/pay")).hasSize(5);
+            assertThat(logged.text()).isEmpty();
+        }
+    }
+
+    @Test
+    void onlyTheLastFailuresAreRemembered() {
+        RestClient failing = failingWith(new IllegalStateException("cancelled"));
+        for (int order = 0; order <= 257; order++) {
+            String body = String.valueOf(order % 257);
+            catchThrowable(() -> post(failing, "http://127.0.0.1:0/", body));
+        }
+        assertThat(logged.text()).isEmpty();
+        catchThrowable(() -> post(failing, "http://127.0.0.1:0/", "2"));
+        assertThat(logged.text()).contains(WARNING);
+    }
+
+    @Test
+    void theErrorKeepsItsTypeAndHasTheKeyWithoutPrintingIt() throws Exception {
+        try (var bank = new ScriptedServer(request -> null)) {
+            Throwable error = catchThrowable(() -> post(bank, "/pay", "five"));
+            String sent = keys(bank, "/pay").get(0);
+            assertThat(error).isInstanceOf(ResourceAccessException.class).hasCauseInstanceOf(IOException.class);
+            assertThat(IdempotencyKeyInterceptor.keyOf(error)).contains(sent);
+            var trace = new StringWriter();
+            error.printStackTrace(new PrintWriter(trace));
+            assertThat(trace.toString()).doesNotContain(Keys.fromHeader(sent));
+        }
+    }
+
+    @Test
+    void anErrorThatCallsShareNeverHasTheKeyOfAnother() throws Exception {
+        var shared = new IllegalStateException("the connection of both calls has broken");
+        Consumer<String> call = key -> catchThrowable(() ->
+                post(failingWith(shared).mutate().defaultHeader(KEY, key).build(), "http://127.0.0.1:0/", "five"));
+        var other = new Thread(() -> call.accept("theirs"));
+        other.start();
+        other.join();
+        call.accept("mine");
+        assertThat(IdempotencyKeyInterceptor.keyOf(shared)).contains("mine");
+        call.accept("next");
+        assertThat(IdempotencyKeyInterceptor.keyOf(shared)).isEmpty();
+    }
+
+    private RestClient failingWith(RuntimeException error) {
+        return rest.mutate()
+                .requestInterceptor((request, body, next) -> {
+                    throw error;
+                })
+                .build();
+    }
+
+    private void post(ScriptedServer bank, String target, String body) {
+        post(rest, bank.url() + target, body);
+    }
+
+    private static void post(RestClient client, String url, String body) {
+        client.post().uri(url).body(body).retrieve().toBodilessEntity();
+    }
+
+    private static List<String> keys(ScriptedServer bank, String target) {
+        return bank.received(target).stream()
+                .map(request -> request.headers().getFirst(KEY))
+                .toList();
+    }
+}
