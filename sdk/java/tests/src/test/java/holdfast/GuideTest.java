@@ -43,8 +43,26 @@ class GuideTest {
                     .contains("idempotency-status: replayed")
                     .endsWith(first.substring(first.indexOf('{')));
             assertThat(shell(project, curl.replace(":500}", ":900}")).succeed()).contains("HTTP/1.1 409", "key-reused");
+            checkCors(project, curl);
             assertThat(service.output()).containsOnlyOnce("charging");
         }
+    }
+
+    /** The filter answers replays and refusals itself, so Spring MVC cannot add these headers. */
+    private static void checkCors(Path project, String curl) throws Exception {
+        String page = " -H 'Origin: https://shop.example'";
+        String allowed = "Access-Control-Allow-Origin: https://shop.example";
+        String preflight = " -X OPTIONS -H 'Access-Control-Request-Method: POST'"
+                + " -H 'Access-Control-Request-Headers: content-type,idempotency-key'";
+        assertThat(shell(project, curl + page + preflight).succeed())
+                .contains(allowed, "Access-Control-Allow-Headers: content-type, idempotency-key");
+        assertThat(shell(project, curl + page).succeed()).contains("idempotency-status: replayed", allowed);
+        assertThat(shell(project, curl.replace(":500}", ":900}") + page).succeed())
+                .contains("key-reused", allowed)
+                .containsPattern("Access-Control-Expose-Headers: .*Retry-After");
+        assertThat(shell(project, curl + " -H 'Origin: https://other.example'").succeed())
+                .contains("HTTP/1.1 403")
+                .doesNotContain("Access-Control-Allow", "cents");
     }
 
     private static Program shell(Path folder, String command) throws IOException {
