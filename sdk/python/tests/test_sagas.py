@@ -77,7 +77,8 @@ def test_recover_continues_only_its_sagas_and_survives_a_failure(client: Client)
 
 def test_a_result_that_the_store_refuses_is_returned_as_unrecorded(client: Client, store: str) -> None:
     def refuse_completions(received: Received) -> Response | None:
-        return (403, {}, b"") if received.target == "/v1/complete" else support.forward(store, received)
+        problem = b'{"code": "token-invalid", "detail": "", "definite": true, "retryable": false}'
+        return (400, {}, problem) if received.target == "/v1/complete" else support.forward(store, received)
 
     shop = Shop(NotNow())
     client.run_saga("suspended", shop.saga, 7)
@@ -85,7 +86,7 @@ def test_a_result_that_the_store_refuses_is_returned_as_unrecorded(client: Clien
         result = refused.run_saga("k", shop.saga, 5)
         [recovery] = eventually(lambda: refused.recover([shop.saga], "ada"))
     assert (result.status, result.envelope.body) == ("unrecorded", b"5")
-    assert (recovery.status, getattr(recovery.error, "code", None)) == ("failed", "status-foreign")
+    assert (recovery.status, getattr(recovery.error, "code", None)) == ("failed", "token-invalid")
 
 
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")

@@ -196,7 +196,7 @@ class Caller:
                 failed = overload
                 message = overload.message
             if pause is None:
-                raise StoreError(failed.code, message, definite, failed.retry_after) from failed.__cause__
+                raise StoreError(failed.code, message, definite, wire.retry_after(failed)) from failed.__cause__
             if pause > 0:
                 await runtime.sleep(pause)
 
@@ -221,7 +221,7 @@ class Caller:
         view.end_refresh(self.runtime.now(), has_succeeded=False)
         # A refusal says more than that another node is down.
         failed = next((error for error in failures if error.is_access_denied), failures[-1])
-        raise StoreError(failed.code, failed.message, True, failed.retry_after) from failed.__cause__
+        raise StoreError(failed.code, failed.message, True, wire.retry_after(failed)) from failed.__cause__
 
     def try_resend(self) -> bool:
         """Takes one resend from the budget, for a failed call that is made again."""
@@ -374,5 +374,4 @@ def _decode(reply: Reply, decode: Callable[[wire.Json], T]) -> T:
     try:
         return decode({} if reply.status == 304 else reply.json())
     except wire.MALFORMED as error:
-        message = "the response has an outcome that this client version does not know: update it"
-        raise StoreError("answer-unknown", message, False) from error
+        raise wire.unknown_answer(reply, error) from error

@@ -97,7 +97,7 @@ class RecentCompletions:
                 await caller.send_once(node, call, wire.completed, caller.settings.attempt_timeout)
             kept.is_settled = True
         except StoreError as error:
-            kept.is_settled = error.retry_after is None and not error.is_access_denied
+            kept.is_settled = wire.retry_after(error) is None and not error.is_access_denied
         return kept.is_settled
 
 

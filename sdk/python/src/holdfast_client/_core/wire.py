@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import json
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -17,6 +18,13 @@ Json: TypeAlias = Mapping[str, Any]
 MALFORMED = (LookupError, TypeError, ValueError, AttributeError, ArithmeticError, RecursionError)
 # An intermediary that answers with one of these has not passed the request on.
 _REFUSED_OUTRIGHT = frozenset({400, 401, 403, 404, 405, 407, 411, 413, 414, 415, 431, 501})
+# The pause that is advised after an answer that is not the store's.
+_FOREIGN_PAUSE = 1.0
+_NOT_FROM_NODE = "status {} is not from a node: check the address, and proxies on the way"
+
+
+class ForeignError(StoreError):
+    """Something other than the store has answered. It has no `retry_after`, so its call is not resent."""
 
 
 @dataclass(slots=True)
@@ -65,12 +73,25 @@ def failure(reply: Reply) -> StoreError:
         delay_ms = problem.get("retry_after_ms", 1000 * int(reply.headers.get("retry-after", 0)))
         return StoreError(code, str(problem["detail"]), definite, int(delay_ms) / 1000 if retryable else None)
     except MALFORMED:
-        message = f"status {reply.status} is not from a node: check the address, and proxies on the way"
+        message = _NOT_FROM_NODE.format(reply.status)
     if reply.status == 400 and reply.body.startswith(b"this port requires TLS"):
         return NodeError("unreachable", "the node requires TLS: use https://, or set tls", True)
     if reply.status in _REFUSED_OUTRIGHT:
-        return StoreError("status-foreign", message, True)
+        return ForeignError("status-foreign", message, True)
     return NodeError("status-foreign", message, False)
+
+
+def unknown_answer(reply: Reply, error: Exception) -> StoreError:
+    """Converts the error of a decoder. A later version may add values, but it sends JSON and omits no member."""
+    if isinstance(error, json.JSONDecodeError | UnicodeError | LookupError | TypeError):
+        return ForeignError("answer-unknown", _NOT_FROM_NODE.format(reply.status), False)
+    message = "the response has an outcome that this client version does not know: update it"
+    return StoreError("answer-unknown", message, False)
+
+
+def retry_after(error: StoreError) -> float | None:
+    """Returns when a new call may succeed. What answers in place of the store may be a sidecar that is starting."""
+    return _FOREIGN_PAUSE if isinstance(error, ForeignError) else error.retry_after
 
 
 def reserve_outcome(answer: Json) -> Granted | model.Replay | model.NotGranted:

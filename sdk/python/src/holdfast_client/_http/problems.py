@@ -213,11 +213,16 @@ def of_error(error: StoreError) -> Refusal:
     if (error.retry_after is None and error.definite) or error.is_access_denied:
         return store_refused(error.code)
     detail = "the store is overloaded" if error.code == "overloaded" else f"the store did not respond ({error.code})"
+    if error.code in ("status-foreign", "answer-unknown") and error.retry_after is not None:
+        detail = f"something other than the store answered ({error.code})"
     return store_unavailable(detail, max(error.retry_after or 0, 1.0))
 
 
 def is_outage(error: StoreError) -> bool:
     """An overload is no outage: the store can still show whether a key is in use."""
+    # With a wrong address, every request would run unprotected, and nobody would notice.
+    if error.code == "status-foreign" and error.definite:
+        return False
     return error.code != "overloaded" and of_error(error).code == "store-unavailable"
 
 
