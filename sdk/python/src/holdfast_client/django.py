@@ -101,6 +101,7 @@ class IdempotencyMiddleware:
         with contextlib.closing(ProtectedRequest(admitted, on_evict=lambda: None)) as protected:
             if body := _replace_body(request, head, None):
                 body.fill(protected)
+                body.upload = protected.upload
             else:
                 _fill_from_form(request, protected)
             decision = run_blocking(protected.reserve(is_caller_gone=lambda: False))
@@ -133,6 +134,7 @@ class IdempotencyMiddleware:
             if _needs_new_cookie(outer_session, request):
                 self._engine.shared.warn_once(_OUTER_SESSION, attempt.endpoint.name)
             open_aliases = [c.alias for c in connections.all(initialized_only=True) if c.in_atomic_block]
+            attempt.begin_response(response.status_code)
             if open_aliases and attempt.disposition(response.status_code) == "stored":
                 cleanup.pop_all()
                 return _record_on_commit(attempt, recorder, response, open_aliases)

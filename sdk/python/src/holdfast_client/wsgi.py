@@ -100,7 +100,7 @@ class IdempotencyMiddleware:
     ) -> Iterable[bytes]:
         request = ProtectedRequest(admitted, on_evict=lambda: None)
         cleanup.callback(request.close)
-        _fill(request, admitted.head, environ)
+        _fill(request, admitted.head, environ).upload = request.upload
         # WSGI has no way to see that a caller is gone.
         decision = run_blocking(request.reserve(is_caller_gone=lambda: False))
         if isinstance(decision, Attempt):
@@ -216,11 +216,12 @@ def _read_ahead(arrival: Arrival, environ: WSGIEnvironment) -> RequestBody:
         return request
 
 
-def _fill(request: RequestBody, head: Head, environ: WSGIEnvironment) -> None:
+def _fill(request: RequestBody, head: Head, environ: WSGIEnvironment) -> Input:
     """The next reader gets the body from its beginning."""
     body = Input(environ["wsgi.input"].read, _length(head, environ))
     body.fill(request)
     environ["wsgi.input"] = io.BufferedReader(body)
+    return body
 
 
 def _length(head: Head, environ: WSGIEnvironment) -> int | None:

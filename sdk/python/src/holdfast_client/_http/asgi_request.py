@@ -16,6 +16,9 @@ from .request_body import RequestBody
 
 Receive: TypeAlias = Callable[[], Awaitable[Message]]
 
+# Starlette's `is_disconnected` cancels its read at once. A read that is cancelled after more seconds has timed out.
+_POLL_LIMIT = 0.1
+
 
 class _Reader:
     def __init__(self, receive: Receive) -> None:
@@ -103,7 +106,7 @@ class Incoming(_Reader):
         if message := self._take_buffered():
             return message
         if not self.request.is_whole:
-            message = await self._receive()
+            message = await self._receive_rest()
             self.request.is_whole = not message.get("more_body")
             return message
         await self.shows_disconnect.wait()
@@ -112,3 +115,15 @@ class Incoming(_Reader):
     def close(self) -> None:
         self.request.close()
         super().close()
+
+    async def _receive_rest(self) -> Message:
+        upload = self.request.upload
+        upload.begin_read()
+        try:
+            message = await self._receive()
+        except BaseException as error:
+            is_poll = isinstance(error, asyncio.CancelledError) and upload.waited() < _POLL_LIMIT
+            upload.end_read("nothing" if is_poll else "failure")
+            raise
+        upload.end_read("bytes" if message["type"] == "http.request" else "failure")
+        return message

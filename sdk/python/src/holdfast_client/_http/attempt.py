@@ -17,6 +17,7 @@ from .engine import PASSED, Admitted
 from .envelopes import Marks, Outcome, Unavailable, decode_envelope, encode_response, header, with_length
 from .problems import Refusal
 from .rules import REDIRECTS
+from .upload import Upload
 
 # The modules that define an `HTTPException`, and its attribute with the status.
 _STATUS_ATTRIBUTES = {"starlette.exceptions": "status_code", "werkzeug.exceptions": "code"}
@@ -43,7 +44,14 @@ class Attempt:
     """Its lease is extended until one of `record`, `leave_unrecorded`, `give_up_key` and `die` is called."""
 
     def __init__(
-        self, admitted: Admitted, reservation: Reservation, grant: GrantState, marks: Marks, *, is_partial: bool
+        self,
+        admitted: Admitted,
+        reservation: Reservation,
+        grant: GrantState,
+        marks: Marks,
+        upload: Upload,
+        *,
+        is_partial: bool,
     ) -> None:
         self.endpoint = admitted.endpoint
         self.marks = marks
@@ -58,7 +66,12 @@ class Attempt:
         self._admitted = admitted
         self._reservation = reservation
         self._grant = grant
-        self._keep_alive = KeepAlive(grant, self.endpoint.rules.given.work_limit)
+        self._upload = upload
+        self._answers_broken_body = False
+        # A caller that has vanished without closing its connection would keep the key until the work limit.
+        self._keep_alive = KeepAlive(grant, self.endpoint.rules.given.work_limit, upload.is_stalled)
+        if is_partial:
+            upload.on_progress = self._keep_alive.resume
         self._shared.running.add(self._keep_alive)
 
     def encode(self, response: Envelope) -> Envelope:
@@ -74,15 +87,23 @@ class Attempt:
     def work_time_left(self) -> float:
         return max(self._keep_alive.until - self._shared.runtime.now(), 0.0)
 
+    def begin_response(self, status: int) -> None:
+        """Notes whether the response answers a body that broke. Stored, it would be the outcome of the whole one."""
+        # The application's own limit on the size refuses the whole body too.
+        self._answers_broken_body = self._upload.is_broken and status != 413
+
     def disposition(self, status: int) -> Disposition:
         if self.has_raised and status >= 500:
             # After an exception it is unknown what was executed, whatever was decided before it.
             return "lapses"
-        return self.execution.disposition or self.endpoint.rules.disposition(status)
+        rules = self.endpoint.rules
+        return self.execution.disposition or (
+            rules.after_failure if self._answers_broken_body else rules.disposition(status)
+        )
 
     def has_failed(self, status: int) -> bool:
         """Whether a response is a failure that is not stored, and the application has not said what was executed."""
-        is_failure = self.endpoint.rules.is_failure(status)
+        is_failure = self._answers_broken_body or self.endpoint.rules.is_failure(status)
         return is_failure and self.execution.disposition is None and self.disposition(status) != "stored"
 
     def note_exception(self, error: BaseException | None) -> None:
@@ -119,7 +140,7 @@ class Attempt:
         """Releases the key or lets it lapse before the caller is answered, so that a retry finds it that way."""
         until = self._shared.runtime.now() + self._shared.record_limit
         is_released = await self.give_up_key(status)
-        if status in REDIRECTS and self.disposition(status) == "released":
+        if status in REDIRECTS and self.disposition(status) == "released" and not self.has_failed(status):
             await redirects.remember(self._admitted, self._reservation, status, headers, until)
         return self.mark_unrecorded(status, headers, is_released=is_released)
 
@@ -134,8 +155,9 @@ class Attempt:
         if self.disposition(status) != "released":
             await self._keep_alive.stop_after(self.execution.grace, limit)
             return False
-        stays_flagged = self._grant.stays_flagged
-        if self.has_failed(status) and self.endpoint.rules.given.on_failure is None and not stays_flagged:
+        # `on_failure` speaks of the application's failures. A handler may have imported half of a body that broke.
+        may_have_run = self.endpoint.rules.given.on_failure is None or self._answers_broken_body
+        if self.has_failed(status) and may_have_run and not self._grant.stays_flagged:
             # A release would state that nothing was executed. After a lapse the next grant is a possible duplicate.
             return await self._keep_alive.lapse_now(limit)
         return await self._grant.try_release(limit)
@@ -148,6 +170,7 @@ class Attempt:
 
     async def record(self, stored: Envelope, headers: Headers, unavailable: Unavailable | None) -> Headers | Envelope:
         """Returns the headers for the caller, or the response of an execution that was recorded first."""
+        self._upload.ignore_stalls()
         retention = self.endpoint.rules.given.retention
         completion = Completion(self._shared.store, self._grant, self._keep_alive, stored, retention, unavailable)
         until = self._shared.runtime.now() + self._shared.record_limit

@@ -18,10 +18,13 @@ from .envelopes import content_length
 from .recorder import Opening, Recorder
 from .request_body import RequestBody
 from .request_count import RequestCount, is_bodiless
+from .upload import Upload
 
 T = TypeVar("T")
 
 _READ_BYTES = 64 * 1024
+# A server's read returns only when it has all bytes. During a long one, a slow upload would look like a stalled one.
+_UPLOAD_READ_BYTES = 8 * 1024
 _CONTENT = ("CONTENT_TYPE", "CONTENT_LENGTH")
 _KEY_HEADERS = ("idempotency-key", "repeatability-request-id")
 _VISIBLE = "".join(map(chr, range(0x21, 0x7F)))
@@ -70,6 +73,8 @@ class Input(io.RawIOBase):
         self._buffered = memoryview(b"")
         self._left = length
         self._error: Exception | None = None
+        self.upload: Upload | None = None
+        """It follows the reads after `fill`."""
         if length == 0 and on_data:
             on_data(b"", True)
 
@@ -98,10 +103,23 @@ class Input(io.RawIOBase):
             chunk, self._buffered = self._buffered[: len(buffer)], self._buffered[len(buffer) :]
         elif self._error:
             raise self._error
+        elif self.upload and self._left != 0:
+            chunk = self._next_of(self.upload, min(len(buffer), _UPLOAD_READ_BYTES))
         else:
             chunk = self._next(len(buffer))
         buffer[: len(chunk)] = chunk
         return len(chunk)
+
+    def _next_of(self, upload: Upload, size: int) -> bytes:
+        upload.begin_read()
+        try:
+            chunk = self._next(size)
+        except BaseException:
+            upload.end_read("failure")
+            raise
+        # Some servers just end a body that is shorter than its length.
+        upload.end_read("bytes" if chunk else "failure" if size and self._left else "nothing")
+        return chunk
 
     def _next(self, size: int) -> bytes:
         if self._left == 0:

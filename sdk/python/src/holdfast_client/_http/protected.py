@@ -17,6 +17,7 @@ from .memory import Share
 from .problems import Refusal
 from .receivers import KeySearch
 from .request_body import RequestBody
+from .upload import Upload
 
 
 class ProtectedRequest(RequestBody):
@@ -27,6 +28,7 @@ class ProtectedRequest(RequestBody):
         self._admitted = admitted
         self._search = KeySearch(admitted.endpoint, admitted.receiver) if admitted.receiver else None
         self._replay_share = Share()
+        self.upload = Upload(self._shared.runtime.now, self._shared.request_limit)
         self._has_slot = self._shared.protected.take()
         self.refusal = None if self._has_slot else problems.OVERLOADED
 
@@ -134,6 +136,7 @@ class ProtectedRequest(RequestBody):
             await grant.try_release()
             refusal = problems.store_unavailable("the grant arrived after its start deadline", 0.0)
             return self._endpoint.refuse(refusal, epoch)
-        attempt = Attempt(self._admitted, reservation, grant, self._marks(epoch), is_partial=self._is_partial())
+        marks = self._marks(epoch)
+        attempt = Attempt(self._admitted, reservation, grant, marks, self.upload, is_partial=self._is_partial())
         attempt.execution.possible_duplicate |= may_have_run
         return attempt

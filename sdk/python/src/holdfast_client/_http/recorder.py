@@ -61,6 +61,7 @@ class Recorder:
     async def start(self, status: int, headers: Headers, *, is_running: bool = False) -> Opening | None:
         self.discard()
         self._status, self._headers = status, headers
+        self._attempt.begin_response(status)
         if is_running and self._attempt.has_failed(status):
             self._state, self.idle_timeout = "failing", RETURN_TIMEOUT
             return None

@@ -149,7 +149,8 @@ class EffectiveRules:
         self.window = _first(rules.retention, known.retention)
         self.max_response_bytes = _first(rules.max_response_bytes, known.max_body_bytes)
         self.fingerprint_headers = contract.fingerprint_headers if contract else None
-        self._releases_failures = rules.on_failure == "release" if rules.on_failure else self.regrants
+        releases_failures = rules.on_failure == "release" if rules.on_failure else self.regrants
+        self.after_failure: Disposition = "released" if releases_failures else "lapses"
         of_profile = _STRIPE_STATUSES if rules.profile == "stripe" else _DEFAULT_STATUSES
         self._statuses = _first(rules.statuses, _first(known.statuses, of_profile))
         self._headers = known.headers if rules.headers is None else {name.lower() for name in rules.headers}
@@ -159,7 +160,7 @@ class EffectiveRules:
         if status in self._statuses:
             return "stored"
         if self.is_failure(status):
-            return "released" if self._releases_failures else "lapses"
+            return self.after_failure
         return "released" if status in REDIRECTS or 400 <= status <= 499 else "lapses"
 
     def is_failure(self, status: int) -> bool:
