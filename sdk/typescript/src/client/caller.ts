@@ -7,7 +7,7 @@ import { sleep, within } from "../platform/timers.js";
 import { backoffMs, RetryBudget } from "../retry.js";
 import { AccessToken } from "./access-token.js";
 import { ClusterView, isTopology, type Member } from "./cluster-view.js";
-import { gotNoConnection, HoldfastError, isAccessDenied, type SendFailure, UNKNOWN_ANSWER } from "./errors.js";
+import { errorOfFailure, gotNoConnection, isAccessDenied, type SendFailure, UNKNOWN_ANSWER } from "./errors.js";
 import { type ClientOptions, type Settings, settingsOf } from "./options.js";
 import { PROBE_TIMEOUT_MS, TOPOLOGY, Watch } from "./questions.js";
 import { RecentCompletions } from "./recent-completions.js";
@@ -168,7 +168,7 @@ export class Caller {
       let failure = denied && result.unresponsive ? denied : result;
       // A resend that fails must not turn an overload into an outage either.
       if (overload && failure.retryAfterMs !== undefined && !isAccessDenied(failure)) failure = overload;
-      if (pauseMs === undefined) throw new HoldfastError({ ...failure, definite: isFirstEffect });
+      if (pauseMs === undefined) throw errorOfFailure({ ...failure, definite: isFirstEffect });
       if (pauseMs > 0) await sleep(pauseMs, signal);
     }
   }

@@ -2,6 +2,8 @@
 
 import { brand } from "../platform/brand.js";
 
+const FOREIGN_RETRY_AFTER_MS = 1000;
+
 /** The facts of a failure. */
 export interface Failure {
   code: string;
@@ -43,6 +45,13 @@ export interface SendFailure extends Failure {
   sentAt?: number;
   /** The client's queue has refused a new request. Its caller would have left before it got through a second one. */
   isFinal?: boolean;
+  /** Something else has answered in the store's place. It may be a sidecar that is starting, so a later call can succeed. */
+  isForeign?: boolean;
+}
+
+/** The error of a call whose last send has failed in this way. */
+export function errorOfFailure(failure: SendFailure): HoldfastError {
+  return new HoldfastError(failure.isForeign ? { ...failure, retryAfterMs: FOREIGN_RETRY_AFTER_MS } : failure);
 }
 
 /** A failure of the connection, not of the call: another node may take it at once. */
@@ -93,6 +102,7 @@ export function failureOfResponse(
     return retryable === true ? { ...failure, retryAfterMs } : failure;
   }
   const message = `status ${status} is not from a node of the store: check the address, and proxies on the way`;
-  if (REFUSED_OUTRIGHT.includes(status)) return { code: "status-foreign", message, definite: true };
-  return connectionFailure("status-foreign", false, message);
+  if (REFUSED_OUTRIGHT.includes(status)) return { code: "status-foreign", message, definite: true, isForeign: true };
+  // With a 5xx a proxy says that it cannot reach the store, which is an outage like any other.
+  return { ...connectionFailure("status-foreign", false, message), isForeign: status < 500 };
 }

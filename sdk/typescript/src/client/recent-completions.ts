@@ -89,7 +89,8 @@ export class RecentCompletions {
     if (now() >= kept.until) return;
     const call = { request: () => ({ path: "/v1/complete", body: JSON.parse(kept.body) }) };
     const result = await this.#caller.sendOnce(node, call, this.#caller.settings.attemptTimeoutMs);
-    kept.isSettled = "status" in result || (result.retryAfterMs === undefined && !isAccessDenied(result));
+    kept.isSettled =
+      "status" in result || (result.retryAfterMs === undefined && !result.isForeign && !isAccessDenied(result));
   }
 }
 

@@ -6,7 +6,7 @@ import { hex, randomBytes } from "../platform/bytes.js";
 import { abortable } from "../platform/timers.js";
 import { TrafficReporter } from "../traffic/reporter.js";
 import { type Answer, type Call, Caller } from "./caller.js";
-import { HoldfastError } from "./errors.js";
+import { errorOfFailure, HoldfastError } from "./errors.js";
 import { Grant, lateGrant } from "./grant.js";
 import { LocalEndpoints } from "./local-endpoints.js";
 import type { ClientOptions } from "./options.js";
@@ -59,7 +59,7 @@ export class StoreClient {
   /** Waits for the first node that responds, and rejects if none does. Calls work without it. */
   async connect(): Promise<this> {
     const failure = await this.#caller.connect();
-    if (failure) throw new HoldfastError(failure);
+    if (failure) throw errorOfFailure(failure);
     return this;
   }
 

@@ -137,12 +137,15 @@ export function refusalOfError(error: HoldfastError): Refusal {
   if (code === "client-overloaded" || code === "client-closed") return OVERLOADED;
   // Refused credentials are no outage, even if an earlier send of the call had no response.
   if ((retryAfterMs === undefined && definite) || isAccessDenied(error)) return { code: "store-refused", detail: code };
-  const detail = code === "overloaded" ? "the store is overloaded" : `the store did not respond (${code})`;
+  const cause = code === "status-foreign" ? "something other than the store answered" : "the store did not respond";
+  const detail = code === "overloaded" ? "the store is overloaded" : `${cause} (${code})`;
   return { code: "store-unavailable", detail, retryAfterMs: Math.max(retryAfterMs ?? 0, MIN_RETRY_AFTER_MS) };
 }
 
 /** An overload is no outage: the store can still show whether a key is in use. */
 export function isOutage(error: HoldfastError): boolean {
+  // A wrong address refuses every call, and an endpoint that failed open for it would never be protected.
+  if (error.code === "status-foreign" && error.definite) return false;
   return error.code !== "overloaded" && refusalOfError(error).code === "store-unavailable";
 }
 
