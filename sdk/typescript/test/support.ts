@@ -3,7 +3,7 @@
 import assert from "node:assert/strict";
 import { type ChildProcess, execFile, spawn } from "node:child_process";
 import { once } from "node:events";
-import { mkdirSync, mkdtempSync, readFileSync, rmSync } from "node:fs";
+import { mkdirSync, mkdtempSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 import { createServer, type IncomingMessage, type RequestListener, type Server, type ServerResponse } from "node:http";
 import type { AddressInfo } from "node:net";
 import { tmpdir } from "node:os";
@@ -100,6 +100,14 @@ export async function startStore(...flags: string[]): Promise<{ address: string;
   const args = ["dev", "--listen", "127.0.0.1:0", "--health-listen", "127.0.0.1:0", "--data-dir", data, ...flags];
   const { match } = await start(storeBinary(), args, /serves .* on (127\.0\.0\.1:\d+)\n/);
   return { address: match[1] as string, data };
+}
+
+/** Applies a file of policies with this text. */
+export async function applyPolicy(address: string, toml: string): Promise<void> {
+  const file = join(temporaryFolder(), "policies.toml");
+  writeFileSync(file, toml);
+  const apply = ["policy", "apply", file, "--actor", "test", "--reason", "test", "--shorten"];
+  await run(storeBinary(), ["ctl", "--address", `http://${address}`, ...apply]);
 }
 
 /** Starts a Redis that stores nothing, and returns its port. */

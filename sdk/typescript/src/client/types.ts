@@ -229,6 +229,8 @@ export interface Contract {
   fingerprintHeaders: string[];
   /** If method and path of a request begin with one of these, their policy may hold the key. */
   pathPrefixes?: string[];
+  /** The request header that names the client and its version, in lower case. Absent: `User-Agent`. */
+  clientHeader?: string;
   /** Identifies this version of the contract. */
   etag: string | undefined;
 }

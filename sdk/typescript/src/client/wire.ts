@@ -156,6 +156,7 @@ export function contract(message: Message, etag: string | undefined): Contract {
     maxBodyBytes: number(message.max_body_bytes),
     fingerprintHeaders: list(message.fingerprint_headers, text),
     ...(message.path_prefixes ? { pathPrefixes: list(message.path_prefixes, text) } : {}),
+    ...(message.client_header ? { clientHeader: text(message.client_header) } : {}),
     etag,
   };
 }

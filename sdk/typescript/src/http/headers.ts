@@ -61,10 +61,13 @@ export function endpointName(method: string, path: string): string {
   return `${name.replace(/[^ -~]/gu, "?").slice(0, 180)}#${hex(sha256(name))}`;
 }
 
-/** The first product of `User-Agent`, such as `acme-pay/2.3.1`; empty if there is none. */
-export function productOf(headers: HeaderLines): string {
-  const [agent = ""] = valuesOf(headers, "user-agent");
-  return /^[\t -~]*$/.test(agent) ? (/[!-~]{1,64}/.exec(agent)?.[0] ?? "") : "";
+/** The first word of `clientHeader`, or else of `User-Agent`, such as `acme-pay/2.3.1`; empty if there is none. */
+export function productOf(headers: HeaderLines, clientHeader?: string): string {
+  const firstWord = (name: string) => {
+    const [line = ""] = valuesOf(headers, name);
+    return /^[\t -~]*$/.test(line) ? (/[!-~]{1,64}/.exec(line)?.[0] ?? "") : "";
+  };
+  return (clientHeader && firstWord(clientHeader)) || firstWord("user-agent");
 }
 
 /**

@@ -43,6 +43,13 @@ const UNSTORED_STATUSES = [
 /** What happens to a key: its response is stored, it is released for a retry, or its lease expires. */
 export type Disposition = "stored" | "released" | "lapses";
 
+/** What a response makes of its key. */
+export interface Ending {
+  disposition: Disposition;
+  /** The response is not stored, and leaves open what was executed. */
+  hasFailed: boolean;
+}
+
 /** Overrides of the store's contract. Numbers outside their bounds are clamped. */
 export interface RuleOptions {
   /** The defaults of `fail` and `onLapse` for an endpoint whose contract was never fetched. Default: `high`. */
@@ -96,6 +103,8 @@ export type Rules = Resolved<Omit<RuleOptions, "severity" | LeftToStore>> &
     windowMs: number;
     /** The request headers that the store compares; `undefined` without a contract. */
     comparedHeaders: readonly string[] | undefined;
+    /** The request header that names the client in place of `User-Agent`. */
+    clientHeader: string | undefined;
   };
 
 /** Throws a `TypeError` for an option that is invalid. A misspelt stage must not weaken the protection silently. */
@@ -145,6 +154,7 @@ export function resolveRules(contract: Contract | undefined, options: RuleOption
     maxResponseBytes:
       clamp(options.maxResponseBytes ?? contract?.maxBodyBytes, 0, MAX_BODY_BYTES) ?? DEFAULT_BODY_BYTES,
     comparedHeaders: contract?.fingerprintHeaders,
+    clientHeader: contract?.clientHeader,
   };
 }
 
@@ -154,8 +164,17 @@ export function resolveRules(contract: Contract | undefined, options: RuleOption
  */
 export function dispositionOf(status: number, rules: Rules): Disposition {
   if (isStored(status, rules)) return "stored";
-  if (isFailure(status, rules)) return rules.onFailure === "release" ? "released" : "lapses";
+  if (isFailure(status, rules)) return endingOfFailure(rules).disposition;
   return isRedirect(status) || (status >= 400 && status <= 499) ? "released" : "lapses";
+}
+
+export function endingOfStatus(status: number, rules: Rules): Ending {
+  const disposition = dispositionOf(status, rules);
+  return { disposition, hasFailed: disposition !== "stored" && isFailure(status, rules) };
+}
+
+export function endingOfFailure({ onFailure }: Rules): Ending {
+  return { disposition: onFailure === "release" ? "released" : "lapses", hasFailed: true };
 }
 
 /** Whether a status that is not stored leaves open what was executed. */

@@ -85,9 +85,10 @@ export class RequestContext {
   /** The Reserve call. Of headers that exceed the limits of a node, only the compared ones are sent. */
   reserveCall(tenant: string, key: string, compared: ComparedBody): Reserve {
     const { method, target: path, headers: all } = this.exchange;
-    const { comparedHeaders, leaseMs, waitMs } = this.rules;
+    const { clientHeader, comparedHeaders, leaseMs, waitMs } = this.rules;
     const failsClosed = this.rules.fail !== "open";
-    const call = { tenant, key, endpoint: this.endpoint, leaseMs, waitMs, failsClosed, clientVersion: productOf(all) };
+    const clientVersion = productOf(all, clientHeader);
+    const call = { tenant, key, endpoint: this.endpoint, leaseMs, waitMs, failsClosed, clientVersion };
     // A sender may change the body of a webhook between deliveries.
     if (this.rules.webhook) return { ...call, digest: ZERO_DIGEST };
     const headers =

@@ -29,7 +29,7 @@ export class RequestCount {
 
   constructor(reporter: TrafficReporter, { exchange, endpoint, rules }: Counted, tenant: string, found: FoundKey) {
     this.#reporter = reporter;
-    this.#source = sourceOf(tenant, endpoint, productOf(exchange.headers));
+    this.#source = sourceOf(tenant, endpoint, productOf(exchange.headers, rules.clientHeader));
     this.#isObserved = rules.stage === "observe";
     if (found) reporter.counts.addRequest(this.#source, "key" in found && isChildKey(found.key) ? "child" : "other");
     else {
