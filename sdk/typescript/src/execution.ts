@@ -43,8 +43,8 @@ export class Execution {
   readonly log: Log;
   /** @internal The URL prefix of the error pages. */
   readonly pages: string;
-  /** @internal What the application has decided, or a failed `transact` in its place. */
-  chosen: (DispositionOptions & { disposition: Disposition; isFromReceipt?: boolean }) | undefined;
+  /** @internal What the application has decided, or in its place a failed `transact` or an adapter (`isImplied`). */
+  chosen: (DispositionOptions & { disposition: Disposition; isFromReceipt?: boolean; isImplied?: boolean }) | undefined;
   /** @internal Work that outlives an execution must not send its keys. */
   hasEnded = false;
   /** @internal The exception of a job is no failure: the work has stopped on purpose, and its retry need not wait. */

@@ -7,11 +7,12 @@ import { attachExecution, type Execution, runInScope } from "../execution.js";
 import { MAX_BODY_BYTES } from "../http/rules.js";
 import type { WholeResponse } from "../http/stored-response.js";
 import type { Log } from "../log.js";
-import type { Exchange, HeldResponse, RunningWork, Sink, TapEnd } from "../middleware/exchange.js";
+import type { Exchange, HeldResponse, RunningWork, Sink, TapEnd, Upload } from "../middleware/exchange.js";
 import { toBytes } from "../platform/bytes.js";
 import { deferred } from "../platform/timers.js";
 import { lateResponse } from "./late-response.js";
 import { ResponseCapture, sendWhole } from "./node-response.js";
+import { NodeUpload } from "./node-upload.js";
 import { parsedBody, unparsedBody } from "./parsed-body.js";
 
 /** What differs between frameworks. */
@@ -112,6 +113,10 @@ export class NodeExchange<Request extends object> implements Exchange<Request> {
       // After the response Node.js discards the rest of a body, and HTTP/2 ends that of a caller who has gone.
       if (!res.writableEnded && !req.aborted) onEnd();
     });
+  }
+
+  watchUpload(): Upload {
+    return new NodeUpload(this.#framework.req);
   }
 
   pass(): void {

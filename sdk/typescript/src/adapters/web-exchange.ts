@@ -6,9 +6,10 @@ import { withoutCookies } from "../http/cookies.js";
 import { type Marks, valuesOf, withMarks } from "../http/headers.js";
 import { MAX_BODY_BYTES } from "../http/rules.js";
 import { toResponse, type WholeResponse } from "../http/stored-response.js";
-import type { Exchange, HeldResponse, Sink, TapEnd } from "../middleware/exchange.js";
+import type { Exchange, HeldResponse, Sink, TapEnd, Upload } from "../middleware/exchange.js";
 import { concat, toBytes } from "../platform/bytes.js";
 import { deferred, sleep } from "../platform/timers.js";
+import { cloneOf, WebUpload } from "./web-upload.js";
 
 /** What differs between frameworks. */
 export interface WebFramework<Subject> {
@@ -24,9 +25,6 @@ export interface WebFramework<Subject> {
   /** Whether earlier middleware has answered without waiting for the application. */
   isAnswered?(): boolean;
 }
-
-/** Some versions of Node.js cancel the body of a request when its clone is collected, so the clone lives as long. */
-const clones = new WeakMap<Request, Request>();
 
 export class WebExchange<Subject extends object> implements Exchange<Subject> {
   readonly request: Subject;
@@ -73,9 +71,7 @@ export class WebExchange<Subject extends object> implements Exchange<Subject> {
     const { raw, keptBody } = this.#framework;
     if (keptBody) return sink(new Uint8Array(await keptBody()).subarray(0, MAX_BODY_BYTES + 1)) ? "ended" : "stopped";
     if (!raw.body) return "ended";
-    const clone = raw.clone();
-    clones.set(raw, clone);
-    const reader = (clone.body as ReadableStream<Uint8Array>).getReader();
+    const reader = (cloneOf(raw).body as ReadableStream<Uint8Array>).getReader();
     try {
       for (let read = await reader.read(); !read.done; read = await reader.read()) {
         if (sink(read.value)) continue;
@@ -87,6 +83,11 @@ export class WebExchange<Subject extends object> implements Exchange<Subject> {
     } catch {
       return "broken";
     }
+  }
+
+  watchUpload(): Upload {
+    const { raw, keptBody } = this.#framework;
+    return keptBody ? { hasFailed: false, waitingMs: 0 } : new WebUpload(raw);
   }
 
   pass(): void {

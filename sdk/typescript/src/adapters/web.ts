@@ -60,7 +60,7 @@ function responseOfNextError(error: unknown, execution: Execution | undefined): 
   const [, location, status] = /^NEXT_REDIRECT;\w+;(.*);(30\d);$/.exec(digest) ?? [];
   if (location !== undefined) {
     // Its status is 307 by default, which would release the key, but it does not show that nothing was executed.
-    if (!execution.chosen) execution.setDisposition("stored");
+    execution.chosen ??= { disposition: "stored", isImplied: true };
     return new Response(null, { status: Number(status), headers: { location } });
   }
   const [, refusal] = /^NEXT_HTTP_ERROR_FALLBACK;(4\d\d)$/.exec(digest) ?? [];

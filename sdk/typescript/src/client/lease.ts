@@ -30,15 +30,19 @@ export class Keepalive {
   #cancel: (() => void) | undefined;
   #isStopped = false;
   #extending: Promise<void> | undefined;
+  #isStalled: (() => boolean) | undefined;
 
-  constructor(grant: Grant, limitMs: number) {
+  /** @param isStalled While it returns true, the lease is not extended. */
+  constructor(grant: Grant, limitMs: number, isStalled?: () => boolean) {
     this.#grant = grant;
+    this.#isStalled = isStalled;
     this.until = now() + limitMs;
     this.#schedule(this.#dueInMs());
   }
 
-  /** Continues the extensions for `limitMs` from now, also if they had ended. */
+  /** Continues the extensions for `limitMs` from now, also if they had ended or the work has stalled. */
   renew(limitMs: number): void {
+    this.#isStalled = undefined;
     this.until = now() + limitMs;
     if (!this.#cancel && !this.#extending) this.#schedule(this.#dueInMs());
   }
@@ -90,7 +94,11 @@ export class Keepalive {
     if (this.#isStopped) return;
     this.#cancel = after(inMs, () => {
       this.#cancel = undefined;
-      if (now() < this.until) this.#extending = this.#extend();
+      if (now() >= this.until) return;
+      const { remainingMs } = this.#grant;
+      if (!this.#isStalled?.()) this.#extending = this.#extend();
+      // Work that continues just before the end of its lease still has to get an extension.
+      else if (remainingMs > 0) this.#schedule(Math.max(remainingMs / 10, MIN_EXTEND_PAUSE_MS));
     });
   }
 

@@ -4,6 +4,7 @@
 import type { Envelope, EnvelopeInit, HeaderLines } from "../client/types.js";
 import { headerLines } from "../client/wire.js";
 import { EMPTY, toBytes } from "../platform/bytes.js";
+import { GRPC_HEADERS, isGrpcWeb } from "./grpc-web.js";
 import { isHeaderName, isNeverStored, type Unavailable, valuesOf } from "./headers.js";
 import type { Refusal } from "./refusals.js";
 import type { Rules } from "./rules.js";
@@ -20,8 +21,9 @@ export interface WholeResponse extends Envelope {
 
 export function encodeResponse({ status, headers, body, trailers = [] }: WholeResponse, rules: Rules): Envelope {
   // A body cannot be read without the first two.
+  const needed = ["content-type", "content-encoding", ...(isGrpcWeb({ status, headers }) ? GRPC_HEADERS : [])];
   const isKept = ([name]: [string, string]) =>
-    name === "content-type" || name === "content-encoding" || (rules.headers.includes(name) && !isNeverStored(name));
+    needed.includes(name) || (rules.headers.includes(name) && !isNeverStored(name));
   const kept = trailers.filter(isKept).map(([name, value]): [string, string] => [TRAILER_PREFIX + name, value]);
   return { status, headers: [...headers.filter(isKept), ...kept], body };
 }

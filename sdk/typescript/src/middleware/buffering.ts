@@ -93,7 +93,7 @@ export function bufferRequest(exchange: Exchange<unknown>, limits: BufferLimits)
 }
 
 /** The whole body, or why it is not stored. One that breaks off is a stream, or has `failed` before its first byte. */
-type BufferedResponse = Uint8Array | "size-exceeded" | "streaming" | "failed";
+export type BufferedResponse = Uint8Array | "size-exceeded" | "streaming" | "failed";
 
 export function bufferResponse(
   response: HeldResponse,

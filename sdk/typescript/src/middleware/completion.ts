@@ -6,16 +6,17 @@ import { completePersistently, isEnvelopeRefused, type Keepalive } from "../clie
 import type { Envelope, Replay, Reserve } from "../client/types.js";
 import type { Execution } from "../execution.js";
 import { storedCookies } from "../http/cookies.js";
+import { endingOfCall, isGrpcWeb, statusInBody, statusInHeaders } from "../http/grpc-web.js";
 import { type Unavailable, valuesOf } from "../http/headers.js";
 import { CHANGES_KEYS } from "../http/key-advice.js";
-import { dispositionOf, isFailure } from "../http/rules.js";
+import { type Ending, endingOfFailure, endingOfStatus } from "../http/rules.js";
 import { encodeOutcome, encodeResponse, toEnvelope, type WholeResponse } from "../http/stored-response.js";
 import { hex } from "../platform/bytes.js";
 import { now } from "../platform/clock.js";
 import { createSha256, sha256 } from "../platform/sha256.js";
 import { within } from "../platform/timers.js";
-import { bufferResponse } from "./buffering.js";
-import type { HeldResponse, RunningWork } from "./exchange.js";
+import { type BufferedResponse, bufferResponse } from "./buffering.js";
+import type { HeldResponse, RunningWork, Upload } from "./exchange.js";
 import { storeRedirect } from "./redirects.js";
 import type { RequestContext } from "./request-context.js";
 import { isFromOtherService, noteThrownStatus } from "./thrown-statuses.js";
@@ -38,12 +39,23 @@ export class Completion {
   readonly #reserve: Reserve;
   readonly #grant: Grant;
   readonly #keepalive: Keepalive;
+  readonly #upload: Upload | undefined;
+  /** The memory of the buffered response. */
+  readonly #share = { bytes: 0 };
+  #body: Promise<BufferedResponse> | undefined;
 
-  constructor(context: RequestContext, reserve: Reserve, grant: Grant, keepalive: Keepalive) {
+  constructor(
+    context: RequestContext,
+    reserve: Reserve,
+    grant: Grant,
+    keepalive: Keepalive,
+    upload: Upload | undefined,
+  ) {
     this.#context = context;
     this.#reserve = reserve;
     this.#grant = grant;
     this.#keepalive = keepalive;
+    this.#upload = upload;
   }
 
   /** Resolves when the outcome is recorded, or will not be. The caller may have its response long before. */
@@ -53,18 +65,23 @@ export class Completion {
       this.#context.report("died");
       return this.#endAfterException(execution);
     }
-    const { chosen } = execution;
-    const disposition = chosen?.disposition ?? dispositionOf(response.status, rules);
+    const isBroken = this.#answersBrokenBody(response.status);
+    const chosen = isBroken && execution.chosen?.isImplied ? undefined : execution.chosen;
+    let ending: Ending;
+    if (chosen) ending = { disposition: chosen.disposition, hasFailed: false };
+    else if (isBroken) ending = endingOfFailure(rules);
+    else ending = isGrpcWeb(response) ? await this.#endingOfCall(response) : endingOfStatus(response.status, rules);
+    const { disposition, hasFailed } = ending;
     // After an exception it is unknown what was executed. One that became a 4xx may be the refusal of a request.
     const hasDied = !chosen && response.isFromError && response.status >= 500;
-    const hasFailed = !chosen && disposition !== "stored" && isFailure(response.status, rules);
     const work = hasDied || hasFailed ? await exchange.runningWork?.() : undefined;
     if (hasDied || work) this.#leaveUnknown(response, hasDied ? "died" : "unknown");
     if (work) return this.#follow(work, !hasDied && disposition === "released");
     if (hasDied) return;
     if (disposition === "stored") return this.#store(response, execution);
     if (disposition === "lapses") return this.#lapse(response, execution);
-    const mayHaveExecuted = hasFailed && !rules.isFailureClean;
+    // An importer has had effects before its body broke, whatever the application says of its own failures.
+    const mayHaveExecuted = hasFailed && (isBroken || !rules.isFailureClean);
     const needsNote = !chosen && !mayHaveExecuted && response.thrown !== undefined;
     // Of a genuine event only a refusal is released, and the 429 that a provider has sent to its handler is a failure.
     if (needsNote && rules.webhook === "signed" && rules.onFailure === "lapse" && isFromOtherService(response.thrown))
@@ -79,12 +96,36 @@ export class Completion {
     this.#context.detach(response.forward(this.#context.marks({ status })));
   }
 
-  async #store(response: HeldResponse, execution: Execution): Promise<void> {
+  /**
+   * Such a response is not one to the request that the caller has meant. If it were stored, the whole upload would be
+   * refused as executed for as long as the key is kept. A 413 is the application's limit, which that upload exceeds too.
+   */
+  #answersBrokenBody(status: number): boolean {
+    return this.#upload?.hasFailed === true && status !== 413;
+  }
+
+  /** A call whose status cannot be read ends like any other 200. */
+  async #endingOfCall(response: HeldResponse): Promise<Ending> {
+    const { rules, shared } = this.#context;
+    let call = statusInHeaders(response.headers);
+    const body = call ? undefined : await this.#buffer(response);
+    if (typeof body === "object") call = statusInBody(response.headers, body);
+    const ending = call ? endingOfCall(call, rules) : endingOfStatus(response.status, rules);
+    if (ending.disposition !== "stored") shared.responses.free(this.#share);
+    return ending;
+  }
+
+  /** The first call buffers the body. */
+  #buffer(response: HeldResponse): Promise<BufferedResponse> {
     const { exchange, rules, shared } = this.#context;
-    const share = { bytes: 0 };
-    const limits = { budget: shared.responses, share, maxBytes: rules.maxResponseBytes, limitMs: shared.silenceMs };
-    const body = await bufferResponse(response, limits, () => exchange.isCallerGone());
-    const free = () => shared.responses.free(share);
+    const limits = { budget: shared.responses, maxBytes: rules.maxResponseBytes, limitMs: shared.silenceMs };
+    this.#body ??= bufferResponse(response, { ...limits, share: this.#share }, () => exchange.isCallerGone());
+    return this.#body;
+  }
+
+  async #store(response: HeldResponse, execution: Execution): Promise<void> {
+    const body = await this.#buffer(response);
+    const free = () => this.#context.shared.responses.free(this.#share);
     if (body === "failed") {
       free();
       return this.#leaveUnknown(response, "died");
@@ -163,9 +204,20 @@ export class Completion {
       limitMs,
       Promise.race([late, ended ?? late]).then((arrived) => ({ arrived })),
     );
-    if (end?.arrived && end.arrived.status < 500 && dispositionOf(end.arrived.status, this.#context.rules) === "stored")
+    if (end?.arrived && this.#storesLate(end.arrived))
       this.#reportRecord(await this.#record(...this.#encode(end.arrived)));
     else if (end && mayRelease) await this.#release(true);
+  }
+
+  #storesLate(response: WholeResponse): boolean {
+    if (response.status >= 500 || this.#answersBrokenBody(response.status)) return false;
+    return this.#endingOfWhole(response).disposition === "stored";
+  }
+
+  #endingOfWhole(response: WholeResponse): Ending {
+    const { status, headers, body } = response;
+    const call = isGrpcWeb(response) && (statusInHeaders(headers) ?? statusInBody(headers, body));
+    return call ? endingOfCall(call, this.#context.rules) : endingOfStatus(status, this.#context.rules);
   }
 
   /** The lease is extended for the grace period before the response leaves, so that a retry finds the key held. */
@@ -181,9 +233,8 @@ export class Completion {
     const reading = late?.then((arrived) => arrived && toEnvelope(arrived)).catch(() => undefined);
     const arrived = reading && (await within(graceEnd - now(), reading));
     if (!arrived) return;
-    const disposition = dispositionOf(arrived.status, rules);
-    if (disposition === "released")
-      this.#context.report(await this.#release(isFailure(arrived.status, rules) && !rules.isFailureClean));
+    const { disposition, hasFailed } = this.#endingOfWhole(arrived);
+    if (disposition === "released") this.#context.report(await this.#release(hasFailed && !rules.isFailureClean));
     if (disposition === "stored") this.#reportRecord(await this.#record(...this.#encode(arrived)));
   }
 

@@ -36,6 +36,8 @@ export interface Exchange<Request> {
    * ahead or buffered. Absent where that is not possible.
    */
   watchBody?(onChunk: (chunk: Uint8Array) => void, onEnd: () => void): void;
+  /** Call it before `execute`, if `tapBody` has not seen the end of the body. */
+  watchUpload(): Upload;
   /** Calls the application, and leaves the response to it. */
   pass(): void;
   /** Calls the application at once, and holds its response back. `undefined` if it failed without one. */
@@ -46,6 +48,14 @@ export interface Exchange<Request> {
   runningWork?(): Promise<RunningWork | undefined>;
   /** Sends a response in place of the application's. Resolves when it has left, or the caller has. */
   respond(response: WholeResponse): Promise<void>;
+}
+
+/** The part of a request's body that is still arriving when the application is called. */
+export interface Upload {
+  /** The body has broken off, and the application was reading it or has tried since. */
+  readonly hasFailed: boolean;
+  /** For how long the application has been waiting for the next byte; 0 if it is not waiting. */
+  readonly waitingMs: number;
 }
 
 /** A handler in whose place something else, such as a timeout, has responded. */

@@ -243,7 +243,12 @@ export class Middleware<Request extends object> implements Settling {
     const compared = await context.bufferBody();
     if ("code" in compared) return context.refuse(compared);
     if (this.#protected.size >= this.#limits.maxProtected) return context.refuse(OVERLOADED);
-    const request = new ProtectedRequest(context, context.reserveCall(tenant, key, compared), receiver);
+    const request = new ProtectedRequest(
+      context,
+      context.reserveCall(tenant, key, compared),
+      receiver,
+      compared.partial,
+    );
     const running = request.run().catch((error) => this.#logDefect(error));
     // A handler that never responds has lost its key long before this limit, and must not keep its place for ever.
     const ended = untilGivenUp(rules.waitMs + rules.workLimitMs + 2 * COMPLETION_LIMIT_MS, running);

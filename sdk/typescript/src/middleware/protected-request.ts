@@ -18,13 +18,16 @@ import { mayFollowThrownStatus } from "./thrown-statuses.js";
 export class ProtectedRequest {
   readonly #context: RequestContext;
   readonly #search: KeySearch | undefined;
+  /** The body is longer than its buffered part, so the rest may still break or stall. */
+  readonly #isUploading: boolean;
   #reserve: Reserve;
   #keepalive: Keepalive | undefined;
   #isAbandoned = false;
 
-  constructor(context: RequestContext, reserve: Reserve, receiver: Receiver | undefined) {
+  constructor(context: RequestContext, reserve: Reserve, receiver: Receiver | undefined, isUploading: boolean) {
     this.#context = context;
     this.#reserve = reserve;
+    this.#isUploading = isUploading;
     this.#search = receiver && new KeySearch(context, receiver);
   }
 
@@ -115,11 +118,15 @@ export class ProtectedRequest {
       const refusal = { code: "store-unavailable", detail, retryAfterMs: 0 } as const;
       return this.#context.refuse(refusal, undefined, isCallerGone ? "caller-gone" : refusal.code);
     }
-    const keepalive = new Keepalive(grant, rules.workLimitMs);
+    const upload = this.#isUploading ? exchange.watchUpload() : undefined;
+    // A connection that was cut silently would keep the key from its retry for the whole work limit. The request itself
+    // goes on, because a slow upload may pause.
+    const isStalled = upload && (() => upload.waitingMs > shared.requestLimitMs);
+    const keepalive = new Keepalive(grant, rules.workLimitMs, isStalled);
     this.#keepalive = keepalive;
     try {
       const response = await exchange.execute(execution);
-      await new Completion(this.#context, this.#reserve, grant, keepalive).finish(response, execution);
+      await new Completion(this.#context, this.#reserve, grant, keepalive, upload).finish(response, execution);
     } finally {
       execution.hasEnded = true;
       keepalive.stop();

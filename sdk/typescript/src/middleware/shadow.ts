@@ -4,6 +4,7 @@
 import { HoldfastError } from "../client/errors.js";
 import type { Grant } from "../client/grant.js";
 import { Keepalive } from "../client/lease.js";
+import { endingOfCall, isGrpcWeb, statusInHeaders } from "../http/grpc-web.js";
 import { refusalOfDenial, refusalOfError } from "../http/refusals.js";
 import { dispositionOf, type Rules } from "../http/rules.js";
 import { encodeOutcome } from "../http/stored-response.js";
@@ -44,7 +45,9 @@ async function follow(grant: Grant, rules: Rules, responding: Promise<HeldRespon
   const response = await within(rules.workLimitMs, responding);
   keepalive.stop();
   if (!response || (response.isFromError && response.status >= 500)) return "died";
-  switch (dispositionOf(response.status, rules)) {
+  // An observed response is not held back, so a status in its body is not seen.
+  const call = isGrpcWeb(response) ? statusInHeaders(response.headers) : undefined;
+  switch (call ? endingOfCall(call, rules).disposition : dispositionOf(response.status, rules)) {
     case "stored":
       await grant.complete(encodeOutcome(200, "size-exceeded")).catch(() => {});
       return "executed";

@@ -1,0 +1,89 @@
+// Watches how an application reads the rest of a `Request`. It reads nothing ahead, and the request stays the same
+// object: frameworks have subclasses, and applications keep data by its identity.
+
+import type { Upload } from "../middleware/exchange.js";
+import { IS_NODE } from "../platform/builtins.js";
+import { now } from "../platform/clock.js";
+
+const WHOLE_READS = ["arrayBuffer", "blob", "bytes", "formData", "json", "text"];
+
+/** Some versions of Node.js cancel the body of a request when its clone is collected, so the clone lives as long. */
+const clones = new WeakMap<Request, Request[]>();
+
+export function cloneOf(request: Request): Request {
+  const clone = request.clone();
+  clones.set(request, [...(clones.get(request) ?? []), clone]);
+  return clone;
+}
+
+export class WebUpload implements Upload {
+  hasFailed = false;
+  #waitingSince: number | undefined;
+
+  constructor(request: Request) {
+    const { body } = request;
+    if (!body || body.locked) return;
+    if (!IS_NODE) {
+      this.#watchWholeReads(request);
+      return;
+    }
+    // A request has no setter for its body, but `clone` replaces that with the first result of `tee`. So every way to
+    // read it passes the watched stream, also `fetch(request)`.
+    body.tee = () => [this.#watched(body, request), new ReadableStream()];
+    const unused = cloneOf(request).body;
+    // If a version of Node.js clones in another way, a copy that stayed open would buffer the whole upload.
+    unused?.cancel().catch(() => {});
+  }
+
+  get waitingMs(): number {
+    return this.#waitingSince === undefined ? 0 : now() - this.#waitingSince;
+  }
+
+  /** Other runtimes have native bodies, which a stream of this class would deprive of their known length. */
+  #watchWholeReads(request: Request): void {
+    for (const name of WHOLE_READS) {
+      const read = Reflect.get(request, name) as (() => Promise<unknown>) | undefined;
+      const rethrow = (error: unknown) => {
+        // While the caller is there, the error is that of a malformed body.
+        this.hasFailed ||= request.signal.aborted && !(error instanceof SyntaxError);
+        throw error;
+      };
+      if (read)
+        Object.defineProperty(request, name, { configurable: true, value: () => read.call(request).catch(rethrow) });
+    }
+  }
+
+  #watched(body: ReadableStream<Uint8Array>, { headers, signal }: Request): ReadableStream<Uint8Array<ArrayBuffer>> {
+    const type = isByteStream(body) ? { type: "bytes" } : {};
+    const reader = body.getReader();
+    let missingBytes = Number(headers.get("content-length"));
+    const pull = async (controller: ReadableByteStreamController) => {
+      this.#waitingSince = now();
+      const { done, value } = await reader
+        .read()
+        .catch((error) => {
+          this.hasFailed = true;
+          throw error;
+        })
+        .finally(() => (this.#waitingSince = undefined));
+      missingBytes -= value?.length ?? 0;
+      if (!done) return controller.enqueue(value as Uint8Array<ArrayBuffer>);
+      // A server may end the body of a caller who has gone like a whole one.
+      this.hasFailed ||= missingBytes > 0 && signal.aborted;
+      controller.close();
+      controller.byobRequest?.respond(0);
+    };
+    const cancel = (reason: unknown) => reader.cancel(reason);
+    return new ReadableStream({ ...type, pull, cancel } as UnderlyingByteSource, { highWaterMark: 0 });
+  }
+}
+
+/** Only such a stream can be read into a buffer of the application. */
+function isByteStream(stream: ReadableStream): boolean {
+  try {
+    stream.getReader({ mode: "byob" }).releaseLock();
+    return true;
+  } catch {
+    return false;
+  }
+}

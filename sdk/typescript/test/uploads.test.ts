@@ -1,0 +1,265 @@
+// Uploads that break or stall behind the part that is compared, while the application reads them.
+
+import assert from "node:assert/strict";
+import { once } from "node:events";
+import { type ClientRequest, type IncomingMessage, request } from "node:http";
+import { connect } from "node:http2";
+import { createRequire } from "node:module";
+import type { AddressInfo } from "node:net";
+import { text } from "node:stream/consumers";
+import { describe, test } from "node:test";
+import { getRequestListener } from "@hono/node-server";
+import express5 from "express";
+import Fastify from "fastify";
+import { Hono } from "hono";
+import * as forExpress from "../src/adapters/express.js";
+import * as forFastify from "../src/adapters/fastify.js";
+import * as forHono from "../src/adapters/hono.js";
+import * as forWeb from "../src/adapters/web.js";
+import { Client, currentExecution, type Execution, type MiddlewareOptions, newKey } from "../src/index.js";
+import { deferred } from "../src/platform/timers.js";
+import { atEnd, eventually, serve, startStore } from "./support.js";
+
+const client = new Client({ nodes: [(await startStore()).address] });
+const BODY = "x".repeat(8192);
+const HALF = BODY.length / 2;
+const HOUR_MS = 3_600_000;
+const LEASE_MS = 1500;
+
+/** Gets the function that reads the body in its framework's way, and returns the status of its response. */
+type Handler = (read: () => Promise<unknown>) => Promise<number>;
+type Service = (options: MiddlewareOptions<unknown>, handler: Handler) => Promise<string>;
+
+const withExpress =
+  (express: typeof express5): Service =>
+  (options, handler) => {
+    const app = express().use(forExpress.idempotency(client, options), async (req, res) => {
+      const read = () =>
+        new Promise((resolve, reject) =>
+          express.text()(req, res, (error) => (error || req.body !== BODY ? reject(error) : resolve(req.body))),
+        );
+      res.status(await handler(read)).end();
+    });
+    return serve(app);
+  };
+
+const withWeb =
+  (read: (request: Request) => Promise<unknown>): Service =>
+  (options, handler) => {
+    const respond = async (request: Request) => new Response(null, { status: await handler(() => read(request)) });
+    return serve(getRequestListener(forWeb.idempotency(client, options)(respond), { overrideGlobalObjects: false }));
+  };
+
+const SERVICES: Record<string, Service> = {
+  express4: withExpress(createRequire(import.meta.url)("express4")),
+  express5: withExpress(express5),
+  async fastify(options, handler) {
+    const app = Fastify().register(forFastify.idempotency(client, options));
+    app.addContentTypeParser("text/plain", (_request, payload, done) => done(null, payload));
+    app.post("/", async ({ body }, reply) => reply.code(await handler(() => text(body as IncomingMessage))).send());
+    await app.ready();
+    return serve(app.server);
+  },
+  hono(options, handler) {
+    const app = new Hono().use(forHono.idempotency(client, options));
+    app.post("/", async (c) => new Response(null, { status: await handler(() => c.req.text()) }));
+    return serve(getRequestListener(app.fetch, { overrideGlobalObjects: false }));
+  },
+  "web, through a pipe": withWeb(async ({ body }) => body?.pipeTo(new WritableStream())),
+};
+
+const parse: Handler = (read) =>
+  read().then(
+    () => 201,
+    () => 400,
+  );
+
+/** Sends half of a body, and waits until the handler runs. */
+async function beginUpload(service: Service, handler: Handler, options: MiddlewareOptions<unknown> = {}) {
+  const [key, executions, verdict] = [newKey(), [] as Execution[], deferred<string>()];
+  const rules = { maxRequestBytes: 1024, leaseMs: HOUR_MS, ...options.rules };
+  const address = await service({ ...options, rules, onVerdict: (event) => verdict.resolve(event.verdict) }, (read) => {
+    executions.push(currentExecution() as Execution);
+    return handler(read);
+  });
+  const headers = { "idempotency-key": key, "content-type": "text/plain" };
+  const upload = request(`http://${address}/`, { method: "POST", headers: { ...headers, "content-length": 2 * HALF } });
+  upload.on("error", () => {}).write(BODY.slice(HALF));
+  const execution = await eventually(() => executions[0]);
+  return {
+    upload,
+    execution,
+    verdict: verdict.promise,
+    state: async () => (await client.lookup("default", key))?.state,
+    /** Returns the status of the whole upload, and whether each attempt was flagged. */
+    async retry() {
+      const { status } = await fetch(`http://${address}/`, { method: "POST", headers, body: BODY });
+      return [status, ...executions.map(({ possibleDuplicate }) => possibleDuplicate)];
+    },
+  };
+}
+
+/** Hangs up, and waits until the server has seen that: it closes its side then. */
+async function hangUp({ socket }: ClientRequest): Promise<void> {
+  socket?.end();
+  await eventually(() => socket?.destroyed);
+}
+
+/** Waits until the lease has been extended by its length, or has ended. */
+async function isExtended(execution: Execution): Promise<boolean> {
+  const end = () => performance.now() + execution.remainingMs;
+  const before = end();
+  await eventually(() => execution.remainingMs === 0 || end() > before + LEASE_MS);
+  return execution.remainingMs > 0;
+}
+
+describe("uploads", { concurrency: true }, () => {
+  for (const [name, service] of Object.entries(SERVICES)) {
+    test(`${name}: the response to a broken body is not stored, and the retry is flagged`, async () => {
+      for (const rules of [{}, { onFailure: "release" }, { profile: "stripe" }] as const) {
+        const { upload, verdict, retry } = await beginUpload(service, parse, { rules });
+        upload.destroy();
+        assert.deepEqual([await verdict, await retry()], ["released", [201, false, true]]);
+      }
+    });
+
+    test(`${name}: a body may break before it is read, and a success is not stored either`, async () => {
+      const gate = deferred();
+      const { upload, verdict } = await beginUpload(service, async (read) => {
+        await gate.promise;
+        await parse(read);
+        return 200;
+      });
+      await hangUp(upload);
+      gate.resolve();
+      assert.equal(await verdict, "released");
+    });
+
+    test(`${name}: under hold the lease of a broken body runs out`, async () => {
+      const { upload, verdict, state } = await beginUpload(service, parse, { rules: { onLapse: "hold" } });
+      upload.destroy();
+      assert.deepEqual([await verdict, await state()], ["unknown", "held"]);
+    });
+
+    test(`${name}: a response is stored if the body was not read, is too large, or the handler says so`, async () => {
+      const choosing: Handler = (read) => parse(read).finally(() => currentExecution()?.setDisposition("stored"));
+      for (const handler of [async () => 422, (read) => parse(read).then(() => 413), choosing] satisfies Handler[]) {
+        const gate = deferred();
+        const { upload, verdict } = await beginUpload(service, (read) => handler(read).finally(() => gate.promise));
+        await hangUp(upload);
+        gate.resolve();
+        assert.equal(await verdict, "executed");
+      }
+    });
+
+    test(`${name}: a stalled body loses its lease, and its late response is stored`, async () => {
+      const options = { requestLimitMs: 1000, rules: { leaseMs: LEASE_MS } };
+      const { upload, verdict, state } = await beginUpload(service, parse, options);
+      await eventually(async () => (await state()) === "lapsed");
+      upload.end(BODY.slice(HALF));
+      assert.deepEqual([await verdict, await state()], ["executed", "completed"]);
+    });
+
+    test(`${name}: a handler that does not wait for a stalled body keeps its lease`, async () => {
+      const [options, gate] = [{ requestLimitMs: 1000, rules: { leaseMs: LEASE_MS } }, deferred<number>()];
+      const { execution, verdict } = await beginUpload(service, () => gate.promise, options);
+      assert.ok(await isExtended(execution));
+      gate.resolve(201);
+      assert.equal(await verdict, "executed");
+    });
+
+    test(`${name}: the lease is extended again when a stalled body continues`, async () => {
+      const options = { requestLimitMs: 1000, rules: { leaseMs: 3600 } };
+      const { upload, execution, verdict } = await beginUpload(service, parse, options);
+      // The first extension was due when 2,400 ms were left.
+      await eventually(() => execution.remainingMs < 2000);
+      upload.write("x");
+      await eventually(() => execution.remainingMs > 2000 || execution.remainingMs === 0);
+      assert.ok(execution.remainingMs > 0);
+      upload.end(BODY.slice(HALF + 1));
+      assert.equal(await verdict, "executed");
+    });
+  }
+
+  test("the errors of the frameworks' own parsers are not stored", async () => {
+    const viaExpress: Service = (options, handler) => {
+      const app = express5().set("env", "test").use(forExpress.idempotency(client, options));
+      app.use((_req, _res, next) => void handler(async () => next()), express5.text());
+      return serve(app.use((_req, res) => void res.status(201).end()));
+    };
+    const viaFastify: Service = async (options, handler) => {
+      const app = Fastify().register(forFastify.idempotency(client, options));
+      await app.after();
+      app.addHook("preParsing", (_request, _reply, payload, done) => void handler(async () => done(null, payload)));
+      await app.post("/", (_request, reply) => reply.code(201).send()).ready();
+      return serve(app.server);
+    };
+    for (const service of [viaExpress, viaFastify]) {
+      const { upload, verdict, retry } = await beginUpload(service, parse);
+      upload.destroy();
+      assert.deepEqual([await verdict, await retry()], ["released", [201, false, true]]);
+    }
+  });
+
+  test("after a timeout, the late response to a broken body is not stored", async () => {
+    const timeout = deferred();
+    const service: Service = (options, handler) => {
+      const app = express5().use(forExpress.idempotency(client, options));
+      app.post("/", async (req, res) => {
+        void timeout.promise.then(() => res.status(503).end());
+        // After the response Node.js no longer aborts a request, so the handler has to watch its connection.
+        req.socket.once("close", () => req.destroy());
+        const status = await handler(() => text(req));
+        res.status(status).end();
+      });
+      return serve(app);
+    };
+    const { upload, state } = await beginUpload(service, parse);
+    timeout.resolve();
+    await once(upload, "response");
+    upload.destroy();
+    await eventually(async () => (await state()) !== "held");
+    assert.equal(await state(), "lapsed");
+  });
+
+  test("a redirect of Next.js after a broken body is not stored", async () => {
+    const redirect = { digest: "NEXT_REDIRECT;replace;/sorry;307;" };
+    const service = withWeb((request) => request.text());
+    const { upload, verdict } = await beginUpload(service, (read) => parse(read).then(() => Promise.reject(redirect)));
+    upload.destroy();
+    assert.equal(await verdict, "released");
+  });
+
+  test("a long body of bytes can still be read into the handler's buffer", async () => {
+    const protect = forWeb.idempotency(client, { rules: { maxRequestBytes: 1024 } });
+    const count = protect(async ({ body }) => {
+      const reader = body?.getReader({ mode: "byob" }) ?? assert.fail();
+      for (let bytes = 0; ; ) {
+        const { done, value } = await reader.read(new Uint8Array(1000));
+        if (done) return Response.json(bytes);
+        bytes += value.length;
+      }
+    });
+    const init = { method: "POST", headers: { "idempotency-key": newKey() }, body: BODY };
+    assert.equal(await (await count(new Request("http://shop.test/", init))).json(), BODY.length);
+  });
+
+  test("HTTP/2 ends a broken body like a whole one, and its response is not stored", async () => {
+    const [reading, verdict] = [deferred(), deferred<string>()];
+    const protect = forFastify.idempotency(client, {
+      rules: { maxRequestBytes: 1024 },
+      onVerdict: (event) => verdict.resolve(event.verdict),
+    });
+    const app = Fastify({ http2: true }).register(protect);
+    await app.after();
+    app.addHook("preParsing", async () => reading.resolve()).post("/", async () => "imported");
+    await app.listen({ host: "127.0.0.1", port: 0 });
+    atEnd(() => app.close());
+    const session = connect(`http://127.0.0.1:${(app.server.address() as AddressInfo).port}`);
+    const upload = session.request({ ":method": "POST", "idempotency-key": newKey(), "content-type": "text/plain" });
+    upload.on("error", () => {}).write(BODY);
+    await reading.promise;
+    session.destroy();
+    assert.equal(await verdict.promise, "released");
+  });
+});
