@@ -1,12 +1,14 @@
 // The checkout example and the client, in Chromium. A proxy of the test stands for the network.
 
 import assert from "node:assert/strict";
+import { readFileSync } from "node:fs";
 import { request } from "node:http";
+import { join } from "node:path";
 import { test } from "node:test";
 import { chromium, type Page } from "playwright-core";
 import { childKey } from "../src/index.js";
 import { chromiumOptions } from "./chromium.js";
-import { atEnd, eventually, serve, start, startStore, temporaryFolder } from "./support.js";
+import { atEnd, eventually, PACKAGE, serve, start, startStore, temporaryFolder } from "./support.js";
 
 const store = await startStore();
 const { match } = await start(process.execPath, ["examples/browser/server.mjs", store.address, "0"], /http:\S+(?=\n)/);
@@ -16,6 +18,10 @@ const sends: { key: unknown; status: unknown }[] = [];
 let network: "works" | "holds" | "drops" = "works";
 
 const address = await serve((req, res) => {
+  if (req.url === "/released.js") {
+    const script = readFileSync(join(PACKAGE, "test/released-pending-action.js"));
+    return void res.writeHead(200, { "content-type": "text/javascript" }).end(script);
+  }
   const isCharge = req.url === "/v1/charges";
   const origin = req.url?.startsWith("/v1/") && !isCharge ? `http://${store.address}` : match[0];
   const forwarded = request(origin + req.url, { method: req.method, headers: req.headers }, (response) => {
@@ -37,7 +43,19 @@ async function launch(): Promise<Page> {
 let page = await launch();
 const shows = (text: string) => page.locator("output", { hasText: text }).waitFor();
 const idle = () => page.locator("button:enabled").waitFor();
-const pending = () => page.evaluate("import('./pending-action.js').then((it) => it.pendingAction('checkout'))");
+const pending = () =>
+  page.evaluate("import('holdfast-client/actions').then((it) => it.createActions().pending('checkout'))");
+
+/** Ends all processes of the browser, which get no time to write anything. */
+async function killBrowser(): Promise<void> {
+  const browser = page.context().browser() ?? assert.fail();
+  const { processInfo } = await (await browser.newBrowserCDPSession()).send("SystemInfo.getProcessInfo");
+  const { id } = processInfo.find(({ type }) => type === "browser") ?? assert.fail();
+  const ended = page.context().waitForEvent("close");
+  // Playwright starts the browser as the leader of a process group.
+  process.kill(-id, "SIGKILL");
+  await ended;
+}
 
 /** Takes the sends so far, checks that they are one operation, and returns what the service did with them. */
 function operation(): unknown[] {
@@ -57,14 +75,14 @@ test("a double click is one action, and the next click another", async () => {
   assert.deepEqual(operation(), ["executed"]);
 });
 
-test("a reload and a restart continue the action with its key and body", async () => {
+test("after a lost response, a reload and a killed browser continue the action with its key and body", async () => {
   network = "holds";
   await page.fill("input", "250");
   await page.click("button");
   await eventually(() => sends.length === 1);
   await page.reload();
   await eventually(() => sends.length === 2);
-  await page.context().close();
+  await killBrowser();
   network = "works";
   page = await launch();
   await shows("Paid 250: charge 3");
@@ -85,6 +103,45 @@ test("an action stays open while the network is down, and a refusal ends one", a
   await shows("Not paid: the amount must be positive");
   await idle();
   assert.equal(await pending(), undefined);
+});
+
+test("an action that the example of a release has stored is continued", async () => {
+  const begin = "import('/released.js').then((it) => it.beginAction('checkout', '{\"amount\":70}'))";
+  const { key } = await page.evaluate<{ key: string }>(begin);
+  sends.length = 0;
+  await page.reload();
+  await shows("Paid 70: charge 5");
+  await idle();
+  assert.deepEqual([sends.splice(0), await pending()], [[{ key, status: "executed" }], undefined]);
+});
+
+test("nothing is sent if the action cannot be stored", async () => {
+  await page.evaluate("IDBObjectStore.prototype.put = function () { this.transaction.abort(); }; 0");
+  await page.click("button");
+  await shows("cannot store the payment");
+  assert.deepEqual([sends, await pending()], [[], undefined]);
+});
+
+test("without Node.js, the response to a broken body is not stored either", async () => {
+  const status = await page.evaluate(`(async () => {
+    const { Client } = await import("/holdfast-client/index.js");
+    const { idempotency } = await import("/holdfast-client/adapters/web.js");
+    const client = new Client({ nodes: [location.origin], discover: false });
+    const caller = new AbortController();
+    const body = new ReadableStream({
+      start(stream) {
+        stream.enqueue(new Uint8Array(100));
+        caller.signal.onabort = () => stream.error(new TypeError("cut"));
+      },
+    });
+    const handler = idempotency(client, { rules: { maxRequestBytes: 10 }, reportTraffic: false })((request) => {
+      caller.abort();
+      return request.text().catch(() => new Response(null, { status: 400 }));
+    });
+    const init = { method: "POST", headers: { "idempotency-key": "upload" }, duplex: "half", signal: caller.signal };
+    return (await handler(new Request("/", { ...init, body }))).headers.get("idempotency-status");
+  })()`);
+  assert.equal(status, "released");
 });
 
 test("the client runs without Node.js", async () => {

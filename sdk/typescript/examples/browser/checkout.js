@@ -1,9 +1,10 @@
+import { createActions } from "holdfast-client/actions";
 import { createFetch, isFinal } from "holdfast-client/fetch";
-import { beginAction, endAction, pendingAction } from "./pending-action.js";
 
 /** Less than the endpoint's retention: after that the store has forgotten the key, and would execute it as new. */
 const MAX_AGE_MS = 24 * 3_600_000;
 
+const actions = createActions();
 const send = createFetch();
 const { form } = document.querySelector("button");
 const show = (text) => document.querySelector("output").replaceChildren(text);
@@ -11,7 +12,7 @@ const show = (text) => document.querySelector("output").replaceChildren(text);
 async function pay(action) {
   if (Date.now() - action.createdAt > MAX_AGE_MS) {
     show("An earlier payment was not confirmed. Check your orders before you pay again.");
-    return endAction("checkout", action);
+    return actions.end("checkout", action);
   }
   form.amount.value = JSON.parse(action.body).amount;
   form.amount.disabled = true;
@@ -25,7 +26,7 @@ async function pay(action) {
   } catch {
     return show("The payment is not confirmed yet. Press Pay to continue it: you are charged once.");
   }
-  await endAction("checkout", action);
+  await actions.end("checkout", action);
   form.amount.disabled = false;
 }
 
@@ -38,10 +39,10 @@ async function whileBusy(work) {
 
 form.addEventListener("submit", (event) => {
   event.preventDefault();
-  whileBusy(async () => pay(await beginAction("checkout", JSON.stringify({ amount: form.amount.valueAsNumber }))));
+  whileBusy(async () => pay(await actions.begin("checkout", JSON.stringify({ amount: form.amount.valueAsNumber }))));
 });
 
 whileBusy(async () => {
-  const action = await pendingAction("checkout");
+  const action = await actions.pending("checkout");
   if (action) await pay(action);
 });

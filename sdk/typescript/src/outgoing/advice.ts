@@ -41,6 +41,6 @@ function invitesRetry(response: Head): boolean {
 }
 
 /** Every resend gets the same response. */
-function isStored({ headers }: Head): boolean {
+export function isStored({ headers }: Head): boolean {
   return headers.get("idempotent-replayed") === "true" || headers.get("idempotency-status") === "executed";
 }

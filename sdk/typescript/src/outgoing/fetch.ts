@@ -8,8 +8,11 @@ import { now } from "../platform/clock.js";
 import { after, sleep } from "../platform/timers.js";
 import { backoffMs, checkAtLeast, RetryBudget, type RetryOptions, retrySettings } from "../retry.js";
 import { retryDelayMs } from "./advice.js";
+import { setKeyOfError, withKeyOnAbort } from "./error-keys.js";
+import { UnansweredRequests } from "./unanswered.js";
 
 export { isFinal } from "./advice.js";
+export { keyOfError } from "./error-keys.js";
 
 /** Hosts that have a budget. The one that was used least recently loses it. */
 const MAX_HOSTS = 1024;
@@ -54,6 +57,7 @@ export class NoResponseError extends TypeError {
   constructor(sends: number, key: string | undefined, cause: unknown) {
     super(`no response after ${sends} of the request's sends: retry with the same key`, { cause });
     this.key = key;
+    setKeyOfError(this, key);
   }
 }
 
@@ -81,18 +85,10 @@ export function createFetch(options: FetchOptions = {}): IdempotentFetch {
     if (budgets.size > MAX_HOSTS) budgets.delete(budgets.keys().next().value as string);
     return budget;
   };
+  const unanswered = new UnansweredRequests();
 
-  return async (input, { key, step, ...given } = {}) => {
-    const request = new Request(input, given);
-    const [url, method, headers] = [new URL(request.url), request.method.toUpperCase(), new Headers(request.headers)];
-    const wantsKey = key !== undefined || step !== undefined || methods.includes(method);
-    if (key === undefined) checkOwnKey(headers, url.host);
-    addHeaders(headers, wantsKey && { key, step, target: `${method} ${url.origin}${url.pathname}` }, currentScope());
-    const body = await repeatableBody(request, given.body);
-    const isRepeatable = body !== undefined && (headers.has(KEY_HEADER) || IDEMPOTENT_METHODS.includes(method));
-    const signal = given.signal ?? (typeof input === "object" && "signal" in input ? input.signal : undefined);
-    const init: RequestInit = { ...given, headers, body: body === undefined ? request.body : body };
-    const budget = budgetOf(url.host);
+  const sendWithRetries = async ({ input, init, signal, host, isRepeatable }: Call): Promise<Response> => {
+    const budget = budgetOf(host);
     budget.recordSend();
     for (let sends = 1; ; sends++) {
       const result = await sendOnce(
@@ -103,13 +99,42 @@ export function createFetch(options: FetchOptions = {}): IdempotentFetch {
       const delayMs = "error" in result ? 0 : retryDelayMs(result, Date.now());
       const mayRetry = isRepeatable && sends < attempts && delayMs !== undefined && delayMs <= maxRetryAfterMs;
       if (!mayRetry || !budget.tryResend(now())) {
-        if ("error" in result) throw new NoResponseError(sends, headers.get(KEY_HEADER) ?? undefined, result.error);
+        if ("error" in result)
+          throw new NoResponseError(sends, init.headers.get(KEY_HEADER) ?? undefined, result.error);
         return result;
       }
       if ("body" in result) result.body?.cancel().catch(() => {});
       await sleep(delayMs + backoffMs(backoff, sends - 1, Math.random()), signal);
     }
   };
+
+  return async (input, { key, step, ...given } = {}) => {
+    const request = new Request(input, given);
+    const [url, method, headers] = [new URL(request.url), request.method.toUpperCase(), new Headers(request.headers)];
+    const wantsKey = key !== undefined || step !== undefined || methods.includes(method);
+    if (key === undefined) checkOwnKey(headers, url.host);
+    const naming = wantsKey && { key, step, target: `${method} ${url.origin}${url.pathname}` };
+    const isKeyRandom = addHeaders(headers, naming, currentScope());
+    const body = await repeatableBody(request, given.body);
+    const isRepeatable = body !== undefined && (headers.has(KEY_HEADER) || IDEMPOTENT_METHODS.includes(method));
+    const signal = given.signal ?? (typeof input === "object" && "signal" in input ? input.signal : undefined);
+    const init = { ...given, headers, body: body === undefined ? request.body : body };
+    const send = () => sendWithRetries({ input, init, signal, host: url.host, isRepeatable });
+    const sentKey = headers.get(KEY_HEADER);
+    if (sentKey === null) return send();
+    if (!isKeyRandom) unanswered.forget(sentKey);
+    const call =
+      isKeyRandom && body !== undefined ? () => unanswered.watch({ method, url, key: sentKey, body }, send) : send;
+    return signal ? withKeyOnAbort(signal, sentKey, call) : call();
+  };
+}
+
+interface Call {
+  input: string | URL | Request;
+  init: RequestInit & { headers: Headers };
+  signal: AbortSignal | undefined;
+  host: string;
+  isRepeatable: boolean;
 }
 
 interface Naming {
@@ -129,8 +154,8 @@ function checkOwnKey(headers: Headers, host: string): void {
   execution.log(OWN_KEY, { host });
 }
 
-/** Adds what the caller has not set itself. */
-function addHeaders(headers: Headers, naming: Naming | false, scope: Scope | undefined): void {
+/** Adds what the caller has not set itself. Returns whether the request has got a random key. */
+function addHeaders(headers: Headers, naming: Naming | false, scope: Scope | undefined): boolean {
   const { execution, stepKey } = scope ?? {};
   const added: Record<string, string> = { ...execution?.trace };
   if (execution) added["holdfast-fencing-token"] = `${execution.fencing}`;
@@ -142,12 +167,15 @@ function addHeaders(headers: Headers, naming: Naming | false, scope: Scope | und
   if (naming && parent !== undefined) {
     const own = naming.step === undefined ? stepKey : undefined;
     added[KEY_HEADER] = quoteKey(own ?? childKey(parent, naming.step ?? naming.target));
-  } else if (naming) added[KEY_HEADER] = newKey();
+  }
+  const isKeyRandom = naming !== false && parent === undefined && !headers.has(KEY_HEADER);
+  if (isKeyRandom) added[KEY_HEADER] = newKey();
   for (const [name, value] of Object.entries(added)) if (!headers.has(name)) headers.set(name, value);
+  return isKeyRandom;
 }
 
 /** The body in a form that gives the same bytes in every send, such as a form with one boundary. A stream has none. */
-async function repeatableBody(request: Request, given: RequestInit["body"]): Promise<RequestInit["body"]> {
+async function repeatableBody(request: Request, given: RequestInit["body"]): Promise<string | Blob | null | undefined> {
   if (typeof given === "string" || given instanceof Blob) return given;
   if (given && ("getReader" in given || Symbol.asyncIterator in given)) return undefined;
   // Some browsers have no `Request.body`, so an empty body is recognized by its length.

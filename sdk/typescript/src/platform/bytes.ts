@@ -1,7 +1,8 @@
 // Bytes as text and back, in every runtime.
 
-const encoder = new TextEncoder();
-const decoder = new TextDecoder();
+/** They are made at their first use. React Native may lack them, and needs none to make a key. */
+let encoder: TextEncoder | undefined;
+let decoder: TextDecoder | undefined;
 const NodeBuffer = globalThis.Buffer as typeof Buffer | undefined;
 /** Arguments of one call of `String.fromCharCode`; many more overflow the stack. */
 const CHARACTERS_AT_ONCE = 8192;
@@ -9,10 +10,12 @@ const CHARACTERS_AT_ONCE = 8192;
 export const EMPTY: Uint8Array = new Uint8Array(0);
 
 export function utf8(text: string): Uint8Array {
+  encoder ??= new TextEncoder();
   return encoder.encode(text);
 }
 
 export function fromUtf8(bytes: Uint8Array): string {
+  decoder ??= new TextDecoder();
   return decoder.decode(bytes);
 }
 
@@ -24,6 +27,7 @@ export function isWellFormed(text: string): boolean {
 /** The longest beginning of a text that has at most `maxBytes` in UTF-8. Lone surrogates become U+FFFD. */
 export function cutToBytes(text: string, maxBytes: number): string {
   if (text.length <= maxBytes && /^[ -~]*$/.test(text)) return text;
+  encoder ??= new TextEncoder();
   const bytes = new Uint8Array(maxBytes);
   return fromUtf8(bytes.subarray(0, encoder.encodeInto(text, bytes).written));
 }

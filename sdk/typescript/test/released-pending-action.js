@@ -1,5 +1,5 @@
-// An action of the user, with its key, from before its first send until its outcome is shown. It is kept in IndexedDB:
-// a strict transaction is on disk when it completes, and two tabs cannot both create the action.
+// examples/browser/pending-action.js as it was released up to 0.7.0. Pages have copied it, so the package has to find
+// the actions that it has stored. Do not change it.
 
 import { newKey } from "holdfast-client/fetch";
 

@@ -1,0 +1,29 @@
+// ky: every try of a request has the same key. Use it only for services that honour the key.
+
+import { newKey } from "holdfast-client/fetch";
+import ky, { HTTPError } from "ky";
+
+export const api = ky.create({
+  hooks: {
+    // A retry has the headers of the first try, so a key that is there has to stay.
+    // Within a protected request or job, pass `execution.headersFor(step)` as headers: a random key ends with its attempt.
+    beforeRequest: [
+      ({ method, headers }) => {
+        if (["POST", "PATCH"].includes(method) && !headers.has("Idempotency-Key"))
+          headers.set("Idempotency-Key", newKey());
+      },
+    ],
+  },
+  retry: {
+    limit: 3,
+    methods: ["get", "head", "put", "delete", "post", "patch"],
+    retryOnTimeout: true,
+    statusCodes: [408, 409, 429, 500, 502, 503, 504],
+    afterStatusCodes: [409, 429, 503],
+    // A 409 with Retry-After says that an earlier try is still running. Any other one is not repeated.
+    shouldRetry({ error }) {
+      const isConflict = error instanceof HTTPError && error.response.status === 409;
+      return isConflict && !error.response.headers.has("Retry-After") ? false : undefined;
+    },
+  },
+});
