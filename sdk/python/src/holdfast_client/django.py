@@ -134,8 +134,7 @@ class IdempotencyMiddleware:
             if _needs_new_cookie(outer_session, request):
                 self._engine.shared.warn_once(_OUTER_SESSION, attempt.endpoint.name)
             open_aliases = [c.alias for c in connections.all(initialized_only=True) if c.in_atomic_block]
-            attempt.begin_response(response.status_code)
-            if open_aliases and attempt.disposition(response.status_code) == "stored":
+            if open_aliases and _is_stored(attempt, response):
                 cleanup.pop_all()
                 return _record_on_commit(attempt, recorder, response, open_aliases)
             if isinstance(response, StreamingHttpResponse) and not getattr(response, "is_async", False):
@@ -247,6 +246,13 @@ def _watch_body(request: HttpRequest, head: Head, count: RequestCount) -> None:
 
 def _content(response: HttpResponseBase) -> bytes | None:
     return response.content if isinstance(response, HttpResponse) else None
+
+
+def _is_stored(attempt: Attempt, response: HttpResponseBase) -> bool:
+    headers = _lines(response)
+    if attempt.begin_response(response.status_code, headers):
+        attempt.judge_call(headers, _content(response))
+    return attempt.disposition(response.status_code) == "stored"
 
 
 def _record(recorder: Recorder, status: int, headers: Headers, content: bytes | None) -> Opening:

@@ -12,7 +12,7 @@ from .._core.store import Reservation
 from ..errors import StoreError
 from ..execution import TRACING_HEADERS, Execution
 from ..model import Disposition, Envelope, Headers, Replay
-from . import cookies, problems, redirects
+from . import cookies, grpc_web, problems, redirects
 from .engine import PASSED, Admitted
 from .envelopes import Marks, Outcome, Unavailable, decode_envelope, encode_response, header, with_length
 from .problems import Refusal
@@ -68,6 +68,8 @@ class Attempt:
         self._grant = grant
         self._upload = upload
         self._answers_broken_body = False
+        self._ending: grpc_web.Ending | None = None
+        """How the key ends, if the HTTP status does not say it."""
         # A caller that has vanished without closing its connection would keep the key until the work limit.
         self._keep_alive = KeepAlive(grant, self.endpoint.rules.given.work_limit, upload.is_stalled)
         if is_partial:
@@ -82,28 +84,41 @@ class Attempt:
             if header(headers, name) and not rules.names_header(name):
                 self._shared.warn_once(f"{_UNSTORED}: endpoint=%r header={name}", self.endpoint.name)
         lines = (*encode_response(response, rules).headers, *cookies.stored(self._admitted, headers))
+        if grpc_web.is_response(response.status, headers):
+            of_call = [(name, value) for name in grpc_web.STORED_HEADERS if (value := header(headers, name))]
+            lines += tuple(line for line in of_call if not rules.stores_header(line[0]))
         return Envelope(response.status, response.body, lines)
 
     def work_time_left(self) -> float:
         return max(self._keep_alive.until - self._shared.runtime.now(), 0.0)
 
-    def begin_response(self, status: int) -> None:
-        """Notes whether the response answers a body that broke. Stored, it would be the outcome of the whole one."""
-        # The application's own limit on the size refuses the whole body too.
+    def begin_response(self, status: int, headers: Headers) -> bool:
+        """Judges the head of a response. Returns whether `judge_call` still needs its whole body."""
+        # Stored, the response to a body that broke would be the outcome of the whole one. But the application's own
+        # limit on the size refuses that too.
         self._answers_broken_body = self._upload.is_broken and status != 413
+        self._ending = "failed" if self._answers_broken_body else None
+        if self._ending or not grpc_web.is_response(status, headers):
+            return False
+        self.judge_call(headers, None)
+        return self._ending is None and self.execution.disposition is None
+
+    def judge_call(self, headers: Headers, body: bytes | None) -> None:
+        """Lets the status of a gRPC-Web call decide, if it can be read."""
+        if call := grpc_web.read_status(headers, body):
+            self._ending = call.ending(self.endpoint.rules.profile)
 
     def disposition(self, status: int) -> Disposition:
         if self.has_raised and status >= 500:
             # After an exception it is unknown what was executed, whatever was decided before it.
             return "lapses"
-        rules = self.endpoint.rules
-        return self.execution.disposition or (
-            rules.after_failure if self._answers_broken_body else rules.disposition(status)
-        )
+        rules, ending = self.endpoint.rules, self._ending
+        judged = rules.after_failure if ending == "failed" else ending or rules.disposition(status)
+        return self.execution.disposition or judged
 
     def has_failed(self, status: int) -> bool:
         """Whether a response is a failure that is not stored, and the application has not said what was executed."""
-        is_failure = self._answers_broken_body or self.endpoint.rules.is_failure(status)
+        is_failure = self._ending == "failed" if self._ending else self.endpoint.rules.is_failure(status)
         return is_failure and self.execution.disposition is None and self.disposition(status) != "stored"
 
     def note_exception(self, error: BaseException | None) -> None:

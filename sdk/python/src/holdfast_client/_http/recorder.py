@@ -50,6 +50,9 @@ class Recorder:
         self._is_stored = False
         self._has_raised = False
         self._has_whole_body = False
+        self._is_running = False
+        self._awaits_status = False
+        """The response is one of gRPC-Web, and has its status at the end of its body."""
         self.idle_timeout: float | None = None
         """After this silence the adapter calls `interrupt`; `None` if the body has a known length."""
 
@@ -60,20 +63,17 @@ class Recorder:
 
     async def start(self, status: int, headers: Headers, *, is_running: bool = False) -> Opening | None:
         self.discard()
-        self._status, self._headers = status, headers
-        self._attempt.begin_response(status)
-        if is_running and self._attempt.has_failed(status):
-            self._state, self.idle_timeout = "failing", RETURN_TIMEOUT
-            return None
-        if self._attempt.disposition(status) != "stored":
-            return await self._leave_unrecorded()
+        self._status, self._headers, self._is_running = status, headers, is_running
+        self._awaits_status = self._attempt.begin_response(status, headers)
+        if not self._awaits_status and self._attempt.disposition(status) != "stored":
+            return await self._hold_or_leave()
         self._state, self._is_stored = "buffering", True
         if (header(headers, "content-type") or "").lower().startswith("text/event-stream"):
             return await self.interrupt()
         length = content_length(headers)
         if length is None:
             self.idle_timeout = self._shared.buffer_idle_timeout
-        return self._overflow() if (length or 0) > self._attempt.endpoint.rules.max_response_bytes else None
+        return await self._overflow() if (length or 0) > self._attempt.endpoint.rules.max_response_bytes else None
 
     async def write(self, chunk: bytes, *, is_last: bool) -> Opening | None:
         if self._state == "hashing":
@@ -89,7 +89,12 @@ class Recorder:
             self._has_whole_body = is_last
             return None if fits or is_last else await self.interrupt()
         if not is_last:
-            return None if fits else self._overflow()
+            return None if fits else await self._overflow()
+        if self._awaits_status:
+            self._attempt.judge_call(self._headers, bytes(self._body) if fits else None)
+        if self._is_unstored_call():
+            self._has_whole_body = True
+            return await self._hold_or_leave()
         if fits and not self._attempt.is_partial:
             return await self._record(None, None, is_complete=True)
         return await self._record("size-exceeded", hashlib.sha256(self._body).hexdigest(), is_complete=True)
@@ -100,7 +105,11 @@ class Recorder:
             self._state = "outlasted"
             headers = self._attempt.mark_unrecorded(self._status, self._headers, is_released=False)
             return Opening(Envelope(self._status, self._take_body(), headers), self._has_whole_body)
-        return await self._record("streaming", None, is_complete=False) if self._state == "buffering" else None
+        if self._state != "buffering":
+            return None
+        if self._is_unstored_call():
+            return await self._leave_unrecorded()
+        return await self._record("streaming", None, is_complete=False)
 
     async def end(self) -> Opening | None:
         """The application has ended."""
@@ -138,8 +147,18 @@ class Recorder:
             self._is_stored = False
             self._attempt.report_late_failure()
 
+    def _is_unstored_call(self) -> bool:
+        """Whether a response that was buffered for its gRPC status is not stored after all."""
+        return self._awaits_status and self._attempt.disposition(self._status) != "stored"
+
+    async def _hold_or_leave(self) -> Opening | None:
+        if self._is_running and self._attempt.has_failed(self._status):
+            self._state, self._is_stored, self.idle_timeout = "failing", False, RETURN_TIMEOUT
+            return None
+        return await self._leave_unrecorded()
+
     async def _leave_unrecorded(self) -> Opening:
-        self._state = "done"
+        self._state, self._is_stored = "done", False
         headers = await self._attempt.leave_unrecorded(self._status, self._headers)
         return Opening(Envelope(self._status, self._take_body(), headers), self._has_whole_body)
 
@@ -154,7 +173,9 @@ class Recorder:
             return Opening(result, is_complete=True, is_replay=True)
         return Opening(Envelope(self._status, body, result), is_complete)
 
-    def _overflow(self) -> Opening:
+    async def _overflow(self) -> Opening:
+        if self._is_unstored_call():
+            return await self._leave_unrecorded()
         self._state, body = "hashing", self._take_body()
         self._hash.update(body)
         # The request was executed, even if its caller reads for longer than the lease is extended.

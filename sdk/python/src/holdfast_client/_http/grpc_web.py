@@ -1,0 +1,78 @@
+"""Reads the status of a gRPC-Web call, and says what it means for the key. Even a failure has the HTTP status 200."""
+
+from __future__ import annotations
+
+import base64
+import binascii
+import re
+from typing import Literal, NamedTuple, TypeAlias
+
+from ..model import Headers
+from .envelopes import header
+from .rules import Profile
+
+Ending: TypeAlias = Literal["stored", "released", "failed"]
+
+# A client cannot read a replay without them.
+STORED_HEADERS = ("grpc-status", "grpc-message", "grpc-status-details-bin", "grpc-encoding")
+
+_TYPE = re.compile(r"application/grpc-web(-text)?\s*(?:[+;]|$)", re.IGNORECASE)
+_STATUS_LINE = re.compile(rb"^[ \t]*grpc-status[ \t]*:(.*)", re.IGNORECASE | re.MULTILINE)
+_CODES = {str(code): code for code in range(17)}
+_UNKNOWN, _FAILED_PRECONDITION = 2, 9
+# OK, INVALID_ARGUMENT, NOT_FOUND, ALREADY_EXISTS, OUT_OF_RANGE
+_OUTCOMES = (0, 3, 5, 6, 11)
+# PERMISSION_DENIED, RESOURCE_EXHAUSTED, FAILED_PRECONDITION, ABORTED, UNIMPLEMENTED, UNAUTHENTICATED
+_NOT_EXECUTED = (7, 8, 9, 10, 12, 16)
+# A frame begins with its flags and its length.
+_PREFIX_BYTES, _TRAILERS, _COMPRESSED = 5, 0x80, 0x01
+
+
+class CallStatus(NamedTuple):
+    """`has_message`: a message precedes the status, so the handler has run, whatever the code states."""
+
+    code: int
+    has_message: bool
+
+    def ending(self, profile: Profile) -> Ending:
+        if self.code in _OUTCOMES or (self.code == _FAILED_PRECONDITION and profile == "stripe"):
+            return "stored"
+        if self.code in _NOT_EXECUTED:
+            return "failed" if self.has_message else "released"
+        return "stored" if profile == "stripe" else "failed"
+
+
+def is_response(status: int, headers: Headers) -> bool:
+    return status == 200 and _TYPE.match(header(headers, "content-type") or "") is not None
+
+
+def read_status(headers: Headers, body: bytes | None) -> CallStatus | None:
+    """Reads the headers, or else the whole `body`. `None` for another kind of response, or one that cannot be read."""
+    kind = _TYPE.match(header(headers, "content-type") or "")
+    if kind is None:
+        return None
+    if (code := header(headers, "grpc-status")) is not None:
+        return CallStatus(_CODES.get(code.strip(), _UNKNOWN), False)
+    if body is None or header(headers, "content-encoding") not in (None, "identity"):
+        return None
+    try:
+        return _status_in(_from_text(body) if kind[1] else body)
+    except binascii.Error:
+        return None
+
+
+def _from_text(text: bytes) -> bytes:
+    """A server pads each part that it flushes, so padding may be anywhere."""
+    return b"".join(base64.b64decode(part, validate=True) for part in re.split(rb"(?<==)(?!=)", text))
+
+
+def _status_in(frames: bytes) -> CallStatus | None:
+    at = 0
+    while (end := at + _PREFIX_BYTES + int.from_bytes(frames[at + 1 : at + _PREFIX_BYTES], "big")) <= len(frames):
+        if frames[at] & _TRAILERS:
+            line = _STATUS_LINE.search(frames[at + _PREFIX_BYTES : end])
+            code = _CODES.get(line[1].strip().decode("latin-1"), _UNKNOWN) if line else _UNKNOWN
+            return None if frames[at] & _COMPRESSED else CallStatus(code, at > 0)
+        at = end
+    # Clients treat a call without a status as failed.
+    return CallStatus(_UNKNOWN, at > 0)

@@ -1,0 +1,107 @@
+"""Responses of gRPC-Web, whose failures have the HTTP status 200."""
+
+import base64
+import json
+import random
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+from adapters import ADAPTERS, Script, Service
+from support import PACKAGE, state_of
+
+from holdfast_client import Client, Rules
+from holdfast_client._http import grpc_web
+
+CASES = json.loads((PACKAGE.parent / "conformance/vectors/grpc-web.json").read_text())["cases"]
+TYPE = ("content-type", "application/grpc-web+proto")
+MESSAGE = b"\0\0\0\0\2\x08\x01"
+Make = Callable[..., Service]
+
+
+def frame(flags: int, data: bytes) -> bytes:
+    return bytes([flags]) + len(data).to_bytes(4, "big") + data
+
+
+def ending(code: int, *messages: bytes, is_stream: bool = False) -> Script:
+    return Script(200, (TYPE,), (*messages, frame(0x80, b"grpc-status: %d\r\n" % code)), is_stream)
+
+
+def retry_of(service: Service, script: Script, key: str = "k") -> str:
+    """Returns what the retry of a call with this response does."""
+    before = len(service.executions)
+    first, second = service.post(script, key), service.post(ending(0), key)
+    assert (first.status, first.body) == (200, b"".join(script.chunks))
+    if len(service.executions) == before + 1:
+        return second.header("idempotency-status") or json.loads(second.body)["code"]
+    execution = service.executions[-1]
+    return "flagged" if execution and execution.possible_duplicate else "runs"
+
+
+@pytest.fixture(params=ADAPTERS)
+def make(request: pytest.FixtureRequest, store: str, client: Client, database: object) -> Make:
+    return lambda **rules: Service(request.param, store, client, rules=Rules(**rules))
+
+
+@pytest.mark.parametrize("case", CASES, ids=lambda case: case["name"])
+def test_vectors(case: Any) -> None:
+    headers = [(name, value) for name, value in case["headers"]]
+    found = grpc_web.read_status(headers, base64.b64decode(case["body_base64"]))
+    assert (found or (None, False)) == (case["code"], case["has_message"])
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_a_status_is_found_after_any_messages_and_damage_raises_nothing(seed: int) -> None:
+    rng, text_type = random.Random(seed), [("content-type", "application/grpc-web-text")]
+    for _ in range(500):
+        code, messages = rng.randrange(17), [frame(0, rng.randbytes(rng.randrange(9))) for _ in range(rng.randrange(3))]
+        body = b"".join(ending(code, *messages).chunks)
+        at = rng.randrange(len(body))
+        text = base64.b64encode(body[:at]) + base64.b64encode(body[at:])
+        assert grpc_web.read_status([TYPE], body) == grpc_web.read_status(text_type, text) == (code, bool(messages))
+        cut = grpc_web.read_status([TYPE], body[:at])
+        assert cut
+        assert cut.code == 2
+        for headers, whole in (([TYPE], body), (text_type, text)):
+            found = grpc_web.read_status(headers, whole[:at] + rng.randbytes(2) + whole[at + rng.randrange(4) :])
+            assert found is None or 0 <= found.code <= 16
+
+
+@pytest.mark.parametrize("make", ["flask"], indirect=True)
+@pytest.mark.parametrize(
+    ("rules", "messages", "expected"),
+    [
+        ({}, (), "sffsfssrrrrsrfffr"),
+        ({}, (MESSAGE,), "sffsfssffffsfffff"),
+        ({"profile": "stripe"}, (), "sssssssrrsrsrsssr"),
+        ({"on_failure": "release"}, (MESSAGE,), "srrsrssrrrrsrrrrr"),
+    ],
+)
+def test_every_code_ends_as_in_grpc(make: Make, rules: Any, messages: tuple[bytes, ...], expected: str) -> None:
+    service, letters = make(**rules), {"replayed": "s", "runs": "r", "flagged": "f"}
+    assert "".join(letters[retry_of(service, ending(code, *messages), str(code))] for code in range(17)) == expected
+
+
+def test_a_failure_is_not_stored(make: Make) -> None:
+    service = make()
+    assert retry_of(service, ending(14), "whole") == "flagged"
+    assert retry_of(service, ending(7, MESSAGE, is_stream=True), "chunks") == "flagged"
+    assert retry_of(service, Script(200, (TYPE, ("grpc-status", "14")), (b"",)), "headers") == "flagged"
+
+
+def test_a_failure_keeps_its_lease_where_a_500_would(make: Make, client: Client) -> None:
+    answer = make(on_failure="lapse").post(ending(14))
+    assert (answer.header("idempotency-status"), state_of(client, "k")) == ("unknown", "held")
+
+
+def test_a_replay_has_the_status_of_its_call(make: Make) -> None:
+    lines = {"grpc-status": "5", "grpc-message": "no", "grpc-status-details-bin": "CAU", "grpc-encoding": "gzip"}
+    service, script = make(), Script(200, (TYPE, *lines.items()), (b"",))
+    _, replay = service.post(script), service.post(script)
+    assert (replay.header("idempotency-status"), {name: replay.header(name) for name in lines}) == ("replayed", lines)
+
+
+def test_a_response_that_is_too_long_is_judged_by_its_http_status(make: Make, client: Client) -> None:
+    assert retry_of(make(max_response_bytes=8), ending(14, MESSAGE)) == "replay-unavailable"
+    answer = make(max_response_bytes=8, statuses=[201]).post(ending(0, MESSAGE), "unlisted")
+    assert (answer.body, state_of(client, "unlisted")) == (b"".join(ending(0, MESSAGE).chunks), "held")
