@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import contextvars
+import runpy
 import socket
 import time
 from collections.abc import Callable, Generator, Iterator
@@ -14,6 +15,7 @@ import pytest
 import requests
 import stripe
 import support
+import tenacity
 from simulation import Simulation, grant, in_turn, reply
 from support import REQUEST, Received, Response
 
@@ -193,7 +195,7 @@ def test_each_host_has_a_budget_and_retry_after_is_a_minimum() -> None:
 
 
 def test_stripe_needs_a_child_key(client: Client, store: str, caplog: pytest.LogCaptureFixture) -> None:
-    charge = support.example("outgoing.md", "payments.py", store)["charge"]
+    charge = support.example("../outgoing.md", "payments.py", store)["charge"]
     with service((200, {}, b"{}")) as (url, received), requests.Session() as session:
         session.trust_env = False
         session.mount(url, IdempotentAdapter())
@@ -211,3 +213,86 @@ def test_stripe_needs_a_child_key(client: Client, store: str, caplog: pytest.Log
 
         client.run("k", REQUEST, effect)
     assert caplog.text.count("has a key of its own") == 1
+
+
+AGAIN = "is sent again without a key"
+ONCE = RetryPolicy(attempts=1)
+
+
+def test_the_error_of_a_call_without_an_answer_has_its_key(call: Call) -> None:
+    with service(None) as (url, received), pytest.raises((httpx.TransportError, requests.ConnectionError)) as raised:
+        call(url)
+    request: Any = raised.value.request
+    assert request.headers["idempotency-key"] == received[0].headers["idempotency-key"]
+
+
+def test_the_recipe_for_tenacity_has_one_key_for_each_order(caplog: pytest.LogCaptureFixture) -> None:
+    charge = runpy.run_path(str(support.PACKAGE / "examples/retry_with_tenacity.py"))["charge"]
+    transport = IdempotentTransport(retry=ONCE)
+    with service(None, None, OK) as (url, received), httpx.Client(base_url=url, transport=transport) as payments:
+        assert [charge(payments, 500).status_code for _ in range(2)] == [201, 201]
+    first, second, third, of_next_order = keys(received)
+    assert first == second == third != of_next_order
+    assert not caplog.text
+
+
+@pytest.mark.parametrize("library", ["httpx", "requests"])
+@pytest.mark.parametrize("failure", [None, (503, {}, b"")])
+def test_a_retry_loop_without_a_key_is_logged_once(
+    library: str, failure: Response | None, caplog: pytest.LogCaptureFixture
+) -> None:
+    session = requests.Session()
+    session.trust_env = False
+    session.mount("http://", IdempotentAdapter(retry=ONCE))
+    sender = session if library == "requests" else httpx.Client(transport=IdempotentTransport(retry=ONCE))
+    with service(failure, failure, OK) as (url, received), sender:
+        for attempt in tenacity.Retrying(stop=tenacity.stop_after_attempt(3)):
+            with attempt:
+                sender.post(f"{url}/charges?card=secret", json={"card": "secret"}).raise_for_status()
+    assert (len(set(keys(received))), caplog.text.count(AGAIN)) == (3, 1)
+    assert not any(text in caplog.text for text in ("secret", *keys(received)))
+
+
+def test_a_retry_after_a_cancellation_is_logged(caplog: pytest.LogCaptureFixture) -> None:
+    async def hang(_: httpx.Request) -> httpx.Response:
+        return await asyncio.Future[httpx.Response]()
+
+    async def try_twice() -> None:
+        async with httpx.AsyncClient(transport=AsyncIdempotentTransport(httpx.MockTransport(hang))) as client:
+            for _ in range(2):
+                call = asyncio.create_task(client.post("http://service.invalid", json=1))
+                await asyncio.sleep(0)
+                call.cancel()
+                await asyncio.wait([call])
+
+    asyncio.run(try_twice())
+    assert caplog.text.count(AGAIN) == 1
+
+
+def test_only_an_equal_request_after_one_without_an_answer_is_logged(caplog: pytest.LogCaptureFixture) -> None:
+    def post(status: int, target: str, body: Any = b"order", answer: Any = None, **options: Any) -> None:
+        responses.append(httpx.Response(status, headers=answer))
+        client.request(options.pop("method", "POST"), f"http://service.invalid/{target}", content=body, **options)
+
+    responses: list[httpx.Response] = []
+    with httpx.Client(
+        transport=IdempotentTransport(httpx.MockTransport(lambda _: responses.pop()), retry=ONCE)
+    ) as client:
+        for _ in range(2):
+            post(201, "paid")
+            post(429, "refused")
+            post(500, "stored", answer={"idempotency-status": "executed"})
+            post(503, "stream", iter([b"order"]))
+        post(503, "own", headers={"idempotency-key": "k"})
+        post(201, "own")
+        post(503, "failed")
+        post(201, "failed", b"another order")
+        post(201, "failed?another")
+        post(201, "failed", method="PATCH")
+        post(201, "failed", headers={"idempotency-key": "k"})
+        for number in range(256):
+            post(503, str(number))
+        post(201, "failed")
+        assert not caplog.text
+        post(201, "0")
+    assert caplog.text.count(AGAIN) == 1

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Collection
+from functools import partial
 
 import httpx
 
@@ -41,17 +42,19 @@ class IdempotentTransport(httpx.BaseTransport):
 
     def handle_request(self, request: httpx.Request) -> httpx.Response:
         operation = _begin(self._outgoing, request)
-        while operation:
-            try:
-                response = self._transport.handle_request(request)
-                pause = operation.after_response(response.status_code, response.headers, time.time())
-                if pause is None:
-                    return response
-                response.close()
-            except _TEMPORARY as error:
-                pause = operation.after_error(error, is_unsent=isinstance(error, _UNSENT))
-            time.sleep(pause)
-        return self._transport.handle_request(request)
+        if operation is None:
+            return self._transport.handle_request(request)
+        with operation.watch(partial(_describe, request)):
+            while True:
+                try:
+                    response = self._transport.handle_request(request)
+                    pause = operation.after_response(response.status_code, response.headers, time.time())
+                    if pause is None:
+                        return response
+                    response.close()
+                except _TEMPORARY as error:
+                    pause = operation.after_error(error, is_unsent=isinstance(error, _UNSENT))
+                time.sleep(pause)
 
     def close(self) -> None:
         self._transport.close()
@@ -73,17 +76,19 @@ class AsyncIdempotentTransport(httpx.AsyncBaseTransport):
 
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
         operation = _begin(self._outgoing, request)
-        while operation:
-            try:
-                response = await self._transport.handle_async_request(request)
-                pause = operation.after_response(response.status_code, response.headers, time.time())
-                if pause is None:
-                    return response
-                await response.aclose()
-            except _TEMPORARY as error:
-                pause = operation.after_error(error, is_unsent=isinstance(error, _UNSENT))
-            await asyncio.sleep(pause)
-        return await self._transport.handle_async_request(request)
+        if operation is None:
+            return await self._transport.handle_async_request(request)
+        with operation.watch(partial(_describe, request)):
+            while True:
+                try:
+                    response = await self._transport.handle_async_request(request)
+                    pause = operation.after_response(response.status_code, response.headers, time.time())
+                    if pause is None:
+                        return response
+                    await response.aclose()
+                except _TEMPORARY as error:
+                    pause = operation.after_error(error, is_unsent=isinstance(error, _UNSENT))
+                await asyncio.sleep(pause)
 
     async def aclose(self) -> None:
         await self._transport.aclose()
@@ -95,3 +100,8 @@ def _begin(outgoing: Outgoing, request: httpx.Request) -> Operation | None:
     path = url.raw_path.partition(b"?")[0].decode("ascii")
     operation = outgoing.begin(request.method, f"{url.scheme}://{url.netloc.decode('ascii')}", path, request.headers)
     return operation if isinstance(request.stream, httpx.ByteStream) else None
+
+
+def _describe(request: httpx.Request) -> tuple[str, str, bytes]:
+    # The request of a redirect has no `content` until it is read.
+    return request.method, str(request.url), request.read()

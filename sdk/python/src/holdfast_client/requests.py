@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Collection
+from functools import partial
 from typing import Any, cast
 from urllib.parse import urlsplit
 
@@ -40,20 +41,26 @@ class IdempotentAdapter(BaseAdapter):
         url = urlsplit(request.url or "")
         origin = f"{url.scheme}://{url.netloc.rpartition('@')[2]}"
         operation = self._outgoing.begin(request.method or "", origin, url.path, cast(Any, request.headers))
-        while operation and isinstance(request.body, bytes | str | None):
-            try:
-                response = self._adapter.send(request, *args, **kwargs)
-                pause = operation.after_response(response.status_code, response.headers, time.time())
-                if pause is None:
-                    return response
-                response.close()
-            except (requests.ConnectionError, requests.Timeout) as error:
-                pause = operation.after_error(error, is_unsent=_is_unsent(error))
-            time.sleep(pause)
-        return self._adapter.send(request, *args, **kwargs)
+        if operation is None or not isinstance(request.body, bytes | str | None):
+            return self._adapter.send(request, *args, **kwargs)
+        with operation.watch(partial(_describe, request)):
+            while True:
+                try:
+                    response = self._adapter.send(request, *args, **kwargs)
+                    pause = operation.after_response(response.status_code, response.headers, time.time())
+                    if pause is None:
+                        return response
+                    response.close()
+                except (requests.ConnectionError, requests.Timeout) as error:
+                    pause = operation.after_error(error, is_unsent=_is_unsent(error))
+                time.sleep(pause)
 
     def close(self) -> None:
         self._adapter.close()
+
+
+def _describe(request: requests.PreparedRequest) -> tuple[str, str, bytes | str]:
+    return request.method or "", request.url or "", request.body if isinstance(request.body, bytes | str) else b""
 
 
 def _is_unsent(error: requests.RequestException) -> bool:

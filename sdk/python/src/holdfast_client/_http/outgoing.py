@@ -8,7 +8,7 @@ import functools
 import threading
 import uuid
 from collections import OrderedDict
-from collections.abc import Callable, Collection, Mapping, MutableMapping
+from collections.abc import Callable, Collection, Generator, Mapping, MutableMapping
 
 from .._core.retry import RetryBudget, RetryPolicy
 from .._core.runtime import PerProcess, log
@@ -17,6 +17,7 @@ from .._redaction import without_locals
 from ..execution import EXECUTION, current_step
 from ..keys import InvalidKeyError, is_child_key, is_uuid_key
 from .key_advice import REPEATS_CALL
+from .unanswered import Describe, Unanswered
 
 _MAX_HOSTS = 1024
 _RETRIED_STATUSES = frozenset({408, 425, 429, 500, 502, 503, 504})
@@ -30,6 +31,7 @@ class Outgoing:
     ) -> None:
         self.retry = retry or RetryPolicy()
         self.max_retry_after = max_retry_after
+        self.unanswered = Unanswered()
         self._methods = {method.upper() for method in methods}
         self._now = now
         self._budgets = PerProcess(lambda: (threading.Lock(), OrderedDict[str, RetryBudget]()))
@@ -39,12 +41,13 @@ class Outgoing:
         """Adds the headers of an operation that are missing. `None` for a call without a key, which is sent once."""
         has_key = method.upper() in self._methods or "idempotency-key" in headers
         _check_own_key(headers.get("idempotency-key"), origin)
+        is_random = False
         if step := current_step():
             added = step.headers
         elif (execution := EXECUTION.get()) and not execution.is_finished:
             added = execution.propagate(f"{method.upper()} {origin}{path}")
         else:
-            if has_key and "idempotency-key" not in headers:
+            if is_random := has_key and "idempotency-key" not in headers:
                 warn_if_lost("an outgoing call gets a random key")
             added = {"idempotency-key": f'"{uuid.uuid4()}"'}
         for name, value in added.items():
@@ -53,7 +56,7 @@ class Outgoing:
         if not has_key:
             return None
         self._use_budget(origin, RetryBudget.record_call)
-        return Operation(self, origin)
+        return Operation(self, origin, has_random_key=is_random)
 
     def try_resend(self, origin: str) -> bool:
         return bool(self._use_budget(origin, lambda budget: budget.try_resend(self._now())))
@@ -70,13 +73,29 @@ class Outgoing:
 
 
 class Operation:
-    """The sends of one key. Both methods return the pause before the next one, if there is one."""
+    """The sends of one key. `after_error` and `after_response` return the pause before the next one, if any."""
 
-    def __init__(self, outgoing: Outgoing, origin: str) -> None:
+    def __init__(self, outgoing: Outgoing, origin: str, *, has_random_key: bool) -> None:
+        self._has_random_key = has_random_key
+        self._is_answered = False
         self._outgoing = outgoing
         self._origin = origin
         self._resends = 0
         self._indefinite: Exception | None = None
+
+    @contextlib.contextmanager
+    def watch(self, describe: Describe) -> Generator[None]:
+        """Encloses all sends, to notice a retry loop above them."""
+        if self._has_random_key:
+            self._outgoing.unanswered.warn_if_repeated(describe, self._origin)
+        try:
+            yield
+        except BaseException:
+            self._is_answered = False
+            raise
+        finally:
+            if self._has_random_key and not self._is_answered:
+                self._outgoing.unanswered.remember(describe)
 
     def after_error(self, error: Exception, *, is_unsent: bool) -> float:
         """After the last send it raises the first error with an unknown outcome, which a later one must not hide."""
@@ -90,6 +109,7 @@ class Operation:
         advice = headers.get("stripe-should-retry", "").lower()
         # A stored response is the same for every retry.
         is_stored = headers.get("idempotency-status") in ("executed", "replayed") or "idempotent-replayed" in headers
+        self._is_answered = status < 500 or is_stored
         is_temporary = status in _RETRIED_STATUSES or (status in (409, 423) and "retry-after" in headers)
         if status < 400 or advice == "false" or not (advice == "true" or (is_temporary and not is_stored)):
             return None
