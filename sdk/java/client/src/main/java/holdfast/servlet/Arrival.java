@@ -104,7 +104,7 @@ final class Arrival {
             if (!verdict.isObserved()) {
                 return joinsOuterFilter(reservation) || protect(reservation, scope, key);
             }
-            var shadow = new Shadow(shared, rules, verdict);
+            var shadow = new Shadow(shared, rules, verdict, body.progress());
             exchange.observeWith(shadow);
             shadow.begin(reservation, head.product());
             return true;
@@ -263,6 +263,7 @@ final class Arrival {
             }
             var execution = new Execution(reserved.grant(), head.headers(), own.mayHaveRunElsewhere());
             var attempt = new Attempt(execution, marks, verdict, redirects, isPartial);
+            attempt.follow(body);
             Tasks tasks = shared.store().caller().tasks();
             var memory = new MemoryShare(shared.responseBytes());
             exchange.recordWith(attempt, new Recorder(attempt, rules, cookies, tasks, memory, response));

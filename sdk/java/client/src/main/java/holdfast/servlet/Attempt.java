@@ -25,6 +25,8 @@ final class Attempt {
     private final Deadline workEnd;
     private volatile boolean isOutlived;
     private volatile boolean hasFailed;
+    private volatile BodyProgress progress = new BodyProgress();
+    private volatile GrpcWeb.Status grpcStatus;
 
     Attempt(Execution execution, Marks marks, Verdict verdict, Redirects redirects, boolean isPartial) {
         this.execution = execution;
@@ -48,6 +50,19 @@ final class Attempt {
         return workEnd.remaining();
     }
 
+    /**
+     * Lets the lease run out while the application waits in vain for the body. A caller that has vanished would
+     * otherwise lock its key against its own retry. The request continues, since a slow upload may still end.
+     */
+    void follow(BufferedBody body) {
+        progress = body.progress();
+        if (!body.mayPause()) {
+            Grant grant = execution.grant();
+            progress.afterWait(grant::resumeRenewals);
+            grant.pauseRenewalsWhile(() -> progress.isStalled(rules.options().requestLimit));
+        }
+    }
+
     /** The request has timed out or broken while its work may go on, so no later response says what was executed. */
     void markOutlived() {
         isOutlived = true;
@@ -56,6 +71,11 @@ final class Attempt {
     /** The handler has thrown, so the status of the response does not say what was executed. */
     void markFailed() {
         hasFailed = true;
+    }
+
+    /** A status of gRPC-Web decides in place of the HTTP status. Null leaves it to that. */
+    void setGrpcStatus(GrpcWeb.Status status) {
+        grpcStatus = status;
     }
 
     boolean stores(int status) {
@@ -68,7 +88,12 @@ final class Attempt {
             return Envelopes.statusOnly(
                     status, Envelopes.SIZE_EXCEEDED, Bytes.hex(Bytes.sha256().digest(body)));
         }
-        return new Envelope(status, headers.stream().filter(rules::stores).toList(), body);
+        boolean isGrpcWeb =
+                GrpcWeb.isResponse(status, Header.first(headers, "content-type").orElse(null));
+        List<Header> stored = headers.stream()
+                .filter(header -> rules.stores(header) || (isGrpcWeb && GrpcWeb.STORED_HEADERS.contains(header.name())))
+                .toList();
+        return new Envelope(status, stored, body);
     }
 
     /** The report has another execution's response only if that can be replayed. */
@@ -122,7 +147,14 @@ final class Attempt {
     private Ending ending(int status) {
         return isOutlived || hasFailed
                 ? Ending.LAPSES
-                : execution.disposition().map(Ending::of).orElse(rules.ending(status));
+                : execution.disposition().map(Ending::of).orElse(endingOfResponse(status));
+    }
+
+    private Ending endingOfResponse(int status) {
+        if (progress.spoils(status)) {
+            return rules.endingOfBrokenBody();
+        }
+        return grpcStatus == null ? rules.ending(status) : rules.ending(grpcStatus);
     }
 
     private Ending endingAfterRefusal() {

@@ -21,6 +21,8 @@ final class BufferedBody extends ServletInputStream {
     private static final int READ_BYTES = 8192;
 
     private final HttpServletRequest request;
+    private final BodyProgress progress = new BodyProgress();
+    private volatile boolean hasListener;
     private ByteArrayInputStream buffered = new ByteArrayInputStream(new byte[0]);
     private byte[] compared;
     private IOException failure;
@@ -32,6 +34,10 @@ final class BufferedBody extends ServletInputStream {
 
     BufferedBody(HttpServletRequest request) {
         this.request = request;
+    }
+
+    BodyProgress progress() {
+        return progress;
     }
 
     /** Returns the body, or over {@code maxRequestBytes} of a longer one. The application can still read all of it. */
@@ -84,6 +90,11 @@ final class BufferedBody extends ServletInputStream {
         return isTaken && isForm() && request.getMethod().equals("POST");
     }
 
+    /** A stream of gRPC may be silent for as long as it likes. */
+    boolean mayPause() {
+        return hasType("application/grpc") && !hasType("application/grpc-");
+    }
+
     String encoding() {
         return Objects.requireNonNullElse(request.getCharacterEncoding(), "ISO-8859-1");
     }
@@ -102,7 +113,7 @@ final class BufferedBody extends ServletInputStream {
         if (failure != null) {
             throw failure;
         }
-        int count = request.getInputStream().read(into, offset, length);
+        int count = readSource(into, offset, length);
         if (digest != null) {
             digest.update(into, offset, Math.max(count, 0));
             passedBytes += Math.max(count, 0);
@@ -127,30 +138,35 @@ final class BufferedBody extends ServletInputStream {
 
     @Override
     public boolean isReady() {
-        return buffered.available() > 0 || source().isReady();
+        if (buffered.available() > 0 || !hasListener) {
+            return buffered.available() > 0 || source().isReady();
+        }
+        // After false another thread may call the listener at once, so the wait has to begin before.
+        progress.beginWait();
+        boolean isReady = source().isReady();
+        if (isReady || source().isFinished()) {
+            progress.endWait();
+        }
+        return isReady;
     }
 
     @Override
     public void setReadListener(ReadListener listener) {
-        source().setReadListener(new ReadListener() {
-            @Override
-            public void onDataAvailable() throws IOException {
-                listener.onDataAvailable();
-            }
+        hasListener = true;
+        progress.beginWait();
+        source().setReadListener(new Listener(listener));
+    }
 
-            @Override
-            public void onAllDataRead() throws IOException {
-                if (buffered.available() > 0) {
-                    listener.onDataAvailable();
-                }
-                listener.onAllDataRead();
-            }
-
-            @Override
-            public void onError(Throwable error) {
-                listener.onError(error);
-            }
-        });
+    private int readSource(byte[] into, int offset, int length) throws IOException {
+        progress.beginWait();
+        try {
+            return request.getInputStream().read(into, offset, length);
+        } catch (IOException e) {
+            progress.markBroken();
+            throw e;
+        } finally {
+            progress.endWait();
+        }
     }
 
     /** Returns null if the servlet reads its parts from the stream. */
@@ -230,6 +246,50 @@ final class BufferedBody extends ServletInputStream {
             return request.getInputStream();
         } catch (IOException e) {
             throw new UncheckedIOException(e);
+        }
+    }
+
+    private final class Listener implements ReadListener {
+        private final ReadListener application;
+        /** The container also reports what the application throws, such as the error of a parser. */
+        private volatile boolean hasThrown;
+
+        Listener(ReadListener application) {
+            this.application = application;
+        }
+
+        @Override
+        public void onDataAvailable() throws IOException {
+            progress.endWait();
+            try {
+                application.onDataAvailable();
+            } catch (IOException | RuntimeException e) {
+                hasThrown = true;
+                throw e;
+            }
+        }
+
+        @Override
+        public void onAllDataRead() throws IOException {
+            progress.endWait();
+            try {
+                if (buffered.available() > 0) {
+                    application.onDataAvailable();
+                }
+                application.onAllDataRead();
+            } catch (IOException | RuntimeException e) {
+                hasThrown = true;
+                throw e;
+            }
+        }
+
+        @Override
+        public void onError(Throwable error) {
+            progress.endWait();
+            if (!hasThrown) {
+                progress.markBroken();
+            }
+            application.onError(error);
         }
     }
 }

@@ -18,4 +18,13 @@ enum Ending {
             case LAPSES -> LAPSES;
         };
     }
+
+    /** The ending as a caller sees it: a key that has failed is free for the retry. */
+    Disposition disposition() {
+        return switch (this) {
+            case STORED -> Disposition.STORED;
+            case RELEASED, FAILED -> Disposition.RELEASED;
+            case LAPSES -> Disposition.LAPSES;
+        };
+    }
 }

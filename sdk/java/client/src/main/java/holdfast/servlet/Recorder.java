@@ -114,7 +114,7 @@ final class Recorder {
                 boolean joins = fits || held.isNonBlocking();
                 buffer.write(bytes, offset, joins ? length : 0);
                 if (!fits) {
-                    beginEarly(Envelopes.SIZE_EXCEEDED);
+                    beginEarly(Envelopes.SIZE_EXCEEDED, false);
                 }
                 if (joins) {
                     return;
@@ -135,7 +135,7 @@ final class Recorder {
                 target.flushBuffer();
             } else if (state == State.BUFFERING
                     && String.valueOf(target.getContentType()).startsWith("text/event-stream")) {
-                beginStream();
+                beginStream(false);
             } else if (state == State.BUFFERING && timer == null) {
                 silentAt = Deadline.in(rules.options().bufferIdleTimeout);
                 watchSilence();
@@ -157,7 +157,7 @@ final class Recorder {
                 endPassing(state == State.HASHING ? Bytes.hex(digest.digest()) : null);
                 return;
             }
-            status = target.getStatus();
+            readStatus(true);
             enter(State.ENDED);
             if (!attempt.stores(status)) {
                 attempt.giveUp(status, ownHeaders(), target);
@@ -166,10 +166,11 @@ final class Recorder {
             } else if (!record(storedForm())) {
                 return;
             }
-            if (held.hasError()) {
-                target.sendError(status, held.errorMessage());
-            } else {
+            if (!held.hasError()) {
                 sendBuffer();
+            } else if (!target.isCommitted()) {
+                // Tomcat answers a broken body itself. A second error would throw, and turn its 400 into a 500.
+                target.sendError(status, held.errorMessage());
             }
         });
     }
@@ -180,12 +181,14 @@ final class Recorder {
             if (state != State.BUFFERING || !held.isCommitted() || held.hasError()) {
                 return;
             }
-            if (held.isWhole(buffer.size()) && attempt.stores(target.getStatus())) {
+            boolean isWhole = held.isWhole(buffer.size());
+            readStatus(isWhole);
+            if (isWhole && attempt.stores(status)) {
                 finish();
                 // The container would otherwise replace the response by its error page.
                 target.getOutputStream().close();
             } else {
-                beginStream();
+                beginStream(isWhole);
             }
         });
         abandon(workMayContinue);
@@ -200,6 +203,13 @@ final class Recorder {
             }
             endPassing(null);
         });
+    }
+
+    /** {@code isWhole} says that the buffer has the whole body, at whose end gRPC-Web may have its status. */
+    private void readStatus(boolean isWhole) {
+        status = target.getStatus();
+        boolean isGrpcWeb = GrpcWeb.isResponse(status, target.getContentType());
+        attempt.setGrpcStatus(isGrpcWeb ? GrpcWeb.status(ownHeaders(), isWhole ? buffer.toByteArray() : null) : null);
     }
 
     private void endPassing(String sha256) {
@@ -228,22 +238,22 @@ final class Recorder {
             return;
         }
         if (silentAt.hasPassed()) {
-            beginStream();
+            beginStream(false);
         } else {
             after(silentAt.remaining(), this::watchSilence);
         }
     }
 
-    private void beginStream() throws IOException {
-        beginEarly(Envelopes.STREAMING);
+    private void beginStream(boolean isWhole) throws IOException {
+        beginEarly(Envelopes.STREAMING, isWhole);
         if (!held.isNonBlocking() || target.getOutputStream().isReady()) {
             target.flushBuffer();
         }
     }
 
     /** Sends the head and the bytes so far, while the application runs. */
-    private void beginEarly(String reason) throws IOException {
-        status = target.getStatus();
+    private void beginEarly(String reason, boolean isWhole) throws IOException {
+        readStatus(isWhole);
         if (!attempt.stores(status)) {
             enter(State.OUTLASTING);
             attempt.marks().set(target, "unknown", null, null);

@@ -67,26 +67,44 @@ record Rules(Options options, Contract contract, boolean isWebhook, boolean isUn
         if (!isFailure(status)) {
             return isRedirect(status) || status / 100 == 4 ? Ending.RELEASED : Ending.LAPSES;
         }
-        return switch (options.onFailure) {
-            case POLICY -> contract.regrants() ? Ending.FAILED : Ending.LAPSES;
-            case RELEASE -> Ending.RELEASED;
-            case LAPSE -> Ending.LAPSES;
+        return endingOfFailure();
+    }
+
+    Ending ending(GrpcWeb.Status status) {
+        boolean isStripe = options.profile == Profile.STRIPE;
+        Ending refused = status.hasMessage() ? endingOfFailure() : Ending.RELEASED;
+        return switch (status.code()) {
+            // OK, INVALID_ARGUMENT, NOT_FOUND, ALREADY_EXISTS, OUT_OF_RANGE
+            case 0, 3, 5, 6, 11 -> Ending.STORED;
+            // PERMISSION_DENIED, RESOURCE_EXHAUSTED, ABORTED, UNIMPLEMENTED, UNAUTHENTICATED
+            case 7, 8, 10, 12, 16 -> refused;
+            // FAILED_PRECONDITION, which is a declined card for clients of Stripe
+            case 9 -> isStripe ? Ending.STORED : refused;
+            default -> isStripe ? Ending.STORED : endingOfFailure();
         };
     }
 
-    /** The ending as a caller sees it: a key that has failed is free for the retry. */
+    /** An importer has had effects by the time its body breaks, even if its 5xx have none. So this never releases. */
+    Ending endingOfBrokenBody() {
+        return endingOfFailure() == Ending.LAPSES ? Ending.LAPSES : Ending.FAILED;
+    }
+
     Disposition disposition(int status) {
-        return switch (ending(status)) {
-            case STORED -> Disposition.STORED;
-            case RELEASED, FAILED -> Disposition.RELEASED;
-            case LAPSES -> Disposition.LAPSES;
-        };
+        return ending(status).disposition();
     }
 
     boolean stores(Header header) {
         // A body cannot be read without its type and encoding.
         return (Head.describesBody(header) || contract.headers().contains(header.name()))
                 && !Envelopes.isNeverStored(header.name());
+    }
+
+    private Ending endingOfFailure() {
+        return switch (options.onFailure) {
+            case POLICY -> contract.regrants() ? Ending.FAILED : Ending.LAPSES;
+            case RELEASE -> Ending.RELEASED;
+            case LAPSE -> Ending.LAPSES;
+        };
     }
 
     /** Whether a status leaves open what was executed. A webhook's sender retries after any, so few are proof. */

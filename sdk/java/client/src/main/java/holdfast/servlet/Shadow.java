@@ -21,12 +21,14 @@ final class Shadow {
     private final IdempotencyFilter.Shared shared;
     private final Rules rules;
     private final Verdict verdict;
+    private final BodyProgress progress;
     private final CompletableFuture<Integer> status = new CompletableFuture<>();
 
-    Shadow(IdempotencyFilter.Shared shared, Rules rules, Verdict verdict) {
+    Shadow(IdempotencyFilter.Shared shared, Rules rules, Verdict verdict, BodyProgress progress) {
         this.shared = shared;
         this.rules = rules;
         this.verdict = verdict;
+        this.progress = progress;
     }
 
     void begin(Reservation real, String product) {
@@ -63,9 +65,13 @@ final class Shadow {
         }
     }
 
+    private Disposition disposition(int answered) {
+        return progress.spoils(answered) ? rules.endingOfBrokenBody().disposition() : rules.disposition(answered);
+    }
+
     private String settle(Grant grant, Integer answered) {
         Deadline limit = Deadline.in(rules.options().recordLimit);
-        return switch (answered == null ? Disposition.LAPSES : rules.disposition(answered)) {
+        return switch (answered == null ? Disposition.LAPSES : disposition(answered)) {
             case STORED -> {
                 grant.complete(Envelopes.statusOnly(200, Envelopes.SIZE_EXCEEDED, null), limit);
                 yield "executed";

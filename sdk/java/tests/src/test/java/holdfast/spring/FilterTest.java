@@ -14,6 +14,7 @@ import holdfast.junit.DevStore;
 import holdfast.junit.HoldfastExtension;
 import holdfast.support.Jobs;
 import holdfast.support.Program;
+import holdfast.support.Upload;
 import io.micrometer.core.instrument.MeterRegistry;
 import java.net.URI;
 import java.net.http.HttpClient;
@@ -177,6 +178,13 @@ class FilterTest {
     }
 
     @Test
+    void theAnswerOfSpringToABrokenBodyIsNotStored() throws Exception {
+        var whole = new Sent("POST", "/raw", Upload.TYPE, "\0".repeat(400_000));
+        assertThat(statusOfBrokenBody(filtered)).isEqualTo(statusOfBrokenBody(bare));
+        assertThat(whole.to(filtered, key).statusCode()).isEqualTo(200);
+    }
+
+    @Test
     void withoutAnErrorPageTheStatusIsStored() throws Exception {
         Sent.json("/status/404").to(filtered, key, "deny-error-page", "true");
         eventually(
@@ -247,6 +255,13 @@ class FilterTest {
                             UTF_8))
                     .contains("[\"POST /counted\",3,2,1]");
         });
+    }
+
+    private String statusOfBrokenBody(ConfigurableApplicationContext server) throws Exception {
+        int port = server.getEnvironment().getRequiredProperty("local.server.port", Integer.class);
+        try (var upload = new Upload(port, "/raw", key, Upload.TYPE, 400_000, 300_000)) {
+            return upload.breakOff().lines().findFirst().orElseThrow();
+        }
     }
 
     private static String verdict(HttpResponse<?> response) {

@@ -1,0 +1,155 @@
+package holdfast.servlet;
+
+import static java.nio.charset.StandardCharsets.ISO_8859_1;
+import static org.assertj.core.api.Assertions.assertThat;
+
+import holdfast.Envelope;
+import holdfast.Execution;
+import holdfast.Header;
+import holdfast.HoldfastClient;
+import holdfast.internal.Wire;
+import holdfast.junit.HoldfastExtension;
+import holdfast.support.ProtectedServlet;
+import holdfast.support.Seeded;
+import holdfast.support.Vectors;
+import java.nio.ByteBuffer;
+import java.nio.file.Path;
+import java.util.ArrayList;
+import java.util.Base64;
+import java.util.List;
+import java.util.UUID;
+import java.util.concurrent.CopyOnWriteArrayList;
+import org.junit.jupiter.api.Test;
+import org.junit.jupiter.api.extension.ExtendWith;
+import org.junit.jupiter.api.io.TempDir;
+
+@ExtendWith(HoldfastExtension.class)
+class GrpcWebTest {
+    private static final Header TYPE = new Header("content-type", "application/grpc-web+proto");
+    private static final String MESSAGE = frame(0, "\b\1");
+
+    @TempDir
+    Path folder;
+
+    private final List<Boolean> flags = new CopyOnWriteArrayList<>();
+    private volatile Envelope answer;
+
+    @Test
+    void vectors() throws Exception {
+        Vectors.each("grpc-web", "cases", v -> {
+            GrpcWeb.Status expected = v.get("code")
+                    .orNull(code -> new GrpcWeb.Status(
+                            code.integer(), v.get("has_message").bool()));
+            assertThat(GrpcWeb.status(
+                            Wire.headers(v.get("headers")), v.get("body_base64").bytes()))
+                    .isEqualTo(expected);
+        });
+    }
+
+    @Test
+    void theStatusIsFoundAfterAnyMessagesAndDamageDoesNotThrow() {
+        Seeded.check(random -> {
+            var expected = new GrpcWeb.Status(random.nextInt(17), random.nextBoolean());
+            List<String> frames = new ArrayList<>();
+            for (int left = expected.hasMessage() ? 1 + random.nextInt(3) : 0; left > 0; left--) {
+                frames.add(frame(random.nextInt(2), Seeded.text(random, "\0\1\u0080\u00ff:=a\n", 40)));
+            }
+            frames.add(frame(0x80, "grpc-message: grpc-status: 1\r\ngrpc-status:" + expected.code() + "\r\n"));
+            boolean isText = random.nextBoolean();
+            if (isText) {
+                frames.replaceAll(frame -> Base64.getEncoder().encodeToString(frame.getBytes(ISO_8859_1)));
+            }
+            List<Header> headers = List.of(isText ? new Header("content-type", "application/grpc-web-text") : TYPE);
+            byte[] body = String.join("", frames).getBytes(ISO_8859_1);
+            assertThat(GrpcWeb.status(headers, body)).isEqualTo(expected);
+            GrpcWeb.Status damaged = GrpcWeb.status(headers, Seeded.damaged(random, body));
+            assertThat(damaged == null ? 0 : damaged.code()).isBetween(0, 16);
+        });
+    }
+
+    @Test
+    void theCodeDecidesWhatARetryGets(HoldfastClient client) throws Exception {
+        try (var service = serve(IdempotencyFilter.builder(client))) {
+            assertThat(retriesOfAllCodes(service, "")).isEqualTo("sffsfssrrrrsrfffr");
+            assertThat(retriesOfAllCodes(service, MESSAGE)).isEqualTo("sffsfssffffsfffff");
+        }
+    }
+
+    @Test
+    void theProfileOfStripeStoresFailures(HoldfastClient client) throws Exception {
+        try (var service = serve(IdempotencyFilter.builder(client).profile(Profile.STRIPE))) {
+            assertThat(retriesOfAllCodes(service, "")).isEqualTo("sssssssrrsrsrsssr");
+        }
+    }
+
+    @Test
+    void aReplayHasTheStatusOfTheHeaders(HoldfastClient client) throws Exception {
+        List<Header> status = List.of(
+                new Header("grpc-status", "5"),
+                new Header("grpc-message", "no%20card"),
+                new Header("grpc-status-details-bin", "CAU"),
+                new Header("grpc-encoding", "gzip"));
+        answer = response("", status.toArray(Header[]::new));
+        try (var service = serve(IdempotencyFilter.builder(client))) {
+            service.post("/", "a", new byte[5]);
+            assertThat(service.post("/", "a", new byte[5]).headers())
+                    .contains(new Header("idempotency-status", "replayed"))
+                    .containsAll(status);
+        }
+    }
+
+    @Test
+    void aResponseThatIsTooLongIsJudgedOnlyByItsHeaders(HoldfastClient client) throws Exception {
+        String large = frame(0, "x".repeat(300_000));
+        try (var service = serve(IdempotencyFilter.builder(client))) {
+            assertThat(retryAfter(service, response(large, new Header("grpc-status", "14"))))
+                    .isEqualTo('f');
+            assertThat(retryAfter(service, response(large + frame(0x80, "grpc-status: 14\r\n"))))
+                    .isEqualTo('s');
+        }
+    }
+
+    private ProtectedServlet serve(IdempotencyFilter.Builder filter) throws Exception {
+        ProtectedServlet.Handler handler = (request, response) -> {
+            flags.add(Execution.current().orElseThrow().isPossibleDuplicate());
+            Responses.send(response, answer);
+        };
+        return new ProtectedServlet(folder, handler, filter.build());
+    }
+
+    /** From OK to UNAUTHENTICATED, in numerical order. */
+    private String retriesOfAllCodes(ProtectedServlet service, String messages) throws Exception {
+        var retries = new StringBuilder();
+        for (int code = 0; code <= 16; code++) {
+            retries.append(retryAfter(service, response(messages + frame(0x80, "grpc-status: " + code + "\r\n"))));
+        }
+        return retries.toString();
+    }
+
+    /** Returns whether the outcome was stored, or the retry ran flagged, or ran after a release. */
+    private char retryAfter(ProtectedServlet service, Envelope first) throws Exception {
+        String key = UUID.randomUUID().toString();
+        flags.clear();
+        answer = first;
+        assertThat(service.post("/", key, new byte[5]).body()).isEqualTo(first.body());
+        service.post("/", key, new byte[5]);
+        if (flags.size() == 1) {
+            return 's';
+        }
+        return flags.get(1) ? 'f' : 'r';
+    }
+
+    private static Envelope response(String body, Header... more) {
+        List<Header> headers = new ArrayList<>(List.of(more));
+        headers.add(TYPE);
+        return new Envelope(200, headers, body.getBytes(ISO_8859_1));
+    }
+
+    private static String frame(int flags, String content) {
+        byte[] prefix = ByteBuffer.allocate(5)
+                .put((byte) flags)
+                .putInt(content.length())
+                .array();
+        return new String(prefix, ISO_8859_1) + content;
+    }
+}
