@@ -13,6 +13,8 @@ from pathlib import Path
 import pytest
 from support import GUIDES, LIMIT, PACKAGE, background, dev, eventually, free_port
 
+PAGES = [*(page.name for page in sorted(GUIDES.iterdir()) if "```console" in page.read_text()), "../outgoing.md"]
+
 
 def new_environment(folder: Path) -> Path:
     """Returns the folder of its programs."""
@@ -23,6 +25,12 @@ def new_environment(folder: Path) -> Path:
 def is_listening(port: int) -> bool:
     with socket.socket() as probe:
         return probe.connect_ex(("127.0.0.1", port)) == 0
+
+
+def text_of(page: str) -> str:
+    """Of a page for all languages, it returns the section for Python."""
+    text = (GUIDES / page).read_text()
+    return text.split("\n## Python\n")[1].split("\n## ")[0] if page.startswith("../") else text
 
 
 @pytest.fixture(scope="module")
@@ -39,10 +47,10 @@ def programs(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return programs
 
 
-@pytest.mark.parametrize("page", [page.name for page in sorted(GUIDES.iterdir()) if "```console" in page.read_text()])
+@pytest.mark.parametrize("page", PAGES)
 def test_guide(page: str, programs: Path, wheel: Path, tmp_path: Path) -> None:
     ports = {written: str(free_port()) for written in ("7400", "8000", "8001")}
-    text = re.sub(r"\b(7400|800[01])\b", lambda port: ports[port[0]], (GUIDES / page).read_text())
+    text = re.sub(r"\b(7400|800[01])\b", lambda port: ports[port[0]], text_of(page))
     environment = {
         **os.environ,
         "PATH": f"{programs}:{os.environ['PATH']}",
