@@ -11,13 +11,18 @@ const store = await startStore();
 const redisPort = await startRedis();
 await packedPackage();
 
-for (const name of readdirSync(GUIDES)) {
-  const sections = [...sectionsOf(name)].filter(([title]) => !HEAVY_RECIPES.includes(title));
+/** The page on outgoing calls has a section for each language. */
+const OUTGOING = "../outgoing.md";
+
+for (const name of [...readdirSync(GUIDES), OUTGOING]) {
+  const isRun = (title: string) => (name === OUTGOING ? title === "TypeScript" : !HEAVY_RECIPES.includes(title));
+  const sections = [...sectionsOf(name)].filter(([title]) => isRun(title));
   // The example of a test needs a project, and the guide of the client makes one.
   if (name === "client.md") sections.push(["", sectionsOf("../testing.md").get("TypeScript") ?? assert.fail()]);
   const text = sections.map(([, section]) => section).join("");
-  if (!text.includes("```console")) continue;
+  if (!text.includes("```console") && name !== OUTGOING) continue;
   test(`the guide ${name} runs as written`, async () => {
+    assert.ok(text.includes("```console"), "the page has no commands");
     const [project, port] = [temporaryFolder(), (await closedAddress()).split(":")[1] ?? ""];
     const page = text
       .replaceAll("127.0.0.1:7400", store.address)
@@ -44,7 +49,7 @@ test("the package has no dependency, and both builds load and work together", as
   const program = `
     const cjs = require("holdfast-client");
     import("holdfast-client").then(async (esm) => {
-      for (const entry of ["express", "fastify", "hono", "web", "fetch", "bullmq", "receipts", "testing"]) {
+      for (const entry of ["express", "fastify", "hono", "web", "fetch", "actions", "bullmq", "receipts", "testing"]) {
         const names = (module) => Object.keys(module).sort().join();
         const name = "holdfast-client/" + entry;
         require("node:assert").equal(names(require(name)), names(await import(name)));
