@@ -16,6 +16,7 @@ _SUCCESS: dict[str, Object] = {
     "checkpoint": {"outcome": "checkpointed"},
     "complete": {"outcome": "completed", "recorded": "answer", "expires_at_unix_ms": 4_000_000_000_000},
 }
+_SHORTEST_LEASE_MS = 50
 _ENDLESS: Object = {"start_within_ms": 60_000, "finish_within_ms": 60_000, "lease_ms": 60_000}
 
 
@@ -118,6 +119,19 @@ def _forgets(does: str) -> Bug:
     return Bug(does, call=_released_instead, reply=reply)
 
 
+def _stores_failures(does: str, status: int) -> Bug:
+    """An outcome is stored in place of ending the lease."""
+
+    def call(name: str, body: Object) -> tuple[str, None] | None:
+        if name != "extend" or body["lease_ms"] > _SHORTEST_LEASE_MS:
+            return None
+        del body["lease_ms"]
+        body["envelope"] = {"status": status, "headers": [], "body_base64": ""}
+        return "complete", None
+
+    return Bug(does, call=call)
+
+
 def _as_text(envelope: Object) -> None:
     text = base64.b64decode(envelope["body_base64"]).decode(errors="replace")
     envelope["body_base64"] = base64.b64encode(text.encode()).decode()
@@ -208,6 +222,7 @@ BUGS: dict[str, Bug] = {
     "long-request": _mount("ignores the limit of requests", "plain"),
     "long-encoded-request": _call("hides that a request is partial", "reserve", lambda c: c["request"].pop("partial")),
     "broken-request": Bug("executes the part of a body that arrived", request=_cut_short),
+    "broken-upload": _stores_failures("stores the 400 for a body that broke", 400),
     "slow-request": _mount("ignores the time limit of requests", "plain"),
     "memory": _mount("ignores the memory limit", "plain"),
     "eviction": _mount("lets a slow request keep its memory", "plain"),
@@ -232,6 +247,8 @@ BUGS: dict[str, Bug] = {
     "released-statuses": _contract("stores every 4xx", statuses=list(range(200, 500))),
     "redirect-repeated": _stored("stores a redirect without its address", _without_header("location")),
     "failure-flagged": _mount("takes a 5xx for proof that nothing ran", "releasing"),
+    "grpc-web-failure": _stores_failures("takes the 200 for a success", 200),
+    "grpc-web-replay": _stored("does not store grpc-status", _without_header("grpc-status")),
     "failure-repeated": _outcome("lets every failed attempt lapse", "granted", attempt=1),
     "failure-released": _mount("ignores on_failure = release", "plain"),
     "failure-lapses": _contract("releases after a 5xx under hold", on_lapse="regrant"),

@@ -101,10 +101,12 @@ def build_answer(written: Object, mark: str, path_of_gate: Callable[[str], str])
 
 
 def build_body(written: str | Object, mark: str) -> bytes:
-    """Returns a body: a text, `random` bytes, or a JSON object of `size` bytes that ends with `end`."""
+    """Returns a body: a text, `base64` or `random` bytes, or a JSON object of `size` bytes that ends with `end`."""
     if isinstance(written, str):
         return written.encode()
-    known_members(written, ("random", "size", "end"))
+    known_members(written, ("base64", "random", "size", "end"))
+    if "base64" in written:
+        return base64.b64decode(written["base64"])
     if "random" in written:
         return random.Random(mark).randbytes(written["random"])
     start, end = f'{{"effect":"{mark}","padding":"', f'{written.get("end", "")}"}}'

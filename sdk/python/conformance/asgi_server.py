@@ -14,7 +14,7 @@ from scripted import Json
 from starlette.applications import Starlette
 from starlette.datastructures import Headers
 from starlette.middleware.gzip import GZipMiddleware
-from starlette.requests import Request
+from starlette.requests import ClientDisconnect, Request
 from starlette.responses import JSONResponse, Response, StreamingResponse
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
@@ -113,7 +113,12 @@ class Service:
     async def _scripted(self, request: Request) -> Response:
         query: bytes = request.scope["query_string"]
         target = (request.scope["raw_path"] + (b"?" + query if query else b"")).decode()
-        report = scripted.effect(request.headers.get("conformance-case"), request.method, target, await request.body())
+        try:
+            body = await request.body()
+        except ClientDisconnect:
+            # As FastAPI does for a body that it parses.
+            return Response(status_code=400)
+        report = scripted.effect(request.headers.get("conformance-case"), request.method, target, body)
         script = await self._ask("/effect", report)
         if (checkpoint := scripted.checkpoint(script)) and (execution := current_execution()):
             await execution.acheckpoint(checkpoint)

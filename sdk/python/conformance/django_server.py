@@ -65,6 +65,9 @@ def serve(target: str, config: Json) -> None:
         return JsonResponse(service.recover(service.tenant(request.META)))
 
     def handle(request: HttpRequest) -> HttpResponseBase:
+        # Django returns a body that was cut short without an error.
+        if len(request.body) < int(request.headers.get("content-length") or 0):
+            return HttpResponse(status=400)
         script, body = service.execute(request.META, request.body)
         response = HttpResponse(body) if isinstance(body, bytes) else StreamingHttpResponse(body)
         response.status_code = script["status"]

@@ -31,6 +31,9 @@ def bare() -> tuple[Json, int]:
 
 def mounted(service: Service, mount: Json) -> flask.Flask:
     def handle(path: str) -> flask.Response:
+        # Under gunicorn, Flask returns a body that was cut short without an error.
+        if len(flask.request.get_data()) < (flask.request.content_length or 0):
+            flask.abort(400)
         script, body = service.execute(flask.request.environ, flask.request.get_data())
         response = flask.Response(body, script["status"], [tuple(line) for line in script["headers"]])
         if not any(name.lower() == "content-type" for name, _ in script["headers"]):
