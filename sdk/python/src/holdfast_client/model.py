@@ -318,6 +318,8 @@ class Contract:
     fingerprint_headers: frozenset[str]
     path_prefixes: tuple[str, ...] = ()
     """If method and path of a request begin with one of these, their policy may hold the key."""
+    client_header: str = ""
+    """The request header that names the client and its version, in lower case. Empty: `User-Agent`."""
 
 
 @dataclass(frozen=True, slots=True)

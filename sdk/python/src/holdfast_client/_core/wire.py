@@ -201,6 +201,7 @@ def contract(answer: Json) -> model.Contract:
         max_body_bytes=int(answer["max_body_bytes"]),
         fingerprint_headers=frozenset(name.lower() for name in answer["fingerprint_headers"]),
         path_prefixes=tuple(answer.get("path_prefixes", ())),
+        client_header=(answer.get("client_header") or "").lower(),
     )
 
 

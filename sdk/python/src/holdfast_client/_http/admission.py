@@ -87,9 +87,10 @@ def endpoint_name(method: str, path: str) -> str:
     return f"{re.sub(r'[^ -~]', '?', name[:180])}#{hashlib.sha256(name.encode()).hexdigest()}"
 
 
-def product(headers: Headers) -> str:
-    """Returns the first product of `User-Agent`, such as `acme-pay/2.3.1`."""
-    agent = header(headers, "user-agent") or ""
+def product(headers: Headers, client_header: str = "") -> str:
+    """Returns the first product, such as `acme-pay/2.3.1`, of the header that a policy names, or of `User-Agent`."""
+    named = (header(headers, client_header) or "").strip(" \t") if client_header else ""
+    agent = named or header(headers, "user-agent") or ""
     return next(iter(agent.split()), "")[:64] if re.fullmatch(r"[\t -~]*", agent) else ""
 
 

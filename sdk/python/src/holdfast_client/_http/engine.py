@@ -248,7 +248,7 @@ class Admitted:
             self.endpoint.name,
             rules.given.lease,
             wait,
-            product(head.headers),
+            product(head.headers, rules.client_header),
             fails_closed=not rules.fails_open,
         )
 

@@ -30,7 +30,7 @@ class RequestCount:
         self, reporter: Reporter, head: Head, tenant: str, endpoint: str, rules: EffectiveRules, key: FoundKey
     ) -> None:
         self._reporter = reporter
-        self._source = source_of(tenant, endpoint, product(head.headers))
+        self._source = source_of(tenant, endpoint, product(head.headers, rules.client_header))
         self.is_observed = rules.stage == "observe"
         self._has_verdict = False
         self.is_comparing = key is None

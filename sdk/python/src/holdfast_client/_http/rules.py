@@ -149,6 +149,7 @@ class EffectiveRules:
         self.window = _first(rules.retention, known.retention)
         self.max_response_bytes = _first(rules.max_response_bytes, known.max_body_bytes)
         self.fingerprint_headers = contract.fingerprint_headers if contract else None
+        self.client_header = known.client_header
         releases_failures = rules.on_failure == "release" if rules.on_failure else self.regrants
         self.after_failure: Disposition = "released" if releases_failures else "lapses"
         of_profile = _STRIPE_STATUSES if rules.profile == "stripe" else _DEFAULT_STATUSES
