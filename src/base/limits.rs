@@ -502,7 +502,7 @@ pub const MAX_FORWARD_MESSAGE_BYTES: usize = 1024 * 1024;
 /// Tenants whose rate of new keys a node counts. A tenant is removed as soon as its allowance is full again, after a
 /// second or a few. Beyond the limit, tenants that are not counted yet are not limited.
 pub const MAX_TENANT_RATES: usize = 100_000;
-/// Endpoints and clients of all tenants whose rates of new keys a node counts: each costs about 150 bytes. Beyond the
+/// Endpoints, clients and scopes of all tenants whose rates of new keys a node counts: each costs about 150 bytes. Beyond the
 /// limit, those that are not counted yet are limited by their tenant's rate only.
 pub const MAX_ENDPOINT_AND_CLIENT_RATES: usize = 200_000;
 /// Endpoints of one tenant whose rates of new keys a node counts: clients must not use up the places of endpoints.
@@ -510,6 +510,9 @@ pub const MAX_ENDPOINT_RATES_PER_TENANT: usize = 1_000;
 /// Clients of one tenant whose rates of new keys a node counts, and each client once more for each of its endpoints: a
 /// client that invents names must not use up the places of other tenants.
 pub const MAX_CLIENT_RATES_PER_TENANT: usize = 10_000;
+/// Scopes of one tenant whose rates of new keys a node counts. Only those with a new key in the last seconds take a
+/// place, so this is not the number of a tenant's users.
+pub(crate) const MAX_SCOPE_RATES_PER_TENANT: usize = 50_000;
 
 /// Clients of an endpoint whose use of keys a node monitors, 64 bytes each. A client has one place, so few are monitored
 /// at a time.

@@ -232,6 +232,7 @@ const fn limit_name(limit: Limit) -> &'static str {
         Limit::ClientRate => "client-rate",
         Limit::EndpointRate => "endpoint-rate",
         Limit::EndpointClientRate => "endpoint-client-rate",
+        Limit::EndpointScopeRate => "endpoint-scope-rate",
     }
 }
 
@@ -271,7 +272,8 @@ mod tests {
                 | Limit::TenantRate
                 | Limit::ClientRate
                 | Limit::EndpointRate
-                | Limit::EndpointClientRate => "rate-limited",
+                | Limit::EndpointClientRate
+                | Limit::EndpointScopeRate => "rate-limited",
             };
             assert_eq!(Refusal::limited(limit_name(limit).to_owned(), None, 0).code(), expected);
         }

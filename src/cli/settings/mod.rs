@@ -176,8 +176,8 @@ pub(crate) struct Settings {
     pub(crate) fingerprint_version: Option<u64>,
 
     /// Version with which a new cluster starts; the lowest among its founders counts. Nodes can return to
-    /// Holdfast 0.1.0 with 10, to 0.2.0 with 11, to 0.3.0 with 12, to 0.4.0 with 13, and to 0.5.0 with 14, until
-    /// `holdfast ctl upgrade finish`. It has no effect on an existing cluster.
+    /// Holdfast 0.1.0 with 10, to 0.2.0 with 11, to 0.3.0 with 12, to 0.4.0 with 13, to 0.5.0 with 14, and to 0.6.0
+    /// or 0.7.0 with 15, until `holdfast ctl upgrade finish`. It has no effect on an existing cluster.
     #[arg(long, env = "HOLDFAST_INITIAL_VERSION", hide_env_values = true, value_name = "VERSION")]
     pub(crate) initial_version: Option<u64>,
 

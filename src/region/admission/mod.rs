@@ -113,7 +113,8 @@ impl Admission {
             return Ok(AdmissionDecision::Admitted(pending));
         }
         let subject = rate_limit::RateSubject { tenant, endpoint, client: &call.client_version };
-        Ok(match self.rates.admit(subject, &caps.rates(), self.partition_share(), clock::monotonic()) {
+        let scope = call.key.key.scope_prefix();
+        Ok(match self.rates.admit(subject, scope, &caps.rates(), self.partition_share(), clock::monotonic()) {
             Ok(()) => {
                 pending.iter().for_each(PendingKeyGuard::mark_rate_checked);
                 AdmissionDecision::Admitted(pending)

@@ -94,13 +94,18 @@ impl KeyLimits {
         rate_limit::RateCaps {
             tenant: rate(self.tenant.keys_per_second, self.tenant.keys_per_second_per_client),
             endpoint: rate(self.endpoint.keys_per_second, self.endpoint.keys_per_second_per_client),
+            per_scope: self.endpoint.keys_per_second_per_scope,
         }
     }
 
     /// Whether any rate is limited.
     pub(crate) fn has_rate_limit(&self) -> bool {
         let TenantLimits { keys_per_second, keys_per_second_per_client, .. } = self.tenant;
-        let of_endpoint = [self.endpoint.keys_per_second, self.endpoint.keys_per_second_per_client];
+        let of_endpoint = [
+            self.endpoint.keys_per_second,
+            self.endpoint.keys_per_second_per_client,
+            self.endpoint.keys_per_second_per_scope,
+        ];
         [keys_per_second, keys_per_second_per_client].iter().chain(&of_endpoint).any(Option::is_some)
     }
 
@@ -158,7 +163,8 @@ fn refuse(limit: Limit, caps: &KeyLimits) -> AdmissionDecision<'static> {
         | Limit::TenantRate
         | Limit::ClientRate
         | Limit::EndpointRate
-        | Limit::EndpointClientRate => None,
+        | Limit::EndpointClientRate
+        | Limit::EndpointScopeRate => None,
     };
     let quota = keys.map(|amount| Quota { amount, window_s: None });
     AdmissionDecision::Refused { limit, quota, retry_after: QUOTA_RETRY_AFTER }
@@ -191,6 +197,7 @@ pub(crate) const fn metric_label(limit: Limit) -> metrics::Limit {
         Limit::ClientRate => metrics::Limit::ClientRate,
         Limit::EndpointRate => metrics::Limit::EndpointRate,
         Limit::EndpointClientRate => metrics::Limit::EndpointClientRate,
+        Limit::EndpointScopeRate => metrics::Limit::EndpointScopeRate,
     }
 }
 

@@ -1,5 +1,5 @@
-//! Rate limits: how many new keys a second a tenant, an endpoint and a client may have. The leader of a key checks them
-//! before it proposes a first grant. Replays, completions and grants of known keys are never limited.
+//! Rate limits: how many new keys a second a tenant, an endpoint, a client and a scope may have. The leader of a key
+//! checks them before it proposes a first grant. Replays, completions and grants of known keys are never limited.
 //!
 //! **What is exact.** All rates are behind one mutex. A key is checked against every cap first, and counted by all of
 //! them or by none: nothing is ever given back. However many threads call, a node admits no key more than its share
@@ -25,6 +25,8 @@
 //! Not here: quotas of records and bytes, which are counted from what is stored; which caps apply to a key.
 
 mod bucket;
+#[cfg(test)]
+mod scope_tests;
 #[cfg(test)]
 mod tests;
 
@@ -75,6 +77,8 @@ pub(crate) struct RateCaps {
     pub tenant: KeyRate,
     /// Over the endpoint, for this tenant.
     pub endpoint: KeyRate,
+    /// Of each scope, over the endpoint.
+    pub per_scope: Option<u64>,
 }
 
 /// The share of a region's keys that this node receives: it leads `led` of `of` partitions.
@@ -87,7 +91,7 @@ pub(crate) struct PartitionShare {
     pub of: PartitionCount,
 }
 
-/// One of the four caps.
+/// One of the caps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RateCap {
     /// Keys of the tenant.
@@ -98,6 +102,8 @@ pub(crate) enum RateCap {
     Endpoint,
     /// Keys of one client of the endpoint, for one tenant.
     EndpointClient,
+    /// Keys of one scope of the endpoint, for one tenant.
+    EndpointScope,
 }
 
 /// A refusal: no key was counted. If several caps refuse, it is the one that refuses for longest.
@@ -120,6 +126,7 @@ pub(crate) const fn limit(cap: RateCap) -> Limit {
         RateCap::TenantClient => Limit::ClientRate,
         RateCap::Endpoint => Limit::EndpointRate,
         RateCap::EndpointClient => Limit::EndpointClientRate,
+        RateCap::EndpointScope => Limit::EndpointScopeRate,
     }
 }
 
@@ -127,10 +134,11 @@ pub(crate) const fn limit(cap: RateCap) -> Limit {
 #[derive(Clone, Copy, Debug)]
 struct TableLimits {
     tenants: usize,
-    /// Endpoints and clients, of all tenants.
+    /// Endpoints, clients and scopes, of all tenants.
     names: usize,
     endpoints_per_tenant: usize,
     clients_per_tenant: usize,
+    scopes_per_tenant: usize,
 }
 
 const TABLE_LIMITS: TableLimits = TableLimits {
@@ -138,6 +146,7 @@ const TABLE_LIMITS: TableLimits = TableLimits {
     names: limits::MAX_ENDPOINT_AND_CLIENT_RATES,
     endpoints_per_tenant: limits::MAX_ENDPOINT_RATES_PER_TENANT,
     clients_per_tenant: limits::MAX_CLIENT_RATES_PER_TENANT,
+    scopes_per_tenant: limits::MAX_SCOPE_RATES_PER_TENANT,
 };
 
 /// The rates of new keys that this node counts.
@@ -151,13 +160,15 @@ pub(crate) struct KeyRateLimiter {
 struct RateTable {
     limits: TableLimits,
     tenants: HashMap<u64, TenantRates>,
-    /// The number of endpoints and clients of all tenants.
+    /// The number of endpoints, clients and scopes of all tenants.
     names: usize,
     /// The latest time of any call: threads read the clock before they get the mutex.
     latest: Monotonic,
     swept_at: Monotonic,
     /// For keys that are not counted by all of their caps, for lack of room.
     full_log: LogThrottle,
+    /// For keys that have no scope, although their policy limits each scope.
+    unscoped_log: LogThrottle,
 }
 
 #[derive(Debug, Default)]
@@ -166,6 +177,8 @@ struct TenantRates {
     endpoints: HashMap<u64, Bucket>,
     /// Clients of the tenant, and clients of its endpoints.
     clients: HashMap<u64, Bucket>,
+    /// Apart from the clients, whose places many users would otherwise take.
+    scopes: HashMap<u64, Bucket>,
 }
 
 /// A cap that applies to a key, and which bucket counts it.
@@ -183,6 +196,7 @@ enum BucketId {
     Own,
     Endpoint(u64),
     Client(u64),
+    Scope(u64),
 }
 
 impl Default for KeyRateLimiter {
@@ -201,23 +215,28 @@ impl KeyRateLimiter {
             latest: start,
             swept_at: start,
             full_log: LogThrottle::new(LOG_WINDOW),
+            unscoped_log: LogThrottle::new(LOG_WINDOW),
         };
         Self { hasher: RandomState::new(), table: Mutex::new(table) }
     }
 
-    /// Counts a new key, if every cap allows it. `now` is a reading of [`crate::base::clock::monotonic`]; an earlier one than
-    /// another thread's counts as that one.
+    /// Counts a new key, if every cap allows it. `scope` is that of the key, if it has one. `now` is a reading of
+    /// [`crate::base::clock::monotonic`]; an earlier one than another thread's counts as that one.
     ///
     /// # Errors
     /// The cap that refuses. Then no cap has counted the key.
     pub(crate) fn admit(
         &self,
         who: RateSubject<'_>,
+        scope: Option<&str>,
         caps: &RateCaps,
         share: PartitionShare,
         now: Monotonic,
     ) -> Result<(), RateExceeded> {
-        let caps = self.applied_caps(who, caps, share);
+        if caps.per_scope.is_some() && scope.is_none() {
+            self.warn_of_unscoped_key(who);
+        }
+        let caps = self.applied_caps(who, scope, caps, share);
         if caps.is_empty() {
             return Ok(());
         }
@@ -233,14 +252,32 @@ impl KeyRateLimiter {
         Ok(())
     }
 
-    fn applied_caps(&self, who: RateSubject<'_>, caps: &RateCaps, share: PartitionShare) -> Vec<AppliedCap> {
-        let RateCaps { tenant, endpoint } = *caps;
+    /// Such keys are not counted together: one user's storm would then refuse the payments of all others.
+    fn warn_of_unscoped_key(&self, RateSubject { tenant, endpoint, .. }: RateSubject<'_>) {
+        if let Some(keys) = self.table.lock().unwrap_or_else(PoisonError::into_inner).unscoped_log.count() {
+            tracing::warn!(
+                %tenant, %endpoint, keys,
+                "keys_per_second_per_scope does not limit keys without a scope: set a scope in the middleware or gateway"
+            );
+        }
+    }
+
+    fn applied_caps(
+        &self,
+        who: RateSubject<'_>,
+        scope: Option<&str>,
+        caps: &RateCaps,
+        share: PartitionShare,
+    ) -> Vec<AppliedCap> {
+        let RateCaps { tenant, endpoint, per_scope } = *caps;
         let client_of_endpoint = self.hasher.hash_one((who.endpoint, who.client));
+        let scope_of_endpoint = self.hasher.hash_one((who.endpoint, scope));
         let all = [
             (RateCap::Tenant, tenant.keys_per_second, BucketId::Own),
             (RateCap::TenantClient, tenant.per_client, BucketId::Client(self.hasher.hash_one(who.client))),
             (RateCap::Endpoint, endpoint.keys_per_second, BucketId::Endpoint(self.hasher.hash_one(who.endpoint))),
             (RateCap::EndpointClient, endpoint.per_client, BucketId::Client(client_of_endpoint)),
+            (RateCap::EndpointScope, scope.and(per_scope), BucketId::Scope(scope_of_endpoint)),
         ];
         let applied = all.into_iter().filter_map(|(cap, rate, bucket)| {
             let keys_per_second = rate?;
@@ -261,7 +298,9 @@ impl RateTable {
             self.tenants.retain(|_, tenant| {
                 tenant.endpoints.retain(|_, bucket| !bucket.is_full(now));
                 tenant.clients.retain(|_, bucket| !bucket.is_full(now));
-                let kept = tenant.endpoints.len().saturating_add(tenant.clients.len());
+                tenant.scopes.retain(|_, bucket| !bucket.is_full(now));
+                let kept =
+                    tenant.endpoints.len().saturating_add(tenant.clients.len()).saturating_add(tenant.scopes.len());
                 names = names.saturating_add(kept);
                 kept > 0 || !tenant.own.is_full(now)
             });
@@ -311,6 +350,7 @@ impl TenantRates {
             BucketId::Own => Some(&mut self.own),
             BucketId::Endpoint(name) => self.endpoints.get_mut(&name),
             BucketId::Client(name) => self.clients.get_mut(&name),
+            BucketId::Scope(name) => self.scopes.get_mut(&name),
         }
     }
 
@@ -320,6 +360,7 @@ impl TenantRates {
             BucketId::Own => return false,
             BucketId::Endpoint(name) => (&mut self.endpoints, name, limits.endpoints_per_tenant),
             BucketId::Client(name) => (&mut self.clients, name, limits.clients_per_tenant),
+            BucketId::Scope(name) => (&mut self.scopes, name, limits.scopes_per_tenant),
         };
         let has_room = buckets.len() < most;
         if has_room {

@@ -12,6 +12,7 @@
 //! | 13 | 0.4.0 | an accepted jump of the clock shortens no retention; presumed grants; the time of an erasure in its audit entry; moves of tenants |
 //! | 14 | 0.5.0 | ended records are stored by their expiry; policies that store cookies |
 //! | 15 | 0.6.0 | a saga's checkpoints have an order |
+//! | 16 | 0.8.0 | policies that name the client's header, or limit the rate of a scope |
 
 use std::fmt;
 
@@ -27,7 +28,7 @@ impl ClusterVersion {
     /// The first version whose nodes store ended records by their expiry.
     pub const RECORDS_BY_EXPIRY: Self = Self(14);
     /// The newest version that this program knows.
-    pub const NEWEST: Self = Self(15);
+    pub const NEWEST: Self = Self(16);
 
     /// Whether nodes keep their Raft log in segment files.
     #[must_use]
@@ -69,6 +70,11 @@ impl ClusterVersion {
     #[must_use]
     pub const fn has_saga_stages(self) -> bool {
         self.0 >= 15
+    }
+
+    /// Whether every node parses the fields `client_header` and `limits.keys_per_second_per_scope` of a policy.
+    pub(crate) const fn has_caller_fields(self) -> bool {
+        self.0 >= 16
     }
 
     /// Whether a Claim may take keys whose outcome is not unknown.

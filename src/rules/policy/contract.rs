@@ -45,6 +45,8 @@ pub struct Contract {
     pub retention_ms: u64,
     /// How long callers retry, in milliseconds, if the policy states it.
     pub retry_window_ms: Option<u64>,
+    /// The request header that names the client, in lower case; `None` for `User-Agent`.
+    pub(crate) client_header: Option<String>,
     /// Which parts of a request the fingerprint covers.
     pub selection: Selection,
     /// The statuses of responses that are stored.
@@ -82,6 +84,7 @@ impl Contract {
         let lease_ms = check.span("lease", document.lease, &lease_bounds).and_then(|ms| u32::try_from(ms).ok());
         let retention_ms = check.span("retention", document.retention, &limits::RETENTION_MS);
         let retry_window_ms = check.span("retry_window", document.retry_window, &limits::RETENTION_MS);
+        let client_header = check.client_header(document.client_header.as_slice());
         let selection = check.selection(&document.fingerprint);
         let ResponseFields {
             statuses,
@@ -115,6 +118,7 @@ impl Contract {
                 lease_ms: lease_ms?,
                 retention_ms: retention_ms?,
                 retry_window_ms,
+                client_header,
                 selection: selection?,
                 statuses: stored,
                 headers,
@@ -198,11 +202,21 @@ impl Check {
     }
 
     fn limits(&mut self, limits: &Limits) {
-        let Limits { keys_per_second, keys_per_second_per_client, max_keys, max_bytes } = limits;
+        let Limits { keys_per_second, keys_per_second_per_client, keys_per_second_per_scope, max_keys, max_bytes } =
+            limits;
         self.count("limits.keys_per_second", *keys_per_second, &limits::KEYS_PER_SECOND);
         self.count("limits.keys_per_second_per_client", *keys_per_second_per_client, &limits::KEYS_PER_SECOND);
+        self.count("limits.keys_per_second_per_scope", *keys_per_second_per_scope, &limits::KEYS_PER_SECOND);
         self.count("limits.max_keys", *max_keys, &limits::QUOTA_KEYS);
         self.count("limits.max_bytes", *max_bytes, &limits::QUOTA_BYTES);
+    }
+
+    /// The value becomes a label of metrics and is logged, so it must not be a secret.
+    fn client_header(&mut self, written: &[String]) -> Option<String> {
+        const SECRETS: [&str; 6] =
+            ["authorization", "proxy-authorization", "cookie", "x-api-key", "api-key", "idempotency-key"];
+        let why = "would appear in metrics and logs: name a header that has only the client's name and version";
+        self.headers("client_header", written, |name| SECRETS.contains(&name), why).pop_first()
     }
 
     fn selection(&mut self, fields: &FingerprintFields) -> Option<Selection> {

@@ -123,6 +123,10 @@ pub fn shortened(before: &Contract, now: &Contract) -> Vec<&'static str> {
             "limits.keys_per_second_per_client",
             fewer(before.limits.keys_per_second_per_client, now.limits.keys_per_second_per_client),
         ),
+        (
+            "limits.keys_per_second_per_scope",
+            fewer(before.limits.keys_per_second_per_scope, now.limits.keys_per_second_per_scope),
+        ),
         ("limits.max_keys", fewer(before.limits.max_keys, now.limits.max_keys)),
         ("limits.max_bytes", fewer(before.limits.max_bytes, now.limits.max_bytes)),
     ];
@@ -218,7 +222,8 @@ mod tests {
         let weak = "[policy.a]\nendpoints = [\"x\"]\nseverity = \"low\"\nstage = \"off\"\nlease = \"1s\"\n\
                     response = { statuses = [\"200\"], headers = [], max_body_bytes = 1, outcome_only = true, \
                     leave_out = [\"/a\"], leave_out_headers = [\"a\"] }\n\
-                    limits = { keys_per_second = 1, keys_per_second_per_client = 1, max_keys = 1, max_bytes = 1024 }\n";
+                    limits = { keys_per_second = 1, keys_per_second_per_client = 1, keys_per_second_per_scope = 1, \
+                    max_keys = 1, max_bytes = 1024 }\n";
         let strong = "[policy.a]\nendpoints = [\"x\"]\nseverity = \"critical\"\n";
         let all = diff(&set(strong), &set(weak));
         let shorter: Vec<&str> = all
@@ -227,7 +232,7 @@ mod tests {
             .filter(|field| field.shortens)
             .map(|field| field.field)
             .collect();
-        assert_eq!(shorter.len(), 17, "{shorter:?}");
+        assert_eq!(shorter.len(), 18, "{shorter:?}");
         assert!(shorter.iter().all(|field| FIELDS.contains(field)));
         let back = diff(&set(weak), &set(strong)).into_iter().flat_map(|change| change.fields);
         let stores_more: Vec<&str> = back.filter(|field| field.shortens).map(|field| field.field).collect();

@@ -81,6 +81,12 @@ pub struct Document {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub exempt: Option<BTreeMap<ChecklistRow, Exemption>>,
 
+    /// The request header that names the client and its version, such as `x-app-version`, for metrics and for the rate of
+    /// a client. If omitted, or if a request lacks it: `User-Agent`, which is the same in all browsers
+    #[schemars(length(min = 1, max = limits::MAX_HEADER_NAME_BYTES))]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub client_header: Option<String>,
+
     /// Which parts of a request the fingerprint covers
     #[serde(default)]
     pub fingerprint: FingerprintFields,
@@ -175,6 +181,11 @@ pub struct Limits {
     #[schemars(range(min = *limits::KEYS_PER_SECOND.start(), max = *limits::KEYS_PER_SECOND.end()))]
     pub keys_per_second_per_client: Option<u64>,
 
+    /// New keys per second and scope, such as an authenticated user. Keys without a scope are not counted
+    #[schemars(range(min = *limits::KEYS_PER_SECOND.start(), max = *limits::KEYS_PER_SECOND.end()))]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub keys_per_second_per_scope: Option<u64>,
+
     /// Maximum number of stored keys
     #[schemars(range(min = *limits::QUOTA_KEYS.start(), max = *limits::QUOTA_KEYS.end()))]
     pub max_keys: Option<u64>,
@@ -194,7 +205,7 @@ pub struct CompletePolicy {
 }
 
 /// The fields of a contract, in display order. `endpoints` and `tenants` are not among them: they select who gets it.
-pub const FIELDS: [&str; 28] = [
+pub const FIELDS: [&str; 30] = [
     "severity",
     "stage",
     "consistency",
@@ -203,6 +214,7 @@ pub const FIELDS: [&str; 28] = [
     "lease",
     "retention",
     "retry_window",
+    "client_header",
     "fingerprint.headers",
     "fingerprint.keep",
     "fingerprint.leave_out",
@@ -217,6 +229,7 @@ pub const FIELDS: [&str; 28] = [
     "response.leave_out_headers",
     "limits.keys_per_second",
     "limits.keys_per_second_per_client",
+    "limits.keys_per_second_per_scope",
     "limits.max_keys",
     "limits.max_bytes",
     "owner",
@@ -226,7 +239,7 @@ pub const FIELDS: [&str; 28] = [
 ];
 
 impl Document {
-    /// The defaults of a severity. `retry_window`, the limits and the fields from `owner` on have none.
+    /// The defaults of a severity. `retry_window`, `client_header`, the limits and the fields from `owner` on have none.
     ///
     /// Severities differ in the possible cost of a double execution (docs/reference/policies.md). All other defaults
     /// are the same.
@@ -254,6 +267,7 @@ impl Document {
             justification: None,
             callers: None,
             exempt: None,
+            client_header: None,
             fingerprint: FingerprintFields { headers: texts(&["content-type"]), ..FingerprintFields::default() },
             response: ResponseFields {
                 statuses: texts(&["2xx", "3xx", "4xx"]),
@@ -318,6 +332,7 @@ impl Document {
             justification: self.justification.or(other.justification),
             callers: self.callers.or(other.callers),
             exempt: self.exempt.or(other.exempt),
+            client_header: self.client_header.or(other.client_header),
             fingerprint: FingerprintFields {
                 headers: self.fingerprint.headers.or(other.fingerprint.headers),
                 keep: self.fingerprint.keep.or(other.fingerprint.keep),
@@ -340,6 +355,10 @@ impl Document {
                     .limits
                     .keys_per_second_per_client
                     .or(other.limits.keys_per_second_per_client),
+                keys_per_second_per_scope: self
+                    .limits
+                    .keys_per_second_per_scope
+                    .or(other.limits.keys_per_second_per_scope),
                 max_keys: self.limits.max_keys.or(other.limits.max_keys),
                 max_bytes: self.limits.max_bytes.or(other.limits.max_bytes),
             },
@@ -416,10 +435,11 @@ mod tests {
             "fail": "closed", "on_lapse": "hold", "lease": "1s", "retention": "2d", "retry_window": "1d", "owner": "o",
             "justification": "j", "fingerprint": { "headers": ["h"], "keep": ["/a"], "leave_out": ["/b"], "keep_query": ["a"],
                 "leave_out_query": ["b"] },
-            "callers": "services", "exempt": { "key": { "reason": "r", "until": "2027-03-31" } },
+            "client_header": "x-app", "callers": "services", "exempt": { "key": { "reason": "r", "until": "2027-03-31" } },
             "response": { "statuses": ["200"], "skip_statuses": ["201"], "headers": ["x"], "max_body_bytes": 1,
                 "outcome_only": true, "leave_out": ["/a"], "leave_out_headers": ["y"] },
-            "limits": { "keys_per_second": 1, "keys_per_second_per_client": 1, "max_keys": 1, "max_bytes": 1024 },
+            "limits": { "keys_per_second": 1, "keys_per_second_per_client": 1, "keys_per_second_per_scope": 1,
+                "max_keys": 1, "max_bytes": 1024 },
         }))?;
         assert!(all.values().iter().all(|(_, value)| !value.is_null()), "the document above sets every field");
         assert_eq!(all.clone().with_defaults_from(Document::defaults(Severity::Low)), all);

@@ -64,11 +64,13 @@ pub enum Limit {
     EndpointRate,
     /// A client exceeds the rate of new keys that the endpoint's policy allows.
     EndpointClientRate,
+    /// A scope exceeds the rate of new keys that the endpoint's policy allows.
+    EndpointScopeRate,
 }
 
 impl Limit {
     /// All limits.
-    pub const ALL: [Self; 10] = [
+    pub const ALL: [Self; 11] = [
         Self::Attempts,
         Self::TenantKeys,
         Self::TenantBytes,
@@ -79,6 +81,7 @@ impl Limit {
         Self::ClientRate,
         Self::EndpointRate,
         Self::EndpointClientRate,
+        Self::EndpointScopeRate,
     ];
 }
 

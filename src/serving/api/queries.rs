@@ -108,6 +108,7 @@ impl QueryService {
             headers: contract.headers.into_iter().collect(),
             max_body_bytes: contract.max_body_bytes,
             path_prefixes: self.router.region().config().path_prefixes(&tenant, &endpoint)?,
+            client_header: contract.client_header.unwrap_or_default(),
         })
     }
 }

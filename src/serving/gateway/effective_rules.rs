@@ -38,6 +38,9 @@ pub(super) fn rules(
     if let Some(statuses) = contract.own_statuses() {
         rules = rules.with_statuses(statuses.iter().copied());
     }
+    if let Some(name) = contract.client_header.as_deref().and_then(|name| name.parse().ok()) {
+        rules = rules.with_client_header(name);
+    }
     with_route_settings(keys.apply(rules), route)
 }
 

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, Once, PoisonError};
 use holdfast_client::http::{Disposition, Refusal, grpc, product};
 use holdfast_client::layer::{IdempotencyLayer, UpstreamRetries, Verdict};
 use holdfast_client::trace::{TRACEPARENT, TraceContext};
-use http::{HeaderMap, Method, Request, Response, Version};
+use http::{Method, Request, Response, Version};
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use hyper::service::Service;
@@ -103,7 +103,7 @@ async fn handle(handler: Handler, mut request: Request<Incoming>) -> Response<An
     header_filter::remove_reserved(request.headers_mut());
     header_filter::join_cookies(request.headers_mut());
     let script = CrossOriginRequest::from_request(&request);
-    let watched = RequestObserver::new(&shared, &context, request.headers_mut());
+    let watched = RequestObserver::new(&shared, &context, &mut request);
     let upstreams = context.route.client(&shared.proxy.upstreams);
     let is_websocket = header_filter::is_websocket_handshake(request.method(), request.headers());
     if is_websocket && request.version() == Version::HTTP_11 {
@@ -163,7 +163,10 @@ struct RequestObserver {
 
 impl RequestObserver {
     /// Also puts the gateway's span into `traceparent`, so that the store and the service continue below it.
-    fn new(shared: &Arc<GatewayState>, context: &Arc<RequestContext>, headers: &mut HeaderMap) -> Self {
+    fn new(shared: &Arc<GatewayState>, context: &Arc<RequestContext>, request: &mut Request<Incoming>) -> Self {
+        // Reads have no rules, and their many endpoints would displace those of writes from the cache.
+        let rules = (!request.method().is_safe()).then(|| context.rules());
+        let headers = request.headers_mut();
         metrics::add_gateway_in_flight(1);
         let caller = TraceContext::from_headers(headers);
         let (span, own) = Span::entry("request", caller);
@@ -175,7 +178,7 @@ impl RequestObserver {
             state: Arc::clone(shared),
             context: Arc::clone(context),
             started: monotonic(),
-            client_version: product(headers),
+            client_version: rules.map_or_else(|| product(headers), |rules| rules.client_of(headers)),
             key_digest: key.map(|key| KeyDigest::of(&context.config.settings.tenant, key.as_bytes())),
             span,
             is_answered: false,

@@ -101,6 +101,10 @@ fn rules(severity: Severity, message: &v1::Contract) -> Option<Rules> {
         .with_fingerprint_headers(&message.fingerprint_headers)
         .with_headers(&message.headers)
         .ok()?;
+    let rules = match message.client_header.parse() {
+        Ok(name) => rules.with_client_header(name),
+        Err(_) => rules,
+    };
     Some(match &message.statuses {
         Some(named) => rules.with_statuses(named.statuses.iter().filter_map(|status| u16::try_from(*status).ok())),
         None => rules,

@@ -149,6 +149,7 @@ pub struct Rules {
     profile: Profile,
     key_source: KeySource,
     scope_header: Option<HeaderName>,
+    client_header: Option<HeaderName>,
     fail: FailMode,
     on_lapse: OnLapse,
     on_failure: Option<OnFailure>,
@@ -190,6 +191,7 @@ impl Rules {
             profile: Profile::Default,
             key_source: KeySource::default(),
             scope_header: None,
+            client_header: None,
             fail,
             on_lapse,
             on_failure: None,
@@ -239,6 +241,13 @@ impl Rules {
     #[must_use]
     pub fn with_scope_header(self, name: HeaderName) -> Self {
         Self { scope_header: Some(name), ..self }
+    }
+
+    /// Sets the request header that names the client and its version, as `client_header` of a policy does. Default, and for
+    /// a request that lacks it: `User-Agent`.
+    #[must_use]
+    pub fn with_client_header(self, name: HeaderName) -> Self {
+        Self { client_header: Some(name), ..self }
     }
 
     /// Sets what happens to a request while the store is unavailable. Default: that of the severity.
@@ -380,6 +389,13 @@ impl Rules {
     #[cfg(feature = "tower")]
     pub(crate) fn scope_header(&self) -> Option<&HeaderName> {
         self.scope_header.as_ref()
+    }
+
+    /// Identifies the client of a request for metrics and rates, such as `acme-pay/2.3.1`. Empty if it names none.
+    #[must_use]
+    pub fn client_of(&self, headers: &http::HeaderMap) -> String {
+        let named = self.client_header.as_ref().and_then(|name| super::first_word(headers, name));
+        named.unwrap_or_else(|| super::product(headers))
     }
 
     /// Returns the profile.

@@ -65,6 +65,12 @@ impl IdempotencyKey {
         without_scope(&self.text)
     }
 
+    /// The part of the key that stands for its scope: the same for all keys of one scope. `None` if it has no scope.
+    #[must_use]
+    pub fn scope_prefix(&self) -> Option<&str> {
+        self.text.strip_suffix(self.unscoped()).filter(|prefix| !prefix.is_empty())
+    }
+
     /// Whether the key has a [scope](IdempotencyKey::scoped).
     #[must_use]
     pub fn is_scoped(&self) -> bool {

@@ -77,6 +77,7 @@ async fn a_contract_becomes_rules() -> anyhow::Result<()> {
         headers: vec!["x-charge".to_owned()],
         max_body_bytes: 100,
         fingerprint_headers: vec!["cookie".to_owned()],
+        client_header: "x-app".to_owned(),
         ..v1::Contract::default()
     };
     region.queries(|data| data.contract = message);
@@ -84,6 +85,7 @@ async fn a_contract_becomes_rules() -> anyhow::Result<()> {
     let expected = expected.with_on_lapse(OnLapse::Hold).with_window(Duration::from_secs(5));
     let expected =
         expected.with_fingerprint_headers(["cookie"]).with_max_response_bytes(100).with_headers(["x-charge"])?;
+    let expected = expected.with_client_header("x-app".parse()?);
     let contract = client.contract("shop", "POST /a").await?;
     assert_eq!((contract.policy.as_deref(), contract.rules), (Some("shop POST /a"), expected.clone()));
 

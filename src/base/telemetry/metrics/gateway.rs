@@ -16,7 +16,7 @@ super::catalog::table! {
         REQUESTS = CounterKind, "holdfast_gateway_requests_total" ["route" "verdict"]
             "Requests that had a route, by verdict: that of the layer, passed for requests that the layer does not handle, the code of the gateway's own response, or caller-gone. The number of label sets is limited.";
         CLIENT_REQUESTS = CounterKind, "holdfast_gateway_client_requests_total" ["client_version" "verdict"]
-            "The same requests, by the first product of the client's User-Agent. The number of label sets is limited.";
+            "The same requests, by the first word of the client's User-Agent, or of the policy's client_header. The number of label sets is limited.";
         REFUSED = CounterKind, "holdfast_gateway_refused_total" ["code"]
             "Requests that were refused before they had a route, by code.";
         DURATION = HistogramKind(LATENCIES), "holdfast_gateway_request_duration_seconds" []

@@ -169,6 +169,8 @@ label! {
         EndpointRate = "endpoint_rate",
         /// New keys per second of one client of the endpoint.
         EndpointClientRate = "endpoint_client_rate",
+        /// New keys per second of one scope of the endpoint.
+        EndpointScopeRate = "endpoint_scope_rate",
     }
 }
 

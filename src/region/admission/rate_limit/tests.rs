@@ -11,7 +11,8 @@ use crate::base::clock::Monotonic;
 use crate::base::ids::{EndpointName, PartitionCount, TenantId};
 
 const SECOND: u64 = 1_000_000_000;
-const FEW: TableLimits = TableLimits { tenants: 20, names: 40, endpoints_per_tenant: 3, clients_per_tenant: 10 };
+const FEW: TableLimits =
+    TableLimits { tenants: 20, names: 40, endpoints_per_tenant: 3, clients_per_tenant: 10, scopes_per_tenant: 10 };
 
 fn share(led: u16, of: u16) -> PartitionShare {
     PartitionShare { led, of: PartitionCount::new(of).unwrap() }
@@ -34,11 +35,16 @@ fn of_tenant(keys_per_second: u64) -> RateCaps {
     RateCaps {
         tenant: KeyRate { keys_per_second: Some(keys_per_second), per_client: None },
         endpoint: KeyRate::default(),
+        per_scope: None,
     }
 }
 
 fn each_client(per_client: u64) -> RateCaps {
-    RateCaps { tenant: KeyRate { keys_per_second: None, per_client: Some(per_client) }, endpoint: KeyRate::default() }
+    RateCaps {
+        tenant: KeyRate { keys_per_second: None, per_client: Some(per_client) },
+        endpoint: KeyRate::default(),
+        per_scope: None,
+    }
 }
 
 /// More than any cap here allows.
@@ -64,6 +70,7 @@ impl TestLimiter {
         let (tenant, endpoint) = (tenant(who.0), endpoint(who.1));
         self.rates.admit(
             RateSubject { tenant: &tenant, endpoint: &endpoint, client: who.2 },
+            None,
             caps,
             self.share,
             at(nanos),
@@ -102,10 +109,22 @@ fn each_cap_refuses_only_the_keys_it_counts() {
     let one = |keys_per_second, per_client| KeyRate { keys_per_second, per_client };
     let (free, one_key) = (one(None, None), Some(1));
     let cases = [
-        (RateCap::Tenant, RateCaps { tenant: one(one_key, None), endpoint: free }, ("acme", "other", "other")),
-        (RateCap::TenantClient, RateCaps { tenant: one(None, one_key), endpoint: free }, ("acme", "other", "a")),
-        (RateCap::Endpoint, RateCaps { tenant: free, endpoint: one(one_key, None) }, ("acme", SUBJECT.1, "other")),
-        (RateCap::EndpointClient, RateCaps { tenant: free, endpoint: one(None, one_key) }, SUBJECT),
+        (
+            RateCap::Tenant,
+            RateCaps { tenant: one(one_key, None), endpoint: free, per_scope: None },
+            ("acme", "other", "other"),
+        ),
+        (
+            RateCap::TenantClient,
+            RateCaps { tenant: one(None, one_key), endpoint: free, per_scope: None },
+            ("acme", "other", "a"),
+        ),
+        (
+            RateCap::Endpoint,
+            RateCaps { tenant: free, endpoint: one(one_key, None), per_scope: None },
+            ("acme", SUBJECT.1, "other"),
+        ),
+        (RateCap::EndpointClient, RateCaps { tenant: free, endpoint: one(None, one_key), per_scope: None }, SUBJECT),
     ];
     let covered = |same: (&'static str, &'static str, &'static str)| {
         [
@@ -143,6 +162,7 @@ fn of_several_refusals_the_longest_is_returned() {
     let caps = RateCaps {
         tenant: KeyRate { keys_per_second: Some(2), per_client: Some(1) },
         endpoint: KeyRate { keys_per_second: Some(2), per_client: Some(2) },
+        per_scope: None,
     };
     assert_eq!(limiter.admit(SUBJECT, &caps, 0), Ok(()));
     assert_eq!(limiter.admit(("acme", SUBJECT.1, "b"), &caps, 0), Ok(()));
@@ -276,8 +296,11 @@ fn what_is_almost_full_is_kept() {
 #[test]
 fn clients_beyond_the_capacity_are_limited_by_their_tenants_cap() {
     let limiter = TestLimiter::single_node(FEW);
-    let caps =
-        RateCaps { tenant: KeyRate { keys_per_second: Some(30), per_client: Some(1) }, endpoint: KeyRate::default() };
+    let caps = RateCaps {
+        tenant: KeyRate { keys_per_second: Some(30), per_client: Some(1) },
+        endpoint: KeyRate::default(),
+        per_scope: None,
+    };
     let made_up: Vec<String> = (0..100).map(|number| format!("made-up-{number}")).collect();
     let admitted = made_up.iter().filter(|name| limiter.admit(("greedy", "e", name), &caps, 0).is_ok()).count();
     assert_eq!(admitted, 30, "by the cap of all clients");
@@ -290,13 +313,19 @@ fn clients_beyond_the_capacity_are_limited_by_their_tenants_cap() {
 #[test]
 fn clients_leave_room_for_endpoints() {
     let limiter = TestLimiter::single_node(FEW);
-    let caps =
-        RateCaps { tenant: KeyRate { keys_per_second: None, per_client: Some(1) }, endpoint: KeyRate::default() };
+    let caps = RateCaps {
+        tenant: KeyRate { keys_per_second: None, per_client: Some(1) },
+        endpoint: KeyRate::default(),
+        per_scope: None,
+    };
     for client in 0..100 {
         assert_eq!(limiter.admit(("greedy", "e", &client.to_string()), &caps, 0), Ok(()));
     }
-    let caps =
-        RateCaps { tenant: KeyRate::default(), endpoint: KeyRate { keys_per_second: Some(7), per_client: None } };
+    let caps = RateCaps {
+        tenant: KeyRate::default(),
+        endpoint: KeyRate { keys_per_second: Some(7), per_client: None },
+        per_scope: None,
+    };
     assert_eq!(limiter.admit_all(("greedy", "e", "a"), &caps, 0), 7);
 }
 
@@ -461,6 +490,7 @@ impl Call {
         RateCaps {
             tenant: KeyRate { keys_per_second: some(8), per_client: some(3) },
             endpoint: KeyRate { keys_per_second: some(5), per_client: some(2) },
+            per_scope: None,
         }
     }
 }
@@ -506,9 +536,11 @@ fn admit(limiter: &TestLimiter, call: &Call, nanos: u64) -> bool {
 
 /// The planted bug: the tenant's cap has counted the key although the endpoint's refuses it.
 fn admit_one_after_another(limiter: &TestLimiter, call: &Call, nanos: u64) -> bool {
-    let RateCaps { tenant, endpoint } = call.caps();
-    limiter.admit(call.subject(), &RateCaps { tenant, endpoint: KeyRate::default() }, nanos).is_ok()
-        && limiter.admit(call.subject(), &RateCaps { tenant: KeyRate::default(), endpoint }, nanos).is_ok()
+    let RateCaps { tenant, endpoint, .. } = call.caps();
+    limiter.admit(call.subject(), &RateCaps { tenant, endpoint: KeyRate::default(), per_scope: None }, nanos).is_ok()
+        && limiter
+            .admit(call.subject(), &RateCaps { tenant: KeyRate::default(), endpoint, per_scope: None }, nanos)
+            .is_ok()
 }
 
 #[test]
@@ -535,7 +567,7 @@ impl Reference {
         self.now += call.later;
         let (tenant, endpoint, client) = call.subject();
         const ALL: &str = "";
-        let RateCaps { tenant: all, endpoint: one } = call.caps();
+        let RateCaps { tenant: all, endpoint: one, .. } = call.caps();
         let caps = [
             ([tenant, ALL, ALL], all.keys_per_second),
             ([tenant, ALL, client], all.per_client),

@@ -185,6 +185,14 @@ fn check_version(set: &PolicySet, version: ClusterVersion) -> Result<(), ApiErro
                  run `holdfast ctl upgrade finish` first"
             )));
         }
+        let tells_callers_apart =
+            policy.document.client_header.is_some() || policy.document.limits.keys_per_second_per_scope.is_some();
+        if tells_callers_apart && !version.has_caller_fields() {
+            return Err(ApiError::ChangeRefused(format!(
+                "policy {name} has `client_header` or `limits.keys_per_second_per_scope`, which version {version} of \
+                 the cluster lacks: run `holdfast ctl upgrade finish` first"
+            )));
+        }
         let fields = &policy.document.response;
         let has_filter =
             fields.outcome_only.is_some() || fields.leave_out.is_some() || fields.leave_out_headers.is_some();
@@ -233,6 +241,20 @@ mod tests {
         for fields in ["exempt.key = { reason = \"r\", until = 1971-01-01 }", "callers = \"clients\""] {
             assert!(check_version(&with(fields).unwrap(), ClusterVersion::FIRST).is_err(), "{fields}");
             assert!(check_version(&with(fields).unwrap(), ClusterVersion::NEWEST).is_ok(), "{fields}");
+        }
+    }
+
+    #[test]
+    fn the_fields_on_callers_need_version_16_and_name_no_secret() {
+        let with = |field: &str| {
+            parse_policies(&sources(&format!("[policy.a]\nendpoints = ['x']\nseverity = 'high'\n{field}")), 0)
+        };
+        for field in ["client_header = 'X-App'", "limits.keys_per_second_per_scope = 5"] {
+            let set = with(field).unwrap();
+            assert_eq!([15, 16].map(|version| check_version(&set, ClusterVersion(version)).is_ok()), [false, true]);
+        }
+        for name in ["Authorization", "cookie", "two words", ""] {
+            assert!(with(&format!("client_header = '{name}'")).is_err(), "{name}");
         }
     }
 

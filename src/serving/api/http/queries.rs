@@ -145,6 +145,9 @@ struct ContractAnswer {
     /// If method and path of a request, such as `POST /v1/charges`, begin with one of these, their `hold` may apply.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     path_prefixes: Vec<String>,
+    /// The request header that names the client and its version, in lower case. Absent for `User-Agent`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    client_header: Option<String>,
 }
 
 /// Returns a page of a tenant's keys.
@@ -232,6 +235,7 @@ pub(super) async fn contract(
         max_body_bytes: contract.max_body_bytes,
         fingerprint_headers: contract.fingerprint_headers,
         path_prefixes: contract.path_prefixes,
+        client_header: nonempty(contract.client_header),
     };
     let digest = Digest::of(&serde_json::to_vec(&answer).unwrap_or_default());
     let etag = format!("\"{}\"", URL_SAFE_NO_PAD.encode(digest.0));
