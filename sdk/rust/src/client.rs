@@ -53,7 +53,7 @@ mod probes;
 mod questions;
 mod recent_completions;
 mod renamed;
-mod retry;
+pub(crate) mod retry;
 mod routing;
 mod session;
 mod silence;

@@ -15,6 +15,8 @@ mod admission;
 mod date;
 mod disposition;
 mod form;
+#[cfg(feature = "tower")]
+mod grpc_web;
 mod key_header;
 mod key_source;
 mod profile;
@@ -31,13 +33,17 @@ mod webhook;
 
 pub mod grpc;
 
-use ::http::HeaderMap;
 use ::http::header::USER_AGENT;
+use ::http::{HeaderMap, HeaderName};
 
 pub use self::admission::{Admission, RequestHead, admit, admit_with_body};
 #[cfg(feature = "tower")]
+pub(crate) use self::date::imf_fixdate;
+#[cfg(feature = "tower")]
 pub(crate) use self::disposition::Ending;
 pub use self::disposition::{Disposition, Grace, TriedBefore, disposition, grpc_disposition};
+#[cfg(feature = "tower")]
+pub(crate) use self::grpc_web::WebStatus;
 pub use self::key_header::{KeyHeader, KeyHeaderError, read_key};
 pub use self::key_source::{KeySource, KeySourceError};
 pub use self::profile::{InFlight, Profile};
@@ -92,8 +98,12 @@ pub fn endpoint_name(method: &str, path: &str) -> String {
 /// Identifies the client by the first product of its `User-Agent`, such as `acme-pay/2.3.1`. Empty if there is none.
 #[must_use]
 pub fn product(headers: &HeaderMap) -> String {
-    let value = headers.get(USER_AGENT).and_then(|value| value.to_str().ok()).unwrap_or_default();
-    value.split_ascii_whitespace().next().unwrap_or_default().chars().take(MAX_PRODUCT_BYTES).collect()
+    first_word(headers, &USER_AGENT).unwrap_or_default()
+}
+
+fn first_word(headers: &HeaderMap, name: &HeaderName) -> Option<String> {
+    let word = headers.get(name)?.to_str().ok()?.split_ascii_whitespace().next()?;
+    Some(word.chars().take(MAX_PRODUCT_BYTES).collect())
 }
 
 /// The value of a header that was sent exactly once, as UTF-8. Of several lines, other programs may trust another one.

@@ -5,6 +5,7 @@
 //! * [`fingerprint`]: the digest that decides whether two requests are the same.
 //! * [`http`]: idempotency in HTTP and gRPC.
 //! * `layer` (feature `tower`): protects the requests of an axum, tonic or other tower service.
+//! * `outgoing` (feature `tower`): gives calls of other HTTP services a key, and repeats them.
 //! * `saga` (feature `saga`): operations of several steps, which are undone when one is refused.
 //! * `tls` (feature `tls`): connections to `https://` addresses.
 //! * [`trace`]: the place of a call in a distributed trace.
@@ -21,6 +22,8 @@ pub mod http;
 pub mod keys;
 #[cfg(feature = "tower")]
 pub mod layer;
+#[cfg(feature = "tower")]
+pub mod outgoing;
 pub mod proto;
 #[cfg(feature = "saga")]
 pub mod saga;

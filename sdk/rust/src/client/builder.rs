@@ -41,7 +41,7 @@ impl Default for Builder {
                 attempt_timeout: Duration::from_secs(3),
                 deadline: Duration::from_secs(15),
                 attempts: 4,
-                backoff: Backoff { base: Duration::from_millis(100), cap: Duration::from_secs(5) },
+                backoff: Backoff::DEFAULT,
                 on_drop: OnDrop::Lapse,
                 client_version: String::new(),
                 move_to: None,
@@ -49,7 +49,7 @@ impl Default for Builder {
                 #[cfg(feature = "tls")]
                 tls: None,
             },
-            budget: RetryBudgetRules { share: 0.2, per_second: 10.0 },
+            budget: RetryBudgetRules::DEFAULT,
             token_file: None,
             #[cfg(feature = "tls")]
             tls: None,

@@ -12,6 +12,8 @@ use crate::proto::v1;
 const DOMAIN: &str = "holdfast";
 /// The pause after an overload that the client has found. A node requests the same.
 const OVERLOAD_PAUSE: Duration = Duration::from_millis(200);
+/// The pause after an answer that is not the store's, such as that of a sidecar which is still starting.
+const FOREIGN_PAUSE: Duration = Duration::from_secs(1);
 
 /// Codes of errors that arise in the client, and of those that programs handle. All codes of nodes are in
 /// docs/reference/errors.
@@ -275,11 +277,13 @@ impl SendError {
         let is_final = self.retry_after.is_none() && self.certainty == Certainty::Definite;
         let is_refused = (is_final && self.code != codes::UNREACHABLE) || self.code == codes::ANSWER_UNKNOWN;
         let is_overloaded = self.is_overloaded();
+        // A later call may reach the store. It is still no outage: a wrong address would then fail open for ever.
+        let foreign_pause = (self.code == codes::STATUS_FOREIGN).then_some(FOREIGN_PAUSE);
         Error {
             code: self.code,
             message: self.message,
             certainty,
-            retry_after: self.retry_after,
+            retry_after: self.retry_after.or(foreign_pause),
             may_be_outage: !is_refused && !is_overloaded,
         }
     }

@@ -6,17 +6,19 @@ use super::clock::Moment;
 
 /// Pauses between resends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Backoff {
+pub(crate) struct Backoff {
     /// The longest pause before the first resend.
-    pub(super) base: Duration,
+    pub(crate) base: Duration,
     /// The longest pause before any resend.
-    pub(super) cap: Duration,
+    pub(crate) cap: Duration,
 }
 
 impl Backoff {
+    pub(crate) const DEFAULT: Self = Self { base: Duration::from_millis(100), cap: Duration::from_secs(5) };
+
     /// The pause before the `nth` resend, counted from 0: full jitter, a random part of the base, which doubles each
     /// time up to the cap. Clients that failed together do not return together. `random` is in `0.0..1.0`.
-    pub(super) fn pause(&self, nth: u32, random: f64) -> Duration {
+    pub(crate) fn pause(&self, nth: u32, random: f64) -> Duration {
         let factor = 2_u32.saturating_pow(nth);
         self.base.saturating_mul(factor).min(self.cap).mul_f64(random.clamp(0.0, 1.0))
     }
@@ -24,16 +26,20 @@ impl Backoff {
 
 /// Limits of the retry budget, so that clients do not multiply the load of a cluster in trouble.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct RetryBudgetRules {
+pub(crate) struct RetryBudgetRules {
     /// Resends earned by each first send.
-    pub(super) share: f64,
+    pub(crate) share: f64,
     /// Resends earned each second.
-    pub(super) per_second: f64,
+    pub(crate) per_second: f64,
+}
+
+impl RetryBudgetRules {
+    pub(crate) const DEFAULT: Self = Self { share: 0.2, per_second: 10.0 };
 }
 
 /// The retry budget: a token bucket.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct RetryBudget {
+pub(crate) struct RetryBudget {
     rules: RetryBudgetRules,
     tokens: f64,
     filled: Moment,
@@ -46,14 +52,14 @@ const MIN_CAPACITY: f64 = 10.0;
 
 impl RetryBudget {
     /// Creates a full bucket.
-    pub(super) fn new(rules: RetryBudgetRules, now: Moment) -> Self {
+    pub(crate) fn new(rules: RetryBudgetRules, now: Moment) -> Self {
         let mut budget = Self { rules, tokens: 0.0, filled: now };
         budget.tokens = budget.capacity();
         budget
     }
 
     /// Whether the application has turned all resends off.
-    pub(super) fn is_off(&self) -> bool {
+    pub(crate) fn is_off(&self) -> bool {
         self.rules.share <= 0.0 && self.rules.per_second <= 0.0
     }
 
@@ -65,12 +71,12 @@ impl RetryBudget {
     }
 
     /// Counts a first send.
-    pub(super) fn record_send(&mut self) {
+    pub(crate) fn record_send(&mut self) {
         self.tokens = (self.tokens + self.rules.share).min(self.capacity());
     }
 
     /// Takes one resend; `false` if none is left.
-    pub(super) fn try_resend(&mut self, now: Moment) -> bool {
+    pub(crate) fn try_resend(&mut self, now: Moment) -> bool {
         let earned = now.since(self.filled).as_secs_f64() * self.rules.per_second;
         self.filled = now;
         self.tokens = (self.tokens + earned).min(self.capacity());

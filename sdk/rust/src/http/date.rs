@@ -14,7 +14,7 @@ pub(super) fn rfc3339(unix_ms: u64) -> String {
 
 /// Parses an IMF-fixdate, such as `Sun, 06 Nov 1994 08:49:37 GMT`, into milliseconds since the Unix epoch. `None` for
 /// other formats, and for dates before that epoch.
-pub(super) fn imf_fixdate(text: &str) -> Option<u64> {
+pub(crate) fn imf_fixdate(text: &str) -> Option<u64> {
     let (weekday, rest) = text.split_once(", ")?;
     let parts: Vec<&str> = rest.split(' ').collect();
     let [day, month, year, time, "GMT"] = parts.as_slice() else { return None };

@@ -101,6 +101,16 @@ impl Ending {
         }
     }
 
+    /// The ending of a request whose body broke off while the application read it. Its response is not the answer to the
+    /// whole request, which the caller sends next. The part that was read may have had effects, so it is never released.
+    #[cfg(feature = "tower")]
+    pub(crate) fn of_broken_request(rules: &Rules) -> Self {
+        match rules.on_failure() {
+            OnFailure::Release => Self::Failed,
+            OnFailure::Lapse => Self::Lapses,
+        }
+    }
+
     fn of_failure(rules: &Rules) -> Self {
         match rules.on_failure() {
             OnFailure::Release if rules.has_own_on_failure() => Self::Released,

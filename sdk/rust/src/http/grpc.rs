@@ -26,6 +26,21 @@ pub fn is_grpc(headers: &HeaderMap) -> bool {
     headers.get(header::CONTENT_TYPE).is_some_and(is_call)
 }
 
+/// How the frames of a gRPC-Web body are written.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum WebFormat {
+    Binary,
+    /// In base64.
+    Text,
+}
+
+/// Returns the format, if these are the headers of a gRPC-Web call or of its response.
+pub(crate) fn web_format(headers: &HeaderMap) -> Option<WebFormat> {
+    let name = headers.get(header::CONTENT_TYPE)?.to_str().ok()?.split(['+', ';']).next()?.trim();
+    let formats = [("application/grpc-web", WebFormat::Binary), ("application/grpc-web-text", WebFormat::Text)];
+    formats.into_iter().find(|(known, _)| known.eq_ignore_ascii_case(name)).map(|(_, format)| format)
+}
+
 /// Returns the end of the first message in a partial body, prefix included; `None` if the message is incomplete.
 #[must_use]
 pub fn first_message(body: &[u8]) -> Option<usize> {

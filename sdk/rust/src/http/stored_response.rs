@@ -90,7 +90,7 @@ impl fmt::Display for Unavailable {
 /// Encodes a response: its status, the headers that the rules store, its body and the stored trailers.
 #[must_use]
 pub fn encode_response(response: &Response, rules: &Rules) -> Envelope {
-    let is_call = grpc::is_grpc(&response.headers);
+    let is_call = grpc::is_grpc(&response.headers) || grpc::web_format(&response.headers).is_some();
     let kept = |name: &HeaderName, of_calls: &[&str]| {
         let name_is_kept = rules.stores_header(name) || (is_call && of_calls.contains(&name.as_str()));
         name_is_kept && !is_never_stored(name.as_str())

@@ -2,9 +2,10 @@
 //! optional watch observes the data.
 
 use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use bytes::{Buf as _, Bytes, BytesMut};
 use http::HeaderMap;
@@ -14,6 +15,7 @@ use tokio::sync::oneshot;
 use tonic::Code;
 
 use super::traffic::RequestDigest;
+use crate::client::clock::Moment;
 use crate::http::grpc;
 
 /// A body that has passed the layer. Data, trailers and errors are those of the original body.
@@ -29,7 +31,7 @@ pub struct LayerBody<B: Body> {
 
 /// Observer of a body that is passed on.
 pub(super) enum BodyObserver {
-    /// Records whether a request continued after its compared part, and whether it has ended.
+    /// Records whether a request continued after its compared part, and whether it has stalled, ended or broken off.
     Request(Arc<RequestProgress>),
     /// Compares a request without a key with earlier ones.
     WithoutKey(Box<RequestDigest>),
@@ -44,6 +46,9 @@ pub(super) enum BodyObserver {
 pub(super) struct RequestProgress {
     continued: AtomicBool,
     complete: AtomicBool,
+    broken: AtomicBool,
+    /// Since when the application has been waiting for more of the body.
+    waiting_since: Mutex<Option<Moment>>,
 }
 
 /// The copy of a request that was passed on.
@@ -134,7 +139,12 @@ impl<B: Body> Body for LayerBody<B> {
             return Poll::Ready(Some(Err(error)));
         }
         if let Some(rest) = &mut this.partly_buffered {
-            match ready!(rest.as_mut().poll_frame(context)) {
+            let polled = rest.as_mut().poll_frame(context);
+            if let Some(BodyObserver::Request(progress)) = &this.watch {
+                progress.set_waiting(polled.is_pending());
+                progress.broken.fetch_or(matches!(polled, Poll::Ready(Some(Err(_)))), Ordering::AcqRel);
+            }
+            match ready!(polled) {
                 Some(Ok(frame)) => {
                     let frame = frame.map_data(|mut data| data.copy_to_bytes(data.remaining()));
                     if let (Some(watch), Some(data)) = (&mut this.watch, frame.data_ref()) {
@@ -185,6 +195,9 @@ impl<B: Body> Body for LayerBody<B> {
 
 impl<B: Body> Drop for LayerBody<B> {
     fn drop(&mut self) {
+        if let Some(BodyObserver::Request(progress)) = &self.watch {
+            progress.set_waiting(false);
+        }
         // A server does not poll a body again after `is_end_stream` returned true, so its end is reported here.
         if self.is_over() {
             self.report_end(None);
@@ -262,6 +275,22 @@ impl RequestProgress {
     /// Returns true if the request was read to its end.
     pub(super) fn is_complete(&self) -> bool {
         self.complete.load(Ordering::Acquire)
+    }
+
+    /// Returns true if the application got an error in place of the rest of the request.
+    pub(super) fn is_broken(&self) -> bool {
+        self.broken.load(Ordering::Acquire)
+    }
+
+    /// Returns true if the application has been waiting for the next part of the request for longer than `limit`.
+    pub(super) fn has_waited_for(&self, limit: Duration) -> bool {
+        let since = *self.waiting_since.lock().unwrap_or_else(PoisonError::into_inner);
+        since.is_some_and(|since| Moment::now().since(since) > limit)
+    }
+
+    fn set_waiting(&self, is_waiting: bool) {
+        let mut since = self.waiting_since.lock().unwrap_or_else(PoisonError::into_inner);
+        *since = is_waiting.then(|| since.unwrap_or_else(Moment::now));
     }
 
     /// Records that the buffered part was already longer than the compared one.

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::{Buf, Bytes};
 use futures_util::future::{Either, join};
 use http::response::Parts;
-use http::{HeaderMap, HeaderValue, Response, header};
+use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 use http_body::Body;
 use sha2::{Digest as _, Sha256};
 use tokio::sync::oneshot;
@@ -26,8 +26,8 @@ use crate::client::clock::Moment;
 use crate::client::lease_keepalive::{extend_to, with_keepalive};
 use crate::client::{Envelope, Error, Grant, Held};
 use crate::http::{
-    Disposition, Ending, Grace, OnLapse, ResponseHeaders, Rules, Status, TriedBefore, Unavailable, encode_outcome,
-    encode_response, grpc,
+    Disposition, Ending, Grace, OnLapse, ResponseHeaders, Rules, Status, TriedBefore, Unavailable, WebStatus,
+    encode_outcome, encode_response, grpc,
 };
 
 /// The shortest lease of the store. The attempt of a failed request lapses after it, which flags the next one.
@@ -75,6 +75,13 @@ impl ExecutedRequest {
         let is_grpc = grpc::is_grpc(&parts.headers) && parts.status.is_success();
         let ending = match (chosen, is_grpc) {
             (Some(chosen), _) => Some(chosen),
+            // A size limit in front of the layer also breaks the body, and every retry would get its 413.
+            (None, false) if self.progress.is_broken() && parts.status != StatusCode::PAYLOAD_TOO_LARGE => {
+                Some(Ending::of_broken_request(&self.endpoint.rules))
+            }
+            (None, false) if grpc::web_format(&parts.headers).is_some() && parts.status == StatusCode::OK => {
+                self.ending_of_web_call(&parts, None)
+            }
             (None, false) => Some(Ending::of_status(parts.status, &self.endpoint.rules)),
             // A call that fails at once has its status in the headers, any other call in the trailers.
             (None, true) => grpc::status(&parts.headers).map(|code| match grpc::is_passed_on_refusal(&parts.headers) {
@@ -163,7 +170,7 @@ impl ExecutedRequest {
     {
         let ending = match (chosen, is_grpc) {
             (Some(chosen), _) => chosen,
-            (None, false) => Ending::Stored,
+            (None, false) => self.ending_of_web_call(&parts, Some(&body)).unwrap_or(Ending::Stored),
             (None, true) => {
                 let code = trailers.as_ref().and_then(grpc::status).or_else(|| grpc::status(&parts.headers));
                 // Clients treat a call without a status as failed.
@@ -192,6 +199,16 @@ impl ExecutedRequest {
             Ending::Released | Ending::Failed => self.release_and_respond(ending, parts, body, caller).await,
             Ending::Lapses => self.lapse_and_respond(parts, body, chosen.is_some(), caller).await,
         }
+    }
+
+    /// The ending of a gRPC-Web call, whose failures have the HTTP status 200 too. `None` for another response, and if
+    /// the status is not in the part that is at hand.
+    fn ending_of_web_call(&self, parts: &Parts, body: Option<&[u8]>) -> Option<Ending> {
+        let status = WebStatus::read(&parts.headers, body).filter(|_| parts.status == StatusCode::OK)?;
+        Some(match status.has_message {
+            true => Ending::of_late_code(status.code, &self.endpoint.rules),
+            false => Ending::of_code(status.code, &self.endpoint.rules),
+        })
     }
 
     /// Streams a response, and records its outcome when it has ended or its caller has gone.

@@ -29,7 +29,17 @@ pub struct Execution {
     pub(super) may_have_run_elsewhere: bool,
 }
 
+tokio::task_local! {
+    /// Set while the application handles a protected request.
+    pub(super) static IS_EXECUTING: ();
+}
+
 impl Execution {
+    /// Whether the caller is the handler of a protected request. Tasks that it has spawned are not noticed.
+    pub(crate) fn is_in_this_task() -> bool {
+        IS_EXECUTING.try_with(|()| ()).is_ok()
+    }
+
     /// Returns the tenant.
     #[must_use]
     pub fn tenant(&self) -> &str {

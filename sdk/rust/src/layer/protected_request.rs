@@ -16,12 +16,13 @@ use tower_service::Service;
 use super::body::{LayerBody, RequestProgress};
 use super::comparison::{NOT_COMPARABLE, ReserveInput};
 use super::completion::ExecutedRequest;
+use super::execution::IS_EXECUTING;
 use super::in_flight::RunningExecution;
 use super::receivers::Delivery;
 use super::service::{Endpoint, OVERLOAD_RETRY_MS};
 use super::{Execution, Verdict, cookies, redirect};
 use crate::client::clock::Moment;
-use crate::client::lease_keepalive::with_keepalive;
+use crate::client::lease_keepalive::with_keepalive_unless;
 use crate::client::{Certainty, Error, Grant, Outcome, Replay, ReserveResponse, codes};
 use crate::http::{FailMode, Refusal, ResponseHeaders, Rules, Status, Stored, Unavailable, decode_envelope};
 use crate::keys::IdempotencyKey;
@@ -36,6 +37,12 @@ const MIN_RETRY_AFTER: Duration = Duration::from_secs(1);
 /// The detail for a sealed key. It names no status, since that of a seal was never sent by the service.
 const SEALED: &str = "a request with this key was executed, and an operator sealed the key because its response was \
     lost: do not send it again, and ask the service for the result";
+
+/// The detail for a reused key of a gRPC call. Protobuf has no canonical form, so this may be a correct retry, and the
+/// usual advice to take a new key would execute it twice.
+const OTHER_BYTES: &str = "the key was used for a message with other bytes. If this is a retry, the message was \
+    serialized differently, as happens with map fields: send the first bytes again, or serialize deterministically. \
+    With a new key the operation may be executed twice";
 
 /// A buffered request, ready to be reserved and executed.
 pub(super) struct ProtectedRequest<S, B: Body> {
@@ -131,6 +138,8 @@ where
                  not stored: do not send it again",
                 status.as_u16()
             )
+        } else if *refusal == Refusal::KeyReused && self.endpoint.is_protobuf {
+            OTHER_BYTES.to_owned()
         } else {
             refusal.detail_under(&self.endpoint.rules)
         };
@@ -214,8 +223,12 @@ where
             requested,
             may_have_run_elsewhere,
         });
-        let execution = AssertUnwindSafe(async { self.inner.call(self.request).await }).catch_unwind();
-        match with_keepalive(&grant, until, execution).await {
+        let execution = IS_EXECUTING.scope((), async { self.inner.call(self.request).await });
+        let execution = AssertUnwindSafe(execution).catch_unwind();
+        // A caller that has silently gone would keep its key locked until the work limit. The request is not cut off, since
+        // its upload may only pause. The messages of a gRPC stream may be any time apart.
+        let is_stalled = || !self.endpoint.is_grpc && self.passed.has_waited_for(shared.request_limit);
+        match with_keepalive_unless(&grant, until, is_stalled, execution).await {
             Ok(Ok(response)) => {
                 let Self { endpoint, input: question, unavailable, passed, .. } = self;
                 let executed = ExecutedRequest {
@@ -350,6 +363,7 @@ pub(super) fn refusal_of(error: &Error) -> Refusal {
     let retry_after = error.retry_after().unwrap_or_default().max(MIN_RETRY_AFTER);
     let detail = match code {
         codes::OVERLOADED => "the store is overloaded".to_owned(),
+        codes::STATUS_FOREIGN => format!("something other than the store answered ({code})"),
         _ => format!("the store did not respond ({code})"),
     };
     Refusal::StoreUnavailable { detail, retry_after_ms: millis(retry_after) }

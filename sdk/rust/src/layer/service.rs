@@ -23,7 +23,7 @@ use crate::client::Error;
 use crate::client::clock::wall_unix_ms;
 use crate::http::{
     Admission, FailMode, KeyHeader, ProblemContext, Refusal, RequestHead, Rules, Stage, Unavailable, admit,
-    admit_with_body, grpc, product, single_header,
+    admit_with_body, grpc, single_header,
 };
 use crate::trace::{self, TraceContext};
 
@@ -77,6 +77,8 @@ pub(super) struct Endpoint {
     pub(super) rules: Arc<Rules>,
     /// Whether the request is a gRPC call.
     pub(super) is_grpc: bool,
+    /// Whether it is a call of gRPC or gRPC-Web.
+    pub(super) is_protobuf: bool,
     /// The client's product name; empty if it sent none.
     pub(super) client_version: String,
     /// `None` if the request is not part of the traffic reports.
@@ -176,8 +178,9 @@ where
     let (tenant, name) = ((shared.tenant)(&parts), (shared.endpoint)(&parts));
     let rules = (shared.rules)(&Subject { tenant: tenant.as_deref(), endpoint: &name, parts: &parts });
     let counted = shared.reporter.as_ref().and_then(|to| CountedRequest::begin(to, &parts, method_is_protected));
-    let (is_grpc, client_version) = (grpc::is_grpc(&parts.headers), product(&parts.headers));
-    let endpoint = Arc::new(Endpoint { shared, tenant, name, rules, is_grpc, client_version, counted });
+    let (is_grpc, client_version) = (grpc::is_grpc(&parts.headers), rules.client_of(&parts.headers));
+    let is_protobuf = is_grpc || grpc::web_format(&parts.headers).is_some();
+    let endpoint = Arc::new(Endpoint { shared, tenant, name, rules, is_grpc, is_protobuf, client_version, counted });
     let body = match endpoint.needs_body(method_is_protected) {
         false => RequestBody::Unread(body),
         true => match Box::pin(prepare(&endpoint, &parts, body)).await {

@@ -5,12 +5,14 @@ mod bodies;
 mod comparison;
 mod executions;
 mod grpc;
+mod outgoing;
 mod overload;
 mod responses;
 mod routers;
 mod sagas;
 mod stages;
 mod traffic;
+mod uploads;
 mod warnings;
 
 use std::convert::Infallible;

@@ -83,3 +83,19 @@ async fn a_refused_token_does_not_fail_open_if_its_replacement_gets_no_response(
     ensure!(bench.region.reserves().iter().any(|(node, _)| *node == 2), "the new token is sent to the other node too");
     Ok(())
 }
+
+#[tokio::test]
+async fn an_answer_that_is_not_the_store_s_invites_a_retry_and_does_not_fail_open() -> anyhow::Result<()> {
+    // A gRPC server without the store's services answers as a proxy without a route does.
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
+    let client = Client::builder().nodes([listener.local_addr()?.to_string()]).connect_lazy()?;
+    let mut sidecar = tokio::task::JoinSet::new();
+    let incoming = tonic::transport::server::TcpIncoming::from(listener);
+    sidecar.spawn(tonic::transport::Server::builder().serve_with_incoming(tonic::service::Routes::default(), incoming));
+    let layer = IdempotencyLayer::builder(client).tenant("acme").rules(Rules::of(Severity::Low)).build();
+    let (bench, runs) = (Bench { layer, ..Bench::new(Rules::default()).await? }, count());
+    let refused = bench.send(counting(&runs, 201), post("k", "{}")).await?;
+    ensure!(refused.code() == "store-unavailable" && refused.header("retry-after") == Some("1"), "{}", refused.head());
+    ensure!(ran(&runs) == 0);
+    Ok(())
+}

@@ -1,0 +1,119 @@
+//! The client for outgoing calls, with a service behind the layer.
+
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use anyhow::{Context as _, ensure};
+use bytes::Bytes;
+use holdfast_client::http::Rules;
+use holdfast_client::layer::Execution;
+use holdfast_client::outgoing::Outgoing;
+use http::{HeaderMap, Request, Response};
+use http_body_util::{BodyExt as _, Full};
+use hyper_util::client::legacy::Client;
+use hyper_util::rt::TokioExecutor;
+use tower::util::BoxCloneSyncService;
+
+use super::warnings::CountedWarnings;
+use super::{AppRequest, Bench, Broken, answer, count, full, post, ran};
+
+type Sent = Arc<Mutex<Vec<HeaderMap>>>;
+type Scripted = Outgoing<BoxCloneSyncService<Request<Bytes>, Response<()>, Broken>>;
+
+/// A service that gives these statuses, of which 0 is no response, and then 201.
+fn scripted(statuses: &'static [u16]) -> (Scripted, Sent) {
+    let sent = Sent::default();
+    let seen = Arc::clone(&sent);
+    let service = tower::service_fn(move |request: Request<Bytes>| {
+        let mut seen = seen.lock().expect("no panic");
+        let status = statuses.get(seen.len()).copied().unwrap_or(201);
+        seen.push(request.headers().clone());
+        std::future::ready(Response::builder().status(status).body(()).map_err(|_| Broken))
+    });
+    (Outgoing::new(BoxCloneSyncService::new(service)).backoff(Duration::ZERO, Duration::ZERO), sent)
+}
+
+fn charge(uri: &str) -> Request<Bytes> {
+    Request::post(uri).body(Bytes::from("100")).expect("valid request")
+}
+
+fn keys(sent: &Sent) -> Vec<String> {
+    let key = |headers: &HeaderMap| Some(headers.get("idempotency-key")?.to_str().ok()?.to_owned());
+    sent.lock().expect("no panic").iter().filter_map(key).collect()
+}
+
+#[tokio::test]
+async fn a_charge_whose_response_comes_too_late_is_made_once() -> anyhow::Result<()> {
+    let (bench, charges, arrivals) = (Bench::new(Rules::default()).await?, count(), count());
+    let charging = Arc::clone(&charges);
+    let loses_the_first = axum::middleware::from_fn(move |request, next: axum::middleware::Next| {
+        let is_first = arrivals.fetch_add(1, Ordering::SeqCst) == 0;
+        async move {
+            let response = next.run(request).await;
+            if is_first { std::future::pending().await } else { response }
+        }
+    });
+    let charge_card =
+        axum::routing::post(async move || format!("charge {}", charging.fetch_add(1, Ordering::SeqCst) + 1));
+    let shop = axum::Router::new().route("/", charge_card).layer(bench.layer.clone()).layer(loses_the_first);
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
+    let (uri, mut serving) = (format!("http://{}/", listener.local_addr()?), tokio::task::JoinSet::new());
+    serving.spawn(axum::serve(listener, shop).into_future());
+    let client = Client::builder(TokioExecutor::new()).build_http::<Full<Bytes>>();
+    let response = Outgoing::new(client).attempt_timeout(Duration::from_secs(1)).send(charge(&uri)).await?;
+    ensure!(response.into_body().collect().await?.to_bytes() == "charge 1" && ran(&charges) == 1);
+    Ok(())
+}
+
+#[tokio::test]
+async fn all_sends_of_a_call_have_one_key_and_equal_orders_have_two() -> anyhow::Result<()> {
+    let (bank, sent) = scripted(&[0, 503, 201, 409]);
+    ensure!(bank.send(charge("http://bank/")).await?.status() == 201);
+    ensure!(bank.send(charge("http://bank/")).await?.status() == 409);
+    ensure!(matches!(keys(&sent).as_slice(), [a, b, c, other] if a == b && b == c && c != other));
+    bank.send(Request::get("http://bank/").body(Bytes::new())?).await?;
+    ensure!(keys(&sent).len() == 4, "a GET gets no key");
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_retry_loop_above_is_reported_once_unless_it_keeps_the_key() -> anyhow::Result<()> {
+    let warnings = count();
+    let _counting =
+        tracing::subscriber::set_default(CountedWarnings(Arc::clone(&warnings), "holdfast_client::outgoing"));
+    let (bank, sent) = scripted(&[201, 0, 0, 0]);
+    let bank = bank.attempts(1);
+    bank.send(charge("http://bank/")).await?;
+    let error = bank.send(charge("http://bank/")).await.err().context("no response")?;
+    let mut retry = charge("http://bank/");
+    retry.headers_mut().insert("idempotency-key", error.key().context("a key")?.clone());
+    ensure!(bank.send(retry).await.is_err() && keys(&sent)[1] == keys(&sent)[2] && ran(&warnings) == 0);
+    for _ in 0..2 {
+        let _either = bank.send(charge("http://bank/")).await;
+        ensure!(ran(&warnings) == 1);
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_step_has_its_child_key_and_a_random_key_in_a_handler_is_reported() -> anyhow::Result<()> {
+    let warnings = count();
+    let _counting =
+        tracing::subscriber::set_default(CountedWarnings(Arc::clone(&warnings), "holdfast_client::outgoing"));
+    let (bench, (bank, sent), warned) = (Bench::new(Rules::default()).await?, scripted(&[]), Arc::clone(&warnings));
+    let order = move |request: AppRequest| {
+        let (bank, warned) = (bank.clone(), Arc::clone(&warned));
+        let execution = request.extensions().get::<Execution>().cloned().expect("a protected request");
+        async move {
+            let is_right =
+                bank.send_step(&execution, "charge", charge("http://bank/")).await.is_ok() && ran(&warned) == 0;
+            let is_right = is_right && bank.send(charge("http://bank/fee")).await.is_ok();
+            answer(if is_right { 201 } else { 500 }, &[], full(format!("\"{}\"", execution.child("charge"))))
+        }
+    };
+    let ordered = bench.send(order, post("order-1", "{}")).await?;
+    ensure!(ordered.status == 201 && ordered.body == keys(&sent)[0] && ran(&warnings) == 1);
+    ensure!(sent.lock().expect("no panic")[0].contains_key("holdfast-fencing-token"));
+    Ok(())
+}
