@@ -18,6 +18,7 @@ mod body;
 mod config_snapshot;
 mod cors;
 mod credentials;
+mod deadline;
 mod default_endpoint;
 mod disposition_header;
 pub mod dry_run;

@@ -25,8 +25,10 @@ use super::header_filter::{self, Hop};
 use super::retry_budget::{FailedTry, RetryDecision, TryFailure};
 use super::route::{InFlightSlot, Route};
 use super::settings::Settings;
-use super::upstream_client::{Defect, Defects, LeaseExpiry, PendingResponse, SendError, TryOutcome, UpstreamClient};
-use super::{disposition_header, execution_headers};
+use super::upstream_client::{
+    Defect, Defects, LeaseExpiry, OwnConnection, PendingResponse, SendError, TryOutcome, UpstreamClient,
+};
+use super::{deadline, disposition_header, execution_headers};
 use crate::base::clock::monotonic;
 use crate::base::telemetry::metrics;
 
@@ -124,6 +126,10 @@ impl Proxy {
         parts.version = context.hop.upstream_version;
         // Removes extensions that the HTTP server added.
         parts.extensions = http::Extensions::new();
+        if is_protected {
+            parts.extensions.insert(OwnConnection);
+            deadline::extend_to(&mut parts.headers, route.work_time());
+        }
         let outgoing = UpstreamRequest {
             context: Arc::clone(&context),
             head: parts,

@@ -3,6 +3,8 @@
 
 mod connector;
 mod http1;
+mod http2;
+mod pool;
 mod recorded_socket;
 mod response_head;
 #[cfg(test)]
@@ -15,18 +17,15 @@ use std::time::Duration;
 use futures_util::future::{BoxFuture, Either, select};
 use holdfast_client::tls::TlsConnector;
 use http::{Request, Response, Version};
-use http_body_util::BodyExt as _;
-use hyper_util::client::legacy::connect::capture_connection;
-use hyper_util::client::legacy::{self, Client};
-use hyper_util::rt::{TokioExecutor, TokioTimer};
 
 use self::connector::Connector;
 use self::http1::Http1Client;
+use self::http2::Http2Client;
 use super::body::{AnyBody, BoxError};
 use super::settings::Settings;
 use super::upstream_timer::UpstreamTimer;
-use crate::base::limits::MAX_RESPONSE_HEAD_BYTES;
 
+pub(super) use self::http2::OwnConnection;
 pub(super) use self::response_head::{Defect, Defects};
 
 /// Resolves when the request must not be written any more.
@@ -38,7 +37,7 @@ pub(super) type PendingResponse = BoxFuture<'static, Result<Response<AnyBody>, S
 #[derive(Clone, Debug)]
 pub(super) struct UpstreamClient {
     http1: Http1Client,
-    http2: Client<Connector, AnyBody>,
+    http2: Http2Client,
 }
 
 /// The result of one try.
@@ -77,24 +76,6 @@ impl SendError {
             Self::LeaseExpired | Self::NotProcessed(_) | Self::RequestBody(_) | Self::Broken(_) => false,
         }
     }
-
-    fn of_http2(error: legacy::Error) -> Self {
-        // Only refusals by the upstream count. The HTTP library also resets streams itself, for example if a response
-        // is too large, and that request was executed.
-        let is_refused = |error: &h2::Error| {
-            error.is_remote() && (error.is_go_away() || error.reason() == Some(h2::Reason::REFUSED_STREAM))
-        };
-        if error.is_connect() {
-            return Self::Connect(error.into());
-        }
-        if has_cause(&error, hyper::Error::is_canceled) || has_cause(&error, is_refused) {
-            return Self::NotProcessed(error.into());
-        }
-        if has_cause(&error, hyper::Error::is_user) {
-            return Self::RequestBody(error.into());
-        }
-        Self::Broken(error.into())
-    }
 }
 
 impl UpstreamClient {
@@ -102,15 +83,10 @@ impl UpstreamClient {
     pub(super) fn new(settings: &Settings, tls: Option<TlsConnector>) -> Self {
         let idle_timeout = settings.idle_timeout.duration();
         let connector = Connector::new(settings.connect_timeout.duration(), tls);
-        let two = Client::builder(TokioExecutor::new())
-            .pool_timer(TokioTimer::new())
-            .timer(TokioTimer::new())
-            .pool_idle_timeout(idle_timeout)
-            .pool_max_idle_per_host(settings.max_idle)
-            .http2_only(true)
-            .http2_max_header_list_size(u32::try_from(MAX_RESPONSE_HEAD_BYTES).unwrap_or(u32::MAX))
-            .build(connector.clone());
-        Self { http1: Http1Client::new(connector, idle_timeout, settings.max_idle), http2: two }
+        Self {
+            http1: Http1Client::new(connector.clone(), idle_timeout, settings.max_idle),
+            http2: Http2Client::new(connector, idle_timeout, settings.max_idle),
+        }
     }
 
     /// Sends a request that has no body or belongs to the gateway itself. `None` if the time limit passes.
@@ -146,41 +122,9 @@ impl UpstreamClient {
         lease_expiry: LeaseExpiry,
     ) -> PendingResponse {
         if request.version() == Version::HTTP_2 {
-            Box::pin(http2(self.http2.clone(), request, timer, lease_expiry))
+            Box::pin(self.http2.clone().send(request, timer, lease_expiry))
         } else {
             Box::pin(self.http1.clone().send(request, timer, lease_expiry))
         }
     }
-}
-
-async fn http2(
-    client: Client<Connector, AnyBody>,
-    mut request: Request<AnyBody>,
-    timer: Arc<UpstreamTimer>,
-    lease_expiry: LeaseExpiry,
-) -> Result<Response<AnyBody>, SendError> {
-    let mut connection = capture_connection(&mut request);
-    let mut sending = client.request(request);
-    let connected = async {
-        drop(connection.wait_for_connection_metadata().await);
-        timer.connected();
-    };
-    let response = match select(&mut sending, select(pin!(connected), lease_expiry)).await {
-        Either::Left((response, _)) => response,
-        Either::Right((Either::Left(_), _)) => sending.await,
-        Either::Right((Either::Right(_), _)) => return Err(SendError::LeaseExpired),
-    };
-    Ok(response.map_err(SendError::of_http2)?.map(|body| body.map_err(Into::into).boxed_unsync()))
-}
-
-/// Returns true if an error or one of its causes has type `E` and satisfies `is`.
-fn has_cause<E: std::error::Error + 'static>(error: &legacy::Error, is: impl Fn(&E) -> bool) -> bool {
-    let mut cause: Option<&(dyn std::error::Error + 'static)> = Some(error);
-    while let Some(deeper) = cause {
-        if deeper.downcast_ref::<E>().is_some_and(&is) {
-            return true;
-        }
-        cause = deeper.source();
-    }
-    false
 }

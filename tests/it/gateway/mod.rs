@@ -2,11 +2,13 @@
 //!
 //! * `malformed_responses`: responses that violate HTTP/1.1
 //! * `browsers`: CORS and cookies
+//! * `callers`: versions of apps, and storms of one user
 //! * `changes`: settings that change at run time
 //! * `checks`: health checks of load balancers
 //! * `closing`: the last response of a connection
 //! * `conditions`: responses after which a client sends its key again
 //! * `dispositions`: upstreams that choose what happens to a key
+//! * `grpc_calls`: deadlines, gRPC-Web, and messages that are serialized anew
 //! * `hostile`: refused requests
 //! * `http2`: HTTP/2 upstreams
 //! * `in_force`: what the gateway and `ctl` say about protection
@@ -21,11 +23,13 @@
 //! * `fingerprints`: which requests are the same, for the gateway and the tower layer
 //! * `secured_store`: a store that requires TLS and a token
 //! * `services`: services written with Node.js, Flask and grpcio
+//! * `shared_connections`: payments beside streams of other callers, over HTTP/2
 //! * `slow_clients`: clients that read slowly
 //! * `tls`: TLS from clients and to upstreams
 //! * `upstream`: an upstream that counts its effects
 
 mod browsers;
+mod callers;
 mod changes;
 mod checks;
 mod closing;
@@ -33,6 +37,7 @@ mod conditions;
 mod dispositions;
 mod fingerprints;
 mod forwarding;
+mod grpc_calls;
 mod hostile;
 mod http2;
 mod in_force;
@@ -46,6 +51,7 @@ mod regions;
 mod released_data;
 mod secured_store;
 mod services;
+mod shared_connections;
 mod slow_clients;
 mod tls;
 mod upstream;

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use http::StatusCode;
-use http_body_util::{Full, StreamBody};
+use http_body_util::{BodyExt as _, Full, StreamBody};
 use hyper::body::Frame;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
@@ -184,6 +184,7 @@ async fn nothing_is_written_once_the_lease_is_over() {
         let (_listener, address) = listen().await;
         let mut request = request(address, "a");
         *request.version_mut() = version;
+        request.extensions_mut().insert(OwnConnection);
         let sent = upstreams(60_000).send_try(request, &Arc::default(), LIMIT, Box::pin(std::future::ready(()))).await;
         assert!(matches!(sent, TryOutcome::Finished(Err(SendError::LeaseExpired))), "{version:?}");
     }
