@@ -19,6 +19,7 @@ mod incident;
 mod location;
 mod mock_bank;
 mod node_process;
+mod openapi;
 mod output;
 mod parse;
 mod reconcile;
@@ -68,6 +69,8 @@ enum Command {
     Ctl(ctl::Ctl),
     /// Report what every endpoint promises, measured from its traffic; sign reviews
     Governance(governance::Governance),
+    /// Add the key's header, the retention and the refusals to a service's OpenAPI document
+    Openapi(openapi::OpenApi),
     /// Restore a cluster from one data directory: a backup, or the only one that is left
     Restore(restore::Restore),
     /// Let a node run again that a mistaken restore has stopped
@@ -137,6 +140,7 @@ pub fn main(arguments: impl IntoIterator<Item = OsString>) -> u8 {
         Command::Gateway(gateway) => gateway::run(*gateway),
         Command::Ctl(ctl) => ctl::run(ctl),
         Command::Governance(governance) => governance::run(governance),
+        Command::Openapi(openapi) => openapi::run(&openapi),
         Command::Restore(restore) => restore::run(restore),
         Command::Reinstate(reinstate) => reinstate::run(reinstate),
         Command::Reconcile(reconcile) => reconcile::run(&reconcile),

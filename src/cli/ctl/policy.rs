@@ -2,7 +2,7 @@
 
 mod apply;
 pub(in crate::cli) mod fetched_policies;
-mod files;
+pub(in crate::cli) mod files;
 mod format;
 pub(in crate::cli) mod revisions;
 

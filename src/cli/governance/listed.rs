@@ -11,10 +11,11 @@ use flate2::bufread::MultiGzDecoder;
 use holdfast_client::http::endpoint_name;
 use holdfast_client::proto::v1;
 
+use super::access_log;
 use super::templates::Templates;
-use super::{access_log, openapi};
 use crate::base::limits;
 use crate::cli::exit::CommandError;
+use crate::cli::openapi;
 use crate::cli::output::{count, emit_stderr};
 use crate::reports::governance::evidence::Listed;
 use crate::rules::traffic::OTHER;
@@ -67,7 +68,7 @@ impl Found {
     /// Adds the operations of an OpenAPI document. Returns a warning, if there is one.
     fn add_document(&mut self, text: impl BufRead) -> anyhow::Result<Option<String>> {
         let operations = openapi::operations(text)?;
-        for (method, path) in &operations {
+        for openapi::ListedOperation { method, path, .. } in &operations {
             let name = endpoint_name(method, path);
             self.templates.insert(&name);
             self.entry(name).in_openapi = true;

@@ -2,7 +2,6 @@
 
 mod access_log;
 mod listed;
-mod openapi;
 mod templates;
 
 use std::io::Write as _;

@@ -44,7 +44,7 @@ pub(super) fn parse_to_apply(sources: &[v1::PolicySource]) -> Result<PolicySet, 
 ///
 /// # Errors
 /// When a file cannot be read, or is invalid.
-pub(super) fn parse_valid(files: &[PathBuf]) -> Result<PolicySet, CommandError> {
+pub(in crate::cli) fn parse_valid(files: &[PathBuf]) -> Result<PolicySet, CommandError> {
     parse(&read(files)?).map_err(|refusals| first_error(&refusals))
 }
 

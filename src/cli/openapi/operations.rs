@@ -70,27 +70,55 @@ struct Variable {
     default: Option<serde_json::Value>,
 }
 
-/// Returns the method and the path of each POST, PUT, PATCH and DELETE operation. A path begins with the base path, or
-/// with the path of the operation's first server.
+/// An operation that changes something.
+#[derive(Debug)]
+pub(in crate::cli) struct ListedOperation {
+    pub(in crate::cli) method: &'static str,
+    /// It begins with the base path, or with the path of the operation's first server.
+    pub(in crate::cli) path: String,
+    /// The JSON Pointer (RFC 6901) of the path item that has the operation.
+    pub(super) item: String,
+}
+
+/// Returns each POST, PUT, PATCH and DELETE operation.
 ///
 /// # Errors
 /// If the text is no OpenAPI document, is beyond a limit, or refers to a path item that it does not have.
-pub(super) fn operations(text: impl BufRead) -> anyhow::Result<Vec<(&'static str, String)>> {
-    let document = parse(text, limits::MAX_OPENAPI_BYTES)?;
+pub(in crate::cli) fn operations(text: impl BufRead) -> anyhow::Result<Vec<ListedOperation>> {
+    list(&parse(text, limits::MAX_OPENAPI_BYTES)?)
+}
+
+/// Like [`operations`], of a document that is in memory.
+pub(super) fn operations_of(document: &serde_json::Value) -> anyhow::Result<Vec<ListedOperation>> {
+    list(&Document::deserialize(document).context("cannot read it as OpenAPI")?)
+}
+
+fn list(document: &Document) -> anyhow::Result<Vec<ListedOperation>> {
     ensure!(document.openapi.is_some(), "it is no OpenAPI document: it has no field `openapi` or `swagger`");
     let targets = document.targets();
     let mut operations = Vec::new();
     for (path, item) in document.paths.iter().flat_map(|paths| &paths.0) {
         ensure!(!path.contains(char::REPLACEMENT_CHARACTER), "the path {path:?} is not UTF-8: save the file as UTF-8");
-        let items = resolve(item, &targets).with_context(|| format!("path {path:?}"))?;
-        for (method, operation) in items.iter().flat_map(|item| item.operations()) {
-            let servers = [&operation.servers].into_iter().chain(items.iter().map(|item| &item.servers));
-            let server = servers.chain([&document.servers]).flatten().flatten().next();
-            let base = server.map(Server::path).or_else(|| document.base_path.clone()).unwrap_or_default();
-            operations.push((method, request_path(&base, path)));
+        let items = resolve(pointer("paths", path), item, &targets).with_context(|| format!("path {path:?}"))?;
+        for (pointer, item) in &items {
+            for (method, operation) in item.operations() {
+                let servers = [&operation.servers].into_iter().chain(items.iter().map(|(_, item)| &item.servers));
+                let server = servers.chain([&document.servers]).flatten().flatten().next();
+                let base = server.map(Server::path).or_else(|| document.base_path.clone()).unwrap_or_default();
+                operations.push(ListedOperation { method, path: request_path(&base, path), item: pointer.clone() });
+            }
         }
     }
     Ok(operations)
+}
+
+fn pointer(place: &str, name: &str) -> String {
+    format!("/{place}/{}", name.replace('~', "~0").replace('/', "~1"))
+}
+
+/// The JSON Pointer in a reference within the document.
+pub(super) fn local_pointer(reference: &str) -> Option<String> {
+    Some(reference.strip_prefix('#')?.replace("%7B", "{").replace("%7D", "}"))
 }
 
 impl Document {
@@ -100,7 +128,7 @@ impl Document {
         let mut targets = BTreeMap::new();
         for (place, items) in [("paths", self.paths.as_ref()), ("components/pathItems", shared)] {
             for (name, item) in items.iter().flat_map(|items| &items.0) {
-                targets.insert(format!("#/{place}/{}", name.replace('~', "~0").replace('/', "~1")), item);
+                targets.insert(pointer(place, name), item);
             }
         }
         targets
@@ -188,19 +216,23 @@ fn parse(text: impl BufRead, max_bytes: usize) -> anyhow::Result<Document> {
     document
 }
 
-/// Returns a path item, and those that it refers to.
-fn resolve<'a>(item: &'a PathItem, targets: &BTreeMap<String, &'a PathItem>) -> anyhow::Result<Vec<&'a PathItem>> {
-    let mut items = vec![item];
-    while let Some(reference) = items.last().copied().and_then(|item| item.reference.as_ref()) {
+/// Returns a path item, and those that it refers to, each with its pointer.
+fn resolve<'a>(
+    pointer: String,
+    item: &'a PathItem,
+    targets: &BTreeMap<String, &'a PathItem>,
+) -> anyhow::Result<Vec<(String, &'a PathItem)>> {
+    let mut items = vec![(pointer, item)];
+    while let Some(reference) = items.last().and_then(|&(_, item)| item.reference.as_ref()) {
         ensure!(items.len() <= limits::MAX_OPENAPI_REFERENCES, "its references form a circle: remove one");
-        let pointer = reference.replace("%7B", "{").replace("%7D", "}");
+        let pointer = local_pointer(reference).unwrap_or_default();
         let Some(target) = targets.get(&pointer) else {
             bail!(
                 "{reference:?} is not in `paths` or `components.pathItems` of this file: bundle the document into one \
                  file, with this reference resolved"
             );
         };
-        items.push(target);
+        items.push((pointer, target));
     }
     Ok(items)
 }
@@ -226,7 +258,7 @@ mod tests {
 
     fn names(text: &str) -> Result<Vec<String>, String> {
         let operations = operations(text.as_bytes()).map_err(|error| format!("{error:#}"))?;
-        Ok(operations.iter().map(|(method, path)| format!("{method} {path}")).collect())
+        Ok(operations.iter().map(|ListedOperation { method, path, .. }| format!("{method} {path}")).collect())
     }
 
     #[test]
