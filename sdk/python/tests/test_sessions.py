@@ -65,6 +65,19 @@ def skip_time(monkeypatch: pytest.MonkeyPatch) -> Callable[[float], None]:
 
 
 @with_node
+async def test_the_opening_of_a_session_does_not_make_a_reserve_too_late(
+    node: ScriptedNode, skip_time: Callable[[float], None]
+) -> None:
+    node.holds, node.upgrade = True, "ignore"
+    async with client_of(node, deadline=LIMIT) as client:
+        reserves = asyncio.gather(*(client.reserve(new_name(), REQUEST) for _ in range(9)), return_exceptions=True)
+        await until(lambda: len(node.held) == 2 and node.upgrades)
+        skip_time(0.6 * LIMIT)
+        node.answer_all()
+        assert not [end for end in await reserves if isinstance(end, Exception)]
+
+
+@with_node
 async def test_few_calls_open_no_session_and_a_burst_opens_one(node: ScriptedNode) -> None:
     async with client_of(node) as client:
         for _ in range(3):

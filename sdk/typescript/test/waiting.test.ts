@@ -122,3 +122,12 @@ test("a quiet client stays with the node to which it is connected, and a busy on
   view.recordWork(view.members()[0] as Member, 1);
   assert.equal([1, ...Array(9).fill(15_000), 40_000].map(pickAt).join(""), "baaaaaaaabb");
 });
+
+test("the opening of a session does not make a Reserve too late", () => {
+  const load = loadOf({ answeredAt: 590 });
+  const wait = { since: 0, limitMs: 1000, deadline: 1000, latestStart: 500, isNewRequest: false, resumedAt: 0 };
+  load.openedAt = 600;
+  assert.deepEqual([load.overloadOf(wait, 601), load.overloadOf(wait, 1000)], [undefined, "late"]);
+  load.recordAnswer(600, false, 900);
+  assert.equal(load.overloadOf(wait, 901), "late");
+});

@@ -20,6 +20,8 @@ export interface Wait {
 export class Load {
   /** The node allows its session fewer new calls than usual. */
   isLimited = false;
+  /** When the last opening of a session ended; infinite during one. */
+  openedAt: number = Number.NEGATIVE_INFINITY;
   #refusedAt = Number.NEGATIVE_INFINITY;
   #answeredAt = Number.NEGATIVE_INFINITY;
   /** When the send began that got the last answer. */
@@ -38,11 +40,14 @@ export class Load {
   }
 
   /** Why a call may not be sent even if it gets a place now. `refused` allows no resend. */
-  overloadOf({ since, limitMs, latestStart, isNewRequest }: Wait, nowMs: number): "late" | "refused" | undefined {
+  overloadOf(wait: Wait, nowMs: number): "late" | "refused" | undefined {
+    const { since, limitMs, deadline, latestStart, isNewRequest } = wait;
     if (this.#answeredAt <= since) return undefined;
     const maxWaitMs = this.#isBehind(since) ? Math.min(SHORT_WAIT_MS, limitMs) : limitMs;
     if (isNewRequest && nowMs >= since + maxWaitMs) return "refused";
-    return nowMs >= latestStart ? "late" : undefined;
+    // The wait for a session is no sign of load: it takes two round trips, which a short deadline would lose at a
+    // healthy node that is far away.
+    return nowMs >= (this.#answeredAt > this.openedAt ? latestStart : deadline) ? "late" : undefined;
   }
 
   /**

@@ -134,6 +134,7 @@ export class Places {
     const session = this.#open?.(() => {
       if (!session || session !== this.#session) return;
       const { state } = session;
+      this.load.openedAt = Math.min(this.load.openedAt, now());
       this.load.isLimited = session.isOpen && session.isLimited;
       if (!session.isOpen) this.#session = undefined;
       if (state === "refused") this.#noSessionUntil = now() + NO_SESSION_MS;
@@ -142,6 +143,7 @@ export class Places {
       if (state === "retired") this.#openIfNeeded();
     });
     this.#session = session;
+    if (session) this.load.openedAt = Number.POSITIVE_INFINITY;
   }
 
   /** The time until a check. It is short against the time limit, so that a late timer shows a blocked event loop. */

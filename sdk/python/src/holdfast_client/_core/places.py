@@ -65,6 +65,8 @@ class Places:
         self._lock = threading.RLock()
         self._on_wait, self._most_new = on_wait, most_new
         self._ramp = _FIRST_RAMP if has_ramp else math.inf
+        #: When the last opening of a session ended; infinite during one.
+        self.opened_at = -math.inf
         self._room = self._singles = Room(singles, singles)
         # Calls of grants, new calls that have lost their place, and other new calls. Any call may leave its queue, for
         # which a deque would take linear time.

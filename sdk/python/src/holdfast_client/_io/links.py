@@ -123,7 +123,7 @@ class _Link:
             self._is_opening = self._links.spawn(self._open)
 
     async def _open(self) -> None:
-        links, access = self._links, self.access
+        links, access, self.places.opened_at = self._links, self.access, math.inf
         route, timeout = links.network.route(self._node), links.network.attempt_timeout
         request = Send(self._node, "/v1/session", [*_UPGRADE, *access[1]], None, timeout, False)
         bulkhead, on_silence = links.pool if links.network.is_bulkhead else None, partial(links.drop_silent, route)
@@ -141,7 +141,7 @@ class _Link:
             # Without a connection nothing is known about the node, and the next call that waits tries again.
             return
         finally:
-            self._is_opening = False
+            self._is_opening, self.places.opened_at = False, clock.now()
         self._open_if_needed()
 
     def _on_retired(self) -> None:

@@ -29,6 +29,7 @@ final class Places {
     private boolean isOpening;
     // Each of these moments is null until its event has happened.
     private Deadline noSessionUntil;
+    private Deadline openedAt;
     private Deadline answeredAt;
     private Deadline answeredSend;
     private Deadline refusedAt;
@@ -148,12 +149,14 @@ final class Places {
     /** With {@code isRefused} the opening had a connection, so the node or a proxy offers no session. */
     synchronized void failOpening(boolean isRefused, Deadline now) {
         isOpening = false;
+        openedAt = now;
         noSessionUntil = isRefused ? now.plus(WITHOUT_SESSION) : null;
         startNext(now);
     }
 
     synchronized void open(Session session, int maxInFlight, int maxNewCalls, Deadline now) {
         isOpening = false;
+        openedAt = now;
         pool = new Pool(session, maxInFlight, maxNewCalls);
         startNext(now);
     }
@@ -214,7 +217,11 @@ final class Places {
         boolean isRefused = place.call.isNewRequest()
                 && (!now.isBefore(place.began.plus(place.limit))
                         || (!now.isBefore(place.began.plus(MAX_WAIT_BEHIND)) && isBehind(place.began)));
-        return isRefused ? Verdict.REFUSED : now.isBefore(place.lastStart()) ? null : Verdict.TOO_LATE;
+        // The wait for a session is no sign of load: it takes two round trips, which a short deadline would lose at a
+        // healthy node that is far away.
+        boolean isAfterOpening = !isOpening && (openedAt == null || openedAt.isBefore(answeredAt));
+        Deadline lastStart = isAfterOpening ? place.lastStart() : place.callEnd;
+        return isRefused ? Verdict.REFUSED : now.isBefore(lastStart) ? null : Verdict.TOO_LATE;
     }
 
     private Deadline silenceEnd(Place place) {

@@ -87,6 +87,18 @@ class PlacesTest {
     }
 
     @Test
+    void theOpeningOfASessionDoesNotMakeAReserveTooLate() {
+        enter(RESERVE, 2, 0);
+        var waiting = new Place(RESERVE, at(0), Duration.ofSeconds(1), at(1000));
+        places.enter(waiting, at(0));
+        places.beginOpening(at(0));
+        places.recordAnswer(at(0), false, at(590));
+        places.check(waiting, at(595));
+        places.open(null, 8, 8, at(600));
+        assertThat(waiting.verdict).isCompletedWithValue(Verdict.PLACED);
+    }
+
+    @Test
     void aCompletionGetsAPlaceUntilItsDeadline() {
         List<Place> first = enter(RESERVE, 2, 0);
         List<Place> completes = enter(COMPLETE, 1, 0);
