@@ -288,6 +288,7 @@ BUGS: dict[str, Bug] = {
     "tenant-missing": _header("falls back to a default tenant", "conformance-tenant", lambda _: None),
     "pages": _answered("has a fixed Link", "link", '</errors/key-missing>; rel="describedby"'),
     "limits": _outcome("takes a limit for a running attempt", "limited", outcome="in_progress"),
+    "client-header": _contract("takes the client from User-Agent alone", client_header=""),
     "key-expired": _outcome("executes an expired key", "expired", **_GRANT),
     "profile-ietf": _mount("ignores the profile ietf", "plain"),
     "profile-stripe": _mount("ignores the profile stripe", "plain"),
