@@ -150,8 +150,8 @@ Serve = Callable[..., Importer]
 
 @pytest.fixture(params=["fastapi", "flask", "django"])
 def serve(request: pytest.FixtureRequest, client: Client, store: str, database: object) -> Iterator[Serve]:
-    def serve(request_limit: float = LIMIT, **rules: Any) -> Importer:
-        importer, given = Importer(), Rules(**{"max_request_bytes": 1024, "lease": 300, **rules})
+    def serve(request_limit: float = LIMIT, lease: float = 300, **rules: Any) -> Importer:
+        importer, given = Importer(), Rules(max_request_bytes=1024, lease=lease, **rules)
         options = {"rules": given, "on_verdict": importer.note, "report_traffic": False, "request_limit": request_limit}
         if request.param == "fastapi":
             server = on_uvicorn(importer, AsyncClient(store, tenant=client.tenant), options)

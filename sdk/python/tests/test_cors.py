@@ -72,7 +72,11 @@ def shop(request: pytest.FixtureRequest, store: str, client: Client, database: o
         yield shop
     else:
         names = run_section("django.md", MIDDLEWARE=["holdfast_client.django.IdempotencyMiddleware"], INSTALLED_APPS=[])
-        view = transaction.non_atomic_requests(lambda _: HttpResponse(shop.charge()))
+
+        @transaction.non_atomic_requests
+        def view(_: object) -> HttpResponse:
+            return HttpResponse(shop.charge())
+
         names |= {"ROOT_URLCONF": type("Urls", (), {"urlpatterns": [path("charges", view)]})}
         names |= {"HOLDFAST": {"client": client, **options}}
         with override_settings(**{name: value for name, value in names.items() if name.isupper()}):

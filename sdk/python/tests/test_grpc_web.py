@@ -40,7 +40,10 @@ def retry_of(service: Service, script: Script, key: str = "k") -> str:
 
 @pytest.fixture(params=ADAPTERS)
 def make(request: pytest.FixtureRequest, store: str, client: Client, database: object) -> Make:
-    return lambda **rules: Service(request.param, store, client, rules=Rules(**rules))
+    def make(**rules: Any) -> Service:
+        return Service(request.param, store, client, rules=Rules(**rules))
+
+    return make
 
 
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case["name"])
