@@ -57,6 +57,10 @@ func (m *Middleware) arrive(r *http.Request) *exchange {
 	if x.source.Tenant != "" && x.Stage != StageOff && (x.protects(x.method) || x.Profile == ProfileOASIS) {
 		x.contract = x.findContract(&m.client.contracts)
 	}
+	// All browsers have one product in User-Agent, so their users would share one limit and one series of metrics.
+	if name := x.contract.ClientHeader; name != "" {
+		x.source.Client = cmp.Or(productOf(x.header.Get(name)), x.source.Client)
+	}
 	reporter := m.client.reporter
 	if reporter != nil && (slices.Contains(x.Methods, x.method) || slices.Contains(changingMethods, x.method)) {
 		reporter.Start()
