@@ -51,7 +51,12 @@ func scripted(driver string) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		ctx := r.Context()
 		execution := holdfast.FromContext(ctx)
-		s := report(driver, r, must(io.ReadAll(r.Body)), execution)
+		body, err := io.ReadAll(r.Body)
+		if err != nil {
+			http.Error(w, err.Error(), http.StatusBadRequest)
+			return
+		}
+		s := report(driver, r, body, execution)
 		if s.Checkpoint != nil {
 			check(execution.Checkpoint(ctx, s.Checkpoint.Name, []byte(s.Checkpoint.Data)))
 		}
