@@ -4,6 +4,7 @@ import asyncio
 import collections
 import contextlib
 import dataclasses
+import itertools
 import json
 import os
 import tempfile
@@ -64,6 +65,8 @@ class Drill(unittest.IsolatedAsyncioTestCase):
         case = request.header("conformance-case") or ""
         self.effects[case] += 1
         await asyncio.sleep(WORK_S if case.startswith("slow") else 0)
+        if case == "authenticates" and not request.header("authorization"):
+            case = "401"
         lines = f"location: /moved\r\ncontent-length: {len(SECRET)}\r\nconnection: close\r\n"
         if case == "slow and cancelled" and self.effects[case] == 3:
             lines += "holdfast-disposition: released\r\n"
@@ -102,10 +105,28 @@ class Drill(unittest.IsolatedAsyncioTestCase):
         self.stack.callback((await wire.serve(forward, port)).close)
         return port
 
+    async def balancer(self, gateway: int, bypassed: int) -> int:
+        """Sends one request, by its number from 1, to an instance without a gateway."""
+        numbers = itertools.count(1)
+
+        async def forward(request: wire.Request, writer: asyncio.StreamWriter) -> None:
+            kept = ("conformance-", "idempotency-", "content-type")
+            headers = [(name, value) for name, value in request.headers if name.lower().startswith(kept)]
+            target = self.upstream if next(numbers) == bypassed else gateway
+            response = await wire.send(target, dataclasses.replace(request, headers=headers))
+            headers = [(name, value) for name, value in response.headers if name.lower().startswith(kept)]
+            with contextlib.suppress(ConnectionError):
+                writer.write(dataclasses.replace(response, headers=headers).encode())
+
+        port = free_port()
+        self.stack.callback((await wire.serve(forward, port)).close)
+        return port
+
     async def drill(self, case: str, port: int, request: str, *flags: str) -> Report:
         file = self.folder / f"{case}.http"
         method, path = request.split()
         lines = [f"{method} {wire.HOST}:{port}{path}?token={SECRET}", "Conformance-Caller: {{$processEnv TOKEN}}"]
+        lines += ["Authorization: Bearer {{$processEnv TOKEN}}"] if case.startswith(("authenticates", "public")) else []
         file.write_text("\n".join([*lines, f"Conformance-Case: {case}", "Content-Type: application/json", "", "{}"]))
         pipe, command = asyncio.subprocess.PIPE, [required_path("HOLDFAST_BIN"), "drill", file, "--json", *flags]
         child = await asyncio.create_subprocess_exec(*command, env={"TOKEN": SECRET}, stdout=pipe, stderr=pipe)
@@ -132,6 +153,13 @@ class Drill(unittest.IsolatedAsyncioTestCase):
                 )
                 self.assertIn({"policy": "pay", "endpoint": "POST /v1/refund"}, report.document["untried"])
 
+    async def test_a_correct_gateway_passes_with_the_profile_oasis_and_before_a_public_service(self) -> None:
+        port = await self.gateway('endpoint_by_path = true\nprofile = "oasis"')
+        report = await self.drill("public", port, "POST /v1/payouts", "--yes", *self.asking)
+        self.assertEqual(report.exit, 0, report.printed)
+        self.assertEqual(report.steps("skipped"), ["hang-up", "no-auth", "second"])
+        self.assertIn("a crash", report.document["not_tried"])
+
     async def test_each_mistake_is_found_with_its_cause(self) -> None:
         named, catch_all = await self.gateway("endpoint_by_path = true"), await self.gateway("")
         lax = await self.gateway('endpoint_by_path = true\nstage = "optional"')
@@ -147,6 +175,9 @@ class Drill(unittest.IsolatedAsyncioTestCase):
             ("embedded", one, charge, second, 1, "second", "embedded store"),
             ("lower stage", lax, "POST /v1/payouts", asking, 1, "no-key", "another stage"),
             ("slow and cancelled", named, charge, [], 1, "hang-up", "cancels the handler"),
+            ("authenticates", named, charge, [], 1, "no-auth", "GOT THE STORED RESPONSE"),
+            # The twelfth request is the probe of the step `hang-up`.
+            ("slow and bypassed", await self.balancer(named, 12), charge, [], 1, "hang-up", "no gateway or middleware"),
             ("another store", one, charge, asking, 2, "policy", "does not have the key"),
             ("401", named, charge, [], 2, "replay", "valid credentials"),
             ("307", named, charge, [], 2, "replay", "redirects are not followed"),
@@ -162,4 +193,4 @@ class Drill(unittest.IsolatedAsyncioTestCase):
 
         report = await self.drill("no consent", named, charge)
         self.assertEqual((report.exit, self.effects["no consent"]), (2, 0))
-        self.assertIn("at most 16 executions", report.printed)
+        self.assertIn("at most 18 executions", report.printed)

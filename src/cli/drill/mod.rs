@@ -71,6 +71,10 @@ pub(crate) struct Drill {
     #[arg(long, value_name = "URL", requires = "requests")]
     second: Option<service::Origin>,
 
+    /// The environment whose variables are used, if `http-client.env.json` beside the FILE has several
+    #[arg(long, value_name = "NAME", requires = "requests")]
+    environment: Option<String>,
+
     /// Nodes of the deployment, in one region or several. The guarantees are verified at each of them. With a FILE there
     /// is no default, and a node is asked which policy each request has got
     #[arg(long, env = "HOLDFAST_ADDRESS", hide_env_values = true, value_name = "URL", value_delimiter = ',')]

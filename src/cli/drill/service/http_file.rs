@@ -6,6 +6,8 @@ use std::collections::BTreeMap;
 /// The methods that may begin a request. A line with only a URL is a GET.
 const METHODS: [&str; 9] = ["GET", "HEAD", "OPTIONS", "TRACE", "QUERY", "POST", "PUT", "PATCH", "DELETE"];
 
+const GRAPHQL: &str = r#"write this GraphQL request as a POST with JSON: {"query": "mutation …", "variables": {…}}"#;
+
 /// The content of a file.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct HttpFile {
@@ -23,6 +25,8 @@ pub(super) struct WrittenRequest {
     pub(super) headers: Vec<(String, String)>,
     /// Its lines, without their ends.
     pub(super) body: Vec<String>,
+    /// A comment before it says `@disabled`.
+    pub(super) is_disabled: bool,
 }
 
 /// A line that cannot be read, and what to write. It does not quote the line, which may have a secret.
@@ -45,6 +49,7 @@ impl HttpFile {
 
     /// Reads the lines between two separators: variables, and at most one request.
     fn add_block<'a>(&mut self, mut lines: impl Iterator<Item = Line<'a>>) -> Result<(), SyntaxError> {
+        let mut is_disabled = false;
         while let Some((number, line)) = lines.next() {
             let line = line.trim();
             if let Some((name, value)) = line.strip_prefix('@').and_then(|rest| rest.split_once('=')) {
@@ -58,8 +63,19 @@ impl HttpFile {
                 }
             } else if line.starts_with('<') {
                 return Err(SyntaxError(number, "scripts are not run: set their variables in the environment"));
-            } else if !line.is_empty() && !is_comment(line) {
-                self.requests.push(read_request((number, line), lines)?);
+            } else if is_comment(line) {
+                // With a condition too, since that is not evaluated.
+                is_disabled |= line.trim_start_matches(['#', '/', ' ', '\t']).starts_with("@disabled");
+            } else if !line.is_empty() {
+                let request = WrittenRequest { is_disabled, ..read_request((number, line), lines)? };
+                // The editor would turn its body into JSON.
+                let is_graphql = |(name, value): &(String, String)| {
+                    name == "x-request-type" && value.eq_ignore_ascii_case("graphql")
+                };
+                if request.headers.iter().any(is_graphql) && !is_disabled {
+                    return Err(SyntaxError(number, GRAPHQL));
+                }
+                self.requests.push(request);
                 break;
             }
         }
@@ -103,6 +119,7 @@ fn read_request_line((line, text): Line<'_>) -> Result<WrittenRequest, SyntaxErr
     let (word, rest) = text.split_once([' ', '\t']).unwrap_or_default();
     let (method, url) = match METHODS.into_iter().find(|method| method.eq_ignore_ascii_case(word)) {
         Some(method) => (method, rest),
+        None if word == "GRAPHQL" => return Err(SyntaxError(line, GRAPHQL)),
         None if is_url(text) => ("GET", text),
         None => return Err(SyntaxError(line, "this is no request: write a line such as POST https://HOST/PATH")),
     };
@@ -146,6 +163,8 @@ mod tests {
             ("< {% request.variables.set('a', 1) %}\nPOST http://a", "1: scripts are not run"),
             ("POST http://a\n{\"amount\": 1}", "2: this is no header"),
             ("POST http://a\n\n{}\n\nPUT http://a", "5: write a line ###"),
+            ("GRAPHQL http://a\n\nmutation { pay }", "1: write this GraphQL request"),
+            ("POST http://a\nX-REQUEST-TYPE: GraphQL\n\nmutation { pay }", "1: write this GraphQL request"),
             ("\ncurl http://a", "2: this is no request"),
         ] {
             let error = HttpFile::parse(text).unwrap_err().to_string();

@@ -23,6 +23,15 @@ pub(super) const CANCELLED: Diagnosis = Diagnosis::new(
     "the framework cancels the handler or the middleware when the caller leaves, so the response is not stored",
     "upgrade the SDK: Django under ASGI needs 0.7.0. Do not tie the handler's work to the caller's connection",
 );
+const CACHED: Diagnosis = Diagnosis::new(
+    "a cache in front of Holdfast answers writes, so a new order may get the response of an earlier one",
+    "let the cache pass POST and PATCH",
+);
+const COPIED: Diagnosis = Diagnosis::new(
+    "a cache in front of Holdfast has repeated the response. Or it ran again, because each instance has an embedded \
+     store, or another cluster, tenant or scope",
+    "let caches pass POST and PATCH. Give all instances the same nodes, tenant and scope, and none --embedded",
+);
 const METHOD: Diagnosis = Diagnosis::new(
     "this method is not protected: by default only POST and PATCH are, whatever a policy lists",
     "add it to `protect` of the gateway, or to `methods` of the middleware",
@@ -65,6 +74,21 @@ impl Response {
             Refusal::CODES.iter().chain(SERVICE_CODES).copied().find(|known| *known == code)
         };
         status.or_else(code).unwrap_or_default()
+    }
+
+    fn has_run(&self) -> bool {
+        match self.verdict() {
+            "" => self.status.is_success(),
+            verdict => matches!(verdict, "executed" | "unrecorded" | "unprotected"),
+        }
+    }
+
+    /// A cache repeats `Idempotency-Status: executed` with the rest of the first response.
+    fn is_from_cache(&self) -> bool {
+        let is_hit = |(name, value): (&http::HeaderName, &http::HeaderValue)| {
+            name.as_str().contains("cache") && String::from_utf8_lossy(value.as_bytes()).to_lowercase().contains("hit")
+        };
+        self.headers.get(header::AGE).is_some_and(|age| age != "0") || self.headers.iter().any(is_hit)
     }
 
     /// The result of a step that got this response, which shows neither protection nor its absence.
@@ -120,6 +144,7 @@ pub(super) fn not_executed(retry: &Response, diagnosis: Diagnosis) -> Result<(),
     let again = || format!("the retry RAN AGAIN: {retry}");
     Err(match retry.verdict() {
         "replayed" | "replay-unavailable" => return Ok(()),
+        "executed" if retry.is_from_cache() => CACHED.after(format!("the retry got {retry} from a cache")),
         "executed" | "released" | "unknown" | "unrecorded" => diagnosis.after(again()),
         "unprotected" => Diagnosis::new(
             "the service does not get through to its store, and fails open",
@@ -136,6 +161,11 @@ pub(super) fn not_executed(retry: &Response, diagnosis: Diagnosis) -> Result<(),
 
 /// Passes if a retry got the first response. `is_filtered` says that the policy omits parts of it on purpose.
 pub(super) fn replay(first: &Response, retry: &Response, is_filtered: bool) -> Result<(), NotPassed> {
+    // Not every cache marks its hits, and two executions within a second can have equal responses.
+    let is_copy = first.headers == retry.headers && first.body == retry.body && !retry.is_from_cache();
+    if is_copy && retry.verdict() == "executed" {
+        return Err(COPIED.after(format!("the retry got {retry}, with the same headers and body as the first request")));
+    }
     not_executed(retry, SEPARATE_STORES)?;
     let differs = |name: header::HeaderName| first.headers.get(&name) != retry.headers.get(&name);
     let part = match retry.verdict() {
@@ -150,18 +180,22 @@ pub(super) fn replay(first: &Response, retry: &Response, is_filtered: bool) -> R
     Err(ALTERED.after(format!("the replay has another {part} than the first response")))
 }
 
+/// Passes unless several requests with one key were executed.
+pub(super) fn one_run(responses: &[Response]) -> Result<(), NotPassed> {
+    let runs = Vec::from_iter(responses.iter().filter(|response| response.has_run()));
+    if runs.len() <= 1 {
+        return Ok(());
+    }
+    // A cache, or an instance without Holdfast or without its store, is a likelier cause than a second store.
+    let mut telling = runs.iter().filter(|run| run.verdict() != "executed" || run.is_from_cache());
+    telling.try_for_each(|run| not_executed(run, SEPARATE_STORES))?;
+    Err(SEPARATE_STORES.after(format!("{} of {} requests with one key RAN", runs.len(), responses.len())))
+}
+
 /// Passes if one of several concurrent requests was executed, and all others got its response or were told to wait.
 pub(super) fn concurrent(method: &Method, responses: &[Response], is_filtered: bool) -> Result<(), NotPassed> {
-    let has_run = |response: &&Response| match response.verdict() {
-        "" => response.status.is_success(),
-        verdict => matches!(verdict, "executed" | "unrecorded" | "unprotected"),
-    };
-    let (runs, mut others): (Vec<_>, Vec<_>) = responses.iter().partition(has_run);
-    if runs.len() > 1 {
-        // An instance without Holdfast, or without its store, is a likelier cause than a second store.
-        runs.iter().filter(|run| run.verdict() != "executed").try_for_each(|run| not_executed(run, SEPARATE_STORES))?;
-        return Err(SEPARATE_STORES.after(format!("{} of {} requests with one key RAN", runs.len(), responses.len())));
-    }
+    one_run(responses)?;
+    let (runs, mut others): (Vec<_>, Vec<_>) = responses.iter().partition(|response| response.has_run());
     let executed = runs.first().copied().or(responses.first()).expect("the step has sent requests");
     first(method, executed)?;
     others.retain(|other| other.verdict() != "in-progress");
@@ -188,6 +222,16 @@ mod tests {
             code => response.body = serde_json::json!({ "code": code }).to_string().into(),
         }
         response
+    }
+
+    #[test]
+    fn a_response_that_a_cache_repeats_is_not_called_a_second_execution() {
+        let (first, mut hit) = (response("201 executed a"), response("201 executed a"));
+        let judged = |retry: &Response| format!("{:?}", replay(&first, retry, false));
+        assert!(judged(&hit).contains("a cache in front") && !judged(&hit).contains("RAN AGAIN"));
+        hit.headers.insert("x-cache-status", "HIT".parse().unwrap());
+        assert!(judged(&hit).contains("from a cache"));
+        assert!(judged(&response("201 executed b")).contains("RAN AGAIN"));
     }
 
     #[test]

@@ -1,10 +1,12 @@
 //! `holdfast drill FILE`: sends a user's own requests through their proxy, gateway or middleware, and framework.
 //!
 //! Reading order: `steps` (what is sent), `judge` (what a response proves), `store` and `protection` (which policy a key
-//! has got), `report`. `http_file`, `variables` and `request` turn the file into requests, and `wire` sends them.
+//! has got), `report`. `http_file`, `editor_files`, `variables` and `request` turn the file into requests, and `wire`
+//! sends them.
 //!
 //! Headers, bodies and the values of variables may be secrets, so no message contains them.
 
+mod editor_files;
 mod http_file;
 mod judge;
 mod protection;
@@ -36,7 +38,8 @@ pub(super) use self::wire::Origin;
 /// # Errors
 /// If the file is invalid, or the user has not consented. Nothing was sent then.
 pub(super) fn prepare(flags: &Drill, file: &Path) -> Result<Vec<Template>, CommandError> {
-    let requests = Template::read_all(file).map_err(|why| CommandError::usage(anyhow!(why)))?;
+    let requests =
+        Template::read_all(file, flags.environment.as_deref()).map_err(|why| CommandError::usage(anyhow!(why)))?;
     let origins = BTreeSet::from_iter(requests.iter().map(|request| request.origin.to_string()));
     if flags.second.is_some() && origins.len() > 1 {
         return Err(CommandError::usage(anyhow!(

@@ -59,7 +59,7 @@ impl Policies {
             .filter(|rule| key.has_path && named.adds_hold(rule) && key.retention_ms >= contract_of(rule).retention_ms);
         let is_held = contract.on_lapse == OnLapse::Hold || holding_path.is_some();
         let seen = format!(
-            "{} has {} ({}){}. After a crash, a retry {}{}",
+            "{} has {} ({}){}. After a crash, a retry {}{} (read, not tried)",
             key.shown_endpoint,
             own.map_or_else(|| "no policy".to_owned(), |rule| format!("the policy {}", rule.name)),
             contract.severity,

@@ -11,6 +11,10 @@ use crate::cli::output;
 /// Why the later steps of a request are skipped. The text omits them, or they would bury the failure.
 pub(super) const AFTER_REPLAY: &str = "the step replay has not passed";
 
+/// What no drill of a service shows. Without it, "passed" would be read as safety after a crash.
+const NOT_TRIED: &str = "Not tried: a crash, a 5xx, and an outage of the store. The step `policy` only reads what follows them, and \
+    does not see `fail` or `on_failure` of a route or middleware, or an embedded store without --data-dir.";
+
 /// A step of one request.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Step {
@@ -19,6 +23,7 @@ pub(super) enum Step {
     HangUp,
     Payload,
     NoKey,
+    NoAuth,
     Second,
     Policy,
 }
@@ -77,6 +82,7 @@ impl Step {
             Self::HangUp => ("hang-up", "a retry gets the response that its caller did not wait for"),
             Self::Payload => ("payload", "the key with another payload is refused"),
             Self::NoKey => ("no-key", "a request without a key is refused"),
+            Self::NoAuth => ("no-auth", "a caller without credentials does not get the stored response"),
             Self::Second => ("second", "a retry at the second address gets the first response"),
             Self::Policy => ("policy", "the key gets the policy that was written for its path"),
         }
@@ -174,7 +180,7 @@ impl ServiceReport {
         let runbook =
             if self.exit() == Exit::Ok { "" } else { "What to do: docs/operations/drills.md#your-own-service\n" };
         format!(
-            "{text}{}. {} of {} steps passed in {:.1} s, {} skipped\n{runbook}",
+            "{text}{NOT_TRIED}\n{}. {} of {} steps passed in {:.1} s, {} skipped\n{runbook}",
             self.result(),
             self.count("passed"),
             self.steps().count(),
@@ -195,6 +201,7 @@ impl ServiceReport {
             "ended_at_unix_ms": self.ended_at_unix_ms,
             "took_ms": millis(self.took),
             "steps": Vec::from_iter(self.steps().map(|(request, step)| step.document(request))),
+            "not_tried": NOT_TRIED,
             "untried": self.untried.as_ref().map(|all| Vec::from_iter(all.iter().map(untried))),
         });
         format!("{document}\n")

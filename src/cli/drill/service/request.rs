@@ -1,5 +1,6 @@
 //! Makes the requests that a drill sends from those in a file: one for each new key, and variants of it.
 
+use std::cell::RefCell;
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
@@ -11,16 +12,22 @@ use holdfast_client::http::endpoint_name;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Uri, header};
 use uuid::Uuid;
 
+use super::editor_files;
 use super::http_file::{HttpFile, WrittenRequest};
 use super::variables::{Expansion, Variables};
 use super::wire::Origin;
 use crate::base::ids::EndpointName;
 use crate::base::limits::{MAX_DRILL_REQUEST_BYTES, MAX_DRILL_REQUESTS};
-use crate::base::{clock, files};
+use crate::base::{clock, files, humanize};
 use crate::cli::drill::deployment::random;
 use crate::cli::output;
 
 const KEY_HEADER: &str = "idempotency-key";
+/// The headers of the profile `oasis`. Every other profile ignores them, so the drill need not know which one applies.
+const OASIS_KEY: &str = "repeatability-request-id";
+const OASIS_DATE: &str = "repeatability-first-sent";
+/// Parts of the names of headers that have credentials.
+const CREDENTIALS: [&str; 7] = ["auth", "cookie", "token", "api-key", "apikey", "secret", "session"];
 const FORM: &str = "application/x-www-form-urlencoded";
 /// The member, field or parameter that makes a request a different one. A changed amount would do harm if it ran.
 const EXTRA: &str = "holdfast_drill";
@@ -60,7 +67,8 @@ pub(super) struct Request {
 
 impl Template {
     /// Reads a file. Every request is built once, so that a mistake in the last one is found before the first has an effect.
-    pub(super) fn read_all(path: &Path) -> Result<Vec<Self>, String> {
+    /// `editor_environment` selects among those of `http-client.env.json`.
+    pub(super) fn read_all(path: &Path, editor_environment: Option<&str>) -> Result<Vec<Self>, String> {
         let read =
             |path: &Path| files::read_text(path, MAX_DRILL_REQUEST_BYTES as u64).map_err(|error| error.to_string());
         let (name, folder) = (path.display(), path.parent().unwrap_or(path).to_owned());
@@ -69,24 +77,42 @@ impl Template {
         let environment =
             std::env::vars_os().filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
         let dotenv = read(&folder.join(".env")).unwrap_or_default();
-        let source =
-            Rc::new(Source { variables: Variables { defined, environment: environment.collect(), dotenv }, folder });
+        let files = editor_files::NAMES.into_iter().filter(|name| folder.join(name).exists());
+        let files = files.map(|name| Ok((name, read(&folder.join(name))?))).collect::<Result<Vec<_>, String>>();
+        let of_editor = files.and_then(|files| editor_files::variables(&files, editor_environment));
+        // Without the flag it is an error only if a variable is missing: the environment may have them all.
+        if let (Err(why), Some(_)) = (&of_editor, editor_environment) {
+            return Err(why.clone());
+        }
+        let hint =
+            of_editor.as_ref().err().map(|why| format!(". Or use those of the editor: {why}")).unwrap_or_default();
+        let (environment, of_editor) = (environment.collect(), of_editor.unwrap_or_default());
+        let variables = Variables { defined, environment, of_editor, dotenv, missing: RefCell::default() };
+        let source = Rc::new(Source { variables, folder });
+        let is_write = |request: &WrittenRequest| matches!(request.method, "POST" | "PUT" | "PATCH" | "DELETE");
         let (writes, reads): (Vec<_>, Vec<_>) =
-            requests.into_iter().partition(|request| matches!(request.method, "POST" | "PUT" | "PATCH" | "DELETE"));
+            requests.into_iter().partition(|request| is_write(request) && !request.is_disabled);
         if !(1..=MAX_DRILL_REQUESTS).contains(&writes.len()) {
             return Err(format!(
-                "{name} has {} requests with POST, PUT, PATCH or DELETE: write 1 to {MAX_DRILL_REQUESTS}",
+                "{name} has {} requests with POST, PUT, PATCH or DELETE that are not disabled: write 1 to {MAX_DRILL_REQUESTS}",
                 writes.len()
             ));
         }
-        for WrittenRequest { line, method, .. } in reads {
-            output::emit_stderr(&format!("holdfast: {name}:{line}: not sent, because {method} changes nothing"));
+        for WrittenRequest { line, method, is_disabled, .. } in reads {
+            let why = if is_disabled { "it is disabled".to_owned() } else { format!("{method} changes nothing") };
+            output::emit_stderr(&format!("holdfast: {name}:{line}: not sent, because {why}"));
         }
         let template = |written: WrittenRequest| {
             let line = written.line;
             Self::new(written, Rc::clone(&source)).map_err(|why| format!("{name}:{line}: {why}"))
         };
-        writes.into_iter().map(template).collect()
+        let templates = Vec::from_iter(writes.into_iter().map(template));
+        match source.variables.missing.take() {
+            missing if missing.is_empty() => templates.into_iter().collect(),
+            missing => {
+                Err(format!("{name} has no value for {}: set each in the environment{hint}", humanize::listed(missing)))
+            }
+        }
     }
 
     fn new(written: WrittenRequest, source: Rc<Source>) -> Result<Self, String> {
@@ -106,10 +132,12 @@ impl Template {
 impl Source {
     fn build(&self, written: &WrittenRequest) -> Result<Request, String> {
         let key = uuid::Builder::from_random_bytes(random()).into_uuid();
-        let mut expansion = Expansion::new(&self.variables, key, clock::wall_unix_ms());
+        let unix_ms = clock::wall_unix_ms();
+        let mut expansion = Expansion::new(&self.variables, key, unix_ms);
         let url = expansion.expand(&written.url)?;
         let url_variables = expansion.uses.clone();
-        let mut headers = build_headers(written, key, &mut expansion)?;
+        let mut headers = build_headers(written, key, unix_ms, &mut expansion)?;
+        let body = self.build_body(&written.body, &content_type(&headers), &mut expansion)?;
         let uri = parse_url(&url, &headers)?;
         let origin = Origin::of(&uri)?;
         headers.entry(header::HOST).or_insert(origin.host());
@@ -118,7 +146,7 @@ impl Source {
             method: written.method.parse().map_err(|_| "the method is not valid")?,
             origin,
             target: uri.query().map_or_else(|| uri.path().to_owned(), |query| format!("{}?{query}", uri.path())),
-            body: self.build_body(&written.body, &content_type(&headers), &mut expansion)?,
+            body,
             headers,
             url_variables,
         })
@@ -188,8 +216,20 @@ impl Request {
         Self { origin: origin.clone(), ..self.clone() }
     }
 
-    /// Removes every header that has the key.
-    pub(super) fn without_key(self) -> Self {
+    /// The same request from a caller who knows only its key; `None` if it has no credentials.
+    pub(super) fn without_credentials(&self) -> Option<Self> {
+        // A header such as `X-Client-Token` may have the key.
+        let is_kept = |(name, value): &(&HeaderName, &HeaderValue)| {
+            !CREDENTIALS.iter().any(|part| name.as_str().contains(part)) || **value == self.key
+        };
+        let headers: HeaderMap =
+            self.headers.iter().filter(is_kept).map(|(name, value)| (name.clone(), value.clone())).collect();
+        (headers.len() < self.headers.len()).then(|| Self { headers, ..self.clone() })
+    }
+
+    /// Removes every header that has the key, and the date that belongs to it.
+    pub(super) fn without_key(mut self) -> Self {
+        self.headers.remove(OASIS_DATE);
         let kept = self.headers.iter().filter(|(_, value)| !value.to_str().is_ok_and(|text| text.contains(&self.key)));
         Self { headers: kept.map(|(name, value)| (name.clone(), value.clone())).collect(), ..self }
     }
@@ -207,11 +247,21 @@ impl Request {
     }
 }
 
-fn build_headers(written: &WrittenRequest, key: Uuid, expansion: &mut Expansion<'_>) -> Result<HeaderMap, String> {
+fn build_headers(
+    written: &WrittenRequest,
+    key: Uuid,
+    unix_ms: u64,
+    expansion: &mut Expansion<'_>,
+) -> Result<HeaderMap, String> {
     // Lengths are computed. Responses are asked for without compression, which may differ between equal ones.
-    const REPLACED: [&str; 5] = [KEY_HEADER, "content-length", "transfer-encoding", "expect", "accept-encoding"];
-    let (mut headers, own) = (HeaderMap::new(), (KEY_HEADER.to_owned(), key.to_string()));
-    for (name, value) in written.headers.iter().filter(|(name, _)| !REPLACED.contains(&name.as_str())).chain([&own]) {
+    const REPLACED: [&str; 7] =
+        [KEY_HEADER, OASIS_KEY, OASIS_DATE, "content-length", "transfer-encoding", "expect", "accept-encoding"];
+    let date = chrono::DateTime::from_timestamp_millis(unix_ms.cast_signed())
+        .unwrap_or_default()
+        .format("%a, %d %b %Y %T GMT");
+    let own = [(KEY_HEADER, key.to_string()), (OASIS_KEY, key.to_string()), (OASIS_DATE, date.to_string())];
+    let (mut headers, own) = (HeaderMap::new(), own.map(|(name, value)| (name.to_owned(), value)));
+    for (name, value) in written.headers.iter().filter(|(name, _)| !REPLACED.contains(&name.as_str())).chain(&own) {
         let mut value = expansion.expand(value)?;
         // Editors encode `Basic user password` and `Basic user:password`.
         if name == "authorization"
@@ -273,7 +323,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         std::fs::write(folder.path().join("a.http"), text).unwrap();
         std::fs::write(folder.path().join("part"), "{{a}}").unwrap();
-        Template::read_all(&folder.path().join("a.http"))?[0].with_new_key()
+        Template::read_all(&folder.path().join("a.http"), None)?[0].with_new_key()
     }
 
     #[test]
@@ -295,6 +345,14 @@ mod tests {
             assert_eq!(request.body, sent);
             assert_eq!(format!("{target} {}", String::from_utf8_lossy(&body)), other);
         }
+    }
+
+    #[test]
+    fn a_disabled_request_is_not_sent_and_all_missing_variables_are_named() {
+        let sent = built("# @disabled\nPOST http://a/one\n###\nPOST http://a/two").unwrap();
+        assert_eq!(sent.target, "/two");
+        let missing = built("POST {{no_host}}/a\n\n{{no_amount}}\n###\nPUT http://a\nX: {{no_token}}").err().unwrap();
+        assert!(missing.contains("no value for no_amount, no_host, no_token"), "{missing}");
     }
 
     #[test]

@@ -16,10 +16,11 @@ use crate::base::clock;
 
 /// Concurrent requests: enough to reach several instances, and few enough for the rate limit of a staging system.
 const AT_ONCE: usize = 8;
-/// The executions of a protected request: one in each of `replay`, `at-once`, `hang-up` and `no-key`.
-pub(super) const EXPECTED_EXECUTIONS: usize = 4;
+/// The executions of a protected request: one in each of `replay`, `at-once`, `hang-up` and `no-key`, and in `no-auth` if
+/// the service needs no credentials.
+pub(super) const EXPECTED_EXECUTIONS: usize = 5;
 /// The sends of all steps in their order, without those that get `in-progress`.
-pub(super) const MAX_EXECUTIONS: usize = 2 + AT_ONCE + 3 + 1 + 1 + 1;
+pub(super) const MAX_EXECUTIONS: usize = 2 + AT_ONCE + 3 + 1 + 1 + 2 + 1;
 /// How long a handler has to go on after a hang-up. In less time it may have ended, and only its response was being stored.
 const MIN_REMAINING_WORK: Duration = Duration::from_millis(100);
 /// The pause after `in-progress`.
@@ -83,6 +84,7 @@ impl<'a> Trial<'a> {
                 self.no_key().await
             })
             .await,
+            report(Step::NoAuth, async { self.no_auth(sent()?).await }).await,
             report(Step::Second, async { self.second(sent()?, second).await }).await,
             policy,
         ]
@@ -137,17 +139,20 @@ impl<'a> Trial<'a> {
         tokio::select! {
             biased;
             response = &mut running => {
-                // The probe may have won the key. It is not abandoned, because nothing would judge that.
-                let _either_result = probe.await;
-                let response = response?;
+                // The probe may have won the key.
+                let (probe, response) = (probe.await?, response?);
+                judge::one_run(&[probe, response.clone()])?;
                 if response.verdict() != "key-reused" {
                     judge::first(&request.method, &response)?;
                 }
                 return Err(TOO_QUICK);
             }
-            probe = &mut probe => if probe?.verdict() != "key-reused" {
-                running.await?;
-                return Err(NotPassed::Skipped("not shown: the service gave no sign that the request had begun"));
+            probe = &mut probe => {
+                let probe = probe?;
+                if probe.verdict() != "key-reused" {
+                    judge::one_run(&[probe, running.await?])?;
+                    return Err(NotPassed::Skipped("not shown: the service gave no sign that the request had begun"));
+                }
             }
         }
         drop(running);
@@ -202,6 +207,33 @@ impl<'a> Trial<'a> {
             (_, Some(true)) => Err(LOWER_STAGE.after(format!("a request without a key RAN: {response}"))),
             (_, Some(false)) => Err(NotPassed::Skipped("it runs unprotected, as the stage `optional` allows")),
             (_, None) => Err(NotPassed::Skipped("it runs unprotected. The stage `required` would refuse it")),
+        }
+    }
+
+    async fn no_auth(&self, earlier: &Repeated) -> StepResult {
+        const UNSCOPED: Diagnosis = Diagnosis::new(
+            "Holdfast answers before the service has authenticated the caller, and all callers share their keys",
+            "authenticate in front of the gateway or the middleware, and give each caller a scope: see docs/guides/scopes.md",
+        );
+        const NO_CREDENTIALS: NotPassed = NotPassed::Skipped("the request has no header with credentials");
+        let response = self.retry(&earlier.request.without_credentials().ok_or(NO_CREDENTIALS)?).await?;
+        match (response.verdict(), response.status.as_u16()) {
+            ("replayed", _) => {}
+            ("replay-unavailable" | "key-reused" | "executed", _) | (_, 300..=407 | 409..=428) => {
+                return Ok(response.to_string());
+            }
+            _ => return judge::not_executed(&response, SEPARATE_STORES).and(Err(response.proves_nothing())),
+        }
+        // The replay reveals nothing if the service would serve this caller anyway.
+        let fresh = self.send(&self.new_request()?.without_credentials().ok_or(NO_CREDENTIALS)?).await?;
+        match fresh.status.as_u16() {
+            status if status == earlier.first.status.as_u16() && fresh.status.is_success() => {
+                Err(NotPassed::Skipped("the service also serves a caller without credentials"))
+            }
+            408 | 429 | 500.. => Err(fresh.proves_nothing()),
+            _ => Err(UNSCOPED.after(format!(
+                "a caller without credentials GOT THE STORED RESPONSE, although with a new key it gets {fresh}"
+            ))),
         }
     }
 

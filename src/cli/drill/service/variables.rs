@@ -1,6 +1,7 @@
 //! Replaces the `{{variables}}` of an `.http` file. Pure: the environment, the time and the key are arguments.
 
-use std::collections::BTreeMap;
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
 
 use uuid::Uuid;
 
@@ -13,8 +14,12 @@ pub(super) struct Variables {
     /// Those of the file, which may refer to others.
     pub(super) defined: BTreeMap<String, String>,
     pub(super) environment: BTreeMap<String, String>,
+    /// Those of the editor's environment, which may refer to others.
+    pub(super) of_editor: BTreeMap<String, String>,
     /// The text of `.env` beside the file.
     pub(super) dotenv: String,
+    /// The names that were used and have no value. They are collected, so that one message can name them all.
+    pub(super) missing: RefCell<BTreeSet<String>>,
 }
 
 /// Expands the parts of one request. Dynamic variables depend only on the key and the time, so all parts agree.
@@ -32,7 +37,7 @@ impl<'a> Expansion<'a> {
         Self { variables, key, unix_ms, bytes: 0, uses: Vec::new() }
     }
 
-    /// Returns a text with the values of its variables, or says which one has none.
+    /// Returns a text with the values of its variables, where a missing one is empty.
     pub(super) fn expand(&mut self, text: &str) -> Result<String, String> {
         self.expand_at(text, 0)
     }
@@ -60,7 +65,8 @@ impl<'a> Expansion<'a> {
         if !name.chars().all(|c| c.is_alphanumeric() || " $%*_-.,()[]".contains(c)) {
             return Err("the text between {{ and }} is no name of a variable".to_owned());
         }
-        if let Some(text) = self.variables.defined.get(name) {
+        let of_editor = || self.variables.of_editor.get(name).filter(|_| self.exported(name).is_none());
+        if let Some(text) = self.variables.defined.get(name).or_else(of_editor) {
             if depth >= MAX_DRILL_VARIABLE_DEPTH {
                 return Err(format!("@{name} refers to itself, or through over {MAX_DRILL_VARIABLE_DEPTH} variables"));
             }
@@ -77,10 +83,10 @@ impl<'a> Expansion<'a> {
             ["$isoTimestamp"] | ["$datetime", "iso8601"] => Some(output::rfc3339(self.unix_ms)),
             ["$randomInt"] => random("0", "1000"),
             ["$randomInt" | "$random.integer", least, end] => random(least, end),
-            ["$processEnv", name] => return self.environment(name),
-            ["$dotenv", name] => return self.dotenv(name).map_or_else(|| self.environment(name), Ok),
-            [name] if name.starts_with("$env.") => return self.environment(name.trim_start_matches("$env.")),
-            [name] if !name.starts_with('$') && !name.contains(".response.") => return self.environment(name),
+            ["$processEnv", name] => Some(self.environment(name)),
+            ["$dotenv", name] => Some(self.dotenv(name).unwrap_or_else(|| self.environment(name))),
+            [name] if name.starts_with("$env.") => Some(self.environment(name.trim_start_matches("$env."))),
+            [name] if !name.starts_with('$') && !name.contains(".response.") => Some(self.environment(name)),
             _ => None,
         };
         value.ok_or_else(|| {
@@ -88,10 +94,16 @@ impl<'a> Expansion<'a> {
         })
     }
 
-    fn environment(&self, name: &str) -> Result<String, String> {
+    fn environment(&self, name: &str) -> String {
+        self.exported(name).cloned().unwrap_or_else(|| {
+            self.variables.missing.borrow_mut().insert(name.to_owned());
+            String::new()
+        })
+    }
+
+    fn exported(&self, name: &str) -> Option<&'a String> {
         // CI systems set a missing secret to the empty text.
-        let value = self.variables.environment.get(name).filter(|value| !value.is_empty());
-        value.cloned().ok_or_else(|| format!("the variable {name} has no value: set it in the environment"))
+        self.variables.environment.get(name).filter(|value| !value.is_empty())
     }
 
     fn dotenv(&self, name: &str) -> Option<String> {
@@ -115,9 +127,12 @@ mod tests {
             defined: map(&[("base", "http://{{ HOST }}"), ("loop", "{{loop}}"), ("v0", "")]),
             environment: map(&[("HOST", "a"), ("TOKEN", "{{base}}"), ("EMPTY", "")]),
             dotenv: "# note\nexport KEY=\"a=b\" # note\n".to_owned(),
+            of_editor: map(&[("HOST", "b"), ("api", "{{base}}/v1")]),
+            missing: RefCell::default(),
         };
         variables.defined.extend((1..10).map(|n| (format!("v{n}"), format!("{{{{v{}}}}}", n - 1).repeat(10))));
-        Expansion::new(&variables, Uuid::from_u128(7), 5_000).expand(text)
+        let expanded = Expansion::new(&variables, Uuid::from_u128(7), 5_000).expand(text);
+        variables.missing.take().pop_first().map_or(expanded, |name| Err(format!("{name} has no value")))
     }
 
     #[test]
@@ -129,6 +144,7 @@ mod tests {
                 "{{$randomInt 10 15}} {{$random.integer(10, 15)}} {{$guid}}",
                 "12 12 00000000-0000-0000-0000-000000000007",
             ),
+            ("{{api}}", "http://a/v1"),
             ("{{TOKEN}} {{", "{{base}} {{"),
         ] {
             assert_eq!(expand(text).as_deref(), Ok(expected));
