@@ -44,6 +44,14 @@ impl<'a> Cells<'a> {
         })
     }
 
+    /// Each column or member with its value as it is written.
+    pub(super) fn all(&self) -> Box<dyn Iterator<Item = (&'a String, &'a str)> + 'a> {
+        match *self {
+            Self::Csv { names, row } => Box::new(names.iter().zip(row.cells.iter().map(String::as_str))),
+            Self::Json(object) => Box::new(object.0.iter().map(|(name, value)| (name, value.get()))),
+        }
+    }
+
     fn find(&self, name: &str, read: impl Fn(&str) -> Result<String, String>) -> Result<Option<Cow<'a, str>>, String> {
         let json = match *self {
             Self::Json(object) => object.at(name)?,

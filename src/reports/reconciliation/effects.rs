@@ -6,6 +6,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::cells::{Cells, Members};
+use super::failed_effects::FailedEffects;
 use super::key_forms::{EventScope, KeyRecipe};
 use super::review::Review;
 use super::rows::{self, Item, Row, Rows};
@@ -76,6 +77,7 @@ struct Content {
     names: [String; 3],
     recipe: KeyRecipe,
     selection: Selection,
+    failed: FailedEffects,
     timeline: Option<Timeline>,
     now_ms: u64,
     facts: FileFacts,
@@ -122,6 +124,7 @@ impl EffectsFile {
             names: [key_column, effect_column, scope_column].map(rows::column_name),
             recipe,
             selection: Selection::default(),
+            failed: FailedEffects::default(),
             timeline: None,
             now_ms,
             facts: FileFacts::default(),
@@ -192,7 +195,7 @@ impl EffectsFile {
         let no_release = (facts.complete.is_some() && selection.has_skipped_keyless())
             .then(|| "The file's declaration does not count: a row without a key may be the effect of any.".to_owned());
         Review {
-            problems: selection.problems().collect(),
+            problems: selection.problems().chain(self.content.failed.problem()).collect(),
             notes: selection
                 .notes()
                 .into_iter()
@@ -276,10 +279,13 @@ impl Content {
             let text = cells.text(&timeline.column)?.unwrap_or_default();
             timeline.add(&text, self.now_ms)
         });
+        let [key_column, effect_column, scope_column] = &self.names;
         if self.selection.skip(cells)? {
+            if let (true, Ok(Some(id))) = (self.selection.skips_as_failed(cells), cells.text(effect_column)) {
+                self.failed.add_failed(&id);
+            }
             return Ok(None);
         }
-        let [key_column, effect_column, scope_column] = &self.names;
         let key = cells.exact_text(key_column)?.unwrap_or_default();
         if key.is_empty() {
             if self.selection.skip_keyless() {
@@ -294,6 +300,10 @@ impl Content {
         let (id, scope) = (cells.exact_text(effect_column)?.unwrap_or_default(), cells.exact_text(scope_column)?);
         if scope.is_none() && matches!(cells, Cells::Csv { .. }) && !scope_column.contains('.') {
             return Err(format!("the header lacks `{scope_column}`: check --scope-column"));
+        }
+        self.selection.survey(cells, &self.names);
+        if self.selection.has_skips() {
+            self.failed.add_kept(&id);
         }
         let effect = self.effect([&key, &id, &status, &body, &scope.unwrap_or_default()])?;
         timed.map(|()| Some(effect))

@@ -44,13 +44,35 @@ fn only_a_failure_in_a_status_column_needs_a_choice() {
         ("paid", "FALSE", 1),
         ("status,response_status", "failed,200", 1),
         ("status,response_status", "failed,402", 0),
+        ("Record Type", "CaptureFailed", 1),
+        ("Status", "requires_payment_method", 1),
+        ("Paid", "No", 1),
         ("Status", "Refunded", 0),
+        ("Result", "No error", 0),
+        ("type", "cancellation_fee", 0),
+        ("State", "NO", 0),
         ("Card CVC Status", "fail", 0),
         ("outcome", r#""{""network_decline_code"":null}""#, 0),
     ] {
         let (keys, review) = read(&format!("key,id,{column}\na,1,{value}\n"), "key", &[], &[]);
         assert_eq!((keys.len(), review.problems.len()), (1, problems), "{column} {value}");
     }
+}
+
+#[test]
+fn a_kept_step_of_a_failed_payment_is_refused() {
+    let text = "key,id,Record Type\na,1,Received\na,1,Refused\nb,2,Received\nb,2,Authorised\nb,2,RefundFailed\n";
+    let problems = read(text, "key", &["record type=*"], &["record type=refused,refundfailed"]).1.problems.concat();
+    assert!(problems.contains("such as \"1\" (1 such row)"), "{problems}");
+    let (keys, review) = read(text, "key", &["record type=*"], &["record type=received,refused,refundfailed"]);
+    assert_eq!((keys, review.problems), (vec!["b".to_owned()], Vec::new()));
+}
+
+#[test]
+fn the_report_shows_each_column_with_few_values() {
+    let text = "key,id,Transactional Status,Payer,Currency\na,1,S,ada,EUR\nb,2,S,bob,EUR\nc,3,D,eve,EUR\n";
+    let notes = read(text, "key", &[], &[]).1.notes;
+    assert_eq!(notes, [r#"Effects by "transactional_status": "d" in 1 row, "s" in 2 rows."#]);
 }
 
 #[test]
@@ -118,10 +140,11 @@ proptest! {
     ) {
         let (mut writer, mut lines) = (csv::Writer::from_writer(Vec::new()), String::new());
         writer.write_record(["id", "Status", "Metadata"]).unwrap();
-        for (key, status) in &rows {
+        for (id, (key, status)) in rows.iter().enumerate() {
+            let id = format!("ch_{id}");
             let metadata = json!({ "shop": key.as_ref().map(|key| json!({ "Order": key })) });
-            writer.write_record(["ch", status.as_str(), metadata.to_string().as_str()]).unwrap();
-            lines.push_str(&format!("{}\n", json!({ "id": "ch", "status": status, "metadata": metadata })));
+            writer.write_record([id.as_str(), status.as_str(), metadata.to_string().as_str()]).unwrap();
+            lines.push_str(&format!("{}\n", json!({ "id": id, "status": status, "metadata": metadata })));
         }
         let paid: Vec<String> = rows.into_iter().filter_map(|(key, status)| key.filter(|_| !status.ends_with("ailed"))).collect();
         for text in [String::from_utf8(writer.into_inner().unwrap()).unwrap(), lines] {

@@ -25,6 +25,7 @@ pub mod decide;
 pub mod effects;
 #[cfg(test)]
 mod export_tests;
+mod failed_effects;
 pub mod key_forms;
 pub mod lookalikes;
 pub mod plan;

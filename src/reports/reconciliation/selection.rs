@@ -20,7 +20,7 @@ const STATUS_NAMES: [&str; 10] =
 /// What may stand before such a name.
 const SUBJECTS: [&str; 9] =
     ["payment", "paymentintent", "transaction", "charge", "order", "refund", "payout", "transfer", "record"];
-/// Parts of the values that show a failure, as in `processor_declined`.
+/// Stems of the words that show a failure, as in `processor_declined`.
 const FAILURE_STEMS: [&str; 18] = [
     "fail",
     "declin",
@@ -36,13 +36,15 @@ const FAILURE_STEMS: [&str; 18] = [
     "unsuccessful",
     "incomplete",
     "abandoned",
-    "requires_",
+    "requires",
     "rjct",
     "abgelehnt",
     "fehlgeschlagen",
 ];
+/// What may follow such a stem in its word. A `cancellation_fee` is an effect.
+const ENDINGS: [&str; 7] = ["", "e", "ed", "led", "ure", "al", "s"];
 /// Whole values that show one.
-const FAILURE_VALUES: [&str; 3] = ["false", "no", "402"];
+const FAILURE_VALUES: [&str; 2] = ["false", "402"];
 
 /// The argument of `--keep` or `--skip`: `Status=Paid,Refunded`.
 #[derive(Clone, Debug)]
@@ -56,6 +58,8 @@ pub(crate) struct ColumnValues {
 pub(crate) struct Selection {
     /// The columns of the choices, and the status columns of the file.
     columns: BTreeMap<String, Column>,
+    /// The values of all other columns in the rows that are effects; `None` once a column has too many.
+    overview: BTreeMap<String, Option<Tally>>,
     skips_keyless: bool,
     keyless_rows: u64,
 }
@@ -130,6 +134,39 @@ impl Selection {
         Ok(is_skipped)
     }
 
+    /// Whether a row that `--skip` names says that its effect has failed, and is no mere fee or refund.
+    pub(super) fn skips_as_failed(&self, cells: &Cells<'_>) -> bool {
+        self.columns.iter().any(|(name, column)| {
+            let value = cells.text(name).ok().flatten().unwrap_or_default();
+            // A refund that has failed leaves its payment as it is.
+            column.skip.contains(&value.to_lowercase())
+                && is_failure(name, &value)
+                && !value.to_lowercase().contains("refund")
+        })
+    }
+
+    /// Whether `--skip` names any rows.
+    pub(super) fn has_skips(&self) -> bool {
+        self.columns.values().any(|column| !column.skip.is_empty())
+    }
+
+    /// Counts the values of an effect's row in the columns that are not `ids`. A status under an unknown name then
+    /// shows in the report.
+    pub(super) fn survey(&mut self, cells: &Cells<'_>, ids: &[String]) {
+        for (name, value) in cells.all().filter(|(name, _)| !self.columns.contains_key(*name) && !ids.contains(name)) {
+            if !self.overview.contains_key(name) && self.overview.len() < limits::MAX_SURVEYED_COLUMNS {
+                self.overview.insert(name.clone(), Some(Tally::default()));
+            }
+            if let Some(known) = self.overview.get_mut(name)
+                && let Some(tally) = known
+            {
+                tally.add(value.trim_matches('"').to_lowercase());
+                // Long values are texts of people, not codes.
+                known.take_if(|tally| tally.others > 0 || value.len() > limits::MAX_SURVEYED_VALUE_BYTES);
+            }
+        }
+    }
+
     /// Like [`Self::skip`] for a row of which only one cell is certain.
     pub(super) fn skip_by(&mut self, name: &str, value: &str) -> bool {
         self.columns.get_mut(name).is_some_and(|column| column.skip(value))
@@ -149,12 +186,13 @@ impl Selection {
     /// because no retry is told that it succeeded.
     pub(super) fn keep(&mut self, cells: &Cells<'_>, has_failure_response: bool) -> Result<(), String> {
         for (name, column) in &mut self.columns {
-            let value = cells.text(name)?.unwrap_or_default().to_lowercase();
+            let written = cells.text(name)?.unwrap_or_default();
+            let value = written.to_lowercase();
             // Stripe's `outcome` is an object, whose member names would pass for failures.
             if value.starts_with(['{', '[']) && !column.has_choices() {
                 continue;
             }
-            let shows_failure = column.is_status && !has_failure_response && is_failure(&value);
+            let shows_failure = column.is_status && !has_failure_response && is_failure(name, &written);
             column.has_failure |= shows_failure;
             if column.keep.contains(&value) || (column.keep.contains(OTHERS) && !shows_failure) {
                 column.kept.add(value);
@@ -189,6 +227,12 @@ impl Selection {
             for (what, tally) in [("Effects", kept), ("Effects", unchosen), ("Skipped rows", skipped)] {
                 notes.extend(tally.list().map(|values| format!("{what} by {name}: {values}.")));
             }
+        }
+        // A column without a repeated value has ids or personal data, and one with a single value selects nothing.
+        let is_telling = |tally: &&Tally| tally.rows.len() > 1 && tally.rows.values().any(|rows| *rows > 1);
+        for (name, tally) in &self.overview {
+            let values = tally.as_ref().filter(is_telling).and_then(Tally::list);
+            notes.extend(values.map(|values| format!("Effects by {}: {values}.", excerpt(name))));
         }
         if self.has_skipped_keyless() {
             let rows = count(self.keyless_rows);
@@ -243,6 +287,21 @@ fn is_status(name: &str) -> bool {
     subjects.any(|subject| subject.is_empty() || SUBJECTS.contains(&subject))
 }
 
-fn is_failure(value: &str) -> bool {
-    FAILURE_VALUES.contains(&value) || FAILURE_STEMS.iter().any(|stem| value.contains(*stem))
+fn is_failure(column: &str, written: &str) -> bool {
+    // `CaptureFailed` has two words.
+    let mut value = String::new();
+    for (before, letter) in [' '].into_iter().chain(written.chars()).zip(written.chars()) {
+        value.extend(
+            (before.is_lowercase() && letter.is_uppercase()).then_some(' ').into_iter().chain(letter.to_lowercase()),
+        );
+    }
+    let value = value.as_str();
+    // Elsewhere `NO` is a country.
+    if value == "no" {
+        return column.ends_with("paid") || column.ends_with("success");
+    }
+    let mut words =
+        value.split(|letter: char| !letter.is_alphabetic()).take_while(|word| !["no", "not", "without"].contains(word));
+    let is_stem_of = |stem: &str, word: &str| word.strip_prefix(stem).is_some_and(|rest| ENDINGS.contains(&rest));
+    FAILURE_VALUES.contains(&value) || words.any(|word| FAILURE_STEMS.iter().any(|stem| is_stem_of(stem, word)))
 }
