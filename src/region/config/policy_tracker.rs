@@ -102,7 +102,9 @@ impl PolicyTracker {
             // With a protected method they were in the stage `off`, perhaps that of the previous revision.
             let is_protected = write_method(endpoint).is_some_and(is_protected_by_default)
                 || state.has_applied(rule.name, &rule.target.pattern);
-            if is_protected && now.since(*state.first_call.get_or_insert(now)) < ROLLOUT {
+            // A route that is `off` is a deliberate exception to a pattern such as `POST /*`.
+            let is_exception = rule.target.pattern.as_endpoint().as_str().contains('*');
+            if is_protected && (is_exception || now.since(*state.first_call.get_or_insert(now)) < ROLLOUT) {
                 continue;
             }
             let message = MissedPolicy {
@@ -144,5 +146,33 @@ const fn encode(cause: MissCause) -> Cause {
         MissCause::UnnamedJob => Cause::UnnamedJob,
         MissCause::Spelling => Cause::Spelling,
         MissCause::Prefix => Cause::Prefix,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::ids::{EndpointName, ReporterId};
+    use crate::rules::policy::set::Source;
+    use crate::rules::traffic::Counts;
+
+    #[test]
+    fn passed_requests_miss_a_pattern_only_if_their_method_is_not_protected() {
+        for (listed, endpoint, misses) in
+            [("POST /*", "POST /search", 0), ("POST /charges", "POST /charges", 1), ("PUT /*", "PUT /cards", 1)]
+        {
+            let text = format!("[policy.a]\nendpoints = ['{listed}']\nseverity = 'critical'");
+            let policies = PolicySet::parse(&[Source { name: "a.toml", text: &text }]).unwrap();
+            let id = EndpointId { tenant: None, endpoint: EndpointName::parse(endpoint).unwrap() };
+            let counts = Counts { verdicts: [("passed".to_owned(), 1)].into(), ..Counts::default() };
+            let (reporter, endpoints) = (ReporterId::parse("a").unwrap(), [(Some(id), counts)].into());
+            let report =
+                Report { reporter, program: String::new(), sequence: 1, period_ms: 1, is_last: false, endpoints };
+            let tracker = PolicyTracker::default();
+            for since_start in [Duration::ZERO, ROLLOUT] {
+                tracker.record_traffic(&report, &policies, Monotonic::at(since_start));
+            }
+            assert_eq!(tracker.report(1, &policies, Monotonic::at(ROLLOUT)).missed.len(), misses, "{listed}");
+        }
     }
 }

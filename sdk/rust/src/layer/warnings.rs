@@ -19,6 +19,7 @@ pub(super) struct Warnings {
     withheld_cookies: Once,
     unreadable_body: Once,
     unprotected_method: Once,
+    unprotected_endpoint: Once,
 }
 
 impl Warnings {
@@ -31,6 +32,7 @@ impl Warnings {
             withheld_cookies: Once::new(),
             unreadable_body: Once::new(),
             unprotected_method: Once::new(),
+            unprotected_endpoint: Once::new(),
         }
     }
 
@@ -57,6 +59,15 @@ impl Warnings {
     pub(super) fn check_method(&self, endpoint: &str, head: &RequestHead<'_>, rules: &Rules) {
         let has_key =
             || rules.key_source().header_name(rules.profile()).is_some_and(|name| head.headers.contains_key(name));
+        if head.method_is_protected && rules.stage() == Stage::Off && has_key() {
+            self.unprotected_endpoint.call_once(|| {
+                tracing::warn!(
+                    endpoint,
+                    "a write has a key, but its stage is off, so a retry runs again, without a flag: check whether it is \
+                     another spelling of a protected path, such as one with a slash at its end"
+                );
+            });
+        }
         if !head.method_is_protected && rules.stage() != Stage::Off && has_key() {
             self.unprotected_method.call_once(|| {
                 tracing::warn!(

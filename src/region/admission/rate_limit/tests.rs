@@ -31,20 +31,16 @@ fn endpoint(name: &str) -> EndpointName {
     EndpointName::parse(name).unwrap()
 }
 
+fn caps_of(tenant: KeyRate, endpoint: KeyRate) -> RateCaps {
+    RateCaps { tenant, endpoint, per_scope: None }
+}
+
 fn of_tenant(keys_per_second: u64) -> RateCaps {
-    RateCaps {
-        tenant: KeyRate { keys_per_second: Some(keys_per_second), per_client: None },
-        endpoint: KeyRate::default(),
-        per_scope: None,
-    }
+    caps_of(KeyRate { keys_per_second: Some(keys_per_second), per_client: None }, KeyRate::default())
 }
 
 fn each_client(per_client: u64) -> RateCaps {
-    RateCaps {
-        tenant: KeyRate { keys_per_second: None, per_client: Some(per_client) },
-        endpoint: KeyRate::default(),
-        per_scope: None,
-    }
+    caps_of(KeyRate { keys_per_second: None, per_client: Some(per_client) }, KeyRate::default())
 }
 
 /// More than any cap here allows.
@@ -109,22 +105,10 @@ fn each_cap_refuses_only_the_keys_it_counts() {
     let one = |keys_per_second, per_client| KeyRate { keys_per_second, per_client };
     let (free, one_key) = (one(None, None), Some(1));
     let cases = [
-        (
-            RateCap::Tenant,
-            RateCaps { tenant: one(one_key, None), endpoint: free, per_scope: None },
-            ("acme", "other", "other"),
-        ),
-        (
-            RateCap::TenantClient,
-            RateCaps { tenant: one(None, one_key), endpoint: free, per_scope: None },
-            ("acme", "other", "a"),
-        ),
-        (
-            RateCap::Endpoint,
-            RateCaps { tenant: free, endpoint: one(one_key, None), per_scope: None },
-            ("acme", SUBJECT.1, "other"),
-        ),
-        (RateCap::EndpointClient, RateCaps { tenant: free, endpoint: one(None, one_key), per_scope: None }, SUBJECT),
+        (RateCap::Tenant, caps_of(one(one_key, None), free), ("acme", "other", "other")),
+        (RateCap::TenantClient, caps_of(one(None, one_key), free), ("acme", "other", "a")),
+        (RateCap::Endpoint, caps_of(free, one(one_key, None)), ("acme", SUBJECT.1, "other")),
+        (RateCap::EndpointClient, caps_of(free, one(None, one_key)), SUBJECT),
     ];
     let covered = |same: (&'static str, &'static str, &'static str)| {
         [
@@ -159,11 +143,10 @@ fn each_cap_refuses_only_the_keys_it_counts() {
 #[test]
 fn of_several_refusals_the_longest_is_returned() {
     let limiter = TestLimiter::single_node(super::TABLE_LIMITS);
-    let caps = RateCaps {
-        tenant: KeyRate { keys_per_second: Some(2), per_client: Some(1) },
-        endpoint: KeyRate { keys_per_second: Some(2), per_client: Some(2) },
-        per_scope: None,
-    };
+    let caps = caps_of(
+        KeyRate { keys_per_second: Some(2), per_client: Some(1) },
+        KeyRate { keys_per_second: Some(2), per_client: Some(2) },
+    );
     assert_eq!(limiter.admit(SUBJECT, &caps, 0), Ok(()));
     assert_eq!(limiter.admit(("acme", SUBJECT.1, "b"), &caps, 0), Ok(()));
     let refused = limiter.admit(SUBJECT, &caps, 0).unwrap_err();
@@ -296,11 +279,7 @@ fn what_is_almost_full_is_kept() {
 #[test]
 fn clients_beyond_the_capacity_are_limited_by_their_tenants_cap() {
     let limiter = TestLimiter::single_node(FEW);
-    let caps = RateCaps {
-        tenant: KeyRate { keys_per_second: Some(30), per_client: Some(1) },
-        endpoint: KeyRate::default(),
-        per_scope: None,
-    };
+    let caps = caps_of(KeyRate { keys_per_second: Some(30), per_client: Some(1) }, KeyRate::default());
     let made_up: Vec<String> = (0..100).map(|number| format!("made-up-{number}")).collect();
     let admitted = made_up.iter().filter(|name| limiter.admit(("greedy", "e", name), &caps, 0).is_ok()).count();
     assert_eq!(admitted, 30, "by the cap of all clients");
@@ -313,19 +292,11 @@ fn clients_beyond_the_capacity_are_limited_by_their_tenants_cap() {
 #[test]
 fn clients_leave_room_for_endpoints() {
     let limiter = TestLimiter::single_node(FEW);
-    let caps = RateCaps {
-        tenant: KeyRate { keys_per_second: None, per_client: Some(1) },
-        endpoint: KeyRate::default(),
-        per_scope: None,
-    };
+    let caps = caps_of(KeyRate { keys_per_second: None, per_client: Some(1) }, KeyRate::default());
     for client in 0..100 {
         assert_eq!(limiter.admit(("greedy", "e", &client.to_string()), &caps, 0), Ok(()));
     }
-    let caps = RateCaps {
-        tenant: KeyRate::default(),
-        endpoint: KeyRate { keys_per_second: Some(7), per_client: None },
-        per_scope: None,
-    };
+    let caps = caps_of(KeyRate::default(), KeyRate { keys_per_second: Some(7), per_client: None });
     assert_eq!(limiter.admit_all(("greedy", "e", "a"), &caps, 0), 7);
 }
 
@@ -487,11 +458,10 @@ impl Call {
     /// The caps of a tenant and endpoint stay the same, unless `caps` says that a policy changed.
     fn caps(&self) -> RateCaps {
         let some = |rate: u64| (!(self.caps as u64 + rate).is_multiple_of(5)).then_some(rate);
-        RateCaps {
-            tenant: KeyRate { keys_per_second: some(8), per_client: some(3) },
-            endpoint: KeyRate { keys_per_second: some(5), per_client: some(2) },
-            per_scope: None,
-        }
+        caps_of(
+            KeyRate { keys_per_second: some(8), per_client: some(3) },
+            KeyRate { keys_per_second: some(5), per_client: some(2) },
+        )
     }
 }
 

@@ -40,6 +40,19 @@ async fn a_body_whose_key_cannot_be_read_is_reported_once() -> anyhow::Result<()
     Ok(())
 }
 
+#[tokio::test]
+async fn a_key_on_a_write_that_is_off_is_reported_once() -> anyhow::Result<()> {
+    let warnings = count();
+    let _counting = tracing::subscriber::set_default(CountedWarnings(Arc::clone(&warnings), "holdfast_client::layer"));
+    let bench = Bench::new(Rules::default().with_stage(Stage::Off)).await?;
+    for (key, expected) in [("", 0), ("a", 1), ("b", 1)] {
+        ensure!(
+            bench.send(counting(&count(), 201), post(key, "{}")).await?.status == 201 && ran(&warnings) == expected
+        );
+    }
+    Ok(())
+}
+
 async fn expect_one_warning(start: impl AsyncFn(Rules) -> anyhow::Result<Bench>) -> anyhow::Result<()> {
     let warnings = count();
     let _counting = tracing::subscriber::set_default(CountedWarnings(Arc::clone(&warnings), "holdfast_client::layer"));
