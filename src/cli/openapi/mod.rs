@@ -139,6 +139,7 @@ impl OpenApi {
     }
 
     fn describe(&self, document: &Value, policies: &PolicySet) -> anyhow::Result<Described> {
+        ensure!(document.is_object(), "it is no OpenAPI document: it has to begin with a map");
         ensure!(document.get("swagger").is_none(), "it is OpenAPI 2: convert it to version 3");
         let (mut all, mut without_policy) = (BTreeMap::new(), Vec::new());
         for ListedOperation { method, path, item } in operations::operations_of(document)? {
