@@ -106,7 +106,7 @@ final class Arrival {
             }
             var shadow = new Shadow(shared, rules, verdict, body.progress());
             exchange.observeWith(shadow);
-            shadow.begin(reservation, head.product());
+            shadow.begin(reservation, head.client(rules.contract()));
             return true;
         } catch (Refusal refusal) {
             verdict.report(refusal.problem.code);
@@ -161,7 +161,7 @@ final class Arrival {
         boolean isCounted = options.reportsTraffic
                 && (options.methods.contains(head.method()) || CHANGING_METHODS.contains(head.method()));
         TrafficCounts counts = isCounted ? shared.store().traffic().counts() : null;
-        var counted = new TrafficCounts.Source(tenant == null ? "" : tenant, endpoint, head.product());
+        var counted = new TrafficCounts.Source(tenant == null ? "" : tenant, endpoint, head.client(rules.contract()));
         verdict = new Verdict(shared.store().caller(), counts, counted, isObserved);
         if (!isCounted) {
             return;

@@ -4,6 +4,7 @@ import holdfast.internal.Json;
 import java.time.Duration;
 import java.util.List;
 import java.util.Locale;
+import java.util.Objects;
 import java.util.function.Function;
 
 /**
@@ -11,6 +12,7 @@ import java.util.function.Function;
  *
  * @param statuses null for those of the profile
  * @param fingerprintHeaders null while the policy is unknown
+ * @param clientHeader the request header that names the client; empty for {@code User-Agent}
  */
 record Contract(
         Stage stage,
@@ -20,7 +22,8 @@ record Contract(
         List<Integer> statuses,
         List<String> headers,
         int maxBodyBytes,
-        List<String> fingerprintHeaders) {
+        List<String> fingerprintHeaders,
+        String clientHeader) {
     private static final String DEFAULT_HEADERS = """
             access-control-allow-credentials access-control-allow-origin access-control-expose-headers cache-control
             content-disposition content-encoding content-language content-type etag last-modified link location vary""";
@@ -36,8 +39,21 @@ record Contract(
             256 << 10,
             null);
 
+    Contract(
+            Stage stage,
+            boolean failsOpen,
+            boolean regrants,
+            Duration retention,
+            List<Integer> statuses,
+            List<String> headers,
+            int maxBodyBytes,
+            List<String> fingerprintHeaders) {
+        this(stage, failsOpen, regrants, retention, statuses, headers, maxBodyBytes, fingerprintHeaders, "");
+    }
+
     Contract withHold() {
-        return new Contract(stage, failsOpen, false, retention, statuses, headers, maxBodyBytes, fingerprintHeaders);
+        return new Contract(
+                stage, failsOpen, false, retention, statuses, headers, maxBodyBytes, fingerprintHeaders, clientHeader);
     }
 
     static Contract of(Json json) {
@@ -50,6 +66,7 @@ record Contract(
                 json.get("statuses").orNull(statuses -> statuses.list(Json::integer)),
                 json.get("headers").list(name),
                 json.get("max_body_bytes").integer(),
-                json.get("fingerprint_headers").list(name));
+                json.get("fingerprint_headers").list(name),
+                Objects.requireNonNullElse(json.get("client_header").orNull(name), ""));
     }
 }

@@ -63,7 +63,8 @@ record Cookies(Store store, Reservation reservation, Head head, String endpoint,
         }
         try {
             Reservation immediate = reservation.withWaitFor(Duration.ZERO);
-            Store.Reserved reserved = store.reserve(immediate, head.product(), limit, !rules.failsOpen());
+            Store.Reserved reserved =
+                    store.reserve(immediate, head.client(rules.contract()), limit, !rules.failsOpen());
             if (reserved.grant() != null) {
                 reserved.grant().release(limit);
             }

@@ -55,8 +55,13 @@ record Head(String method, String target, List<Header> headers) {
 
     /** The first product of {@code User-Agent}, such as {@code acme-pay/2.3.1}, or an empty text. */
     String product() {
-        Matcher agent = PRODUCT.matcher(Header.first(headers, "user-agent").orElse(""));
-        return agent.matches() ? agent.group(1) : "";
+        return firstWord("user-agent");
+    }
+
+    /** The name of the client in metrics and limits. All browsers have one product, so a policy may name a header. */
+    String client(Contract contract) {
+        String named = firstWord(contract.clientHeader());
+        return named.isEmpty() ? product() : named;
     }
 
     /**
@@ -74,6 +79,11 @@ record Head(String method, String target, List<Header> headers) {
             throw Refusal.notComparable();
         }
         return lines;
+    }
+
+    private String firstWord(String header) {
+        Matcher line = PRODUCT.matcher(Header.first(headers, header).orElse(""));
+        return line.matches() ? line.group(1) : "";
     }
 
     private static boolean fitsNode(List<Header> lines) {

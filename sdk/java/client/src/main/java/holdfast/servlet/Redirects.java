@@ -26,7 +26,7 @@ record Redirects(Store store, Reservation reservation, Head head, Rules rules) {
                         || (rules.stores(header) && !header.name().startsWith("content-")))
                 .toList();
         try {
-            Grant grant = store.reserve(child(), head.product(), limit, !rules.failsOpen())
+            Grant grant = store.reserve(child(), head.client(rules.contract()), limit, !rules.failsOpen())
                     .grant();
             if (grant != null) {
                 grant.complete(new Envelope(status, stored, new byte[0]), limit);
@@ -44,7 +44,7 @@ record Redirects(Store store, Reservation reservation, Head head, Rules rules) {
             if (store.lookup(child.tenant(), child.key(), null)
                     .flatMap(KeyRecord::replay)
                     .isPresent()) {
-                Store.Reserved reserved = store.reserve(child, head.product(), null, !rules.failsOpen());
+                Store.Reserved reserved = store.reserve(child, head.client(rules.contract()), null, !rules.failsOpen());
                 if (reserved.grant() != null) {
                     reserved.grant().release(null);
                 }

@@ -131,7 +131,7 @@ class UploadTest {
     void aBreakThatTheApplicationDoesNotReadChangesNothing() throws Exception {
         try (var service = serve((request, response) -> {
             started.complete(null);
-            request.getInputStream().readNBytes(FIRST);
+            request.getInputStream().readNBytes(new byte[FIRST], 0, FIRST);
         })) {
             assertThat(breakOff(service, "/blocking")).isEqualTo("executed");
         }

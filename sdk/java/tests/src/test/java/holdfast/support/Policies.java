@@ -10,7 +10,8 @@ public final class Policies {
     public static DevStore storeWith(String toml) throws Exception {
         DevStore store = DevStore.start();
         Files.writeString(store.dataDirectory().resolveSibling("policies.toml"), toml);
-        Program.holdfast(store, "ctl --address " + store.address() + " policy apply policies.toml --reason test");
+        String apply = " policy apply policies.toml --reason test --shorten";
+        Program.holdfast(store, "ctl --address " + store.address() + apply);
         return store;
     }
 }

@@ -4,6 +4,7 @@ import com.sun.net.httpserver.Headers;
 import com.sun.net.httpserver.HttpExchange;
 import com.sun.net.httpserver.HttpServer;
 import holdfast.Envelope;
+import holdfast.junit.DevStore;
 import holdfast.junit.HoldfastExtension;
 import java.io.IOException;
 import java.net.InetSocketAddress;
@@ -29,12 +30,15 @@ public final class ScriptedServer implements AutoCloseable {
     public record Received(String target, int nth, Headers headers, byte[] body) {
         /** Returns the answer of the shared store. */
         public Envelope forward() throws Exception {
+            return forward(HoldfastExtension.store());
+        }
+
+        public Envelope forward(DevStore store) throws Exception {
             if (target.equals("/v1/topology")) {
                 // The client would learn the address of the store, and leave this server out.
                 return Envelope.of(404);
             }
-            var request = HttpRequest.newBuilder(
-                    URI.create("http://" + HoldfastExtension.store().address() + target));
+            var request = HttpRequest.newBuilder(URI.create("http://" + store.address() + target));
             if (body.length > 0) {
                 request.header("content-type", "application/json").POST(HttpRequest.BodyPublishers.ofByteArray(body));
             }
