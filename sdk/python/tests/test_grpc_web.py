@@ -50,7 +50,7 @@ def make(request: pytest.FixtureRequest, store: str, client: Client, database: o
 def test_vectors(case: Any) -> None:
     headers = [(name, value) for name, value in case["headers"]]
     found = grpc_web.read_status(headers, base64.b64decode(case["body_base64"]))
-    assert (found or (None, False)) == (case["code"], case["has_message"])
+    assert (found or (None, False)) == (case["code"], case["has_message"] or case["is_passed_on"])
 
 
 @pytest.mark.parametrize("seed", range(3))

@@ -63,7 +63,8 @@ test("the status is read as the vectors say", () => {
     const read = isGrpcWeb({ status: 200, headers })
       ? (statusInHeaders(headers) ?? statusInBody(headers, body))
       : undefined;
-    assert.deepEqual({ code: read?.code ?? null, has_message: read?.hasMessage ?? false }, expected, name);
+    const hasRun = expected.has_message || expected.is_passed_on;
+    assert.deepEqual([read?.code ?? null, read?.hasRun ?? false], [expected.code, hasRun], name);
   }
 });
 
@@ -77,7 +78,7 @@ test("a status is found behind any messages, never in a cut body, and no bytes m
     const frames = [...messages, trailers(code)];
     const body = Buffer.concat(frames);
     const encoded = Buffer.from((random(2) ? frames : [body]).map((part) => part.toString("base64")).join(""));
-    const expected = { code, hasMessage: messages.length > 0 };
+    const expected = { code, hasRun: messages.length > 0 };
     assert.deepEqual([statusInBody([TYPE], body), statusInBody(text, encoded)], [expected, expected]);
     assert.equal(statusInBody([TYPE], body.subarray(0, random(body.length)))?.code, 2);
     for (const [headers, bytes] of [
@@ -125,10 +126,11 @@ for (const [name, sender] of Object.entries(SENDERS)) {
     });
 
     test("the responses of the vectors are judged by their codes", async () => {
-      for (const { name, headers, body_base64, code } of readJson("sdk/conformance/vectors/grpc-web.json").cases) {
+      const { cases } = readJson("sdk/conformance/vectors/grpc-web.json");
+      for (const { name, headers, body_base64, code, is_passed_on } of cases) {
         // `fetch` would decompress these.
         if (name.includes("compressed body")) continue;
-        const expected = [null, 0, 3].includes(code) ? "stored" : "failed";
+        const expected = [null, 0, 3].includes(code) ? "stored" : code === 10 && !is_passed_on ? "released" : "failed";
         assert.equal(await endingOf({ headers, body: Buffer.from(body_base64, "base64") }), expected, name);
       }
     });

@@ -2,7 +2,7 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use http::{HeaderMap, header};
+use http::{HeaderMap, HeaderName, header};
 use tonic::Code;
 
 use super::grpc;
@@ -15,8 +15,9 @@ const COMPRESSED: u8 = 0x01;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct WebStatus {
     pub(crate) code: Code,
-    /// Whether a message precedes the status. Then the handler has run, whatever the code states.
-    pub(crate) has_message: bool,
+    /// Whether the handler has run, whatever the code states: a message precedes the status, or that is the refusal of a
+    /// service which the handler has called.
+    pub(crate) has_run: bool,
 }
 
 impl WebStatus {
@@ -24,8 +25,8 @@ impl WebStatus {
     /// response, and for one that cannot be read.
     pub(crate) fn read(headers: &HeaderMap, body: Option<&[u8]>) -> Option<Self> {
         let format = grpc::web_format(headers)?;
-        if let Some(code) = grpc::status(headers) {
-            return Some(Self { code, has_message: false });
+        if headers.contains_key(grpc::STATUS) {
+            return Some(Self::in_fields(headers, false));
         }
         let is_plain = headers.get(header::CONTENT_ENCODING).is_none_or(|coding| coding == "identity");
         let body = body.filter(|_| is_plain)?;
@@ -41,12 +42,17 @@ impl WebStatus {
             grpc::first_message(body).and_then(|end| body.split_at_checked(end))
         {
             if flags & TRAILERS != 0 {
-                return (flags & COMPRESSED == 0).then(|| Self { code: code_in(data), has_message });
+                return (flags & COMPRESSED == 0).then(|| Self::in_fields(&trailers(data), has_message));
             }
             (body, has_message) = (rest, true);
         }
+        Some(Self::in_fields(&HeaderMap::new(), has_message))
+    }
+
+    fn in_fields(fields: &HeaderMap, has_message: bool) -> Self {
         // Clients treat a call without a status as failed.
-        Some(Self { code: Code::Unknown, has_message })
+        let code = grpc::status(fields).unwrap_or(Code::Unknown);
+        Self { code, has_run: has_message || grpc::is_passed_on_refusal(fields) }
     }
 }
 
@@ -59,18 +65,22 @@ fn from_text(text: &[u8]) -> Option<Vec<u8>> {
     Some(bytes)
 }
 
-/// Finds the status among trailers that are written like the headers of HTTP/1.1.
-fn code_in(trailers: &[u8]) -> Code {
-    let value = trailers.split(|byte| *byte == b'\n').find_map(|line| {
-        let (name, value) = str::from_utf8(line).ok()?.split_once(':')?;
-        name.trim().eq_ignore_ascii_case(grpc::STATUS).then(|| value.trim())
-    });
-    value.map_or(Code::Unknown, |value| Code::from_bytes(value.as_bytes()))
+/// Reads the fields of a status from trailers that are written like the headers of HTTP/1.1.
+fn trailers(frame: &[u8]) -> HeaderMap {
+    let mut fields = HeaderMap::new();
+    for (name, value) in
+        frame.split(|byte| *byte == b'\n').filter_map(|line| str::from_utf8(line).ok()?.split_once(':'))
+    {
+        let known = grpc::STORED_TRAILERS.into_iter().find(|known| known.eq_ignore_ascii_case(name.trim()));
+        if let (Some(name), Ok(value)) = (known, value.trim().parse()) {
+            fields.entry(HeaderName::from_static(name)).or_insert(value);
+        }
+    }
+    fields
 }
 
 #[cfg(test)]
 mod tests {
-    use http::HeaderName;
     use proptest::prelude::*;
     use serde_json::Value;
 
@@ -84,8 +94,9 @@ mod tests {
             let line = |(name, value): &(String, String)| (name.parse::<HeaderName>().unwrap(), value.parse().unwrap());
             let body = STANDARD.decode(case["body_base64"].as_str().unwrap()).unwrap();
             let read = WebStatus::read(&lines.iter().map(line).collect(), Some(&body));
-            let expected = case["code"].as_i64().map(|code| (code, case["has_message"] == true));
-            assert_eq!(read.map(|read| (read.code as i64, read.has_message)), expected, "{}", case["name"]);
+            let expected =
+                case["code"].as_i64().map(|code| (code, case["has_message"] == true || case["is_passed_on"] == true));
+            assert_eq!(read.map(|read| (read.code as i64, read.has_run)), expected, "{}", case["name"]);
         }
     }
 
@@ -99,7 +110,7 @@ mod tests {
             let mut frames: Vec<_> = messages.iter().map(|message| frame(0, message)).collect();
             frames.push(frame(TRAILERS, format!("grpc-status:{code}\r\n").as_bytes()));
             let text: String = frames.iter().map(|frame| STANDARD.encode(frame)).collect();
-            let expected = Some(WebStatus { code: Code::from_i32(code), has_message: !messages.is_empty() });
+            let expected = Some(WebStatus { code: Code::from_i32(code), has_run: !messages.is_empty() });
             prop_assert_eq!(WebStatus::in_frames(&frames.concat()), expected);
             prop_assert_eq!(from_text(text.as_bytes()), Some(frames.concat()));
         }

@@ -14,6 +14,8 @@ const CONTENT_TYPE = /^application\/grpc-web(-text)?[ \t]*($|[+;])/i;
 const PREFIX_BYTES = 5;
 const IS_COMPRESSED = 0x01;
 const IS_TRAILERS = 0x80;
+/** The field `domain` of an ErrorInfo in protobuf, with its tag and length. */
+const OUR_DOMAIN = "\x12\x08holdfast";
 
 const UNKNOWN = 2;
 const FAILED_PRECONDITION = 9;
@@ -24,8 +26,8 @@ const NOT_EXECUTED = [7, 8, 9, 10, 12, 16];
 
 export interface CallStatus {
   code: number;
-  /** A message precedes the status, so the handler has run. */
-  hasMessage: boolean;
+  /** A message precedes the status, or that is the refusal of a service which the handler has called. */
+  hasRun: boolean;
 }
 
 export function isGrpcWeb({ status, headers }: { status: number; headers: HeaderLines }): boolean {
@@ -34,7 +36,8 @@ export function isGrpcWeb({ status, headers }: { status: number; headers: Header
 
 export function statusInHeaders(headers: HeaderLines): CallStatus | undefined {
   const [value] = valuesOf(headers, "grpc-status");
-  return value === undefined ? undefined : { code: codeOf(value), hasMessage: false };
+  if (value === undefined) return undefined;
+  return { code: codeOf(value), hasRun: isPassedOn(valuesOf(headers, "grpc-status-details-bin")[0]) };
 }
 
 /** Reads a whole body. One without a status has the code UNKNOWN, as for its caller. `undefined` if it is unreadable. */
@@ -50,19 +53,27 @@ export function statusInBody(headers: HeaderLines, body: Uint8Array): CallStatus
     if (end > frames.length) break;
     if (flags & IS_TRAILERS) {
       if (flags & IS_COMPRESSED) return undefined;
-      const [, value = ""] = /(?:^|\n)grpc-status:(.*)/i.exec(fromUtf8(frames.subarray(at + PREFIX_BYTES, end))) ?? [];
-      return { code: codeOf(value), hasMessage };
+      const trailers = fromUtf8(frames.subarray(at + PREFIX_BYTES, end));
+      const [, value = ""] = /(?:^|\n)grpc-status:(.*)/i.exec(trailers) ?? [];
+      const [, details] = /(?:^|\n)grpc-status-details-bin:(.*)/i.exec(trailers) ?? [];
+      return { code: codeOf(value), hasRun: hasMessage || isPassedOn(details) };
     }
     [at, hasMessage] = [end, true];
   }
-  return { code: UNKNOWN, hasMessage };
+  return { code: UNKNOWN, hasRun: hasMessage };
 }
 
-export function endingOfCall({ code, hasMessage }: CallStatus, rules: Rules): Ending {
+export function endingOfCall({ code, hasRun }: CallStatus, rules: Rules): Ending {
   const isRefusal = NOT_EXECUTED.includes(code);
   const isStoredForStripe = rules.profile === "stripe" && (code === FAILED_PRECONDITION || !isRefusal);
   if (OUTCOMES.includes(code) || isStoredForStripe) return { disposition: "stored", hasFailed: false };
-  return isRefusal && !hasMessage ? { disposition: "released", hasFailed: false } : endingOfFailure(rules);
+  return isRefusal && !hasRun ? { disposition: "released", hasFailed: false } : endingOfFailure(rules);
+}
+
+function isPassedOn(details = ""): boolean {
+  const text = details.trim();
+  const bytes = decodeText(text.padEnd(4 * Math.ceil(text.length / 4), "="));
+  return bytes !== undefined && fromUtf8(bytes).includes(OUR_DOMAIN);
 }
 
 function codeOf(value: string): number {

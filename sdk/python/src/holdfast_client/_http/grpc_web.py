@@ -18,6 +18,9 @@ STORED_HEADERS = ("grpc-status", "grpc-message", "grpc-status-details-bin", "grp
 
 _TYPE = re.compile(r"application/grpc-web(-text)?\s*(?:[+;]|$)", re.IGNORECASE)
 _STATUS_LINE = re.compile(rb"^[ \t]*grpc-status[ \t]*:(.*)", re.IGNORECASE | re.MULTILINE)
+_DETAILS_LINE = re.compile(rb"^[ \t]*grpc-status-details-bin[ \t]*:(.*)", re.IGNORECASE | re.MULTILINE)
+# The field `domain` of an ErrorInfo in protobuf, with its tag and length.
+_OUR_DOMAIN = b"\x12\x08holdfast"
 _CODES = {str(code): code for code in range(17)}
 _UNKNOWN, _FAILED_PRECONDITION = 2, 9
 # OK, INVALID_ARGUMENT, NOT_FOUND, ALREADY_EXISTS, OUT_OF_RANGE
@@ -29,16 +32,16 @@ _PREFIX_BYTES, _TRAILERS, _COMPRESSED = 5, 0x80, 0x01
 
 
 class CallStatus(NamedTuple):
-    """`has_message`: a message precedes the status, so the handler has run, whatever the code states."""
+    """`has_run`: a message precedes the status, or that is the refusal of a service which the handler has called."""
 
     code: int
-    has_message: bool
+    has_run: bool
 
     def ending(self, profile: Profile) -> Ending:
         if self.code in _OUTCOMES or (self.code == _FAILED_PRECONDITION and profile == "stripe"):
             return "stored"
         if self.code in _NOT_EXECUTED:
-            return "failed" if self.has_message else "released"
+            return "failed" if self.has_run else "released"
         return "stored" if profile == "stripe" else "failed"
 
 
@@ -52,13 +55,20 @@ def read_status(headers: Headers, body: bytes | None) -> CallStatus | None:
     if kind is None:
         return None
     if (code := header(headers, "grpc-status")) is not None:
-        return CallStatus(_CODES.get(code.strip(), _UNKNOWN), False)
+        return CallStatus(_CODES.get(code.strip(), _UNKNOWN), _is_passed_on(header(headers, "grpc-status-details-bin")))
     if body is None or header(headers, "content-encoding") not in (None, "identity"):
         return None
     try:
         return _status_in(_from_text(body) if kind[1] else body)
     except binascii.Error:
         return None
+
+
+def _is_passed_on(details: str | None) -> bool:
+    try:
+        return _OUR_DOMAIN in base64.b64decode(f"{details or ''}==")
+    except ValueError:
+        return False
 
 
 def _from_text(text: bytes) -> bytes:
@@ -70,9 +80,11 @@ def _status_in(frames: bytes) -> CallStatus | None:
     at = 0
     while (end := at + _PREFIX_BYTES + int.from_bytes(frames[at + 1 : at + _PREFIX_BYTES], "big")) <= len(frames):
         if frames[at] & _TRAILERS:
-            line = _STATUS_LINE.search(frames[at + _PREFIX_BYTES : end])
+            trailers = frames[at + _PREFIX_BYTES : end]
+            line, details = _STATUS_LINE.search(trailers), _DETAILS_LINE.search(trailers)
+            has_run = at > 0 or _is_passed_on(details[1].decode("latin-1") if details else None)
             code = _CODES.get(line[1].strip().decode("latin-1"), _UNKNOWN) if line else _UNKNOWN
-            return None if frames[at] & _COMPRESSED else CallStatus(code, at > 0)
+            return None if frames[at] & _COMPRESSED else CallStatus(code, has_run)
         at = end
     # Clients treat a call without a status as failed.
     return CallStatus(_UNKNOWN, at > 0)

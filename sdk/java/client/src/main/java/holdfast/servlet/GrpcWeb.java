@@ -19,6 +19,10 @@ final class GrpcWeb {
 
     private static final Pattern TYPE = Pattern.compile("(?is)application/grpc-web(-text)?\\s*([+;].*)?");
     private static final Pattern CODE = Pattern.compile("1[0-6]|\\d");
+    private static final String DETAILS = "grpc-status-details-bin";
+    /** The field {@code domain} of an ErrorInfo in protobuf, with its tag and length. */
+    private static final String OUR_DOMAIN = "\022\010holdfast";
+
     private static final int UNKNOWN = 2;
     /** The flags of a frame, and its length. */
     private static final int PREFIX_BYTES = 5;
@@ -26,8 +30,8 @@ final class GrpcWeb {
     private static final int TRAILERS = 0x80;
     private static final int COMPRESSED = 0x01;
 
-    /** With {@code hasMessage} a message precedes the status, so the handler has run, whatever the code states. */
-    record Status(int code, boolean hasMessage) {}
+    /** With {@code hasRun} a message precedes the status, or that is the refusal of a service that was called. */
+    record Status(int code, boolean hasRun) {}
 
     private GrpcWeb() {}
 
@@ -44,7 +48,8 @@ final class GrpcWeb {
         }
         String stated = Header.first(headers, "grpc-status").orElse(null);
         if (stated != null) {
-            return new Status(code(stated), false);
+            return new Status(
+                    code(stated), isPassedOn(Header.first(headers, DETAILS).orElse("")));
         }
         String encoding = Header.first(headers, "content-encoding").orElse("identity");
         if (body == null || !encoding.equals("identity")) {
@@ -64,7 +69,8 @@ final class GrpcWeb {
             }
             if ((flags & TRAILERS) != 0) {
                 String trailers = new String(frames.array(), frames.position(), length, ISO_8859_1);
-                return (flags & COMPRESSED) != 0 ? null : new Status(codeIn(trailers), hasMessage);
+                boolean hasRun = hasMessage || isPassedOn(valueIn(trailers, DETAILS));
+                return (flags & COMPRESSED) != 0 ? null : new Status(code(valueIn(trailers, "grpc-status")), hasRun);
             }
             frames.position(frames.position() + length);
             hasMessage = true;
@@ -86,13 +92,18 @@ final class GrpcWeb {
         return bytes.toByteArray();
     }
 
-    private static int codeIn(String trailers) {
+    private static boolean isPassedOn(String details) {
+        byte[] bytes = fromText(details.trim().getBytes(ISO_8859_1));
+        return bytes != null && new String(bytes, ISO_8859_1).contains(OUR_DOMAIN);
+    }
+
+    private static String valueIn(String trailers, String name) {
         return trailers.lines()
                 .map(line -> line.split(":", 2))
-                .filter(line -> line.length == 2 && line[0].trim().equalsIgnoreCase("grpc-status"))
-                .map(line -> code(line[1]))
+                .filter(line -> line.length == 2 && line[0].trim().equalsIgnoreCase(name))
+                .map(line -> line[1])
                 .findFirst()
-                .orElse(UNKNOWN);
+                .orElse("");
     }
 
     private static int code(String value) {

@@ -72,7 +72,7 @@ record Rules(Options options, Contract contract, boolean isWebhook, boolean isUn
 
     Ending ending(GrpcWeb.Status status) {
         boolean isStripe = options.profile == Profile.STRIPE;
-        Ending refused = status.hasMessage() ? endingOfFailure() : Ending.RELEASED;
+        Ending refused = status.hasRun() ? endingOfFailure() : Ending.RELEASED;
         return switch (status.code()) {
             // OK, INVALID_ARGUMENT, NOT_FOUND, ALREADY_EXISTS, OUT_OF_RANGE
             case 0, 3, 5, 6, 11 -> Ending.STORED;

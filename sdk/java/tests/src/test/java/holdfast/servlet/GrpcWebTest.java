@@ -39,7 +39,8 @@ class GrpcWebTest {
         Vectors.each("grpc-web", "cases", v -> {
             GrpcWeb.Status expected = v.get("code")
                     .orNull(code -> new GrpcWeb.Status(
-                            code.integer(), v.get("has_message").bool()));
+                            code.integer(),
+                            v.get("has_message").bool() || v.get("is_passed_on").bool()));
             assertThat(GrpcWeb.status(
                             Wire.headers(v.get("headers")), v.get("body_base64").bytes()))
                     .isEqualTo(expected);
@@ -51,7 +52,7 @@ class GrpcWebTest {
         Seeded.check(random -> {
             var expected = new GrpcWeb.Status(random.nextInt(17), random.nextBoolean());
             List<String> frames = new ArrayList<>();
-            for (int left = expected.hasMessage() ? 1 + random.nextInt(3) : 0; left > 0; left--) {
+            for (int left = expected.hasRun() ? 1 + random.nextInt(3) : 0; left > 0; left--) {
                 frames.add(frame(random.nextInt(2), Seeded.text(random, "\0\1\u0080\u00ff:=a\n", 40)));
             }
             frames.add(frame(0x80, "grpc-message: grpc-status: 1\r\ngrpc-status:" + expected.code() + "\r\n"));
