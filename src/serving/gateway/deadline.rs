@@ -13,7 +13,7 @@ const MAX_GRPC_NUMBER: u64 = 99_999_999;
 /// Raises the deadline of gRPC, gRPC-Web or Connect to `least`. A call without one gets none, and a longer one stays, since
 /// a stream may need it. An invalid one is left for the service to refuse.
 pub(super) fn extend_to(headers: &mut HeaderMap, least: Duration) {
-    let seconds = least.as_secs().saturating_add(1).min(MAX_GRPC_NUMBER);
+    let seconds = least.as_secs().saturating_add(u64::from(least.subsec_nanos() > 0)).min(MAX_GRPC_NUMBER);
     let is_shorter = |value: &HeaderValue, parse: fn(&str) -> Option<Duration>| {
         value.to_str().ok().and_then(parse).is_some_and(|sent| sent < least)
     };
@@ -60,13 +60,13 @@ mod tests {
     #[test]
     fn only_a_shorter_deadline_changes() {
         for (sent, expected) in
-            [("2S", "121S"), ("1999873u", "121S"), ("2M", "2M"), ("1H", "1H"), ("", ""), ("2s", "2s")]
+            [("2S", "120S"), ("1999873u", "120S"), ("2M", "2M"), ("1H", "1H"), ("", ""), ("2s", "2s")]
         {
             assert_eq!(extended("grpc-timeout", sent), expected);
         }
         assert_eq!(
             [extended("connect-timeout-ms", "2000"), extended("connect-timeout-ms", "500000")],
-            ["121000", "500000"]
+            ["120000", "500000"]
         );
     }
 

@@ -26,7 +26,7 @@ use super::retry_budget::{FailedTry, RetryDecision, TryFailure};
 use super::route::{InFlightSlot, Route};
 use super::settings::Settings;
 use super::upstream_client::{
-    Defect, Defects, LeaseExpiry, OwnConnection, PendingResponse, SendError, TryOutcome, UpstreamClient,
+    Defect, Defects, Granted, LeaseExpiry, PendingResponse, SendError, TryOutcome, UpstreamClient,
 };
 use super::{deadline, disposition_header, execution_headers};
 use crate::base::clock::monotonic;
@@ -127,8 +127,8 @@ impl Proxy {
         // Removes extensions that the HTTP server added.
         parts.extensions = http::Extensions::new();
         if is_protected {
-            parts.extensions.insert(OwnConnection);
-            deadline::extend_to(&mut parts.headers, route.work_time());
+            parts.extensions.insert(Granted);
+            deadline::extend_to(&mut parts.headers, route.settings.upstream_timeout.duration());
         }
         let outgoing = UpstreamRequest {
             context: Arc::clone(&context),

@@ -128,11 +128,6 @@ impl Route {
         Grace(self.settings.grace.unwrap_or(self.settings.upstream_timeout).duration())
     }
 
-    /// Returns how long the gateway waits for the response to a protected request, a late one included.
-    pub(super) fn work_time(&self) -> std::time::Duration {
-        self.settings.upstream_timeout.duration().saturating_add(self.grace().0)
-    }
-
     /// Returns the endpoint name of a request on this route.
     pub(super) fn endpoint(&self, method: &Method, path: &str) -> String {
         match &self.settings.endpoint {

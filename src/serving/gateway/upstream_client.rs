@@ -4,7 +4,6 @@
 mod connector;
 mod http1;
 mod http2;
-mod pool;
 mod recorded_socket;
 mod response_head;
 #[cfg(test)]
@@ -25,7 +24,7 @@ use super::body::{AnyBody, BoxError};
 use super::settings::Settings;
 use super::upstream_timer::UpstreamTimer;
 
-pub(super) use self::http2::OwnConnection;
+pub(super) use self::http2::Granted;
 pub(super) use self::response_head::{Defect, Defects};
 
 /// Resolves when the request must not be written any more.

@@ -22,7 +22,7 @@ async fn only_a_granted_call_outlives_the_deadline_of_its_caller() -> anyhow::Re
     call(&gateway, &["grpc-timeout: 2S"], "ab").await?;
     let arrived = upstream.arrived();
     let deadlines: Vec<_> = arrived.iter().map(|request| request.header("grpc-timeout")).collect();
-    ensure!(deadlines == [Some("21S"), Some("2S")], "{deadlines:?}");
+    ensure!(deadlines == [Some("10S"), Some("2S")], "{deadlines:?}");
     Ok(())
 }
 

@@ -19,6 +19,7 @@ use crate::harness::{TestFolder, until};
 use crate::http::DEADLINE;
 
 const MAX_STREAMS: u32 = 5;
+const MAX_CONNECTIONS: usize = 4;
 
 /// What the service counts and waits for.
 struct Shop {
@@ -38,8 +39,9 @@ async fn start(answers: usize) -> anyhow::Result<(Arc<Shop>, SocketAddr, JoinSet
     task.spawn(async move {
         let mut connections = JoinSet::new();
         while let Ok((stream, _)) = listener.accept().await {
-            serving.connections.fetch_add(1, Ordering::SeqCst);
-            connections.spawn(serve(stream, Arc::clone(&serving)));
+            if serving.connections.fetch_add(1, Ordering::SeqCst) < MAX_CONNECTIONS {
+                connections.spawn(serve(stream, Arc::clone(&serving)));
+            }
         }
     });
     Ok((shop, address, task))
@@ -125,5 +127,22 @@ async fn payments_pass_while_open_streams_use_up_the_upstream_s_limit() -> anyho
     }
     let connections = shop.connections.load(Ordering::SeqCst);
     ensure!(connections == 2, "payments that follow each other need one connection, and there are {connections}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn payments_fill_their_connections_and_one_without_a_connection_is_released() -> anyhow::Result<()> {
+    const ROOM: usize = MAX_CONNECTIONS * MAX_STREAMS as usize;
+    let (place, (shop, address, _task)) = (TestFolder::new()?, start(0).await?);
+    let gateway = Gateway::configured(&place, &file(address, "http2 = true"), &[]).await?;
+    let one_more = async {
+        until("the payments run", DEADLINE, async || Ok((shop.charges.load(Ordering::SeqCst) == ROOM).then_some(())))
+            .await?;
+        let refused = gateway.charge("one-more", "{}").await?;
+        ensure!((refused.status, refused.header("idempotency-status")) == (502, Some("released")), "{refused:?}");
+        shop.answers.add_permits(ROOM);
+        Ok(())
+    };
+    tokio::try_join!(try_join_all((0..ROOM).map(|key| pay(&gateway, key))), one_more)?;
     Ok(())
 }

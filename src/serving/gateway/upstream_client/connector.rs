@@ -1,18 +1,14 @@
 //! Opens connections to upstreams, with TLS or without. After a failure here, the upstream has received no request.
 
-use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
 use holdfast_client::tls::{ALPN_HTTP2, ConnectError, Socket, TlsConnector, exchange_prefaces};
 use http::Uri;
-use hyper::rt::{Read, ReadBufCursor, Write};
+use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::client::legacy::connect::dns::{GaiAddrs, GaiResolver, Name};
-use hyper_util::client::legacy::connect::{Connected, Connection, HttpConnector};
-use hyper_util::rt::TokioIo;
 use tower::{Service, ServiceExt as _};
 
 use crate::base::telemetry::LogThrottle;
@@ -28,7 +24,7 @@ const KEEPALIVE_PROBES: u32 = 3;
 /// Shortest time between two warnings about the handshakes of one route.
 const LOG_WINDOW: Duration = Duration::from_secs(10);
 
-/// Connects to upstreams. As a service, it opens the connections of the HTTP/2 pool.
+/// Connects to upstreams.
 #[derive(Clone, Debug)]
 pub(super) struct Connector {
     tcp: HttpConnector<TimedResolver>,
@@ -80,63 +76,6 @@ impl Connector {
             tracing::warn!(upstream, %error, count, "the TLS handshake with an upstream failed: check [route.tls]");
         }
         error
-    }
-}
-
-impl Service<Uri> for Connector {
-    type Response = PooledSocket;
-    type Error = BoxError;
-    type Future = BoxFuture<'static, Result<PooledSocket, BoxError>>;
-
-    fn poll_ready(&mut self, _context: &mut Context<'_>) -> Poll<Result<(), BoxError>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, target: Uri) -> Self::Future {
-        let connector = self.clone();
-        Box::pin(async move { Ok(PooledSocket(TokioIo::new(connector.connect(&target, ALPN_HTTP2).await?))) })
-    }
-}
-
-/// A socket with the traits that the pool of the HTTP library requires.
-#[derive(Debug)]
-pub(super) struct PooledSocket(TokioIo<Box<dyn Socket>>);
-
-impl Connection for PooledSocket {
-    fn connected(&self) -> Connected {
-        Connected::new()
-    }
-}
-
-impl Read for PooledSocket {
-    fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, into: ReadBufCursor<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_read(context, into)
-    }
-}
-
-impl Write for PooledSocket {
-    fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.0).poll_write(context, bytes)
-    }
-
-    fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        slices: &[IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.0).poll_write_vectored(context, slices)
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        self.0.is_write_vectored()
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_flush(context)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_shutdown(context)
     }
 }
 

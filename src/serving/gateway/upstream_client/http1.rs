@@ -3,8 +3,9 @@
 //! The pool of the HTTP library does not show which connection a request will use. This one does, so that an
 //! `ExchangeRecord` covers exactly one request.
 
+use std::collections::HashMap;
 use std::pin::pin;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::{Either, select};
@@ -17,10 +18,10 @@ use hyper::client::conn::http1::{Builder, SendRequest};
 use hyper::rt::Executor as _;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 
-use super::pool::{ConnectionPool, PooledConnection};
 use super::recorded_socket::{ExchangeRecord, RecordedSocket};
 use super::response_head::{Defect, defects, salvage};
 use super::{Connector, LeaseExpiry, SendError};
+use crate::base::clock::{Monotonic, monotonic};
 use crate::base::limits::{MAX_RESPONSE_HEAD_BYTES, MAX_RESPONSE_HEADERS};
 use crate::serving::gateway::body::{self, AnyBody};
 use crate::serving::gateway::upstream_timer::UpstreamTimer;
@@ -29,7 +30,22 @@ use crate::serving::gateway::upstream_timer::UpstreamTimer;
 #[derive(Clone, Debug)]
 pub(super) struct Http1Client {
     connector: Connector,
-    pool: Arc<ConnectionPool<Connection>>,
+    pool: Arc<ConnectionPool>,
+}
+
+#[derive(Debug)]
+struct ConnectionPool {
+    lock_idle: Mutex<IdleConnections>,
+    idle_timeout: Duration,
+    /// Maximum number of idle connections to one address.
+    max_idle: usize,
+}
+
+#[derive(Debug, Default)]
+struct IdleConnections {
+    connections: HashMap<Authority, Vec<(Connection, Monotonic)>>,
+    /// Whether a task that closes expired connections is running.
+    is_sweeping: bool,
 }
 
 #[derive(Debug)]
@@ -40,7 +56,7 @@ struct Connection {
 
 impl Http1Client {
     pub(super) fn new(connector: Connector, idle_timeout: Duration, max_idle: usize) -> Self {
-        Self { connector, pool: ConnectionPool::new(idle_timeout, max_idle) }
+        Self { connector, pool: Arc::new(ConnectionPool { lock_idle: Mutex::default(), idle_timeout, max_idle }) }
     }
 
     /// Sends a request. `timer` starts with the connection, and nothing is written if `lease_expiry` resolves before
@@ -156,8 +172,51 @@ impl Connection {
     }
 }
 
-impl PooledConnection for Connection {
-    fn is_closed(&self) -> bool {
-        self.sender.is_closed()
+impl ConnectionPool {
+    /// Takes an idle connection that has not expired. An upstream may close an older one while a request is on its way.
+    fn take(&self, authority: &Authority) -> Option<Connection> {
+        let (mut idle, now) = (self.lock_idle(), monotonic());
+        let connections = idle.connections.get_mut(authority)?;
+        // Takes the newest one, so that the others can expire.
+        let mut newest_first = std::iter::from_fn(|| connections.pop());
+        newest_first
+            .find(|(connection, since)| self.is_usable(connection, *since, now))
+            .map(|(connection, _)| connection)
+    }
+
+    fn put(self: Arc<Self>, authority: Authority, connection: Connection) {
+        let mut idle = self.lock_idle();
+        let connections = idle.connections.entry(authority).or_default();
+        if connections.len() >= self.max_idle {
+            return;
+        }
+        connections.push((connection, monotonic()));
+        if !std::mem::replace(&mut idle.is_sweeping, true) {
+            TokioExecutor::new().execute(Arc::clone(&self).sweep());
+        }
+    }
+
+    /// Closes expired connections until the pool is empty.
+    async fn sweep(self: Arc<Self>) {
+        loop {
+            tokio::time::sleep(self.idle_timeout).await;
+            let (mut idle, now) = (self.lock_idle(), monotonic());
+            idle.connections.retain(|_, connections| {
+                connections.retain(|(connection, since)| self.is_usable(connection, *since, now));
+                !connections.is_empty()
+            });
+            if idle.connections.is_empty() {
+                idle.is_sweeping = false;
+                return;
+            }
+        }
+    }
+
+    fn is_usable(&self, connection: &Connection, since: Monotonic, now: Monotonic) -> bool {
+        !connection.sender.is_closed() && now.since(since) < self.idle_timeout
+    }
+
+    fn lock_idle(&self) -> MutexGuard<'_, IdleConnections> {
+        self.lock_idle.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -1,31 +1,30 @@
-//! HTTP/2 client for upstreams. Unprotected requests share one connection to each address, and a granted request has a
-//! connection to itself.
+//! HTTP/2 client for upstreams. Granted requests and all others have separate connections, and each kind gets a further one
+//! when the upstream's limit of streams is reached.
 //!
 //! Streams of one connection share its fate. The HTTP library closes a connection on which too many small frames are
-//! unread, and holds a request back, unnoticed, while the upstream's limit of streams is reached. Either would leave the
-//! outcome of a payment unknown because of what another caller does.
+//! unread, and its own pool holds a request back, unnoticed, while the connection is full. Either would leave the outcome
+//! of a payment unknown because of another caller's download. A connection for each payment would exceed the limit of
+//! connections that some upstreams have.
 
+use std::collections::HashMap;
 use std::error::Error;
-use std::pin::{Pin, pin};
-use std::sync::Arc;
-use std::task::{Context, Poll, ready};
+use std::pin::pin;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::task::Poll;
 use std::time::Duration;
 
-use bytes::Bytes;
-use futures_util::future::{Either, select};
-use holdfast_client::tls::ALPN_HTTP2;
+use futures_util::FutureExt as _;
+use futures_util::future::{BoxFuture, Either, Shared, select};
+use holdfast_client::tls::{ALPN_HTTP2, Socket};
 use http::uri::Authority;
 use http::{Request, Response, Uri};
 use http_body_util::BodyExt as _;
-use hyper::body::{Body, Frame, Incoming, SizeHint};
-use hyper::client::conn::http2::{Builder, SendRequest};
+use hyper::client::conn::http2::{self, Builder, SendRequest};
 use hyper::rt::Executor as _;
-use hyper_util::client::legacy::Client;
-use hyper_util::client::legacy::connect::capture_connection;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 
-use super::pool::{ConnectionPool, PooledConnection};
 use super::{Connector, LeaseExpiry, SendError};
+use crate::base::clock::{Monotonic, monotonic};
 use crate::base::limits::MAX_RESPONSE_HEAD_BYTES;
 use crate::serving::gateway::body::{AnyBody, BoxError};
 use crate::serving::gateway::upstream_timer::UpstreamTimer;
@@ -35,39 +34,57 @@ const STREAM_WINDOW: u32 = 256 * 1024;
 /// The largest window of HTTP/2, so that slow readers neither stall the other streams of a connection nor exhaust the
 /// library's budget for small frames, which is half of it.
 const CONNECTION_WINDOW: u32 = u32::MAX / 2;
+/// The limit of streams until the upstream has stated its own. The library reports no event for that, so this is a number
+/// that upstreams do not choose.
+const ASSUMED_STREAMS: usize = 97;
+/// How long to wait for that limit. An upstream that waits for a request first is then used with the assumed one.
+const SETTINGS_WAIT: Duration = Duration::from_secs(1);
 
-/// Request extension: the request shares its connection with no other.
-#[derive(Clone, Copy, Debug)]
-pub(in crate::serving::gateway) struct OwnConnection;
+/// Request extension: the request has a grant.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(in crate::serving::gateway) struct Granted;
 
 /// Client for all upstreams that use HTTP/2.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub(super) struct Http2Client {
-    shared: Client<Connector, AnyBody>,
     connector: Connector,
-    pool: Arc<ConnectionPool<SendRequest<AnyBody>>>,
+    idle_timeout: Duration,
+    /// False if no connection may be idle. Each request then opens its own.
+    shares: bool,
+    pools: Arc<Mutex<HashMap<PoolKey, Pool>>>,
 }
 
-/// The body of a response. At its end the connection returns to the pool; if it is dropped earlier, that is closed.
-struct ReturningBody {
-    body: Incoming,
-    connection: Option<(Authority, SendRequest<AnyBody>)>,
-    pool: Arc<ConnectionPool<SendRequest<AnyBody>>>,
+/// `None` once the connection has ended.
+type Driver = Option<http2::Connection<TokioIo<Box<dyn Socket>>, AnyBody, TokioExecutor>>;
+type PoolKey = (Authority, Option<Granted>);
+/// All requests that find no room wait for one new connection, and share its failure.
+type Opening = Shared<BoxFuture<'static, Result<Weak<Connection>, Arc<BoxError>>>>;
+
+#[derive(Default)]
+struct Pool {
+    connections: Vec<Arc<Connection>>,
+    opening: Option<Opening>,
 }
+
+struct Connection {
+    sender: SendRequest<AnyBody>,
+    /// A task of its own polls it. Only it knows the upstream's limit.
+    driver: Arc<Mutex<Driver>>,
+    usage: Mutex<Usage>,
+}
+
+struct Usage {
+    streams: usize,
+    /// When its last stream ended. Before the first, the requests that wait for it have time to arrive.
+    last_ended: Monotonic,
+}
+
+/// The place of one request on a connection, until its response is dropped.
+struct Stream(Arc<Connection>);
 
 impl Http2Client {
     pub(super) fn new(connector: Connector, idle_timeout: Duration, max_idle: usize) -> Self {
-        let shared = Client::builder(TokioExecutor::new())
-            .pool_timer(TokioTimer::new())
-            .timer(TokioTimer::new())
-            .pool_idle_timeout(idle_timeout)
-            .pool_max_idle_per_host(max_idle)
-            .http2_only(true)
-            .http2_initial_stream_window_size(STREAM_WINDOW)
-            .http2_initial_connection_window_size(CONNECTION_WINDOW)
-            .http2_max_header_list_size(max_head_bytes())
-            .build(connector.clone());
-        Self { shared, connector, pool: ConnectionPool::new(idle_timeout, max_idle) }
+        Self { connector, idle_timeout, shares: max_idle > 0, pools: Arc::default() }
     }
 
     /// Sends a request. `timer` starts with the connection, and nothing is written if `lease_expiry` resolves before
@@ -77,157 +94,203 @@ impl Http2Client {
     /// If there is no response.
     pub(super) async fn send(
         self,
-        request: Request<AnyBody>,
+        mut request: Request<AnyBody>,
         timer: Arc<UpstreamTimer>,
-        lease_expiry: LeaseExpiry,
-    ) -> Result<Response<AnyBody>, SendError> {
-        match request.extensions().get() {
-            Some(OwnConnection) => self.send_alone(request, &timer, lease_expiry).await,
-            None => self.send_shared(request, &timer).await,
-        }
-    }
-
-    async fn send_shared(
-        &self,
-        mut request: Request<AnyBody>,
-        timer: &UpstreamTimer,
-    ) -> Result<Response<AnyBody>, SendError> {
-        let mut connection = capture_connection(&mut request);
-        let mut sending = self.shared.request(request);
-        let connected = async {
-            drop(connection.wait_for_connection_metadata().await);
-            timer.connected();
-        };
-        let response = match select(&mut sending, pin!(connected)).await {
-            Either::Left((response, _)) => response,
-            Either::Right(_) => sending.await,
-        };
-        match response {
-            Ok(response) => Ok(response.map(|body| body.map_err(Into::into).boxed_unsync())),
-            Err(error) if error.is_connect() => Err(SendError::Connect(error.into())),
-            Err(error) => Err(classify(error.into())),
-        }
-    }
-
-    async fn send_alone(
-        self,
-        mut request: Request<AnyBody>,
-        timer: &UpstreamTimer,
         mut lease_expiry: LeaseExpiry,
     ) -> Result<Response<AnyBody>, SendError> {
         let target = request.uri().clone();
         let authority = target.authority().ok_or_else(|| SendError::Connect("the target has no address".into()))?;
+        let key = (authority.clone(), request.extensions().get().copied());
         loop {
-            let idle = self.pool.take(authority);
-            let was_idle = idle.is_some();
-            let mut sender = match idle {
-                Some(sender) => sender,
-                None => match select(pin!(self.connect(&target)), &mut lease_expiry).await {
-                    Either::Left((sender, _)) => sender.map_err(SendError::Connect)?,
-                    Either::Right(_) => return Err(SendError::LeaseExpired),
-                },
+            let (stream, is_new) = match select(pin!(self.stream(&key, &target)), &mut lease_expiry).await {
+                Either::Left((stream, _)) => stream?,
+                Either::Right(_) => return Err(SendError::LeaseExpired),
             };
             timer.connected();
-            match sender.try_send_request(request).await {
+            match stream.0.sender.clone().try_send_request(request).await {
                 Ok(response) => {
-                    let (connection, pool) = (Some((authority.clone(), sender)), self.pool);
-                    return Ok(response.map(|body| ReturningBody { body, connection, pool }.boxed_unsync()));
+                    let keeping_its_place = move |error| {
+                        let _until_the_body_is_dropped = &stream;
+                        BoxError::from(error)
+                    };
+                    return Ok(response.map(|body| body.map_err(keeping_its_place).boxed_unsync()));
                 }
                 Err(mut failed) => match failed.take_message() {
-                    // The upstream had closed the idle connection. The loop ends, because each iteration removes one.
-                    Some(unsent) if was_idle => request = unsent,
+                    // The upstream had closed the connection. The loop ends, because each iteration removes one.
+                    Some(unsent) if !is_new => request = unsent,
                     Some(_) => return Err(SendError::NotProcessed(failed.into_error().into())),
-                    None => return Err(classify(failed.into_error().into())),
+                    None => return Err(classify(failed.into_error())),
                 },
             }
         }
     }
 
-    async fn connect(&self, target: &Uri) -> Result<SendRequest<AnyBody>, BoxError> {
+    /// Returns a place on a connection, and whether the request has waited for a new connection.
+    async fn stream(&self, key: &PoolKey, target: &Uri) -> Result<(Stream, bool), SendError> {
+        if !self.shares {
+            return Ok((Stream::begin(&self.connect(target).await.map_err(SendError::Connect)?), true));
+        }
+        let mut is_new = false;
+        loop {
+            let opening = {
+                let mut pools = lock(&self.pools);
+                let Pool { connections, opening } = pools.entry(key.clone()).or_default();
+                connections.retain(|connection| connection.is_usable(self.idle_timeout));
+                if let Some(connection) = connections.iter().find(|connection| connection.has_room()) {
+                    return Ok((Stream::begin(connection), is_new));
+                }
+                opening.get_or_insert_with(|| self.open(key.clone(), target.clone())).clone()
+            };
+            let opened = opening.await.map_err(|error| SendError::Connect(SharedError(error).into()))?;
+            // Otherwise an upstream that closes every connection at once would be called in a loop.
+            if opened.upgrade().is_none_or(|connection| connection.sender.is_closed()) {
+                return Err(SendError::NotProcessed("the upstream has closed the new connection".into()));
+            }
+            is_new = true;
+        }
+    }
+
+    /// Adds a connection to a pool in the background, and removes it when it has been idle for too long.
+    fn open(&self, key: PoolKey, target: Uri) -> Opening {
+        let (client, pools, own_key) = (self.clone(), Arc::downgrade(&self.pools), key.clone());
+        let opening = async move {
+            let connected = client.connect(&target).await;
+            let mut pools = lock(&client.pools);
+            let pool = pools.entry(own_key).or_default();
+            pool.opening = None;
+            pool.connections.extend(connected.as_ref().ok().cloned());
+            connected.map(|connection| Arc::downgrade(&connection)).map_err(Arc::new)
+        };
+        let (opening, idle_timeout) = (opening.boxed().shared(), self.idle_timeout);
+        let opened = opening.clone();
+        TokioExecutor::new().execute(async move {
+            let connection = opened.await.unwrap_or_default();
+            while connection.strong_count() > 0 {
+                tokio::time::sleep(idle_timeout.max(SETTINGS_WAIT)).await;
+                let Some(pools) = pools.upgrade() else { return };
+                if let Some(pool) = lock(&pools).get_mut(&key) {
+                    pool.connections.retain(|connection| connection.is_usable(idle_timeout));
+                }
+            }
+        });
+        opening
+    }
+
+    async fn connect(&self, target: &Uri) -> Result<Arc<Connection>, BoxError> {
         let socket = self.connector.connect(target, ALPN_HTTP2).await?;
         let handshake = Builder::new(TokioExecutor::new())
             .timer(TokioTimer::new())
             .initial_stream_window_size(STREAM_WINDOW)
             .initial_connection_window_size(CONNECTION_WINDOW)
-            .max_header_list_size(max_head_bytes())
+            .initial_max_send_streams(ASSUMED_STREAMS)
+            .max_header_list_size(u32::try_from(MAX_RESPONSE_HEAD_BYTES).unwrap_or(u32::MAX))
             .handshake(TokioIo::new(socket));
-        let (sender, connection) = handshake.await?;
+        let (sender, driver) = handshake.await?;
+        let driver = Arc::new(Mutex::new(Some(driver)));
+        let polled = Arc::clone(&driver);
         TokioExecutor::new().execute(async move {
-            if let Err(error) = connection.await {
+            let ended = std::future::poll_fn(|context| {
+                lock(&polled).as_mut().map_or(Poll::Ready(Ok(())), |driver| driver.poll_unpin(context))
+            });
+            let ended = ended.await;
+            // Only this closes the sender, and returns the requests that are still in its queue.
+            *lock(&polled) = None;
+            if let Err(error) = ended {
                 tracing::debug!(%error, "a connection to an upstream ended with an error");
             }
         });
-        Ok(sender)
-    }
-}
-
-impl PooledConnection for SendRequest<AnyBody> {
-    fn is_closed(&self) -> bool {
-        Self::is_closed(self)
-    }
-}
-
-impl ReturningBody {
-    fn return_connection(&mut self) {
-        if let Some((authority, sender)) = self.connection.take() {
-            Arc::clone(&self.pool).put(authority, sender);
+        // A request that is written before the upstream has accepted the connection would have an unknown outcome if it
+        // does not.
+        let begun = monotonic();
+        let limit = || max_streams(&driver);
+        while limit() == ASSUMED_STREAMS && monotonic().since(begun) < SETTINGS_WAIT {
+            tokio::time::sleep(Duration::from_millis(1)).await;
         }
-    }
-}
-
-impl Body for ReturningBody {
-    type Data = Bytes;
-    type Error = BoxError;
-
-    fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
-        let frame = ready!(Pin::new(&mut self.body).poll_frame(context));
-        match &frame {
-            Some(Ok(frame)) if frame.is_data() => {}
-            Some(Ok(_)) | None => self.return_connection(),
-            Some(Err(_)) => self.connection = None,
+        if limit() == 0 {
+            return Err("the upstream accepts no request on a new connection".into());
         }
-        Poll::Ready(frame.map(|frame| frame.map_err(Into::into)))
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        self.body.size_hint()
+        Ok(Arc::new(Connection {
+            sender,
+            driver,
+            usage: Mutex::new(Usage { streams: 0, last_ended: monotonic().plus(SETTINGS_WAIT) }),
+        }))
     }
 }
 
-impl Drop for ReturningBody {
+impl std::fmt::Debug for Http2Client {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Http2Client").finish_non_exhaustive()
+    }
+}
+
+impl Connection {
+    /// An upstream may close a connection that was idle for longer while a request is on its way.
+    fn is_usable(&self, idle_timeout: Duration) -> bool {
+        let usage = lock(&self.usage);
+        !self.sender.is_closed() && (usage.streams > 0 || monotonic().since(usage.last_ended) < idle_timeout)
+    }
+
+    fn has_room(&self) -> bool {
+        let limit = max_streams(&self.driver);
+        lock(&self.usage).streams < limit
+    }
+}
+
+impl Stream {
+    fn begin(connection: &Arc<Connection>) -> Self {
+        lock(&connection.usage).streams += 1;
+        Self(Arc::clone(connection))
+    }
+}
+
+impl Drop for Stream {
     fn drop(&mut self) {
-        // A body that reports its end is not polled again.
-        if self.body.is_end_stream() {
-            self.return_connection();
-        }
+        let mut usage = lock(&self.0.usage);
+        *usage = Usage { streams: usage.streams - 1, last_ended: monotonic() };
     }
 }
 
-fn max_head_bytes() -> u32 {
-    u32::try_from(MAX_RESPONSE_HEAD_BYTES).unwrap_or(u32::MAX)
+/// The failure of a connection that several requests have waited for.
+#[derive(Debug)]
+struct SharedError(Arc<BoxError>);
+
+impl std::fmt::Display for SharedError {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+impl Error for SharedError {
+    fn source(&self) -> Option<&(dyn Error + 'static)> {
+        self.0.source()
+    }
+}
+
+fn max_streams(driver: &Mutex<Driver>) -> usize {
+    lock(driver).as_ref().map_or(0, http2::Connection::current_max_send_streams)
 }
 
 /// What the failure of a request on an open connection says about its execution.
-fn classify(error: BoxError) -> SendError {
+fn classify(error: hyper::Error) -> SendError {
     // Only refusals by the upstream count. The HTTP library also resets streams itself, for example if a response is too
     // large, and that request was executed.
     let is_refused = |error: &h2::Error| {
         error.is_remote() && (error.is_go_away() || error.reason() == Some(h2::Reason::REFUSED_STREAM))
     };
-    if has_cause(&*error, hyper::Error::is_canceled) || has_cause(&*error, is_refused) {
-        return SendError::NotProcessed(error);
+    if has_cause(&error, hyper::Error::is_canceled) || has_cause(&error, is_refused) {
+        return SendError::NotProcessed(error.into());
     }
-    if has_cause(&*error, hyper::Error::is_user) {
-        return SendError::RequestBody(error);
+    if has_cause(&error, hyper::Error::is_user) {
+        return SendError::RequestBody(error.into());
     }
-    SendError::Broken(error)
+    SendError::Broken(error.into())
 }
 
 /// Returns true if an error or one of its causes has type `E` and satisfies `is`.
 fn has_cause<E: Error + 'static>(error: &(dyn Error + 'static), is: impl Fn(&E) -> bool) -> bool {
     std::iter::successors(Some(error), |error| (*error).source()).any(|cause| cause.downcast_ref().is_some_and(&is))
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -184,7 +184,6 @@ async fn nothing_is_written_once_the_lease_is_over() {
         let (_listener, address) = listen().await;
         let mut request = request(address, "a");
         *request.version_mut() = version;
-        request.extensions_mut().insert(OwnConnection);
         let sent = upstreams(60_000).send_try(request, &Arc::default(), LIMIT, Box::pin(std::future::ready(()))).await;
         assert!(matches!(sent, TryOutcome::Finished(Err(SendError::LeaseExpired))), "{version:?}");
     }
