@@ -4,7 +4,7 @@
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll, Wake, Waker, ready};
 use std::time::Duration;
 
 use bytes::{Buf as _, Bytes, BytesMut};
@@ -17,6 +17,8 @@ use tonic::Code;
 use super::traffic::RequestDigest;
 use crate::client::clock::Moment;
 use crate::http::grpc;
+
+type PolledFrame<B> = Poll<Option<Result<Frame<<B as Body>::Data>, <B as Body>::Error>>>;
 
 /// A body that has passed the layer. Data, trailers and errors are those of the original body.
 pub struct LayerBody<B: Body> {
@@ -49,6 +51,20 @@ pub(super) struct RequestProgress {
     broken: AtomicBool,
     /// Since when the application has been waiting for more of the body.
     waiting_since: Mutex<Option<Moment>>,
+}
+
+/// Ends the wait for a request's body when more of it arrives. A multipart parser reads ahead until the body is pending,
+/// and its handler may then work for long without another poll.
+struct ArrivalWaker {
+    progress: Arc<RequestProgress>,
+    task: Waker,
+}
+
+impl Wake for ArrivalWaker {
+    fn wake(self: Arc<Self>) {
+        self.progress.set_waiting(false);
+        self.task.wake_by_ref();
+    }
 }
 
 /// The copy of a request that was passed on.
@@ -139,11 +155,10 @@ impl<B: Body> Body for LayerBody<B> {
             return Poll::Ready(Some(Err(error)));
         }
         if let Some(rest) = &mut this.partly_buffered {
-            let polled = rest.as_mut().poll_frame(context);
-            if let Some(BodyObserver::Request(progress)) = &this.watch {
-                progress.set_waiting(polled.is_pending());
-                progress.broken.fetch_or(matches!(polled, Poll::Ready(Some(Err(_)))), Ordering::AcqRel);
-            }
+            let polled = match &this.watch {
+                Some(BodyObserver::Request(progress)) => progress.poll(rest.as_mut(), context),
+                Some(_) | None => rest.as_mut().poll_frame(context),
+            };
             match ready!(polled) {
                 Some(Ok(frame)) => {
                     let frame = frame.map_data(|mut data| data.copy_to_bytes(data.remaining()));
@@ -286,6 +301,18 @@ impl RequestProgress {
     pub(super) fn has_waited_for(&self, limit: Duration) -> bool {
         let since = *self.waiting_since.lock().unwrap_or_else(PoisonError::into_inner);
         since.is_some_and(|since| Moment::now().since(since) > limit)
+    }
+
+    /// Polls the rest of the request, and notes how that goes.
+    fn poll<B: Body>(self: &Arc<Self>, rest: Pin<&mut B>, context: &Context<'_>) -> PolledFrame<B> {
+        let waker = Waker::from(Arc::new(ArrivalWaker { progress: Arc::clone(self), task: context.waker().clone() }));
+        self.set_waiting(true);
+        let polled = rest.poll_frame(&mut Context::from_waker(&waker));
+        if let Poll::Ready(frame) = &polled {
+            self.set_waiting(false);
+            self.broken.fetch_or(matches!(frame, Some(Err(_))), Ordering::AcqRel);
+        }
+        polled
     }
 
     fn set_waiting(&self, is_waiting: bool) {
