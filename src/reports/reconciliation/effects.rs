@@ -302,7 +302,7 @@ impl Content {
             return Err(format!("the header lacks `{scope_column}`: check --scope-column"));
         }
         self.selection.survey(cells, &self.names);
-        if self.selection.has_skips() {
+        if self.selection.may_be_step(cells) {
             self.failed.add_kept(&id);
         }
         let effect = self.effect([&key, &id, &status, &body, &scope.unwrap_or_default()])?;

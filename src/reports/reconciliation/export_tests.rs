@@ -47,6 +47,10 @@ fn only_a_failure_in_a_status_column_needs_a_choice() {
         ("Record Type", "CaptureFailed", 1),
         ("Status", "requires_payment_method", 1),
         ("Paid", "No", 1),
+        ("Status", "No", 1),
+        ("Status", "Not authorised - declined", 1),
+        ("Status", "PAYMENTFAILED", 1),
+        ("Status", "Rejection", 1),
         ("Status", "Refunded", 0),
         ("Result", "No error", 0),
         ("type", "cancellation_fee", 0),
@@ -69,8 +73,16 @@ fn a_kept_step_of_a_failed_payment_is_refused() {
 }
 
 #[test]
+fn a_payment_that_succeeds_at_its_second_try_counts() {
+    let (keys, review) =
+        read("key,id,status\na,1,Failed\na,1,Paid\nb,2,Failed\n", "key", &["status=paid"], &["status=failed"]);
+    assert_eq!((keys, review.problems), (vec!["a".to_owned()], Vec::new()));
+}
+
+#[test]
 fn the_report_shows_each_column_with_few_values() {
-    let text = "key,id,Transactional Status,Payer,Currency\na,1,S,ada,EUR\nb,2,S,bob,EUR\nc,3,D,eve,EUR\n";
+    let text =
+        "key,id,Transactional Status,Payer,Mail,Currency\na,1,S,ada,a@b,EUR\nb,2,S,bob,a@b,EUR\nc,3,D,eve,e@b,EUR\n";
     let notes = read(text, "key", &[], &[]).1.notes;
     assert_eq!(notes, [r#"Effects by "transactional_status": "d" in 1 row, "s" in 2 rows."#]);
 }

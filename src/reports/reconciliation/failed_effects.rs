@@ -32,8 +32,7 @@ impl FailedEffects {
         let (first, rows) = (both.next()?, both.count() as u64 + 1);
         Some(format!(
             "an effect that is skipped as failed also has a kept row, such as {first} ({}): --skip the steps that a failed \
-             payment has too, such as Received. If such an effect did happen, as one that was cancelled later, --keep its \
-             failure",
+             payment has too, such as Received. If a later try of such a payment has succeeded, remove its failed row",
             amount(rows, "such row")
         ))
     }

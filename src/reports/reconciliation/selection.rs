@@ -41,9 +41,12 @@ const FAILURE_STEMS: [&str; 18] = [
     "abgelehnt",
     "fehlgeschlagen",
 ];
-/// What may follow such a stem in its word. A `cancellation_fee` is an effect.
+/// What may follow such a stem in a value of several words. A `cancellation_fee` is an effect.
 const ENDINGS: [&str; 7] = ["", "e", "ed", "led", "ure", "al", "s"];
-/// Whole values that show one.
+/// Values with which a payment has succeeded, even if an earlier try under its id has failed.
+const SUCCESS_VALUES: [&str; 8] =
+    ["paid", "succeeded", "success", "successful", "completed", "captured", "settled", "refunded"];
+/// Whole values that show a failure.
 const FAILURE_VALUES: [&str; 2] = ["false", "402"];
 
 /// The argument of `--keep` or `--skip`: `Status=Paid,Refunded`.
@@ -145,9 +148,12 @@ impl Selection {
         })
     }
 
-    /// Whether `--skip` names any rows.
-    pub(super) fn has_skips(&self) -> bool {
-        self.columns.values().any(|column| !column.skip.is_empty())
+    /// Whether a kept row may be a mere step of a payment whose failure is in a skipped row.
+    pub(super) fn may_be_step(&self, cells: &Cells<'_>) -> bool {
+        let mut names =
+            self.columns.iter().filter(|(_, column)| !column.skip.is_empty()).map(|(name, _)| name).peekable();
+        let value = |name: &String| cells.text(name).ok().flatten().unwrap_or_default().to_lowercase();
+        names.peek().is_some() && !names.any(|name| SUCCESS_VALUES.contains(&value(name).as_str()))
     }
 
     /// Counts the values of an effect's row in the columns that are not `ids`. A status under an unknown name then
@@ -161,8 +167,10 @@ impl Selection {
                 && let Some(tally) = known
             {
                 tally.add(value.trim_matches('"').to_lowercase());
-                // Long values are texts of people, not codes.
-                known.take_if(|tally| tally.others > 0 || value.len() > limits::MAX_SURVEYED_VALUE_BYTES);
+                // Reports are passed on, so they must not have texts of people, addresses or account numbers.
+                let has_number = value.as_bytes().windows(4).any(|bytes| bytes.iter().all(u8::is_ascii_digit));
+                let is_personal = value.len() > limits::MAX_SURVEYED_VALUE_BYTES || value.contains('@') || has_number;
+                known.take_if(|tally| tally.others > 0 || is_personal);
             }
         }
     }
@@ -295,13 +303,17 @@ fn is_failure(column: &str, written: &str) -> bool {
             (before.is_lowercase() && letter.is_uppercase()).then_some(' ').into_iter().chain(letter.to_lowercase()),
         );
     }
-    let value = value.as_str();
-    // Elsewhere `NO` is a country.
-    if value == "no" {
-        return column.ends_with("paid") || column.ends_with("success");
+    // `NO` is also a country.
+    if FAILURE_VALUES.contains(&value.as_str()) || (value == "no" && column != "state") {
+        return true;
     }
-    let mut words =
-        value.split(|letter: char| !letter.is_alphabetic()).take_while(|word| !["no", "not", "without"].contains(word));
-    let is_stem_of = |stem: &str, word: &str| word.strip_prefix(stem).is_some_and(|rest| ENDINGS.contains(&rest));
-    FAILURE_VALUES.contains(&value) || words.any(|word| FAILURE_STEMS.iter().any(|stem| is_stem_of(stem, word)))
+    let words = Vec::from_iter(value.split(|letter: char| !letter.is_alphabetic()).filter(|word| !word.is_empty()));
+    let is_failure_word = |word: &str| {
+        let is_whole = |ending: &str| words.len() == 1 || ENDINGS.contains(&ending);
+        FAILURE_STEMS.iter().any(|stem| word.split_once(stem).is_some_and(|(_, ending)| is_whole(ending)))
+    };
+    [""].iter()
+        .chain(&words)
+        .zip(&words)
+        .any(|(before, word)| !["no", "not", "without"].contains(before) && is_failure_word(word))
 }
