@@ -216,25 +216,27 @@ impl<'a> Trial<'a> {
             "authenticate in front of the gateway or the middleware, and give each caller a scope: see docs/guides/scopes.md",
         );
         const NO_CREDENTIALS: NotPassed = NotPassed::Skipped("the request has no header with credentials");
+        const NOT_SHOWN: NotPassed =
+            NotPassed::Skipped("not shown: the service fails for a caller without credentials");
         let response = self.retry(&earlier.request.without_credentials().ok_or(NO_CREDENTIALS)?).await?;
-        match (response.verdict(), response.status.as_u16()) {
-            ("replayed", _) => {}
-            ("replay-unavailable" | "key-reused" | "executed", _) | (_, 300..=407 | 409..=428) => {
-                return Ok(response.to_string());
-            }
-            _ => return judge::not_executed(&response, SEPARATE_STORES).and(Err(response.proves_nothing())),
+        let has_failed = |response: &Response| matches!(response.status.as_u16(), 408 | 429 | 500..);
+        match response.verdict() {
+            "replayed" => {}
+            "" | "unprotected" if response.status.is_success() => judge::not_executed(&response, SEPARATE_STORES)?,
+            _ if has_failed(&response) => return Err(NOT_SHOWN),
+            _ => return Ok(response.to_string()),
         }
         // The replay reveals nothing if the service would serve this caller anyway.
         let fresh = self.send(&self.new_request()?.without_credentials().ok_or(NO_CREDENTIALS)?).await?;
-        match fresh.status.as_u16() {
-            status if status == earlier.first.status.as_u16() && fresh.status.is_success() => {
-                Err(NotPassed::Skipped("the service also serves a caller without credentials"))
-            }
-            408 | 429 | 500.. => Err(fresh.proves_nothing()),
-            _ => Err(UNSCOPED.after(format!(
-                "a caller without credentials GOT THE STORED RESPONSE, although with a new key it gets {fresh}"
-            ))),
+        if fresh.status.is_success() || fresh.status == earlier.first.status {
+            return Err(NotPassed::Skipped("the service answers a caller without credentials alike"));
         }
+        if has_failed(&fresh) {
+            return Err(NOT_SHOWN);
+        }
+        Err(UNSCOPED.after(format!(
+            "a caller without credentials GOT THE STORED RESPONSE, although with a new key it gets {fresh}"
+        )))
     }
 
     async fn second(&self, earlier: &Repeated, second: Option<&Origin>) -> StepResult {
