@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::ops::Range;
 
 use anyhow::{Context as _, bail, ensure};
-use serde_json::{Map, Value};
+use serde_json::{Map, Number, Value};
 use serde_saphyr::granit_parser::{Event, Parser, ScalarStyle, StrInput, StructureStyle};
 
 use crate::base::limits;
@@ -96,8 +96,9 @@ impl<'a> Reader<'a> {
 
     fn node(&mut self, (event, mut range): (Event<'a>, Range<usize>), depth: usize) -> anyhow::Result<(Node, Value)> {
         self.count(&Value::Null, depth)?;
-        let (kind, value, anchor) = if let Event::Scalar { value, style, anchor_id, .. } = event {
-            let is_plain = matches!(style, ScalarStyle::Plain { .. });
+        let (kind, value, anchor) = if let Event::Scalar { value, style, anchor_id, tag, .. } = event {
+            let is_plain = matches!(style, ScalarStyle::Plain { .. })
+                && !tag.is_some_and(|tag| tag.is_yaml_core_schema_tag("str"));
             let written = self.text.get(range.clone()).unwrap_or_default().trim_end();
             let is_omitted = matches!(style, ScalarStyle::Plain { implicit: true, .. });
             range.end = range.start + if is_omitted { 0 } else { written.len() };
@@ -183,6 +184,18 @@ fn plain_value(text: &str) -> Value {
         "" | "~" | "null" | "Null" | "NULL" => Value::Null,
         "true" | "True" | "TRUE" => true.into(),
         "false" | "False" | "FALSE" => false.into(),
-        _ => text.parse().map_or_else(|_| text.into(), Value::Number),
+        _ => number(text).map_or_else(|| text.into(), Value::Number),
     }
+}
+
+/// A number in any spelling of YAML 1.2. A copy of it would otherwise be written as a text.
+fn number(text: &str) -> Option<Number> {
+    let in_base = |prefix, base| Some(u64::from_str_radix(text.strip_prefix(prefix)?, base).ok()?.into());
+    let integer = || text.parse::<i64>().ok().map(Number::from);
+    text.parse()
+        .ok()
+        .or_else(integer)
+        .or_else(|| in_base("0x", 16))
+        .or_else(|| in_base("0o", 8))
+        .or_else(|| Number::from_f64(text.parse().ok()?))
 }

@@ -1,15 +1,17 @@
 //! Changes the text of a document so that it has a new value. Whatever keeps its value keeps its bytes: order, comments,
 //! quotes, anchors and the spelling of numbers. Parsing and printing it all would lose those.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
 
 use anyhow::ensure;
 use serde::Serialize as _;
 use serde_json::ser::{PrettyFormatter, Serializer};
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 
 use super::source::{Entry, Kind, MERGE_KEY, Node, Source, merged};
+
+const UNION: &str = "anyOf";
 
 /// How the members of a collection are written.
 #[derive(Clone, Copy)]
@@ -29,7 +31,7 @@ struct Splicer<'a> {
     /// The replacements, in the order of the text.
     edits: Vec<(Range<usize>, String)>,
     /// The new values of the anchors that stay.
-    anchors: HashMap<usize, &'a Value>,
+    anchors: BTreeMap<usize, &'a Value>,
 }
 
 /// Returns the text with this value.
@@ -38,7 +40,7 @@ struct Splicer<'a> {
 /// If the result would have another value. It is read again to check that.
 pub(super) fn rewrite(source: &Source<'_>, value: &Value) -> anyhow::Result<String> {
     let level = source.text.lines().map(indentation).find(|blanks| !blanks.is_empty()).unwrap_or("  ");
-    let mut splicer = Splicer { text: source.text, level, edits: Vec::new(), anchors: HashMap::new() };
+    let mut splicer = Splicer { text: source.text, level, edits: Vec::new(), anchors: BTreeMap::new() };
     splicer.update(&source.root, value);
     let (mut text, mut copied) = (String::with_capacity(source.text.len()), 0);
     for (range, new) in &splicer.edits {
@@ -60,6 +62,7 @@ impl<'a> Splicer<'a> {
             (Kind::Scalar(old), _) => old == new,
             (Kind::Alias(anchor), _) => self.anchors.get(anchor) == Some(&new),
             (Kind::Sequence { is_flow, items }, Value::Array(new)) => self.update_items(node, *is_flow, items, new),
+            (Kind::Mapping { is_flow, entries }, _) if self.move_text(node, *is_flow, entries, new).is_some() => true,
             (Kind::Mapping { is_flow, entries }, Value::Object(new)) => {
                 self.update_entries(node, *is_flow, entries, new)
             }
@@ -69,6 +72,52 @@ impl<'a> Splicer<'a> {
             self.anchors.insert(node.anchor, new);
         }
         is_updated
+    }
+
+    /// Moves the text of a schema into the last place of a union, or out of it. To write it anew would lose its comments.
+    fn move_text(&mut self, node: &Node, is_flow: bool, entries: &[Entry], new: &'a Value) -> Option<()> {
+        const PLACE: &str = "the moved text";
+        let layout = match self.layout(node, is_flow, entries.first()?.key.start) {
+            Layout::Lines(blanks) => Layout::Lines(blanks.strip_suffix(self.level)?),
+            layout @ (Layout::Block(_) | Layout::Inline) => layout,
+        };
+        let deeper = match layout {
+            Layout::Block(_) => "\n    ".to_owned(),
+            Layout::Lines(_) => format!("\n{0}{0}", self.level),
+            Layout::Inline => "\n".to_owned(),
+        };
+        let union = new
+            .get(UNION)
+            .and_then(Value::as_array)
+            .filter(|_| new.as_object().is_some_and(|members| members.len() == 1));
+        let text = if let Some([first, own]) = union.map(Vec::as_slice)
+            && self.is_unchanged(node, own)
+        {
+            let around = self.render(&json!({ UNION: [first, PLACE] }), layout);
+            around.replace(&self.render(&PLACE.into(), layout), &self.slice(node.range.clone()).replace('\n', &deeper))
+        } else if let [Entry { name, value: Node { kind: Kind::Sequence { items, .. }, .. }, .. }] = entries
+            && let [_, own] = items.as_slice()
+            && name == UNION
+            && self.is_unchanged(own, new)
+        {
+            self.slice(own.range.clone()).replace(&deeper, "\n")
+        } else {
+            return None;
+        };
+        self.edits.push((node.range.clone(), text));
+        Some(())
+    }
+
+    /// Whether a node has this value. If it has, its anchors stay.
+    fn is_unchanged(&mut self, node: &Node, value: &'a Value) -> bool {
+        let (edits, anchors) = (self.edits.len(), self.anchors.len());
+        let is_unchanged = self.update(node, value) && self.edits.len() == edits;
+        if !is_unchanged {
+            self.edits.truncate(edits);
+            // Anchors are numbered in the order of the text.
+            while self.anchors.len() > anchors && self.anchors.pop_last().is_some() {}
+        }
+        is_unchanged
     }
 
     fn update_items(&mut self, node: &Node, is_flow: bool, items: &[Node], new: &'a [Value]) -> bool {

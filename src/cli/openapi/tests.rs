@@ -112,6 +112,20 @@ fn the_rest_of_the_text_stays_and_a_second_run_changes_nothing() {
 }
 
 #[test]
+fn a_schema_keeps_its_text_in_a_union_and_its_values_in_a_copy() {
+    let schema = "type: object  # ours\n                example: {z: .5, a: 0xFF, id: !!str 12}\n                enum:\n                - +1";
+    let response = format!("content:\n            application/json:\n              schema:\n                {schema}");
+    let text = format!(
+        "openapi: 3.1.0\npaths:\n  /v1/charges:\n    post:\n      responses:\n        400:\n          {response}\n        5XX:\n          {response}\n"
+    );
+    let described = stated(&text, CHARGES, "").unwrap();
+    assert!(described.contains(&format!("- {}", schema.replace('\n', "\n    "))), "{described}");
+    let copy = "/paths/~1v1~1charges/post/responses/503/content/application~1json/schema/anyOf/1/example";
+    assert_eq!(value_of(&described).pointer(copy), Some(&json!({ "z": 0.5, "a": 255, "id": "12" })));
+    assert_eq!(stated(&described, OFF, "").unwrap(), text);
+}
+
+#[test]
 fn the_result_does_not_depend_on_earlier_runs() {
     let value = value_of(YAML);
     for text in [YAML.to_owned(), value.to_string(), format!("{value:#}"), format!("{value:#}").replace("  ", "\t")] {
