@@ -216,6 +216,16 @@ async def test_calls_beyond_a_passed_max_connections_are_refused_in_a_session(no
 
 
 @with_node
+async def test_a_burst_within_a_passed_max_connections_is_sent_at_once(node: ScriptedNode) -> None:
+    node.holds = True
+    async with client_of(node, max_connections=100) as client:
+        calls = lookups(client, 50)
+        await until(lambda: len(node.held) == 50)
+        node.answer_all()
+        assert await calls == [None] * 50
+
+
+@with_node
 async def test_a_first_burst_above_a_passed_max_connections_waits_and_is_served(node: ScriptedNode) -> None:
     node.limits = {"max_in_flight": 1024, "max_new_calls": 896}
     async with client_of(node, max_connections=100) as client:

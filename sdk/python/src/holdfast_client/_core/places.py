@@ -49,8 +49,8 @@ class Places:
 
     `most_new` is the client's own limit on new calls, which also holds in a session.
 
-    With `has_ramp`, sends may be refused after they have got a place. The places then grow with answers and shrink with
-    refusals, or a short burst would be refused at once, although the node answers it within milliseconds.
+    Beyond `bulkhead` calls, sends are refused after they have got a place. The places then grow with answers and shrink
+    with refusals, or a short burst would be refused at once, although the node answers it within milliseconds.
     """
 
     def __init__(
@@ -59,12 +59,12 @@ class Places:
         on_wait: Callable[[], object] = lambda: None,
         most_new: float = math.inf,
         *,
-        has_ramp: bool = False,
+        bulkhead: float = math.inf,
     ) -> None:
         # The garbage collector ends the sends of a dropped event loop, possibly while this thread has the lock.
         self._lock = threading.RLock()
         self._on_wait, self._most_new = on_wait, most_new
-        self._ramp = _FIRST_RAMP if has_ramp else math.inf
+        self._bulkhead, self._ramp = bulkhead, _FIRST_RAMP if bulkhead < math.inf else math.inf
         #: When the last opening of a session ended; infinite during one.
         self.opened_at = -math.inf
         self._room = self._singles = Room(singles, singles)
@@ -84,7 +84,7 @@ class Places:
     def enter(self, place: Place) -> None:
         """Gives a send a place, or queues it. Either way it has to `leave`."""
         with self._lock:
-            if self._try_take(place):
+            if self._try_take(place, self._ramp):
                 return
             self._queue_of(place)[place] = None
         self._on_wait()
@@ -115,16 +115,18 @@ class Places:
             self._start_waiting()
 
     def _start_waiting(self) -> None:
+        # If all calls fit into the bulkhead, none can be refused, and the ramp would only delay them.
+        ramp = self._ramp if self._room.taken + sum(map(len, self._queues)) > self._bulkhead else math.inf
         for queue in self._queues:
-            while queue and self._try_take(place := next(iter(queue))):
+            while queue and self._try_take(place := next(iter(queue)), ramp):
                 del queue[place]
                 if place.on_start:
                     place.on_start()
 
-    def _try_take(self, place: Place) -> bool:
+    def _try_take(self, place: Place, ramp: float) -> bool:
         room = self._room
         has_most_new = room.taken_by_new >= min(room.new_limit, self._most_new)
-        if room.taken >= min(room.limit, self._ramp) or (has_most_new and not place.is_of_grant):
+        if room.taken >= min(room.limit, ramp) or (has_most_new and not place.is_of_grant):
             return False
         room.taken += 1
         room.taken_by_new += not place.is_of_grant

@@ -54,6 +54,10 @@ class Network:
     """The application has set `max_connections`, so calls on keys count against it too, and are refused beyond it."""
 
     @property
+    def bulkhead(self) -> float:
+        return self.max_connections if self.is_bulkhead else math.inf
+
+    @property
     def max_places(self) -> float:
         """The limit of new calls at a node. Behind one, no call would reach a bulkhead and be refused."""
         return math.inf if self.is_bulkhead else self.max_connections

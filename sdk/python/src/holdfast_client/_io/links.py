@@ -100,7 +100,7 @@ class _Link:
         self._few = most if links.is_closed else min(_FEW_SINGLES, most)
         self._is_opening = False
         self._refused_until = math.inf
-        self.places = Places(self._few, self._open_if_needed, most, has_ramp=links.network.is_bulkhead)
+        self.places = Places(self._few, self._open_if_needed, most, bulkhead=links.network.bulkhead)
         self.session: Session | None = None
         self.access: Access = None, []
 

@@ -39,7 +39,7 @@ class ThreadRuntime:
     def places(self, send: Send) -> Places:
         places, network = self._places.get(), self._network
         if send.node not in places:
-            places.setdefault(send.node, Places(network.max_places, has_ramp=network.is_bulkhead))
+            places.setdefault(send.node, Places(network.max_places, bulkhead=network.bulkhead))
         return places[send.node]
 
     async def send(self, send: Send) -> Reply:
