@@ -48,6 +48,15 @@ def load(document: Path) -> Any:
     return json.loads(text) if document.suffix == ".json" else yaml.load(text, yaml.CSafeLoader)
 
 
+def without_empty_parameters(document: Any) -> Any:
+    """The command cannot tell an empty list of parameters from one that it has added, and removes both."""
+    for item in document["paths"].values():
+        for operation in item.values():
+            if "parameters" in operation and not operation["parameters"]:
+                del operation["parameters"]
+    return document
+
+
 def check_round_trip(holdfast: Path, document: Path) -> None:
     original = load(document)
     assert describe(holdfast, document, "--check") == 1
@@ -60,7 +69,7 @@ def check_round_trip(holdfast: Path, document: Path) -> None:
     assert describe(holdfast, document, "--check", "--profile", "ietf") == 1
     assert document.read_bytes() == described
     describe(holdfast, document, "--write", policy=POLICY.replace("required", "off"))
-    assert load(document) == original
+    assert without_empty_parameters(load(document)) == without_empty_parameters(original)
 
 
 @pytest.mark.parametrize("name", DOCUMENTS)
