@@ -1,6 +1,6 @@
 # Holdfast's commands. `make` alone lists them.
 #
-# CARGO_TARGET_DIR keeps what is built outside the clone. RocksDB is compiled once for the machine (scripts/rocksdb).
+# CARGO_TARGET_DIR keeps what is built outside the clone. RocksDB is compiled or installed once for the machine (scripts/rocksdb).
 
 CARGO ?= cargo
 # Further arguments, such as `make dev ARGS='--data-dir /tmp/holdfast'` or `make test ARGS='--test tidy'`.
@@ -27,7 +27,7 @@ programs = HOLDFAST_BIN='$(abspath $(BUILDS))/$(1)/holdfast' HOLDFAST_EXAMPLES='
 # Chromium aborts requests when the machine's addresses change, as they do in test-machine. So browsers share a lock that it takes alone.
 addresses = flock --close --$(1) '$(BUILDS)/addresses.lock'
 
-.PHONY: help setup setup-build dev run image deb dist manifests test test-system programs test-machine test-sdk test-deploy test-console test-governance test-frameworks soak soak-sdk soak-released soak-deploy soak-console soak-governance screenshots chaos sim fuzz bench compare lint lint-rust lint-others fmt
+.PHONY: help setup setup-dev dev run image deb dist manifests test test-system programs test-machine test-sdk test-deploy test-console test-governance test-frameworks soak soak-sdk soak-released soak-deploy soak-console soak-governance screenshots chaos sim fuzz bench compare lint lint-rust lint-others fmt
 
 help: ## Lists the targets.
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-16s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -35,13 +35,13 @@ help: ## Lists the targets.
 setup: ## Installs at once what building, all tests and linting need. The other targets install their own part.
 	@scripts/setup build system lint
 
-setup-build:
-	@scripts/setup build
+setup-dev:
+	@scripts/setup dev
 
-dev: setup-build ## Starts one node without configuration. ARGS are those of `holdfast dev`.
+dev: setup-dev ## Starts one node without configuration. ARGS are those of `holdfast dev`.
 	$(CARGO) run --locked -- dev $(ARGS)
 
-run: setup-build ## Runs `holdfast` with ARGS, such as `make run ARGS='ctl --help'`.
+run: setup-dev ## Runs `holdfast` with ARGS, such as `make run ARGS='ctl --help'`.
 	$(CARGO) run --locked -- $(ARGS)
 
 image: ## Builds the container image, with podman.
@@ -64,7 +64,7 @@ manifests: ## Renders deploy/kubernetes from the chart.
 	deploy/kubernetes/render
 
 test: ## Runs the product's own tests; needs no root. ARGS filter by name, among all Rust tests.
-	@scripts/setup build test
+	@scripts/setup dev test
 	$(if $(ARGS),$(CARGO) nextest run $(WORKSPACE) --profile all $(ARGS),$(FAST_CARGO) nextest run $(WORKSPACE))
 	$(if $(ARGS),,$(FAST_CARGO) test $(WORKSPACE) --doc --quiet)
 
@@ -149,14 +149,15 @@ chaos: ## Breaks three regions of real processes for 10 minutes under load, and 
 	'$(BUILDS)/debug/holdfast-chaos' --out '$(or $(CARGO_TARGET_DIR),$(CURDIR)/target)/chaos' $(ARGS)
 
 sim: ## Simulates random faults, from SEED= on if it is given, until a promise breaks or MINUTES=10 are over.
-	@scripts/setup build test
+	@scripts/setup dev test
 	@mkdir -p '$(SOAK_OUT)'
 	SEED="$${SEED:-$$(date +%s)}" HOLDFAST_SOAK_OUT='$(SOAK_OUT)' $(FAST_CARGO) nextest run $(WORKSPACE) --test it --profile soak --no-capture soak_simulation
 
-fuzz: setup-build ## Looks for bytes and for lives that break an assertion, MINUTES=5 for each target, or for TARGET= alone. ARGS are libFuzzer's.
+fuzz: setup-dev ## Looks for bytes and for lives that break an assertion, MINUTES=5 for each target, or for TARGET= alone. ARGS are libFuzzer's.
 	scripts/fuzz $(ARGS)
 
-bench: setup-build ## Measures: the micro benchmarks, then a whole node with `holdfast bench`. ARGS are those of the latter.
+bench: ## Measures: the micro benchmarks, then a whole node with `holdfast bench`. ARGS are those of the latter.
+	@scripts/setup build
 	$(CARGO) bench --locked --workspace
 	scripts/bench $(ARGS)
 

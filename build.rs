@@ -1,16 +1,42 @@
-//! Generates the types of persisted data and of the messages between nodes, without `protoc`, gives RocksDB its fast
-//! checksums and its C++ library, and gives the program its check of the processor.
+//! Generates the types of persisted data and of the messages between nodes, without `protoc`, chooses RocksDB's
+//! library, gives it its fast checksums and its C++ library, and gives the program its check of the processor.
 
 use std::env;
 use std::error::Error;
 use std::fs;
 use std::path::PathBuf;
+use std::process::Command;
 
 fn main() -> Result<(), Box<dyn Error>> {
     generate_messages()?;
     compile_fast_checksums()?;
     link_processor_check()?;
-    link_libstdcxx_statically()
+    match choose_rocksdb()? {
+        // It loads its own libstdc++. Parts of another version in the program would replace some of those functions.
+        RocksDb::OfCondaForge => Ok(()),
+        RocksDb::Ours => link_libstdcxx_statically(),
+    }
+}
+
+enum RocksDb {
+    OfCondaForge,
+    Ours,
+}
+
+/// `scripts/rocksdb --development` may have installed a shared library, and left `ROCKSDB_LIB_DIR` empty. A release
+/// build with that library would start on no other machine, and its figures would not be those of our own build. So
+/// it has the script fill that folder now, which makes `cargo install --path .` right after `make dev` too.
+fn choose_rocksdb() -> Result<RocksDb, Box<dyn Error>> {
+    println!("cargo:rerun-if-env-changed=HOLDFAST_DEVELOPMENT_ROCKSDB");
+    let Ok(folder) = env::var("HOLDFAST_DEVELOPMENT_ROCKSDB") else { return Ok(RocksDb::Ours) };
+    if env::var("PROFILE")? != "release" {
+        println!("cargo:rustc-link-search=native={folder}");
+        return Ok(RocksDb::OfCondaForge);
+    }
+    if !Command::new(PathBuf::from(env::var("CARGO_MANIFEST_DIR")?).join("scripts/rocksdb")).status()?.success() {
+        return Err("scripts/rocksdb could not compile RocksDB for a release build: see its output above".into());
+    }
+    Ok(RocksDb::Ours)
 }
 
 fn generate_messages() -> Result<(), Box<dyn Error>> {
