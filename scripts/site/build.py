@@ -152,9 +152,12 @@ def write_redirects(site: Path) -> None:
     for page in DOCS.rglob("*.md"):
         if moved := MOVED.match(page.read_text()):
             file, target = site / place(page).with_suffix(".html"), f"{moved['path']}.html"
+            # The redirect keeps the anchor. With these, the check of links finds it on both pages.
+            anchors = re.findall(r'<a id="([^"]+)">', page.read_text())
+            sections = "".join(f'<a id="{anchor}" href="{target}#{anchor}"></a>' for anchor in anchors)
             file.parent.mkdir(exist_ok=True)
             file.write_text(
-                f'<!doctype html><title>Moved</title><a href="{target}">This page has moved.</a>\n'
+                f'<!doctype html><title>Moved</title><a href="{target}">This page has moved.</a>{sections}\n'
                 f'<script>location.replace("{target}" + location.hash)</script>\n'
             )
 
