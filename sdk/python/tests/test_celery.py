@@ -184,7 +184,7 @@ def test_an_erased_result_is_not_passed_on_as_none(client: Client, receiver: str
 
 
 def test_the_example(store: str, capsys: pytest.CaptureFixture[str]) -> None:
-    names = example("consumers.md", "tasks.py", store)
+    names = example("../consumers.md", "tasks.py", store)
     names["app"].conf.broker_url = "memory://"
     charge, order = names["charge"], {"id": 7, "amount": Decimal("19.99")}
     with names["client"]:

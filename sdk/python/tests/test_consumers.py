@@ -161,7 +161,7 @@ def test_the_error_of_a_concurrent_call_names_wait(client: Client) -> None:
 
 
 def test_the_example_of_a_function(store: str, capsys: pytest.CaptureFixture[str]) -> None:
-    with example("consumers.md", "refunds.py", store)["client"] as client:
+    with example("../consumers.md", "refunds.py", store)["client"] as client:
         assert [each.key for each in client.list_keys(endpoint="refund")] == ["refund:7"]
     assert capsys.readouterr().out == "refunding 7\n"
 
@@ -178,7 +178,7 @@ def sqs(monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
 
 
 def test_the_example_for_sqs(sqs: Any, client: Client, store: str) -> None:
-    poll, paid = example("consumers.md", "sqs_consumer.py", store)["poll"], list[tuple[int, bool]]()
+    poll, paid = example("../consumers.md", "sqs_consumer.py", store)["poll"], list[tuple[int, bool]]()
     # Without the example's delay, a message would not return within the test.
     queue, dead = (sqs.create_queue(QueueName=n, Attributes={"VisibilityTimeout": "3600"})["QueueUrl"] for n in "qd")
 

@@ -13,7 +13,8 @@ from pathlib import Path
 import pytest
 from support import GUIDES, LIMIT, PACKAGE, background, dev, eventually, free_port
 
-PAGES = [*(page.name for page in sorted(GUIDES.iterdir()) if "```console" in page.read_text()), "../outgoing.md"]
+SHARED_PAGES = ["../consumers.md", "../outgoing.md", "../sagas.md"]
+PAGES = [*(page.name for page in sorted(GUIDES.iterdir()) if "```console" in page.read_text()), *SHARED_PAGES]
 
 
 def new_environment(folder: Path) -> Path:
@@ -28,9 +29,13 @@ def is_listening(port: int) -> bool:
 
 
 def text_of(page: str) -> str:
-    """Of a page for all languages, it returns the section for Python."""
+    """Of a page for all languages, it returns the section or the folds for Python."""
     text = (GUIDES / page).read_text()
-    return text.split("\n## Python\n")[1].split("\n## ")[0] if page.startswith("../") else text
+    if page not in SHARED_PAGES:
+        return text
+    parts = re.findall(r"\n## Python\n.*?\n## |<summary>Python.*?</details>", text, re.DOTALL)
+    assert "```console" in "".join(parts), "the page has no commands for Python"
+    return "".join(parts)
 
 
 @pytest.fixture(scope="module")

@@ -26,6 +26,12 @@ export function sectionsOf(name: string): Map<string, string> {
   return new Map(sections.map((section) => [/^#+ (.*)/.exec(section)?.[1] ?? "", section]));
 }
 
+/** The folds for TypeScript of a page for all languages. */
+export function foldsOf(name: string): string {
+  const folds = readFileSync(join(GUIDES, name), "utf8").match(/<summary>TypeScript.*?<\/details>/gs);
+  return folds?.join("\n") ?? "";
+}
+
 /** The blocks of code of a text. A first line with a comment of one word names its file. */
 export function blocksOf(text: string) {
   const blocks = [...text.matchAll(/^```(\w+)\n(.*?)^```$/gms)];

@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { readdirSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { test } from "node:test";
-import { blocksOf, GUIDES, HEAVY_RECIPES, packedPackage, runConsole, sectionsOf, shell } from "./guides.js";
+import { blocksOf, foldsOf, GUIDES, HEAVY_RECIPES, packedPackage, runConsole, sectionsOf, shell } from "./guides.js";
 import { closedAddress, PACKAGE, start, startRedis, startStore, stop, temporaryFolder } from "./support.js";
 
 const store = await startStore();
@@ -13,14 +13,16 @@ await packedPackage();
 
 /** The page on outgoing calls has a section for each language. */
 const OUTGOING = "../outgoing.md";
+/** These have folds for each language. */
+const FOLDED = ["../consumers.md", "../sagas.md"];
 
-for (const name of [...readdirSync(GUIDES), OUTGOING]) {
+for (const name of [...readdirSync(GUIDES), OUTGOING, ...FOLDED]) {
   const isRun = (title: string) => (name === OUTGOING ? title === "TypeScript" : !HEAVY_RECIPES.includes(title));
   const sections = [...sectionsOf(name)].filter(([title]) => isRun(title));
   // The example of a test needs a project, and the guide of the client makes one.
   if (name === "client.md") sections.push(["", sectionsOf("../testing.md").get("TypeScript") ?? assert.fail()]);
-  const text = sections.map(([, section]) => section).join("");
-  if (!text.includes("```console") && name !== OUTGOING) continue;
+  const text = FOLDED.includes(name) ? foldsOf(name) : sections.map(([, section]) => section).join("");
+  if (!text.includes("```console") && !name.startsWith("../")) continue;
   test(`the guide ${name} runs as written`, async () => {
     assert.ok(text.includes("```console"), "the page has no commands");
     const [project, port] = [temporaryFolder(), (await closedAddress()).split(":")[1] ?? ""];
