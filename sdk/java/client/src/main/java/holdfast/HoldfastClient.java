@@ -9,6 +9,7 @@ import holdfast.internal.Completion;
 import holdfast.internal.Deadline;
 import holdfast.internal.Envelopes;
 import holdfast.internal.Grant;
+import holdfast.internal.KeyPages;
 import holdfast.internal.Store;
 import holdfast.internal.ThreadContext;
 import holdfast.internal.TokenFile;
@@ -35,6 +36,7 @@ import javax.net.ssl.SSLContext;
  */
 public final class HoldfastClient implements AutoCloseable {
     private static final Duration CLOSE_LIMIT = Duration.ofSeconds(10);
+    private static final Duration CLAIM_LIMIT = Duration.ofMinutes(5);
 
     private final Store store;
     private final String tenant;
@@ -79,6 +81,47 @@ public final class HoldfastClient implements AutoCloseable {
         return store.lookup(tenant, key, null);
     }
 
+    /**
+     * Lists the keys of a state and an endpoint; null selects all. Each iteration requests the pages as it reaches
+     * them, and may throw a {@link StoreException}.
+     */
+    public Iterable<KeySummary> listKeys(KeyRecord.State state, String endpoint) {
+        return listKeys(tenant, state, endpoint);
+    }
+
+    /** Lists the keys of another tenant. */
+    public Iterable<KeySummary> listKeys(String tenant, KeyRecord.State state, String endpoint) {
+        requireNonNull(tenant, "tenant");
+        return () -> new KeyPages(store.caller(), tenant, state, endpoint);
+    }
+
+    /**
+     * Takes a key that has lapsed, or whose outcome is unknown. It needs the role {@code worker}.
+     *
+     * @param worker names the worker in the history of the key
+     * @return a claim, which has to be closed. Empty if the key is in another state, as when another worker has it.
+     * @throws NotExecutedException with {@link Outcome.Limited} if a limit allows no further grant
+     * @throws StoreException if the claim is not confirmed. One that was made all the same ends with its lease.
+     */
+    public Optional<Claim> claim(String key, String worker) {
+        return claim(tenant, key, worker);
+    }
+
+    /** Takes a key of another tenant. */
+    public Optional<Claim> claim(String tenant, String key, String worker) {
+        Keys.parse(key);
+        Optional<Store.Claimed> claimed =
+                store.claim(requireNonNull(tenant, "tenant"), key, requireNonNull(worker, "worker"), CLAIM_LIMIT);
+        if (claimed.isPresent() && !claimed.get().grant().start()) {
+            // The response was slow, or the process was paused. That claim is released.
+            claimed = store.claim(tenant, key, worker, CLAIM_LIMIT);
+            if (claimed.isPresent() && !claimed.get().grant().start()) {
+                throw grantLate();
+            }
+        }
+        return claimed.map(found -> new Claim(this, found, worker));
+    }
+
     /** Returns a new tagged key with the newest known epoch of its home. Keep it for all retries. */
     public String mintKey(String home) {
         TaggedKey key = TaggedKey.mint(home, 0, System.currentTimeMillis(), Bytes.random(10));
@@ -107,11 +150,7 @@ public final class HoldfastClient implements AutoCloseable {
             // The grant has waited too long for its turn in a batch, or the process was paused.
             reserved = store.reserve(reservation);
             if (reserved.grant() != null && !reserved.grant().start()) {
-                throw new StoreException(
-                        "grant-late",
-                        "the grant arrived after its start deadline: retry with the same key",
-                        false,
-                        Duration.ZERO);
+                throw grantLate();
             }
         }
         String verdict = reserved.grant() == null ? "not-executed" : "died";
@@ -122,6 +161,14 @@ public final class HoldfastClient implements AutoCloseable {
         } finally {
             report(reservation.endpoint(), verdict);
         }
+    }
+
+    private static StoreException grantLate() {
+        return new StoreException(
+                "grant-late",
+                "the grant arrived after its start deadline: retry with the same key",
+                false,
+                Duration.ZERO);
     }
 
     private void report(String endpoint, String verdict) {
@@ -180,7 +227,7 @@ public final class HoldfastClient implements AutoCloseable {
         return new Result(envelope, Result.Status.EXECUTED);
     }
 
-    private Result complete(Grant grant, Envelope envelope) {
+    Result complete(Grant grant, Envelope envelope) {
         Completion.Report report = grant.complete(envelope, Deadline.in(deadline));
         return Optional.ofNullable(report.first())
                 .flatMap(first -> Envelopes.replayable(first.envelope()))

@@ -1,5 +1,6 @@
 package holdfast.internal;
 
+import holdfast.FencingToken;
 import holdfast.Fingerprint;
 import holdfast.KeyRecord;
 import holdfast.NotExecutedException;
@@ -33,6 +34,9 @@ public final class Store {
 
     /** Either a grant, which its receiver has to end, or another outcome. The epoch may be null. */
     public record Reserved(Grant grant, Outcome outcome, String epoch) {}
+
+    /** The grant of a claim, which its receiver has to end, and the endpoint of its key. */
+    public record Claimed(Grant grant, String endpoint) {}
 
     public Store(Caller caller, String tenant, String clientVersion, Duration reportPeriod) {
         this.caller = caller;
@@ -107,14 +111,33 @@ public final class Store {
         withdrawals.add(reserve);
     }
 
-    /** Takes a key whose outcome is unknown. Empty if it is in another state. */
-    public Optional<Grant> claim(String owner, String key, String worker, Duration workLimit) {
+    /** Takes a key that has lapsed, or whose outcome is unknown. Empty if it is in another state. */
+    public Optional<Claimed> claim(String owner, String key, String worker, Duration workLimit) {
         checkPendingCompletions();
         Call call = Call.onKey("claim", owner, key, "worker", worker, "nonce", nonce());
         return caller.call(call, answer -> switch (answer.json().get("outcome").text()) {
-            case "claimed" -> Optional.of(open(call, answer, null, workLimit));
+            case "claimed" -> {
+                String endpoint = answer.json().get("endpoint").text();
+                yield Optional.of(new Claimed(open(call, answer, null, workLimit), endpoint));
+            }
             case "not_claimable" -> Optional.empty();
             default -> throw new NotExecutedException(Wire.outcome(answer.json()));
+        });
+    }
+
+    /** Ends a claim with the verdict that no attempt was executed. Returns whether the key is released. */
+    public boolean resolveNotExecuted(Grant claim, String actor, String reason) {
+        claim.release(null);
+        // A release covers only the claim. The verdict covers all attempts, and is refused if there is a later one.
+        Grant.Facts facts = claim.facts();
+        FencingToken token = facts.fencing();
+        Call call = Call.onKey("resolve", facts.tenant(), facts.key(), "verdict", "not_executed", "actor", actor);
+        call.body().put("fencing", Map.of("epoch", token.epoch(), "sequence", token.sequence()));
+        call.body().put("reason", reason);
+        return caller.call(call, answer -> {
+            // A resend is refused as stale if the lost send has taken effect.
+            String state = answer.json().get("state").orNull(Json::text);
+            return Wire.isCurrent(answer) || (answer.hasLostSend() && "released".equals(state));
         });
     }
 

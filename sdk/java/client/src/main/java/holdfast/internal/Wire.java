@@ -6,6 +6,7 @@ import holdfast.Checkpoint;
 import holdfast.Envelope;
 import holdfast.Header;
 import holdfast.KeyRecord;
+import holdfast.KeySummary;
 import holdfast.Outcome;
 import holdfast.StoreException;
 import java.time.Duration;
@@ -63,6 +64,15 @@ public final class Wire {
                         .list(event -> new KeyRecord.Event(
                                 event.get("at_unix_ms").instant(),
                                 event.get("kind").text())));
+    }
+
+    static KeySummary keySummary(Json json) {
+        return new KeySummary(
+                json.get("key").text(),
+                json.get("state").constant(KeyRecord.State.class),
+                json.get("endpoint").text(),
+                json.get("attempt").integer(),
+                json.get("changed_at_unix_ms").instant());
     }
 
     public static Optional<Checkpoint> checkpoint(Json parent) {

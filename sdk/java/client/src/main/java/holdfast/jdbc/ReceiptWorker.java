@@ -3,19 +3,16 @@ package holdfast.jdbc;
 import static java.util.Objects.requireNonNull;
 
 import holdfast.Envelope;
-import holdfast.FencingToken;
 import holdfast.HoldfastClient;
 import holdfast.KeyRecord;
+import holdfast.KeySummary;
 import holdfast.StoreException;
-import holdfast.internal.Call;
-import holdfast.internal.Caller;
 import holdfast.internal.Completion;
 import holdfast.internal.Deadline;
 import holdfast.internal.Grant;
-import holdfast.internal.Json;
 import holdfast.internal.KeyAdvice;
+import holdfast.internal.Store;
 import holdfast.internal.Tasks;
-import holdfast.internal.Wire;
 import java.lang.System.Logger.Level;
 import java.sql.SQLException;
 import java.time.Duration;
@@ -79,16 +76,10 @@ public final class ReceiptWorker {
     /** Makes one pass over the keys whose outcome is unknown. Call it periodically. Throws {@link StoreException}. */
     public Map<String, Recovery> recover() {
         Map<String, Recovery> recoveries = new LinkedHashMap<>();
-        String after = "";
-        while (after != null) {
-            Call list = Call.get("keys", "/" + Call.escape(client.tenant()) + "?state=outcome_unknown" + after);
-            Json page = client.store().caller().call(list, Caller.Answer::json);
-            for (Json listed : page.get("keys").list(key -> key)) {
-                if (endpoints.contains(listed.get("endpoint").text())) {
-                    recoveries.computeIfAbsent(listed.get("key").text(), this::recoverOrLog);
-                }
+        for (KeySummary listed : client.listKeys(KeyRecord.State.OUTCOME_UNKNOWN, null)) {
+            if (endpoints.contains(listed.endpoint())) {
+                recoveries.computeIfAbsent(listed.key(), this::recoverOrLog);
             }
-            after = page.get("next").orNull(next -> "&after=" + Call.escape(next.text()));
         }
         return recoveries;
     }
@@ -125,6 +116,7 @@ public final class ReceiptWorker {
             if (client.lookup(key).filter(this::isCovered).isPresent()) {
                 claim = client.store()
                         .claim(client.tenant(), key, name, WORK_LIMIT)
+                        .map(Store.Claimed::grant)
                         .orElse(null);
             }
             return claim == null ? Recovery.SKIPPED : settle(claim);
@@ -157,12 +149,7 @@ public final class ReceiptWorker {
             Completion.Report report = claim.complete(receipt, Deadline.in(WORK_LIMIT));
             return report.expiresAt() != null || report.first() != null ? Recovery.COMPLETED : Recovery.FAILED;
         }
-        claim.release(null);
-        // A release covers only the claim. The verdict covers all attempts, and is refused if there is a later one.
-        Call resolve = Call.onKey("resolve", facts.tenant(), facts.key(), "verdict", "not_executed", "actor", name);
-        FencingToken token = facts.fencing();
-        resolve.body().put("fencing", Map.of("epoch", token.epoch(), "sequence", token.sequence()));
-        resolve.body().put("reason", "fenced, and there is no receipt");
-        return client.store().caller().call(resolve, Wire::isCurrent) ? Recovery.RELEASED : Recovery.SKIPPED;
+        boolean isReleased = client.store().resolveNotExecuted(claim, name, "fenced, and there is no receipt");
+        return isReleased ? Recovery.RELEASED : Recovery.SKIPPED;
     }
 }
