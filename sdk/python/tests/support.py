@@ -161,7 +161,7 @@ class Blocking:
         member = getattr(self.wrapped, "aclose" if name == "close" else name)
 
         async def call(args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-            result = member(*(_in_thread(arg) if inspect.isfunction(arg) else arg for arg in args), **kwargs)
+            result = member(*map(_for_asyncio, args), **kwargs)
             if inspect.isasyncgen(result):
                 return [item async for item in result]
             result = await result if inspect.isawaitable(result) else result
@@ -173,5 +173,7 @@ class Blocking:
         return blocking if callable(member) else member
 
 
-def _in_thread(function: Callable[[Any], Any]) -> Callable[[Any], Any]:
-    return lambda argument: asyncio.to_thread(function, argument)
+def _for_asyncio(value: Any) -> Any:
+    if isinstance(value, Blocking):
+        return value.wrapped
+    return (lambda argument: asyncio.to_thread(value, argument)) if inspect.isfunction(value) else value

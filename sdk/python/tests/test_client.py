@@ -58,6 +58,22 @@ def test_a_lapsed_key_is_claimed_with_its_checkpoint(either: Client) -> None:
     assert not first.checkpoint(hf.Checkpoint("late"))
 
 
+def test_only_the_last_claim_resolves_a_key(either: Client) -> None:
+    first = granted(either.reserve("k", REQUEST))
+    first.start()
+    first.extend(0.05)
+    eventually(lambda: list(either.list_keys(state="unfinished")))
+    earlier = granted(either.claim("k", "ada"))
+    assert earlier.release()
+    last = granted(either.claim("k", "bob"))
+    assert not either.resolve_not_executed(earlier, "ada", "no charge")
+    assert last.release()
+    assert not either.resolve_not_executed(earlier, "ada", "no charge")
+    assert [key.key for key in either.list_keys(state="unfinished")] == ["k"]
+    assert either.resolve_not_executed(last, "bob", "no charge")
+    assert not granted(either.reserve("k", REQUEST)).possible_duplicate
+
+
 def test_list_watch_and_contract(either: Client) -> None:
     position, seen = either.watch().position, set[str]()
     keys = {f"k{number}" for number in range(7)}

@@ -29,10 +29,10 @@
 //! # }
 //! ```
 //!
-//! Reading order: `types` (requests and outcomes), `call` (one call with its resends), `grant`, `tenant_move`, the
-//! queries (`key_queries`, `contract`, `conflicts`), `traffic`; below them `lease_keepalive`, `recent_completions`,
-//! `withdrawals`, `cluster_view` (the cached topology), `probes`, `questions`, `node`, `session`, `access_token`;
-//! and the pure `retry`, `routing` and `silence`.
+//! Reading order: `types` (requests and outcomes), `call` (one call with its resends), `grant`, `recovery`,
+//! `tenant_move`, the queries (`key_queries`, `contract`, `conflicts`), `traffic`; below them `lease_keepalive`,
+//! `recent_completions`, `withdrawals`, `cluster_view` (the cached topology), `probes`, `questions`, `node`, `session`,
+//! `access_token`; and the pure `retry`, `routing` and `silence`.
 
 mod access_token;
 mod builder;
@@ -52,6 +52,7 @@ mod node;
 mod probes;
 mod questions;
 mod recent_completions;
+mod recovery;
 mod renamed;
 pub(crate) mod retry;
 mod routing;
@@ -343,49 +344,6 @@ impl Client {
             }
             return Ok(BeginResponse { key, outcome: response.map(|response| response.outcome) });
         }
-    }
-
-    /// Claims a key that has lapsed, or whose outcome is unknown.
-    ///
-    /// # Errors
-    /// If there is no outcome. A retry is always safe.
-    pub async fn claim(&self, claim: Claim) -> Result<ClaimOutcome, Error> {
-        match self.0.settings.on_drop {
-            OnDrop::Lapse => self.claim_now(claim).await,
-            OnDrop::ReleaseUnstarted => {
-                let client = self.clone();
-                self.run_to_completion(async move { client.claim_now(claim).await }).await
-            }
-        }
-    }
-
-    async fn claim_now(&self, claim: Claim) -> Result<ClaimOutcome, Error> {
-        let Claim { mut request } = claim;
-        request.nonce = self.nonce().to_vec().into();
-        let (tenant, key) = (request.tenant.clone(), request.key.clone());
-        let partition = self.partition(&tenant, &key);
-        let CallResponse { response: answer, sent, .. } =
-            self.call(Call::Claim(request), CallOptions::on(partition)).await?;
-        use v1::claim_response::Outcome as Wire;
-        let unknown = || SendError::unknown_outcome().into_error(Certainty::Definite);
-        let Answer::Claim(v1::ClaimResponse { outcome: Some(outcome), .. }) = answer else {
-            return Err(unknown());
-        };
-        Ok(match outcome {
-            Wire::Claimed(claimed) => {
-                let granted = claimed.grant.ok_or_else(unknown)?;
-                let token = granted.token.clone();
-                ClaimOutcome::Claimed(Box::new(Claimed {
-                    grant: self.grant(GrantId { tenant, key, token, partition, lost: None }, granted, sent)?,
-                    endpoint: claimed.endpoint,
-                    fingerprint: claimed.fingerprint,
-                }))
-            }
-            Wire::NotClaimable(not) => ClaimOutcome::NotClaimable(KeyState::from_message(not.state)),
-            Wire::Limited(limited) => {
-                ClaimOutcome::Limited { limit: limited.limit, retry_after: from_millis(limited.retry_after_ms) }
-            }
-        })
     }
 
     /// Returns the record of a key. Read-only.

@@ -2,7 +2,6 @@
 // described in docs/guides/receipts.md.
 
 import type { Pool, PoolClient } from "pg";
-import { Caller } from "./client/caller.js";
 import type { Grant } from "./client/grant.js";
 import { NoResultError } from "./client/job.js";
 import { isEnvelopeRefused } from "./client/lease.js";
@@ -107,8 +106,6 @@ export interface ReceiptRecovery {
 /** Finishes held keys from their receipts, and removes old receipts. To release a key it needs the role `operator`. */
 export class ReceiptWorker {
   readonly #client: StoreClient;
-  /** For Resolve, which clients do not offer. */
-  readonly #caller: Caller;
   readonly #name: string;
   readonly #endpoints: ReadonlySet<string>;
   readonly #since: Date;
@@ -126,7 +123,6 @@ export class ReceiptWorker {
       throw new TypeError("since is not a valid Date: write the time from which every process writes receipts");
     }
     this.#client = new StoreClient(store);
-    this.#caller = new Caller(store);
     this.#name = name;
     this.#endpoints = new Set(endpoints);
     this.#since = since;
@@ -169,7 +165,6 @@ export class ReceiptWorker {
   /** Closes the connections to the store. */
   async close(): Promise<void> {
     await this.#client.close();
-    this.#caller.close();
   }
 
   async #recoverKey(pool: Pool, key: string): Promise<ReceiptRecovery["status"]> {
@@ -191,11 +186,8 @@ export class ReceiptWorker {
       if (!receipt) await grant.release();
     }
     if (receipt) return complete(grant, receipt).then(() => "completed");
-    // A release covers only the claim. The verdict covers all attempts, and is refused if there is a later one.
-    const fencing = { epoch: Number(grant.fencing.epoch), sequence: Number(grant.fencing.sequence) };
-    const verdict = { verdict: "not_executed", actor: this.#name, reason: "fenced, and there is no receipt" };
-    const request = () => ({ path: "/v1/resolve", body: { ...route, fencing, ...verdict } });
-    return (await this.#caller.call({ route, request })).message.outcome === "resolved" ? "released" : "skipped";
+    const isResolved = await this.#client.resolveNotExecuted(grant, this.#name, "fenced, and there is no receipt");
+    return isResolved ? "released" : "skipped";
   }
 }
 

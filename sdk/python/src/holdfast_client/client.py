@@ -222,6 +222,16 @@ class Client(BaseClient[ThreadRuntime]):
         outcome = run_blocking(claim)
         return Grant(outcome) if isinstance(outcome, GrantState) else outcome
 
+    def resolve_not_executed(self, claim: Grant, actor: str, reason: str) -> bool:
+        """Releases a claim, and records that no attempt up to it was executed or will be: the next retry runs.
+
+        `release` alone leaves a held key held. Needs the role `operator`. False if the key has a later grant or is
+        resolved already, perhaps by a send of this call whose response was lost.
+        """
+        return claim.release() and run_blocking(
+            self._store.resolve_not_executed(claim.tenant, claim.key, claim.fencing, actor, reason)
+        )
+
     def lookup(self, key: str, *, tenant: str | None = None) -> model.Record | None:
         """Returns the record of a key, if there is one."""
         return run_blocking(self._store.lookup(self._tenant(tenant), key))

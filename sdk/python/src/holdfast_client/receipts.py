@@ -17,8 +17,6 @@ from psycopg import Connection
 from psycopg.errors import LockNotAvailable, SerializationFailure
 
 from . import _receipt_table as table
-from ._base import store_of
-from ._core.caller import Call
 from ._core.runtime import log, run_blocking
 from ._http.envelopes import decode_envelope, encode_outcome
 from ._http.rules import MAX_BODY_BYTES
@@ -179,12 +177,8 @@ class ReceiptWorker:
             if receipt := run_blocking(session.fence(row)):
                 _complete(claim, receipt)
                 return "completed"
-            claim.release()
-        # A release covers only the claim. The verdict covers all attempts, and is refused if there is a later one.
-        verdict = {"verdict": "not_executed", "actor": self._name, "reason": "fenced, and there is no receipt"}
-        body = {"tenant": self._tenant, "key": key, "fencing": claim.fencing._asdict(), **verdict}
-        answer = run_blocking(store_of(self._client).caller.call(Call("/v1/resolve", body, (self._tenant, key)), dict))
-        return "released" if answer.value["outcome"] == "resolved" else "skipped"
+            is_resolved = self._client.resolve_not_executed(claim, self._name, "fenced, and there is no receipt")
+        return "released" if is_resolved else "skipped"
 
 
 def _claim(execution: Execution) -> None:

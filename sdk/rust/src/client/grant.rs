@@ -308,7 +308,8 @@ impl Grant {
         Ok(Completed { recorded, expires_at_unix_ms: completed.expires_at_unix_ms })
     }
 
-    /// Gives the grant back: **nothing was executed**, and the next attempt may execute.
+    /// Gives the grant back: **nothing was executed**, and the next attempt may execute. The release of a claim
+    /// says nothing of earlier attempts: see [`Client::resolve_not_executed`].
     ///
     /// # Errors
     /// If the store did not confirm.

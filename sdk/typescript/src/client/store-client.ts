@@ -105,6 +105,20 @@ export class StoreClient {
     return outcome === "not_claimable" ? { outcome, state: wire.state(state) } : wire.limited(answer.message);
   }
 
+  /**
+   * Releases a claim, and records that no attempt up to it was executed or will be: the next retry runs. `release`
+   * alone leaves a held key held. Needs the role `operator`. False if the key has a later grant or is resolved already,
+   * perhaps by a send of this call whose response was lost.
+   */
+  async resolveNotExecuted(claim: Grant, actor: string, reason: string): Promise<boolean> {
+    await claim.release();
+    const route = { tenant: claim.tenant, key: claim.key };
+    const fencing = { epoch: Number(claim.fencing.epoch), sequence: Number(claim.fencing.sequence) };
+    const body = { ...route, fencing, verdict: "not_executed", actor, reason };
+    const { message } = await this.#caller.call({ route, request: () => ({ path: "/v1/resolve", body }) });
+    return message.outcome === "resolved";
+  }
+
   /** Returns the record of a key, or `undefined` if there is none. */
   async lookup(tenant: string, key: string): Promise<types.KeyRecord | undefined> {
     return this.#lookup(tenant, key, false);

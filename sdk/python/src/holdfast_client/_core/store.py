@@ -136,6 +136,19 @@ class Store:
 
         return await self.runtime.detach(claim, _abandon)
 
+    async def resolve_not_executed(
+        self, tenant: str, key: str, last: model.FencingToken, actor: str, reason: str
+    ) -> bool:
+        body = {
+            "tenant": tenant,
+            "key": key,
+            "fencing": last._asdict(),
+            "verdict": "not_executed",
+            "actor": actor,
+            "reason": reason,
+        }
+        return (await self.caller.call(Call("/v1/resolve", body, (tenant, key)), wire.is_current)).value
+
     async def lookup(self, tenant: str, key: str, *, is_new_request: bool = False) -> model.Record | None:
         call = Call(f"/v1/keys/{_segment(tenant)}/{_segment(key)}", key=(tenant, key), is_new_request=is_new_request)
         try:
