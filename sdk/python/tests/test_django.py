@@ -19,10 +19,14 @@ from django.http import HttpRequest, HttpResponse, StreamingHttpResponse
 from django.test import Client as Browser
 from django.test import override_settings
 from django.urls import path
+from django.utils.decorators import async_only_middleware
 from simulation import execution_of
 from support import LIMIT, Received, Response, state_of
 
 from holdfast_client import Checkpoint, Client, FormKey, current_execution, current_step
+
+COMMON = "django.middleware.common.CommonMiddleware"
+TIMEOUT, PASS_ON = f"{__name__}.timeout", f"{__name__}.pass_on"
 
 
 def charge(request: HttpRequest) -> HttpResponse:
@@ -60,7 +64,7 @@ def upload(request: HttpRequest) -> HttpResponse:
 
 def slow(request: Any) -> HttpResponse:
     request.scope["has_begun"].set()
-    assert request.scope["has_hung_up"].wait(LIMIT)
+    assert request.scope["may_end"].wait(LIMIT)
     return HttpResponse(b"paid", status=201)
 
 
@@ -75,6 +79,37 @@ def events(request: HttpRequest) -> StreamingHttpResponse:
 
     slow(request)
     return StreamingHttpResponse(cast(Any, endless()))
+
+
+@transaction.non_atomic_requests
+async def hang(request: Any) -> HttpResponse:
+    request.scope["has_begun"].set()
+    return await asyncio.Future[HttpResponse]()
+
+
+@async_only_middleware
+def timeout(get_response: Any) -> Any:
+    """Its time is up when the view has begun."""
+
+    async def middleware(request: Any) -> Any:
+        response = asyncio.ensure_future(get_response(request))
+        await asyncio.to_thread(request.scope["has_begun"].wait, LIMIT)
+        release = asyncio.create_task(release_view(request.scope["may_end"]))
+        try:
+            return await asyncio.wait_for(response, 0)
+        except asyncio.TimeoutError:
+            return HttpResponse(status=504)
+        finally:
+            await release
+
+    return middleware
+
+
+def pass_on(get_response: Any) -> Any:
+    def middleware(request: HttpRequest) -> Any:
+        return get_response(request)
+
+    return middleware
 
 
 def select_schema(get_response: Any) -> Any:
@@ -97,7 +132,7 @@ def read_form(get_response: Any) -> Any:
 
 
 urlpatterns: list[Any] = [
-    path(view.__name__, view) for view in (charge, note, step, rows, upload, slow, slow_async, events)
+    path(view.__name__, view) for view in (charge, note, step, rows, upload, slow, slow_async, events, hang)
 ]
 
 
@@ -194,46 +229,91 @@ def test_an_async_view_under_asgi(committed: list[int]) -> None:
     assert found == [(b"text", "executed"), (b"text", "replayed")]
 
 
-async def hang_up(view: str, *headers: tuple[bytes, bytes]) -> list[Any]:
-    """Disconnects while the view runs, and returns what Django still sends."""
-    has_begun, has_hung_up, sent = threading.Event(), threading.Event(), list[Any]()
-    messages = [{"type": "http.request"}]
+async def release_view(may_end: threading.Event) -> None:
+    # A cancellation takes a few turns of the loop to pass through the tasks of Django and asgiref.
+    for _ in range(50):
+        await asyncio.sleep(0)
+    may_end.set()
 
-    async def release_view() -> None:
-        # The cancellation takes a few turns of the loop to pass through the tasks of Django and asgiref.
-        for _ in range(50):
-            await asyncio.sleep(0)
-        has_hung_up.set()
+
+async def call(view: str, *outer: str, key: bytes | None = b"k", hangs_up: bool = False, **events: Any) -> list[int]:
+    """Returns the status that Django sends, if any. A caller that `hangs_up` does so when `has_begun` is set."""
+    statuses, messages = list[int](), [{"type": "http.request"}]
+    scope: Any = {"type": "http", "method": "POST", "path": f"/{view}", "headers": []}
+    scope["headers"] += [(b"host", b"shop.invalid"), *([(b"idempotency-key", key)] if key else [])]
+    scope |= {"has_begun": threading.Event(), "may_end": threading.Event(), **events}
 
     async def receive() -> Any:
         if messages:
             return messages.pop()
-        await asyncio.to_thread(has_begun.wait, LIMIT)
-        scope["release"] = asyncio.create_task(release_view())
+        if not hangs_up:
+            await asyncio.Future[None]()
+        await asyncio.to_thread(scope["has_begun"].wait, LIMIT)
+        scope["release"] = asyncio.create_task(release_view(scope["may_end"]))
         return {"type": "http.disconnect"}
 
     async def send(message: Any) -> None:
-        sent.append(message)
+        if message["type"] == "http.response.start":
+            statuses.append(message["status"])
 
-    scope: Any = {"type": "http", "method": "POST", "path": f"/{view}", "headers": headers}
-    scope |= {"has_begun": has_begun, "has_hung_up": has_hung_up}
-    app: Any = get_asgi_application()
-    await asyncio.wait_for(app(scope, receive, send), LIMIT)
-    await scope["release"]
-    return sent
+    with override_settings(MIDDLEWARE=[*outer, *settings.MIDDLEWARE]):
+        app: Any = get_asgi_application()
+    request = asyncio.create_task(app(scope, receive, send))
+    await asyncio.wait([request], timeout=LIMIT)
+    assert request.done()
+    request.result()
+    if hangs_up:
+        await scope["release"]
+    return statuses
 
 
 @pytest.mark.parametrize("view", ["slow", "slow_async"])
 def test_the_retry_of_a_caller_that_hung_up_under_asgi_is_replayed(
     committed: list[int], client: Client, view: str
 ) -> None:
-    asyncio.run(hang_up(view, (b"idempotency-key", b"k")))
+    asyncio.run(call(view, hangs_up=True))
     assert state_of(client, "k") == "completed"
     retry = send(view)
     assert (retry.content, retry.headers["idempotency-status"]) == (b"paid", "replayed")
 
 
 def test_a_stream_and_a_request_without_a_key_are_still_cancelled(committed: list[int], client: Client) -> None:
-    assert asyncio.run(hang_up("slow_async")) == []
-    assert asyncio.run(hang_up("events", (b"idempotency-key", b"k"))) == []
+    assert asyncio.run(call("slow_async", key=None, hangs_up=True)) == []
+    asyncio.run(call("events", hangs_up=True))
+    assert state_of(client, "k") == "completed"
+
+
+def test_no_view_begins_in_a_request_that_django_has_cancelled(database: Path, store: str, client: Client) -> None:
+    is_reserving, may_end = threading.Event(), threading.Event()
+
+    def delay(received: Received) -> Response | None:
+        if received.target == "/v1/reserve":
+            is_reserving.set()
+            assert may_end.wait(LIMIT)
+        return support.forward(store, received)
+
+    with support.server(delay) as proxy, Client(proxy, tenant=client.tenant) as proxied:
+        settings.HOLDFAST = {"client": proxied}
+        assert asyncio.run(call("step", hangs_up=True, has_begun=is_reserving, may_end=may_end)) == []
+    assert state_of(client, "k") == "released"
+
+
+@pytest.mark.parametrize("outer", [[TIMEOUT], [COMMON, TIMEOUT], [PASS_ON, TIMEOUT], [TIMEOUT, COMMON, PASS_ON]])
+def test_a_timeout_ends_an_async_view_and_keeps_its_key(committed: list[int], client: Client, outer: list[str]) -> None:
+    assert asyncio.run(call("hang", *outer)) == [504]
+    assert state_of(client, "k") == "held"
+
+
+def test_a_timeout_ends_a_view_whose_caller_has_hung_up(committed: list[int], client: Client) -> None:
+    asyncio.run(call("hang", TIMEOUT, hangs_up=True))
+    assert state_of(client, "k") == "held"
+
+
+def test_a_timeout_cannot_end_a_sync_view_so_its_response_is_stored(committed: list[int], client: Client) -> None:
+    assert asyncio.run(call("slow", TIMEOUT)) == [201]
+    assert state_of(client, "k") == "completed"
+
+
+def test_a_timeout_ends_the_stream_of_a_sync_view(committed: list[int], client: Client) -> None:
+    assert asyncio.run(call("events", TIMEOUT)) == [504]
     assert state_of(client, "k") == "completed"

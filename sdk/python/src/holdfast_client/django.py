@@ -6,6 +6,7 @@ WSGI middleware, whose functions get the `HttpRequest` here.
 
 from __future__ import annotations
 
+import asyncio
 import atexit
 import contextlib
 import io
@@ -28,7 +29,7 @@ from ._http import problems
 from ._http.admission import Head
 from ._http.attempt import Attempt
 from ._http.blocking import Binding, Input, ResponsePump, head_of, raising, watched
-from ._http.django_asgi import ShieldedView
+from ._http.django_asgi import ShieldedView, delay_disconnect, watch_connections
 from ._http.engine import Admitted, Arrival, Engine
 from ._http.envelopes import Marks, content_length
 from ._http.key_advice import CHANGES_KEYS
@@ -73,6 +74,7 @@ class IdempotencyMiddleware:
         self._engine = Engine[HttpRequest](store_of(client), tenant, endpoint, cast(Options, given))
         atexit.register(self.settle)
         got_request_exception.connect(_on_exception)
+        watch_connections()
 
     def __call__(self, request: HttpRequest) -> HttpResponseBase:
         with in_request():
@@ -104,13 +106,15 @@ class IdempotencyMiddleware:
                 body.upload = protected.upload
             else:
                 _fill_from_form(request, protected)
-            decision = run_blocking(protected.reserve(is_caller_gone=lambda: False))
+            decision = run_blocking(protected.reserve(is_caller_gone=lambda: not delay_disconnect(request)))
             if isinstance(decision, Attempt):
                 return self._execute(decision, request)
             if isinstance(decision, Marks):
                 response = self._get_response(request)
                 return _with_headers(response, decision.apply(list(response.items()), "unprotected"))
-            assert decision is not None
+            if decision is None:
+                # Django is cancelling the request, and would interrupt its view.
+                raise asyncio.CancelledError
             return to_response(decision)
 
     def _execute(self, attempt: Attempt, request: HttpRequest) -> HttpResponseBase:

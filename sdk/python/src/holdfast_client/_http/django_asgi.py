@@ -1,22 +1,60 @@
-"""Keeps a view running when Django cancels its request, which it does under ASGI if the caller hangs up.
+"""What a protected view needs under ASGI, where Django cancels a request whose caller hangs up.
 
-Otherwise the view would have its effect, nothing would be stored, and the retry would run it again.
+The view would have its effect, nothing would be stored, and the retry would run it again. A cancellation does not say
+where it comes from, so Django is kept from learning of the hang-up. Every one that remains is the application's or the
+server's.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextvars
+import functools
+import threading
 from collections.abc import Callable
 from typing import Any
 
-from asgiref.sync import async_to_sync, sync_to_async
+from asgiref.sync import async_to_sync, iscoroutinefunction, sync_to_async
+from django.core.handlers.asgi import ASGIHandler, ASGIRequest
 from django.http import HttpRequest, StreamingHttpResponse
 from django.http.response import HttpResponseBase
 
+from ..execution import bound
+from .asgi_request import Receive
+from .asgi_response import START, Message, Send
+
+_CONNECTION = contextvars.ContextVar["_Connection | None"]("holdfast.django_connection", default=None)
+
+
+@functools.cache
+def watch_connections() -> None:
+    """Wraps `ASGIHandler.handle`, once: Django gives middleware no access to the messages of its server."""
+    handler: Any = ASGIHandler
+    # A Django without this method cancels no request.
+    if not (handle := getattr(handler, "handle", None)):
+        return
+
+    @functools.wraps(handle)
+    async def handle_watched(self: ASGIHandler, scope: Any, receive: Receive, send: Send) -> None:
+        connection = _Connection(receive, send)
+        with bound(_CONNECTION, connection):
+            await handle(self, scope, connection.receive, connection.send)
+
+    handler.handle = handle_watched
+
+
+def delay_disconnect(request: HttpRequest) -> bool:
+    """Keeps a hang-up from Django until the response has begun. Returns `False` if Django has already seen one."""
+    connection = _CONNECTION.get() if isinstance(request, ASGIRequest) else None
+    return connection is None or connection.delay_disconnect()
+
 
 class ShieldedView:
-    """The inner middleware and the view, for one request."""
+    """The inner middleware and the view, for one request.
+
+    A cancellation ends an `async def` view. It cannot end another one, and asgiref waits for that one's thread in any
+    case, so its response is kept.
+    """
 
     def __init__(self, get_response: Callable[[HttpRequest], HttpResponseBase]) -> None:
         self._get_response = get_response
@@ -43,8 +81,40 @@ class ShieldedView:
                 await asyncio.wait([task])
             except asyncio.CancelledError:
                 self._was_cancelled = True
+                if not request.resolver_match or iscoroutinefunction(request.resolver_match.func):
+                    task.cancel()
         response, variables = task.result()
         # Outer middleware sees what the view has set, such as the language, as if both ran in one task.
         for variable, value in variables.items():
             variable.set(value)
         return response
+
+
+class _Connection:
+    """The messages between the server and Django, for one request."""
+
+    def __init__(self, receive: Receive, send: Send) -> None:
+        self._receive, self._send = receive, send
+        self._has_response = asyncio.Event()
+        # The middleware's thread and the event loop race for the first of these two.
+        self._lock = threading.Lock()
+        self._delays_disconnect = self._has_shown_disconnect = False
+
+    def delay_disconnect(self) -> bool:
+        with self._lock:
+            self._delays_disconnect = not self._has_shown_disconnect
+            return self._delays_disconnect
+
+    async def receive(self) -> Message:
+        message = await self._receive()
+        if message["type"] == "http.disconnect":
+            with self._lock:
+                self._has_shown_disconnect = not self._delays_disconnect
+            if not self._has_shown_disconnect:
+                await self._has_response.wait()
+        return message
+
+    async def send(self, message: Message) -> None:
+        if message["type"] == START:
+            self._has_response.set()
+        await self._send(message)
