@@ -61,9 +61,10 @@ class Clients(unittest.IsolatedAsyncioTestCase):
         if not is_one_region:
             await self.in_all(self.orders_use_the_own_region)
 
-    async def in_all(self, case: Callable[[Shop], Awaitable[None]]) -> None:
-        results = await asyncio.gather(*map(case, self.shops), return_exceptions=True)
-        for shop, result in zip(self.shops, results, strict=True):
+    async def in_all(self, case: Callable[[Shop], Awaitable[None]], shops: list[Shop] | None = None) -> None:
+        shops = shops or self.shops
+        results = await asyncio.gather(*map(case, shops), return_exceptions=True)
+        for shop, result in zip(shops, results, strict=True):
             with self.subTest(case.__name__, target=shop.name):
                 if result:
                     raise result
@@ -121,7 +122,10 @@ class Clients(unittest.IsolatedAsyncioTestCase):
         await self.in_all(self.forgotten_connections_cost_one_time_limit)
         await self.in_all(self.every_order_ran_once)
         await self.in_all(self.a_key_on_an_unprotected_write_is_logged_once)
-        await self.in_all(self.a_rush_of_retries_is_no_outage_and_ends_with_its_orders)
+        # One after the other, because all relays share one event loop and one node. On a busy machine these would limit
+        # the calls in place of `Processor`, and fall silent for a time limit, which is an outage.
+        for shop in self.shops:
+            await self.in_all(self.a_rush_of_retries_is_no_outage_and_ends_with_its_orders, [shop])
         await self.in_all(self.an_observed_request_waits_for_one_send_of_its_contract)
 
     async def test_completions_are_repeated_after_a_failover(self) -> None:
@@ -251,17 +255,18 @@ class Clients(unittest.IsolatedAsyncioTestCase):
     async def a_rush_of_retries_is_no_outage_and_ends_with_its_orders(self, shop: Shop) -> None:
         """For three seconds, an endpoint that fails open gets three times the retries that its node can replay."""
 
-        async def retry(number: int) -> str:
-            await asyncio.sleep(number * Processor.CALL_S / 3)
-            return await shop.order(key, "medium")
-
         async def is_served() -> bool:
             return await shop.order(key, "medium") == "201 replayed"
 
-        key = f"rush-{shop.name}"
+        key, retries = f"rush-{shop.name}", list[asyncio.Task[str]]()
         self.assertEqual(await shop.order(key, "medium"), EXECUTED)
         processor = shop.near.processor = shop.far.processor = Processor(b"POST /plain/medium")
-        answers = await asyncio.gather(*map(retry, range(450)))
+        began = time.monotonic()
+        # One in each iteration of the event loop. If all that are overdue began at once, the relays would be silent.
+        for number in range(450):
+            await asyncio.sleep(began + number * Processor.CALL_S / 3 - time.monotonic())
+            retries.append(asyncio.create_task(shop.order(key, "medium")))
+        answers = await asyncio.gather(*retries)
         self.assertEqual(set(answers) - {"503"}, {"201 replayed"})
         self.assertTrue(await eventually(is_served, LIMIT_S))
         self.assertEqual(len(shop.executions[key]), 1)
