@@ -11,17 +11,21 @@ from support.web import call, free_port
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("source", ["git", "path"])
+@pytest.mark.parametrize("source", ["git", "path", "path after make dev"])
 def test_the_installed_program_answers_and_has_fast_checksums(
     source: str, processes: Processes, tmp_path: Path, soak_out: Path
 ) -> None:
     # The clone has the last commit, and lacks the library that scripts/rocksdb has built.
     clone = tmp_path / "clone"
     run(["git", "clone", "--quiet", REPOSITORY, clone])
+    environment = {"RUSTFLAGS": "", "HOLDFAST_CACHE": str(tmp_path / "cache")}
+    if source == "path after make dev":
+        run([clone / "scripts/rocksdb", "--development"], env=environment, seconds=3600)
     origin = ["--git", clone.as_uri(), "holdfast"] if source == "git" else ["--path", str(clone)]
     folders = ["--root", tmp_path / "root", "--target-dir", soak_out / "install"]
     # --path would find the flags in the clone. RUSTFLAGS overrides them, as on many machines, so both share a build.
-    run(["cargo", "install", "--locked", *origin, *folders], env={"RUSTFLAGS": ""}, cwd=tmp_path, seconds=3 * 3600)
+    run(["cargo", "install", "--locked", *origin, *folders], env=environment, cwd=tmp_path, seconds=3 * 3600)
+    assert "rocksdb" not in run(["ldd", tmp_path / "root/bin/holdfast"]).stdout
 
     address, data = f"127.0.0.1:{free_port()}", tmp_path / "data"
     flags = ["--listen", address, "--health-listen", "127.0.0.1:0", "--data-dir", data]
