@@ -176,4 +176,8 @@ class Blocking:
 def _for_asyncio(value: Any) -> Any:
     if isinstance(value, Blocking):
         return value.wrapped
-    return (lambda argument: asyncio.to_thread(value, argument)) if inspect.isfunction(value) else value
+    return _in_thread(value) if inspect.isfunction(value) else value
+
+
+def _in_thread(function: Callable[[Any], Any]) -> Callable[[Any], Any]:
+    return lambda argument: asyncio.to_thread(function, argument)

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use anyhow::{Context as _, ensure};
-use holdfast_client::client::{Claim, ClaimOutcome, Client, Envelope, KeyState, OnDrop};
+use holdfast_client::client::{Claim, ClaimOutcome, Client, Envelope, OnDrop};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
@@ -34,9 +34,6 @@ mod charge_tonic;
 )]
 #[path = "../../examples/order_axum.rs"]
 mod order_axum;
-#[allow(dead_code, reason = "the tests do not call `main`")]
-#[path = "../../examples/recover.rs"]
-mod recover;
 #[allow(
     dead_code,
     clippy::duplicate_mod,
@@ -53,12 +50,6 @@ impl charge::Provider for Provider {
         *self.0.entry(invoice.to_owned()).or_default() += 1;
         ensure!(cents < 10_000, "too much");
         Ok(format!("charge-of-{invoice}"))
-    }
-}
-
-impl recover::Records for Provider {
-    fn charge_of(&self, invoice: &str) -> Option<String> {
-        self.0.contains_key(invoice).then(|| format!("charge-of-{invoice}"))
     }
 }
 
@@ -95,22 +86,6 @@ async fn an_erased_charge_is_neither_repeated_nor_empty() -> anyhow::Result<()> 
     claimed.grant.complete(outcome.header("holdfast-withheld", "erased")).await?;
     let error = charge::charge(&client, &mut provider, "a", 100).await.err().context("there is no response")?;
     ensure!(error.to_string().contains("is not stored") && provider.0.is_empty(), "{error}");
-    Ok(())
-}
-
-#[tokio::test]
-async fn unknown_outcomes_are_resolved() -> anyhow::Result<()> {
-    let (region, nodes) = Region::start(1)?;
-    let client = client(&nodes).await?;
-    let records = Provider(BTreeMap::from([("charged".to_owned(), 1)]));
-    for invoice in ["charged", "lost"] {
-        region.lapse(invoice);
-    }
-    ensure!(recover::recover(&client, &records, "charged").await? == recover::Recovered::Completed);
-    ensure!(region.envelope("charged") == Some(Envelope::new(201, "{\"charge\":\"charge-of-charged\"}").body));
-    ensure!(recover::recover(&client, &records, "lost").await? == recover::Recovered::Released);
-    let nothing = recover::Recovered::Nothing(KeyState::Completed);
-    ensure!(recover::recover(&client, &records, "charged").await? == nothing);
     Ok(())
 }
 

@@ -137,7 +137,9 @@ def completed(answer: Json) -> model.Completed:
 
 def is_current(answer: Json) -> bool:
     """Decodes the outcome of Release, Extend, Checkpoint or Resolve: false if the token is stale."""
-    return _one_of(answer["outcome"], "released", "extended", "checkpointed", "resolved", "stale_token") != "stale_token"
+    return (
+        _one_of(answer["outcome"], "released", "extended", "checkpointed", "resolved", "stale_token") != "stale_token"
+    )
 
 
 def released(answer: Json) -> tuple[bool, bool]:

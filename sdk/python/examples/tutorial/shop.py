@@ -1,0 +1,43 @@
+"""The shop of docs/guides/tutorial.md: charges a card at the bank, once for each user and key."""
+
+import socket
+from typing import Any
+
+import httpx
+import uvicorn
+from fastapi import FastAPI, Request
+from pydantic import BaseModel
+
+from holdfast_client import AsyncClient, current_execution
+from holdfast_client.asgi import IdempotencyMiddleware
+
+
+class Order(BaseModel):
+    """The body of a request."""
+
+    cents: int
+
+
+def user_of(scope: Any) -> str | None:
+    """A real service takes the user from its authentication, which runs before the middleware."""
+    return Request(scope).headers.get("x-user-id")
+
+
+bank = httpx.AsyncClient(base_url="http://127.0.0.1:9000", timeout=60, trust_env=False)
+app = FastAPI()
+app.add_middleware(IdempotencyMiddleware, client=AsyncClient("127.0.0.1:7400"), tenant="shop", scope=user_of)
+
+
+@app.post("/charges", status_code=201)
+async def charge(order: Order) -> dict[str, str]:
+    """Every failure of the bank becomes a 500, which holds the key."""
+    execution = current_execution()
+    assert execution, "the policy requires a key"
+    charge = {"reference": execution.key, "token": str(execution.fencing), "cents": order.cents}
+    return (await bank.post("/charges", json=charge)).raise_for_status().json()
+
+
+if __name__ == "__main__":
+    listener = socket.create_server(("127.0.0.1", 8080))
+    print("the shop listens on 127.0.0.1:8080", flush=True)  # noqa: T201
+    uvicorn.Server(uvicorn.Config(app, log_level="warning")).run([listener])

@@ -1,0 +1,14 @@
+// Calls the bank of docs/guides/tutorial.md.
+
+/** Posts JSON once, and returns the JSON of a success. After an error nobody knows what the bank has done. */
+export async function post(path, body) {
+  const response = await fetch(`http://127.0.0.1:9000${path}`, {
+    method: "POST",
+    headers: { "content-type": "application/json" },
+    body: JSON.stringify(body),
+    signal: AbortSignal.timeout(60_000),
+  });
+  // Express would answer with the `status` of an error. This one has none, so it becomes a 500, which holds the key.
+  if (!response.ok) throw new Error(`the bank answers ${response.status}`);
+  return response.json();
+}
