@@ -51,7 +51,11 @@ fn only_a_failure_in_a_status_column_needs_a_choice() {
         ("Status", "Not authorised - declined", 1),
         ("Status", "PAYMENTFAILED", 1),
         ("Status", "Rejection", 1),
+        ("Status", "UnPaid", 1),
+        ("Status", "gateway_rejection", 1),
+        ("Status", "No - declined", 1),
         ("Status", "Refunded", 0),
+        ("type", "failed_payment_fee", 0),
         ("Result", "No error", 0),
         ("type", "cancellation_fee", 0),
         ("State", "NO", 0),
@@ -70,6 +74,13 @@ fn a_kept_step_of_a_failed_payment_is_refused() {
     assert!(problems.contains("such as \"1\" (1 such row)"), "{problems}");
     let (keys, review) = read(text, "key", &["record type=*"], &["record type=received,refused,refundfailed"]);
     assert_eq!((keys, review.problems), (vec!["b".to_owned()], Vec::new()));
+}
+
+#[test]
+fn the_codes_of_paypal_select_rows() {
+    let text = "Invoice ID,id,Transactional Status\na,1,S\nb,2,D\nc,3,P\n";
+    let (keys, review) = read(text, "Invoice ID", &["Transactional Status=S,P,V,F"], &["Transactional Status=D"]);
+    assert_eq!((keys.concat().as_str(), review.problems), ("ac", Vec::new()));
 }
 
 #[test]

@@ -20,7 +20,7 @@ const STATUS_NAMES: [&str; 10] =
 /// What may stand before such a name.
 const SUBJECTS: [&str; 9] =
     ["payment", "paymentintent", "transaction", "charge", "order", "refund", "payout", "transfer", "record"];
-/// Stems of the words that show a failure, as in `processor_declined`.
+/// Parts of the values that show a failure, as in `processor_declined`.
 const FAILURE_STEMS: [&str; 18] = [
     "fail",
     "declin",
@@ -36,16 +36,14 @@ const FAILURE_STEMS: [&str; 18] = [
     "unsuccessful",
     "incomplete",
     "abandoned",
-    "requires",
+    "requires_",
     "rjct",
     "abgelehnt",
     "fehlgeschlagen",
 ];
-/// What may follow such a stem in a value of several words. A `cancellation_fee` is an effect.
-const ENDINGS: [&str; 7] = ["", "e", "ed", "led", "ure", "al", "s"];
 /// Values with which a payment has succeeded, even if an earlier try under its id has failed.
-const SUCCESS_VALUES: [&str; 8] =
-    ["paid", "succeeded", "success", "successful", "completed", "captured", "settled", "refunded"];
+const SUCCESS_VALUES: [&str; 10] =
+    ["true", "yes", "paid", "succeeded", "success", "successful", "completed", "captured", "settled", "refunded"];
 /// Whole values that show a failure.
 const FAILURE_VALUES: [&str; 2] = ["false", "402"];
 
@@ -140,11 +138,9 @@ impl Selection {
     /// Whether a row that `--skip` names says that its effect has failed, and is no mere fee or refund.
     pub(super) fn skips_as_failed(&self, cells: &Cells<'_>) -> bool {
         self.columns.iter().any(|(name, column)| {
-            let value = cells.text(name).ok().flatten().unwrap_or_default();
+            let value = cells.text(name).ok().flatten().unwrap_or_default().to_lowercase();
             // A refund that has failed leaves its payment as it is.
-            column.skip.contains(&value.to_lowercase())
-                && is_failure(name, &value)
-                && !value.to_lowercase().contains("refund")
+            column.skip.contains(&value) && is_failure(name, &value) && !value.contains("refund")
         })
     }
 
@@ -194,13 +190,12 @@ impl Selection {
     /// because no retry is told that it succeeded.
     pub(super) fn keep(&mut self, cells: &Cells<'_>, has_failure_response: bool) -> Result<(), String> {
         for (name, column) in &mut self.columns {
-            let written = cells.text(name)?.unwrap_or_default();
-            let value = written.to_lowercase();
+            let value = cells.text(name)?.unwrap_or_default().to_lowercase();
             // Stripe's `outcome` is an object, whose member names would pass for failures.
             if value.starts_with(['{', '[']) && !column.has_choices() {
                 continue;
             }
-            let shows_failure = column.is_status && !has_failure_response && is_failure(name, &written);
+            let shows_failure = column.is_status && !has_failure_response && is_failure(name, &value);
             column.has_failure |= shows_failure;
             if column.keep.contains(&value) || (column.keep.contains(OTHERS) && !shows_failure) {
                 column.kept.add(value);
@@ -295,25 +290,13 @@ fn is_status(name: &str) -> bool {
     subjects.any(|subject| subject.is_empty() || SUBJECTS.contains(&subject))
 }
 
-fn is_failure(column: &str, written: &str) -> bool {
-    // `CaptureFailed` has two words.
-    let mut value = String::new();
-    for (before, letter) in [' '].into_iter().chain(written.chars()).zip(written.chars()) {
-        value.extend(
-            (before.is_lowercase() && letter.is_uppercase()).then_some(' ').into_iter().chain(letter.to_lowercase()),
-        );
+/// Judges a value in lower case. A missed failure is sealed as paid for good, while a false alarm costs one `--keep`. So a
+/// stem counts wherever it stands, unless the whole value denies it or names a fee.
+fn is_failure(column: &str, value: &str) -> bool {
+    match Vec::from_iter(value.split([' ', '_', '-'])).as_slice() {
+        // `NO` is also a country.
+        ["no"] => column != "state",
+        ["no" | "not" | "without", _] | [.., "fee" | "fees"] => false,
+        _ => FAILURE_VALUES.contains(&value) || FAILURE_STEMS.iter().any(|stem| value.contains(stem)),
     }
-    // `NO` is also a country.
-    if FAILURE_VALUES.contains(&value.as_str()) || (value == "no" && column != "state") {
-        return true;
-    }
-    let words = Vec::from_iter(value.split(|letter: char| !letter.is_alphabetic()).filter(|word| !word.is_empty()));
-    let is_failure_word = |word: &str| {
-        let is_whole = |ending: &str| words.len() == 1 || ENDINGS.contains(&ending);
-        FAILURE_STEMS.iter().any(|stem| word.split_once(stem).is_some_and(|(_, ending)| is_whole(ending)))
-    };
-    [""].iter()
-        .chain(&words)
-        .zip(&words)
-        .any(|(before, word)| !["no", "not", "without"].contains(before) && is_failure_word(word))
 }
