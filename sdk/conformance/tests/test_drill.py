@@ -9,6 +9,7 @@ import json
 import os
 import tempfile
 import unittest
+from collections.abc import Callable
 from pathlib import Path
 
 from driver import wire
@@ -105,14 +106,13 @@ class Drill(unittest.IsolatedAsyncioTestCase):
         self.stack.callback((await wire.serve(forward, port)).close)
         return port
 
-    async def balancer(self, gateway: int, bypassed: int) -> int:
-        """Sends one request, by its number from 1, to an instance without a gateway."""
-        numbers = itertools.count(1)
+    async def balancer(self, gateway: int, bypasses: Callable[[wire.Request], bool]) -> int:
+        """Sends some requests to an instance without a gateway."""
 
         async def forward(request: wire.Request, writer: asyncio.StreamWriter) -> None:
             kept = ("conformance-", "idempotency-", "content-type")
             headers = [(name, value) for name, value in request.headers if name.lower().startswith(kept)]
-            target = self.upstream if next(numbers) == bypassed else gateway
+            target = self.upstream if bypasses(request) else gateway
             response = await wire.send(target, dataclasses.replace(request, headers=headers))
             headers = [(name, value) for name, value in response.headers if name.lower().startswith(kept)]
             with contextlib.suppress(ConnectionError):
@@ -160,8 +160,17 @@ class Drill(unittest.IsolatedAsyncioTestCase):
         self.assertEqual(report.steps("skipped"), ["hang-up", "no-auth", "second"])
         self.assertIn("a crash", report.document["not_tried"])
 
+    async def test_a_login_page_in_front_of_the_gateway_is_no_second_execution(self) -> None:
+        port = await self.balancer(await self.gateway(""), lambda request: not request.header("authorization"))
+        report = await self.drill("public login page", port, "POST /v1/payouts", "--yes")
+        self.assertEqual(report.exit, 0, report.printed)
+        self.assertIn("no-auth", report.steps("skipped"))
+
     async def test_each_mistake_is_found_with_its_cause(self) -> None:
         named, catch_all = await self.gateway("endpoint_by_path = true"), await self.gateway("")
+        # The twelfth request is the probe of the step `hang-up`.
+        numbers = itertools.count(1)
+        leaking = await self.balancer(named, lambda _: next(numbers) == 12)
         lax = await self.gateway('endpoint_by_path = true\nstage = "optional"')
         one, other = await self.gateway("", "--embedded"), await self.gateway("", "--embedded")
         proxy, asking = await self.proxy_that_drops_the_key(named), self.asking
@@ -176,8 +185,7 @@ class Drill(unittest.IsolatedAsyncioTestCase):
             ("lower stage", lax, "POST /v1/payouts", asking, 1, "no-key", "another stage"),
             ("slow and cancelled", named, charge, [], 1, "hang-up", "cancels the handler"),
             ("authenticates", named, charge, [], 1, "no-auth", "GOT THE STORED RESPONSE"),
-            # The twelfth request is the probe of the step `hang-up`.
-            ("slow and bypassed", await self.balancer(named, 12), charge, [], 1, "hang-up", "no gateway or middleware"),
+            ("slow and bypassed", leaking, charge, [], 1, "hang-up", "no gateway or middleware"),
             ("another store", one, charge, asking, 2, "policy", "does not have the key"),
             ("401", named, charge, [], 2, "replay", "valid credentials"),
             ("307", named, charge, [], 2, "replay", "redirects are not followed"),

@@ -68,11 +68,7 @@ impl HttpFile {
                 is_disabled |= line.trim_start_matches(['#', '/', ' ', '\t']).starts_with("@disabled");
             } else if !line.is_empty() {
                 let request = WrittenRequest { is_disabled, ..read_request((number, line), lines)? };
-                // The editor would turn its body into JSON.
-                let is_graphql = |(name, value): &(String, String)| {
-                    name == "x-request-type" && value.eq_ignore_ascii_case("graphql")
-                };
-                if request.headers.iter().any(is_graphql) && !is_disabled {
+                if request.is_bare_graphql() && !is_disabled {
                     return Err(SyntaxError(number, GRAPHQL));
                 }
                 self.requests.push(request);
@@ -127,6 +123,13 @@ fn read_request_line((line, text): Line<'_>) -> Result<WrittenRequest, SyntaxErr
 }
 
 impl WrittenRequest {
+    /// Whether its body is a query that an editor would first turn into JSON.
+    fn is_bare_graphql(&self) -> bool {
+        let start = self.body.iter().flat_map(|line| line.chars()).filter(|letter| !letter.is_whitespace()).take(2);
+        self.headers.iter().any(|(name, value)| name == "x-request-type" && value.eq_ignore_ascii_case("graphql"))
+            && start.ne(['{', '"'])
+    }
+
     fn has_type(&self, prefix: &str) -> bool {
         self.headers.iter().any(|(name, value)| name == "content-type" && value.starts_with(prefix))
     }

@@ -26,8 +26,9 @@ const KEY_HEADER: &str = "idempotency-key";
 /// The headers of the profile `oasis`. Every other profile ignores them, so the drill need not know which one applies.
 const OASIS_KEY: &str = "repeatability-request-id";
 const OASIS_DATE: &str = "repeatability-first-sent";
-/// Parts of the names of headers that have credentials.
-const CREDENTIALS: [&str; 7] = ["auth", "cookie", "token", "api-key", "apikey", "secret", "session"];
+/// Parts of the names of headers that have credentials, without `-` and `_`.
+const CREDENTIALS: [&str; 10] =
+    ["auth", "cookie", "token", "jwt", "apikey", "accesskey", "subscriptionkey", "password", "secret", "session"];
 const FORM: &str = "application/x-www-form-urlencoded";
 /// The member, field or parameter that makes a request a different one. A changed amount would do harm if it ran.
 const EXTRA: &str = "holdfast_drill";
@@ -220,7 +221,8 @@ impl Request {
     pub(super) fn without_credentials(&self) -> Option<Self> {
         // A header such as `X-Client-Token` may have the key.
         let is_kept = |(name, value): &(&HeaderName, &HeaderValue)| {
-            !CREDENTIALS.iter().any(|part| name.as_str().contains(part)) || **value == self.key
+            let name = name.as_str().replace(['-', '_'], "");
+            !CREDENTIALS.iter().any(|part| name.contains(part)) || self.has_key(value)
         };
         let headers: HeaderMap =
             self.headers.iter().filter(is_kept).map(|(name, value)| (name.clone(), value.clone())).collect();
@@ -230,7 +232,7 @@ impl Request {
     /// Removes every header that has the key, and the date that belongs to it.
     pub(super) fn without_key(mut self) -> Self {
         self.headers.remove(OASIS_DATE);
-        let kept = self.headers.iter().filter(|(_, value)| !value.to_str().is_ok_and(|text| text.contains(&self.key)));
+        let kept = self.headers.iter().filter(|(_, value)| !self.has_key(value));
         Self { headers: kept.map(|(name, value)| (name.clone(), value.clone())).collect(), ..self }
     }
 
@@ -244,6 +246,10 @@ impl Request {
         secrets.filter(|(_, value)| value.len() >= MIN_SECRET_BYTES).fold(endpoint.to_owned(), |text, (name, value)| {
             text.replace(&percent_encoded(value), &format!("{{{{{name}}}}}"))
         })
+    }
+
+    fn has_key(&self, value: &HeaderValue) -> bool {
+        value.to_str().is_ok_and(|text| text.contains(&self.key))
     }
 }
 
@@ -345,6 +351,20 @@ mod tests {
             assert_eq!(request.body, sent);
             assert_eq!(format!("{target} {}", String::from_utf8_lossy(&body)), other);
         }
+    }
+
+    #[test]
+    fn a_caller_without_credentials_still_has_the_key() {
+        let request = built("POST http://a\nX-Access-Key: a\napi_key: b\nX-Client-Token: order-{{$guid}}").unwrap();
+        let headers = request.without_credentials().unwrap().headers;
+        let names = ["x-access-key", "api_key", "x-client-token", KEY_HEADER];
+        assert_eq!(names.map(|name| headers.contains_key(name)), [false, false, true, true]);
+    }
+
+    #[test]
+    fn graphql_that_is_written_as_json_is_sent() {
+        let body = r#"{ "query": "mutation { pay }" }"#;
+        assert_eq!(built(&format!("POST http://a\nX-Request-Type: GraphQL\n\n{body}")).unwrap().body, body);
     }
 
     #[test]

@@ -215,14 +215,20 @@ impl<'a> Trial<'a> {
             "Holdfast answers before the service has authenticated the caller, and all callers share their keys",
             "authenticate in front of the gateway or the middleware, and give each caller a scope: see docs/guides/scopes.md",
         );
-        const NO_CREDENTIALS: NotPassed = NotPassed::Skipped("the request has no header with credentials");
+        const NO_CREDENTIALS: NotPassed = NotPassed::Skipped("not shown: no header has a usual name for credentials");
         const NOT_SHOWN: NotPassed =
             NotPassed::Skipped("not shown: the service fails for a caller without credentials");
-        let response = self.retry(&earlier.request.without_credentials().ok_or(NO_CREDENTIALS)?).await?;
+        // Some proxies refuse such a caller by closing its connection.
+        let response =
+            self.retry(&earlier.request.without_credentials().ok_or(NO_CREDENTIALS)?).await.or(Err(NOT_SHOWN))?;
         let has_failed = |response: &Response| matches!(response.status.as_u16(), 408 | 429 | 500..);
         match response.verdict() {
             "replayed" => {}
-            "" | "unprotected" if response.status.is_success() => judge::not_executed(&response, SEPARATE_STORES)?,
+            "unprotected" if response.status.is_success() => judge::not_executed(&response, SEPARATE_STORES)?,
+            // A login page and a refusal in GraphQL have the status 200 too.
+            "" if response.status.is_success() => {
+                return Err(NotPassed::Skipped("not shown: such a caller gets a success that has not passed Holdfast"));
+            }
             _ if has_failed(&response) => return Err(NOT_SHOWN),
             _ => return Ok(response.to_string()),
         }
