@@ -29,8 +29,9 @@ use crate::base::limits::MAX_RESPONSE_HEAD_BYTES;
 use crate::serving::gateway::body::{AnyBody, BoxError};
 use crate::serving::gateway::upstream_timer::UpstreamTimer;
 
-/// Bytes of a response that an upstream may send ahead of its reader. This bounds the memory of a slow reader.
-const STREAM_WINDOW: u32 = 256 * 1024;
+/// Bytes of a response that an upstream may send ahead of its reader. This bounds the memory of a slow reader, and also what
+/// a download gets in each round trip.
+const STREAM_WINDOW: u32 = 2 * 1024 * 1024;
 /// The largest window of HTTP/2, so that slow readers neither stall the other streams of a connection nor exhaust the
 /// library's budget for small frames, which is half of it.
 const CONNECTION_WINDOW: u32 = u32::MAX / 2;
