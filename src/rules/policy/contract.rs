@@ -46,7 +46,7 @@ pub struct Contract {
     /// How long callers retry, in milliseconds, if the policy states it.
     pub retry_window_ms: Option<u64>,
     /// The request header that names the client, in lower case; `None` for `User-Agent`.
-    pub(crate) client_header: Option<String>,
+    pub client_header: Option<String>,
     /// Which parts of a request the fingerprint covers.
     pub selection: Selection,
     /// The statuses of responses that are stored.
