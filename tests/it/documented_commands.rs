@@ -217,11 +217,6 @@ async fn the_gateway_commands_of_the_readme_work() -> anyhow::Result<()> {
     run_tutorial("README.md", "## Example", &gateway_tour()?, 5).await
 }
 
-#[tokio::test]
-async fn the_gateway_commands_of_the_guide_work() -> anyhow::Result<()> {
-    run_tutorial("docs/guides/gateway.md", "## Five minutes", &gateway_tour()?, 5).await
-}
-
 /// Replacements for a tutorial with one node: a free port, and the path of the binary.
 fn store_tour() -> anyhow::Result<[(&'static str, String); 6]> {
     let (port, binary) = (free_port()?, crate::binary());

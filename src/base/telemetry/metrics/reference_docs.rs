@@ -172,7 +172,7 @@ fn list(values: impl Iterator<Item = &'static str>) -> String {
 }
 
 fn buckets() -> String {
-    let mut text = "\n## Buckets\n\n| histogram | upper bounds |\n|---|---|\n".to_owned();
+    let mut names_by_bounds = std::collections::BTreeMap::<String, Vec<&str>>::new();
     for metric in catalog::all() {
         let (buckets, unit) = match metric.kind {
             Kind::Histogram(buckets @ Buckets::Durations(_)) => (buckets, 1e9),
@@ -180,7 +180,11 @@ fn buckets() -> String {
             Kind::Counter | Kind::Gauge => continue,
         };
         let bounds: Vec<String> = buckets.bounds().iter().map(|bound| (*bound as f64 / unit).to_string()).collect();
-        let _infallible = writeln!(text, "| `{}` | {} |", metric.name, bounds.join(", "));
+        names_by_bounds.entry(bounds.join(", ")).or_default().push(metric.name);
+    }
+    let mut text = "\n## Buckets\n\n| histograms | upper bounds |\n|---|---|\n".to_owned();
+    for (bounds, names) in names_by_bounds {
+        let _infallible = writeln!(text, "| {} | {bounds} |", list(names.into_iter()));
     }
     text
 }
