@@ -95,7 +95,7 @@ impl UpstreamClient {
         limit: Duration,
     ) -> Option<Result<Response<AnyBody>, SendError>> {
         let (timer, never) = (Arc::default(), Box::pin(std::future::pending()));
-        tokio::time::timeout(limit, self.start_sending(request, timer, never)).await.ok()
+        tokio::time::timeout(limit, self.start_sending(request, timer, limit, never)).await.ok()
     }
 
     /// Sends one try of a client's request. Its body reports to `timer`, which limits the upstream's time to `limit`.
@@ -107,7 +107,7 @@ impl UpstreamClient {
         limit: Duration,
         lease_expiry: LeaseExpiry,
     ) -> TryOutcome {
-        let mut sending = self.start_sending(request, Arc::clone(timer), lease_expiry);
+        let mut sending = self.start_sending(request, Arc::clone(timer), limit, lease_expiry);
         match select(&mut sending, pin!(timer.expired(limit))).await {
             Either::Left((ended, _)) => TryOutcome::Finished(ended),
             Either::Right(_) => TryOutcome::TimedOut(sending),
@@ -118,10 +118,11 @@ impl UpstreamClient {
         &self,
         request: Request<AnyBody>,
         timer: Arc<UpstreamTimer>,
+        limit: Duration,
         lease_expiry: LeaseExpiry,
     ) -> PendingResponse {
         if request.version() == Version::HTTP_2 {
-            Box::pin(self.http2.clone().send(request, timer, lease_expiry))
+            Box::pin(self.http2.clone().send(request, timer, limit, lease_expiry))
         } else {
             Box::pin(self.http1.clone().send(request, timer, lease_expiry))
         }

@@ -20,6 +20,7 @@ use crate::http::DEADLINE;
 
 const MAX_STREAMS: u32 = 5;
 const MAX_CONNECTIONS: usize = 4;
+const ROOM: usize = MAX_CONNECTIONS * MAX_STREAMS as usize;
 
 /// What the service counts and waits for.
 struct Shop {
@@ -131,18 +132,37 @@ async fn payments_pass_while_open_streams_use_up_the_upstream_s_limit() -> anyho
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn payments_fill_their_connections_and_one_without_a_connection_is_released() -> anyhow::Result<()> {
-    const ROOM: usize = MAX_CONNECTIONS * MAX_STREAMS as usize;
+async fn payments_wait_for_a_place_if_the_upstream_refuses_further_connections() -> anyhow::Result<()> {
     let (place, (shop, address, _task)) = (TestFolder::new()?, start(0).await?);
-    let gateway = Gateway::configured(&place, &file(address, "http2 = true"), &[]).await?;
-    let one_more = async {
-        until("the payments run", DEADLINE, async || Ok((shop.charges.load(Ordering::SeqCst) == ROOM).then_some(())))
-            .await?;
-        let refused = gateway.charge("one-more", "{}").await?;
-        ensure!((refused.status, refused.header("idempotency-status")) == (502, Some("released")), "{refused:?}");
-        shop.answers.add_permits(ROOM);
+    let gateway = Gateway::configured(&place, &file(address, "http2 = true\nretry.attempts = 1"), &[]).await?;
+    let answer = async {
+        let has_refused = || shop.connections.load(Ordering::SeqCst) > MAX_CONNECTIONS;
+        until("a connection is refused", DEADLINE, async || Ok(has_refused().then_some(()))).await?;
+        shop.answers.add_permits(2 * ROOM);
         Ok(())
     };
-    tokio::try_join!(try_join_all((0..ROOM).map(|key| pay(&gateway, key))), one_more)?;
+    tokio::try_join!(try_join_all((0..2 * ROOM).map(|key| pay(&gateway, key))), answer)?;
+    ensure!(shop.charges.load(Ordering::SeqCst) == 2 * ROOM);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_payment_that_gets_no_place_in_time_is_released() -> anyhow::Result<()> {
+    let (place, (shop, address, _task)) = (TestFolder::new()?, start(0).await?);
+    let impatient = format!("path = '/v1/charges'\nupstream = ['http://{address}']\nupstream_timeout = '300ms'");
+    let routes = format!("http2 = true\n[[route]]\nhttp2 = true\n{impatient}");
+    let gateway = Gateway::configured(&place, &file(address, &routes), &[]).await?;
+    let mut open = Vec::new();
+    for key in 0..ROOM {
+        let mut stream = TcpStream::connect(gateway.address).await?;
+        stream
+            .write_all(format!("POST /slow HTTP/1.1\r\nhost: shop\r\nidempotency-key: {key}\r\n\r\n").as_bytes())
+            .await?;
+        open.push(stream);
+    }
+    until("the payments run", DEADLINE, async || Ok((shop.charges.load(Ordering::SeqCst) == ROOM).then_some(())))
+        .await?;
+    let refused = gateway.charge("one-more", "{}").await?;
+    ensure!((refused.status, refused.header("idempotency-status")) == (502, Some("released")), "{refused:?}");
     Ok(())
 }

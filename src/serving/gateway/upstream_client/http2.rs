@@ -22,6 +22,7 @@ use http_body_util::BodyExt as _;
 use hyper::client::conn::http2::{self, Builder, SendRequest};
 use hyper::rt::Executor as _;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use tokio::sync::Notify;
 
 use super::{Connector, LeaseExpiry, SendError};
 use crate::base::clock::{Monotonic, monotonic};
@@ -65,6 +66,8 @@ type Opening = Shared<BoxFuture<'static, Result<Weak<Connection>, Arc<BoxError>>
 struct Pool {
     connections: Vec<Arc<Connection>>,
     opening: Option<Opening>,
+    /// Wakes one request for which the upstream has refused a further connection.
+    freed: Arc<Notify>,
 }
 
 struct Connection {
@@ -81,7 +84,10 @@ struct Usage {
 }
 
 /// The place of one request on a connection, until its response is dropped.
-struct Stream(Arc<Connection>);
+struct Stream {
+    connection: Arc<Connection>,
+    freed: Arc<Notify>,
+}
 
 impl Http2Client {
     pub(super) fn new(connector: Connector, idle_timeout: Duration, max_idle: usize) -> Self {
@@ -89,7 +95,7 @@ impl Http2Client {
     }
 
     /// Sends a request. `timer` starts with the connection, and nothing is written if `lease_expiry` resolves before
-    /// that.
+    /// that. It waits up to `limit` for a place on a full connection.
     ///
     /// # Errors
     /// If there is no response.
@@ -97,18 +103,19 @@ impl Http2Client {
         self,
         mut request: Request<AnyBody>,
         timer: Arc<UpstreamTimer>,
+        limit: Duration,
         mut lease_expiry: LeaseExpiry,
     ) -> Result<Response<AnyBody>, SendError> {
         let target = request.uri().clone();
         let authority = target.authority().ok_or_else(|| SendError::Connect("the target has no address".into()))?;
         let key = (authority.clone(), request.extensions().get().copied());
         loop {
-            let (stream, is_new) = match select(pin!(self.stream(&key, &target)), &mut lease_expiry).await {
+            let (stream, is_new) = match select(pin!(self.stream(&key, &target, limit)), &mut lease_expiry).await {
                 Either::Left((stream, _)) => stream?,
                 Either::Right(_) => return Err(SendError::LeaseExpired),
             };
             timer.connected();
-            match stream.0.sender.clone().try_send_request(request).await {
+            match stream.connection.sender.clone().try_send_request(request).await {
                 Ok(response) => {
                     let keeping_its_place = move |error| {
                         let _until_the_body_is_dropped = &stream;
@@ -127,27 +134,40 @@ impl Http2Client {
     }
 
     /// Returns a place on a connection, and whether the request has waited for a new connection.
-    async fn stream(&self, key: &PoolKey, target: &Uri) -> Result<(Stream, bool), SendError> {
+    async fn stream(&self, key: &PoolKey, target: &Uri, limit: Duration) -> Result<(Stream, bool), SendError> {
         if !self.shares {
-            return Ok((Stream::begin(&self.connect(target).await.map_err(SendError::Connect)?), true));
+            let connection = self.connect(target).await.map_err(SendError::Connect)?;
+            return Ok((Stream::begin(&connection, &Arc::default()), true));
         }
-        let mut is_new = false;
+        let (begun, mut is_new, mut refusal) = (monotonic(), false, None);
         loop {
-            let opening = {
+            let awaited = {
                 let mut pools = lock(&self.pools);
-                let Pool { connections, opening } = pools.entry(key.clone()).or_default();
+                let Pool { connections, opening, freed } = pools.entry(key.clone()).or_default();
                 connections.retain(|connection| connection.is_usable(self.idle_timeout));
                 if let Some(connection) = connections.iter().find(|connection| connection.has_room()) {
-                    return Ok((Stream::begin(connection), is_new));
+                    return Ok((Stream::begin(connection, freed), is_new));
                 }
-                opening.get_or_insert_with(|| self.open(key.clone(), target.clone())).clone()
+                match refusal.take() {
+                    None => Either::Left(opening.get_or_insert_with(|| self.open(key.clone(), target.clone())).clone()),
+                    Some(error) if connections.is_empty() => {
+                        // No stream is left whose end would wake them.
+                        freed.notify_waiters();
+                        return Err(error);
+                    }
+                    // An upstream that limits its connections still serves a burst, one request after another.
+                    Some(error) => Either::Right((Arc::clone(freed).notified_owned(), error)),
+                }
             };
-            let opened = opening.await.map_err(|error| SendError::Connect(SharedError(error).into()))?;
-            // Otherwise an upstream that closes every connection at once would be called in a loop.
-            if opened.upgrade().is_none_or(|connection| connection.sender.is_closed()) {
-                return Err(SendError::NotProcessed("the upstream has closed the new connection".into()));
+            match awaited {
+                Either::Left(opening) => {
+                    refusal = opened(opening).await.err();
+                    is_new = refusal.is_none();
+                }
+                Either::Right((freed, error)) => {
+                    tokio::time::timeout(limit.saturating_sub(monotonic().since(begun)), freed).await.or(Err(error))?;
+                }
             }
-            is_new = true;
         }
     }
 
@@ -238,16 +258,17 @@ impl Connection {
 }
 
 impl Stream {
-    fn begin(connection: &Arc<Connection>) -> Self {
+    fn begin(connection: &Arc<Connection>, freed: &Arc<Notify>) -> Self {
         lock(&connection.usage).streams += 1;
-        Self(Arc::clone(connection))
+        Self { connection: Arc::clone(connection), freed: Arc::clone(freed) }
     }
 }
 
 impl Drop for Stream {
     fn drop(&mut self) {
-        let mut usage = lock(&self.0.usage);
+        let mut usage = lock(&self.connection.usage);
         *usage = Usage { streams: usage.streams - 1, last_ended: monotonic() };
+        self.freed.notify_one();
     }
 }
 
@@ -265,6 +286,16 @@ impl Error for SharedError {
     fn source(&self) -> Option<&(dyn Error + 'static)> {
         self.0.source()
     }
+}
+
+/// Waits for a new connection. One that has closed already is a failure: otherwise an upstream that closes every
+/// connection at once would be called in a loop.
+async fn opened(opening: Opening) -> Result<(), SendError> {
+    let connection = opening.await.map_err(|error| SendError::Connect(SharedError(error).into()))?;
+    if connection.upgrade().is_none_or(|connection| connection.sender.is_closed()) {
+        return Err(SendError::NotProcessed("the upstream has closed the new connection".into()));
+    }
+    Ok(())
 }
 
 fn max_streams(driver: &Mutex<Driver>) -> usize {
