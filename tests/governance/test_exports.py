@@ -84,6 +84,14 @@ def test_a_failure_stops_seals_and_plans_until_every_status_is_chosen(shop: Shop
     assert shop.reconcile("--keep", "Status=*", "--skip", "Status=Failed") == {("refunded", "unknown_key", "complete")}
 
 
+def test_a_kept_row_of_a_failed_payment_stops_a_seal_and_is_a_warning_of_a_plan(shop: Shop) -> None:
+    shop.effects.write_text("key,effect,Status\npaid,1,Received\nrefused,2,Received\nrefused,2,Refused\n")
+    for command, stops in [(shop.seal_command, True), (shop.command, False)]:
+        done = shop.node.run(*command("--keep", "Status=Received", "--skip", "Status=Refused"), check=False)
+        assert (done.returncode == 2, "also has a kept row" in done.stderr) == (stops, True), done.stderr
+    assert shop.states() == {"paid": "completed"}
+
+
 def test_one_run_names_all_problems(shop: Shop) -> None:
     text = "effect,amount,key\nch_1,5,paid\n" + "fee,1,\n" * 50 + 'ch_2,"5\n"x,damaged\nch_3,5,lost\nTRAILER,53\n'
     shop.effects.write_text(text)

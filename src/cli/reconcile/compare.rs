@@ -57,7 +57,8 @@ pub(super) async fn run(store: &Store, comparison: Comparison<'_>) -> Result<Doc
     let mut facts = Sorter::new(limits::SORTED_RUN_BYTES);
     let mut draft = Draft::new()?;
     export.confirmed_keys.iter().for_each(|key| draft.lookalikes.add_stored_key(key));
-    let (file, review) = export.read(&mut facts)?;
+    let (file, mut review) = export.read(&mut facts)?;
+    review.warnings.extend(review.contradiction.take());
     warn(&review);
     let mut has_keys = false;
     let listing = store.list(|key, listed| {

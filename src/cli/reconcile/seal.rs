@@ -66,8 +66,11 @@ impl<'a> Sealing<'a> {
         is_dry_run: bool,
     ) -> Result<Self, CommandError> {
         let mut facts = Sorter::new(limits::SORTED_RUN_BYTES);
-        let confirmed_keys = export.confirmed_keys;
+        let (path, confirmed_keys) = (export.path, export.confirmed_keys);
         let (file, mut review) = export.read(&mut facts)?;
+        if let Some(contradiction) = &review.contradiction {
+            return Err(CommandError::usage(anyhow!("{}, {contradiction}", path.display())));
+        }
         let mut facts = facts.finish()?;
         let mut survey = Survey::new(&store.endpoint, store.retention_ms().await?);
         let (mut tasks, mut counts) = (Sorter::new(limits::SORTED_RUN_BYTES), SealCounts::default());

@@ -195,7 +195,8 @@ impl EffectsFile {
         let no_release = (facts.complete.is_some() && selection.has_skipped_keyless())
             .then(|| "The file's declaration does not count: a row without a key may be the effect of any.".to_owned());
         Review {
-            problems: selection.problems().chain(self.content.failed.problem()).collect(),
+            problems: selection.problems().collect(),
+            contradiction: self.content.failed.problem(),
             notes: selection
                 .notes()
                 .into_iter()

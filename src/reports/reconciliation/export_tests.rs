@@ -30,7 +30,7 @@ fn read(text: &str, key_column: &str, keep: &[&str], skip: &[&str]) -> (Vec<Stri
         }
     }
     let mut review = file.review();
-    review.problems.extend(bad_lines.messages());
+    review.problems.extend(bad_lines.messages().chain(review.contradiction.take()));
     (keys, review)
 }
 

@@ -11,8 +11,11 @@ use crate::reports::governance::Document;
 pub(crate) struct Review {
     /// Reasons not to use it.
     pub(crate) problems: Vec<String>,
+    /// A failed effect also has a kept row. That stops `--seal`, which is final at once. A plan only warns, because the row
+    /// may be a second try, and the plan can be read before it is applied.
+    pub(crate) contradiction: Option<String>,
     pub(crate) notes: Vec<String>,
-    /// Signs that it lacks effects.
+    /// Signs that it is wrong, or lacks effects.
     pub(crate) warnings: Vec<String>,
     /// Whether one of them fails the command. The keys that the file has are sealed all the same.
     pub(crate) is_incomplete: bool,
