@@ -105,6 +105,18 @@ def timeout(get_response: Any) -> Any:
     return middleware
 
 
+@async_only_middleware
+def cancel_after_hang_up(get_response: Any) -> Any:
+    """As Daphne does, whose cancellation reaches the view from Django 6 on."""
+
+    async def middleware(request: Any) -> Any:
+        response = asyncio.ensure_future(get_response(request))
+        request.scope["on_hang_up"] = response.cancel
+        return await response
+
+    return middleware
+
+
 def pass_on(get_response: Any) -> Any:
     def middleware(request: HttpRequest) -> Any:
         return get_response(request)
@@ -250,6 +262,7 @@ async def call(view: str, *outer: str, key: bytes | None = b"k", hangs_up: bool 
             await asyncio.Future[None]()
         await asyncio.to_thread(scope["has_begun"].wait, LIMIT)
         scope["release"] = asyncio.create_task(release_view(scope["may_end"]))
+        scope.get("on_hang_up", lambda: None)()
         return {"type": "http.disconnect"}
 
     async def send(message: Any) -> None:
@@ -304,9 +317,9 @@ def test_a_timeout_ends_an_async_view_and_keeps_its_key(committed: list[int], cl
     assert state_of(client, "k") == "held"
 
 
-def test_a_timeout_ends_a_view_whose_caller_has_hung_up(committed: list[int], client: Client) -> None:
-    asyncio.run(call("hang", TIMEOUT, hangs_up=True))
-    assert state_of(client, "k") == "held"
+def test_no_cancellation_ends_a_view_whose_caller_has_hung_up(committed: list[int], client: Client) -> None:
+    asyncio.run(call("slow_async", f"{__name__}.cancel_after_hang_up", hangs_up=True))
+    assert state_of(client, "k") == "completed"
 
 
 def test_a_timeout_cannot_end_a_sync_view_so_its_response_is_stored(committed: list[int], client: Client) -> None:

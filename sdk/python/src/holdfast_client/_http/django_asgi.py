@@ -1,8 +1,8 @@
 """What a protected view needs under ASGI, where Django cancels a request whose caller hangs up.
 
 The view would have its effect, nothing would be stored, and the retry would run it again. A cancellation does not say
-where it comes from, so Django is kept from learning of the hang-up. Every one that remains is the application's or the
-server's.
+where it comes from, so Django is kept from learning of the hang-up. Daphne cancels the application by itself some
+seconds later, so only a cancellation before a hang-up ends a view.
 """
 
 from __future__ import annotations
@@ -81,6 +81,8 @@ class ShieldedView:
                 await asyncio.wait([task])
             except asyncio.CancelledError:
                 self._was_cancelled = True
+                if (connection := _CONNECTION.get()) and connection.has_hung_up:
+                    continue
                 if not request.resolver_match or iscoroutinefunction(request.resolver_match.func):
                     task.cancel()
         response, variables = task.result()
@@ -95,6 +97,7 @@ class _Connection:
 
     def __init__(self, receive: Receive, send: Send) -> None:
         self._receive, self._send = receive, send
+        self.has_hung_up = False
         self._has_response = asyncio.Event()
         # The middleware's thread and the event loop race for the first of these two.
         self._lock = threading.Lock()
@@ -108,6 +111,7 @@ class _Connection:
     async def receive(self) -> Message:
         message = await self._receive()
         if message["type"] == "http.disconnect":
+            self.has_hung_up = True
             with self._lock:
                 self._has_shown_disconnect = not self._delays_disconnect
             if not self._has_shown_disconnect:
