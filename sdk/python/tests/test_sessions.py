@@ -13,6 +13,8 @@ from scripted_node import ScriptedNode, scripted_node, until, write_line
 from support import LIMIT, REQUEST, granted, new_name
 
 from holdfast_client import AccessToken, AsyncClient, Envelope, Request, RetryPolicy, StoreError
+from holdfast_client._core.places import Bulkhead, Place, Places, Room
+from holdfast_client._core.view import Node
 from holdfast_client._io import clock
 from holdfast_client._io.http1 import ProtocolError
 from holdfast_client._io.session import LineSplitter
@@ -223,6 +225,32 @@ async def test_a_burst_within_a_passed_max_connections_is_sent_at_once(node: Scr
         await until(lambda: len(node.held) == 50)
         node.answer_all()
         assert await calls == [None] * 50
+
+
+def test_a_burst_that_fits_into_max_connections_only_at_each_node_is_not_sent_at_once() -> None:
+    bulkhead, node = Bulkhead(100), Node("http://node")
+    calls = {Places(2, bulkhead=bulkhead): [Place(node, False) for _ in range(50)] for _ in range(3)}
+    for places, waiting in calls.items():
+        for place in waiting:
+            places.enter(place)
+    for places in calls:
+        places.use_session(Room(1024, 896))
+    assert 6 < sum(place.room is not None for waiting in calls.values() for place in waiting) <= 100
+
+
+@with_node
+async def test_a_passed_max_connections_does_not_make_a_reserve_too_late(
+    node: ScriptedNode, skip_time: Callable[[float], None]
+) -> None:
+    node.limits = {"max_in_flight": 1024, "max_new_calls": 896}
+    async with client_of(node, deadline=LIMIT, max_connections=100) as client:
+        await open_session(node, client)
+        node.holds = True
+        reserves = asyncio.gather(*(client.reserve(new_name(), REQUEST) for _ in range(150)), return_exceptions=True)
+        await until(lambda: node.held)
+        skip_time(0.6 * LIMIT)
+        node.answer_all()
+        assert not [end for end in await reserves if isinstance(end, Exception)]
 
 
 @with_node

@@ -44,10 +44,10 @@ class Wait:
         """While the application has `blocked` the event loop, no call could be sent and no answer read."""
         return max(self.since, node.worked_at) + self.time_limit + blocked
 
-    def overload_at(self, blocked: float, *, is_behind: bool, is_opening: bool) -> float:
-        # With less time left, a grant would arrive after its caller has left. But the wait for a session is no sign of
-        # load: it takes two round trips, which a short deadline would lose at a healthy node that is far away.
-        latest = self.deadline - self.time_limit / 2 if self.is_reserve and not is_opening else self.deadline
+    def overload_at(self, blocked: float, *, is_behind: bool, is_own_delay: bool) -> float:
+        # With less time left, a grant would arrive after its caller has left. But the client's own delay, for a session
+        # or a bulkhead, is no sign of load: a short deadline would lose those round trips at a healthy, distant node.
+        latest = self.deadline - self.time_limit / 2 if self.is_reserve and not is_own_delay else self.deadline
         if not self.is_new_request:
             return latest
         longest = min(self.time_limit, _NEW_REQUEST_WAIT) if is_behind else self.time_limit
@@ -100,8 +100,9 @@ async def _wait_for_place(runtime: Runtime, places: Places, place: Place, send: 
         now, blocked, room = runtime.now(), runtime.blocked() - blocked_before, place.room
         silent_at = wait.silent_at(node, blocked)
         outage_at = min(silent_at, wait.deadline)
-        is_behind, is_opening = places.is_lowered or node.refused_at >= wait.since, node.worked_at <= places.opened_at
-        overload_at = wait.overload_at(blocked, is_behind=is_behind, is_opening=is_opening)
+        is_behind = places.is_lowered or node.refused_at >= wait.since
+        is_own_delay = node.worked_at <= places.opened_at or (places.bulkhead is not None and not is_behind)
+        overload_at = wait.overload_at(blocked, is_behind=is_behind, is_own_delay=is_own_delay)
         if node.worked_at > wait.since and now >= overload_at and (room or overload_at < silent_at):
             raise NoPlaceError("overloaded", _behind(node, "the call was not sent"), True, _OVERLOAD_PAUSE)
         if room and now < wait.deadline:
@@ -110,7 +111,7 @@ async def _wait_for_place(runtime: Runtime, places: Places, place: Place, send: 
         if now >= outage_at or (watch and now >= watch.check_at and watch.gives_up(now)):
             send.sent_at = max(wait.since, node.worked_at)
             raise NotTakenError("deadline-passed", f"{node.url} took no call within {wait.time_limit:.3g} s", True)
-        earliest = wait.overload_at(blocked, is_behind=True, is_opening=False)
+        earliest = wait.overload_at(blocked, is_behind=True, is_own_delay=False)
         until = min(outage_at, earliest if earliest > now else now + _CHECK_PERIOD)
         if watch:
             # No check finds the node silent before that. Checks of all calls at a fixed period would make the work

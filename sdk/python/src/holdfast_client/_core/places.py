@@ -44,12 +44,23 @@ class Place:
     on_start: Callable[[], object] | None = None
 
 
+class Bulkhead:
+    """A limit that the application has set on the calls at all nodes together."""
+
+    def __init__(self, limit: int) -> None:
+        self._limit = limit
+        self.nodes: list[Places] = []
+
+    def fits_all_calls(self) -> bool:
+        return sum(places.calls for places in self.nodes) <= self._limit
+
+
 class Places:
     """Those of one event loop, or of all threads. `on_wait` is called when a call has to wait.
 
     `most_new` is the client's own limit on new calls, which also holds in a session.
 
-    Beyond `bulkhead` calls, sends are refused after they have got a place. The places then grow with answers and shrink
+    Beyond a `bulkhead`, sends are refused after they have got a place. The places then grow with answers and shrink
     with refusals, or a short burst would be refused at once, although the node answers it within milliseconds.
     """
 
@@ -59,18 +70,25 @@ class Places:
         on_wait: Callable[[], object] = lambda: None,
         most_new: float = math.inf,
         *,
-        bulkhead: float = math.inf,
+        bulkhead: Bulkhead | None = None,
     ) -> None:
         # The garbage collector ends the sends of a dropped event loop, possibly while this thread has the lock.
         self._lock = threading.RLock()
         self._on_wait, self._most_new = on_wait, most_new
-        self._bulkhead, self._ramp = bulkhead, _FIRST_RAMP if bulkhead < math.inf else math.inf
+        self.bulkhead, self._ramp = bulkhead, _FIRST_RAMP if bulkhead else math.inf
         #: When the last opening of a session ended; infinite during one.
         self.opened_at = -math.inf
         self._room = self._singles = Room(singles, singles)
         # Calls of grants, new calls that have lost their place, and other new calls. Any call may leave its queue, for
         # which a deque would take linear time.
         self._queues = [OrderedDict[Place, None]() for _ in range(3)]
+        if bulkhead:
+            bulkhead.nodes.append(self)
+
+    @property
+    def calls(self) -> int:
+        """Those that have a place, or wait for one."""
+        return self._room.taken + sum(map(len, self._queues))
 
     @property
     def has_waiting(self) -> bool:
@@ -116,7 +134,7 @@ class Places:
 
     def _start_waiting(self) -> None:
         # If all calls fit into the bulkhead, none can be refused, and the ramp would only delay them.
-        ramp = self._ramp if self._room.taken + sum(map(len, self._queues)) > self._bulkhead else math.inf
+        ramp = self._ramp if self.bulkhead and not self.bulkhead.fits_all_calls() else math.inf
         for queue in self._queues:
             while queue and self._try_take(place := next(iter(queue)), ramp):
                 del queue[place]

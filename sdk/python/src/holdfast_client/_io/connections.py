@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from typing import Generic, NamedTuple, Protocol, TypeVar
 from urllib.parse import urlsplit
 
+from .._core.places import Bulkhead
 from .._core.runtime import NodeError, Send
 from ..credentials import Tls
 from ..errors import StoreError
@@ -53,9 +54,8 @@ class Network:
     is_bulkhead: bool = False
     """The application has set `max_connections`, so calls on keys count against it too, and are refused beyond it."""
 
-    @property
-    def bulkhead(self) -> float:
-        return self.max_connections if self.is_bulkhead else math.inf
+    def new_bulkhead(self) -> Bulkhead | None:
+        return Bulkhead(self.max_connections) if self.is_bulkhead else None
 
     @property
     def max_places(self) -> float:

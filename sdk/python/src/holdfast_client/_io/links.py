@@ -36,6 +36,7 @@ class Links:
         self.network, self.timers, self.spawn = network, timers, spawn
         self.is_closed = False
         self.pool = Pool[Connection](network.max_connections, network.is_bulkhead)
+        self.bulkhead = network.new_bulkhead()
         self._links: dict[str, _Link] = {}
 
     def places(self, send: Send) -> Places:
@@ -100,7 +101,7 @@ class _Link:
         self._few = most if links.is_closed else min(_FEW_SINGLES, most)
         self._is_opening = False
         self._refused_until = math.inf
-        self.places = Places(self._few, self._open_if_needed, most, bulkhead=links.network.bulkhead)
+        self.places = Places(self._few, self._open_if_needed, most, bulkhead=links.bulkhead)
         self.session: Session | None = None
         self.access: Access = None, []
 

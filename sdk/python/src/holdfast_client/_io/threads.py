@@ -28,6 +28,7 @@ class ThreadRuntime:
         self._network = network
         self._pool = PerProcess(lambda: Pool[BlockingConnection](network.max_connections, network.is_bulkhead))
         self._places = PerProcess(dict[str, Places])
+        self._bulkhead = PerProcess(network.new_bulkhead)
         self._background = PerProcess(_Background)
 
     def now(self) -> float:
@@ -39,7 +40,7 @@ class ThreadRuntime:
     def places(self, send: Send) -> Places:
         places, network = self._places.get(), self._network
         if send.node not in places:
-            places.setdefault(send.node, Places(network.max_places, bulkhead=network.bulkhead))
+            places.setdefault(send.node, Places(network.max_places, bulkhead=self._bulkhead.get()))
         return places[send.node]
 
     async def send(self, send: Send) -> Reply:
