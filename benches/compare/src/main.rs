@@ -160,6 +160,7 @@ async fn run_round(flags: &Flags, round: u16, results: &mut StoreResults) -> Res
     }
     results.peak_mib.extend(cluster.pids().first().copied().and_then(machine::peak_mib));
     if store.kind.has_regions() {
+        results.key_kinds.extend(store.measure_key_kinds(&cluster).await?);
         results.regions.push(regions::measure(&cluster, &store.connect_in_regions(&cluster).await?).await?);
         return Ok(());
     }

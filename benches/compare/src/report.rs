@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::peak::{PHASES, PhaseFigures};
 use crate::regions::{ROUND_TRIP, RegionFigures};
-use crate::stores::Store;
+use crate::stores::{KeyKind, Store};
 use crate::workload::Measurement;
 
 const SPEED_HEADER: &str = "\
@@ -18,6 +18,9 @@ const REGIONS_HEADER: &str = "\
 | store | order p50 ms: fastest region | second | slowest | after a kill: longest time without a grant, ms \
 | orders that failed or took over 1 s |
 |---|--:|--:|--:|--:|--:|";
+const KEY_KINDS_HEADER: &str = "\
+| store | key | order p50 ms |
+|---|---|--:|";
 const PHASES_HEADER: &str = "\
 | store | load | orders/s | of its best | served, % | of the rest refused as `overloaded`, % | grants not completed \
 | order p50 ms | p99 | server cores | server CPU ms/order |
@@ -28,6 +31,8 @@ pub(crate) struct StoreResults {
     pub(crate) store: Store,
     pub(crate) by_clients: BTreeMap<usize, Vec<Measurement>>,
     pub(crate) regions: Vec<RegionFigures>,
+    /// For each round, the latency in ms of each of [`KeyKind::ALL`].
+    pub(crate) key_kinds: Vec<Vec<f64>>,
     /// For each round, the figures of all [`PHASES`].
     pub(crate) phases: Vec<Vec<PhaseFigures>>,
     pub(crate) sync_ms: Vec<f64>,
@@ -42,6 +47,7 @@ impl StoreResults {
             store,
             by_clients: BTreeMap::new(),
             regions: Vec::new(),
+            key_kinds: Vec::new(),
             phases: Vec::new(),
             sync_ms: Vec::new(),
             peak_mib: Vec::new(),
@@ -51,7 +57,8 @@ impl StoreResults {
     }
 }
 
-/// Tables of speeds, of the stores, of regions, and of loads. Errors and uncompleted grants are sums of all rounds.
+/// Tables of speeds, of the stores, of regions, of kinds of keys, and of loads. Errors and uncompleted grants are sums
+/// of all rounds.
 pub(crate) fn render(all: &[StoreResults]) -> String {
     let mut lines = vec![SPEED_HEADER.to_owned()];
     for clients in all.iter().flat_map(|results| results.by_clients.keys()).collect::<BTreeSet<_>>() {
@@ -84,6 +91,7 @@ pub(crate) fn render(all: &[StoreResults]) -> String {
             (column(&|round| Some(round.longest_gap_ms)), column(&|round| Some(round.late_orders as f64)));
         lines.push(format!("| {} | {orders} | {gap} | {late} |", store.name));
     }
+    lines.extend(key_kinds_table(all));
     let with_phases: Vec<_> = all.iter().filter(|results| !results.phases.is_empty()).collect();
     if !with_phases.is_empty() {
         lines.push(format!("\nThree regions of three nodes, with a round trip of {ROUND_TRIP:?}:\n\n{PHASES_HEADER}"));
@@ -95,6 +103,20 @@ pub(crate) fn render(all: &[StoreResults]) -> String {
         }
     }
     lines.join("\n")
+}
+
+fn key_kinds_table(all: &[StoreResults]) -> Vec<String> {
+    let mut lines = Vec::new();
+    for StoreResults { store, key_kinds, .. } in all.iter().filter(|results| !results.key_kinds.is_empty()) {
+        for (index, kind) in KeyKind::ALL.into_iter().enumerate() {
+            let latency = cell(median(key_kinds.iter().filter_map(|round| round.get(index).copied())), 1);
+            lines.push(format!("| {} | {} | {latency} |", store.name, kind.name()));
+        }
+    }
+    if !lines.is_empty() {
+        lines.insert(0, format!("\nOne order at a time, in the same regions:\n\n{KEY_KINDS_HEADER}"));
+    }
+    lines
 }
 
 fn phase_cells(rounds: &[&PhaseFigures]) -> String {

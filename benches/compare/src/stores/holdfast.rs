@@ -2,6 +2,7 @@
 
 pub(super) mod http;
 mod json_session;
+pub(super) mod key_kinds;
 
 use std::fs;
 use std::num::NonZeroU16;

@@ -14,6 +14,8 @@ use anyhow::{Context as _, Result, bail};
 use clap::ValueEnum;
 
 use self::holdfast::http::HttpDriver;
+use self::holdfast::key_kinds;
+pub(crate) use self::holdfast::key_kinds::KeyKind;
 use crate::cluster::{Cluster, NODES_PER_REGION};
 use crate::driver::Driver;
 use crate::regions::Regions;
@@ -217,6 +219,14 @@ impl Store {
                 Arc::new(self.connect_in_regions(cluster).await?)
             }
         })
+    }
+
+    /// Returns the latency of an order in ms for each of [`KeyKind::ALL`], if the store offers that choice.
+    pub(crate) async fn measure_key_kinds(&self, cluster: &Cluster) -> Result<Option<Vec<f64>>> {
+        match self.kind {
+            Kind::HoldfastRegions => key_kinds::measure(&self.program, cluster).await.map(Some),
+            _ => Ok(None),
+        }
     }
 
     /// Opens a connection to each node.
