@@ -292,7 +292,7 @@ def test_the_retry_of_a_caller_that_hung_up_under_asgi_is_replayed(
 
 def test_a_stream_and_a_request_without_a_key_are_still_cancelled(committed: list[int], client: Client) -> None:
     assert asyncio.run(call("slow_async", key=None, hangs_up=True)) == []
-    asyncio.run(call("events", hangs_up=True))
+    assert asyncio.run(call("events", hangs_up=True)) == []
     assert state_of(client, "k") == "completed"
 
 

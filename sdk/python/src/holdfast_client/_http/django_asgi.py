@@ -67,9 +67,14 @@ class ShieldedView:
 
     def cancel_stream(self, response: HttpResponseBase) -> None:
         """Raises the cancellation that was held back, if the response is a stream: nothing else would end that."""
-        if self._was_cancelled and isinstance(response, StreamingHttpResponse):
+        if not isinstance(response, StreamingHttpResponse):
+            return
+        if self._was_cancelled:
             response.close()
             raise asyncio.CancelledError
+        # Django cancels it when it learns of the hang-up. Until then the server would get the start of a cut response.
+        if connection := _CONNECTION.get():
+            connection.drops_response = connection.has_hung_up
 
     async def _run(self, request: HttpRequest) -> HttpResponseBase:
         async def respond() -> tuple[HttpResponseBase, dict[contextvars.ContextVar[Any], Any]]:
@@ -97,7 +102,7 @@ class _Connection:
 
     def __init__(self, receive: Receive, send: Send) -> None:
         self._receive, self._send = receive, send
-        self.has_hung_up = False
+        self.has_hung_up = self.drops_response = False
         self._has_response = asyncio.Event()
         # The middleware's thread and the event loop race for the first of these two.
         self._lock = threading.Lock()
@@ -121,4 +126,4 @@ class _Connection:
     async def send(self, message: Message) -> None:
         if message["type"] == START:
             self._has_response.set()
-        await self._send(message)
+        await (asyncio.sleep(0) if self.drops_response else self._send(message))
