@@ -209,6 +209,25 @@ def test_waiting_reserves_cannot_block_a_completion(make_client: MakeClient, sto
         assert isinstance(waiting.result(), hf.Replay)
 
 
+def test_the_request_for_the_topology_takes_none_of_max_connections(make_client: MakeClient, store: str) -> None:
+    is_asked, may_answer = threading.Event(), threading.Event()
+
+    def hold_topology(received: Received) -> Response | None:
+        if received.target == "/v1/topology":
+            is_asked.set()
+            assert may_answer.wait(LIMIT)
+        return support.forward(store, received)
+
+    with support.server(hold_topology) as proxy:
+        client = make_client(proxy, max_connections=1, retry=hf.RetryPolicy(attempts=1))
+        try:
+            assert client.lookup("k") is None
+            assert is_asked.wait(LIMIT)
+            assert client.lookup("k") is None
+        finally:
+            may_answer.set()
+
+
 def test_a_cancelled_reserve_releases_its_grant(client: Client, store: str) -> None:
     async def cancel() -> None:
         async with AsyncClient(store, tenant=client.tenant) as other:

@@ -206,10 +206,7 @@ class Caller:
         failures: list[StoreError] = []
         for node in view.nodes():
             try:
-                send = self._prepare(Call("/v1/topology"), node, None, 0.0, self.settings.attempt_timeout)
-                reply = await self.runtime.send(send)
-                if reply.status != 200:
-                    raise wire.failure(reply)
+                reply = await self._send_upkeep(node, Call("/v1/topology"), self.settings.attempt_timeout)
                 view.learn(node, reply.headers)
                 view.apply_topology(node, *_decode(reply, wire.topology))
                 self._start_probes()
@@ -229,11 +226,14 @@ class Caller:
 
     async def send_once(self, node: Node, call: Call, decode: Callable[[wire.Json], T], timeout: float) -> T:
         """Sends a call of the client's upkeep to one node, and leaves the view as it is. Raises `StoreError`."""
+        return _decode(await self._send_upkeep(node, call, timeout), decode)
+
+    async def _send_upkeep(self, node: Node, call: Call, timeout: float) -> Reply:
         send = self._prepare(call, node, None, 0.0, timeout)
         reply = await self.runtime.send(replace(send, is_limited=False, is_upkeep=True, key=None))
         if reply.status != 200:
             raise wire.failure(reply)
-        return _decode(reply, decode)
+        return reply
 
     async def _send(self, call: Call, node: Node, send: Send, time_limit: float) -> Reply:
         if send.key:
