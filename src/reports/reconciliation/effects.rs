@@ -196,7 +196,7 @@ impl EffectsFile {
             .then(|| "The file's declaration does not count: a row without a key may be the effect of any.".to_owned());
         Review {
             problems: selection.problems().collect(),
-            contradiction: self.content.failed.problem(),
+            contradiction: self.content.failed.contradiction(),
             notes: selection
                 .notes()
                 .into_iter()
@@ -204,7 +204,7 @@ impl EffectsFile {
                 .chain(timeline.as_ref().and_then(Timeline::note))
                 .collect(),
             is_incomplete: shortfall.is_some() || (may_cut_key && timeline.is_some()),
-            warnings: shortfall.into_iter().chain(cut).collect(),
+            warnings: shortfall.into_iter().chain(cut).chain(self.content.failed.warning()).collect(),
         }
     }
 
@@ -303,8 +303,8 @@ impl Content {
             return Err(format!("the header lacks `{scope_column}`: check --scope-column"));
         }
         self.selection.survey(cells, &self.names);
-        if self.selection.may_be_step(cells) {
-            self.failed.add_kept(&id);
+        if self.selection.skips_values() {
+            self.failed.add_kept(&id, self.selection.is_step(cells));
         }
         let effect = self.effect([&key, &id, &status, &body, &scope.unwrap_or_default()])?;
         timed.map(|()| Some(effect))

@@ -71,7 +71,7 @@ fn only_a_failure_in_a_status_column_needs_a_choice() {
 fn a_kept_step_of_a_failed_payment_is_refused() {
     let text = "key,id,Record Type\na,1,Received\na,1,Refused\nb,2,Received\nb,2,Authorised\nb,2,RefundFailed\n";
     let problems = read(text, "key", &["record type=*"], &["record type=refused,refundfailed"]).1.problems.concat();
-    assert!(problems.contains("such as \"1\" (1 such row)"), "{problems}");
+    assert!(problems.contains("such as \"1\" (1 such effect)"), "{problems}");
     let (keys, review) = read(text, "key", &["record type=*"], &["record type=received,refused,refundfailed"]);
     assert_eq!((keys, review.problems), (vec!["b".to_owned()], Vec::new()));
 }
@@ -85,9 +85,14 @@ fn the_codes_of_paypal_select_rows() {
 
 #[test]
 fn a_payment_that_succeeds_at_its_second_try_counts() {
-    let (keys, review) =
-        read("key,id,status\na,1,Failed\na,1,Paid\nb,2,Failed\n", "key", &["status=paid"], &["status=failed"]);
-    assert_eq!((keys, review.problems), (vec!["a".to_owned()], Vec::new()));
+    for tries in ["Failed Paid", "Declined Approved", "Bezahlt Declined", "Pending Failed Pending Paid"] {
+        let rows: Vec<_> = tries.split(' ').map(|status| format!("a,1,{status}\n")).collect();
+        let text = format!("key,id,status\n{}b,2,Failed\n", rows.concat());
+        let (mut keys, review) = read(&text, "key", &["status=*"], &["status=failed,declined"]);
+        keys.dedup();
+        assert_eq!((keys, review.problems), (vec!["a".to_owned()], Vec::new()), "{tries}");
+        assert!(review.warnings.concat().contains("such as \"1\""), "{tries}: {:?}", review.warnings);
+    }
 }
 
 #[test]
