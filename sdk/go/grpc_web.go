@@ -31,6 +31,13 @@ type webEnding struct {
 }
 
 func (r rules) dispositionOfWebCall(ending *webEnding) Disposition {
+	// These two release the key of a gRPC call. Here a handler may return them after its effect.
+	switch ending.status.Code() {
+	case codes.FailedPrecondition:
+		return Store
+	case codes.Aborted:
+		return r.dispositionOfCode(codes.Unknown)
+	}
 	disposition := r.dispositionOfCall(ending.status)
 	// A handler that has sent a message has run, whatever its code states.
 	if disposition == Release && ending.hasMessage {
@@ -50,6 +57,8 @@ func webTypeOf(httpStatus int, header http.Header) string {
 	}
 	return ""
 }
+
+func isWebRequest(r *http.Request) bool { return webTypeOf(http.StatusOK, r.Header) != "" }
 
 // webEndingOfHeader returns nil if the headers have no status.
 func webEndingOfHeader(header http.Header) *webEnding {

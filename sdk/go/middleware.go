@@ -102,6 +102,8 @@ func (x *exchange) protectHTTP(w http.ResponseWriter, r *http.Request, next http
 		return x.refuse(body.refusal)
 	}
 	switch execution, replay, refusal := x.reserve(r.Context(), body.bytes); {
+	case refusal != nil && refusal.Code == CodeKeyReused && isWebRequest(r):
+		return messageReused()
 	case refusal != nil:
 		return refusal
 	case replay != nil:

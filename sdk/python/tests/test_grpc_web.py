@@ -74,13 +74,13 @@ def test_a_status_is_found_after_any_messages_and_damage_raises_nothing(seed: in
 @pytest.mark.parametrize(
     ("rules", "messages", "expected"),
     [
-        ({}, (), "sffsfssrrrrsrfffr"),
-        ({}, (MESSAGE,), "sffsfssffffsfffff"),
-        ({"profile": "stripe"}, (), "sssssssrrsrsrsssr"),
-        ({"on_failure": "release"}, (MESSAGE,), "srrsrssrrrrsrrrrr"),
+        ({}, (), "sffsfssrrsfsrfffr"),
+        ({}, (MESSAGE,), "sffsfssffsfsfffff"),
+        ({"profile": "stripe"}, (), "sssssssrrsssrsssr"),
+        ({"on_failure": "release"}, (MESSAGE,), "srrsrssrrsrsrrrrr"),
     ],
 )
-def test_every_code_ends_as_in_grpc(make: Make, rules: Any, messages: tuple[bytes, ...], expected: str) -> None:
+def test_every_code_has_its_ending(make: Make, rules: Any, messages: tuple[bytes, ...], expected: str) -> None:
     service, letters = make(**rules), {"replayed": "s", "runs": "r", "flagged": "f"}
     assert "".join(letters[retry_of(service, ending(code, *messages), str(code))] for code in range(17)) == expected
 

@@ -111,18 +111,18 @@ for (const [name, sender] of Object.entries(SENDERS)) {
       return flags.get(key)?.[1] ? "failed" : "released";
     }
 
-    test("every code has the ending of gRPC", async () => {
+    test("every code has its ending", async () => {
       const endings = async (rules: RuleOptions, ...before: Buffer[]) => {
         const bodies = Array.from({ length: 17 }, (_, code) => Buffer.concat([...before, trailers(code)]));
         const all = await Promise.all(bodies.map((body) => endingOf({ headers: [TYPE], body, rules })));
         return all.map(([letter]) => letter).join("");
       };
-      assert.equal(await endings({}), "sffsfssrrrrsrfffr");
-      assert.equal(await endings({}, frame(0, "message")), "sffsfssffffsfffff");
+      assert.equal(await endings({}), "sffsfssrrsfsrfffr");
+      assert.equal(await endings({}, frame(0, "message")), "sffsfssffsfsfffff");
       if (name !== "web") return;
-      assert.equal(await endings({ onLapse: "hold" }), "sllslssrrrrsrlllr");
-      assert.equal(await endings({ onFailure: "release" }), "srrsrssrrrrsrrrrr");
-      assert.equal(await endings({ profile: "stripe" }), "sssssssrrsrsrsssr");
+      assert.equal(await endings({ onLapse: "hold" }), "sllslssrrslsrlllr");
+      assert.equal(await endings({ onFailure: "release" }), "srrsrssrrsrsrrrrr");
+      assert.equal(await endings({ profile: "stripe" }), "sssssssrrsssrsssr");
     });
 
     test("the responses of the vectors are judged by their codes", async () => {
@@ -130,7 +130,7 @@ for (const [name, sender] of Object.entries(SENDERS)) {
       for (const { name, headers, body_base64, code, is_passed_on } of cases) {
         // `fetch` would decompress these.
         if (name.includes("compressed body")) continue;
-        const expected = [null, 0, 3].includes(code) ? "stored" : code === 10 && !is_passed_on ? "released" : "failed";
+        const expected = [null, 0, 3].includes(code) ? "stored" : code === 8 && !is_passed_on ? "released" : "failed";
         assert.equal(await endingOf({ headers, body: Buffer.from(body_base64, "base64") }), expected, name);
       }
     });

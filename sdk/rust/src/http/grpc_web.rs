@@ -5,7 +5,9 @@ use base64::engine::general_purpose::STANDARD;
 use http::{HeaderMap, HeaderName, header};
 use tonic::Code;
 
+use super::disposition::Ending;
 use super::grpc;
+use super::rules::Rules;
 
 /// Flags of a frame: it has the trailers; it is compressed.
 const TRAILERS: u8 = 0x80;
@@ -14,10 +16,10 @@ const COMPRESSED: u8 = 0x01;
 /// The status of a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct WebStatus {
-    pub(crate) code: Code,
+    code: Code,
     /// Whether the handler has run, whatever the code states: a message precedes the status, or that is the refusal of a
     /// service which the handler has called.
-    pub(crate) has_run: bool,
+    has_run: bool,
 }
 
 impl WebStatus {
@@ -33,6 +35,17 @@ impl WebStatus {
         match format {
             grpc::WebFormat::Binary => Self::in_frames(body),
             grpc::WebFormat::Text => Self::in_frames(&from_text(body)?),
+        }
+    }
+
+    /// What the status means for the key.
+    pub(crate) fn ending(self, rules: &Rules) -> Ending {
+        match self.code {
+            // These two release the key of a gRPC call. Here a handler may return them after its effect.
+            Code::FailedPrecondition => Ending::Stored,
+            Code::Aborted => Ending::of_code(Code::Unknown, rules),
+            code if self.has_run => Ending::of_late_code(code, rules),
+            code => Ending::of_code(code, rules),
         }
     }
 

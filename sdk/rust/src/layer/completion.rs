@@ -205,10 +205,7 @@ impl ExecutedRequest {
     /// the status is not in the part that is at hand.
     fn ending_of_web_call(&self, parts: &Parts, body: Option<&[u8]>) -> Option<Ending> {
         let status = WebStatus::read(&parts.headers, body).filter(|_| parts.status == StatusCode::OK)?;
-        Some(match status.has_run {
-            true => Ending::of_late_code(status.code, &self.endpoint.rules),
-            false => Ending::of_code(status.code, &self.endpoint.rules),
-        })
+        Some(status.ending(&self.endpoint.rules))
     }
 
     /// Streams a response, and records its outcome when it has ended or its caller has gone.

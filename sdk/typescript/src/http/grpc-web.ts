@@ -18,11 +18,10 @@ const IS_TRAILERS = 0x80;
 const OUR_DOMAIN = "\x12\x08holdfast";
 
 const UNKNOWN = 2;
-const FAILED_PRECONDITION = 9;
-/** OK, INVALID_ARGUMENT, NOT_FOUND, ALREADY_EXISTS, OUT_OF_RANGE. */
-const OUTCOMES = [0, 3, 5, 6, 11];
-/** PERMISSION_DENIED, RESOURCE_EXHAUSTED, FAILED_PRECONDITION, ABORTED, UNIMPLEMENTED, UNAUTHENTICATED. */
-const NOT_EXECUTED = [7, 8, 9, 10, 12, 16];
+/** OK, INVALID_ARGUMENT, NOT_FOUND, ALREADY_EXISTS, FAILED_PRECONDITION, OUT_OF_RANGE. */
+const OUTCOMES = [0, 3, 5, 6, 9, 11];
+/** PERMISSION_DENIED, RESOURCE_EXHAUSTED, UNIMPLEMENTED, UNAUTHENTICATED. */
+const NOT_EXECUTED = [7, 8, 12, 16];
 
 export interface CallStatus {
   code: number;
@@ -31,7 +30,11 @@ export interface CallStatus {
 }
 
 export function isGrpcWeb({ status, headers }: { status: number; headers: HeaderLines }): boolean {
-  return status === 200 && CONTENT_TYPE.test(valuesOf(headers, "content-type")[0] ?? "");
+  return status === 200 && hasGrpcWebType(headers);
+}
+
+export function hasGrpcWebType(headers: HeaderLines): boolean {
+  return CONTENT_TYPE.test(valuesOf(headers, "content-type")[0] ?? "");
 }
 
 export function statusInHeaders(headers: HeaderLines): CallStatus | undefined {
@@ -65,7 +68,7 @@ export function statusInBody(headers: HeaderLines, body: Uint8Array): CallStatus
 
 export function endingOfCall({ code, hasRun }: CallStatus, rules: Rules): Ending {
   const isRefusal = NOT_EXECUTED.includes(code);
-  const isStoredForStripe = rules.profile === "stripe" && (code === FAILED_PRECONDITION || !isRefusal);
+  const isStoredForStripe = rules.profile === "stripe" && !isRefusal;
   if (OUTCOMES.includes(code) || isStoredForStripe) return { disposition: "stored", hasFailed: false };
   return isRefusal && !hasRun ? { disposition: "released", hasFailed: false } : endingOfFailure(rules);
 }

@@ -10,7 +10,8 @@ import type { Rules } from "./rules.js";
 /** Why a request gets no response of the application. */
 export type Refusal = { retryAfterMs?: number } & (
   | { code: "key-missing"; place?: string }
-  | { code: "tenant-missing" | "request-unreadable" | "repeatability-unsupported" | "key-reused" }
+  | { code: "tenant-missing" | "request-unreadable" | "repeatability-unsupported" }
+  | { code: "key-reused"; isMessage?: boolean }
   | { code: "request-not-comparable" | "in-progress" | "in-doubt" | "key-expired" }
   | { code: "gateway-overloaded" | "body-consumed" }
   | { code: "key-invalid" | "signature-invalid" | "store-unavailable" | "store-refused"; detail: string }
@@ -193,6 +194,9 @@ function detailOf(refusal: Refusal): string {
     case "repeatability-unsupported":
       return "requests with this method are not protected: send the request without the header, once";
     case "key-reused":
+      // Equal protobuf messages can have other bytes, so a new key could repeat the effect.
+      if (refusal.isMessage)
+        return "the key was used for a message with other bytes. If this is a retry, the message was serialized differently, as happens with map fields: send the first bytes again, or serialize deterministically. With a new key the operation may be executed twice";
       return "the key was used for another request: use a new key for a new operation";
     case "request-not-comparable":
       return "this request cannot be compared with the first one of its key, so it may be another request. It was not executed: send it the same way as the first one";

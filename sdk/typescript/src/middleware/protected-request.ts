@@ -7,6 +7,7 @@ import { Keepalive } from "../client/lease.js";
 import type { Outcome } from "../client/store-client.js";
 import type { Reserve } from "../client/types.js";
 import { Execution } from "../execution.js";
+import { hasGrpcWebType } from "../http/grpc-web.js";
 import { isOutage, type Refusal, refusalOfDenial, refusalOfError } from "../http/refusals.js";
 import { within } from "../platform/timers.js";
 import { Completion } from "./completion.js";
@@ -59,7 +60,9 @@ export class ProtectedRequest {
     }
     context.setEpoch(outcome.epoch);
     if (outcome.outcome === "granted") return this.#execute(outcome.grant);
-    if (outcome.outcome === "mismatch") return this.#redirectOrRefuse(refusalOfDenial(outcome));
+    if (outcome.outcome === "mismatch") {
+      return this.#redirectOrRefuse({ code: "key-reused", isMessage: hasGrpcWebType(context.exchange.headers) });
+    }
     const refusal = outcome.outcome === "replay" ? context.replay(outcome, this.#reserve) : refusalOfDenial(outcome);
     if (refusal) context.refuse(refusal);
   }

@@ -22,11 +22,11 @@ _DETAILS_LINE = re.compile(rb"^[ \t]*grpc-status-details-bin[ \t]*:(.*)", re.IGN
 # The field `domain` of an ErrorInfo in protobuf, with its tag and length.
 _OUR_DOMAIN = b"\x12\x08holdfast"
 _CODES = {str(code): code for code in range(17)}
-_UNKNOWN, _FAILED_PRECONDITION = 2, 9
-# OK, INVALID_ARGUMENT, NOT_FOUND, ALREADY_EXISTS, OUT_OF_RANGE
-_OUTCOMES = (0, 3, 5, 6, 11)
-# PERMISSION_DENIED, RESOURCE_EXHAUSTED, FAILED_PRECONDITION, ABORTED, UNIMPLEMENTED, UNAUTHENTICATED
-_NOT_EXECUTED = (7, 8, 9, 10, 12, 16)
+_UNKNOWN = 2
+# OK, INVALID_ARGUMENT, NOT_FOUND, ALREADY_EXISTS, FAILED_PRECONDITION, OUT_OF_RANGE
+_OUTCOMES = (0, 3, 5, 6, 9, 11)
+# PERMISSION_DENIED, RESOURCE_EXHAUSTED, UNIMPLEMENTED, UNAUTHENTICATED
+_NOT_EXECUTED = (7, 8, 12, 16)
 # A frame begins with its flags and its length.
 _PREFIX_BYTES, _TRAILERS, _COMPRESSED = 5, 0x80, 0x01
 
@@ -38,15 +38,19 @@ class CallStatus(NamedTuple):
     has_run: bool
 
     def ending(self, profile: Profile) -> Ending:
-        if self.code in _OUTCOMES or (self.code == _FAILED_PRECONDITION and profile == "stripe"):
+        if self.code in _OUTCOMES:
             return "stored"
         if self.code in _NOT_EXECUTED:
             return "failed" if self.has_run else "released"
         return "stored" if profile == "stripe" else "failed"
 
 
+def has_type(headers: Headers) -> bool:
+    return _TYPE.match(header(headers, "content-type") or "") is not None
+
+
 def is_response(status: int, headers: Headers) -> bool:
-    return status == 200 and _TYPE.match(header(headers, "content-type") or "") is not None
+    return status == 200 and has_type(headers)
 
 
 def read_status(headers: Headers, body: bytes | None) -> CallStatus | None:

@@ -107,6 +107,13 @@ KEY_MISSING = Refusal(
     "this request needs an idempotency key and has none: send a new key for each operation, "
     "and the same one for its retries",
 )
+# Equal protobuf messages can have other bytes, so the usual advice to take a new key could repeat the effect.
+MESSAGE_REUSED = Refusal(
+    "key-reused",
+    "the key was used for a message with other bytes. If this is a retry, the message was serialized differently, "
+    "as happens with map fields: send the first bytes again, or serialize deterministically. "
+    "With a new key the operation may be executed twice",
+)
 TENANT_MISSING = Refusal("tenant-missing", "the tenant of this request is unknown: send it with credentials")
 REQUEST_UNREADABLE = Refusal("request-unreadable", "the request body ended early: send the request again")
 UNSUPPORTED = Refusal(

@@ -9,7 +9,7 @@ from .._core.grant import GrantState
 from .._core.store import Reservation
 from ..errors import GrantExpiredError, StoreError
 from ..model import Envelope, Mismatch, Replay
-from . import problems, redirects
+from . import grpc_web, problems, redirects
 from .attempt import Attempt, replay
 from .engine import Admitted
 from .envelopes import Marks
@@ -62,7 +62,9 @@ class ProtectedRequest(RequestBody):
         if isinstance(outcome, Replay):
             return self._replay(outcome, reserved.epoch)
         if isinstance(outcome, Mismatch):
-            return await self._redirect_or_refuse(reservation, problems.of_outcome(outcome), reserved.epoch, None)
+            is_message = grpc_web.has_type(admitted.head.headers)
+            refusal = problems.MESSAGE_REUSED if is_message else problems.of_outcome(outcome)
+            return await self._redirect_or_refuse(reservation, refusal, reserved.epoch, None)
         return endpoint.refuse(problems.of_outcome(outcome), reserved.epoch)
 
     def close(self) -> None:

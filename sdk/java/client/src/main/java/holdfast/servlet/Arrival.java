@@ -254,7 +254,8 @@ final class Arrival {
         if (reserved.outcome() instanceof Outcome.Replay stored) {
             replay(stored, marks);
         } else if (reserved.outcome() instanceof Outcome.Mismatch) {
-            replay(redirects.recall(Refusal.of(reserved.outcome())), marks);
+            boolean isMessage = GrpcWeb.isRequest(head.headers());
+            replay(redirects.recall(isMessage ? Refusal.messageReused() : Refusal.of(reserved.outcome())), marks);
         } else if (reserved.grant() == null) {
             throw Refusal.of(reserved.outcome());
         } else if (reserved.grant().start()) {

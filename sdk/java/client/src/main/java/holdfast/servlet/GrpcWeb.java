@@ -35,6 +35,10 @@ final class GrpcWeb {
 
     private GrpcWeb() {}
 
+    static boolean isRequest(List<Header> headers) {
+        return TYPE.matcher(Header.first(headers, "content-type").orElse("")).matches();
+    }
+
     /** The content type may be null. */
     static boolean isResponse(int status, String contentType) {
         return status == 200 && contentType != null && TYPE.matcher(contentType).matches();

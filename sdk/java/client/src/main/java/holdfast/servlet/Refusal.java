@@ -48,6 +48,15 @@ final class Refusal extends Exception {
                         + (source == null ? "" : ". The key is " + source.place()));
     }
 
+    /** Equal protobuf messages can have other bytes, so the usual advice to take a new key could repeat the effect. */
+    static Refusal messageReused() {
+        return new Refusal(
+                Problem.KEY_REUSED,
+                "the key was used for a message with other bytes. If this is a retry, the message was serialized "
+                        + "differently, as happens with map fields: send the first bytes again, or serialize "
+                        + "deterministically. With a new key the operation may be executed twice");
+    }
+
     static Refusal tenantMissing() {
         return new Refusal(Problem.TENANT_MISSING, "the tenant of this request is unknown: send it with credentials");
     }

@@ -71,16 +71,12 @@ record Rules(Options options, Contract contract, boolean isWebhook, boolean isUn
     }
 
     Ending ending(GrpcWeb.Status status) {
-        boolean isStripe = options.profile == Profile.STRIPE;
-        Ending refused = status.hasRun() ? endingOfFailure() : Ending.RELEASED;
         return switch (status.code()) {
-            // OK, INVALID_ARGUMENT, NOT_FOUND, ALREADY_EXISTS, OUT_OF_RANGE
-            case 0, 3, 5, 6, 11 -> Ending.STORED;
-            // PERMISSION_DENIED, RESOURCE_EXHAUSTED, ABORTED, UNIMPLEMENTED, UNAUTHENTICATED
-            case 7, 8, 10, 12, 16 -> refused;
-            // FAILED_PRECONDITION, which is a declined card for clients of Stripe
-            case 9 -> isStripe ? Ending.STORED : refused;
-            default -> isStripe ? Ending.STORED : endingOfFailure();
+            // OK, INVALID_ARGUMENT, NOT_FOUND, ALREADY_EXISTS, FAILED_PRECONDITION, OUT_OF_RANGE
+            case 0, 3, 5, 6, 9, 11 -> Ending.STORED;
+            // PERMISSION_DENIED, RESOURCE_EXHAUSTED, UNIMPLEMENTED, UNAUTHENTICATED
+            case 7, 8, 12, 16 -> status.hasRun() ? endingOfFailure() : Ending.RELEASED;
+            default -> options.profile == Profile.STRIPE ? Ending.STORED : endingOfFailure();
         };
     }
 

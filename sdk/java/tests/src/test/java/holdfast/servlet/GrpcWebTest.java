@@ -71,15 +71,15 @@ class GrpcWebTest {
     @Test
     void theCodeDecidesWhatARetryGets(HoldfastClient client) throws Exception {
         try (var service = serve(IdempotencyFilter.builder(client))) {
-            assertThat(retriesOfAllCodes(service, "")).isEqualTo("sffsfssrrrrsrfffr");
-            assertThat(retriesOfAllCodes(service, MESSAGE)).isEqualTo("sffsfssffffsfffff");
+            assertThat(retriesOfAllCodes(service, "")).isEqualTo("sffsfssrrsfsrfffr");
+            assertThat(retriesOfAllCodes(service, MESSAGE)).isEqualTo("sffsfssffsfsfffff");
         }
     }
 
     @Test
     void theProfileOfStripeStoresFailures(HoldfastClient client) throws Exception {
         try (var service = serve(IdempotencyFilter.builder(client).profile(Profile.STRIPE))) {
-            assertThat(retriesOfAllCodes(service, "")).isEqualTo("sssssssrrsrsrsssr");
+            assertThat(retriesOfAllCodes(service, "")).isEqualTo("sssssssrrsssrsssr");
         }
     }
 
