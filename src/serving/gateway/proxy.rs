@@ -128,7 +128,7 @@ impl Proxy {
         parts.extensions = http::Extensions::new();
         if is_protected {
             parts.extensions.insert(Granted);
-            deadline::extend_to(&mut parts.headers, route.settings.upstream_timeout.duration());
+            deadline::apply(&route, &mut parts.headers);
         }
         let outgoing = UpstreamRequest {
             context: Arc::clone(&context),

@@ -46,6 +46,8 @@ struct RouteState {
     in_flight: AtomicUsize,
     /// Whether a response has violated the rules of HTTP.
     has_defects: AtomicBool,
+    /// Whether a granted call was passed on with a deadline below `upstream_timeout`.
+    has_short_deadlines: AtomicBool,
 }
 
 /// The place of a request in flight, released when dropped.
@@ -81,6 +83,7 @@ impl Route {
                 retry_budget: Mutex::new(RetryBudget::new(&settings.retry, now)),
                 in_flight: AtomicUsize::new(0),
                 has_defects: AtomicBool::new(false),
+                has_short_deadlines: AtomicBool::new(false),
             }),
         };
         let methods = settings.methods.as_deref().unwrap_or_default().join(",");
@@ -169,6 +172,11 @@ impl Route {
     /// Records that a response violates the rules of HTTP. Returns whether it is the first one.
     pub(super) fn record_defect(&self) -> bool {
         !self.state.has_defects.swap(true, Ordering::Relaxed)
+    }
+
+    /// Notes a granted call that keeps a short deadline. Returns true for the first one.
+    pub(super) fn record_short_deadline(&self) -> bool {
+        !self.state.has_short_deadlines.swap(true, Ordering::Relaxed)
     }
 
     /// Adds the retry tokens of a first try.

@@ -1,6 +1,7 @@
 //! Calls of gRPC-Web, which has the deadlines and the messages of gRPC, over HTTP/1.1.
 
 use anyhow::ensure;
+use rustix::process::Signal;
 
 use super::process::Gateway;
 use super::upstream::{Behaviour, Upstream, answer};
@@ -15,14 +16,24 @@ async fn call(gateway: &Gateway, lines: &[&str], message: &str) -> anyhow::Resul
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_a_granted_call_outlives_the_deadline_of_its_caller() -> anyhow::Result<()> {
-    let (place, upstream) = (TestFolder::new()?, Upstream::counting().await?);
-    let gateway = Gateway::configured(&place, &file(upstream.address, "upstream_timeout = '10s'"), &[]).await?;
-    call(&gateway, &["grpc-timeout: 2S", "idempotency-key: k"], "ab").await?;
-    call(&gateway, &["grpc-timeout: 2S"], "ab").await?;
-    let arrived = upstream.arrived();
-    let deadlines: Vec<_> = arrived.iter().map(|request| request.header("grpc-timeout")).collect();
-    ensure!(deadlines == [Some("10S"), Some("2S")], "{deadlines:?}");
+async fn a_deadline_is_raised_only_for_a_granted_call_on_a_route_that_says_so() -> anyhow::Result<()> {
+    for (choice, granted, warnings) in
+        [("extend_deadline = true", "10S", 0), ("extend_deadline = false", "2S", 0), ("", "2S", 1)]
+    {
+        let (place, upstream) = (TestFolder::new()?, Upstream::counting().await?);
+        let lines = format!("upstream_timeout = '10s'\n{choice}");
+        let mut gateway = Gateway::configured(&place, &file(upstream.address, &lines), &[]).await?;
+        for line in ["idempotency-key: a", "idempotency-key: b", "accept: */*"] {
+            call(&gateway, &["grpc-timeout: 2S", line], "ab").await?;
+        }
+        let arrived = upstream.arrived();
+        let deadlines: Vec<_> = arrived.iter().map(|request| request.header("grpc-timeout")).collect();
+        ensure!(deadlines == [granted, granted, "2S"].map(Some), "{choice}: {deadlines:?}");
+        // The log is complete only after the exit.
+        gateway.signal(Signal::TERM)?;
+        gateway.ended().await?;
+        ensure!(gateway.output().matches("set extend_deadline").count() == warnings, "{}", gateway.output());
+    }
     Ok(())
 }
 

@@ -160,7 +160,8 @@ async fn header_names_are_spelled_as_the_route_says() -> anyhow::Result<()> {
     gateway.stop().await
 }
 
-/// Calls a gRPC method through the gateway, and returns the message and the status of the response.
+/// Calls a gRPC method through the gateway, and returns the message and the status of the response. Its deadline is
+/// shorter than the method takes, so the service cancels the call unless the gateway raises it.
 async fn call(gateway: &Gateway, key: &str, message: &str) -> anyhow::Result<(String, Option<String>)> {
     let stream = TokioIo::new(TcpStream::connect(gateway.address).await?);
     let (mut sender, connection) = hyper::client::conn::http2::handshake(TokioExecutor::new(), stream).await?;
@@ -173,6 +174,7 @@ async fn call(gateway: &Gateway, key: &str, message: &str) -> anyhow::Result<(St
     let request = ::http::Request::post("http://shop.example/shop.Payments/Charge")
         .header("content-type", "application/grpc")
         .header("te", "trailers")
+        .header("grpc-timeout", "200m")
         .header("idempotency-key", key);
     let response = sender.send_request(request.body(Full::new(body))?).await?;
     let head = response.headers().clone();
@@ -185,7 +187,7 @@ async fn call(gateway: &Gateway, key: &str, message: &str) -> anyhow::Result<(St
 async fn check_grpc(pause: Duration) -> anyhow::Result<()> {
     let place = TestFolder::new()?;
     let service = Service::grpc(&place, pause).await?;
-    let lines = "http2 = true\nupstream_timeout = \"5m\"\nwork_limit = \"10m\"";
+    let lines = "http2 = true\nextend_deadline = true\nupstream_timeout = \"5m\"\nwork_limit = \"10m\"";
     let gateway = Gateway::configured(&place, &file(service.address, lines), &[]).await?;
     for _ in 0..2 {
         let (message, status) = call(&gateway, "k", "order-7").await?;
@@ -195,7 +197,7 @@ async fn check_grpc(pause: Duration) -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_grpc_call_is_executed_once() -> anyhow::Result<()> {
+async fn a_grpc_call_outlives_its_deadline_and_is_executed_once() -> anyhow::Result<()> {
     check_grpc(Duration::from_secs(1)).await
 }
 
