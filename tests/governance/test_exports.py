@@ -88,7 +88,7 @@ def test_a_kept_row_of_a_failed_payment_stops_a_seal_and_is_a_warning_of_a_plan(
     shop.effects.write_text("key,effect,Status\npaid,1,Received\nrefused,2,Received\nrefused,2,Refused\n")
     for command, stops in [(shop.seal_command, True), (shop.command, False)]:
         done = shop.node.run(*command("--keep", "Status=Received", "--skip", "Status=Refused"), check=False)
-        assert (done.returncode == 2, "also has a kept row" in done.stderr) == (stops, True), done.stderr
+        assert (done.returncode == 2, "follows a kept one" in done.stderr) == (stops, True), done.stderr
     assert shop.states() == {"paid": "completed"}
 
 

@@ -303,9 +303,7 @@ impl Content {
             return Err(format!("the header lacks `{scope_column}`: check --scope-column"));
         }
         self.selection.survey(cells, &self.names);
-        if self.selection.skips_values() {
-            self.failed.add_kept(&id, self.selection.is_step(cells));
-        }
+        self.failed.add_kept(&id, self.selection.may_be_step(cells));
         let effect = self.effect([&key, &id, &status, &body, &scope.unwrap_or_default()])?;
         timed.map(|()| Some(effect))
     }

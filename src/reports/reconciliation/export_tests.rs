@@ -71,7 +71,7 @@ fn only_a_failure_in_a_status_column_needs_a_choice() {
 fn a_kept_step_of_a_failed_payment_is_refused() {
     let text = "key,id,Record Type\na,1,Received\na,1,Refused\nb,2,Received\nb,2,Authorised\nb,2,RefundFailed\n";
     let problems = read(text, "key", &["record type=*"], &["record type=refused,refundfailed"]).1.problems.concat();
-    assert!(problems.contains("such as \"1\" (1 such effect)"), "{problems}");
+    assert!(problems.contains("1 effect: \"1\"."), "{problems}");
     let (keys, review) = read(text, "key", &["record type=*"], &["record type=received,refused,refundfailed"]);
     assert_eq!((keys, review.problems), (vec!["b".to_owned()], Vec::new()));
 }
@@ -84,14 +84,24 @@ fn the_codes_of_paypal_select_rows() {
 }
 
 #[test]
-fn a_payment_that_succeeds_at_its_second_try_counts() {
-    for tries in ["Failed Paid", "Declined Approved", "Bezahlt Declined", "Pending Failed Pending Paid"] {
-        let rows: Vec<_> = tries.split(' ').map(|status| format!("a,1,{status}\n")).collect();
-        let text = format!("key,id,status\n{}b,2,Failed\n", rows.concat());
-        let (mut keys, review) = read(&text, "key", &["status=*"], &["status=failed,declined"]);
-        keys.dedup();
-        assert_eq!((keys, review.problems), (vec!["a".to_owned()], Vec::new()), "{tries}");
-        assert!(review.warnings.concat().contains("such as \"1\""), "{tries}: {:?}", review.warnings);
+fn the_last_row_of_a_payment_tells_a_step_from_a_second_try() {
+    for (statuses, problems, warnings) in [
+        ("Declined Approved", 0, 0),
+        ("Paid Failed", 0, 0),
+        ("Declined Bezahlt", 0, 1),
+        ("Failed Pending", 0, 1),
+        ("Pending Failed Paid", 0, 1),
+        ("in_progress Failed", 1, 0),
+        ("Failed Pending Failed", 1, 0),
+        ("Received Authorised Cancelled", 1, 0),
+    ] {
+        let rows: Vec<_> = statuses.split(' ').map(|status| format!("a,1,{status}\n")).collect();
+        let (text, failures) = (format!("key,id,status\n{}", rows.concat()), "status=failed,declined,cancelled");
+        let (keys, review) = read(&text, "key", &["status=*"], &[failures]);
+        let found = (keys.is_empty(), review.problems.len(), review.warnings.len());
+        assert_eq!(found, (false, problems, warnings), "{statuses}");
+        let (keys, review) = read(&text, "key", &["status=*", "id=*"], &[failures, "id=1"]);
+        assert!(keys.is_empty() && review.problems.is_empty(), "{statuses}: {review:?}");
     }
 }
 

@@ -11,8 +11,8 @@ use crate::reports::governance::Document;
 pub(crate) struct Review {
     /// Reasons not to use it.
     pub(crate) problems: Vec<String>,
-    /// Only a step of a failed effect is kept. That stops `--seal`, which is final at once. A plan only warns, because it can
-    /// be read before it is applied.
+    /// The last row of a kept effect is a failure. That stops `--seal`, which is final at once. A plan only warns, because it
+    /// can be read before it is applied.
     pub(crate) contradiction: Option<String>,
     pub(crate) notes: Vec<String>,
     /// Signs that it is wrong, or lacks effects.

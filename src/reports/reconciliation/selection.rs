@@ -41,9 +41,20 @@ const FAILURE_STEMS: [&str; 18] = [
     "abgelehnt",
     "fehlgeschlagen",
 ];
-/// Whole values with which a payment has begun, and can still fail.
-const STEP_VALUES: [&str; 10] =
-    ["received", "new", "open", "created", "initiated", "started", "requested", "submitted", "pending", "processing"];
+/// Values with which a payment has succeeded, even if an earlier try under its id has failed.
+const SUCCESS_VALUES: [&str; 11] = [
+    "true",
+    "yes",
+    "paid",
+    "approved",
+    "succeeded",
+    "success",
+    "successful",
+    "completed",
+    "captured",
+    "settled",
+    "refunded",
+];
 /// Whole values that show a failure.
 const FAILURE_VALUES: [&str; 2] = ["false", "402"];
 
@@ -144,16 +155,12 @@ impl Selection {
         })
     }
 
-    /// Whether `--skip` is given.
-    pub(super) fn skips_values(&self) -> bool {
-        self.columns.values().any(|column| !column.skip.is_empty())
-    }
-
-    /// Whether a kept row says only that its payment has begun.
-    pub(super) fn is_step(&self, cells: &Cells<'_>) -> bool {
-        self.columns.iter().filter(|(_, column)| !column.skip.is_empty()).any(|(name, _)| {
-            STEP_VALUES.contains(&cells.text(name).ok().flatten().unwrap_or_default().to_lowercase().as_str())
-        })
+    /// Whether a kept row may be a mere step of a payment whose failure is in a skipped row.
+    pub(super) fn may_be_step(&self, cells: &Cells<'_>) -> bool {
+        let mut names =
+            self.columns.iter().filter(|(_, column)| !column.skip.is_empty()).map(|(name, _)| name).peekable();
+        let value = |name: &String| cells.text(name).ok().flatten().unwrap_or_default().to_lowercase();
+        names.peek().is_some() && !names.any(|name| SUCCESS_VALUES.contains(&value(name).as_str()))
     }
 
     /// Counts the values of an effect's row in the columns that are not `ids`. A status under an unknown name then
