@@ -31,11 +31,11 @@ type webEnding struct {
 }
 
 func (r rules) dispositionOfWebCall(ending *webEnding) Disposition {
-	// These two release the key of a gRPC call. Here a handler may return them after its effect.
+	// In gRPC these release the key. Handlers that were written for 0.7.0 may return them after an effect.
 	switch ending.status.Code() {
 	case codes.FailedPrecondition:
 		return Store
-	case codes.Aborted:
+	case codes.Aborted, codes.ResourceExhausted:
 		return r.dispositionOfCode(codes.Unknown)
 	}
 	disposition := r.dispositionOfCall(ending.status)

@@ -35,7 +35,7 @@ func webCharges(sendsMessage bool) http.Handler {
 				return nil
 			}
 			failure := connectrpc.NewError(code, errors.New(text))
-			if code == connectrpc.CodeResourceExhausted {
+			if code == connectrpc.CodeUnauthenticated {
 				failure.AddDetail(check.Must(connectrpc.NewErrorDetail(&errdetails.ErrorInfo{Domain: "holdfast"})))
 			}
 			return failure
@@ -69,8 +69,8 @@ func TestGRPCWebIsJudgedByItsStatus(t *testing.T) {
 				address := serve(t, mount(protection(store.Client(t), holdfast.Options{StreamAfter: check.Patience}), webCharges(sendsMessage)))
 				for code, retry := range map[string]string{
 					"not_found": "1 false", "unavailable": "2 true", "permission_denied": fmt.Sprint(2, sendsMessage),
-					"aborted": "2 true", "failed_precondition": "1 false",
-					"resource_exhausted": "2 true", // It passes on a refusal.
+					"aborted": "2 true", "resource_exhausted": "2 true", "failed_precondition": "1 false",
+					"unauthenticated": "2 true", // It passes on a refusal.
 				} {
 					check.Equal(t, []string{callWeb(t, address, code), callWeb(t, address, code)}, []string{code + ": 1 false", code + ": " + retry})
 				}

@@ -74,9 +74,9 @@ def test_a_status_is_found_after_any_messages_and_damage_raises_nothing(seed: in
 @pytest.mark.parametrize(
     ("rules", "messages", "expected"),
     [
-        ({}, (), "sffsfssrrsfsrfffr"),
+        ({}, (), "sffsfssrfsfsrfffr"),
         ({}, (MESSAGE,), "sffsfssffsfsfffff"),
-        ({"profile": "stripe"}, (), "sssssssrrsssrsssr"),
+        ({"profile": "stripe"}, (), "sssssssrssssrsssr"),
         ({"on_failure": "release"}, (MESSAGE,), "srrsrssrrsrsrrrrr"),
     ],
 )

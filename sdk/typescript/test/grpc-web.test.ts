@@ -117,12 +117,12 @@ for (const [name, sender] of Object.entries(SENDERS)) {
         const all = await Promise.all(bodies.map((body) => endingOf({ headers: [TYPE], body, rules })));
         return all.map(([letter]) => letter).join("");
       };
-      assert.equal(await endings({}), "sffsfssrrsfsrfffr");
+      assert.equal(await endings({}), "sffsfssrfsfsrfffr");
       assert.equal(await endings({}, frame(0, "message")), "sffsfssffsfsfffff");
       if (name !== "web") return;
-      assert.equal(await endings({ onLapse: "hold" }), "sllslssrrslsrlllr");
+      assert.equal(await endings({ onLapse: "hold" }), "sllslssrlslsrlllr");
       assert.equal(await endings({ onFailure: "release" }), "srrsrssrrsrsrrrrr");
-      assert.equal(await endings({ profile: "stripe" }), "sssssssrrsssrsssr");
+      assert.equal(await endings({ profile: "stripe" }), "sssssssrssssrsssr");
     });
 
     test("the responses of the vectors are judged by their codes", async () => {
@@ -130,7 +130,7 @@ for (const [name, sender] of Object.entries(SENDERS)) {
       for (const { name, headers, body_base64, code, is_passed_on } of cases) {
         // `fetch` would decompress these.
         if (name.includes("compressed body")) continue;
-        const expected = [null, 0, 3].includes(code) ? "stored" : code === 8 && !is_passed_on ? "released" : "failed";
+        const expected = [null, 0, 3].includes(code) ? "stored" : code === 16 && !is_passed_on ? "released" : "failed";
         assert.equal(await endingOf({ headers, body: Buffer.from(body_base64, "base64") }), expected, name);
       }
     });

@@ -161,8 +161,8 @@ pub struct RouteSettings {
     #[serde(default = "upstream_timeout")]
     pub upstream_timeout: Span,
 
-    /// Whether a granted call's [gRPC or Connect deadline](middleware.md#grpc) is raised to `upstream_timeout`. If omitted
-    /// it is not, with a warning
+    /// Whether a granted call's [gRPC or Connect deadline](middleware.md#grpc) is raised to `upstream_timeout`. If omitted,
+    /// short deadlines cause a warning
     pub extend_deadline: Option<bool>,
 
     /// How long the key of a request that timed out or broke off is not executed again, because the upstream may still

@@ -40,12 +40,12 @@ impl WebStatus {
 
     /// What the status means for the key.
     pub(crate) fn ending(self, rules: &Rules) -> Ending {
-        match self.code {
-            // These two release the key of a gRPC call. Here a handler may return them after its effect.
-            Code::FailedPrecondition => Ending::Stored,
-            Code::Aborted => Ending::of_code(Code::Unknown, rules),
-            code if self.has_run => Ending::of_late_code(code, rules),
-            code => Ending::of_code(code, rules),
+        match (self.code, self.has_run) {
+            // In gRPC these release the key. Handlers that were written for 0.7.0 may return them after an effect.
+            (Code::FailedPrecondition, _) => Ending::Stored,
+            (Code::Aborted | Code::ResourceExhausted, _) => Ending::of_code(Code::Unknown, rules),
+            (code, true) => Ending::of_late_code(code, rules),
+            (code, false) => Ending::of_code(code, rules),
         }
     }
 

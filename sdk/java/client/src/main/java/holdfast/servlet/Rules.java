@@ -74,8 +74,8 @@ record Rules(Options options, Contract contract, boolean isWebhook, boolean isUn
         return switch (status.code()) {
             // OK, INVALID_ARGUMENT, NOT_FOUND, ALREADY_EXISTS, FAILED_PRECONDITION, OUT_OF_RANGE
             case 0, 3, 5, 6, 9, 11 -> Ending.STORED;
-            // PERMISSION_DENIED, RESOURCE_EXHAUSTED, UNIMPLEMENTED, UNAUTHENTICATED
-            case 7, 8, 12, 16 -> status.hasRun() ? endingOfFailure() : Ending.RELEASED;
+            // PERMISSION_DENIED, UNIMPLEMENTED, UNAUTHENTICATED
+            case 7, 12, 16 -> status.hasRun() ? endingOfFailure() : Ending.RELEASED;
             default -> options.profile == Profile.STRIPE ? Ending.STORED : endingOfFailure();
         };
     }

@@ -71,7 +71,7 @@ class GrpcWebTest {
     @Test
     void theCodeDecidesWhatARetryGets(HoldfastClient client) throws Exception {
         try (var service = serve(IdempotencyFilter.builder(client))) {
-            assertThat(retriesOfAllCodes(service, "")).isEqualTo("sffsfssrrsfsrfffr");
+            assertThat(retriesOfAllCodes(service, "")).isEqualTo("sffsfssrfsfsrfffr");
             assertThat(retriesOfAllCodes(service, MESSAGE)).isEqualTo("sffsfssffsfsfffff");
         }
     }
@@ -79,7 +79,7 @@ class GrpcWebTest {
     @Test
     void theProfileOfStripeStoresFailures(HoldfastClient client) throws Exception {
         try (var service = serve(IdempotencyFilter.builder(client).profile(Profile.STRIPE))) {
-            assertThat(retriesOfAllCodes(service, "")).isEqualTo("sssssssrrsssrsssr");
+            assertThat(retriesOfAllCodes(service, "")).isEqualTo("sssssssrssssrsssr");
         }
     }
 
