@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use anyhow::ensure;
+use anyhow::{Context as _, ensure};
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 use h2::server::SendResponse;
@@ -32,16 +32,34 @@ struct Shop {
     exports: AtomicUsize,
 }
 
+/// What the service does with a connection beyond its limit.
+#[derive(Clone, Copy, Debug)]
+enum Surplus {
+    Closed,
+    /// As in the queue of a listener that does not accept.
+    Unread,
+}
+
 async fn start(answers: usize) -> anyhow::Result<(Arc<Shop>, SocketAddr, JoinSet<()>)> {
+    start_with_limit(answers, MAX_CONNECTIONS, Surplus::Closed).await
+}
+
+async fn start_with_limit(
+    answers: usize,
+    limit: usize,
+    surplus: Surplus,
+) -> anyhow::Result<(Arc<Shop>, SocketAddr, JoinSet<()>)> {
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     let (connections, charges, exports) = Default::default();
     let shop = Arc::new(Shop { connections, charges, answers: Semaphore::new(answers), exports });
     let (address, serving, mut task) = (listener.local_addr()?, Arc::clone(&shop), JoinSet::new());
     task.spawn(async move {
-        let mut connections = JoinSet::new();
+        let (mut connections, mut unread) = (JoinSet::new(), Vec::new());
         while let Ok((stream, _)) = listener.accept().await {
-            if serving.connections.fetch_add(1, Ordering::SeqCst) < MAX_CONNECTIONS {
+            if serving.connections.fetch_add(1, Ordering::SeqCst) < limit {
                 connections.spawn(serve(stream, Arc::clone(&serving)));
+            } else if matches!(surplus, Surplus::Unread) {
+                unread.push(stream);
             }
         }
     });
@@ -143,6 +161,19 @@ async fn payments_wait_for_a_place_if_the_upstream_refuses_further_connections()
     };
     tokio::try_join!(try_join_all((0..2 * ROOM).map(|key| pay(&gateway, key))), answer)?;
     ensure!(shop.charges.load(Ordering::SeqCst) == 2 * ROOM);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn payments_share_the_only_connection_that_an_upstream_accepts() -> anyhow::Result<()> {
+    for surplus in [Surplus::Closed, Surplus::Unread] {
+        let (place, (shop, address, _task)) = (TestFolder::new()?, start_with_limit(ROOM, 1, surplus).await?);
+        let gateway = Gateway::configured(&place, &file(address, "http2 = true\nretry.attempts = 1"), &[]).await?;
+        let mut events = get(&gateway, "/events").await?;
+        tokio::time::timeout(DEADLINE, events.read_u8()).await??;
+        try_join_all((0..ROOM).map(|key| pay(&gateway, key))).await.with_context(|| format!("{surplus:?}"))?;
+        ensure!(shop.charges.load(Ordering::SeqCst) == ROOM);
+    }
     Ok(())
 }
 

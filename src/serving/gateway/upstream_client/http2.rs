@@ -4,7 +4,8 @@
 //! Streams of one connection share its fate. The HTTP library closes a connection on which too many small frames are
 //! unread, and its own pool holds a request back, unnoticed, while the connection is full. Either would leave the outcome
 //! of a payment unknown because of another caller's download. A connection for each payment would exceed the limit of
-//! connections that some upstreams have.
+//! connections that some upstreams have. While an upstream accepts no further connection, both kinds share those that it has
+//! accepted: otherwise one open stream would keep every payment out.
 
 use std::collections::HashMap;
 use std::error::Error;
@@ -53,24 +54,29 @@ pub(super) struct Http2Client {
     idle_timeout: Duration,
     /// False if no connection may be idle. Each request then opens its own.
     shares: bool,
-    pools: Arc<Mutex<HashMap<PoolKey, Pool>>>,
+    pools: Arc<Mutex<HashMap<Authority, Pool>>>,
 }
 
 /// `None` once the connection has ended.
 type Driver = Option<http2::Connection<TokioIo<Box<dyn Socket>>, AnyBody, TokioExecutor>>;
-type PoolKey = (Authority, Option<Granted>);
-/// All requests that find no room wait for one new connection, and share its failure.
+type Kind = Option<Granted>;
+/// All requests of a kind that find no room wait for one new connection, and share its failure.
 type Opening = Shared<BoxFuture<'static, Result<Weak<Connection>, Arc<BoxError>>>>;
 
 #[derive(Default)]
 struct Pool {
     connections: Vec<Arc<Connection>>,
-    opening: Option<Opening>,
+    openings: HashMap<Kind, Opening>,
+    /// Whether the last opening has failed. Requests then take any place, and do not wait for the next one.
+    is_refused: bool,
     /// Wakes one request for which the upstream has refused a further connection.
     freed: Arc<Notify>,
 }
 
 struct Connection {
+    kind: Kind,
+    /// Whether the upstream has stated its limit of streams before the first request.
+    has_greeted: bool,
     sender: SendRequest<AnyBody>,
     /// A task of its own polls it. Only it knows the upstream's limit.
     driver: Arc<Mutex<Driver>>,
@@ -108,9 +114,10 @@ impl Http2Client {
     ) -> Result<Response<AnyBody>, SendError> {
         let target = request.uri().clone();
         let authority = target.authority().ok_or_else(|| SendError::Connect("the target has no address".into()))?;
-        let key = (authority.clone(), request.extensions().get().copied());
+        let kind = request.extensions().get().copied();
         loop {
-            let (stream, is_new) = match select(pin!(self.stream(&key, &target, limit)), &mut lease_expiry).await {
+            let place = pin!(self.stream(authority, kind, &target, limit));
+            let (stream, is_new) = match select(place, &mut lease_expiry).await {
                 Either::Left((stream, _)) => stream?,
                 Either::Right(_) => return Err(SendError::LeaseExpired),
             };
@@ -134,22 +141,37 @@ impl Http2Client {
     }
 
     /// Returns a place on a connection, and whether the request has waited for a new connection.
-    async fn stream(&self, key: &PoolKey, target: &Uri, limit: Duration) -> Result<(Stream, bool), SendError> {
+    async fn stream(
+        &self,
+        authority: &Authority,
+        kind: Kind,
+        target: &Uri,
+        limit: Duration,
+    ) -> Result<(Stream, bool), SendError> {
         if !self.shares {
-            let connection = self.connect(target).await.map_err(SendError::Connect)?;
+            let connection = self.connect(kind, target).await.map_err(SendError::Connect)?;
             return Ok((Stream::begin(&connection, &Arc::default()), true));
         }
         let (begun, mut is_new, mut refusal) = (monotonic(), false, None);
         loop {
             let awaited = {
                 let mut pools = lock(&self.pools);
-                let Pool { connections, opening, freed } = pools.entry(key.clone()).or_default();
+                let Pool { connections, openings, is_refused, freed } = pools.entry(authority.clone()).or_default();
                 connections.retain(|connection| connection.is_usable(self.idle_timeout));
-                if let Some(connection) = connections.iter().find(|connection| connection.has_room()) {
-                    return Ok((Stream::begin(connection, freed), is_new));
+                let mut with_room = connections.iter().filter(|connection| connection.has_room());
+                if let Some(own) = with_room.clone().find(|connection| connection.kind == kind) {
+                    return Ok((Stream::begin(own, freed), is_new));
+                }
+                let mut opening = || {
+                    openings.entry(kind).or_insert_with(|| self.open(authority.clone(), kind, target.clone())).clone()
+                };
+                if *is_refused && let Some(other) = with_room.next() {
+                    // The kinds are apart again as soon as the upstream accepts a connection.
+                    drop(opening());
+                    return Ok((Stream::begin(other, freed), false));
                 }
                 match refusal.take() {
-                    None => Either::Left(opening.get_or_insert_with(|| self.open(key.clone(), target.clone())).clone()),
+                    None => Either::Left(opening()),
                     Some(error) if connections.is_empty() => {
                         // No stream is left whose end would wake them.
                         freed.notify_waiters();
@@ -172,15 +194,16 @@ impl Http2Client {
     }
 
     /// Adds a connection to a pool in the background, and removes it when it has been idle for too long.
-    fn open(&self, key: PoolKey, target: Uri) -> Opening {
-        let (client, pools, own_key) = (self.clone(), Arc::downgrade(&self.pools), key.clone());
+    fn open(&self, authority: Authority, kind: Kind, target: Uri) -> Opening {
+        let (client, pools, own_authority) = (self.clone(), Arc::downgrade(&self.pools), authority.clone());
         let opening = async move {
-            let connected = client.connect(&target).await;
+            let connected = client.connect(kind, &target).await;
             let mut pools = lock(&client.pools);
-            let pool = pools.entry(own_key).or_default();
-            pool.opening = None;
-            pool.connections.extend(connected.as_ref().ok().cloned());
-            connected.map(|connection| Arc::downgrade(&connection)).map_err(Arc::new)
+            let pool = pools.entry(own_authority).or_default();
+            let added = connected.and_then(|connection| pool.add(connection));
+            pool.openings.remove(&kind);
+            pool.is_refused = added.is_err();
+            added.map_err(Arc::new)
         };
         let (opening, idle_timeout) = (opening.boxed().shared(), self.idle_timeout);
         let opened = opening.clone();
@@ -189,7 +212,7 @@ impl Http2Client {
             while connection.strong_count() > 0 {
                 tokio::time::sleep(idle_timeout.max(SETTINGS_WAIT)).await;
                 let Some(pools) = pools.upgrade() else { return };
-                if let Some(pool) = lock(&pools).get_mut(&key) {
+                if let Some(pool) = lock(&pools).get_mut(&authority) {
                     pool.connections.retain(|connection| connection.is_usable(idle_timeout));
                 }
             }
@@ -197,7 +220,7 @@ impl Http2Client {
         opening
     }
 
-    async fn connect(&self, target: &Uri) -> Result<Arc<Connection>, BoxError> {
+    async fn connect(&self, kind: Kind, target: &Uri) -> Result<Arc<Connection>, BoxError> {
         let socket = self.connector.connect(target, ALPN_HTTP2).await?;
         let handshake = Builder::new(TokioExecutor::new())
             .timer(TokioTimer::new())
@@ -231,6 +254,8 @@ impl Http2Client {
             return Err("the upstream accepts no request on a new connection".into());
         }
         Ok(Arc::new(Connection {
+            kind,
+            has_greeted: limit() != ASSUMED_STREAMS,
             sender,
             driver,
             usage: Mutex::new(Usage { streams: 0, last_ended: monotonic().plus(SETTINGS_WAIT) }),
@@ -241,6 +266,20 @@ impl Http2Client {
 impl std::fmt::Debug for Http2Client {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Http2Client").finish_non_exhaustive()
+    }
+}
+
+impl Pool {
+    /// Refuses a silent connection to an upstream that greets. It is in the queue of a listener that is at its limit, and a
+    /// payment that is written there would time out with an unknown outcome.
+    fn add(&mut self, connection: Arc<Connection>) -> Result<Weak<Connection>, BoxError> {
+        let greets = self.connections.iter().any(|other| other.has_greeted && !other.sender.is_closed());
+        if greets && !connection.has_greeted {
+            return Err("the upstream has not accepted a further connection".into());
+        }
+        let added = Arc::downgrade(&connection);
+        self.connections.push(connection);
+        Ok(added)
     }
 }
 
