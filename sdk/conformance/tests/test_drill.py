@@ -66,8 +66,8 @@ class Drill(unittest.IsolatedAsyncioTestCase):
         case = request.header("conformance-case") or ""
         self.effects[case] += 1
         await asyncio.sleep(WORK_S if case.startswith("slow") else 0)
-        if case == "authenticates" and not request.header("authorization"):
-            case = "401"
+        if not request.header("authorization"):
+            case = {"authenticates": "401", "public with a required header": "422"}.get(case, case)
         lines = f"location: /moved\r\ncontent-length: {len(SECRET)}\r\nconnection: close\r\n"
         if case == "slow and cancelled" and self.effects[case] == 3:
             lines += "holdfast-disposition: released\r\n"
@@ -165,6 +165,11 @@ class Drill(unittest.IsolatedAsyncioTestCase):
         report = await self.drill("public login page", port, "POST /v1/payouts", "--yes")
         self.assertEqual(report.exit, 0, report.printed)
         self.assertIn("no-auth", report.steps("skipped"))
+
+    async def test_a_required_header_that_is_named_like_a_credential_fails_nothing(self) -> None:
+        report = await self.drill("public with a required header", await self.gateway(""), "POST /v1/payouts", "--yes")
+        self.assertEqual(report.exit, 0, report.printed)
+        self.assertIn("only called invalid", report.printed)
 
     async def test_each_mistake_is_found_with_its_cause(self) -> None:
         named, catch_all = await self.gateway("endpoint_by_path = true"), await self.gateway("")

@@ -240,6 +240,13 @@ impl<'a> Trial<'a> {
         if has_failed(&fresh) {
             return Err(NOT_SHOWN);
         }
+        // The names of credentials are a guess, which also removes a required header such as `X-Checkout-Session`.
+        if matches!(fresh.status.as_u16(), 400 | 422) {
+            return Err(NotPassed::Skipped(
+                "not shown: such a caller gets the stored response, but a new request of it is only called invalid. If \
+                 the service authenticates, see docs/guides/scopes.md",
+            ));
+        }
         Err(UNSCOPED.after(format!(
             "a caller without credentials GOT THE STORED RESPONSE, although with a new key it gets {fresh}"
         )))
