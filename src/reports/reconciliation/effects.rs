@@ -303,7 +303,9 @@ impl Content {
             return Err(format!("the header lacks `{scope_column}`: check --scope-column"));
         }
         self.selection.survey(cells, &self.names);
-        self.failed.add_kept(&id, self.selection.may_be_step(cells));
+        if let Some(shows_success) = self.selection.shows_success(cells) {
+            self.failed.add_kept(&id, shows_success);
+        }
         let effect = self.effect([&key, &id, &status, &body, &scope.unwrap_or_default()])?;
         timed.map(|()| Some(effect))
     }

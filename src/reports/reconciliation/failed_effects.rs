@@ -18,53 +18,74 @@ const ADVICE: &str = "To leave out those that have failed, name their ids: --ski
 /// Digests of the ids of effects. Ten million kept ones take 80 MB.
 #[derive(Debug, Default)]
 pub(super) struct FailedEffects {
-    /// Those with a kept row that does not plainly show a success.
-    kept: Vec<u64>,
+    /// Those with a kept row that plainly shows a success.
+    successes: Vec<u64>,
+    /// Those with another kept row.
+    steps: Vec<u64>,
+    /// Failures that no success follows.
     failed: BTreeMap<u64, Failure>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Failure {
+    /// Cut for display, so long ids may be equal.
     id: Box<str>,
+    digest: u64,
     /// No kept row of its effect follows it in the file.
     is_last: bool,
 }
 
 impl FailedEffects {
-    pub(super) fn add_kept(&mut self, id: &str, may_be_step: bool) {
+    pub(super) fn add_kept(&mut self, id: &str, shows_success: bool) {
         let digest = digest(id);
-        self.kept.extend(may_be_step.then_some(digest));
+        if shows_success {
+            self.successes.push(digest);
+            self.failed.remove(&digest);
+            return;
+        }
+        self.steps.push(digest);
         if let Some(failure) = self.failed.get_mut(&digest) {
             failure.is_last = false;
         }
     }
 
     pub(super) fn add_failed(&mut self, id: &str) {
-        self.failed.insert(digest(id), Failure { id: excerpt(id).into(), is_last: true });
+        let digest = digest(id);
+        self.failed.insert(digest, Failure { id: excerpt(id).into(), digest, is_last: true });
     }
 
-    /// Names the kept effects that end with a failure.
+    /// Names the kept effects that end with a failure, and have never shown a success.
     pub(super) fn contradiction(&self) -> Option<String> {
-        let ids = self.list(|failure| failure.is_last)?;
+        let ids = list(&self.contradicted())?;
         Some(format!(
-            "a failed row follows a kept one in {ids}. {ADVICE}. If the newest row is first, reverse the rows"
+            "a failed row follows a kept one in {ids}. {ADVICE}. If the newest row is first, reverse the rows. If a \
+             payment has succeeded all the same, delete its failed rows"
         ))
     }
 
-    /// Names those that go on after a failure. That is a second try, unless the newest row of the file is first.
+    /// Names the others with both kinds of rows. They may be a second try, or a payment whose cancellation was rejected.
     pub(super) fn warning(&self) -> Option<String> {
-        let ids = self.list(|failure| !failure.is_last)?;
-        Some(format!("A kept row follows a failed one, and counts as a successful second try, in {ids}. {ADVICE}."))
+        let both = &self.failed_among(&self.steps) | &self.failed_among(&self.successes);
+        let ids = list(&(&both - &self.contradicted()))?;
+        Some(format!("Despite a failed row, a kept one counts as a success in {ids}. {ADVICE}."))
     }
 
-    /// Such as `2 effects: "ch_1", "ch_7"`.
-    fn list(&self, is_wanted: fn(&&Failure) -> bool) -> Option<String> {
-        let failures = self.kept.iter().filter_map(|digest| self.failed.get(digest)).filter(is_wanted);
-        let ids: BTreeSet<&str> = failures.map(|failure| &*failure.id).collect();
-        let shown: Vec<&str> = ids.iter().copied().take(limits::MAX_SHOWN_VALUES).collect();
-        let more = if shown.len() < ids.len() { " and others" } else { "" };
-        (!ids.is_empty()).then(|| format!("{}: {}{more}", amount(ids.len() as u64, "effect"), shown.join(", ")))
+    fn contradicted(&self) -> BTreeSet<&Failure> {
+        let mut unpaid = &self.failed_among(&self.steps) - &self.failed_among(&self.successes);
+        unpaid.retain(|failure| failure.is_last);
+        unpaid
     }
+
+    fn failed_among(&self, kept: &[u64]) -> BTreeSet<&Failure> {
+        kept.iter().filter_map(|digest| self.failed.get(digest)).collect()
+    }
+}
+
+/// Such as `2 effects: "ch_1", "ch_7"`.
+fn list(failures: &BTreeSet<&Failure>) -> Option<String> {
+    let shown: Vec<&str> = failures.iter().map(|failure| &*failure.id).take(limits::MAX_SHOWN_VALUES).collect();
+    let more = if shown.len() < failures.len() { " and others" } else { "" };
+    (!shown.is_empty()).then(|| format!("{}: {}{more}", amount(failures.len() as u64, "effect"), shown.join(", ")))
 }
 
 fn digest(id: &str) -> u64 {

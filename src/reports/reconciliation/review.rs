@@ -11,7 +11,7 @@ use crate::reports::governance::Document;
 pub(crate) struct Review {
     /// Reasons not to use it.
     pub(crate) problems: Vec<String>,
-    /// The last row of a kept effect is a failure. That stops `--seal`, which is final at once. A plan only warns, because it
+    /// A kept effect ends with a failure, and shows no success. That stops `--seal`, which is final at once. A plan only warns, because it
     /// can be read before it is applied.
     pub(crate) contradiction: Option<String>,
     pub(crate) notes: Vec<String>,

@@ -155,12 +155,13 @@ impl Selection {
         })
     }
 
-    /// Whether a kept row may be a mere step of a payment whose failure is in a skipped row.
-    pub(super) fn may_be_step(&self, cells: &Cells<'_>) -> bool {
+    /// Whether a kept row plainly shows a success, and is no mere step of a payment whose failure is in a skipped row.
+    /// `None` if no row is skipped.
+    pub(super) fn shows_success(&self, cells: &Cells<'_>) -> Option<bool> {
         let mut names =
             self.columns.iter().filter(|(_, column)| !column.skip.is_empty()).map(|(name, _)| name).peekable();
         let value = |name: &String| cells.text(name).ok().flatten().unwrap_or_default().to_lowercase();
-        names.peek().is_some() && !names.any(|name| SUCCESS_VALUES.contains(&value(name).as_str()))
+        names.peek().is_some().then(|| names.any(|name| SUCCESS_VALUES.contains(&value(name).as_str())))
     }
 
     /// Counts the values of an effect's row in the columns that are not `ids`. A status under an unknown name then
@@ -302,12 +303,12 @@ fn is_status(name: &str) -> bool {
 }
 
 /// Judges a value in lower case. A missed failure is sealed as paid for good, while a false alarm costs one `--keep`. So a
-/// stem counts wherever it stands, unless the whole value denies it or names a fee.
+/// stem counts wherever it stands, unless a value of two words denies it or names a fee. `cancelled_no_fee` is a failure.
 fn is_failure(column: &str, value: &str) -> bool {
     match Vec::from_iter(value.split([' ', '_', '-'])).as_slice() {
         // `NO` is also a country.
         ["no"] => column != "state",
-        ["no" | "not" | "without", _] | [.., "fee" | "fees"] => false,
+        ["no" | "not" | "without", _] | [_, "fee" | "fees"] => false,
         _ => FAILURE_VALUES.contains(&value) || FAILURE_STEMS.iter().any(|stem| value.contains(stem)),
     }
 }
