@@ -102,8 +102,6 @@ func (g *Grant) complete(ctx context.Context, envelope *pb.Envelope) completion 
 func (e *Execution) record(envelope *pb.Envelope, timeout time.Duration) completion {
 	close(e.ended)
 	e.renewal.setLimit(completionLimit)
-	// A goroutine of the handler may still be waiting for the request's body.
-	e.renewal.resume()
 	// The application may reuse its buffer while the retries go on.
 	envelope.Body = bytes.Clone(envelope.Body)
 	result := make(chan completion, 1)

@@ -79,7 +79,7 @@ func (x *exchange) observeHTTP(w http.ResponseWriter, r *http.Request, next http
 	s := x.newShadow()
 	tee(r, s.receive)
 	s.run(func() Disposition {
-		watched := newObservedWriter(x, x.watchUpload(r, nil), wrapper{w, r.Context()})
+		watched := newObservedWriter(x, watchUpload(r), wrapper{w, r.Context()})
 		defer x.m.responses.Free(&watched.share)
 		next.ServeHTTP(watched, r)
 		return watched.disposition()
@@ -117,7 +117,7 @@ func (x *exchange) protectHTTP(w http.ResponseWriter, r *http.Request, next http
 		defer cancel()
 		var rest *upload
 		if len(body.bytes) > x.MaxRequestBytes {
-			rest = x.watchUpload(r, execution)
+			rest = watchUpload(r)
 		}
 		recorder := newRecorder(x, execution, rest, wrapper{w, ctx})
 		execution.run(ctx, func(ctx context.Context) {

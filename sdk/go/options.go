@@ -66,8 +66,7 @@ type Options struct {
 	Wait time.Duration
 	// WorkLimit is for how long the lease of an execution is extended. Default: 5 min.
 	WorkLimit time.Duration
-	// ReadTimeout limits the arrival of the compared part of a request body. While a handler has waited for longer than
-	// this for the rest, its lease is not extended. Default: 30 s.
+	// ReadTimeout limits the arrival of the compared part of a request body. Default: 30 s.
 	ReadTimeout time.Duration
 	// RecordTimeout is how long a caller waits until its response is stored. Default: 5 s.
 	RecordTimeout time.Duration

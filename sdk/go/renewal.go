@@ -18,14 +18,11 @@ type renewal struct {
 	limit   atomic.Pointer[time.Time]
 	stop    context.CancelFunc
 	stopped chan struct{} // Closed when no extension is in flight any more.
-
-	pausesAt atomic.Pointer[time.Time] // Nil unless the handler waits for its request's body.
-	resumed  chan struct{}
 }
 
 func renew(grant *Grant, limit time.Duration) *renewal {
 	ctx, stop := context.WithCancel(grant.client.cluster.Context())
-	r := &renewal{grant: grant, stop: stop, stopped: make(chan struct{}), resumed: make(chan struct{}, 1)}
+	r := &renewal{grant: grant, stop: stop, stopped: make(chan struct{})}
 	r.setLimit(limit)
 	go r.run(ctx)
 	return r
@@ -34,33 +31,6 @@ func renew(grant *Grant, limit time.Duration) *renewal {
 func (r *renewal) setLimit(limit time.Duration) { r.limit.Store(new(time.Now().Add(limit))) }
 
 func (r *renewal) left() time.Duration { return time.Until(*r.limit.Load()) }
-
-// pauseAfter suspends the extensions from this time on, until resume is called.
-func (r *renewal) pauseAfter(wait time.Duration) { r.pausesAt.Store(new(time.Now().Add(wait))) }
-
-func (r *renewal) resume() {
-	r.pausesAt.Store(nil)
-	select {
-	case r.resumed <- struct{}{}:
-	default:
-	}
-}
-
-func (r *renewal) isPaused() bool {
-	at := r.pausesAt.Load()
-	return at != nil && time.Now().After(*at)
-}
-
-// awaitResumption returns false if ctx ends first.
-func (r *renewal) awaitResumption(ctx context.Context) bool {
-	for r.isPaused() && ctx.Err() == nil {
-		select {
-		case <-r.resumed:
-		case <-ctx.Done():
-		}
-	}
-	return ctx.Err() == nil
-}
 
 func (r *renewal) run(ctx context.Context) {
 	defer close(r.stopped)
@@ -74,7 +44,7 @@ func (r *renewal) run(ctx context.Context) {
 				pause /= 3
 			}
 		}
-		if !retry.Sleep(ctx, max(pause, minRenewalPause)) || !r.awaitResumption(ctx) || r.left() <= 0 {
+		if !retry.Sleep(ctx, max(pause, minRenewalPause)) || r.left() <= 0 {
 			return
 		}
 	}
@@ -93,7 +63,7 @@ func (r *renewal) endWith(ctx context.Context, lease time.Duration) error {
 
 // extendToLimit makes the lease last for work that may continue, even if this process ends.
 func (r *renewal) extendToLimit(ctx context.Context) {
-	if lease := min(r.left(), maxLease); lease > max(r.grant.Remaining(), minLease) && !r.isPaused() {
+	if lease := min(r.left(), maxLease); lease > max(r.grant.Remaining(), minLease) {
 		if err := r.endWith(ctx, lease); err != nil && err != ErrStale {
 			r.grant.client.log.Warn("the lease of an unfinished execution was not extended", "error", err)
 		}

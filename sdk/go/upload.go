@@ -7,35 +7,27 @@ import (
 	"net"
 	"net/http"
 	"sync/atomic"
-	"time"
 )
 
-// upload is a request body that can still break or stall while the handler runs, because only its compared part was
+// upload is a request body that can still break while the handler runs, because only its compared part was
 // buffered. A nil upload stands for a body that has arrived whole.
 type upload struct {
 	io.ReadCloser
-	caller    context.Context
-	execution *Execution // Nil if the request is only observed.
-	patience  time.Duration
-	failure   atomic.Pointer[error]
+	caller  context.Context
+	failure atomic.Pointer[error]
 }
 
 // watchUpload replaces the body of r. It needs the caller's own context in r.
-func (x *exchange) watchUpload(r *http.Request, execution *Execution) *upload {
+func watchUpload(r *http.Request) *upload {
 	if !hasBody(r) {
 		return nil
 	}
-	u := &upload{ReadCloser: r.Body, caller: r.Context(), execution: execution, patience: x.ReadTimeout}
+	u := &upload{ReadCloser: r.Body, caller: r.Context()}
 	r.Body = u
 	return u
 }
 
 func (u *upload) Read(p []byte) (int, error) {
-	// A caller that has vanished would lock its key until the work limit. One that only pauses must not be cut off.
-	if e := u.execution; e != nil && !e.hasEnded() {
-		e.renewal.pauseAfter(u.patience)
-		defer e.renewal.resume()
-	}
 	n, err := u.ReadCloser.Read(p)
 	if err != nil && err != io.EOF && !errors.Is(err, http.ErrBodyReadAfterClose) {
 		u.failure.CompareAndSwap(nil, new(err))

@@ -2,7 +2,6 @@ package integration
 
 import (
 	"bufio"
-	"context"
 	"fmt"
 	"io"
 	"net"
@@ -18,7 +17,6 @@ import (
 
 	"holdfast.invalid/holdfast"
 	"holdfast.invalid/holdfast/holdfastgin"
-	pb "holdfast.invalid/holdfast/holdfastv1"
 	"holdfast.invalid/holdfast/internal/check"
 )
 
@@ -172,46 +170,32 @@ func TestABrokenBodyIsObservedAsAFailure(t *testing.T) {
 	check.Equal(t, check.Receive(t, events).Verdict, holdfast.Released)
 }
 
-func TestAStalledUploadLosesItsLeaseAndIsStoredIfItEnds(t *testing.T) {
+// Otherwise its retry would run, and the rest of the first body would then have a second effect without a flag.
+func TestAPausedUploadKeepsItsLease(t *testing.T) {
 	t.Parallel()
-	client := store.Client(t)
-	options := holdfast.Options{MaxRequestBytes: comparedBytes, Lease: 2 * time.Second, ReadTimeout: time.Second}
-	address := serve(t, protection(client, options).Handler(importer(400))) + "/held"
-	stalled := beginUpload(t, address)
-	awaitState(t, client, "k", pb.KeyState_KEY_STATE_OUTCOME_UNKNOWN)
-	io.WriteString(stalled, file[len(file)/2:])
-	check.Equal(t, stalled.answer(), "200 executed")
-	check.Equal(t, send(wholeUpload(address)), "409 replay-unavailable")
-}
-
-// stallUpload returns when an extension was left out, and the lease has this time left.
-func stallUpload(t *testing.T, client *holdfast.Client) (_ upload, _ *holdfast.Execution, left time.Duration) {
+	const lease = 2 * time.Second
 	executions := make(chan *holdfast.Execution, 1)
-	options := holdfast.Options{MaxRequestBytes: comparedBytes, Lease: 6 * time.Second, ReadTimeout: time.Second}
-	stalled := beginUpload(t, serve(t, protection(client, options).Handler(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+	options := holdfast.Options{MaxRequestBytes: comparedBytes, Lease: lease, ReadTimeout: lease / 2}
+	paused := beginUpload(t, serve(t, protection(store.Client(t), options).Handler(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		executions <- holdfast.FromContext(r.Context())
 		importer(400)(w, r)
-		<-t.Context().Done()
 	}))))
-	// The extension is due with 4 s left.
-	e, left := check.Receive(t, executions), 3500*time.Millisecond
-	check.Eventually(t, func() bool { return e.Remaining() < left })
-	return stalled, e, left
+	e := check.Receive(t, executions)
+	twoLeases := time.Now().Add(2 * lease)
+	check.Eventually(t, func() bool { return e.Remaining() == 0 || e.Remaining() > time.Until(twoLeases) })
+	check.Equal(t, e.Remaining() > 0, true)
+	io.WriteString(paused, file[len(file)/2:])
+	check.Equal(t, paused.answer(), "200 executed")
 }
 
-func TestAnUploadThatGoesOnInTimeKeepsItsLease(t *testing.T) {
+func TestTheReadTimeoutOfTheServerEndsAStalledUpload(t *testing.T) {
 	t.Parallel()
-	stalled, e, left := stallUpload(t, store.Client(t))
-	io.WriteString(stalled, file[len(file)/2:])
-	check.Eventually(t, func() bool { return e.Remaining() > left })
-}
-
-func TestAShutdownDoesNotExtendTheLeaseOfAStalledUpload(t *testing.T) {
-	t.Parallel()
-	client := store.Client(t)
-	_, e, left := stallUpload(t, client)
-	ended, cancel := context.WithCancel(t.Context())
-	cancel()
-	client.Shutdown(ended)
-	check.Equal(t, e.Remaining() < left, true)
+	options := holdfast.Options{MaxRequestBytes: comparedBytes, Lease: time.Hour}
+	protected := protection(store.Client(t), options).Handler(importer(400))
+	impatient := httptest.NewUnstartedServer(protected)
+	impatient.Config.ReadTimeout = 2 * time.Second
+	impatient.Start()
+	defer impatient.Close()
+	check.Equal(t, beginUpload(t, impatient.URL).answer(), "400 released")
+	check.Equal(t, send(wholeUpload(serve(t, protected))), "200 executed flagged: true")
 }

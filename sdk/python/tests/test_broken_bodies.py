@@ -2,10 +2,10 @@
 
 import contextlib
 import http.client
-import io
 import json
 import socket
 import threading
+import time
 from collections.abc import Callable, Generator, Iterator
 from typing import Any
 
@@ -20,22 +20,18 @@ from django.http import HttpResponse
 from django.test import override_settings
 from django.urls import path
 from fastapi import FastAPI, Request, Response
-from simulation import Simulation, grant, in_turn, reply
 from starlette.requests import ClientDisconnect
 from support import LIMIT, eventually, state_of
 from werkzeug.exceptions import ClientDisconnected
 
 from holdfast_client import AsyncClient, Client, Execution, Rules, asgi, current_execution
-from holdfast_client._core.grant import KeepAlive
-from holdfast_client._http.blocking import Input
-from holdfast_client._http.upload import Upload
 from holdfast_client.flask import protect
 from holdfast_client.model import Disposition
 
 BODY = json.dumps({"photo": "x" * 200_000}).encode()
 HEAD = f"POST / HTTP/1.1\r\nhost: shop\r\nidempotency-key: k\r\ncontent-length: {len(BODY)}\r\n\r\n".encode()
 PART = 50_000
-LEASE = 0.9
+LEASE = 2.0
 
 
 class Importer:
@@ -205,43 +201,12 @@ def test_the_response_after_a_read_that_has_timed_out_is_not_stored(serve: Serve
         assert answer_on(connection) == (400, "released")
 
 
-def test_a_stalled_upload_loses_its_lease_and_its_late_outcome_is_stored(serve: Serve, client: Client) -> None:
-    importer = serve(request_limit=0.5, lease=LEASE)
+def test_a_paused_upload_keeps_its_lease(serve: Serve) -> None:
+    """Otherwise its retry would run, and the rest of the first body would then have a second effect without a flag."""
+    importer = serve(request_limit=LEASE / 2, lease=LEASE)
     with importer.upload_part() as connection:
-        eventually(lambda: state_of(client, "k") == "lapsed")
+        execution, two_leases = importer.executions[0], time.monotonic() + 2 * LEASE
+        eventually(lambda: not 0 < execution.remaining() <= two_leases - time.monotonic())
+        assert execution.remaining() > 0
         connection.sendall(BODY[PART:])
         assert answer_on(connection) == (201, "executed")
-    assert state_of(client, "k") == "completed"
-
-
-def watched_upload() -> tuple[Simulation, Upload]:
-    """An execution with a lease of 30 s, which is extended every 10 s, and a `request_limit` of 25 s."""
-    world = Simulation(in_turn(reply(grant()), reply({"outcome": "extended", "lease_ms": 30_000})))
-    upload = Upload(world.now, 25)
-    upload.on_progress = KeepAlive(world.started(), 300, upload.is_stalled).resume
-    world.sends.clear()
-    return world, upload
-
-
-def test_the_lease_is_extended_again_when_a_stalled_upload_goes_on() -> None:
-    world, upload = watched_upload()
-    upload.begin_read()
-    world.advance(45)
-    assert len(world.sends) == 2
-    upload.end_read("bytes")
-    world.advance(1)
-    assert len(world.sends) == 3
-    # The handler works, and does not wait for the body.
-    world.advance(60)
-    assert len(world.sends) == 9
-
-
-def test_one_long_read_of_a_slow_upload_keeps_the_lease() -> None:
-    def read_slowly(size: int) -> bytes:
-        world.advance(size / 1000)
-        return bytes(size)
-
-    world, upload = watched_upload()
-    body = Input(read_slowly, 105_000)
-    body.upload = upload
-    assert (len(io.BufferedReader(body).read(105_000)), len(world.sends)) == (105_000, 10)

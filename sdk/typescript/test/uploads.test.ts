@@ -5,7 +5,7 @@ import { once } from "node:events";
 import { type ClientRequest, type IncomingMessage, request } from "node:http";
 import { connect } from "node:http2";
 import { createRequire } from "node:module";
-import type { AddressInfo } from "node:net";
+import type { AddressInfo, Socket } from "node:net";
 import { text } from "node:stream/consumers";
 import { describe, test } from "node:test";
 import { getRequestListener } from "@hono/node-server";
@@ -152,34 +152,30 @@ describe("uploads", { concurrency: true }, () => {
       }
     });
 
-    test(`${name}: a stalled body loses its lease, and its late response is stored`, async () => {
+    // Otherwise its retry would run, and the rest of the first body would then have a second effect without a flag.
+    test(`${name}: a paused body keeps its lease`, async () => {
       const options = { requestLimitMs: 1000, rules: { leaseMs: LEASE_MS } };
-      const { upload, verdict, state } = await beginUpload(service, parse, options);
-      await eventually(async () => (await state()) === "lapsed");
-      upload.end(BODY.slice(HALF));
-      assert.deepEqual([await verdict, await state()], ["executed", "completed"]);
-    });
-
-    test(`${name}: a handler that does not wait for a stalled body keeps its lease`, async () => {
-      const [options, gate] = [{ requestLimitMs: 1000, rules: { leaseMs: LEASE_MS } }, deferred<number>()];
-      const { execution, verdict } = await beginUpload(service, () => gate.promise, options);
-      assert.ok(await isExtended(execution));
-      gate.resolve(201);
-      assert.equal(await verdict, "executed");
-    });
-
-    test(`${name}: the lease is extended again when a stalled body continues`, async () => {
-      const options = { requestLimitMs: 1000, rules: { leaseMs: 3600 } };
       const { upload, execution, verdict } = await beginUpload(service, parse, options);
-      // The first extension was due when 2,400 ms were left.
-      await eventually(() => execution.remainingMs < 2000);
-      upload.write("x");
-      await eventually(() => execution.remainingMs > 2000 || execution.remainingMs === 0);
-      assert.ok(execution.remainingMs > 0);
-      upload.end(BODY.slice(HALF + 1));
+      assert.ok(await isExtended(execution));
+      upload.end(BODY.slice(HALF));
       assert.equal(await verdict, "executed");
     });
   }
+
+  test("the timeout of a connection ends a stalled body, and the retry is flagged", async () => {
+    const sockets: Socket[] = [];
+    const service: Service = (options, handler) => {
+      const app = express5().use(forExpress.idempotency(client, options), async (req, res) => {
+        sockets.push(req.socket);
+        res.status(await handler(() => text(req))).end();
+      });
+      return serve(app);
+    };
+    const { verdict, retry } = await beginUpload(service, parse);
+    // As `server.timeout` does, but only for this connection.
+    sockets[0]?.setTimeout(100);
+    assert.deepEqual([await verdict, await retry()], ["released", [201, false, true]]);
+  });
 
   test("the errors of the frameworks' own parsers are not stored", async () => {
     const viaExpress: Service = (options, handler) => {

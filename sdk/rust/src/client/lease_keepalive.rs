@@ -17,17 +17,7 @@ const MAX_LEASE: Duration = Duration::from_secs(3_600);
 /// Runs `work` and extends the lease until it is done, but no longer than `until`. Work that exceeds this limit loses
 /// its key, like that of a failed process.
 pub(crate) async fn with_keepalive<T>(grant: &Grant, until: Moment, work: impl Future<Output = T>) -> T {
-    with_keepalive_unless(grant, until, || false, work).await
-}
-
-/// Like [`with_keepalive`], but extends nothing while `is_stalled` returns true.
-pub(crate) async fn with_keepalive_unless<T>(
-    grant: &Grant,
-    until: Moment,
-    is_stalled: impl Fn() -> bool,
-    work: impl Future<Output = T>,
-) -> T {
-    match select(pin!(work), pin!(keep_alive(grant, until, is_stalled))).await {
+    match select(pin!(work), pin!(keep_alive(grant, until))).await {
         Either::Left((done, _)) => done,
         Either::Right((never, _)) => match never {},
     }
@@ -45,17 +35,13 @@ pub(crate) async fn extend_to(grant: &Grant, lease: Duration) {
     }
 }
 
-async fn keep_alive(grant: &Grant, until: Moment, is_stalled: impl Fn() -> bool) -> std::convert::Infallible {
+async fn keep_alive(grant: &Grant, until: Moment) -> std::convert::Infallible {
     let lease = grant.lease();
     loop {
         // Extends the lease when a third of it has passed, which leaves time for two more tries and a slow response.
         tokio::time::sleep(grant.remaining().saturating_sub(lease.mul_f64(2.0 / 3.0))).await;
         if Moment::now() >= until {
             return std::future::pending().await;
-        }
-        if is_stalled() {
-            tokio::time::sleep(lease / 10).await;
-            continue;
         }
         match grant.extend(lease).await {
             Ok(Held::Done) => {}

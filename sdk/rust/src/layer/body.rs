@@ -2,10 +2,9 @@
 //! optional watch observes the data.
 
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
-use std::task::{Context, Poll, Wake, Waker, ready};
-use std::time::Duration;
+use std::task::{Context, Poll, ready};
 
 use bytes::{Buf as _, Bytes, BytesMut};
 use http::HeaderMap;
@@ -15,10 +14,7 @@ use tokio::sync::oneshot;
 use tonic::Code;
 
 use super::traffic::RequestDigest;
-use crate::client::clock::Moment;
 use crate::http::grpc;
-
-type PolledFrame<B> = Poll<Option<Result<Frame<<B as Body>::Data>, <B as Body>::Error>>>;
 
 /// A body that has passed the layer. Data, trailers and errors are those of the original body.
 pub struct LayerBody<B: Body> {
@@ -33,7 +29,7 @@ pub struct LayerBody<B: Body> {
 
 /// Observer of a body that is passed on.
 pub(super) enum BodyObserver {
-    /// Records whether a request continued after its compared part, and whether it has stalled, ended or broken off.
+    /// Records whether a request continued after its compared part, and whether it has ended or broken off.
     Request(Arc<RequestProgress>),
     /// Compares a request without a key with earlier ones.
     WithoutKey(Box<RequestDigest>),
@@ -49,22 +45,6 @@ pub(super) struct RequestProgress {
     continued: AtomicBool,
     complete: AtomicBool,
     broken: AtomicBool,
-    /// Since when the application has been waiting for more of the body.
-    waiting_since: Mutex<Option<Moment>>,
-}
-
-/// Ends the wait for a request's body when more of it arrives. A multipart parser reads ahead until the body is pending,
-/// and its handler may then work for long without another poll.
-struct ArrivalWaker {
-    progress: Arc<RequestProgress>,
-    task: Waker,
-}
-
-impl Wake for ArrivalWaker {
-    fn wake(self: Arc<Self>) {
-        self.progress.set_waiting(false);
-        self.task.wake_by_ref();
-    }
 }
 
 /// The copy of a request that was passed on.
@@ -155,11 +135,7 @@ impl<B: Body> Body for LayerBody<B> {
             return Poll::Ready(Some(Err(error)));
         }
         if let Some(rest) = &mut this.partly_buffered {
-            let polled = match &this.watch {
-                Some(BodyObserver::Request(progress)) => progress.poll(rest.as_mut(), context),
-                Some(_) | None => rest.as_mut().poll_frame(context),
-            };
-            match ready!(polled) {
+            match ready!(rest.as_mut().poll_frame(context)) {
                 Some(Ok(frame)) => {
                     let frame = frame.map_data(|mut data| data.copy_to_bytes(data.remaining()));
                     if let (Some(watch), Some(data)) = (&mut this.watch, frame.data_ref()) {
@@ -171,6 +147,9 @@ impl<B: Body> Body for LayerBody<B> {
                     return Poll::Ready(Some(Ok(frame)));
                 }
                 Some(Err(error)) => {
+                    if let Some(BodyObserver::Request(progress)) = &this.watch {
+                        progress.broken.store(true, Ordering::Release);
+                    }
                     (this.partly_buffered, this.watch) = (None, None);
                     return Poll::Ready(Some(Err(error)));
                 }
@@ -210,9 +189,6 @@ impl<B: Body> Body for LayerBody<B> {
 
 impl<B: Body> Drop for LayerBody<B> {
     fn drop(&mut self) {
-        if let Some(BodyObserver::Request(progress)) = &self.watch {
-            progress.set_waiting(false);
-        }
         // A server does not poll a body again after `is_end_stream` returned true, so its end is reported here.
         if self.is_over() {
             self.report_end(None);
@@ -295,29 +271,6 @@ impl RequestProgress {
     /// Returns true if the application got an error in place of the rest of the request.
     pub(super) fn is_broken(&self) -> bool {
         self.broken.load(Ordering::Acquire)
-    }
-
-    /// Returns true if the application has been waiting for the next part of the request for longer than `limit`.
-    pub(super) fn has_waited_for(&self, limit: Duration) -> bool {
-        let since = *self.waiting_since.lock().unwrap_or_else(PoisonError::into_inner);
-        since.is_some_and(|since| Moment::now().since(since) > limit)
-    }
-
-    /// Polls the rest of the request, and notes how that goes.
-    fn poll<B: Body>(self: &Arc<Self>, rest: Pin<&mut B>, context: &Context<'_>) -> PolledFrame<B> {
-        let waker = Waker::from(Arc::new(ArrivalWaker { progress: Arc::clone(self), task: context.waker().clone() }));
-        self.set_waiting(true);
-        let polled = rest.poll_frame(&mut Context::from_waker(&waker));
-        if let Poll::Ready(frame) = &polled {
-            self.set_waiting(false);
-            self.broken.fetch_or(matches!(frame, Some(Err(_))), Ordering::AcqRel);
-        }
-        polled
-    }
-
-    fn set_waiting(&self, is_waiting: bool) {
-        let mut since = self.waiting_since.lock().unwrap_or_else(PoisonError::into_inner);
-        *since = is_waiting.then(|| since.unwrap_or_else(Moment::now));
     }
 
     /// Records that the buffered part was already longer than the compared one.

@@ -22,7 +22,7 @@ use super::receivers::Delivery;
 use super::service::{Endpoint, OVERLOAD_RETRY_MS};
 use super::{Execution, Verdict, cookies, redirect};
 use crate::client::clock::Moment;
-use crate::client::lease_keepalive::with_keepalive_unless;
+use crate::client::lease_keepalive::with_keepalive;
 use crate::client::{Certainty, Error, Grant, Outcome, Replay, ReserveResponse, codes};
 use crate::http::{FailMode, Refusal, ResponseHeaders, Rules, Status, Stored, Unavailable, decode_envelope};
 use crate::keys::IdempotencyKey;
@@ -225,10 +225,8 @@ where
         });
         let execution = IS_EXECUTING.scope((), async { self.inner.call(self.request).await });
         let execution = AssertUnwindSafe(execution).catch_unwind();
-        // A caller that has silently gone would keep its key locked until the work limit. The request is not cut off, since
-        // its upload may only pause. The messages of a gRPC stream may be any time apart.
-        let is_stalled = || !self.endpoint.is_grpc && self.passed.has_waited_for(shared.request_limit);
-        match with_keepalive_unless(&grant, until, is_stalled, execution).await {
+        // Also while the rest of an upload stalls: a retry would run, and the handler could still get that rest.
+        match with_keepalive(&grant, until, execution).await {
             Ok(Ok(response)) => {
                 let Self { endpoint, input: question, unavailable, passed, .. } = self;
                 let executed = ExecutedRequest {

@@ -3,28 +3,25 @@
 import type { IncomingMessage } from "node:http";
 import type { Readable } from "node:stream";
 import type { Upload } from "../middleware/exchange.js";
-import { now } from "../platform/clock.js";
 
 export class NodeUpload implements Upload {
   hasFailed = false;
   readonly #req: IncomingMessage;
   /** The last read has found too few bytes, and none have come since. */
   #isDry = false;
-  #progressAt = now();
   #isCut = false;
 
   constructor(req: IncomingMessage & { stream?: Readable }) {
     this.#req = req;
     const { read, push, socket } = req;
     req.push = (chunk, encoding) => {
-      [this.#isDry, this.#progressAt] = [false, now()];
+      this.#isDry = false;
       return push.call(req, chunk, encoding);
     };
     req.read = (size) => {
       // A stream fills its own buffer with reads of no bytes.
       if (size === 0) return read.call(req, size);
       this.#noteRead();
-      if (!this.#isDry) this.#progressAt = now();
       const chunk = read.call(req, size);
       this.#isDry = chunk === null;
       return chunk;
@@ -37,10 +34,6 @@ export class NodeUpload implements Upload {
       this.hasFailed = this.#isWaiting() || (!isOwn && req.listenerCount("data") + req.listenerCount("readable") > 0);
       if (!isOwn) this.#watchLateReads(req.stream ? [] : [req, socket]);
     });
-  }
-
-  get waitingMs(): number {
-    return this.#isWaiting() ? now() - this.#progressAt : 0;
   }
 
   #isWaiting(): boolean {

@@ -87,7 +87,7 @@ export class WebExchange<Subject extends object> implements Exchange<Subject> {
 
   watchUpload(): Upload {
     const { raw, keptBody } = this.#framework;
-    return keptBody ? { hasFailed: false, waitingMs: 0 } : new WebUpload(raw);
+    return keptBody ? { hasFailed: false } : new WebUpload(raw);
   }
 
   pass(): void {

@@ -3,7 +3,6 @@
 
 import type { Upload } from "../middleware/exchange.js";
 import { IS_NODE } from "../platform/builtins.js";
-import { now } from "../platform/clock.js";
 
 const WHOLE_READS = ["arrayBuffer", "blob", "bytes", "formData", "json", "text"];
 
@@ -18,7 +17,6 @@ export function cloneOf(request: Request): Request {
 
 export class WebUpload implements Upload {
   hasFailed = false;
-  #waitingSince: number | undefined;
 
   constructor(request: Request) {
     const { body } = request;
@@ -33,10 +31,6 @@ export class WebUpload implements Upload {
     const unused = cloneOf(request).body;
     // If a version of Node.js clones in another way, a copy that stayed open would buffer the whole upload.
     unused?.cancel().catch(() => {});
-  }
-
-  get waitingMs(): number {
-    return this.#waitingSince === undefined ? 0 : now() - this.#waitingSince;
   }
 
   /** Other runtimes have native bodies, which a stream of this class would deprive of their known length. */
@@ -58,14 +52,10 @@ export class WebUpload implements Upload {
     const reader = body.getReader();
     let missingBytes = Number(headers.get("content-length"));
     const pull = async (controller: ReadableByteStreamController) => {
-      this.#waitingSince = now();
-      const { done, value } = await reader
-        .read()
-        .catch((error) => {
-          this.hasFailed = true;
-          throw error;
-        })
-        .finally(() => (this.#waitingSince = undefined));
+      const { done, value } = await reader.read().catch((error) => {
+        this.hasFailed = true;
+        throw error;
+      });
       missingBytes -= value?.length ?? 0;
       if (!done) return controller.enqueue(value as Uint8Array<ArrayBuffer>);
       // A server may end the body of a caller who has gone like a whole one.

@@ -30,19 +30,15 @@ export class Keepalive {
   #cancel: (() => void) | undefined;
   #isStopped = false;
   #extending: Promise<void> | undefined;
-  #isStalled: (() => boolean) | undefined;
 
-  /** @param isStalled While it returns true, the lease is not extended. */
-  constructor(grant: Grant, limitMs: number, isStalled?: () => boolean) {
+  constructor(grant: Grant, limitMs: number) {
     this.#grant = grant;
-    this.#isStalled = isStalled;
     this.until = now() + limitMs;
     this.#schedule(this.#dueInMs());
   }
 
-  /** Continues the extensions for `limitMs` from now, also if they had ended or the work has stalled. */
+  /** Continues the extensions for `limitMs` from now, also if they had ended. */
   renew(limitMs: number): void {
-    this.#isStalled = undefined;
     this.until = now() + limitMs;
     if (!this.#cancel && !this.#extending) this.#schedule(this.#dueInMs());
   }
@@ -94,11 +90,7 @@ export class Keepalive {
     if (this.#isStopped) return;
     this.#cancel = after(inMs, () => {
       this.#cancel = undefined;
-      if (now() >= this.until) return;
-      const { remainingMs } = this.#grant;
-      if (!this.#isStalled?.()) this.#extending = this.#extend();
-      // Work that continues just before the end of its lease still has to get an extension.
-      else if (remainingMs > 0) this.#schedule(Math.max(remainingMs / 10, MIN_EXTEND_PAUSE_MS));
+      if (now() < this.until) this.#extending = this.#extend();
     });
   }
 

@@ -54,8 +54,6 @@ export interface Exchange<Request> {
 export interface Upload {
   /** The body has broken off, and the application was reading it or has tried since. */
   readonly hasFailed: boolean;
-  /** For how long the application has been waiting for the next byte; 0 if it is not waiting. */
-  readonly waitingMs: number;
 }
 
 /** A handler in whose place something else, such as a timeout, has responded. */

@@ -19,7 +19,7 @@ import { mayFollowThrownStatus } from "./thrown-statuses.js";
 export class ProtectedRequest {
   readonly #context: RequestContext;
   readonly #search: KeySearch | undefined;
-  /** The body is longer than its buffered part, so the rest may still break or stall. */
+  /** The body is longer than its buffered part, so the rest may still break. */
   readonly #isUploading: boolean;
   #reserve: Reserve;
   #keepalive: Keepalive | undefined;
@@ -122,10 +122,7 @@ export class ProtectedRequest {
       return this.#context.refuse(refusal, undefined, isCallerGone ? "caller-gone" : refusal.code);
     }
     const upload = this.#isUploading ? exchange.watchUpload() : undefined;
-    // A connection that was cut silently would keep the key from its retry for the whole work limit. The request itself
-    // goes on, because a slow upload may pause.
-    const isStalled = upload && (() => upload.waitingMs > shared.requestLimitMs);
-    const keepalive = new Keepalive(grant, rules.workLimitMs, isStalled);
+    const keepalive = new Keepalive(grant, rules.workLimitMs);
     this.#keepalive = keepalive;
     try {
       const response = await exchange.execute(execution);

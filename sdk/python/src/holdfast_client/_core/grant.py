@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import threading
 from collections.abc import Callable
 from typing import TypeVar
 
@@ -120,16 +119,12 @@ class GrantState:
 class KeepAlive:
     """Extends the lease of a started grant until it is stopped, but not after `until`.
 
-    It is a timer, so work that ends within a third of its lease costs no thread or task. If the work
-    `is_stalled` when an extension is due, there is none until `resume`.
+    It is a timer, so work that ends within a third of its lease costs no thread or task.
     """
 
-    def __init__(self, grant: GrantState, limit: float, is_stalled: Callable[[], bool] = lambda: False) -> None:
+    def __init__(self, grant: GrantState, limit: float) -> None:
         self._grant = grant
-        self._is_stalled = is_stalled
-        # Without it, a stall that ends during the check would leave the extensions paused.
-        self._pause_lock = threading.Lock()
-        self._is_stopped = self._is_paused = False
+        self._is_stopped = False
         self._extension: Signal | None = None
         self._cancel: Cancel
         self.until = grant.runtime.now() + limit
@@ -138,12 +133,6 @@ class KeepAlive:
     def stop(self) -> None:
         self._is_stopped = True
         self._cancel()
-
-    def resume(self) -> None:
-        with self._pause_lock:
-            was_paused, self._is_paused = self._is_paused, False
-        if was_paused and not self._is_stopped:
-            self._schedule(0.0)
 
     async def stop_after(self, grace: float, timeout: float) -> None:
         """Stops, and makes the lease last for work that may continue, even if this process ends."""
@@ -178,10 +167,6 @@ class KeepAlive:
         self._cancel = self._grant.runtime.later(max(delay, _MIN_PAUSE), self._extend)
 
     async def _extend(self) -> None:
-        with self._pause_lock:
-            self._is_paused = self._is_stalled()
-            if self._is_paused:
-                return
         grant = self._grant
         extension = self._extension = grant.runtime.signal()
         try:

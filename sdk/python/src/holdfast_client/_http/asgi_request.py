@@ -117,13 +117,13 @@ class Incoming(_Reader):
         super().close()
 
     async def _receive_rest(self) -> Message:
-        upload = self.request.upload
-        upload.begin_read()
+        upload, now = self.request.upload, asyncio.get_running_loop().time
+        began = now()
         try:
             message = await self._receive()
         except BaseException as error:
-            is_poll = isinstance(error, asyncio.CancelledError) and upload.waited() < _POLL_LIMIT
-            upload.end_read("nothing" if is_poll else "failure")
+            is_poll = isinstance(error, asyncio.CancelledError) and now() - began < _POLL_LIMIT
+            upload.is_broken |= not is_poll
             raise
-        upload.end_read("bytes" if message["type"] == "http.request" else "failure")
+        upload.is_broken = message["type"] != "http.request"
         return message

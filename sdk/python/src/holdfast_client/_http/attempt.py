@@ -70,10 +70,7 @@ class Attempt:
         self._answers_broken_body = False
         self._ending: grpc_web.Ending | None = None
         """How the key ends, if the HTTP status does not say it."""
-        # A caller that has vanished without closing its connection would keep the key until the work limit.
-        self._keep_alive = KeepAlive(grant, self.endpoint.rules.given.work_limit, upload.is_stalled)
-        if is_partial:
-            upload.on_progress = self._keep_alive.resume
+        self._keep_alive = KeepAlive(grant, self.endpoint.rules.given.work_limit)
         self._shared.running.add(self._keep_alive)
 
     def encode(self, response: Envelope) -> Envelope:
@@ -185,7 +182,6 @@ class Attempt:
 
     async def record(self, stored: Envelope, headers: Headers, unavailable: Unavailable | None) -> Headers | Envelope:
         """Returns the headers for the caller, or the response of an execution that was recorded first."""
-        self._upload.ignore_stalls()
         retention = self.endpoint.rules.given.retention
         completion = Completion(self._shared.store, self._grant, self._keep_alive, stored, retention, unavailable)
         until = self._shared.runtime.now() + self._shared.record_limit

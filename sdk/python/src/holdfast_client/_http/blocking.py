@@ -23,8 +23,6 @@ from .upload import Upload
 T = TypeVar("T")
 
 _READ_BYTES = 64 * 1024
-# A server's read returns only when it has all bytes. During a long one, a slow upload would look like a stalled one.
-_UPLOAD_READ_BYTES = 8 * 1024
 _CONTENT = ("CONTENT_TYPE", "CONTENT_LENGTH")
 _KEY_HEADERS = ("idempotency-key", "repeatability-request-id")
 _VISIBLE = "".join(map(chr, range(0x21, 0x7F)))
@@ -104,21 +102,23 @@ class Input(io.RawIOBase):
         elif self._error:
             raise self._error
         elif self.upload and self._left != 0:
-            chunk = self._next_of(self.upload, min(len(buffer), _UPLOAD_READ_BYTES))
+            chunk = self._next_of(self.upload, len(buffer))
         else:
             chunk = self._next(len(buffer))
         buffer[: len(chunk)] = chunk
         return len(chunk)
 
     def _next_of(self, upload: Upload, size: int) -> bytes:
-        upload.begin_read()
         try:
             chunk = self._next(size)
         except BaseException:
-            upload.end_read("failure")
+            upload.is_broken = True
             raise
-        # Some servers just end a body that is shorter than its length.
-        upload.end_read("bytes" if chunk else "failure" if size and self._left else "nothing")
+        if chunk:
+            upload.is_broken = False
+        elif size and self._left:
+            # Some servers just end a body that is shorter than its length.
+            upload.is_broken = True
         return chunk
 
     def _next(self, size: int) -> bytes:

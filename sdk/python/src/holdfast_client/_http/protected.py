@@ -28,7 +28,7 @@ class ProtectedRequest(RequestBody):
         self._admitted = admitted
         self._search = KeySearch(admitted.endpoint, admitted.receiver) if admitted.receiver else None
         self._replay_share = Share()
-        self.upload = Upload(self._shared.runtime.now, self._shared.request_limit)
+        self.upload = Upload()
         self._has_slot = self._shared.protected.take()
         self.refusal = None if self._has_slot else problems.OVERLOADED
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::ensure;
-use futures_util::{FutureExt as _, StreamExt as _, stream};
+use futures_util::{StreamExt as _, stream};
 use holdfast_client::http::{OnFailure, Rules, Severity};
 use holdfast_client::proto::v1::session_call::Call;
 use http::{Request, Response};
@@ -58,52 +58,18 @@ async fn the_refusal_of_a_size_limit_is_stored() -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Otherwise its retry would run, and the rest of the first body would then have a second effect without a flag.
 #[tokio::test]
-async fn a_lease_is_not_extended_while_the_body_stalls_and_again_when_it_continues() -> anyhow::Result<()> {
+async fn a_paused_body_keeps_its_lease() -> anyhow::Result<()> {
     let rules = Rules::default().with_max_request_bytes(4);
     let bench = Bench::with(rules, |layer| layer.request_limit(Duration::from_millis(1))).await?;
     bench.region.lease(300);
     let region = bench.region.clone();
     let rest = async move {
-        // Past the time of three extensions.
-        tokio::time::sleep(Duration::from_millis(350)).await;
-        if extends(&region) == 0 { data("last rows") } else { Err(Broken) }
+        until("three extensions", || extends(&region) >= 3).await.map_or(Err(Broken), |()| data("last rows"))
     };
     let body = StreamBody::new(stream::iter([data("first rows")]).chain(stream::once(rest))).boxed_unsync();
-    let region = bench.region.clone();
-    let app = move |request| {
-        let region = region.clone();
-        async move {
-            let response = import(request).await;
-            until("an extension", || extends(&region) > 0)
-                .await
-                .map_or_else(|_| answer(500, &[], full("")), |()| response)
-        }
-    };
-    let late = bench.send(app, upload(body)).await?;
+    let late = bench.send(import, upload(body)).await?;
     ensure!((late.status, late.header("idempotency-status")) == (201, Some("executed")), "{}", late.head());
-    Ok(())
-}
-
-#[tokio::test]
-async fn a_handler_that_has_read_ahead_keeps_its_lease_while_more_of_the_body_waits() -> anyhow::Result<()> {
-    let rules = Rules::default().with_max_request_bytes(4);
-    let bench = Bench::with(rules, |layer| layer.request_limit(Duration::from_millis(1))).await?;
-    bench.region.lease(300);
-    let rest = stream::once(async {
-        tokio::task::yield_now().await;
-        data("last rows")
-    });
-    let body = StreamBody::new(stream::iter([data("first rows")]).chain(rest)).boxed_unsync();
-    let region = bench.region.clone();
-    let app = move |request: AppRequest| {
-        let (region, mut body) = (region.clone(), request.into_body());
-        async move {
-            while body.frame().now_or_never().is_some() {}
-            let kept = until("an extension", || extends(&region) > 0).await;
-            answer(if kept.is_ok() { 201 } else { 500 }, &[], full(""))
-        }
-    };
-    ensure!(bench.send(app, upload(body)).await?.status == 201);
     Ok(())
 }

@@ -11,10 +11,8 @@ import java.time.Duration;
 import java.util.Optional;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.Future;
-import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.concurrent.locks.Lock;
 import java.util.concurrent.locks.ReentrantLock;
-import java.util.function.BooleanSupplier;
 
 /**
  * The permission to execute once. Its lease is renewed until it is completed, released or left to lapse, but not beyond
@@ -43,10 +41,7 @@ public final class Grant {
     private final long startByUnixMs;
     /** Is held during an extension, which would replace the lease that is set next. */
     private final Lock extending = new ReentrantLock();
-    /** A renewal was left out, and none is scheduled. */
-    private final AtomicBoolean isPaused = new AtomicBoolean();
 
-    private volatile BooleanSupplier isStalled = () -> false;
     private volatile Deadline finishBy;
     private volatile Deadline renewUntil;
     private volatile Future<?> renewal;
@@ -110,18 +105,6 @@ public final class Grant {
         return true;
     }
 
-    /** Leaves out renewals while the condition holds. Call {@link #resumeRenewals} when it may have ended. */
-    public void pauseRenewalsWhile(BooleanSupplier condition) {
-        isStalled = condition;
-    }
-
-    /** Returns at once. */
-    public void resumeRenewals() {
-        if (isPaused.get() && isPaused.getAndSet(false)) {
-            renewAfter(Duration.ZERO);
-        }
-    }
-
     public boolean checkpoint(Checkpoint checkpoint) {
         var members = Json.object("name", checkpoint.name(), "data_base64", checkpoint.data());
         return store.caller().call(call("checkpoint", "checkpoint", members), answer -> {
@@ -138,8 +121,6 @@ public final class Grant {
         isFinished = true;
         // Retries wait for the report instead of executing.
         renewUntil = Deadline.in(Completion.RETRY_LIMIT);
-        isStalled = () -> false;
-        resumeRenewals();
         return new Completion(store, this, envelope, retention).run(limit);
     }
 
@@ -185,7 +166,7 @@ public final class Grant {
 
     void outliveProcess(Deadline limit) {
         Duration rest = renewUntil.orEarlier(Deadline.in(Bounds.LEASE.max)).remaining();
-        if (ended.complete(null) && rest.compareTo(lease) > 0 && !limit.hasPassed() && !isStalled.getAsBoolean()) {
+        if (ended.complete(null) && rest.compareTo(lease) > 0 && !limit.hasPassed()) {
             setLastLease(rest, limit);
         }
     }
@@ -206,14 +187,6 @@ public final class Grant {
     }
 
     private void renew() {
-        if (isStalled.getAsBoolean()) {
-            isPaused.set(true);
-            // The stall may have ended in between, and its call has then found nothing to resume.
-            if (!isStalled.getAsBoolean()) {
-                resumeRenewals();
-            }
-            return;
-        }
         extending.lock();
         try {
             if (!ended.isDone() && !renewUntil.hasPassed() && extend(lease, null)) {

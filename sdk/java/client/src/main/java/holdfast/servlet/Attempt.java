@@ -50,17 +50,9 @@ final class Attempt {
         return workEnd.remaining();
     }
 
-    /**
-     * Lets the lease run out while the application waits in vain for the body. A caller that has vanished would
-     * otherwise lock its key against its own retry. The request continues, since a slow upload may still end.
-     */
+    /** A response to a body that has broken off must not be stored. */
     void follow(BufferedBody body) {
         progress = body.progress();
-        if (!body.mayPause()) {
-            Grant grant = execution.grant();
-            progress.afterWait(grant::resumeRenewals);
-            grant.pauseRenewalsWhile(() -> progress.isStalled(rules.options().requestLimit));
-        }
     }
 
     /** The request has timed out or broken while its work may go on, so no later response says what was executed. */

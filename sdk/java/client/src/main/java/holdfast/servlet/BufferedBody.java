@@ -22,7 +22,6 @@ final class BufferedBody extends ServletInputStream {
 
     private final HttpServletRequest request;
     private final BodyProgress progress = new BodyProgress();
-    private volatile boolean hasListener;
     private ByteArrayInputStream buffered = new ByteArrayInputStream(new byte[0]);
     private byte[] compared;
     private IOException failure;
@@ -90,11 +89,6 @@ final class BufferedBody extends ServletInputStream {
         return isTaken && isForm() && request.getMethod().equals("POST");
     }
 
-    /** A stream of gRPC may be silent for as long as it likes. */
-    boolean mayPause() {
-        return hasType("application/grpc") && !hasType("application/grpc-");
-    }
-
     String encoding() {
         return Objects.requireNonNullElse(request.getCharacterEncoding(), "ISO-8859-1");
     }
@@ -138,34 +132,20 @@ final class BufferedBody extends ServletInputStream {
 
     @Override
     public boolean isReady() {
-        if (buffered.available() > 0 || !hasListener) {
-            return buffered.available() > 0 || source().isReady();
-        }
-        // After false another thread may call the listener at once, so the wait has to begin before.
-        progress.beginWait();
-        boolean isReady = source().isReady();
-        if (isReady || source().isFinished()) {
-            progress.endWait();
-        }
-        return isReady;
+        return buffered.available() > 0 || source().isReady();
     }
 
     @Override
     public void setReadListener(ReadListener listener) {
-        hasListener = true;
-        progress.beginWait();
         source().setReadListener(new Listener(listener));
     }
 
     private int readSource(byte[] into, int offset, int length) throws IOException {
-        progress.beginWait();
         try {
             return request.getInputStream().read(into, offset, length);
         } catch (IOException e) {
             progress.markBroken();
             throw e;
-        } finally {
-            progress.endWait();
         }
     }
 
@@ -260,7 +240,6 @@ final class BufferedBody extends ServletInputStream {
 
         @Override
         public void onDataAvailable() throws IOException {
-            progress.endWait();
             try {
                 application.onDataAvailable();
             } catch (IOException | RuntimeException e) {
@@ -271,7 +250,6 @@ final class BufferedBody extends ServletInputStream {
 
         @Override
         public void onAllDataRead() throws IOException {
-            progress.endWait();
             try {
                 if (buffered.available() > 0) {
                     application.onDataAvailable();
@@ -285,7 +263,6 @@ final class BufferedBody extends ServletInputStream {
 
         @Override
         public void onError(Throwable error) {
-            progress.endWait();
             if (!hasThrown) {
                 progress.markBroken();
             }

@@ -245,10 +245,7 @@ public final class IdempotencyFilter implements Filter {
             return this;
         }
 
-        /**
-         * The time for receiving the compared part of a body, checked as its bytes arrive. While the application has
-         * waited longer for a byte of the rest, the lease is not extended. Default: 30 s.
-         */
+        /** The time for receiving the compared part of a body, checked as its bytes arrive. Default: 30 s. */
         public Builder requestLimit(Duration limit) {
             options.requestLimit = Bounds.TIMEOUT.check(requireNonNull(limit));
             return this;

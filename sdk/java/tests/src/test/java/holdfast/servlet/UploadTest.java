@@ -153,72 +153,33 @@ class UploadTest {
         }
     }
 
+    /** Otherwise its retry would run, and the rest of the first body would have a second effect without a flag. */
     @ParameterizedTest
     @CsvSource({"/blocking", "/listener"})
-    void aStalledBodyLosesItsLeaseAndItsLateEndIsStored(String path) throws Exception {
+    void aPausedBodyKeepsItsLease(String path) throws Exception {
         filter.lease(Duration.ofSeconds(2)).requestLimit(Duration.ofMillis(500));
         try (var service = serve(this::importAll);
-                var upload = begin(service, path, Upload.TYPE)) {
-            eventually("the lease ends", () -> extensions.get() > 3 || state() != KeyRecord.State.HELD);
-            assertThat(state()).isEqualTo(KeyRecord.State.LAPSED);
+                var upload = begin(service, path)) {
+            eventually("the lease is extended", () -> extensions.get() > 3 || state() != KeyRecord.State.HELD);
+            assertThat(state()).isEqualTo(KeyRecord.State.HELD);
             upload.send(LENGTH - FIRST);
             assertThat(upload.response()).contains("HTTP/1.1 201", "idempotency-status: executed");
-            assertThat(state()).isEqualTo(KeyRecord.State.COMPLETED);
         }
-    }
-
-    @Test
-    void bytesAfterAPauseExtendTheLeaseAgain() throws Exception {
-        // The first extension is due after a third of the lease.
-        filter.lease(Duration.ofSeconds(6)).requestLimit(Duration.ofMillis(500));
-        try (var service = serve(this::importAll);
-                var upload = begin(service, "/blocking", Upload.TYPE)) {
-            Execution execution = await(started);
-            eventually(
-                    "an extension is left out",
-                    () -> extensions.get() > 3 || execution.remaining().toMillis() < 3500);
-            int before = extensions.get();
-            assertThat(before).isLessThan(3);
-            upload.send(1);
-            eventually("the lease is extended", () -> extensions.get() > before);
-            assertThat(state()).isEqualTo(KeyRecord.State.HELD);
-            upload.send(LENGTH - FIRST - 1);
-            assertThat(upload.response()).contains("idempotency-status: executed");
-        }
-    }
-
-    @Test
-    void aSilentStreamOfGrpcKeepsItsLease() throws Exception {
-        filter.lease(Duration.ofSeconds(6)).requestLimit(Duration.ofMillis(500));
-        try (var service = serve(this::importAll);
-                var upload = begin(service, "/blocking", "application/grpc")) {
-            eventually("the lease is extended", () -> extensions.get() > 0 || state() != KeyRecord.State.HELD);
-            assertThat(state()).isEqualTo(KeyRecord.State.HELD);
-            upload.breakOff();
-        }
-    }
-
-    @Test
-    void aClientThatClosesLeavesNoLongLeaseToAStalledBody() {
-        Execution stalled = Jobs.begin(client, Jobs.job().withLease(Duration.ofMinutes(1)));
-        stalled.grant().pauseRenewalsWhile(() -> true);
-        client.store().close(Duration.ZERO);
-        assertThat(stalled.remaining()).isLessThanOrEqualTo(Duration.ofMinutes(1));
     }
 
     private ProtectedServlet serve(ProtectedServlet.Handler handler) throws Exception {
         return new ProtectedServlet(folder, handler, filter.build());
     }
 
-    private Upload begin(ProtectedServlet service, String path, String type) throws Exception {
-        var upload = new Upload(service.port(), path, key, type, LENGTH, FIRST);
+    private Upload begin(ProtectedServlet service, String path) throws Exception {
+        var upload = new Upload(service.port(), path, key, LENGTH, FIRST);
         await(started);
         return upload;
     }
 
     /** Returns the verdict. */
     private String breakOff(ProtectedServlet service, String path) throws Exception {
-        try (var upload = begin(service, path, Upload.TYPE)) {
+        try (var upload = begin(service, path)) {
             upload.breakOff();
             return await(verdict);
         }

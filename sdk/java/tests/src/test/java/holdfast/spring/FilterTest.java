@@ -259,7 +259,7 @@ class FilterTest {
 
     private String statusOfBrokenBody(ConfigurableApplicationContext server) throws Exception {
         int port = server.getEnvironment().getRequiredProperty("local.server.port", Integer.class);
-        try (var upload = new Upload(port, "/raw", key, Upload.TYPE, 400_000, 300_000)) {
+        try (var upload = new Upload(port, "/raw", key, 400_000, 300_000)) {
             return upload.breakOff().lines().findFirst().orElseThrow();
         }
     }
