@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use holdfast_client::tls::{GrpcConnector, TlsConnector};
 use http::Uri;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, Interest};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
@@ -195,9 +196,7 @@ impl EnabledTls {
             metrics::count_delayed_handshake(self.port);
         }
         turn.ok()?;
-        // The caller's hello is unread, so a read would not show the end of the connection behind it.
-        let has_left = stream.ready(Interest::READABLE).await.ok()?.is_read_closed();
-        (!has_left).then_some(())
+        (!has_left(stream)).then_some(())
     }
 
     async fn handshake(&self, stream: TcpStream, address: SocketAddr) -> Option<(Stream, Remote)> {
@@ -257,4 +256,38 @@ async fn close(mut stream: TcpStream, response: &[u8]) {
     };
     // An error or a timeout concerns this caller only.
     let _ended = timeout(DISCARD_TIMEOUT, closing).await;
+}
+
+/// Whether the caller has closed its side. Its hello is unread, so a read would not show the end behind it.
+///
+/// This asks the system. Tokio takes a new connection for readable before it has any event of it, and on a busy node
+/// that event comes late: the node would begin handshakes for nobody just when it has no time.
+fn has_left(stream: &TcpStream) -> bool {
+    poll(&mut [PollFd::new(stream, PollFlags::RDHUP)], Some(&Timespec::default())).is_ok_and(|ended| ended > 0)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write as _;
+    use std::net::{Ipv4Addr, Shutdown};
+
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_caller_has_left_before_the_runtime_has_seen_its_connection() -> io::Result<()> {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
+        let mut caller = std::net::TcpStream::connect(listener.local_addr()?)?;
+        let (stream, _) = listener.accept().await?;
+        // From here on this thread blocks, so the runtime gets no event.
+        let wait_for = |event| poll(&mut [PollFd::new(&stream, event)], None);
+        caller.write_all(&[HANDSHAKE_RECORD])?;
+        wait_for(PollFlags::IN)?;
+        assert!(!has_left(&stream));
+        caller.shutdown(Shutdown::Write)?;
+        wait_for(PollFlags::RDHUP)?;
+        assert!(has_left(&stream));
+        Ok(())
+    }
 }
