@@ -52,28 +52,34 @@ fn record_count(partition: &Partition) -> u64 {
     partition.group.usages(|usages| usages.of_tenant(&key("k").tenant)).keys
 }
 
+/// The test stands in for the other partition. A real one would prove nothing by its count of records, since the size of
+/// each sweep follows the time that the last one took.
 #[tokio::test]
-async fn partitions_take_turns_to_sweep() {
-    let node = Fixture::sole_voter_of(2).await;
+async fn a_partition_gives_up_its_turn_after_each_sweep() {
+    let node = Fixture::sole_voter_of(1).await;
     // The node's own sweeps wait for this test to end.
     let _turn = node.region.sweep_permit.acquire().await.unwrap();
-    let [large, small] = &*node.region.partitions else { panic!("two partitions") };
-    add_expiring_records(large, 8 * SWEEP).await;
-    add_expiring_records(small, 2 * SWEEP).await;
-    wait_past_expiry(large).await;
-    wait_past_expiry(small).await;
-    let turn = Semaphore::new(1);
-    let sweep = async |partition: &Partition| {
+    let [partition] = &*node.region.partitions else { panic!("one partition") };
+    add_expiring_records(partition, 8 * SWEEP).await;
+    wait_past_expiry(partition).await;
+    let turns = Semaphore::new(1);
+    let sweeping = async {
         while record_count(partition) > 0 {
-            Sweeper::default().sweep(partition, &[], partition.group.state().log_time.unix_ms(), &turn).await;
+            Sweeper::default().sweep(partition, &[], partition.group.state().log_time.unix_ms(), &turns).await;
         }
     };
-    let ((), still_left) = tokio::join!(sweep(large), async {
-        sweep(small).await;
-        record_count(large)
-    });
-    assert!(still_left >= 5 * SWEEP, "two turns of one are at most three of the other: {still_left} records are left");
-    assert_eq!((record_count(large), record_count(small)), (0, 0));
+    let other = async {
+        let mut left = 8 * SWEEP;
+        while left > 0 {
+            let _turn = turns.acquire().await.unwrap();
+            let removed = left - record_count(partition);
+            // A turn does not wait for its commit, so the sweep before the last may have ended only since.
+            assert!(removed <= 2 * SWEEP, "{removed} records were removed between two turns of another partition");
+            left -= removed;
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    };
+    tokio::join!(sweeping, other);
 }
 
 /// What an unsettled epoch may have granted stays, however many records that are. There may be a removable record
