@@ -9,10 +9,7 @@ import (
 	"strconv"
 	"strings"
 
-	spb "google.golang.org/genproto/googleapis/rpc/status"
 	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
-	"google.golang.org/protobuf/proto"
 )
 
 const (
@@ -24,26 +21,21 @@ const (
 // Without these, the replay of a call has no status, or a message that cannot be decoded.
 var webHeaders = []string{"grpc-encoding", "grpc-message", "grpc-status", "grpc-status-details-bin"}
 
-// webEnding is how a gRPC-Web call has ended. Its HTTP status is 200 even if it has failed.
-type webEnding struct {
-	status     *status.Status
-	hasMessage bool
-}
-
-func (r rules) dispositionOfWebCall(ending *webEnding) Disposition {
-	// In gRPC these release the key. Handlers that were written for 0.7.0 may return them after an effect.
-	switch ending.status.Code() {
-	case codes.FailedPrecondition:
+// dispositionOfWebCall never releases the key. Holdfast 0.7.0 stored every gRPC-Web response, whose HTTP status is
+// 200, so handlers may return any code after an effect.
+func (r rules) dispositionOfWebCall(code codes.Code) Disposition {
+	isStored := r.Profile == ProfileStripe
+	switch code {
+	case codes.OK, codes.InvalidArgument, codes.NotFound, codes.AlreadyExists, codes.FailedPrecondition, codes.OutOfRange:
+		isStored = true
+	case codes.Unauthenticated, codes.PermissionDenied, codes.Unimplemented:
+		// Under hold a failure needs a person, and any caller without credentials could cause one.
+		isStored = r.contract.OnLapse != "regrant"
+	}
+	if isStored {
 		return Store
-	case codes.Aborted, codes.ResourceExhausted:
-		return r.dispositionOfCode(codes.Unknown)
 	}
-	disposition := r.dispositionOfCall(ending.status)
-	// A handler that has sent a message has run, whatever its code states.
-	if disposition == Release && ending.hasMessage {
-		return r.dispositionOfFailure()
-	}
-	return disposition
+	return r.dispositionOfUnknownEffect()
 }
 
 // webTypeOf returns webType or webTextType for the response of a gRPC-Web call, and "" for any other.
@@ -60,38 +52,39 @@ func webTypeOf(httpStatus int, header http.Header) string {
 
 func isWebRequest(r *http.Request) bool { return webTypeOf(http.StatusOK, r.Header) != "" }
 
-// webEndingOfHeader returns nil if the headers have no status.
-func webEndingOfHeader(header http.Header) *webEnding {
-	if len(header.Values("Grpc-Status")) == 0 {
-		return nil
+// webCodeOfHeader reports false if the fields have no status. One that is missing or invalid counts as Unknown, as it
+// does for clients.
+func webCodeOfHeader(fields http.Header) (codes.Code, bool) {
+	code, err := strconv.ParseUint(fields.Get("Grpc-Status"), 10, 31)
+	if err != nil || codes.Code(code) > codes.Unauthenticated {
+		return codes.Unknown, len(fields.Values("Grpc-Status")) > 0
 	}
-	return &webEnding{status: webStatus(header)}
+	return codes.Code(code), true
 }
 
-// webEndingOfBody reads a whole body. It returns nil if that is not base64, or if its trailers are compressed.
-func webEndingOfBody(kind string, body []byte) *webEnding {
+// webCodeOfBody reads a whole body. It reports false if that is not base64, or if its trailers are compressed.
+func webCodeOfBody(kind string, body []byte) (codes.Code, bool) {
 	if kind == webTextType {
 		var err error
 		if body, err = decodeWebText(body); err != nil {
-			return nil
+			return codes.Unknown, false
 		}
 	}
-	ending := &webEnding{status: status.New(codes.Unknown, "")}
 	for len(body) >= framePrefixBytes {
 		flags, length, rest := body[0], binary.BigEndian.Uint32(body[1:]), body[framePrefixBytes:]
 		switch {
 		case uint64(length) > uint64(len(rest)):
-			return ending
+			return codes.Unknown, true
 		case flags&trailersFlag == 0:
-			ending.hasMessage, body = true, rest[length:]
+			body = rest[length:]
 		case flags&compressedFlag != 0:
-			return nil
+			return codes.Unknown, false
 		default:
-			ending.status = webStatus(parseWebTrailers(string(rest[:length])))
-			return ending
+			code, _ := webCodeOfHeader(parseWebTrailers(string(rest[:length])))
+			return code, true
 		}
 	}
-	return ending
+	return codes.Unknown, true
 }
 
 // decodeWebText accepts padding within the text, because servers encode each write separately.
@@ -111,19 +104,6 @@ func parseWebTrailers(text string) http.Header {
 		trailers.Add(strings.TrimSpace(name), strings.TrimSpace(value))
 	}
 	return trailers
-}
-
-// webStatus returns the code and the details. A code that is missing or invalid counts as Unknown, as it does for clients.
-func webStatus(fields http.Header) *status.Status {
-	var ended spb.Status
-	if details, err := decodeBase64(fields.Get("Grpc-Status-Details-Bin")); err != nil || proto.Unmarshal(details, &ended) != nil {
-		ended.Reset()
-	}
-	code, err := strconv.ParseUint(fields.Get("Grpc-Status"), 10, 31)
-	if ended.Code = int32(code); err != nil || codes.Code(code) > codes.Unauthenticated {
-		ended.Code = int32(codes.Unknown)
-	}
-	return status.FromProto(&ended)
 }
 
 // isCompressed reports whether the handler has compressed its body. outer has the headers of outer middleware, which

@@ -17,16 +17,16 @@ func TestGRPCWebVectors(t *testing.T) {
 		t.Log(v["name"])
 		r, header, body := v.rules(), v.header("headers"), as[[]byte](v["body_base64"])
 		judged := r.judge(http.StatusOK, header, nil, nil)
-		var ending *webEnding
+		code, isRead := codes.Unknown, false
 		if judged.unreadWebType != "" {
-			ending = webEndingOfBody(judged.unreadWebType, body)
+			code, isRead = webCodeOfBody(judged.unreadWebType, body)
 		} else if webTypeOf(http.StatusOK, header) != "" {
-			ending = webEndingOfHeader(header)
+			code, isRead = webCodeOfHeader(header)
 		}
 		want := Store
-		if check.Equal(t, ending != nil, v["code"] != nil); ending != nil {
-			check.Equal(t, []any{uint64(ending.status.Code()), ending.hasMessage}, []any{v.number("code"), v["has_message"]})
-			want = r.dispositionOfWebCall(ending)
+		if check.Equal(t, isRead, v["code"] != nil); isRead {
+			check.Equal(t, uint64(code), v.number("code"))
+			want = r.dispositionOfWebCall(code)
 		}
 		check.Equal(t, r.judgeBody(judged, body).disposition, want)
 	})
@@ -49,12 +49,12 @@ func TestTheStatusOfGRPCWebSurvivesAnyMessagesAndWrites(t *testing.T) {
 			text = base64.StdEncoding.AppendEncode(text, rest[:n])
 		}
 		for kind, encoded := range map[string][]byte{webType: body, webTextType: text} {
-			ending := webEndingOfBody(kind, encoded)
-			check.Equal(t, []any{ending.status.Code(), ending.hasMessage}, []any{code, messages > 0})
-			if damaged := webEndingOfBody(kind, []byte(check.Damage(dice, string(encoded)))); damaged != nil {
-				check.Equal(t, damaged.status.Code() <= codes.Unauthenticated, true)
-			}
+			read, isRead := webCodeOfBody(kind, encoded)
+			check.Equal(t, []any{read, isRead}, []any{code, true})
+			damaged, _ := webCodeOfBody(kind, []byte(check.Damage(dice, string(encoded))))
+			check.Equal(t, damaged <= codes.Unauthenticated, true)
 		}
-		check.Equal(t, webEndingOfBody(webType, body[:dice.IntN(len(body))]).status.Code(), codes.Unknown)
+		cut, isRead := webCodeOfBody(webType, body[:dice.IntN(len(body))])
+		check.Equal(t, []any{cut, isRead}, []any{codes.Unknown, true})
 	}
 }

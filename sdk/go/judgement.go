@@ -11,16 +11,17 @@ type judgement struct {
 
 // judge is called when a response begins. outer has the headers from before the handler.
 func (r rules) judge(status int, header, outer http.Header, body *upload) judgement {
-	// The retry with the whole body would get the answer to half of it, for as long as the key is kept.
+	// The retry with the whole body would get the answer to half of it, for as long as the key is kept. And an
+	// importer has had effects by then, even if its 5xx have none.
 	if body.brokeBefore(status) {
-		return judgement{disposition: r.dispositionOfBrokenBody()}
+		return judgement{disposition: r.dispositionOfUnknownEffect()}
 	}
 	j, kind := judgement{disposition: r.dispositionOfStatus(status)}, webTypeOf(status, header)
 	if kind == "" {
 		return j
 	}
-	if ending := webEndingOfHeader(header); ending != nil {
-		j.disposition = r.dispositionOfWebCall(ending)
+	if code, ok := webCodeOfHeader(header); ok {
+		j.disposition = r.dispositionOfWebCall(code)
 	} else if !isCompressed(header, outer) {
 		j.unreadWebType = kind
 	}
@@ -32,8 +33,8 @@ func (r rules) judgeBody(j judgement, body []byte) judgement {
 	if j.unreadWebType == "" {
 		return j
 	}
-	if ending := webEndingOfBody(j.unreadWebType, body); ending != nil {
-		j.disposition = r.dispositionOfWebCall(ending)
+	if code, ok := webCodeOfBody(j.unreadWebType, body); ok {
+		j.disposition = r.dispositionOfWebCall(code)
 	}
 	return judgement{disposition: j.disposition}
 }

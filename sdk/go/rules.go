@@ -103,8 +103,8 @@ func (r rules) dispositionOfFailure() Disposition {
 	return cmp.Or(r.OnFailure, Lapse)
 }
 
-// dispositionOfBrokenBody never releases the key: an importer has had effects by then, even if its 5xx have none.
-func (r rules) dispositionOfBrokenBody() Disposition {
+// dispositionOfUnknownEffect is that of a failure which OnFailure does not vouch for. It never releases the key.
+func (r rules) dispositionOfUnknownEffect() Disposition {
 	if r.dispositionOfFailure() == Lapse {
 		return Lapse
 	}

@@ -10,7 +10,6 @@ import (
 	connectrpc "connectrpc.com/connect"
 	"github.com/gin-contrib/gzip"
 	"github.com/gin-gonic/gin"
-	"google.golang.org/genproto/googleapis/rpc/errdetails"
 
 	"holdfast.invalid/holdfast"
 	"holdfast.invalid/holdfast/holdfastgin"
@@ -34,11 +33,7 @@ func webCharges(sendsMessage bool) http.Handler {
 			if code.UnmarshalText([]byte(request.Msg.Name)) != nil {
 				return nil
 			}
-			failure := connectrpc.NewError(code, errors.New(text))
-			if code == connectrpc.CodeUnauthenticated {
-				failure.AddDetail(check.Must(connectrpc.NewErrorDetail(&errdetails.ErrorInfo{Domain: "holdfast"})))
-			}
-			return failure
+			return connectrpc.NewError(code, errors.New(text))
 		}, connectrpc.WithCompression("gzip", nil, nil))
 }
 
@@ -68,9 +63,8 @@ func TestGRPCWebIsJudgedByItsStatus(t *testing.T) {
 			t.Run(fmt.Sprint(name, ", message: ", sendsMessage), func(t *testing.T) {
 				address := serve(t, mount(protection(store.Client(t), holdfast.Options{StreamAfter: check.Patience}), webCharges(sendsMessage)))
 				for code, retry := range map[string]string{
-					"not_found": "1 false", "unavailable": "2 true", "permission_denied": fmt.Sprint(2, sendsMessage),
+					"not_found": "1 false", "unavailable": "2 true", "permission_denied": "2 true", "unauthenticated": "2 true",
 					"aborted": "2 true", "resource_exhausted": "2 true", "failed_precondition": "1 false",
-					"unauthenticated": "2 true", // It passes on a refusal.
 				} {
 					check.Equal(t, []string{callWeb(t, address, code), callWeb(t, address, code)}, []string{code + ": 1 false", code + ": " + retry})
 				}

@@ -58,13 +58,12 @@ const SENDERS: Record<string, (path: string, init: RequestInit) => Promise<Respo
 };
 
 test("the status is read as the vectors say", () => {
-  for (const { name, headers, body_base64, ...expected } of readJson("sdk/conformance/vectors/grpc-web.json").cases) {
+  for (const { name, headers, body_base64, code } of readJson("sdk/conformance/vectors/grpc-web.json").cases) {
     const body = Buffer.from(body_base64, "base64");
     const read = isGrpcWeb({ status: 200, headers })
       ? (statusInHeaders(headers) ?? statusInBody(headers, body))
       : undefined;
-    const hasRun = expected.has_message || expected.is_passed_on;
-    assert.deepEqual([read?.code ?? null, read?.hasRun ?? false], [expected.code, hasRun], name);
+    assert.equal(read ?? null, code, name);
   }
 });
 
@@ -78,15 +77,14 @@ test("a status is found behind any messages, never in a cut body, and no bytes m
     const frames = [...messages, trailers(code)];
     const body = Buffer.concat(frames);
     const encoded = Buffer.from((random(2) ? frames : [body]).map((part) => part.toString("base64")).join(""));
-    const expected = { code, hasRun: messages.length > 0 };
-    assert.deepEqual([statusInBody([TYPE], body), statusInBody(text, encoded)], [expected, expected]);
-    assert.equal(statusInBody([TYPE], body.subarray(0, random(body.length)))?.code, 2);
+    assert.deepEqual([statusInBody([TYPE], body), statusInBody(text, encoded)], [code, code]);
+    assert.equal(statusInBody([TYPE], body.subarray(0, random(body.length))), 2);
     for (const [headers, bytes] of [
       [[TYPE], body],
       [text, encoded],
     ] as [HeaderLines, Buffer][]) {
       bytes[random(bytes.length)] = random(256);
-      assert.ok((statusInBody(headers, bytes)?.code ?? 0) <= 16);
+      assert.ok((statusInBody(headers, bytes) ?? 0) <= 16);
     }
   }
 });
@@ -117,20 +115,20 @@ for (const [name, sender] of Object.entries(SENDERS)) {
         const all = await Promise.all(bodies.map((body) => endingOf({ headers: [TYPE], body, rules })));
         return all.map(([letter]) => letter).join("");
       };
-      assert.equal(await endings({}), "sffsfssrfsfsrfffr");
+      assert.equal(await endings({}), "sffsfssffsfsfffff");
       assert.equal(await endings({}, frame(0, "message")), "sffsfssffsfsfffff");
       if (name !== "web") return;
-      assert.equal(await endings({ onLapse: "hold" }), "sllslssrlslsrlllr");
-      assert.equal(await endings({ onFailure: "release" }), "srrsrssrrsrsrrrrr");
-      assert.equal(await endings({ profile: "stripe" }), "sssssssrssssrsssr");
+      assert.equal(await endings({ onLapse: "hold" }), "sllslssslslssllls");
+      assert.equal(await endings({ onFailure: "release" }), "sffsfssffsfsfffff");
+      assert.equal(await endings({ profile: "stripe" }), "sssssssfssssfsssf");
     });
 
     test("the responses of the vectors are judged by their codes", async () => {
       const { cases } = readJson("sdk/conformance/vectors/grpc-web.json");
-      for (const { name, headers, body_base64, code, is_passed_on } of cases) {
+      for (const { name, headers, body_base64, code } of cases) {
         // `fetch` would decompress these.
         if (name.includes("compressed body")) continue;
-        const expected = [null, 0, 3].includes(code) ? "stored" : code === 16 && !is_passed_on ? "released" : "failed";
+        const expected = [null, 0, 3].includes(code) ? "stored" : "failed";
         assert.equal(await endingOf({ headers, body: Buffer.from(body_base64, "base64") }), expected, name);
       }
     });

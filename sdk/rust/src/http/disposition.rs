@@ -101,10 +101,9 @@ impl Ending {
         }
     }
 
-    /// The ending of a request whose body broke off while the application read it. Its response is not the answer to the
-    /// whole request, which the caller sends next. The part that was read may have had effects, so it is never released.
+    /// The ending of a failure that [`Rules::with_on_failure`] does not vouch for, so that it is never released.
     #[cfg(feature = "tower")]
-    pub(crate) fn of_broken_request(rules: &Rules) -> Self {
+    pub(crate) fn of_unknown_effect(rules: &Rules) -> Self {
         match rules.on_failure() {
             OnFailure::Release => Self::Failed,
             OnFailure::Lapse => Self::Lapses,

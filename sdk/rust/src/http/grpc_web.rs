@@ -6,8 +6,8 @@ use http::{HeaderMap, HeaderName, header};
 use tonic::Code;
 
 use super::disposition::Ending;
-use super::grpc;
-use super::rules::Rules;
+use super::grpc::{self, Meaning};
+use super::rules::{OnLapse, Rules};
 
 /// Flags of a frame: it has the trailers; it is compressed.
 const TRAILERS: u8 = 0x80;
@@ -15,12 +15,7 @@ const COMPRESSED: u8 = 0x01;
 
 /// The status of a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct WebStatus {
-    code: Code,
-    /// Whether the handler has run, whatever the code states: a message precedes the status, or that is the refusal of a
-    /// service which the handler has called.
-    has_run: bool,
-}
+pub(crate) struct WebStatus(Code);
 
 impl WebStatus {
     /// Reads the status from the headers, or else from the whole body if that is at hand. `None` for another kind of
@@ -28,7 +23,7 @@ impl WebStatus {
     pub(crate) fn read(headers: &HeaderMap, body: Option<&[u8]>) -> Option<Self> {
         let format = grpc::web_format(headers)?;
         if headers.contains_key(grpc::STATUS) {
-            return Some(Self::in_fields(headers, false));
+            return Some(Self::in_fields(headers));
         }
         let is_plain = headers.get(header::CONTENT_ENCODING).is_none_or(|coding| coding == "identity");
         let body = body.filter(|_| is_plain)?;
@@ -38,34 +33,35 @@ impl WebStatus {
         }
     }
 
-    /// What the status means for the key.
+    /// What the status means for the key, which it never releases. Holdfast 0.7.0 stored every gRPC-Web response, so
+    /// handlers may return any status after an effect.
     pub(crate) fn ending(self, rules: &Rules) -> Ending {
-        match (self.code, self.has_run) {
-            // In gRPC these release the key. Handlers that were written for 0.7.0 may return them after an effect.
-            (Code::FailedPrecondition, _) => Ending::Stored,
-            (Code::Aborted | Code::ResourceExhausted, _) => Ending::of_code(Code::Unknown, rules),
-            (code, true) => Ending::of_late_code(code, rules),
-            (code, false) => Ending::of_code(code, rules),
-        }
+        let is_stored = match self.0 {
+            // Under `hold` a failure needs a person, and any caller without credentials could cause one.
+            Code::Unauthenticated | Code::PermissionDenied | Code::Unimplemented => rules.on_lapse() == OnLapse::Hold,
+            code => {
+                matches!(grpc::meaning(code), Meaning::Outcome | Meaning::Precondition)
+                    || rules.profile().stores_failures()
+            }
+        };
+        if is_stored { Ending::Stored } else { Ending::of_unknown_effect(rules) }
     }
 
     fn in_frames(mut body: &[u8]) -> Option<Self> {
-        let mut has_message = false;
         while let Some(([flags, _, _, _, _, data @ ..], rest)) =
             grpc::first_message(body).and_then(|end| body.split_at_checked(end))
         {
             if flags & TRAILERS != 0 {
-                return (flags & COMPRESSED == 0).then(|| Self::in_fields(&trailers(data), has_message));
+                return (flags & COMPRESSED == 0).then(|| Self::in_fields(&status_field(data)));
             }
-            (body, has_message) = (rest, true);
+            body = rest;
         }
-        Some(Self::in_fields(&HeaderMap::new(), has_message))
+        Some(Self::in_fields(&HeaderMap::new()))
     }
 
-    fn in_fields(fields: &HeaderMap, has_message: bool) -> Self {
+    fn in_fields(fields: &HeaderMap) -> Self {
         // Clients treat a call without a status as failed.
-        let code = grpc::status(fields).unwrap_or(Code::Unknown);
-        Self { code, has_run: has_message || grpc::is_passed_on_refusal(fields) }
+        Self(grpc::status(fields).unwrap_or(Code::Unknown))
     }
 }
 
@@ -78,18 +74,16 @@ fn from_text(text: &[u8]) -> Option<Vec<u8>> {
     Some(bytes)
 }
 
-/// Reads the fields of a status from trailers that are written like the headers of HTTP/1.1.
-fn trailers(frame: &[u8]) -> HeaderMap {
-    let mut fields = HeaderMap::new();
-    for (name, value) in
-        frame.split(|byte| *byte == b'\n').filter_map(|line| str::from_utf8(line).ok()?.split_once(':'))
-    {
-        let known = grpc::STORED_TRAILERS.into_iter().find(|known| known.eq_ignore_ascii_case(name.trim()));
-        if let (Some(name), Ok(value)) = (known, value.trim().parse()) {
-            fields.entry(HeaderName::from_static(name)).or_insert(value);
-        }
-    }
-    fields
+/// Finds the status in trailers that are written like the headers of HTTP/1.1.
+fn status_field(trailers: &[u8]) -> HeaderMap {
+    trailers
+        .split(|byte| *byte == b'\n')
+        .filter_map(|line| str::from_utf8(line).ok()?.split_once(':'))
+        .filter(|(name, _)| name.trim().eq_ignore_ascii_case(grpc::STATUS))
+        .find_map(|(_, value)| value.trim().parse().ok())
+        .map(|value| (HeaderName::from_static(grpc::STATUS), value))
+        .into_iter()
+        .collect()
 }
 
 #[cfg(test)]
@@ -97,6 +91,7 @@ mod tests {
     use proptest::prelude::*;
     use serde_json::Value;
 
+    use super::super::{OnFailure, Profile, Severity};
     use super::*;
 
     #[test]
@@ -107,10 +102,28 @@ mod tests {
             let line = |(name, value): &(String, String)| (name.parse::<HeaderName>().unwrap(), value.parse().unwrap());
             let body = STANDARD.decode(case["body_base64"].as_str().unwrap()).unwrap();
             let read = WebStatus::read(&lines.iter().map(line).collect(), Some(&body));
-            let expected =
-                case["code"].as_i64().map(|code| (code, case["has_message"] == true || case["is_passed_on"] == true));
-            assert_eq!(read.map(|read| (read.code as i64, read.has_run)), expected, "{}", case["name"]);
+            assert_eq!(read.map(|WebStatus(code)| code as i64), case["code"].as_i64(), "{}", case["name"]);
         }
+    }
+
+    #[test]
+    fn no_code_releases_the_key() {
+        let (high, critical) = (Rules::of(Severity::High), Rules::of(Severity::Critical));
+        let endings = |rules: &Rules| -> String {
+            let letter = |code| match WebStatus(Code::from_i32(code)).ending(rules) {
+                Ending::Stored => 's',
+                Ending::Released => 'r',
+                Ending::Failed => 'f',
+                Ending::Lapses => 'l',
+            };
+            (0..=16).map(letter).collect()
+        };
+        // From OK to UNAUTHENTICATED, in numerical order.
+        assert_eq!(endings(&high), "sffsfssffsfsfffff");
+        assert_eq!(endings(&critical), "sllslssslslssllls");
+        assert_eq!(endings(&high.clone().with_on_failure(OnFailure::Release)), "sffsfssffsfsfffff");
+        assert_eq!(endings(&critical.with_on_failure(OnFailure::Release)), "sffsfsssfsfssfffs");
+        assert_eq!(endings(&high.with_profile(Profile::Stripe)), "sssssssfssssfsssf");
     }
 
     proptest! {
@@ -123,8 +136,7 @@ mod tests {
             let mut frames: Vec<_> = messages.iter().map(|message| frame(0, message)).collect();
             frames.push(frame(TRAILERS, format!("grpc-status:{code}\r\n").as_bytes()));
             let text: String = frames.iter().map(|frame| STANDARD.encode(frame)).collect();
-            let expected = Some(WebStatus { code: Code::from_i32(code), has_run: !messages.is_empty() });
-            prop_assert_eq!(WebStatus::in_frames(&frames.concat()), expected);
+            prop_assert_eq!(WebStatus::in_frames(&frames.concat()), Some(WebStatus(Code::from_i32(code))));
             prop_assert_eq!(from_text(text.as_bytes()), Some(frames.concat()));
         }
     }

@@ -75,9 +75,10 @@ impl ExecutedRequest {
         let is_grpc = grpc::is_grpc(&parts.headers) && parts.status.is_success();
         let ending = match (chosen, is_grpc) {
             (Some(chosen), _) => Some(chosen),
-            // A size limit in front of the layer also breaks the body, and every retry would get its 413.
+            // The response is no answer to the whole request, which the caller sends next, and the part that was read may
+            // have had effects. But a size limit in front of the layer also breaks the body, and every retry gets its 413.
             (None, false) if self.progress.is_broken() && parts.status != StatusCode::PAYLOAD_TOO_LARGE => {
-                Some(Ending::of_broken_request(&self.endpoint.rules))
+                Some(Ending::of_unknown_effect(&self.endpoint.rules))
             }
             (None, false) if grpc::web_format(&parts.headers).is_some() && parts.status == StatusCode::OK => {
                 self.ending_of_web_call(&parts, None)

@@ -4,7 +4,7 @@
 import type { HeaderLines } from "../client/types.js";
 import { concat, fromBase64, fromUtf8 } from "../platform/bytes.js";
 import { valuesOf } from "./headers.js";
-import { type Ending, endingOfFailure, type Rules } from "./rules.js";
+import { type Ending, endingOfUnknownEffect, type Rules } from "./rules.js";
 
 /** A replay cannot be decoded or judged without these. */
 export const GRPC_HEADERS = ["grpc-status", "grpc-message", "grpc-status-details-bin", "grpc-encoding"];
@@ -14,20 +14,12 @@ const CONTENT_TYPE = /^application\/grpc-web(-text)?[ \t]*($|[+;])/i;
 const PREFIX_BYTES = 5;
 const IS_COMPRESSED = 0x01;
 const IS_TRAILERS = 0x80;
-/** The field `domain` of an ErrorInfo in protobuf, with its tag and length. */
-const OUR_DOMAIN = "\x12\x08holdfast";
 
 const UNKNOWN = 2;
 /** OK, INVALID_ARGUMENT, NOT_FOUND, ALREADY_EXISTS, FAILED_PRECONDITION, OUT_OF_RANGE. */
 const OUTCOMES = [0, 3, 5, 6, 9, 11];
 /** PERMISSION_DENIED, UNIMPLEMENTED, UNAUTHENTICATED. */
-const NOT_EXECUTED = [7, 12, 16];
-
-export interface CallStatus {
-  code: number;
-  /** A message precedes the status, or that is the refusal of a service which the handler has called. */
-  hasRun: boolean;
-}
+const REFUSALS = [7, 12, 16];
 
 export function isGrpcWeb({ status, headers }: { status: number; headers: HeaderLines }): boolean {
   return status === 200 && hasGrpcWebType(headers);
@@ -37,20 +29,18 @@ export function hasGrpcWebType(headers: HeaderLines): boolean {
   return CONTENT_TYPE.test(valuesOf(headers, "content-type")[0] ?? "");
 }
 
-export function statusInHeaders(headers: HeaderLines): CallStatus | undefined {
+export function statusInHeaders(headers: HeaderLines): number | undefined {
   const [value] = valuesOf(headers, "grpc-status");
-  if (value === undefined) return undefined;
-  return { code: codeOf(value), hasRun: isPassedOn(valuesOf(headers, "grpc-status-details-bin")[0]) };
+  return value === undefined ? undefined : codeOf(value);
 }
 
 /** Reads a whole body. One without a status has the code UNKNOWN, as for its caller. `undefined` if it is unreadable. */
-export function statusInBody(headers: HeaderLines, body: Uint8Array): CallStatus | undefined {
+export function statusInBody(headers: HeaderLines, body: Uint8Array): number | undefined {
   if (valuesOf(headers, "content-encoding").some((coding) => !/^(identity)?$/i.test(coding))) return undefined;
   const isText = CONTENT_TYPE.exec(valuesOf(headers, "content-type")[0] ?? "")?.[1] !== undefined;
   const frames = isText ? decodeText(fromUtf8(body)) : body;
   if (!frames) return undefined;
   const view = new DataView(frames.buffer, frames.byteOffset, frames.length);
-  let hasMessage = false;
   for (let at = 0; at + PREFIX_BYTES <= frames.length; ) {
     const [flags, end] = [view.getUint8(at), at + PREFIX_BYTES + view.getUint32(at + 1)];
     if (end > frames.length) break;
@@ -58,25 +48,20 @@ export function statusInBody(headers: HeaderLines, body: Uint8Array): CallStatus
       if (flags & IS_COMPRESSED) return undefined;
       const trailers = fromUtf8(frames.subarray(at + PREFIX_BYTES, end));
       const [, value = ""] = /(?:^|\n)grpc-status:(.*)/i.exec(trailers) ?? [];
-      const [, details] = /(?:^|\n)grpc-status-details-bin:(.*)/i.exec(trailers) ?? [];
-      return { code: codeOf(value), hasRun: hasMessage || isPassedOn(details) };
+      return codeOf(value);
     }
-    [at, hasMessage] = [end, true];
+    at = end;
   }
-  return { code: UNKNOWN, hasRun: hasMessage };
+  return UNKNOWN;
 }
 
-export function endingOfCall({ code, hasRun }: CallStatus, rules: Rules): Ending {
-  const isRefusal = NOT_EXECUTED.includes(code);
-  const isStoredForStripe = rules.profile === "stripe" && !isRefusal;
-  if (OUTCOMES.includes(code) || isStoredForStripe) return { disposition: "stored", hasFailed: false };
-  return isRefusal && !hasRun ? { disposition: "released", hasFailed: false } : endingOfFailure(rules);
-}
-
-function isPassedOn(details = ""): boolean {
-  const text = details.trim();
-  const bytes = decodeText(text.padEnd(4 * Math.ceil(text.length / 4), "="));
-  return bytes !== undefined && fromUtf8(bytes).includes(OUR_DOMAIN);
+/** No code releases the key: 0.7.0 stored every such response, so handlers may return any after an effect. */
+export function endingOfCall(code: number, rules: Rules): Ending {
+  // Under `hold` a failure needs a person, and any caller without credentials could cause a refusal.
+  const isStored = REFUSALS.includes(code)
+    ? rules.onLapse !== "regrant"
+    : OUTCOMES.includes(code) || rules.profile === "stripe";
+  return isStored ? { disposition: "stored", hasFailed: false } : endingOfUnknownEffect(rules);
 }
 
 function codeOf(value: string): number {

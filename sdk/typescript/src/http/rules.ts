@@ -48,6 +48,8 @@ export interface Ending {
   disposition: Disposition;
   /** The response is not stored, and leaves open what was executed. */
   hasFailed: boolean;
+  /** Nothing states that the failure had no effect, so the retry is flagged or held. */
+  mayHaveExecuted?: boolean;
 }
 
 /** Overrides of the store's contract. Numbers outside their bounds are clamped. */
@@ -164,17 +166,23 @@ export function resolveRules(contract: Contract | undefined, options: RuleOption
  */
 export function dispositionOf(status: number, rules: Rules): Disposition {
   if (isStored(status, rules)) return "stored";
-  if (isFailure(status, rules)) return endingOfFailure(rules).disposition;
+  if (isFailure(status, rules)) return dispositionOfFailure(rules);
   return isRedirect(status) || (status >= 400 && status <= 499) ? "released" : "lapses";
 }
 
 export function endingOfStatus(status: number, rules: Rules): Ending {
   const disposition = dispositionOf(status, rules);
-  return { disposition, hasFailed: disposition !== "stored" && isFailure(status, rules) };
+  const hasFailed = disposition !== "stored" && isFailure(status, rules);
+  return { disposition, hasFailed, mayHaveExecuted: hasFailed && !rules.isFailureClean };
 }
 
-export function endingOfFailure({ onFailure }: Rules): Ending {
-  return { disposition: onFailure === "release" ? "released" : "lapses", hasFailed: true };
+/** The ending of a failure that `onFailure` does not vouch for. */
+export function endingOfUnknownEffect(rules: Rules): Ending {
+  return { disposition: dispositionOfFailure(rules), hasFailed: true, mayHaveExecuted: true };
+}
+
+function dispositionOfFailure({ onFailure }: Rules): Disposition {
+  return onFailure === "release" ? "released" : "lapses";
 }
 
 /** Whether a status that is not stored leaves open what was executed. */

@@ -9,7 +9,7 @@ import { storedCookies } from "../http/cookies.js";
 import { endingOfCall, isGrpcWeb, statusInBody, statusInHeaders } from "../http/grpc-web.js";
 import { type Unavailable, valuesOf } from "../http/headers.js";
 import { CHANGES_KEYS } from "../http/key-advice.js";
-import { type Ending, endingOfFailure, endingOfStatus } from "../http/rules.js";
+import { type Ending, endingOfStatus, endingOfUnknownEffect } from "../http/rules.js";
 import { encodeOutcome, encodeResponse, toEnvelope, type WholeResponse } from "../http/stored-response.js";
 import { hex } from "../platform/bytes.js";
 import { now } from "../platform/clock.js";
@@ -69,9 +69,10 @@ export class Completion {
     const chosen = isBroken && execution.chosen?.isImplied ? undefined : execution.chosen;
     let ending: Ending;
     if (chosen) ending = { disposition: chosen.disposition, hasFailed: false };
-    else if (isBroken) ending = endingOfFailure(rules);
+    // An importer has had effects before its body broke, whatever the application says of its own failures.
+    else if (isBroken) ending = endingOfUnknownEffect(rules);
     else ending = isGrpcWeb(response) ? await this.#endingOfCall(response) : endingOfStatus(response.status, rules);
-    const { disposition, hasFailed } = ending;
+    const { disposition, hasFailed, mayHaveExecuted = false } = ending;
     // After an exception it is unknown what was executed. One that became a 4xx may be the refusal of a request.
     const hasDied = !chosen && response.isFromError && response.status >= 500;
     const work = hasDied || hasFailed ? await exchange.runningWork?.() : undefined;
@@ -80,8 +81,6 @@ export class Completion {
     if (hasDied) return;
     if (disposition === "stored") return this.#store(response, execution);
     if (disposition === "lapses") return this.#lapse(response, execution);
-    // An importer has had effects before its body broke, whatever the application says of its own failures.
-    const mayHaveExecuted = hasFailed && (isBroken || !rules.isFailureClean);
     const needsNote = !chosen && !mayHaveExecuted && response.thrown !== undefined;
     // Of a genuine event only a refusal is released, and the 429 that a provider has sent to its handler is a failure.
     if (needsNote && rules.webhook === "signed" && rules.onFailure === "lapse" && isFromOtherService(response.thrown))
@@ -107,10 +106,10 @@ export class Completion {
   /** A call whose status cannot be read ends like any other 200. */
   async #endingOfCall(response: HeldResponse): Promise<Ending> {
     const { rules, shared } = this.#context;
-    let call = statusInHeaders(response.headers);
-    const body = call ? undefined : await this.#buffer(response);
-    if (typeof body === "object") call = statusInBody(response.headers, body);
-    const ending = call ? endingOfCall(call, rules) : endingOfStatus(response.status, rules);
+    let code = statusInHeaders(response.headers);
+    const body = code === undefined ? await this.#buffer(response) : undefined;
+    if (typeof body === "object") code = statusInBody(response.headers, body);
+    const ending = code === undefined ? endingOfStatus(response.status, rules) : endingOfCall(code, rules);
     if (ending.disposition !== "stored") shared.responses.free(this.#share);
     return ending;
   }
@@ -216,13 +215,13 @@ export class Completion {
 
   #endingOfWhole(response: WholeResponse): Ending {
     const { status, headers, body } = response;
-    const call = isGrpcWeb(response) && (statusInHeaders(headers) ?? statusInBody(headers, body));
-    return call ? endingOfCall(call, this.#context.rules) : endingOfStatus(status, this.#context.rules);
+    const code = isGrpcWeb(response) ? (statusInHeaders(headers) ?? statusInBody(headers, body)) : undefined;
+    return code === undefined ? endingOfStatus(status, this.#context.rules) : endingOfCall(code, this.#context.rules);
   }
 
   /** The lease is extended for the grace period before the response leaves, so that a retry finds the key held. */
   async #lapse(response: HeldResponse, execution: Execution): Promise<void> {
-    const { rules, shared } = this.#context;
+    const { shared } = this.#context;
     const { graceMs = 0, late } = execution.chosen ?? {};
     const graceEnd = now() + graceMs;
     this.#context.report("unknown");
@@ -233,8 +232,8 @@ export class Completion {
     const reading = late?.then((arrived) => arrived && toEnvelope(arrived)).catch(() => undefined);
     const arrived = reading && (await within(graceEnd - now(), reading));
     if (!arrived) return;
-    const { disposition, hasFailed } = this.#endingOfWhole(arrived);
-    if (disposition === "released") this.#context.report(await this.#release(hasFailed && !rules.isFailureClean));
+    const { disposition, mayHaveExecuted = false } = this.#endingOfWhole(arrived);
+    if (disposition === "released") this.#context.report(await this.#release(mayHaveExecuted));
     if (disposition === "stored") this.#reportRecord(await this.#record(...this.#encode(arrived)));
   }
 

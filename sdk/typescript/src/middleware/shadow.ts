@@ -46,8 +46,8 @@ async function follow(grant: Grant, rules: Rules, responding: Promise<HeldRespon
   keepalive.stop();
   if (!response || (response.isFromError && response.status >= 500)) return "died";
   // An observed response is not held back, so a status in its body is not seen.
-  const call = isGrpcWeb(response) ? statusInHeaders(response.headers) : undefined;
-  switch (call ? endingOfCall(call, rules).disposition : dispositionOf(response.status, rules)) {
+  const code = isGrpcWeb(response) ? statusInHeaders(response.headers) : undefined;
+  switch (code === undefined ? dispositionOf(response.status, rules) : endingOfCall(code, rules).disposition) {
     case "stored":
       await grant.complete(encodeOutcome(200, "size-exceeded")).catch(() => {});
       return "executed";

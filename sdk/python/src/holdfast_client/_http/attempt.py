@@ -67,7 +67,6 @@ class Attempt:
         self._reservation = reservation
         self._grant = grant
         self._upload = upload
-        self._answers_broken_body = False
         self._ending: grpc_web.Ending | None = None
         """How the key ends, if the HTTP status does not say it."""
         self._keep_alive = KeepAlive(grant, self.endpoint.rules.given.work_limit)
@@ -93,8 +92,7 @@ class Attempt:
         """Judges the head of a response. Returns whether `judge_call` still needs its whole body."""
         # Stored, the response to a body that broke would be the outcome of the whole one. But the application's own
         # limit on the size refuses that too.
-        self._answers_broken_body = self._upload.is_broken and status != 413
-        self._ending = "failed" if self._answers_broken_body else None
+        self._ending = "failed" if self._upload.is_broken and status != 413 else None
         if self._ending or not grpc_web.is_response(status, headers):
             return False
         self.judge_call(headers, None)
@@ -102,8 +100,9 @@ class Attempt:
 
     def judge_call(self, headers: Headers, body: bytes | None) -> None:
         """Lets the status of a gRPC-Web call decide, if it can be read."""
-        if call := grpc_web.read_status(headers, body):
-            self._ending = call.ending(self.endpoint.rules.profile)
+        if (code := grpc_web.read_status(headers, body)) is not None:
+            rules = self.endpoint.rules
+            self._ending = grpc_web.ending(code, rules.profile, regrants=rules.regrants)
 
     def disposition(self, status: int) -> Disposition:
         if self.has_raised and status >= 500:
@@ -167,8 +166,8 @@ class Attempt:
         if self.disposition(status) != "released":
             await self._keep_alive.stop_after(self.execution.grace, limit)
             return False
-        # `on_failure` speaks of the application's failures. A handler may have imported half of a body that broke.
-        may_have_run = self.endpoint.rules.given.on_failure is None or self._answers_broken_body
+        # `on_failure` vouches only for HTTP statuses: not for gRPC-Web, nor for a handler that has read half of a body.
+        may_have_run = self.endpoint.rules.given.on_failure is None or self._ending == "failed"
         if self.has_failed(status) and may_have_run and not self._grant.stays_flagged:
             # A release would state that nothing was executed. After a lapse the next grant is a possible duplicate.
             return await self._keep_alive.lapse_now(limit)

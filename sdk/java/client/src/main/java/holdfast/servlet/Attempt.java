@@ -26,7 +26,7 @@ final class Attempt {
     private volatile boolean isOutlived;
     private volatile boolean hasFailed;
     private volatile BodyProgress progress = new BodyProgress();
-    private volatile GrpcWeb.Status grpcStatus;
+    private volatile Integer grpcStatus;
 
     Attempt(Execution execution, Marks marks, Verdict verdict, Redirects redirects, boolean isPartial) {
         this.execution = execution;
@@ -66,7 +66,7 @@ final class Attempt {
     }
 
     /** A status of gRPC-Web decides in place of the HTTP status. Null leaves it to that. */
-    void setGrpcStatus(GrpcWeb.Status status) {
+    void setGrpcStatus(Integer status) {
         grpcStatus = status;
     }
 
@@ -144,9 +144,9 @@ final class Attempt {
 
     private Ending endingOfResponse(int status) {
         if (progress.spoils(status)) {
-            return rules.endingOfBrokenBody();
+            return rules.endingOfUnknownEffect();
         }
-        return grpcStatus == null ? rules.ending(status) : rules.ending(grpcStatus);
+        return grpcStatus == null ? rules.ending(status) : rules.endingOfCall(grpcStatus);
     }
 
     private Ending endingAfterRefusal() {

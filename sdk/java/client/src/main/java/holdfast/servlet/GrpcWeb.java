@@ -19,9 +19,6 @@ final class GrpcWeb {
 
     private static final Pattern TYPE = Pattern.compile("(?is)application/grpc-web(-text)?\\s*([+;].*)?");
     private static final Pattern CODE = Pattern.compile("1[0-6]|\\d");
-    private static final String DETAILS = "grpc-status-details-bin";
-    /** The field {@code domain} of an ErrorInfo in protobuf, with its tag and length. */
-    private static final String OUR_DOMAIN = "\022\010holdfast";
 
     private static final int UNKNOWN = 2;
     /** The flags of a frame, and its length. */
@@ -29,9 +26,6 @@ final class GrpcWeb {
 
     private static final int TRAILERS = 0x80;
     private static final int COMPRESSED = 0x01;
-
-    /** With {@code hasRun} a message precedes the status, or that is the refusal of a service that was called. */
-    record Status(int code, boolean hasRun) {}
 
     private GrpcWeb() {}
 
@@ -45,15 +39,14 @@ final class GrpcWeb {
     }
 
     /** Returns null for another kind of response, and for one that cannot be read. The body is null unless whole. */
-    static Status status(List<Header> headers, byte[] body) {
+    static Integer status(List<Header> headers, byte[] body) {
         Matcher type = TYPE.matcher(Header.first(headers, "content-type").orElse(""));
         if (!type.matches()) {
             return null;
         }
         String stated = Header.first(headers, "grpc-status").orElse(null);
         if (stated != null) {
-            return new Status(
-                    code(stated), isPassedOn(Header.first(headers, DETAILS).orElse("")));
+            return code(stated);
         }
         String encoding = Header.first(headers, "content-encoding").orElse("identity");
         if (body == null || !encoding.equals("identity")) {
@@ -63,8 +56,7 @@ final class GrpcWeb {
         return frames == null ? null : inFrames(ByteBuffer.wrap(frames));
     }
 
-    private static Status inFrames(ByteBuffer frames) {
-        boolean hasMessage = false;
+    private static Integer inFrames(ByteBuffer frames) {
         while (frames.remaining() >= PREFIX_BYTES) {
             int flags = frames.get();
             int length = frames.getInt();
@@ -73,14 +65,12 @@ final class GrpcWeb {
             }
             if ((flags & TRAILERS) != 0) {
                 String trailers = new String(frames.array(), frames.position(), length, ISO_8859_1);
-                boolean hasRun = hasMessage || isPassedOn(valueIn(trailers, DETAILS));
-                return (flags & COMPRESSED) != 0 ? null : new Status(code(valueIn(trailers, "grpc-status")), hasRun);
+                return (flags & COMPRESSED) != 0 ? null : code(statusIn(trailers));
             }
             frames.position(frames.position() + length);
-            hasMessage = true;
         }
         // Clients treat a call without a status as failed.
-        return new Status(UNKNOWN, hasMessage);
+        return UNKNOWN;
     }
 
     /** Returns null if it is not base64. A server pads each part that it flushes, so padding may be anywhere. */
@@ -96,15 +86,10 @@ final class GrpcWeb {
         return bytes.toByteArray();
     }
 
-    private static boolean isPassedOn(String details) {
-        byte[] bytes = fromText(details.trim().getBytes(ISO_8859_1));
-        return bytes != null && new String(bytes, ISO_8859_1).contains(OUR_DOMAIN);
-    }
-
-    private static String valueIn(String trailers, String name) {
+    private static String statusIn(String trailers) {
         return trailers.lines()
                 .map(line -> line.split(":", 2))
-                .filter(line -> line.length == 2 && line[0].trim().equalsIgnoreCase(name))
+                .filter(line -> line.length == 2 && line[0].trim().equalsIgnoreCase("grpc-status"))
                 .map(line -> line[1])
                 .findFirst()
                 .orElse("");

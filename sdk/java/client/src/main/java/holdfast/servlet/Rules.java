@@ -70,18 +70,23 @@ record Rules(Options options, Contract contract, boolean isWebhook, boolean isUn
         return endingOfFailure();
     }
 
-    Ending ending(GrpcWeb.Status status) {
-        return switch (status.code()) {
+    /** No code releases the key: 0.7.0 stored every gRPC-Web response, so handlers may return any after an effect. */
+    Ending endingOfCall(int code) {
+        boolean isStored = switch (code) {
             // OK, INVALID_ARGUMENT, NOT_FOUND, ALREADY_EXISTS, FAILED_PRECONDITION, OUT_OF_RANGE
-            case 0, 3, 5, 6, 9, 11 -> Ending.STORED;
-            // PERMISSION_DENIED, UNIMPLEMENTED, UNAUTHENTICATED
-            case 7, 12, 16 -> status.hasRun() ? endingOfFailure() : Ending.RELEASED;
-            default -> options.profile == Profile.STRIPE ? Ending.STORED : endingOfFailure();
+            case 0, 3, 5, 6, 9, 11 -> true;
+            // PERMISSION_DENIED, UNIMPLEMENTED, UNAUTHENTICATED. Under hold a failure needs a person, and any
+            // caller without credentials could cause one.
+            case 7, 12, 16 -> !contract.regrants();
+            default -> options.profile == Profile.STRIPE;
         };
+        return isStored ? Ending.STORED : endingOfUnknownEffect();
     }
 
-    /** An importer has had effects by the time its body breaks, even if its 5xx have none. So this never releases. */
-    Ending endingOfBrokenBody() {
+    /**
+     * For a failure that {@link OnFailure} does not vouch for, as of an importer whose body broke. It never releases.
+     */
+    Ending endingOfUnknownEffect() {
         return endingOfFailure() == Ending.LAPSES ? Ending.LAPSES : Ending.FAILED;
     }
 

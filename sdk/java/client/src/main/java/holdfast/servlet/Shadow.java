@@ -66,7 +66,7 @@ final class Shadow {
     }
 
     private Disposition disposition(int answered) {
-        return progress.spoils(answered) ? rules.endingOfBrokenBody().disposition() : rules.disposition(answered);
+        return progress.spoils(answered) ? rules.endingOfUnknownEffect().disposition() : rules.disposition(answered);
     }
 
     private String settle(Grant grant, Integer answered) {

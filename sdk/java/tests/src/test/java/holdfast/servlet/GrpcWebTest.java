@@ -37,10 +37,7 @@ class GrpcWebTest {
     @Test
     void vectors() throws Exception {
         Vectors.each("grpc-web", "cases", v -> {
-            GrpcWeb.Status expected = v.get("code")
-                    .orNull(code -> new GrpcWeb.Status(
-                            code.integer(),
-                            v.get("has_message").bool() || v.get("is_passed_on").bool()));
+            Integer expected = v.get("code").orNull(code -> code.integer());
             assertThat(GrpcWeb.status(
                             Wire.headers(v.get("headers")), v.get("body_base64").bytes()))
                     .isEqualTo(expected);
@@ -50,12 +47,12 @@ class GrpcWebTest {
     @Test
     void theStatusIsFoundAfterAnyMessagesAndDamageDoesNotThrow() {
         Seeded.check(random -> {
-            var expected = new GrpcWeb.Status(random.nextInt(17), random.nextBoolean());
+            int expected = random.nextInt(17);
             List<String> frames = new ArrayList<>();
-            for (int left = expected.hasRun() ? 1 + random.nextInt(3) : 0; left > 0; left--) {
+            for (int left = random.nextInt(4); left > 0; left--) {
                 frames.add(frame(random.nextInt(2), Seeded.text(random, "\0\1\u0080\u00ff:=a\n", 40)));
             }
-            frames.add(frame(0x80, "grpc-message: grpc-status: 1\r\ngrpc-status:" + expected.code() + "\r\n"));
+            frames.add(frame(0x80, "grpc-message: grpc-status: 1\r\ngrpc-status:" + expected + "\r\n"));
             boolean isText = random.nextBoolean();
             if (isText) {
                 frames.replaceAll(frame -> Base64.getEncoder().encodeToString(frame.getBytes(ISO_8859_1)));
@@ -63,15 +60,15 @@ class GrpcWebTest {
             List<Header> headers = List.of(isText ? new Header("content-type", "application/grpc-web-text") : TYPE);
             byte[] body = String.join("", frames).getBytes(ISO_8859_1);
             assertThat(GrpcWeb.status(headers, body)).isEqualTo(expected);
-            GrpcWeb.Status damaged = GrpcWeb.status(headers, Seeded.damaged(random, body));
-            assertThat(damaged == null ? 0 : damaged.code()).isBetween(0, 16);
+            Integer damaged = GrpcWeb.status(headers, Seeded.damaged(random, body));
+            assertThat(damaged == null ? 0 : damaged).isBetween(0, 16);
         });
     }
 
     @Test
     void theCodeDecidesWhatARetryGets(HoldfastClient client) throws Exception {
         try (var service = serve(IdempotencyFilter.builder(client))) {
-            assertThat(retriesOfAllCodes(service, "")).isEqualTo("sffsfssrfsfsrfffr");
+            assertThat(retriesOfAllCodes(service, "")).isEqualTo("sffsfssffsfsfffff");
             assertThat(retriesOfAllCodes(service, MESSAGE)).isEqualTo("sffsfssffsfsfffff");
         }
     }
@@ -79,7 +76,7 @@ class GrpcWebTest {
     @Test
     void theProfileOfStripeStoresFailures(HoldfastClient client) throws Exception {
         try (var service = serve(IdempotencyFilter.builder(client).profile(Profile.STRIPE))) {
-            assertThat(retriesOfAllCodes(service, "")).isEqualTo("sssssssrssssrsssr");
+            assertThat(retriesOfAllCodes(service, "")).isEqualTo("sssssssfssssfsssf");
         }
     }
 
