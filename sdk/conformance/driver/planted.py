@@ -248,6 +248,7 @@ BUGS: dict[str, Bug] = {
     "redirect-repeated": _stored("stores a redirect without its address", _without_header("location")),
     "failure-flagged": _mount("takes a 5xx for proof that nothing ran", "releasing"),
     "grpc-web-failure": _stores_failures("takes the 200 for a success", 200),
+    "grpc-web-held": _contract("says that a held key is released", on_lapse="regrant"),
     "grpc-web-replay": _stored("does not store grpc-status", _without_header("grpc-status")),
     "failure-repeated": _outcome("lets every failed attempt lapse", "granted", attempt=1),
     "failure-released": _mount("ignores on_failure = release", "plain"),

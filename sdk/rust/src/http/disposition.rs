@@ -104,10 +104,8 @@ impl Ending {
     /// The ending of a failure that [`Rules::with_on_failure`] does not vouch for, so that it is never released.
     #[cfg(feature = "tower")]
     pub(crate) fn of_unknown_effect(rules: &Rules) -> Self {
-        match rules.on_failure() {
-            OnFailure::Release => Self::Failed,
-            OnFailure::Lapse => Self::Lapses,
-        }
+        let runs_again = rules.on_lapse() == super::OnLapse::Regrant && rules.on_failure() == OnFailure::Release;
+        if runs_again { Self::Failed } else { Self::Lapses }
     }
 
     fn of_failure(rules: &Rules) -> Self {

@@ -36,13 +36,12 @@ impl WebStatus {
     /// What the status means for the key, which it never releases. Holdfast 0.7.0 stored every gRPC-Web response, so
     /// handlers may return any status after an effect.
     pub(crate) fn ending(self, rules: &Rules) -> Ending {
-        let is_stored = match self.0 {
+        let is_refusal = matches!(self.0, Code::Unauthenticated | Code::PermissionDenied | Code::Unimplemented);
+        let is_stored = match grpc::meaning(self.0) {
+            Meaning::Outcome | Meaning::Precondition => true,
             // Under `hold` a failure needs a person, and any caller without credentials could cause one.
-            Code::Unauthenticated | Code::PermissionDenied | Code::Unimplemented => rules.on_lapse() == OnLapse::Hold,
-            code => {
-                matches!(grpc::meaning(code), Meaning::Outcome | Meaning::Precondition)
-                    || rules.profile().stores_failures()
-            }
+            Meaning::NotExecuted if is_refusal => rules.on_lapse() == OnLapse::Hold,
+            Meaning::NotExecuted | Meaning::Failure => rules.profile().stores_failures(),
         };
         if is_stored { Ending::Stored } else { Ending::of_unknown_effect(rules) }
     }
@@ -122,7 +121,7 @@ mod tests {
         assert_eq!(endings(&high), "sffsfssffsfsfffff");
         assert_eq!(endings(&critical), "sllslssslslssllls");
         assert_eq!(endings(&high.clone().with_on_failure(OnFailure::Release)), "sffsfssffsfsfffff");
-        assert_eq!(endings(&critical.with_on_failure(OnFailure::Release)), "sffsfsssfsfssfffs");
+        assert_eq!(endings(&critical.with_on_failure(OnFailure::Release)), "sllslssslslssllls");
         assert_eq!(endings(&high.with_profile(Profile::Stripe)), "sssssssfssssfsssf");
     }
 

@@ -178,7 +178,8 @@ export function endingOfStatus(status: number, rules: Rules): Ending {
 
 /** The ending of a failure that `onFailure` does not vouch for. */
 export function endingOfUnknownEffect(rules: Rules): Ending {
-  return { disposition: dispositionOfFailure(rules), hasFailed: true, mayHaveExecuted: true };
+  const disposition = rules.onLapse === "regrant" ? dispositionOfFailure(rules) : "lapses";
+  return { disposition, hasFailed: true, mayHaveExecuted: true };
 }
 
 function dispositionOfFailure({ onFailure }: Rules): Disposition {

@@ -109,7 +109,8 @@ class Attempt:
             # After an exception it is unknown what was executed, whatever was decided before it.
             return "lapses"
         rules, ending = self.endpoint.rules, self._ending
-        judged = rules.after_failure if ending == "failed" else ending or rules.disposition(status)
+        after_failure = rules.after_failure if rules.regrants else "lapses"
+        judged = after_failure if ending == "failed" else ending or rules.disposition(status)
         return self.execution.disposition or judged
 
     def has_failed(self, status: int) -> bool:
