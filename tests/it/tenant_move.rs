@@ -323,7 +323,13 @@ async fn a_client_of_both_clusters_has_the_flags_and_checkpoints_of_each() -> an
         let retry = granted(second, key).await?;
         ensure!(retry.possible_duplicate() && retry.previous_checkpoint() == Some(&charged), "{retry:?}");
         retry.complete(Envelope::new(200, "done")).await?;
-        ensure!(matches!(first.reserve(reserve(key)).await?, Outcome::Replay(_)));
+        // Each cluster has its own lease of the first attempt, and that of the old one may end later.
+        let outcome = harness::until("the first attempt has ended", harness::START_DEADLINE, async || {
+            let outcome = first.reserve(reserve(key)).await?;
+            Ok((!matches!(outcome, Outcome::InProgress { .. })).then_some(outcome))
+        })
+        .await?;
+        ensure!(matches!(outcome, Outcome::Replay(_)), "{key}: {outcome:?}");
     }
     ensure!(both.lookup("shop", "job-3").await?.is_none());
     granted(&new, "job-3").await?.complete(Envelope::new(200, "done")).await?;
