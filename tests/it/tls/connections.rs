@@ -169,16 +169,21 @@ async fn swapped_files_are_used_unless_they_do_not_fit() -> anyhow::Result<()> {
         Scraped::of(health).await?.value("holdfast_tls_certificate_remaining_seconds{setting=\"tls_cert\"}");
     ensure!((0.0..600.0).contains(&(WEEK.as_secs_f64() - remaining)), "{remaining}");
 
+    let until_failing = async |expected: f64| {
+        harness::until(&format!("{FAILING} is {expected}"), DEADLINE, async || {
+            Ok((Scraped::of(health).await?.value(FAILING) == expected).then_some(()))
+        })
+        .await
+    };
+    // A reload during the swap may have read a file of each pair. Its warning and its metric are not those of this key.
+    until_failing(0.0).await?;
     fs::copy(&old.key, &new.key)?;
+    until_failing(1.0).await?;
     node.until_logged(&["the previous ones stay in use", "tls_key: ", "is not the key of"]).await?;
     assert_eq!(curl(address, &new.ca, Some(&client), &[]).await?, "200 2");
-    assert_eq!(Scraped::of(health).await?.value(FAILING), 1.0);
 
     fs::copy(&old.cert, &new.cert)?;
-    harness::until("the pair fits again", DEADLINE, async || {
-        Ok((Scraped::of(health).await?.value(FAILING) == 0.0).then_some(()))
-    })
-    .await?;
+    until_failing(0.0).await?;
     assert_eq!(curl(address, &old.ca, Some(&client), &[]).await?, "200 2");
     node.stop().await
 }
