@@ -54,6 +54,7 @@ class Case:
         self._requests: dict[str, wire.Request] = {}
         self._responses: dict[str, wire.Response] = {}
         self._sent: set[tuple[str, str, str]] | None = set()
+        self._new_successes = 0
         bench.ledger.observers[self._id] = self._effects
         if bug:
             bench.bugs[self._tenant] = bug
@@ -149,6 +150,8 @@ class Case:
                 response = await self._bench.clients.send(step["client"], port, received)
             else:
                 response = await self._start(step["send"], name).finish()
+            if response.status == 201 and response.header("idempotency-status") != "replayed":
+                self._new_successes += 1
             seen = {"status": response.status, "headers": dict(response.headers)}
             if difference(step.get("until", {}), seen, "") is not None:
                 return False
@@ -265,6 +268,8 @@ class Case:
                 return f"sha256={hmac.digest(secret, body, 'sha256').hex()}"
             case ["executed_key"]:
                 return self._effects.reports[-1]["execution"]["key"]
+            case ["new_successes"]:
+                return self._new_successes
             case ["child", step]:
                 return child_key(self._id, step)
             case ["sha256", effect]:
