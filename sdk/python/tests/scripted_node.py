@@ -55,6 +55,9 @@ class ScriptedNode:
     def __init__(self) -> None:
         self.address = ""
         self.upgrade = "accept"
+        #: An accepted upgrade is answered while this is set.
+        self.may_open = asyncio.Event()
+        self.may_open.set()
         self.limits = {"max_in_flight": 64, "max_new_calls": 56}
         self.holds = False
         self.held: list[Taken] = []
@@ -88,6 +91,7 @@ class ScriptedNode:
                         return await self._serve_session(reader, writer) if self.upgrade == "accept" else None
 
     async def _serve_session(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await self.may_open.wait()
         self.sessions.append(writer)
         writer.write(b"HTTP/1.1 101 Switching Protocols\r\nupgrade: holdfast-session\r\n\r\n")
         write_line(writer, **self.limits)

@@ -79,6 +79,24 @@ async def test_the_opening_of_a_session_does_not_make_a_reserve_too_late(
         assert not [end for end in await reserves if isinstance(end, Exception)]
 
 
+@pytest.mark.parametrize("turns", range(8))
+@with_node
+async def test_nor_does_an_answer_that_comes_some_turns_of_the_loop_after_the_opening(
+    node: ScriptedNode, skip_time: Callable[[float], None], turns: int
+) -> None:
+    node.holds = True
+    node.may_open.clear()
+    async with client_of(node, deadline=LIMIT) as client:
+        reserves = asyncio.gather(*(client.reserve(new_name(), REQUEST) for _ in range(9)), return_exceptions=True)
+        await until(lambda: len(node.held) == 2 and node.upgrades)
+        skip_time(0.6 * LIMIT)
+        node.may_open.set()
+        for _ in range(turns):
+            await asyncio.sleep(0)
+        node.answer_all()
+        assert not [end for end in await reserves if isinstance(end, Exception)]
+
+
 @with_node
 async def test_few_calls_open_no_session_and_a_burst_opens_one(node: ScriptedNode) -> None:
     async with client_of(node) as client:

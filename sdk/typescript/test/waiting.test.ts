@@ -5,6 +5,7 @@ import { test } from "node:test";
 import { ClusterView, type Member } from "../src/client/cluster-view.js";
 import { Load } from "../src/client/load.js";
 import { Places, type Waiter } from "../src/client/places.js";
+import type { Session } from "../src/client/session.js";
 import { Client } from "../src/index.js";
 import { now } from "../src/platform/clock.js";
 import { sleep } from "../src/platform/timers.js";
@@ -130,4 +131,32 @@ test("the opening of a session does not make a Reserve too late", () => {
   assert.deepEqual([load.overloadOf(wait, 601), load.overloadOf(wait, 1000)], [undefined, "late"]);
   load.recordAnswer(600, false, 900);
   assert.equal(load.overloadOf(wait, 901), "late");
+});
+
+test("nor does an answer that is read between the opening and the first send of the session", async () => {
+  const session = {
+    state: "opening",
+    isOpen: false,
+    mayTakeCalls: () => true,
+    hasPlace: () => true,
+    retireIfIdle() {},
+    flush() {},
+  };
+  let onChange = () => {};
+  const places = new Places("node", 256, (callback) => {
+    onChange = callback;
+    return session as unknown as Session;
+  });
+  const since = now();
+  const waiter = { ...JOB, since, resumedAt: since, limitMs: 60_000, deadline: since + 60_000, latestStart: since };
+  const turns = Array.from(
+    { length: 3 },
+    () => new Promise((resolve) => places.enter({ ...waiter, isOfGrant: false, signal: undefined }, resolve)),
+  );
+  Object.assign(session, { state: "open", isOpen: true });
+  onChange();
+  const openedAt = now();
+  while (now() === openedAt);
+  places.load.recordAnswer(since, false, now());
+  assert.deepEqual(await Promise.all(turns), ["single", "single", session]);
 });

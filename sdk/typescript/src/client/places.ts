@@ -108,6 +108,9 @@ export class Places {
 
   #start(session: Session | undefined): void {
     const at = now();
+    // An opening ends here, when its calls get their places. If it ended with the node's reply, an answer that is read
+    // in the same turn of the event loop would make them too late.
+    if (this.#session?.state !== "opening") this.load.openedAt = Math.min(this.load.openedAt, at);
     const maxSingles = this.#mayHaveSession(at) ? Math.min(FEW_CALLS, this.#connections) : this.#connections;
     for (const queue of [this.#ofGrants, this.#newCalls]) {
       const isNew = queue === this.#newCalls;
@@ -134,7 +137,6 @@ export class Places {
     const session = this.#open?.(() => {
       if (!session || session !== this.#session) return;
       const { state } = session;
-      this.load.openedAt = Math.min(this.load.openedAt, now());
       this.load.isLimited = session.isOpen && session.isLimited;
       if (!session.isOpen) this.#session = undefined;
       if (state === "refused") this.#noSessionUntil = now() + NO_SESSION_MS;
