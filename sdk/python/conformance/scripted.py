@@ -17,6 +17,7 @@ from holdfast_client import (
     Options,
     Refused,
     Result,
+    RetryPolicy,
     Rules,
     Step,
     Tls,
@@ -56,6 +57,8 @@ def client_settings(config: Json) -> Json:
     settings = {"elsewhere": config.get("elsewhere", ()), "tenant": config["tenant"]}
     if "ca_file" in config:
         settings |= {"tls": Tls(ca_file=config["ca_file"]), "token_file": config["token_file"]}
+    if not config.get("retry_budget", True):
+        settings["retry"] = RetryPolicy(budget_share=0, budget_per_second=0)
     return settings
 
 
