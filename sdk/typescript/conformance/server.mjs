@@ -19,7 +19,13 @@ if (!frameworks[target] || !configFile) {
 }
 const config = JSON.parse(readFileSync(configFile, "utf8"));
 const credentials = config.ca_file && { tls: { caFile: config.ca_file }, tokenFile: config.token_file };
-const client = new Client({ nodes: config.nodes, elsewhere: config.elsewhere, ...credentials });
+const client = new Client({
+  nodes: config.nodes,
+  elsewhere: config.elsewhere,
+  retryBudget: config.retry_budget === false ? { share: 0, perSecond: 0 } : undefined,
+  fetch: config.fetch ? fetch : undefined,
+  ...credentials,
+});
 const script = new Script(client, config);
 const { listen } = await import(frameworks[target]);
 const { server, middlewares } = await listen({ target, client, config, script });
