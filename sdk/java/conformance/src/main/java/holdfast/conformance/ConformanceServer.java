@@ -2,8 +2,11 @@ package holdfast.conformance;
 
 import static java.nio.charset.StandardCharsets.UTF_8;
 
+import holdfast.HoldfastClient;
+import holdfast.RetryPolicy;
 import holdfast.internal.Json;
 import holdfast.spring.HoldfastAutoConfiguration;
+import holdfast.spring.HoldfastCustomizer;
 import java.io.File;
 import java.io.IOException;
 import java.nio.file.Files;
@@ -67,6 +70,16 @@ public class ConformanceServer {
         if (args.length == 0) {
             context.close();
         }
+    }
+
+    @Bean
+    static HoldfastCustomizer<HoldfastClient.Builder> retryBudget(Json config) {
+        return builder -> {
+            if (Boolean.FALSE.equals(config.get("retry_budget").value())) {
+                RetryPolicy usual = RetryPolicy.DEFAULT;
+                builder.retry(new RetryPolicy(usual.attempts(), usual.backoff(), usual.maxBackoff(), 0, 0));
+            }
+        };
     }
 
     @Bean
