@@ -91,6 +91,11 @@ async fn keys_of_version_0_7_0_are_replayed() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn keys_of_version_0_8_0_are_replayed() -> anyhow::Result<()> {
+    replay_released_keys("0.8.0", false).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn this_version_writes_a_directory_for_its_release() -> anyhow::Result<()> {
     let place = TestFolder::new()?;
     let node = place.start().run().await?;
