@@ -109,7 +109,7 @@ class ScriptedNode:
 @contextlib.asynccontextmanager
 async def scripted_node() -> AsyncGenerator[ScriptedNode]:
     node = ScriptedNode()
-    listener = await asyncio.start_server(node.serve, "127.0.0.1", 0)
+    listener = await asyncio.start_server(node.serve, "127.0.0.1", 0, limit=2**21)
     node.address = f"127.0.0.1:{listener.sockets[0].getsockname()[1]}"
     with contextlib.closing(listener):
         yield node

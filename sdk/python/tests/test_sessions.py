@@ -71,7 +71,7 @@ async def test_the_opening_of_a_session_does_not_make_a_reserve_too_late(
     node: ScriptedNode, skip_time: Callable[[float], None]
 ) -> None:
     node.holds, node.upgrade = True, "ignore"
-    async with client_of(node, deadline=LIMIT) as client:
+    async with client_of(node, deadline=LIMIT + 1) as client:
         reserves = asyncio.gather(*(client.reserve(new_name(), REQUEST) for _ in range(9)), return_exceptions=True)
         await until(lambda: len(node.held) == 2 and node.upgrades)
         skip_time(0.6 * LIMIT)
@@ -86,7 +86,7 @@ async def test_nor_does_an_answer_that_comes_some_turns_of_the_loop_after_the_op
 ) -> None:
     node.holds = True
     node.may_open.clear()
-    async with client_of(node, deadline=LIMIT) as client:
+    async with client_of(node, deadline=LIMIT + 1) as client:
         reserves = asyncio.gather(*(client.reserve(new_name(), REQUEST) for _ in range(9)), return_exceptions=True)
         await until(lambda: len(node.held) == 2 and node.upgrades)
         skip_time(0.6 * LIMIT)

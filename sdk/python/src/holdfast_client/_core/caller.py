@@ -118,7 +118,7 @@ class Caller:
         limit = settings.deadline if call.deadline is None else min(call.deadline, settings.deadline)
         deadline, time_limit = started + limit + call.wait, min(limit, settings.attempt_timeout)
         tried: list[Node] = []
-        definite, has_changed_token = True, False
+        definite, has_changed_token, has_left_session = True, False, False
         denied: StoreError | None = None
         overload: StoreError | None = None
         next_node: Node | None = None
@@ -134,7 +134,7 @@ class Caller:
             watch = None if wait else self._watch(view, call, node, partition, tried)
             timeout = min(deadline - sent_at, settings.attempt_timeout + wait)
             send = self._prepare(call, node, partition, wait, timeout, watch)
-            send.deadline, leader = deadline, None
+            send.deadline, leader, reply = deadline, None, None
             try:
                 reply = await self._send(call, node, send, time_limit)
                 if reply.status == 200 or (reply.status == 304 and call.etag):
@@ -170,6 +170,11 @@ class Caller:
                 has_changed_token = ("authorization", settings.token.header()) not in send.headers
                 if has_changed_token:
                     continue
+            # The session has ended, and a proxy may give the next request another token. Sessions with other nodes
+            # still have the old one.
+            if failed.code == "unauthenticated" and reply and reply.is_from_session and not has_left_session:
+                has_left_session, next_node = True, node
+                continue
             tried.append(node)
             self._record_failure(call, node, failed)
             if leader and partition is not None:
@@ -238,7 +243,8 @@ class Caller:
     async def _send(self, call: Call, node: Node, send: Send, time_limit: float) -> Reply:
         if send.key:
             wait = load.Wait(send.sent_at, send.deadline, time_limit, call.is_new_request, call.is_reserve)
-            return await load.send_in_turn(self.runtime, Place(node, call.is_of_grant), send, wait)
+            is_urgent = min(call.deadline or math.inf, self.settings.deadline) <= self.settings.attempt_timeout
+            return await load.send_in_turn(self.runtime, Place(node, call.is_of_grant, is_urgent), send, wait)
         reply = await self.runtime.send(send)
         if call.key:
             node.record_reply(reply, math.inf, self.runtime.now())

@@ -36,6 +36,8 @@ class Place:
     node: Node
     is_of_grant: bool
     """Such a call goes first, or the lease of a request that has run would expire behind new ones."""
+    is_urgent: bool = False
+    """Its call has no more time than one send, which the opening of a session would use up at a distant node."""
     room: Room | None = None
     order: int = 0
     """Its number among the sends to its node; 0 until it gets a place."""
@@ -56,7 +58,7 @@ class Bulkhead:
 
 
 class Places:
-    """Those of one event loop, or of all threads. `on_wait` is called when a call has to wait.
+    """Those of one event loop, or of all threads. `on_wait` is called when a call finds no free place.
 
     `most_new` is the client's own limit on new calls, which also holds in a session.
 
@@ -95,6 +97,11 @@ class Places:
         return any(self._queues)
 
     @property
+    def is_crowded(self) -> bool:
+        """Whether there are more calls than places. Urgent calls do not wait, but need a session like others."""
+        return self.has_waiting or self._singles.taken > self._singles.limit
+
+    @property
     def is_lowered(self) -> bool:
         """Whether the node takes fewer new calls from its session than it does when it keeps up."""
         return 8 * self._room.new_limit < 7 * self._room.limit
@@ -102,9 +109,12 @@ class Places:
     def enter(self, place: Place) -> None:
         """Gives a send a place, or queues it. Either way it has to `leave`."""
         with self._lock:
-            if self._try_take(place, self._ramp):
+            if not self._try_take(place, self._ramp):
+                self._queue_of(place)[place] = None
+                if place.is_urgent:
+                    self._start_waiting()
+            elif not place.is_urgent:
                 return
-            self._queue_of(place)[place] = None
         self._on_wait()
 
     def leave(self, place: Place, *, is_refused: bool = False) -> None:
@@ -143,8 +153,10 @@ class Places:
 
     def _try_take(self, place: Place, ramp: float) -> bool:
         room = self._room
-        has_most_new = room.taken_by_new >= min(room.new_limit, self._most_new)
-        if room.taken >= min(room.limit, ramp) or (has_most_new and not place.is_of_grant):
+        skips_opening = place.is_urgent and room is self._singles
+        limit, new_limit = (self._most_new, self._most_new) if skips_opening else (room.limit, room.new_limit)
+        has_most_new = room.taken_by_new >= min(new_limit, self._most_new)
+        if room.taken >= min(limit, ramp) or (has_most_new and not place.is_of_grant):
             return False
         room.taken += 1
         room.taken_by_new += not place.is_of_grant

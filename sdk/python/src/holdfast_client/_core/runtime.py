@@ -78,6 +78,10 @@ class Reply:
     parsed: Any = field(default=None, repr=False)
     """In place of `body`, if it came in a session."""
 
+    @property
+    def is_from_session(self) -> bool:
+        return self.parsed is not None
+
     def json(self) -> Any:
         return json.loads(self.body.decode()) if self.parsed is None else self.parsed
 

@@ -119,7 +119,7 @@ class _Link:
             self.places.limit_singles(self._few)
 
     def _open_if_needed(self) -> None:
-        is_wanted = self.places.has_waiting and self._refused_until == math.inf and not self._links.is_closed
+        is_wanted = self.places.is_crowded and self._refused_until == math.inf and not self._links.is_closed
         if is_wanted and not self.session and not self._is_opening:
             self._is_opening = self._links.spawn(self._open)
 

@@ -6,11 +6,13 @@ import asyncio
 import itertools
 import json
 import math
+from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, cast
 
 from .._core import wire
+from .._core.load import NotTakenError
 from .._core.places import Place, Places, Room, SessionEndedError
 from .._core.runtime import Reply, Send
 from ..errors import StoreError
@@ -21,6 +23,8 @@ from .timers import Limit, Timers
 
 _LINE = b'{"id":%d,"method":"%b","timeout_ms":%d,"body":%b}\n'
 _MAX_TIMEOUT_MS = 2**32 - 1
+# What asyncio buffers for a socket before it asks for a pause. A call with a longer body is large.
+_BATCH_BYTES = 64 * 1024
 
 
 class LineSplitter:
@@ -40,13 +44,13 @@ class LineSplitter:
         return lines
 
 
-@dataclass(slots=True)
+@dataclass(eq=False, slots=True)
 class _Call:
     send: Send
     place: Place
     reply: asyncio.Future[Reply]
     limit: Limit | None = None
-    """It runs from when the call is written."""
+    """It runs while the call waits for the socket, and anew from when the call is written."""
 
 
 class Session(asyncio.Protocol):
@@ -60,7 +64,7 @@ class Session(asyncio.Protocol):
         on_retired: Callable[[], None],
         on_silence: Callable[[float], None],
     ) -> None:
-        self.is_retired = self._is_closed = False
+        self.is_retired = self._is_closed = self._is_paused = False
         # While it opens, only its own time limit ends it.
         self.received_at, self._active_at = math.inf, clock.now()
         self._timers, self._places, self._on_retired, self._on_silence = timers, places, on_retired, on_silence
@@ -71,7 +75,10 @@ class Session(asyncio.Protocol):
         self._lines = LineSplitter()
         self._read_line: Callable[[bytes], None] = self._read_status
         self._ids = itertools.count(1)
-        self._unwritten: list[_Call] = []
+        # Those of this iteration of the loop.
+        self._arrived: list[_Call] = []
+        # Small calls, and large ones. A Reserve would time out behind a few large completions on a slow link.
+        self._unwritten = OrderedDict[_Call, None](), OrderedDict[_Call, None]()
         # Also those whose callers have left, each with the end of its time limit.
         self._unanswered: dict[int, tuple[Place, asyncio.Future[Reply], float]] = {}
         self._callers = 0
@@ -100,8 +107,7 @@ class Session(asyncio.Protocol):
                 self._idle_timer.cancel()
             if not self._opened.done():
                 self._opened.set_result(None)
-            unwritten, self._unwritten = self._unwritten, []
-            for call in unwritten:
+            for call in itertools.chain(*self._unwritten):
                 _fail(call.reply, SessionEndedError())
             self._on_retired()
         if not self._callers and not self._is_closed:
@@ -127,6 +133,13 @@ class Session(asyncio.Protocol):
         except wire.MALFORMED:
             self._end("a line of the session is malformed")
 
+    def pause_writing(self) -> None:
+        self._is_paused = True
+
+    def resume_writing(self) -> None:
+        self._is_paused = False
+        self._timers.loop.call_soon(self._write)
+
     def eof_received(self) -> None:
         # The loop reports the loss an iteration later, and a call that is written meanwhile would be indefinite.
         self.retire()
@@ -141,17 +154,23 @@ class Session(asyncio.Protocol):
         if self._bulkhead:
             self._bulkhead.admit(send)
         call = _Call(send, place, self._timers.loop.create_future())
-        if not self._unwritten:
+        if not self._arrived:
             self._timers.loop.call_soon(self._write)
-        self._unwritten.append(call)
+        self._arrived.append(call)
+        queue = self._unwritten[len(send.body or b"") > _BATCH_BYTES]
+        queue[call] = None
         self._callers += 1
         try:
             return await call.reply
         except OSError as error:
             if isinstance(error, TimeoutError) and self.received_at <= send.sent_at:
                 self._on_silence(send.sent_at)
+            if not place.is_in_session:
+                message = f"the connection to {send.node} took no call within {send.timeout:.3g} s"
+                raise NotTakenError("deadline-passed", message, True) from error
             raise send_failure(send, error, was_connected=True) from error
         finally:
+            queue.pop(call, None)
             self._callers -= 1
             if self._bulkhead:
                 self._bulkhead.dismiss(send)
@@ -161,12 +180,26 @@ class Session(asyncio.Protocol):
                 self.retire()
 
     def _write(self) -> None:
-        """Writes the calls of one iteration of the loop together: a write costs more than the rest of a call."""
+        """Writes while the socket takes more.
+
+        Nothing can be taken back from the transport's buffer. A call that timed out there would still be sent, and its
+        resend would time out behind it, so a slow link would never recover.
+        """
+        while any(self._unwritten) and not (self._is_paused or self._transport.is_closing()):
+            self._write_batch()
         if self._transport.is_closing():
-            return self.retire()
-        calls, self._unwritten, lines = self._unwritten, [], list[bytes]()
+            self.retire()
+        arrived, self._arrived, now = self._arrived, [], clock.now()
+        for call in arrived:
+            if not call.limit and not call.reply.done():
+                call.limit = self._timers.start(call.reply, now, call.send.timeout, call.send.deadline, call.send.watch)
+
+    def _write_batch(self) -> None:
+        """Writes calls together: a write costs more than the rest of a call."""
+        (small, large), lines, size = self._unwritten, list[bytes](), 0
         now = self._active_at = clock.now()
-        for call in calls:
+        while size < _BATCH_BYTES and (queue := small or large):
+            call, _ = queue.popitem(last=False)
             send = call.send
             if call.reply.done():
                 continue
@@ -176,10 +209,13 @@ class Session(asyncio.Protocol):
                 continue
             number, call.place.is_in_session = next(self._ids), True
             send.sent_at, send.timeout = now, min(send.timeout, send.deadline - now)
+            if call.limit:
+                self._timers.stop(call.limit)
             call.limit = self._timers.start(call.reply, now, send.timeout, send.deadline, send.watch)
             self._unanswered[number] = call.place, call.reply, now + send.timeout
             self._silent_at = min(self._silent_at, now + send.timeout)
             lines.append(_encode(number, send))
+            size += len(lines[-1])
         if lines:
             self._transport.write(b"".join(lines))
 
@@ -212,6 +248,9 @@ class Session(asyncio.Protocol):
                 if not waiter.done():
                     waiter.set_result(reply)
                 place.node.record_reply(reply, place.order, self.received_at)
+            # A session keeps the credentials of its opening, and a proxy on the way may add other ones by now.
+            if reply.status == 401:
+                self.retire()
             self._places.leave(place)
         elif number is None and fields.get("closing"):
             self.retire()

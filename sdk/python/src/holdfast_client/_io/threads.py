@@ -38,9 +38,9 @@ class ThreadRuntime:
         return 0.0
 
     def places(self, send: Send) -> Places:
-        places, network = self._places.get(), self._network
+        places, most = self._places.get(), self._network.max_places
         if send.node not in places:
-            places.setdefault(send.node, Places(network.max_places, bulkhead=self._bulkhead.get()))
+            places.setdefault(send.node, Places(most, most_new=most, bulkhead=self._bulkhead.get()))
         return places[send.node]
 
     async def send(self, send: Send) -> Reply:

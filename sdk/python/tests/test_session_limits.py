@@ -1,0 +1,75 @@
+"""A session serves what single requests served: slow links, a proxy that changes the token, and short deadlines."""
+
+import asyncio
+from typing import Any, cast
+
+import pytest
+from scripted_node import ScriptedNode, until
+from support import LIMIT, REQUEST, new_name
+from test_sessions import client_of, failures, lookups, open_session, with_node
+
+from holdfast_client import Request
+
+LARGE = Request("POST", "/", body=bytes(500_000))
+UNAUTHENTICATED = {"code": "unauthenticated", "detail": "", "definite": True, "retryable": False}
+
+
+@with_node
+async def test_calls_that_expire_before_the_socket_takes_them_are_never_sent(node: ScriptedNode) -> None:
+    async with client_of(node, 1) as client:
+        await open_session(node, client)
+        node.holds, answered = True, lookups(client, 1)
+        await until(lambda: node.held)
+        link = cast(asyncio.Transport, node.sessions[0].transport)
+        link.pause_reading()
+        large = asyncio.gather(*(client.reserve(new_name(), LARGE) for _ in range(40)), return_exceptions=True)
+        # An answer keeps the session from counting as silent. This call is prepared after the large ones.
+        small = asyncio.gather(client.reserve("small", REQUEST), return_exceptions=True)
+        await asyncio.sleep(0.01)
+        node.answer_all()
+        ends: list[Any] = await large
+        await asyncio.gather(answered, small)
+        link.resume_reading()
+        await client.lookup("last")
+    keys = [call.line["body"]["key"] for call in node.taken if call.method == "reserve"]
+    assert failures(ends) == {("deadline-passed", True), ("deadline-passed", False)}
+    assert len(keys) - 1 == sum(not end.definite for end in ends) < 20
+    assert keys[0] == "small"
+
+
+@pytest.mark.parametrize("is_mended", [True, False])
+@with_node
+async def test_a_call_that_is_unauthenticated_in_a_session_is_resent_once_outside_it(
+    node: ScriptedNode, is_mended: bool
+) -> None:
+    async with client_of(node) as client:
+        await open_session(node, client)
+        node.holds, calls = True, lookups(client, 10)
+        await until(lambda: len(node.held) == 10)
+        while not asyncio.ensure_future(calls).done():
+            for call in [node.held.pop() for _ in list(node.held)]:
+                is_refused = call.writer is node.sessions[0] or not is_mended
+                call.answer(401, UNAUTHENTICATED) if is_refused else call.answer()
+            await asyncio.sleep(0.002)
+        ends = await calls
+        assert ends == [None] * 10 if is_mended else failures(ends) == {("unauthenticated", True)}
+        assert len(node.taken) == 3 + 20
+        await until(node.sessions[0].is_closing)
+
+
+@pytest.mark.parametrize("max_connections", [None, 100])
+@with_node
+async def test_calls_with_a_short_deadline_do_not_wait_for_a_session(
+    node: ScriptedNode, max_connections: int | None
+) -> None:
+    node.holds = True
+    node.may_open.clear()
+    async with client_of(node, deadline=LIMIT, max_connections=max_connections) as client:
+        calls = lookups(client, 20)
+        await until(lambda: len(node.held) == 20 and node.upgrades)
+        node.may_open.set()
+        await until(lambda: node.sessions)
+        node.answer_all()
+        assert await calls == [None] * 20
+        await client.lookup("k")
+        assert node.taken[-1].line
