@@ -260,6 +260,10 @@ final class ClusterView {
         node.isFailing = false;
     }
 
+    synchronized boolean isSound(Node node) {
+        return !node.isFailing;
+    }
+
     synchronized void recordFailure(Node node) {
         node.isFailing = true;
     }

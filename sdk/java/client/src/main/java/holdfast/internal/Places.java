@@ -24,6 +24,9 @@ final class Places {
 
     private final Set<Place> ofGrants = new LinkedHashSet<>();
     private final Set<Place> newCalls = new LinkedHashSet<>();
+    /** The urgent ones of both queues. */
+    private final Set<Place> urgent = new LinkedHashSet<>();
+
     private final Pool singles = new Pool(null, FEW_CONNECTIONS, FEW_CONNECTIONS);
     private Pool pool = singles;
     private boolean isOpening;
@@ -58,6 +61,8 @@ final class Places {
         final Deadline callEnd;
         /** Is set before the verdict. Null for a single request. */
         Session session;
+        /** Its call has no more time than one send. The opening of a session to a distant node would use that up. */
+        boolean isUrgent;
 
         private Pool pool;
 
@@ -90,12 +95,15 @@ final class Places {
 
     synchronized void enter(Place place, Deadline now) {
         queueOf(place).add(place);
+        if (place.isUrgent) {
+            urgent.add(place);
+        }
         startNext(now);
     }
 
     /** Takes a call out of the queue, unless its wait has ended. */
     synchronized void cancel(Place place) {
-        queueOf(place).remove(place);
+        dequeue(place);
         place.verdict.complete(Verdict.LEFT);
     }
 
@@ -109,7 +117,7 @@ final class Places {
     /** Ends a wait that has lasted too long. Returns when to check again. */
     synchronized Deadline check(Place place, Deadline now) {
         Verdict verdict = verdict(place, now);
-        if (verdict != null && queueOf(place).remove(place)) {
+        if (verdict != null && dequeue(place)) {
             place.verdict.complete(verdict);
         }
         Deadline next = silenceEnd(place);
@@ -138,10 +146,10 @@ final class Places {
         return pool.session;
     }
 
-    /** Returns true if calls wait for a session, and the caller is the one to open it. */
+    /** Returns true if more calls have come than single requests should carry, and the caller is the one to open it. */
     synchronized boolean beginOpening(Deadline now) {
-        boolean isDue =
-                pool == singles && !isOpening && !offersNoSession(now) && !(ofGrants.isEmpty() && newCalls.isEmpty());
+        boolean isNeeded = !ofGrants.isEmpty() || !newCalls.isEmpty() || singles.taken > FEW_CONNECTIONS;
+        boolean isDue = pool == singles && !isOpening && !offersNoSession(now) && isNeeded;
         isOpening |= isDue;
         return isDue;
     }
@@ -192,20 +200,31 @@ final class Places {
         while (pool.taken < pool.limit) {
             Set<Place> queue = ofGrants.isEmpty() && pool.takenByNew < pool.newLimit ? newCalls : ofGrants;
             if (queue.isEmpty()) {
-                return;
+                break;
             }
-            Place place = queue.iterator().next();
-            queue.remove(place);
-            // The answer that frees this place may be the one that shows the call to be too late.
-            Verdict verdict = verdict(place, now);
-            if (verdict == null) {
-                place.pool = pool;
-                place.session = pool.session;
-                pool.taken++;
-                pool.takenByNew += queue == newCalls ? 1 : 0;
-            }
-            place.verdict.complete(verdict == null ? Verdict.PLACED : verdict);
+            start(queue.iterator().next(), now);
         }
+        while (pool == singles && pool.taken < MAX_CONNECTIONS && !urgent.isEmpty()) {
+            start(urgent.iterator().next(), now);
+        }
+    }
+
+    private void start(Place place, Deadline now) {
+        dequeue(place);
+        // The answer that frees this place may be the one that shows the call to be too late.
+        Verdict verdict = verdict(place, now);
+        if (verdict == null) {
+            place.pool = pool;
+            place.session = pool.session;
+            pool.taken++;
+            pool.takenByNew += place.call.isOfGrant() ? 0 : 1;
+        }
+        place.verdict.complete(verdict == null ? Verdict.PLACED : verdict);
+    }
+
+    private boolean dequeue(Place place) {
+        urgent.remove(place);
+        return queueOf(place).remove(place);
     }
 
     /** Returns null while a call may wait or start. */

@@ -28,17 +28,29 @@ final class Send {
     private final Duration wait;
     private final Duration limit;
     private final Deadline callEnd;
+    private final boolean isUrgent;
     private long sentAtUnixMs;
     private boolean isInQueue;
 
-    /** {@code limit} is the shorter of the time limits of a send and of the whole call. */
-    Send(Caller caller, Call call, ClusterView.Node node, Duration wait, Duration limit, Deadline callEnd) {
+    /**
+     * {@code limit} is the shorter of the time limits of a send and of the whole call. The call is urgent if it has no
+     * more time than one send.
+     */
+    Send(
+            Caller caller,
+            Call call,
+            ClusterView.Node node,
+            Duration wait,
+            Duration limit,
+            Deadline callEnd,
+            boolean isUrgent) {
         this.caller = caller;
         this.call = call;
         this.node = node;
         this.wait = wait;
         this.limit = limit;
         this.callEnd = callEnd;
+        this.isUrgent = isUrgent;
     }
 
     /** Throws a {@link StoreException}. The body is null for a GET, and {@code watches} may return null. */
@@ -49,6 +61,7 @@ final class Send {
             return sendWithoutPlace(body.get());
         }
         Reply reply = null;
+        boolean wasRefused = false;
         while (reply == null) {
             Place place = takePlace(watches);
             try {
@@ -61,6 +74,10 @@ final class Send {
                 var exchange = new Session.Exchange(place, line);
                 place = null; // The session frees it when the node has answered.
                 reply = sendInSession(exchange);
+                if (reply != null && Session.isUnauthenticated(reply) && !wasRefused) {
+                    wasRefused = true;
+                    reply = null;
+                }
             } finally {
                 if (place != null) {
                     node.places.leave(place, Deadline.now());
@@ -101,9 +118,13 @@ final class Send {
             session.retireIfIdle(Deadline.now());
         }
         var place = new Place(call, began, limit, callEnd);
+        place.isUrgent = isUrgent;
         isInQueue = true;
         node.places.enter(place, Deadline.now());
         boolean waits = !place.verdict.isDone();
+        if (waits || (isUrgent && session == null)) {
+            Session.openIfDue(caller, node);
+        }
         if (waits) {
             awaitVerdict(place);
         }
@@ -117,7 +138,6 @@ final class Send {
     }
 
     private void awaitVerdict(Place place) {
-        Session.openIfDue(caller, node);
         if (watch != null) {
             watch.start(() -> node.places.cancel(place));
         }

@@ -123,6 +123,14 @@ final class Session {
         throw new StoreException(isInterrupted ? "interrupted" : code, detail, !isWritten, Duration.ZERO, endCause);
     }
 
+    /**
+     * A session keeps the credentials of its opening, so all its further calls would be refused too. A new connection
+     * may have others even if the client's token is unchanged: a proxy may add the token, or a certificate was renewed.
+     */
+    static boolean isUnauthenticated(Reply reply) {
+        return reply.status() == 401;
+    }
+
     /** Returns whether a call with this token, which may be null, can use the session. Otherwise it is retired. */
     boolean takes(String ofCall) {
         if (Objects.equals(token, ofCall)) {
@@ -265,6 +273,9 @@ final class Session {
             Exchange exchange = takeUnanswered(line.get("id").unsigned());
             if (exchange != null) {
                 receivedAt = exchange.hasTimedOut(reply) ? receivedAt : Deadline.now();
+                if (isUnauthenticated(reply)) {
+                    retire();
+                }
                 caller.recordReply(node, reply, exchange.sentAt);
                 node.places.leave(exchange.place, Deadline.now());
                 exchange.reply.complete(reply);

@@ -177,6 +177,50 @@ class SessionTest {
     }
 
     @Test
+    void aCallThatItsSessionFindsUnauthenticatedIsResentOnAnotherConnection() throws Exception {
+        ScriptedNode.Peer revoked = openSession();
+        Running call = start(RESERVE);
+        node.next().answer(401, PROBLEM.formatted("unauthenticated").replace("able\":true", "able\":false"));
+        eventually(
+                "the call is resent or fails",
+                () -> !node.calls.isEmpty() || call.result().isDone());
+        assertThat(node.calls).singleElement().matches(resent -> resent.peer() != revoked);
+        node.next().answer();
+        assertThat(call.end()).isEqualTo("ok");
+        revoked.ended().get();
+    }
+
+    @Test
+    void callsWithTheTimeOfOneSendDoNotWaitForTheOpening() throws Exception {
+        node.upgradeResponse = "";
+        List<Running> calls = start(RESERVE.until(Deadline.in(Duration.ofSeconds(20))), 20);
+        eventually(
+                "all are sent, or fail",
+                () -> node.calls.size() == 20 || calls.get(0).result().isDone());
+        assertThat(node.calls).hasSize(20);
+        answer(take(20));
+        assertAllSucceed(calls);
+        eventually("a session opens for later calls", () -> node.upgrades.get() == 1);
+    }
+
+    @Test
+    void callsThatEndWithTheirSessionAreResentWithoutBudget() throws Exception {
+        caller.close();
+        caller = caller(4, 1e-9, 0);
+        node.upgradeResponse = ScriptedNode.UPGRADED + "{\"max_in_flight\":64,\"max_new_calls\":64}\n";
+        ScriptedNode.Peer session = openSession();
+        List<Running> calls = start(RESERVE, 30);
+        take(30);
+        session.socket().close();
+        eventually(
+                "all are resent, or one fails",
+                () -> node.calls.size() == 30
+                        || calls.stream().anyMatch(call -> call.result().isDone()));
+        assertThat(node.calls).hasSize(30);
+        assertThat(caller.budget().tryResend()).isTrue();
+    }
+
+    @Test
     void aTokenThatKeepsChangingGetsSingleRequests() throws Exception {
         for (String letter : List.of("B", "C")) {
             openSession();
@@ -297,14 +341,18 @@ class SessionTest {
     }
 
     private Caller caller(int attempts) {
-        var retry = new RetryPolicy(attempts, Duration.ZERO, Duration.ZERO, 0.2, 10);
+        return caller(attempts, 0.2, 10);
+    }
+
+    private Caller caller(int attempts, double budgetShare, double budgetPerSecond) {
+        var retry = new RetryPolicy(attempts, Duration.ZERO, Duration.ZERO, budgetShare, budgetPerSecond);
         Duration limit = Waiting.LIMIT;
         return new Caller(new Caller.Settings(
                 List.of(node.address()),
                 List.of(),
                 null,
                 () -> token,
-                limit,
+                limit.plusSeconds(1),
                 limit,
                 limit,
                 retry,
