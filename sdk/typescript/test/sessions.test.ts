@@ -239,6 +239,57 @@ test("after a change of the token, the session answers its calls, gets no other,
   assert.deepEqual([node.lines.length, node.singles.length], [1, 1]);
 });
 
+test("a session gets no further call while its socket takes no more", async () => {
+  const { node, reserve, line } = await withSession({ attemptTimeoutMs: 400 });
+  const first = failureOf(reserve());
+  const { socket } = await line(0);
+  socket.pause();
+  node.script = () => MISMATCH;
+  const request = { method: "POST", path: "/", body: new Uint8Array(1_000_000) };
+  const large = await Promise.allSettled(times(30, () => reserve({ digest: undefined, request })));
+  await first;
+  // The others have failed as definite, or were sent on the connections that replaced the session.
+  const written = large.filter((result) => result.status === "rejected" && !result.reason.definite);
+  assert.ok(written.length < 30);
+});
+
+test("calls whose session is refused as unauthenticated are resent once, outside of it", async () => {
+  const { node, reserve, line } = await withSession({ retryBudget: { share: 0, perSecond: 0 } });
+  const calls = times(2, reserve);
+  const { socket } = await line(1);
+  for (const { answer } of node.lines) answer({ code: "unauthenticated", definite: true, retryable: false }, 401);
+  await Promise.all(calls);
+  await eventually(() => socket.destroyed);
+  assert.deepEqual([node.lines.length, node.singles.length], [2, 2]);
+});
+
+test("calls with a short deadline do not wait for a session", async () => {
+  const node = await sessionNode(() => MISMATCH);
+  const client = new Client({ nodes: [node.address], deadlineMs: 3000 });
+  await Promise.all(times(20, () => client.reserve(RESERVE)));
+  assert.equal(node.singles.length, 20);
+  await eventually(() => node.sessions.length === 1);
+});
+
+for (const [how, end] of Object.entries<(socket: Socket) => void>({
+  "is cut": (socket) => socket.resetAndDestroy(),
+  "goes silent": () => {},
+})) {
+  test(`if a session ${how}, more calls are resent than the budget holds`, async () => {
+    const options = { attempts: 2, attemptTimeoutMs: 600, retryBudget: { share: 1e-9, perSecond: 0 } };
+    const { node, reserve, line } = await withSession(options);
+    const early = times(15, reserve);
+    await line(14);
+    // These end after the node has answered the resends of the others.
+    block(250);
+    const late = times(15, reserve);
+    const { socket } = await line(29);
+    node.script = () => MISMATCH;
+    end(socket);
+    await Promise.all([...early, ...late]);
+  });
+}
+
 test("closing the client ends calls in flight and waiting ones", async () => {
   const { client, reserve, line } = await withSession({ attempts: 2 }, { max_in_flight: 1, max_new_calls: 1 });
   const failures = times(2, () => failureOf(reserve()));

@@ -93,7 +93,8 @@ export class Caller {
     if (this.#refreshing && this.view.lacksPartitions) await within(upkeepLimitMs, this.#refreshing);
     const partition = route && this.view.partition(route.tenant, route.key);
     const tried = new Set<Member>();
-    let [resends, isFirstEffect, hasChangedToken] = [0, true, false];
+    let [resends, isFirstEffect, hasChangedToken, hasLeftSession] = [0, true, false, false];
+    let wasSound: boolean | undefined;
     let denied: SendFailure | undefined;
     let overload: SendFailure | undefined;
     let nextNode: Member | undefined;
@@ -105,6 +106,7 @@ export class Caller {
       signal?.throwIfAborted();
       const sentAt = now();
       const node: Member = nextNode ?? this.view.pick(partition, tried, Math.random(), isRegional, call.isLocal);
+      wasSound ??= !node.isFailing;
       const waitMs = mayWait ? Math.max(0, Math.ceil(waitUntil - sentAt)) : 0;
       const limitMs = Math.min(deadline - sentAt, this.settings.attemptTimeoutMs + waitMs);
       const authorization = this.token.header;
@@ -145,6 +147,11 @@ export class Caller {
         if (hasChangedToken) continue;
         if (this.token.fileProblem) result.message += ` (the previous token was sent: ${this.token.fileProblem})`;
       }
+      if (result.isOfSession && !hasLeftSession) {
+        // The sessions of other nodes may have the same old token.
+        [hasLeftSession, nextNode] = [true, node];
+        continue;
+      }
       tried.add(node);
       // Other nodes would forward the call to the same leader, and other regions have their own load.
       nextNode = undefined;
@@ -162,6 +169,7 @@ export class Caller {
         call,
         isRegional,
         hasMetOverload: !!overload,
+        wasSound,
       };
       const pauseMs = this.#pauseAfter(result, node, progress);
       // A node that is down must not turn refused credentials into an outage, which may fail open.
@@ -264,7 +272,7 @@ export class Caller {
 
   /** Records a failure. Returns the pause before the resend, or `undefined` if there is none. */
   #pauseAfter(failure: SendFailure, node: Member, progress: Progress): number | undefined {
-    const { partition, tried, resends, sentAt, deadline, call, isRegional, hasMetOverload } = progress;
+    const { partition, tried, resends, sentAt, deadline, call, isRegional, hasMetOverload, wasSound } = progress;
     const at = now();
     // A leader that another region names leads that region's group only.
     const leader = node.far ? undefined : failure.leader;
@@ -286,10 +294,11 @@ export class Caller {
     const hasOtherNode = isWrongNode && this.view.hasUntried(tried, isRegional, isRefused);
     const pauseMs = hasOtherNode ? 0 : failure.retryAfterMs + backoffMs(this.settings.backoff, resends, Math.random());
     const budget = isOverloaded && call.isReserve ? this.#overloadBudget : this.budget;
-    // All calls in flight on a silent node fail together, and may be more than the budget holds. Moving them
-    // multiplies no load, and refusing them would fail open while other nodes serve.
-    const isSilent = isRefused || (failure.unresponsive && this.view.wasSilent(node, sentAt, at));
-    const isFree = isSilent && !hasMetOverload && hasOtherNode && !budget.isOff;
+    // The calls in flight on a connection fail together, and may be more than the budget holds. Their resends multiply
+    // no load if they go to another node, or if the node was sound: calls that begin during an outage need the budget.
+    const isBroken = isRefused || failure.code === "connection-lost";
+    const isSilent = failure.isConnectionSilent || (failure.unresponsive && this.view.wasSilent(node, sentAt, at));
+    const isFree = (isBroken || isSilent) && (hasOtherNode || wasSound) && !hasMetOverload && !budget.isOff;
     // With less than half a time limit, the grant of a node that is behind would arrive after its caller has left.
     const neededMs = isOverloaded && call.isReserve ? limitMs / 2 : 0;
     return at + pauseMs + neededMs < deadline && (isFree || budget.tryResend(at)) ? pauseMs : undefined;
@@ -304,6 +313,8 @@ interface Progress {
   /** When the send that has failed began. */
   sentAt: number;
   hasMetOverload: boolean;
+  /** When the call began, its first node had not failed a call since its last answer. */
+  wasSound: boolean;
   deadline: number;
   isRegional: boolean;
 }

@@ -47,6 +47,10 @@ export interface SendFailure extends Failure {
   isFinal?: boolean;
   /** Something else has answered in the store's place. It may be a sidecar that is starting, so a later call can succeed. */
   isForeign?: boolean;
+  /** Its session has received nothing in the second half of the send, whatever other connections have. */
+  isConnectionSilent?: boolean;
+  /** The node has refused the credentials with which a session was opened. */
+  isOfSession?: boolean;
 }
 
 /** The error of a call whose last send has failed in this way. */

@@ -45,8 +45,7 @@ export class Load {
     if (this.#answeredAt <= since) return undefined;
     const maxWaitMs = this.#isBehind(since) ? Math.min(SHORT_WAIT_MS, limitMs) : limitMs;
     if (isNewRequest && nowMs >= since + maxWaitMs) return "refused";
-    // The wait for a session is no sign of load: it takes two round trips, which a short deadline would lose at a
-    // healthy node that is far away.
+    // The wait for a session is no sign of load: it takes two round trips at a healthy node, which may be far away.
     return nowMs >= (this.#answeredAt > this.openedAt ? latestStart : deadline) ? "late" : undefined;
   }
 

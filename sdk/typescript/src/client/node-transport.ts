@@ -1,8 +1,8 @@
 // The transport of Node.js. Unlike `fetch` it knows whether a request has left the process, and takes certificates.
 
-import type { Agent, ClientRequestArgs } from "node:http";
+import type { Agent, ClientRequest, ClientRequestArgs } from "node:http";
 import type { Socket } from "node:net";
-import { requiredBuiltin } from "../platform/builtins.js";
+import { IS_NODE, requiredBuiltin } from "../platform/builtins.js";
 import { now } from "../platform/clock.js";
 import { afterLimit } from "../platform/timers.js";
 import { connectionFailure, type SendFailure, timeoutFailure } from "./errors.js";
@@ -17,6 +17,7 @@ const KEEPALIVE_MS = 5000;
 const CERTIFICATE_REFUSED = /^ERR_SSL_.*ALERT_(.*CERTIFICATE.*|UNKNOWN_CA|ACCESS_DENIED|DECRYPT_ERROR)$/;
 /** Addresses that are kept in parsed form. A topology may name new ones for ever. */
 const MAX_ADDRESSES = 256;
+const NOT_ENCRYPTED = "node:http has replaced the TLS connection by a plain one: pass a fetch with TLS in place of tls";
 
 interface Address {
   host: string;
@@ -33,6 +34,7 @@ export class NodeTransport implements Transport {
   readonly #addresses = new Map<string, Address>();
   readonly #sessions = new Set<Session>();
   readonly #connect: (address: ClientRequestArgs) => Socket;
+  readonly #usesTls: boolean;
   readonly #prompt: Agent;
   readonly #waiting: Agent;
   readonly #questions: Agent;
@@ -53,6 +55,7 @@ export class NodeTransport implements Transport {
       return socket;
     };
     this.#connect = createConnection;
+    this.#usesTls = tls !== undefined;
     const sizes = { maxSockets: connections, maxFreeSockets: connections };
     const options = { ...sizes, keepAlive: true, keepAliveMsecs: KEEPALIVE_MS, timeout: IDLE_MS };
     this.#prompt = Object.assign(new this.#http.Agent(options), { createConnection });
@@ -115,7 +118,7 @@ export class NodeTransport implements Transport {
           finish({ status: response.statusCode ?? 0, header, text: Buffer.concat(chunks).toString(), sentAt });
         });
       });
-      request.end(body);
+      this.#write(request, body);
     });
   }
 
@@ -145,6 +148,7 @@ export class NodeTransport implements Transport {
       onClose: () => this.#sessions.delete(session),
     });
     this.#sessions.add(session);
+    this.#write(request, undefined);
     return session;
   }
 
@@ -158,6 +162,21 @@ export class NodeTransport implements Transport {
     this.#prompt.destroy();
     this.#waiting.destroy();
     this.#questions.destroy();
+  }
+
+  /**
+   * TLS comes from the connections that the agents are given. Another runtime, or a library that replaces every agent
+   * for a proxy, may ignore those. The token would then leave in plain text, so the socket is checked first.
+   */
+  #write(request: ClientRequest, body: string | undefined): void {
+    if (!this.#usesTls) return void request.end(body);
+    request.once("socket", (socket: Socket & { encrypted?: boolean; _handle?: unknown }) => {
+      // The socket of a mock has no handle. It sends nothing, or passes the request on to a connection of the agent.
+      const isSafe = socket.encrypted || (IS_NODE && !socket._handle);
+      // Deno loses some requests that are ended within this event.
+      if (isSafe) void Promise.resolve().then(() => request.end(body));
+      else request.destroy(Object.assign(new Error(NOT_ENCRYPTED), { code: "ERR_NOT_ENCRYPTED" }));
+    });
   }
 
   /** Questions share the connections of calls while they need not wait for one, or each would cost a handshake. */

@@ -3,7 +3,7 @@
 import type { Log } from "../log.js";
 import { checkAtLeast, type RetryOptions, type RetrySettings, retrySettings } from "../retry.js";
 
-/** PEM files for TLS, in Node.js. New connections use changed files after a second. */
+/** PEM files for TLS, in Node.js, Bun and Deno. New connections use changed files after a second. */
 export interface TlsOptions {
   /** The CAs that sign the certificates of nodes. Default: those that Node.js trusts. */
   caFile?: string | undefined;
@@ -38,8 +38,8 @@ export interface ClientOptions extends RetryOptions {
   /** Limit for opening a connection, in Node.js. Default: 2,000. */
   connectTimeoutMs?: number | undefined;
   /**
-   * Single requests in flight on a node that offers no session. In Node.js, calls that wait for another attempt have
-   * as many connections. Default: 256.
+   * Single requests in flight on a node, also over `fetch`. Calls that wait for another attempt have as many again.
+   * Default: 256.
    */
   connections?: number | undefined;
   /** The client's name in the store's metrics, such as `acme-pay/2.3.1`. */

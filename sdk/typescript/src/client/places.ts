@@ -28,6 +28,7 @@ export class Places {
   readonly #origin: string;
   readonly #connections: number;
   readonly #open: ((onChange: () => void) => Session | undefined) | undefined;
+  readonly #waitsForSession: boolean;
   readonly #ofGrants = new Queue();
   readonly #newCalls = new Queue();
   /** The single requests in flight, each with the time at which it must have been lost. */
@@ -36,8 +37,14 @@ export class Places {
   #noSessionUntil = Number.NEGATIVE_INFINITY;
   #isScheduled = false;
 
-  /** Without `open`, there are no sessions. */
-  constructor(origin: string, connections: number, open?: (onChange: () => void) => Session | undefined) {
+  /** Without `open`, there are no sessions. Without `waitsForSession`, calls are single requests while one opens. */
+  constructor(
+    origin: string,
+    connections: number,
+    open?: (onChange: () => void) => Session | undefined,
+    waitsForSession = true,
+  ) {
+    this.#waitsForSession = waitsForSession;
     this.#origin = origin;
     this.#connections = connections;
     this.#open = open;
@@ -79,9 +86,10 @@ export class Places {
     queue.set(waiter, end);
     this.#session?.retireIfIdle(waiter.since);
     this.#advance();
-    if (!queue.has(waiter)) return;
-    waiter.signal?.addEventListener("abort", giveUp);
-    watch(waiter.since);
+    if (queue.has(waiter)) {
+      waiter.signal?.addEventListener("abort", giveUp);
+      watch(waiter.since);
+    }
     this.#openIfNeeded();
   }
 
@@ -111,7 +119,8 @@ export class Places {
     // An opening ends here, when its calls get their places. If it ended with the node's reply, an answer that is read
     // in the same turn of the event loop would make them too late.
     if (this.#session?.state !== "opening") this.load.openedAt = Math.min(this.load.openedAt, at);
-    const maxSingles = this.#mayHaveSession(at) ? Math.min(FEW_CALLS, this.#connections) : this.#connections;
+    const isHeldBack = this.#waitsForSession && this.#mayHaveSession(at);
+    const maxSingles = isHeldBack ? Math.min(FEW_CALLS, this.#connections) : this.#connections;
     for (const queue of [this.#ofGrants, this.#newCalls]) {
       const isNew = queue === this.#newCalls;
       while (queue.size > 0 && (session ? session.hasPlace(isNew) : this.#singles.size < maxSingles)) {
@@ -132,7 +141,7 @@ export class Places {
   }
 
   #openIfNeeded(): void {
-    const isNeeded = this.#waiting > 0 && this.#waiting + this.#singles.size > FEW_CALLS;
+    const isNeeded = (this.#waiting > 0 || !this.#waitsForSession) && this.#waiting + this.#singles.size > FEW_CALLS;
     if (this.#session || !isNeeded || !this.#mayHaveSession(now())) return;
     const session = this.#open?.(() => {
       if (!session || session !== this.#session) return;

@@ -1,6 +1,6 @@
 // One send of a call to one node: takes a place, goes as a single request or in a session, and interprets the response.
 
-import { IS_NODE } from "../platform/builtins.js";
+import { IS_BUN, IS_NODE } from "../platform/builtins.js";
 import { utf8 } from "../platform/bytes.js";
 import { now } from "../platform/clock.js";
 import { activeTraceparent } from "../platform/tracing.js";
@@ -14,11 +14,13 @@ import {
   isAccessDenied,
   overloadFailure,
   type SendFailure,
+  timeoutFailure,
 } from "./errors.js";
 import { NodeTransport } from "./node-transport.js";
 import type { ClientOptions, Settings } from "./options.js";
 import { Places, type Waiter } from "./places.js";
 import { MAX_BODY_BYTES, Session } from "./session.js";
+import { bunFetch } from "./tls.js";
 import { fetchTransport, type RawAnswer, type Received, type SendSignal, type Transport } from "./transport.js";
 
 /** Sends in flight or in a queue. */
@@ -45,15 +47,14 @@ export class Sender {
   readonly #token: AccessToken;
   readonly #settings: Settings;
   readonly #places = new WeakMap<Member, Places>();
+  /** For sends that the node may hold back. In the places above they would keep out the completions that they wait for. */
+  readonly #placesToWait = new WeakMap<Member, Places>();
   #authorization: string | undefined;
   #sends = 0;
   #isClosed = false;
 
   constructor(options: ClientOptions, settings: Settings, view: ClusterView, token: AccessToken) {
-    const hasPool = !options.fetch && (IS_NODE || options.tls);
-    this.#transport = hasPool
-      ? new NodeTransport(settings)
-      : fetchTransport(options.fetch ?? ((...args) => fetch(...args)));
+    this.#transport = transportOf(options, settings);
     this.#settings = settings;
     this.#view = view;
     this.#token = token;
@@ -64,6 +65,38 @@ export class Sender {
       const message = `${MAX_SENDS} calls are waiting for the store: make fewer at a time`;
       return { code: "client-overloaded", message, definite: true, retryAfterMs: 10 };
     }
+    this.#sends++;
+    try {
+      return await (send.waitMs > 0 ? this.#sendWithWait(call, send) : this.#send(call, send));
+    } finally {
+      this.#sends--;
+    }
+  }
+
+  close(): void {
+    this.#isClosed = true;
+    this.#transport.close();
+  }
+
+  /** The wait begins in the client if all places are taken. A call that gets none in time is then sent without it. */
+  async #sendWithWait(call: Call, send: Send): Promise<Result> {
+    const { node, waitMs, limitMs, signal } = send;
+    const places = this.#placesToWait.get(node) ?? new Places(node.origin, this.#settings.connections);
+    this.#placesToWait.set(node, places);
+    const since = now();
+    const times = { since, resumedAt: since, limitMs, deadline: since + waitMs, latestStart: since + waitMs };
+    const waiter: Waiter = { ...times, signal, isNewRequest: false, isOfGrant: false };
+    const turn = await new Promise((resolve) => places.enter(waiter, resolve));
+    try {
+      if (signal?.aborted) return timeoutFailure(node.origin, limitMs, true);
+      const restMs = turn === "single" ? Math.max(Math.ceil(waiter.deadline - now()), 0) : 0;
+      return await this.#send(call, { ...send, waitMs: restMs, limitMs: Math.max(limitMs - waitMs + restMs, 1) });
+    } finally {
+      places.leave(waiter);
+    }
+  }
+
+  async #send(call: Call, send: Send): Promise<Result> {
     const { node, deadline, signal } = send;
     const { path, body } = call.request(send.waitMs, send.seen);
     const json = body && JSON.stringify(body);
@@ -83,8 +116,10 @@ export class Sender {
       isNewRequest: !!call.isNewRequest,
       isOfGrant: !!call.isOfGrant,
     };
-    // A send that waits for another attempt must not keep that attempt's completion from its place.
     const members = call.route && send.waitMs === 0 && this.#membersOf(call.route, path, json);
+    // The pool of `node:http` limits the other calls. Nothing but a place does that over `fetch`.
+    const needsPlace =
+      members || (send.waitMs === 0 && !call.isQuestion && !(this.#transport instanceof NodeTransport));
     let [sentAt, limitMs] = [since, send.limitMs];
     const begin = () => {
       sentAt = now();
@@ -97,10 +132,9 @@ export class Sender {
         if (!(turn instanceof Session)) return resolve(turn);
         resolve(turn.send({ members: members as string, isNew: !call.isOfGrant, limitMs, sentAt, signal, read }));
       });
-    this.#sends++;
     let turn: Result | "single" | undefined;
     try {
-      turn = members ? await new Promise<Result | "single">(take) : undefined;
+      turn = needsPlace ? await new Promise<Result | "single">(take) : undefined;
       const isSingle = turn === undefined || turn === "single";
       const result = isSingle ? await this.#exchange(call, { ...send, limitMs }, path, json, sentAt) : (turn as Result);
       if ("status" in result || result.sentAt !== undefined || result.code === "overloaded") return result;
@@ -110,14 +144,8 @@ export class Sender {
       const isLoad = mayBeLoad && places.load.explains(failed, now());
       return isLoad ? overloadFailure(node.origin, result.message, result.definite) : { ...result, sentAt };
     } finally {
-      this.#sends--;
       if (turn === "single") places.leave(waiter);
     }
-  }
-
-  close(): void {
-    this.#isClosed = true;
-    this.#transport.close();
   }
 
   /** The members of a call's line. A call without them is a single request, and takes no place: it is about to fail. */
@@ -182,14 +210,25 @@ export class Sender {
       const user = { origin, limitMs: this.#settings.attemptTimeoutMs, hasToken, onChange };
       return (transport as NodeTransport).openSession(authorization ? { authorization } : {}, user);
     };
-    // `fetch` has its own pool.
-    const places =
-      transport instanceof NodeTransport
-        ? new Places(origin, this.#settings.connections, open)
-        : new Places(origin, MAX_SENDS);
+    const { connections, deadlineMs, attemptTimeoutMs } = this.#settings;
+    // An opening takes two round trips. At a distant node they would use up a deadline that has room for one send.
+    const waitsForSession = deadlineMs > attemptTimeoutMs;
+    const places = new Places(
+      origin,
+      connections,
+      transport instanceof NodeTransport ? open : undefined,
+      waitsForSession,
+    );
     this.#places.set(node, places);
     return places;
   }
+}
+
+function transportOf(options: ClientOptions, settings: Settings): Transport {
+  if (options.fetch) return fetchTransport(options.fetch);
+  // The `node:http` of Bun ignores the connections that it is given, and opens its own without TLS.
+  if (IS_BUN && options.tls) return fetchTransport(bunFetch(options.tls));
+  return IS_NODE || options.tls ? new NodeTransport(settings) : fetchTransport((...args) => fetch(...args));
 }
 
 /** A character has at most three bytes, so most calls need no counting. */

@@ -9,8 +9,6 @@ import { IDLE_MS, MAX_RESPONSE_BYTES, type RawAnswer, type Received, type SendSi
 
 /** A node ends the session at a line of more than 2 MiB. The rest is for the members around the body. */
 export const MAX_BODY_BYTES = 2 * 1024 * 1024 - 1024;
-/** A write is not held back beyond this many characters, or large calls would exceed the longest string. */
-const MAX_WRITE = 1024 * 1024;
 const MAX_TIMEOUT_MS = 2 ** 31;
 const LINE_FEED = 10;
 
@@ -59,7 +57,7 @@ export class Session {
   #unwritten = "";
   #receivedAt = now();
 
-  /** Only the timers of calls keep the process alive, so a script ends although its session is open. */
+  /** The host sends `request`. Only the timers of calls keep the process alive, so a script ends although its session is open. */
   constructor(request: ClientRequest, host: SessionHost) {
     this.#host = host;
     this.#request = request;
@@ -77,10 +75,10 @@ export class Session {
         if (this.isOpen) host.onChange();
       };
       this.#socket = socket.on("data", receive).on("error", close).on("end", close).on("close", close);
+      socket.on("drain", () => host.onChange());
       socket.setTimeout(IDLE_MS).on("timeout", () => this.retire());
       receive(head);
     });
-    request.end();
   }
 
   get isOpen(): boolean {
@@ -98,7 +96,12 @@ export class Session {
     return this.isOpen;
   }
 
+  /**
+   * There is none while the socket takes no more. A call cannot be taken back from the socket's buffer: on a slow link
+   * it would time out there and be written all the same, and its resend would time out behind it.
+   */
   hasPlace(isNew: boolean): boolean {
+    if (this.#socket?.writableNeedDrain) return false;
     return this.#inFlight.size < this.#maxInFlight && (!isNew || this.#newCalls < this.#maxNewCalls);
   }
 
@@ -109,7 +112,7 @@ export class Session {
     this.#inFlight.set(id, call);
     if (call.isNew) this.#newCalls++;
     this.#unwritten += `{"id":${id},"timeout_ms":${Math.min(Math.ceil(limitMs), MAX_TIMEOUT_MS)},${members}}\n`;
-    if (this.#unwritten.length > MAX_WRITE) this.flush();
+    if (this.#unwritten.length >= (this.#socket?.writableHighWaterMark ?? 0)) this.flush();
     return new Promise((resolve) => {
       const finish: Finish = (result) => {
         cancelTimer();
@@ -118,7 +121,10 @@ export class Session {
         resolve(result);
         if (!this.isOpen && this.#callers.size === 0) this.close();
       };
-      const expire = () => finish(timeoutFailure(this.#host.origin, limitMs, false));
+      const expire = () => {
+        const isConnectionSilent = this.#receivedAt <= (call.sentAt + now()) / 2;
+        finish({ ...timeoutFailure(this.#host.origin, limitMs, false), isConnectionSilent });
+      };
       const cancelTimer = afterLimit(limitMs, () => {
         this.#host.onTimeout(call.sentAt);
         expire();
@@ -177,7 +183,10 @@ export class Session {
       if (hasTimedOut) return;
       const header = (name: string) => headers?.[name]?.toString();
       const result = call.read({ status, header, message: body, sentAt: call.sentAt });
-      this.#callers.get(id)?.(result);
+      // The session keeps the token of its upgrade. A proxy may have added that, and have a new one by now.
+      const isRefused = "code" in result && result.code === "unauthenticated";
+      this.#callers.get(id)?.(isRefused ? { ...result, isOfSession: true } : result);
+      if (isRefused) this.retire();
     } else if (id === undefined) {
       if (status !== undefined) throw new Error(`the node has ended the session: ${body?.detail}`);
       if (closing) this.retire();

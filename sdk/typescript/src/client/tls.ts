@@ -10,11 +10,41 @@ import type { TlsOptions } from "./options.js";
 const RELOAD_MS = 1000;
 const SECTION = /-----BEGIN ([A-Z0-9 ]+)-----((?:(?!-----).)*)-----END \1-----/gs;
 
+interface Credentials {
+  pem: Record<"ca" | "cert" | "key", string | undefined>;
+  context: SecureContext;
+}
+
 /** Reads the files, and returns the function that opens a connection. Throws if they are invalid now. */
 export function tlsConnector(options: TlsOptions): (host: string, port: number) => Socket {
   const [tls, net] = [requiredBuiltin("node:tls", "tls"), requiredBuiltin("node:net", "tls")];
-  const fs = requiredBuiltin("node:fs", "tls");
-  const { caFile, certificateFile, keyFile = certificateFile, serverName } = options;
+  const credentials = credentialsOf(options);
+  return (host, port) => {
+    const name = options.serverName ?? host;
+    return tls.connect({
+      host,
+      port,
+      secureContext: credentials().context,
+      servername: net.isIP(name) ? "" : name,
+      ALPNProtocols: ["http/1.1"],
+      rejectUnauthorized: true,
+      checkServerIdentity: (_, certificate) => tls.checkServerIdentity(name, certificate),
+    });
+  };
+}
+
+/** The same for Bun, whose `fetch` takes certificates. */
+export function bunFetch(options: TlsOptions): typeof fetch {
+  const credentials = credentialsOf(options);
+  return (url, init) => {
+    const tls = { ...credentials().pem, serverName: options.serverName, rejectUnauthorized: true };
+    return fetch(url, { ...init, tls } as RequestInit);
+  };
+}
+
+/** Returns the function that has the present contents of the files. Throws if they are invalid now. */
+function credentialsOf({ caFile, certificateFile, keyFile = certificateFile }: TlsOptions): () => Credentials {
+  const [tls, fs] = [requiredBuiltin("node:tls", "tls"), requiredBuiltin("node:fs", "tls")];
   if (keyFile !== undefined && certificateFile === undefined) {
     throw new TypeError("tls has a keyFile and no certificateFile: pass both");
   }
@@ -25,43 +55,31 @@ export function tlsConnector(options: TlsOptions): (host: string, port: number) 
     if (!contents.has(path) || fs.statSync(path).isFile()) contents.set(path, checkedPem(path, fs.readFileSync(path)));
     return contents.get(path);
   };
-  let loaded: { files: string; context: SecureContext } | undefined;
-  const load = () => {
+  const load = (last?: Credentials): Credentials => {
     try {
       const ca = read(caFile);
       // `createSecureContext` accepts a file without a certificate, and then trusts no node.
       if (ca?.includes("CERTIFICATE-----") === false) throw new Error(`${caFile} has no certificate`);
-      const [cert, key] = [read(certificateFile), read(keyFile)];
-      const files = [ca, cert, key].join();
+      const pem = { ca, cert: read(certificateFile), key: read(keyFile) };
       // A context costs more than the handshake that it is for.
-      if (loaded?.files !== files)
-        loaded = { files, context: tls.createSecureContext({ ca, cert, key, minVersion: "TLSv1.2" }) };
-      return loaded.context;
+      if (last && Object.values(last.pem).join() === Object.values(pem).join()) return last;
+      return { pem, context: tls.createSecureContext({ ...pem, minVersion: "TLSv1.2" }) };
     } catch (cause) {
       const files = [...new Set([caFile, certificateFile, keyFile])].filter(Boolean).join(", ");
       throw new Error(`the tls files are not usable (${files}): ${(cause as Error).message}`, { cause });
     }
   };
-  let [secureContext, loadedAt] = [load(), now()];
-  return (host, port) => {
+  let [loaded, loadedAt] = [load(), now()];
+  return () => {
     if (now() - loadedAt >= RELOAD_MS) {
       loadedAt = now();
       try {
-        secureContext = load();
+        loaded = load(loaded);
       } catch {
         // The last valid files stay in use while new ones are being written.
       }
     }
-    const name = serverName ?? host;
-    return tls.connect({
-      host,
-      port,
-      secureContext,
-      servername: net.isIP(name) ? "" : name,
-      ALPNProtocols: ["http/1.1"],
-      rejectUnauthorized: true,
-      checkServerIdentity: (_, certificate) => tls.checkServerIdentity(name, certificate),
-    });
+    return loaded;
   };
 }
 

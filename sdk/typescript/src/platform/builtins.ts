@@ -16,6 +16,8 @@ interface Builtins {
 export const IS_NODE =
   globalThis.process?.release?.name === "node" && (globalThis.navigator?.userAgent ?? "Node.js").startsWith("Node.js");
 
+export const IS_BUN = globalThis.process?.versions?.bun !== undefined;
+
 /** Returns a module of Node.js, or `undefined` in a runtime without it. */
 export function builtin<Name extends keyof Builtins>(name: Name): Builtins[Name] | undefined {
   return globalThis.process?.getBuiltinModule?.(name) as Builtins[Name] | undefined;
