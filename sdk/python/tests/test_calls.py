@@ -87,7 +87,8 @@ def test_the_budget_limits_resends_of_all_calls_together() -> None:
     simulation = Simulation(in_turn(DOWN), retry=RetryPolicy(backoff=0))
     for _ in range(1000):
         failure(simulation)
-    assert 295 <= len(simulation.sends) - 1000 <= 300
+    # The first call began at a sound node, so its three resends needed no budget.
+    assert 295 <= len(simulation.sends) - 1000 - 3 <= 300
 
 
 def test_a_call_leaves_its_region_after_two_nodes_and_takes_no_position_along() -> None:

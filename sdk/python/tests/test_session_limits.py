@@ -5,36 +5,50 @@ from typing import Any, cast
 
 import pytest
 from scripted_node import ScriptedNode, until
-from support import LIMIT, REQUEST, new_name
+from support import LIMIT, new_name
 from test_sessions import client_of, failures, lookups, open_session, with_node
 
 from holdfast_client import Request
 
-LARGE = Request("POST", "/", body=bytes(500_000))
+MEDIUM, LARGE = (Request("POST", "/", body=bytes(size)) for size in (45_000, 100_000))
 UNAUTHENTICATED = {"code": "unauthenticated", "detail": "", "definite": True, "retryable": False}
 
 
 @with_node
+async def test_large_calls_are_written_as_fast_as_they_are_answered_and_small_ones_pass_them(
+    node: ScriptedNode,
+) -> None:
+    async with client_of(node) as client:
+        await open_session(node, client)
+        node.holds, large = True, asyncio.gather(*(client.reserve(new_name(), LARGE) for _ in range(8)))
+        await until(lambda: len(node.held) >= 2)
+        small = lookups(client, 1)
+        await until(lambda: node.held[-1].method == "lookup")
+        assert len(node.held) == 3
+        node.held.pop(0).answer()
+        await until(lambda: len(node.held) == 4)
+        node.answer_all()
+        await asyncio.gather(large, small)
+
+
+@with_node
 async def test_calls_that_expire_before_the_socket_takes_them_are_never_sent(node: ScriptedNode) -> None:
+    node.limits = {"max_in_flight": 1024, "max_new_calls": 896}
     async with client_of(node, 1) as client:
         await open_session(node, client)
         node.holds, answered = True, lookups(client, 1)
         await until(lambda: node.held)
         link = cast(asyncio.Transport, node.sessions[0].transport)
         link.pause_reading()
-        large = asyncio.gather(*(client.reserve(new_name(), LARGE) for _ in range(40)), return_exceptions=True)
-        # An answer keeps the session from counting as silent. This call is prepared after the large ones.
-        small = asyncio.gather(client.reserve("small", REQUEST), return_exceptions=True)
-        await asyncio.sleep(0.01)
-        node.answer_all()
-        ends: list[Any] = await large
-        await asyncio.gather(answered, small)
+        calls = asyncio.gather(*(client.reserve(new_name(), MEDIUM) for _ in range(400)), return_exceptions=True)
+        # An answer after the calls have begun keeps the session from counting as silent.
+        asyncio.get_running_loop().call_later(0.01, node.answer_all)
+        ends: list[Any] = await calls
+        await answered
         link.resume_reading()
         await client.lookup("last")
-    keys = [call.line["body"]["key"] for call in node.taken if call.method == "reserve"]
     assert failures(ends) == {("deadline-passed", True), ("deadline-passed", False)}
-    assert len(keys) - 1 == sum(not end.definite for end in ends) < 20
-    assert keys[0] == "small"
+    assert sum(call.method == "reserve" for call in node.taken) == sum(not end.definite for end in ends)
 
 
 @pytest.mark.parametrize("is_mended", [True, False])

@@ -11,20 +11,23 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, Literal, TypeAlias, TypeVar
 
 from .._redaction import without_locals
 from ..credentials import AccessToken
 from ..errors import StoreError
 from ..model import InProgress
 from . import load, wire
+from .look import Looks
 from .places import Place
 from .retry import RetryBudget, RetryPolicy
 from .runtime import NodeError, PerProcess, Reply, Runtime, Send, Watch
 from .silence import WatchedSend
+from .trail import Trail
 from .view import Node, View
 
 T = TypeVar("T")
+ConnectionEnd: TypeAlias = Literal["refused", "cut", "silent"]
 
 _PROBE_TIMEOUT = 3.0
 # With arguments, `json.dumps` builds an encoder each time.
@@ -50,6 +53,11 @@ class Settings:
     attempt_timeout: float
     retry: RetryPolicy
     client_version: str
+
+    @property
+    def time_limit(self) -> float:
+        """That of one send."""
+        return min(self.attempt_timeout, self.deadline)
 
 
 @dataclass(slots=True)
@@ -77,6 +85,8 @@ class Call:
     """Lists and watches stay in their region, because no other knows their cursors and positions."""
     is_background: bool = False
     """No request waits for it, so its failures do not turn other calls from a node."""
+    trail: Trail | None = None
+    """It is the Reserve of a request that fails open."""
 
 
 @dataclass(slots=True)
@@ -101,10 +111,15 @@ class Caller:
                 settings.scheme, settings.nodes, settings.elsewhere, RetryBudget(settings.retry, runtime.now())
             )
         )
+        self._looks = PerProcess(lambda: Looks(runtime, settings.time_limit, self._ask_health))
 
     @property
     def view(self) -> View:
         return self._view.get()
+
+    @property
+    def looks(self) -> Looks:
+        return self._looks.get()
 
     async def call(self, call: Call, decode: Callable[[wire.Json], T]) -> Answer[T]:
         """Raises `StoreError`, which is indefinite if any send was."""
@@ -122,16 +137,23 @@ class Caller:
         denied: StoreError | None = None
         overload: StoreError | None = None
         next_node: Node | None = None
-        may_wait = not call.is_reserve
+        may_wait, began_sound = not call.is_reserve, None
         while True:
             sent_at = runtime.now()
             partition = view.partition(*call.key) if call.key else None
             node = next_node or view.pick(
                 partition, tried, may_leave_region=not call.is_regional, is_local=call.is_local
             )
+            if began_sound is None:
+                began_sound = node.standing == "trusted" and not node.is_failing and not call.is_background
             wait = max(call.wait - (sent_at - started), 0.0) if may_wait else 0.0
             # A send that waits for another attempt is late on purpose.
             watch = None if wait else self._watch(view, call, node, partition, tried)
+            if call.trail and tried:
+                self._look_early(call, len(tried), deadline)
+            elif call.trail and not wait:
+                watch = watch or Watch[Node](sent_at + view.watcher.late_after, None)
+                watch.on_late = partial(self._look_early, call, 0, deadline)
             timeout = min(deadline - sent_at, settings.attempt_timeout + wait)
             send = self._prepare(call, node, partition, wait, timeout, watch)
             send.deadline, leader, reply = deadline, None, None
@@ -141,14 +163,14 @@ class Caller:
                     if watch:
                         view.watcher.record_latency(runtime.now() - send.sent_at)
                     view.learn(node, reply.headers)
-                    value = _decode(reply, decode)
+                    value = self._decode(node, reply, decode)
                     if may_wait or not isinstance(value, InProgress) or runtime.now() >= started + call.wait:
                         return Answer(value, reply, send.sent_at, definite)
                     # A node that waits looks like a silent one, so only one that has just responded may.
                     may_wait, next_node = True, node
                     continue
                 leader = None if node.is_far else reply.headers.get("holdfast-leader")
-                failed = wire.failure(reply)
+                failed = self._failure(node, reply)
             except StoreError as error:
                 failed = error
             may_wait = not call.is_reserve
@@ -160,6 +182,8 @@ class Caller:
                 node.is_failing = True
                 continue
             failed = load.attribute_to_load(node, failed, send, sent_at, runtime.now())
+            if call.trail:
+                call.trail.record_failure(failed, runtime.now())
             definite &= failed.definite
             message = failed.message
             if failed.is_access_denied:
@@ -184,25 +208,26 @@ class Caller:
             if next_node:
                 overload = failed
                 call = replace(call, is_regional=True)
-            is_of_node = isinstance(failed, NodeError) and not overload
-            # Only a prompt failure counts, or in an outage every call would wait for each node in turn.
-            is_refused = is_of_node and failed.code == "unreachable" and runtime.now() - send.sent_at < time_limit / 3
-            is_gone = is_refused or (is_of_node and node.was_silent(send.sent_at, runtime.now()))
+            end = None if overload else _connection_end(failed, node, send.sent_at, runtime.now(), time_limit)
+            # If the whole store is silent, further sends would only delay a request that fails open.
+            is_in_vain = end == "silent" and call.trail is not None and not view.heard_since(send.sent_at)
             # With less than half a time limit, a grant would arrive after its caller has left.
             latest = deadline - time_limit / 2 if call.is_reserve and failed.code == "overloaded" else deadline
             pause = self._pause(
-                call, failed, tried, latest, names_leader=leader is not None, is_gone=is_gone, is_refused=is_refused
+                call, failed, tried, latest, end, names_leader=bool(leader), may_return=began_sound and not is_in_vain
             )
             # A node that is down must not turn refused credentials into an outage, which may fail open.
             if denied and denied is not failed and isinstance(failed, NodeError):
                 failed, message = denied, denied.message
-            # A resend that fails must not turn an overload into an outage either.
+            # Nor an overload: after an outage, a request runs without a word from nodes that lack Peek.
             elif overload and failed.retry_after is not None and not failed.is_access_denied:
                 failed = overload
                 message = overload.message
             if pause is None:
                 raise StoreError(failed.code, message, definite, wire.retry_after(failed)) from failed.__cause__
             if pause > 0:
+                if call.trail and len(tried) == 1:
+                    self._look_early(call, 0, deadline)
                 await runtime.sleep(pause)
 
     async def refresh(self) -> None:
@@ -213,7 +238,7 @@ class Caller:
             try:
                 reply = await self._send_upkeep(node, Call("/v1/topology"), self.settings.attempt_timeout)
                 view.learn(node, reply.headers)
-                view.apply_topology(node, *_decode(reply, wire.topology))
+                view.apply_topology(node, *self._decode(node, reply, self._read_topology))
                 self._start_probes()
                 return view.end_refresh(self.runtime.now(), has_succeeded=True)
             except StoreError as error:
@@ -230,21 +255,75 @@ class Caller:
         return self.view.try_resend(self.runtime.now())
 
     async def send_once(self, node: Node, call: Call, decode: Callable[[wire.Json], T], timeout: float) -> T:
-        """Sends a call of the client's upkeep to one node, and leaves the view as it is. Raises `StoreError`."""
-        return _decode(await self._send_upkeep(node, call, timeout), decode)
+        """Sends a call of the client's upkeep to one node, and leaves its standing as it is. Raises `StoreError`."""
+        return self._decode(node, await self._send_upkeep(node, call, timeout), decode)
+
+    async def send_in_turn(self, node: Node, call: Call, decode: Callable[[wire.Json], T]) -> tuple[T, Reply]:
+        """Like `send_once`, for a call on a key that takes a place."""
+        limit = self.settings.time_limit
+        send = self._prepare(call, node, None, 0.0, limit)
+        send.deadline = send.sent_at + self.settings.deadline
+        reply = await self._send(call, node, send, limit)
+        if reply.status != 200:
+            raise self._failure(node, reply)
+        return self._decode(node, reply, decode), reply
 
     async def _send_upkeep(self, node: Node, call: Call, timeout: float) -> Reply:
         send = self._prepare(call, node, None, 0.0, timeout)
         reply = await self.runtime.send(replace(send, is_limited=False, is_upkeep=True, key=None))
         if reply.status != 200:
-            raise wire.failure(reply)
+            raise self._failure(node, reply)
         return reply
+
+    async def _ask_health(self, node: Node, watch: Watch[Any]) -> bool | None:
+        send = self._prepare(Call("/v1/topology"), node, None, 0.0, self.settings.time_limit, watch)
+        reply = await self.runtime.send(replace(send, is_limited=False, is_upkeep=True, needs_new_connection=True))
+        if reply.status != 200:
+            raise self._failure(node, reply)
+        is_healthy = self._decode(node, reply, wire.health)
+        self.view.has_peek = is_healthy is not None
+        return is_healthy
+
+    def _read_topology(self, answer: wire.Json) -> tuple[int, list[str], list[str]]:
+        self.view.has_peek = wire.health(answer) is not None
+        return wire.topology(answer)
+
+    def _decode(self, node: Node, reply: Reply, decode: Callable[[wire.Json], T]) -> T:
+        try:
+            value = decode({} if reply.status == 304 else reply.json())
+        except wire.MALFORMED as error:
+            raise self._record_origin(node, wire.unknown_answer(reply, error)) from error
+        node.heard_at = self.runtime.now()
+        return value
+
+    def _failure(self, node: Node, reply: Reply) -> StoreError:
+        return self._record_origin(node, wire.failure(reply))
+
+    def _record_origin(self, node: Node, error: StoreError) -> StoreError:
+        if wire.is_from_node(error):
+            node.heard_at = self.runtime.now()
+        return error
+
+    def _look_early(self, call: Call, earlier_sends: int, deadline: float) -> None:
+        """Starts the looks that the gate will need. Their handshakes slow a recovery, so the call must end soon."""
+        view, looks, settings, now = self.view, self.looks, self.settings, self.runtime.now()
+        may_end_soon = (
+            earlier_sends + 2 >= settings.retry.attempts
+            or deadline - now <= 2 * settings.time_limit
+            or view.resends_left(now) < len(looks.reserves)
+        )
+        # A Reserve is regional once it has met an overload.
+        if may_end_soon and view.has_peek is not False and not call.is_regional:
+            for node in view.nodes():
+                if node.heard_at < now - view.watcher.late_after / 2:
+                    looks.start_early(node)
 
     async def _send(self, call: Call, node: Node, send: Send, time_limit: float) -> Reply:
         if send.key:
             wait = load.Wait(send.sent_at, send.deadline, time_limit, call.is_new_request, call.is_reserve)
             is_urgent = min(call.deadline or math.inf, self.settings.deadline) <= self.settings.attempt_timeout
-            return await load.send_in_turn(self.runtime, Place(node, call.is_of_grant, is_urgent), send, wait)
+            place = Place(node, call.is_of_grant, is_urgent, is_peek=call.target == "/v1/peek")
+            return await load.send_in_turn(self.runtime, place, send, wait)
         reply = await self.runtime.send(send)
         if call.key:
             node.record_reply(reply, math.inf, self.runtime.now())
@@ -272,7 +351,7 @@ class Caller:
         leaders = None
         try:
             with contextlib.suppress(StoreError):
-                _, leaders, _ = await self.send_once(node, Call("/v1/topology"), wire.topology, _PROBE_TIMEOUT)
+                _, leaders, _ = await self.send_once(node, Call("/v1/topology"), self._read_topology, _PROBE_TIMEOUT)
         finally:
             # The end of a forgotten question must not count for a newer one.
             if node.asked_at == asked_at:
@@ -284,7 +363,7 @@ class Caller:
 
     async def _probe(self, node: Node) -> None:
         try:
-            await self.send_once(node, Call("/v1/topology"), wire.topology, _PROBE_TIMEOUT)
+            await self.send_once(node, Call("/v1/topology"), self._read_topology, _PROBE_TIMEOUT)
         except StoreError as error:
             # A proxy at a configured address may refuse this path, and pass calls.
             if error.retry_after is not None or not node.is_configured:
@@ -349,12 +428,17 @@ class Caller:
         failed: StoreError,
         tried: Sequence[Node],
         latest: float,
+        end: ConnectionEnd | None,
         *,
         names_leader: bool,
-        is_gone: bool,
-        is_refused: bool,
+        may_return: bool,
     ) -> float | None:
-        """Returns the pause before the next send; `None` if there is none. `is_gone`: silent, or `is_refused`."""
+        """Returns the pause before the next send; `None` if there is none.
+
+        All calls in flight end with their connection, and may be more than the budget holds. So such a call needs none
+        for another node, nor for the same one if it `may_return`. A call that began at a failing node may not, or a
+        store that stays down would get every call several times.
+        """
         retry, now = self.settings.retry, self.runtime.now()
         if failed.retry_after is None or len(tried) >= retry.attempts:
             return None
@@ -363,21 +447,29 @@ class Caller:
             return None
         # The last node of a region fails new keys and becomes suspect, but it still replays.
         has_another = self.view.has_untried_node(
-            tried, may_leave_region=not call.is_regional, may_be_suspect=is_refused
+            tried, may_leave_region=not call.is_regional, may_be_suspect=end == "refused"
         )
         is_overloaded = failed.code == "overloaded"
         tries_another = (names_leader or isinstance(failed, NodeError)) and has_another and not is_overloaded
         pause = 0.0 if tries_another else failed.retry_after + retry.pause(len(tried) - 1)
         if now + pause >= latest:
             return None
-        may_resend = self.view.try_resend(
-            now, is_overloaded_reserve=is_overloaded and call.is_reserve, leaves_silence=is_gone and tries_another
-        )
+        is_free = end is not None and (tries_another or may_return)
+        may_resend = self.view.try_resend(now, is_overloaded_reserve=is_overloaded and call.is_reserve, is_free=is_free)
         return pause if may_resend else None
 
 
-def _decode(reply: Reply, decode: Callable[[wire.Json], T]) -> T:
-    try:
-        return decode({} if reply.status == 304 else reply.json())
-    except wire.MALFORMED as error:
-        raise wire.unknown_answer(reply, error) from error
+def _connection_end(failed: StoreError, node: Node, sent_at: float, now: float, limit: float) -> ConnectionEnd | None:
+    """Returns how a send has ended with its connection; `None` if it has failed alone."""
+    if not isinstance(failed, NodeError):
+        return None
+    # Only a prompt failure counts, or in an outage every call would wait for each node in turn.
+    if failed.code == "unreachable" and now - sent_at < limit / 3:
+        return "refused"
+    if failed.code == "connection-lost":
+        return "cut"
+    if node.was_silent(sent_at, now):
+        node.silent_at = now
+        return "silent"
+    # Calls on a silent connection time out one after the other. By then the node answers the resends of the first.
+    return "silent" if failed.code == "deadline-passed" and sent_at < node.silent_at else None

@@ -65,7 +65,7 @@ async def send_in_turn(runtime: Runtime, place: Place, send: Send, wait: Wait) -
             if room.exchange:
                 return await room.exchange(send, place)
             reply = await runtime.send(send)
-            place.node.record_reply(reply, place.order, runtime.now())
+            place.record_reply(reply, runtime.now())
             return reply
         except SessionEndedError:
             continue
@@ -81,7 +81,7 @@ async def send_in_turn(runtime: Runtime, place: Place, send: Send, wait: Wait) -
 def attribute_to_load(node: Node, failed: StoreError, send: Send, since: float, now: float) -> StoreError:
     """Turns the failure of a send into an overload if it has spent its time behind other calls.
 
-    As an outage it would fail open, and execute a key again that the store could replay. A node whose disk hangs
+    Otherwise the call would take its load to other nodes, and fail open if they lack Peek. A node whose disk hangs
     answers later replays but no earlier grant, which stays an outage.
     """
     may_be_outage = failed.retry_after is not None and not failed.is_access_denied and failed.code != "overloaded"

@@ -38,12 +38,18 @@ class Place:
     """Such a call goes first, or the lease of a request that has run would expire behind new ones."""
     is_urgent: bool = False
     """Its call has no more time than one send, which the opening of a session would use up at a distant node."""
+    is_peek: bool = False
     room: Room | None = None
     order: int = 0
     """Its number among the sends to its node; 0 until it gets a place."""
     is_in_session: bool = False
     """The session frees it, when the node has answered. The node works on the call even if its caller has left."""
     on_start: Callable[[], object] | None = None
+
+    def record_reply(self, reply: Reply, now: float) -> None:
+        # A node whose disk hangs answers every Peek. If that were work, its timeouts would count as an overload.
+        if not self.is_peek:
+            self.node.record_reply(reply, self.order, now)
 
 
 class Bulkhead:
@@ -80,6 +86,8 @@ class Places:
         self.bulkhead, self._ramp = bulkhead, _FIRST_RAMP if bulkhead else math.inf
         #: When the last opening of a session ended; infinite during one.
         self.opened_at = -math.inf
+        #: Known from the first send on.
+        self.node: Node | None = None
         self._room = self._singles = Room(singles, singles)
         # Calls of grants, new calls that have lost their place, and other new calls. Any call may leave its queue, for
         # which a deque would take linear time.
@@ -109,6 +117,7 @@ class Places:
     def enter(self, place: Place) -> None:
         """Gives a send a place, or queues it. Either way it has to `leave`."""
         with self._lock:
+            self.node = place.node
             if not self._try_take(place, self._ramp):
                 self._queue_of(place)[place] = None
                 if place.is_urgent:

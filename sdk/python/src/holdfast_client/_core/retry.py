@@ -49,10 +49,11 @@ class RetryBudget:
     def record_call(self) -> None:
         self._tokens = min(self._tokens + self._policy.budget_share, self._capacity)
 
+    def available(self, now: float) -> float:
+        return min(self._tokens + max(now - self._filled, 0.0) * self._policy.budget_per_second, self._capacity)
+
     def try_resend(self, now: float) -> bool:
-        earned = max(now - self._filled, 0.0) * self._policy.budget_per_second
-        self._filled = now
-        self._tokens = min(self._tokens + earned, self._capacity)
+        self._tokens, self._filled = self.available(now), now
         # Tolerates rounding: five times 0.2 allow one resend.
         if self._tokens <= 0.999_999:
             return False

@@ -35,11 +35,17 @@ class Watch(Generic[T]):
     """Ends a send before its timeout. While the runtime waits for the node, it calls `gives_up` at each `check_at`."""
 
     check_at: float
-    find_destination: Callable[[], T | None]
+    find_destination: Callable[[], T | None] | None
     destination: T | None = None
+    on_late: Callable[[], object] | None = None
+    """It is called at the first check."""
 
     def gives_up(self, now: float) -> bool:
-        self.check_at, self.destination = now + _CHECK_PERIOD, self.find_destination()
+        on_late, self.on_late, self.check_at = self.on_late, None, math.inf
+        if on_late:
+            on_late()
+        if self.find_destination:
+            self.check_at, self.destination = now + _CHECK_PERIOD, self.find_destination()
         return self.destination is not None
 
 
@@ -66,6 +72,7 @@ class Send:
     """That of its place."""
     met_lowered_limit: bool = False
     """When it ended, the node took fewer new calls than it does when it keeps up."""
+    needs_new_connection: bool = False
 
 
 @dataclass(slots=True)
@@ -91,6 +98,10 @@ class NodeError(StoreError):
 
     def __init__(self, code: str, message: str, definite: bool, retry_after: float | None = 0.0) -> None:
         super().__init__(code, message, definite, retry_after)
+
+
+class LocalError(NodeError):
+    """This process could not open a connection, for example without a free file. That shows nothing about the node."""
 
 
 class Signal(Protocol):
@@ -132,6 +143,10 @@ class Runtime(Protocol):
 
     async def send(self, send: Send) -> Reply:
         """Sends a single request. Raises `StoreError` if there is no response."""
+        ...
+
+    def drop_connections(self, node: str, opened_before: float) -> None:
+        """Gives older connections and sessions of a node no further call. Calls in flight keep theirs."""
         ...
 
     async def sleep(self, seconds: float) -> None: ...

@@ -11,11 +11,12 @@ from .. import keys, model
 from .._traffic.reporter import Reporters
 from ..errors import StoreError
 from . import wire
-from .caller import Call, Caller
+from .caller import Answer, Call, Caller
 from .grant import GrantState
 from .local_endpoints import LocalEndpoints
 from .recent_completions import RecentCompletions
 from .runtime import PerProcess
+from .trail import Trail
 from .view import parse_epoch
 from .withdrawals import Withdrawals
 
@@ -62,9 +63,14 @@ class Store:
         return await self.runtime.detach(lambda: self.reserve_in_place(reservation), lambda r: _abandon(r.outcome))
 
     async def reserve_in_place(
-        self, reservation: Reservation, deadline: float | None = None, *, is_new_request: bool = False
+        self,
+        reservation: Reservation,
+        deadline: float | None = None,
+        *,
+        is_new_request: bool = False,
+        trail: Trail | None = None,
     ) -> Reserved:
-        """Reserves a key for a caller that is not cancelled."""
+        """Reserves a key for a caller that is not cancelled. One that fails open passes a `trail`, for the gate."""
         tenant, key = reservation.tenant, reservation.key
         fields = {
             "tenant": tenant,
@@ -86,7 +92,7 @@ class Store:
             is_new_request=is_new_request,
         )
         try:
-            answer = await self.caller.call(call, wire.reserve_outcome)
+            answer = await (self._trace(call, trail) if trail else self.caller.call(call, wire.reserve_outcome))
         except StoreError as error:
             if reservation.fails_closed and not error.definite:
                 self._withdrawals.get().add(tenant, key, call)
@@ -197,6 +203,15 @@ class Store:
     async def close_conflict(self, conflict_id: str, worker: str, reason: str, *, compensated: bool) -> None:
         body = {"id": conflict_id, "worker": worker, "reason": reason, "compensated": compensated}
         await self.caller.call(Call("/v1/conflicts/close", body), dict)
+
+    async def _trace(self, call: Call, trail: Trail) -> Answer[wire.Granted | model.Replay | model.NotGranted]:
+        reserves = self.caller.looks.reserves
+        trail.begin(call.body, self.runtime.now(), self.caller.view.watcher.late_after)
+        reserves.add(trail)
+        try:
+            return await self.caller.call(replace(call, trail=trail), wire.reserve_outcome)
+        finally:
+            reserves.discard(trail)
 
     def _grant(
         self, tenant: str, key: str, granted: wire.Granted, sent_at: float, lost: Call | None = None

@@ -11,13 +11,16 @@ import re
 import threading
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Literal
+from typing import TYPE_CHECKING, Literal
 
 from .. import keys
 from . import wire
 from .retry import RANDOM, RetryBudget
 from .runtime import Reply
 from .silence import WatchedSend, Watcher
+
+if TYPE_CHECKING:
+    from .look import Look
 
 _MAX_NODES = 64
 _MAX_EPOCHS = 65_536
@@ -82,6 +85,12 @@ class Node:
     sends: Iterator[int] = field(default_factory=lambda: itertools.count(1))
     answered_order: float = math.inf
     """The number that `sends` gave to the send of its last answer."""
+    heard_at: float = -math.inf
+    """When anything last came from a node at this address. A proxy's status is not from a node."""
+    silent_at: float = -math.inf
+    """When a send last failed while the node answered no other."""
+    running_look: Look | None = None
+    last_look: Look | None = None
 
     def record_reply(self, reply: Reply, order: float, now: float) -> None:
         """Records the response to a call on a key. Two errors also show that the node works."""
@@ -112,6 +121,8 @@ class View:
 
     def __init__(self, scheme: str, near: Sequence[str], far: Sequence[str], budget: RetryBudget) -> None:
         self.watcher = Watcher()
+        #: Whether the last topology was from a node that knows Peek; `None` before the first.
+        self.has_peek: bool | None = None
         self._lock = threading.Lock()
         self._scheme = scheme
         self._budget = budget
@@ -304,13 +315,19 @@ class View:
             self._budget.record_call()
             self._overload_budget.record_call()
 
-    def try_resend(self, now: float, *, is_overloaded_reserve: bool = False, leaves_silence: bool = False) -> bool:
-        # All calls in flight on a silent node fail together, and may be more than the budget holds. Moving them
-        # multiplies no load, and refusing them would fail open while other nodes serve.
-        if leaves_silence:
+    def try_resend(self, now: float, *, is_overloaded_reserve: bool = False, is_free: bool = False) -> bool:
+        if is_free:
             return not self._budget.is_off
         with self._lock:
             return (self._overload_budget if is_overloaded_reserve else self._budget).try_resend(now)
+
+    def resends_left(self, now: float) -> float:
+        return self._budget.available(now)
+
+    def heard_since(self, time: float) -> list[Node]:
+        """Returns the addresses at which a node was heard: those of this region first, and in each the latest."""
+        heard = (node for node in self.nodes() if node.heard_at >= time)
+        return sorted(heard, key=lambda node: (node.is_far, -node.heard_at))
 
     def _connected_or(self, leader: str | None) -> str | None:
         """A hop to the leader costs less than a handshake, which a quiet client would need for most requests."""

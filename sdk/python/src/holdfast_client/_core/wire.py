@@ -7,7 +7,7 @@ import json
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any, TypeAlias, get_args
+from typing import Any, Literal, TypeAlias, get_args
 
 from .. import model
 from ..errors import StoreError
@@ -42,6 +42,15 @@ class Granted:
     repeated: bool
     endpoint: str | None
     fingerprint: bytes | None
+
+
+@dataclass(frozen=True, slots=True)
+class Unused:
+    """A node's replica has nothing to replay. `is_confirmed`: the leader agrees. `was_released`: a record exists."""
+
+    is_confirmed: bool
+    is_healthy: bool
+    was_released: bool
 
 
 def millis(seconds: float) -> int:
@@ -81,6 +90,11 @@ def failure(reply: Reply) -> StoreError:
     return NodeError("status-foreign", message, False)
 
 
+def is_from_node(error: StoreError) -> bool:
+    """Whether the error of a response is a node's own, and not that of a proxy."""
+    return not isinstance(error, NodeError | ForeignError)
+
+
 def unknown_answer(reply: Reply, error: Exception) -> StoreError:
     """Converts the error of a decoder. A later version may add values, but it sends JSON and omits no member."""
     if isinstance(error, json.JSONDecodeError | UnicodeError | LookupError | TypeError):
@@ -99,8 +113,7 @@ def reserve_outcome(answer: Json) -> Granted | model.Replay | model.NotGranted:
         case "granted":
             return _granted(answer)
         case "replay":
-            times = int(answer["completed_at_unix_ms"]), int(answer["expires_at_unix_ms"])
-            return model.Replay(envelope(answer["envelope"]), *times, _fencing(answer))
+            return _replay(answer)
         case "mismatch":
             return model.Mismatch()
         case "in_progress":
@@ -115,6 +128,20 @@ def reserve_outcome(answer: Json) -> Granted | model.Replay | model.NotGranted:
             return model.Expired()
         case "limited":
             return _limited(answer)
+        case other:
+            raise ValueError(other)
+
+
+def peek_outcome(answer: Json) -> model.Replay | model.Mismatch | Unused | Literal["in_use"]:
+    match answer["outcome"]:
+        case "replay":
+            return _replay(answer)
+        case "mismatch":
+            return model.Mismatch()
+        case "in_use":
+            return "in_use"
+        case "unused":
+            return Unused(answer["confirmed"] is True, answer["healthy"] is True, answer["released"] is True)
         case other:
             raise ValueError(other)
 
@@ -211,6 +238,17 @@ def topology(answer: Json) -> tuple[int, list[str], list[str]]:
     """Returns the number of partitions, the address of each one's leader (empty if unknown), and all addresses."""
     addresses = {node["node_id"]: str(node["address"]) for node in answer["nodes"]}
     return int(answer["partitions"]), [addresses.get(node, "") for node in answer["leaders"]], list(addresses.values())
+
+
+def health(answer: Json) -> bool | None:
+    """Returns whether the node of a topology is healthy; `None` if it is too old to say so, and lacks Peek."""
+    topology(answer)
+    return None if answer.get("healthy") is None else answer["healthy"] is True
+
+
+def _replay(answer: Json) -> model.Replay:
+    times = int(answer["completed_at_unix_ms"]), int(answer["expires_at_unix_ms"])
+    return model.Replay(envelope(answer["envelope"]), *times, _fencing(answer))
 
 
 def _granted(answer: Json) -> Granted:

@@ -5,8 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 
+from .._core.gate import Gate, Verdict
 from .._core.grant import GrantState
-from .._core.store import Reservation
+from .._core.store import Reservation, Reserved
+from .._core.trail import Trail
 from ..errors import GrantExpiredError, StoreError
 from ..model import Envelope, Mismatch, Replay
 from . import grpc_web, problems, redirects
@@ -42,20 +44,23 @@ class ProtectedRequest(RequestBody):
             return endpoint.refuse(reservation)
         # A receiver does not wait for the attempt of another.
         first = replace(reservation, wait=0.0) if admitted.receiver else reservation
+        trail = Trail() if endpoint.rules.fails_open else None
         try:
-            reserved = await shared.store.reserve_in_place(first, is_new_request=True)
+            reserved = await shared.store.reserve_in_place(first, is_new_request=True, trail=trail)
         except StoreError as error:
             if error.code == problems.NOT_COMPARABLE.code:
                 return await self._redirect_or_refuse(reservation, problems.NOT_COMPARABLE, None, error)
-            return await self._without_store(error, is_caller_gone)
+            reserved = await self._pass_gate(trail, error)
+            if not isinstance(reserved, Reserved):
+                return self._without_store(error, is_caller_gone, may_run=reserved)
         if self._search:
             try:
                 reservation, reserved = await self._search.run(reservation, reserved)
             except StoreError as error:
-                if error.code == "overloaded":
-                    return await self._without_store(error, is_caller_gone)
-                # The event may have been handled, so it is not executed even where the rules fail open.
-                return endpoint.refuse(problems.of_error(error), error=error)
+                # The event may have been handled, and only an overloaded store can still show that it was not. A replay
+                # from the gate may be that of another receiver.
+                may_run = error.code == "overloaded" and await self._pass_gate(trail, error) is True
+                return self._without_store(error, is_caller_gone, may_run=may_run)
         outcome = reserved.outcome
         if isinstance(outcome, GrantState):
             return await self._start(reservation, outcome, reserved.epoch, is_caller_gone=is_caller_gone())
@@ -103,20 +108,36 @@ class ProtectedRequest(RequestBody):
             return self._replay(redirect.outcome, redirect.epoch)
         return self._endpoint.refuse(refusal, epoch, error)
 
-    async def _without_store(self, error: StoreError, is_caller_gone: Callable[[], bool]) -> Marks | Envelope | None:
+    def _without_store(
+        self, error: StoreError, is_caller_gone: Callable[[], bool], *, may_run: bool
+    ) -> Marks | Envelope | None:
         endpoint = self._endpoint
-        if not (endpoint.rules.fails_open and await self._may_run_after(error)):
+        if not may_run:
             return endpoint.refuse(problems.of_error(error), error=error)
         is_gone = is_caller_gone()
         endpoint.report("caller-gone" if is_gone else "unprotected", error)
         return None if is_gone else self._marks(None)
 
-    async def _may_run_after(self, error: StoreError) -> bool:
-        if error.code != "overloaded":
-            # A store that rejects the call is not unavailable: failing open would execute every retry. A late grant is
-            # released as unstarted, so its request must not be executed either.
-            return problems.is_outage(error) and error.code != "grant-late"
-        # An overloaded store may refuse a replay too, so it has to show that the key is unused.
+    async def _pass_gate(self, trail: Trail | None, error: StoreError) -> Reserved | bool:
+        """Returns the outcome that a node still has, or else whether the request may run unprotected."""
+        is_overloaded = error.code == "overloaded"
+        # A store that rejects the call is not unavailable: failing open would execute every retry. A late grant is
+        # released as unstarted, so its request must not be executed either.
+        if trail is None or not (is_overloaded or problems.is_outage(error)) or error.code == "grant-late":
+            return False
+        gate = Gate(self._shared.store.caller, trail, is_overloaded=is_overloaded)
+        verdict = await gate.judge(self._admitted.key.key)
+        if isinstance(verdict, Reserved):
+            return verdict
+        if verdict is Verdict.NO_PEEK:
+            return not is_overloaded or await self._is_unused_by_lookup()
+        if verdict is Verdict.UNUSED and self._search:
+            # The event may be completed under the key of a second receiver.
+            verdict = await gate.judge(self._search.second_key, needs_no_record=True)
+        return verdict in (Verdict.UNUSED, Verdict.SILENT)
+
+    async def _is_unused_by_lookup(self) -> bool:
+        """An overloaded store may refuse a replay too, so it has to show that the key is unused."""
         tenant = self._admitted.tenant
         try:
             record = await self._shared.store.lookup(tenant, self._admitted.key.key, is_new_request=True)

@@ -63,10 +63,14 @@ class KeySearch:
             self._endpoint.shared.warn_once(_OTHER, self._endpoint.name)
         return is_shared
 
-    async def may_have_second_receiver(self, tenant: str) -> bool:
+    @property
+    def second_key(self) -> str:
         _, second, *_ = self._receiver.candidate_keys()
+        return second
+
+    async def may_have_second_receiver(self, tenant: str) -> bool:
         try:
-            return await self._store.lookup(tenant, second) is not None
+            return await self._store.lookup(tenant, self.second_key) is not None
         except StoreError:
             return True
 

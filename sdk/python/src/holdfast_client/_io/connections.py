@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import functools
 import math
+import re
 import socket
 import ssl
 import threading
@@ -13,7 +15,7 @@ from typing import Generic, NamedTuple, Protocol, TypeVar
 from urllib.parse import urlsplit
 
 from .._core.places import Bulkhead
-from .._core.runtime import NodeError, Send
+from .._core.runtime import LocalError, NodeError, Send
 from ..credentials import Tls
 from ..errors import StoreError
 from .clock import now
@@ -32,6 +34,9 @@ _CERTIFICATE_ALERTS = (
     "ALERT_ACCESS_DENIED",
     "ALERT_DECRYPT_ERROR",
 )
+_EXHAUSTED = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS})
+# The error of a host with several addresses has their numbers only in its text.
+_ERRNO = re.compile(r"\[(?:Errno|WinError) (\d+)\]")
 
 
 class Route(NamedTuple):
@@ -69,6 +74,8 @@ class Network:
 
 
 class Connection(Protocol):
+    opened_at: float
+
     def is_ready(self) -> bool:
         """It is open, and has nothing unread."""
         ...
@@ -87,6 +94,7 @@ class Pool(Generic[C]):
         self._lock = threading.Lock()
         # With the time of its last send, and whether that was upkeep.
         self._idle: list[tuple[Route, float, C, bool]] = []
+        self._outdated_before: dict[Route, float] = {}
         self._in_flight = 0
         self._is_closed = False
 
@@ -105,13 +113,16 @@ class Pool(Generic[C]):
     def begin(self, send: Send, route: Route) -> C | None:
         """Returns an idle connection, if there is one. Unless this raises, the caller has to call `end`."""
         self.admit(send)
+        if send.needs_new_connection:
+            return None
         with self._lock:
+            outdated_before = self._outdated_before.get(route)
             while self._idle and now() - self._idle[0][1] > MAX_IDLE_TIME:
                 self._idle.pop(0)[2].close()
             for index in reversed(range(len(self._idle))):
                 if self._idle[index][0] == route:
                     connection = self._idle.pop(index)[2]
-                    if connection.is_ready():
+                    if (outdated_before is None or connection.opened_at >= outdated_before) and connection.is_ready():
                         return connection
                     connection.close()
         return None
@@ -138,6 +149,13 @@ class Pool(Generic[C]):
         for connection in closed:
             connection.close()
 
+    def outdate(self, route: Route, opened_before: float) -> None:
+        """Older connections get no further send. Behind a balancer they may lead to a node that has failed."""
+        with self._lock:
+            # An address has another route after each change of the TLS files, and the old ones would pile up.
+            kept = {other: time for other, time in self._outdated_before.items() if other[:2] != route[:2]}
+            self._outdated_before = kept | {route: opened_before}
+
     def close(self) -> None:
         with self._lock:
             idle, self._idle, self._is_closed = self._idle, [], True
@@ -163,10 +181,33 @@ def send_failure(send: Send, error: Exception, *, was_connected: bool) -> StoreE
     if isinstance(error, ssl.SSLError) and any(alert in str(error) for alert in _CERTIFICATE_ALERTS):
         return NodeError("unauthenticated", f"the client certificate is missing or refused at {detail}", True)
     if not was_connected:
-        return NodeError("unreachable", f"no connection to {detail}", True)
+        kind = LocalError if send.needs_new_connection and _is_local(error) else NodeError
+        return kind("unreachable", f"no connection to {detail}", True)
     if isinstance(error, TimeoutError):
         return NodeError("deadline-passed", f"{send.node} did not respond within {send.timeout:.3g} s", False)
     return NodeError("connection-lost", f"the connection ended at {detail}", False)
+
+
+def _is_local(error: Exception) -> bool:
+    """Whether a connection has failed because this process has run out of files, memory or ports."""
+    if isinstance(error, socket.gaierror):
+        # The resolver needs files too, and reports their lack as an unknown name.
+        return error.errno == socket.EAI_MEMORY or not _can_bind(socket.AF_INET, None)
+    numbers = set(map(int, _ERRNO.findall(str(error))))
+    if errno.EADDRNOTAVAIL in numbers and not numbers & _EXHAUSTED:
+        # Without IPv6, one address of `localhost` always fails like that, and the gate would never open.
+        return len(numbers) == 1 or _can_bind(socket.AF_INET6, "::1")
+    return bool(numbers & _EXHAUSTED)
+
+
+def _can_bind(family: socket.AddressFamily, host: str | None) -> bool:
+    try:
+        with socket.socket(family, socket.SOCK_DGRAM) as opened:
+            if host:
+                opened.bind((host, 0))
+    except OSError:
+        return False
+    return True
 
 
 @functools.lru_cache(256)

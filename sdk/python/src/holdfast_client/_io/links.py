@@ -82,6 +82,11 @@ class Links:
             if link.session and link.session.received_at <= since and not keeps_sessions:
                 link.session.retire()
 
+    def drop_connections(self, node: str, opened_before: float) -> None:
+        self.pool.outdate(self.network.route(node), opened_before)
+        if (link := self._links.get(node)) and link.session and link.session.opened_at < opened_before:
+            link.session.retire()
+
     def close(self) -> None:
         self.is_closed = True
         self.pool.close()

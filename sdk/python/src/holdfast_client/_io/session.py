@@ -25,6 +25,7 @@ _LINE = b'{"id":%d,"method":"%b","timeout_ms":%d,"body":%b}\n'
 _MAX_TIMEOUT_MS = 2**32 - 1
 # What asyncio buffers for a socket before it asks for a pause. A call with a longer body is large.
 _BATCH_BYTES = 64 * 1024
+_MIN_WINDOW = 2
 
 
 class LineSplitter:
@@ -42,6 +43,30 @@ class LineSplitter:
             lines[0], self._rest = bytes(self._rest + lines[0]), bytearray()
         self._rest += lines.pop()
         return lines
+
+
+class _Window:
+    """Limits the large calls that are written and not answered.
+
+    A socket may take more than its link carries in a time limit: a proxy on the way buffers megabytes. Every call would
+    then time out behind the others. So the window grows while answers are prompt, and shrinks when they are not.
+    """
+
+    def __init__(self) -> None:
+        self._size = _MIN_WINDOW
+        self._prompt_until: dict[int, float] = {}
+
+    @property
+    def is_full(self) -> bool:
+        return len(self._prompt_until) >= self._size
+
+    def add(self, number: int, send: Send) -> None:
+        self._prompt_until[number] = send.sent_at + send.timeout / 3
+
+    def remove(self, number: int, now: float) -> None:
+        was_full = self.is_full
+        if (prompt_until := self._prompt_until.pop(number, None)) is not None:
+            self._size = max(self._size + (was_full if now < prompt_until else -1), _MIN_WINDOW)
 
 
 @dataclass(eq=False, slots=True)
@@ -66,7 +91,7 @@ class Session(asyncio.Protocol):
     ) -> None:
         self.is_retired = self._is_closed = self._is_paused = False
         # While it opens, only its own time limit ends it.
-        self.received_at, self._active_at = math.inf, clock.now()
+        self.opened_at, self.received_at, self._active_at = math.inf, math.inf, clock.now()
         self._timers, self._places, self._on_retired, self._on_silence = timers, places, on_retired, on_silence
         self._bulkhead = bulkhead
         self._transport: asyncio.Transport
@@ -79,6 +104,7 @@ class Session(asyncio.Protocol):
         self._arrived: list[_Call] = []
         # Small calls, and large ones. A Reserve would time out behind a few large completions on a slow link.
         self._unwritten = OrderedDict[_Call, None](), OrderedDict[_Call, None]()
+        self._window = _Window()
         # Also those whose callers have left, each with the end of its time limit.
         self._unanswered: dict[int, tuple[Place, asyncio.Future[Reply], float]] = {}
         self._callers = 0
@@ -128,6 +154,8 @@ class Session(asyncio.Protocol):
         try:
             for line in self._lines.feed(data):
                 self._read_line(line)
+                if self._unwritten[1] and not self.is_retired:
+                    self._write()
         except ProtocolError as error:
             self._end(str(error))
         except wire.MALFORMED:
@@ -157,7 +185,8 @@ class Session(asyncio.Protocol):
         if not self._arrived:
             self._timers.loop.call_soon(self._write)
         self._arrived.append(call)
-        queue = self._unwritten[len(send.body or b"") > _BATCH_BYTES]
+        # A node whose disk hangs keeps the window full, and still answers a Peek.
+        queue = self._unwritten[len(send.body or b"") > _BATCH_BYTES and not place.is_peek]
         queue[call] = None
         self._callers += 1
         try:
@@ -185,7 +214,7 @@ class Session(asyncio.Protocol):
         Nothing can be taken back from the transport's buffer. A call that timed out there would still be sent, and its
         resend would time out behind it, so a slow link would never recover.
         """
-        while any(self._unwritten) and not (self._is_paused or self._transport.is_closing()):
+        while self._next_queue() and not (self._is_paused or self._transport.is_closing()):
             self._write_batch()
         if self._transport.is_closing():
             self.retire()
@@ -196,9 +225,9 @@ class Session(asyncio.Protocol):
 
     def _write_batch(self) -> None:
         """Writes calls together: a write costs more than the rest of a call."""
-        (small, large), lines, size = self._unwritten, list[bytes](), 0
+        lines, size = list[bytes](), 0
         now = self._active_at = clock.now()
-        while size < _BATCH_BYTES and (queue := small or large):
+        while size < _BATCH_BYTES and (queue := self._next_queue()):
             call, _ = queue.popitem(last=False)
             send = call.send
             if call.reply.done():
@@ -216,8 +245,14 @@ class Session(asyncio.Protocol):
             self._silent_at = min(self._silent_at, now + send.timeout)
             lines.append(_encode(number, send))
             size += len(lines[-1])
+            if queue is self._unwritten[1]:
+                self._window.add(number, send)
         if lines:
             self._transport.write(b"".join(lines))
+
+    def _next_queue(self) -> OrderedDict[_Call, None]:
+        small, large = self._unwritten
+        return small if small or self._window.is_full else large
 
     def _read_status(self, line: bytes) -> None:
         if not line.startswith(b"HTTP/1.1 101"):
@@ -232,22 +267,27 @@ class Session(asyncio.Protocol):
         limits, self._read_line, self.received_at = json.loads(line), self._read_answer, self._active_at
         if not self._opened.done():
             self._room.new_limit, self._room.limit = _count(limits["max_new_calls"]), _count(limits["max_in_flight"])
+            self.opened_at = self._active_at
+            self._record_heard()
             self._opened.set_result(None)
             self._places.use_session(self._room)
             self._close_if_idle()
 
     def _read_answer(self, line: bytes) -> None:
         fields = json.loads(line.decode())
-        if (number := fields.get("id")) in self._unanswered:
+        number = fields.get("id")
+        self._record_heard()
+        if number in self._unanswered:
             reply = Reply(int(fields["status"]), dict(fields.get("headers", ())), b"", fields["body"])
             place, waiter, ends_at = self._unanswered.pop(number)
+            self._window.remove(number, self._active_at)
             # At its time limit the node fails a call itself. As an answer, that would keep the client on a node that
             # decides nothing, so the call times out like a single request.
             if reply.status < 500 or self._active_at < ends_at:
                 self.received_at, self._silent_at = self._active_at, math.inf
                 if not waiter.done():
                     waiter.set_result(reply)
-                place.node.record_reply(reply, place.order, self.received_at)
+                place.record_reply(reply, self.received_at)
             # A session keeps the credentials of its opening, and a proxy on the way may add other ones by now.
             if reply.status == 401:
                 self.retire()
@@ -257,6 +297,10 @@ class Session(asyncio.Protocol):
         elif number is None and "max_new_calls" in fields and not self.is_retired:
             self._room.new_limit = _count(fields["max_new_calls"])
             self._places.use_session(self._room)
+
+    def _record_heard(self) -> None:
+        if self._places.node:
+            self._places.node.heard_at = self._active_at
 
     def _close_if_idle(self) -> None:
         if (left := self._active_at + MAX_IDLE_TIME - clock.now()) > 0:

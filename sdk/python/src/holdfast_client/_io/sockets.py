@@ -23,6 +23,7 @@ class BlockingConnection:
     """Its methods raise `OSError`, also if the watch gives the send up."""
 
     def __init__(self, route: Route, deadline: float, watch: Watch[Any] | None) -> None:
+        self.opened_at = clock.now()
         self._socket = _connect(route, _left(deadline), watch)
         try:
             self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -64,7 +65,7 @@ class _GivenUpError(OSError):
 
 def _connect(route: Route, timeout: float, watch: Watch[Any] | None) -> socket.socket:
     """Tries each address of the host. `socket.create_connection` could not go on after a pause for the watch."""
-    failure = OSError("the host has no address")
+    failures: list[OSError] = []
     for family, kind, protocol, _, address in socket.getaddrinfo(route.host, route.port, 0, socket.SOCK_STREAM):
         try:
             with contextlib.ExitStack() as on_failure:
@@ -75,8 +76,9 @@ def _connect(route: Route, timeout: float, watch: Watch[Any] | None) -> socket.s
         except _GivenUpError:
             raise
         except OSError as error:
-            failure = error
-    raise failure
+            failures.append(error)
+    # The last failure alone could hide that this process had no port for an earlier address.
+    raise failures[0] if len(failures) == 1 else OSError(", ".join(map(str, failures)) or "the host has no address")
 
 
 def _connector(opened: socket.socket, address: Any) -> Callable[[], None]:

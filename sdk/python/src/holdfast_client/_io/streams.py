@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import Any, TypeVar, cast
 
 from .._core.runtime import Reply, Send
+from . import clock
 from .connections import Route, keep_alive
 from .http1 import ProtocolError, ResponseParser, encode_request
 from .timers import Timers
@@ -41,6 +42,7 @@ class Connection(asyncio.Protocol):
     """It carries one request at a time."""
 
     def __init__(self) -> None:
+        self.opened_at = clock.now()
         self._transport: asyncio.Transport
         self._pending: tuple[ResponseParser, asyncio.Future[Reply]] | None = None
         self._failure: Exception | None = None

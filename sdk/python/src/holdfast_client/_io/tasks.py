@@ -49,6 +49,9 @@ class TaskRuntime:
     async def send(self, send: Send) -> Reply:
         return await self._state().links.send(send)
 
+    def drop_connections(self, node: str, opened_before: float) -> None:
+        self._state().links.drop_connections(node, opened_before)
+
     async def sleep(self, seconds: float) -> None:
         await asyncio.sleep(seconds)
 

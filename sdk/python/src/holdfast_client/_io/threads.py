@@ -58,6 +58,9 @@ class ThreadRuntime:
         finally:
             pool.end(send, route, connection, is_reusable=parser.is_reusable)
 
+    def drop_connections(self, node: str, opened_before: float) -> None:
+        self._pool.get().outdate(self._network.route(node), opened_before)
+
     async def sleep(self, seconds: float) -> None:
         time.sleep(seconds)  # noqa: ASYNC251 - this runtime blocks on purpose
 

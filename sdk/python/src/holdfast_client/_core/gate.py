@@ -1,0 +1,155 @@
+"""Decides whether a request may run unprotected after its Reserve has failed.
+
+A failed call proves nothing about the store. So the gate opens only if a node says that the key is unused, or if no
+node can be heard on new connections. Whatever it cannot find out, for lack of a file or a thread, keeps it closed.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Awaitable, Callable, Collection
+from functools import partial
+from typing import TypeAlias
+
+from ..errors import StoreError
+from . import wire
+from .caller import Call, Caller
+from .look import Finding, Look
+from .store import Reserved
+from .trail import Trail
+from .view import Node
+
+# An address needs one look and one question, and a look may be lost once. A limit ends the wait even if more is lost.
+_MAX_WAITS = 6
+
+
+class Verdict(enum.IntEnum):
+    """That of one address, or of the gate, which has the highest of all addresses."""
+
+    #: Open: no node can be heard.
+    SILENT = enum.auto()
+    #: Open: no node has a response to replay.
+    UNUSED = enum.auto()
+    #: The nodes cannot be asked, so the error alone decides.
+    NO_PEEK = enum.auto()
+    CLOSED = enum.auto()
+
+
+# What a question has brought: an outcome, the key's state, or a failure.
+Word: TypeAlias = Reserved | wire.Unused | StoreError | Verdict
+
+
+class Gate:
+    """The gate of one request."""
+
+    def __init__(self, caller: Caller, trail: Trail, *, is_overloaded: bool) -> None:
+        self._caller, self._runtime, self._view = caller, caller.runtime, caller.view
+        self._body, self._is_overloaded = trail.body, is_overloaded
+        self._since = trail.began_at if is_overloaded else trail.failing_since
+
+    async def judge(self, key: str, *, needs_no_record: bool = False) -> Reserved | Verdict:
+        """Returns a replay or a mismatch if a node has one. With `needs_no_record`, a released key counts as in use."""
+        view, words = self._view, dict[Node, Word]()
+        if self._body is None or view.has_peek is False:
+            return Verdict.NO_PEEK
+        body, is_new = {**self._body, "key": key}, self._is_overloaded
+        peek = Call("/v1/peek", body, (body["tenant"], key), is_of_grant=not is_new, is_new_request=is_new)
+        ask = partial(self._ask, peek, needs_no_record)
+        if view.has_peek and (heard := view.heard_since(self._since)):
+            word = words[heard[0]] = await ask(heard[0])
+            if result := decisive(word) or (word is Verdict.NO_PEEK and word):
+                return result
+        if not self._is_overloaded:
+            result = await self._examine_all(ask, words)
+            if result is not Verdict.SILENT or not view.heard_since(self._since):
+                return result
+        return Verdict.NO_PEEK if view.has_peek is None else Verdict.CLOSED
+
+    async def _ask(self, peek: Call, needs_no_record: bool, node: Node) -> Word:
+        try:
+            outcome, reply = await self._caller.send_in_turn(node, peek, wire.peek_outcome)
+        except StoreError as error:
+            return Verdict.NO_PEEK if lacks_peek(error) else error
+        if isinstance(outcome, wire.Unused):
+            return Verdict.CLOSED if needs_no_record and outcome.was_released else outcome
+        return Verdict.CLOSED if outcome == "in_use" else Reserved(outcome, reply.headers.get("holdfast-epoch"), False)
+
+    async def _examine_all(
+        self, ask: Callable[[Node], Awaitable[Word]], earlier: dict[Node, Word]
+    ) -> Reserved | Verdict:
+        """Waits for all addresses at once. Only questions need a thread, or an outage would multiply the threads."""
+        runtime, looks, nodes = self._runtime, self._caller.looks, self._view.nodes()
+        pending: dict[Node, Look] = {node: looks.find(node) for node in nodes}
+        ends: list[tuple[Finding, Word | None]] = []
+        waits = 0
+
+        def wake() -> None:
+            changed.set()
+
+        async def question(node: Node, finding: Finding) -> None:
+            word = None
+            try:
+                word = await ask(node)
+            finally:
+                ends.append((finding, word))
+                wake()
+
+        while waits < _MAX_WAITS:
+            # It is replaced before the checks, or a change in another thread could be missed.
+            changed = runtime.signal()
+            for node, look in list(pending.items()):
+                look.waiters.add(wake)
+                if looks.is_lost(look):
+                    look = pending[node] = looks.find(node)
+                    look.waiters.add(wake)
+                if finding := look.finding:
+                    pending.pop(node).waiters.discard(wake)
+                    if finding is Finding.UNHEALTHY and isinstance(earlier.get(node), wire.Unused):
+                        ends.append((finding, earlier[node]))
+                    elif finding not in (Finding.HEALTHY, Finding.UNHEALTHY) or not runtime.spawn(
+                        partial(question, node, finding), is_upkeep=True
+                    ):
+                        ends.append((finding, None))
+            if result := conclusion(list(ends), len(nodes)):
+                return result
+            waits += not await changed.wait(self._caller.settings.time_limit)
+        return Verdict.CLOSED
+
+
+def conclusion(ends: Collection[tuple[Finding, Word | None]], addresses: int) -> Reserved | Verdict | None:
+    """Returns what follows from the addresses that have ended; `None` if the others have to be awaited."""
+    for _, word in ends:
+        if result := decisive(word):
+            return result
+    return max(verdict_of(*end) for end in ends) if len(ends) == addresses else None
+
+
+def decisive(word: Word | None) -> Reserved | Verdict | None:
+    """Returns the result of the gate if no other node can change it."""
+    if isinstance(word, wire.Unused):
+        return Verdict.UNUSED if word.is_confirmed else None
+    return word if isinstance(word, Reserved) or word is Verdict.CLOSED else None
+
+
+def verdict_of(finding: Finding, word: Word | None) -> Verdict:
+    """Returns that of an address without a decisive word."""
+    if finding is Finding.SILENT:
+        return Verdict.SILENT
+    if finding is Finding.OLD or word is Verdict.NO_PEEK:
+        return Verdict.NO_PEEK
+    if isinstance(word, wire.Unused):
+        # Behind a balancer the word may be that of a replica which is cut off, while a better node is there.
+        return Verdict.UNUSED if word.is_healthy or finding is Finding.UNHEALTHY else Verdict.CLOSED
+    if finding is Finding.UNHEALTHY and isinstance(word, StoreError) and _cannot_replay(word):
+        return Verdict.UNUSED
+    return Verdict.CLOSED
+
+
+def lacks_peek(error: StoreError) -> bool:
+    return error.definite and error.code in ("path-unknown", "input-invalid", "body-invalid", "status-foreign")
+
+
+def _cannot_replay(error: StoreError) -> bool:
+    # The client makes such errors itself, when it is busy or its event loop is blocked.
+    is_load = error.code in ("overloaded", "client-overloaded", "deadline-passed")
+    return wire.is_from_node(error) and error.definite and error.retry_after is not None and not is_load

@@ -1,0 +1,271 @@
+"""When a request runs unprotected after its Reserve has failed, and which resends need no budget."""
+
+import asyncio
+import contextlib
+import hmac
+import json
+import os
+import resource
+import socket
+import threading
+import time
+from collections.abc import Callable, Generator
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+import support
+from adapters import ADAPTERS, Answer, Script, Service, serve_asgi, serve_wsgi
+from simulation import Simulation, in_turn, problem, reply
+from support import LIMIT, Received, Response
+
+import holdfast_client as hf
+from holdfast_client import StoreError, asgi, wsgi
+from holdfast_client._core.runtime import NodeError, Reply, Send
+
+pytestmark = pytest.mark.usefixtures("database")
+
+OPEN = hf.Rules(fail="open")
+NO_BUDGET = hf.RetryPolicy(budget_share=0, budget_per_second=0)
+# The pause is longer than the deadline, so the call ends at once.
+UNAVAILABLE: Response = 503, {}, problem("store-unavailable", retry_after_ms=60_000).body
+OVERLOADED: Response = 429, {}, problem("overloaded", retry_after_ms=60_000).body
+IN_USE: Response = 200, {}, reply({"outcome": "in_use"}).body
+NOT_FOUND: Response = 404, {}, b""
+KINDS = pytest.mark.parametrize("kind", ["threads", "tasks"])
+
+
+def topology(**members: object) -> Response:
+    return 200, {}, reply({"partitions": 1, "nodes": [], "leaders": [None], **members}).body
+
+
+def unused(*, confirmed: bool = False, healthy: bool = False, released: bool = False) -> Response:
+    return 200, {}, reply({"outcome": "unused", "confirmed": confirmed, "healthy": healthy, "released": released}).body
+
+
+@contextlib.contextmanager
+def proxy(store: str, faults: dict[str, Response | None]) -> Generator[str]:
+    """It answers the paths in `faults` itself, and keeps the client from discovering the store."""
+
+    def respond(received: Received) -> Response | None:
+        if received.target in faults:
+            return faults[received.target]
+        return topology(healthy=True) if received.target == "/v1/topology" else support.forward(store, received)
+
+    with support.server(respond) as address:
+        yield address
+
+
+class Shop:
+    """Middleware that fails open, with a client that the test configures. Its event loop outlasts the requests."""
+
+    def __init__(self, kind: str, nodes: str, options: Any = None, **settings: Any) -> None:
+        self.runs, self.loop = 0, asyncio.new_event_loop() if kind == "tasks" else None
+        self.client: Any = (hf.AsyncClient if self.loop else hf.Client)(nodes, tenant=support.new_name(), **settings)
+        make: Any = asgi.IdempotencyMiddleware if self.loop else wsgi.IdempotencyMiddleware
+        given: dict[str, Any] = {"rules": OPEN, "report_traffic": False, **(options or {})}
+        self._app = make(self._asgi if self.loop else self._wsgi, self.client, **given)
+
+    def post(self, *keys: str) -> list[str]:
+        """Sends the requests at once, and returns how each has ended."""
+
+        async def gather() -> list[Answer]:
+            return await asyncio.gather(*(serve_asgi(self._app, "/", head, b"") for head in heads))
+
+        def serve(head: dict[str, str]) -> Answer:
+            return serve_wsgi(self._app, "/", head, b"")
+
+        heads = [{"idempotency-key": key} for key in keys]
+        if self.loop:
+            answers = self.loop.run_until_complete(gather())
+        else:
+            with ThreadPoolExecutor(len(keys)) as threads:
+                answers = list((threads.map if len(keys) > 1 else map)(serve, heads))
+        return [answer.header("idempotency-status") or str(answer.status) for answer in answers]
+
+    def connect(self) -> None:
+        connected = self.client.connect()
+        if self.loop:
+            self.loop.run_until_complete(connected)
+
+    def close(self) -> None:
+        if self.loop:
+            self.loop.run_until_complete(self.client.aclose())
+            self.loop.close()
+        else:
+            self.client.close()
+
+    def _wsgi(self, _: Any, start: Any) -> list[bytes]:
+        self.runs += 1
+        start("201 Created", [("content-length", "0")])
+        return []
+
+    async def _asgi(self, _scope: Any, _receive: Any, send: Any) -> None:
+        self.runs += 1
+        await send({"type": "http.response.start", "status": 201, "headers": []})
+        await send({"type": "http.response.body"})
+
+
+@pytest.mark.parametrize("adapter", ADAPTERS)
+def test_only_an_unused_key_runs_while_a_node_answers(adapter: str, store: str) -> None:
+    faults: dict[str, Response | None] = {}
+    with proxy(store, faults) as address, hf.Client(address, tenant=support.new_name()) as client:
+        service = Service(adapter, address, client, rules=OPEN)
+        service.post(Script(), "paid")
+        client.reserve("running", hf.Request("POST", "/", [("content-type", "text/plain")], b"order"))
+        faults["/v1/reserve"] = UNAVAILABLE
+        assert service.post(Script(), "paid").header("idempotency-status") == "replayed"
+        assert b"key-reused" in service.post(Script(), "paid", body=b"other").body
+        assert service.post(Script(), "running").status == 503
+        assert service.post(Script(), "new").header("idempotency-status") == "unprotected"
+    assert len(service.executions) == 2
+
+
+@pytest.mark.parametrize(
+    ("reserve", "health", "peek", "end"),
+    [
+        (None, True, unused(confirmed=True, healthy=True), "unprotected"),
+        (None, True, IN_USE, "503"),
+        (None, True, None, "503"),
+        (None, True, UNAVAILABLE, "503"),
+        # A better node is behind the same address.
+        (None, True, unused(), "503"),
+        (None, False, unused(), "unprotected"),
+        (None, False, UNAVAILABLE, "unprotected"),
+        (None, False, OVERLOADED, "503"),
+        (None, True, NOT_FOUND, "unprotected"),
+        (None, None, None, "unprotected"),
+        (OVERLOADED, True, unused(confirmed=True, healthy=True), "unprotected"),
+        (OVERLOADED, True, unused(healthy=True), "503"),
+    ],
+)
+@KINDS
+def test_whose_word_counts(
+    kind: str, reserve: Response | None, health: bool | None, peek: Response | None, end: str, store: str
+) -> None:
+    faults = {"/v1/reserve": reserve, "/v1/topology": topology(healthy=health), "/v1/peek": peek}
+    with proxy(store, faults) as address, contextlib.closing(Shop(kind, address, retry=NO_BUDGET)) as shop:
+        shop.connect()
+        assert shop.post("k") == [end]
+
+
+@pytest.mark.parametrize("answer", [UNAVAILABLE, (503, {}, b"down"), None, "dead", "frozen", "mocked"])
+@KINDS
+def test_a_request_runs_in_an_outage_and_in_the_mock_of_one(kind: str, answer: Any) -> None:
+    with support.server(lambda _: answer) as mock, socket.create_server(("127.0.0.1", 0)) as frozen:
+        ports = {"dead": support.free_port(), "frozen": frozen.getsockname()[1]}
+        address = f"localhost:{ports[answer]}" if answer in ("dead", "frozen") else mock
+        with contextlib.closing(Shop(kind, address, retry=NO_BUDGET, attempt_timeout=0.1)) as shop:
+            if answer == "mocked":
+                shop.client._store.reserve_in_place = AsyncMock(side_effect=StoreError("unreachable", "", True, 0))
+            assert shop.post("a", "b") == ["unprotected"] * 2
+
+
+@KINDS
+def test_requests_share_one_look_that_gets_past_dead_ways(kind: str, store: str) -> None:
+    def respond(received: Received) -> Response | None:
+        if received.target == "/v1/reserve" and is_broken:
+            together.wait(LIMIT)
+            return None
+        if received.target != "/v1/topology":
+            return support.forward(store, received)
+        looks.extend([1] if is_broken else [])
+        return (502, {}, b"") if 0 < len(looks) <= 3 else topology(healthy=True)
+
+    keys, is_broken, looks, together = list("abcd"), False, list[int](), threading.Barrier(4)
+    with support.server(respond) as address, contextlib.closing(Shop(kind, address, retry=NO_BUDGET)) as shop:
+        assert shop.post(*keys) == ["executed"] * 4
+        is_broken = True
+        assert shop.post(*keys) == ["replayed"] * 4
+        assert len(looks) <= 5
+
+
+@pytest.mark.parametrize(("kind", "lack"), [("threads", "files"), ("tasks", "files"), ("threads", "threads")])
+def test_a_forked_worker_without_files_or_threads_runs_no_key_again(kind: str, lack: str, store: str) -> None:
+    def work() -> list[str]:
+        shop.loop = shop.loop and asyncio.new_event_loop()
+        first = shop.post("k")
+        if lack == "files":
+            resource.setrlimit(resource.RLIMIT_NOFILE, (0, 0))
+        else:
+            threading.Thread.start = Mock(side_effect=RuntimeError("can't start new thread"))
+            shop.client._store.caller.view.nodes()[0].url = f"http://127.0.0.1:{support.free_port()}"
+        return first + shop.post("k")
+
+    # This proxy closes each connection, so every call needs a new one.
+    with (
+        proxy(store, {}) as address,
+        contextlib.closing(Shop(kind, address, retry=NO_BUDGET)) as shop,
+    ):
+        assert shop.post("before") == ["executed"]
+        assert in_fork(work) == ["executed", "503"]
+
+
+def in_fork(work: Callable[[], list[str]]) -> list[str]:
+    reading, writing = os.pipe()
+    if not (child := os.fork()):
+        try:
+            os.write(writing, json.dumps(work()).encode())
+        finally:
+            os._exit(0)
+    os.close(writing)
+    with open(reading, "rb") as result:
+        os.waitpid(child, 0)
+        return json.load(result)
+
+
+@pytest.mark.parametrize(
+    ("second", "status"), [(unused(confirmed=True), 201), (unused(confirmed=True, released=True), 503), (None, 503)]
+)
+def test_a_webhook_runs_only_if_the_key_of_a_second_receiver_has_no_record(
+    second: Response | None, status: int, store: str
+) -> None:
+    def respond(received: Received) -> Response | None:
+        if received.target == "/v1/peek":
+            keys.append(json.loads(received.body)["key"])
+            return unused(confirmed=True, released=True) if keys[-1] == keys[0] else second
+        faults = {"/v1/reserve": UNAVAILABLE, "/v1/topology": topology(healthy=True)}
+        return faults.get(received.target) or support.forward(store, received)
+
+    keys, body, now = list[str](), b'{"id": "evt_1"}', int(time.time())
+    signature = hmac.new(b"whsec_1", b"%d.%b" % (now, body), "sha256").hexdigest()
+    with support.server(respond) as address, hf.Client(address) as client:
+        service = Service("wsgi", address, client, rules=OPEN, webhook=hf.Webhook("stripe", ["whsec_1"]))
+        answer = service.post(Script(), None, body=body, headers={"stripe-signature": f"t={now},v1={signature}"})
+    assert (answer.status, len(set(keys))) == (status, 2)
+
+
+@pytest.mark.parametrize("code", ["unreachable", "connection-lost", "deadline-passed"])
+def test_only_calls_that_began_at_a_sound_node_return_to_it_without_budget(code: str) -> None:
+    def fail(_: Send) -> Reply | StoreError:
+        simulation.time += 0.001
+        return NodeError(code, "", False)
+
+    simulation = Simulation(in_turn(reply({"outcome": "mismatch"})), retry=hf.RetryPolicy(budget_per_second=0))
+    simulation.reserve()
+    simulation.script = fail
+    while simulation.store.caller.try_resend():
+        pass
+    for sends in (4, 1):
+        simulation.sends.clear()
+        with pytest.raises(StoreError):
+            simulation.reserve()
+        assert len(simulation.sends) == sends
+
+
+def test_a_call_needs_no_budget_although_the_resend_of_another_on_its_silent_connection_was_answered() -> None:
+    def time_out(_: Send) -> StoreError:
+        simulation.time += 2.9
+        simulation.script = in_turn(reply({"outcome": "mismatch"}))
+        return NodeError("deadline-passed", "", False)
+
+    def outlast_another(_: Send) -> StoreError:
+        simulation.script = time_out
+        simulation.reserve("other")
+        return NodeError("deadline-passed", "", False)
+
+    simulation = Simulation(outlast_another, retry=hf.RetryPolicy(budget_per_second=0))
+    while simulation.store.caller.try_resend():
+        pass
+    assert simulation.reserve() == hf.Mismatch()
