@@ -25,6 +25,7 @@ type config struct {
 	Elsewhere      []string
 	CAFile         string `json:"ca_file"`
 	TokenFile      string `json:"token_file"`
+	RetryBudget    *bool  `json:"retry_budget"`
 	Driver, Tenant string
 	Mounts         map[string]mount
 }
@@ -64,9 +65,12 @@ var webhooks = map[string]func(...string) holdfast.KeySource{
 func main() {
 	var c config
 	check(json.Unmarshal(must(os.ReadFile(os.Args[1])), &c))
-	client := must(holdfast.NewClient(holdfast.Config{
-		Nodes: c.Nodes, OtherRegions: c.Elsewhere, CAFile: c.CAFile, TokenFile: c.TokenFile,
-	}))
+	settings := holdfast.Config{Nodes: c.Nodes, OtherRegions: c.Elsewhere, CAFile: c.CAFile, TokenFile: c.TokenFile}
+	// This client has no option for the size of its budget.
+	if c.RetryBudget != nil && !*c.RetryBudget {
+		settings.Attempts = 1
+	}
+	client := must(holdfast.NewClient(settings))
 	mux := http.NewServeMux()
 	mux.HandleFunc("GET /ready", func(http.ResponseWriter, *http.Request) {})
 	mux.HandleFunc("POST /bare", bare)
