@@ -2326,6 +2326,224 @@ func (x *LookupResponse) GetEpoch() *Epoch {
 	return nil
 }
 
+type PeekResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Types that are valid to be assigned to Outcome:
+	//
+	//	*PeekResponse_Replay
+	//	*PeekResponse_Mismatch
+	//	*PeekResponse_InUse
+	//	*PeekResponse_Unused
+	Outcome       isPeekResponse_Outcome `protobuf_oneof:"outcome"`
+	Epoch         *Epoch                 `protobuf:"bytes,15,opt,name=epoch,proto3" json:"epoch,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PeekResponse) Reset() {
+	*x = PeekResponse{}
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[33]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PeekResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PeekResponse) ProtoMessage() {}
+
+func (x *PeekResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[33]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PeekResponse.ProtoReflect.Descriptor instead.
+func (*PeekResponse) Descriptor() ([]byte, []int) {
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{33}
+}
+
+func (x *PeekResponse) GetOutcome() isPeekResponse_Outcome {
+	if x != nil {
+		return x.Outcome
+	}
+	return nil
+}
+
+func (x *PeekResponse) GetReplay() *Replay {
+	if x != nil {
+		if x, ok := x.Outcome.(*PeekResponse_Replay); ok {
+			return x.Replay
+		}
+	}
+	return nil
+}
+
+func (x *PeekResponse) GetMismatch() *Mismatch {
+	if x != nil {
+		if x, ok := x.Outcome.(*PeekResponse_Mismatch); ok {
+			return x.Mismatch
+		}
+	}
+	return nil
+}
+
+func (x *PeekResponse) GetInUse() *InUse {
+	if x != nil {
+		if x, ok := x.Outcome.(*PeekResponse_InUse); ok {
+			return x.InUse
+		}
+	}
+	return nil
+}
+
+func (x *PeekResponse) GetUnused() *Unused {
+	if x != nil {
+		if x, ok := x.Outcome.(*PeekResponse_Unused); ok {
+			return x.Unused
+		}
+	}
+	return nil
+}
+
+func (x *PeekResponse) GetEpoch() *Epoch {
+	if x != nil {
+		return x.Epoch
+	}
+	return nil
+}
+
+type isPeekResponse_Outcome interface {
+	isPeekResponse_Outcome()
+}
+
+type PeekResponse_Replay struct {
+	Replay *Replay `protobuf:"bytes,1,opt,name=replay,proto3,oneof"`
+}
+
+type PeekResponse_Mismatch struct {
+	Mismatch *Mismatch `protobuf:"bytes,2,opt,name=mismatch,proto3,oneof"`
+}
+
+type PeekResponse_InUse struct {
+	InUse *InUse `protobuf:"bytes,3,opt,name=in_use,json=inUse,proto3,oneof"`
+}
+
+type PeekResponse_Unused struct {
+	Unused *Unused `protobuf:"bytes,4,opt,name=unused,proto3,oneof"`
+}
+
+func (*PeekResponse_Replay) isPeekResponse_Outcome() {}
+
+func (*PeekResponse_Mismatch) isPeekResponse_Outcome() {}
+
+func (*PeekResponse_InUse) isPeekResponse_Outcome() {}
+
+func (*PeekResponse_Unused) isPeekResponse_Outcome() {}
+
+type InUse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *InUse) Reset() {
+	*x = InUse{}
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[34]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *InUse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*InUse) ProtoMessage() {}
+
+func (x *InUse) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[34]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use InUse.ProtoReflect.Descriptor instead.
+func (*InUse) Descriptor() ([]byte, []int) {
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{34}
+}
+
+type Unused struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Confirmed     bool                   `protobuf:"varint,1,opt,name=confirmed,proto3" json:"confirmed,omitempty"`
+	Healthy       bool                   `protobuf:"varint,2,opt,name=healthy,proto3" json:"healthy,omitempty"`
+	Released      bool                   `protobuf:"varint,3,opt,name=released,proto3" json:"released,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Unused) Reset() {
+	*x = Unused{}
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[35]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Unused) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Unused) ProtoMessage() {}
+
+func (x *Unused) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[35]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Unused.ProtoReflect.Descriptor instead.
+func (*Unused) Descriptor() ([]byte, []int) {
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{35}
+}
+
+func (x *Unused) GetConfirmed() bool {
+	if x != nil {
+		return x.Confirmed
+	}
+	return false
+}
+
+func (x *Unused) GetHealthy() bool {
+	if x != nil {
+		return x.Healthy
+	}
+	return false
+}
+
+func (x *Unused) GetReleased() bool {
+	if x != nil {
+		return x.Released
+	}
+	return false
+}
+
 type Record struct {
 	state              protoimpl.MessageState `protogen:"open.v1"`
 	State              KeyState               `protobuf:"varint,1,opt,name=state,proto3,enum=holdfast.v1.KeyState" json:"state,omitempty"`
@@ -2348,7 +2566,7 @@ type Record struct {
 
 func (x *Record) Reset() {
 	*x = Record{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[33]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2360,7 +2578,7 @@ func (x *Record) String() string {
 func (*Record) ProtoMessage() {}
 
 func (x *Record) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[33]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2373,7 +2591,7 @@ func (x *Record) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Record.ProtoReflect.Descriptor instead.
 func (*Record) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{33}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *Record) GetState() KeyState {
@@ -2486,7 +2704,7 @@ type Event struct {
 
 func (x *Event) Reset() {
 	*x = Event{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[34]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2498,7 +2716,7 @@ func (x *Event) String() string {
 func (*Event) ProtoMessage() {}
 
 func (x *Event) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[34]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2511,7 +2729,7 @@ func (x *Event) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Event.ProtoReflect.Descriptor instead.
 func (*Event) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{34}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *Event) GetAtUnixMs() uint64 {
@@ -2556,7 +2774,7 @@ type ClaimRequest struct {
 
 func (x *ClaimRequest) Reset() {
 	*x = ClaimRequest{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[35]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2568,7 +2786,7 @@ func (x *ClaimRequest) String() string {
 func (*ClaimRequest) ProtoMessage() {}
 
 func (x *ClaimRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[35]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2581,7 +2799,7 @@ func (x *ClaimRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClaimRequest.ProtoReflect.Descriptor instead.
 func (*ClaimRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{35}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *ClaimRequest) GetTenant() string {
@@ -2641,7 +2859,7 @@ type ClaimResponse struct {
 
 func (x *ClaimResponse) Reset() {
 	*x = ClaimResponse{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[36]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2653,7 +2871,7 @@ func (x *ClaimResponse) String() string {
 func (*ClaimResponse) ProtoMessage() {}
 
 func (x *ClaimResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[36]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2666,7 +2884,7 @@ func (x *ClaimResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClaimResponse.ProtoReflect.Descriptor instead.
 func (*ClaimResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{36}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *ClaimResponse) GetOutcome() isClaimResponse_Outcome {
@@ -2744,7 +2962,7 @@ type Claimed struct {
 
 func (x *Claimed) Reset() {
 	*x = Claimed{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[37]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2756,7 +2974,7 @@ func (x *Claimed) String() string {
 func (*Claimed) ProtoMessage() {}
 
 func (x *Claimed) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[37]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2769,7 +2987,7 @@ func (x *Claimed) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Claimed.ProtoReflect.Descriptor instead.
 func (*Claimed) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{37}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *Claimed) GetGrant() *Granted {
@@ -2809,7 +3027,7 @@ type NotClaimable struct {
 
 func (x *NotClaimable) Reset() {
 	*x = NotClaimable{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[38]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2821,7 +3039,7 @@ func (x *NotClaimable) String() string {
 func (*NotClaimable) ProtoMessage() {}
 
 func (x *NotClaimable) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[38]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2834,7 +3052,7 @@ func (x *NotClaimable) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NotClaimable.ProtoReflect.Descriptor instead.
 func (*NotClaimable) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{38}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *NotClaimable) GetState() KeyState {
@@ -2862,7 +3080,7 @@ type ResolveRequest struct {
 
 func (x *ResolveRequest) Reset() {
 	*x = ResolveRequest{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[39]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2874,7 +3092,7 @@ func (x *ResolveRequest) String() string {
 func (*ResolveRequest) ProtoMessage() {}
 
 func (x *ResolveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[39]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2887,7 +3105,7 @@ func (x *ResolveRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveRequest.ProtoReflect.Descriptor instead.
 func (*ResolveRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{39}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *ResolveRequest) GetTenant() string {
@@ -2974,7 +3192,7 @@ type NotExecuted struct {
 
 func (x *NotExecuted) Reset() {
 	*x = NotExecuted{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[40]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2986,7 +3204,7 @@ func (x *NotExecuted) String() string {
 func (*NotExecuted) ProtoMessage() {}
 
 func (x *NotExecuted) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[40]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2999,7 +3217,7 @@ func (x *NotExecuted) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NotExecuted.ProtoReflect.Descriptor instead.
 func (*NotExecuted) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{40}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{43}
 }
 
 type ResolveResponse struct {
@@ -3016,7 +3234,7 @@ type ResolveResponse struct {
 
 func (x *ResolveResponse) Reset() {
 	*x = ResolveResponse{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[41]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3028,7 +3246,7 @@ func (x *ResolveResponse) String() string {
 func (*ResolveResponse) ProtoMessage() {}
 
 func (x *ResolveResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[41]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3041,7 +3259,7 @@ func (x *ResolveResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveResponse.ProtoReflect.Descriptor instead.
 func (*ResolveResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{41}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *ResolveResponse) GetOutcome() isResolveResponse_Outcome {
@@ -3101,7 +3319,7 @@ type Resolved struct {
 
 func (x *Resolved) Reset() {
 	*x = Resolved{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[42]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3113,7 +3331,7 @@ func (x *Resolved) String() string {
 func (*Resolved) ProtoMessage() {}
 
 func (x *Resolved) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[42]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3126,7 +3344,7 @@ func (x *Resolved) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Resolved.ProtoReflect.Descriptor instead.
 func (*Resolved) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{42}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *Resolved) GetState() KeyState {
@@ -3144,7 +3362,7 @@ type EpochsRequest struct {
 
 func (x *EpochsRequest) Reset() {
 	*x = EpochsRequest{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[43]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3156,7 +3374,7 @@ func (x *EpochsRequest) String() string {
 func (*EpochsRequest) ProtoMessage() {}
 
 func (x *EpochsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[43]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3169,7 +3387,7 @@ func (x *EpochsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EpochsRequest.ProtoReflect.Descriptor instead.
 func (*EpochsRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{43}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{46}
 }
 
 type EpochsResponse struct {
@@ -3182,7 +3400,7 @@ type EpochsResponse struct {
 
 func (x *EpochsResponse) Reset() {
 	*x = EpochsResponse{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[44]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3194,7 +3412,7 @@ func (x *EpochsResponse) String() string {
 func (*EpochsResponse) ProtoMessage() {}
 
 func (x *EpochsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[44]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3207,7 +3425,7 @@ func (x *EpochsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EpochsResponse.ProtoReflect.Descriptor instead.
 func (*EpochsResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{44}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *EpochsResponse) GetPartitions() uint32 {
@@ -3233,7 +3451,7 @@ type SessionRequest struct {
 
 func (x *SessionRequest) Reset() {
 	*x = SessionRequest{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[45]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3245,7 +3463,7 @@ func (x *SessionRequest) String() string {
 func (*SessionRequest) ProtoMessage() {}
 
 func (x *SessionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[45]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3258,7 +3476,7 @@ func (x *SessionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SessionRequest.ProtoReflect.Descriptor instead.
 func (*SessionRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{45}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *SessionRequest) GetCalls() []*SessionCall {
@@ -3283,6 +3501,7 @@ type SessionCall struct {
 	//	*SessionCall_Lookup
 	//	*SessionCall_Claim
 	//	*SessionCall_Resolve
+	//	*SessionCall_Peek
 	Call          isSessionCall_Call `protobuf_oneof:"call"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3290,7 +3509,7 @@ type SessionCall struct {
 
 func (x *SessionCall) Reset() {
 	*x = SessionCall{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[46]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3302,7 +3521,7 @@ func (x *SessionCall) String() string {
 func (*SessionCall) ProtoMessage() {}
 
 func (x *SessionCall) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[46]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3315,7 +3534,7 @@ func (x *SessionCall) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SessionCall.ProtoReflect.Descriptor instead.
 func (*SessionCall) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{46}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *SessionCall) GetId() uint64 {
@@ -3418,6 +3637,15 @@ func (x *SessionCall) GetResolve() *ResolveRequest {
 	return nil
 }
 
+func (x *SessionCall) GetPeek() *ReserveRequest {
+	if x != nil {
+		if x, ok := x.Call.(*SessionCall_Peek); ok {
+			return x.Peek
+		}
+	}
+	return nil
+}
+
 type isSessionCall_Call interface {
 	isSessionCall_Call()
 }
@@ -3454,6 +3682,10 @@ type SessionCall_Resolve struct {
 	Resolve *ResolveRequest `protobuf:"bytes,17,opt,name=resolve,proto3,oneof"`
 }
 
+type SessionCall_Peek struct {
+	Peek *ReserveRequest `protobuf:"bytes,18,opt,name=peek,proto3,oneof"`
+}
+
 func (*SessionCall_Reserve) isSessionCall_Call() {}
 
 func (*SessionCall_Complete) isSessionCall_Call() {}
@@ -3470,6 +3702,8 @@ func (*SessionCall_Claim) isSessionCall_Call() {}
 
 func (*SessionCall_Resolve) isSessionCall_Call() {}
 
+func (*SessionCall_Peek) isSessionCall_Call() {}
+
 type SessionResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Answers       []*SessionAnswer       `protobuf:"bytes,1,rep,name=answers,proto3" json:"answers,omitempty"`
@@ -3480,7 +3714,7 @@ type SessionResponse struct {
 
 func (x *SessionResponse) Reset() {
 	*x = SessionResponse{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[47]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3492,7 +3726,7 @@ func (x *SessionResponse) String() string {
 func (*SessionResponse) ProtoMessage() {}
 
 func (x *SessionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[47]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3505,7 +3739,7 @@ func (x *SessionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SessionResponse.ProtoReflect.Descriptor instead.
 func (*SessionResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{47}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *SessionResponse) GetAnswers() []*SessionAnswer {
@@ -3535,6 +3769,7 @@ type SessionAnswer struct {
 	//	*SessionAnswer_Lookup
 	//	*SessionAnswer_Claim
 	//	*SessionAnswer_Resolve
+	//	*SessionAnswer_Peek
 	//	*SessionAnswer_Failure
 	Answer        isSessionAnswer_Answer `protobuf_oneof:"answer"`
 	unknownFields protoimpl.UnknownFields
@@ -3543,7 +3778,7 @@ type SessionAnswer struct {
 
 func (x *SessionAnswer) Reset() {
 	*x = SessionAnswer{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[48]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3555,7 +3790,7 @@ func (x *SessionAnswer) String() string {
 func (*SessionAnswer) ProtoMessage() {}
 
 func (x *SessionAnswer) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[48]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3568,7 +3803,7 @@ func (x *SessionAnswer) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SessionAnswer.ProtoReflect.Descriptor instead.
 func (*SessionAnswer) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{48}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *SessionAnswer) GetId() uint64 {
@@ -3657,6 +3892,15 @@ func (x *SessionAnswer) GetResolve() *ResolveResponse {
 	return nil
 }
 
+func (x *SessionAnswer) GetPeek() *PeekResponse {
+	if x != nil {
+		if x, ok := x.Answer.(*SessionAnswer_Peek); ok {
+			return x.Peek
+		}
+	}
+	return nil
+}
+
 func (x *SessionAnswer) GetFailure() *Failure {
 	if x != nil {
 		if x, ok := x.Answer.(*SessionAnswer_Failure); ok {
@@ -3702,6 +3946,10 @@ type SessionAnswer_Resolve struct {
 	Resolve *ResolveResponse `protobuf:"bytes,17,opt,name=resolve,proto3,oneof"`
 }
 
+type SessionAnswer_Peek struct {
+	Peek *PeekResponse `protobuf:"bytes,18,opt,name=peek,proto3,oneof"`
+}
+
 type SessionAnswer_Failure struct {
 	Failure *Failure `protobuf:"bytes,20,opt,name=failure,proto3,oneof"`
 }
@@ -3722,6 +3970,8 @@ func (*SessionAnswer_Claim) isSessionAnswer_Answer() {}
 
 func (*SessionAnswer_Resolve) isSessionAnswer_Answer() {}
 
+func (*SessionAnswer_Peek) isSessionAnswer_Answer() {}
+
 func (*SessionAnswer_Failure) isSessionAnswer_Answer() {}
 
 type Failure struct {
@@ -3738,7 +3988,7 @@ type Failure struct {
 
 func (x *Failure) Reset() {
 	*x = Failure{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[49]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3750,7 +4000,7 @@ func (x *Failure) String() string {
 func (*Failure) ProtoMessage() {}
 
 func (x *Failure) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[49]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3763,7 +4013,7 @@ func (x *Failure) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Failure.ProtoReflect.Descriptor instead.
 func (*Failure) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{49}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *Failure) GetCode() string {
@@ -3816,7 +4066,7 @@ type TopologyRequest struct {
 
 func (x *TopologyRequest) Reset() {
 	*x = TopologyRequest{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[50]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3828,7 +4078,7 @@ func (x *TopologyRequest) String() string {
 func (*TopologyRequest) ProtoMessage() {}
 
 func (x *TopologyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[50]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3841,7 +4091,7 @@ func (x *TopologyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopologyRequest.ProtoReflect.Descriptor instead.
 func (*TopologyRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{50}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{53}
 }
 
 type TopologyResponse struct {
@@ -3850,13 +4100,14 @@ type TopologyResponse struct {
 	Nodes           []*TopologyNode        `protobuf:"bytes,2,rep,name=nodes,proto3" json:"nodes,omitempty"`
 	Leaders         []uint64               `protobuf:"varint,3,rep,packed,name=leaders,proto3" json:"leaders,omitempty"`
 	PartialRequests bool                   `protobuf:"varint,4,opt,name=partial_requests,json=partialRequests,proto3" json:"partial_requests,omitempty"`
+	Healthy         *bool                  `protobuf:"varint,5,opt,name=healthy,proto3,oneof" json:"healthy,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
 
 func (x *TopologyResponse) Reset() {
 	*x = TopologyResponse{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[51]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3868,7 +4119,7 @@ func (x *TopologyResponse) String() string {
 func (*TopologyResponse) ProtoMessage() {}
 
 func (x *TopologyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[51]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3881,7 +4132,7 @@ func (x *TopologyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopologyResponse.ProtoReflect.Descriptor instead.
 func (*TopologyResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{51}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *TopologyResponse) GetPartitions() uint32 {
@@ -3912,6 +4163,13 @@ func (x *TopologyResponse) GetPartialRequests() bool {
 	return false
 }
 
+func (x *TopologyResponse) GetHealthy() bool {
+	if x != nil && x.Healthy != nil {
+		return *x.Healthy
+	}
+	return false
+}
+
 type TopologyNode struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	NodeId        uint64                 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
@@ -3922,7 +4180,7 @@ type TopologyNode struct {
 
 func (x *TopologyNode) Reset() {
 	*x = TopologyNode{}
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[52]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3934,7 +4192,7 @@ func (x *TopologyNode) String() string {
 func (*TopologyNode) ProtoMessage() {}
 
 func (x *TopologyNode) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_reservations_proto_msgTypes[52]
+	mi := &file_holdfast_v1_reservations_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3947,7 +4205,7 @@ func (x *TopologyNode) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopologyNode.ProtoReflect.Descriptor instead.
 func (*TopologyNode) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{52}
+	return file_holdfast_v1_reservations_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *TopologyNode) GetNodeId() uint64 {
@@ -4128,7 +4386,19 @@ const file_holdfast_v1_reservations_proto_rawDesc = "" +
 	"\x03key\x18\x02 \x01(\tR\x03key\"g\n" +
 	"\x0eLookupResponse\x12+\n" +
 	"\x06record\x18\x01 \x01(\v2\x13.holdfast.v1.RecordR\x06record\x12(\n" +
-	"\x05epoch\x18\x02 \x01(\v2\x12.holdfast.v1.EpochR\x05epoch\"\xd6\x04\n" +
+	"\x05epoch\x18\x02 \x01(\v2\x12.holdfast.v1.EpochR\x05epoch\"\x83\x02\n" +
+	"\fPeekResponse\x12-\n" +
+	"\x06replay\x18\x01 \x01(\v2\x13.holdfast.v1.ReplayH\x00R\x06replay\x123\n" +
+	"\bmismatch\x18\x02 \x01(\v2\x15.holdfast.v1.MismatchH\x00R\bmismatch\x12+\n" +
+	"\x06in_use\x18\x03 \x01(\v2\x12.holdfast.v1.InUseH\x00R\x05inUse\x12-\n" +
+	"\x06unused\x18\x04 \x01(\v2\x13.holdfast.v1.UnusedH\x00R\x06unused\x12(\n" +
+	"\x05epoch\x18\x0f \x01(\v2\x12.holdfast.v1.EpochR\x05epochB\t\n" +
+	"\aoutcome\"\a\n" +
+	"\x05InUse\"\\\n" +
+	"\x06Unused\x12\x1c\n" +
+	"\tconfirmed\x18\x01 \x01(\bR\tconfirmed\x12\x18\n" +
+	"\ahealthy\x18\x02 \x01(\bR\ahealthy\x12\x1a\n" +
+	"\breleased\x18\x03 \x01(\bR\breleased\"\xd6\x04\n" +
 	"\x06Record\x12+\n" +
 	"\x05state\x18\x01 \x01(\x0e2\x15.holdfast.v1.KeyStateR\x05state\x12\x1a\n" +
 	"\bendpoint\x18\x02 \x01(\tR\bendpoint\x12/\n" +
@@ -4199,7 +4469,7 @@ const file_holdfast_v1_reservations_proto_rawDesc = "" +
 	"partitions\x12*\n" +
 	"\x06epochs\x18\x02 \x03(\v2\x12.holdfast.v1.EpochR\x06epochs\"@\n" +
 	"\x0eSessionRequest\x12.\n" +
-	"\x05calls\x18\x01 \x03(\v2\x18.holdfast.v1.SessionCallR\x05calls\"\xae\x04\n" +
+	"\x05calls\x18\x01 \x03(\v2\x18.holdfast.v1.SessionCallR\x05calls\"\xe1\x04\n" +
 	"\vSessionCall\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x1d\n" +
 	"\n" +
@@ -4215,11 +4485,12 @@ const file_holdfast_v1_reservations_proto_rawDesc = "" +
 	"checkpoint\x124\n" +
 	"\x06lookup\x18\x0f \x01(\v2\x1a.holdfast.v1.LookupRequestH\x00R\x06lookup\x121\n" +
 	"\x05claim\x18\x10 \x01(\v2\x19.holdfast.v1.ClaimRequestH\x00R\x05claim\x127\n" +
-	"\aresolve\x18\x11 \x01(\v2\x1b.holdfast.v1.ResolveRequestH\x00R\aresolveB\x06\n" +
+	"\aresolve\x18\x11 \x01(\v2\x1b.holdfast.v1.ResolveRequestH\x00R\aresolve\x121\n" +
+	"\x04peek\x18\x12 \x01(\v2\x1b.holdfast.v1.ReserveRequestH\x00R\x04peekB\x06\n" +
 	"\x04call\"k\n" +
 	"\x0fSessionResponse\x124\n" +
 	"\aanswers\x18\x01 \x03(\v2\x1a.holdfast.v1.SessionAnswerR\aanswers\x12\"\n" +
-	"\rmax_in_flight\x18\x02 \x01(\rR\vmaxInFlight\"\xab\x04\n" +
+	"\rmax_in_flight\x18\x02 \x01(\rR\vmaxInFlight\"\xdc\x04\n" +
 	"\rSessionAnswer\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x128\n" +
 	"\areserve\x18\n" +
@@ -4232,7 +4503,8 @@ const file_holdfast_v1_reservations_proto_rawDesc = "" +
 	"checkpoint\x125\n" +
 	"\x06lookup\x18\x0f \x01(\v2\x1b.holdfast.v1.LookupResponseH\x00R\x06lookup\x122\n" +
 	"\x05claim\x18\x10 \x01(\v2\x1a.holdfast.v1.ClaimResponseH\x00R\x05claim\x128\n" +
-	"\aresolve\x18\x11 \x01(\v2\x1c.holdfast.v1.ResolveResponseH\x00R\aresolve\x120\n" +
+	"\aresolve\x18\x11 \x01(\v2\x1c.holdfast.v1.ResolveResponseH\x00R\aresolve\x12/\n" +
+	"\x04peek\x18\x12 \x01(\v2\x19.holdfast.v1.PeekResponseH\x00R\x04peek\x120\n" +
 	"\afailure\x18\x14 \x01(\v2\x14.holdfast.v1.FailureH\x00R\afailureB\b\n" +
 	"\x06answer\"\xae\x01\n" +
 	"\aFailure\x12\x12\n" +
@@ -4242,14 +4514,17 @@ const file_holdfast_v1_reservations_proto_rawDesc = "" +
 	"\x0eretry_after_ms\x18\x04 \x01(\rR\fretryAfterMs\x12\x1b\n" +
 	"\tgrpc_code\x18\x05 \x01(\rR\bgrpcCode\x12\x16\n" +
 	"\x06leader\x18\x06 \x01(\x04R\x06leader\"\x11\n" +
-	"\x0fTopologyRequest\"\xa8\x01\n" +
+	"\x0fTopologyRequest\"\xd3\x01\n" +
 	"\x10TopologyResponse\x12\x1e\n" +
 	"\n" +
 	"partitions\x18\x01 \x01(\rR\n" +
 	"partitions\x12/\n" +
 	"\x05nodes\x18\x02 \x03(\v2\x19.holdfast.v1.TopologyNodeR\x05nodes\x12\x18\n" +
 	"\aleaders\x18\x03 \x03(\x04R\aleaders\x12)\n" +
-	"\x10partial_requests\x18\x04 \x01(\bR\x0fpartialRequests\"A\n" +
+	"\x10partial_requests\x18\x04 \x01(\bR\x0fpartialRequests\x12\x1d\n" +
+	"\ahealthy\x18\x05 \x01(\bH\x00R\ahealthy\x88\x01\x01B\n" +
+	"\n" +
+	"\b_healthy\"A\n" +
 	"\fTopologyNode\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress*c\n" +
@@ -4265,7 +4540,7 @@ const file_holdfast_v1_reservations_proto_rawDesc = "" +
 	"\x10KEY_STATE_LAPSED\x10\x03\x12\x1d\n" +
 	"\x19KEY_STATE_OUTCOME_UNKNOWN\x10\x04\x12\x16\n" +
 	"\x12KEY_STATE_RELEASED\x10\x05\x12\x17\n" +
-	"\x13KEY_STATE_COMPLETED\x10\x062\x94\x06\n" +
+	"\x13KEY_STATE_COMPLETED\x10\x062\xd4\x06\n" +
 	"\fReservations\x12D\n" +
 	"\aReserve\x12\x1b.holdfast.v1.ReserveRequest\x1a\x1c.holdfast.v1.ReserveResponse\x12G\n" +
 	"\bComplete\x12\x1c.holdfast.v1.CompleteRequest\x1a\x1d.holdfast.v1.CompleteResponse\x12D\n" +
@@ -4274,6 +4549,7 @@ const file_holdfast_v1_reservations_proto_rawDesc = "" +
 	"\n" +
 	"Checkpoint\x12\x1e.holdfast.v1.CheckpointRequest\x1a\x1f.holdfast.v1.CheckpointResponse\x12A\n" +
 	"\x06Lookup\x12\x1a.holdfast.v1.LookupRequest\x1a\x1b.holdfast.v1.LookupResponse\x12>\n" +
+	"\x04Peek\x12\x1b.holdfast.v1.ReserveRequest\x1a\x19.holdfast.v1.PeekResponse\x12>\n" +
 	"\x05Claim\x12\x19.holdfast.v1.ClaimRequest\x1a\x1a.holdfast.v1.ClaimResponse\x12D\n" +
 	"\aResolve\x12\x1b.holdfast.v1.ResolveRequest\x1a\x1c.holdfast.v1.ResolveResponse\x12A\n" +
 	"\x06Epochs\x12\x1a.holdfast.v1.EpochsRequest\x1a\x1b.holdfast.v1.EpochsResponse\x12H\n" +
@@ -4293,7 +4569,7 @@ func file_holdfast_v1_reservations_proto_rawDescGZIP() []byte {
 }
 
 var file_holdfast_v1_reservations_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_holdfast_v1_reservations_proto_msgTypes = make([]protoimpl.MessageInfo, 53)
+var file_holdfast_v1_reservations_proto_msgTypes = make([]protoimpl.MessageInfo, 56)
 var file_holdfast_v1_reservations_proto_goTypes = []any{
 	(Recorded)(0),              // 0: holdfast.v1.Recorded
 	(KeyState)(0),              // 1: holdfast.v1.KeyState
@@ -4330,26 +4606,29 @@ var file_holdfast_v1_reservations_proto_goTypes = []any{
 	(*Checkpointed)(nil),       // 32: holdfast.v1.Checkpointed
 	(*LookupRequest)(nil),      // 33: holdfast.v1.LookupRequest
 	(*LookupResponse)(nil),     // 34: holdfast.v1.LookupResponse
-	(*Record)(nil),             // 35: holdfast.v1.Record
-	(*Event)(nil),              // 36: holdfast.v1.Event
-	(*ClaimRequest)(nil),       // 37: holdfast.v1.ClaimRequest
-	(*ClaimResponse)(nil),      // 38: holdfast.v1.ClaimResponse
-	(*Claimed)(nil),            // 39: holdfast.v1.Claimed
-	(*NotClaimable)(nil),       // 40: holdfast.v1.NotClaimable
-	(*ResolveRequest)(nil),     // 41: holdfast.v1.ResolveRequest
-	(*NotExecuted)(nil),        // 42: holdfast.v1.NotExecuted
-	(*ResolveResponse)(nil),    // 43: holdfast.v1.ResolveResponse
-	(*Resolved)(nil),           // 44: holdfast.v1.Resolved
-	(*EpochsRequest)(nil),      // 45: holdfast.v1.EpochsRequest
-	(*EpochsResponse)(nil),     // 46: holdfast.v1.EpochsResponse
-	(*SessionRequest)(nil),     // 47: holdfast.v1.SessionRequest
-	(*SessionCall)(nil),        // 48: holdfast.v1.SessionCall
-	(*SessionResponse)(nil),    // 49: holdfast.v1.SessionResponse
-	(*SessionAnswer)(nil),      // 50: holdfast.v1.SessionAnswer
-	(*Failure)(nil),            // 51: holdfast.v1.Failure
-	(*TopologyRequest)(nil),    // 52: holdfast.v1.TopologyRequest
-	(*TopologyResponse)(nil),   // 53: holdfast.v1.TopologyResponse
-	(*TopologyNode)(nil),       // 54: holdfast.v1.TopologyNode
+	(*PeekResponse)(nil),       // 35: holdfast.v1.PeekResponse
+	(*InUse)(nil),              // 36: holdfast.v1.InUse
+	(*Unused)(nil),             // 37: holdfast.v1.Unused
+	(*Record)(nil),             // 38: holdfast.v1.Record
+	(*Event)(nil),              // 39: holdfast.v1.Event
+	(*ClaimRequest)(nil),       // 40: holdfast.v1.ClaimRequest
+	(*ClaimResponse)(nil),      // 41: holdfast.v1.ClaimResponse
+	(*Claimed)(nil),            // 42: holdfast.v1.Claimed
+	(*NotClaimable)(nil),       // 43: holdfast.v1.NotClaimable
+	(*ResolveRequest)(nil),     // 44: holdfast.v1.ResolveRequest
+	(*NotExecuted)(nil),        // 45: holdfast.v1.NotExecuted
+	(*ResolveResponse)(nil),    // 46: holdfast.v1.ResolveResponse
+	(*Resolved)(nil),           // 47: holdfast.v1.Resolved
+	(*EpochsRequest)(nil),      // 48: holdfast.v1.EpochsRequest
+	(*EpochsResponse)(nil),     // 49: holdfast.v1.EpochsResponse
+	(*SessionRequest)(nil),     // 50: holdfast.v1.SessionRequest
+	(*SessionCall)(nil),        // 51: holdfast.v1.SessionCall
+	(*SessionResponse)(nil),    // 52: holdfast.v1.SessionResponse
+	(*SessionAnswer)(nil),      // 53: holdfast.v1.SessionAnswer
+	(*Failure)(nil),            // 54: holdfast.v1.Failure
+	(*TopologyRequest)(nil),    // 55: holdfast.v1.TopologyRequest
+	(*TopologyResponse)(nil),   // 56: holdfast.v1.TopologyResponse
+	(*TopologyNode)(nil),       // 57: holdfast.v1.TopologyNode
 }
 var file_holdfast_v1_reservations_proto_depIdxs = []int32{
 	3,  // 0: holdfast.v1.Envelope.headers:type_name -> holdfast.v1.Header
@@ -4386,75 +4665,84 @@ var file_holdfast_v1_reservations_proto_depIdxs = []int32{
 	32, // 31: holdfast.v1.CheckpointResponse.checkpointed:type_name -> holdfast.v1.Checkpointed
 	20, // 32: holdfast.v1.CheckpointResponse.stale_token:type_name -> holdfast.v1.StaleToken
 	8,  // 33: holdfast.v1.CheckpointResponse.epoch:type_name -> holdfast.v1.Epoch
-	35, // 34: holdfast.v1.LookupResponse.record:type_name -> holdfast.v1.Record
+	38, // 34: holdfast.v1.LookupResponse.record:type_name -> holdfast.v1.Record
 	8,  // 35: holdfast.v1.LookupResponse.epoch:type_name -> holdfast.v1.Epoch
-	1,  // 36: holdfast.v1.Record.state:type_name -> holdfast.v1.KeyState
-	10, // 37: holdfast.v1.Record.fencing:type_name -> holdfast.v1.FencingToken
-	11, // 38: holdfast.v1.Record.checkpoint:type_name -> holdfast.v1.CheckpointData
-	2,  // 39: holdfast.v1.Record.envelope:type_name -> holdfast.v1.Envelope
-	36, // 40: holdfast.v1.Record.history:type_name -> holdfast.v1.Event
-	10, // 41: holdfast.v1.Event.fencing:type_name -> holdfast.v1.FencingToken
-	39, // 42: holdfast.v1.ClaimResponse.claimed:type_name -> holdfast.v1.Claimed
-	40, // 43: holdfast.v1.ClaimResponse.not_claimable:type_name -> holdfast.v1.NotClaimable
-	19, // 44: holdfast.v1.ClaimResponse.limited:type_name -> holdfast.v1.Limited
-	8,  // 45: holdfast.v1.ClaimResponse.epoch:type_name -> holdfast.v1.Epoch
-	9,  // 46: holdfast.v1.Claimed.grant:type_name -> holdfast.v1.Granted
-	1,  // 47: holdfast.v1.NotClaimable.state:type_name -> holdfast.v1.KeyState
-	10, // 48: holdfast.v1.ResolveRequest.fencing:type_name -> holdfast.v1.FencingToken
-	2,  // 49: holdfast.v1.ResolveRequest.executed:type_name -> holdfast.v1.Envelope
-	42, // 50: holdfast.v1.ResolveRequest.not_executed:type_name -> holdfast.v1.NotExecuted
-	44, // 51: holdfast.v1.ResolveResponse.resolved:type_name -> holdfast.v1.Resolved
-	20, // 52: holdfast.v1.ResolveResponse.stale_token:type_name -> holdfast.v1.StaleToken
-	8,  // 53: holdfast.v1.ResolveResponse.epoch:type_name -> holdfast.v1.Epoch
-	1,  // 54: holdfast.v1.Resolved.state:type_name -> holdfast.v1.KeyState
-	8,  // 55: holdfast.v1.EpochsResponse.epochs:type_name -> holdfast.v1.Epoch
-	48, // 56: holdfast.v1.SessionRequest.calls:type_name -> holdfast.v1.SessionCall
-	6,  // 57: holdfast.v1.SessionCall.reserve:type_name -> holdfast.v1.ReserveRequest
-	21, // 58: holdfast.v1.SessionCall.complete:type_name -> holdfast.v1.CompleteRequest
-	24, // 59: holdfast.v1.SessionCall.release:type_name -> holdfast.v1.ReleaseRequest
-	27, // 60: holdfast.v1.SessionCall.extend:type_name -> holdfast.v1.ExtendRequest
-	30, // 61: holdfast.v1.SessionCall.checkpoint:type_name -> holdfast.v1.CheckpointRequest
-	33, // 62: holdfast.v1.SessionCall.lookup:type_name -> holdfast.v1.LookupRequest
-	37, // 63: holdfast.v1.SessionCall.claim:type_name -> holdfast.v1.ClaimRequest
-	41, // 64: holdfast.v1.SessionCall.resolve:type_name -> holdfast.v1.ResolveRequest
-	50, // 65: holdfast.v1.SessionResponse.answers:type_name -> holdfast.v1.SessionAnswer
-	7,  // 66: holdfast.v1.SessionAnswer.reserve:type_name -> holdfast.v1.ReserveResponse
-	22, // 67: holdfast.v1.SessionAnswer.complete:type_name -> holdfast.v1.CompleteResponse
-	25, // 68: holdfast.v1.SessionAnswer.release:type_name -> holdfast.v1.ReleaseResponse
-	28, // 69: holdfast.v1.SessionAnswer.extend:type_name -> holdfast.v1.ExtendResponse
-	31, // 70: holdfast.v1.SessionAnswer.checkpoint:type_name -> holdfast.v1.CheckpointResponse
-	34, // 71: holdfast.v1.SessionAnswer.lookup:type_name -> holdfast.v1.LookupResponse
-	38, // 72: holdfast.v1.SessionAnswer.claim:type_name -> holdfast.v1.ClaimResponse
-	43, // 73: holdfast.v1.SessionAnswer.resolve:type_name -> holdfast.v1.ResolveResponse
-	51, // 74: holdfast.v1.SessionAnswer.failure:type_name -> holdfast.v1.Failure
-	54, // 75: holdfast.v1.TopologyResponse.nodes:type_name -> holdfast.v1.TopologyNode
-	6,  // 76: holdfast.v1.Reservations.Reserve:input_type -> holdfast.v1.ReserveRequest
-	21, // 77: holdfast.v1.Reservations.Complete:input_type -> holdfast.v1.CompleteRequest
-	24, // 78: holdfast.v1.Reservations.Release:input_type -> holdfast.v1.ReleaseRequest
-	27, // 79: holdfast.v1.Reservations.Extend:input_type -> holdfast.v1.ExtendRequest
-	30, // 80: holdfast.v1.Reservations.Checkpoint:input_type -> holdfast.v1.CheckpointRequest
-	33, // 81: holdfast.v1.Reservations.Lookup:input_type -> holdfast.v1.LookupRequest
-	37, // 82: holdfast.v1.Reservations.Claim:input_type -> holdfast.v1.ClaimRequest
-	41, // 83: holdfast.v1.Reservations.Resolve:input_type -> holdfast.v1.ResolveRequest
-	45, // 84: holdfast.v1.Reservations.Epochs:input_type -> holdfast.v1.EpochsRequest
-	47, // 85: holdfast.v1.Reservations.Session:input_type -> holdfast.v1.SessionRequest
-	52, // 86: holdfast.v1.Reservations.Topology:input_type -> holdfast.v1.TopologyRequest
-	7,  // 87: holdfast.v1.Reservations.Reserve:output_type -> holdfast.v1.ReserveResponse
-	22, // 88: holdfast.v1.Reservations.Complete:output_type -> holdfast.v1.CompleteResponse
-	25, // 89: holdfast.v1.Reservations.Release:output_type -> holdfast.v1.ReleaseResponse
-	28, // 90: holdfast.v1.Reservations.Extend:output_type -> holdfast.v1.ExtendResponse
-	31, // 91: holdfast.v1.Reservations.Checkpoint:output_type -> holdfast.v1.CheckpointResponse
-	34, // 92: holdfast.v1.Reservations.Lookup:output_type -> holdfast.v1.LookupResponse
-	38, // 93: holdfast.v1.Reservations.Claim:output_type -> holdfast.v1.ClaimResponse
-	43, // 94: holdfast.v1.Reservations.Resolve:output_type -> holdfast.v1.ResolveResponse
-	46, // 95: holdfast.v1.Reservations.Epochs:output_type -> holdfast.v1.EpochsResponse
-	49, // 96: holdfast.v1.Reservations.Session:output_type -> holdfast.v1.SessionResponse
-	53, // 97: holdfast.v1.Reservations.Topology:output_type -> holdfast.v1.TopologyResponse
-	87, // [87:98] is the sub-list for method output_type
-	76, // [76:87] is the sub-list for method input_type
-	76, // [76:76] is the sub-list for extension type_name
-	76, // [76:76] is the sub-list for extension extendee
-	0,  // [0:76] is the sub-list for field type_name
+	12, // 36: holdfast.v1.PeekResponse.replay:type_name -> holdfast.v1.Replay
+	13, // 37: holdfast.v1.PeekResponse.mismatch:type_name -> holdfast.v1.Mismatch
+	36, // 38: holdfast.v1.PeekResponse.in_use:type_name -> holdfast.v1.InUse
+	37, // 39: holdfast.v1.PeekResponse.unused:type_name -> holdfast.v1.Unused
+	8,  // 40: holdfast.v1.PeekResponse.epoch:type_name -> holdfast.v1.Epoch
+	1,  // 41: holdfast.v1.Record.state:type_name -> holdfast.v1.KeyState
+	10, // 42: holdfast.v1.Record.fencing:type_name -> holdfast.v1.FencingToken
+	11, // 43: holdfast.v1.Record.checkpoint:type_name -> holdfast.v1.CheckpointData
+	2,  // 44: holdfast.v1.Record.envelope:type_name -> holdfast.v1.Envelope
+	39, // 45: holdfast.v1.Record.history:type_name -> holdfast.v1.Event
+	10, // 46: holdfast.v1.Event.fencing:type_name -> holdfast.v1.FencingToken
+	42, // 47: holdfast.v1.ClaimResponse.claimed:type_name -> holdfast.v1.Claimed
+	43, // 48: holdfast.v1.ClaimResponse.not_claimable:type_name -> holdfast.v1.NotClaimable
+	19, // 49: holdfast.v1.ClaimResponse.limited:type_name -> holdfast.v1.Limited
+	8,  // 50: holdfast.v1.ClaimResponse.epoch:type_name -> holdfast.v1.Epoch
+	9,  // 51: holdfast.v1.Claimed.grant:type_name -> holdfast.v1.Granted
+	1,  // 52: holdfast.v1.NotClaimable.state:type_name -> holdfast.v1.KeyState
+	10, // 53: holdfast.v1.ResolveRequest.fencing:type_name -> holdfast.v1.FencingToken
+	2,  // 54: holdfast.v1.ResolveRequest.executed:type_name -> holdfast.v1.Envelope
+	45, // 55: holdfast.v1.ResolveRequest.not_executed:type_name -> holdfast.v1.NotExecuted
+	47, // 56: holdfast.v1.ResolveResponse.resolved:type_name -> holdfast.v1.Resolved
+	20, // 57: holdfast.v1.ResolveResponse.stale_token:type_name -> holdfast.v1.StaleToken
+	8,  // 58: holdfast.v1.ResolveResponse.epoch:type_name -> holdfast.v1.Epoch
+	1,  // 59: holdfast.v1.Resolved.state:type_name -> holdfast.v1.KeyState
+	8,  // 60: holdfast.v1.EpochsResponse.epochs:type_name -> holdfast.v1.Epoch
+	51, // 61: holdfast.v1.SessionRequest.calls:type_name -> holdfast.v1.SessionCall
+	6,  // 62: holdfast.v1.SessionCall.reserve:type_name -> holdfast.v1.ReserveRequest
+	21, // 63: holdfast.v1.SessionCall.complete:type_name -> holdfast.v1.CompleteRequest
+	24, // 64: holdfast.v1.SessionCall.release:type_name -> holdfast.v1.ReleaseRequest
+	27, // 65: holdfast.v1.SessionCall.extend:type_name -> holdfast.v1.ExtendRequest
+	30, // 66: holdfast.v1.SessionCall.checkpoint:type_name -> holdfast.v1.CheckpointRequest
+	33, // 67: holdfast.v1.SessionCall.lookup:type_name -> holdfast.v1.LookupRequest
+	40, // 68: holdfast.v1.SessionCall.claim:type_name -> holdfast.v1.ClaimRequest
+	44, // 69: holdfast.v1.SessionCall.resolve:type_name -> holdfast.v1.ResolveRequest
+	6,  // 70: holdfast.v1.SessionCall.peek:type_name -> holdfast.v1.ReserveRequest
+	53, // 71: holdfast.v1.SessionResponse.answers:type_name -> holdfast.v1.SessionAnswer
+	7,  // 72: holdfast.v1.SessionAnswer.reserve:type_name -> holdfast.v1.ReserveResponse
+	22, // 73: holdfast.v1.SessionAnswer.complete:type_name -> holdfast.v1.CompleteResponse
+	25, // 74: holdfast.v1.SessionAnswer.release:type_name -> holdfast.v1.ReleaseResponse
+	28, // 75: holdfast.v1.SessionAnswer.extend:type_name -> holdfast.v1.ExtendResponse
+	31, // 76: holdfast.v1.SessionAnswer.checkpoint:type_name -> holdfast.v1.CheckpointResponse
+	34, // 77: holdfast.v1.SessionAnswer.lookup:type_name -> holdfast.v1.LookupResponse
+	41, // 78: holdfast.v1.SessionAnswer.claim:type_name -> holdfast.v1.ClaimResponse
+	46, // 79: holdfast.v1.SessionAnswer.resolve:type_name -> holdfast.v1.ResolveResponse
+	35, // 80: holdfast.v1.SessionAnswer.peek:type_name -> holdfast.v1.PeekResponse
+	54, // 81: holdfast.v1.SessionAnswer.failure:type_name -> holdfast.v1.Failure
+	57, // 82: holdfast.v1.TopologyResponse.nodes:type_name -> holdfast.v1.TopologyNode
+	6,  // 83: holdfast.v1.Reservations.Reserve:input_type -> holdfast.v1.ReserveRequest
+	21, // 84: holdfast.v1.Reservations.Complete:input_type -> holdfast.v1.CompleteRequest
+	24, // 85: holdfast.v1.Reservations.Release:input_type -> holdfast.v1.ReleaseRequest
+	27, // 86: holdfast.v1.Reservations.Extend:input_type -> holdfast.v1.ExtendRequest
+	30, // 87: holdfast.v1.Reservations.Checkpoint:input_type -> holdfast.v1.CheckpointRequest
+	33, // 88: holdfast.v1.Reservations.Lookup:input_type -> holdfast.v1.LookupRequest
+	6,  // 89: holdfast.v1.Reservations.Peek:input_type -> holdfast.v1.ReserveRequest
+	40, // 90: holdfast.v1.Reservations.Claim:input_type -> holdfast.v1.ClaimRequest
+	44, // 91: holdfast.v1.Reservations.Resolve:input_type -> holdfast.v1.ResolveRequest
+	48, // 92: holdfast.v1.Reservations.Epochs:input_type -> holdfast.v1.EpochsRequest
+	50, // 93: holdfast.v1.Reservations.Session:input_type -> holdfast.v1.SessionRequest
+	55, // 94: holdfast.v1.Reservations.Topology:input_type -> holdfast.v1.TopologyRequest
+	7,  // 95: holdfast.v1.Reservations.Reserve:output_type -> holdfast.v1.ReserveResponse
+	22, // 96: holdfast.v1.Reservations.Complete:output_type -> holdfast.v1.CompleteResponse
+	25, // 97: holdfast.v1.Reservations.Release:output_type -> holdfast.v1.ReleaseResponse
+	28, // 98: holdfast.v1.Reservations.Extend:output_type -> holdfast.v1.ExtendResponse
+	31, // 99: holdfast.v1.Reservations.Checkpoint:output_type -> holdfast.v1.CheckpointResponse
+	34, // 100: holdfast.v1.Reservations.Lookup:output_type -> holdfast.v1.LookupResponse
+	35, // 101: holdfast.v1.Reservations.Peek:output_type -> holdfast.v1.PeekResponse
+	41, // 102: holdfast.v1.Reservations.Claim:output_type -> holdfast.v1.ClaimResponse
+	46, // 103: holdfast.v1.Reservations.Resolve:output_type -> holdfast.v1.ResolveResponse
+	49, // 104: holdfast.v1.Reservations.Epochs:output_type -> holdfast.v1.EpochsResponse
+	52, // 105: holdfast.v1.Reservations.Session:output_type -> holdfast.v1.SessionResponse
+	56, // 106: holdfast.v1.Reservations.Topology:output_type -> holdfast.v1.TopologyResponse
+	95, // [95:107] is the sub-list for method output_type
+	83, // [83:95] is the sub-list for method input_type
+	83, // [83:83] is the sub-list for extension type_name
+	83, // [83:83] is the sub-list for extension extendee
+	0,  // [0:83] is the sub-list for field type_name
 }
 
 func init() { file_holdfast_v1_reservations_proto_init() }
@@ -4495,21 +4783,27 @@ func file_holdfast_v1_reservations_proto_init() {
 		(*CheckpointResponse_Checkpointed)(nil),
 		(*CheckpointResponse_StaleToken)(nil),
 	}
-	file_holdfast_v1_reservations_proto_msgTypes[35].OneofWrappers = []any{}
-	file_holdfast_v1_reservations_proto_msgTypes[36].OneofWrappers = []any{
+	file_holdfast_v1_reservations_proto_msgTypes[33].OneofWrappers = []any{
+		(*PeekResponse_Replay)(nil),
+		(*PeekResponse_Mismatch)(nil),
+		(*PeekResponse_InUse)(nil),
+		(*PeekResponse_Unused)(nil),
+	}
+	file_holdfast_v1_reservations_proto_msgTypes[38].OneofWrappers = []any{}
+	file_holdfast_v1_reservations_proto_msgTypes[39].OneofWrappers = []any{
 		(*ClaimResponse_Claimed)(nil),
 		(*ClaimResponse_NotClaimable)(nil),
 		(*ClaimResponse_Limited)(nil),
 	}
-	file_holdfast_v1_reservations_proto_msgTypes[39].OneofWrappers = []any{
+	file_holdfast_v1_reservations_proto_msgTypes[42].OneofWrappers = []any{
 		(*ResolveRequest_Executed)(nil),
 		(*ResolveRequest_NotExecuted)(nil),
 	}
-	file_holdfast_v1_reservations_proto_msgTypes[41].OneofWrappers = []any{
+	file_holdfast_v1_reservations_proto_msgTypes[44].OneofWrappers = []any{
 		(*ResolveResponse_Resolved)(nil),
 		(*ResolveResponse_StaleToken)(nil),
 	}
-	file_holdfast_v1_reservations_proto_msgTypes[46].OneofWrappers = []any{
+	file_holdfast_v1_reservations_proto_msgTypes[49].OneofWrappers = []any{
 		(*SessionCall_Reserve)(nil),
 		(*SessionCall_Complete)(nil),
 		(*SessionCall_Release)(nil),
@@ -4518,8 +4812,9 @@ func file_holdfast_v1_reservations_proto_init() {
 		(*SessionCall_Lookup)(nil),
 		(*SessionCall_Claim)(nil),
 		(*SessionCall_Resolve)(nil),
+		(*SessionCall_Peek)(nil),
 	}
-	file_holdfast_v1_reservations_proto_msgTypes[48].OneofWrappers = []any{
+	file_holdfast_v1_reservations_proto_msgTypes[51].OneofWrappers = []any{
 		(*SessionAnswer_Reserve)(nil),
 		(*SessionAnswer_Complete)(nil),
 		(*SessionAnswer_Release)(nil),
@@ -4528,15 +4823,17 @@ func file_holdfast_v1_reservations_proto_init() {
 		(*SessionAnswer_Lookup)(nil),
 		(*SessionAnswer_Claim)(nil),
 		(*SessionAnswer_Resolve)(nil),
+		(*SessionAnswer_Peek)(nil),
 		(*SessionAnswer_Failure)(nil),
 	}
+	file_holdfast_v1_reservations_proto_msgTypes[54].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_v1_reservations_proto_rawDesc), len(file_holdfast_v1_reservations_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   53,
+			NumMessages:   56,
 			NumExtensions: 0,
 			NumServices:   1,
 		},
