@@ -59,13 +59,18 @@ export class RetryBudget {
     this.#tokens = Math.min(this.#tokens + this.#rules.share, this.#capacity);
   }
 
-  /** Takes one resend; false if none is left. */
-  tryResend(nowMs: number): boolean {
+  /** Whether so many resends are left. */
+  holds(resends: number, nowMs: number): boolean {
     const earned = ((nowMs - this.#filledAt) / 1000) * this.#rules.perSecond;
     this.#filledAt = nowMs;
     this.#tokens = Math.min(this.#tokens + earned, this.#capacity);
     // Tolerates rounding: five times 0.2 allow one resend.
-    if (this.#tokens <= 0.999_999) return false;
+    return this.#tokens > resends - 0.000_001;
+  }
+
+  /** Takes one resend; false if none is left. */
+  tryResend(nowMs: number): boolean {
+    if (!this.holds(1, nowMs)) return false;
     this.#tokens = Math.max(this.#tokens - 1, 0);
     return true;
   }

@@ -26,6 +26,12 @@ test("connections limits the calls over fetch, with or without a key", async () 
   assert.ok(mostOpen <= 3, `${mostOpen} calls were in flight`);
 });
 
+test("a new request over fetch outlasts a time limit in the queue of a node that is not behind", async () => {
+  const node = await scriptedNode(() => sleep(50).then(() => ({ outcome: "mismatch" })));
+  const client = await new Client({ nodes: [node.address], fetch, connections: 1, attemptTimeoutMs: 400 }).connect();
+  await Promise.all(times(12, () => client.reserve({ ...RESERVE, isNewRequest: true })));
+});
+
 for (const fetcher of [undefined, fetch]) {
   test(`more waiting calls than connections neither fail nor delay others, over ${fetcher ? "fetch" : "node:http"}`, async () => {
     let [waiting, mostWaiting] = [0, 0];

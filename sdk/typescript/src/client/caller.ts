@@ -8,6 +8,8 @@ import { backoffMs, RetryBudget } from "../retry.js";
 import { AccessToken } from "./access-token.js";
 import { ClusterView, isTopology, type Member } from "./cluster-view.js";
 import { errorOfFailure, gotNoConnection, isAccessDenied, type SendFailure, UNKNOWN_ANSWER } from "./errors.js";
+import type { FailingCall } from "./failing-call.js";
+import { Looks } from "./look.js";
 import { type ClientOptions, type Settings, settingsOf } from "./options.js";
 import { PROBE_TIMEOUT_MS, TOPOLOGY, Watch } from "./questions.js";
 import { RecentCompletions } from "./recent-completions.js";
@@ -36,7 +38,12 @@ export interface Call {
   isReserve?: boolean;
   /** It reserves a key of an endpoint that is known to be `local`. */
   isLocal?: boolean;
+  /** It gets its place before new calls. */
   isOfGrant?: boolean;
+  isPeek?: boolean;
+  isLook?: boolean;
+  /** For the Reserve of a request that fails open. */
+  failing?: FailingCall | undefined;
   /** Middleware makes it for a request that has not begun. Requests arrive however many wait, so it may be refused. */
   isNewRequest?: boolean | undefined;
   /**
@@ -63,6 +70,9 @@ export class Caller {
   readonly token: AccessToken;
   readonly budget: RetryBudget;
   readonly recent: RecentCompletions = new RecentCompletions(this);
+  readonly looks: Looks = new Looks(this);
+  /** The reserves in flight whose requests fail open. */
+  callsThatFailOpen = 0;
   /** For reserves that were refused as `overloaded`. They would leave no resend to completions and failovers. */
   readonly #overloadBudget: RetryBudget;
   readonly #sender: Sender;
@@ -78,6 +88,11 @@ export class Caller {
     this.budget = new RetryBudget(this.settings.retryBudget, now());
     this.#overloadBudget = new RetryBudget(this.settings.retryBudget, now());
     this.#sender = new Sender(options, this.settings, this.view, this.token);
+  }
+
+  /** The time limit of a send without a wait. */
+  get sendLimitMs(): number {
+    return Math.min(this.settings.attemptTimeoutMs, this.settings.deadlineMs);
   }
 
   /** @throws {HoldfastError} Or the reason of the call's signal. */
@@ -114,6 +129,7 @@ export class Caller {
       // A send that waits for another attempt is late on purpose.
       const watch: Watch | undefined =
         waitMs > 0 || overload ? undefined : this.#watch(call, node, { partition, tried, resends, sentAt });
+      call.failing?.beginSend(resends, waitMs, deadline);
       let result: Received | SendFailure;
       try {
         result = await this.#sender.send(call, { node, waitMs, seen, limitMs, deadline, signal: watch ?? signal });
@@ -131,6 +147,7 @@ export class Caller {
       mayWait = !call.isReserve;
       signal?.throwIfAborted();
       isFirstEffect &&= result.definite;
+      call.failing?.recordFailure(result);
       if (watch?.destination) {
         // The send is dropped, never released: a grant that it gets is the one that the next send returns.
         tried.add(node);
@@ -172,11 +189,12 @@ export class Caller {
         wasSound,
       };
       const pauseMs = this.#pauseAfter(result, node, progress);
-      // A node that is down must not turn refused credentials into an outage, which may fail open.
+      // A node that is down must not turn refused credentials into an outage, after which a request may run.
       let failure = denied && result.unresponsive ? denied : result;
       // A resend that fails must not turn an overload into an outage either.
       if (overload && failure.retryAfterMs !== undefined && !isAccessDenied(failure)) failure = overload;
       if (pauseMs === undefined) throw errorOfFailure({ ...failure, definite: isFirstEffect });
+      call.failing?.lookIfEnding(resends, deadline);
       if (pauseMs > 0) await sleep(pauseMs, signal);
     }
   }
@@ -288,8 +306,7 @@ export class Caller {
     const isWrongNode = failure.unresponsive || (leader !== undefined && !isOverloaded);
     // The last node of a region fails new keys and becomes suspect, but it still replays. Only a prompt failure counts,
     // or in an outage every call would wait for each node in turn.
-    const { attemptTimeoutMs, deadlineMs } = this.settings;
-    const limitMs = Math.min(attemptTimeoutMs, deadlineMs);
+    const limitMs = this.sendLimitMs;
     const isRefused = gotNoConnection(failure) && at - sentAt < limitMs / 3;
     const hasOtherNode = isWrongNode && this.view.hasUntried(tried, isRegional, isRefused);
     const pauseMs = hasOtherNode ? 0 : failure.retryAfterMs + backoffMs(this.settings.backoff, resends, Math.random());
@@ -298,7 +315,10 @@ export class Caller {
     // no load if they go to another node, or if the node was sound: calls that begin during an outage need the budget.
     const isBroken = isRefused || failure.code === "connection-lost";
     const isSilent = failure.isConnectionSilent || (failure.unresponsive && this.view.wasSilent(node, sentAt, at));
-    const isFree = (isBroken || isSilent) && (hasOtherNode || wasSound) && !hasMetOverload && !budget.isOff;
+    // If no node is heard at all, each further time limit would only delay a request that is going to run unprotected.
+    const isInVain = !isBroken && call.failing && !this.view.members().some(({ heardAt }) => heardAt > sentAt);
+    const isFree =
+      (isBroken || isSilent) && (hasOtherNode || (wasSound && !isInVain)) && !hasMetOverload && !budget.isOff;
     // With less than half a time limit, the grant of a node that is behind would arrive after its caller has left.
     const neededMs = isOverloaded && call.isReserve ? limitMs / 2 : 0;
     return at + pauseMs + neededMs < deadline && (isFree || budget.tryResend(at)) ? pauseMs : undefined;

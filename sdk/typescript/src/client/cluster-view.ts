@@ -34,6 +34,8 @@ export interface Member {
   probeAt: number;
   suspicionMs: number;
   workedAt: number;
+  /** When anything last came from a node at this address, on any connection. A proxy's status does not count. */
+  heardAt: number;
   /** It has failed a call since `workedAt`. */
   isFailing: boolean;
   /** When its open question was asked. */
@@ -47,10 +49,14 @@ export interface Topology {
   partitions: number;
   nodes: { node_id: number; address: string }[];
   leaders: (number | null)[];
+  /** Nodes before 0.9.0 lack it, and Peek. */
+  healthy?: boolean;
 }
 
 export class ClusterView {
   readonly watcher: Watcher = new Watcher();
+  /** Whether the last topology was from a node that has Peek; `undefined` before the first. */
+  hasPeek: boolean | undefined;
   readonly #settings: Pick<Settings, "scheme" | "discover">;
   #members: Member[];
   #partitions: number | undefined;
@@ -289,6 +295,7 @@ function member(origin: string, kind: Pick<Member, "far" | "configured">): Membe
     probeAt: 0,
     suspicionMs: 0,
     workedAt: 0,
+    heardAt: Number.NEGATIVE_INFINITY,
     isFailing: false,
     askedAt: undefined,
     answered: Number.NEGATIVE_INFINITY,

@@ -3,6 +3,8 @@
 import { brand } from "../platform/brand.js";
 
 const FOREIGN_RETRY_AFTER_MS = 1000;
+/** Alerts of a node that refuses the client's certificate. In TLS 1.3 they arrive after the client's handshake. */
+export const CERTIFICATE_REFUSED = /^ERR_SSL_.*ALERT_(.*CERTIFICATE.*|UNKNOWN_CA|ACCESS_DENIED|DECRYPT_ERROR)$/;
 
 /** The facts of a failure. */
 export interface Failure {
@@ -76,6 +78,16 @@ export function overloadFailure(origin: string, detail: string, definite: boolea
 /** Whether a send has failed before it reached the node. */
 export function gotNoConnection(failure: SendFailure): boolean {
   return !!failure.unresponsive && failure.definite && !isAccessDenied(failure);
+}
+
+/** Whether a node has failed the send, or has answered others in its place. */
+export function isFromNode({ unresponsive, code }: SendFailure): boolean {
+  return !unresponsive && code !== "status-foreign" && !code.startsWith("client-");
+}
+
+/** Whether a node says that it has done nothing because it cannot work now, and not because of its load. */
+export function isUnavailable(failure: SendFailure): boolean {
+  return isFromNode(failure) && failure.definite && failure.retryAfterMs !== undefined && failure.code !== "overloaded";
 }
 
 export const UNKNOWN_ANSWER: Failure = {

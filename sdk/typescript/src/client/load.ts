@@ -13,6 +13,8 @@ export interface Wait {
   /** After this, the grant of a Reserve would arrive when its caller has left. For other calls it is the deadline. */
   readonly latestStart: number;
   readonly isNewRequest: boolean;
+  /** A long wait is due to the client's limit of connections, so it ends a new request only if the node is behind. */
+  readonly isPatient?: boolean;
   /** When the event loop last ran again after it was blocked. Until then the client could not hear the node. */
   resumedAt: number;
 }
@@ -41,17 +43,18 @@ export class Load {
 
   /** Why a call may not be sent even if it gets a place now. `refused` allows no resend. */
   overloadOf(wait: Wait, nowMs: number): "late" | "refused" | undefined {
-    const { since, limitMs, deadline, latestStart, isNewRequest } = wait;
+    const { since, limitMs, deadline, latestStart, isNewRequest, isPatient } = wait;
     if (this.#answeredAt <= since) return undefined;
-    const maxWaitMs = this.#isBehind(since) ? Math.min(SHORT_WAIT_MS, limitMs) : limitMs;
+    const usualWaitMs = isPatient ? Number.POSITIVE_INFINITY : limitMs;
+    const maxWaitMs = this.#isBehind(since) ? Math.min(SHORT_WAIT_MS, limitMs) : usualWaitMs;
     if (isNewRequest && nowMs >= since + maxWaitMs) return "refused";
     // The wait for a session is no sign of load: it takes two round trips at a healthy node, which may be far away.
     return nowMs >= (this.#answeredAt > this.openedAt ? latestStart : deadline) ? "late" : undefined;
   }
 
   /**
-   * Whether a failed send has spent its time behind other calls. As an outage it would fail open, and execute a key
-   * again that the store could replay. A node whose disk hangs answers only later sends, and that is an outage.
+   * Whether a failed send has spent its time behind other calls. As an outage it would move to another node or
+   * region, and spread the load. A node whose disk hangs answers only later sends, and that is an outage.
    */
   explains(send: { since: number; sentAt: number; limitMs: number; gotNoConnection: boolean }, nowMs: number): boolean {
     const { since, sentAt, limitMs, gotNoConnection } = send;

@@ -5,7 +5,7 @@ import type { Socket } from "node:net";
 import { IS_NODE, requiredBuiltin } from "../platform/builtins.js";
 import { now } from "../platform/clock.js";
 import { afterLimit } from "../platform/timers.js";
-import { connectionFailure, type SendFailure, timeoutFailure } from "./errors.js";
+import { CERTIFICATE_REFUSED, connectionFailure, type SendFailure, timeoutFailure } from "./errors.js";
 import type { Settings } from "./options.js";
 import { Session, type SessionHost } from "./session.js";
 import { tlsConnector } from "./tls.js";
@@ -13,8 +13,6 @@ import { IDLE_MS, MAX_RESPONSE_BYTES, type Transport, type WireRequest, type Wir
 
 /** The period of TCP keepalive. A balancer may silently forget a connection long before it is closed as idle. */
 const KEEPALIVE_MS = 5000;
-/** Alerts of a node that refuses the client's certificate. In TLS 1.3 they arrive after the client's handshake. */
-const CERTIFICATE_REFUSED = /^ERR_SSL_.*ALERT_(.*CERTIFICATE.*|UNKNOWN_CA|ACCESS_DENIED|DECRYPT_ERROR)$/;
 /** Addresses that are kept in parsed form. A topology may name new ones for ever. */
 const MAX_ADDRESSES = 256;
 const NOT_ENCRYPTED = "node:http has replaced the TLS connection by a plain one: pass a fetch with TLS in place of tls";
@@ -23,6 +21,8 @@ interface Address {
   host: string;
   port: number;
   authority: string;
+  /** The pool for calls that began with the connection of a look. */
+  renewed?: Agent;
 }
 
 export class NodeTransport implements Transport {
@@ -35,6 +35,8 @@ export class NodeTransport implements Transport {
   readonly #sessions = new Set<Session>();
   readonly #connect: (address: ClientRequestArgs) => Socket;
   readonly #usesTls: boolean;
+  readonly #newAgent: () => Agent;
+  readonly #looking = new Set<Agent>();
   readonly #prompt: Agent;
   readonly #waiting: Agent;
   readonly #questions: Agent;
@@ -58,18 +60,91 @@ export class NodeTransport implements Transport {
     this.#usesTls = tls !== undefined;
     const sizes = { maxSockets: connections, maxFreeSockets: connections };
     const options = { ...sizes, keepAlive: true, keepAliveMsecs: KEEPALIVE_MS, timeout: IDLE_MS };
-    this.#prompt = Object.assign(new this.#http.Agent(options), { createConnection });
-    this.#questions = Object.assign(new this.#http.Agent(options), { createConnection });
-    this.#waiting = Object.assign(new this.#http.Agent(options), { createConnection });
+    this.#newAgent = () => Object.assign(new this.#http.Agent(options), { createConnection });
+    this.#prompt = this.#newAgent();
+    this.#questions = this.#newAgent();
+    this.#waiting = this.#newAgent();
   }
 
   send(wire: WireRequest): Promise<WireResponse | SendFailure> {
-    const { origin, path, headers, body, limitMs, mayWait, isQuestion, signal } = wire;
-    const callAgent = mayWait ? this.#waiting : this.#prompt;
+    if (wire.isLook) return this.#look(wire);
+    const { host, port, renewed: prompt = this.#prompt } = this.#addressOf(wire.origin);
+    if (wire.isQuestion && isFull(prompt, host, port)) return this.#exchange(wire, this.#questions);
+    return this.#exchange(wire, wire.mayWait ? this.#waiting : prompt);
+  }
+
+  /** The upgrade goes through `node:http`, so that mocks see it. It has a connection of its own. */
+  openSession(
+    headers: Record<string, string>,
+    user: Omit<SessionHost, "isConnected" | "onTimeout" | "onClose">,
+  ): Session {
+    const { host, port, authority } = this.#addressOf(user.origin);
+    let socket: Socket | undefined;
+    const createConnection = (address: ClientRequestArgs) => {
+      socket = this.#connect(address).unref();
+      return socket;
+    };
+    const request = this.#http.request({
+      agent: Object.assign(new this.#http.Agent(), { createConnection }),
+      host,
+      port,
+      path: "/v1/session",
+      headers: { host: authority, connection: "upgrade", upgrade: "holdfast-session", ...headers },
+    });
+    const session: Session = new Session(request, {
+      ...user,
+      // A mock opens no connection, and would refuse every further upgrade too.
+      isConnected: () => !socket || this.#connectedAt.has(socket),
+      onTimeout: (sentAt) => this.#closeIdle(user.origin, sentAt),
+      onClose: () => this.#sessions.delete(session),
+    });
+    this.#sessions.add(session);
+    this.#write(request, undefined);
+    return session;
+  }
+
+  /** Retires the sessions whose access token was replaced. */
+  checkTokens(): void {
+    for (const session of [...this.#sessions]) session.mayTakeCalls();
+  }
+
+  close(): void {
+    for (const session of this.#sessions) session.close();
+    for (const agent of [...this.#pools, ...this.#looking]) agent.destroy();
+  }
+
+  get #pools(): Agent[] {
+    const renewed = [...this.#addresses.values()].flatMap(({ renewed }) => renewed ?? []);
+    return [this.#prompt, this.#waiting, this.#questions, ...renewed];
+  }
+
+  /** An agent of its own has no connection yet. */
+  async #look(wire: WireRequest): Promise<WireResponse | SendFailure> {
+    const agent = this.#newAgent();
+    this.#looking.add(agent);
+    const result = await this.#exchange(wire, agent);
+    this.#looking.delete(agent);
+    if (!("status" in result)) return result;
+    return { ...result, endLook: (keeps) => (keeps ? this.#renew(wire.origin, agent) : agent.destroy()) };
+  }
+
+  /** Behind a balancer, only the connection of `agent` is known to lead to a healthy node. Calls in flight keep theirs. */
+  #renew(origin: string, agent: Agent): void {
+    const address = this.#addressOf(origin);
+    for (const pool of this.#pools) {
+      for (const socket of [...(pool.freeSockets[nameOf(pool, address.host, address.port)] ?? [])]) socket.destroy();
+    }
+    if (address.renewed) address.renewed.maxFreeSockets = 0;
+    address.renewed = agent;
+    for (const session of [...this.#sessions]) if (session.origin === origin) session.retire();
+  }
+
+  #exchange(wire: WireRequest, agent: Agent): Promise<WireResponse | SendFailure> {
+    const { origin, path, headers, body, limitMs, isQuestion, signal } = wire;
     const { host, port, authority } = this.#addressOf(origin);
     return new Promise((resolve) => {
       const request = this.#http.request({
-        agent: isQuestion && this.#isFull(host, port) ? this.#questions : callAgent,
+        agent,
         host,
         port,
         method: body === undefined ? "GET" : "POST",
@@ -122,48 +197,6 @@ export class NodeTransport implements Transport {
     });
   }
 
-  /** The upgrade goes through `node:http`, so that mocks see it. It has a connection of its own. */
-  openSession(
-    headers: Record<string, string>,
-    user: Omit<SessionHost, "isConnected" | "onTimeout" | "onClose">,
-  ): Session {
-    const { host, port, authority } = this.#addressOf(user.origin);
-    let socket: Socket | undefined;
-    const createConnection = (address: ClientRequestArgs) => {
-      socket = this.#connect(address).unref();
-      return socket;
-    };
-    const request = this.#http.request({
-      agent: Object.assign(new this.#http.Agent(), { createConnection }),
-      host,
-      port,
-      path: "/v1/session",
-      headers: { host: authority, connection: "upgrade", upgrade: "holdfast-session", ...headers },
-    });
-    const session: Session = new Session(request, {
-      ...user,
-      // A mock opens no connection, and would refuse every further upgrade too.
-      isConnected: () => !socket || this.#connectedAt.has(socket),
-      onTimeout: (sentAt) => this.#closeIdle(user.origin, sentAt),
-      onClose: () => this.#sessions.delete(session),
-    });
-    this.#sessions.add(session);
-    this.#write(request, undefined);
-    return session;
-  }
-
-  /** Retires the sessions whose access token was replaced. */
-  checkTokens(): void {
-    for (const session of [...this.#sessions]) session.mayTakeCalls();
-  }
-
-  close(): void {
-    for (const session of this.#sessions) session.close();
-    this.#prompt.destroy();
-    this.#waiting.destroy();
-    this.#questions.destroy();
-  }
-
   /**
    * TLS comes from the connections that the agents are given. Another runtime, or a library that replaces every agent
    * for a proxy, may ignore those. The token would then leave in plain text, so the socket is checked first.
@@ -177,12 +210,6 @@ export class NodeTransport implements Transport {
       if (isSafe) void Promise.resolve().then(() => request.end(body));
       else request.destroy(Object.assign(new Error(NOT_ENCRYPTED), { code: "ERR_NOT_ENCRYPTED" }));
     });
-  }
-
-  /** Questions share the connections of calls while they need not wait for one, or each would cost a handshake. */
-  #isFull(host: string, port: number): boolean {
-    const agent = this.#prompt as Agent & { getName(address: ClientRequestArgs): string };
-    return (agent.sockets[agent.getName({ host, port })]?.length ?? 0) >= agent.maxSockets;
   }
 
   #addressOf(origin: string): Address {
@@ -202,13 +229,22 @@ export class NodeTransport implements Transport {
    */
   #closeIdle(origin: string, since: number): void {
     for (const session of this.#sessions) session.retireIfSilent(since);
-    for (const agent of [this.#prompt, this.#waiting, this.#questions]) {
+    for (const agent of this.#pools) {
       for (const socket of Object.values(agent.freeSockets).flatMap((sockets) => sockets ?? [])) {
         if ((this.#answeredAt.get(socket) ?? since) <= since || this.#askedNode.get(socket) === origin)
           socket.destroy();
       }
     }
   }
+}
+
+/** Questions share the connections of calls while they need not wait for one, or each would cost a handshake. */
+function isFull(agent: Agent, host: string, port: number): boolean {
+  return (agent.sockets[nameOf(agent, host, port)]?.length ?? 0) >= agent.maxSockets;
+}
+
+function nameOf(agent: Agent, host: string, port: number): string {
+  return (agent as Agent & { getName(address: ClientRequestArgs): string }).getName({ host, port });
 }
 
 function failureOf(origin: string, error: NodeJS.ErrnoException, wasSent: boolean): SendFailure {

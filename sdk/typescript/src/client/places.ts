@@ -159,8 +159,9 @@ export class Places {
 
   /** The time until a check. It is short against the time limit, so that a late timer shows a blocked event loop. */
   #pauseMs(waiter: Waiter, nowMs: number): number {
-    const { since, limitMs, deadline, latestStart, isNewRequest } = waiter;
-    const overloadAt = Math.min(latestStart, isNewRequest ? since + SHORT_WAIT_MS : deadline);
+    const { since, limitMs, deadline, latestStart, isNewRequest, isPatient } = waiter;
+    // A patient queue may be long for seconds, and frequent checks would take the time that its sends need.
+    const overloadAt = Math.min(latestStart, isNewRequest && !isPatient ? since + SHORT_WAIT_MS : deadline);
     const outageAt = Math.min(this.load.silentSince(waiter) + limitMs, deadline);
     return Math.max(Math.min(Math.max(overloadAt - nowMs, CHECK_PERIOD_MS), outageAt - nowMs, limitMs / 4), 0);
   }

@@ -6,7 +6,7 @@ import { now } from "../platform/clock.js";
 import { activeTraceparent } from "../platform/tracing.js";
 import type { AccessToken } from "./access-token.js";
 import type { Call } from "./caller.js";
-import type { ClusterView, Member } from "./cluster-view.js";
+import { type ClusterView, isTopology, type Member } from "./cluster-view.js";
 import {
   connectionFailure,
   failureOfResponse,
@@ -105,6 +105,7 @@ export class Sender {
       this.#authorization = this.#token.header;
       this.#transport.checkTokens();
     }
+    const usesFetch = !(this.#transport instanceof NodeTransport);
     const timeLimitMs = Math.min(this.#settings.attemptTimeoutMs, this.#settings.deadlineMs);
     const waiter: Waiter = {
       since,
@@ -114,12 +115,12 @@ export class Sender {
       latestStart: call.isReserve ? deadline - timeLimitMs / 2 : deadline,
       signal,
       isNewRequest: !!call.isNewRequest,
+      isPatient: usesFetch,
       isOfGrant: !!call.isOfGrant,
     };
     const members = call.route && send.waitMs === 0 && this.#membersOf(call.route, path, json);
     // The pool of `node:http` limits the other calls. Nothing but a place does that over `fetch`.
-    const needsPlace =
-      members || (send.waitMs === 0 && !call.isQuestion && !(this.#transport instanceof NodeTransport));
+    const needsPlace = members || (send.waitMs === 0 && !call.isQuestion && usesFetch);
     let [sentAt, limitMs] = [since, send.limitMs];
     const begin = () => {
       sentAt = now();
@@ -168,7 +169,6 @@ export class Sender {
     const headers = { ...call.headers };
     if (body) headers["content-type"] = "application/json";
     if (this.#token.header) headers.authorization = this.#token.header;
-    const { isQuestion } = call;
     const response = await this.#transport.send({
       origin,
       path,
@@ -176,23 +176,30 @@ export class Sender {
       body,
       limitMs,
       mayWait: waitMs > 0,
-      isQuestion,
+      isQuestion: call.isQuestion || call.isPeek,
+      isLook: call.isLook,
       signal,
     });
     if (!("status" in response)) return response;
     const { status, header, text, sentAt = began } = response;
+    const message = status === 304 ? {} : parseJson(text);
+    response.endLook?.(!this.#isClosed && status === 200 && isTopology(message) && message.healthy === true);
     if (status === 400 && text.startsWith("this port requires TLS")) {
       return connectionFailure("unreachable", true, `${origin} requires TLS: write https://HOST:PORT`);
     }
-    return this.#read({ status, header, message: status === 304 ? {} : parseJson(text), sentAt }, call, node);
+    return this.#read({ status, header, message, sentAt }, call, node);
   }
 
   #read(answer: RawAnswer, call: Call, node: Member): Result {
     const { status, message, header, sentAt } = answer;
     const isOutcome = typeof message === "object" && message !== null && (status === 200 || status === 304);
     const failure = isOutcome ? undefined : failureOfResponse(status, message, header);
-    if (call.route && (!failure || failure.code === "overloaded" || failure.code === "key-unknown")) {
-      const at = now();
+    const at = now();
+    if (failure?.code !== "status-foreign") node.heardAt = at;
+    if (call.isQuestion && !failure && isTopology(message)) this.#view.hasPeek = message.healthy !== undefined;
+    // A node whose disk hangs answers every Peek. As work, that would draw calls to it, and make its timeouts overloads.
+    const isWork = failure ? failure.code === "overloaded" || failure.code === "key-unknown" : !call.isPeek;
+    if (call.route && isWork) {
       this.#view.recordWork(node, at);
       this.#placesOf(node).load.recordAnswer(sentAt, failure?.code === "overloaded", at);
     }
@@ -207,7 +214,10 @@ export class Sender {
       if (this.#isClosed) return undefined;
       const authorization = this.#token.header;
       const hasToken = () => this.#token.header === authorization;
-      const user = { origin, limitMs: this.#settings.attemptTimeoutMs, hasToken, onChange };
+      const onLine = (nowMs: number) => {
+        node.heardAt = nowMs;
+      };
+      const user = { origin, limitMs: this.#settings.attemptTimeoutMs, hasToken, onChange, onLine };
       return (transport as NodeTransport).openSession(authorization ? { authorization } : {}, user);
     };
     const { connections, deadlineMs, attemptTimeoutMs } = this.#settings;

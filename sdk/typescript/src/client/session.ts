@@ -34,6 +34,8 @@ export interface SessionHost {
   hasToken(): boolean;
   /** The state or the free places have changed. */
   onChange(): void;
+  /** The node has sent a line. */
+  onLine(nowMs: number): void;
   onTimeout(sentAt: number): void;
   onClose(): void;
 }
@@ -79,6 +81,10 @@ export class Session {
       socket.setTimeout(IDLE_MS).on("timeout", () => this.retire());
       receive(head);
     });
+  }
+
+  get origin(): string {
+    return this.#host.origin;
   }
 
   get isOpen(): boolean {
@@ -173,6 +179,7 @@ export class Session {
   #readLine(line: string): void {
     const { id, status, headers, body, max_in_flight, max_new_calls, closing } = JSON.parse(line);
     const [call, at] = [this.#inFlight.get(id), now()];
+    this.#host.onLine(at);
     // At its time limit the node fails a call itself. As an answer, that would keep the client on a node that decides
     // nothing, so the call times out like a single request.
     const hasTimedOut = call && status >= 500 && at >= call.sentAt + call.limitMs;

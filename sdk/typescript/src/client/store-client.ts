@@ -7,6 +7,8 @@ import { abortable } from "../platform/timers.js";
 import { TrafficReporter } from "../traffic/reporter.js";
 import { type Answer, type Call, Caller } from "./caller.js";
 import { errorOfFailure, HoldfastError } from "./errors.js";
+import { FailingCall } from "./failing-call.js";
+import { passGate, reachesGate } from "./gate.js";
 import { Grant, lateGrant } from "./grant.js";
 import { LocalEndpoints } from "./local-endpoints.js";
 import type { ClientOptions } from "./options.js";
@@ -65,7 +67,18 @@ export class StoreClient {
 
   /** Reserves a key: the outcome says whether the request may be executed. A retry with the same key is safe. */
   async reserve(reserve: types.Reserve): Promise<Outcome> {
-    return (await this.#reserve(reserve)).outcome;
+    const { failsOpen } = reserve;
+    const members = this.#membersOf(reserve);
+    if (!failsOpen) return (await this.#reserve(reserve, members)).outcome;
+    const failing = new FailingCall(this.#caller);
+    try {
+      return (await this.#reserve(reserve, members, failing).finally(() => failing.end())).outcome;
+    } catch (error) {
+      if (!reachesGate(error)) throw error;
+      const failed = { body: members, error, since: failing.since, otherKey: failsOpen.otherKey };
+      const { message, header } = await passGate(this.#caller, failed);
+      return { ...wire.replayOrDenial(message), epoch: wire.parseEpoch(header("holdfast-epoch")) };
+    }
   }
 
   /**
@@ -221,9 +234,9 @@ export class StoreClient {
     }
   }
 
-  async #reserve(reserve: types.Reserve): Promise<{ outcome: Outcome; isFirstEffect: boolean }> {
-    const { tenant, key, endpoint, digest, request: described, leaseMs, waitMs = 0, isNewRequest, signal } = reserve;
-    const members = {
+  /** What all sends of a Reserve have in common. */
+  #membersOf({ tenant, key, endpoint, digest, request: described, leaseMs, clientVersion }: types.Reserve) {
+    return {
       tenant,
       key,
       endpoint,
@@ -231,11 +244,28 @@ export class StoreClient {
       request: described && wire.requestMessage(described),
       nonce: nonce(),
       lease_ms: leaseMs,
-      client_version: reserve.clientVersion || this.#clientVersion,
+      client_version: clientVersion || this.#clientVersion,
     };
+  }
+
+  async #reserve(
+    reserve: types.Reserve,
+    members = this.#membersOf(reserve),
+    failing?: FailingCall,
+  ): Promise<{ outcome: Outcome; isFirstEffect: boolean }> {
+    const { tenant, key, endpoint, waitMs = 0, isNewRequest, signal } = reserve;
     const request: Call["request"] = (wait_ms, seen) => ({ path: "/v1/reserve", body: { ...members, wait_ms, seen } });
     const isLocal = this.#localEndpoints.has(tenant, endpoint ?? "");
-    const call = { route: { tenant, key }, request, waitMs, isReserve: true, isLocal, isNewRequest, mayMove: true };
+    const call = {
+      route: { tenant, key },
+      request,
+      waitMs,
+      isReserve: true,
+      isLocal,
+      isNewRequest,
+      mayMove: true,
+      failing,
+    };
     const { answer, grant } = await this.#callForGrant(call, "granted", signal, () => {
       if (reserve.failsClosed) this.#withdrawals.add(call);
     });

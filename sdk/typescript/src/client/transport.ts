@@ -28,6 +28,8 @@ export interface WireRequest {
   mayWait: boolean;
   /** It must not wait behind calls for a connection, because a busy node would then look silent. */
   isQuestion?: boolean | undefined;
+  /** It is to go on a new connection, if the transport can choose that. */
+  isLook?: boolean | undefined;
   signal: SendSignal | undefined;
 }
 
@@ -37,6 +39,8 @@ export interface WireResponse {
   text: string;
   /** When the request was written, if the transport knows that. */
   sentAt?: number;
+  /** Must be called after a look. A connection that is kept replaces the older ones to its address. */
+  endLook?: ((keepsConnection: boolean) => void) | undefined;
 }
 
 export interface Received {

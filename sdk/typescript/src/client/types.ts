@@ -92,6 +92,8 @@ export type Reserve = ({ request: DescribedRequest; digest?: never } | { digest:
   clientVersion?: string | undefined;
   /** @internal Nothing is executed if the call fails, so a grant that the call leaves behind can be released. */
   failsClosed?: boolean | undefined;
+  /** @internal The request may run if the call fails, so the gate is passed. `otherKey` must then have no record. */
+  failsOpen?: { otherKey: (() => string) | undefined } | undefined;
   /** @internal Middleware makes the call for a request that has not begun. It is refused while its node is behind. */
   isNewRequest?: boolean | undefined;
   /** Stops the wait for the outcome. A grant that arrives afterwards is released. */

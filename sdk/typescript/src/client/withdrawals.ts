@@ -50,7 +50,7 @@ export class Withdrawals {
     const size = JSON.stringify(reserve.request(0, undefined)).length;
     // The first failures of an outage are the likeliest to be granted, so a full queue takes no more.
     if (this.#queue.size < MAX_RESERVES && this.#bytes + size <= MAX_BYTES) {
-      const resend = { ...reserve, waitMs: 0, isNewRequest: false };
+      const resend = { ...reserve, waitMs: 0, isNewRequest: false, failing: undefined };
       this.#bytes += size;
       this.#queue.add({ reserve: resend, size, until: now() + MAX_AGE_MS, checksLeft: CHECKS });
     }

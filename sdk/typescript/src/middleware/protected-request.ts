@@ -2,13 +2,14 @@
 // the grant is started.
 
 import { HoldfastError } from "../client/errors.js";
+import { mayRunAfter, reachesGate } from "../client/gate.js";
 import type { Grant } from "../client/grant.js";
 import { Keepalive } from "../client/lease.js";
 import type { Outcome } from "../client/store-client.js";
 import type { Reserve } from "../client/types.js";
 import { Execution } from "../execution.js";
 import { hasGrpcWebType } from "../http/grpc-web.js";
-import { isOutage, type Refusal, refusalOfDenial, refusalOfError } from "../http/refusals.js";
+import { type Refusal, refusalOfDenial, refusalOfError } from "../http/refusals.js";
 import { within } from "../platform/timers.js";
 import { Completion } from "./completion.js";
 import { KeySearch, type Receiver } from "./receivers.js";
@@ -39,7 +40,9 @@ export class ProtectedRequest {
     try {
       // A receiver does not wait for the attempt of another.
       const waitMs = this.#search ? 0 : this.#reserve.waitMs;
-      outcome = await context.shared.client.reserve({ ...this.#reserve, waitMs, isNewRequest: true });
+      const otherKey = this.#search?.secondKey.bind(this.#search);
+      const failsOpen = context.rules.fail === "open" ? { otherKey } : undefined;
+      outcome = await context.shared.client.reserve({ ...this.#reserve, waitMs, isNewRequest: true, failsOpen });
     } catch (error) {
       if (!(error instanceof HoldfastError)) throw error;
       if (error.code === "request-not-comparable") return this.#redirectOrRefuse(refusalOfError(error), error);
@@ -100,9 +103,12 @@ export class ProtectedRequest {
   }
 
   async #mayRunAfter(error: HoldfastError): Promise<boolean> {
-    // A store that rejects the call is not unavailable: failing open would execute every retry. A late grant was
-    // released as unstarted.
-    if (error.code !== "overloaded") return isOutage(error) && error.code !== "grant-late";
+    // A store that rejects the call is not unavailable: failing open would execute every retry.
+    if (!reachesGate(error)) return false;
+    const mayRun = mayRunAfter(error);
+    if (mayRun !== undefined) return mayRun;
+    // Nodes before 0.9.0 cannot answer the gate, so the error decides.
+    if (error.code !== "overloaded") return true;
     // An overloaded store may refuse a replay too, so it has to show that the key is unused.
     const { tenant, key } = this.#reserve;
     const isFree = await this.#context.shared.client.showsUnused(tenant, key);

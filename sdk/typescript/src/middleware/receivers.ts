@@ -68,9 +68,12 @@ export class KeySearch {
     return isShared;
   }
 
+  secondKey(): string {
+    return receiverKey(this.#receiver.scope, this.#receiver.sent, 2);
+  }
+
   mayHaveSecondReceiver(tenant: string): Promise<boolean> {
-    const second = receiverKey(this.#receiver.scope, this.#receiver.sent, 2);
-    return this.#context.shared.client.lookup(tenant, second).then(Boolean, () => true);
+    return this.#context.shared.client.lookup(tenant, this.secondKey()).then(Boolean, () => true);
   }
 
   /** Returns whether the key is that of another receiver. Releases a grant that will not be used. */

@@ -3,7 +3,12 @@
 import { builtin, IS_NODE } from "./builtins.js";
 
 /** Fake timers of a user's test replace the global functions, and a call that needs no time would then never be sent. */
-const { setImmediate, clearImmediate } = builtin("node:timers") ?? globalThis;
+const {
+  setImmediate,
+  clearImmediate,
+  setTimeout: setRealTimeout,
+  clearTimeout: clearRealTimeout,
+} = builtin("node:timers") ?? globalThis;
 const LIMIT_STEPS = 4;
 /** Timers fire at once if their delay exceeds 31 bits. */
 const MAX_DELAY_MS = 2 ** 31 - 1;
@@ -12,6 +17,12 @@ const MAX_DELAY_MS = 2 ** 31 - 1;
 export function after(ms: number, callback: () => void): () => void {
   const timer = setTimeout(callback, Math.min(Math.max(ms, 0), MAX_DELAY_MS));
   return () => clearTimeout(timer);
+}
+
+/** Like {@link after}, for a pause that also has to end in a user's test with fake timers. */
+export function afterRealTime(ms: number, callback: () => void): () => void {
+  const timer = setRealTimeout(callback, Math.min(ms, MAX_DELAY_MS));
+  return () => clearRealTimeout(timer);
 }
 
 /** Like {@link after}, but the timer keeps no process alive. */

@@ -1,0 +1,148 @@
+// Finds out whether a node can be heard at an address. A failed call does not show that: its connection may be the only
+// thing that broke. So a look asks for the topology on new connections, and all callers share it.
+
+import { now } from "../platform/clock.js";
+import { afterLimit, afterReads, afterRealTime } from "../platform/timers.js";
+import type { Caller } from "./caller.js";
+import { isTopology, type Member } from "./cluster-view.js";
+import { isAccessDenied, isUnavailable, type SendFailure } from "./errors.js";
+import { isOwnError } from "./own-errors.js";
+import { TOPOLOGY } from "./questions.js";
+import type { Received } from "./transport.js";
+
+/** Behind a balancer, a new connection may reach the dead node again. */
+const CONNECTIONS = 8;
+/**
+ * A look lasts for this many waits, which add up to the time limit of a send. They are counted, and not measured, so a
+ * pause of this process takes one wait from the look, and not all of its time.
+ */
+const WAITS = 12;
+/** The pause after a failed connection is this part of a wait. A proxy may be restarting. */
+const PAUSES_PER_WAIT = 8;
+
+/**
+ * `unhealthy`: a node is cut off, or its disk hangs. `unknown`: this process lacks files or ports, or a node refuses to
+ * answer. `old`: a node lacks Peek. If the connections of a look differ, the later finding counts.
+ */
+const FINDINGS = ["silent", "unhealthy", "unknown", "old", "healthy"] as const;
+export type Finding = (typeof FINDINGS)[number];
+
+interface State {
+  running?: { finding: Promise<Finding>; began: number } | undefined;
+  last?: { finding: Finding; began: number; ended: number };
+}
+
+export class Looks {
+  readonly #caller: Caller;
+  readonly #states = new WeakMap<Member, State>();
+
+  constructor(caller: Caller) {
+    this.#caller = caller;
+  }
+
+  /**
+   * An outage stands for as long again as it took to find, and is renewed meanwhile. Otherwise each request would wait
+   * for a look of its own.
+   */
+  async finding(node: Member): Promise<Finding> {
+    const { last } = this.#stateOf(node);
+    const running = this.#start(node);
+    if (last && showsOutage(last, node) && now() - last.ended < last.ended - last.began) return last.finding;
+    return new Promise((resolve) => {
+      void running.then(resolve).then(afterLimit(this.#lostAfterMs, () => resolve("unknown")));
+    });
+  }
+
+  /**
+   * Starts a look that a failing call may need, unless the address was heard after `quietSince`. One that has answered a
+   * look is left alone for a time limit, because handshakes would slow a busy node further.
+   */
+  startEarly(node: Member, quietSince: number): void {
+    const recent = this.#recent(node);
+    if (node.heardAt < quietSince && (!recent || showsOutage(recent, node))) void this.#start(node);
+  }
+
+  /** A platform may drop a look with the invocation that began it. Other requests would wait for it for ever. */
+  get #lostAfterMs(): number {
+    return 2 * this.#caller.sendLimitMs;
+  }
+
+  #start(node: Member): Promise<Finding> {
+    const [state, began, recent] = [this.#stateOf(node), now(), this.#recent(node)];
+    if (state.running && began < state.running.began + this.#lostAfterMs) return state.running.finding;
+    const { sendLimitMs, view } = this.#caller;
+    const greet = async (signal: AbortSignal) =>
+      findingOf(await this.#caller.sendOnce(node, { ...TOPOLOGY, isLook: true, signal }, sendLimitMs), view.hasPeek);
+    const connections = recent && showsOutage(recent, node) ? 1 : CONNECTIONS;
+    const finding = look(greet, connections, sendLimitMs).then((found) => {
+      if (state.running?.finding === finding) state.running = undefined;
+      state.last = { finding: found, began, ended: now() };
+      return found;
+    });
+    state.running = { finding, began };
+    return finding;
+  }
+
+  #recent(node: Member): State["last"] {
+    const { last } = this.#stateOf(node);
+    return last && now() - last.ended < this.#caller.sendLimitMs ? last : undefined;
+  }
+
+  #stateOf(node: Member): State {
+    const state = this.#states.get(node) ?? {};
+    this.#states.set(node, state);
+    return state;
+  }
+}
+
+/** Opens up to `connections`, one after the other, until a node answers that can serve calls. Never rejects. */
+export function look(
+  greet: (signal: AbortSignal) => Promise<Finding>,
+  connections: number,
+  limitMs: number,
+): Promise<Finding> {
+  const [controller, waitMs] = [new AbortController(), limitMs / WAITS];
+  let [best, opened, ended, waits] = ["silent" as Finding, 0, 0, 0];
+  let cancelTimer = () => {};
+  return new Promise((resolve) => {
+    const end = () => {
+      cancelTimer();
+      controller.abort();
+      resolve(best);
+    };
+    const onFinding = (found: Finding) => {
+      if (controller.signal.aborted) return;
+      if (FINDINGS.indexOf(found) > FINDINGS.indexOf(best)) best = found;
+      if (++ended === connections || found === "healthy" || found === "old") return end();
+      if (ended < opened) return;
+      cancelTimer();
+      cancelTimer = afterRealTime(found === "unhealthy" ? 0 : waitMs / PAUSES_PER_WAIT, step);
+    };
+    const step = () => {
+      cancelTimer = afterRealTime(waitMs, () => {
+        cancelTimer = afterReads(++waits < WAITS ? step : end);
+      });
+      if (opened === connections) return;
+      opened++;
+      greet(controller.signal).then(onFinding, () => onFinding("unknown"));
+    };
+    step();
+  });
+}
+
+function findingOf(result: Received | SendFailure, hasPeek: boolean | undefined): Finding {
+  if ("status" in result) {
+    if (!isTopology(result.message)) return "silent";
+    const { healthy } = result.message;
+    return healthy === undefined ? "old" : healthy ? "healthy" : "unhealthy";
+  }
+  const isRefused = isAccessDenied(result) || /^(overloaded|client-overloaded|client-closed)$/.test(result.code);
+  if (isRefused || isOwnError(result.cause)) return "unknown";
+  // An application's test may answer every request in this way, after it has used a real node.
+  return hasPeek && isUnavailable(result) ? "unhealthy" : "silent";
+}
+
+/** Whether a look has found an outage, and nothing has contradicted that. */
+function showsOutage({ finding, began }: NonNullable<State["last"]>, node: Member): boolean {
+  return finding === "unhealthy" || (finding === "silent" && node.heardAt < began);
+}

@@ -1,0 +1,210 @@
+// What a request that fails open does after its Reserve has failed. The conformance suite has the table of real faults.
+
+import assert from "node:assert/strict";
+import { createHmac, randomUUID } from "node:crypto";
+import { test } from "node:test";
+import { idempotency, type WebOptions } from "../src/adapters/web.js";
+import { type Finding, look } from "../src/client/look.js";
+import { isOwnError } from "../src/client/own-errors.js";
+import { Client, type ClientOptions, HoldfastError, keyFromParts } from "../src/index.js";
+import { receiverKey } from "../src/middleware/receivers.js";
+import { atEnd, problem, type Received, run, scriptedNode, startStore } from "./support.js";
+
+const { address } = await startStore();
+const OPEN = { reportTraffic: false, rules: { fail: "open" } } as const;
+const UNUSED = { outcome: "unused", confirmed: false, healthy: false, released: false };
+const unavailable = ({ res }: Received) => problem(res, "store-unavailable");
+
+async function connected(options: Partial<ClientOptions> = {}): Promise<Client> {
+  const client = new Client({ nodes: [address], attempts: 1, log() {}, ...options });
+  atEnd(() => client.close());
+  return client.connect();
+}
+
+/** Returns the function that makes a request, and has its `Idempotency-Status`, or else its status. */
+function serviceOf(client: Client, options: WebOptions = {}) {
+  const handler = idempotency(client, { ...OPEN, ...options })(() => new Response("paid"));
+  return async (key: string, body = "{}", headers: object = { "idempotency-key": key }) => {
+    const response = await handler(new Request("http://shop.test/", { method: "POST", body, headers: { ...headers } }));
+    return response.headers.get("idempotency-status") ?? response.status;
+  };
+}
+
+/** A `fetch` that fails the paths in `broken`. */
+function breakable(fail = (): Response => assert.fail("no network")) {
+  const state = {
+    broken: /^$/,
+    paths: [] as string[],
+    fetch: (async (url, init) => {
+      state.paths.push(new URL(`${url}`).pathname);
+      return state.broken.test(`${url}`) ? fail() : fetch(url, init);
+    }) as typeof fetch,
+  };
+  return state;
+}
+
+test("while the store can be asked, only an unused key runs", async () => {
+  const network = breakable();
+  const client = await connected({ fetch: network.fetch });
+  const [post, completed, running] = [serviceOf(client), randomUUID(), randomUUID()];
+  assert.equal(await post(completed), "executed");
+  await client.reserve({ tenant: "default", key: running, digest: new Uint8Array(32) });
+  const reused = await post(completed, "[]");
+  assert.ok(!network.paths.includes("/v1/peek"));
+  network.broken = /reserve/;
+  const results = [await post(completed), await post(completed, "[]"), await post(running), await post(randomUUID())];
+  assert.deepEqual(results, ["replayed", reused, 503, "unprotected"]);
+});
+
+test("an event that a second receiver has does not run", async () => {
+  const network = breakable();
+  const client = await connected({ fetch: network.fetch });
+  const secret = "s".repeat(32);
+  const post = serviceOf(client, { webhook: { sender: "github", secrets: [secret] } });
+  const signature = `sha256=${createHmac("sha256", secret).update("{}").digest("hex")}`;
+  const deliver = (id: string) => post(id, "{}", { "x-github-delivery": id, "x-hub-signature-256": signature });
+  const taken = randomUUID();
+  const key = receiverKey("POST /", keyFromParts("github", taken), 2);
+  const second = await client.reserve({ tenant: "default", key, digest: new Uint8Array(32) });
+  assert.ok(second.outcome === "granted");
+  await second.grant.release();
+  network.broken = /reserve/;
+  assert.deepEqual([await deliver(taken), await deliver(randomUUID())], [503, "unprotected"]);
+});
+
+test("a process without free files runs no key, over either transport", async () => {
+  const script = `import { openSync } from "node:fs";
+    import { Client } from "${new URL("../src/index.js", import.meta.url)}";
+    import { idempotency } from "${new URL("../src/adapters/web.js", import.meta.url)}";
+    const request = () => new Request("http://shop.test/", { method: "POST", headers: { "idempotency-key": "k" } });
+    const handlers = [undefined, fetch].map((fetch) => {
+      const client = new Client({ nodes: ["${address}"], fetch, attempts: 1, attemptTimeoutMs: 500, log() {} });
+      return idempotency(client, ${JSON.stringify(OPEN)})(() => new Response("paid"));
+    });
+    console.log("%s", request().method);
+    try { for (;;) openSync("/dev/null"); } catch {}
+    for (const handler of handlers) console.log("%d", (await handler(request())).status);`;
+  const command = 'ulimit -n 128; exec "$0" --input-type=module -e "$1"';
+  assert.equal((await run("sh", ["-c", command, process.execPath, script])).stdout, "POST\n503\n503\n");
+});
+
+test("a machine without IPv6 is not short of ports", () => {
+  const refused = { code: "ECONNREFUSED", address: "127.0.0.1" };
+  const causes = ["::1", "10.0.0.1"].map((address) => ({ errors: [{ code: "EADDRNOTAVAIL", address }, refused] }));
+  assert.deepEqual(
+    causes.map((cause) => isOwnError({ cause })),
+    [false, true],
+  );
+});
+
+const PROBLEM = { code: "store-unavailable", definite: true, retryable: true };
+for (const [name, fail] of Object.entries({
+  throws: undefined,
+  "answers 503": () => new Response("down", { status: 503 }),
+  "answers with a node's problem": () => Response.json(PROBLEM, { status: 503 }),
+})) {
+  test(`a request runs in a user's test whose fetch ${name}, also with fake timers`, async (t) => {
+    const [early, late] = [breakable(fail), breakable(fail)];
+    const options = { nodes: [address], attempts: 1, attemptTimeoutMs: 1000, log() {} };
+    const clients = [
+      new Client({ ...options, fetch: early.fetch }),
+      await connected({ ...options, fetch: late.fetch }),
+    ];
+    early.broken = late.broken = /./;
+    t.mock.timers.enable({ apis: ["setTimeout"] });
+    for (const client of clients) assert.equal(await serviceOf(client)("k"), "unprotected");
+  });
+}
+
+test("a request runs in a user's test that replaces reserve", async (t) => {
+  const client = await connected();
+  const outage = new HoldfastError({ code: "unreachable", message: "mocked", definite: true, retryAfterMs: 0 });
+  t.mock.method(client, "reserve", () => Promise.reject(outage));
+  assert.equal(await serviceOf(client)("k"), "unprotected");
+});
+
+type Fake = [healthy: boolean | undefined, peek: (call: Received) => unknown];
+for (const [name, nodes, expected] of [
+  ["a node without Peek is not asked", [[undefined, () => assert.fail()]], "unprotected"],
+  [
+    "a proxy that refuses Peek counts as such a node",
+    [[true, ({ res }) => void res.writeHead(404).end()]],
+    "unprotected",
+  ],
+  ["the word of a node that is cut off counts", [[false, () => UNUSED]], "unprotected"],
+  ["so does its failure", [[false, unavailable]], "unprotected"],
+  ["it does not where a healthy node answers at its address", [[true, () => UNUSED]], 503],
+  [
+    "nor beside a healthy node without a word",
+    [
+      [false, () => UNUSED],
+      [true, unavailable],
+    ],
+    503,
+  ],
+  [
+    "nor beside one that knows the key",
+    [
+      [false, () => UNUSED],
+      [false, () => ({ outcome: "in_use" })],
+    ],
+    503,
+  ],
+  ["a replay that cannot be read runs nothing", [[true, () => ({ outcome: "replay" })]], 503],
+] satisfies [string, Fake[], unknown][]) {
+  test(name, async () => {
+    const start = ([healthy, peek]: Fake) =>
+      scriptedNode(
+        (call) => (call.path === "/v1/peek" ? peek(call) : unavailable(call)),
+        () => ({ partitions: 1, nodes: [], leaders: [null], healthy }),
+      );
+    const started = await Promise.all(nodes.map(start));
+    assert.equal(await serviceOf(await connected({ nodes: started.map(({ address }) => address) }))("k"), expected);
+  });
+}
+
+test("an overload runs nothing without a confirmed word, unless the node is cut off", async () => {
+  const results = [];
+  for (const healthy of [true, false]) {
+    const node = await scriptedNode(
+      ({ path, res }) => (path === "/v1/peek" ? { ...UNUSED, healthy } : problem(res, "overloaded")),
+      () => ({ partitions: 1, nodes: [], leaders: [null], healthy }),
+    );
+    results.push(await serviceOf(await connected({ nodes: [node.address] }))("k"));
+  }
+  assert.deepEqual(results, [503, "unprotected"]);
+});
+
+test("requests that fail together share one look, and its connection replaces the older ones", async () => {
+  let topologies = 0;
+  const node = await scriptedNode(
+    ({ path, res }) => (path === "/v1/peek" ? { outcome: "mismatch" } : void res.writeHead(502).end()),
+    () => ({ partitions: 1, nodes: [], leaders: [null], healthy: ++topologies > 0 }),
+  );
+  const client = await connected({ nodes: [node.address] });
+  const failsOpen = { otherKey: undefined };
+  const reserve = () => client.reserve({ tenant: "shop", key: "k", digest: Uint8Array.of(1), failsOpen });
+  await Promise.all([reserve(), reserve()]);
+  const socketsOf = (of: string) => node.calls.filter(({ path }) => path === of).map(({ req }) => req.socket);
+  assert.ok(!socketsOf("/v1/peek").some((socket) => socketsOf("/v1/reserve").includes(socket)));
+  assert.ok(topologies <= 3, `${topologies} topologies`);
+});
+
+test("a look tries further connections until a node can serve, and outlasts a pause of the process", async () => {
+  const block = () => void Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 200);
+  const cases: [(Finding | (() => void))[], Finding, number][] = [
+    [["old"], "old", 1],
+    [["silent"], "silent", 8],
+    [[() => {}], "silent", 8],
+    [[block, () => {}, "unhealthy", "healthy"], "healthy", 4],
+    [["unknown", "unhealthy", "silent"], "unknown", 8],
+  ];
+  for (const [ways, ...expected] of cases) {
+    let opened = 0;
+    const greet = () => {
+      const way = ways[opened++ % ways.length] as (typeof ways)[number];
+      return typeof way === "string" ? Promise.resolve(way) : new Promise<Finding>(way);
+    };
+    assert.deepEqual([await look(greet, 8, 120), opened], expected);
+  }
+});
