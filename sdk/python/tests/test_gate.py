@@ -138,6 +138,8 @@ def test_only_an_unused_key_runs_while_a_node_answers(adapter: str, store: str) 
         (None, None, None, "unprotected"),
         (OVERLOADED, True, unused(confirmed=True, healthy=True), "unprotected"),
         (OVERLOADED, True, unused(healthy=True), "503"),
+        (OVERLOADED, True, unused(), "503"),
+        (OVERLOADED, False, unused(), "unprotected"),
     ],
 )
 @KINDS

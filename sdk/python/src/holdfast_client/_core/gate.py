@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Awaitable, Callable, Collection
+from dataclasses import replace
 from functools import partial
 from typing import TypeAlias
 
@@ -49,20 +50,25 @@ class Gate:
 
     async def judge(self, key: str, *, needs_no_record: bool = False) -> Reserved | Verdict:
         """Returns a replay or a mismatch if a node has one. With `needs_no_record`, a released key counts as in use."""
-        view, words = self._view, dict[Node, Word]()
+        view, is_only_busy = self._view, self._is_overloaded
         if self._body is None or view.has_peek is False:
             return Verdict.NO_PEEK
-        body, is_new = {**self._body, "key": key}, self._is_overloaded
-        peek = Call("/v1/peek", body, (body["tenant"], key), is_of_grant=not is_new, is_new_request=is_new)
-        ask = partial(self._ask, peek, needs_no_record)
+        # It goes first, because the new calls may all hang. In an overload it waits among them.
+        peek = Call("/v1/peek", {**self._body, "key": key}, (self._body["tenant"], key), is_of_grant=True)
         if view.has_peek and (heard := view.heard_since(self._since)):
-            word = words[heard[0]] = await ask(heard[0])
+            first = replace(peek, is_of_grant=False, is_new_request=True) if is_only_busy else peek
+            word = await self._ask(first, needs_no_record, heard[0])
             if result := decisive(word) or (word is Verdict.NO_PEEK and word):
                 return result
-        if not self._is_overloaded:
-            result = await self._examine_all(ask, words)
+            # A leader that cannot commit also refuses Reserves as `overloaded`, because they pile up.
+            if isinstance(word, wire.Unused) and not word.is_healthy:
+                is_only_busy = False
+        # The handshakes of a look would add to an overload.
+        if not is_only_busy:
+            result = await self._examine_all(partial(self._ask, peek, needs_no_record))
             if result is not Verdict.SILENT or not view.heard_since(self._since):
                 return result
+        # Without a topology, the store may be the mock of an application's test.
         return Verdict.NO_PEEK if view.has_peek is None else Verdict.CLOSED
 
     async def _ask(self, peek: Call, needs_no_record: bool, node: Node) -> Word:
@@ -74,9 +80,7 @@ class Gate:
             return Verdict.CLOSED if needs_no_record and outcome.was_released else outcome
         return Verdict.CLOSED if outcome == "in_use" else Reserved(outcome, reply.headers.get("holdfast-epoch"), False)
 
-    async def _examine_all(
-        self, ask: Callable[[Node], Awaitable[Word]], earlier: dict[Node, Word]
-    ) -> Reserved | Verdict:
+    async def _examine_all(self, ask: Callable[[Node], Awaitable[Word]]) -> Reserved | Verdict:
         """Waits for all addresses at once. Only questions need a thread, or an outage would multiply the threads."""
         runtime, looks, nodes = self._runtime, self._caller.looks, self._view.nodes()
         pending: dict[Node, Look] = {node: looks.find(node) for node in nodes}
@@ -104,11 +108,8 @@ class Gate:
                     look.waiters.add(wake)
                 if finding := look.finding:
                     pending.pop(node).waiters.discard(wake)
-                    if finding is Finding.UNHEALTHY and isinstance(earlier.get(node), wire.Unused):
-                        ends.append((finding, earlier[node]))
-                    elif finding not in (Finding.HEALTHY, Finding.UNHEALTHY) or not runtime.spawn(
-                        partial(question, node, finding), is_upkeep=True
-                    ):
+                    can_be_asked = finding in (Finding.HEALTHY, Finding.UNHEALTHY)
+                    if not (can_be_asked and runtime.spawn(partial(question, node, finding), is_upkeep=True)):
                         ends.append((finding, None))
             if result := conclusion(list(ends), len(nodes)):
                 return result

@@ -133,7 +133,7 @@ class ProtectedRequest(RequestBody):
             return not is_overloaded or await self._is_unused_by_lookup()
         if verdict is Verdict.UNUSED and self._search:
             # The event may be completed under the key of a second receiver.
-            verdict = await gate.judge(self._search.second_key, needs_no_record=True)
+            return await gate.judge(self._search.second_key, needs_no_record=True) is Verdict.UNUSED
         return verdict in (Verdict.UNUSED, Verdict.SILENT)
 
     async def _is_unused_by_lookup(self) -> bool:

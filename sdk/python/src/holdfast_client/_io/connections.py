@@ -181,14 +181,14 @@ def send_failure(send: Send, error: Exception, *, was_connected: bool) -> StoreE
     if isinstance(error, ssl.SSLError) and any(alert in str(error) for alert in _CERTIFICATE_ALERTS):
         return NodeError("unauthenticated", f"the client certificate is missing or refused at {detail}", True)
     if not was_connected:
-        kind = LocalError if send.needs_new_connection and _is_local(error) else NodeError
+        kind = LocalError if send.needs_new_connection and _is_local(error, send.node) else NodeError
         return kind("unreachable", f"no connection to {detail}", True)
     if isinstance(error, TimeoutError):
         return NodeError("deadline-passed", f"{send.node} did not respond within {send.timeout:.3g} s", False)
     return NodeError("connection-lost", f"the connection ended at {detail}", False)
 
 
-def _is_local(error: Exception) -> bool:
+def _is_local(error: Exception, node: str) -> bool:
     """Whether a connection has failed because this process has run out of files, memory or ports."""
     if isinstance(error, socket.gaierror):
         # The resolver needs files too, and reports their lack as an unknown name.
@@ -196,7 +196,8 @@ def _is_local(error: Exception) -> bool:
     numbers = set(map(int, _ERRNO.findall(str(error))))
     if errno.EADDRNOTAVAIL in numbers and not numbers & _EXHAUSTED:
         # Without IPv6, one address of `localhost` always fails like that, and the gate would never open.
-        return len(numbers) == 1 or _can_bind(socket.AF_INET6, "::1")
+        may_be_ipv6 = len(numbers) > 1 or "[" in node
+        return not may_be_ipv6 or _can_bind(socket.AF_INET6, "::1")
     return bool(numbers & _EXHAUSTED)
 
 
