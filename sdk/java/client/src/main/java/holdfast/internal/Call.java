@@ -4,6 +4,7 @@ import static java.nio.charset.StandardCharsets.UTF_8;
 
 import java.net.URLEncoder;
 import java.time.Duration;
+import java.util.LinkedHashMap;
 import java.util.Map;
 import java.util.Set;
 
@@ -58,6 +59,13 @@ public record Call(
         return new Call(name, rest, body, tenant, key, limit, true);
     }
 
+    /** Turns a Reserve into the question of the gate. With its nonce, the node can tell the call's own grant. */
+    Call asPeek(String ofKey) {
+        Map<String, Object> members = new LinkedHashMap<>(body);
+        members.put("key", ofKey);
+        return new Call("peek", "", members, tenant, ofKey, null);
+    }
+
     /** How long the store may delay its response on purpose. */
     Duration waitFor() {
         return body != null && body.get("wait_ms") instanceof Duration wait ? wait : Duration.ZERO;
@@ -70,6 +78,11 @@ public record Call(
 
     boolean isOfGrant() {
         return OF_GRANT.contains(name);
+    }
+
+    /** Whether it gets a place before new calls, and beyond their limit. */
+    boolean goesFirst() {
+        return isOfGrant() || (name.equals("peek") && !isNewRequest);
     }
 
     /**

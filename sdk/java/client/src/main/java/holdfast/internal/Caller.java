@@ -12,6 +12,7 @@ import java.time.Duration;
 import java.util.List;
 import java.util.Objects;
 import java.util.concurrent.Semaphore;
+import java.util.concurrent.atomic.AtomicInteger;
 import java.util.function.Consumer;
 import java.util.function.Function;
 import java.util.function.Supplier;
@@ -28,6 +29,9 @@ public final class Caller implements AutoCloseable {
     /** For the sends that take no place: those with a wait, and those without a key. */
     final Semaphore ownConnections = new Semaphore(Places.MAX_CONNECTIONS);
 
+    /** The Reserves in flight whose requests fail open. */
+    final AtomicInteger callsFailingOpen = new AtomicInteger();
+
     private final Settings settings;
     private final ClusterView view;
     private final RetryBudget budget;
@@ -38,6 +42,7 @@ public final class Caller implements AutoCloseable {
     private final Transport transport;
     private final RecentCompletions recent;
     private final Questions questions;
+    private final Findings findings = new Findings(this);
     private final LocalEndpoints localEndpoints = new LocalEndpoints();
     private final Semaphore slots = new Semaphore(MAX_CALLS);
 
@@ -76,6 +81,11 @@ public final class Caller implements AutoCloseable {
 
     /** Throws a {@link StoreException}, which is indefinite if any send was. */
     public <T> T call(Call call, Function<Answer, T> decode) {
+        return call(call, null, decode);
+    }
+
+    /** {@code failing} is null unless this is the Reserve of a request that fails open. */
+    <T> T call(Call call, FailingCall failing, Function<Answer, T> decode) {
         // Calls of a grant are not limited, so that waiting reserves cannot block the completion that they wait for.
         if (!call.isOfGrant() && !slots.tryAcquire()) {
             throw tooManyCalls(MAX_CALLS);
@@ -89,7 +99,7 @@ public final class Caller implements AutoCloseable {
                 tasks.runAtOnce(this::refresh);
             }
             startProbes();
-            T value = sendWithCurrentToken(call, answer -> {
+            T value = sendWithCurrentToken(call, failing, answer -> {
                 if (call.name().equals("complete") && !settings.elsewhere().isEmpty()) {
                     recent.keep(call, answer);
                 }
@@ -169,6 +179,15 @@ public final class Caller implements AutoCloseable {
         return settings.attemptTimeout();
     }
 
+    /** Returns the time limit of a send. */
+    Duration sendLimit() {
+        return deadline().compareTo(attemptTimeout()) < 0 ? deadline() : attemptTimeout();
+    }
+
+    Findings findings() {
+        return findings;
+    }
+
     RetryPolicy retry() {
         return settings.retry();
     }
@@ -182,7 +201,11 @@ public final class Caller implements AutoCloseable {
     }
 
     /** Records a response to a call on a key, if it shows that the node works. */
-    void recordReply(ClusterView.Node node, Reply reply, Deadline sentAt) {
+    void recordReply(Call call, ClusterView.Node node, Reply reply, Deadline sentAt) {
+        // A node without a majority still answers the gate. As work, that would make its outage look like an overload.
+        if (call.name().equals("peek")) {
+            return;
+        }
         String code = reply.status() == 200 ? null : Wire.failure(reply).code();
         if (code == null || code.equals("key-unknown") || code.equals("overloaded")) {
             node.places.recordAnswer(sentAt, "overloaded".equals(code), Deadline.now());
@@ -204,26 +227,29 @@ public final class Caller implements AutoCloseable {
     <T> T sendOnce(ClusterView.Node node, String name, byte[] body, Function<Json, T> decode, Duration timeout) {
         Reply reply = transport.send(node.url, encode(node, name, body), Deadline.in(timeout));
         if (reply.status() != 200) {
+            node.hearFailure(reply);
             throw Wire.failure(reply);
         }
-        return decoded(() -> decode.apply(Wire.success(reply)));
+        Json json = Wire.success(reply);
+        node.hear();
+        return decoded(() -> decode.apply(json));
     }
 
     /** A call that has done nothing begins again if its token was refused, and the file has another one. */
-    private <T> T sendWithCurrentToken(Call call, Function<Answer, T> decode) {
+    private <T> T sendWithCurrentToken(Call call, FailingCall failing, Function<Answer, T> decode) {
         if (settings.token() instanceof TokenFile file) {
             String sent = file.get();
             try {
-                return new Sends(this, call, null).untilAnswered(decode);
+                return new Sends(this, call, failing, null).untilAnswered(decode);
             } catch (StoreException e) {
                 boolean isRefused = e.code().equals("unauthenticated") && e.isDefinite();
                 if (!isRefused || sent.equals(file.reload())) {
                     throw e;
                 }
-                return new Sends(this, call, e).untilAnswered(decode);
+                return new Sends(this, call, failing, e).untilAnswered(decode);
             }
         }
-        return new Sends(this, call, null).untilAnswered(decode);
+        return new Sends(this, call, failing, null).untilAnswered(decode);
     }
 
     static <T> T decoded(Supplier<T> decode) {
@@ -272,12 +298,7 @@ public final class Caller implements AutoCloseable {
 
     private void probe(ClusterView.Node node) {
         try {
-            sendOnce(
-                    node,
-                    "topology",
-                    null,
-                    topology -> topology.get("partitions").integer(),
-                    PROBE_TIMEOUT);
+            sendOnce(node, "topology", null, view::recordTopology, PROBE_TIMEOUT);
         } catch (StoreException e) {
             // A proxy at a configured address may refuse this path, and pass calls.
             if (e.retryAfter().isPresent() || !view.isConfigured(node)) {
@@ -290,7 +311,8 @@ public final class Caller implements AutoCloseable {
     private void refresh() {
         boolean hasSucceeded = false;
         try {
-            hasSucceeded = sendWithCurrentToken(Call.get("topology", ""), answer -> {
+            hasSucceeded = sendWithCurrentToken(Call.get("topology", ""), null, answer -> {
+                view.recordTopology(answer.json());
                 view.apply(answer.json(), answer.isFar());
                 startProbes();
                 return true;

@@ -55,6 +55,7 @@ final class ClusterView {
     private final Map<Integer, Long> positions = new HashMap<>();
     private final Map<String, Long> epochs = new HashMap<>();
     private volatile int partitions;
+    private volatile Boolean hasPeek;
     private Deadline refreshedAt = Deadline.in(REFRESH_PERIOD.negated());
     private boolean isRefreshing;
     private boolean isStale;
@@ -72,6 +73,10 @@ final class ClusterView {
         final URI url;
         final boolean isFar;
         final Places places = new Places();
+        final Findings.State looks = new Findings.State();
+        /** When anything last came from a node at this address, on any connection; null before that. */
+        volatile Deadline heardAt;
+
         Standing standing = Standing.NEW;
         private Deadline probeAt = Deadline.now();
         private int suspicionS;
@@ -88,6 +93,22 @@ final class ClusterView {
         private Node(URI url, boolean isFar) {
             this.url = url;
             this.isFar = isFar;
+        }
+
+        void hear() {
+            heardAt = Deadline.now();
+        }
+
+        /** Takes a response that is no success. That of a proxy is no sign of a node. */
+        void hearFailure(Reply reply) {
+            if (Wire.isProblem(reply)) {
+                hear();
+            }
+        }
+
+        boolean wasHeardSince(Deadline moment) {
+            Deadline at = heardAt;
+            return at != null && !at.isBefore(moment);
         }
     }
 
@@ -108,6 +129,25 @@ final class ClusterView {
         return nodes.values().stream()
                 .filter(node -> node.isFar == isFar && node.standing != Standing.NEW)
                 .toList();
+    }
+
+    /** Returns all nodes that may get calls. */
+    synchronized List<Node> addresses() {
+        return nodes.values().stream()
+                .filter(node -> node.standing != Standing.NEW)
+                .toList();
+    }
+
+    /** Whether the node of the last topology can answer the gate. Null before the first topology. */
+    Boolean hasPeek() {
+        return hasPeek;
+    }
+
+    /** Returns the topology. Any other JSON throws {@link IllegalArgumentException}. */
+    Json recordTopology(Json topology) {
+        topology.get("partitions").integer();
+        hasPeek = !topology.get("healthy").isNull();
+        return topology;
     }
 
     int partition(String tenant, String key) {

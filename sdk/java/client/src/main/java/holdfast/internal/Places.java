@@ -110,7 +110,7 @@ final class Places {
     /** Frees a place that a call has got. */
     synchronized void leave(Place place, Deadline now) {
         place.pool.taken--;
-        place.pool.takenByNew -= place.call.isOfGrant() ? 0 : 1;
+        place.pool.takenByNew -= place.call.goesFirst() ? 0 : 1;
         startNext(now);
     }
 
@@ -217,7 +217,7 @@ final class Places {
             place.pool = pool;
             place.session = pool.session;
             pool.taken++;
-            pool.takenByNew += place.call.isOfGrant() ? 0 : 1;
+            pool.takenByNew += place.call.goesFirst() ? 0 : 1;
         }
         place.verdict.complete(verdict == null ? Verdict.PLACED : verdict);
     }
@@ -257,6 +257,6 @@ final class Places {
     }
 
     private Set<Place> queueOf(Place place) {
-        return place.call.isOfGrant() ? ofGrants : newCalls;
+        return place.call.goesFirst() ? ofGrants : newCalls;
     }
 }

@@ -46,7 +46,8 @@ final class Questions {
     private void ask(Node node) {
         List<String> leaders = null;
         try {
-            leaders = caller.sendOnce(node, "topology", null, Questions::leaders, Caller.PROBE_TIMEOUT);
+            leaders = caller.sendOnce(
+                    node, "topology", null, topology -> leaders(view.recordTopology(topology)), Caller.PROBE_TIMEOUT);
         } catch (StoreException e) {
             Tasks.LOG.log(Level.DEBUG, "a node did not return its topology", e);
         } finally {

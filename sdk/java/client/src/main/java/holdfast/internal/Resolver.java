@@ -3,6 +3,7 @@ package holdfast.internal;
 import java.io.IOException;
 import java.net.InetAddress;
 import java.net.UnknownHostException;
+import java.time.Duration;
 import java.util.Map;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.CompletionException;
@@ -13,8 +14,12 @@ import java.util.concurrent.ConcurrentHashMap;
  * most one for each name, and none of the workers, which may all be waiting for it.
  */
 final class Resolver {
+    /** The default of the JDK's {@code networkaddress.cache.negative.ttl}. */
+    private static final Duration FAILURES_CACHED = Duration.ofSeconds(10);
+
     private final Lookup lookup;
     private final Map<String, CompletableFuture<InetAddress>> running = new ConcurrentHashMap<>();
+    private volatile Deadline shortageUntil = Deadline.now();
 
     interface Lookup {
         InetAddress find(String host) throws UnknownHostException;
@@ -46,7 +51,11 @@ final class Resolver {
         try {
             return lookup.find(host);
         } catch (UnknownHostException e) {
-            throw new CompletionException(e);
+            // A resolver without a free file reports an unknown name, and the JDK repeats that from its cache.
+            if (!OwnErrors.canOpenSocket() || String.valueOf(e.getMessage()).endsWith("System error")) {
+                shortageUntil = Deadline.in(FAILURES_CACHED);
+            }
+            throw new CompletionException(shortageUntil.hasPassed() ? e : new OwnErrors.Shortage(e));
         } finally {
             // Unlike remove, this waits until the entry has been inserted.
             running.compute(host, (name, own) -> null);

@@ -26,14 +26,18 @@ public final class RetryBudget {
     }
 
     public synchronized boolean tryResend() {
-        long now = System.nanoTime();
-        tokens = Math.min(tokens + (now - filledAt) / 1e9 * policy.budgetPerSecond(), capacity);
-        filledAt = now;
-        // Tolerates rounding: five times 0.2 allow one resend.
-        if (tokens < 0.999_999) {
+        if (!holds(1)) {
             return false;
         }
         tokens--;
         return true;
+    }
+
+    synchronized boolean holds(int resends) {
+        long now = System.nanoTime();
+        tokens = Math.min(tokens + (now - filledAt) / 1e9 * policy.budgetPerSecond(), capacity);
+        filledAt = now;
+        // Tolerates rounding: five times 0.2 allow one resend.
+        return tokens >= resends - 0.000_001;
     }
 }

@@ -93,8 +93,8 @@ final class Send {
     }
 
     /**
-     * Turns a failure into an overload if the send has spent its time behind other calls. As an outage it would fail
-     * open, and execute a key again that the store could replay.
+     * Turns a failure into an overload if the send has spent its time behind other calls. As an outage it would turn
+     * calls to other nodes and regions. With nodes that lack Peek, it would also fail open.
      */
     StoreException attributeToLoad(StoreException failure) {
         boolean mayBeOutage = failure.retryAfter().isPresent()
@@ -201,9 +201,12 @@ final class Send {
         sentAtUnixMs = System.currentTimeMillis();
         try {
             Reply reply = caller.transport().send(node.url, request, end(), watch);
+            if (reply.status() != 200) {
+                node.hearFailure(reply);
+            }
             // Topologies and contracts show no work: a node whose disk hangs still serves them from memory.
             if (call.key() != null || (reply.status() != 200 && !call.name().equals("traffic"))) {
-                caller.recordReply(node, reply, sentAt);
+                caller.recordReply(call, node, reply, sentAt);
             }
             return reply;
         } catch (StoreException e) {

@@ -21,6 +21,9 @@ final class Sends {
     private final Caller caller;
     private final ClusterView view;
     private final Call call;
+    /** Null unless this is the Reserve of a request that fails open. */
+    private final FailingCall failing;
+
     private final Deadline waitEnd;
     private final Deadline end;
     private final boolean isUrgent;
@@ -37,9 +40,10 @@ final class Sends {
     private StoreException overload;
 
     /** {@code earlierRefusal} is that of the call's previous token, or null. */
-    Sends(Caller caller, Call call, StoreException earlierRefusal) {
+    Sends(Caller caller, Call call, FailingCall failing, StoreException earlierRefusal) {
         this.caller = caller;
         this.call = call;
+        this.failing = failing;
         view = caller.view();
         waitEnd = Deadline.in(call.waitFor());
         Deadline own = waitEnd.plus(caller.deadline());
@@ -63,12 +67,14 @@ final class Sends {
             Duration wait = mayWait ? waitEnd.remaining() : Duration.ZERO;
             var send = new Send(caller, call, node, wait, limit, end, isUrgent);
             boolean namesLeader = false;
+            boolean isAnswered = false;
             StoreException failure;
             try {
                 Reply reply = run(send, node, wait, !mayWait && overload == null);
                 if (reply.status() == 200) {
                     recordAnswer(node, reply, send);
                     Json json = Wire.success(reply);
+                    node.hear();
                     if (mayWait || waitEnd.hasPassed() || !isInProgress(json)) {
                         Caller.Answer answer = send.answer(reply, json, !isDefinite);
                         return Caller.decoded(() -> decode.apply(answer));
@@ -79,10 +85,14 @@ final class Sends {
                 }
                 namesLeader = view.learnLeader(node, partition, reply.headers());
                 failure = Wire.failure(reply);
+                isAnswered = !ForeignAnswer.isCauseOf(failure);
             } catch (StoreException e) {
                 failure = e;
             }
             mayWait = false;
+            if (failing != null) {
+                failing.recordFailure(isAnswered, tried.size(), end);
+            }
             tried.add(node);
             isDefinite &= failure.isDefinite();
             // A send that moves is dropped, never released: its grant is the one that the next send returns.
@@ -99,6 +109,9 @@ final class Sends {
     }
 
     private Reply run(Send send, Node node, Duration wait, boolean mayMove) {
+        if (failing != null) {
+            failing.beginSend(tried.size(), end);
+        }
         return send.run(
                 () -> body(node, wait), () -> mayMove ? caller.questions().watch(call, node, partition, tried) : null);
     }
@@ -124,7 +137,7 @@ final class Sends {
         // All calls on a connection end with it, and may be more than the budget holds. Calls that begin after that
         // find the node failing, so a store that stays down gets only the resends of the budget.
         boolean isFree = (isBroken || isSilent)
-                && (triesAnother || wasSound)
+                && (triesAnother || (wasSound && (isBroken || !delaysFailingOpen(send))))
                 && overload == null
                 && !caller.budget().isOff();
         // Another node that is down must not turn a refused certificate into an outage.
@@ -136,7 +149,15 @@ final class Sends {
         return isOverloaded ? node : pick();
     }
 
+    /** Each further send to a store that is silent as a whole would keep the request waiting for a time limit. */
+    private boolean delaysFailingOpen(Send send) {
+        return failing != null && view.addresses().stream().noneMatch(node -> node.wasHeardSince(send.sentAt));
+    }
+
     private void recordAnswer(Node node, Reply reply, Send send) {
+        if (failing != null) {
+            failing.recordAnswer();
+        }
         if (send.watch != null) {
             view.recordLatency(Duration.ofNanos(System.nanoTime() - send.sentAt.nanoTime()));
         }

@@ -154,6 +154,12 @@ final class Session {
         }
     }
 
+    void retireIfOutdated() {
+        if (connection.isOutdated) {
+            retire();
+        }
+    }
+
     /** Takes no further call, and closes when the callers have left. */
     private void retire() {
         node.places.retire(this, Deadline.now());
@@ -260,6 +266,7 @@ final class Session {
 
     private void receive(Json line) {
         Json maxNewCalls = line.get("max_new_calls");
+        node.hear();
         if (!isOpen) {
             int maxInFlight = line.get("max_in_flight").integer();
             int firstMaxNewCalls = maxNewCalls.integer();
@@ -276,7 +283,7 @@ final class Session {
                 if (isUnauthenticated(reply)) {
                     retire();
                 }
-                caller.recordReply(node, reply, exchange.sentAt);
+                caller.recordReply(exchange.place.call, node, reply, exchange.sentAt);
                 node.places.leave(exchange.place, Deadline.now());
                 exchange.reply.complete(reply);
             }

@@ -65,15 +65,10 @@ public final class Store {
 
     /** With {@code failsClosed} nothing is executed if the call fails, so a grant left behind can be released. */
     public Reserved reserve(Reservation reservation, String product, Deadline limit, boolean failsClosed) {
-        return reserve(reservation, reserveCall(reservation, product).until(limit), failsClosed);
+        return reserve(reservation, reserveCall(reservation, product).until(limit), failsClosed, null);
     }
 
-    /** Reserves the key of a request that has just arrived. The call waits only briefly for a node that is behind. */
-    public Reserved reserveNewRequest(Reservation reservation, String product, boolean failsClosed) {
-        return reserve(reservation, reserveCall(reservation, product).ofNewRequest(), failsClosed);
-    }
-
-    private Call reserveCall(Reservation reservation, String product) {
+    Call reserveCall(Reservation reservation, String product) {
         String owner = Objects.requireNonNullElse(reservation.tenant(), tenant);
         Call call = Call.onKey("reserve", owner, reservation.key(), "nonce", nonce(), "wait_ms", reservation.waitFor());
         call.body().putAll(Json.object("endpoint", reservation.endpoint(), "lease_ms", reservation.lease()));
@@ -82,10 +77,11 @@ public final class Store {
         return call;
     }
 
-    private Reserved reserve(Reservation reservation, Call call, boolean failsClosed) {
+    /** {@code failing} is null unless the request fails open. */
+    Reserved reserve(Reservation reservation, Call call, boolean failsClosed, FailingCall failing) {
         checkPendingCompletions();
         try {
-            return caller.call(call, answer -> {
+            return caller.call(call, failing, answer -> {
                 String name = answer.json().get("outcome").text();
                 if (name.equals("granted")) {
                     caller.localEndpoints().recordGrant(call, answer.json());

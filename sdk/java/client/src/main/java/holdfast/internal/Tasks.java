@@ -52,9 +52,18 @@ public final class Tasks implements AutoCloseable {
         }
     }
 
-    /** Runs a question or a probe, of which each node has few. All workers may be waiting for a silent node. */
+    /** Runs a question, a probe or a look without a queue: all workers may be waiting for a silent node. */
     void runAtOnce(Runnable task) {
         upkeep.execute(task);
+    }
+
+    /** Like {@link #runAtOnce}, with a result. That is {@code otherwise} if the task throws or is dropped. */
+    <T> CompletableFuture<T> supplyAtOnce(Supplier<T> task, T otherwise) {
+        var result = CompletableFuture.supplyAsync(task, upkeep).exceptionally(error -> otherwise);
+        if (upkeep.isShutdown()) {
+            result.complete(otherwise);
+        }
+        return result;
     }
 
     /** Runs a task that may block, after a delay. It may still run after it was cancelled. */

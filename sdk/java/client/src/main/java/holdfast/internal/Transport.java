@@ -6,6 +6,7 @@ import java.io.IOException;
 import java.io.InputStream;
 import java.io.OutputStream;
 import java.lang.System.Logger.Level;
+import java.net.BindException;
 import java.net.InetSocketAddress;
 import java.net.Socket;
 import java.net.SocketOption;
@@ -160,6 +161,18 @@ final class Transport implements AutoCloseable {
         unused.forEach(Connection::close);
     }
 
+    /** Takes over a connection. Older ones to its address get no further call, and keep those in flight. */
+    synchronized void replaceOlder(Connection newer, boolean isReusable) {
+        open.stream()
+                .filter(each -> each.node.equals(newer.node) && each.openedAt.isBefore(newer.openedAt))
+                .forEach(each -> each.isOutdated = true);
+        idle.stream().filter(each -> each.isOutdated).forEach(Connection::close);
+        idle.removeIf(each -> each.isOutdated);
+        if (!(isReusable && keep(newer))) {
+            newer.close();
+        }
+    }
+
     private synchronized Connection takeIdle(URI node) {
         for (var connections = idle.iterator(); connections.hasNext(); ) {
             Connection connection = connections.next();
@@ -173,7 +186,7 @@ final class Transport implements AutoCloseable {
 
     private synchronized boolean keep(Connection connection) {
         connection.idleUntil = Deadline.in(MAX_IDLE_TIME);
-        return idle.size() < MAX_IDLE && idle.offerFirst(connection);
+        return !connection.isOutdated && idle.size() < MAX_IDLE && idle.offerFirst(connection);
     }
 
     private synchronized void sweep() {
@@ -183,10 +196,14 @@ final class Transport implements AutoCloseable {
         tasks.alarm(SWEEP_PERIOD, this::sweep);
     }
 
+    static boolean isCertificateRefused(IOException error) {
+        return error instanceof SSLException
+                && CERTIFICATE_ALERT.matcher(error.toString()).find();
+    }
+
     private static StoreException failure(URI node, IOException cause, boolean isSent, Deadline deadline) {
         String detail = node + ": " + (deadline.hasPassed() ? "no response in time" : cause);
-        if (cause instanceof SSLException
-                && CERTIFICATE_ALERT.matcher(cause.toString()).find()) {
+        if (isCertificateRefused(cause)) {
             return new StoreException(
                     "unauthenticated",
                     "the client certificate is missing or refused at " + detail,
@@ -203,6 +220,8 @@ final class Transport implements AutoCloseable {
     final class Connection {
         final URI node;
         final SocketChannel channel;
+        final Deadline openedAt = Deadline.now();
+        volatile boolean isOutdated;
         InputStream in;
         OutputStream out;
         Deadline idleUntil;
@@ -211,7 +230,7 @@ final class Transport implements AutoCloseable {
 
         Connection(URI node) throws IOException {
             this.node = node;
-            channel = SocketChannel.open();
+            channel = OwnErrors.openSocket();
             open.add(this);
         }
 
@@ -235,7 +254,11 @@ final class Transport implements AutoCloseable {
                 }
             }
             int timeoutMs = (int) Math.min(Math.max(connectTimeout.toMillis(), 1), Integer.MAX_VALUE);
-            socket.connect(address, timeoutMs);
+            try {
+                socket.connect(address, timeoutMs);
+            } catch (BindException e) {
+                throw OwnErrors.ofBind(e, address);
+            }
             if (tls != null) {
                 var secure = (SSLSocket) tls.get().getSocketFactory().createSocket(socket, host, port, true);
                 SSLParameters parameters = secure.getSSLParameters();

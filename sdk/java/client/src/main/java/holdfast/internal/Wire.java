@@ -118,6 +118,11 @@ public final class Wire {
         }
     }
 
+    /** Whether a response that is no success is from a node. */
+    static boolean isProblem(Reply reply) {
+        return !ForeignAnswer.isCauseOf(failure(reply));
+    }
+
     /** Reads the body of a 200. Every version of a node answers with JSON, so any other throws as a foreign answer. */
     static Json success(Reply reply) {
         try {

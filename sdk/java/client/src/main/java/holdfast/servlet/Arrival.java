@@ -6,7 +6,6 @@ import holdfast.Envelope;
 import holdfast.Execution;
 import holdfast.Fingerprint;
 import holdfast.Header;
-import holdfast.KeyRecord;
 import holdfast.Keys;
 import holdfast.Outcome;
 import holdfast.Reservation;
@@ -235,14 +234,14 @@ final class Arrival {
     }
 
     private boolean protect(Reservation reservation, String scope, SentKey key) throws Refusal, IOException {
+        FailOpen failOpen = failOpen(reservation, scope, key);
         Receivers.Own own;
         try {
-            own = reserve(reservation, scope, key);
+            own = findOwn(reservation, failOpen.reserve(), scope, key);
         } catch (StoreException e) {
-            boolean mayRun = rules.failsOpen() && mayRunAfter(e, reservation, scope, key);
             return withoutOutcome(
                     e,
-                    mayRun,
+                    failOpen.mayRunAfter(e),
                     new Redirects(shared.store(), reservation, head, rules),
                     new Marks(rules, key.line(), null));
         }
@@ -275,14 +274,24 @@ final class Arrival {
         return false;
     }
 
-    private Receivers.Own reserve(Reservation reservation, String scope, SentKey key) throws Refusal {
+    private FailOpen failOpen(Reservation reservation, String scope, SentKey key) {
         String product = verdict.source().product();
+        if (!(source instanceof Webhook)) {
+            return new FailOpen(shared.store(), reservation, product, rules, null);
+        }
+        // No receiver waits before it knows that the running attempt is its own.
+        Reservation immediate = reservation.withWaitFor(Duration.ZERO);
+        return new FailOpen(shared.store(), immediate, product, rules, Receivers.key(scope, key.key(), 2));
+    }
+
+    private Receivers.Own findOwn(Reservation reservation, Store.Reserved first, String scope, SentKey key)
+            throws Refusal {
         if (!(source instanceof Webhook webhook)) {
-            return new Receivers.Own(
-                    reservation, shared.store().reserveNewRequest(reservation, product, !rules.failsOpen()), false);
+            return new Receivers.Own(reservation, first, false);
         }
         var mark = ReceiverMark.of(webhook, host(), request.getRequestURI(), key.key());
-        return new Receivers(shared, rules, mark, product).reserve(reservation, scope, key.key());
+        return new Receivers(shared, rules, mark, verdict.source().product())
+                .findOwn(reservation, first, scope, key.key());
     }
 
     /** Under HTTP/2 a container shows the authority only in its parts. */
@@ -290,24 +299,6 @@ final class Arrival {
         int port = request.getServerPort();
         return Header.first(head.headers(), "host")
                 .orElseGet(() -> request.getServerName() + (port == (request.isSecure() ? 443 : 80) ? "" : ":" + port));
-    }
-
-    private boolean mayRunAfter(StoreException error, Reservation reservation, String scope, SentKey sent) {
-        if (!error.code().equals("overloaded")) {
-            // A store that rejects the call is not unavailable: failing open would execute every retry.
-            return Refusal.isOutage(error);
-        }
-        // An overloaded store may refuse a replay too, so it has to show that the key is unused.
-        Store store = shared.store();
-        try {
-            KeyRecord.State state = store.lookupNewRequest(tenant, reservation.key())
-                    .map(KeyRecord::state)
-                    .orElse(KeyRecord.State.ABSENT);
-            boolean isFree = state == KeyRecord.State.ABSENT || state == KeyRecord.State.RELEASED;
-            return isFree && !(source instanceof Webhook && Receivers.mayHaveSecond(store, tenant, scope, sent.key()));
-        } catch (StoreException e) {
-            return false;
-        }
     }
 
     private boolean withoutOutcome(StoreException error, boolean mayRun, Redirects redirects, Marks marks)

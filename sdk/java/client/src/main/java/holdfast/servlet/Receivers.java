@@ -32,10 +32,8 @@ record Receivers(IdempotencyFilter.Shared shared, Rules rules, ReceiverMark mark
         return Keys.child(key, "holdfast receiver");
     }
 
-    /** After the first call the event may be known, so only an overload still throws {@link StoreException}. */
-    Own reserve(Reservation first, String scope, String event) throws Refusal {
-        Store.Reserved ofFirst =
-                shared.store().reserveNewRequest(first.withWaitFor(Duration.ZERO), product, !rules.failsOpen());
+    /** Follows the first Reserve. The event may be known, so only an overload throws {@link StoreException}. */
+    Own findOwn(Reservation first, Store.Reserved ofFirst, String scope, String event) throws Refusal {
         try {
             for (int number = 1; number <= MAX_RECEIVERS; number++) {
                 Reservation candidate = first.withKey(key(scope, event, number));
@@ -64,7 +62,7 @@ record Receivers(IdempotencyFilter.Shared shared, Rules rules, ReceiverMark mark
     }
 
     /** Also true if the store does not say. */
-    static boolean mayHaveSecond(Store store, String tenant, String scope, String event) {
+    private static boolean mayHaveSecond(Store store, String tenant, String scope, String event) {
         try {
             return store.lookup(tenant, key(scope, event, 2), null).isPresent();
         } catch (StoreException e) {
@@ -96,6 +94,7 @@ record Receivers(IdempotencyFilter.Shared shared, Rules rules, ReceiverMark mark
             boolean isUnused = grant.facts().attempt() == 1 || !grant.facts().isPossibleDuplicate();
             isOwn = (isUnused && becomeOwner(candidate)) || matchesOwner(candidate);
         } catch (StoreException e) {
+            // This needs no gate: the request runs under its grant, with the flag if the event may have run before.
             isOwn = rules.failsOpen() && Refusal.isOutage(e);
             if (!isOwn) {
                 throw e;

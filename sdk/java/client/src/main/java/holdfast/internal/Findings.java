@@ -1,0 +1,85 @@
+package holdfast.internal;
+
+import holdfast.internal.ClusterView.Node;
+import holdfast.internal.Look.Finding;
+import java.time.Duration;
+import java.util.concurrent.CompletableFuture;
+
+/** Shares the looks at each address among all requests that fail together, and says how long a finding counts. */
+final class Findings {
+    private final Caller caller;
+
+    /** The looks at one address. Both fields may be null, and the findings lock them. */
+    static final class State {
+        private CompletableFuture<Finding> running;
+        private Ended last;
+    }
+
+    /** A look that has ended. */
+    record Ended(Finding finding, Deadline began, Deadline ended) {
+        /** Whether it has found an outage, and nothing has contradicted that. */
+        boolean showsOutage(Node node) {
+            return finding == Finding.UNHEALTHY || (finding == Finding.SILENT && !node.wasHeardSince(began));
+        }
+
+        /** An outage stands for as long again as it took to find, or each request would wait for a look of its own. */
+        boolean stands(Node node, Deadline now) {
+            return showsOutage(node) && now.nanoTime() - ended.nanoTime() < ended.nanoTime() - began.nanoTime();
+        }
+    }
+
+    Findings(Caller caller) {
+        this.caller = caller;
+    }
+
+    /** Returns a finding that stands, and renews it in the background. Without one, the result is that of a look. */
+    synchronized CompletableFuture<Finding> of(Node node) {
+        Ended last = node.looks.last;
+        CompletableFuture<Finding> running = start(node);
+        return last != null && last.stands(node, Deadline.now())
+                ? CompletableFuture.completedFuture(last.finding())
+                : running;
+    }
+
+    /**
+     * Starts the looks whose findings a failing call may need. An address that has answered one is left alone for a
+     * time limit, because handshakes would slow a busy node further.
+     */
+    synchronized void lookEarly(Deadline quietSince) {
+        for (Node node : caller.view().addresses()) {
+            Ended last = node.looks.last;
+            if (!node.wasHeardSince(quietSince) && !(isRecent(last) && !last.showsOutage(node))) {
+                start(node);
+            }
+        }
+    }
+
+    private CompletableFuture<Finding> start(Node node) {
+        State state = node.looks;
+        if (state.running != null) {
+            return state.running;
+        }
+        int connections = isRecent(state.last) && state.last.showsOutage(node) ? 1 : Look.CONNECTIONS;
+        Duration limit = caller.sendLimit();
+        Deadline began = Deadline.now();
+        Tasks tasks = caller.tasks();
+        var look = tasks.supplyAtOnce(
+                () -> Look.run(tasks, () -> Look.greet(caller, node), connections, limit), Finding.UNKNOWN);
+        var shared = new CompletableFuture<Finding>();
+        state.running = shared;
+        look.thenAccept(finding -> {
+            end(state, new Ended(finding, began, Deadline.now()));
+            shared.complete(finding);
+        });
+        return shared;
+    }
+
+    private synchronized void end(State state, Ended look) {
+        state.running = null;
+        state.last = look;
+    }
+
+    private boolean isRecent(Ended look) {
+        return look != null && !look.ended().plus(caller.sendLimit()).hasPassed();
+    }
+}

@@ -1,0 +1,66 @@
+package holdfast.internal;
+
+import holdfast.Reservation;
+import holdfast.StoreException;
+import holdfast.internal.Gate.Evidence;
+
+/** The Reserve of a request that has just arrived, and the only way on which such a request fails open. */
+public final class FirstReserve {
+    private final Store store;
+    private final Reservation reservation;
+    private final Call call;
+    /** Null if the request fails closed. */
+    private final FailingCall failing;
+
+    /** What becomes of a request without an outcome. */
+    public enum Passage {
+        OPEN,
+        CLOSED,
+        /** The nodes are older than 0.9.0, and cannot be asked. */
+        UNDECIDED
+    }
+
+    /** {@code reserved} is null unless the key is completed, in which case it has the outcome. */
+    public record Decision(Passage passage, Store.Reserved reserved) {}
+
+    public FirstReserve(Store store, Reservation reservation, String product, boolean failsOpen) {
+        this.store = store;
+        this.reservation = reservation;
+        call = store.reserveCall(reservation, product).ofNewRequest();
+        failing = failsOpen ? new FailingCall(store.caller()) : null;
+    }
+
+    /** Throws a {@link StoreException}. The call waits only briefly for a node that is behind. */
+    public Store.Reserved send() {
+        try {
+            return store.reserve(reservation, call, failing == null, failing);
+        } finally {
+            if (failing != null) {
+                failing.end();
+            }
+        }
+    }
+
+    /**
+     * Follows an outage or an overload of a request that fails open.
+     *
+     * @param otherKey must have no record at all; may be null
+     */
+    public Decision passGate(boolean isOverload, String otherKey) {
+        Deadline since = failing.since(isOverload);
+        Gate.Decision own = new Gate(store.caller(), call.asPeek(call.key()), since, isOverload).decide();
+        Passage passage = switch (own.evidence()) {
+            case BLOCKS -> Passage.CLOSED;
+            case OLD -> Passage.UNDECIDED;
+            case SILENT -> Passage.OPEN;
+            case UNUSED, RELEASED ->
+                otherKey == null || hasNoRecord(otherKey, since, isOverload) ? Passage.OPEN : Passage.CLOSED;
+        };
+        return new Decision(passage, own.reserved());
+    }
+
+    private boolean hasNoRecord(String key, Deadline since, boolean isOverload) {
+        var gate = new Gate(store.caller(), call.asPeek(key), since, isOverload);
+        return gate.decide().evidence() == Evidence.UNUSED;
+    }
+}

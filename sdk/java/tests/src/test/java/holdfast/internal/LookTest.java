@@ -1,0 +1,90 @@
+package holdfast.internal;
+
+import static org.assertj.core.api.Assertions.assertThat;
+
+import holdfast.HoldfastClient;
+import holdfast.internal.ClusterView.Node;
+import holdfast.internal.Look.Finding;
+import holdfast.support.Program;
+import holdfast.support.Waiting;
+import java.io.FileInputStream;
+import java.io.IOException;
+import java.nio.file.Path;
+import java.time.Duration;
+import java.util.ArrayList;
+import java.util.List;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.atomic.AtomicInteger;
+import java.util.function.Supplier;
+import org.junit.jupiter.api.Test;
+import org.junit.jupiter.api.io.TempDir;
+import org.junit.jupiter.params.ParameterizedTest;
+import org.junit.jupiter.params.provider.CsvSource;
+
+class LookTest {
+    @ParameterizedTest
+    @CsvSource({
+        // The ways that a balancer takes in turn, the finding, and the connections.
+        "HEALTHY,                 HEALTHY,   1",
+        "SILENT,                  SILENT,    8",
+        "hangs UNHEALTHY HEALTHY, HEALTHY,   3",
+        "SILENT UNHEALTHY,        UNHEALTHY, 8",
+        "UNKNOWN UNHEALTHY,       UNKNOWN,   8",
+    })
+    void aLookTriesFurtherConnectionsUntilANodeCanServe(String ways, Finding expected, int connections) {
+        var opened = new AtomicInteger();
+        Supplier<Finding> greet = () -> {
+            String[] all = ways.split(" ");
+            String way = all[opened.getAndIncrement() % all.length];
+            if (way.equals("hangs")) {
+                Tasks.await(new CompletableFuture<>(), Deadline.in(Waiting.LIMIT));
+                return Finding.SILENT;
+            }
+            return Finding.valueOf(way);
+        };
+        try (var tasks = new Tasks()) {
+            assertThat(Look.run(tasks, greet, Look.CONNECTIONS, Duration.ofSeconds(2)))
+                    .isEqualTo(expected);
+        }
+        assertThat(opened).hasValue(connections);
+    }
+
+    @Test
+    void silenceStandsForAsLongAsItTookUnlessANodeIsHeard() {
+        Node node =
+                new ClusterView(false, List.of("a:1"), List.of()).addresses().get(0);
+        var look = new Findings.Ended(Finding.SILENT, new Deadline(1000), new Deadline(4000));
+        node.heardAt = new Deadline(999);
+        assertThat(look.stands(node, new Deadline(6999))).isTrue();
+        assertThat(look.stands(node, new Deadline(7000))).isFalse();
+        node.heardAt = new Deadline(2000);
+        assertThat(look.stands(node, new Deadline(4000))).isFalse();
+    }
+
+    @Test
+    void aProcessWithoutFreeFilesFindsNoSilence(@TempDir Path folder) throws Exception {
+        try (var node = new ScriptedNode()) {
+            String java = "ulimit -n 512; exec java -XX:TieredStopAtLevel=1 -cp \"$0\" \"$@\"";
+            String classes = System.getProperty("java.class.path");
+            var command = List.of("sh", "-c", java, classes, WithoutFiles.class.getName(), node.address());
+            assertThat(Program.start(folder, command).succeed()).contains("OLD, then UNKNOWN");
+        }
+    }
+
+    /** Looks at a node before and after it has used up its files. */
+    static final class WithoutFiles {
+        public static void main(String[] args) {
+            Caller caller = HoldfastClient.builder(args[0]).build().store().caller();
+            Node node = caller.view().addresses().get(0);
+            Finding before = Look.greet(caller, node);
+            List<FileInputStream> files = new ArrayList<>();
+            try {
+                while (true) {
+                    files.add(new FileInputStream("/dev/null"));
+                }
+            } catch (IOException e) {
+                System.out.println(before + ", then " + Look.greet(caller, node) + " with files: " + files.size());
+            }
+        }
+    }
+}

@@ -1,0 +1,172 @@
+package holdfast.servlet;
+
+import static java.nio.charset.StandardCharsets.UTF_8;
+import static org.assertj.core.api.Assertions.assertThat;
+
+import holdfast.Envelope;
+import holdfast.HoldfastClient;
+import holdfast.RetryPolicy;
+import holdfast.junit.DevStore;
+import holdfast.support.ProtectedServlet;
+import holdfast.support.ScriptedServer;
+import holdfast.support.ScriptedServer.Received;
+import java.nio.file.Path;
+import java.time.Duration;
+import java.util.HexFormat;
+import java.util.UUID;
+import javax.crypto.Mac;
+import javax.crypto.spec.SecretKeySpec;
+import org.junit.jupiter.api.AfterAll;
+import org.junit.jupiter.api.AfterEach;
+import org.junit.jupiter.api.BeforeAll;
+import org.junit.jupiter.api.Test;
+import org.junit.jupiter.api.io.TempDir;
+import org.junit.jupiter.params.ParameterizedTest;
+import org.junit.jupiter.params.provider.CsvSource;
+
+/** An endpoint that fails open, with a client that cannot resend. The conformance suite has the real faults. */
+class GateTest {
+    private static final String TOPOLOGY = "{\"partitions\":4,\"nodes\":[],\"leaders\":[],\"healthy\":%s}";
+    private static final String UNCONFIRMED =
+            "{\"outcome\":\"unused\",\"confirmed\":false,\"healthy\":false,\"released\":false}";
+
+    private static DevStore store;
+
+    @TempDir
+    Path folder;
+
+    private final String key = UUID.randomUUID().toString();
+    private volatile ScriptedServer.Script script = GateTest::healthy;
+    private ScriptedServer node;
+    private HoldfastClient client;
+    private ProtectedServlet service;
+
+    @BeforeAll
+    static void startStore() {
+        store = DevStore.start("--severity=medium");
+    }
+
+    @AfterAll
+    static void closeStore() {
+        store.close();
+    }
+
+    @AfterEach
+    void close() throws Exception {
+        service.close();
+        client.close();
+        node.close();
+    }
+
+    @ParameterizedTest
+    @CsvSource({"cut", "502", "overloaded"})
+    void aCompletedKeyIsReplayedAndOnlyANewOneRuns(String failure) throws Exception {
+        serve(false);
+        assertThat(post(key)).isEqualTo("executed");
+        assertThat(node.received("/v1/peek")).isEmpty();
+        script = request -> isReserve(request) ? fail(failure) : healthy(request);
+        assertThat(post(key)).isEqualTo("replayed");
+        assertThat(service.post("/", key, new byte[2]).text()).contains("key-reused");
+        assertThat(post(key + "new")).isEqualTo("unprotected");
+    }
+
+    @ParameterizedTest
+    @CsvSource({
+        "store-unavailable, true, 503",
+        "store-unavailable, false, unprotected",
+        "overloaded, false, unprotected"
+    })
+    void aNodeThatIsCutOffCountsUnlessAHealthyOneAnswers(String failure, boolean isHealthy, String expected)
+            throws Exception {
+        serve(false);
+        post(key);
+        script = request -> switch (request.target()) {
+            case "/v1/topology" -> Envelope.json(200, TOPOLOGY.formatted(isHealthy));
+            case "/v1/peek" -> Envelope.json(200, UNCONFIRMED);
+            default -> fail(failure);
+        };
+        assertThat(post(key + "new")).isEqualTo(expected);
+    }
+
+    @ParameterizedTest
+    @CsvSource({"cut", "502"})
+    void aRequestRunsIfNoNodeCanBeHeard(String failure) throws Exception {
+        serve(false);
+        post(key);
+        script = request -> fail(failure);
+        assertThat(post(key + "new")).isEqualTo("unprotected");
+    }
+
+    @ParameterizedTest
+    @CsvSource({"true", "false"})
+    void aRequestRunsIfAMockFakesAnOutage(boolean hasTopology) throws Exception {
+        Envelope old = Envelope.json(200, "{\"partitions\":1,\"nodes\":[],\"leaders\":[]}");
+        script = request -> request.target().startsWith("/v1/contract")
+                ? healthy(request)
+                : hasTopology && request.target().equals("/v1/topology") ? old : fail("store-unavailable");
+        serve(false);
+        assertThat(post(key)).isEqualTo("unprotected");
+    }
+
+    @Test
+    void anEventThatASecondReceiverHasCompletedDoesNotRunAgain() throws Exception {
+        serve(true);
+        assertThat(deliver("/busy", key)).isEqualTo("released");
+        assertThat(deliver("/second", key)).isEqualTo("executed");
+        script = request -> isReserve(request) ? null : healthy(request);
+        assertThat(deliver("/second", key)).isEqualTo("503");
+        assertThat(deliver("/second", key + "new")).isEqualTo("unprotected");
+    }
+
+    private void serve(boolean hasWebhooks) throws Exception {
+        node = new ScriptedServer(request -> script.answer(request));
+        client = HoldfastClient.builder(node.url())
+                .retry(new RetryPolicy(1, Duration.ZERO, Duration.ZERO, 0, 0))
+                .build();
+        var filter = IdempotencyFilter.builder(client).endpoint(request -> "POST /");
+        if (hasWebhooks) {
+            filter.keySource(request -> KeySource.githubWebhook(request.getRequestURI()));
+        }
+        service = new ProtectedServlet(
+                folder,
+                (request, response) ->
+                        response.setStatus(request.getRequestURI().equals("/busy") ? 429 : 201),
+                filter.build());
+    }
+
+    /** The path of a receiver is also its secret. */
+    private String deliver(String path, String event) throws Exception {
+        Mac mac = Mac.getInstance("HmacSHA256");
+        mac.init(new SecretKeySpec(path.getBytes(UTF_8), "HmacSHA256"));
+        byte[] body = event.getBytes(UTF_8);
+        String signature = "sha256=" + HexFormat.of().formatHex(mac.doFinal(body));
+        return status(service.post(path, event, body, "x-hub-signature-256", signature, "x-github-delivery", event));
+    }
+
+    private String post(String sentKey) throws Exception {
+        return status(service.post("/", sentKey, new byte[1]));
+    }
+
+    private static String status(Envelope response) {
+        return response.header("idempotency-status").orElse("" + response.status());
+    }
+
+    private static boolean isReserve(Received request) {
+        return request.target().equals("/v1/reserve");
+    }
+
+    private static Envelope healthy(Received request) throws Exception {
+        return request.target().equals("/v1/topology")
+                ? Envelope.json(200, TOPOLOGY.formatted(true))
+                : request.forward(store);
+    }
+
+    private static Envelope fail(String how) {
+        String problem = "{\"code\":\"%s\",\"detail\":\"\",\"definite\":true,\"retryable\":true}";
+        return switch (how) {
+            case "cut" -> null;
+            case "502" -> Envelope.of(502);
+            default -> Envelope.json(503, problem.formatted(how));
+        };
+    }
+}
