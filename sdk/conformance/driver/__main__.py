@@ -18,7 +18,7 @@ from pathlib import Path
 from . import incident, planted, scenario
 from .bug import Bug
 from .clients import Clients
-from .soak import cost, kills, languages, latency, sagas
+from .soak import cost, faults, kills, languages, latency, sagas
 from .soak.fleet import Setup
 from .store import single_node
 from .suite import Failure, Suite
@@ -30,6 +30,8 @@ _CONCURRENT_TARGETS = 3
 #: The server in which bugs are planted. It has to call the store over HTTP/JSON, and all rules have to apply to it.
 _PLANTED = "starlette"
 _ONE_OF_EACH_LANGUAGE = ("tower", "hono", "starlette", "nethttp", "spring")
+#: Python has a client with tasks and one with threads, and the gateway has time limits of its own.
+_ONE_OF_EACH_CLIENT = (*_ONE_OF_EACH_LANGUAGE, "gateway", "flask")
 
 
 @dataclasses.dataclass(frozen=True)
@@ -44,6 +46,7 @@ _SOAKS = {
     "kills": _Soak(kills.run, 200, [(planted.LOSES_THE_DUPLICATE_FLAG, 8, "an unmarked second effect")]),
     "sagas": _Soak(sagas.run, 500, [(bug, 40, "list of effects") for bug in planted.SAGA_BUGS]),
     "languages": _Soak(languages.run, 5, [(planted.BUGS["replay"], 1, "there are 2 effects")]),
+    "faults": _Soak(faults.run, 300, [(planted.TAKES_A_CUT_FOR_AN_OUTAGE, 30, "ran again")]),
     "latency": _Soak(latency.run, 1000, [(Bug("pauses before each call", call_delay_s=0.003), 50, "are added by")]),
     "cost": _Soak(cost.run, 4000, []),
 }
@@ -54,7 +57,7 @@ _SHORT_RUNS = {"kills": 8, "sagas": 30, "languages": 1}
 def _arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="check", description="Runs the conformance suite; see README.md.")
     commands = parser.add_subparsers(dest="command", required=True)
-    commands.add_parser("test", help="run all scenarios, planted bugs and a few kills")
+    commands.add_parser("test", help="run all scenarios, planted bugs, a few kills and a cut")
     run = commands.add_parser("run", help="run the scenarios against targets")
     run.add_argument("targets", nargs="+", choices=TARGETS)
     plant = commands.add_parser("plant", help="show how each planted bug is found")
@@ -71,6 +74,7 @@ def _arguments() -> argparse.Namespace:
     soak = commands.add_parser("soak", help="run the long tests, each after its planted bugs")
     soak.add_argument("--only", nargs="+", choices=_SOAKS, default=list(_SOAKS))
     soak.add_argument("--targets", nargs="+", choices=TARGETS, default=list(TARGETS))
+    soak.add_argument("--rows", nargs="+", choices=faults.ROWS, default=[], help="of the table of faults")
     soak.add_argument("--seed", type=int, default=int(os.environ.get("SEED") or secrets.randbelow(1_000_000)))
     soak.add_argument("--size", type=int, help="number of kills, sagas, rounds of keys, or requests")
     arguments = parser.parse_args()
@@ -133,7 +137,11 @@ async def _test(folder: Path) -> bool:
     few = {name: Setup(_targets_of(name, _ONE_OF_EACH_LANGUAGE), folder, seed=1) for name in _SHORT_RUNS}
     short = await asyncio.gather(*(_outcome(_SOAKS[name], few[name], size) for name, size in _SHORT_RUNS.items()))
     print("\n".join(f"{name}: {figures}" for name, figures in zip(_SHORT_RUNS, short, strict=True)))
-    return not (missed or any(failed) or any("FAILED" in figures for figures in short))
+    # Alone, because relays that get no processor for a time limit are a real outage.
+    cutting = Setup(_targets_of("faults", _ONE_OF_EACH_CLIENT), folder, seed=1, rows=("cut",))
+    cut = await _outcome(_SOAKS["faults"], cutting, _SOAKS["faults"].size)
+    print("\n".join(f"faults: {figure}: {value}" for figure, value in cut.items()))
+    return not (missed or any(failed) or any("FAILED" in figures for figures in (*short, cut)))
 
 
 async def _soak(folder: Path, arguments: argparse.Namespace) -> bool:
@@ -150,7 +158,8 @@ async def _soak(folder: Path, arguments: argparse.Namespace) -> bool:
             print(f"{name}, with a middleware that {bug.does}: {found if message in found else 'FAILED to find it'}")
             passed &= message in found
         print(f"{name}: to repeat it, run sdk/conformance/check soak --only {name} --seed {arguments.seed}")
-        figures = await _outcome(soak, Setup(targets, folder, arguments.seed), arguments.size or soak.size)
+        setup = Setup(targets, folder, arguments.seed, rows=tuple(arguments.rows))
+        figures = await _outcome(soak, setup, arguments.size or soak.size)
         print("\n".join(f"  {figure}: {value}" for figure, value in figures.items()))
         passed &= "FAILED" not in figures
         if out := os.environ.get("HOLDFAST_SOAK_OUT"):

@@ -65,7 +65,7 @@ class Bench:
             case "store-refuses":
                 await self._link.connect(self._refusing.port)
             case "store-overloaded" | "store-saturated":
-                self._overload.refuses_lookups = fault == "store-saturated"
+                self._overload.refuses_reads = fault == "store-saturated"
                 await self._link.connect(self._overload.port)
             case "pause":
                 await asyncio.gather(*(process.pause() for process in self.server.processes.values()))

@@ -17,16 +17,17 @@ class Observer(Protocol):
 
 
 class Ledger:
-    """Passes each report to the observer of its case."""
+    """Passes each report to the observer of its case, or to `default`."""
 
-    def __init__(self) -> None:
+    def __init__(self, default: Observer | None = None) -> None:
         self.port = free_port()
         self.observers: dict[str, Observer] = {}
+        self._default = default
         self._gates: list[asyncio.Event] = []
 
-    async def start(self) -> None:
-        """Starts to listen, until the event loop ends."""
-        await wire.serve(self._handle, self.port)
+    async def start(self) -> asyncio.Server:
+        """Starts to listen, until the listener is closed or the event loop ends."""
+        return await wire.serve(self._handle, self.port)
 
     def path_of(self, gate: asyncio.Event) -> str:
         """Returns a path whose GET is answered once the event is set."""
@@ -39,7 +40,7 @@ class Ledger:
 
     async def report(self, report: Object) -> Object:
         """Returns the answer to a report."""
-        observer = self.observers.get(report.get("case") or "")
+        observer = self.observers.get(report.get("case") or "", self._default)
         return await observer.observe(report) if observer else {"status": 500, "headers": [], "throw": True}
 
     async def _handle(self, request: wire.Request, writer: asyncio.StreamWriter) -> None:

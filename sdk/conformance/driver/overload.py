@@ -17,18 +17,18 @@ _PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 _DATA_FRAME = 0
 _BYTES = 2
 # Tags in the messages of a session.
-_ITEM, _UNUSED, _RESERVE, _LOOKUP, _FAILURE = (number << 3 | _BYTES for number in (1, 9, 10, 15, 20))
+_ITEM, _UNUSED, _RESERVE, _LOOKUP, _PEEK, _FAILURE = (number << 3 | _BYTES for number in (1, 9, 10, 15, 18, 20))
 #: Code, definite, and a pause of 1 ms.
 _OVERLOADED: _Fields = [(1 << 3 | _BYTES, b"overloaded"), (3 << 3, 1), (4 << 3, 1)]
 _PROBLEM = {"code": "overloaded", "status": 429, "detail": "", "retryable": True, "definite": True, "retry_after_ms": 1}
 
 
 class Overload:
-    """Refuses every Reserve, and with `refuses_lookups` every Lookup. Other calls reach the store."""
+    """Refuses every Reserve, and with `refuses_reads` every Peek and Lookup. Other calls reach the store."""
 
     def __init__(self, store_port: int) -> None:
         self.port = free_port()
-        self.refuses_lookups = False
+        self.refuses_reads = False
         self._store_port = store_port
         self._listener: asyncio.Server | None = None
 
@@ -53,14 +53,13 @@ class Overload:
 
     async def _answer(self, request: wire.Request, writer: asyncio.StreamWriter) -> None:
         # Calls in a session in JSON would pass unseen.
-        is_refused = request.target in ("/v1/reserve", "/v1/session") or (
-            self.refuses_lookups and "/v1/keys/" in request.target
-        )
+        is_read = request.target.startswith(("/v1/peek", "/v1/keys/"))
+        is_refused = request.target in ("/v1/reserve", "/v1/session") or (self.refuses_reads and is_read)
         response = wire.json_response(_PROBLEM, 429) if is_refused else await wire.send(self._store_port, request)
         writer.write(response.encode())
 
     def _invalidate(self, call: _Fields) -> _Fields:
-        refused = (_RESERVE, _LOOKUP) if self.refuses_lookups else (_RESERVE,)
+        refused = (_RESERVE, _LOOKUP, _PEEK) if self.refuses_reads else (_RESERVE,)
         return [(_UNUSED if tag in refused else tag, value) for tag, value in call]
 
 

@@ -154,9 +154,10 @@ def _without_owner(name: str, call: Object) -> None:
         call["key"] = secrets.token_hex(8)
 
 
-def _as_outage(reply: Object) -> None:
-    if reply.get("code") == "overloaded":
-        reply["code"] = "store-unavailable"
+def _as_unused(does: str, outcomes: tuple[str, ...]) -> Bug:
+    """The server takes these outcomes of Peek for the leader's word that the key is unused."""
+    unused = {"outcome": "unused", "confirmed": True, "healthy": True, "released": False}
+    return _reply(does, "peek", lambda reply: reply.get("outcome") in outcomes and reply.update(unused))
 
 
 def _id_with_host(request: Request) -> None:
@@ -196,6 +197,7 @@ _GRANT: Object = {
 }
 
 LOSES_THE_DUPLICATE_FLAG = _outcome("does not pass possible_duplicate on", "granted", possible_duplicate=False)
+TAKES_A_CUT_FOR_AN_OUTAGE = Bug("takes a cut connection for an outage", faults={"cut": "store-down"})
 _RANDOM_STEP_KEYS = Bug("makes a new key for each call of a step", report=lambda r: r.update(key=secrets.token_hex(8)))
 _SKIPS_AN_UNDO = _saga_writes(
     "counts an undo before it ran", lambda state: "refused" in state and state.update(undone=state.get("undone", 0) + 1)
@@ -299,8 +301,8 @@ BUGS: dict[str, Bug] = {
     "fail-open": _contract("always fails closed", fail="closed"),
     "contract-unknown": _request("takes the contract of another endpoint", target="/plain/medium"),
     "unrecorded": _skipped("gives up on an outcome after one failure", "complete"),
-    "overload": _reply("takes an overload for an outage", "reserve", _as_outage),
-    "overload-webhook": _reply("takes an overload for an outage", "reserve", _as_outage),
+    "overload": _as_unused("executes a key that is in use", ("in_use",)),
+    "overload-webhook": _as_unused("ignores what a later receiver has completed", ("replay", "mismatch", "in_use")),
     "credentials-refused": Bug("takes refused credentials for an outage", faults={"store-refuses": "store-down"}),
     "hang-up-early": _skipped("keeps the key of a caller that has gone", "release"),
     "observe-never-waits": _contract("waits for the store in the stage observe", stage="optional"),

@@ -4,7 +4,9 @@ import asyncio
 import atexit
 import contextlib
 import os
+import resource
 import secrets
+import shutil
 import signal
 import socket
 import subprocess
@@ -42,6 +44,14 @@ def required_path(variable: str) -> Path:
     if not path or not Path(path).exists():
         raise SystemExit(f"conformance: {variable} is {path!r}: set it to an existing path, see README.md")
     return Path(path).absolute()
+
+
+def required_program(name: str) -> str:
+    """Returns the path of a program. Servers are in /usr/sbin, which only root has in its `PATH`."""
+    path = shutil.which(name) or shutil.which(name, path="/usr/sbin")
+    if not path:
+        raise SystemExit(f"conformance: {name} is missing: run scripts/setup system haproxy")
+    return path
 
 
 async def eventually(holds: Callable[[], Awaitable[object]], limit_s: float) -> bool:
@@ -117,11 +127,21 @@ class Process:
         if self._child:
             self._child.terminate()
 
+    def reload(self) -> None:
+        """Sends SIGHUP to the first process."""
+        if self._child:
+            self._child.send_signal(signal.SIGHUP)
+
+    def exhaust_files(self) -> None:
+        """Lets no process of the group open another file or socket. Those that are open keep working."""
+        for pid in self.pids():
+            resource.prlimit(pid, resource.RLIMIT_NOFILE, (3, 3))
+
     async def pause(self) -> None:
         """Sends SIGSTOP to the group, and waits until each thread has stopped: the others run until one takes it."""
 
         async def has_stopped() -> bool:
-            return all(state in "TZ" for pid in self._pids() for state in _thread_states(pid))
+            return all(state in "TZ" for pid in self.pids() for state in _thread_states(pid))
 
         self._signal_group(signal.SIGSTOP)
         if not await eventually(has_stopped, START_LIMIT_S):
@@ -140,10 +160,11 @@ class Process:
 
     def processor_time_s(self) -> float:
         """Returns the time that the running processes of the group have used, in user mode and in the kernel."""
-        stats = (Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split() for pid in self._pids())
+        stats = (Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split() for pid in self.pids())
         return sum(int(fields[11]) + int(fields[12]) for fields in stats) / os.sysconf("SC_CLK_TCK")
 
-    def _pids(self) -> list[int]:
+    def pids(self) -> list[int]:
+        """Returns the ids of the processes in the group."""
         return [int(name) for name in os.listdir("/proc") if name.isdigit() and self.has_process(int(name))]
 
     def _signal_group(self, number: signal.Signals) -> None:

@@ -49,12 +49,28 @@ class Relay:
         self.trap: bytes | None = None
         #: With it, the node is slow.
         self.processor: Processor | None = None
+        #: While it is cleared, what the node sends is held back.
+        self.flowing = asyncio.Event()
+        self.flowing.set()
+        self._listener: asyncio.Server | None = None
         self._trapped: list[tuple[bytes, asyncio.StreamWriter]] = []
         self._live: set[asyncio.StreamWriter] = set()
 
     async def start(self, stack: contextlib.ExitStack) -> None:
         """Listens until the stack is closed."""
-        stack.callback((await asyncio.start_server(self._accept, HOST, self.port)).close)
+        self._listener = await asyncio.start_server(self._accept, HOST, self.port, backlog=1024)
+        stack.callback(self.refuse_connections)
+
+    def refuse_connections(self) -> None:
+        """Stops listening. The connections that are open stay so."""
+        if self._listener:
+            self._listener.close()
+
+    def cut_connections(self) -> None:
+        """Breaks the connections that are open now, unless they were silenced."""
+        for client in self._live:
+            client.transport.abort()
+        self._live.clear()
 
     def silence_connections(self) -> None:
         """Drops all further bytes of the connections that are open now."""
@@ -97,6 +113,7 @@ class Relay:
 
     async def _responses(self, reader: asyncio.StreamReader, client: asyncio.StreamWriter) -> None:
         while data := await reader.read(65_536):
+            await self.flowing.wait()
             if client in self._live:
                 client.write(data)
         if client in self._live:

@@ -1,4 +1,4 @@
-"""A server under test whose client reaches its own region and another one through relays."""
+"""A server under test that gets orders from tests, in place of the requests of scenarios."""
 
 import asyncio
 import collections
@@ -16,13 +16,11 @@ from .targets import TARGETS, Server
 from .values import Object
 
 
-class Shop:
-    """Sends orders to a server, and records their executions. With `is_one_region`, both relays are in its region."""
+class Service:
+    """Sends orders to a server, and records their executions. `members` are added to the server's configuration."""
 
-    def __init__(self, name: str, folder: Path, near: Node, far: Node, *, is_one_region: bool = False) -> None:
+    def __init__(self, name: str, folder: Path, node_ports: list[int], members: Object) -> None:
         self.name = name
-        self.near = Relay(near.port)
-        self.far = Relay(far.port)
         #: The executions of each key. One that is unprotected is `None`.
         self.executions = collections.defaultdict[str, list[Object | None]](list)
         #: The handler of such a key waits for the status of its response. Others return 201 at once.
@@ -31,19 +29,18 @@ class Shop:
         self.checkpoints: dict[str, str] = {}
         #: Each call of a saga, such as `undo a`, with the answer that it waits for.
         self.saga_calls = asyncio.Queue[tuple[str, asyncio.Future[Object]]]()
-        self._ledger = Ledger()
+        self._ledger = Ledger(self)
         # Each process finds a silent node by itself. A single worker is forked like several.
         target = dataclasses.replace(TARGETS[name], workers=1)
-        ports = [self.near.port, self.far.port] if is_one_region else [self.near.port]
-        self.server = Server(target, folder, self._ledger, ports, {"plain": {}, "observing": {"stage": "observe"}})
-        if not is_one_region:
-            self.server.configure({"elsewhere": [f"{wire.HOST}:{self.far.port}"]})
+        self.server = Server(target, folder, self._ledger, node_ports, {"plain": {}, "observing": {"stage": "observe"}})
+        self.process = self.server.processes[self.server.port]
+        if members:
+            self.server.configure(members)
 
     async def start(self, stack: contextlib.ExitStack) -> None:
         """Serves until the stack is closed."""
         stack.callback(self.server.kill)
-        stack.callback((await wire.serve(self._answer_handler, self._ledger.port)).close)
-        await asyncio.gather(self.near.start(stack), self.far.start(stack))
+        stack.callback((await self._ledger.start()).close)
         await self.server.start()
 
     async def order(
@@ -62,17 +59,33 @@ class Shop:
         request = wire.Request(method, f"/{mount}/{policy}", headers=headers, body=b"{}")
         return (await wire.send(self.server.port, request)).status
 
-    async def _answer_handler(self, request: wire.Request, writer: asyncio.StreamWriter) -> None:
-        report = request.json()
+    async def observe(self, report: Object) -> Object:
+        """Returns the answer to the report of a handler or step."""
         if "action" in report:
             answer = asyncio.Future[Object]()
             self.saga_calls.put_nowait((f"{report['action']} {report['step']}", answer))
-            writer.write(wire.json_response(await answer).encode())
-            return
+            return await answer
         key = report["case"]
         self.executions[key].append(report["execution"])
         status = await self.statuses[key] if key in self.statuses else 201
         script: Object = {"status": status, "headers": [], "body_base64": ""}
         if key in self.checkpoints:
             script["checkpoint"] = {"name": self.checkpoints[key], "data": ""}
-        writer.write(wire.json_response(script).encode())
+        return script
+
+
+class Shop(Service):
+    """Its client reaches its own region and another one through relays. With `is_one_region`, both are in its own."""
+
+    def __init__(self, name: str, folder: Path, near: Node, far: Node, *, is_one_region: bool = False) -> None:
+        self.near = Relay(near.port)
+        self.far = Relay(far.port)
+        if is_one_region:
+            super().__init__(name, folder, [self.near.port, self.far.port], {})
+        else:
+            super().__init__(name, folder, [self.near.port], {"elsewhere": [f"{wire.HOST}:{self.far.port}"]})
+
+    async def start(self, stack: contextlib.ExitStack) -> None:
+        """Serves until the stack is closed."""
+        await asyncio.gather(self.near.start(stack), self.far.start(stack))
+        await super().start(stack)

@@ -3,6 +3,8 @@
 import asyncio
 import base64
 import json
+import os
+from collections.abc import Sequence
 from pathlib import Path
 from urllib.parse import quote
 
@@ -15,6 +17,11 @@ REGION = "test"
 TENANT = "conformance"
 
 
+def _program() -> Path:
+    """Returns the program of the nodes. It can differ from the gateway's, to mix releases."""
+    return required_path("HOLDFAST_NODE_BIN" if "HOLDFAST_NODE_BIN" in os.environ else "HOLDFAST_BIN")
+
+
 class Node:
     """A `holdfast server` with its data in `folder`."""
 
@@ -23,7 +30,7 @@ class Node:
         self._health_port = free_port()
         self._data = folder / f"{name}.data"
         own = ["--data-dir", str(self._data), "--health-listen", f"{HOST}:{self._health_port}"]
-        self.process = Process([required_path("HOLDFAST_BIN"), "server", *own, *flags], folder / f"{name}.log")
+        self.process = Process([_program(), "server", *own, *flags], folder / f"{name}.log")
 
     async def start(self) -> None:
         """Starts the node, and waits until it is ready."""
@@ -40,6 +47,11 @@ class Node:
         counts = (line for line in lines if line.startswith("holdfast_calls_total"))
         return sum(int(line.split()[-1]) for line in counts if '"checkpoint"' in line and '"done"' in line)
 
+    async def leader(self, nodes: "list[Node]") -> "Node | None":
+        """Returns the node of its region that it names as the leader of the first partition."""
+        number = int((await send(self.port, Request("GET", "/v1/topology"))).json()["leaders"][0] or 0)
+        return nodes[number - 1] if number else None
+
     def kill(self) -> None:
         """Ends the node with SIGKILL."""
         self.process.kill()
@@ -48,7 +60,7 @@ class Node:
         """Restores the only node of a cluster from its own data. Lookups of free keys then get `grant-unknown`."""
         self.kill()
         flags = ["--actor", "driver", "--reason", "conformance"]
-        await output_of(required_path("HOLDFAST_BIN"), "restore", "--data-dir", self._data, *flags)
+        await output_of(_program(), "restore", "--data-dir", self._data, *flags)
         await self.start()
 
 
@@ -59,18 +71,31 @@ def single_node(folder: Path, name: str, *flags: str) -> Node:
     return Node(folder, name, port, [*cluster, *flags])
 
 
-def three_nodes(folder: Path, partitions: int = 4) -> list[Node]:
-    """Returns the nodes of a region."""
-    ports = {number: free_port() for number in (1, 2, 3)}
-    text = f'cluster_id = "conformance"\nregion = "{REGION}"\npartitions = {partitions}\ntenants = "any"\n'
-    for number, port in ports.items():
-        text += f'[[node]]\nid = {number}\napi = "{HOST}:{port}"\npeer = "{HOST}:{free_port()}"\n'
+def three_nodes(
+    folder: Path, partitions: int = 4, *, is_hidden: bool = False, peer_ports: Sequence[tuple[int, int]] = ()
+) -> list[Node]:
+    """Returns the nodes of a region. Hidden ones advertise addresses at which nothing listens.
+
+    `peer_ports` has for each node the port that the others call, and the one at which it listens for them.
+    """
+    nodes: list[Node] = []
     file = folder / "region.toml"
+    text = f'cluster_id = "conformance"\nregion = "{REGION}"\npartitions = {partitions}\ntenants = "any"\n'
+    for number, (called, listening) in enumerate(peer_ports or [(free_port(),) * 2 for _ in range(3)], 1):
+        port = free_port()
+        advertised = free_port() if is_hidden else port
+        text += f'[[node]]\nid = {number}\napi = "{HOST}:{advertised}"\npeer = "{HOST}:{called}"\n'
+        flags = ["--region-file", str(file), "--node-id", str(number)]
+        flags += ["--listen", f"{HOST}:{port}", "--peer-listen", f"{HOST}:{listening}"]
+        nodes.append(Node(folder, f"node-{number}", port, flags))
     file.write_text(text)
-    return [
-        Node(folder, f"node-{number}", port, ["--region-file", str(file), "--node-id", str(number)])
-        for number, port in ports.items()
-    ]
+    return nodes
+
+
+async def leader_first(nodes: list[Node]) -> list[Node]:
+    """Returns the nodes of a region, beginning with the leader of its first partition."""
+    leader = await nodes[0].leader(nodes)
+    return sorted(nodes, key=lambda node: node is not leader)
 
 
 class Store:
@@ -102,7 +127,7 @@ class Store:
         files = [SUITE / name for name in ("policies.toml", *more_files)]
         flags = ["--address", f"http://{HOST}:{self.nodes[0].port}", "--actor", "driver", "--reason", "conformance"]
         async with self._applying:
-            await output_of(required_path("HOLDFAST_BIN"), "ctl", "policy", "apply", "--shorten", *flags, *files)
+            await output_of(_program(), "ctl", "policy", "apply", "--shorten", *flags, *files)
 
     async def call(self, name: str, body: Object) -> Object:
         """Calls the HTTP API. Raises `RuntimeError` unless the answer is 200."""

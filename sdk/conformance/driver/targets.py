@@ -23,6 +23,8 @@ class Target:
     #: Number of processes that serve requests.
     workers: int = 1
     has_sagas: bool = True
+    #: Number of requests that a process serves at a time, if each needs a thread.
+    threads: int | None = None
 
     def command(self, config: Path) -> list[str | Path]:
         """Returns the command that starts the server with this configuration."""
@@ -44,9 +46,9 @@ TARGETS = {
         Target("gateway", "Rust", has_sagas=False),
         *(Target(name, "TypeScript") for name in ("express4", "express5", "fastify", "hono")),
         *(Target(name, "Python") for name in ("fastapi", "starlette")),
-        *(Target(name, "Python", workers=4) for name in ("flask", "django")),
+        *(Target(name, "Python", workers=4, threads=32) for name in ("flask", "django")),
         Target("nethttp", "Go", has_sagas=False),
-        Target("spring", "Java", has_sagas=False),
+        Target("spring", "Java", has_sagas=False, threads=200),
     ]
 }
 

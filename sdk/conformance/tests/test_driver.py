@@ -9,6 +9,7 @@ from typing import Any
 from driver import scenario, table, wire
 from driver.planted import BUGS
 from driver.processes import REPOSITORY
+from driver.soak.caller import CLOSED, OPEN, Answers
 from driver.soak.kills import Operation
 from driver.soak.sagas import Plan
 from driver.targets import TARGETS
@@ -99,6 +100,20 @@ class Checkers(unittest.TestCase):
         }
         for message, operation in broken.items():
             self.assertRaisesRegex(Violation, message, operation.check)
+
+    def test_answers_during_a_fault(self) -> None:
+        def violations(policy: str, retry: str, new: str = "201 unprotected", executions: int = 0) -> str:
+            answers = Answers()
+            answers.retries[policy][retry], answers.executions = 1, executions
+            answers.new |= {"early": [("503", 0.0)], "late": [(new, 0.0)]}
+            return "; ".join(answers.violations(replayed=[CLOSED], refusing=["early"]))
+
+        self.assertEqual(violations(OPEN, "503") + violations(CLOSED, "201 replayed"), "")
+        self.assertEqual(violations(OPEN, "503", executions=1), "1 ran again")
+        self.assertEqual(violations(OPEN, "502 unprotected"), "1 ran again")
+        self.assertIn("fails open got 1 x 500", violations(OPEN, "500"))
+        self.assertIn("fails closed got 1 x 503", violations(CLOSED, "503"))
+        self.assertIn("late got 1 x 503", violations(OPEN, "503", new="503"))
 
     def test_histories_of_a_saga(self) -> None:
         plan, problem = Plan(["a", "b", "c"], "c", True), {"code": "saga-refused", "step": "c"}

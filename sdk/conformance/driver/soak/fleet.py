@@ -28,6 +28,8 @@ class Setup:
     folder: Path
     seed: int
     bug: Bug = NO_BUG
+    #: The rows of the table of faults. Without any, all run.
+    rows: tuple[str, ...] = ()
 
 
 class Fleet:
