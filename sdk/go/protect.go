@@ -29,6 +29,10 @@ func (x *exchange) reserve(caller context.Context, body []byte) (*Execution, *pb
 		case code == CodeKeyReused || code == CodeNotComparable:
 			replay, refusal := x.recallRedirect(caller, d.err)
 			return nil, replay, refusal
+		case d.permission == rpc.Closed:
+			return nil, nil, x.refuse(d.err)
+		case d.permission == rpc.Open:
+		// The remaining cases are for failures that the gate has not judged, as with nodes before 0.9.0.
 		case hasCode(d.err, "overloaded") && x.failsOpen() && x.findsKeyUnused():
 			// An overloaded store may refuse a replay too, so only such a request fails open.
 		case !mayFailOpen || !x.failsOpenAfter(d.err):
@@ -61,7 +65,9 @@ func (x *exchange) decide() (d decision, mayFailOpen bool) {
 	if x.Key.isSigned() {
 		return x.reserveDelivery()
 	}
-	return x.m.client.reserve(rpc.NewRequest(), x.call), true
+	first := x.call
+	first.passesGate = x.failsOpen()
+	return x.m.client.reserve(rpc.NewRequest(), first), true
 }
 
 // findsKeyUnused reports whether the store shows that no attempt has the key, and that none has completed it.

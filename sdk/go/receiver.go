@@ -98,6 +98,10 @@ func (x *exchange) reserveDelivery() (d decision, mayFailOpen bool) {
 		// A delivery does not wait for the attempt of another receiver.
 		immediate := x.call
 		immediate.wait = 0
+		if immediate.passesGate = number == 1 && x.failsOpen(); immediate.passesGate {
+			// The event may be completed under the key of a second receiver. It has no such key if that would be invalid.
+			immediate.otherKey, _ = receiverKey(x.scope, x.sent, 2)
+		}
 		d = x.m.client.reserve(rpc.NewRequest(), immediate)
 		mayFailOpen = number == 1 && d.err != nil && !d.isRefusedAs(CodeInProgress, CodeOutcomeUnknown)
 		d, isOthers := x.checkOwner(d, mark)

@@ -154,6 +154,9 @@ type reserveCall struct {
 	lease, retention, wait time.Duration
 	// Nothing is executed if the call fails, so a grant that the call leaves behind can be released.
 	failsClosed bool
+	// If the call fails, the gate decides whether its request runs. otherKey, if it is set, must then have no record.
+	passesGate bool
+	otherKey   string
 }
 
 // decision has one of grant, replay and err.
@@ -162,6 +165,8 @@ type decision struct {
 	replay *pb.Replay
 	err    error
 	epoch  string // The value of Holdfast-Epoch.
+	// What the gate has said after err.
+	permission rpc.Permission
 }
 
 func (c *Client) reserve(ctx context.Context, call reserveCall) (d decision) {
@@ -172,6 +177,9 @@ func (c *Client) reserve(ctx context.Context, call reserveCall) (d decision) {
 	if call.lease != 0 {
 		request.LeaseMs = new(rpc.Millis(call.lease))
 	}
+	if call.passesGate {
+		ctx = rpc.FailingOpen(ctx)
+	}
 	answer, failure := c.cluster.Call(ctx, call.tenant, call.key,
 		&pb.SessionCall{Traceparent: call.traceparent, Call: &pb.SessionCall_Reserve{Reserve: request}})
 	if failure != nil && !failure.Definite && call.failsClosed {
@@ -181,10 +189,13 @@ func (c *Client) reserve(ctx context.Context, call reserveCall) (d decision) {
 	if hasCode(err, CodeNotComparable) {
 		err = notComparable()
 	}
-	if err != nil {
-		return decision{err: err}
-	}
 	response := answer.GetReserve()
+	if err != nil && call.passesGate && (isOutage(err) || hasCode(err, "overloaded")) {
+		d.permission, response = c.cluster.Gate(request, call.otherKey, failure)
+	}
+	if err != nil && response == nil {
+		return decision{err: err, permission: d.permission}
+	}
 	// An outcome such as in_doubt says nothing about an earlier send that was lost.
 	if answer.HasLostSend && call.failsClosed && response.GetGranted() == nil && response.GetReplay() == nil {
 		c.cluster.Withdraw(request)

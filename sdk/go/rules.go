@@ -36,14 +36,16 @@ func (r rules) stage() Stage { return cmp.Or(r.Stage, Stage(r.contract.Stage)) }
 
 func (r rules) failsOpen() bool { return r.contract.Fail == "open" && r.stage() != StageStrict }
 
-// failsOpenAfter is false for a store that rejects a call: failing open would execute every retry. It is also false for
-// an overloaded store, which can still show whether a key is in use, and for an answer that is not the store's: a wrong
+func (r rules) failsOpenAfter(err error) bool { return r.failsOpen() && isOutage(err) }
+
+// isOutage is false for a store that rejects a call: failing open would execute every retry. It is also false for an
+// overloaded store, which can still show whether a key is in use, and for an answer that is not the store's: a wrong
 // address would switch the protection off for ever.
-func (r rules) failsOpenAfter(err error) bool {
+func isOutage(err error) bool {
 	if e, ok := errors.AsType[*Error](err); ok && e.foreign {
 		return false
 	}
-	return r.failsOpen() && refusalOf(err).Code == "store-unavailable" && !hasCode(err, "overloaded")
+	return refusalOf(err).Code == "store-unavailable" && !hasCode(err, "overloaded")
 }
 
 func (r rules) protects(method string) bool {

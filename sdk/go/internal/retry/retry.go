@@ -39,13 +39,24 @@ func (b *Budget) Earn() {
 func (b *Budget) Spend() bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	now := time.Now()
-	b.spent, b.filled = max(b.spent-now.Sub(b.filled).Seconds()*earnedPerSecond, 0), now
-	if b.spent+1 > capacity {
+	if b.refill() < 1 {
 		return false
 	}
 	b.spent++
 	return true
+}
+
+// Holds reports whether so many resends are left.
+func (b *Budget) Holds(resends int) bool {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	return b.refill() >= float64(resends)
+}
+
+func (b *Budget) refill() (left float64) {
+	now := time.Now()
+	b.spent, b.filled = max(b.spent-now.Sub(b.filled).Seconds()*earnedPerSecond, 0), now
+	return capacity - b.spent
 }
 
 // Backoff returns the pause after so many sends. It is random: clients that failed together do not return together.

@@ -34,6 +34,8 @@ type route struct {
 	mayMove      bool        // A late send may be given up for another node.
 	busy         *node       // It gets the next send: it has answered as overloaded or in progress, or the call moves there.
 	isInProgress func() bool // Whether the last answer says that another attempt runs. It is set if wait is.
+	failing      *failingCall
+	beganSoundly bool // The first node of the call had not failed since it last worked.
 }
 
 // target is where one send goes.
@@ -42,6 +44,8 @@ type target struct {
 	session *session
 	seen    *uint64
 	wait    time.Duration
+	// The node had failed a call since it last worked.
+	wasFailing bool
 	// With patience, the send first waits for a place of this kind, and has to pass that to [session.call].
 	patience *patience
 	kind     kind
@@ -72,6 +76,11 @@ func (c *Cluster) Call(ctx context.Context, tenant, key string, call *pb.Session
 	// newer checkpoint or lease, or claim the key again.
 	r.mayMove = r.isReserve || call.GetComplete() != nil || call.GetRelease() != nil || call.GetLookup() != nil
 	r.isInProgress = func() bool { return a.GetReserve().GetInProgress() != nil }
+	if ctx.Value(failsOpenKey{}) != nil {
+		r.failing = &failingCall{cluster: c}
+		c.openCalls.Add(1)
+		defer c.openCalls.Add(-1)
+	}
 	failure := c.resend(ctx, r, func(ctx context.Context, to target) (failure *Failure) {
 		if reserve != nil {
 			reserve.Seen, reserve.WaitMs = to.seen, new(Millis(to.wait))
@@ -89,6 +98,9 @@ func (c *Cluster) Call(ctx context.Context, tenant, key string, call *pb.Session
 		}
 		return failure
 	})
+	if failure != nil && r.failing != nil {
+		failure.failingSince = r.failing.since
+	}
 	c.local.recordGrant(reserved, a.GetReserve().GetGranted())
 	if completed := a.GetComplete(); completed != nil && len(c.config.OtherRegions) > 0 {
 		c.recent.keep(call.GetComplete(), completed)
@@ -116,8 +128,9 @@ func (c *Cluster) Invoke(ctx context.Context, method string, request, response p
 
 func (t target) invoke(ctx context.Context, method string, request, response proto.Message) *Failure {
 	if err := t.session.conn.Invoke(t.session.authorized(ctx), "/holdfast.v1."+method, request, response); err != nil {
-		return failureOfStatus(err)
+		return t.session.failureOf(err)
 	}
+	t.session.heard()
 	return nil
 }
 
@@ -130,15 +143,18 @@ func (c *Cluster) resend(caller context.Context, r route, send func(context.Cont
 	var tried []*node
 	var denied *Failure
 	var overload *Failure
-	waitUntil, definite, hasNewToken := time.Now().Add(r.wait), true, false
+	waitUntil, definite, hasNewCredentials := time.Now().Add(r.wait), true, false
 	mayWait := false
 	deadline, _ := ctx.Deadline()
 	var leastLeft time.Duration
 	if r.isReserve {
-		leastLeft = min(c.config.SendTimeout, c.config.Timeout, time.Until(deadline)) / 2
+		leastLeft = min(c.sendLimit(), time.Until(deadline)) / 2
 	}
-	for {
+	for isFirst := true; ; isFirst = false {
 		to := c.pick(r, tried)
+		if isFirst {
+			r.beganSoundly = !to.wasFailing
+		}
 		if mayWait {
 			to.wait = max(time.Until(waitUntil), 0)
 		}
@@ -146,7 +162,7 @@ func (c *Cluster) resend(caller context.Context, r route, send func(context.Cont
 			to.kind, to.patience = kindOf(r.call, to.wait), &patience{c.config.SendTimeout + to.wait, deadline, leastLeft, r.isNewRequest}
 		}
 		sent := time.Now()
-		failure := c.sendWatched(ctx, r, tried, to, send)
+		failure := r.failing.watch(to, len(tried), deadline, func() *Failure { return c.sendWatched(ctx, r, tried, to, send) })
 		if failure == nil {
 			c.noteAnswer(r, to.node)
 			if mayWait || time.Until(waitUntil) <= 0 || !r.isInProgress() {
@@ -158,8 +174,9 @@ func (c *Cluster) resend(caller context.Context, r route, send func(context.Cont
 		}
 		mayWait = false
 		// Answers during a long wait for a place would make a node that has stopped since then look busy.
-		sent = sent.Add(max(time.Since(sent)-c.config.SendTimeout-to.wait, 0))
-		failure = c.attributeToLoad(failure, to.node, sent)
+		placed := sent.Add(max(time.Since(sent)-c.config.SendTimeout-to.wait, 0))
+		failure = c.attributeToLoad(failure, to.node, placed)
+		r.failing.record(failure, sent)
 		refused := failure.isRefusal()
 		definite = definite && failure.Definite
 		failure = failure.withDefinite(definite)
@@ -171,10 +188,13 @@ func (c *Cluster) resend(caller context.Context, r route, send func(context.Cont
 		if caller.Err() != nil {
 			return failure
 		}
-		if failure.Code == "unauthenticated" && !hasNewToken {
-			if token, err := c.reloadToken(); err != nil {
+		if failure.Code == "unauthenticated" && !hasNewCredentials {
+			token, err := c.reloadToken()
+			if err != nil {
 				failure.Message += " (the previous token was sent: " + err.Error() + ")"
-			} else if hasNewToken = token != to.session.token; hasNewToken {
+			}
+			// A proxy may add the token, and have a newer one for the next session.
+			if hasNewCredentials = failure.endedSession || err == nil && token != to.session.token; hasNewCredentials {
 				continue
 			}
 		}
@@ -193,10 +213,8 @@ func (c *Cluster) resend(caller context.Context, r route, send func(context.Cont
 				budget, needed = &c.overloadBudget, leastLeft
 			}
 		}
-		pause, leavesSilence, leavesRefusal := c.noteFailure(r, tried, failure, sent)
-		// All calls in flight on a silent node fail together, and may be more than the budget holds. Moving them
-		// multiplies no load, and refusing them would fail open while other nodes serve.
-		isFree := leavesSilence && overload == nil || leavesRefusal
+		pause, addsNoLoad, leavesRefusal := c.noteFailure(r, tried, failure, placed)
+		isFree := addsNoLoad && overload == nil || leavesRefusal
 		// A call that got no place has waited for as long as it may.
 		if !failure.Retryable || failure.gotNoPlace || len(tried) >= c.config.Attempts || !retry.Fits(ctx, pause+needed) ||
 			!isFree && !budget.Spend() || !retry.Sleep(ctx, pause) {
@@ -204,7 +222,7 @@ func (c *Cluster) resend(caller context.Context, r route, send func(context.Cont
 			if denied != nil && failure.unresponsive {
 				return denied.withDefinite(definite)
 			}
-			// A resend that fails must not turn an overload into an outage either.
+			// The overload is the cause, whatever has become of the resend.
 			if overload != nil && failure.Retryable && !failure.Refused {
 				return overload.withDefinite(definite)
 			}
@@ -228,10 +246,19 @@ func (c *Cluster) pick(r route, tried []*node) target {
 func (c *Cluster) targetAt(n *node) target {
 	if n.session == nil || n.session.ctx.Err() != nil || n.session.token != c.token {
 		n.retire()
-		n.session = newSession(c.ctx, n.address, c.token, c.currentTLS)
+		n.session = c.newSessionAt(n)
 	}
 	n.session.users.Add(1)
-	return target{node: n, session: n.session}
+	return target{node: n, session: n.session, wasFailing: n.isFailing}
+}
+
+// newSessionAt needs c.mu.
+func (c *Cluster) newSessionAt(n *node) *session {
+	return newSession(c.ctx, n.address, c.token, c.currentTLS, func() {
+		c.mu.Lock()
+		defer c.mu.Unlock()
+		n.heardAt = time.Now()
+	})
 }
 
 func (c *Cluster) sendOnce(caller context.Context, to target, limit time.Duration, send func(context.Context, target) *Failure) *Failure {
@@ -260,7 +287,23 @@ func (c *Cluster) sendOnce(caller context.Context, to target, limit time.Duratio
 		silent.connectionSilent = true
 		return &silent
 	}
+	// A session keeps the credentials with which it was opened, so all its further calls would be refused too.
+	if failure != nil && failure.Code == "unauthenticated" && to.patience != nil {
+		c.mu.Lock()
+		defer c.mu.Unlock()
+		to.retire()
+		ended := *failure
+		ended.endedSession = true
+		return &ended
+	}
 	return failure
+}
+
+// retire needs c.mu. It gives the session of a send no further one.
+func (t target) retire() {
+	if t.node.session == t.session {
+		t.node.retire()
+	}
 }
 
 // retireIfSilent reports whether a session still has this count of messages, and then gives it no further send. Through
@@ -269,8 +312,8 @@ func (c *Cluster) retireIfSilent(to target, received uint64) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	isSilent := to.session.received.Load() == received
-	if isSilent && to.node.session == to.session {
-		to.node.retire()
+	if isSilent {
+		to.retire()
 	}
 	return isSilent
 }
@@ -284,9 +327,8 @@ func (c *Cluster) noteAnswer(r route, n *node) {
 	}
 }
 
-// attributeToLoad turns the failure of a send into an overload if it has spent its time behind other calls. As an outage
-// it would fail open, and execute a key again that the store could replay. A node that has stopped answering is an
-// outage, however long its queue is.
+// attributeToLoad turns the failure of a send into an overload if it has spent its time behind other calls. Otherwise
+// its node would become a suspect, and its load would move to nodes that forward it there.
 func (c *Cluster) attributeToLoad(failure *Failure, n *node, sent time.Time) *Failure {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -301,16 +343,18 @@ func (c *Cluster) attributeToLoad(failure *Failure, n *node, sent time.Time) *Fa
 	}
 	mayBeOutage := failure.Retryable && !failure.isRefusal() && failure.movesTo == nil
 	isBusy := failure.isBehind || !n.refusedAt.Before(sent) && !n.wasSilent(sent, now)
-	if mayBeOutage && isBusy && now.Sub(sent) >= min(c.config.SendTimeout, c.config.Timeout)/3 {
+	if mayBeOutage && isBusy && now.Sub(sent) >= c.sendLimit()/3 {
 		return failure.asOverload()
 	}
 	return failure
 }
 
 // noteFailure updates the view, and returns the pause before a resend: none if another node can take the call.
-// leavesSilence means that the resend goes from a silent node or connection to a trusted node, and leavesRefusal
-// that it goes from a node that refuses connections to any other.
-func (c *Cluster) noteFailure(r route, tried []*node, failure *Failure, sent time.Time) (pause time.Duration, leavesSilence, leavesRefusal bool) {
+//
+// All calls on a connection that is refused, cut or silent end together, and may be more than the budget holds. addsNoLoad
+// means that the resend of such a call goes to another node, or that its node had been working when it began.
+// leavesRefusal means that it goes from a node that refuses connections to any other.
+func (c *Cluster) noteFailure(r route, tried []*node, failure *Failure, sent time.Time) (pause time.Duration, addsNoLoad, leavesRefusal bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	failed := tried[len(tried)-1]
@@ -327,13 +371,17 @@ func (c *Cluster) noteFailure(r route, tried []*node, failure *Failure, sent tim
 	if failure.Retryable && !failure.isOverload() {
 		failed.isFailing = true
 	}
+	isRefused := failure.Code == "unreachable" && time.Since(sent) < c.sendLimit()/3
+	isBroken := isRefused || failure.Code == "connection-lost" || failure.endedSession
+	isSilent := failure.unresponsive && (wasNodeSilent || isReconnected)
 	if failure.unresponsive || namesLeader && !failure.isOverload() {
 		c.markStale()
-		// It has cost no node any work. The last node of a region is suspect, because it fails new keys, but it still replays.
-		isRefused := failure.Code == "unreachable" && time.Since(sent) < min(c.config.SendTimeout, c.config.Timeout)/3
+		// A refusal has cost no work. The last node of a region is suspect, because it fails new keys, but it still replays.
 		if next := c.view.pick(r, tried); (isRefused || !next.isSuspect()) && !slices.Contains(tried, next) {
-			return 0, failure.unresponsive && (wasNodeSilent || isReconnected), isRefused
+			return 0, isBroken || isSilent, isRefused
 		}
 	}
-	return failure.RetryAfter + retry.Backoff(len(tried)), false, false
+	// If no node can be heard, a request that fails open would only run later.
+	isWorthWaiting := r.failing == nil || c.view.lastHeard(sent) != nil
+	return failure.RetryAfter + retry.Backoff(len(tried)), r.beganSoundly && (isBroken || isSilent && isWorthWaiting), false
 }

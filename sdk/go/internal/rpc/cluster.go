@@ -48,6 +48,8 @@ type Cluster struct {
 	stale  chan struct{}
 	roots  atomic.Pointer[x509.CertPool] // Those of CAFile when it was last valid.
 
+	openCalls atomic.Int64 // The Reserves in flight whose requests fail open.
+
 	withdrawals withdrawals
 	recent      recentCompletions
 	local       localEndpoints
@@ -118,19 +120,35 @@ func (c *Cluster) IsInOutage() bool {
 // Timeout returns the limit of a call with all its resends.
 func (c *Cluster) Timeout() time.Duration { return c.config.Timeout }
 
+// sendLimit returns the time limit of a send.
+func (c *Cluster) sendLimit() time.Duration { return min(c.config.SendTimeout, c.config.Timeout) }
+
 // Refresh reads the topology.
 func (c *Cluster) Refresh(ctx context.Context) *Failure {
 	return c.resend(ctx, route{}, func(ctx context.Context, to target) *Failure {
-		var topology pb.TopologyResponse
-		failure := to.invoke(ctx, "Reservations/Topology", &pb.TopologyRequest{}, &topology)
+		topology, failure := c.readTopology(ctx, to)
 		if failure == nil {
 			c.mu.Lock()
 			defer c.mu.Unlock()
-			c.view.applyTopology(&topology, to.node.far, c.config.TLS != nil)
+			c.view.applyTopology(topology, to.node.far, c.config.TLS != nil)
 			c.startProbes()
 		}
 		return failure
 	})
+}
+
+// readTopology also records whether the node knows Peek.
+func (c *Cluster) readTopology(ctx context.Context, to target) (*pb.TopologyResponse, *Failure) {
+	topology := &pb.TopologyResponse{}
+	if failure := to.invoke(ctx, "Reservations/Topology", &pb.TopologyRequest{}, topology); failure != nil {
+		return nil, failure
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.view.peek = hasPeek; topology.Healthy == nil {
+		c.view.peek = lacksPeek
+	}
+	return topology, nil
 }
 
 func (c *Cluster) refreshPeriodically() {
@@ -165,7 +183,8 @@ func (c *Cluster) startProbes() {
 
 func (c *Cluster) probe(to target) {
 	failure := c.sendOnce(c.ctx, to, probeTimeout, func(ctx context.Context, to target) *Failure {
-		return to.invoke(ctx, "Reservations/Topology", &pb.TopologyRequest{}, &pb.TopologyResponse{})
+		_, failure := c.readTopology(ctx, to)
+		return failure
 	})
 	// A proxy at a configured address may refuse this method, and pass calls.
 	if failure == nil || to.node.configured && !failure.Retryable {

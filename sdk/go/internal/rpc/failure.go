@@ -30,6 +30,11 @@ type Failure struct {
 	isBehind bool
 	// This client refused the call as overloaded, after its wait for a place.
 	gotNoPlace bool
+	// The session of the send had been open, and takes no further call.
+	endedSession    bool
+	isFromNode      bool      // A node has reported it, and not this client or a proxy.
+	causedByProcess bool      // This process lacked a file or a port for the connection.
+	failingSince    time.Time // When a call that fails open began to fail.
 }
 
 func (f *Failure) Error() string { return f.Code + ": " + f.Message }
@@ -78,7 +83,7 @@ func failureOfContext(ctx context.Context) *Failure {
 
 func failureOfAnswer(f *pb.Failure) *Failure {
 	return &Failure{
-		Code: f.Code, Message: f.Message, Definite: f.Definite, leader: f.Leader,
+		Code: f.Code, Message: f.Message, Definite: f.Definite, leader: f.Leader, isFromNode: true,
 		Retryable: f.RetryAfterMs > 0, RetryAfter: time.Duration(f.RetryAfterMs) * time.Millisecond,
 	}
 }
@@ -96,7 +101,7 @@ func failureOfStatus(err error) *Failure {
 			failure.Retryable, failure.RetryAfter = true, detail.RetryDelay.AsDuration()
 		}
 	}
-	if failure.Code != "" {
+	if failure.isFromNode = failure.Code != ""; failure.isFromNode {
 		return failure
 	}
 	switch s.Code() {

@@ -61,7 +61,7 @@ type patience struct {
 }
 
 // judge returns the failure of a call that has waited since began, or when to judge it again. Only silence is an outage:
-// as one, a queue would fail open, and execute a key again that the store could replay.
+// as one, a queue would move its calls to nodes that forward them to the same leader.
 func (p patience) judge(began time.Time, node nodeLoad, now time.Time) (again time.Duration, failure *Failure) {
 	waited, answered, longest := now.Sub(began), max(node.answeredAt.Sub(began), 0), p.deadline.Sub(began)
 	silent := min(answered+p.limit, longest)
@@ -165,7 +165,8 @@ func (p *places) record(response *pb.SessionResponse, now time.Time) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	for _, answer := range response.Answers {
-		if failure := answer.GetFailure(); failure == nil || failure.Code == "overloaded" {
+		// A node that cannot commit still answers a Peek, and must not look busy for that.
+		if failure := answer.GetFailure(); failure == nil && answer.GetPeek() == nil || failure.GetCode() == "overloaded" {
 			p.node.answeredID, p.node.answeredAt = answer.Id, now
 			if failure != nil {
 				p.node.refusedAt = now

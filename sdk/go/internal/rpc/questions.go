@@ -70,13 +70,14 @@ func (c *Cluster) checkLateSend(send watchedSend) *node {
 }
 
 func (c *Cluster) ask(to target) {
-	var topology pb.TopologyResponse
-	failure := c.sendOnce(c.ctx, to, probeTimeout, func(ctx context.Context, to target) *Failure {
+	var topology *pb.TopologyResponse
+	failure := c.sendOnce(c.ctx, to, probeTimeout, func(ctx context.Context, to target) (failure *Failure) {
 		// A NAT that restarts forgets the connections to all nodes. The late send that causes this question reaches its
 		// own limit first, so its resend would take a forgotten connection to this node, and wait for a second limit.
 		received := to.session.received.Load()
 		defer time.AfterFunc(probeTimeout/2, func() { c.retireIfSilent(to, received) }).Stop()
-		return to.invoke(ctx, "Reservations/Topology", &pb.TopologyRequest{}, &topology)
+		topology, failure = c.readTopology(ctx, to)
+		return failure
 	})
 	c.mu.Lock()
 	defer c.mu.Unlock()

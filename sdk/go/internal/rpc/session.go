@@ -4,6 +4,7 @@ import (
 	"context"
 	"crypto/tls"
 	"fmt"
+	"net"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -40,6 +41,7 @@ type session struct {
 	users    atomic.Int64 // The calls, and the node until it replaces the session.
 	lastID   atomic.Uint64
 	received atomic.Uint64 // Counts the messages of the node.
+	heard    func()        // Called when anything comes from a node.
 	outbox   chan *pending
 
 	ready  chan struct{} // Closed when the next two fields are set.
@@ -56,8 +58,8 @@ type pending struct {
 	answer  chan *pb.SessionAnswer
 }
 
-func newSession(ctx context.Context, address, token string, config func() *tls.Config) *session {
-	s := &session{token: token, outbox: make(chan *pending), ready: make(chan struct{})}
+func newSession(ctx context.Context, address, token string, config func() *tls.Config, heard func()) *session {
+	s := &session{token: token, heard: heard, outbox: make(chan *pending), ready: make(chan struct{})}
 	s.ctx, s.end = context.WithCancelCause(ctx)
 	s.users.Store(1)
 	go func() {
@@ -90,8 +92,15 @@ func (s *session) open(address string, config *tls.Config) (grpc.ClientStream, *
 	if config != nil {
 		security, watcher.TransportCredentials = watcher, credentials.NewTLS(config)
 	}
+	// gRPC keeps only the text of this error.
+	var lacksMeans atomic.Bool
+	dial := func(ctx context.Context, address string) (net.Conn, error) {
+		conn, err := new(net.Dialer).DialContext(ctx, "tcp", address)
+		lacksMeans.CompareAndSwap(false, causedByProcess(err))
+		return conn, err
+	}
 	var err error
-	s.conn, err = grpc.NewClient("passthrough:///"+address,
+	s.conn, err = grpc.NewClient("passthrough:///"+address, grpc.WithContextDialer(dial),
 		grpc.WithTransportCredentials(security), grpc.WithNoProxy(),
 		grpc.WithStaticStreamWindowSize(windowBytes), grpc.WithStaticConnWindowSize(2*windowBytes),
 		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: pingPeriod, Timeout: pingTimeout}),
@@ -110,15 +119,26 @@ func (s *session) open(address string, config *tls.Config) (grpc.ClientStream, *
 		return nil, connectionFailure("unauthenticated", "the node at "+address+" requires a valid client certificate")
 	}
 	if err != nil {
-		failure := failureOfStatus(err)
+		failure := s.failureOf(err)
 		if failure.unresponsive {
-			return nil, unreachable(failure.Message)
+			failure = unreachable(failure.Message)
+			failure.causedByProcess = lacksMeans.Load()
 		}
 		failure.unresponsive = failure.Retryable
 		return nil, failure
 	}
+	s.heard()
 	s.places.open(int(min(max(hello.MaxInFlight, 1), maxCalls)))
 	return stream, nil
+}
+
+// failureOf converts an error of gRPC, and records it if it has come from a node.
+func (s *session) failureOf(err error) *Failure {
+	failure := failureOfStatus(err)
+	if failure.isFromNode {
+		s.heard()
+	}
+	return failure
 }
 
 // authorized replaces the metadata of ctx: that of the application is not meant for the store.
@@ -233,10 +253,11 @@ func (s *session) read(stream grpc.ClientStream) *Failure {
 	for {
 		var response pb.SessionResponse
 		if err := stream.RecvMsg(&response); err != nil {
-			failure := failureOfStatus(err)
-			failure.Retryable, failure.unresponsive = true, true
+			failure := s.failureOf(err)
+			failure.Retryable, failure.unresponsive, failure.endedSession = true, true, true
 			return failure
 		}
+		s.heard()
 		s.received.Add(1)
 		s.places.record(&response, time.Now())
 		for _, answer := range response.Answers {

@@ -47,6 +47,9 @@ type node struct {
 	askedAt      time.Time // When its open question was asked; zero without one.
 	answered     time.Time // When the last question that it answered was asked.
 	nextQuestion time.Time
+
+	heardAt               time.Time // When anything last came from a node at this address, on any connection.
+	runningLook, lastLook *look
 }
 
 func (n *node) isSuspect() bool { return n.standing == suspect }
@@ -76,6 +79,7 @@ type view struct {
 	nodes      []*node
 	partitions []partition
 	epochs     map[homePartition]uint64
+	peek       peekSupport
 }
 
 type partition struct{ leader, position uint64 }
@@ -91,6 +95,22 @@ func (v *view) partitionOf(slot *uint64) *partition {
 		return &partition{}
 	}
 	return &v.partitions[*slot%uint64(len(v.partitions))]
+}
+
+// callable returns the nodes that may get calls.
+func (v *view) callable() []*node {
+	return slices.DeleteFunc(slices.Clone(v.nodes), func(n *node) bool { return n.standing == newNode })
+}
+
+// lastHeard returns the node that was heard last, or nil if none was since then. Those of the client's region come first.
+func (v *view) lastHeard(since time.Time) (last *node) {
+	for _, n := range v.callable() {
+		isBetter := last == nil || last.far && !n.far || last.far == n.far && n.heardAt.After(last.heardAt)
+		if isBetter && !n.heardAt.Before(since) {
+			last = n
+		}
+	}
+	return last
 }
 
 // pick returns the node for the next send. Any node can take any call: a wrong choice costs one hop.
