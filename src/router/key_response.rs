@@ -154,6 +154,7 @@ pub(super) fn epoch_mut(answer: &mut Answer) -> Option<&mut v1::Epoch> {
         Answer::Extend(response) => &mut response.epoch,
         Answer::Checkpoint(response) => &mut response.epoch,
         Answer::Lookup(response) => &mut response.epoch,
+        Answer::Peek(response) => &mut response.epoch,
         Answer::Claim(response) => &mut response.epoch,
         Answer::Resolve(response) => &mut response.epoch,
         Answer::Failure(_) => return None,

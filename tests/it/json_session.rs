@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 
 use anyhow::{Context as _, ensure};
+use futures_util::future::select_all;
 use holdfast::base::limits;
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -21,7 +22,7 @@ impl JsonSession {
     pub(crate) async fn open(address: SocketAddr, token: Option<&str>) -> anyhow::Result<Self> {
         let mut session = Self(BufReader::new(TcpStream::connect(address).await?));
         let authorization = token.map(|token| format!("authorization: Bearer {token}\r\n")).unwrap_or_default();
-        let upgrade = format!("connection: upgrade\r\nupgrade: holdfast-session\r\n{authorization}");
+        let upgrade = format!("connection: upgrade\r\nupgrade: other/2, holdfast-session\r\n{authorization}");
         session.write(&format!("GET /v1/session HTTP/1.1\r\nhost: {address}\r\n{upgrade}\r\n")).await?;
         let status = session.line().await?;
         ensure!(status.starts_with("HTTP/1.1 101"), "{status}");
@@ -85,6 +86,8 @@ async fn every_method_is_answered_like_its_single_request() -> anyhow::Result<()
         ("checkpoint", with("checkpoint", json!({ "name": "paid", "data_base64": "" })), 200),
         ("complete", with("envelope", envelope), 200),
         ("reserve", reserve("k", "a2"), 200),
+        ("peek", reserve("k", "a2"), 200),
+        ("peek", reserve("absent", "a2"), 200),
         ("extend", with("lease_ms", 60_000.into()), 200),
         ("release", with("later_member", 1.into()), 200),
         ("claim", json!({ "tenant": "acme", "key": "k", "worker": "w", "nonce": "a3" }), 200),
@@ -111,6 +114,10 @@ async fn every_method_is_answered_like_its_single_request() -> anyhow::Result<()
 
     let through_a_proxy = http::get(address, "/v1/session").await?;
     assert_eq!((through_a_proxy.status, through_a_proxy.code().as_str()), (400, "input-invalid"));
+    for (path, allowed) in [("/v1/session", "GET"), ("/v1/topology", "GET,HEAD")] {
+        let refused = http::post(address, path, &json!({})).await?;
+        assert_eq!((refused.status, refused.header("allow")), (405, Some(allowed)), "{path}");
+    }
     node.stop().await
 }
 
@@ -188,5 +195,30 @@ async fn a_full_port_closes_its_oldest_idle_connection_and_no_session() -> anyho
     }
     ensure!(JsonSession::open(address, None).await.is_err(), "sessions count as connections");
     drop(sessions);
+    node.stop().await
+}
+
+#[tokio::test]
+async fn unfinished_lines_count_towards_the_memory_of_unfinished_bodies() -> anyhow::Result<()> {
+    let place = TestFolder::new()?;
+    let node = place.start().run().await?;
+    // The limit has room for 128 of them.
+    let unfinished = " ".repeat(limits::MAX_HTTP_BODY_BYTES);
+    let mut stalled = Vec::new();
+    for _ in 0..130 {
+        let mut session = JsonSession::open(node.address(), None).await?;
+        session.write(&unfinished).await?;
+        stalled.push(session);
+    }
+    let (reason, ..) = select_all(stalled.iter_mut().map(|session| Box::pin(session.next()))).await;
+    assert_eq!(reason?.unwrap_or_default().pointer("/body/code"), Some(&json!("overloaded")));
+
+    drop(stalled);
+    let is_served = async || {
+        let mut session = JsonSession::open(node.address(), None).await?;
+        session.write(unfinished.get(1_000..).context("the line is short")?).await?;
+        Ok(session.call("lookup", &lookup("k")).await?.get("id").map(drop))
+    };
+    harness::until("the memory is free again", STOP_DEADLINE, is_served).await?;
     node.stop().await
 }

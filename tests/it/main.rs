@@ -73,6 +73,7 @@ mod markers;
 mod metrics;
 mod network_cuts;
 mod overload;
+mod peek;
 mod personal_data;
 mod policies;
 mod power;

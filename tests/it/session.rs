@@ -327,3 +327,31 @@ async fn a_shutdown_answers_what_is_in_flight_and_ends_the_session() -> anyhow::
     ensure!(status.success(), "{status}");
     node.check_no_panic()
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_response_for_many_waiting_calls_is_encoded_only_while_there_is_room() -> anyhow::Result<()> {
+    const WAITING: u64 = 1_000;
+    let place = TestFolder::new()?;
+    let node = place.start().run().await?;
+    let (mut first, mut retries) = (RawSession::open(node.address()).await?, RawSession::open(node.address()).await?);
+    first.send([reserve(0, "k", 0)]).await?;
+    let token = granted(first.answer().await?.1)?.token;
+    retries.send((1..=WAITING).map(|id| reserve(id, "k", 30_000)).chain([lookup(0, "k")])).await?;
+    ensure!(retries.answer().await?.0 == 0, "calls start in their order, so the others are waiting by now");
+    let before_kib = harness::memory_kib(node.pid(), "VmHWM")?;
+    let (tenant, key, envelope) = ("acme".to_owned(), "k".to_owned(), Some(payload::envelope(1, 250_000)));
+    first
+        .send([call(1, Call::Complete(api::CompleteRequest { tenant, key, token, envelope, retention_ms: None }))])
+        .await?;
+
+    let mut answered = std::collections::BTreeSet::new();
+    for _ in 0..WAITING {
+        let (id, answer) = retries.answer().await?;
+        ensure!(answer.encoded_len() > 250_000 && answered.insert(id), "call {id}");
+    }
+    // A busy node also keeps 64 MiB of paced replays, for all sessions together.
+    let grown_mib = (harness::memory_kib(node.pid(), "VmHWM")? - before_kib) / 1024;
+    ensure!(grown_mib < 160, "the node has grown by {grown_mib} MiB, and the answers have 238");
+    drop((first, retries));
+    node.stop().await
+}

@@ -29,10 +29,10 @@
 //! # }
 //! ```
 //!
-//! Reading order: `types` (requests and outcomes), `call` (one call with its resends), `grant`, `recovery`,
+//! Reading order: `types` (requests and outcomes), `call` (one call with its resends), `gate`, `grant`, `recovery`,
 //! `tenant_move`, the queries (`key_queries`, `contract`, `conflicts`), `traffic`; below them `lease_keepalive`,
-//! `recent_completions`, `withdrawals`, `cluster_view` (the cached topology), `probes`, `questions`, `node`, `session`,
-//! `access_token`; and the pure `retry`, `routing` and `silence`.
+//! `recent_completions`, `withdrawals`, `cluster_view` (the cached topology), `probes`, `questions`, `look`, `node`,
+//! `session`, `access_token`; and the pure `retry`, `routing` and `silence`.
 
 mod access_token;
 mod builder;
@@ -42,13 +42,16 @@ mod cluster_view;
 mod conflicts;
 mod contract;
 mod error;
+mod gate;
 mod grant;
 mod key_queries;
 #[cfg(any(feature = "saga", feature = "tower"))]
 pub(crate) mod lease_keepalive;
 mod load;
 mod local_endpoints;
+mod look;
 mod node;
+mod own_errors;
 mod probes;
 mod questions;
 mod recent_completions;
@@ -64,6 +67,7 @@ mod traffic;
 mod types;
 mod withdrawals;
 
+use std::sync::atomic::AtomicU32;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
@@ -93,6 +97,8 @@ pub use self::builder::Builder;
 pub use self::conflicts::{Compensated, Compensation, Conflict, ConflictCursor, ConflictPage};
 pub use self::contract::Contract;
 pub use self::error::{Certainty, Error, codes};
+#[cfg(feature = "tower")]
+pub(crate) use self::gate::FailsOpen;
 pub use self::grant::{Grant, GrantExpired};
 pub use self::key_queries::{KeyEvents, KeyPage, KeySummary, ListKeys};
 #[expect(deprecated, reason = "programs written for version 0.1 use them")]
@@ -156,6 +162,11 @@ struct Settings {
 }
 
 impl Settings {
+    /// The time limit of a send.
+    fn send_limit(&self) -> Duration {
+        self.attempt_timeout.min(self.deadline)
+    }
+
     /// The scheme of all nodes.
     fn scheme(&self) -> &'static str {
         #[cfg(feature = "tls")]
@@ -181,6 +192,8 @@ struct Inner {
     /// `None` if the client knows no other region.
     recent: Option<RecentCompletions>,
     withdrawals: Withdrawals,
+    /// Calls in flight whose requests fail open.
+    open_calls: AtomicU32,
     /// The tasks that refresh the view and the access token, probe nodes, withdraw reserves, and repeat completions.
     refresh_tasks: Mutex<JoinSet<()>>,
     /// Calls that continue without their caller.
@@ -199,6 +212,7 @@ impl Client {
             settings,
             recent: known.nodes().iter().any(|node| node.far).then(RecentCompletions::default),
             withdrawals: Withdrawals::default(),
+            open_calls: AtomicU32::new(0),
             view: Mutex::new(known),
             stale: Arc::new(Notify::new()),
             runtime: tokio::runtime::Handle::current(),
@@ -258,7 +272,7 @@ impl Client {
 
     /// Reserves a key in this client's own cluster.
     async fn reserve_here(&self, reserve: Reserve, nonce_prefix: &[u8]) -> Result<ReserveResponse, Error> {
-        let Reserve { mut request, wait, fails_closed, is_new_request } = reserve;
+        let Reserve { mut request, wait, fails_closed, is_new_request, fails_open } = reserve;
         request.nonce = [nonce_prefix, &self.nonce()].concat().into();
         if request.client_version.is_empty() {
             request.client_version.clone_from(&self.0.settings.client_version);
@@ -266,14 +280,20 @@ impl Client {
         let (tenant, key) = (request.tenant.clone(), request.key.clone());
         let partition = self.partition(&tenant, &key);
         let call = Call::Reserve(request);
-        let result = self.call_borrowed(&call, CallOptions { partition, wait, is_new_request }).await;
+        let sending = CallOptions { partition, wait, is_new_request, fails_open: fails_open.is_some() };
+        let result = self.call_borrowed(&call, sending).await;
         if let Call::Reserve(request) = &call
             && fails_closed
             && withdrawals::may_leave_grant(&result)
         {
             self.0.withdrawals.add(LostReserve::new(request));
         }
-        let CallResponse { response: answer, sent, earlier } = result?;
+        let CallResponse { response: answer, sent, earlier } = match (result, &call, fails_open) {
+            (Err(error), Call::Reserve(request), Some(fails_open)) => {
+                return Box::pin(self.pass_gate(request, fails_open, error)).await;
+            }
+            (result, ..) => result?,
+        };
         use v1::reserve_response::Outcome as Wire;
         let unknown = || SendError::unknown_outcome().into_error(Certainty::Definite);
         let Answer::Reserve(v1::ReserveResponse { outcome: Some(outcome), epoch }) = answer else {
@@ -290,12 +310,7 @@ impl Client {
                 };
                 Outcome::Granted(self.grant(GrantId { tenant, key, token, partition, lost }, granted, sent)?)
             }
-            Wire::Replay(replay) => Outcome::Replay(Replay {
-                envelope: Envelope::from_message(replay.envelope.ok_or_else(unknown)?),
-                completed_at_unix_ms: replay.completed_at_unix_ms,
-                expires_at_unix_ms: replay.expires_at_unix_ms,
-                fencing: FencingToken::from_message(replay.fencing),
-            }),
+            Wire::Replay(replay) => Outcome::Replay(Replay::from_message(replay).ok_or_else(unknown)?),
             Wire::Mismatch(_) => Outcome::Mismatch,
             Wire::InProgress(progress) => Outcome::InProgress { retry_after: from_millis(progress.retry_after_ms) },
             Wire::OutcomeUnknown(unknown) => Outcome::OutcomeUnknown {
@@ -412,10 +427,24 @@ impl Client {
     /// # Errors
     /// If no node responds.
     pub async fn supports_partial_requests(&self) -> Result<bool, Error> {
+        self.supports_partial_requests_for(false).await
+    }
+
+    /// If this fails for a request that fails open, the error goes to [`Client::conclude_unsent`].
+    pub(crate) async fn supports_partial_requests_for(&self, fails_open: bool) -> Result<bool, Error> {
         let known = self.0.view().supports_partial_requests;
         match known {
             Some(compares) => Ok(compares),
-            None => Ok(self.topology().await?.partial_requests),
+            None => Ok(self.topology(fails_open).await?.partial_requests),
+        }
+    }
+
+    /// Ends a Reserve that was not sent, because a call before it has failed.
+    #[cfg(feature = "tower")]
+    pub(crate) async fn conclude_unsent(&self, reserve: Reserve, error: Error) -> Result<ReserveResponse, Error> {
+        match reserve.fails_open.filter(|_| self.0.settings.move_to.is_none()) {
+            Some(fails_open) => self.pass_gate(&reserve.request, fails_open, error).await,
+            None => Err(error.without_failing_open()),
         }
     }
 

@@ -74,6 +74,9 @@ pub(crate) const MAX_HANDSHAKE_STEP_MS: u64 = 100;
 pub(crate) const MAX_HANDSHAKE_WAIT_MS: u64 = 5_000;
 /// A wait that shows a storm of handshakes, in milliseconds: half of the time that clients allow for connecting.
 pub(crate) const DELAYED_HANDSHAKE_MS: u64 = 1_000;
+/// How long a Peek waits for the key's leader before this node's replica answers alone, in milliseconds: a few round trips
+/// between regions, and a third of the time that a client gives the call.
+pub(crate) const PEEK_CONFIRMATION_MS: u64 = 1_000;
 /// How long a node keeps an idle HTTP/1.1 connection or session in JSON, in milliseconds. Clients use one for 30 s, and
 /// a call on a connection that is just being closed would fail as indefinite.
 pub(crate) const IDLE_CONNECTION_MS: u64 = 35_000;

@@ -4,6 +4,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use crate::base::ids::PartitionId;
 use crate::base::limits;
 use crate::consensus::raft::{Group, Membership, NodeId};
 use crate::region::Region;
@@ -22,6 +23,11 @@ impl Health<'_> {
         let lines: Vec<String> =
             self.region.partitions.iter().filter_map(|partition| self.partition_problem(partition)).collect();
         (!lines.is_empty()).then(|| lines.join("\n"))
+    }
+
+    /// Whether this node, as far as it knows, serves a partition or reaches a leader that does.
+    pub(crate) fn is_served(self, partition: PartitionId) -> bool {
+        self.region.partitions.by_id(partition).is_ok_and(|partition| self.partition_problem(partition).is_none())
     }
 
     /// Why this node is not ready for calls. `None` once it is a member of every group, has applied again what it had

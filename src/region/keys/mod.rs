@@ -6,6 +6,7 @@
 //! | `granted_keys`, `response_filters` | all other calls; what they store of a response |
 //! | `placement`, `routing`, `local_grants` | the home of a call, and the node that serves it |
 //! | `leader_call`, `replays` | reads and proposals on the leader; responses of completed keys |
+//! | `replica_reads` | what this node has applied of a key, for a Peek |
 //! | `registration`, `voter` | collects the votes of the regions; votes |
 //! | `presumed_grants` | records the grants that an unreachable region may have made |
 //! | `clients_ahead` | notices a client that has seen more of a log than its leader has |
@@ -19,6 +20,7 @@ pub(super) mod placement;
 mod presumed_grants;
 mod registration;
 pub(super) mod replays;
+mod replica_reads;
 mod reserve;
 mod reserve_checks;
 mod response_filters;

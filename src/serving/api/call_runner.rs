@@ -13,7 +13,7 @@ use holdfast_client::trace::{self, TraceContext};
 use super::decode;
 use super::error::{ApiError, Code};
 use super::grpc::Services;
-use super::reserve_call;
+use super::{peek, reserve_call};
 use crate::base::clock::Monotonic;
 use crate::base::ids::{EndpointName, FingerprintMethod, GroupId, PartitionId};
 use crate::base::limits;
@@ -236,6 +236,12 @@ fn parse(target: CallTarget<'_>, message: Option<Message>, options: CallOptions)
                     target.call(call, until, Answer::Reserve)
                 }
             }
+        }
+        Message::Peek(request) => {
+            // No node forwards it.
+            let CallTarget::AnyNode(router) = target else { return Err(unsupported_call()) };
+            let input = decode::reserve(request, received)?;
+            Box::pin(async move { peek::peek(router, input).await.map(Answer::Peek) })
         }
         Message::Complete(request) => target.call(decode::complete(request, max_body_bytes)?, until, Answer::Complete),
         Message::Release(request) => target.call(decode::release(request)?, until, Answer::Release),

@@ -13,7 +13,7 @@ use axum::routing::RouterIntoService;
 use futures_util::{FutureExt as _, future};
 use holdfast_client::proto::v1::reservations_server::ReservationsServer;
 use holdfast_client::trace::{self, TraceContext};
-use http::{HeaderMap, HeaderName, Request, Response, header};
+use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode, header};
 use http_body_util::Either;
 use hyper::body::Incoming;
 use tonic::Status;
@@ -112,9 +112,9 @@ impl Dispatch {
         }
         let mut request = request.map(|incoming| RequestBody::new(incoming, buffered.clone()));
         if request.uri().path() == JSON_SESSION {
-            return ResponseFuture::Http(match self.sessions.open_json(&mut request) {
+            return ResponseFuture::Http(match self.sessions.open_json(&mut request, buffered.clone()) {
                 Ok(response) => Box::pin(future::ok(response)),
-                Err(error) => Box::pin(refuse(request.map(axum::body::Body::new), error).map(Ok)),
+                Err(error) => Box::pin(refuse(request.map(axum::body::Body::new), error).map(allow_get).map(Ok)),
             });
         }
         let context = TraceContext::from_headers(request.headers());
@@ -128,6 +128,14 @@ impl Dispatch {
         });
         ResponseFuture::Http(in_trace(context, answer))
     }
+}
+
+/// A 405 has to name the methods of its path (RFC 9110 section 15.5.6). The routes do that for theirs.
+fn allow_get(mut response: HttpResponse) -> HttpResponse {
+    if response.status() == StatusCode::METHOD_NOT_ALLOWED {
+        response.headers_mut().insert(header::ALLOW, HeaderValue::from_static("GET"));
+    }
+    response
 }
 
 /// Serves a request in the trace of its caller. Every line that is logged meanwhile has the trace id.

@@ -36,13 +36,14 @@ pub(super) fn group_state(state: &GroupState) -> (&'static str, &str) {
 }
 
 /// The nodes of the region, and the leader of each partition.
-pub(super) fn topology(topology: Topology) -> v1::TopologyResponse {
+pub(super) fn topology(topology: Topology, is_healthy: bool) -> v1::TopologyResponse {
     let nodes = topology.nodes.into_iter().map(|(node_id, address)| v1::TopologyNode { node_id, address });
     v1::TopologyResponse {
         partitions: u32::try_from(topology.leaders.len()).unwrap_or(u32::MAX),
         nodes: nodes.collect(),
         leaders: topology.leaders.into_iter().map(Option::unwrap_or_default).collect(),
         partial_requests: topology.partial_requests,
+        healthy: Some(is_healthy),
     }
 }
 

@@ -12,7 +12,7 @@ use tonic::{Request, Response, Status};
 use super::access::{Caller, KeyRequest};
 use super::error::ApiError;
 use super::key_reads::KeyRead;
-use super::{decode, encode, reserve_call};
+use super::{decode, encode, peek, reserve_call};
 use crate::base::clock::{self, Monotonic};
 use crate::base::limits;
 use crate::router::call::Call;
@@ -136,6 +136,16 @@ impl Reservations for Services {
         Ok(response)
     }
 
+    async fn peek(&self, request: Request<v1::ReserveRequest>) -> GrpcResult<v1::PeekResponse> {
+        let received = clock::monotonic();
+        let caller = Caller::of(request.extensions());
+        let message = caller.authorize(request.into_inner())?;
+        let read = KeyRead::new(&caller, &message.tenant, &message.key);
+        let response = peek::peek(&self.router, decode::reserve(message, received)?).await?;
+        read.audit(&self.router, &response).await?;
+        Ok(Response::new(response))
+    }
+
     async fn claim(&self, request: Request<v1::ClaimRequest>) -> GrpcResult<v1::ClaimResponse> {
         let timing = CallTiming::now(&request);
         let caller = Caller::of(request.extensions());
@@ -170,7 +180,8 @@ impl Reservations for Services {
     }
 
     async fn topology(&self, _request: Request<v1::TopologyRequest>) -> GrpcResult<v1::TopologyResponse> {
-        Ok(Response::new(encode::topology(self.router.region().topology())))
+        let region = self.router.region();
+        Ok(Response::new(encode::topology(region.topology(), region.health().problems().is_none())))
     }
 }
 

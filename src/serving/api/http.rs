@@ -39,7 +39,7 @@ use utoipa::{IntoResponses, ToSchema};
 
 use self::responses::{
     CheckpointAnswer, ClaimAnswer, ClockAnswer, ClusterKeyAnswer, CompleteAnswer, Epoch, EpochsAnswer, ExtendAnswer,
-    KeyAnswer, ReleaseAnswer, ReserveAnswer, ResolveAnswer, StatusAnswer, TopologyAnswer,
+    KeyAnswer, PeekAnswer, ReleaseAnswer, ReserveAnswer, ResolveAnswer, StatusAnswer, TopologyAnswer,
 };
 use super::access::Caller;
 use super::error::{ApiError, Code, LEADER_HEADER, Problem};
@@ -106,6 +106,7 @@ pub(super) fn routes(calls: &JsonCalls) -> axum::Router {
         .route("/v1/release", post(release))
         .route("/v1/extend", post(extend))
         .route("/v1/checkpoint", post(checkpoint))
+        .route("/v1/peek", post(peek))
         .route("/v1/claim", post(claim))
         .route("/v1/resolve", post(resolve))
         .route("/v1/keys/{tenant}/{key}", get(lookup))
@@ -218,6 +219,22 @@ async fn reserve(State(app): AppState, caller: Caller, request: Request) -> KeyR
     let response = reserve_call::reserve(&app.router, input, None).await?;
     read.audit(&app.router, &response).await?;
     KeyResponse::new(response.outcome.and_then(ReserveAnswer::from_outcome), response.epoch, &app.router)
+}
+
+/// Replays a completed key, or says whether the key is in use.
+///
+/// For a client whose Reserve has failed, before it executes the request without protection. The body is that of the
+/// Reserve. Any node answers within a second, also without a majority, and grants nothing.
+#[utoipa::path(post, path = "/v1/peek", tag = "reservations", request_body = requests::ReserveRequest,
+    responses(CallResponses<PeekAnswer>))]
+async fn peek(State(app): AppState, caller: Caller, request: Request) -> KeyResult<PeekAnswer> {
+    let received = clock::monotonic();
+    let body: requests::ReserveRequest = extract::parse_call(request).await?;
+    let message = caller.authorize(body.into_message()?)?;
+    let read = KeyRead::new(&caller, &message.tenant, &message.key);
+    let response = super::peek::peek(&app.router, decode::reserve(message, received)?).await?;
+    read.audit(&app.router, &response).await?;
+    KeyResponse::new(response.outcome.and_then(PeekAnswer::from_outcome), response.epoch, &app.router)
 }
 
 /// Stores the response that retries get.
@@ -360,7 +377,8 @@ async fn epochs(State(app): AppState) -> Json<EpochsAnswer> {
     (status = 200, description = "The topology", body = TopologyAnswer),
 ))]
 async fn topology(State(app): AppState) -> Json<TopologyAnswer> {
-    Json(app.router.region().topology().into())
+    let region = app.router.region();
+    Json(TopologyAnswer::new(region.topology(), region.health().problems().is_none()))
 }
 
 /// Returns the status of this node and its groups.

@@ -29,7 +29,7 @@ impl KeyRead {
     /// The same for a call of a session.
     pub(super) fn in_session(caller: &Caller, call: &v1::SessionCall) -> Self {
         match &call.call {
-            Some(Call::Reserve(request)) => Self::new(caller, &request.tenant, &request.key),
+            Some(Call::Reserve(request) | Call::Peek(request)) => Self::new(caller, &request.tenant, &request.key),
             Some(Call::Lookup(request)) => Self::new(caller, &request.tenant, &request.key),
             Some(Call::Claim(request)) => Self::new(caller, &request.tenant, &request.key),
             Some(Call::Complete(_) | Call::Release(_) | Call::Extend(_) | Call::Checkpoint(_) | Call::Resolve(_))
@@ -82,6 +82,12 @@ impl StoredData for v1::ReserveResponse {
     }
 }
 
+impl StoredData for v1::PeekResponse {
+    fn read_kind(&self) -> Option<ReadKind> {
+        matches!(self.outcome, Some(v1::peek_response::Outcome::Replay(_))).then_some(ReadKind::Reservation)
+    }
+}
+
 impl StoredData for v1::ClaimResponse {
     fn read_kind(&self) -> Option<ReadKind> {
         let Some(v1::claim_response::Outcome::Claimed(claimed)) = &self.outcome else { return None };
@@ -94,6 +100,7 @@ impl StoredData for Answer {
         match self {
             Self::Reserve(response) => response.read_kind(),
             Self::Lookup(response) => response.read_kind(),
+            Self::Peek(response) => response.read_kind(),
             Self::Claim(response) => response.read_kind(),
             Self::Complete(_)
             | Self::Release(_)

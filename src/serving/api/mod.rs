@@ -30,6 +30,7 @@ mod http;
 mod key_reads;
 mod metrics_page;
 pub(crate) mod node_report;
+mod peek;
 mod peer_service;
 pub(crate) mod protection;
 pub(crate) mod queries;

@@ -42,6 +42,38 @@ impl MessageCounter {
 #[derive(Clone, Debug, Default)]
 pub(super) struct BufferedBytes(Arc<AtomicUsize>);
 
+/// What one unfinished body or line adds to [`BufferedBytes`], until it is dropped.
+#[derive(Debug)]
+pub(super) struct BufferedShare {
+    all: BufferedBytes,
+    bytes: usize,
+}
+
+impl BufferedShare {
+    pub(super) fn new(all: BufferedBytes) -> Self {
+        Self { all, bytes: 0 }
+    }
+
+    /// Changes the share. Returns `false` if it has grown beyond the node's limit.
+    pub(super) fn set(&mut self, bytes: usize) -> bool {
+        let before = std::mem::replace(&mut self.bytes, bytes);
+        if bytes > before {
+            let more = bytes - before;
+            return self.all.0.fetch_add(more, Ordering::Relaxed).saturating_add(more) <= MAX_HELD_BYTES;
+        }
+        if bytes < before {
+            self.all.0.fetch_sub(before - bytes, Ordering::Relaxed);
+        }
+        true
+    }
+}
+
+impl Drop for BufferedShare {
+    fn drop(&mut self) {
+        self.set(0);
+    }
+}
+
 /// Why a body ended early.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum BodyError {
@@ -65,8 +97,7 @@ pub(super) struct RequestBody {
     incoming: Incoming,
     /// Created when the body is first waited for: most bodies arrive with the head.
     deadline: Option<Pin<Box<Sleep>>>,
-    buffered: BufferedBytes,
-    bytes: usize,
+    buffered: BufferedShare,
     /// For a stream: the counter of its messages, and its value at the last poll.
     stream_messages: Option<(MessageCounter, usize)>,
 }
@@ -74,12 +105,12 @@ pub(super) struct RequestBody {
 impl RequestBody {
     /// The body of a request with one message.
     pub(super) fn new(incoming: Incoming, held: BufferedBytes) -> Self {
-        Self { incoming, deadline: None, buffered: held, bytes: 0, stream_messages: None }
+        Self { incoming, deadline: None, buffered: BufferedShare::new(held), stream_messages: None }
     }
 
     /// The body of a stream of messages. Each message has its own timeout; there is none between messages.
     pub(super) fn for_stream(incoming: Incoming, held: BufferedBytes, messages: MessageCounter) -> Self {
-        Self { incoming, deadline: None, buffered: held, bytes: 0, stream_messages: Some((messages, 0)) }
+        Self { incoming, deadline: None, buffered: BufferedShare::new(held), stream_messages: Some((messages, 0)) }
     }
 
     /// Releases the bytes of messages that were read completely. At most the beginning of the next message remains
@@ -92,11 +123,11 @@ impl RequestBody {
         }
         *seen = count;
         self.deadline = None;
-        self.buffered.0.fetch_sub(std::mem::take(&mut self.bytes), Ordering::Relaxed);
+        self.buffered.set(0);
     }
 
     fn poll_timeout(&mut self, context: &mut Context<'_>) -> bool {
-        if self.stream_messages.is_some() && self.bytes == 0 {
+        if self.stream_messages.is_some() && self.buffered.bytes == 0 {
             return false;
         }
         let timeout = Duration::from_millis(limits::BODY_TIMEOUT_MS);
@@ -105,16 +136,7 @@ impl RequestBody {
 
     /// Counts received bytes. Returns `false` if the limit is exceeded.
     fn count_received(&mut self, bytes: usize) -> bool {
-        self.bytes = self.bytes.saturating_add(bytes);
-        self.buffered.0.fetch_add(bytes, Ordering::Relaxed).saturating_add(bytes) <= MAX_HELD_BYTES
-    }
-}
-
-impl Drop for RequestBody {
-    fn drop(&mut self) {
-        if self.bytes > 0 {
-            self.buffered.0.fetch_sub(self.bytes, Ordering::Relaxed);
-        }
+        self.buffered.set(self.buffered.bytes.saturating_add(bytes))
     }
 }
 

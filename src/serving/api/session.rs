@@ -1,11 +1,12 @@
 //! Sessions: many calls on one stream. `event_loop` starts them, `running_calls` has those in flight, `new_calls` the
-//! limit that the client is told, and `send_queue` the answers that the connection has not sent yet. The `framing` is
-//! that of gRPC (`codec`), or JSON on an upgraded connection (`json_lines`).
+//! limit that the client is told, `send_queue` the answers that the connection has not sent yet, and `deferred` the reads
+//! that wait for room there. The `framing` is that of gRPC (`codec`), or JSON on an upgraded connection (`json_lines`).
 //!
 //! A session is limited in calls and in bytes, in both directions. At a limit the node stops reading, and the flow
 //! control of HTTP/2 or TCP stops the client. If the client disconnects, running calls still complete.
 
 mod codec;
+mod deferred;
 mod event_loop;
 mod framing;
 mod json_lines;
@@ -19,7 +20,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use axum::response::IntoResponse as _;
-use http::{HeaderValue, Method, Request as HttpRequest, StatusCode, header};
+use http::{Method, Request as HttpRequest, StatusCode, header};
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use tokio::sync::{Semaphore, watch};
@@ -35,7 +36,7 @@ use self::send_queue::{SendQueue, SendStream};
 use super::access::Caller;
 use super::error::{ApiError, Code};
 use super::grpc::Services;
-use super::request_body::{MessageCounter, RequestBody};
+use super::request_body::{BufferedBytes, MessageCounter, RequestBody};
 use crate::base::limits;
 use crate::region::failure::{Cause, Failure};
 
@@ -77,14 +78,19 @@ impl Sessions {
     }
 
     /// Opens a session in JSON. It begins when the connection has sent the response.
-    pub(super) fn open_json<B>(&self, request: &mut HttpRequest<B>) -> Result<axum::response::Response, ApiError> {
+    pub(super) fn open_json<B>(
+        &self,
+        request: &mut HttpRequest<B>,
+        buffered: BufferedBytes,
+    ) -> Result<axum::response::Response, ApiError> {
         let upgrade = take_upgrade(request)?;
         let caller = Caller::of(request.extensions());
         let (services, shutdown) = (self.services.clone(), self.shutdown.clone());
         self.start(&self.json_places, async move {
             let Ok(connection) = upgrade.await else { return };
             let (queue, answers) = SendQueue::new();
-            let (framing, writing) = json_lines::open(TokioIo::new(connection), answers, services.router.clone());
+            let (framing, writing) =
+                json_lines::open(TokioIo::new(connection), answers, services.router.clone(), buffered);
             tokio::join!(Session::new(&services, caller, framing, queue).run(shutdown), writing);
         })?;
         let headers = [(header::CONNECTION, "upgrade"), (header::UPGRADE, JSON_PROTOCOL)];
@@ -156,8 +162,9 @@ fn take_upgrade<B>(request: &mut HttpRequest<B>) -> Result<OnUpgrade, ApiError> 
     if request.method() != Method::GET {
         return Err(ApiError::MethodNotAllowed { method: request.method().to_string() });
     }
-    let is_ours = |protocol: &HeaderValue| protocol.as_bytes().eq_ignore_ascii_case(JSON_PROTOCOL.as_bytes());
-    let is_asked = request.headers().get(header::UPGRADE).is_some_and(is_ours);
+    let lists = request.headers().get_all(header::UPGRADE).iter();
+    let mut protocols = lists.flat_map(|list| list.as_bytes().split(|byte| *byte == b','));
+    let is_asked = protocols.any(|protocol| protocol.trim_ascii().eq_ignore_ascii_case(JSON_PROTOCOL.as_bytes()));
     request.extensions_mut().remove::<OnUpgrade>().filter(|_| is_asked).ok_or_else(|| ApiError::Input {
         code: Code::InputInvalid,
         field: "upgrade",

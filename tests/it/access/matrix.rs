@@ -96,7 +96,7 @@ fn grpc_code(status: tonic::Status) -> String {
 /// A body that has the members which a path requires.
 fn body(target: &str, tenant: &str) -> Value {
     let mut body = match target.trim_start_matches("POST /v1/") {
-        "reserve" => json!({ "fingerprint": "aa" }),
+        "reserve" | "peek" => json!({ "fingerprint": "aa" }),
         "complete" => json!({ "token": "t", "envelope": { "status": 200 } }),
         "release" => json!({ "token": "t" }),
         "extend" => json!({ "token": "t", "lease_ms": 1000 }),

@@ -13,6 +13,7 @@ use rand::Rng as _;
 use super::clock::Moment;
 use super::cluster_view::{ClusterView, Picked, Standing};
 use super::error::{Certainty, Error, SendError, codes};
+use super::gate::FailingCall;
 use super::load::Patience;
 use super::node::GrpcChannel;
 use super::questions::{WatchedSend, reach_of_moves};
@@ -40,6 +41,8 @@ pub(super) struct CallOptions {
     pub(super) wait: Duration,
     /// See [`Patience`].
     pub(super) is_new_request: bool,
+    /// If the call fails, the gate decides whether its request runs.
+    pub(super) fails_open: bool,
 }
 
 impl CallOptions {
@@ -91,6 +94,9 @@ struct Progress<'a> {
     sent: Moment,
     patience: Patience,
     has_met_overload: bool,
+    /// The first node of the call had not failed since it last worked.
+    began_soundly: bool,
+    fails_open: bool,
 }
 
 /// What to do after a failed send.
@@ -170,13 +176,14 @@ impl Client {
     }
 
     /// Requests the topology with the resends of a call, and updates the view.
-    pub(super) async fn topology(&self) -> Result<v1::TopologyResponse, Error> {
+    pub(super) async fn topology(&self, fails_open: bool) -> Result<v1::TopologyResponse, Error> {
         let send = |Dispatch { picked, patience, .. }| async move {
             let topology = picked.node.topology(patience.limit).await?;
             self.0.view().apply_topology(topology.clone(), picked.far, &self.0.settings);
             Ok(topology)
         };
-        Ok(Box::pin(self.send_with_resends(CallOptions::default(), Resending::READ, send, |_| false)).await?.response)
+        let sending = CallOptions { fails_open, ..CallOptions::default() };
+        Ok(Box::pin(self.send_with_resends(sending, Resending::READ, send, |_| false)).await?.response)
     }
 
     async fn send_with_resends<T, F: Future<Output = Result<T, SendError>>>(
@@ -186,13 +193,12 @@ impl Client {
         send: impl Fn(Dispatch) -> F,
         is_in_progress: fn(&T) -> bool,
     ) -> Result<CallResponse<T>, Error> {
-        let CallOptions { partition, wait, is_new_request } = sending;
+        let CallOptions { partition, wait, is_new_request, fails_open } = sending;
         let settings = &self.0.settings;
         let started = Moment::now();
         let wait_until = started.plus(wait);
         let deadline = started.plus(settings.deadline).plus(wait);
-        let least_left =
-            if resending.is_reserve { settings.attempt_timeout.min(settings.deadline) / 2 } else { Duration::ZERO };
+        let least_left = if resending.is_reserve { settings.send_limit() / 2 } else { Duration::ZERO };
         let mut tried = Vec::new();
         let mut earlier = Certainty::Definite;
         let mut has_changed_token = false;
@@ -200,6 +206,8 @@ impl Client {
         let mut overload: Option<Box<SendError>> = None;
         let mut next_node: Option<Picked> = None;
         let mut may_wait = !resending.is_reserve;
+        let mut began_soundly = None;
+        let mut failing = fails_open.then(|| FailingCall::begin(self));
         self.start_probes();
         loop {
             let sent = Moment::now();
@@ -208,6 +216,7 @@ impl Client {
                 let message = "no node address is configured".to_owned();
                 return Err(SendError::permanent(codes::UNREACHABLE, Certainty::Definite, message).into_error(earlier));
             };
+            let began_soundly = *began_soundly.get_or_insert(!picked.was_failing);
             let limit = deadline.since(sent).min(settings.attempt_timeout.saturating_add(wait_left));
             let patience = Patience { limit, deadline, least_left, is_new_request };
             let token_generation = settings.auth.generation();
@@ -215,8 +224,14 @@ impl Client {
             let moves = resending.moves.filter(|_| wait_left.is_zero() && overload.is_none());
             let watched = moves.and_then(|reach| self.0.watched(&picked, &tried, partition, sent, reach));
             let is_timed = watched.is_some();
-            let result =
-                self.watch_send(watched, pin!(send(Dispatch { picked: picked.clone(), wait_left, patience }))).await;
+            let result = {
+                let sending = pin!(send(Dispatch { picked: picked.clone(), wait_left, patience }));
+                let sending = pin!(self.watch_send(watched, sending));
+                match failing.as_mut().filter(|_| wait_left.is_zero()) {
+                    Some(failing) => failing.watch(sending, tried.len(), deadline).await,
+                    None => sending.await,
+                }
+            };
             let failed = match result {
                 // The send is dropped, never released: a grant that it gets is the one that the next send returns.
                 Err(destination) => {
@@ -235,15 +250,20 @@ impl Client {
                 }
                 Ok(Err(failed)) => failed,
             };
+            if let Some(failing) = &mut failing {
+                failing.record_failure(&failed, sent);
+            }
             // Answers during a long wait for a place would make a node that has stopped since then look busy.
             let sent = sent.plus(Moment::now().since(sent).saturating_sub(limit));
             let mut failed = self.0.attribute_to_load(failed, picked.serial, sent, limit);
             may_wait = !resending.is_reserve;
             if failed.code == codes::UNAUTHENTICATED && !has_changed_token {
                 self.0.reload_token(&mut failed, deadline).await;
-                has_changed_token = settings.auth.generation() != token_generation;
+                has_changed_token = failed.has_ended_session || settings.auth.generation() != token_generation;
                 if has_changed_token {
                     earlier = combined_certainty(earlier, failed.certainty);
+                    // The sessions with other nodes have the old token too.
+                    next_node = failed.has_ended_session.then_some(picked);
                     denied = Some(failed);
                     continue;
                 }
@@ -263,12 +283,14 @@ impl Client {
                 resending.reach = Reach::OwnRegion;
             }
             earlier = combined_certainty(earlier, failed.certainty);
-            let progress = Progress { tried: &tried, sent, patience, has_met_overload: overload.is_some() };
+            let has_met_overload = overload.is_some();
+            let progress = Progress { tried: &tried, sent, patience, has_met_overload, began_soundly, fails_open };
             match self.0.decide_retry(&failed, partition, resending, progress) {
                 RetryDecision::Fail => {
-                    // A resend that fails must not turn an overload into an outage either.
+                    // The overload is the cause, whatever has become of the resend.
                     let overload = overload.filter(|_| failed.retry_after.is_some());
-                    return Err(overload.map_or(failed, |overload| *overload).into_error(earlier));
+                    let error = overload.map_or(failed, |overload| *overload).into_error(earlier);
+                    return Err(error.for_gate(failing.and_then(|failing| failing.since)));
                 }
                 RetryDecision::RetryAfter(pause) => {
                     if !pause.is_zero() {
@@ -355,6 +377,7 @@ impl Inner {
             Answer::Extend(answer) => &answer.epoch,
             Answer::Checkpoint(answer) => &answer.epoch,
             Answer::Lookup(answer) => &answer.epoch,
+            Answer::Peek(answer) => &answer.epoch,
             Answer::Claim(answer) => &answer.epoch,
             Answer::Resolve(answer) => &answer.epoch,
             Answer::Failure(_) => &None::<v1::Epoch>,
@@ -370,9 +393,8 @@ impl Inner {
         }
     }
 
-    /// Turns the failure of a send into an overload if it has spent its time behind other calls. As an outage it would
-    /// fail open, and execute a key again that the store could replay. A node that has stopped answering is an outage,
-    /// however long its queue is.
+    /// Turns the failure of a send into an overload if it has spent its time behind other calls. Otherwise its node would
+    /// become a suspect, and its load would move to nodes that forward it there.
     fn attribute_to_load(&self, failed: SendError, serial: u32, sent: Moment, limit: Duration) -> SendError {
         let (now, mut view) = (Moment::now(), self.view());
         if failed.is_overloaded() {
@@ -394,7 +416,7 @@ impl Inner {
         resending: Resending,
         progress: Progress<'_>,
     ) -> RetryDecision {
-        let Progress { tried, sent, patience, has_met_overload } = progress;
+        let Progress { tried, sent, patience, has_met_overload, began_soundly, fails_open } = progress;
         let Some(&serial) = tried.last() else { return RetryDecision::Fail };
         let now = Moment::now();
         let mut view = self.view();
@@ -421,21 +443,22 @@ impl Inner {
             return RetryDecision::Fail;
         }
         let is_wrong_node = failed.node_unresponsive || (failed.leader.is_some() && !failed.is_overloaded());
-        // It has cost no node any work. The last node of a region is suspect, because it fails new keys, but it still replays.
-        let leaves_refusal = failed.code == codes::UNREACHABLE
-            && now.since(sent) < patience.limit / 3
-            && view.has_untried_node(resending.reach, tried, Standing::Suspect);
-        let another_node =
-            leaves_refusal || (is_wrong_node && view.has_untried_node(resending.reach, tried, Standing::Trusted));
+        let is_refused = failed.code == codes::UNREACHABLE && now.since(sent) < patience.limit / 3;
+        let is_silent = failed.node_unresponsive && (was_node_silent || is_reconnected);
+        // The last node of a region is suspect, because it fails new keys, but it still replays.
+        let next = if is_refused { Standing::Suspect } else { Standing::Trusted };
+        let another_node = is_wrong_node && view.has_untried_node(resending.reach, tried, next);
         let random: f64 = view.random.random();
         let pause = retry_pause(another_node, retry_after, &self.settings.backoff, resends, random);
-        // All calls in flight on a silent node fail together, and may be more than the budget holds. Moving them
-        // multiplies no load, and refusing them would fail open while other nodes serve.
-        let leaves_silence =
-            another_node && failed.node_unresponsive && !has_met_overload && (was_node_silent || is_reconnected);
+        // All calls on a connection end together, and may be more than the budget holds. Their resends add no load, unless
+        // the node has been failing before. A request that fails open would only run later if no node can be heard.
+        let is_broken = is_refused || failed.code == codes::CONNECTION_LOST;
+        let is_worth_waiting = !fails_open || view.has_heard_since(sent);
+        let is_free = (another_node && (is_refused || (is_silent && !has_met_overload)))
+            || (began_soundly && !has_met_overload && (is_broken || (is_silent && is_worth_waiting)));
         let is_shed = resending.is_reserve && failed.is_overloaded();
         let budget = if is_shed { &mut view.overload_budget } else { &mut view.budget };
-        let is_free = (leaves_silence || leaves_refusal) && !budget.is_off();
+        let is_free = is_free && !budget.is_off();
         let needed = if is_shed { pause.saturating_add(patience.least_left) } else { pause };
         if needed >= patience.deadline.since(now) || !(is_free || budget.try_resend(now)) {
             return RetryDecision::Fail;
@@ -463,79 +486,4 @@ fn combined_certainty(one: Certainty, other: Certainty) -> Certainty {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test]
-    async fn a_topology_does_not_return_a_partition_to_a_node_that_fails_calls() {
-        let silence = SendError::connection_error(codes::DEADLINE, Certainty::Indefinite, String::new());
-        let own_timeout = SendError { node_unresponsive: false, ..silence.clone() };
-        for failed in [silence, own_timeout] {
-            // The test never yields, so the client connects to nothing. Serials and node ids are equal.
-            let addresses = ["127.0.0.1:1", "127.0.0.1:2"];
-            let client = Client::builder().nodes(addresses).connect_lazy().unwrap();
-            let pick_after_topology = || {
-                let nodes = (1..).zip(addresses).map(|(node_id, at)| v1::TopologyNode { node_id, address: at.into() });
-                let topology = v1::TopologyResponse {
-                    partitions: 1,
-                    nodes: nodes.collect(),
-                    leaders: vec![1],
-                    partial_requests: true,
-                };
-                let mut view = client.0.view();
-                view.trust(1);
-                view.apply_topology(topology, false, &client.0.settings);
-                view.pick(Some(0), Reach::AnyRegion, &[], false).unwrap().serial
-            };
-            assert_eq!(pick_after_topology(), 1);
-            let now = Moment::now();
-            let progress =
-                Progress { tried: &[1], sent: now, patience: Patience::of(Duration::ZERO), has_met_overload: false };
-            client.0.decide_retry(&failed, Some(0), Resending { is_reserve: true, ..Resending::READ }, progress);
-            client.0.view().set_leader(0, 2);
-            assert_eq!(pick_after_topology(), 2);
-            client.0.view().record_work(1, now);
-            assert_eq!(pick_after_topology(), 1);
-        }
-    }
-
-    #[tokio::test]
-    async fn leaving_a_silent_connection_needs_no_budget_although_its_node_works() {
-        let timeout = SendError::connection_error(codes::DEADLINE, Certainty::Indefinite, String::new());
-        for connection_silent in [true, false] {
-            let client = Client::builder().nodes(["127.0.0.1:1", "127.0.0.1:2"]).connect_lazy().unwrap();
-            let failed = SendError { connection_silent, ..timeout.clone() };
-            let (sent, deadline) = (Moment::now(), Moment::now().plus(Duration::from_secs(3_600)));
-            let patience = Patience::of(Duration::from_secs(3_600));
-            let are_all_resent = (0..10_000).map(|call| 1 + call % 2).all(|serial| {
-                client.0.view().record_work(serial, deadline);
-                let progress = Progress { tried: &[serial], sent, patience, has_met_overload: false };
-                client.0.decide_retry(&failed, None, Resending::READ, progress) != RetryDecision::Fail
-            });
-            assert_eq!(are_all_resent, connection_silent);
-        }
-    }
-
-    #[tokio::test]
-    async fn a_refused_connection_needs_no_budget_for_the_next_node_even_if_that_is_suspect() {
-        let refused = SendError::connection_error(codes::UNREACHABLE, Certainty::Definite, String::new());
-        let client = Client::builder().nodes(["127.0.0.1:1", "127.0.0.1:2"]).connect_lazy().unwrap();
-        client.0.view().suspect(2, Moment::now());
-        let (sent, patience) = (Moment::now(), Patience::of(Duration::from_secs(3_600)));
-        let progress = Progress { tried: &[1], sent, patience, has_met_overload: false };
-        for _ in 0..10_000 {
-            let decision = client.0.decide_retry(&refused, None, Resending::READ, progress);
-            assert_eq!(decision, RetryDecision::RetryAfter(Duration::ZERO));
-        }
-    }
-
-    #[test]
-    fn another_node_is_tried_at_once_and_the_same_after_a_pause() {
-        let backoff = Backoff { base: Duration::from_millis(100), cap: Duration::from_secs(5) };
-        let requested = Duration::from_millis(250);
-        assert_eq!(retry_pause(true, requested, &backoff, 0, 1.0), Duration::ZERO);
-        assert_eq!(retry_pause(false, requested, &backoff, 0, 0.0), requested);
-        assert_eq!(retry_pause(false, requested, &backoff, 1, 1.0), Duration::from_millis(450));
-        assert_eq!(retry_pause(false, Duration::ZERO, &backoff, 9, 0.5), Duration::from_millis(2_500));
-    }
-}
+mod tests;

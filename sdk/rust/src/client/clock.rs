@@ -24,6 +24,11 @@ impl Moment {
         Self(self.0.saturating_add(duration))
     }
 
+    /// This moment less a duration.
+    pub(crate) fn minus(self, duration: Duration) -> Self {
+        Self(self.0.saturating_sub(duration))
+    }
+
     /// The time from `earlier` to this moment; zero if `earlier` is later.
     pub(crate) fn since(self, earlier: Self) -> Duration {
         self.0.saturating_sub(earlier.0)

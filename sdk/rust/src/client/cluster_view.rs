@@ -38,6 +38,8 @@ pub(super) struct ClusterView {
     partitions: Option<NonZeroU16>,
     /// Whether all nodes compare partial requests, and requests with digests; `None` until a node has responded.
     pub(super) supports_partial_requests: Option<bool>,
+    /// Whether the node of the last topology knows `Peek`; `None` until a node has responded.
+    pub(super) has_peek: Option<bool>,
     members: Vec<Member>,
     /// The leader of each partition; 0 if unknown.
     leaders: Vec<u64>,
@@ -90,6 +92,8 @@ pub(super) struct Picked {
     pub(super) node: Arc<Node>,
     pub(super) far: bool,
     pub(super) configured: bool,
+    /// It had failed a call since it last worked.
+    pub(super) was_failing: bool,
 }
 
 impl ClusterView {
@@ -97,6 +101,7 @@ impl ClusterView {
         let mut view = Self {
             partitions: None,
             supports_partial_requests: None,
+            has_peek: None,
             members: Vec::new(),
             leaders: Vec::new(),
             positions: Vec::new(),
@@ -346,6 +351,11 @@ impl ClusterView {
         !self.members.iter().any(|member| member.serial == serial && member.contact.worked_at > Some(middle))
     }
 
+    /// Whether anything has come from any node since that moment.
+    pub(super) fn has_heard_since(&self, since: Moment) -> bool {
+        self.members.iter().any(|member| member.node.heard.at() >= Some(since))
+    }
+
     /// Records the leader of a partition. Returns whether its address is known.
     pub(super) fn set_leader(&mut self, partition: u16, leader: u64) -> bool {
         if let Some(slot) = self.leaders.get_mut(usize::from(partition)) {
@@ -384,7 +394,8 @@ impl ClusterView {
     /// Replaces nodes and leaders by those of a topology response. Nodes that the application configured stay. Of
     /// another region (`far`) only the number of partitions is taken.
     pub(super) fn apply_topology(&mut self, topology: v1::TopologyResponse, far: bool, settings: &Settings) {
-        let v1::TopologyResponse { partitions, nodes, leaders, partial_requests } = topology;
+        let v1::TopologyResponse { partitions, nodes, leaders, partial_requests, healthy } = topology;
+        self.has_peek = Some(healthy.is_some());
         self.supports_partial_requests = Some(partial_requests);
         let Some(partitions) = u16::try_from(partitions).ok().and_then(NonZeroU16::new) else { return };
         if self.partitions != Some(partitions) {
@@ -442,7 +453,8 @@ impl Member {
     }
 
     fn picked(&self) -> Picked {
-        Picked { serial: self.serial, node: Arc::clone(&self.node), far: self.far, configured: self.configured }
+        let Self { serial, far, configured, is_failing, .. } = *self;
+        Picked { serial, node: Arc::clone(&self.node), far, configured, was_failing: is_failing }
     }
 }
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 use tonic::{Code, Status};
 use tonic_types::StatusExt as _;
 
+use super::clock::Moment;
 use crate::proto::v1;
 
 /// `ErrorInfo.domain` in failures that a node reports.
@@ -67,6 +68,10 @@ pub struct Error {
     certainty: Certainty,
     retry_after: Option<Duration>,
     may_be_outage: bool,
+    /// Since when the call has been failing, if the gate is to judge it.
+    failing_since: Option<Moment>,
+    /// Whether the gate lets the request run; `None` if it has not decided.
+    verdict: Option<bool>,
 }
 
 impl Error {
@@ -103,7 +108,28 @@ impl Error {
 
     /// Marks the error of a call that followed a response for the same request.
     pub(crate) fn without_failing_open(self) -> Self {
-        Self { may_be_outage: false, ..self }
+        Self { may_be_outage: false, failing_since: None, ..self }
+    }
+
+    /// Leaves the error of a call that fails open to the gate, unless the store has refused the call or was not asked.
+    pub(super) fn for_gate(self, since: Option<Moment>) -> Self {
+        let is_trouble = self.code == codes::OVERLOADED
+            || (self.may_be_outage && self.code != codes::CLIENT_OVERLOADED && !codes::is_access_denied(&self.code));
+        Self { failing_since: since.filter(|_| is_trouble), ..self }
+    }
+
+    pub(super) fn failing_since(&self) -> Option<Moment> {
+        self.failing_since
+    }
+
+    pub(super) fn with_verdict(self, may_run: bool) -> Self {
+        Self { verdict: Some(may_run), ..self }
+    }
+
+    /// Whether the gate lets the request run without protection; `None` if it has not decided.
+    #[cfg(feature = "tower")]
+    pub(crate) fn verdict(&self) -> Option<bool> {
+        self.verdict
     }
 
     /// The same error, for a call of which another part may have had an effect.
@@ -149,6 +175,10 @@ pub(super) struct SendError {
     pub(super) is_behind: bool,
     /// This client refused the call as `overloaded`, after its wait for a place.
     pub(super) got_no_place: bool,
+    /// A node has reported it, and not this client or a proxy.
+    pub(super) is_from_node: bool,
+    /// A node has refused a token that a proxy added to the session. The proxy may have a newer one for the next session.
+    pub(super) has_ended_session: bool,
 }
 
 impl SendError {
@@ -165,6 +195,8 @@ impl SendError {
             connection_silent: false,
             is_behind: false,
             got_no_place: false,
+            is_from_node: false,
+            has_ended_session: false,
         }
     }
 
@@ -188,6 +220,8 @@ impl SendError {
             connection_silent: false,
             is_behind: false,
             got_no_place: false,
+            is_from_node: false,
+            has_ended_session: false,
         }
     }
 
@@ -210,6 +244,8 @@ impl SendError {
             connection_silent: false,
             is_behind: false,
             got_no_place: false,
+            is_from_node: true,
+            has_ended_session: false,
         }
     }
 
@@ -232,6 +268,8 @@ impl SendError {
             connection_silent: false,
             is_behind: false,
             got_no_place: false,
+            is_from_node: true,
+            has_ended_session: false,
         }
     }
 
@@ -285,6 +323,8 @@ impl SendError {
             certainty,
             retry_after: self.retry_after.or(foreign_pause),
             may_be_outage: !is_refused && !is_overloaded,
+            failing_since: None,
+            verdict: None,
         }
     }
 }

@@ -61,8 +61,7 @@ impl Patience {
         Self { limit, deadline: Moment::now().plus(limit), least_left: Duration::ZERO, is_new_request: false }
     }
 
-    /// Judges a call that has waited since `began`. Only silence is an outage: as one, a queue would fail open, and
-    /// execute a key again that the store could replay.
+    /// Judges a call that has waited since `began`. Only silence is an outage: a queue must not make its node a suspect.
     pub(super) fn judge(&self, began: Moment, node: &NodeLoad, now: Moment) -> Waiting {
         let answered_at = node.last_answer.map(|(_, at)| at).filter(|at| *at > began);
         // A resend may begin with less. It may fetch the grant of an earlier send, so it is still worth making.

@@ -12,6 +12,8 @@ use tonic::transport::{Channel, Endpoint};
 use super::clock::Moment;
 use super::error::{Certainty, SendError, codes};
 use super::load::Patience;
+use super::look::{Finding, Heard, Looks};
+use super::own_errors::is_own_error;
 use super::session::{GrpcClient, Session};
 use super::{BearerAuth, Settings, Transport};
 use crate::proto::v1;
@@ -46,6 +48,8 @@ pub(super) struct Node {
     transport: Transport,
     slots: Vec<ConnectionSlot>,
     next: AtomicUsize,
+    pub(super) heard: Heard,
+    pub(super) looks: Looks,
 }
 
 /// A slot for one connection.
@@ -113,6 +117,8 @@ impl Node {
             transport,
             slots: lines,
             next: AtomicUsize::new(0),
+            heard: Heard::default(),
+            looks: Looks::default(),
         })
     }
 
@@ -131,10 +137,19 @@ impl Node {
             None => {
                 let sent = Moment::now();
                 let response = Box::pin(with_timeout(limit, unary_call(connection.client.clone(), call))).await;
+                self.note_heard(&response);
                 response.map(|answer| (answer, sent))
             }
         };
         line.note_result(&connection, received, response.as_mut().err());
+        if let Err(refusal) = &mut response
+            && refusal.code == codes::UNAUTHENTICATED
+            && connection.session.is_some()
+            && self.auth.0.is_none()
+        {
+            refusal.has_ended_session = true;
+            line.discard(&connection);
+        }
         response
     }
 
@@ -153,6 +168,7 @@ impl Node {
         let response =
             async { method(connection.channel.clone()).await.map_err(|status| SendError::from_status(&status)) };
         let mut response = with_timeout(limit, response).await;
+        self.note_heard(&response);
         // A node whose disk hangs still answers these methods. That must not keep a balancer's connection to it open.
         if let Err(failed) = &mut response {
             line.note_result(&connection, received, Some(failed));
@@ -162,16 +178,43 @@ impl Node {
 
     /// Requests the nodes of the region and the leaders of its partitions, within `limit`.
     pub(super) async fn topology(&self, limit: Duration) -> Result<v1::TopologyResponse, SendError> {
-        let method = |channel| async move {
-            match ReservationsClient::new(channel).topology(v1::TopologyRequest {}).await {
-                // A node without this call still serves all others.
-                Err(status) if status.code() == tonic::Code::Unimplemented => {
-                    Ok(tonic::Response::new(v1::TopologyResponse::default()))
-                }
-                response => response,
+        self.request(limit, request_topology).await
+    }
+
+    /// Requests the topology on a new connection. If a healthy node answers, later sends take that connection: through a
+    /// balancer, the older ones may lead to a node that is dead or cut off.
+    pub(super) async fn greet(&self, limit: Duration) -> Finding {
+        let greeting = async {
+            let token_generation = self.auth.generation();
+            let channel = match self.open_channel().await {
+                Ok(channel) => channel,
+                Err(error) if is_own_error(&error, self.endpoint.uri()).await => return Ok(Finding::Unknown),
+                Err(error) => return Err(connect_error(&self.address, &error)),
+            };
+            let topology = request_topology(channel.clone()).await.map_err(|status| SendError::from_status(&status));
+            self.note_heard(&topology);
+            match topology?.into_inner().healthy {
+                None => return Ok(Finding::Old),
+                Some(false) => return Ok(Finding::Unhealthy),
+                Some(true) => {}
             }
+            let mut fresh = self.begin(channel, token_generation).await.ok();
+            for slot in &self.slots {
+                *slot.open.lock().unwrap_or_else(PoisonError::into_inner) = fresh.take();
+            }
+            self.next.store(0, Ordering::Relaxed);
+            Ok(Finding::Healthy)
         };
-        self.request(limit, method).await
+        with_timeout(limit, greeting).await.unwrap_or_else(|failed| {
+            let is_refused = failed.is_from_node || codes::is_access_denied(&failed.code);
+            if is_refused { Finding::Unknown } else { Finding::Silent }
+        })
+    }
+
+    fn note_heard<T>(&self, result: &Result<T, SendError>) {
+        if result.as_ref().err().is_none_or(|failed| failed.is_from_node) {
+            self.heard.record(Moment::now());
+        }
     }
 
     /// Like [`Node::topology`], but gives up the connections that have received nothing after half of `limit`.
@@ -233,28 +276,35 @@ impl Node {
             return Err(refusal.error.clone());
         }
         let channel = self.open_channel().await.map_err(|error| connect_error(&self.address, &error))?;
-        let channel = InterceptedService::new(channel, self.auth.clone());
-        let client = ReservationsClient::new(channel.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES);
-        let session = match self.transport {
-            Transport::Unary => None,
-            Transport::Session => Some(Session::open(client.clone()).await.inspect_err(|error| {
-                if codes::is_access_denied(&error.code) {
-                    *last_refusal = Some(RefusedSession { error: error.clone(), at: Moment::now(), token_generation });
-                }
-            })?),
-        };
-        let connection =
-            Arc::new(Connection { channel, client, session, token_generation, received: AtomicUsize::new(0) });
+        let connection = self.begin(channel, token_generation).await.inspect_err(|error| {
+            if codes::is_access_denied(&error.code) {
+                *last_refusal = Some(RefusedSession { error: error.clone(), at: Moment::now(), token_generation });
+            }
+        })?;
         *line.open.lock().unwrap_or_else(PoisonError::into_inner) = Some(Arc::clone(&connection));
         Ok(connection)
     }
 
-    async fn open_channel(&self) -> Result<Channel, tonic::transport::Error> {
+    /// Prepares a new connection for calls.
+    async fn begin(&self, channel: GrpcChannel, token_generation: u64) -> Result<Arc<Connection>, SendError> {
+        let client = ReservationsClient::new(channel.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES);
+        let session = match self.transport {
+            Transport::Unary => None,
+            Transport::Session => {
+                let opened = Session::open(client.clone(), self.heard.clone()).await;
+                self.note_heard(&opened);
+                Some(opened?)
+            }
+        };
+        Ok(Arc::new(Connection { channel, client, session, token_generation, received: AtomicUsize::new(0) }))
+    }
+
+    async fn open_channel(&self) -> Result<GrpcChannel, tonic::transport::Error> {
         #[cfg(feature = "tls")]
         let connecting = self.endpoint.connect_with_connector(self.connector.clone());
         #[cfg(not(feature = "tls"))]
         let connecting = self.endpoint.connect();
-        connecting.await
+        Ok(InterceptedService::new(connecting.await?, self.auth.clone()))
     }
 }
 
@@ -289,6 +339,16 @@ impl ConnectionSlot {
     }
 }
 
+async fn request_topology(channel: GrpcChannel) -> Result<tonic::Response<v1::TopologyResponse>, tonic::Status> {
+    match ReservationsClient::new(channel).topology(v1::TopologyRequest {}).await {
+        // A node without this call still serves all others.
+        Err(status) if status.code() == tonic::Code::Unimplemented => {
+            Ok(tonic::Response::new(v1::TopologyResponse::default()))
+        }
+        response => response,
+    }
+}
+
 async fn unary_call(mut client: GrpcClient, call: Call) -> Result<Answer, SendError> {
     let response = match call {
         Call::Reserve(request) => {
@@ -305,6 +365,7 @@ async fn unary_call(mut client: GrpcClient, call: Call) -> Result<Answer, SendEr
             client.checkpoint(traced(request)).await.map(|answer| Answer::Checkpoint(answer.into_inner()))
         }
         Call::Lookup(request) => client.lookup(traced(request)).await.map(|answer| Answer::Lookup(answer.into_inner())),
+        Call::Peek(request) => client.peek(traced(request)).await.map(|answer| Answer::Peek(answer.into_inner())),
         Call::Claim(request) => client.claim(traced(request)).await.map(|answer| Answer::Claim(answer.into_inner())),
         Call::Resolve(request) => {
             client.resolve(traced(request)).await.map(|answer| Answer::Resolve(answer.into_inner()))

@@ -37,6 +37,8 @@ pub(super) fn reach_of_moves(call: &Call) -> Option<Reach> {
         Call::Reserve(_) => Some(Reach::OwnRegion),
         // A late copy would replace a newer checkpoint or lease, or claim the key again. A second verdict is refused.
         Call::Checkpoint(_) | Call::Extend(_) | Call::Claim(_) | Call::Resolve(_) => None,
+        // The gate asks each node itself.
+        Call::Peek(_) => None,
     }
 }
 
@@ -98,7 +100,7 @@ mod tests {
     fn read_topology_of_node_1(client: &Client) {
         let nodes = (1..=3).zip(ADDRESSES).map(|(node_id, at)| v1::TopologyNode { node_id, address: at.into() });
         let topology =
-            v1::TopologyResponse { partitions: 1, nodes: nodes.collect(), leaders: vec![1], partial_requests: true };
+            v1::TopologyResponse { partitions: 1, nodes: nodes.collect(), leaders: vec![1], ..Default::default() };
         client.0.view().apply_topology(topology, false, &client.0.settings);
     }
 

@@ -75,11 +75,19 @@ impl RetryBudget {
         self.tokens = (self.tokens + self.rules.share).min(self.capacity());
     }
 
+    fn tokens_at(&self, now: Moment) -> f64 {
+        let earned = now.since(self.filled).as_secs_f64() * self.rules.per_second;
+        (self.tokens + earned).min(self.capacity())
+    }
+
+    /// Whether so many calls could each be resent now.
+    pub(crate) fn holds(&self, resends: u32, now: Moment) -> bool {
+        self.tokens_at(now) >= f64::from(resends)
+    }
+
     /// Takes one resend; `false` if none is left.
     pub(crate) fn try_resend(&mut self, now: Moment) -> bool {
-        let earned = now.since(self.filled).as_secs_f64() * self.rules.per_second;
-        self.filled = now;
-        self.tokens = (self.tokens + earned).min(self.capacity());
+        (self.tokens, self.filled) = (self.tokens_at(now), now);
         // Tolerates rounding: five times 0.2 allow one resend.
         let allowed = self.tokens > 0.999_999;
         if allowed {

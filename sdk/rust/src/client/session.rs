@@ -21,6 +21,7 @@ use super::BearerAuth;
 use super::clock::Moment;
 use super::error::{Certainty, SendError, codes};
 use super::load::{NodeLoad, Patience, Waiting};
+use super::look::Heard;
 use crate::proto::v1;
 use crate::proto::v1::reservations_client::ReservationsClient;
 use crate::proto::v1::session_answer::Answer;
@@ -51,7 +52,10 @@ struct Handle {
 }
 
 #[derive(Debug, Default)]
-struct Shared(Mutex<SessionState>);
+struct Shared {
+    state: Mutex<SessionState>,
+    heard: Heard,
+}
 
 #[derive(Debug, Default)]
 struct SessionState {
@@ -113,11 +117,13 @@ enum Kind {
 }
 
 impl Kind {
-    fn of(call: &Call) -> Self {
+    fn of(call: &Call, is_new_request: bool) -> Self {
         match call {
             Call::Complete(_) | Call::Release(_) | Call::Extend(_) | Call::Checkpoint(_) => Self::OfGrant,
+            // The places of new calls may all be taken by Reserves that hang.
+            Call::Peek(_) if !is_new_request => Self::OfGrant,
             Call::Reserve(reserve) if reserve.wait_ms.is_some() => Self::WaitsForAttempt,
-            Call::Reserve(_) | Call::Lookup(_) | Call::Claim(_) | Call::Resolve(_) => Self::New,
+            Call::Reserve(_) | Call::Lookup(_) | Call::Peek(_) | Call::Claim(_) | Call::Resolve(_) => Self::New,
         }
     }
 }
@@ -165,8 +171,8 @@ impl Slot {
 
 impl Session {
     /// Opens a session on a connection, and waits for the node's first message, which has its limit of calls in flight.
-    pub(super) async fn open(mut client: GrpcClient) -> Result<Self, SendError> {
-        let shared = Arc::new(Shared::default());
+    pub(super) async fn open(mut client: GrpcClient, heard: Heard) -> Result<Self, SendError> {
+        let shared = Arc::new(Shared { state: Mutex::default(), heard });
         let mut request = tonic::Request::new(RequestStream(Arc::clone(&shared)));
         request.metadata_mut().insert("holdfast-follows-limit", MetadataValue::from_static("1"));
         let opened = client.session(request).await;
@@ -231,7 +237,7 @@ impl Session {
         }
         let id = inside.next_id;
         inside.next_id = id.wrapping_add(1);
-        let kind = Kind::of(&call);
+        let kind = Kind::of(&call, patience.is_new_request);
         inside.queue_of(kind).push_back(v1::SessionCall { id, timeout_ms: 0, traceparent, call: Some(call) });
         inside.slots.insert(id, Slot { caller: Some(sender), kind, patience, queued_at: now, sent_at: None });
         let waker = if inside.has_place(kind) { inside.send_waker.take() } else { None };
@@ -288,7 +294,7 @@ fn abandon(inside: &mut SessionState, id: u64) {
 
 impl Shared {
     fn state(&self) -> MutexGuard<'_, SessionState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Delivers responses to their callers, and takes the node's limit.
@@ -296,6 +302,7 @@ impl Shared {
         let mut ready = Vec::with_capacity(answers.len());
         let mut inside = self.state();
         let now = Moment::now();
+        self.heard.record(now);
         if max_in_flight > 0 {
             inside.max_new_calls = usize::try_from(max_in_flight).unwrap_or(usize::MAX);
             inside.node.takes_fewer = inside.max_new_calls < inside.usual_new_calls();
@@ -418,12 +425,14 @@ fn approximate_bytes(call: &v1::SessionCall) -> usize {
             Some(v1::resolve_request::Verdict::Executed(envelope)) => envelope_bytes(envelope),
             Some(v1::resolve_request::Verdict::NotExecuted(_)) | None => 0,
         },
-        Some(Call::Reserve(reserve)) => match reserve.fingerprint.as_ref().and_then(|print| print.kind.as_ref()) {
-            Some(v1::fingerprint::Kind::Request(request)) => {
-                request.body.len().saturating_add(headers_bytes(&request.headers))
+        Some(Call::Reserve(reserve) | Call::Peek(reserve)) => {
+            match reserve.fingerprint.as_ref().and_then(|print| print.kind.as_ref()) {
+                Some(v1::fingerprint::Kind::Request(request)) => {
+                    request.body.len().saturating_add(headers_bytes(&request.headers))
+                }
+                Some(v1::fingerprint::Kind::Digest(_)) | None => 0,
             }
-            Some(v1::fingerprint::Kind::Digest(_)) | None => 0,
-        },
+        }
         Some(Call::Checkpoint(checkpoint)) => checkpoint.checkpoint.as_ref().map_or(0, |data| data.data.len()),
         Some(Call::Release(_) | Call::Extend(_) | Call::Lookup(_) | Call::Claim(_)) | None => 0,
     };

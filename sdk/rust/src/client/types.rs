@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::error::{Certainty, Error};
+use super::gate::FailsOpen;
 use super::grant::Grant;
 use crate::http::Quota;
 use crate::keys::IdempotencyKey;
@@ -71,6 +72,8 @@ pub struct Reserve {
     pub(crate) fails_closed: bool,
     /// The layer makes it for a request that has not begun, so it waits only briefly for a node that is behind.
     pub(crate) is_new_request: bool,
+    /// If the call fails, the gate decides whether its request runs.
+    pub(crate) fails_open: Option<FailsOpen>,
 }
 
 /// Omits the request, whose headers may have credentials.
@@ -89,7 +92,7 @@ impl Reserve {
     /// Creates a request for a tenant's key. Add a fingerprint with [`Reserve::digest`] or [`Reserve::request`].
     pub fn new(tenant: impl Into<String>, key: impl Into<String>) -> Self {
         let request = v1::ReserveRequest { tenant: tenant.into(), key: key.into(), ..v1::ReserveRequest::default() };
-        Self { request, wait: Duration::ZERO, fails_closed: false, is_new_request: false }
+        Self { request, wait: Duration::ZERO, fails_closed: false, is_new_request: false, fails_open: None }
     }
 
     /// Sets the fingerprint to a digest that the application computed, such as a SHA-256: 1 to 64 bytes.
@@ -270,6 +273,18 @@ pub struct Replay {
     pub expires_at_unix_ms: u64,
     /// The fencing token of the grant that completed.
     pub fencing: FencingToken,
+}
+
+impl Replay {
+    /// `None` if the message has no envelope.
+    pub(super) fn from_message(replay: v1::Replay) -> Option<Self> {
+        Some(Self {
+            envelope: Envelope::from_message(replay.envelope?),
+            completed_at_unix_ms: replay.completed_at_unix_ms,
+            expires_at_unix_ms: replay.expires_at_unix_ms,
+            fencing: FencingToken::from_message(replay.fencing),
+        })
+    }
 }
 
 /// The name of a grant, for the target of a side effect to compare: it grows with every grant of a key.

@@ -10,8 +10,8 @@ use http::{HeaderMap, Method, Uri};
 
 use super::memory_budget::MemoryShare;
 use super::service::Endpoint;
-use crate::client::{Error, Reserve, ReserveResponse};
-use crate::http::{ComparedBody, KeyHeader, describe, described_headers, endpoint_name, request_digest};
+use crate::client::{Error, FailsOpen, Reserve, ReserveResponse};
+use crate::http::{ComparedBody, FailMode, KeyHeader, describe, described_headers, endpoint_name, request_digest};
 
 /// The store's code for a key whose fingerprint cannot be compared with the one that was sent.
 pub(super) const NOT_COMPARABLE: &str = "request-not-comparable";
@@ -62,24 +62,53 @@ impl ReserveInput {
     /// Reserves the key. If it was granted for a fingerprint that the store computed, for example of a request through
     /// a gateway, and a digest cannot be compared with that, the call is repeated with the request itself.
     pub(super) async fn reserve(&self, endpoint: &Arc<Endpoint>, wait: Duration) -> Result<ReserveResponse, Error> {
+        self.reserve_or_pass_gate(endpoint, wait, None).await
+    }
+
+    /// Like [`ReserveInput::reserve`], for the first call of a request. If that fails and the endpoint fails open, the gate
+    /// gives the outcome, or its decision with the error. `other_key` must be unused too.
+    pub(super) async fn reserve_first(
+        &self,
+        endpoint: &Arc<Endpoint>,
+        wait: Duration,
+        other_key: impl FnOnce() -> Option<String>,
+    ) -> Result<ReserveResponse, Error> {
+        let fails_open = (endpoint.rules.fail() == FailMode::Open).then(|| FailsOpen { other_key: other_key() });
+        self.reserve_or_pass_gate(endpoint, wait, fails_open).await
+    }
+
+    async fn reserve_or_pass_gate(
+        &self,
+        endpoint: &Arc<Endpoint>,
+        wait: Duration,
+        fails_open: Option<FailsOpen>,
+    ) -> Result<ReserveResponse, Error> {
         let client = &endpoint.shared.client;
+        let call = || {
+            let mut reserve = self.call(endpoint, wait);
+            reserve.fails_open.clone_from(&fails_open);
+            reserve
+        };
         if endpoint.rules.key_source().is_webhook() {
             // Deliveries of one event differ in times and counters, so only the id counts.
-            return client.reserve_with_details(self.call(endpoint, wait).digest(vec![0; 32])).await;
+            return client.reserve_with_details(call().digest(vec![0; 32])).await;
         }
-        let described = || self.compared.describe(self.call(endpoint, wait), endpoint);
-        if self.is_for_the_store(endpoint).await?
-            && let Some(reserve) = described()
-        {
-            return client.reserve_with_details(reserve).await;
+        let described = |reserve| self.compared.describe(reserve, endpoint);
+        let is_for_the_store = self.is_for_the_store(endpoint, fails_open.is_some()).await;
+        let reserve = match (is_for_the_store != Ok(false)).then(|| described(call())).flatten() {
+            Some(reserve) if is_for_the_store.is_ok() => return client.reserve_with_details(reserve).await,
+            Some(reserve) => reserve,
+            None => call().digest(self.compared.digest(endpoint).await.to_vec()),
+        };
+        if let Err(error) = is_for_the_store {
+            return Box::pin(client.conclude_unsent(reserve, error)).await;
         }
-        let digest = self.compared.digest(endpoint).await;
-        match client.reserve_with_details(self.call(endpoint, wait).digest(digest.to_vec())).await {
+        match client.reserve_with_details(reserve).await {
             Err(error) if error.code() == NOT_COMPARABLE => {
                 // The key is in use, so an outage from here on must not execute the request.
                 let is_understood = self.compared.length == ComparedLength::Whole
                     || client.supports_partial_requests().await.map_err(Error::without_failing_open)?;
-                let reserve = described().filter(|_| is_understood).ok_or(error)?;
+                let reserve = described(self.call(endpoint, wait)).filter(|_| is_understood).ok_or(error)?;
                 client.reserve_with_details(reserve).await.map_err(Error::without_failing_open)
             }
             response => response,
@@ -87,14 +116,16 @@ impl ReserveInput {
     }
 
     /// Returns whether the store should compute the fingerprint.
-    async fn is_for_the_store(&self, endpoint: &Endpoint) -> Result<bool, Error> {
+    async fn is_for_the_store(&self, endpoint: &Endpoint, fails_open: bool) -> Result<bool, Error> {
         match endpoint.shared.comparison {
             Comparison::Local => Ok(false),
             Comparison::InStore if self.compared.length == ComparedLength::Whole => Ok(true),
             Comparison::InStore | Comparison::Automatic if endpoint.rules.has_own_selection() => Ok(false),
             // A node of version 0.1 would take the beginning of a request for all of it, and would answer the retry of
             // a key that was granted for a digest with a mismatch.
-            Comparison::InStore | Comparison::Automatic => endpoint.shared.client.supports_partial_requests().await,
+            Comparison::InStore | Comparison::Automatic => {
+                endpoint.shared.client.supports_partial_requests_for(fails_open).await
+            }
         }
     }
 

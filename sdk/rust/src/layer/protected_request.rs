@@ -68,7 +68,7 @@ where
         let requested = self.input.key.key.clone();
         let reserved = match &self.delivery {
             Some(delivery) => Box::pin(delivery.reserve(&self.endpoint, &mut self.input)).await,
-            None => self.input.reserve(&self.endpoint, self.endpoint.rules.wait()).await,
+            None => self.input.reserve_first(&self.endpoint, self.endpoint.rules.wait(), || None).await,
         };
         let reserved = match redirect::is_of_another_request(&reserved) {
             false => reserved,
@@ -82,10 +82,14 @@ where
             Ok(response) => response,
             Err(error) => {
                 let rules = &self.endpoint.rules;
-                let may_run = if error.code() == codes::OVERLOADED && rules.fail() == FailMode::Open {
-                    Box::pin(is_unused(&self.endpoint, &self.input.tenant, &requested, self.delivery.as_deref())).await
-                } else {
-                    fails_open(&error, rules)
+                let may_run = match error.verdict() {
+                    Some(may_run) => may_run,
+                    // Nodes before 0.9.0 cannot answer the gate.
+                    None if error.code() == codes::OVERLOADED && rules.fail() == FailMode::Open => {
+                        Box::pin(is_unused(&self.endpoint, &self.input.tenant, &requested, self.delivery.as_deref()))
+                            .await
+                    }
+                    None => fails_open(&error, rules),
                 };
                 return self.handle_store_error(&error, may_run, answer).await;
             }

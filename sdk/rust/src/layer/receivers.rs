@@ -48,7 +48,7 @@ impl Delivery {
         input: &mut ReserveInput,
     ) -> Result<ReserveResponse, Error> {
         // No receiver waits before it knows that the running attempt is its own.
-        let first = input.reserve(endpoint, Duration::ZERO).await?;
+        let first = input.reserve_first(endpoint, Duration::ZERO, || self.second_key()).await?;
         self.find_own_key(endpoint, input, first).await.map_err(Error::without_failing_open)
     }
 
@@ -65,8 +65,12 @@ impl Delivery {
 
     /// Also true if the store does not say.
     pub(super) async fn may_have_second_receiver(&self, endpoint: &Endpoint, tenant: &str) -> bool {
-        let Some(second) = receiver::keys(&self.event, &self.scope).nth(1) else { return false };
-        !matches!(endpoint.shared.client.lookup(tenant, second.as_str()).await, Ok(None))
+        let Some(second) = self.second_key() else { return false };
+        !matches!(endpoint.shared.client.lookup(tenant, &second).await, Ok(None))
+    }
+
+    fn second_key(&self) -> Option<String> {
+        receiver::keys(&self.event, &self.scope).nth(1).map(|key| key.as_str().to_owned())
     }
 
     async fn find_own_key(

@@ -103,3 +103,17 @@ async fn calls_that_wait_for_a_session_share_its_refusal() -> anyhow::Result<()>
     current.replace(&token('b'))?;
     granted(&client, "k").await.map(drop)
 }
+
+#[tokio::test]
+async fn a_session_ends_when_the_token_that_a_proxy_gave_it_is_revoked() -> anyhow::Result<()> {
+    let (region, nodes) = Region::start(1)?;
+    let client = builder(&nodes, Transport::Session).connect_lazy()?;
+    for letter in ['a', 'b'] {
+        region.add_token_in_proxy(&token(letter));
+        region.require_token(&token(letter));
+        granted(&client, &letter.to_string()).await?;
+    }
+    region.require_token(&token('c'));
+    ensure!(client.lookup("acme", "k").await.is_err_and(|error| error.code() == codes::UNAUTHENTICATED));
+    Ok(())
+}

@@ -78,6 +78,8 @@ struct World {
     received: Vec<ReceivedCall>,
     /// The only access token that is accepted, if one is required.
     required_token: Option<String>,
+    /// The token that a proxy adds to requests without one.
+    proxy_token: String,
     /// The access token of each call, and of each session that was opened.
     tokens: Vec<String>,
     /// Calls in flight on sessions now, and their maximum so far.
@@ -159,6 +161,7 @@ impl Region {
         (world.start_within_ms, world.lease_ms) = (10_000, 30_000);
         world.topology = v1::TopologyResponse {
             partial_requests: true,
+            healthy: None,
             partitions: 1,
             nodes: (1..)
                 .zip(&nodes)
@@ -184,6 +187,10 @@ impl Region {
 
     pub(crate) fn require_token(&self, token: &str) {
         self.world().required_token = Some(token.to_owned());
+    }
+
+    pub(crate) fn add_token_in_proxy(&self, token: &str) {
+        token.clone_into(&mut self.world().proxy_token);
     }
 
     pub(crate) fn tokens(&self) -> Vec<String> {
@@ -321,7 +328,7 @@ impl Server {
     fn for_request<T>(&self, request: &Request<T>) -> Self {
         let token =
             request.metadata().get("authorization").and_then(|value| value.to_str().ok()?.strip_prefix("Bearer "));
-        Self { token: token.unwrap_or_default().to_owned(), ..self.clone() }
+        Self { token: token.map_or_else(|| self.region.world().proxy_token.clone(), str::to_owned), ..self.clone() }
     }
 
     fn authenticate(&self) -> Result<(), v1::Failure> {

@@ -30,6 +30,7 @@ const TABLE: &[(&str, Rule)] = &[
     ("/holdfast.v1.Reservations/Extend", OnKey(v1::ExtendRequest::PERMISSION)),
     ("/holdfast.v1.Reservations/Checkpoint", OnKey(v1::CheckpointRequest::PERMISSION)),
     ("/holdfast.v1.Reservations/Lookup", OnKey(v1::LookupRequest::PERMISSION)),
+    ("/holdfast.v1.Reservations/Peek", OnKey(v1::ReserveRequest::PERMISSION)),
     ("/holdfast.v1.Reservations/Claim", OnKey(v1::ClaimRequest::PERMISSION)),
     ("/holdfast.v1.Reservations/Resolve", OnKey(v1::ResolveRequest::PERMISSION)),
     // Each call in a session is authorized like the method of its name.
@@ -100,6 +101,7 @@ const TABLE: &[(&str, Rule)] = &[
     ("/v1/release", OnKey(v1::ReleaseRequest::PERMISSION)),
     ("/v1/extend", OnKey(v1::ExtendRequest::PERMISSION)),
     ("/v1/checkpoint", OnKey(v1::CheckpointRequest::PERMISSION)),
+    ("/v1/peek", OnKey(v1::ReserveRequest::PERMISSION)),
     ("/v1/claim", OnKey(v1::ClaimRequest::PERMISSION)),
     ("/v1/resolve", OnKey(v1::ResolveRequest::PERMISSION)),
     ("/v1/keys/{tenant}/{key}", OnKey(v1::LookupRequest::PERMISSION)),
@@ -173,7 +175,7 @@ key_requests! {
 impl<'a> From<&'a Call> for Attempt<'a> {
     fn from(call: &'a Call) -> Self {
         match call {
-            Call::Reserve(request) => request.attempt(),
+            Call::Reserve(request) | Call::Peek(request) => request.attempt(),
             Call::Lookup(request) => request.attempt(),
             Call::Complete(request) => request.attempt(),
             Call::Release(request) => request.attempt(),

@@ -34,6 +34,7 @@ use super::schemas;
         super::claim,
         super::resolve,
         super::lookup,
+        super::peek,
         super::queries::list_keys,
         super::queries::watch_keys,
         super::queries::contract,
@@ -122,7 +123,7 @@ mod tests {
     fn every_operation_has_a_tag_a_summary_and_a_response() {
         let document = document();
         let paths = document["paths"].as_object().expect("paths");
-        assert_eq!(paths.len(), 25);
+        assert_eq!(paths.len(), 26);
         for (path, operations) in paths {
             for (method, operation) in operations.as_object().expect("operations") {
                 let name = format!("{method} {path}");

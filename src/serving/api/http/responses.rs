@@ -69,6 +69,38 @@ pub(super) enum ReserveAnswer {
     },
 }
 
+/// The outcome of a Peek.
+#[derive(Debug, Serialize, ToSchema)]
+#[serde(tag = "outcome", rename_all = "snake_case")]
+pub(super) enum PeekAnswer {
+    /// The request was executed before. Return the stored response.
+    Replay {
+        /// The stored response, byte for byte.
+        envelope: Envelope,
+        /// When it was recorded, by log time.
+        completed_at_unix_ms: u64,
+        /// When the record may be removed, by log time.
+        expires_at_unix_ms: u64,
+        /// The grant that it completed.
+        fencing: FencingToken,
+        /// The same as text.
+        fencing_token: String,
+    },
+    /// The key is completed, with another request.
+    Mismatch,
+    /// An attempt may have been executed, and this node has no response to return.
+    InUse,
+    /// The node knows of no attempt that may have been executed.
+    Unused {
+        /// The key's leader has confirmed it. Otherwise another node may have the response.
+        confirmed: bool,
+        /// Whether `/healthz` of this node succeeds.
+        healthy: bool,
+        /// The key has a record.
+        released: bool,
+    },
+}
+
 /// The permission to execute.
 #[derive(Debug, Serialize, ToSchema)]
 pub(super) struct Granted {
@@ -349,6 +381,9 @@ pub(super) struct TopologyAnswer {
     nodes: Vec<TopologyNode>,
     /// The node number of each partition's leader, by partition. Null if it is unknown.
     leaders: Vec<Option<u64>>,
+    /// Whether `/healthz` of the answering node succeeds. Nodes before 0.9.0 lack this member, and `/v1/peek`.
+    #[schema(required = false)]
+    healthy: bool,
 }
 
 /// A node of the region.

@@ -11,7 +11,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 use super::responses::{
-    CheckpointAnswer, ClaimAnswer, CompleteAnswer, ExtendAnswer, KeyAnswer, ReleaseAnswer, ReserveAnswer, ResolveAnswer,
+    CheckpointAnswer, ClaimAnswer, CompleteAnswer, ExtendAnswer, KeyAnswer, PeekAnswer, ReleaseAnswer, ReserveAnswer,
+    ResolveAnswer,
 };
 use super::strict_json::{JsonObject, WholeNumber};
 use super::{KeyResponse, epoch_text, extract, requests};
@@ -75,6 +76,7 @@ enum AnswerBody {
     Extend(ExtendAnswer),
     Checkpoint(CheckpointAnswer),
     Lookup(KeyAnswer),
+    Peek(PeekAnswer),
     Claim(ClaimAnswer),
     Resolve(ResolveAnswer),
     Problem(Problem),
@@ -109,6 +111,7 @@ impl AnswerLine {
             Answer::Checkpoint(of) => {
                 (of.outcome.and_then(CheckpointAnswer::from_outcome).map(Body::Checkpoint), of.epoch)
             }
+            Answer::Peek(of) => (of.outcome.and_then(PeekAnswer::from_outcome).map(Body::Peek), of.epoch),
             Answer::Claim(of) => (of.outcome.and_then(ClaimAnswer::from_outcome).map(Body::Claim), of.epoch),
             Answer::Resolve(of) => (of.outcome.and_then(ResolveAnswer::from_outcome).map(Body::Resolve), of.epoch),
             Answer::Lookup(of) => {
@@ -140,6 +143,7 @@ fn parse_body(method: &str, body: &[u8]) -> Result<Call, ApiError> {
         "release" => Call::Release(call::<requests::ReleaseRequest>(body)?.into_message()),
         "extend" => Call::Extend(call::<requests::ExtendRequest>(body)?.into_message()),
         "checkpoint" => Call::Checkpoint(call::<requests::CheckpointRequest>(body)?.into_message()?),
+        "peek" => Call::Peek(call::<requests::ReserveRequest>(body)?.into_message()?),
         "claim" => Call::Claim(call::<requests::ClaimRequest>(body)?.into_message()?),
         "lookup" => call(body).map(|LookupRequest { tenant, key }| Call::Lookup(v1::LookupRequest { tenant, key }))?,
         // An operator's decision: unknown members are refused.
@@ -147,7 +151,8 @@ fn parse_body(method: &str, body: &[u8]) -> Result<Call, ApiError> {
             extract::parse_object::<requests::ResolveRequest>(body, true, &mut Vec::new())?.into_message()?,
         ),
         _ => {
-            let detail = "the methods are reserve, complete, release, extend, checkpoint, claim, resolve and lookup";
+            let detail =
+                "the methods are reserve, complete, release, extend, checkpoint, claim, resolve, lookup and peek";
             return Err(ApiError::Input { code: Code::InputInvalid, field: "method", detail: detail.to_owned() });
         }
     })

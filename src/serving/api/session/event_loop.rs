@@ -19,6 +19,7 @@ use holdfast_client::proto::v1::session_answer::Answer;
 use holdfast_client::proto::v1::session_call::Call;
 use tokio::sync::watch;
 
+use super::deferred::{Deferred, DeferredCall, stored_bytes};
 use super::framing::{Framing, Malformed, Received, ResponseFrames};
 use super::new_calls::{NewCallLimit, TimedGrant};
 use super::running_calls::{CallHead, RunningCalls};
@@ -51,6 +52,7 @@ pub(super) struct Session<'a, F> {
     /// Calls that were read but not started, because too many are in flight.
     pending: VecDeque<Bytes>,
     running: RunningCalls<'a>,
+    deferred: Deferred,
     /// Bytes of the calls that were read but not answered.
     held_bytes: usize,
     new_calls: NewCallLimit,
@@ -70,6 +72,7 @@ impl<'a, F: Framing> Session<'a, F> {
             send_queue,
             pending: VecDeque::new(),
             running: RunningCalls::default(),
+            deferred: Deferred::default(),
             held_bytes: 0,
             new_calls: NewCallLimit::default(),
         }
@@ -107,9 +110,10 @@ impl<'a, F: Framing> Session<'a, F> {
             }
             let has_room = status.bytes < limits::SESSION_UNSENT_BYTES;
             let read = has_room && self.read(context);
-            let started = has_room && self.start(&mut out);
+            let began = clock::monotonic();
+            let started = has_room && self.start(status.bytes, began, &mut out);
             // For each round, and not for the whole poll: the log syncs one round while this task prepares the next.
-            let answered = propose_together(|| self.collect(context, &mut out));
+            let answered = propose_together(|| self.collect(context, status.bytes, began, &mut out));
             self.send_queue.push(out.take());
             if !read && !started && !answered {
                 break;
@@ -120,7 +124,7 @@ impl<'a, F: Framing> Session<'a, F> {
                 break;
             }
         }
-        let over = !self.is_reading && self.pending.is_empty() && self.running.count() == 0;
+        let over = !self.is_reading && self.pending.is_empty() && self.in_flight() == 0;
         if !over {
             return Poll::Pending;
         }
@@ -145,29 +149,39 @@ impl<'a, F: Framing> Session<'a, F> {
         true
     }
 
-    fn is_below_limits(&self) -> bool {
-        self.running.count() < limits::MAX_CALLS_PER_SESSION as usize
-            && self.held_bytes < limits::SESSION_UNANSWERED_BYTES
+    fn in_flight(&self) -> usize {
+        self.running.count() + self.deferred.calls.len()
     }
 
-    /// Starts calls that were read, up to the limit of calls in flight. Returns whether any was started.
-    fn start(&mut self, out: &mut ResponseFrames) -> bool {
-        let received = clock::monotonic();
+    fn is_below_limits(&self) -> bool {
+        self.in_flight() < limits::MAX_CALLS_PER_SESSION as usize && self.held_bytes < limits::SESSION_UNANSWERED_BYTES
+    }
+
+    /// Starts deferred calls as far as their answers fit beside the `unsent` bytes, and then calls that were read, up to
+    /// the limit of calls in flight. Returns whether any was started.
+    fn start(&mut self, unsent: usize, now: Monotonic, out: &mut ResponseFrames) -> bool {
         let mut started = 0;
-        while started < STARTS_PER_ROUND && self.running.count() < limits::MAX_CALLS_PER_SESSION as usize {
+        while unsent.saturating_add(self.deferred.promised_bytes) < limits::SESSION_UNSENT_BYTES
+            && let Some(DeferredCall { message, received, answer_bytes }) = self.deferred.calls.pop_front()
+        {
+            self.start_call(message, received, answer_bytes, out);
+            started += 1;
+        }
+        while started < STARTS_PER_ROUND && self.in_flight() < limits::MAX_CALLS_PER_SESSION as usize {
             let Some(bytes) = self.pending.pop_front() else { break };
-            self.start_call(bytes, received, out);
+            self.start_call(bytes, now, 0, out);
             started += 1;
         }
         started > 0
     }
 
-    fn start_call(&mut self, bytes: Bytes, received: Monotonic, out: &mut ResponseFrames) {
+    fn start_call(&mut self, bytes: Bytes, received: Monotonic, promised_bytes: usize, out: &mut ResponseFrames) {
         let held = bytes.len();
-        let (id, error) = match self.framing.decode(bytes) {
+        let (id, error) = match self.framing.decode(bytes.clone()) {
             Ok(mut call) if !self.running.contains(call.id) => match self.caller.authorize_in_session(&mut call) {
                 Ok(()) => {
-                    let head = head_of(&call, held, received, self.new_calls.decided());
+                    let head = CallHead { promised_bytes, ..head_of(&call, bytes, received, self.new_calls.decided()) };
+                    self.deferred.promised_bytes += promised_bytes;
                     let read = KeyRead::in_session(&self.caller, &call);
                     self.framing.begin(&call);
                     let call = run_session_call(self.services, call, received);
@@ -189,18 +203,34 @@ impl<'a, F: Framing> Session<'a, F> {
         self.framing.write_refusal(id, &error, out);
     }
 
-    /// Runs the calls that can go on, and encodes the answers. Returns whether there were any.
-    fn collect(&mut self, context: &mut Context<'_>, out: &mut ResponseFrames) -> bool {
+    /// Runs the calls that can go on, and encodes the answers. Returns whether there were any. The calls
+    /// that were received in this round, which `began`, are few, and so are never deferred.
+    fn collect(
+        &mut self,
+        context: &mut Context<'_>,
+        unsent: usize,
+        began: Monotonic,
+        out: &mut ResponseFrames,
+    ) -> bool {
         let before = self.running.count();
-        let mut oldest_grant: Option<CallHead> = None;
+        let mut oldest_grant: Option<(Monotonic, u64)> = None;
         self.running.advance(context, |head, result| {
-            self.held_bytes = self.held_bytes.saturating_sub(head.bytes);
+            self.deferred.promised_bytes -= head.promised_bytes;
             let result = result.unwrap_or_else(|| Err(timeout_error(head.timeout_ms)));
+            if unsent.saturating_add(out.bytes()) >= limits::SESSION_UNSENT_BYTES
+                && head.promised_bytes == 0
+                && head.received < began
+                && let Some(answer_bytes) = stored_bytes(&result)
+            {
+                let CallHead { message, received, .. } = head;
+                return self.deferred.calls.push_back(DeferredCall { message, received, answer_bytes });
+            }
+            self.held_bytes = self.held_bytes.saturating_sub(head.message.len());
             if head.is_new && result.is_ok() {
                 self.new_calls.count_decided();
             }
-            if head.is_new && is_grant(&result) && oldest_grant.is_none_or(|oldest| head.received < oldest.received) {
-                oldest_grant = Some(head);
+            if head.is_new && is_grant(&result) && oldest_grant.is_none_or(|(oldest, _)| head.received < oldest) {
+                oldest_grant = Some((head.received, head.decided_before));
             }
             self.framing.write_answer(head.id, result, out);
         });
@@ -211,10 +241,10 @@ impl<'a, F: Framing> Session<'a, F> {
         answered > 0
     }
 
-    fn adjust_new_calls(&mut self, answered: usize, oldest_grant: Option<CallHead>, out: &mut ResponseFrames) {
+    fn adjust_new_calls(&mut self, answered: usize, oldest_grant: Option<(Monotonic, u64)>, out: &mut ResponseFrames) {
         if !self.services.router.region().is_behind() {
             self.new_calls.raise(answered);
-        } else if let Some(CallHead { received, decided_before, .. }) = oldest_grant {
+        } else if let Some((received, decided_before)) = oldest_grant {
             self.new_calls.fit_to(TimedGrant { took: clock::monotonic().since(received), decided_before });
         }
         if let Some(limit) = self.new_calls.take_change() {
@@ -226,6 +256,7 @@ impl<'a, F: Framing> Session<'a, F> {
     fn shut_down(&mut self, out: &mut ResponseFrames) {
         self.is_reading &= self.framing.announce_closing(out);
         for waiting in self.running.cancel(|call| call.may_wait) {
+            self.deferred.promised_bytes -= waiting.promised_bytes;
             self.framing.write_answer(waiting.id, Err(shutdown_error()), out);
         }
     }
@@ -234,6 +265,7 @@ impl<'a, F: Framing> Session<'a, F> {
     /// continue.
     fn disconnect(&mut self) {
         self.stop_reading();
+        self.deferred.calls.clear();
         self.running.cancel(|call| call.is_reserve);
     }
 
@@ -243,14 +275,15 @@ impl<'a, F: Framing> Session<'a, F> {
     }
 }
 
-fn head_of(call: &v1::SessionCall, bytes: usize, received: Monotonic, decided_before: u64) -> CallHead {
+fn head_of(call: &v1::SessionCall, message: Bytes, received: Monotonic, decided_before: u64) -> CallHead {
     let may_wait = matches!(&call.call, Some(Call::Reserve(reserve)) if reserve.wait_ms() > 0);
     let is_reserve = matches!(call.call, Some(Call::Reserve(_)));
     let is_new = match call.call {
-        Some(Call::Reserve(_) | Call::Lookup(_) | Call::Claim(_) | Call::Resolve(_)) => !may_wait,
+        Some(Call::Reserve(_) | Call::Lookup(_) | Call::Peek(_) | Call::Claim(_) | Call::Resolve(_)) => !may_wait,
         Some(Call::Complete(_) | Call::Release(_) | Call::Extend(_) | Call::Checkpoint(_)) | None => false,
     };
-    CallHead { id: call.id, bytes, may_wait, is_reserve, is_new, decided_before, received, timeout_ms: call.timeout_ms }
+    let (id, timeout_ms) = (call.id, call.timeout_ms);
+    CallHead { id, message, promised_bytes: 0, may_wait, is_reserve, is_new, decided_before, received, timeout_ms }
 }
 
 fn is_grant(result: &CallResult) -> bool {

@@ -25,7 +25,8 @@ pub(super) trait Framing {
     /// Decodes one call.
     fn decode(&self, bytes: Bytes) -> Result<v1::SessionCall, Malformed>;
 
-    /// Notes a call that starts. Exactly one [`Framing::write_answer`] follows, unless the client disconnects.
+    /// Notes a call that starts. One [`Framing::write_answer`] follows, unless the client disconnects or the call
+    /// starts again.
     fn begin(&mut self, _call: &v1::SessionCall) {}
 
     /// Writes the answer to a call that has started.
@@ -70,6 +71,7 @@ pub(in crate::serving::api) struct Malformed {
 #[derive(Debug, Default)]
 pub(super) struct ResponseFrames {
     full: Vec<BytesMut>,
+    full_bytes: usize,
     last: BytesMut,
 }
 
@@ -77,6 +79,7 @@ impl ResponseFrames {
     /// The frame for a message of about this size: a new one if the last one would get too large.
     pub(super) fn frame_for(&mut self, bytes: usize) -> &mut BytesMut {
         if !self.last.is_empty() && self.last.len().saturating_add(bytes) > limits::SESSION_FRAME_BYTES {
+            self.full_bytes = self.bytes();
             self.full.push(std::mem::take(&mut self.last));
         }
         // The reserve covers a tag and a length.
@@ -84,9 +87,15 @@ impl ResponseFrames {
         &mut self.last
     }
 
+    /// The bytes of all frames.
+    pub(super) fn bytes(&self) -> usize {
+        self.full_bytes.saturating_add(self.last.len())
+    }
+
     /// Returns the frames, in order.
     pub(super) fn take(&mut self) -> impl Iterator<Item = BytesMut> {
         let last = std::mem::take(&mut self.last);
+        self.full_bytes = 0;
         std::mem::take(&mut self.full).into_iter().chain((!last.is_empty()).then_some(last))
     }
 }

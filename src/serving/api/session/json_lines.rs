@@ -21,10 +21,12 @@ use super::send_queue::SendStream;
 use crate::base::clock::{self, Monotonic};
 use crate::base::hashing::KeyedHasher;
 use crate::base::limits;
+use crate::base::telemetry::metrics;
 use crate::router::Router;
 use crate::serving::api::call_runner::CallResult;
 use crate::serving::api::error::ApiError;
 use crate::serving::api::http::session_messages::{self, AnswerLine};
+use crate::serving::api::request_body::{BufferedBytes, BufferedShare};
 
 /// Room for one read: a record of TLS.
 const READ_BYTES: usize = 16 * 1024;
@@ -37,11 +39,13 @@ pub(super) fn open<C: AsyncRead + AsyncWrite>(
     connection: C,
     answers: SendStream,
     router: Router,
+    buffered: BufferedBytes,
 ) -> (JsonFraming<C>, impl Future<Output = ()>) {
     let (reader, writer) = tokio::io::split(connection);
     let framing = JsonFraming {
         reader,
         lines: LineSplitter::default(),
+        unfinished: BufferedShare::new(buffered),
         router,
         lookups: HashMap::default(),
         active_at: clock::monotonic(),
@@ -61,6 +65,8 @@ pub(super) fn open<C: AsyncRead + AsyncWrite>(
 pub(super) struct JsonFraming<C> {
     reader: ReadHalf<C>,
     lines: LineSplitter,
+    /// The bytes of the line that has not ended. Without it, each stalled client could keep 2 MiB of the node's memory.
+    unfinished: BufferedShare,
     router: Router,
     /// The running lookups. Their answers repeat tenant and key.
     lookups: HashMap<u64, v1::LookupRequest, KeyedHasher>,
@@ -103,6 +109,15 @@ impl<C: AsyncRead> Framing for JsonFraming<C> {
             self.active_at = clock::monotonic();
         }
         self.failure = split.err();
+        if self.failure.is_none() && !self.unfinished.set(self.lines.buffer.len()) {
+            metrics::count_overload(metrics::Overload::Messages);
+            self.failure = Some(ApiError::TooManyMessages);
+        }
+        if self.failure.is_some() {
+            // The session may last for as long as its client does not read its answers.
+            self.lines = LineSplitter::default();
+            self.unfinished.set(0);
+        }
         Poll::Ready(if self.failure.is_some() { Received::End } else { Received::Calls })
     }
 

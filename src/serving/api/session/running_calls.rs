@@ -5,6 +5,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::{Sleep, sleep};
@@ -18,11 +19,13 @@ use crate::serving::api::call_runner::{CallResult, RunningCall};
 const GRACE: Duration = Duration::from_millis(4);
 
 /// What a session knows of a call.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct CallHead {
     pub(super) id: u64,
-    /// Bytes of the call's message.
-    pub(super) bytes: usize,
+    /// The call as it was read.
+    pub(super) message: Bytes,
+    /// The room that is set aside for its answer, if it runs again. Otherwise 0.
+    pub(super) promised_bytes: usize,
     /// The call may wait for another attempt. Only its own caller depends on it, so it can be dropped.
     pub(super) may_wait: bool,
     /// The call is a Reserve, which is of no use once its caller has left.
@@ -56,7 +59,9 @@ impl Future for Entry<'_> {
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let Self { head, call: Some(call), waker } = self.get_mut() else { return Poll::Ready(None) };
         waker.clone_from(context.waker());
-        call.as_mut().poll(context).map(|answer| Some((*head, answer)))
+        call.as_mut()
+            .poll(context)
+            .map(|answer| Some((CallHead { message: std::mem::take(&mut head.message), ..*head }, answer)))
     }
 }
 
@@ -110,7 +115,7 @@ impl<'a> RunningCalls<'a> {
             if is_chosen(&entry.head) && entry.call.take().is_some() {
                 self.ids.remove(&entry.head.id);
                 entry.waker.wake_by_ref();
-                cancelled.push(entry.head);
+                cancelled.push(entry.head.clone());
             }
         }
         cancelled
@@ -138,7 +143,8 @@ mod tests {
         for (id, (timeout, takes)) in (0..).zip([(50, 999), (10, 999), (2, 1), (0, 500), (400, 30)]) {
             let head = CallHead {
                 id,
-                bytes: 0,
+                message: Bytes::new(),
+                promised_bytes: 0,
                 may_wait: false,
                 is_reserve: false,
                 is_new: true,

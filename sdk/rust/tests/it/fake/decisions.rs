@@ -88,6 +88,7 @@ impl World {
                 let outcome = Some(v1::claim_response::Outcome::Claimed(claimed));
                 Answer::Claim(v1::ClaimResponse { outcome, epoch })
             }
+            Call::Peek(_) => unreachable!("the topology of this store says that it lacks Peek"),
             Call::Resolve(_) => Answer::Resolve(v1::ResolveResponse { outcome: None, epoch }),
         }
     }

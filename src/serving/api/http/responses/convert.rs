@@ -7,8 +7,8 @@ use holdfast_client::proto::v1;
 
 use super::{
     Checkpoint, CheckpointAnswer, ClaimAnswer, Claimed, CompleteAnswer, Envelope, Epoch, Event, ExtendAnswer,
-    FencingToken, Granted, GroupStatus, KeyAnswer, KeyState, Recorded, ReleaseAnswer, ReserveAnswer, ResolveAnswer,
-    StatusAnswer, TopologyAnswer, TopologyNode,
+    FencingToken, Granted, GroupStatus, KeyAnswer, KeyState, PeekAnswer, Recorded, ReleaseAnswer, ReserveAnswer,
+    ResolveAnswer, StatusAnswer, TopologyAnswer, TopologyNode,
 };
 use crate::base::ids::RecordKey;
 use crate::base::telemetry;
@@ -39,6 +39,26 @@ impl ReserveAnswer {
             Outcome::Expired(_) => Self::Expired,
             Outcome::Limited(v1::Limited { limit, retry_after_ms, quota, window_s }) => {
                 Self::Limited { limit, retry_after_ms, quota, window_s }
+            }
+        })
+    }
+}
+
+impl PeekAnswer {
+    pub(in crate::serving::api::http) fn from_outcome(outcome: v1::peek_response::Outcome) -> Option<Self> {
+        use v1::peek_response::Outcome;
+        Some(match outcome {
+            Outcome::Replay(replay) => Self::Replay {
+                envelope: envelope(replay.envelope?)?,
+                completed_at_unix_ms: replay.completed_at_unix_ms,
+                expires_at_unix_ms: replay.expires_at_unix_ms,
+                fencing: fencing(replay.fencing?),
+                fencing_token: fencing_text(replay.fencing?),
+            },
+            Outcome::Mismatch(_) => Self::Mismatch,
+            Outcome::InUse(_) => Self::InUse,
+            Outcome::Unused(v1::Unused { confirmed, healthy, released }) => {
+                Self::Unused { confirmed, healthy, released }
             }
         })
     }
@@ -209,10 +229,10 @@ impl From<&KeyLocation> for Epoch {
     }
 }
 
-impl From<Topology> for TopologyAnswer {
-    fn from(topology: Topology) -> Self {
+impl TopologyAnswer {
+    pub(in crate::serving::api::http) fn new(topology: Topology, healthy: bool) -> Self {
         let nodes = topology.nodes.into_iter().map(|(node_id, address)| TopologyNode { node_id, address });
-        Self { partitions: topology.leaders.len(), nodes: nodes.collect(), leaders: topology.leaders }
+        Self { partitions: topology.leaders.len(), nodes: nodes.collect(), leaders: topology.leaders, healthy }
     }
 }
 

@@ -1,0 +1,224 @@
+//! Finds out whether a node can be heard at an address. A failed call does not show that: its connection may be the
+//! only thing that broke. So a *look* asks for the topology on new connections, and all callers share it.
+
+use std::pin::pin;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use futures_util::future::{Either, select};
+use futures_util::stream::FuturesUnordered;
+use tokio::sync::watch;
+
+use super::Client;
+use super::clock::Moment;
+use super::node::Node;
+
+/// Behind a balancer, a new connection may reach the dead node again.
+const CONNECTIONS: usize = 8;
+/// A look lasts for this many waits, which add up to the time limit of a send. They are counted, and not measured, so a
+/// pause of this process takes one wait from the look, and not all of its time.
+const WAITS: u32 = 12;
+/// The pause after a failed connection is this part of a wait. A proxy may be restarting, or limiting a rate.
+const PAUSES_PER_WAIT: u32 = 8;
+
+/// The result of a look. If its connections differ, the later variant counts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Finding {
+    /// Nothing has come from a node.
+    Silent,
+    /// A node has answered that it is cut off, or that its disk hangs.
+    Unhealthy,
+    /// This process lacks files or ports, or a node has refused to answer.
+    Unknown,
+    /// A node has answered that lacks `Peek`.
+    Old,
+    Healthy,
+}
+
+/// When anything last came from a node at an address, on any connection. Clones share it.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Heard(Arc<Mutex<Option<Moment>>>);
+
+/// The looks at one address.
+#[derive(Debug, Default)]
+pub(super) struct Looks(Mutex<LookState>);
+
+#[derive(Debug, Default)]
+struct LookState {
+    running: Option<watch::Receiver<Option<Finding>>>,
+    last: Option<EndedLook>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct EndedLook {
+    finding: Finding,
+    began: Moment,
+    ended: Moment,
+}
+
+impl Heard {
+    pub(super) fn record(&self, now: Moment) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(now);
+    }
+
+    pub(super) fn at(&self) -> Option<Moment> {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Looks {
+    fn state(&self) -> MutexGuard<'_, LookState> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl EndedLook {
+    /// Whether it has found an outage, and nothing has contradicted that.
+    fn shows_outage(self, heard_at: Option<Moment>) -> bool {
+        match self.finding {
+            Finding::Silent => heard_at < Some(self.began),
+            Finding::Unhealthy => true,
+            Finding::Unknown | Finding::Old | Finding::Healthy => false,
+        }
+    }
+
+    /// An outage stands for as long again as it took to find. Otherwise each request would wait for a look of its own.
+    fn stands(self, heard_at: Option<Moment>, now: Moment) -> bool {
+        self.shows_outage(heard_at) && now.since(self.ended) < self.ended.since(self.began)
+    }
+}
+
+impl Client {
+    /// Returns a finding that stands, and renews it in the background. Without one, waits for a look.
+    pub(super) async fn finding(&self, node: &Arc<Node>) -> Finding {
+        let last = node.looks.state().last;
+        let mut running = self.start_look(node);
+        if let Some(standing) = last.filter(|last| last.stands(node.heard.at(), Moment::now())) {
+            return standing.finding;
+        }
+        running.wait_for(Option::is_some).await.ok().and_then(|found| *found).unwrap_or(Finding::Unknown)
+    }
+
+    /// Starts a look whose finding a failing call may need, unless the address has been heard since `quiet_since`. One
+    /// that has answered a look is left alone for a time limit, because handshakes would slow a busy node further.
+    pub(super) fn look_early(&self, node: &Arc<Node>, quiet_since: Moment) {
+        let (last, heard_at) = (node.looks.state().last, node.heard.at());
+        let has_answered = last.is_some_and(|last| !last.shows_outage(heard_at) && self.is_recent(last));
+        if heard_at < Some(quiet_since) && !has_answered {
+            self.start_look(node);
+        }
+    }
+
+    fn is_recent(&self, look: EndedLook) -> bool {
+        Moment::now().since(look.ended) < self.0.settings.send_limit()
+    }
+
+    fn start_look(&self, node: &Arc<Node>) -> watch::Receiver<Option<Finding>> {
+        let mut state = node.looks.state();
+        if let Some(running) = &state.running {
+            return running.clone();
+        }
+        let is_renewal = state.last.is_some_and(|last| last.shows_outage(node.heard.at()) && self.is_recent(last));
+        let (found, running) = watch::channel(None);
+        state.running = Some(running.clone());
+        drop(state);
+        let (node, limit) = (Arc::clone(node), self.0.settings.send_limit());
+        self.spawn_upkeep(async move {
+            let began = Moment::now();
+            let finding = look(|| node.greet(limit), if is_renewal { 1 } else { CONNECTIONS }, limit).await;
+            *node.looks.state() =
+                LookState { running: None, last: Some(EndedLook { finding, began, ended: Moment::now() }) };
+            found.send_replace(Some(finding));
+        });
+        running
+    }
+}
+
+/// Opens up to `connections`, one after the other, until a node answers that can serve calls.
+async fn look<F: Future<Output = Finding>>(greet: impl Fn() -> F, connections: usize, limit: Duration) -> Finding {
+    let wait = limit / WAITS;
+    let mut unopened = std::iter::repeat_with(greet).take(connections).peekable();
+    let mut open: FuturesUnordered<F> = unopened.next().into_iter().collect();
+    let (mut best, mut waits) = (Finding::Silent, 0);
+    let mut timer = pin!(tokio::time::sleep(wait));
+    while waits < WAITS {
+        match select(open.next(), timer.as_mut()).await {
+            Either::Left((None, _)) => break,
+            Either::Left((Some(found @ (Finding::Healthy | Finding::Old)), _)) => return found,
+            Either::Left((Some(found), _)) => {
+                best = best.max(found);
+                if !open.is_empty() || unopened.peek().is_none() {
+                    continue;
+                }
+                if found != Finding::Unhealthy {
+                    tokio::time::sleep(wait / PAUSES_PER_WAIT).await;
+                }
+            }
+            Either::Right(_) => waits += 1,
+        }
+        open.extend(unopened.next());
+        timer.set(tokio::time::sleep(wait));
+    }
+    best
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use tokio::time::Instant;
+
+    use super::Finding::{Healthy, Old, Silent, Unhealthy, Unknown};
+    use super::*;
+
+    const NEVER: u64 = 99_000;
+
+    /// The finding, the connections and the milliseconds of a look through a balancer that takes these ways in turn.
+    async fn look_through(ways: &[(Finding, u64)]) -> (Finding, usize, u128) {
+        let (began, opened) = (Instant::now(), Cell::new(0));
+        let greet = || async {
+            let (found, after_ms) = ways[opened.replace(opened.get() + 1) % ways.len()];
+            tokio::time::sleep(Duration::from_millis(after_ms)).await;
+            found
+        };
+        (look(greet, CONNECTIONS, Duration::from_millis(2_400)).await, opened.get(), began.elapsed().as_millis())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_look_tries_further_connections_until_a_node_can_serve() {
+        for (name, ways, expected) in [
+            ("a healthy node", &[(Healthy, 5)][..], (Healthy, 1, 5)),
+            ("an older node", &[(Old, 5)], (Old, 1, 5)),
+            ("a dead node", &[(Silent, 0)], (Silent, 8, 175)),
+            ("a frozen node", &[(Silent, NEVER)], (Silent, 8, 2_400)),
+            ("two silent ways", &[(Silent, NEVER), (Silent, NEVER), (Healthy, 5)], (Healthy, 3, 405)),
+            ("a way to a node that is cut off", &[(Unhealthy, 5), (Healthy, 5)], (Healthy, 2, 10)),
+            ("no majority", &[(Silent, 0), (Unhealthy, 5)], (Unhealthy, 8, 120)),
+            ("a file is free now and then", &[(Silent, 0), (Unknown, 0)], (Unknown, 8, 175)),
+        ] {
+            assert_eq!(look_through(ways).await, expected, "{name}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_pause_of_the_process_does_not_end_a_look() {
+        let pause = async {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+            tokio::time::advance(Duration::from_secs(10)).await;
+        };
+        let (found, ()) = futures_util::future::join(look_through(&[(Silent, 2_400), (Healthy, 5)]), pause).await;
+        assert_eq!(found.0, Healthy);
+    }
+
+    #[test]
+    fn silence_stands_for_as_long_as_it_took_unless_a_node_is_heard() {
+        let at = |ms| Moment::at(Duration::from_millis(ms));
+        let look = |finding| EndedLook { finding, began: at(1_000), ended: at(4_000) };
+        assert!(look(Silent).stands(Some(at(999)), at(6_999)));
+        assert!(!look(Silent).stands(None, at(7_000)));
+        assert!(!look(Silent).stands(Some(at(2_000)), at(4_000)));
+        assert!(look(Unhealthy).stands(Some(at(2_000)), at(4_000)));
+        assert!(!look(Unknown).stands(None, at(4_000)));
+    }
+}
