@@ -31,6 +31,8 @@ final class Send {
     private final boolean isUrgent;
     private long sentAtUnixMs;
     private boolean isInQueue;
+    /** Null unless the send went in a session. */
+    private Session usedSession;
 
     /**
      * {@code limit} is the shorter of the time limits of a send and of the whole call. The call is urgent if it has no
@@ -63,6 +65,7 @@ final class Send {
         Reply reply = null;
         boolean wasRefused = false;
         while (reply == null) {
+            usedSession = null;
             Place place = takePlace(watches);
             try {
                 byte[] bytes = body.get();
@@ -110,6 +113,11 @@ final class Send {
                         && !caller.view().wasSilent(node, sentAt)
                 ? overload(failure.detail(), failure.isDefinite())
                 : failure;
+    }
+
+    /** A session may be silent while its node answers later calls on another connection. */
+    boolean wasSilent() {
+        return caller.view().wasSilent(node, sentAt) || (usedSession != null && usedSession.wasSilent(sentAt));
     }
 
     private Place takePlace(Supplier<Watch> watches) {
@@ -173,6 +181,7 @@ final class Send {
     }
 
     private Reply sendInSession(Session.Exchange exchange) {
+        usedSession = exchange.place.session;
         try {
             return exchange.place.session.send(exchange, watch);
         } catch (StoreException e) {

@@ -133,7 +133,7 @@ final class Sends {
         boolean triesAnother =
                 isPassedOn || ((isOfNode || namesLeader) && !isOverloaded && view.hasUntried(tried, mayLeaveRegion));
         boolean isBroken = isRefused || ofSend.code().equals("connection-lost");
-        boolean isSilent = isOfNode && !isBroken && view.wasSilent(node, send.sentAt);
+        boolean isSilent = isOfNode && !isBroken && send.wasSilent();
         // All calls on a connection end with it, and may be more than the budget holds. Calls that begin after that
         // find the node failing, so a store that stays down gets only the resends of the budget.
         boolean isFree = (isBroken || isSilent)

@@ -154,6 +154,11 @@ final class Session {
         }
     }
 
+    /** Whether it has had no answer in the second half of a send. */
+    boolean wasSilent(Deadline sentAt) {
+        return receivedAt.nanoTime() - sentAt.nanoTime() <= (System.nanoTime() - sentAt.nanoTime()) / 2;
+    }
+
     void retireIfOutdated() {
         if (connection.isOutdated) {
             retire();

@@ -2,6 +2,7 @@ package holdfast.internal;
 
 import static holdfast.support.Waiting.eventually;
 import static org.assertj.core.api.Assertions.assertThat;
+import static org.assertj.core.api.Assertions.assertThatThrownBy;
 
 import holdfast.HoldfastListener;
 import holdfast.RetryPolicy;
@@ -218,6 +219,18 @@ class SessionTest {
                         || calls.stream().anyMatch(call -> call.result().isDone()));
         assertThat(node.calls).hasSize(30);
         assertThat(caller.budget().tryResend()).isTrue();
+    }
+
+    @Test
+    void aSendInASilentSessionIsSilentAlthoughItsNodeAnswersElsewhere() throws Exception {
+        openSession();
+        ClusterView.Node target = caller.view().nodes(false).get(0);
+        Duration limit = Duration.ofMillis(200);
+        var send = new Send(caller, RESERVE, target, Duration.ZERO, limit, Deadline.in(limit), false);
+        assertThatThrownBy(() -> send.run(() -> Json.write(RESERVE.body()), () -> null))
+                .hasMessageStartingWith("deadline-passed");
+        caller.view().recordWork(target);
+        assertThat(send.wasSilent()).isTrue();
     }
 
     @Test
