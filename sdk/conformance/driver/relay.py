@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+from collections.abc import Callable
 
 from .processes import free_port
 from .wire import HOST
@@ -47,6 +48,8 @@ class Relay:
         self.dropped = bytearray()
         #: A call with these bytes ends its client's connection, and is kept for `deliver`.
         self.trap: bytes | None = None
+        #: Is called when a call has been trapped, before its client notices.
+        self.on_trap: Callable[[], None] | None = None
         #: With it, the node is slow.
         self.processor: Processor | None = None
         #: While it is cleared, what the node sends is held back.
@@ -103,6 +106,8 @@ class Relay:
                 self._trapped.append((data, node))
                 self._live.discard(client)
                 client.transport.abort()
+                if self.on_trap:
+                    self.on_trap()
                 return
             if client in self._live:
                 self.passed += data

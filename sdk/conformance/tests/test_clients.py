@@ -302,7 +302,17 @@ class Clients(unittest.IsolatedAsyncioTestCase):
         await self.state_becomes(failed, "lapsed")
 
         shop.near.trap = shop.far.trap = b"trapped"
+        # A request fails open only if no node can be heard. So the store is lost together with its first send.
+        near_port, far_port, closed_port = shop.near.node_port, shop.far.node_port, free_port()
+
+        def lose(relay: Relay) -> None:
+            relay.node_port = closed_port
+            relay.cut_connections()
+
+        lose(shop.far)
+        shop.near.on_trap = lambda: lose(shop.near)
         self.assertEqual(await shop.order(unprotected, "medium"), "201 unprotected")
+        shop.near.on_trap, shop.near.node_port, shop.far.node_port = None, near_port, far_port
         for key, policy in ((running, "long"), (unsent, "long"), (failed, "long"), (new, "long-hold")):
             self.assertEqual(await shop.order(key, policy), "503")
         for key in (unprotected, running, failed, new):
