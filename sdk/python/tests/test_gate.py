@@ -22,7 +22,12 @@ from support import LIMIT, Received, Response
 
 import holdfast_client as hf
 from holdfast_client import StoreError, asgi, wsgi
-from holdfast_client._core.runtime import NodeError, Reply, Send
+from holdfast_client._core.gate import Gate, Verdict
+from holdfast_client._core.look import Finding, Look, Looks
+from holdfast_client._core.runtime import NodeError, RefusedError, Reply, Send, run_blocking
+from holdfast_client._core.view import Node
+from holdfast_client._io.connections import Network
+from holdfast_client._io.tasks import TaskRuntime
 
 pytestmark = pytest.mark.usefixtures("database")
 
@@ -33,6 +38,8 @@ UNAVAILABLE: Response = 503, {}, problem("store-unavailable", retry_after_ms=60_
 OVERLOADED: Response = 429, {}, problem("overloaded", retry_after_ms=60_000).body
 IN_USE: Response = 200, {}, reply({"outcome": "in_use"}).body
 NOT_FOUND: Response = 404, {}, b""
+DOWN: Response = 503, {}, b"down"
+PAGE: Response = 200, {}, b"<html>"
 KINDS = pytest.mark.parametrize("kind", ["threads", "tasks"])
 
 
@@ -135,6 +142,11 @@ def test_only_an_unused_key_runs_while_a_node_answers(adapter: str, store: str) 
         (None, False, UNAVAILABLE, "unprotected"),
         (None, False, OVERLOADED, "503"),
         (None, True, NOT_FOUND, "unprotected"),
+        # A proxy passes only the paths of older versions.
+        (None, False, DOWN, "unprotected"),
+        (None, False, PAGE, "unprotected"),
+        (None, False, None, "503"),
+        (None, True, DOWN, "503"),
         (None, None, None, "unprotected"),
         (OVERLOADED, True, unused(confirmed=True, healthy=True), "unprotected"),
         (OVERLOADED, True, unused(healthy=True), "503"),
@@ -162,6 +174,88 @@ def test_a_request_runs_in_an_outage_and_in_the_mock_of_one(kind: str, answer: A
             if answer == "mocked":
                 shop.client._store.reserve_in_place = AsyncMock(side_effect=StoreError("unreachable", "", True, 0))
             assert shop.post("a", "b") == ["unprotected"] * 2
+
+
+@pytest.mark.parametrize(("answer", "end"), [(UNAVAILABLE, "unprotected"), (OVERLOADED, "503")])
+def test_an_outage_may_be_mocked_after_real_calls(answer: Response, end: str, store: str) -> None:
+    faults: dict[str, Response | None] = {}
+    with proxy(store, faults) as address, contextlib.closing(Shop("threads", address, retry=NO_BUDGET)) as shop:
+        shop.connect()
+        faults |= {"/v1/reserve": UNAVAILABLE, "/v1/topology": answer, "/v1/peek": UNAVAILABLE}
+        assert shop.post("k") == [end]
+
+
+@pytest.mark.parametrize(
+    ("failure", "heard_ago", "is_heard_later", "wait", "verdict"),
+    [
+        (NodeError, 1, True, 2, Verdict.CLOSED),
+        (NodeError, 1, False, 2, Verdict.SILENT),
+        (NodeError, 3, False, 0, Verdict.SILENT),
+        (RefusedError, 1, False, 0, Verdict.SILENT),
+    ],
+)
+def test_silence_has_to_last_for_a_time_limit_unless_nothing_listens(
+    failure: type[NodeError], heard_ago: float, is_heard_later: bool, wait: float, verdict: Verdict
+) -> None:
+    class Limited(Simulation):
+        async def send(self, send: Send) -> Reply:
+            if send.target != "/v1/peek":
+                raise failure("unreachable", "", True)
+            self.sends.append(send)
+            return reply({"outcome": "in_use"})
+
+        async def sleep(self, seconds: float) -> None:
+            # Shorter ones are the pauses of the look.
+            if seconds > 0.1:
+                await super().sleep(seconds)
+                node.heard_at = self.time if is_heard_later else node.heard_at
+
+    simulation = Limited(in_turn())
+    caller, trail = simulation.store.caller, Mock(body={"tenant": "shop"}, failing_since=simulation.time)
+    (node,) = caller.view.nodes()
+    caller.view.has_peek, node.heard_at = True, simulation.time - heard_ago
+    assert run_blocking(Gate(caller, trail, is_overloaded=False).judge("k")) is verdict
+    assert (sum(simulation.pauses), len(simulation.sends)) == (wait, is_heard_later)
+
+
+@KINDS
+def test_a_look_finds_that_nothing_listens(kind: str) -> None:
+    with contextlib.closing(Shop(kind, f"localhost:{support.free_port()}", retry=NO_BUDGET)) as shop:
+        assert shop.post("k") == ["unprotected"]
+        assert shop.client._store.caller.view.nodes()[0].last_look.finding is Finding.REFUSED
+
+
+def test_a_renewal_gets_past_connections_that_hang() -> None:
+    async def ask(*_: object) -> bool:
+        connections.append(None)
+        if len(connections) <= 9:
+            await asyncio.Event().wait()
+        return True
+
+    async def renew() -> Finding | None:
+        runtime, node, ended = TaskRuntime(Network(None, 2, 512)), Node("http://a"), asyncio.Event()
+        last = node.last_look = Look(runtime.now())
+        last.finding, last.ended_at = Finding.SILENT, runtime.now()
+        look = Looks(runtime, 0.5, ask).find(node)
+        look.waiters.add(ended.set)
+        await ended.wait()
+        return look.finding
+
+    connections: list[None] = []
+    assert asyncio.run(renew()) is Finding.HEALTHY
+
+
+def test_a_full_default_executor_is_no_outage(store: str) -> None:
+    with proxy(store, {}) as address, ThreadPoolExecutor(1) as executor:
+        shop, is_done = Shop("tasks", address.replace("127.0.0.1", "localhost"), retry=NO_BUDGET), threading.Event()
+        assert shop.loop
+        shop.loop.set_default_executor(executor)
+        with contextlib.closing(shop):
+            assert shop.post("k") == ["executed"]
+            executor.submit(is_done.wait, LIMIT)
+            ends = shop.post("k")
+            is_done.set()
+    assert ends == ["replayed"]
 
 
 @KINDS

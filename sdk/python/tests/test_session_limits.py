@@ -1,6 +1,7 @@
 """A session serves what single requests served: slow links, a proxy that changes the token, and short deadlines."""
 
 import asyncio
+import math
 from typing import Any, cast
 
 import pytest
@@ -8,27 +9,42 @@ from scripted_node import ScriptedNode, until
 from support import LIMIT, new_name
 from test_sessions import client_of, failures, lookups, open_session, with_node
 
-from holdfast_client import Request
+from holdfast_client import AsyncClient, Request, RetryPolicy
+from holdfast_client._core.runtime import Reply
 
 MEDIUM, LARGE = (Request("POST", "/", body=bytes(size)) for size in (45_000, 100_000))
 UNAUTHENTICATED = {"code": "unauthenticated", "detail": "", "definite": True, "retryable": False}
 
 
 @with_node
-async def test_large_calls_are_written_as_fast_as_they_are_answered_and_small_ones_pass_them(
-    node: ScriptedNode,
-) -> None:
+async def test_large_calls_wait_for_no_answer_and_small_ones_pass_them(node: ScriptedNode) -> None:
     async with client_of(node) as client:
         await open_session(node, client)
         node.holds, large = True, asyncio.gather(*(client.reserve(new_name(), LARGE) for _ in range(8)))
-        await until(lambda: len(node.held) >= 2)
-        small = lookups(client, 1)
-        await until(lambda: node.held[-1].method == "lookup")
-        assert len(node.held) == 3
-        node.held.pop(0).answer()
-        await until(lambda: len(node.held) == 4)
+        await until(lambda: len(node.held) == 8)
         node.answer_all()
-        await asyncio.gather(large, small)
+        await large
+        node.taken.clear()
+        await asyncio.gather(client.reserve("large", LARGE), client.reserve("small", Request("POST", "/")))
+        assert [call.line["body"]["key"] for call in node.taken] == ["small", "large"]
+
+
+@with_node
+async def test_a_call_in_a_silent_session_needs_no_budget_although_its_node_answers_elsewhere(
+    node: ScriptedNode,
+) -> None:
+    async with AsyncClient(node.address, attempt_timeout=0.4, retry=RetryPolicy(budget_per_second=0)) as client:
+        await open_session(node, client)
+        caller = cast(Any, client)._store.caller
+        while caller.try_resend():
+            pass
+        node.holds, call = True, asyncio.ensure_future(client.lookup("k"))
+        await until(lambda: node.held)
+        node.holds = False
+        while not call.done():
+            caller.view.nodes()[0].record_reply(Reply(200, {}, b""), math.inf, caller.runtime.now())
+            await asyncio.wait([call], timeout=0.01)
+        assert await call is None
 
 
 @with_node

@@ -208,7 +208,7 @@ class Caller:
             if next_node:
                 overload = failed
                 call = replace(call, is_regional=True)
-            end = None if overload else _connection_end(failed, node, send.sent_at, runtime.now(), time_limit)
+            end = None if overload else _connection_end(failed, node, send, runtime.now(), time_limit)
             # If the whole store is silent, further sends would only delay a request that fails open.
             is_in_vain = end == "silent" and call.trail is not None and not view.heard_since(send.sent_at)
             # With less than half a time limit, a grant would arrive after its caller has left.
@@ -279,7 +279,11 @@ class Caller:
         send = self._prepare(Call("/v1/topology"), node, None, 0.0, self.settings.time_limit, watch)
         reply = await self.runtime.send(replace(send, is_limited=False, is_upkeep=True, needs_new_connection=True))
         if reply.status != 200:
-            raise self._failure(node, reply)
+            failed = self._failure(node, reply)
+            # The tests of applications fake an outage like that, after real calls.
+            if self.view.has_peek and wire.is_unavailable(failed) and not failed.is_access_denied:
+                return False
+            raise failed
         is_healthy = self._decode(node, reply, wire.health)
         self.view.has_peek = is_healthy is not None
         return is_healthy
@@ -459,17 +463,18 @@ class Caller:
         return pause if may_resend else None
 
 
-def _connection_end(failed: StoreError, node: Node, sent_at: float, now: float, limit: float) -> ConnectionEnd | None:
+def _connection_end(failed: StoreError, node: Node, send: Send, now: float, limit: float) -> ConnectionEnd | None:
     """Returns how a send has ended with its connection; `None` if it has failed alone."""
     if not isinstance(failed, NodeError):
         return None
     # Only a prompt failure counts, or in an outage every call would wait for each node in turn.
-    if failed.code == "unreachable" and now - sent_at < limit / 3:
+    if failed.code == "unreachable" and now - send.sent_at < limit / 3:
         return "refused"
     if failed.code == "connection-lost":
         return "cut"
-    if node.was_silent(sent_at, now):
+    # A session may be silent while its node answers later calls on another connection.
+    if send.met_silent_session or node.was_silent(send.sent_at, now):
         node.silent_at = now
         return "silent"
     # Calls on a silent connection time out one after the other. By then the node answers the resends of the first.
-    return "silent" if failed.code == "deadline-passed" and sent_at < node.silent_at else None
+    return "silent" if failed.code == "deadline-passed" and send.sent_at < node.silent_at else None

@@ -27,6 +27,8 @@ _MAX_WAITS = 6
 class Verdict(enum.IntEnum):
     """That of one address, or of the gate, which has the highest of all addresses."""
 
+    #: Nothing listens. The gate reports it as `SILENT`.
+    REFUSED = enum.auto()
     #: Open: no node can be heard.
     SILENT = enum.auto()
     #: Open: no node has a response to replay.
@@ -65,9 +67,14 @@ class Gate:
                 is_only_busy = False
         # The handshakes of a look would add to an overload.
         if not is_only_busy:
-            result = await self._examine_all(partial(self._ask, peek, needs_no_record))
-            if result is not Verdict.SILENT or not view.heard_since(self._since):
+            ask = partial(self._ask, peek, needs_no_record)
+            result = await self._examine_all(ask)
+            if result is not Verdict.SILENT and result is not Verdict.REFUSED:
                 return result
+            if result is Verdict.SILENT and (late := await self._await_word(ask)):
+                return late
+            if not view.heard_since(self._since):
+                return Verdict.SILENT
         # Without a topology, the store may be the mock of an application's test.
         return Verdict.NO_PEEK if view.has_peek is None else Verdict.CLOSED
 
@@ -79,6 +86,17 @@ class Gate:
         if isinstance(outcome, wire.Unused):
             return Verdict.CLOSED if needs_no_record and outcome.was_released else outcome
         return Verdict.CLOSED if outcome == "in_use" else Reserved(outcome, reply.headers.get("holdfast-epoch"), False)
+
+    async def _await_word(self, ask: Callable[[Node], Awaitable[Word]]) -> Reserved | Verdict | None:
+        """Lets a silence last for a time limit. A proxy at its limit ends a look at once, and passes other calls."""
+        view = self._view
+        heard_at = max(node.heard_at for node in view.nodes())
+        left = heard_at + self._caller.settings.time_limit - self._runtime.now()
+        if heard_at >= self._since or left <= 0:
+            return None
+        await self._runtime.sleep(left)
+        heard = view.heard_since(self._since)
+        return decisive(await ask(heard[0])) if heard and view.has_peek else None
 
     async def _examine_all(self, ask: Callable[[Node], Awaitable[Word]]) -> Reserved | Verdict:
         """Waits for all addresses at once. Only questions need a thread, or an outage would multiply the threads."""
@@ -134,6 +152,8 @@ def decisive(word: Word | None) -> Reserved | Verdict | None:
 
 def verdict_of(finding: Finding, word: Word | None) -> Verdict:
     """Returns that of an address without a decisive word."""
+    if finding is Finding.REFUSED:
+        return Verdict.REFUSED
     if finding is Finding.SILENT:
         return Verdict.SILENT
     if finding is Finding.OLD or word is Verdict.NO_PEEK:
@@ -141,16 +161,15 @@ def verdict_of(finding: Finding, word: Word | None) -> Verdict:
     if isinstance(word, wire.Unused):
         # Behind a balancer the word may be that of a replica which is cut off, while a better node is there.
         return Verdict.UNUSED if word.is_healthy or finding is Finding.UNHEALTHY else Verdict.CLOSED
-    if finding is Finding.UNHEALTHY and isinstance(word, StoreError) and _cannot_replay(word):
-        return Verdict.UNUSED
+    if finding is Finding.UNHEALTHY and isinstance(word, StoreError):
+        # Such a node cannot replay either.
+        if wire.is_unavailable(word):
+            return Verdict.UNUSED
+        # A proxy that passes only the paths of older versions may answer others with any status.
+        if wire.is_foreign_response(word):
+            return Verdict.NO_PEEK
     return Verdict.CLOSED
 
 
 def lacks_peek(error: StoreError) -> bool:
     return error.definite and error.code in ("path-unknown", "input-invalid", "body-invalid", "status-foreign")
-
-
-def _cannot_replay(error: StoreError) -> bool:
-    # The client makes such errors itself, when it is busy or its event loop is blocked.
-    is_load = error.code in ("overloaded", "client-overloaded", "deadline-passed")
-    return wire.is_from_node(error) and error.definite and error.retry_after is not None and not is_load

@@ -15,14 +15,14 @@ from typing import Any, TypeAlias
 
 from ..errors import StoreError
 from . import wire
-from .runtime import LocalError, Runtime, Watch
+from .runtime import LocalError, RefusedError, Runtime, Watch
 from .trail import Trail
 from .view import Node
 
 # It returns `healthy` of a topology from a new connection, or raises `StoreError`.
 AskHealth: TypeAlias = Callable[[Node, Watch[Any]], Awaitable[bool | None]]
 
-# Behind a balancer, one connection may reach the dead node again.
+# So many have to fail before a look ends early. Behind a balancer, one connection may reach the dead node again.
 _CONNECTIONS = 8
 # A look counts its waits. By the clock, a pause of the process would end it before a node could answer.
 _WAITS = 12
@@ -31,6 +31,8 @@ _WAITS = 12
 class Finding(enum.IntEnum):
     """A look has the highest finding of its connections."""
 
+    #: Nothing listens at the address.
+    REFUSED = enum.auto()
     SILENT = enum.auto()
     UNHEALTHY = enum.auto()
     #: This process has failed, or a node has refused the request.
@@ -51,7 +53,8 @@ class Look:
         self.waiters: set[Callable[[], object]] = set()
 
     def found_outage(self, node: Node) -> bool:
-        return self.finding is Finding.UNHEALTHY or (self.finding is Finding.SILENT and node.heard_at < self.began_at)
+        is_silent = self.finding in (Finding.REFUSED, Finding.SILENT) and node.heard_at < self.began_at
+        return is_silent or self.finding is Finding.UNHEALTHY
 
     def stands(self, node: Node, now: float, limit: float) -> bool:
         """Without this, each request during an outage would wait for a look of its own."""
@@ -76,7 +79,7 @@ class Looks:
 
     def start_early(self, node: Node) -> None:
         last = node.last_look
-        if not (last and self._is_recent(last) and last.finding not in (Finding.SILENT, Finding.UNHEALTHY)):
+        if not (last and self._is_recent(last) and last.finding and last.finding > Finding.UNHEALTHY):
             self._start(node)
 
     def is_lost(self, look: Look) -> bool:
@@ -97,14 +100,15 @@ class Looks:
             self._end(node, look, Finding.UNKNOWN)
         return look
 
-    async def _run(self, node: Node, look: Look, most: int) -> None:
+    async def _run(self, node: Node, look: Look, least: int) -> None:
         finding = None
         try:
-            finding = await self._connect_in_turn(node, look, most)
+            finding = await self._connect_in_turn(node, look, least)
         finally:
             self._end(node, look, finding)
 
-    async def _connect_in_turn(self, node: Node, look: Look, most: int) -> Finding:
+    async def _connect_in_turn(self, node: Node, look: Look, least: int) -> Finding:
+        """Each wait adds a connection, or one that hangs would hide that the store has returned."""
         runtime, period = self._runtime, self._limit / _WAITS
         findings: list[Finding] = []
         started = waits = 0
@@ -119,17 +123,18 @@ class Looks:
                     ended.set()
 
         def is_decided() -> bool:
-            return len(findings) == most or max(findings, default=Finding.SILENT) >= Finding.OLD
+            return len(findings) == started >= least or max(findings, default=Finding.SILENT) >= Finding.OLD
 
         while True:
             # It is replaced before the check, or the end of a connection in another thread could be missed.
             ended, look.active_at = runtime.signal(), runtime.now()
-            if is_decided() or waits == _WAITS:
-                return max(findings, default=Finding.SILENT)
-            if started < most:
-                started += 1
-                if not runtime.spawn(connect, is_upkeep=True):
-                    findings.append(Finding.UNKNOWN)
+            if is_decided():
+                return max(findings)
+            if waits == _WAITS:
+                return max([*findings, Finding.SILENT])
+            started += 1
+            if not runtime.spawn(connect, is_upkeep=True):
+                findings.append(Finding.UNKNOWN)
             if len(findings) < started and not is_decided() and not await ended.wait(period):
                 waits += 1
             elif not is_decided() and findings[-1] is not Finding.UNHEALTHY:
@@ -158,5 +163,7 @@ class Looks:
 
 def finding_of(error: StoreError) -> Finding:
     """Any other problem leaves its node heard, which the gate sees. Mocks of an outage answer like that."""
+    if isinstance(error, RefusedError):
+        return Finding.REFUSED
     is_refusal = error.is_access_denied or (wire.is_from_node(error) and error.code == "overloaded")
     return Finding.UNKNOWN if is_refusal or isinstance(error, LocalError) else Finding.SILENT

@@ -73,6 +73,8 @@ class Send:
     met_lowered_limit: bool = False
     """When it ended, the node took fewer new calls than it does when it keeps up."""
     needs_new_connection: bool = False
+    met_silent_session: bool = False
+    """It has timed out in a session that had no answer in the second half of that time."""
 
 
 @dataclass(slots=True)
@@ -102,6 +104,10 @@ class NodeError(StoreError):
 
 class LocalError(NodeError):
     """This process could not open a connection, for example without a free file. That shows nothing about the node."""
+
+
+class RefusedError(NodeError):
+    """The system has refused a connection, as it does when nothing listens at the address."""
 
 
 class Signal(Protocol):

@@ -95,6 +95,17 @@ def is_from_node(error: StoreError) -> bool:
     return not isinstance(error, NodeError | ForeignError)
 
 
+def is_foreign_response(error: StoreError) -> bool:
+    return error.code in ("status-foreign", "answer-unknown") and not is_from_node(error)
+
+
+def is_unavailable(error: StoreError) -> bool:
+    """Whether a node has said that it cannot serve calls now, for another reason than load."""
+    # The client makes such errors itself, when it is busy or its event loop is blocked.
+    is_load = error.code in ("overloaded", "client-overloaded", "deadline-passed")
+    return is_from_node(error) and error.definite and error.retry_after is not None and not is_load
+
+
 def unknown_answer(reply: Reply, error: Exception) -> StoreError:
     """Converts the error of a decoder. A later version may add values, but it sends JSON and omits no member."""
     if isinstance(error, json.JSONDecodeError | UnicodeError | LookupError | TypeError):

@@ -10,12 +10,13 @@ import re
 import socket
 import ssl
 import threading
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Generic, NamedTuple, Protocol, TypeVar
 from urllib.parse import urlsplit
 
 from .._core.places import Bulkhead
-from .._core.runtime import LocalError, NodeError, Send
+from .._core.runtime import LocalError, NodeError, RefusedError, Send
 from ..credentials import Tls
 from ..errors import StoreError
 from .clock import now
@@ -175,13 +176,19 @@ def keep_alive(opened: socket.socket) -> None:
                 opened.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), _KEEPALIVE_PERIOD)
 
 
+def failure_of_all(failures: Sequence[OSError]) -> OSError:
+    """Joins those of the addresses of a host. The last alone could hide that this process had no port for another."""
+    return failures[0] if len(failures) == 1 else OSError(", ".join(map(str, failures)) or "the host has no address")
+
+
 def send_failure(send: Send, error: Exception, *, was_connected: bool) -> StoreError:
     """A failure is definite only if no node can have read the request."""
     detail = f"{send.node}: {str(error) or type(error).__name__}"
     if isinstance(error, ssl.SSLError) and any(alert in str(error) for alert in _CERTIFICATE_ALERTS):
         return NodeError("unauthenticated", f"the client certificate is missing or refused at {detail}", True)
     if not was_connected:
-        kind = LocalError if send.needs_new_connection and _is_local(error, send.node) else NodeError
+        is_local = send.needs_new_connection and _is_local(error, send.node)
+        kind = LocalError if is_local else RefusedError if _is_refused(error) else NodeError
         return kind("unreachable", f"no connection to {detail}", True)
     if isinstance(error, TimeoutError):
         return NodeError("deadline-passed", f"{send.node} did not respond within {send.timeout:.3g} s", False)
@@ -193,12 +200,21 @@ def _is_local(error: Exception, node: str) -> bool:
     if isinstance(error, socket.gaierror):
         # The resolver needs files too, and reports their lack as an unknown name.
         return error.errno == socket.EAI_MEMORY or not _can_bind(socket.AF_INET, None)
-    numbers = set(map(int, _ERRNO.findall(str(error))))
+    numbers = _numbers(error)
     if errno.EADDRNOTAVAIL in numbers and not numbers & _EXHAUSTED:
         # Without IPv6, one address of `localhost` always fails like that, and the gate would never open.
         may_be_ipv6 = len(numbers) > 1 or "[" in node
         return not may_be_ipv6 or _can_bind(socket.AF_INET6, "::1")
     return bool(numbers & _EXHAUSTED)
+
+
+def _is_refused(error: Exception) -> bool:
+    # Without IPv6, one address of `localhost` fails before it can be refused.
+    return _numbers(error) - {errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT} == {errno.ECONNREFUSED}
+
+
+def _numbers(error: Exception) -> set[int]:
+    return set(map(int, _ERRNO.findall(str(error))))
 
 
 def _can_bind(family: socket.AddressFamily, host: str | None) -> bool:

@@ -14,6 +14,7 @@ from .._core.runtime import Reply, Send, Work
 from . import clock
 from .connections import Network, Pool, Route, send_failure
 from .http1 import ResponseParser
+from .resolver import Resolver
 from .session import Session
 from .streams import Connection, connect
 from .timers import Timers
@@ -37,6 +38,7 @@ class Links:
         self.is_closed = False
         self.pool = Pool[Connection](network.max_connections, network.is_bulkhead)
         self.bulkhead = network.new_bulkhead()
+        self._resolver = Resolver(timers.loop)
         self._links: dict[str, _Link] = {}
 
     def places(self, send: Send) -> Places:
@@ -71,7 +73,7 @@ class Links:
         """Also returns what is left of the send's time limit."""
         began = clock.now()
         began -= self.timers.blocked(began)
-        protocol = await connect(self.timers, route, make, self.network.connect_timeout, send)
+        protocol = await connect(self.timers, self._resolver, route, make, self.network.connect_timeout, send)
         now = clock.now()
         return protocol, send.timeout - max(now - self.timers.blocked(now) - began, 0.0)
 

@@ -25,7 +25,6 @@ _LINE = b'{"id":%d,"method":"%b","timeout_ms":%d,"body":%b}\n'
 _MAX_TIMEOUT_MS = 2**32 - 1
 # What asyncio buffers for a socket before it asks for a pause. A call with a longer body is large.
 _BATCH_BYTES = 64 * 1024
-_MIN_WINDOW = 2
 
 
 class LineSplitter:
@@ -43,30 +42,6 @@ class LineSplitter:
             lines[0], self._rest = bytes(self._rest + lines[0]), bytearray()
         self._rest += lines.pop()
         return lines
-
-
-class _Window:
-    """Limits the large calls that are written and not answered.
-
-    A socket may take more than its link carries in a time limit: a proxy on the way buffers megabytes. Every call would
-    then time out behind the others. So the window grows while answers are prompt, and shrinks when they are not.
-    """
-
-    def __init__(self) -> None:
-        self._size = _MIN_WINDOW
-        self._prompt_until: dict[int, float] = {}
-
-    @property
-    def is_full(self) -> bool:
-        return len(self._prompt_until) >= self._size
-
-    def add(self, number: int, send: Send) -> None:
-        self._prompt_until[number] = send.sent_at + send.timeout / 3
-
-    def remove(self, number: int, now: float) -> None:
-        was_full = self.is_full
-        if (prompt_until := self._prompt_until.pop(number, None)) is not None:
-            self._size = max(self._size + (was_full if now < prompt_until else -1), _MIN_WINDOW)
 
 
 @dataclass(eq=False, slots=True)
@@ -104,7 +79,6 @@ class Session(asyncio.Protocol):
         self._arrived: list[_Call] = []
         # Small calls, and large ones. A Reserve would time out behind a few large completions on a slow link.
         self._unwritten = OrderedDict[_Call, None](), OrderedDict[_Call, None]()
-        self._window = _Window()
         # Also those whose callers have left, each with the end of its time limit.
         self._unanswered: dict[int, tuple[Place, asyncio.Future[Reply], float]] = {}
         self._callers = 0
@@ -154,8 +128,6 @@ class Session(asyncio.Protocol):
         try:
             for line in self._lines.feed(data):
                 self._read_line(line)
-                if self._unwritten[1] and not self.is_retired:
-                    self._write()
         except ProtocolError as error:
             self._end(str(error))
         except wire.MALFORMED:
@@ -185,15 +157,16 @@ class Session(asyncio.Protocol):
         if not self._arrived:
             self._timers.loop.call_soon(self._write)
         self._arrived.append(call)
-        # A node whose disk hangs keeps the window full, and still answers a Peek.
-        queue = self._unwritten[len(send.body or b"") > _BATCH_BYTES and not place.is_peek]
+        queue = self._unwritten[len(send.body or b"") > _BATCH_BYTES]
         queue[call] = None
         self._callers += 1
         try:
             return await call.reply
         except OSError as error:
-            if isinstance(error, TimeoutError) and self.received_at <= send.sent_at:
-                self._on_silence(send.sent_at)
+            if isinstance(error, TimeoutError):
+                send.met_silent_session = self.received_at <= (send.sent_at + clock.now()) / 2
+                if self.received_at <= send.sent_at:
+                    self._on_silence(send.sent_at)
             if not place.is_in_session:
                 message = f"the connection to {send.node} took no call within {send.timeout:.3g} s"
                 raise NotTakenError("deadline-passed", message, True) from error
@@ -245,14 +218,12 @@ class Session(asyncio.Protocol):
             self._silent_at = min(self._silent_at, now + send.timeout)
             lines.append(_encode(number, send))
             size += len(lines[-1])
-            if queue is self._unwritten[1]:
-                self._window.add(number, send)
         if lines:
             self._transport.write(b"".join(lines))
 
     def _next_queue(self) -> OrderedDict[_Call, None]:
         small, large = self._unwritten
-        return small if small or self._window.is_full else large
+        return small or large
 
     def _read_status(self, line: bytes) -> None:
         if not line.startswith(b"HTTP/1.1 101"):
@@ -280,7 +251,6 @@ class Session(asyncio.Protocol):
         if number in self._unanswered:
             reply = Reply(int(fields["status"]), dict(fields.get("headers", ())), b"", fields["body"])
             place, waiter, ends_at = self._unanswered.pop(number)
-            self._window.remove(number, self._active_at)
             # At its time limit the node fails a call itself. As an answer, that would keep the client on a node that
             # decides nothing, so the call times out like a single request.
             if reply.status < 500 or self._active_at < ends_at:

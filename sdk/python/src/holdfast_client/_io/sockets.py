@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 
 from .._core.runtime import Reply, Watch
 from . import clock
-from .connections import Route, keep_alive
+from .connections import Route, failure_of_all, keep_alive
 from .http1 import ResponseParser
 
 T = TypeVar("T")
@@ -77,8 +77,7 @@ def _connect(route: Route, timeout: float, watch: Watch[Any] | None) -> socket.s
             raise
         except OSError as error:
             failures.append(error)
-    # The last failure alone could hide that this process had no port for an earlier address.
-    raise failures[0] if len(failures) == 1 else OSError(", ".join(map(str, failures)) or "the host has no address")
+    raise failure_of_all(failures)
 
 
 def _connector(opened: socket.socket, address: Any) -> Callable[[], None]:

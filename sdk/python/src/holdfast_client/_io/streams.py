@@ -3,28 +3,37 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import socket
 from collections.abc import Callable
 from typing import Any, TypeVar, cast
 
 from .._core.runtime import Reply, Send
 from . import clock
-from .connections import Route, keep_alive
+from .connections import Route, failure_of_all, keep_alive
 from .http1 import ProtocolError, ResponseParser, encode_request
+from .resolver import Addresses, Resolver
 from .timers import Timers
 
 P = TypeVar("P", bound=asyncio.Protocol)
 
 
-async def connect(timers: Timers, route: Route, make: Callable[[], P], timeout: float, send: Send) -> P:
+async def connect(
+    timers: Timers, resolver: Resolver, route: Route, make: Callable[[], P], timeout: float, send: Send
+) -> P:
     """Raises `OSError` or `UnicodeError`, also if the watch gives the send up."""
 
     def discard(task: asyncio.Task[tuple[asyncio.Transport, Any]]) -> None:
         if not task.cancelled() and not task.exception():
             task.result()[0].abort()
 
-    loop, (host, port, context, name) = timers.loop, route
+    async def open_transport() -> tuple[asyncio.Transport, P]:
+        connected = await _connect_socket(loop, await resolver.resolve(route.host, route.port))
+        return await loop.create_connection(make, sock=connected, ssl=route.context, server_hostname=route.server_name)
+
+    loop = timers.loop
     ended: asyncio.Future[None] = loop.create_future()
-    opening = loop.create_task(loop.create_connection(make, host, port, ssl=context, server_hostname=name))
+    opening = loop.create_task(open_transport())
     opening.add_done_callback(lambda _: ended.done() or ended.set_result(None))
     try:
         await timers.wait(ended, min(timeout, send.timeout), send.deadline, send.watch)
@@ -36,6 +45,21 @@ async def connect(timers: Timers, route: Route, make: Callable[[], P], timeout: 
     if not transport.is_closing() and (opened := transport.get_extra_info("socket")):
         keep_alive(opened)
     return protocol
+
+
+async def _connect_socket(loop: asyncio.AbstractEventLoop, addresses: Addresses) -> socket.socket:
+    failures: list[OSError] = []
+    for family, kind, protocol, _, address in addresses:
+        try:
+            with contextlib.ExitStack() as on_failure:
+                opened = on_failure.enter_context(socket.socket(family, kind, protocol))
+                opened.setblocking(False)
+                await loop.sock_connect(opened, address)
+                on_failure.pop_all()
+                return opened
+        except OSError as error:
+            failures.append(error)
+    raise failure_of_all(failures)
 
 
 class Connection(asyncio.Protocol):
