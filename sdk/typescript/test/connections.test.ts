@@ -6,7 +6,7 @@ import http from "node:http";
 import { type AddressInfo, createServer } from "node:net";
 import { test } from "node:test";
 import { Client } from "../src/index.js";
-import { sleep } from "../src/platform/timers.js";
+import { deferred, sleep, within } from "../src/platform/timers.js";
 import { eventually, failureOf, GRANTED, scriptedNode } from "./support.js";
 
 const RESERVE = { tenant: "shop", key: "k", digest: Uint8Array.of(1) };
@@ -53,6 +53,22 @@ for (const fetcher of [undefined, fetch]) {
     );
   });
 }
+
+test("over fetch, a call without a place to wait in gets its outcome before its wait ends", async () => {
+  const hasEnded = deferred();
+  let asked = 0;
+  const node = await scriptedNode(({ body }) => {
+    if (body.wait_ms) return hasEnded.promise.then(() => ({ outcome: "mismatch" }));
+    return body.key === "quick" && ++asked > 1 ? { outcome: "mismatch" } : IN_PROGRESS;
+  });
+  const client = new Client({ nodes: [node.address], fetch, connections: 1 });
+  const slow = client.reserve({ ...RESERVE, waitMs: 20_000 });
+  await eventually(() => node.calls.some(({ body }) => body.wait_ms));
+  const quick = await within(5000, client.reserve({ ...RESERVE, key: "quick", waitMs: 20_000 }));
+  hasEnded.resolve();
+  await slow;
+  assert.equal(quick?.outcome, "mismatch");
+});
 
 test("nothing is written if a plain connection replaces that of TLS, also for a session", async (t) => {
   let [received, open] = ["", 0];

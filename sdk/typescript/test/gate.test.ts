@@ -2,13 +2,24 @@
 
 import assert from "node:assert/strict";
 import { createHmac, randomUUID } from "node:crypto";
+import { join } from "node:path";
 import { test } from "node:test";
 import { idempotency, type WebOptions } from "../src/adapters/web.js";
 import { type Finding, look } from "../src/client/look.js";
 import { isOwnError } from "../src/client/own-errors.js";
 import { Client, type ClientOptions, HoldfastError, keyFromParts } from "../src/index.js";
 import { receiverKey } from "../src/middleware/receivers.js";
-import { atEnd, problem, type Received, run, scriptedNode, startStore } from "./support.js";
+import { within } from "../src/platform/timers.js";
+import {
+  atEnd,
+  eventually,
+  problem,
+  type Received,
+  run,
+  scriptedNode,
+  startStore,
+  temporaryFolder,
+} from "./support.js";
 
 const { address } = await startStore();
 const OPEN = { reportTraffic: false, rules: { fail: "open" } } as const;
@@ -116,6 +127,69 @@ for (const [name, fail] of Object.entries({
   });
 }
 
+test("a request runs in a user's test that advances fake timers faster than a look ends", async (t) => {
+  const client = new Client({ nodes: [address], attempts: 1, fetch: () => assert.fail("no network"), log() {} });
+  t.mock.timers.enable({ apis: ["setTimeout"] });
+  const ticking = setInterval(() => t.mock.timers.tick(10_000), 1);
+  assert.equal(await serviceOf(client)("k").finally(() => clearInterval(ticking)), "unprotected");
+});
+
+test("a proxy that refuses a whole look, and passes a later call, is no outage", async () => {
+  const network = breakable(() => new Response("too many", { status: 503 }));
+  const client = await connected({ fetch: network.fetch, attemptTimeoutMs: 1500 });
+  const [post, key] = [serviceOf(client), randomUUID()];
+  assert.equal(await post(key), "executed");
+  network.paths.length = 0;
+  network.broken = /reserve|topology/;
+  const retry = post(key);
+  await eventually(() => network.paths.filter((path) => path === "/v1/topology").length >= 8);
+  await client.lookup("default", key);
+  assert.equal(await retry, "replayed");
+});
+
+test("a request runs at once if nothing listens at the address", async () => {
+  const network = breakable(() => {
+    throw new TypeError("fetch failed", { cause: { code: "ECONNREFUSED" } });
+  });
+  const client = await connected({ fetch: network.fetch, attemptTimeoutMs: 4000 });
+  network.broken = /./;
+  assert.equal(await within(3000, serviceOf(client)("k")), "unprotected");
+});
+
+/** Runs `body` in a process whose `post` makes a request, with a store that accepts connections and says nothing. */
+async function withFrozenStore(body: string): Promise<string> {
+  const script = `import * as fs from "node:fs";
+    import { createServer } from "node:net";
+    import { Client } from "${new URL("../src/index.js", import.meta.url)}";
+    import { idempotency } from "${new URL("../src/adapters/web.js", import.meta.url)}";
+    const server = createServer((socket) => socket.unref().on("error", () => {})).unref();
+    await new Promise((resolve) => server.listen(0, "127.0.0.1", resolve));
+    const nodes = ["localhost:" + server.address().port];
+    const client = new Client({ nodes, attempts: 1, attemptTimeoutMs: 400, log() {} });
+    const handler = idempotency(client, ${JSON.stringify(OPEN)})(() => new Response("paid"));
+    const init = { method: "POST", headers: { "idempotency-key": "k" } };
+    const post = async () => (await handler(new Request("http://shop.test/", init))).status;
+    ${body}`;
+  return (await run(process.execPath, ["--input-type=module", "-e", script])).stdout;
+}
+
+test("a look that no request waits for keeps no process alive", async () => {
+  // The second request fails at once, runs on the first one's finding, and starts a renewal.
+  const body = `server.on("connection", (socket) => socket.on("data", (data) => /reserve/.test(data) && socket.destroy()));
+    console.log("%d %d", await post(), await post());
+    setTimeout(() => console.log("still running"), 300).unref();`;
+  assert.equal(await withFrozenStore(body), "200 200\n");
+});
+
+test("a process whose thread pool is too full to resolve a name runs no key", async () => {
+  const fifo = join(temporaryFolder(), "fifo");
+  await run("mkfifo", [fifo]);
+  const body = `for (let job = 0; job < 8; job++) fs.open("${fifo}", "r", () => {});
+    console.log("%d", await post());
+    fs.openSync("${fifo}", "w");`;
+  assert.equal(await withFrozenStore(body), "503\n");
+});
+
 test("a request runs in a user's test that replaces reserve", async (t) => {
   const client = await connected();
   const outage = new HoldfastError({ code: "unreachable", message: "mocked", definite: true, retryAfterMs: 0 });
@@ -131,6 +205,14 @@ for (const [name, nodes, expected] of [
     [[true, ({ res }) => void res.writeHead(404).end()]],
     "unprotected",
   ],
+  [
+    "so does its 503 before a node that is cut off",
+    [[false, ({ res }) => void res.writeHead(503).end()]],
+    "unprotected",
+  ],
+  ["and its own 200 there", [[false, () => ({ status: "ok" })]], "unprotected"],
+  ["before a healthy node its 503 runs nothing", [[true, ({ res }) => void res.writeHead(503).end()]], 503],
+  ["nor does a Peek that is cut", [[false, ({ res }) => void res.destroy()]], 503],
   ["the word of a node that is cut off counts", [[false, () => UNUSED]], "unprotected"],
   ["so does its failure", [[false, unavailable]], "unprotected"],
   ["it does not where a healthy node answers at its address", [[true, () => UNUSED]], 503],
@@ -195,7 +277,10 @@ test("a look tries further connections until a node can serve, and outlasts a pa
   const cases: [(Finding | (() => void))[], Finding, number][] = [
     [["old"], "old", 1],
     [["silent"], "silent", 8],
-    [[() => {}], "silent", 8],
+    [["refused"], "refused", 8],
+    [["refused", "silent"], "silent", 8],
+    [[() => {}, "refused"], "silent", 12],
+    [[() => {}], "silent", 12],
     [[block, () => {}, "unhealthy", "healthy"], "healthy", 4],
     [["unknown", "unhealthy", "silent"], "unknown", 8],
   ];
@@ -205,6 +290,12 @@ test("a look tries further connections until a node can serve, and outlasts a pa
       const way = ways[opened++ % ways.length] as (typeof ways)[number];
       return typeof way === "string" ? Promise.resolve(way) : new Promise<Finding>(way);
     };
-    assert.deepEqual([await look(greet, 8, 120), opened], expected);
+    assert.deepEqual([await within(10_000, look(greet, 8, 120)), opened], expected);
   }
+});
+
+test("a renewal whose connection hangs notices a store that has returned", async () => {
+  let opened = 0;
+  const greet = () => new Promise<Finding>((resolve) => ++opened === 3 && resolve("healthy"));
+  assert.equal(await within(10_000, look(greet, 1, 120)), "healthy");
 });

@@ -5,6 +5,8 @@
 // is unused, or if no node can be heard. docs/internals/client-rules.md has the rules.
 
 import { isOutage } from "../http/refusals.js";
+import { now } from "../platform/clock.js";
+import { afterRealLimit } from "../platform/timers.js";
 import type { Caller } from "./caller.js";
 import type { Member } from "./cluster-view.js";
 import { HoldfastError, isUnavailable, type SendFailure } from "./errors.js";
@@ -20,7 +22,7 @@ const UNKNOWN_CALL = ["status-foreign", "path-unknown", "input-invalid", "body-i
  * `released`: the key is unused, and has a record. `old`: the nodes cannot be asked. If addresses differ, the later
  * verdict counts.
  */
-const VERDICTS = ["silent", "unused", "released", "old", "closed"] as const;
+const VERDICTS = ["refused", "silent", "unused", "released", "old", "closed"] as const;
 type Verdict = (typeof VERDICTS)[number];
 
 /** What a node has said to a Peek. An answer has the outcome of a completed key. */
@@ -30,6 +32,8 @@ interface Word {
   isFinal?: boolean;
   /** Only a node that finds the key unused says that. */
   isHealthy?: boolean;
+  /** Something else has responded in the node's place. */
+  isForeign?: boolean;
 }
 
 /** A Reserve that has failed. */
@@ -72,16 +76,19 @@ function wordOf(result: Received | SendFailure): Word {
   if (!("status" in result)) {
     if (result.definite && UNKNOWN_CALL.includes(result.code)) return { verdict: "old" };
     // A node that cannot read its replica cannot replay either.
-    return { verdict: isUnavailable(result) ? "unused" : "closed" };
+    return { verdict: isUnavailable(result) ? "unused" : "closed", isForeign: result.code === "status-foreign" };
   }
   const { outcome, confirmed, healthy, released } = result.message;
   if (isCompleted(result.message)) return { verdict: result, isFinal: true };
+  if (typeof outcome !== "string") return { verdict: "closed", isForeign: true };
   if (outcome !== "unused") return { verdict: "closed", isFinal: true };
   return { verdict: released ? "released" : "unused", isFinal: confirmed === true, isHealthy: healthy === true };
 }
 
 /** The word of a node that is cut off does not count where a healthy one answers too, as behind a balancer. */
 function weigh(finding: "healthy" | "unhealthy", word: Word): Word {
+  // A proxy that passes only the paths of 0.8.0 may answer Peek with any status. No request would ever fail open.
+  if (finding === "unhealthy" && word.isForeign) return { verdict: "old" };
   const counts = word.isFinal || word.verdict === "old" || word.isHealthy || finding === "unhealthy";
   return counts ? word : { verdict: "closed" };
 }
@@ -92,9 +99,12 @@ async function judge(caller: Caller, failed: Failed): Promise<Verdict | Received
   if (hasPeek === false) return "old";
   const nodes = view.members();
   const isHeard = ({ heardAt }: Member) => heardAt > failed.since;
-  const [lastHeard] = nodes.filter(isHeard).sort((one, other) => +one.far - +other.far || other.heardAt - one.heardAt);
   const isOverload = failed.error.code === "overloaded";
-  const word = hasPeek && lastHeard ? await peek(caller, lastHeard, failed.body, isOverload) : undefined;
+  const askLastHeard = () => {
+    const [node] = nodes.filter(isHeard).sort((one, other) => +one.far - +other.far || other.heardAt - one.heardAt);
+    return view.hasPeek && node ? peek(caller, node, failed.body, isOverload) : undefined;
+  };
+  const word = await askLastHeard();
   if (word?.isFinal || word?.verdict === "old") return word.verdict;
   // Without a topology, the store may be the mock of an application's test.
   const withoutWord = hasPeek ? "closed" : "old";
@@ -103,11 +113,24 @@ async function judge(caller: Caller, failed: Failed): Promise<Verdict | Received
   const inquire = async (node: Member): Promise<Word> => {
     const finding = await caller.looks.finding(node);
     if (finding === "unknown") return { verdict: "closed" };
-    if (finding === "silent" || finding === "old") return { verdict: finding };
+    if (finding === "refused" || finding === "silent" || finding === "old") return { verdict: finding };
     return weigh(finding, await peek(caller, node, failed.body, false));
   };
   const verdict = await combine(nodes.map(inquire));
-  return verdict === "silent" && nodes.some(isHeard) ? withoutWord : verdict;
+  if (verdict !== "refused" && verdict !== "silent") return verdict;
+  if (nodes.some(isHeard)) return withoutWord;
+  if (verdict === "refused") return verdict;
+  await untilQuietFor(caller.sendLimitMs, nodes);
+  if (!nodes.some(isHeard)) return verdict;
+  const lateWord = await askLastHeard();
+  return lateWord?.isFinal ? lateWord.verdict : withoutWord;
+}
+
+/** A proxy at its limit refuses a whole look in a moment, and still passes other calls. They need time to be heard. */
+async function untilQuietFor(limitMs: number, nodes: Member[]): Promise<void> {
+  // The clock goes back if a user's test replaces it.
+  const quietMs = Math.max(now() - Math.max(...nodes.map(({ heardAt }) => heardAt)), 0);
+  if (quietMs < limitMs) await new Promise<void>((resolve) => afterRealLimit(limitMs - quietMs, resolve));
 }
 
 /** The error of a replay that cannot be read would leave the gate as an outage. */

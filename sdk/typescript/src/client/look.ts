@@ -2,15 +2,15 @@
 // thing that broke. So a look asks for the topology on new connections, and all callers share it.
 
 import { now } from "../platform/clock.js";
-import { afterLimit, afterReads, afterRealTime } from "../platform/timers.js";
+import { afterReads, afterRealLimit, afterRealTime } from "../platform/timers.js";
 import type { Caller } from "./caller.js";
 import { isTopology, type Member } from "./cluster-view.js";
 import { isAccessDenied, isUnavailable, type SendFailure } from "./errors.js";
-import { isOwnError } from "./own-errors.js";
+import { isOwnError, isRefusedConnection, watchThreadPool } from "./own-errors.js";
 import { TOPOLOGY } from "./questions.js";
 import type { Received } from "./transport.js";
 
-/** Behind a balancer, a new connection may reach the dead node again. */
+/** So many connections have to fail before a look ends early. Behind a balancer, each may reach the dead node again. */
 const CONNECTIONS = 8;
 /**
  * A look lasts for this many waits, which add up to the time limit of a send. They are counted, and not measured, so a
@@ -19,12 +19,15 @@ const CONNECTIONS = 8;
 const WAITS = 12;
 /** The pause after a failed connection is this part of a wait. A proxy may be restarting. */
 const PAUSES_PER_WAIT = 8;
+/** A request that waits for a look has a timer of its own. Without one, a script must be able to exit. */
+const IN_BACKGROUND = { keepsAlive: false };
 
 /**
- * `unhealthy`: a node is cut off, or its disk hangs. `unknown`: this process lacks files or ports, or a node refuses to
- * answer. `old`: a node lacks Peek. If the connections of a look differ, the later finding counts.
+ * `refused`: nothing listens at the address. `unhealthy`: a node is cut off, or its disk hangs. `unknown`: this process
+ * lacks files, ports or threads, or a node refuses to answer. `old`: a node lacks Peek. If the connections of a look
+ * differ, the later finding counts.
  */
-const FINDINGS = ["silent", "unhealthy", "unknown", "old", "healthy"] as const;
+const FINDINGS = ["refused", "silent", "unhealthy", "unknown", "old", "healthy"] as const;
 export type Finding = (typeof FINDINGS)[number];
 
 interface State {
@@ -49,7 +52,7 @@ export class Looks {
     const running = this.#start(node);
     if (last && showsOutage(last, node) && now() - last.ended < last.ended - last.began) return last.finding;
     return new Promise((resolve) => {
-      void running.then(resolve).then(afterLimit(this.#lostAfterMs, () => resolve("unknown")));
+      void running.then(resolve).then(afterRealLimit(this.#lostAfterMs, () => resolve("unknown")));
     });
   }
 
@@ -74,7 +77,9 @@ export class Looks {
     const greet = async (signal: AbortSignal) =>
       findingOf(await this.#caller.sendOnce(node, { ...TOPOLOGY, isLook: true, signal }, sendLimitMs), view.hasPeek);
     const connections = recent && showsOutage(recent, node) ? 1 : CONNECTIONS;
-    const finding = look(greet, connections, sendLimitMs).then((found) => {
+    const isPoolFull = watchThreadPool(sendLimitMs / WAITS);
+    const finding = look(greet, connections, sendLimitMs).then((seen) => {
+      const found = seen === "silent" && isPoolFull() ? "unknown" : seen;
       if (state.running?.finding === finding) state.running = undefined;
       state.last = { finding: found, began, ended: now() };
       return found;
@@ -95,36 +100,48 @@ export class Looks {
   }
 }
 
-/** Opens up to `connections`, one after the other, until a node answers that can serve calls. Never rejects. */
+/**
+ * Opens one connection after the other, until a node answers that can serve calls, or `connections` have all ended. While
+ * they hang, each wait adds one, or only the next look would notice a store that has returned. Never rejects.
+ */
 export function look(
   greet: (signal: AbortSignal) => Promise<Finding>,
   connections: number,
   limitMs: number,
 ): Promise<Finding> {
-  const [controller, waitMs] = [new AbortController(), limitMs / WAITS];
-  let [best, opened, ended, waits] = ["silent" as Finding, 0, 0, 0];
+  const waitMs = limitMs / WAITS;
+  // One for each connection, because Node.js warns of a signal with more than ten listeners.
+  const open = new Set<AbortController>();
+  let [best, opened, waits] = ["refused" as Finding, 0, 0];
   let cancelTimer = () => {};
   return new Promise((resolve) => {
     const end = () => {
       cancelTimer();
-      controller.abort();
-      resolve(best);
+      resolve(open.size > 0 && best === "refused" ? "silent" : best);
+      for (const connection of open) connection.abort();
     };
-    const onFinding = (found: Finding) => {
-      if (controller.signal.aborted) return;
+    const onFinding = (connection: AbortController, found: Finding) => {
+      if (connection.signal.aborted) return;
+      open.delete(connection);
       if (FINDINGS.indexOf(found) > FINDINGS.indexOf(best)) best = found;
-      if (++ended === connections || found === "healthy" || found === "old") return end();
-      if (ended < opened) return;
+      if (found === "healthy" || found === "old") return end();
+      if (open.size > 0) return;
+      if (opened >= connections) return end();
       cancelTimer();
-      cancelTimer = afterRealTime(found === "unhealthy" ? 0 : waitMs / PAUSES_PER_WAIT, step);
+      cancelTimer = afterRealTime(found === "unhealthy" ? 0 : waitMs / PAUSES_PER_WAIT, step, IN_BACKGROUND);
+    };
+    const onWaited = () => {
+      cancelTimer = afterReads(++waits < WAITS ? step : end);
     };
     const step = () => {
-      cancelTimer = afterRealTime(waitMs, () => {
-        cancelTimer = afterReads(++waits < WAITS ? step : end);
-      });
-      if (opened === connections) return;
+      cancelTimer = afterRealTime(waitMs, onWaited, IN_BACKGROUND);
+      const connection = new AbortController();
+      open.add(connection);
       opened++;
-      greet(controller.signal).then(onFinding, () => onFinding("unknown"));
+      greet(connection.signal).then(
+        (found) => onFinding(connection, found),
+        () => onFinding(connection, "unknown"),
+      );
     };
     step();
   });
@@ -138,11 +155,12 @@ function findingOf(result: Received | SendFailure, hasPeek: boolean | undefined)
   }
   const isRefused = isAccessDenied(result) || /^(overloaded|client-overloaded|client-closed)$/.test(result.code);
   if (isRefused || isOwnError(result.cause)) return "unknown";
+  if (isRefusedConnection(result.cause)) return "refused";
   // An application's test may answer every request in this way, after it has used a real node.
   return hasPeek && isUnavailable(result) ? "unhealthy" : "silent";
 }
 
 /** Whether a look has found an outage, and nothing has contradicted that. */
 function showsOutage({ finding, began }: NonNullable<State["last"]>, node: Member): boolean {
-  return finding === "unhealthy" || (finding === "silent" && node.heardAt < began);
+  return finding === "unhealthy" || ((finding === "silent" || finding === "refused") && node.heardAt < began);
 }

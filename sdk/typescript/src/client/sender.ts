@@ -25,6 +25,8 @@ import { fetchTransport, type RawAnswer, type Received, type SendSignal, type Tr
 
 /** Sends in flight or in a queue. */
 const MAX_SENDS = 16_384;
+/** How often a Reserve that has no place to wait in asks whether the other attempt has ended. */
+const POLL_PERIOD_MS = 1000;
 /** The path of a lookup with a longer or an empty part is refused with another error than its line would be. */
 const USUAL_LOOKUP = /^\/v1\/keys\/[^/]{1,1024}\/[^/]{1,4096}$/;
 
@@ -78,21 +80,32 @@ export class Sender {
     this.#transport.close();
   }
 
-  /** The wait begins in the client if all places are taken. A call that gets none in time is then sent without it. */
+  /**
+   * The wait begins in the client if all places are taken. A call that gets none in time is then sent without it. Over
+   * `fetch` a Reserve is also sent meanwhile, or the waits for slow keys would hold back its replay until the end.
+   */
   async #sendWithWait(call: Call, send: Send): Promise<Result> {
     const { node, waitMs, limitMs, signal } = send;
     const places = this.#placesToWait.get(node) ?? new Places(node.origin, this.#settings.connections);
     this.#placesToWait.set(node, places);
-    const since = now();
-    const times = { since, resumedAt: since, limitMs, deadline: since + waitMs, latestStart: since + waitMs };
-    const waiter: Waiter = { ...times, signal, isNewRequest: false, isOfGrant: false };
-    const turn = await new Promise((resolve) => places.enter(waiter, resolve));
-    try {
-      if (signal?.aborted) return timeoutFailure(node.origin, limitMs, true);
-      const restMs = turn === "single" ? Math.max(Math.ceil(waiter.deadline - now()), 0) : 0;
-      return await this.#send(call, { ...send, waitMs: restMs, limitMs: Math.max(limitMs - waitMs + restMs, 1) });
-    } finally {
-      places.leave(waiter);
+    const waitUntil = now() + waitMs;
+    const periodMs = call.isReserve && !(this.#transport instanceof NodeTransport) ? POLL_PERIOD_MS : waitMs;
+    for (;;) {
+      const since = now();
+      const deadline = Math.min(since + periodMs, waitUntil);
+      const times = { since, resumedAt: since, limitMs, deadline, latestStart: deadline };
+      const waiter: Waiter = { ...times, signal, isNewRequest: false, isOfGrant: false };
+      const turn = await new Promise((resolve) => places.enter(waiter, resolve));
+      try {
+        if (signal?.aborted) return timeoutFailure(node.origin, limitMs, true);
+        const restMs = turn === "single" ? Math.max(Math.ceil(waitUntil - now()), 0) : 0;
+        const rest = { ...send, waitMs: restMs, limitMs: Math.max(limitMs - waitMs + restMs, 1) };
+        const result = await this.#send(call, rest);
+        const isInProgress = "status" in result && result.message.outcome === "in_progress";
+        if (turn === "single" || deadline === waitUntil || !isInProgress) return result;
+      } finally {
+        places.leave(waiter);
+      }
     }
   }
 

@@ -20,8 +20,9 @@ export function after(ms: number, callback: () => void): () => void {
 }
 
 /** Like {@link after}, for a pause that also has to end in a user's test with fake timers. */
-export function afterRealTime(ms: number, callback: () => void): () => void {
+export function afterRealTime(ms: number, callback: () => void, { keepsAlive = true } = {}): () => void {
   const timer = setRealTimeout(callback, Math.min(ms, MAX_DELAY_MS));
+  if (!keepsAlive) timer.unref?.();
   return () => clearRealTimeout(timer);
 }
 
@@ -34,7 +35,7 @@ export function afterUnlessEnded(ms: number, callback: () => void): () => void {
 
 /** Calls `callback` when what has arrived on the connections was read. Timers run before that. */
 export function afterReads(callback: () => void): () => void {
-  if (!IS_NODE) return after(0, callback);
+  if (!IS_NODE) return afterRealTime(0, callback);
   const immediate = setImmediate(callback);
   return () => clearImmediate(immediate);
 }
@@ -44,9 +45,17 @@ export function afterReads(callback: () => void): () => void {
  * uses up only one of them. Otherwise a request would time out before it was written, or with its response unread.
  */
 export function afterLimit(ms: number, callback: () => void, { keepsAlive = true } = {}): () => void {
+  return inSteps(keepsAlive ? after : afterUnlessEnded, ms, callback);
+}
+
+/** Like {@link afterLimit}, but the fake timers of a user's test neither shorten nor stop it. */
+export function afterRealLimit(ms: number, callback: () => void): () => void {
+  return inSteps(afterRealTime, ms, callback);
+}
+
+function inSteps(timer: typeof after, ms: number, callback: () => void): () => void {
   let cancel: () => void;
   const step = (left: number) => {
-    const timer = keepsAlive ? after : afterUnlessEnded;
     cancel = left > 0 ? timer(ms / LIMIT_STEPS, () => step(left - 1)) : afterReads(callback);
   };
   step(LIMIT_STEPS);
