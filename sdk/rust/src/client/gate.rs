@@ -61,6 +61,7 @@ enum Word {
 /// What one address contributes if no word is final. Of several, the later variant counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Evidence {
+    Refused,
     Silent,
     Unused {
         has_record: bool,
@@ -179,19 +180,31 @@ impl Client {
             return without_word();
         }
         let mut inquiries: FuturesUnordered<_> = nodes.iter().map(|picked| self.inquire(picked, request)).collect();
-        let mut evidence = Evidence::Silent;
+        let mut evidence = Evidence::Refused;
         while let Some((finding, word)) = inquiries.next().await {
             if let Word::Final(verdict) = word {
                 return verdict;
             }
             evidence = evidence.max(weigh(finding, &word));
         }
+        // A proxy at its limit refuses a look in a moment, and still passes other calls.
+        if evidence == Evidence::Silent
+            && let Some(heard_at) = nodes.iter().filter_map(|picked| picked.node.heard.at()).max()
+            && heard_at < since
+        {
+            tokio::time::sleep(heard_at.plus(self.0.settings.send_limit()).since(Moment::now())).await;
+            if let Some(picked) = last_heard().filter(|_| has_peek.is_some())
+                && let Word::Final(verdict) = self.peek(picked, request, false).await
+            {
+                return verdict;
+            }
+        }
         match evidence {
             Evidence::Blocks => Verdict::Closed,
             Evidence::Old => Verdict::OldNodes,
             Evidence::Unused { has_record } => Verdict::Unused { has_record },
-            Evidence::Silent if last_heard().is_some() => without_word(),
-            Evidence::Silent => Verdict::Silence,
+            Evidence::Refused | Evidence::Silent if last_heard().is_some() => without_word(),
+            Evidence::Refused | Evidence::Silent => Verdict::Silence,
         }
     }
 
@@ -199,7 +212,7 @@ impl Client {
     async fn inquire(&self, picked: &Picked, request: &v1::ReserveRequest) -> (Finding, Word) {
         match self.finding(&picked.node).await {
             found @ (Finding::Healthy | Finding::Unhealthy) => (found, self.peek(picked, request, false).await),
-            found @ (Finding::Silent | Finding::Unknown | Finding::Old) => (found, Word::None),
+            found @ (Finding::Refused | Finding::Silent | Finding::Unknown | Finding::Old) => (found, Word::None),
         }
     }
 
@@ -245,6 +258,7 @@ fn word_of_failure(failed: &SendError) -> Word {
 /// The word of a node that is cut off does not count where a healthy one answers too, as behind a balancer.
 fn weigh(finding: Finding, word: &Word) -> Evidence {
     match (finding, word) {
+        (Finding::Refused, _) => Evidence::Refused,
         (Finding::Silent, _) => Evidence::Silent,
         (Finding::Old, _) | (_, Word::Old) => Evidence::Old,
         (Finding::Healthy, Word::Unconfirmed(unused @ v1::Unused { healthy: true, .. }))

@@ -14,7 +14,7 @@ use super::Client;
 use super::clock::Moment;
 use super::node::Node;
 
-/// Behind a balancer, a new connection may reach the dead node again.
+/// So many connections have to fail before a look ends early. Behind a balancer, a new one may reach the dead node again.
 const CONNECTIONS: usize = 8;
 /// A look lasts for this many waits, which add up to the time limit of a send. They are counted, and not measured, so a
 /// pause of this process takes one wait from the look, and not all of its time.
@@ -25,6 +25,8 @@ const PAUSES_PER_WAIT: u32 = 8;
 /// The result of a look. If its connections differ, the later variant counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Finding {
+    /// Nothing listens at the address.
+    Refused,
     /// Nothing has come from a node.
     Silent,
     /// A node has answered that it is cut off, or that its disk hangs.
@@ -77,7 +79,7 @@ impl EndedLook {
     /// Whether it has found an outage, and nothing has contradicted that.
     fn shows_outage(self, heard_at: Option<Moment>) -> bool {
         match self.finding {
-            Finding::Silent => heard_at < Some(self.began),
+            Finding::Refused | Finding::Silent => heard_at < Some(self.began),
             Finding::Unhealthy => true,
             Finding::Unknown | Finding::Old | Finding::Healthy => false,
         }
@@ -135,32 +137,33 @@ impl Client {
     }
 }
 
-/// Opens up to `connections`, one after the other, until a node answers that can serve calls.
+/// Opens one connection after the other, until a node answers that can serve calls, or `connections` have all ended. While
+/// they hang, each wait adds one, or a store that has returned would be noticed only by the next look.
 async fn look<F: Future<Output = Finding>>(greet: impl Fn() -> F, connections: usize, limit: Duration) -> Finding {
     let wait = limit / WAITS;
-    let mut unopened = std::iter::repeat_with(greet).take(connections).peekable();
-    let mut open: FuturesUnordered<F> = unopened.next().into_iter().collect();
-    let (mut best, mut waits) = (Finding::Silent, 0);
+    let mut open = FuturesUnordered::from_iter([greet()]);
+    let (mut best, mut opened, mut waits) = (Finding::Refused, 1, 0);
     let mut timer = pin!(tokio::time::sleep(wait));
-    while waits < WAITS {
+    loop {
         match select(open.next(), timer.as_mut()).await {
-            Either::Left((None, _)) => break,
+            Either::Left((None, _)) => return best,
             Either::Left((Some(found @ (Finding::Healthy | Finding::Old)), _)) => return found,
             Either::Left((Some(found), _)) => {
                 best = best.max(found);
-                if !open.is_empty() || unopened.peek().is_none() {
+                if !open.is_empty() || opened >= connections {
                     continue;
                 }
                 if found != Finding::Unhealthy {
                     tokio::time::sleep(wait / PAUSES_PER_WAIT).await;
                 }
             }
+            Either::Right(_) if waits + 1 == WAITS => return best.max(Finding::Silent),
             Either::Right(_) => waits += 1,
         }
-        open.extend(unopened.next());
+        open.push(greet());
+        opened += 1;
         timer.set(tokio::time::sleep(wait));
     }
-    best
 }
 
 #[cfg(test)]
@@ -169,12 +172,13 @@ mod tests {
 
     use tokio::time::Instant;
 
-    use super::Finding::{Healthy, Old, Silent, Unhealthy, Unknown};
+    use super::Finding::{Healthy, Old, Refused, Silent, Unhealthy, Unknown};
     use super::*;
 
     const NEVER: u64 = 99_000;
 
     /// The finding, the connections and the milliseconds of a look through a balancer that takes these ways in turn.
+    #[expect(clippy::disallowed_methods, reason = "only the clock of the runtime can be paused")]
     async fn look_through(ways: &[(Finding, u64)]) -> (Finding, usize, u128) {
         let (began, opened) = (Instant::now(), Cell::new(0));
         let greet = || async {
@@ -190,8 +194,9 @@ mod tests {
         for (name, ways, expected) in [
             ("a healthy node", &[(Healthy, 5)][..], (Healthy, 1, 5)),
             ("an older node", &[(Old, 5)], (Old, 1, 5)),
-            ("a dead node", &[(Silent, 0)], (Silent, 8, 175)),
-            ("a frozen node", &[(Silent, NEVER)], (Silent, 8, 2_400)),
+            ("a dead node", &[(Refused, 0)], (Refused, 8, 175)),
+            ("a proxy that restarts", &[(Refused, 0), (Silent, 0)], (Silent, 8, 175)),
+            ("a frozen node", &[(Silent, NEVER)], (Silent, 12, 2_400)),
             ("two silent ways", &[(Silent, NEVER), (Silent, NEVER), (Healthy, 5)], (Healthy, 3, 405)),
             ("a way to a node that is cut off", &[(Unhealthy, 5), (Healthy, 5)], (Healthy, 2, 10)),
             ("no majority", &[(Silent, 0), (Unhealthy, 5)], (Unhealthy, 8, 120)),

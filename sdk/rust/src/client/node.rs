@@ -10,10 +10,10 @@ use tonic::service::interceptor::InterceptedService;
 use tonic::transport::{Channel, Endpoint};
 
 use super::clock::Moment;
+use super::connect_errors::{is_own_error, is_refusal};
 use super::error::{Certainty, SendError, codes};
 use super::load::Patience;
 use super::look::{Finding, Heard, Looks};
-use super::own_errors::is_own_error;
 use super::session::{GrpcClient, Session};
 use super::{BearerAuth, Settings, Transport};
 use crate::proto::v1;
@@ -188,6 +188,7 @@ impl Node {
             let token_generation = self.auth.generation();
             let channel = match self.open_channel().await {
                 Ok(channel) => channel,
+                Err(error) if is_refusal(&error) => return Ok(Finding::Refused),
                 Err(error) if is_own_error(&error, self.endpoint.uri()).await => return Ok(Finding::Unknown),
                 Err(error) => return Err(connect_error(&self.address, &error)),
             };
@@ -328,7 +329,8 @@ impl ConnectionSlot {
         };
         failed.connection_silent =
             failed.code == codes::DEADLINE && connection.received.load(Ordering::Relaxed) == received;
-        if failed.connection_silent || failed.code == codes::CONNECTION_LOST {
+        // A session ends by itself with its connection. If it is alive, a proxy has only refused a request beside it.
+        if failed.connection_silent || (failed.code == codes::CONNECTION_LOST && connection.session.is_none()) {
             self.discard(connection);
         }
     }

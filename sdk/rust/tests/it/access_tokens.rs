@@ -111,7 +111,7 @@ async fn a_session_ends_when_the_token_that_a_proxy_gave_it_is_revoked() -> anyh
     for letter in ['a', 'b'] {
         region.add_token_in_proxy(&token(letter));
         region.require_token(&token(letter));
-        granted(&client, &letter.to_string()).await?;
+        drop(granted(&client, &letter.to_string()).await?);
     }
     region.require_token(&token('c'));
     ensure!(client.lookup("acme", "k").await.is_err_and(|error| error.code() == codes::UNAUTHENTICATED));

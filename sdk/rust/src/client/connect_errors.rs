@@ -1,4 +1,5 @@
-//! Recognises a failure to connect that is due to this process or its machine, and so says nothing about the store.
+//! Recognises two causes of a failure to connect: that nothing listens, and a shortage in this process or its machine, which
+//! says nothing about the store.
 
 use std::error::Error;
 use std::io;
@@ -19,6 +20,11 @@ const SHORTAGES: [i32; 4] = {
 /// `WSAEMFILE` and `WSAENOBUFS`.
 #[cfg(not(unix))]
 const SHORTAGES: [i32; 2] = [10_024, 10_055];
+
+/// Whether nothing listens at the address.
+pub(super) fn is_refusal(error: &(dyn Error + 'static)) -> bool {
+    system_error(error).is_some_and(|(_, kind)| kind == io::ErrorKind::ConnectionRefused)
+}
 
 /// Whether this process has caused the failure of a connection to `target`.
 pub(super) async fn is_own_error(error: &(dyn Error + Send + Sync + 'static), target: &Uri) -> bool {
