@@ -28,10 +28,15 @@ type scriptedNode struct {
 	answer func(session int32, call *pb.SessionCall) (*pb.SessionAnswer, error)
 	// It counts the sessions, each of which has its own connection.
 	sessions atomic.Int32
+	// While it is set, a proxy refuses every request.
+	isLimited atomic.Bool
+	stop      func()
 }
 
 func (n *scriptedNode) serve(_ any, stream grpc.ServerStream) error {
 	switch method, _ := grpc.MethodFromServerStream(stream); {
+	case n.isLimited.Load():
+		return status.Error(codes.Unavailable, "limited")
 	case strings.HasSuffix(method, "/GetContract"):
 		return stream.SendMsg(&pb.Contract{Stage: "required", Fail: "open"})
 	case strings.HasSuffix(method, "/Topology") && n.topology != nil:
@@ -57,6 +62,7 @@ func (n *scriptedNode) serve(_ any, stream grpc.ServerStream) error {
 func (n *scriptedNode) client(t *testing.T, config Config) *Client {
 	server, listener := grpc.NewServer(grpc.UnknownServiceHandler(n.serve)), check.Must(net.Listen("tcp", "127.0.0.1:0"))
 	go server.Serve(listener)
+	n.stop = server.Stop
 	t.Cleanup(server.Stop)
 	config.Nodes, config.ReportPeriod = []string{listener.Addr().String()}, -1
 	client := check.Must(NewClient(config))
@@ -128,6 +134,39 @@ func TestAfterAFailedReserveTheWordOfANodeDecides(t *testing.T) {
 			check.Equal(t, verdictOf(node.client(t, Config{Attempts: 1}), Options{}), each.want)
 		})
 	}
+}
+
+func TestTheRefusalsOfAProxyThatPassesOtherCallsAreNoOutage(t *testing.T) {
+	t.Parallel()
+	node := scriptedNode{topology: topologyOf(true)}
+	limited := make(chan struct{}, 1)
+	node.answer = func(_ int32, call *pb.SessionCall) (*pb.SessionAnswer, error) {
+		if call.GetPeek() != nil {
+			return peeked(&pb.PeekResponse{Outcome: &pb.PeekResponse_Replay{Replay: storedResponse()}}), nil
+		}
+		node.isLimited.Store(true)
+		limited <- struct{}{}
+		return nil, status.Error(codes.Unavailable, "reloaded")
+	}
+	client, verdict := node.client(t, Config{Attempts: 1}), make(chan string, 1)
+	go func() { verdict <- verdictOf(client, Options{}) }()
+	check.Receive(t, limited)
+	time.Sleep(time.Second) // The limit outlasts a look, and ends well within the time limit of a send.
+	node.isLimited.Store(false)
+	check.Eventually(t, func() bool { return client.Ping(t.Context()) == nil })
+	check.Equal(t, check.Receive(t, verdict), "201 replayed")
+}
+
+func TestARequestDoesNotWaitForANodeWhoseProcessIsDead(t *testing.T) {
+	const limit = 6 * time.Second
+	node := scriptedNode{topology: topologyOf(true)}
+	node.answer = func(int32, *pb.SessionCall) (*pb.SessionAnswer, error) { return replayAnswer(), nil }
+	began := time.Now()
+	client := node.client(t, Config{Attempts: 1, SendTimeout: limit, Timeout: limit})
+	check.Equal(t, verdictOf(client, Options{}), "201 replayed")
+	node.stop()
+	check.Equal(t, verdictOf(client, Options{}), "200 unprotected")
+	check.Equal(t, time.Since(began) < limit, true)
 }
 
 func TestAnEventDoesNotRunUnprotectedIfASecondReceiverHasARecord(t *testing.T) {

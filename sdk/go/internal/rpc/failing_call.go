@@ -71,6 +71,9 @@ func (c *Cluster) lookEarly(sends int, deadline time.Time) {
 		// Handshakes would slow a busy node further, so one that has answered a look is left alone for a time limit.
 		hasAnswered := n.lastLook.endedWithin(c.sendLimit()) && !n.lastLook.showsOutage(n.heardAt)
 		if !hasAnswered && time.Since(n.heardAt) > c.view.lateAfter()/2 {
+			if n.runningLook != nil {
+				n.runningLook.needsRenewal = true
+			}
 			c.startLook(n)
 		}
 	}

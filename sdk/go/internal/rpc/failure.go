@@ -34,6 +34,7 @@ type Failure struct {
 	endedSession    bool
 	isFromNode      bool      // A node has reported it, and not this client or a proxy.
 	causedByProcess bool      // This process lacked a file or a port for the connection.
+	foundNoListener bool      // The system refused the connection.
 	failingSince    time.Time // When a call that fails open began to fail.
 }
 

@@ -8,6 +8,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "holdfast.invalid/holdfast/holdfastv1"
+	"holdfast.invalid/holdfast/internal/retry"
 )
 
 // Permission says whether a request whose Reserve has failed may run without protection.
@@ -32,12 +33,15 @@ const (
 type evidence int
 
 const (
-	silence  evidence = iota
-	absent            // A node has no record of the key, or cannot read its replica and so cannot replay either.
-	released          // A node has a record, but of no attempt that may have been executed.
-	oldNode           // A node does not know the question.
-	blocks            // A node may have the response.
+	noListener evidence = iota // The system refuses every connection, as when the process of a node is dead.
+	silence                    // Nothing has come from a node.
+	absent                     // A node has no record of the key, or cannot read its replica and so cannot replay either.
+	released                   // A node has a record, but of no attempt that may have been executed.
+	oldNode                    // A node does not know the question.
+	blocks                     // A node may have the response.
 )
+
+func (e evidence) isSilence() bool { return e == noListener || e == silence }
 
 // word is what a node has said to a question, or what all have said together.
 type word struct {
@@ -59,7 +63,7 @@ func (c *Cluster) Gate(reserve *pb.ReserveRequest, otherKey string, failure *Fai
 		return Closed, said.outcome
 	case said.evidence == oldNode:
 		return Undecided, nil
-	case said.evidence == silence || otherKey == "":
+	case said.evidence.isSilence() || otherKey == "":
 		return Open, nil
 	}
 	other := proto.CloneOf(reserve)
@@ -87,7 +91,18 @@ func (c *Cluster) inquire(reserve *pb.ReserveRequest, failure *Failure) word {
 	// The handshakes of a look would add to the load.
 	if !isOnlyBusy {
 		said := c.inquireEverywhere(reserve)
-		if support, heard = c.heardSince(failure.failingSince); said.evidence != silence || heard == nil {
+		support, heard = c.heardSince(failure.failingSince)
+		if said.evidence == silence && heard == nil {
+			if !c.awaitLongSilence() {
+				return word{evidence: blocks}
+			}
+			if support, heard = c.heardSince(failure.failingSince); support == hasPeek && heard != nil {
+				if said := c.peek(c.ctx, heard, reserve, failure.isOverload()); said.isFinal {
+					return said
+				}
+			}
+		}
+		if !said.evidence.isSilence() || heard == nil {
 			return said
 		}
 	}
@@ -102,6 +117,18 @@ func (c *Cluster) heardSince(since time.Time) (peekSupport, *node) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return c.view.peek, c.view.lastHeard(since)
+}
+
+// awaitLongSilence waits until the time limit of a send has passed since any node was last heard. A proxy at its limit
+// refuses a look in a moment, and still passes other calls. The result is false if the client was closed.
+func (c *Cluster) awaitLongSilence() bool {
+	var pause time.Duration
+	c.mu.Lock()
+	for _, n := range c.view.callable() {
+		pause = max(pause, time.Until(n.heardAt.Add(c.sendLimit())))
+	}
+	c.mu.Unlock()
+	return retry.Sleep(c.ctx, pause)
 }
 
 // inquireEverywhere looks at all addresses, and asks the nodes that answer there.
@@ -189,6 +216,8 @@ func wordOfFailure(failure *Failure) word {
 // weigh ignores the word of a node that is cut off where a healthy one answers too, as behind a balancer.
 func weigh(found finding, said word) evidence {
 	switch {
+	case found == foundRefused:
+		return noListener
 	case found == foundSilent:
 		return silence
 	case found == foundOld || said.evidence == oldNode:

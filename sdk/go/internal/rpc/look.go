@@ -9,7 +9,7 @@ import (
 )
 
 const (
-	// Behind a balancer, a new connection may reach the dead node again.
+	// So many connections have to fail before a look ends early. Behind a balancer, a new one may reach the dead node again.
 	lookConnections = 8
 	// A look lasts for this many waits, which add up to the time limit of a send. They are counted, and not measured, so a
 	// pause of this process takes one wait from the look, and not all of its time.
@@ -22,12 +22,15 @@ const (
 type finding int
 
 const (
-	foundSilent    finding = iota
-	foundUnhealthy         // A node has answered that it is cut off, or that its disk hangs.
-	foundUnknown           // This process lacks files or ports, or the request was refused.
-	foundOld               // A node has answered that lacks Peek.
+	foundRefused   finding = iota // Nothing listens at the address.
+	foundSilent                   // Nothing has come from a node.
+	foundUnhealthy                // A node has answered that it is cut off, or that its disk hangs.
+	foundUnknown                  // This process lacks files or ports, or the request was refused.
+	foundOld                      // A node has answered that lacks Peek.
 	foundHealthy
 )
+
+func (f finding) isSilence() bool { return f == foundRefused || f == foundSilent }
 
 // look finds out whether a node can be heard at an address. A failed call does not show that: its connection may be the
 // only thing that broke. So a look asks for the topology on new connections, and all callers share it.
@@ -36,11 +39,13 @@ type look struct {
 	done  chan struct{} // Closed when the next two fields are set.
 	found finding
 	ended time.Time
+	// A send has begun during this look. Without a renewal, it would end with a finding as old as itself.
+	needsRenewal bool
 }
 
 // showsOutage reports whether a look has found an outage, and nothing has contradicted that.
 func (l *look) showsOutage(heardAt time.Time) bool {
-	return l != nil && (l.found == foundUnhealthy || l.found == foundSilent && heardAt.Before(l.began))
+	return l != nil && (l.found == foundUnhealthy || l.found.isSilence() && heardAt.Before(l.began))
 }
 
 // stands is true for as long again as it took to find an outage. Otherwise each request would wait for a look of its own.
@@ -69,8 +74,8 @@ func (c *Cluster) findingAt(ctx context.Context, n *node) finding {
 		if ctx.Err() != nil {
 			return foundUnknown
 		}
-		// A renewal may still hang on its one connection when the store has returned. Its silence is void then.
-		if running.found != foundSilent || running.showsOutage(n.heardAt) || !running.began.Before(asked) {
+		// A renewal may still hang when the store has returned. Its silence is void then.
+		if !running.found.isSilence() || running.showsOutage(n.heardAt) || !running.began.Before(asked) {
 			return running.found
 		}
 	}
@@ -92,21 +97,23 @@ func (c *Cluster) startLook(n *node) *look {
 		defer c.mu.Unlock()
 		l.found, l.ended = found, time.Now()
 		n.lastLook, n.runningLook = l, nil
+		if l.needsRenewal && l.showsOutage(n.heardAt) {
+			c.startLook(n)
+		}
 		close(l.done)
 	}()
 	return l
 }
 
-// greetInTurn opens up to so many connections, one after the other, until a node answers that can serve calls.
+// greetInTurn opens one connection after the other, until a node answers that can serve calls, or so many have all ended.
+// While they hang, each wait adds one, or a store that has returned would be noticed only by the next look.
 func greetInTurn(ctx context.Context, unopened int, limit time.Duration, greet func(context.Context) finding) (best finding) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	results, open, wait := make(chan finding, unopened), 0, limit/lookWaits
+	results, open, wait := make(chan finding, unopened+lookWaits), 0, limit/lookWaits
 	next := func() <-chan time.Time {
-		if unopened > 0 {
-			unopened, open = unopened-1, open+1
-			go func() { results <- greet(ctx) }()
-		}
+		unopened, open = unopened-1, open+1
+		go func() { results <- greet(ctx) }()
 		return time.After(wait)
 	}
 	for waits, waited := 0, next(); open > 0 && best < foundOld; {
@@ -120,7 +127,7 @@ func greetInTurn(ctx context.Context, unopened int, limit time.Duration, greet f
 			}
 		case <-waited:
 			if waits++; waits == lookWaits {
-				return best
+				return max(best, foundSilent)
 			}
 			waited = next()
 		}
@@ -165,6 +172,9 @@ func (c *Cluster) greet(ctx context.Context, n *node) finding {
 func findingOf(failure *Failure) finding {
 	if failure.causedByProcess || failure.isRefusal() || failure.isOverload() {
 		return foundUnknown
+	}
+	if failure.foundNoListener {
+		return foundRefused
 	}
 	return foundSilent
 }

@@ -29,8 +29,9 @@ func TestALookTriesFurtherConnectionsUntilANodeCanServe(t *testing.T) {
 	}{
 		"a healthy node":              {[]way{{foundHealthy, 5}}, foundHealthy, 1, 5},
 		"an older node":               {[]way{{foundOld, 5}}, foundOld, 1, 5},
-		"a dead node":                 {[]way{{foundSilent, 0}}, foundSilent, 8, 175},
-		"a frozen node":               {[]way{hangs}, foundSilent, 8, 2400},
+		"a dead node":                 {[]way{{foundRefused, 0}}, foundRefused, 8, 175},
+		"a proxy that restarts":       {[]way{{foundRefused, 0}, {foundSilent, 0}}, foundSilent, 8, 175},
+		"a frozen node":               {[]way{hangs}, foundSilent, 12, 2400},
 		"two silent ways":             {[]way{hangs, hangs, {foundHealthy, 5}}, foundHealthy, 3, 405},
 		"one node is cut off":         {[]way{{foundUnhealthy, 5}, {foundHealthy, 5}}, foundHealthy, 2, 10},
 		"a file is free now and then": {[]way{{foundUnknown, 0}, {foundSilent, 0}}, foundUnknown, 8, 175},
@@ -46,6 +47,38 @@ func TestALookTriesFurtherConnectionsUntilANodeCanServe(t *testing.T) {
 			check.Equal(t, []any{name, found, opened.Load(), time.Since(began).Milliseconds()}, []any{name, each.want, each.connections, each.ms})
 		})
 	}
+}
+
+func TestARenewalThatHangsNoticesAStoreThatHasReturned(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		returns := time.Now().Add(2 * time.Second)
+		found := greetInTurn(t.Context(), 1, 3*time.Second, func(ctx context.Context) finding {
+			if time.Now().Before(returns) {
+				<-ctx.Done()
+				return foundSilent
+			}
+			return foundHealthy
+		})
+		check.Equal(t, found, foundHealthy)
+	})
+}
+
+func TestASendThatBeginsDuringALookGetsARenewal(t *testing.T) {
+	frozen := check.Must(net.Listen("tcp", "127.0.0.1:0"))
+	defer frozen.Close()
+	c := check.Must(New(Config{Nodes: []string{frozen.Addr().String()}, Attempts: 1, SendTimeout: 300 * time.Millisecond, Timeout: time.Second}))
+	defer c.Close()
+	lookEarly := func() *look {
+		c.lookEarly(1, time.Now())
+		c.mu.Lock()
+		defer c.mu.Unlock()
+		return c.view.nodes[0].runningLook
+	}
+	lookEarly()
+	check.Receive(t, lookEarly().done)
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	check.Equal(t, c.view.nodes[0].runningLook != nil, true)
 }
 
 func TestSilenceStandsForAsLongAsItTookUnlessANodeIsHeard(t *testing.T) {

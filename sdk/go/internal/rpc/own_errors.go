@@ -27,6 +27,11 @@ func causedByProcess(err error) bool {
 	return isShortage(err)
 }
 
+// isConnectionRefused reports whether nothing listens at an address. The number is WSAECONNREFUSED of Windows.
+func isConnectionRefused(err error) bool {
+	return errors.Is(err, syscall.ECONNREFUSED) || errors.Is(err, syscall.Errno(10_061))
+}
+
 func lacksFiles() bool {
 	file, err := os.Open(os.DevNull)
 	if err == nil {

@@ -93,10 +93,11 @@ func (s *session) open(address string, config *tls.Config) (grpc.ClientStream, *
 		security, watcher.TransportCredentials = watcher, credentials.NewTLS(config)
 	}
 	// gRPC keeps only the text of this error.
-	var lacksMeans atomic.Bool
+	var lacksMeans, foundNoListener atomic.Bool
 	dial := func(ctx context.Context, address string) (net.Conn, error) {
 		conn, err := new(net.Dialer).DialContext(ctx, "tcp", address)
 		lacksMeans.CompareAndSwap(false, causedByProcess(err))
+		foundNoListener.Store(isConnectionRefused(err))
 		return conn, err
 	}
 	var err error
@@ -122,7 +123,7 @@ func (s *session) open(address string, config *tls.Config) (grpc.ClientStream, *
 		failure := s.failureOf(err)
 		if failure.unresponsive {
 			failure = unreachable(failure.Message)
-			failure.causedByProcess = lacksMeans.Load()
+			failure.causedByProcess, failure.foundNoListener = lacksMeans.Load(), foundNoListener.Load()
 		}
 		failure.unresponsive = failure.Retryable
 		return nil, failure
