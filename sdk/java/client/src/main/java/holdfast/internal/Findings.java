@@ -9,17 +9,21 @@ import java.util.concurrent.CompletableFuture;
 final class Findings {
     private final Caller caller;
 
-    /** The looks at one address. Both fields may be null, and the findings lock them. */
+    /** The looks at one address. Both looks may be null, and the findings lock all fields. */
     static final class State {
         private CompletableFuture<Finding> running;
         private Ended last;
+        /**
+         * A send has begun during the running look. Without a renewal, it would end with a finding as old as itself.
+         */
+        private boolean needsRenewal;
     }
 
     /** A look that has ended. */
     record Ended(Finding finding, Deadline began, Deadline ended) {
         /** Whether it has found an outage, and nothing has contradicted that. */
         boolean showsOutage(Node node) {
-            return finding == Finding.UNHEALTHY || (finding == Finding.SILENT && !node.wasHeardSince(began));
+            return finding == Finding.UNHEALTHY || (finding.isSilence() && !node.wasHeardSince(began));
         }
 
         /** An outage stands for as long again as it took to find, or each request would wait for a look of its own. */
@@ -49,6 +53,7 @@ final class Findings {
         for (Node node : caller.view().addresses()) {
             Ended last = node.looks.last;
             if (!node.wasHeardSince(quietSince) && !(isRecent(last) && !last.showsOutage(node))) {
+                node.looks.needsRenewal = node.looks.running != null;
                 start(node);
             }
         }
@@ -68,15 +73,21 @@ final class Findings {
         var shared = new CompletableFuture<Finding>();
         state.running = shared;
         look.thenAccept(finding -> {
-            end(state, new Ended(finding, began, Deadline.now()));
+            end(node, new Ended(finding, began, Deadline.now()));
             shared.complete(finding);
         });
         return shared;
     }
 
-    private synchronized void end(State state, Ended look) {
+    private synchronized void end(Node node, Ended look) {
+        State state = node.looks;
+        boolean renews = state.needsRenewal && look.showsOutage(node);
         state.running = null;
         state.last = look;
+        state.needsRenewal = false;
+        if (renews) {
+            start(node);
+        }
     }
 
     private boolean isRecent(Ended look) {

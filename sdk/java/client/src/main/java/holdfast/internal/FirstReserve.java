@@ -52,7 +52,7 @@ public final class FirstReserve {
         Passage passage = switch (own.evidence()) {
             case BLOCKS -> Passage.CLOSED;
             case OLD -> Passage.UNDECIDED;
-            case SILENT -> Passage.OPEN;
+            case REFUSED, SILENT -> Passage.OPEN;
             case UNUSED, RELEASED ->
                 otherKey == null || hasNoRecord(otherKey, since, isOverload) ? Passage.OPEN : Passage.CLOSED;
         };

@@ -1,11 +1,14 @@
 package holdfast.internal;
 
+import static java.util.concurrent.TimeUnit.NANOSECONDS;
+
 import holdfast.StoreException;
 import holdfast.internal.ClusterView.Node;
 import holdfast.internal.Look.Finding;
 import java.time.Duration;
 import java.util.Comparator;
 import java.util.List;
+import java.util.Objects;
 import java.util.Set;
 import java.util.concurrent.BlockingQueue;
 import java.util.concurrent.CompletableFuture;
@@ -28,6 +31,8 @@ final class Gate {
 
     /** What is known of a key. Of what several addresses show, the later constant counts. */
     enum Evidence {
+        /** The system refuses every connection, as when the process of a node is dead. */
+        REFUSED,
         /** No node can be heard. */
         SILENT,
         UNUSED,
@@ -46,9 +51,17 @@ final class Gate {
         }
     }
 
-    /** What a node has said to a question. {@code isHealthy} is null unless it has said that the key is unused. */
-    record Word(Decision decision, Boolean isHealthy) {
+    /**
+     * What a node has said to a question. {@code isHealthy} is null unless it has said that the key is unused. A
+     * foreign word is a response of something else.
+     */
+    record Word(Decision decision, Boolean isHealthy, boolean isForeign) {
         static final Word NONE = new Word(Decision.of(Evidence.BLOCKS), null);
+        static final Word FOREIGN = new Word(Decision.of(Evidence.BLOCKS), null, true);
+
+        Word(Decision decision, Boolean isHealthy) {
+            this(decision, isHealthy, false);
+        }
 
         static Word of(Json json, String epoch) {
             return switch (json.get("outcome").text()) {
@@ -69,7 +82,7 @@ final class Gate {
         static Word of(StoreException failure) {
             boolean isForeign = ForeignAnswer.isCauseOf(failure);
             if (!failure.isDefinite()) {
-                return NONE;
+                return isForeign ? FOREIGN : NONE;
             }
             if (isForeign || UNKNOWN_QUESTION.contains(failure.code())) {
                 return new Word(Decision.of(Evidence.OLD), null);
@@ -93,13 +106,10 @@ final class Gate {
     }
 
     Decision decide() {
-        Boolean hasPeek = caller.view().hasPeek();
-        if (Boolean.FALSE.equals(hasPeek)) {
+        if (Boolean.FALSE.equals(caller.view().hasPeek())) {
             return Decision.of(Evidence.OLD);
         }
-        Node heard = hasPeek == null ? null : lastHeard();
-        // In an overload the question waits among the new calls. Otherwise it goes first, because those may all hang.
-        Word first = heard == null ? Word.NONE : ask(heard, isOverload ? peek.ofNewRequest() : peek);
+        Word first = askLastHeard();
         if (first.endsGate()) {
             return first.decision();
         }
@@ -112,7 +122,7 @@ final class Gate {
         BlockingQueue<Decision> results = new LinkedBlockingQueue<>();
         nodes.forEach(node ->
                 inquire(node).exceptionally(error -> Word.NONE.decision()).thenAccept(results::add));
-        Evidence evidence = Evidence.SILENT;
+        Evidence evidence = Evidence.REFUSED;
         try {
             for (int i = 0; i < nodes.size(); i++) {
                 Decision result = results.take();
@@ -121,20 +131,30 @@ final class Gate {
                 }
                 evidence = result.evidence().compareTo(evidence) > 0 ? result.evidence() : evidence;
             }
+            if (evidence == Evidence.SILENT && lastHeard() == null) {
+                awaitLongSilence(nodes);
+                Word last = askLastHeard();
+                if (last.decision().isFinal()) {
+                    return last.decision();
+                }
+            }
         } catch (InterruptedException e) {
             Thread.currentThread().interrupt();
             return Word.NONE.decision();
         }
-        return evidence == Evidence.SILENT && lastHeard() != null ? withoutWord() : Decision.of(evidence);
+        boolean isSilence = evidence == Evidence.REFUSED || evidence == Evidence.SILENT;
+        return isSilence && lastHeard() != null ? withoutWord() : Decision.of(evidence);
     }
 
     /** Behind a balancer, the look may reach a healthy node, and the question one that is cut off. */
     static Decision weigh(Finding finding, Word word) {
         return switch (finding) {
+            case REFUSED -> Decision.of(Evidence.REFUSED);
             case SILENT -> Decision.of(Evidence.SILENT);
             case OLD -> Decision.of(Evidence.OLD);
             case UNKNOWN -> Decision.of(Evidence.BLOCKS);
-            case UNHEALTHY -> word.decision();
+            // A proxy that passes only the paths of older nodes may answer Peek with any status.
+            case UNHEALTHY -> word.isForeign() ? Decision.of(Evidence.OLD) : word.decision();
             case HEALTHY ->
                 word.endsGate() || Boolean.TRUE.equals(word.isHealthy())
                         ? word.decision()
@@ -152,6 +172,22 @@ final class Gate {
         });
     }
 
+    /** A proxy at its limit refuses a look in a moment, and still passes other calls. */
+    private void awaitLongSilence(List<Node> nodes) throws InterruptedException {
+        NANOSECONDS.sleep(nodes.stream()
+                .map(node -> node.heardAt)
+                .filter(Objects::nonNull)
+                .mapToLong(at -> at.plus(caller.sendLimit()).remaining().toNanos())
+                .max()
+                .orElse(0));
+    }
+
+    private Word askLastHeard() {
+        Node heard = Boolean.TRUE.equals(caller.view().hasPeek()) ? lastHeard() : null;
+        // In an overload the question waits among the new calls. Otherwise it goes first, because those may all hang.
+        return heard == null ? Word.NONE : ask(heard, isOverload ? peek.ofNewRequest() : peek);
+    }
+
     private Word ask(Node node, Call call) {
         Duration limit = caller.sendLimit();
         boolean isUrgent = limit.equals(caller.deadline());
@@ -161,11 +197,21 @@ final class Gate {
             if (reply.status() != 200) {
                 return Word.of(Wire.failure(reply));
             }
-            Json json = Wire.success(reply);
+            if (!hasOutcome(reply)) {
+                return Word.FOREIGN;
+            }
             node.hear();
-            return Caller.decoded(() -> Word.of(json, reply.headers().get("holdfast-epoch")));
+            return Caller.decoded(() -> Word.of(reply.json(), reply.headers().get("holdfast-epoch")));
         } catch (StoreException e) {
             return Word.NONE;
+        }
+    }
+
+    private static boolean hasOutcome(Reply reply) {
+        try {
+            return !reply.json().get("outcome").isNull();
+        } catch (IllegalArgumentException e) {
+            return false;
         }
     }
 

@@ -5,6 +5,7 @@ import static java.util.concurrent.TimeUnit.NANOSECONDS;
 import holdfast.StoreException;
 import holdfast.internal.ClusterView.Node;
 import java.io.IOException;
+import java.net.ConnectException;
 import java.time.Duration;
 import java.util.ArrayList;
 import java.util.List;
@@ -19,7 +20,7 @@ import java.util.function.Supplier;
  * thing that broke. So a look asks for the topology on new connections. {@link Findings} says when.
  */
 final class Look {
-    /** Behind a balancer, a new connection may reach the dead node again. */
+    /** So many have to fail before a look ends early. Behind a balancer, a new one may reach the dead node again. */
     static final int CONNECTIONS = 8;
 
     /**
@@ -32,30 +33,37 @@ final class Look {
 
     /** The result of a look. If its connections differ, the later constant counts. */
     enum Finding {
+        /** Nothing listens at the address. */
+        REFUSED,
         /** Nothing has come from a node. */
         SILENT,
-        /** A node has answered that it is cut off, or that its disk hangs. */
+        /** A node has answered that it is cut off, that its disk hangs, or that it is unavailable. */
         UNHEALTHY,
         /** This process lacks files or ports, or a node has refused to answer. */
         UNKNOWN,
         /** A node has answered that lacks Peek. */
         OLD,
-        HEALTHY
+        HEALTHY;
+
+        boolean isSilence() {
+            return this == REFUSED || this == SILENT;
+        }
     }
 
     private Look() {}
 
-    /** Opens connections, one after the other, until a node answers that can serve calls. */
+    /**
+     * Opens one connection after the other, until a node answers that can serve calls, or so many have all ended. While
+     * they hang, each wait adds one, or a store that has returned would be noticed only by the next look.
+     */
     static Finding run(Tasks tasks, Supplier<Finding> greet, int connections, Duration limit) {
         Duration wait = limit.dividedBy(WAITS);
         BlockingQueue<Finding> results = new LinkedBlockingQueue<>();
         List<Future<?>> opened = new ArrayList<>();
-        Finding best = Finding.SILENT;
+        Finding best = Finding.REFUSED;
         try {
-            for (int waits = 0, ended = 0; waits < WAITS && ended < connections; ) {
-                if (opened.size() < connections) {
-                    opened.add(start(tasks, greet, results));
-                }
+            for (int waits = 0, ended = 0; waits < WAITS; ) {
+                opened.add(start(tasks, greet, results));
                 Deadline next = Deadline.in(wait);
                 while (ended < opened.size()) {
                     Finding found = results.poll(next.remaining().toNanos(), NANOSECONDS);
@@ -67,12 +75,15 @@ final class Look {
                         return found;
                     }
                     best = found.compareTo(best) > 0 ? found : best;
-                    if (++ended == opened.size() && ended < connections && found != Finding.UNHEALTHY) {
+                    if (++ended == opened.size() && ended >= connections) {
+                        return best;
+                    }
+                    if (ended == opened.size() && found != Finding.UNHEALTHY) {
                         NANOSECONDS.sleep(wait.toNanos() / PAUSES_PER_WAIT);
                     }
                 }
             }
-            return best;
+            return best.isSilence() ? Finding.SILENT : best;
         } catch (InterruptedException e) {
             Thread.currentThread().interrupt();
             return Finding.UNKNOWN;
@@ -102,7 +113,10 @@ final class Look {
             }
             return finding;
         } catch (IOException e) {
-            return OwnErrors.isOwn(e) || Transport.isCertificateRefused(e) ? Finding.UNKNOWN : Finding.SILENT;
+            if (OwnErrors.isOwn(e) || Transport.isCertificateRefused(e)) {
+                return Finding.UNKNOWN;
+            }
+            return e instanceof ConnectException ? Finding.REFUSED : Finding.SILENT;
         } finally {
             if (connection != null) {
                 connection.close();
@@ -117,7 +131,12 @@ final class Look {
                 return Finding.SILENT;
             }
             node.hear();
-            return failure.isAccessDenied() || failure.code().equals("overloaded") ? Finding.UNKNOWN : Finding.SILENT;
+            if (failure.isAccessDenied() || failure.code().equals("overloaded")) {
+                return Finding.UNKNOWN;
+            }
+            // The tests of applications fake an outage in this way, after real calls.
+            boolean isUnavailable = failure.isDefinite() && failure.retryAfter().isPresent();
+            return isUnavailable && Boolean.TRUE.equals(caller.view().hasPeek()) ? Finding.UNHEALTHY : Finding.SILENT;
         }
         try {
             Json topology = reply.json();

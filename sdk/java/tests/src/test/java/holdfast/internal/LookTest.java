@@ -9,6 +9,10 @@ import holdfast.support.Program;
 import holdfast.support.Waiting;
 import java.io.FileInputStream;
 import java.io.IOException;
+import java.net.InetAddress;
+import java.net.InetSocketAddress;
+import java.net.ServerSocket;
+import java.net.Socket;
 import java.nio.file.Path;
 import java.time.Duration;
 import java.util.ArrayList;
@@ -27,6 +31,8 @@ class LookTest {
         // The ways that a balancer takes in turn, the finding, and the connections.
         "HEALTHY,                 HEALTHY,   1",
         "SILENT,                  SILENT,    8",
+        "REFUSED,                 REFUSED,   8",
+        "REFUSED SILENT,          SILENT,    8",
         "hangs UNHEALTHY HEALTHY, HEALTHY,   3",
         "SILENT UNHEALTHY,        UNHEALTHY, 8",
         "UNKNOWN UNHEALTHY,       UNKNOWN,   8",
@@ -47,6 +53,55 @@ class LookTest {
                     .isEqualTo(expected);
         }
         assertThat(opened).hasValue(connections);
+    }
+
+    @Test
+    void aRenewalThatHangsNoticesAStoreThatHasReturned() {
+        var opened = new AtomicInteger();
+        Supplier<Finding> greet = () -> {
+            if (opened.incrementAndGet() > 1) {
+                return Finding.HEALTHY;
+            }
+            Tasks.await(new CompletableFuture<>(), Deadline.in(Waiting.LIMIT));
+            return Finding.SILENT;
+        };
+        try (var tasks = new Tasks()) {
+            assertThat(Look.run(tasks, greet, 1, Duration.ofSeconds(2))).isEqualTo(Finding.HEALTHY);
+        }
+    }
+
+    @Test
+    void aNodeWhoseProcessIsDeadIsToldFromSilence() throws Exception {
+        // A socket that does not listen keeps its port from others.
+        try (var socket = new Socket()) {
+            socket.bind(new InetSocketAddress("127.0.0.1", 0));
+            try (var client =
+                    HoldfastClient.builder("127.0.0.1:" + socket.getLocalPort()).build()) {
+                Caller caller = client.store().caller();
+                assertThat(Look.greet(caller, caller.view().addresses().get(0))).isEqualTo(Finding.REFUSED);
+            }
+        }
+    }
+
+    @Test
+    void aSendThatBeginsDuringALookGetsARenewal() throws Exception {
+        List<Socket> accepted = new ArrayList<>();
+        try (var frozen = new ServerSocket(0, 64, InetAddress.getByName("127.0.0.1"));
+                var client = HoldfastClient.builder("127.0.0.1:" + frozen.getLocalPort())
+                        .attemptTimeout(Duration.ofMillis(600))
+                        .build()) {
+            frozen.setSoTimeout(10_000);
+            client.store().caller().findings().lookEarly(Deadline.now());
+            client.store().caller().findings().lookEarly(Deadline.now());
+            // One look has 12 connections.
+            while (accepted.size() < 18) {
+                accepted.add(frozen.accept());
+            }
+        } finally {
+            for (Socket each : accepted) {
+                each.close();
+            }
+        }
     }
 
     @Test

@@ -10,10 +10,12 @@ import holdfast.junit.DevStore;
 import holdfast.support.ProtectedServlet;
 import holdfast.support.ScriptedServer;
 import holdfast.support.ScriptedServer.Received;
+import holdfast.support.Waiting;
 import java.nio.file.Path;
 import java.time.Duration;
 import java.util.HexFormat;
 import java.util.UUID;
+import java.util.concurrent.FutureTask;
 import javax.crypto.Mac;
 import javax.crypto.spec.SecretKeySpec;
 import org.junit.jupiter.api.AfterAll;
@@ -97,6 +99,48 @@ class GateTest {
         assertThat(post(key + "new")).isEqualTo("unprotected");
     }
 
+    @Test
+    void theRefusalsOfAProxyThatPassesOtherCallsAreNoOutage() throws Exception {
+        serve(false);
+        post(key);
+        script = request -> fail("502");
+        var retry = new FutureTask<>(() -> post(key));
+        new Thread(retry).start();
+        Waiting.eventually(
+                "the retry is refused", () -> node.received("/v1/reserve").size() > 1);
+        Thread.sleep(1000); // The limit outlasts a look, and ends well within the time limit of a send.
+        script = GateTest::healthy;
+        assertThat(post(key)).isEqualTo("replayed");
+        assertThat(retry.get()).isEqualTo("replayed");
+    }
+
+    @Test
+    void aRequestRunsIfAMockFakesAnOutageAfterRealCalls() throws Exception {
+        serve(false);
+        post(key);
+        script = request -> fail("store-unavailable");
+        assertThat(post(key + "new")).isEqualTo("unprotected");
+    }
+
+    @ParameterizedTest
+    @CsvSource({
+        "false, 502,  unprotected",
+        "false, page, unprotected",
+        "false, json, unprotected",
+        "false, cut,  503",
+        "true,  502,  503",
+        "true,  json, 503"
+    })
+    void aProxyThatDoesNotPassPeekMakesOnlyAnUnhealthyNodeAnOldOne(boolean isHealthy, String peek, String expected)
+            throws Exception {
+        serve(false);
+        post(key);
+        script = request -> request.target().equals("/v1/topology")
+                ? Envelope.json(200, TOPOLOGY.formatted(isHealthy))
+                : fail(request.target().equals("/v1/peek") ? peek : "store-unavailable");
+        assertThat(post(key + "new")).isEqualTo(expected);
+    }
+
     @ParameterizedTest
     @CsvSource({"true", "false"})
     void aRequestRunsIfAMockFakesAnOutage(boolean hasTopology) throws Exception {
@@ -166,6 +210,8 @@ class GateTest {
         return switch (how) {
             case "cut" -> null;
             case "502" -> Envelope.of(502);
+            case "page" -> Envelope.json(200, "<html>");
+            case "json" -> Envelope.json(200, "{}");
             default -> Envelope.json(503, problem.formatted(how));
         };
     }
