@@ -43,6 +43,7 @@ ROWS = {
     "dead-way": Row(partial(troubles.dead_way, is_noticed=True), replayed=(CLOSED,)),
     # Each resend may reach the dead way again, so a call can run out of sends or time.
     "dead-way-unnoticed": Row(partial(troubles.dead_way, is_noticed=False)),
+    "rate-limit": Row(troubles.rate_limit),
     "no-files": Row(troubles.no_files),
     "no-files-fetch": Row(troubles.no_files, members={"fetch": True}, targets=_TYPESCRIPT),
     "no-budget": Row(troubles.cut_without_resends, members=_NO_BUDGET, targets=_LIBRARIES),

@@ -20,6 +20,7 @@ _GATHERING_S = 1
 _PAUSE_S = 6
 #: Retries that follow the first ones while a fault lasts, and the time over which they are spread.
 _LATER, _LATER_S = 120, 6
+_RATE_LIMIT = "http { limit_req_zone $server_port zone=all:1m rate=5r/s; limit_req zone=all burst=5 nodelay;"
 
 
 async def cut(scene: Scene, policies: Sequence[str] = _BOTH) -> None:
@@ -57,15 +58,22 @@ async def silence(scene: Scene) -> None:
 
 async def reload(scene: Scene) -> None:
     """nginx is reloaded, and closes the connections of its old worker."""
-    node = await _hidden_node(scene)
-    proxy_of: dict[Caller, proxies.Proxy] = {}
-    for target in scene.setup.targets:
-        ways = await scene.ways_to([node])
-        proxy = proxies.nginx(scene.folder, ways[0].port, is_grpc=target.language in ("Rust", "Go"))
-        await proxy.start(scene.stack)
-        proxy_of[scene.add(target, [proxy.port], ways)] = proxy
-    await scene.start_services()
+    proxy_of = await _behind_nginx(scene)
     await scene.in_turns(lambda caller: _repeatedly(scene, caller, _BOTH, proxy_of[caller].reload))
+
+
+async def rate_limit(scene: Scene) -> None:
+    """nginx is reloaded with a rate limit. It refuses most calls at once, and passes some."""
+
+    async def begin(caller: Caller) -> Awaitable[object]:
+        proxy = proxy_of[caller]
+        file = scene.folder / f"nginx-{proxy.port}.conf"
+        file.write_text(file.read_text().replace("http {", _RATE_LIMIT))
+        await proxy.reload()
+        return caller.retry(2 * _LATER, over_s=_LATER_S)
+
+    proxy_of = await _behind_nginx(scene)
+    await scene.in_turns(begin)
 
 
 async def dead_way(scene: Scene, is_noticed: bool) -> None:
@@ -188,6 +196,18 @@ async def _behind_one_way(scene: Scene) -> None:
         ways = await scene.ways_to([node])
         scene.add(target, [ways[0].port], ways)
     await scene.start_services()
+
+
+async def _behind_nginx(scene: Scene) -> dict[Caller, proxies.Proxy]:
+    node = await _hidden_node(scene)
+    proxy_of: dict[Caller, proxies.Proxy] = {}
+    for target in scene.setup.targets:
+        ways = await scene.ways_to([node])
+        proxy = proxies.nginx(scene.folder, ways[0].port, is_grpc=target.language in ("Rust", "Go"))
+        await proxy.start(scene.stack)
+        proxy_of[scene.add(target, [proxy.port], ways)] = proxy
+    await scene.start_services()
+    return proxy_of
 
 
 async def _behind_a_balancer(scene: Scene, node: Node) -> None:
