@@ -225,6 +225,23 @@ def test_a_look_finds_that_nothing_listens(kind: str) -> None:
         assert shop.client._store.caller.view.nodes()[0].last_look.finding is Finding.REFUSED
 
 
+def test_a_look_is_renewed_for_a_call_that_began_to_fail_during_it() -> None:
+    async def ask(*_: object) -> bool:
+        if node.last_look is None:
+            await asyncio.Event().wait()
+        renewed.set()
+        return True
+
+    async def look_twice() -> None:
+        looks = Looks(TaskRuntime(Network(None, 2, 512)), 0.12, ask)
+        looks.start_early(node)
+        looks.start_early(node)
+        await asyncio.wait_for(renewed.wait(), 30)
+
+    node, renewed = Node("http://a"), asyncio.Event()
+    asyncio.run(look_twice())
+
+
 def test_a_renewal_gets_past_connections_that_hang() -> None:
     async def ask(*_: object) -> bool:
         connections.append(None)

@@ -2,6 +2,7 @@ package rpc
 
 import (
 	"context"
+	"slices"
 	"time"
 )
 
@@ -33,9 +34,9 @@ func (f *failingCall) watch(to target, sends int, deadline time.Time, send func(
 		// It waits for another attempt, and is late on purpose.
 		lateAfter += to.wait
 	case f.since.IsZero():
-		defer time.AfterFunc(lateAfter, func() { c.lookEarly(sends, deadline) }).Stop()
+		defer time.AfterFunc(lateAfter, func() { c.lookEarly(sends, deadline, time.Now()) }).Stop()
 	default:
-		c.lookEarly(sends, deadline)
+		c.lookEarly(sends, deadline, f.since)
 	}
 	failure := send()
 	if failure != nil {
@@ -58,19 +59,21 @@ func (f *failingCall) failsSince(t time.Time) {
 }
 
 // lookEarly starts the looks whose findings a failing call may need.
-func (c *Cluster) lookEarly(sends int, deadline time.Time) {
+func (c *Cluster) lookEarly(sends int, deadline, since time.Time) {
 	// A call with resends left outlasts a short stall. Its looks would only add handshakes to the recovery.
-	mayEndSoon := sends+2 >= c.config.Attempts || time.Until(deadline) <= 2*c.sendLimit() ||
+	mayEndSoon := sends+1 >= c.config.Attempts || time.Until(deadline) <= 2*c.sendLimit() ||
 		!c.Budget.Holds(int(c.openCalls.Load()))
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if !mayEndSoon || c.view.peek == lacksPeek {
+	// While any node is heard, the gate will ask that one, and needs no look.
+	isHeard := func(n *node) bool { return n.heardAt.After(since) || time.Since(n.heardAt) < c.view.lateAfter()/2 }
+	if !mayEndSoon || c.view.peek == lacksPeek || slices.ContainsFunc(c.view.callable(), isHeard) {
 		return
 	}
 	for _, n := range c.view.callable() {
 		// Handshakes would slow a busy node further, so one that has answered a look is left alone for a time limit.
 		hasAnswered := n.lastLook.endedWithin(c.sendLimit()) && !n.lastLook.showsOutage(n.heardAt)
-		if !hasAnswered && time.Since(n.heardAt) > c.view.lateAfter()/2 {
+		if !hasAnswered {
 			if n.runningLook != nil {
 				n.runningLook.needsRenewal = true
 			}

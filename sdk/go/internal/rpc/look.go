@@ -91,8 +91,9 @@ func (c *Cluster) startLook(n *node) *look {
 		connections = 1
 	}
 	n.runningLook = l
+	isOnlyAddress := len(c.view.callable()) == 1
 	go func() {
-		found := greetInTurn(c.ctx, connections, c.sendLimit(), func(ctx context.Context) finding { return c.greet(ctx, n) })
+		found := greetInTurn(c.ctx, connections, c.sendLimit(), isOnlyAddress, func(ctx context.Context) finding { return c.greet(ctx, n) })
 		c.mu.Lock()
 		defer c.mu.Unlock()
 		l.found, l.ended = found, time.Now()
@@ -106,8 +107,9 @@ func (c *Cluster) startLook(n *node) *look {
 }
 
 // greetInTurn opens one connection after the other, until a node answers that can serve calls, or so many have all ended.
-// While they hang, each wait adds one, or a store that has returned would be noticed only by the next look.
-func greetInTurn(ctx context.Context, unopened int, limit time.Duration, greet func(context.Context) finding) (best finding) {
+// At the only address, which may be a balancer, each wait adds one while they hang. At several addresses, those handshakes
+// would keep busy nodes from recovering.
+func greetInTurn(ctx context.Context, unopened int, limit time.Duration, isOnlyAddress bool, greet func(context.Context) finding) (best finding) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	results, open, wait := make(chan finding, unopened+lookWaits), 0, limit/lookWaits
@@ -129,7 +131,9 @@ func greetInTurn(ctx context.Context, unopened int, limit time.Duration, greet f
 			if waits++; waits == lookWaits {
 				return max(best, foundSilent)
 			}
-			waited = next()
+			if waited = time.After(wait); isOnlyAddress {
+				waited = next()
+			}
 		}
 	}
 	return best

@@ -39,7 +39,7 @@ func TestALookTriesFurtherConnectionsUntilANodeCanServe(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			var opened atomic.Int32
 			began := time.Now()
-			found := greetInTurn(t.Context(), lookConnections, 2400*time.Millisecond, func(ctx context.Context) finding {
+			found := greetInTurn(t.Context(), lookConnections, 2400*time.Millisecond, true, func(ctx context.Context) finding {
 				taken := each.ways[int(opened.Add(1)-1)%len(each.ways)]
 				retry.Sleep(ctx, taken.ms*time.Millisecond)
 				return taken.found
@@ -52,7 +52,7 @@ func TestALookTriesFurtherConnectionsUntilANodeCanServe(t *testing.T) {
 func TestARenewalThatHangsNoticesAStoreThatHasReturned(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		returns := time.Now().Add(2 * time.Second)
-		found := greetInTurn(t.Context(), 1, 3*time.Second, func(ctx context.Context) finding {
+		found := greetInTurn(t.Context(), 1, 3*time.Second, true, func(ctx context.Context) finding {
 			if time.Now().Before(returns) {
 				<-ctx.Done()
 				return foundSilent
@@ -69,7 +69,7 @@ func TestASendThatBeginsDuringALookGetsARenewal(t *testing.T) {
 	c := check.Must(New(Config{Nodes: []string{frozen.Addr().String()}, Attempts: 1, SendTimeout: 300 * time.Millisecond, Timeout: time.Second}))
 	defer c.Close()
 	lookEarly := func() *look {
-		c.lookEarly(1, time.Now())
+		c.lookEarly(1, time.Now(), time.Now())
 		c.mu.Lock()
 		defer c.mu.Unlock()
 		return c.view.nodes[0].runningLook

@@ -98,10 +98,12 @@ impl<'a> FailingCall<'a> {
             }
             self.since = Some(Moment::now());
         }
-        if self.may_end_soon(sends, deadline) {
+        // While any node is heard, the gate will ask that one, and needs no look.
+        let lately = Moment::now().minus(late_after / 2);
+        let quiet_since = self.since.map_or(lately, |since| since.min(lately));
+        if self.may_end_soon(sends, deadline) && !client.0.view().has_heard_since(quiet_since) {
             let nodes = client.0.view().nodes();
-            let quiet_since = Moment::now().minus(late_after / 2);
-            nodes.iter().for_each(|picked| client.look_early(&picked.node, quiet_since));
+            nodes.iter().for_each(|picked| client.look_early(&picked.node));
         }
         sending.await
     }
@@ -117,7 +119,7 @@ impl<'a> FailingCall<'a> {
         let (inner, now) = (&self.client.0, Moment::now());
         let view = inner.view();
         view.has_peek != Some(false)
-            && (u32::try_from(sends + 2).is_ok_and(|sends| sends >= inner.settings.attempts)
+            && (u32::try_from(sends + 1).is_ok_and(|sends| sends >= inner.settings.attempts)
                 || deadline.since(now) <= 2 * inner.settings.send_limit()
                 || !view.budget.holds(inner.open_calls.load(Ordering::Relaxed), now))
     }

@@ -49,7 +49,18 @@ pub(super) struct Looks(Mutex<LookState>);
 #[derive(Debug, Default)]
 struct LookState {
     running: Option<watch::Receiver<Option<Finding>>>,
+    /// A failing call may end after the running look. Without a renewal, it would get a finding that is seconds old.
+    needs_renewal: bool,
     last: Option<EndedLook>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Plan {
+    connections: usize,
+    limit: Duration,
+    /// It may be a balancer, so each wait adds a connection while the others hang. At several addresses, those
+    /// handshakes would keep busy nodes from recovering.
+    is_only_address: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -102,13 +113,15 @@ impl Client {
         running.wait_for(Option::is_some).await.ok().and_then(|found| *found).unwrap_or(Finding::Unknown)
     }
 
-    /// Starts a look whose finding a failing call may need, unless the address has been heard since `quiet_since`. One
-    /// that has answered a look is left alone for a time limit, because handshakes would slow a busy node further.
-    pub(super) fn look_early(&self, node: &Arc<Node>, quiet_since: Moment) {
+    /// Starts a look whose finding a failing call may need. An address that has answered one is left alone for a time
+    /// limit, because handshakes would slow a busy node further.
+    pub(super) fn look_early(&self, node: &Arc<Node>) {
         let (last, heard_at) = (node.looks.state().last, node.heard.at());
         let has_answered = last.is_some_and(|last| !last.shows_outage(heard_at) && self.is_recent(last));
-        if heard_at < Some(quiet_since) && !has_answered {
+        if !has_answered {
+            let is_running = node.looks.state().running.is_some();
             self.start_look(node);
+            node.looks.state().needs_renewal |= is_running;
         }
     }
 
@@ -125,21 +138,38 @@ impl Client {
         let (found, running) = watch::channel(None);
         state.running = Some(running.clone());
         drop(state);
-        let (node, limit) = (Arc::clone(node), self.0.settings.send_limit());
-        self.spawn_upkeep(async move {
-            let began = Moment::now();
-            let finding = look(|| node.greet(limit), if is_renewal { 1 } else { CONNECTIONS }, limit).await;
-            *node.looks.state() =
-                LookState { running: None, last: Some(EndedLook { finding, began, ended: Moment::now() }) };
-            found.send_replace(Some(finding));
-        });
+        let connections = if is_renewal { 1 } else { CONNECTIONS };
+        let plan = Plan {
+            connections,
+            limit: self.0.settings.send_limit(),
+            is_only_address: !self.0.view().has_several_nodes(),
+        };
+        self.spawn_upkeep(look_and_renew(Arc::clone(node), found, plan));
         running
     }
 }
 
-/// Opens one connection after the other, until a node answers that can serve calls, or `connections` have all ended. While
-/// they hang, each wait adds one, or a store that has returned would be noticed only by the next look.
-async fn look<F: Future<Output = Finding>>(greet: impl Fn() -> F, connections: usize, limit: Duration) -> Finding {
+async fn look_and_renew(node: Arc<Node>, mut found: watch::Sender<Option<Finding>>, mut plan: Plan) {
+    loop {
+        let began = Moment::now();
+        let finding = look(|| node.greet(plan.limit), plan).await;
+        let last = EndedLook { finding, began, ended: Moment::now() };
+        let mut state = node.looks.state();
+        let renews = state.needs_renewal && last.shows_outage(node.heard.at());
+        let (next, running) = watch::channel(None);
+        *state = LookState { running: renews.then_some(running), needs_renewal: false, last: Some(last) };
+        drop(state);
+        std::mem::replace(&mut found, next).send_replace(Some(finding));
+        if !renews {
+            return;
+        }
+        plan.connections = 1;
+    }
+}
+
+/// Opens one connection after the other, until a node answers that can serve calls, or `connections` have all ended.
+async fn look<F: Future<Output = Finding>>(greet: impl Fn() -> F, plan: Plan) -> Finding {
+    let Plan { connections, limit, is_only_address } = plan;
     let wait = limit / WAITS;
     let mut open = FuturesUnordered::from_iter([greet()]);
     let (mut best, mut opened, mut waits) = (Finding::Refused, 1, 0);
@@ -160,8 +190,10 @@ async fn look<F: Future<Output = Finding>>(greet: impl Fn() -> F, connections: u
             Either::Right(_) if waits + 1 == WAITS => return best.max(Finding::Silent),
             Either::Right(_) => waits += 1,
         }
-        open.push(greet());
-        opened += 1;
+        if open.is_empty() || is_only_address {
+            open.push(greet());
+            opened += 1;
+        }
         timer.set(tokio::time::sleep(wait));
     }
 }
@@ -179,14 +211,15 @@ mod tests {
 
     /// The finding, the connections and the milliseconds of a look through a balancer that takes these ways in turn.
     #[expect(clippy::disallowed_methods, reason = "only the clock of the runtime can be paused")]
-    async fn look_through(ways: &[(Finding, u64)]) -> (Finding, usize, u128) {
+    async fn look_through(ways: &[(Finding, u64)], is_only_address: bool) -> (Finding, usize, u128) {
         let (began, opened) = (Instant::now(), Cell::new(0));
         let greet = || async {
             let (found, after_ms) = ways[opened.replace(opened.get() + 1) % ways.len()];
             tokio::time::sleep(Duration::from_millis(after_ms)).await;
             found
         };
-        (look(greet, CONNECTIONS, Duration::from_millis(2_400)).await, opened.get(), began.elapsed().as_millis())
+        let plan = Plan { connections: CONNECTIONS, limit: Duration::from_millis(2_400), is_only_address };
+        (look(greet, plan).await, opened.get(), began.elapsed().as_millis())
     }
 
     #[tokio::test(start_paused = true)]
@@ -202,8 +235,9 @@ mod tests {
             ("no majority", &[(Silent, 0), (Unhealthy, 5)], (Unhealthy, 8, 120)),
             ("a file is free now and then", &[(Silent, 0), (Unknown, 0)], (Unknown, 8, 175)),
         ] {
-            assert_eq!(look_through(ways).await, expected, "{name}");
+            assert_eq!(look_through(ways, true).await, expected, "{name}");
         }
+        assert_eq!(look_through(&[(Silent, NEVER)], false).await, (Silent, 1, 2_400), "one of several frozen nodes");
     }
 
     #[tokio::test(start_paused = true)]
@@ -212,7 +246,8 @@ mod tests {
             tokio::time::sleep(Duration::from_millis(1)).await;
             tokio::time::advance(Duration::from_secs(10)).await;
         };
-        let (found, ()) = futures_util::future::join(look_through(&[(Silent, 2_400), (Healthy, 5)]), pause).await;
+        let (found, ()) =
+            futures_util::future::join(look_through(&[(Silent, 2_400), (Healthy, 5)], false), pause).await;
         assert_eq!(found.0, Healthy);
     }
 

@@ -44,9 +44,12 @@ export class FailingCall {
     const { view, settings, budget, looks, sendLimitMs, callsThatFailOpen } = this.#caller;
     const at = now();
     const mayEndSoon =
-      resends + 2 >= settings.attempts || deadline - at <= 2 * sendLimitMs || !budget.holds(callsThatFailOpen, at);
+      resends + 1 >= settings.attempts || deadline - at <= 2 * sendLimitMs || !budget.holds(callsThatFailOpen, at);
     if (view.hasPeek === false || !mayEndSoon) return;
-    for (const node of view.members()) looks.startEarly(node, at - view.watcher.lateAfterMs / 2);
+    // While any node is heard, the gate will ask that one, and needs no look.
+    const quietSince = Math.min(this.since, at - view.watcher.lateAfterMs / 2);
+    if (view.members().some(({ heardAt }) => heardAt >= quietSince)) return;
+    for (const node of view.members()) looks.startEarly(node, quietSince);
   }
 
   end(): void {

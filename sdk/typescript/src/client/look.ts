@@ -32,6 +32,8 @@ export type Finding = (typeof FINDINGS)[number];
 
 interface State {
   running?: { finding: Promise<Finding>; began: number } | undefined;
+  /** A failing call may end after the running look. Without a renewal, it would get a finding that is seconds old. */
+  needsRenewal?: boolean;
   last?: { finding: Finding; began: number; ended: number };
 }
 
@@ -62,7 +64,10 @@ export class Looks {
    */
   startEarly(node: Member, quietSince: number): void {
     const recent = this.#recent(node);
-    if (node.heardAt < quietSince && (!recent || showsOutage(recent, node))) void this.#start(node);
+    if (node.heardAt >= quietSince || (recent && !showsOutage(recent, node))) return;
+    const state = this.#stateOf(node);
+    state.needsRenewal = state.running !== undefined;
+    void this.#start(node);
   }
 
   /** A platform may drop a look with the invocation that began it. Other requests would wait for it for ever. */
@@ -78,10 +83,12 @@ export class Looks {
       findingOf(await this.#caller.sendOnce(node, { ...TOPOLOGY, isLook: true, signal }, sendLimitMs), view.hasPeek);
     const connections = recent && showsOutage(recent, node) ? 1 : CONNECTIONS;
     const isPoolFull = watchThreadPool(sendLimitMs / WAITS);
-    const finding = look(greet, connections, sendLimitMs).then((seen) => {
+    const finding = look(greet, connections, sendLimitMs, view.members().length === 1).then((seen) => {
       const found = seen === "silent" && isPoolFull() ? "unknown" : seen;
       if (state.running?.finding === finding) state.running = undefined;
       state.last = { finding: found, began, ended: now() };
+      if (state.needsRenewal && showsOutage(state.last, node)) void this.#start(node);
+      state.needsRenewal = false;
       return found;
     });
     state.running = { finding, began };
@@ -101,13 +108,15 @@ export class Looks {
 }
 
 /**
- * Opens one connection after the other, until a node answers that can serve calls, or `connections` have all ended. While
- * they hang, each wait adds one, or only the next look would notice a store that has returned. Never rejects.
+ * Opens one connection after the other, until a node answers that can serve calls, or `connections` have all ended. At the
+ * only address, which may be a balancer, each wait adds one while they hang. At several addresses, those handshakes would
+ * keep busy nodes from recovering. Never rejects.
  */
 export function look(
   greet: (signal: AbortSignal) => Promise<Finding>,
   connections: number,
   limitMs: number,
+  isOnlyAddress = true,
 ): Promise<Finding> {
   const waitMs = limitMs / WAITS;
   // One for each connection, because Node.js warns of a signal with more than ten listeners.
@@ -135,6 +144,7 @@ export function look(
     };
     const step = () => {
       cancelTimer = afterRealTime(waitMs, onWaited, IN_BACKGROUND);
+      if (open.size > 0 && !isOnlyAddress) return;
       const connection = new AbortController();
       open.add(connection);
       opened++;

@@ -111,7 +111,9 @@ class Caller:
                 settings.scheme, settings.nodes, settings.elsewhere, RetryBudget(settings.retry, runtime.now())
             )
         )
-        self._looks = PerProcess(lambda: Looks(runtime, settings.time_limit, self._ask_health))
+        self._looks = PerProcess(
+            lambda: Looks(runtime, settings.time_limit, self._ask_health, lambda: len(self.view.nodes()) == 1)
+        )
 
     @property
     def view(self) -> View:
@@ -312,15 +314,17 @@ class Caller:
         """Starts the looks that the gate will need. Their handshakes slow a recovery, so the call must end soon."""
         view, looks, settings, now = self.view, self.looks, self.settings, self.runtime.now()
         may_end_soon = (
-            earlier_sends + 2 >= settings.retry.attempts
+            earlier_sends + 1 >= settings.retry.attempts
             or deadline - now <= 2 * settings.time_limit
             or view.resends_left(now) < len(looks.reserves)
         )
         # A Reserve is regional once it has met an overload.
-        if may_end_soon and view.has_peek is not False and not call.is_regional:
+        if not (may_end_soon and view.has_peek is not False and call.trail) or call.is_regional:
+            return
+        # While any node is heard, the gate will ask that one, and needs no look.
+        if not view.heard_since(min(call.trail.failing_since, now - view.watcher.late_after / 2)):
             for node in view.nodes():
-                if node.heard_at < now - view.watcher.late_after / 2:
-                    looks.start_early(node)
+                looks.start_early(node)
 
     async def _send(self, call: Call, node: Node, send: Send, time_limit: float) -> Reply:
         if send.key:

@@ -49,6 +49,8 @@ class Look:
         self.began_at, self.active_at, self.ended_at = now, now, math.inf
         self.finding: Finding | None = None
         self.is_over = False
+        #: A failing call may end after it. Without a renewal, that call would get a finding that is seconds old.
+        self.needs_renewal = False
         #: They are called when it is over.
         self.waiters: set[Callable[[], object]] = set()
 
@@ -64,8 +66,10 @@ class Look:
 class Looks:
     """Those of one process. `limit` is the time limit of a send."""
 
-    def __init__(self, runtime: Runtime, limit: float, ask: AskHealth) -> None:
-        self._runtime, self._limit, self._ask = runtime, limit, ask
+    def __init__(
+        self, runtime: Runtime, limit: float, ask: AskHealth, has_one_address: Callable[[], bool] = lambda: True
+    ) -> None:
+        self._runtime, self._limit, self._ask, self._has_one_address = runtime, limit, ask, has_one_address
         self._lock = threading.Lock()
         #: The Reserves in flight of requests that fail open.
         self.reserves: set[Trail] = set()
@@ -80,7 +84,9 @@ class Looks:
     def start_early(self, node: Node) -> None:
         last = node.last_look
         if not (last and self._is_recent(last) and last.finding and last.finding > Finding.UNHEALTHY):
-            self._start(node)
+            running = node.running_look
+            look = self._start(node)
+            look.needs_renewal = look is running
 
     def is_lost(self, look: Look) -> bool:
         """Whether a look has ended without a finding, or has stood still: its event loop may never run again."""
@@ -106,9 +112,14 @@ class Looks:
             finding = await self._connect_in_turn(node, look, least)
         finally:
             self._end(node, look, finding)
+        if look.needs_renewal and look.found_outage(node):
+            self._start(node)
 
     async def _connect_in_turn(self, node: Node, look: Look, least: int) -> Finding:
-        """Each wait adds a connection, or one that hangs would hide that the store has returned."""
+        """At the only address, which may be a balancer, each wait adds a connection while the others hang.
+
+        At several addresses, those handshakes would keep busy nodes from recovering.
+        """
         runtime, period = self._runtime, self._limit / _WAITS
         findings: list[Finding] = []
         started = waits = 0
@@ -132,9 +143,10 @@ class Looks:
                 return max(findings)
             if waits == _WAITS:
                 return max([*findings, Finding.SILENT])
-            started += 1
-            if not runtime.spawn(connect, is_upkeep=True):
-                findings.append(Finding.UNKNOWN)
+            if len(findings) == started or self._has_one_address():
+                started += 1
+                if not runtime.spawn(connect, is_upkeep=True):
+                    findings.append(Finding.UNKNOWN)
             if len(findings) < started and not is_decided() and not await ended.wait(period):
                 waits += 1
             elif not is_decided() and findings[-1] is not Finding.UNHEALTHY:

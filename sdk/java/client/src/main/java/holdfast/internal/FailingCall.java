@@ -10,7 +10,7 @@ import java.util.concurrent.Future;
 final class FailingCall {
     private final Caller caller;
     private Deadline began;
-    private Deadline since;
+    private volatile Deadline since;
     private Future<?> alarm;
 
     FailingCall(Caller caller) {
@@ -58,11 +58,11 @@ final class FailingCall {
 
     /** A call with resends left outlasts a short stall. Its look would only add handshakes to the recovery. */
     private void lookIfDue(int failed, Deadline callEnd) {
-        boolean mayEndSoon = failed + 2 >= caller.retry().attempts()
+        boolean mayEndSoon = failed + 1 >= caller.retry().attempts()
                 || callEnd.remaining().compareTo(caller.sendLimit().multipliedBy(2)) <= 0
                 || !caller.budget().holds(caller.callsFailingOpen.get());
         if (mayEndSoon && !Boolean.FALSE.equals(caller.view().hasPeek())) {
-            caller.findings().lookEarly(Deadline.in(caller.view().lateAfter().dividedBy(-2)));
+            caller.findings().lookEarly(since.orEarlier(Deadline.in(caller.view().lateAfter().dividedBy(-2))));
         }
     }
 }

@@ -50,9 +50,13 @@ final class Findings {
      * time limit, because handshakes would slow a busy node further.
      */
     synchronized void lookEarly(Deadline quietSince) {
+        // While any node is heard, the gate will ask that one, and needs no look.
+        if (caller.view().addresses().stream().anyMatch(node -> node.wasHeardSince(quietSince))) {
+            return;
+        }
         for (Node node : caller.view().addresses()) {
             Ended last = node.looks.last;
-            if (!node.wasHeardSince(quietSince) && !(isRecent(last) && !last.showsOutage(node))) {
+            if (!isRecent(last) || last.showsOutage(node)) {
                 node.looks.needsRenewal = node.looks.running != null;
                 start(node);
             }
@@ -68,8 +72,9 @@ final class Findings {
         Duration limit = caller.sendLimit();
         Deadline began = Deadline.now();
         Tasks tasks = caller.tasks();
+        boolean isOnlyAddress = caller.view().addresses().size() == 1;
         var look = tasks.supplyAtOnce(
-                () -> Look.run(tasks, () -> Look.greet(caller, node), connections, limit), Finding.UNKNOWN);
+                () -> Look.run(tasks, () -> Look.greet(caller, node), connections, limit, isOnlyAddress), Finding.UNKNOWN);
         var shared = new CompletableFuture<Finding>();
         state.running = shared;
         look.thenAccept(finding -> {

@@ -53,17 +53,20 @@ final class Look {
     private Look() {}
 
     /**
-     * Opens one connection after the other, until a node answers that can serve calls, or so many have all ended. While
-     * they hang, each wait adds one, or a store that has returned would be noticed only by the next look.
+     * Opens one connection after the other, until a node answers that can serve calls, or so many have all ended. At the
+     * only address, which may be a balancer, each wait adds one while they hang. At several addresses, those handshakes
+     * would keep busy nodes from recovering.
      */
-    static Finding run(Tasks tasks, Supplier<Finding> greet, int connections, Duration limit) {
+    static Finding run(Tasks tasks, Supplier<Finding> greet, int connections, Duration limit, boolean isOnlyAddress) {
         Duration wait = limit.dividedBy(WAITS);
         BlockingQueue<Finding> results = new LinkedBlockingQueue<>();
         List<Future<?>> opened = new ArrayList<>();
         Finding best = Finding.REFUSED;
         try {
             for (int waits = 0, ended = 0; waits < WAITS; ) {
-                opened.add(start(tasks, greet, results));
+                if (ended == opened.size() || isOnlyAddress) {
+                    opened.add(start(tasks, greet, results));
+                }
                 Deadline next = Deadline.in(wait);
                 while (ended < opened.size()) {
                     Finding found = results.poll(next.remaining().toNanos(), NANOSECONDS);

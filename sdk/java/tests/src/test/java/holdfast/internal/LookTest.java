@@ -49,7 +49,7 @@ class LookTest {
             return Finding.valueOf(way);
         };
         try (var tasks = new Tasks()) {
-            assertThat(Look.run(tasks, greet, Look.CONNECTIONS, Duration.ofSeconds(2)))
+            assertThat(Look.run(tasks, greet, Look.CONNECTIONS, Duration.ofSeconds(2), true))
                     .isEqualTo(expected);
         }
         assertThat(opened).hasValue(connections);
@@ -66,7 +66,7 @@ class LookTest {
             return Finding.SILENT;
         };
         try (var tasks = new Tasks()) {
-            assertThat(Look.run(tasks, greet, 1, Duration.ofSeconds(2))).isEqualTo(Finding.HEALTHY);
+            assertThat(Look.run(tasks, greet, 1, Duration.ofSeconds(2), true)).isEqualTo(Finding.HEALTHY);
         }
     }
 
