@@ -4,7 +4,9 @@ use bytes::Bytes;
 use serde_json::{Value, json};
 use utoipa::OpenApi;
 
-use super::responses::{CheckpointAnswer, ClaimAnswer, CompleteAnswer, ExtendAnswer, ReleaseAnswer, ReserveAnswer};
+use super::responses::{
+    CheckpointAnswer, ClaimAnswer, CompleteAnswer, ExtendAnswer, PeekAnswer, ReleaseAnswer, ReserveAnswer,
+};
 use super::schemas;
 
 #[derive(OpenApi)]
@@ -53,7 +55,7 @@ use super::schemas;
         super::error_index,
         super::error_page,
     ),
-    components(schemas(ReserveAnswer, CompleteAnswer, ReleaseAnswer, ExtendAnswer, CheckpointAnswer, ClaimAnswer)),
+    components(schemas(ReserveAnswer, PeekAnswer, CompleteAnswer, ReleaseAnswer, ExtendAnswer, CheckpointAnswer, ClaimAnswer)),
 )]
 struct Document;
 
