@@ -62,7 +62,8 @@ final class FailingCall {
                 || callEnd.remaining().compareTo(caller.sendLimit().multipliedBy(2)) <= 0
                 || !caller.budget().holds(caller.callsFailingOpen.get());
         if (mayEndSoon && !Boolean.FALSE.equals(caller.view().hasPeek())) {
-            caller.findings().lookEarly(since.orEarlier(Deadline.in(caller.view().lateAfter().dividedBy(-2))));
+            Deadline lately = Deadline.in(caller.view().lateAfter().dividedBy(-2));
+            caller.findings().lookEarly(since.orEarlier(lately));
         }
     }
 }

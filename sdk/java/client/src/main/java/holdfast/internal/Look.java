@@ -53,9 +53,9 @@ final class Look {
     private Look() {}
 
     /**
-     * Opens one connection after the other, until a node answers that can serve calls, or so many have all ended. At the
-     * only address, which may be a balancer, each wait adds one while they hang. At several addresses, those handshakes
-     * would keep busy nodes from recovering.
+     * Opens one connection after the other, until a node answers that can serve calls, or so many have all ended. At
+     * the only address, which may be a balancer, each wait adds one while they hang. At several addresses, those
+     * handshakes would keep busy nodes from recovering.
      */
     static Finding run(Tasks tasks, Supplier<Finding> greet, int connections, Duration limit, boolean isOnlyAddress) {
         Duration wait = limit.dividedBy(WAITS);
