@@ -120,7 +120,7 @@ test-frameworks: programs ## Tests the TypeScript middleware in NestJS, Next.js 
 	$(CARGO) clippy --locked --package holdfast-client --features saga,tower $(CLIENT_TARGETS:%=--target %) -- -D warnings
 
 soak-sdk: ## Kills services, store nodes, sagas and workers at random, and measures every middleware.
-	@scripts/setup build system
+	@scripts/setup build system haproxy
 	@mkdir -p '$(SOAK_OUT)'
 	$(CARGO) build --release --locked --workspace --bins --examples
 	HOLDFAST_SOAK_OUT='$(SOAK_OUT)' $(call programs,release) sdk/conformance/check soak $(ARGS)
@@ -128,7 +128,8 @@ soak-sdk: ## Kills services, store nodes, sagas and workers at random, and measu
 	$(if $(ARGS),,HOLDFAST_SOAK_OUT='$(abspath $(SOAK_OUT))' $(call programs,release) sdk/typescript/check test bullmq)
 	$(if $(ARGS),,HOLDFAST_SOAK_OUT='$(abspath $(SOAK_OUT))' $(call programs,release) sdk/java/check test Kafka)
 
-soak-released: programs ## Runs the SDK tests and guides of each release against today's packages. ARGS select: --release 0.3.0 --suite go.
+soak-released: programs ## Runs the SDK tests and guides of each release against today's packages, and compares the Rust crates with the last one. ARGS select: --release 0.3.0 --suite go.
+	$(if $(ARGS),,tests/released/sdk/check semver)
 	$(call programs,debug) $(call addresses,shared) tests/released/sdk/check soak $(ARGS)
 
 soak-console: ## Shows every page in every state, loses nodes and regions, and measures the console's cost.

@@ -41,7 +41,7 @@ class Edit:
 class Difference:
     """Why released tests are edited. The reason of a corrected result is a quotation from the page on upgrades."""
 
-    kind: Literal["corrected", "private"]
+    kind: Literal["corrected", "private", "generated"]
     reason: str
     edits: list[Edit]
 
@@ -54,8 +54,8 @@ def load() -> list[Difference]:
 def parse(listed: str, upgrade_page: str) -> list[Difference]:
     differences = list[Difference]()
     for kind, entries in tomllib.loads(listed).items():
-        if kind not in ("corrected", "private"):
-            raise DifferenceError(f"{kind} is no kind of difference: write corrected or private")
+        if kind not in ("corrected", "private", "generated"):
+            raise DifferenceError(f"{kind} is no kind of difference: write corrected, private or generated")
         for entry in entries:
             difference = Difference(kind, entry["reason"], [Edit(**edit) for edit in entry["edit"]])
             if any(earlier.reason == difference.reason for earlier in differences):
