@@ -7,6 +7,7 @@
 //! Clocks are in [`crate::base::clock`]. Files are not simulated: RocksDB uses real ones.
 
 mod machine;
+mod system_allocator;
 
 use std::any::Any;
 use std::cell::Cell;
@@ -28,6 +29,7 @@ use tokio::task::{JoinError, JoinHandle};
 use tonic::transport::{Channel, Endpoint};
 
 pub use self::machine::{Machine, Memory};
+pub(crate) use self::system_allocator::return_freed_buffers;
 use crate::base::limits;
 
 /// A simulated machine.
