@@ -157,6 +157,7 @@ impl Region {
             tasks.spawn(partition.clone().take_snapshots().boxed());
         }
         tasks.spawn(Arc::clone(&region).monitor().boxed());
+        tasks.spawn(Arc::clone(&region).monitor_disk().boxed());
         Ok(region)
     }
 

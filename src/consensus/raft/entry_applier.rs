@@ -11,6 +11,7 @@ use crate::base::ids::RegionName;
 use crate::base::platform;
 use crate::consensus::peers::TermBoundaries;
 use crate::consensus::raft::log_store::GroupLog;
+use crate::consensus::raft::recovery::changes_config;
 use crate::consensus::raft::snapshot_builder::{FlushBuilder, GroupSnapshot, SnapshotData};
 use crate::consensus::raft::snapshot_exports::{Meta, SnapshotExports};
 use crate::consensus::raft::snapshot_receiver::ReceivedSnapshot;
@@ -75,19 +76,17 @@ impl EntryApplier {
         self.exports.started() && members.is_some_and(|members| members.nodes.len() > 1)
     }
 
-    /// Writes what was applied and sends the replies. Waits until this node's own log is synced that far: a majority
-    /// may have committed an entry that is not on this disk yet, and if the state were flushed first, the log would
-    /// seem to have lost entries after a crash.
+    /// Writes what was applied to memory, and sends the replies. A majority has synced these entries, so no call waits for
+    /// this node's own disk, unless too much waits for it already.
     async fn write(&mut self, replies: &mut WaitingReplies) -> io::Result<()> {
         if replies.is_empty() {
             return Ok(());
         }
         let applied = self.machine.state().applied;
         if let Some(applied) = applied {
-            self.log.wait_synced(applied.index).await?;
-            if self.needs_commit_mark() {
-                self.log.mark_committed(applied);
-            }
+            let store = self.machine.reader().store();
+            let pending = (!self.log.is_synced(applied.index)).then(|| store.expect_sync(applied.index));
+            self.log.after_sync(self.needs_commit_mark().then_some(applied), pending).await?;
         }
         self.machine.write().map_err(io::Error::other)?;
         for (responder, replies) in replies.drain(..) {
@@ -120,6 +119,11 @@ impl RaftStateMachine<Types> for EntryApplier {
             let is_single = needs_own_write(&entry.payload);
             if is_single {
                 self.write(&mut replies).await?;
+            }
+            if changes_config(&entry) {
+                // After a crash the node looks in its own log for the policies and roles that it may have had before.
+                self.write(&mut replies).await?;
+                self.log.wait_synced(entry.log_id.index).await?;
             }
             let position = entry_id_to(&entry.log_id);
             self.boundaries.observe(self.machine.reader().store().id(), self.machine.state().applied, position);

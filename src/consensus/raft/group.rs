@@ -175,6 +175,8 @@ impl Group {
         let log = GroupLog::open(id, log)?;
         let was_clean = store.was_clean();
         let boundaries = peers.runs().term_boundaries.clone();
+        // Before the group, which may have gigabytes of its log to apply again.
+        tasks().spawn(store.clone().write_back_continually().boxed());
         let applier = EntryApplier::open(store, hooks, log.clone(), settings.region.clone(), boundaries)?;
         let (applied, exports) = (Arc::clone(applier.machine.reader()), Arc::clone(&applier.exports));
         stored_bounds.check_applied(id, applied.state().applied.as_ref().map(entry_id_from))?;
@@ -521,7 +523,7 @@ impl Group {
         }
     }
 
-    /// How long the current write of the node's log has been running. This node applies nothing new until it completes.
+    /// How long the current write of the node's log has been running.
     #[must_use]
     pub fn log_write_duration(&self) -> Duration {
         self.log.sync_times().current(clock::monotonic())

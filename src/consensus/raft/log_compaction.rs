@@ -54,9 +54,7 @@ impl Group {
                 return self.purge_through(index).await;
             }
         }
-        self.exports.delete_stale(index.saturating_add(1)).await;
-        self.delete_received().await;
-        Ok(())
+        self.forget_through(index).await
     }
 
     /// Purges the log and its archive up to an applied entry, and deletes the snapshots from before it. A follower that
@@ -87,6 +85,12 @@ impl Group {
         if self.log.archive.indexes().is_some_and(|archived| archived.start <= index) {
             return Err(ProposeError::Definite("the entry was archived meanwhile".to_owned()));
         }
+        self.forget_through(index).await
+    }
+
+    /// Waits until the purged entries have left the log on the disk, and deletes the snapshots from before an entry.
+    async fn forget_through(&self, index: u64) -> Result<(), ProposeError> {
+        self.log.wait_purged().await.map_err(|error| ProposeError::Definite(error.to_string()))?;
         self.exports.delete_stale(index.saturating_add(1)).await;
         self.delete_received().await;
         Ok(())

@@ -160,14 +160,13 @@ impl Group {
     }
 
     fn log_budget(&self) -> u64 {
-        // If the store cannot be read, the least is kept.
-        let sizes = self.store().sizes().unwrap_or_default();
+        let sizes = self.store().last_sizes();
         limits::catch_up_log_bytes(sizes.table_bytes.saturating_add(sizes.blob_bytes), self.room_bytes())
     }
 
     /// The group's share of the disk space that would be free without its archive.
     fn room_bytes(&self) -> u64 {
-        let free_bytes = self.store().free_share_bytes(self.retention.reserved_bytes).unwrap_or_default();
+        let free_bytes = self.store().last_free_share_bytes(self.retention.reserved_bytes).unwrap_or_default();
         u64::try_from(free_bytes + i128::from(self.archive_bytes())).unwrap_or_default()
     }
 }

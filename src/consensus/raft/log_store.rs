@@ -29,7 +29,7 @@ use crate::consensus::raft::types::{
 use crate::consensus::state_machine::require_invariant;
 use crate::rules::reservation::invariants::Invariant;
 use crate::storage::codec::{self, pb};
-use crate::storage::store::{LogArchive, LogStore, StoreError};
+use crate::storage::store::{LogArchive, LogStore, PendingSync, StoreError};
 
 /// Maximum bytes of entries that one limited read returns: a message to a follower must stay below the transport's
 /// limit.
@@ -46,6 +46,13 @@ struct CachedEntry {
     /// again.
     decoded: Option<LogEntry>,
     written: Bytes,
+}
+
+impl CachedEntry {
+    /// Its size, with a share for the requests that a small entry causes.
+    fn memory_bytes(&self) -> usize {
+        self.written.len().saturating_add(limits::MIN_LOG_ENTRY_BYTES)
+    }
 }
 
 /// The newest entries, and the state of the whole log.
@@ -180,7 +187,7 @@ pub(super) struct GroupLog {
     /// Notified when more of the log is on the disk, or when a write failed.
     synced_notify: Arc<Notify>,
     pub(super) archive: Arc<LogArchive>,
-    /// Held while the log on the disk is purged, so that its last purged entry never goes back.
+    /// Held from the request of a purge until the disk has it, so that its last purged entry never goes back.
     pub(super) purging: Arc<tokio::sync::Mutex<()>>,
 }
 
@@ -249,9 +256,13 @@ impl GroupLog {
         self.tail().bytes
     }
 
-    /// Remembers across a crash that a synced entry is committed.
-    pub(super) fn mark_committed(&self, id: pb::LogId) {
-        self.log.store.commit_marks().set(self.group, id);
+    /// Once the entries that are appended so far are synced: marks one of them as committed, so that this is known after a
+    /// crash, and confirms `pending`. It does not wait for that.
+    pub(super) async fn after_sync(&self, mark: Option<pb::LogId>, pending: Option<PendingSync>) -> io::Result<()> {
+        if mark.is_none() && pending.is_none() {
+            return Ok(());
+        }
+        self.log.send(self.group, LogWrite::Applied { mark, pending }).await
     }
 
     /// Records that the entries up to an index are applied.
@@ -267,17 +278,20 @@ impl GroupLog {
         drop(applied);
     }
 
-    /// Waits until an entry of the log is on the disk. It can be committed before that, when a majority has it.
+    /// Whether an entry of the log is on the disk. It can be committed before that, when a majority has it.
+    pub(super) fn is_synced(&self, index: u64) -> bool {
+        let tail = self.tail();
+        index < tail.durable || index >= tail.end()
+    }
+
+    /// Waits until it is.
     pub(super) async fn wait_synced(&self, index: u64) -> io::Result<()> {
         loop {
             let mut notified = std::pin::pin!(self.synced_notify.notified());
             // Registered before the check, so that a notification in between is not missed.
             notified.as_mut().enable();
-            {
-                let tail = self.tail();
-                if index < tail.durable || index >= tail.end() {
-                    return Ok(());
-                }
+            if self.is_synced(index) {
+                return Ok(());
             }
             if let Some(reason) = self.failure() {
                 return Err(io::Error::other(reason.to_owned()));
@@ -418,10 +432,11 @@ impl RaftLogReader<Types> for GroupLog {
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<LogEntry>> {
-        if self.archive.neighbours(start).is_none() {
-            return self.read(start, end, READ_BYTES);
+        let plan = self.plan_read(start, end);
+        if plan.from_disk.is_empty() {
+            return self.execute_read(plan, READ_BYTES);
         }
-        // Entries this old are not in the page cache.
+        // The page cache may lack the entries, and the disk may stand still.
         let log = self.clone();
         platform::run_blocking(move || log.read(start, end, READ_BYTES)).await?
     }
@@ -473,6 +488,7 @@ impl RaftLogStorage<Types> for GroupLog {
         };
         let entries: Vec<CachedEntry> = entries.into_iter().map(write).collect();
         let writes = entries.iter().map(|cached| (cached.id.index, cached.written.clone())).collect();
+        let waiting = self.log.store.backlog().add(entries.iter().map(CachedEntry::memory_bytes).sum());
         let durable = {
             let mut tail = self.tail();
             for cached in entries {
@@ -490,6 +506,7 @@ impl RaftLogStorage<Types> for GroupLog {
             self.durable_callback(tail.end(), tail.version)
         };
         let durable = Box::new(move |is_durable| {
+            drop(waiting);
             spans.into_iter().for_each(|span| span.end_step(is_durable));
             durable(is_durable);
         });
@@ -517,6 +534,7 @@ impl RaftLogStorage<Types> for GroupLog {
         Ok(())
     }
 
+    /// Returns before the disk is purged, because openraft handles no proposal and sends no heartbeat meanwhile.
     async fn purge(&mut self, log_id: EntryId) -> io::Result<()> {
         let (end, cuts) = {
             let mut tail = self.tail();
@@ -529,10 +547,8 @@ impl RaftLogStorage<Types> for GroupLog {
             tail.version = tail.version.saturating_add(1);
             (tail.end(), tail.version)
         };
-        self.purge_on_disk(log_id).await?;
-        // Writes are in order, so all earlier ones are on the disk too.
-        self.durable_callback(end, cuts)(true);
-        Ok(())
+        // Writes are in order, so all earlier ones are on the disk then too.
+        self.request_purge(log_id, self.durable_callback(end, cuts)).await
     }
 }
 

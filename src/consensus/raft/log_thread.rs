@@ -4,6 +4,7 @@
 //! Requests reach the disk in their order, which Raft needs for votes and entries. After the first error nothing is
 //! written any more, because the content of the disk is unknown.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, OnceLock};
 
@@ -18,17 +19,20 @@ use crate::base::platform::{self, DedicatedTask};
 use crate::base::telemetry::metrics;
 use crate::consensus::raft::sync_times::SyncTimes;
 use crate::consensus::raft::types::Types;
-use crate::storage::store::{LogBatch, LogStore};
+use crate::storage::codec::{self, pb};
+use crate::storage::store::{LogBatch, LogStore, PendingSync, StoreError};
 
-/// Maximum number of queued requests: far more than all groups have in flight together.
-const QUEUE: usize = 16_384;
+/// Maximum number of queued requests: two for each entry that the groups commit in the seconds of a stalled disk.
+const QUEUE: usize = 131_072;
 
 /// A write that a group requests.
 pub(super) enum LogWrite {
     Entries { entries: Vec<(u64, Bytes)>, flushed: IOFlushed<Types>, durable: DurableCallback },
     Vote { bytes: Vec<u8>, done: ResultSender },
     Truncate { from: u64, done: ResultSender },
-    Purge { index: u64, log_id: Vec<u8>, done: ResultSender },
+    Purge { id: pb::LogId, done: DurableCallback },
+    // What has to wait until the entries before it are synced: their commit mark, and the way of their rows to RocksDB.
+    Applied { mark: Option<pb::LogId>, pending: Option<PendingSync> },
 }
 
 /// Called once with whether the entries are on disk.
@@ -97,83 +101,104 @@ impl LogThread {
 
 /// The callbacks of a request, to be run once its batch is synced.
 enum RequestCallback {
-    Entries { count: usize, flushed: IOFlushed<Types>, durable: DurableCallback },
+    Entries { flushed: IOFlushed<Types>, durable: DurableCallback },
+    Purged(DurableCallback),
+    Applied(PendingSync),
     Done(ResultSender),
 }
 
-/// The number of log entries in a batch.
-fn count_entries(callbacks: &[RequestCallback]) -> usize {
-    let counts = callbacks.iter().map(|callback| match callback {
-        RequestCallback::Entries { count, .. } => *count,
-        RequestCallback::Done(_) => 0,
-    });
-    counts.sum()
+/// The requests that share one sync.
+#[derive(Default)]
+struct Round {
+    batch: LogBatch,
+    /// Whether the batch has anything. Commit marks alone are written without a sync.
+    needs_sync: bool,
+    entries: usize,
+    bytes: usize,
+    marks: BTreeMap<GroupId, pb::LogId>,
+    callbacks: Vec<RequestCallback>,
+    /// A read for one of the requests has failed.
+    failure: Option<StoreError>,
 }
 
 async fn run(store: LogStore, mut queue: mpsc::Receiver<Request>, broken: Arc<OnceLock<String>>, times: SyncTimes) {
     while let Some(first) = queue.recv().await {
-        let mut batch = LogBatch::default();
-        let mut callbacks = Vec::new();
-        let mut bytes = add_to_batch(first, &mut batch, &mut callbacks);
-        while bytes < limits::MAX_SYNC_BYTES {
-            let Ok(next) = queue.try_recv() else { break };
-            bytes = bytes.saturating_add(add_to_batch(next, &mut batch, &mut callbacks));
-        }
         times.begin(clock::monotonic());
-        platform::simulate_sync_delay().await;
-        write(&store, batch, bytes, callbacks, &broken);
-        times.end(clock::monotonic());
+        let mut round = Round::default();
+        round.add(first, &store);
+        while round.bytes < limits::MAX_SYNC_BYTES {
+            let Ok(next) = queue.try_recv() else { break };
+            round.add(next, &store);
+        }
+        if round.needs_sync {
+            platform::simulate_sync_delay().await;
+            round.write(&store, &broken);
+            times.end(clock::monotonic());
+        } else {
+            round.write(&store, &broken);
+            times.discard();
+        }
     }
 }
 
-/// Writes a batch and notifies the callers of all its requests.
-fn write(store: &LogStore, batch: LogBatch, bytes: usize, callbacks: Vec<RequestCallback>, broken: &OnceLock<String>) {
-    if broken.get().is_none() {
-        let begun = clock::monotonic();
-        match store.write(batch) {
-            Ok(()) => metrics::count_log_sync(count_entries(&callbacks), bytes, clock::monotonic().since(begun)),
-            Err(error) => {
-                tracing::error!(%error, "the log cannot be written: this node stops serving");
-                // Only the first error is kept.
-                let _ = broken.set(error.to_string());
+impl Round {
+    fn add(&mut self, Request { group, write }: Request, store: &LogStore) {
+        self.needs_sync |= !matches!(write, LogWrite::Applied { .. });
+        match write {
+            LogWrite::Entries { entries, flushed, durable } => {
+                self.entries = self.entries.saturating_add(entries.len());
+                for (index, entry) in entries {
+                    self.bytes = self.bytes.saturating_add(entry.len());
+                    self.batch.put_entry(group, index, entry);
+                }
+                self.callbacks.push(RequestCallback::Entries { flushed, durable });
+            }
+            LogWrite::Vote { bytes, done } => {
+                self.bytes = self.bytes.saturating_add(bytes.len());
+                self.batch.put_vote(group, bytes);
+                self.callbacks.push(RequestCallback::Done(done));
+            }
+            LogWrite::Truncate { from, done } => {
+                self.batch.truncate(group, from);
+                self.callbacks.push(RequestCallback::Done(done));
+            }
+            LogWrite::Purge { id, done } => {
+                // The archive or an installed snapshot may have purged the disk further, which must not be taken back.
+                match store.purged_id(group).map(|stored| stored.filter(|stored| stored.index > id.index).unwrap_or(id))
+                {
+                    Ok(id) => self.batch.purge(group, id.index, codec::encode_message(&id)),
+                    Err(error) => self.failure = Some(error),
+                }
+                self.callbacks.push(RequestCallback::Purged(done));
+            }
+            LogWrite::Applied { mark, pending } => {
+                self.marks.extend(mark.map(|id| (group, id)));
+                self.callbacks.extend(pending.map(RequestCallback::Applied));
             }
         }
     }
-    // Newest first: openraft takes its completion as that of all earlier ones, which then do not wake it. With the
-    // oldest first, it would sleep for a millisecond before it handles the next one.
-    for callback in callbacks.into_iter().rev() {
-        notify_caller(callback, broken.get().map(String::as_str));
-    }
-}
 
-/// Adds a request to the batch and returns its size in bytes.
-fn add_to_batch(request: Request, batch: &mut LogBatch, callbacks: &mut Vec<RequestCallback>) -> usize {
-    let group = request.group;
-    match request.write {
-        LogWrite::Entries { entries, flushed, durable } => {
-            let (count, mut bytes) = (entries.len(), 0_usize);
-            for (index, entry) in entries {
-                bytes = bytes.saturating_add(entry.len());
-                batch.put_entry(group, index, entry);
+    /// Writes the batch, notifies the callers of all its requests, and sets the marks.
+    fn write(self, store: &LogStore, broken: &OnceLock<String>) {
+        let Self { batch, needs_sync, entries, bytes, marks, callbacks, failure } = self;
+        if needs_sync && broken.get().is_none() {
+            let begun = clock::monotonic();
+            match failure.map_or_else(|| store.write(batch), Err) {
+                Ok(()) => metrics::count_log_sync(entries, bytes, clock::monotonic().since(begun)),
+                Err(error) => {
+                    tracing::error!(%error, "the log cannot be written: this node stops serving");
+                    // Only the first error is kept.
+                    let _ = broken.set(error.to_string());
+                }
             }
-            callbacks.push(RequestCallback::Entries { count, flushed, durable });
-            bytes
         }
-        LogWrite::Vote { bytes, done } => {
-            let len = bytes.len();
-            batch.put_vote(group, bytes);
-            callbacks.push(RequestCallback::Done(done));
-            len
+        // Newest first: openraft takes its completion as that of all earlier ones, which then do not wake it. With the
+        // oldest first, it would sleep for a millisecond before it handles the next one.
+        for callback in callbacks.into_iter().rev() {
+            notify_caller(callback, broken.get().map(String::as_str));
         }
-        LogWrite::Truncate { from, done } => {
-            batch.truncate(group, from);
-            callbacks.push(RequestCallback::Done(done));
-            0
-        }
-        LogWrite::Purge { index, log_id, done } => {
-            batch.purge(group, index, log_id);
-            callbacks.push(RequestCallback::Done(done));
-            0
+        if broken.get().is_none() {
+            marks.into_iter().for_each(|(group, id)| store.commit_marks().set(group, id));
         }
     }
 }
@@ -181,10 +206,14 @@ fn add_to_batch(request: Request, batch: &mut LogBatch, callbacks: &mut Vec<Requ
 fn notify_caller(callback: RequestCallback, broken: Option<&str>) {
     let result = || broken.map_or(Ok(()), |reason| Err(io::Error::other(reason.to_owned())));
     match callback {
-        RequestCallback::Entries { flushed, durable, .. } => {
+        RequestCallback::Entries { flushed, durable } => {
             durable(broken.is_none());
             flushed.io_completed(result());
         }
+        RequestCallback::Purged(done) => done(broken.is_none()),
+        RequestCallback::Applied(pending) if broken.is_none() => pending.confirm(),
+        // Dropping it reports the failure.
+        RequestCallback::Applied(_) => {}
         RequestCallback::Done(done) => {
             // The caller may have been cancelled.
             let _ = done.send(result());
@@ -211,8 +240,8 @@ impl ManualLogWriter {
     /// Writes the oldest request and notifies its caller.
     pub(super) fn write_one(&mut self) {
         let request = self.queue.try_recv().expect("a queued request");
-        let (mut batch, mut callbacks) = (LogBatch::default(), Vec::new());
-        let bytes = add_to_batch(request, &mut batch, &mut callbacks);
-        write(&self.handle.store, batch, bytes, callbacks, &self.handle.failure);
+        let mut round = Round::default();
+        round.add(request, &self.handle.store);
+        round.write(&self.handle.store, &self.handle.failure);
     }
 }

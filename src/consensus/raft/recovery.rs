@@ -54,7 +54,7 @@ impl Recovery {
     }
 }
 
-fn changes_config(entry: &LogEntry) -> bool {
+pub(super) fn changes_config(entry: &LogEntry) -> bool {
     let EntryPayload::Normal(logged) = &entry.payload else { return false };
     logged.batch.operations.iter().any(|operation| match operation {
         LogOperation::Config(_) | LogOperation::CopyConfig(_) | LogOperation::ForgetKeyring => true,

@@ -37,6 +37,7 @@ impl RaftSnapshotBuilder<Types> for FlushBuilder {
 
     async fn build_snapshot(&mut self) -> io::Result<GroupSnapshot> {
         let store = self.store.clone();
+        store.seal().await.map_err(io::Error::other)?;
         platform::run_blocking(move || store.flush()).await.map_err(io::Error::other)?.map_err(io::Error::other)?;
         Ok(Snapshot { meta: self.meta.clone(), snapshot: SnapshotData::Flushed })
     }

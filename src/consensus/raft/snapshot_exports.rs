@@ -172,6 +172,7 @@ impl SnapshotExports {
             return Ok(Some(found));
         }
         let store = self.store.clone();
+        store.seal().await?;
         let pinned = platform::run_blocking(move || store.pin());
         let Some(pinned) = pinned.await.map_err(|error| StoreError::Disk(error.to_string()))?? else { return Ok(None) };
         let state = pinned.state();

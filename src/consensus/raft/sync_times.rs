@@ -31,6 +31,11 @@ impl SyncTimes {
         state.last[0] = now.since(state.begun.take().unwrap_or(now));
     }
 
+    /// Ends a write that needed no sync, and so says nothing about the usual duration.
+    pub(super) fn discard(&self) {
+        self.state().begun = None;
+    }
+
     /// How long the current write has been running.
     pub(super) fn current(&self, now: Monotonic) -> Duration {
         now.since(self.state().begun.unwrap_or(now))

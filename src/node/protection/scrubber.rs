@@ -56,8 +56,8 @@ async fn scrub(router: &Router, store: &Arc<Store>, last_round: u64, timing: Tim
     // A node that is cut off still removes what it has applied, but may lack the replacements of a cleanup.
     let round = if round > last_round && router.catch_up().await.is_ok() { round } else { last_round };
     let positions: Vec<_> = region.all_groups().map(|group| (group, group.position())).collect();
-    let (pointed, done) = (Arc::clone(store), pb::Scrub { started_at_unix_ms, round });
-    let point = platform::run_blocking(move || pointed.scrub_point()).await??.paced_for(timing.pacing);
+    let done = pb::Scrub { started_at_unix_ms, round };
+    let point = store.running_scrub_point().await?.paced_for(timing.pacing);
     let running = || positions.iter().filter(|(group, _)| group.stop_reason().is_none()).copied().collect::<Vec<_>>();
     sleep(timing.grace).await;
     // Every try has the same positions, so that it does not outdate the snapshots for which the last one had to wait.

@@ -53,6 +53,7 @@ impl Backups<'_> {
     /// When the disk fails, or is nearly full.
     pub async fn copy_data(self) -> Result<Option<LiveCopy>, Failure> {
         let store = Arc::clone(&self.region.store);
+        store.seal_all().await;
         let copied = platform::run_blocking(move || store.copy_live()).await;
         copied.map_err(|panicked| unexpected_reply(&panicked))?.map_err(|error| storage_failure(&error))
     }
@@ -72,9 +73,9 @@ impl Backups<'_> {
         written.map_err(|panicked| unexpected_reply(&panicked))?.map_err(|error| storage_failure(&error))
     }
 
-    /// Whether an operator has to learn that there is no backup: the cluster needs them, or one was tried. Blocks.
+    /// Whether an operator has to learn that there is no backup: the cluster needs them, or one was tried.
     pub(crate) fn are_expected(self) -> bool {
-        self.are_needed() || (self.is_restorable() && self.region.store.expects_backups())
+        self.are_needed() || (self.is_restorable() && self.region.store.backup_record().is_expected)
     }
 
     /// Records that the backup which began at this time is stored and verified.
@@ -87,10 +88,10 @@ impl Backups<'_> {
         written.map_err(|panicked| unexpected_reply(&panicked))?.map_err(|error| storage_failure(&error))
     }
 
-    /// The age of the last confirmed backup of this node, if the cluster has backups. Blocks.
+    /// The age of the last confirmed backup of this node, if the cluster has backups.
     #[must_use]
     pub fn age_ms(self) -> Option<u64> {
-        let created = self.region.store.last_backup().filter(|_| self.is_restorable())?;
+        let created = self.region.store.backup_record().last_unix_ms.filter(|_| self.is_restorable())?;
         Some(clock::wall_unix_ms().saturating_sub(created))
     }
 }

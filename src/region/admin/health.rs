@@ -78,7 +78,7 @@ impl Health<'_> {
         if let Some(reason) = partition.group.stop_reason() {
             return Some(format!("partition {id}: stopped: {reason}"));
         }
-        // In any role: the node applies nothing, so its watches would report that nothing has happened.
+        // In any role: the node soon applies nothing, so its watches would report that nothing has happened.
         let stalled = partition.group.log_write_duration();
         if stalled > Duration::from_millis(limits::DISK_STALL_MS) {
             return Some(format!("partition {id}: a disk write has been stalled for {} s", stalled.as_secs()));

@@ -91,7 +91,7 @@ impl Health<'_> {
         let regions = self.region.registry().regions();
         let remaining = config.credentials.remaining_s(clock::wall_unix_ms());
         let nodes = self.nodes();
-        let sizes = self.region.all_groups().filter_map(|group| group.store().sizes().ok());
+        let sizes = self.region.all_groups().map(|group| group.store().last_sizes());
         Facts {
             partitions: self.partitions(&nodes),
             policies: self.region.config().policies_in_force(&nodes),

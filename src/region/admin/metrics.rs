@@ -36,8 +36,8 @@ pub struct NodeGauges<'a> {
 }
 
 impl NodeGauges<'_> {
-    /// Writes the region's metrics. Blocks while RocksDB computes the size of every group, so it must not run on an
-    /// async worker.
+    /// Writes the region's metrics. It never waits for the disk, but a page of many partitions and tenants takes too long for
+    /// an async worker.
     pub fn write(self, page: &mut Page) {
         let groups: Vec<GroupValues<'_>> = self.region.partitions.iter().map(read_group).collect();
         self.write_node(page);
@@ -192,8 +192,7 @@ fn read_group(partition: &Partition) -> GroupValues<'_> {
         progress: group.progress(),
         leadership: group.leader(),
         members: group.members(),
-        // Sizes that RocksDB does not return count as 0. Its errors are reported by other metrics.
-        sizes: group.store().sizes().unwrap_or_default(),
+        sizes: group.store().last_sizes(),
     }
 }
 

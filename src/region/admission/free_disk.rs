@@ -16,9 +16,10 @@ impl FreeDisk {
         Self { free_bytes: AtomicU64::new(u64::MAX), least_bytes }
     }
 
+    /// Blocks while the disk stands still.
     pub(crate) fn measure(&self, store: &Store) {
         // If the file system does not report free space, grants are not refused: a failed write still stops the node.
-        self.free_bytes.store(store.free_bytes().unwrap_or(u64::MAX), Ordering::Relaxed);
+        self.free_bytes.store(store.read_free_bytes().unwrap_or(u64::MAX), Ordering::Relaxed);
     }
 
     /// Free bytes.

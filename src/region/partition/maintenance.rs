@@ -9,6 +9,7 @@ use tokio::sync::Semaphore;
 
 use crate::base::clock::{self, Monotonic};
 use crate::base::ids::{Epoch, HomeId};
+use crate::base::platform;
 use crate::region::Region;
 use crate::region::keys::leader_call::LeaderCall;
 use crate::region::leader::PartitionLeader;
@@ -21,6 +22,8 @@ use crate::storage::codec::batch::LogOperation;
 
 /// How often a partition checks for work.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_millis(500);
+/// The sizes of the groups are read once in this many beats: RocksDB visits every table for them.
+const CONTENTS_BEATS: u32 = 8;
 /// Log time advances at least this often while there are no other entries, in milliseconds.
 const IDLE_TICK_MS: u64 = 60_000;
 /// How often leases are checked while there are none. Also the maximum time to accept the clock in the global group.
@@ -33,10 +36,24 @@ const MAX_LAPSES: usize = 512;
 const HELD_CLOCK_NOTICE: Duration = Duration::from_secs(600);
 
 impl Region {
-    /// Monitors the disk, the groups and the processors, for as long as the node runs.
+    /// Keeps the readings of the disk current, for as long as the node runs. A disk that stands still holds up only this.
+    pub(crate) async fn monitor_disk(self: Arc<Self>) {
+        for is_contents_due in (1..=CONTENTS_BEATS).map(|beat| beat == CONTENTS_BEATS).cycle() {
+            clock::beat(clock::BEAT).await;
+            let region = Arc::clone(&self);
+            let _panic_is_logged = platform::run_blocking(move || {
+                region.disk().measure(&region.store);
+                if is_contents_due {
+                    region.store.read_contents();
+                }
+            })
+            .await;
+        }
+    }
+
+    /// Monitors the groups and the processors, for as long as the node runs.
     pub(crate) async fn monitor(self: Arc<Self>) {
         loop {
-            self.disk().measure(&self.store);
             self.keys.admission.demand.next_beat();
             let batch_period = self.keys.admission.shedding.next_batch_period();
             let is_behind = !batch_period.is_zero() && self.keys.admission.replays.is_on();

@@ -10,12 +10,14 @@ use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use rocksdb::{BoundColumnFamily, ColumnFamilyDescriptor, DEFAULT_COLUMN_FAMILY_NAME};
+use tokio::sync::Notify;
 
 use super::{Database, LogStore, StoreError, options, wal_check};
 use crate::base::ids::GroupId;
 use crate::storage::codec::{self, keys, pb};
 use crate::storage::store::recent_rows::RecentRows;
 use crate::storage::store::record_scan::RunningScans;
+use crate::storage::store::write_back::SyncedLogEnd;
 
 /// Returns the family with that name. An error means that the database is damaged.
 pub(super) fn family<'a>(db: &'a Database, name: &str) -> Result<Arc<BoundColumnFamily<'a>>, StoreError> {
@@ -106,6 +108,9 @@ pub(super) struct CurrentFamily {
     pub(super) group: GroupId,
     selected: RwLock<SelectedFamily>,
     recent: RwLock<RecentRows>,
+    /// Notified when a table of recent rows is sealed.
+    pub(super) sealed_notify: Notify,
+    pub(super) synced_log_end: SyncedLogEnd,
     /// Held during a write-back, which RocksDB may stall, and during a switch. Taken before the other locks.
     pub(super) write_back: Mutex<()>,
     /// Held while rows are changed, and during a switch. Taken second.
@@ -127,6 +132,8 @@ impl CurrentFamily {
             group,
             selected: RwLock::new(selected),
             recent: RwLock::default(),
+            sealed_notify: Notify::new(),
+            synced_log_end: SyncedLogEnd::new(Ok(0)),
             write_back: Mutex::default(),
             writer: Mutex::default(),
             outdating_writes: AtomicU64::new(0),
@@ -164,7 +171,7 @@ impl CurrentFamily {
         let _write_back = self.write_back.lock().unwrap_or_else(PoisonError::into_inner);
         let _writer = self.writer.lock().unwrap_or_else(PoisonError::into_inner);
         let mut recent = self.recent_mut();
-        recent.clear(0);
+        recent.clear();
         *self.selected.write().unwrap_or_else(PoisonError::into_inner) = next;
     }
 }

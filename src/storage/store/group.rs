@@ -305,6 +305,12 @@ impl GroupStore {
         Ok(self.row(keys::STATE)?.map(|bytes| codec::decode_message("a group's state", bytes)).transpose()?)
     }
 
+    /// The state that RocksDB has, without the recent rows.
+    pub(super) fn stored_state(&self) -> Result<Option<pb::GroupState>, StoreError> {
+        let stored = self.inner.db.get_cf(&self.family()?, keys::STATE)?;
+        Ok(stored.map(|bytes| codec::decode_message("a group's state", bytes)).transpose()?)
+    }
+
     /// The keys that are held, in ascending order.
     ///
     /// # Errors
@@ -337,7 +343,11 @@ impl GroupStore {
     /// # Errors
     /// If the disk fails.
     pub fn free_share_bytes(&self, reserved_bytes: u64) -> Result<i128, StoreError> {
-        Ok((i128::from(self.inner.free_bytes()?) - i128::from(reserved_bytes)) / self.inner.group_count as i128)
+        Ok(self.share_of(self.inner.free_bytes()?, reserved_bytes))
+    }
+
+    pub(super) fn share_of(&self, free_bytes: u64, reserved_bytes: u64) -> i128 {
+        (i128::from(free_bytes) - i128::from(reserved_bytes)) / self.inner.group_count as i128
     }
 
     /// Compacts all tables, so that no replaced or removed row is left.
@@ -373,7 +383,8 @@ impl GroupStore {
         of("rocksdb.compaction-pending") + of("rocksdb.num-running-compactions") + of("rocksdb.num-running-flushes")
     }
 
-    /// Makes everything written so far durable.
+    /// Makes everything written so far durable, except entries that a running group has applied before their sync. It calls
+    /// `seal` first, which waits for those.
     ///
     /// # Errors
     /// If the disk fails.

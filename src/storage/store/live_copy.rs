@@ -1,7 +1,7 @@
 //! Copies the data directory of a running node, for a backup. RocksDB calls this a checkpoint: tables are hard links, so
 //! the copy takes no space at first. Tables that the node replaces are kept while the copy exists.
 //!
-//! The copy has everything that the node had applied, and at least the log entries that it had written. Tables are
+//! The copy has everything that the node had applied and synced, and at least the log entries that it had written. Tables are
 //! copied first and the log a moment later. The log must not be purged in between: it could lack entries that the older
 //! tables need. Segments are overwritten and cannot be linked, so the copy gets new ones, with only the entries after
 //! the flushed state.
@@ -53,7 +53,8 @@ impl Store {
         // RocksDB flushes too. What is flushed before makes the time short in which there must be no purge.
         let mut flushed = Vec::new();
         for group in self.groups.keys() {
-            flushed.push((*group, self.group(*group).state()?.and_then(|state| state.applied)));
+            self.group(*group).write_back()?;
+            flushed.push((*group, self.group(*group).stored_state()?.and_then(|state| state.applied)));
             self.group(*group).flush()?;
         }
         self.log().flush()?;

@@ -26,7 +26,7 @@ pub use self::segments::fuzz_log_segment;
 use self::segments::{SegmentLog, SegmentSettings};
 use super::options::SharedOptions;
 use super::snapshot_dirs::archive_dir;
-use super::{Database, StoreError};
+use super::{Database, DiskBacklog, StoreError};
 use crate::base::ids::GroupId;
 use crate::storage::codec::{self, pb};
 
@@ -58,6 +58,7 @@ struct Formats {
     data_dir: PathBuf,
     end: LogEnd,
     commit_marks: CommitMarks,
+    backlog: DiskBacklog,
     /// Set once the segments are the log.
     segments: OnceLock<Arc<SegmentLog>>,
     /// Locked for every write to the column family.
@@ -100,6 +101,7 @@ impl LogStore {
             data_dir: path.to_owned(),
             end,
             commit_marks,
+            backlog: DiskBacklog::default(),
             segments,
             mirror,
             turnstile,
@@ -118,6 +120,11 @@ impl LogStore {
     #[must_use]
     pub fn commit_marks(&self) -> &CommitMarks {
         &self.0.commit_marks
+    }
+
+    /// What waits in the node's memory for its disk.
+    pub(crate) fn backlog(&self) -> &DiskBacklog {
+        &self.0.backlog
     }
 
     /// Opens the archive that precedes a group's entries. It must not be open already.

@@ -6,10 +6,11 @@
 //!
 //! Writes to `LogStore` are synced before they return. Writes to `GroupStore` bypass the write-ahead log: after a
 //! crash, a group has the state that was last flushed, and later entries are applied again from the log. The state is
-//! therefore flushed before every purge of the log.
+//! therefore flushed before every purge of the log. `write_back` keeps it from reaching the disk before its entries.
 //!
 //! The meaning of the bytes is left to `codec`. Nothing is retried: a disk error is returned, and the caller stops.
 
+mod backlog;
 mod bulk_load;
 mod checked_file;
 mod clean_shutdown;
@@ -32,6 +33,7 @@ mod log;
 mod options;
 mod read_ahead;
 mod read_times;
+mod readings;
 mod recent_rows;
 mod record_reads;
 mod record_scan;
@@ -44,6 +46,7 @@ mod snapshot_install;
 mod traffic_rows;
 mod vote_rows;
 mod wal_check;
+mod write_back;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, TryLockError};
@@ -58,6 +61,7 @@ use crate::base::limits;
 use crate::rules::cluster_config::version::ClusterVersion;
 use crate::storage::codec::{CodecError, keys, pb};
 
+pub(crate) use backlog::DiskBacklog;
 pub use config_handover::StoredRow;
 pub use due_records::DueRecord;
 pub use export::{Export, PinnedState};
@@ -72,6 +76,7 @@ pub use record_scan::RecordScan;
 pub use scrub::{ScrubError, ScrubPoint};
 pub use snapshot_dirs::SnapshotFile;
 pub use snapshot_install::{FilePosition, IncomingSnapshot, ReceiveError, ReceivedFiles};
+pub(crate) use write_back::PendingSync;
 
 use column_families::CurrentFamily;
 use snapshot_dirs::{SnapshotDirs, disk_error};
@@ -160,8 +165,11 @@ struct Inner {
     was_clean: bool,
     /// Whether ended records are written by their expiry. Both layouts are always read.
     writes_by_expiry: AtomicBool,
-    /// Bytes of recent rows at which a group writes them back.
+    /// Bytes at which a group seals its table of recent rows.
     recent_bytes: usize,
+    /// Bytes that may wait for the disk before the groups do.
+    max_backlog_bytes: usize,
+    readings: readings::Readings,
     hints: expiry_hints::ExpiryHints,
     reads: read_times::ReadTimes,
     partitions: PartitionCount,
@@ -239,13 +247,18 @@ impl Store {
             was_clean,
             writes_by_expiry: writes_by_expiry.into(),
             recent_bytes,
+            max_backlog_bytes: settings.write_buffer_bytes.min(limits::MAX_DISK_BACKLOG_BYTES),
+            readings: readings::Readings::default(),
             hints: expiry_hints::ExpiryHints::default(),
             reads: read_times::ReadTimes::default(),
             partitions,
             group_count,
             _lock,
         };
-        Ok((Self { inner: Arc::new(inner), groups, scrubs: scrub::Scrubs::default() }, identity))
+        let store = Self { inner: Arc::new(inner), groups, scrubs: scrub::Scrubs::default() };
+        store.read_free_bytes();
+        store.read_contents();
+        Ok((store, identity))
     }
 
     /// Records the cluster's active version, and from then on writes the rows of that version. A group goes on writing
@@ -287,7 +300,7 @@ impl Store {
         for group in self.groups.keys() {
             self.group(*group).flush()?;
         }
-        if is_recovered {
+        if is_recovered && self.groups.values().all(|group| !group.recent().has_changes()) {
             let manifest = wal_check::current_manifest(&self.inner.path.join(identity::DATABASE))?;
             self.inner.db.put(keys::CLEAN_SHUTDOWN, manifest.unwrap_or_default())?;
         }

@@ -1,31 +1,50 @@
-//! The newest rows of a group, in a hash table before RocksDB.
+//! The newest rows of a group, in hash tables before RocksDB.
 //!
-//! A key is reserved and completed within milliseconds. Here its second record replaces the first, and its mark as held
-//! disappears without a trace, so RocksDB gets only the final rows, in large sorted batches. The table also
+//! A key is reserved and completed within milliseconds. Here its second record replaces the first, and its mark as in
+//! progress disappears without a trace, so RocksDB gets only the final rows, in large sorted batches. The open table also
 //! remembers rows that RocksDB lacks, because a new key is looked up twice: before its proposal and when that is applied.
 //!
-//! All changes go to RocksDB in one atomic write, so RocksDB always has the state at some position of the log. What a
-//! crash loses here is applied again from the log, like what it loses of RocksDB's memtable.
+//! A full table is sealed between two batches, and never changes again. `write_back` moves it to RocksDB in one atomic
+//! write, so RocksDB always has the state at some position of the log. What a crash loses here is applied again from the
+//! log, like what it loses of RocksDB's memtable. While the disk stands still, sealed tables pile up.
 
+use std::collections::VecDeque;
 use std::hash::BuildHasher as _;
 use std::ops::{Range, RangeInclusive};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use hashbrown::HashTable;
 
+use super::backlog::{DiskBacklog, WaitingBytes};
 use crate::base::hashing::KeyedHasher;
 
 /// Rows by key.
 #[derive(Default)]
 pub(super) struct RecentRows {
-    /// Keys and values, including replaced values. One allocation, which is used again after a write-back.
+    open: Table,
+    /// The oldest first.
+    sealed: VecDeque<Arc<SealedTable>>,
+    hasher: KeyedHasher,
+    /// How often the open table was replaced.
+    openings: u64,
+    /// The index after the last applied entry that was not synced on this node when its rows were written.
+    pub(super) needed_log_end: u64,
+}
+
+/// Rows that wait for RocksDB.
+pub(super) struct SealedTable {
+    table: Table,
+    /// The log has to be synced before this index when RocksDB gets the rows.
+    pub(super) needed_log_end: u64,
+    _waiting: WaitingBytes,
+}
+
+#[derive(Default)]
+struct Table {
+    /// Keys and values, including replaced values, in one allocation.
     bytes: Vec<u8>,
     rows: HashTable<Row>,
-    hasher: KeyedHasher,
-    /// How often the table was emptied.
-    clears: u64,
-    /// Whether a row was written since the last write-back began.
-    is_changed: bool,
 }
 
 struct Row {
@@ -35,16 +54,19 @@ struct Row {
     kind: u8,
     /// `None`: the row does not exist.
     value: Option<Range<usize>>,
-    /// Whether RocksDB may have a row with this key, which a deletion has to remove.
+    /// Whether RocksDB or an older table may have a row with this key, which a deletion has to remove.
     may_be_stored: bool,
 }
 
-/// A lookup that the table could not answer.
+/// A lookup that no table could answer.
 #[derive(Clone, Copy)]
 pub(super) struct Miss {
     hash: u64,
-    clears: u64,
+    openings: u64,
 }
+
+/// The key of a row, and its value unless it is deleted.
+type Change<'a> = (&'a [u8], Option<&'a [u8]>);
 
 fn slice<'a>(bytes: &'a [u8], range: &Range<usize>) -> &'a [u8] {
     bytes.get(range.clone()).expect("bytes are removed only together with all rows")
@@ -64,82 +86,131 @@ impl RecentRows {
     /// The value of a row, or `None` if the row does not exist.
     pub(super) fn get(&self, key: &[u8]) -> Result<Option<&[u8]>, Miss> {
         let hash = self.hasher.hash_one(key);
-        let row = self.find(hash, key).ok_or(Miss { hash, clears: self.clears })?;
-        Ok(row.value.as_ref().map(|value| slice(&self.bytes, value)))
+        self.newest_first().find_map(|table| table.get(hash, key)).ok_or(Miss { hash, openings: self.openings })
     }
 
     /// Writes a row, or deletes it. `is_new`: the caller knows that it does not exist.
     pub(super) fn set(&mut self, key: &[u8], value: Option<&[u8]>, is_new: bool) {
-        let (hash, value) = (self.hasher.hash_one(key), value.map(|value| append(&mut self.bytes, value)));
-        self.is_changed = true;
-        match self.rows.find_mut(hash, |row| slice(&self.bytes, &row.key) == key) {
+        let (hash, Table { bytes, rows }) = (self.hasher.hash_one(key), &mut self.open);
+        let value = value.map(|value| append(bytes, value));
+        match rows.find_mut(hash, |row| slice(bytes, &row.key) == key) {
             Some(row) => row.value = value,
-            None => self.insert(hash, key, value, !is_new),
+            None => self.open.insert(hash, key, value, !is_new),
         }
     }
 
     /// Remembers that RocksDB lacked a row after `miss`, unless the row may have been written since.
     pub(super) fn set_absent(&mut self, key: &[u8], miss: Miss) {
-        if miss.clears == self.clears && self.find(miss.hash, key).is_none() {
-            self.insert(miss.hash, key, None, false);
+        if miss.openings == self.openings && self.open.get(miss.hash, key).is_none() {
+            self.open.insert(miss.hash, key, None, false);
         }
     }
 
-    /// Notes that RocksDB is about to get the present rows.
-    pub(super) fn begin_write_back(&mut self) {
-        self.rows.iter_mut().for_each(|row| row.may_be_stored |= row.value.is_some());
-        self.is_changed = false;
-    }
-
-    /// Removes the rows that RocksDB has now. If any was written meanwhile, all stay for the next write-back.
-    pub(super) fn end_write_back(&mut self, kept_bytes: usize) {
-        if !self.is_changed {
-            self.clear(kept_bytes);
+    /// Seals the open table, unless it is empty. The next one gets room for as many rows, up to `most_bytes`.
+    pub(super) fn seal(&mut self, most_bytes: usize, backlog: &DiskBacklog) {
+        if self.open.rows.is_empty() {
+            return;
         }
+        let next = Table {
+            // A table ends with the batch that takes it beyond its limit.
+            bytes: Vec::with_capacity(self.open.bytes.len().min(most_bytes).saturating_mul(5) / 4),
+            rows: HashTable::with_capacity(self.open.rows.len().min(most_bytes / size_of::<Row>() / 2)),
+        };
+        let table = std::mem::replace(&mut self.open, next);
+        let _waiting = backlog.add(table.size());
+        self.sealed.push_back(Arc::new(SealedTable { table, needed_log_end: self.needed_log_end, _waiting }));
+        self.openings = self.openings.wrapping_add(1);
     }
 
-    /// The rows that differ from those of RocksDB, in any order.
-    pub(super) fn changes(&self) -> impl Iterator<Item = (&[u8], Option<&[u8]>)> {
-        self.changes_of(0..=u8::MAX)
+    /// The table that RocksDB has to get next.
+    pub(super) fn oldest_sealed(&self) -> Option<&Arc<SealedTable>> {
+        self.sealed.front()
     }
 
-    fn changes_of(&self, kinds: RangeInclusive<u8>) -> impl Iterator<Item = (&[u8], Option<&[u8]>)> {
-        let rows = self.rows.iter().filter(move |row| kinds.contains(&row.kind));
-        let changed = rows.filter(|row| row.value.is_some() || row.may_be_stored);
-        changed.map(|row| (slice(&self.bytes, &row.key), row.value.as_ref().map(|value| slice(&self.bytes, value))))
+    /// Removes that table, once RocksDB has its rows.
+    pub(super) fn remove_oldest_sealed(&mut self) {
+        self.sealed.pop_front();
+    }
+
+    pub(super) fn sealed_count(&self) -> usize {
+        self.sealed.len()
     }
 
     /// Copies the changes in a range, ordered by key, up to the `limit`th that has a value.
     pub(super) fn first_changes(&self, range: Range<&[u8]>, limit: usize) -> Vec<(Box<[u8]>, Option<Bytes>)> {
         let kinds = kind_of(range.start)..=kind_of(range.end);
-        let mut changes: Vec<_> = self.changes_of(kinds).filter(|(key, _)| range.contains(key)).collect();
-        changes.sort_unstable_by_key(|(key, _)| *key);
+        let changes = self.newest_first().flat_map(|table| table.changes_of(kinds.clone()));
+        let mut changes: Vec<_> = changes.filter(|(key, _)| range.contains(key)).collect();
+        // The sort is stable, so the change of the newest table stays.
+        changes.sort_by_key(|(key, _)| *key);
+        changes.dedup_by_key(|(key, _)| *key);
         let past_limit = changes.iter().enumerate().filter(|(_, (_, value))| value.is_some()).nth(limit);
         changes.truncate(past_limit.map_or(usize::MAX, |(at, _)| at));
         changes.into_iter().map(|(key, value)| (key.into(), value.map(Bytes::copy_from_slice))).collect()
     }
 
-    /// The number of rows with a value.
+    /// Whether RocksDB lacks any change.
+    pub(super) fn has_changes(&self) -> bool {
+        self.newest_first().any(|table| table.changes_of(0..=u8::MAX).next().is_some())
+    }
+
+    /// The number of rows with a value. One that is in several tables counts for each.
     pub(super) fn count(&self) -> usize {
-        self.rows.iter().filter(|row| row.value.is_some()).count()
+        self.newest_first().flat_map(|table| &table.rows).filter(|row| row.value.is_some()).count()
+    }
+
+    /// Bytes of memory that all rows use.
+    pub(super) fn size(&self) -> usize {
+        self.newest_first().map(Table::size).sum()
+    }
+
+    /// Bytes of memory that the rows of the open table use.
+    pub(super) fn open_size(&self) -> usize {
+        self.open.size()
+    }
+
+    /// Removes all rows.
+    pub(super) fn clear(&mut self) {
+        self.open = Table::default();
+        self.sealed.clear();
+        self.openings = self.openings.wrapping_add(1);
+    }
+
+    fn newest_first(&self) -> impl Iterator<Item = &Table> {
+        std::iter::once(&self.open).chain(self.sealed.iter().rev().map(|sealed| &sealed.table))
+    }
+}
+
+impl SealedTable {
+    /// The rows that differ from those before this table, in any order.
+    pub(super) fn changes(&self) -> impl Iterator<Item = Change<'_>> {
+        self.table.changes_of(0..=u8::MAX)
     }
 
     /// Bytes of memory that the rows use.
     pub(super) fn size(&self) -> usize {
+        self.table.size()
+    }
+}
+
+impl Table {
+    /// `None` if the table says nothing about the row.
+    fn get(&self, hash: u64, key: &[u8]) -> Option<Option<&[u8]>> {
+        self.rows.find(hash, |row| slice(&self.bytes, &row.key) == key).map(|row| self.value(row))
+    }
+
+    fn changes_of(&self, kinds: RangeInclusive<u8>) -> impl Iterator<Item = Change<'_>> {
+        let rows = self.rows.iter().filter(move |row| kinds.contains(&row.kind));
+        let changed = rows.filter(|row| row.value.is_some() || row.may_be_stored);
+        changed.map(|row| (slice(&self.bytes, &row.key), self.value(row)))
+    }
+
+    fn value(&self, row: &Row) -> Option<&[u8]> {
+        row.value.as_ref().map(|value| slice(&self.bytes, value))
+    }
+
+    fn size(&self) -> usize {
         self.bytes.len().saturating_add(self.rows.len().saturating_mul(size_of::<Row>()))
-    }
-
-    /// Removes all rows, and keeps memory for about `kept_bytes` of new ones.
-    pub(super) fn clear(&mut self, kept_bytes: usize) {
-        self.rows.clear();
-        self.rows.shrink_to(kept_bytes / size_of::<Row>() / 2, |row| row.hash);
-        self.bytes.clear();
-        self.bytes.shrink_to(kept_bytes);
-        self.clears = self.clears.wrapping_add(1);
-    }
-
-    fn find(&self, hash: u64, key: &[u8]) -> Option<&Row> {
-        self.rows.find(hash, |row| slice(&self.bytes, &row.key) == key)
     }
 
     fn insert(&mut self, hash: u64, key: &[u8], value: Option<Range<usize>>, may_be_stored: bool) {
@@ -152,26 +223,39 @@ impl RecentRows {
 mod tests {
     use super::*;
 
+    fn seal(rows: &mut RecentRows) {
+        rows.seal(0, &DiskBacklog::default());
+    }
+
+    fn oldest_changes(rows: &RecentRows) -> Vec<Change<'_>> {
+        rows.oldest_sealed().unwrap().changes().collect()
+    }
+
     #[test]
     fn a_slow_reader_does_not_hide_a_row_that_was_written_meanwhile() {
         let mut rows = RecentRows::default();
         let miss = rows.get(b"a").unwrap_err();
         rows.set(b"a", Some(b"granted"), false);
-        rows.set_absent(b"a", miss);
-        assert_eq!(rows.get(b"a").ok(), Some(Some(&b"granted"[..])));
-        rows.clear(0);
+        for step in [|_: &mut RecentRows| (), seal] {
+            step(&mut rows);
+            rows.set_absent(b"a", miss);
+            assert_eq!(rows.get(b"a").ok(), Some(Some(&b"granted"[..])));
+        }
+        rows.remove_oldest_sealed();
         rows.set_absent(b"a", miss);
         assert!(rows.get(b"a").is_err(), "RocksDB has it now");
     }
 
     #[test]
-    fn a_deletion_during_a_write_back_is_not_lost() {
+    fn the_deletion_of_a_sealed_row_is_not_lost() {
         let mut rows = RecentRows::default();
-        rows.set(b"held", Some(b""), true);
-        rows.begin_write_back();
-        rows.set(b"held", None, false);
-        rows.end_write_back(0);
-        assert_eq!(rows.changes().collect::<Vec<_>>(), [(&b"held"[..], None)]);
+        rows.set(b"index", Some(b""), true);
+        seal(&mut rows);
+        rows.set(b"index", None, false);
+        seal(&mut rows);
+        assert_eq!(rows.get(b"index").ok(), Some(None));
+        rows.remove_oldest_sealed();
+        assert_eq!(oldest_changes(&rows), [(&b"index"[..], None)]);
     }
 
     #[test]
@@ -182,6 +266,7 @@ mod tests {
             rows.set(key, Some(b""), true);
             rows.set(key, None, false);
         }
-        assert_eq!(rows.changes().collect::<Vec<_>>(), [(&b"stored"[..], None)]);
+        seal(&mut rows);
+        assert_eq!(oldest_changes(&rows), [(&b"stored"[..], None)]);
     }
 }

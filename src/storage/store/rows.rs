@@ -1,13 +1,12 @@
-//! Reads and writes the rows of a group: in its table of recent rows first, and in RocksDB behind it.
+//! Reads and writes the rows of a group: in its tables of recent rows first, and in RocksDB behind it.
 
 use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use rocksdb::{ErrorKind, ReadOptions, WriteBatch, WriteOptions};
+use rocksdb::ReadOptions;
 
 use super::{GroupBatch, GroupStore, StoreError};
-use crate::base::platform;
 
 impl GroupStore {
     /// Makes a batch visible at once. It is durable after the next flush; until then it can be applied again from the
@@ -16,42 +15,16 @@ impl GroupStore {
     /// # Errors
     /// If the disk fails.
     pub fn write(&self, batch: GroupBatch) -> Result<(), StoreError> {
-        self.write_recent(batch)?;
-        if self.is_full() { self.write_back() } else { Ok(()) }
+        self.write_without_stall(batch)?;
+        if self.current.recent().sealed_count() > 0 { self.write_back() } else { Ok(()) }
     }
 
-    /// Like [`Self::write`], but leaves the rows in memory while RocksDB stalls writes. The caller has to
-    /// [`wait_for_room`](Self::wait_for_room) before its next batch.
+    /// Like [`Self::write`], but leaves the rows in memory. The caller has to [`wait_for_room`](Self::wait_for_room)
+    /// before its next batch.
     ///
     /// # Errors
     /// If the disk fails.
-    pub fn write_without_stall(&self, batch: GroupBatch) -> Result<(), StoreError> {
-        self.write_recent(batch)?;
-        if self.is_full()
-            && let Ok(_turn) = self.current.write_back.try_lock()
-        {
-            self.write_back_with(false)?;
-        }
-        Ok(())
-    }
-
-    /// Waits for the end of a write stall, if the recent rows are at their limit.
-    ///
-    /// # Errors
-    /// If the disk fails.
-    pub async fn wait_for_room(&self) -> Result<(), StoreError> {
-        if !self.is_full() {
-            return Ok(());
-        }
-        let store = self.clone();
-        platform::run_blocking(move || store.write_back()).await.map_err(|ended| StoreError::Disk(ended.to_string()))?
-    }
-
-    fn is_full(&self) -> bool {
-        self.current.recent().size() >= self.inner.recent_bytes
-    }
-
-    fn write_recent(&self, mut batch: GroupBatch) -> Result<(), StoreError> {
+    pub fn write_without_stall(&self, mut batch: GroupBatch) -> Result<(), StoreError> {
         let _writer = self.current.writer.lock().unwrap_or_else(PoisonError::into_inner);
         self.place_records(&mut batch)?;
         let mut recent = self.current.recent_mut();
@@ -59,41 +32,11 @@ impl GroupStore {
         if batch.needs_scrub {
             self.current.outdating_writes.fetch_add(1, Ordering::SeqCst);
         }
-        Ok(())
-    }
-
-    /// Moves the recent rows to RocksDB. Readers find each of them in one of the two at every moment.
-    pub(super) fn write_back(&self) -> Result<(), StoreError> {
-        let _turn = self.current.write_back.lock().unwrap_or_else(PoisonError::into_inner);
-        self.write_back_with(true)
-    }
-
-    fn write_back_with(&self, may_stall: bool) -> Result<(), StoreError> {
-        let writer = self.current.writer.lock().unwrap_or_else(PoisonError::into_inner);
-        self.current.recent_mut().begin_write_back();
-        let (family, recent) = (self.family()?, self.current.recent());
-        // Sorted, because RocksDB is faster if a row goes next to the one before it in memory.
-        let mut changes: Vec<_> = recent.changes().collect();
-        changes.sort_unstable_by_key(|(key, _)| *key);
-        let mut writes = WriteBatch::with_capacity_bytes(recent.size());
-        for (key, value) in changes {
-            match value {
-                Some(value) => writes.put_cf(&family, key, value),
-                None => writes.delete_cf(&family, key),
-            }
+        let is_full = recent.open_size() >= self.inner.recent_bytes;
+        drop(recent);
+        if is_full {
+            self.seal_open_table();
         }
-        // RocksDB may stall the write. Readers and writers go on meanwhile.
-        drop((recent, writer));
-        if !writes.is_empty() {
-            let mut options = WriteOptions::default();
-            options.set_no_slowdown(!may_stall);
-            options.disable_wal(true);
-            match self.inner.db.write_opt(writes, &options) {
-                Err(error) if error.kind() == ErrorKind::Incomplete && !may_stall => return Ok(()),
-                written => written?,
-            }
-        }
-        self.current.recent_mut().end_write_back(self.inner.recent_bytes);
         Ok(())
     }
 
@@ -111,7 +54,7 @@ impl GroupStore {
         let stored = self.inner.db.get_pinned_cf(&self.family()?, key)?;
         if stored.is_none()
             && let Some(mut recent) = self.current.try_recent_mut()
-            && recent.size() < self.inner.recent_bytes
+            && recent.open_size() < self.inner.recent_bytes
         {
             recent.set_absent(key, miss);
         }
@@ -131,7 +74,7 @@ impl GroupStore {
         options.set_iterate_upper_bound(end);
         // A long scan would evict the blocks that calls on keys need.
         options.fill_cache(false);
-        // Created under the lock, the iterator sees RocksDB before or after the write-back of exactly these changes.
+        // Created under the lock, the iterator sees RocksDB with none but these changes missing.
         let family = self.family()?;
         let mut stored = self.inner.db.raw_iterator_cf_opt(&family, options);
         drop(recent);
@@ -171,39 +114,6 @@ mod tests {
     use crate::storage::codec::pb;
     use crate::storage::store::{Store, StoreSettings};
 
-    #[tokio::test]
-    async fn a_write_stall_blocks_no_thread_of_the_runtime() {
-        let dir = tempfile::tempdir().unwrap();
-        let settings = StoreSettings { block_cache_bytes: 1 << 20, write_buffer_bytes: 4 << 20 };
-        let (store, _) =
-            Store::open(dir.path(), &settings, PartitionCount::new(1).unwrap(), pb::Identity::default()).unwrap();
-        let group = store.group(GroupId(0));
-        let batch = |key: u8| {
-            let mut batch = GroupBatch::default();
-            batch.put([key], vec![key; group.inner.recent_bytes]);
-            batch
-        };
-        let stop_at = |tables| {
-            let option = [("level0_stop_writes_trigger", tables)];
-            group.inner.db.set_options_cf(&group.family().unwrap(), &option).unwrap();
-        };
-        group.write(batch(1)).unwrap();
-        group.flush().unwrap();
-        stop_at("1");
-        group.write_without_stall(batch(2)).unwrap();
-        assert!(group.is_full(), "RocksDB has refused the rows");
-        let mut waiting = std::pin::pin!(group.wait_for_room());
-        assert!(futures_util::FutureExt::now_or_never(&mut waiting).is_none());
-        while group.current.write_back.try_lock().is_ok() {
-            tokio::task::yield_now().await;
-        }
-        group.write_without_stall(batch(3)).unwrap();
-        stop_at("36");
-        waiting.await.unwrap();
-        group.wait_for_room().await.unwrap();
-        assert!(!group.is_full() && (1..=3).all(|key| group.has_row(&[key]).unwrap()));
-    }
-
     #[test]
     fn rows_behave_like_a_sorted_map_and_rocksdb_has_whole_batches() {
         let dir = tempfile::tempdir().unwrap();
@@ -212,6 +122,7 @@ mod tests {
         let (store, _) = Store::open(dir.path(), &settings, PartitionCount::new(1).unwrap(), identity).unwrap();
         let (group, mut random) = (store.group(GroupId(0)), rand::rngs::StdRng::seed_from_u64(29));
         let (mut model, mut written_back) = (BTreeMap::new(), BTreeMap::new());
+        let mut pending = None;
         for round in 0..1_000_u32 {
             let mut batch = GroupBatch::default();
             for _ in 0..random.random_range(0..5) {
@@ -225,8 +136,14 @@ mod tests {
                     model.remove(&key);
                 }
             }
+            // For half of the time the log stands still, and sealed tables pile up.
+            match round % 200 {
+                50 => pending = Some(group.expect_sync(round.into())),
+                150 => pending.take().unwrap().confirm(),
+                _ => {}
+            }
             group.write(batch).unwrap();
-            assert!(group.current.recent().size() < group.inner.recent_bytes);
+            assert!(pending.is_some() || group.current.recent().size() < group.inner.recent_bytes);
             let key = random.random_range(0..40_u8);
             assert!(group.row(&[key]).unwrap().as_ref() == model.get(&key), "round {round}");
             let (end, limit) = (key + random.random_range(0..20), random.random_range(0..12));
@@ -234,7 +151,7 @@ mod tests {
             assert!(found.iter().eq(model.range(key..end).map(|(_, value)| value).take(limit)), "round {round}");
             let stored = group.inner.db.iterator_cf(&group.family().unwrap(), IteratorMode::Start).map(Result::unwrap);
             let stored: BTreeMap<u8, Bytes> = stored.map(|(key, value)| (key[0], value.into())).collect();
-            assert!(stored == written_back || stored == model, "round {round}");
+            assert!(stored == written_back || pending.is_none() && stored == model, "round {round}");
             written_back = stored;
         }
         group.flush().unwrap();

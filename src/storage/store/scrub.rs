@@ -1,5 +1,5 @@
 //! Writes the files of a data directory anew, so that none has the bytes of a payload or secret that was replaced or
-//! removed. RocksDB and the log keep such bytes for an unlimited time otherwise. All functions block.
+//! removed. RocksDB and the log keep such bytes for an unlimited time otherwise. All functions but one block.
 //!
 //! A group is compacted in steps, each a range of keys. The pauses between them leave the machine to calls, and the
 //! background threads to ordinary compactions. Of the rows that are ordered by expiry, only those with `marks` are compacted.
@@ -11,17 +11,18 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
-use std::sync::{Condvar, Mutex, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::Duration;
 
-use rocksdb::{BottommostLevelCompaction, CompactOptions, LiveFile};
+use rocksdb::{BottommostLevelCompaction, CompactOptions, LiveFile, WriteBatch};
+use tokio::task::JoinError;
 
 use self::marks::{KeyRange, ScrubMarks};
 use super::options::BLOB_GC_AGE_CUTOFF;
-use super::{GroupBatch, GroupStore, Store, StoreError};
+use super::{GroupStore, Store, StoreError};
 use crate::base::clock::{self, Monotonic};
 use crate::base::ids::{GroupId, PartitionId};
-use crate::base::limits;
+use crate::base::{limits, platform};
 use crate::storage::codec::{self, keys, pb};
 
 /// A moment before which a scrub leaves nothing outdated.
@@ -100,19 +101,32 @@ impl Store {
     /// # Errors
     /// If the disk fails.
     pub fn scrub_point(&self) -> Result<ScrubPoint, StoreError> {
-        // Counted first, so that the sequence number includes every counted write.
+        self.finish_scrub_point(self.begin_scrub_point()?)
+    }
+
+    /// The same while the groups run, whose last writes may still wait for the log.
+    pub(crate) async fn running_scrub_point(self: &Arc<Self>) -> Result<ScrubPoint, StoreError> {
+        let ended = |error: JoinError| StoreError::Disk(error.to_string());
+        let (before, after) = (Arc::clone(self), Arc::clone(self));
+        let point = platform::run_blocking(move || before.begin_scrub_point()).await.map_err(ended)??;
+        self.seal_all().await;
+        platform::run_blocking(move || after.finish_scrub_point(point)).await.map_err(ended)?
+    }
+
+    /// Counts the writes that a scrub has to cover.
+    fn begin_scrub_point(&self) -> Result<ScrubPoint, StoreError> {
         let counts = self.groups.iter().map(|(id, family)| (*id, family.outdating_writes.load(Ordering::SeqCst)));
         let outdating_writes = counts.collect();
         let marks = self.groups.keys().map(|id| Ok((*id, self.group(*id).scrub_marks()?)));
         let marks = marks.collect::<Result<_, StoreError>>()?;
+        Ok(ScrubPoint { sequence: 0, transfers: Vec::new(), outdating_writes, marks, paced_until: clock::monotonic() })
+    }
+
+    /// Moves the counted writes to RocksDB, so that the sequence number includes all of them.
+    fn finish_scrub_point(&self, counted: ScrubPoint) -> Result<ScrubPoint, StoreError> {
         self.groups.keys().try_for_each(|group| self.group(*group).write_back())?;
-        Ok(ScrubPoint {
-            sequence: self.inner.db.latest_sequence_number(),
-            transfers: self.inner.snapshots.transfers()?,
-            outdating_writes,
-            marks,
-            paced_until: clock::monotonic(),
-        })
+        let sequence = self.inner.db.latest_sequence_number();
+        Ok(ScrubPoint { sequence, transfers: self.inner.snapshots.transfers()?, ..counted })
     }
 
     /// Moves the log to new segments, and compacts every group that may have outdated payloads.
@@ -231,9 +245,10 @@ impl GroupStore {
     /// range would stay, and look like a failure. So each inner range gets the deletion of a row that never exists.
     fn reach_all_levels(&self, ranges: &[KeyRange]) -> Result<(), StoreError> {
         let [_, inner @ .., _] = ranges else { return Ok(()) };
-        let mut batch = GroupBatch::default();
-        inner.iter().for_each(|range| batch.remove(|bytes| bytes.extend_from_slice(&range.first)));
-        self.write(batch)?;
+        // They change no state, so they need not wait behind the recent rows.
+        let (family, mut deletions) = (self.family()?, WriteBatch::default());
+        inner.iter().for_each(|range| deletions.delete_cf(&family, &range.first));
+        self.write_to_memtable(deletions)?;
         self.flush()
     }
 

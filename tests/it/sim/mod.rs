@@ -55,6 +55,7 @@ mod scenarios;
 mod seeds;
 mod services;
 mod slow_disks;
+mod stalls;
 mod strangers;
 mod timers;
 mod trace;

@@ -2,13 +2,13 @@
 //! counts them as purged.
 
 use std::io;
+use std::sync::Arc;
 
 use super::GroupLog;
 use crate::base::ids::GroupId;
 use crate::base::{limits, platform};
-use crate::consensus::raft::log_thread::LogWrite;
+use crate::consensus::raft::log_thread::{DurableCallback, LogWrite};
 use crate::consensus::raft::types::{EntryId, decode_entry_id, entry_id_to};
-use crate::storage::codec;
 use crate::storage::store::{LogArchive, StoreError};
 
 /// The last entry that openraft has to take as purged, if `purged` is that of the log on the disk. It is the first one of
@@ -32,6 +32,7 @@ impl GroupLog {
     /// Moves the entries up to `index` to the archive. The flushed state has to include them.
     pub(in crate::consensus::raft) async fn archive_through(&self, index: u64) -> io::Result<()> {
         let _turn = self.log.archiving.acquire().await;
+        self.wait_purged().await?;
         let mut last = None;
         loop {
             let log = self.clone();
@@ -39,10 +40,10 @@ impl GroupLog {
             let Some(id) = written.map_err(io::Error::other)? else { break };
             last = Some(id);
         }
-        match last {
-            Some(id) => self.purge_on_disk(id).await,
-            None => Ok(()),
+        if let Some(id) = last {
+            self.request_purge(id, Box::new(drop)).await?;
         }
+        self.wait_purged().await
     }
 
     /// Deletes the files of the archive whose entries are purged.
@@ -55,15 +56,21 @@ impl GroupLog {
         platform::run_blocking(move || log.archive.delete_through(purged)).await?.map_err(io::Error::other)
     }
 
-    /// Purges the log on the disk. If that is purged further already, its last purge is repeated, so that all earlier
-    /// writes are synced in any case.
-    pub(super) async fn purge_on_disk(&self, id: EntryId) -> io::Result<()> {
-        let _turn = self.purging.lock().await;
-        let stored = self.log.store.purged_id(self.group).map_err(io::Error::other)?;
-        let id = stored.filter(|stored| stored.index > id.index).unwrap_or_else(|| entry_id_to(&id));
+    /// Has the log on the disk purged. `done` is called once that and all earlier writes are synced.
+    pub(super) async fn request_purge(&self, id: EntryId, done: DurableCallback) -> io::Result<()> {
+        let turn = Arc::clone(&self.purging).lock_owned().await;
         self.tail().size.purge(id.index);
-        let log_id = codec::encode_message(&id);
-        self.write(|done| LogWrite::Purge { index: id.index, log_id, done }).await
+        let done = Box::new(move |is_synced| {
+            done(is_synced);
+            drop(turn);
+        });
+        self.log.send(self.group, LogWrite::Purge { id: entry_id_to(&id), done }).await
+    }
+
+    /// Waits until the disk has every purge that was requested.
+    pub(in crate::consensus::raft) async fn wait_purged(&self) -> io::Result<()> {
+        drop(self.purging.lock().await);
+        self.failure().map_or(Ok(()), |reason| Err(io::Error::other(reason.to_owned())))
     }
 
     /// Copies the next entries, at most up to `index`, into a file. Returns the last of them, if there are any. Blocks.

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::stream;
 use openraft::EntryPayload;
-use openraft::storage::RaftStateMachine as _;
+use openraft::storage::{RaftSnapshotBuilder as _, RaftStateMachine as _};
 use openraft::vote::RaftLeaderId as _;
 use tempfile::TempDir;
 
@@ -18,7 +18,7 @@ use crate::base::time::LogTime;
 use crate::consensus::raft::entry_applier::EntryApplier;
 use crate::consensus::raft::log_thread::ManualLogWriter;
 use crate::consensus::raft::tests::cluster::{open_store, region};
-use crate::consensus::raft::types::{Leader, LoggedBatch, encode_entry, entry_id_to};
+use crate::consensus::raft::types::{Leader, LoggedBatch, Members, encode_entry, entry_id_to};
 use crate::consensus::state_machine::ApplyHooks;
 use crate::storage::codec::batch::{Batch, LogOperation};
 use crate::storage::store::LogBatch;
@@ -117,8 +117,8 @@ fn waiting_for_a_sync_ends_when_the_entry_is_on_the_disk() {
     now(log.wait_synced(7)).unwrap();
 }
 
-#[test]
-fn state_never_gets_ahead_of_the_log_on_the_disk() {
+#[tokio::test]
+async fn a_committed_entry_is_applied_at_once_and_flushed_or_marked_only_after_its_sync() {
     let directory = TempDir::new().unwrap();
     let store = open_store(directory.path());
     let (mut thread, handle) = ManualLogWriter::new(store.log());
@@ -126,17 +126,43 @@ fn state_never_gets_ahead_of_the_log_on_the_disk() {
     let hooks = ApplyHooks { before: Box::new(|_| ()), after: Box::new(|_| ()), state_replaced: Box::new(|| ()) };
     let group = store.group(PARTITION);
     let mut machine = EntryApplier::open(group.clone(), hooks, log.clone(), region(), Default::default()).unwrap();
-    append(&mut log, vec![blank(1, 0)]);
-    {
-        // Two other nodes have the entry, so it is committed.
-        let mut applying = pin!(machine.apply(stream::iter([Ok((blank(1, 0), None))])));
-        assert!(poll_once(&mut applying).is_pending());
-        assert_eq!(group.state().unwrap(), None, "the entry is not on this disk");
-        thread.write_one();
-        assert!(matches!(poll_once(&mut applying), Poll::Ready(Ok(()))));
-    }
-    let applied = group.state().unwrap().and_then(|state| state.applied);
-    assert_eq!(applied.as_ref().map(entry_id_from), Some(id(1, 0)));
+    machine.exports.start();
+    let members = Members::new_with_defaults(vec![[1, 2, 3].into()], []);
+    let entry = LogEntry { log_id: id(1, 0), payload: EntryPayload::Membership(members) };
+    append(&mut log, vec![entry.clone()]);
+    // Two other nodes have the entry, so it is committed.
+    now(machine.apply(stream::iter([Ok((entry, None))]))).unwrap();
+    let applied = Some(entry_id_to(&id(1, 0)));
+    assert_eq!(group.state().unwrap().and_then(|state| state.applied), applied);
+
+    let flushed = || group.pin().unwrap().and_then(|pinned| pinned.state().applied);
+    let mut builder = machine.get_snapshot_builder().await;
+    let mut snapshot = pin!(builder.build_snapshot());
+    assert!(poll_once(&mut snapshot).is_pending());
+    assert_eq!((flushed(), store.log().commit_marks().get(PARTITION)), (None, None));
+    thread.write_one();
+    thread.write_one();
+    snapshot.await.unwrap();
+    assert_eq!((flushed(), store.log().commit_marks().get(PARTITION)), (applied, applied));
+}
+
+#[test]
+fn a_change_of_the_configuration_is_applied_only_after_its_sync() {
+    let directory = TempDir::new().unwrap();
+    let store = open_store(directory.path());
+    let (mut thread, handle) = ManualLogWriter::new(store.log());
+    let mut log = GroupLog::open(PARTITION, handle).unwrap();
+    let hooks = ApplyHooks { before: Box::new(|_| ()), after: Box::new(|_| ()), state_replaced: Box::new(|| ()) };
+    let group = store.group(PARTITION);
+    let mut machine = EntryApplier::open(group.clone(), hooks, log.clone(), region(), Default::default()).unwrap();
+    let batch = Batch { clock_unix_ms: 1, operations: vec![LogOperation::ForgetKeyring] };
+    let entry = LogEntry { log_id: id(1, 0), payload: EntryPayload::Normal(LoggedBatch::new(batch)) };
+    append(&mut log, vec![entry.clone()]);
+    let mut applying = pin!(machine.apply(stream::iter([Ok((entry, None))])));
+    assert!(poll_once(&mut applying).is_pending());
+    assert_eq!(group.state().unwrap(), None);
+    thread.write_one();
+    assert!(matches!(poll_once(&mut applying), Poll::Ready(Ok(()))));
 }
 
 #[test]
@@ -153,12 +179,9 @@ fn entries_written_before_a_truncation_or_purge_are_evicted_after_it() {
     assert_eq!(log.tail().entries.len(), 0);
     append(&mut log, vec![large(2, 2, limits::LOG_TAIL_BYTES + 1_000)]);
     log.mark_applied(2);
-    let mut other = log.clone();
-    let mut purge = pin!(other.purge(id(1, 1)));
-    assert!(poll_once(&mut purge).is_pending());
+    now(log.purge(id(1, 1))).unwrap();
     thread.write_one();
     thread.write_one();
-    assert!(matches!(poll_once(&mut purge), Poll::Ready(Ok(()))));
     assert_eq!(log.tail().entries.len(), 0);
     assert_eq!(get(&mut log, 0..9), [(2, 2)]);
 }
@@ -175,9 +198,24 @@ fn nothing_that_is_not_durable_leaves_memory() {
 }
 
 #[test]
+fn a_purge_does_not_wait_for_the_disk() {
+    let ManualLog { mut thread, mut log, _directory } = manual_log();
+    append(&mut log, vec![blank(1, 0), blank(1, 1)]);
+    now(log.purge(id(1, 0))).unwrap();
+    let mut purged = pin!(log.wait_purged());
+    thread.write_one();
+    assert!(poll_once(&mut purged).is_pending());
+    thread.write_one();
+    assert!(matches!(poll_once(&mut purged), Poll::Ready(Ok(()))));
+    assert_eq!(log.log.store.first_index(PARTITION).unwrap(), 1);
+}
+
+#[test]
 fn a_limited_read_fits_a_message_and_is_never_empty() {
     let ManualLog { mut thread, mut log, _directory } = manual_log();
-    let read = |log: &mut GroupLog, start, end| ids(&now(log.limited_get_log_entries(start, end)).unwrap());
+    let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+    let read =
+        |log: &mut GroupLog, start, end| ids(&runtime.block_on(log.limited_get_log_entries(start, end)).unwrap());
     append(&mut log, (0..40).map(|index| large(1, index, 100_000)).chain([large(1, 40, 2 * READ_BYTES)]).collect());
     let from_memory = read(&mut log, 0, 41);
     thread.write_one();
@@ -197,19 +235,14 @@ fn a_limited_read_fits_a_message_and_is_never_empty() {
 fn a_replication_stream_that_reads_purged_entries_gets_none() {
     let ManualLog { mut thread, mut log, _directory } = manual_log();
     append(&mut log, (0..10).map(|index| blank(1, index)).collect());
-    let mut other = log.clone();
-    let mut purge = pin!(other.purge(id(1, 4)));
-    assert!(poll_once(&mut purge).is_pending());
+    now(log.purge(id(1, 4))).unwrap();
     for _ in 0..2 {
         // Once the purge is requested, and again when it is done.
         assert_eq!(ids(&now(log.limited_get_log_entries(5, 7)).unwrap()), [(1, 5), (1, 6)]);
         assert_eq!(get(&mut log, 0..7), [(1, 5), (1, 6)]);
         thread.write_one();
     }
-    assert!(matches!(poll_once(&mut purge), Poll::Ready(Ok(()))));
-    let mut other = log.clone();
-    let mut purge = pin!(other.purge(id(3, 20)));
-    assert!(poll_once(&mut purge).is_pending());
+    now(log.purge(id(3, 20))).unwrap();
     assert_eq!(now(log.limited_get_log_entries(9, 10)).unwrap(), []);
     assert_eq!(log.log_bounds().last, Some(id(3, 20)), "as after a snapshot that is ahead of the log");
     append(&mut log, vec![blank(3, 21)]);
@@ -312,11 +345,8 @@ fn a_read_returns_one_version_of_the_log() {
         if times > 1 {
             return;
         }
-        let mut other = log.clone();
-        let mut purge = pin!(other.purge(id(1, 0)));
-        assert!(poll_once(&mut purge).is_pending());
+        now(log.purge(id(1, 0))).unwrap();
         thread.write_one();
-        assert!(matches!(poll_once(&mut purge), Poll::Ready(Ok(()))));
     });
     assert_eq!(ids(&read.unwrap()), [(1, 1), (2, 2), (2, 3), (2, 4)]);
     assert_eq!(times, 2);

@@ -1,0 +1,162 @@
+//! Moves sealed tables of recent rows to RocksDB. It is the only way in which applied entries get there.
+//!
+//! A majority may commit an entry that this node has not synced yet, and the node applies it at once. RocksDB may flush what
+//! it has at any moment, so it gets those rows only after the sync. Otherwise a power cut could leave a state that is ahead of
+//! its log, which looks like a log that has lost entries, and the node would refuse to start.
+
+use std::sync::PoisonError;
+
+use rocksdb::{WriteBatch, WriteOptions};
+use tokio::sync::watch;
+
+use super::{GroupStore, Store, StoreError};
+use crate::base::platform;
+
+/// The index before which a group's log is known to be synced, or why its rows can no longer go to RocksDB.
+pub(super) type SyncedLogEnd = watch::Sender<Result<u64, StoreError>>;
+
+/// The sync of an applied entry. Its rows, and all later ones, stay out of RocksDB until it is confirmed.
+pub(crate) struct PendingSync {
+    synced: SyncedLogEnd,
+    /// `None` once it is confirmed.
+    log_end: Option<u64>,
+}
+
+impl PendingSync {
+    /// Reports that the entry and all before it are on this node's disk.
+    pub(crate) fn confirm(mut self) {
+        let log_end = self.log_end.take().unwrap_or_default();
+        self.synced.send_modify(|synced| synced.iter_mut().for_each(|end| *end = log_end.max(*end)));
+    }
+}
+
+impl Drop for PendingSync {
+    fn drop(&mut self) {
+        if self.log_end.is_some() {
+            fail(&self.synced, StoreError::Disk("an applied entry was not written to the log".to_owned()));
+        }
+    }
+}
+
+impl Store {
+    /// [`GroupStore::seal`] for all groups. One that has failed is skipped: RocksDB keeps an earlier state of it.
+    pub(crate) async fn seal_all(&self) {
+        for group in self.groups.keys() {
+            let _stopped_and_reported = self.group(*group).seal().await;
+        }
+    }
+}
+
+impl GroupStore {
+    /// Announces that the next batch includes the entry at `index`, which is not synced on this node yet.
+    pub(crate) fn expect_sync(&self, index: u64) -> PendingSync {
+        let log_end = index.saturating_add(1);
+        self.current.recent_mut().needed_log_end = log_end;
+        PendingSync { synced: self.current.synced_log_end.clone(), log_end: Some(log_end) }
+    }
+
+    /// Waits until everything that is written so far may go to RocksDB. A flush, a pin or a copy after it has all of that.
+    ///
+    /// # Errors
+    /// If the disk has failed.
+    pub(crate) async fn seal(&self) -> Result<(), StoreError> {
+        let needed_log_end = self.seal_open_table();
+        self.wait_for_log(needed_log_end).await
+    }
+
+    /// Writes sealed tables back as soon as they may be, until the disk fails. The next [`Self::wait_for_room`] reports that.
+    pub(crate) async fn write_back_continually(self) {
+        loop {
+            self.current.sealed_notify.notified().await;
+            while self.current.recent().sealed_count() > 0 {
+                if let Err(error) = self.wait_and_write_oldest().await {
+                    return fail(&self.current.synced_log_end, error);
+                }
+            }
+        }
+    }
+
+    /// Waits for the disk, if more waits for it in the node's memory than may.
+    ///
+    /// # Errors
+    /// If the disk fails.
+    pub async fn wait_for_room(&self) -> Result<(), StoreError> {
+        let is_full = || self.inner.log.backlog().bytes() > self.inner.max_backlog_bytes;
+        // If the backlog is that of other groups, this one adds at most a table to it.
+        let needed_log_end = if is_full() { self.current.recent().needed_log_end } else { 0 };
+        self.wait_for_log(needed_log_end).await?;
+        while is_full() && self.current.recent().sealed_count() > 0 {
+            self.wait_and_write_oldest().await?;
+        }
+        Ok(())
+    }
+
+    /// Moves the recent rows to RocksDB, as far as the log is synced. Blocks while RocksDB stalls writes.
+    pub(super) fn write_back(&self) -> Result<(), StoreError> {
+        self.seal_open_table();
+        // Counted first, since a busy group seals further ones meanwhile.
+        let tables = self.current.recent().sealed_count();
+        (0..tables).try_for_each(|_| self.write_oldest())
+    }
+
+    /// Returns the end of the log that the rows so far need.
+    pub(super) fn seal_open_table(&self) -> u64 {
+        let mut recent = self.current.recent_mut();
+        recent.seal(self.inner.recent_bytes, self.inner.log.backlog());
+        self.current.sealed_notify.notify_one();
+        recent.needed_log_end
+    }
+
+    async fn wait_for_log(&self, needed_log_end: u64) -> Result<(), StoreError> {
+        let is_decided = |synced: &Result<u64, StoreError>| synced.as_ref().map_or(true, |end| *end >= needed_log_end);
+        if !is_decided(&self.current.synced_log_end.borrow()) {
+            // It fails only without a sender, and this store has one.
+            let _decided = self.current.synced_log_end.subscribe().wait_for(is_decided).await.is_ok();
+        }
+        self.current.synced_log_end.borrow().clone().map(drop)
+    }
+
+    async fn wait_and_write_oldest(&self) -> Result<(), StoreError> {
+        let needed_log_end = self.current.recent().oldest_sealed().map_or(0, |table| table.needed_log_end);
+        self.wait_for_log(needed_log_end).await?;
+        let store = self.clone();
+        let written = platform::run_blocking(move || store.write_oldest()).await;
+        written.map_err(|ended| StoreError::Disk(ended.to_string()))?
+    }
+
+    /// Writes the oldest sealed table, if its entries are synced. Readers find each row here or there at every moment.
+    fn write_oldest(&self) -> Result<(), StoreError> {
+        let _turn = self.current.write_back.lock().unwrap_or_else(PoisonError::into_inner);
+        let synced_end = self.current.synced_log_end.borrow().clone().unwrap_or_default();
+        let oldest = self.current.recent().oldest_sealed().cloned();
+        let Some(table) = oldest.filter(|table| table.needed_log_end <= synced_end) else { return Ok(()) };
+        // Sorted, because RocksDB is faster if a row goes next to the one before it in memory.
+        let mut changes: Vec<_> = table.changes().collect();
+        changes.sort_unstable_by_key(|(key, _)| *key);
+        let (family, mut writes) = (self.family()?, WriteBatch::with_capacity_bytes(table.size()));
+        for (key, value) in changes {
+            match value {
+                Some(value) => writes.put_cf(&family, key, value),
+                None => writes.delete_cf(&family, key),
+            }
+        }
+        self.write_to_memtable(writes)?;
+        self.current.recent_mut().remove_oldest_sealed();
+        Ok(())
+    }
+
+    /// Writes without RocksDB's write-ahead log.
+    pub(super) fn write_to_memtable(&self, writes: WriteBatch) -> Result<(), StoreError> {
+        let mut options = WriteOptions::default();
+        options.disable_wal(true);
+        if writes.is_empty() { Ok(()) } else { Ok(self.inner.db.write_opt(writes, &options)?) }
+    }
+}
+
+/// Keeps the first error.
+fn fail(synced: &SyncedLogEnd, error: StoreError) {
+    synced.send_modify(|synced| *synced = synced.clone().and(Err(error)));
+}
+
+#[cfg(test)]
+mod tests;
