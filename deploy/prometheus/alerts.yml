@@ -259,6 +259,19 @@ groups:
           description: "If another node fails, every new request waits for it. `holdfast ctl status` names the node."
           runbook_url: https://holdfast.example/docs/operations/slow-node.md
 
+      - alert: HoldfastNodeSlow
+        expr: >-
+          max by (cluster_id, peer) (
+            holdfast_peer_slow * on (job, instance) group_left (cluster_id) holdfast_node_info
+          ) > 0
+        for: 5m
+        labels:
+          severity: ticket
+        annotations:
+          summary: "node {{ $labels.peer }} of cluster {{ $labels.cluster_id }} is much slower than the others"
+          description: "They lead in its place. If one of them fails, every new request waits for it."
+          runbook_url: https://holdfast.example/docs/operations/slow-node.md
+
       - alert: HoldfastHandshakeStorm
         expr: >-
           max by (cluster_id) (

@@ -437,6 +437,8 @@ tests:
         values: 0 1 1 0 1x76
       - series: holdfast_findings{job="holdfast", instance="eu-1", kind="disk_slow"}
         values: 0 1 1 0 1x76
+      - series: holdfast_peer_slow{job="holdfast", instance="eu-1", peer="3"}
+        values: 0 1 1 0 1x76
       - series: holdfast_findings{job="holdfast", instance="eu-1", kind="certificate_expired"}
         values: 0 1 1 0 1x76
     alert_rule_test:
@@ -529,6 +531,16 @@ tests:
             exp_annotations:
               summary: "a disk of cluster pay is slow or hangs"
               description: "If another node fails, every new request waits for it. `holdfast ctl status` names the node."
+              runbook_url: https://holdfast.example/docs/operations/slow-node.md
+      - eval_time: 30s
+        alertname: HoldfastNodeSlow
+      - eval_time: 17m
+        alertname: HoldfastNodeSlow
+        exp_alerts:
+          - exp_labels: { severity: ticket, cluster_id: pay, peer: "3" }
+            exp_annotations:
+              summary: "node 3 of cluster pay is much slower than the others"
+              description: "They lead in its place. If one of them fails, every new request waits for it."
               runbook_url: https://holdfast.example/docs/operations/slow-node.md
       - eval_time: 30s
         alertname: HoldfastCertificateExpired

@@ -7,13 +7,15 @@
 mod commit_delay;
 pub(crate) mod forward_stream;
 mod introductions;
+mod leader_hints;
 mod link;
 mod patches;
+mod pings;
 mod probe;
 mod runs;
 mod term_boundaries;
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
 
@@ -33,8 +35,10 @@ use crate::base::peer_proto::v1::{Facts, Node};
 use crate::base::platform;
 use crate::base::telemetry::LogThrottle;
 use crate::base::tls::{PortTls, TlsMode};
+use crate::consensus::peers::leader_hints::LeaderHints;
 use crate::consensus::peers::link::Link;
 use crate::consensus::peers::patches::LastReplies;
+use crate::consensus::peers::pings::PingTimes;
 use crate::reports::health::Contact;
 use crate::rules::cluster_config::version::ClusterVersion;
 
@@ -115,6 +119,7 @@ struct PeerState {
     /// How far its wall clock was ahead of ours at the last reading, in milliseconds.
     clock_ahead_ms: Option<i64>,
     link: Link,
+    pings: PingTimes,
     last_replies: Arc<LastReplies>,
 }
 
@@ -127,6 +132,7 @@ pub struct Peers {
     runs: Arc<RunTracker>,
     mismatch_notices: Mutex<LogThrottle>,
     commit_delay: CommitDelay,
+    pub(crate) leader_hints: LeaderHints,
 }
 
 /// Why a call of another node is refused.
@@ -191,6 +197,7 @@ impl Peers {
             runs: Arc::new(runs),
             mismatch_notices,
             commit_delay: CommitDelay::default(),
+            leader_hints: LeaderHints::default(),
         })
     }
 
@@ -246,6 +253,7 @@ impl Peers {
             last_contact: None,
             clock_ahead_ms: None,
             link: Link::default(),
+            pings: PingTimes::default(),
             last_replies: Arc::default(),
         };
         self.states.write().unwrap_or_else(PoisonError::into_inner).insert(node.node_id, known);
@@ -377,6 +385,9 @@ impl Peers {
 
     /// Records the state of a peer that has replied to a periodic query.
     pub fn record_state(&self, node_id: u64, contact: Contact) {
+        if let (Contact::Reported(vitals), Some(node)) = (&contact, self.node(node_id)) {
+            self.leader_hints.observe(node.region, node_id, vitals);
+        }
         if let Some(peer) = self.states.write().unwrap_or_else(PoisonError::into_inner).get_mut(&node_id) {
             peer.link.contact = contact;
         }
@@ -386,6 +397,13 @@ impl Peers {
     #[must_use]
     pub fn contact(&self, node_id: u64) -> Contact {
         self.read_peer(node_id, |peer| Some(peer.link.contact.clone())).unwrap_or_default()
+    }
+
+    /// The nodes of other regions whose groups ran at the last query, in the order of their numbers.
+    pub(crate) fn running_in_other_regions(&self) -> BTreeSet<u64> {
+        let known = BTreeSet::from_iter(self.states.read().unwrap_or_else(PoisonError::into_inner).keys().copied());
+        let is_running = |node_id: &u64| matches!(self.contact(*node_id), Contact::Reported(_));
+        known.into_iter().filter(|node_id| self.is_in_other_region(*node_id)).filter(is_running).collect()
     }
 
     /// Whether any peer did not reply to the last query, or was still starting.

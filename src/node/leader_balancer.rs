@@ -16,7 +16,7 @@ use crate::base::clock::{self, Monotonic};
 use crate::base::ids::{GroupId, PartitionId};
 use crate::base::limits;
 use crate::consensus::raft::{Group, NodeId};
-use crate::node::leader_fitness::{SLOW_DISK, SlowDisks, Unfit, unfit_voters};
+use crate::node::leader_fitness::{SLOW, SlowVoters, Unfit, unfit_voters};
 use crate::node::peer_monitor;
 use crate::router::cluster::Cluster;
 use crate::router::quorum_rules::GroupView;
@@ -28,9 +28,9 @@ const STEADY_PERIOD: Duration = Duration::from_secs(5);
 /// How long a leader must have been less fit than another voter before the transfer. The voter's last report is up to
 /// a round of queries old, and the nodes of a returning region notice one after another that they are behind.
 const UNFIT_PERIOD: Duration = Duration::from_secs(3);
-/// The same for a slow disk, which delays every call meanwhile. It has taken three writes to show, and if all disks have
+/// The same for a slow leader, which delays every call meanwhile. It has taken a second to show, and if all nodes have
 /// become slow, the others report that within a round of queries.
-const SLOW_DISK_PERIOD: Duration = Duration::from_secs(2);
+const SLOW_PERIOD: Duration = Duration::from_millis(1_400);
 /// How long to wait after a failed transfer.
 const RETRY: Duration = Duration::from_secs(30);
 /// How long the transfers before a stop may take in total. Then the node stops anyway.
@@ -111,7 +111,7 @@ fn decide_on_unfitness(
     let since = seen.and_then(|seen| seen.unfit_since).unwrap_or(now);
     let (to, seen) = decide_on_failure(view, unfit, seen, now);
     let seen = seen.map(|seen| LeaderObservation { unfit_since: Some(since), ..seen });
-    let period = if unfit.get(&view.leader) == Some(&SLOW_DISK) { SLOW_DISK_PERIOD } else { UNFIT_PERIOD };
+    let period = if unfit.get(&view.leader) == Some(&SLOW) { SLOW_PERIOD } else { UNFIT_PERIOD };
     (to.filter(|_| now.since(since) >= period), seen)
 }
 
@@ -150,17 +150,20 @@ async fn transfer(
 /// Distributes the leaders for as long as the node runs: one group at a time, or all at once if the node has failed.
 pub(super) async fn balance_leaders(cluster: Arc<Cluster>) {
     let mut seen: BTreeMap<GroupId, LeaderObservation> = BTreeMap::new();
-    let (mut regional_disks, mut global_disks) = (SlowDisks::default(), SlowDisks::default());
+    let (mut slow_regional, mut slow_global) = (SlowVoters::default(), SlowVoters::default());
     loop {
         clock::beat(PERIOD).await;
         let (groups, mut urgent) = (led_groups(&cluster), Vec::new());
         let Some(nodes) = cluster.region().map(|region| region.health().nodes()) else { continue };
-        regional_disks.observe(&nodes.voters_of(nodes.own_region()), &nodes, clock::monotonic());
-        global_disks.observe(&nodes.global_voters, &nodes, clock::monotonic());
+        let slow = nodes.slow_in_their_regions();
+        slow_regional.observe(slow.keys().copied(), clock::monotonic());
+        // The only node of a region can be compared only with those of other regions.
+        slow_global
+            .observe(slow.into_keys().chain(nodes.slow_voters(&nodes.global_voters).into_keys()), clock::monotonic());
         for group in &groups {
             let (view, known, now) = (cluster.group_view(group), seen.remove(&group.id()), clock::monotonic());
-            let disks = if group.id().is_global() { &global_disks } else { &regional_disks };
-            let unfit = &disks.add_to(unfit_voters(group.id(), &view.voters, &nodes), view.leader);
+            let slow = if group.id().is_global() { &slow_global } else { &slow_regional };
+            let unfit = &slow.add_to(unfit_voters(group.id(), &view.voters, &nodes), &view, now);
             if let Some(reason) = reason_to_give_way(&view, unfit, group.log_write_duration()) {
                 urgent.push(transfer(group, decide_on_failure(&view, unfit, known, now), reason));
             } else if let Some(reason) = unfitness(&view, unfit) {
@@ -316,6 +319,38 @@ mod tests {
 
         let (_, recovered) = decide(&view(), ALL_FIT, seen, at(3));
         assert_eq!(decide_on_unfitness(&view(), unfit, recovered, at(4)).0, None, "the observation starts again");
+    }
+
+    /// Observes every second in which these voters are slow. Returns for how many seconds the leader then avoids node 2.
+    fn pause_after(voters: &mut SlowVoters, slow: &[NodeId], second: &mut u64) -> usize {
+        let mut avoids_after = |slow: &[NodeId]| {
+            *second += 1;
+            let now = Monotonic::at(Duration::from_secs(*second));
+            voters.observe(slow.iter().copied(), now);
+            voters.add_to(Unfit::new(), &view(), now).contains_key(&2)
+        };
+        (0..3).for_each(|_| _ = avoids_after(slow));
+        1 + (0..).take_while(|_| avoids_after(&[])).count()
+    }
+
+    #[test]
+    fn a_voter_that_is_slow_whenever_it_leads_waits_ever_longer() {
+        let (mut voters, mut second) = (SlowVoters::default(), 0);
+        let pauses = [(); 7].map(|()| pause_after(&mut voters, &[2], &mut second));
+        assert_eq!(pauses, [30, 60, 120, 240, 480, 960, 960]);
+        second += 960;
+        assert_eq!(pause_after(&mut voters, &[2], &mut second), 30, "it has led for as long as it had waited");
+    }
+
+    #[test]
+    fn no_voter_is_avoided_if_each_was_slow_in_its_turn() {
+        let mut voters = SlowVoters::default();
+        let avoided = [(0, 2), (1, 2), (2, 3), (3, 3), (4, 1)].map(|(second, slow)| {
+            let now = Monotonic::at(Duration::from_secs(second));
+            voters.observe([slow], now);
+            voters.add_to(Unfit::new(), &view(), now).len()
+        });
+        assert_eq!(avoided, [1, 1, 2, 2, 0]);
     }
 
     #[test]

@@ -7,42 +7,64 @@ use crate::base::clock::Monotonic;
 use crate::base::ids::GroupId;
 use crate::consensus::raft::NodeId;
 use crate::reports::health::{Contact, Nodes};
+use crate::router::quorum_rules::GroupView;
 
 /// The voters that should not lead a group, each with the reason.
 pub(super) type Unfit = BTreeMap<NodeId, &'static str>;
 
 /// The reason of a voter that would only delay new keys.
-pub(super) const SLOW_DISK: &str = "its disk is slow";
+pub(super) const SLOW: &str = "it is slow";
 
-/// A disk that has been slow for this long gets no group for [`SLOW_DISK_PAUSE`] after it has recovered. If leading is what
-/// overloads a volume, the group would otherwise go back and forth.
+/// A voter that has been slow for this long gets no group for a pause after it has recovered.
 const LASTING_SLOWNESS: Duration = Duration::from_secs(1);
-const SLOW_DISK_PAUSE: Duration = Duration::from_secs(30);
+/// If leading is what makes a voter slow, its groups would go back and forth. So the pause doubles whenever it is slow
+/// again before as much time has passed once more.
+const FIRST_PAUSE: Duration = Duration::from_secs(30);
+const LONGEST_PAUSE: Duration = Duration::from_secs(16 * 60);
 
-/// Which voters of the regional groups, or of the global ones, have disks that are much slower than those of a majority.
-/// A leader answers only after its own sync.
+/// The voters that are slow, or have been of late.
 #[derive(Default)]
-pub(super) struct SlowDisks {
+pub(super) struct SlowVoters {
     slow_since: BTreeMap<NodeId, Monotonic>,
-    paused_until: BTreeMap<NodeId, Monotonic>,
+    pauses: BTreeMap<NodeId, Pause>,
 }
 
-impl SlowDisks {
-    pub(super) fn observe(&mut self, voters: &BTreeSet<NodeId>, nodes: &Nodes, now: Monotonic) {
-        let limit_ms = nodes.slow_write_ms(voters).unwrap_or(u64::MAX);
-        let slow = voters
-            .iter()
-            .filter(|voter| nodes.vitals(**voter).and_then(|vitals| vitals.log_write_ms) >= Some(limit_ms));
-        self.slow_since = slow.map(|voter| (*voter, self.slow_since.get(voter).copied().unwrap_or(now))).collect();
-        let lasting = self.slow_since.iter().filter(|(_, since)| now.since(**since) >= LASTING_SLOWNESS);
-        self.paused_until.extend(lasting.map(|(voter, _)| (*voter, now.plus(SLOW_DISK_PAUSE))));
-        self.paused_until.retain(|voter, until| *until > now && *voter != nodes.me);
+#[derive(Clone, Copy)]
+struct Pause {
+    length: Duration,
+    /// When the voter was last seen to be slow.
+    began: Monotonic,
+}
+
+impl Pause {
+    fn is_running(self, now: Monotonic) -> bool {
+        now.since(self.began) < self.length
+    }
+}
+
+impl SlowVoters {
+    /// Records the voters that are slow now.
+    pub(super) fn observe(&mut self, slow: impl IntoIterator<Item = NodeId>, now: Monotonic) {
+        let since = |voter| (voter, self.slow_since.get(&voter).copied().unwrap_or(now));
+        self.slow_since = slow.into_iter().map(since).collect();
+        self.pauses.retain(|_, pause| now.since(pause.began) < 2 * pause.length);
+        for (voter, _) in self.slow_since.iter().filter(|(_, since)| now.since(**since) >= LASTING_SLOWNESS) {
+            let next = |last: &Pause| if last.is_running(now) { last.length } else { 2 * last.length };
+            let length = self.pauses.get(voter).map_or(FIRST_PAUSE, next).min(LONGEST_PAUSE);
+            self.pauses.insert(*voter, Pause { length, began: now });
+        }
     }
 
-    /// Adds these voters to the unfit ones, unless the leader is among those: a slow grant is better than a refusal.
-    pub(super) fn add_to(&self, mut unfit: Unfit, leader: NodeId) -> Unfit {
-        if !unfit.contains_key(&leader) {
-            unfit.extend(self.slow_since.keys().chain(self.paused_until.keys()).map(|voter| (*voter, SLOW_DISK)));
+    /// Adds these voters to the unfit ones of a group. A leader that has recovered keeps its group.
+    pub(super) fn add_to(&self, mut unfit: Unfit, view: &GroupView, now: Monotonic) -> Unfit {
+        let is_slow = |voter: &NodeId| self.slow_since.contains_key(voter);
+        let is_avoided = |voter: &NodeId| is_slow(voter) || self.pauses.get(voter).is_some_and(|it| it.is_running(now));
+        // A slow grant is better than a refusal. And if each voter was slow in its turn, the load is the cause, which the
+        // last one must not be left with alone.
+        if !unfit.contains_key(&view.leader) && !view.voters.iter().all(is_avoided) {
+            let avoided =
+                view.voters.iter().filter(|id| if **id == view.leader { is_slow(id) } else { is_avoided(id) });
+            unfit.extend(avoided.map(|voter| (*voter, SLOW)));
         }
         unfit
     }

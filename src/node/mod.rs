@@ -463,6 +463,7 @@ fn start_tasks(
     tasks.spawn(expansion::expand(Arc::clone(cluster), settings.data_dir.clone()).boxed());
     if settings.peer_listen.is_some() {
         tasks.spawn(join::announce(Arc::clone(cluster), settings.cluster_source.clone()).boxed());
+        tasks.spawn(peer_monitor::ping_voters(Arc::clone(cluster)).boxed());
     }
     if !settings.all_founders().is_empty() {
         tasks.spawn(bootstrap::create_global_groups(Arc::clone(cluster), settings.all_founders().to_vec()).boxed());

@@ -1,13 +1,17 @@
-//! Monitors the other members: records which cannot call which, and stops this node if its settings differ from theirs
+//! Monitors the other members: records which cannot call which and how fast they reply, and stops this node if its settings differ from theirs
 //! or if it was removed from the region.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt as _, StreamExt as _};
 use tokio::sync::watch;
 
+use crate::base::clock;
 use crate::base::peer_proto::v1::HelloReply;
 use crate::base::telemetry::LogThrottle;
 use crate::consensus::raft::{Group, Membership, NodeId};
@@ -55,6 +59,27 @@ pub(super) async fn monitor_members(cluster: Arc<Cluster>) -> String {
                 "node {me} was removed from the region, according to the leaders of all partitions: stop it for good if \
                  `holdfast ctl members` at the other nodes confirms that"
             );
+        }
+    }
+}
+
+/// Pings the other voters of the region on every beat, for as long as the node runs. A slow one delays only its own pings.
+pub(super) async fn ping_voters(cluster: Arc<Cluster>) {
+    let (peers, mut running, mut unanswered) = (cluster.peers(), FuturesUnordered::new(), BTreeSet::new());
+    loop {
+        let mut beat = pin!(clock::beat(clock::BEAT));
+        loop {
+            tokio::select! {
+                biased;
+                Some(node_id) = running.next() => unanswered.retain(|other| *other != node_id),
+                _ = &mut beat => break,
+            }
+        }
+        let members = cluster.region().and_then(|region| region.groups().next().map(Group::members));
+        for node_id in members.unwrap_or_default().voters {
+            if node_id != peers.me().node_id && !peers.is_silent(node_id) && unanswered.insert(node_id) {
+                running.push(peers.ping(node_id).map(move |()| node_id));
+            }
         }
     }
 }

@@ -156,6 +156,9 @@ impl Region {
             tasks.spawn(Arc::clone(&region).serve_when_leading(partition.clone()).boxed());
             tasks.spawn(partition.clone().take_snapshots().boxed());
         }
+        if region.global.is_some() {
+            tasks.spawn(voters.keep_streams_open().boxed());
+        }
         tasks.spawn(Arc::clone(&region).monitor().boxed());
         tasks.spawn(Arc::clone(&region).monitor_disk().boxed());
         Ok(region)

@@ -37,7 +37,7 @@ use self::call::{Call, Subject};
 use self::cluster::nonzero_id;
 use self::key_response::KeyResponse;
 use self::leader_search::{LeaderSearch, wait_for_successor};
-use self::remote_region::RemoteLeaders;
+use self::remote_region::SilentRegions;
 use crate::base::clock::{self, Monotonic};
 use crate::base::ids::{FingerprintMethod, PartitionId, RegionName};
 use crate::base::limits;
@@ -59,8 +59,9 @@ const REROUTE_PAUSE: Duration = Duration::from_millis(50);
 #[derive(Clone)]
 pub struct Router {
     region: Arc<Region>,
+    peers: Arc<Peers>,
     streams: Arc<PeerStreams>,
-    remote_leaders: Arc<RemoteLeaders>,
+    silent_regions: Arc<SilentRegions>,
     /// Limits the total size of the calls that wait for a leader, in bytes.
     waiting_budget: Arc<Semaphore>,
 }
@@ -98,7 +99,8 @@ impl Router {
     #[must_use]
     pub fn new(region: Arc<Region>, peers: Arc<Peers>) -> Self {
         let waiting_budget = Arc::new(Semaphore::new(limits::MAX_FORWARDING_BYTES));
-        Self { region, streams: Arc::new(PeerStreams::new(peers)), remote_leaders: Arc::default(), waiting_budget }
+        let streams = Arc::new(PeerStreams::new(Arc::clone(&peers)));
+        Self { region, peers, streams, silent_regions: Arc::default(), waiting_budget }
     }
 
     /// The region module of this node.
@@ -175,7 +177,7 @@ impl Router {
                     SearchResult::NoLeader => continue,
                 },
             };
-            if self.remote_leaders.is_unreachable(&region, partition)
+            if self.silent_regions.is_unreachable(&region, partition)
                 && let Some(same) = call.without_acting_region()
             {
                 replacement = Some(same);

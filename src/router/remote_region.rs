@@ -1,4 +1,4 @@
-//! Forwards calls to other regions. Any node there names the leader of the partition, which is cached for the next
+//! Forwards calls to other regions. Any node there names the leader of the partition, which is the hint for the next
 //! call.
 
 use std::collections::HashMap;
@@ -14,7 +14,6 @@ use super::{NextHop, Router, hop_after_error, read_answer};
 use crate::base::clock::{self, Monotonic};
 use crate::base::ids::{PartitionId, RegionName};
 use crate::base::peer_proto::v1::ForwardAnswer;
-use crate::consensus::raft::NodeId;
 use crate::region::failure::{CallError, Cause};
 
 /// Pause after no node of a region has replied. The region may be lost, and another may take over.
@@ -22,15 +21,6 @@ const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 /// How long calls that do not depend on a region skip it after none of its nodes has replied.
 const UNREACHABLE_PERIOD: Duration = Duration::from_secs(10);
-
-/// The last result of asking another region about a partition.
-#[derive(Clone, Copy, Debug)]
-enum LastContact {
-    /// This node leads it.
-    Leads(NodeId),
-    /// No node answered.
-    Silent(Monotonic),
-}
 
 /// Why a region that responds has not served a call.
 enum Declined {
@@ -40,31 +30,22 @@ enum Declined {
     Names(RegionName),
 }
 
-/// The last known leaders of partitions in other regions.
+/// When no node of a region replied to the last call for a partition.
 #[derive(Default)]
-pub(super) struct RemoteLeaders(Mutex<HashMap<(RegionName, PartitionId), LastContact>>);
+pub(super) struct SilentRegions(Mutex<HashMap<(RegionName, PartitionId), Monotonic>>);
 
-impl RemoteLeaders {
-    fn get(&self, region: &RegionName, partition: PartitionId) -> Option<LastContact> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).get(&(region.clone(), partition)).copied()
-    }
-
-    fn leader(&self, region: &RegionName, partition: PartitionId) -> Option<NodeId> {
-        if let Some(LastContact::Leads(leader)) = self.get(region, partition) { Some(leader) } else { None }
-    }
-
+impl SilentRegions {
     /// Whether no node of a region has replied recently.
     pub(super) fn is_unreachable(&self, region: &RegionName, partition: PartitionId) -> bool {
-        let silent =
-            |last| matches!(last, LastContact::Silent(since) if clock::monotonic().since(since) < UNREACHABLE_PERIOD);
-        self.get(region, partition).is_some_and(silent)
+        let known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        known.get(&(region.clone(), partition)).is_some_and(|at| clock::monotonic().since(*at) < UNREACHABLE_PERIOD)
     }
 
-    fn set(&self, region: &RegionName, partition: PartitionId, last: Option<LastContact>) {
+    fn set(&self, region: &RegionName, partition: PartitionId, is_silent: bool) {
         let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        match last {
-            Some(last) => known.insert((region.clone(), partition), last),
-            None => known.remove(&(region.clone(), partition)),
+        match is_silent {
+            true => known.insert((region.clone(), partition), clock::monotonic()),
+            false => known.remove(&(region.clone(), partition)),
         };
     }
 }
@@ -119,7 +100,8 @@ impl Router {
         until: Monotonic,
     ) -> ControlFlow<Option<Result<C::Answer, CallError>>, RegionName> {
         let mut left = self.region.region_members(partition, region);
-        let mut next = self.remote_leaders.leader(region, partition).or_else(|| left.first().copied());
+        let hints = &self.peers.leader_hints;
+        let mut next = hints.get(region, partition).or_else(|| left.first().copied());
         let mut is_silent = !left.is_empty();
         let mut declined = None;
         while let Some(node_id) = next {
@@ -135,7 +117,8 @@ impl Router {
                 .and_then(|answer| read_answer(call, node_id, without_location(answer), begun));
             next = match tried {
                 Ok(answer) => {
-                    self.remote_leaders.set(region, partition, Some(LastContact::Leads(node_id)));
+                    hints.set(region, partition, Some(node_id));
+                    self.silent_regions.set(region, partition, false);
                     return ControlFlow::Break(Some(Ok(answer)));
                 }
                 Err(NextHop::Fail(failure, named)) => {
@@ -151,7 +134,8 @@ impl Router {
                 }
             };
         }
-        self.remote_leaders.set(region, partition, is_silent.then(|| LastContact::Silent(clock::monotonic())));
+        hints.set(region, partition, None);
+        self.silent_regions.set(region, partition, is_silent);
         let pause = RETRY_PAUSE.min(until.since(clock::monotonic()));
         if pause < RETRY_PAUSE {
             let outlook = match self.region.health().missing_majority() {

@@ -50,6 +50,9 @@ pub(crate) const HUNG_READ_PAUSE_MS: u64 = 240_000;
 pub const SLOW_SYNC_MS: u64 = 100;
 /// They also have to take this many times as long as on a majority of the voters, or no other leader would be faster.
 pub const SLOW_SYNC_FACTOR: u64 = 8;
+/// A voter whose acknowledgements usually take this long is slow, in milliseconds, if the same factor applies: several
+/// times a sync and the longest round trip between zones.
+pub(crate) const SLOW_ACKNOWLEDGEMENT_MS: u64 = 50;
 /// How late a node's tasks have to run before it paces replays, in milliseconds. An order waits that long dozens of times.
 pub const BUSY_DELAY_MS: u64 = 10;
 /// For how many beats it then paces them, which is ten seconds. Pacing itself ends the delay, so a prompt beat does not

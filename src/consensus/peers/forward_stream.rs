@@ -184,6 +184,11 @@ impl PeerStreams {
         }
     }
 
+    /// Opens the stream to a peer, unless it is open.
+    pub(crate) fn open(&self, node_id: u64) {
+        self.stream_to(node_id);
+    }
+
     /// The stream to a peer. Creates a new one if the last one ended.
     fn stream_to(&self, node_id: u64) -> Option<PeerStream> {
         let mut table = self.table.lock().unwrap_or_else(PoisonError::into_inner);

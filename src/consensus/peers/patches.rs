@@ -63,7 +63,7 @@ impl Peers {
     pub(super) async fn fetch_hello(&self, node_id: u64, mut client: Client) -> Option<HelloReply> {
         let last = self.last_replies(node_id);
         let base = last.as_ref().map(|last| last.received_hello.get());
-        let request = HelloRequest { base: base.as_ref().map(|base| base.digest) };
+        let request = HelloRequest { base: base.as_ref().map(|base| base.digest), is_ping: false };
         let reply = client.hello(request).await.ok()?.into_inner();
         if reply.patch.is_empty() {
             return Some(reply);

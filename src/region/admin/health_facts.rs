@@ -59,9 +59,11 @@ impl Health<'_> {
         let (certificate_remaining_s, tls_files_invalid) = readings::tls_state();
         let ahead = region.keys().clients_ahead.recent(clock::monotonic()).unwrap_or_default();
         let hung_read = region.groups().next().and_then(|group| group.store().hung_read());
+        let voters = self.members().voters;
         Vitals {
             partitions: region.partitions.iter().map(partition_vitals).collect(),
-            voters: self.members().voters.into_iter().collect(),
+            round_trips_ms: voters.iter().filter_map(|voter| Some((*voter, self.round_trip_ms(*voter)?))).collect(),
+            voters: voters.into_iter().collect(),
             recovering: !region.config().is_recovered(),
             lacks_root_key: region.protection().require_root_key().is_err(),
             first_root_key: Some(region.protection().root_keys().first().map(|id| id.to_string()).unwrap_or_default()),
@@ -108,6 +110,12 @@ impl Health<'_> {
             largest_group_bytes: sizes.map(|size| size.live_bytes).max(),
             credentials_remaining_s: remaining.map(|(name, seconds)| (name.to_string(), seconds)).collect(),
         }
+    }
+
+    /// `None` if it is too short to change a verdict. Idle nodes then send the same vitals again, which costs few bytes.
+    fn round_trip_ms(self, voter: u64) -> Option<u64> {
+        let took_ms = u64::try_from(self.region.peers.usual_ping(voter).as_millis()).unwrap_or(u64::MAX);
+        (took_ms >= limits::SLOW_ACKNOWLEDGEMENT_MS / limits::SLOW_SYNC_FACTOR).then_some(took_ms)
     }
 
     fn members(self) -> Membership {

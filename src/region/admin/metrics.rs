@@ -166,8 +166,12 @@ impl NodeGauges<'_> {
         let members = groups.iter().flat_map(|group| group.members.nodes.keys().copied());
         let others: BTreeSet<NodeId> = members.filter(|id| *id != me).collect();
         let mut samples = page.metric(&t::PEER_REACHABLE);
-        for id in others {
-            samples.value(&[&id], u8::from(self.region.peers.is_reachable(id)));
+        for id in &others {
+            samples.value(&[id], u8::from(self.region.peers.is_reachable(*id)));
+        }
+        let (slow, mut samples) = (self.region.health().nodes().slow_in_their_regions(), page.metric(&t::PEER_SLOW));
+        for id in &others {
+            samples.value(&[id], u8::from(slow.contains_key(id)));
         }
     }
 

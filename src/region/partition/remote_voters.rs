@@ -1,8 +1,7 @@
 //! Asks another region for its vote: finds the leader of the key's partition there, and converts the messages. Requests
 //! to one node share a stream, so under load many travel in one message.
 
-use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use crate::base::clock::{self, Monotonic};
@@ -23,6 +22,8 @@ use crate::storage::codec::{CodecError, pb};
 
 /// Pause before the nodes of a region are asked again, if none of them leads.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
+/// How often streams that have ended are opened again.
+const OPEN_PERIOD: Duration = Duration::from_secs(1);
 /// Upper bound for the size of a request, in bytes.
 const REQUEST_BYTES: usize = 1024;
 /// The message of an inquiry has no number, which protobuf reads as this one.
@@ -46,17 +47,23 @@ pub(crate) struct VoteQuery {
 pub(crate) struct RemoteVoters {
     /// Not those of the router: forwarded calls wait for votes, so they must not take their places.
     streams: PeerStreams,
-    /// The node to ask first.
-    leaders: Mutex<HashMap<(RegionName, PartitionId), NodeId>>,
+    peers: Arc<Peers>,
 }
 
 impl RemoteVoters {
     pub(crate) fn new(peers: Arc<Peers>) -> Self {
-        Self { streams: PeerStreams::new(peers), leaders: Mutex::default() }
+        Self { streams: PeerStreams::new(Arc::clone(&peers)), peers }
     }
 
-    fn leaders(&self) -> MutexGuard<'_, HashMap<(RegionName, PartitionId), NodeId>> {
-        self.leaders.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Keeps a stream open to every node that may come to lead, for as long as this one runs. Otherwise the first order
+    /// after a change of leaders, here or there, would wait for a further round trip.
+    pub(crate) async fn keep_streams_open(self: Arc<Self>) {
+        loop {
+            clock::beat(OPEN_PERIOD).await;
+            // A node that was removed is no longer queried, so its last report stays.
+            let running = self.peers.running_in_other_regions().into_iter().filter(|id| self.peers.is_reachable(*id));
+            running.for_each(|node_id| self.streams.open(node_id));
+        }
     }
 
     /// Asks a region for its vote on a key. `None` as in [`Self::call`].
@@ -96,24 +103,25 @@ impl RemoteVoters {
         request: impl Fn() -> operate::What,
         until: Monotonic,
     ) -> Option<operated::What> {
-        let place = (region.clone(), partition);
+        let hints = &self.peers.leader_hints;
         loop {
             let nodes = members.nodes.iter().filter(|(_, at)| at.region == region.as_str());
             let mut left: Vec<NodeId> = nodes.map(|(node_id, _)| *node_id).collect();
             let mut is_up = false;
             while !left.is_empty() {
-                let leader = self.leaders().get(&place).and_then(|leader| left.iter().position(|node| node == leader));
+                let leader =
+                    hints.get(region, partition).and_then(|leader| left.iter().position(|node| *node == leader));
                 let node_id = left.remove(leader.unwrap_or_default());
                 let answer = self.send(node_id, request(), until).await;
                 is_up |= answer.as_ref().err() != Some(&ForwardError::NotSent);
                 let ForwardAnswer { operated, not_leader, .. } = answer.unwrap_or_default();
                 if let Some(reply) = operated.and_then(|operated| operated.what) {
-                    self.leaders().insert(place, node_id);
+                    hints.set(region, partition, Some(node_id));
                     return Some(reply);
                 }
                 // Stored at once: the caller stops waiting as soon as other regions have voted.
                 if let Some(named) = not_leader.map(|named| named.leader_node_id).or(left.first().copied()) {
-                    self.leaders().insert(place.clone(), named);
+                    hints.set(region, partition, Some(named));
                 }
             }
             if !is_up || until.since(clock::monotonic()) <= RETRY_PAUSE {

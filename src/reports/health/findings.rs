@@ -49,7 +49,7 @@ pub(super) fn find(facts: &Facts, new_keys: &NewKeys) -> Vec<Finding> {
         of_groups(&mut found, node_id, vitals);
         of_machine(&mut found, node_id, vitals);
     }
-    of_disks(&mut found, nodes);
+    of_slowness(&mut found, nodes);
     of_room(&mut found, facts);
     of_links(&mut found, nodes);
     of_new_keys(&mut found, facts, new_keys);
@@ -223,7 +223,9 @@ fn of_machine(found: &mut Findings, node_id: u64, vitals: &Vitals) {
     }
 }
 
-fn of_disks(found: &mut Findings, nodes: &Nodes) {
+/// Names the disk of a slow node, if that is the cause.
+fn of_slowness(found: &mut Findings, nodes: &Nodes) {
+    let mut slow_nodes = nodes.slow_in_their_regions();
     for region in nodes.regions() {
         // The only node of a region is compared with those of the others.
         let voters = Some(nodes.voters_of(region)).filter(|voters| voters.len() > 1);
@@ -237,10 +239,17 @@ fn of_disks(found: &mut Findings, nodes: &Nodes) {
                 }
                 false => continue,
             };
+            slow_nodes.remove(&node_id);
             let advice = "If most voters have faster disks, they lead in its place. Otherwise every new request waits for it. \
                 Check the disk, and the limits of its volume.";
             found.add(&kinds::DISK_SLOW, format!("The disk of node {node_id} {state} {}", duration(write_ms)), advice);
         }
+    }
+    for (node_id, took_ms) in slow_nodes {
+        let summary = format!("Node {node_id} is slow: it takes {} to acknowledge an entry", duration(took_ms));
+        let advice = "The other voters lead in its place. If one of them fails, every new request waits for it. Check its \
+            network, its processors and its disk.";
+        found.add(&kinds::NODE_SLOW, summary, advice);
     }
 }
 

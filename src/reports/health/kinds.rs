@@ -57,6 +57,7 @@ kinds! {
     NOT_ENCRYPTED = "not_encrypted" PAGE "HoldfastNotEncrypted" "health";
     POLICY_OVERRIDDEN = "policy_overridden" PAGE "HoldfastPolicyOverridden" "health";
     DISK_SLOW = "disk_slow" TICKET "HoldfastDiskSlow" "slow-node";
+    NODE_SLOW = "node_slow" TICKET "HoldfastNodeSlow" "slow-node";
     HANDSHAKE_STORM = "handshake_storm" TICKET "HoldfastHandshakeStorm" "slow-node";
     NO_REDUNDANCY = "no_redundancy" TICKET "HoldfastNoRedundancy" "health";
     KEYS_FLAGGED = "keys_flagged" TICKET "" "restore";

@@ -5,6 +5,7 @@
 //! |---|---|
 //! | `new_keys` | Can this node get a new key granted now? |
 //! | `survival` | What further loss would the cluster survive? |
+//! | `slow_nodes` | Which voter is much slower than the others? |
 //! | `policies` | Which policies do requests really get? |
 //! | `findings`, `kinds` | What is wrong, and what is configured but not in force? |
 //!
@@ -15,6 +16,7 @@ mod findings;
 pub mod kinds;
 mod new_keys;
 mod policies;
+mod slow_nodes;
 mod survival;
 #[cfg(test)]
 mod tests;

@@ -119,6 +119,9 @@ impl v1::peer_server::Peer for PeerService {
     type ForwardStream = ReplyStream<v1::ForwardReply>;
 
     async fn hello(&self, request: Request<v1::HelloRequest>) -> Result<Response<v1::HelloReply>, Status> {
+        if request.get_ref().is_ping {
+            return Ok(Response::new(v1::HelloReply::default()));
+        }
         let mut reply = self.cluster.peers().introduce(request.metadata(), self.cluster.hello());
         if reply.introduction.is_some() {
             reply.vitals = self.cluster.region().map(|region| region.health().vitals());

@@ -55,6 +55,7 @@ mod scenarios;
 mod seeds;
 mod services;
 mod slow_disks;
+mod slow_links;
 mod stalls;
 mod strangers;
 mod timers;

@@ -127,6 +127,8 @@ enum Command {
     /// Loses this share of messages. Each loss also drops all that is in flight between the same two hosts, so their
     /// connections break.
     Lose(f64),
+    /// Sets the latency of the messages between a node and these others.
+    Delay(u64, Vec<u64>, Duration),
 }
 
 /// The latest process of a node.
@@ -317,6 +319,12 @@ impl World {
         self.order(Command::Lose(part)).await;
     }
 
+    /// Lets every message between a node and the others of its region take this long from now on.
+    pub(crate) async fn delay(&self, node: u64, latency: Duration) {
+        let others = self.nodes().filter(|other| *other != node && self.region(*other) == self.region(node));
+        self.order(Command::Delay(node, others.collect(), latency)).await;
+    }
+
     /// Changes every link between these nodes and the others.
     pub(crate) fn links(&self, nodes: &[u64], change: fn(String, String)) {
         for other in self.nodes().filter(|other| !nodes.contains(other)) {
@@ -489,6 +497,9 @@ fn execute_command(sim: &mut Sim<'_>, place: &Path, order: Command, random: &mut
             source.restore(*RETENTION_MS.end(), signature())?;
         }
         Command::Lose(part) => sim.set_fail_rate(part),
+        Command::Delay(node, others, latency) => {
+            others.into_iter().for_each(|other| sim.set_link_latency(host(node), host(other), latency));
+        }
     }
     Ok(())
 }

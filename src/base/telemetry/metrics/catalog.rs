@@ -155,6 +155,8 @@ table! {
     "Several nodes" {
         PEER_REACHABLE = Gauge, "holdfast_peer_reachable" ["peer"]
             "1 if a message from the other node was received within the last three seconds, else 0.";
+        PEER_SLOW = Gauge, "holdfast_peer_slow" ["peer"]
+            "1 if a majority of the region's voters finds the other node much slower than the rest, else 0.";
         FORWARDED_CALLS = Counter, "holdfast_forwarded_calls_total" ["direction" "outcome"]
             "Calls that were forwarded to the leader of their partition, counted by the node that sends them and by the one that receives them. A call that is forwarded to several nodes while leaders change is counted each time; not_leader means that the node did not lead the partition.";
         FORWARD_DURATION = Histogram(LATENCIES), "holdfast_forward_duration_seconds" []

@@ -73,7 +73,9 @@ async fn only_a_caller_that_permits_a_patch_gets_one_and_it_restores_the_whole_r
     let caller = Peers::new(Node { region: "us".to_owned(), ..node(2, "127.0.0.1:1", "b") }, facts("c"));
     server.update_peer(caller.me());
     caller.update_peer(&Node { region: "eu".to_owned(), ..server.me().clone() });
-    let hello = async |base| caller.client(1).unwrap().hello(v1::HelloRequest { base }).await.unwrap().into_inner();
+    let hello = async |base| {
+        caller.client(1).unwrap().hello(v1::HelloRequest { base, is_ping: false }).await.unwrap().into_inner()
+    };
     let query = async || caller.query(1, Duration::from_secs(30)).await;
 
     let whole = hello(None).await;
