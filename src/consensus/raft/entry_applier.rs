@@ -16,7 +16,7 @@ use crate::consensus::raft::snapshot_builder::{FlushBuilder, GroupSnapshot, Snap
 use crate::consensus::raft::snapshot_exports::{Meta, SnapshotExports};
 use crate::consensus::raft::snapshot_receiver::ReceivedSnapshot;
 use crate::consensus::raft::types::{
-    EntryId, LoggedBatch, Members, Replies, StoredMembers, Types, entry_id_from, entry_id_to, members_to,
+    EntryId, LogEntry, LoggedBatch, Members, Replies, StoredMembers, Types, entry_id_from, entry_id_to, members_to,
     stored_members_from,
 };
 use crate::consensus::state_machine::{ApplyHooks, GroupState, StateMachine};
@@ -44,6 +44,14 @@ fn needs_own_write(payload: &EntryPayload<LoggedBatch, Members>) -> bool {
         EntryPayload::Normal(logged) => logged.batch.operations.iter().any(LogOperation::needs_own_entry),
         EntryPayload::Blank | EntryPayload::Membership(_) => false,
     }
+}
+
+/// Whether this node has to sync the entry before it applies it. After a crash it looks in its own log for the policies and
+/// roles that it may have had. And an upgrade or an expansion is recorded in the file `identity`, outside the state.
+fn needs_own_sync(entry: &LogEntry) -> bool {
+    let EntryPayload::Normal(logged) = &entry.payload else { return false };
+    let expands = |operation: &LogOperation| matches!(operation, LogOperation::PrepareExpansion);
+    changes_config(entry) || logged.batch.operations.iter().any(expands)
 }
 
 /// The metadata of a snapshot of a state.
@@ -120,8 +128,7 @@ impl RaftStateMachine<Types> for EntryApplier {
             if is_single {
                 self.write(&mut replies).await?;
             }
-            if changes_config(&entry) {
-                // After a crash the node looks in its own log for the policies and roles that it may have had before.
+            if needs_own_sync(&entry) {
                 self.write(&mut replies).await?;
                 self.log.wait_synced(entry.log_id.index).await?;
             }
