@@ -12,10 +12,13 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, bail, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use crate::delay;
+use crate::disk::Disk;
+use crate::program;
 
 /// The time that a server has to start, or to stop.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -29,12 +32,23 @@ const PROXY_HOST: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
 /// In a cluster of nine nodes.
 pub(crate) const NODES_PER_REGION: usize = 3;
 
-/// Dropping it ends the processes, then removes the folder.
+/// Dropping it ends the processes, then unmounts the disks, then removes the folder.
 pub(crate) struct Cluster {
     pub(crate) nodes: Vec<Node>,
     processes: RefCell<Vec<Process>>,
-    _proxies: JoinSet<()>,
+    /// One for each node after [`Self::mount_disks`].
+    pub(crate) disks: Vec<Disk>,
+    links: Vec<Link>,
+    proxies: JoinSet<()>,
     dir: TempDir,
+}
+
+/// The proxy through which one node connects to another. Both are positions in [`Cluster::nodes`].
+struct Link {
+    from: usize,
+    to: usize,
+    host: Ipv4Addr,
+    round_trip: watch::Sender<Duration>,
 }
 
 pub(crate) struct Node {
@@ -49,11 +63,6 @@ pub(crate) struct Node {
 }
 
 impl Node {
-    /// Its address for peers that have a [`Cluster::hosts_file`].
-    pub(crate) fn named_peer(&self) -> String {
-        format!("{}:{}", self.host(), self.peer.port())
-    }
-
     fn host(&self) -> String {
         format!("node{}.test", self.id)
     }
@@ -78,11 +87,38 @@ impl Cluster {
             if let Some(round_trip) = round_trip {
                 let proxy = tokio::net::TcpListener::bind((PROXY_HOST, peer_listen.port())).await?;
                 peer = proxy.local_addr()?;
-                proxies.spawn(delay::serve(proxy, peer_listen, round_trip));
+                proxies.spawn(delay::serve(proxy, peer_listen, watch::channel(round_trip).1));
             }
             nodes.push(Node { id, api: free_address()?, peer, peer_listen, data_dir });
         }
-        Ok(Self { nodes, processes: RefCell::default(), _proxies: proxies, dir })
+        Ok(Self { nodes, processes: RefCell::default(), disks: Vec::new(), links: Vec::new(), proxies, dir })
+    }
+
+    /// Gives each node a disk of its own, or none of them. The nodes must not run yet.
+    pub(crate) fn mount_disks(&mut self) -> Result<()> {
+        self.disks = self.nodes.iter().map(|node| Disk::mount(&node.data_dir)).collect::<Result<_>>()?;
+        Ok(())
+    }
+
+    /// Puts a proxy without delay between any two nodes. They must not run yet.
+    pub(crate) async fn add_links(&mut self) -> Result<()> {
+        for from in 0..self.nodes.len() {
+            let host = Ipv4Addr::from_bits(PROXY_HOST.to_bits() + u32::try_from(from)?);
+            for (to, node) in self.nodes.iter().enumerate().filter(|(to, _)| *to != from) {
+                let proxy = tokio::net::TcpListener::bind((host, node.peer_listen.port())).await?;
+                let round_trip = watch::Sender::new(Duration::ZERO);
+                self.proxies.spawn(delay::serve(proxy, node.peer_listen, round_trip.subscribe()));
+                self.links.push(Link { from, to, host, round_trip });
+            }
+        }
+        Ok(())
+    }
+
+    /// Delays the links from and to the node at a position of `nodes`.
+    pub(crate) fn slow_down_links(&self, index: usize, round_trip: Duration) {
+        for link in self.links.iter().filter(|link| link.from == index || link.to == index) {
+            link.round_trip.send_replace(round_trip);
+        }
     }
 
     pub(crate) fn dir(&self) -> &Path {
@@ -97,13 +133,32 @@ impl Cluster {
         self.processes.borrow().iter().map(|process| process.child.id()).collect()
     }
 
-    /// Writes the file by which one of nine nodes reaches its own region directly, and the others through their proxies.
-    pub(crate) fn hosts_file(&self, node: &Node) -> Result<PathBuf> {
+    /// The one address that a node has for all its peers. It is a name if they reach the node in different ways.
+    pub(crate) fn peer_address(&self, node: &Node) -> String {
+        if self.has_names() { format!("{}:{}", node.host(), node.peer.port()) } else { node.peer.to_string() }
+    }
+
+    /// The command of a node that calls the [`Self::peer_address`] of others.
+    pub(crate) fn member_command(&self, node: &Node, program: &Path, arguments: &str) -> Result<Command> {
+        match self.has_names() {
+            true => program::command_with_hosts(program, arguments, &self.hosts_file(node)?),
+            false => Ok(program::command(program, arguments)),
+        }
+    }
+
+    fn has_names(&self) -> bool {
+        self.nodes.len() > NODES_PER_REGION || !self.links.is_empty()
+    }
+
+    /// Writes the file by which a node reaches its own region directly or over its links, and the others through their
+    /// proxies.
+    fn hosts_file(&self, node: &Node) -> Result<PathBuf> {
         let region = |node: &Node| (node.id - 1) / NODES_PER_REGION;
         let mut hosts = String::new();
         for other in &self.nodes {
             let address = if region(other) == region(node) { other.peer_listen } else { other.peer };
-            hosts += &format!("{} {}\n", address.ip(), other.host());
+            let link = self.links.iter().find(|link| (link.from + 1, link.to + 1) == (node.id, other.id));
+            hosts += &format!("{} {}\n", link.map_or(address.ip(), |link| link.host.into()), other.host());
         }
         let file = node.data_dir.with_extension("hosts");
         fs::write(&file, hosts)?;
@@ -147,9 +202,9 @@ impl Cluster {
         Ok(())
     }
 
-    /// Kills the node at a position of `nodes`.
-    pub(crate) fn kill(&self, index: usize) -> Result<()> {
-        self.processes.borrow_mut().get_mut(index).context("the node does not run")?.signal(Signal::KILL)
+    /// Sends a signal to the node at a position of `nodes`.
+    pub(crate) fn signal(&self, index: usize, signal: Signal) -> Result<()> {
+        self.processes.borrow_mut().get_mut(index).context("the node does not run")?.signal(signal)
     }
 
     /// Stops the first node cleanly, so that its data directory has what it held in memory.

@@ -8,7 +8,9 @@
 mod check;
 mod cluster;
 mod delay;
+mod disk;
 mod driver;
+mod faults;
 mod machine;
 mod peak;
 mod program;
@@ -28,6 +30,7 @@ use clap::{Parser as _, ValueEnum as _};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::cluster::Cluster;
+use crate::faults::FAULTS;
 use crate::report::StoreResults;
 use crate::stores::{Build, Kind, Store};
 use crate::workload::{Load, Measurement};
@@ -112,7 +115,13 @@ async fn compare(flags: &Flags) -> Result<()> {
 async fn run_round(flags: &Flags, round: u16, results: &mut StoreResults) -> Result<()> {
     let store = &results.store;
     let (stored_keys, repeats) = match store.kind {
-        Kind::HoldfastFull if round < flags.rounds.get() => return Ok(()),
+        Kind::HoldfastFull | Kind::HoldfastFaults | Kind::EtcdFaults if round < flags.rounds.get() => return Ok(()),
+        Kind::HoldfastFaults | Kind::EtcdFaults => {
+            for fault in FAULTS {
+                results.faults.push(faults::measure(store, fault).await.with_context(|| fault.to_string())?);
+            }
+            return Ok(());
+        }
         Kind::HoldfastFull => (flags.stored_keys, round),
         _ => (0, 1),
     };

@@ -32,7 +32,7 @@ const LIGHT_ORDERS_PER_SECOND: f64 = 50.0;
 /// A new cluster balances its leaders and homes within this time. A run with short phases waits less.
 const SETTLING: Duration = Duration::from_secs(25);
 /// How long a caller waits for a grant, and for the confirmation of its response.
-const RESERVE_LIMIT: Duration = Duration::from_secs(2);
+pub(crate) const RESERVE_LIMIT: Duration = Duration::from_secs(2);
 const COMPLETE_LIMIT: Duration = Duration::from_secs(10);
 const PAUSE_AFTER_ERROR: Duration = Duration::from_millis(250);
 /// Each order in flight has a connection. Further ones count as failed.
@@ -111,7 +111,7 @@ pub(crate) async fn measure(
 }
 
 #[derive(Clone, Copy, PartialEq)]
-enum Ending {
+pub(crate) enum Ending {
     Served,
     Refused,
     /// The Reserve had another error or outcome, or no response in time.
@@ -120,14 +120,14 @@ enum Ending {
     Uncompleted,
 }
 
-struct Order {
-    due: Instant,
-    ended: Instant,
-    ending: Ending,
+pub(crate) struct Order {
+    pub(crate) due: Instant,
+    pub(crate) ended: Instant,
+    pub(crate) ending: Ending,
 }
 
 /// Starts orders evenly, whatever happens to earlier ones.
-async fn open_loop(driver: &Arc<dyn Driver>, per_second: f64, duration: Duration) -> Vec<Order> {
+pub(crate) async fn open_loop(driver: &Arc<dyn Driver>, per_second: f64, duration: Duration) -> Vec<Order> {
     let start = Instant::now();
     let places = Arc::new(Semaphore::new(MAX_IN_FLIGHT));
     let mut orders = JoinSet::new();
@@ -180,14 +180,19 @@ async fn order(driver: &dyn Driver, client: usize) -> Ending {
     timeout(COMPLETE_LIMIT, completion).await.map_or(Ending::Uncompleted, |()| Ending::Served)
 }
 
+/// The latency of the orders that were served.
+pub(crate) fn percentile_ms<'a>(orders: impl Iterator<Item = &'a Order>, percent: usize) -> Option<f64> {
+    let served = orders.filter(|order| order.ending == Ending::Served);
+    let mut latencies: Vec<Duration> = served.map(|order| order.ended - order.due).collect();
+    latencies.sort();
+    latencies.get(latencies.len() * percent / 100).map(|time| time.as_secs_f64() * 1e3)
+}
+
 /// `server_seconds` is the processor time from `start` until now.
 fn summarize(orders: &[Order], start: Instant, duration: Duration, server_seconds: f64) -> PhaseFigures {
     let with = |ending: Ending| orders.iter().filter(move |order| order.ending == ending);
     let ratio = |amount: f64, count: usize| (count > 0).then(|| amount / count as f64);
-    let mut latencies: Vec<Duration> = with(Ending::Served).map(|order| order.ended - order.due).collect();
-    latencies.sort();
-    let served = latencies.len();
-    let percentile_ms = |percent: usize| latencies.get(served * percent / 100).map(|time| time.as_secs_f64() * 1e3);
+    let served = with(Ending::Served).count();
     let in_time = with(Ending::Served).filter(|order| order.ended <= start + duration).count();
     PhaseFigures {
         orders_per_second: in_time as f64 / duration.as_secs_f64(),
@@ -195,8 +200,8 @@ fn summarize(orders: &[Order], start: Instant, duration: Duration, server_second
         served_percent: ratio(100.0 * served as f64, orders.len()),
         refused_percent: ratio(100.0 * with(Ending::Refused).count() as f64, orders.len() - served),
         uncompleted: with(Ending::Uncompleted).count(),
-        p50_ms: percentile_ms(50),
-        p99_ms: percentile_ms(99),
+        p50_ms: percentile_ms(orders.iter(), 50),
+        p99_ms: percentile_ms(orders.iter(), 99),
         server_cores: server_seconds / start.elapsed().as_secs_f64(),
         server_ms_per_order: ratio(server_seconds * 1e3, served),
     }

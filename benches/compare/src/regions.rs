@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, ensure};
 use async_trait::async_trait;
 use bytes::Bytes;
+use rustix::process::Signal;
 use tokio::task::JoinSet;
 use tokio::time::{interval, timeout};
 
@@ -66,7 +67,7 @@ pub(crate) async fn measure(cluster: &Cluster, Regions(drivers): &Regions) -> Re
     let ((_, lost, _), others) = regions.split_first().context("there is no region")?;
     let loads: JoinSet<_> = others.iter().map(|(_, _, driver)| order_steadily(Arc::clone(driver))).collect();
     tokio::time::sleep(BEFORE_LOSS).await;
-    cluster.kill(*lost)?;
+    cluster.signal(*lost, Signal::KILL)?;
     let order_ms = regions.iter().map(|(ms, ..)| *ms).collect();
     let mut figures = RegionFigures { order_ms, longest_gap_ms: 0.0, late_orders: 0 };
     for load in loads.join_all().await {

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::faults::{FAULTS, FaultFigures, ORDERS_PER_SECOND, WINDOW};
 use crate::peak::{PHASES, PhaseFigures};
 use crate::regions::{ROUND_TRIP, RegionFigures};
 use crate::stores::{KeyKind, Store};
@@ -35,6 +36,8 @@ pub(crate) struct StoreResults {
     pub(crate) key_kinds: Vec<Vec<f64>>,
     /// For each round, the figures of all [`PHASES`].
     pub(crate) phases: Vec<Vec<PhaseFigures>>,
+    /// For each of [`FAULTS`], unless it cannot be injected.
+    pub(crate) faults: Vec<Option<FaultFigures>>,
     pub(crate) sync_ms: Vec<f64>,
     pub(crate) peak_mib: Vec<f64>,
     pub(crate) bytes_per_key: Option<u64>,
@@ -49,6 +52,7 @@ impl StoreResults {
             regions: Vec::new(),
             key_kinds: Vec::new(),
             phases: Vec::new(),
+            faults: Vec::new(),
             sync_ms: Vec::new(),
             peak_mib: Vec::new(),
             bytes_per_key: None,
@@ -57,8 +61,8 @@ impl StoreResults {
     }
 }
 
-/// Tables of speeds, of the stores, of regions, of kinds of keys, and of loads. Errors and uncompleted grants are sums
-/// of all rounds.
+/// Tables of speeds, of the stores, of regions, of kinds of keys, of loads, and of faults. Errors and uncompleted grants
+/// are sums of all rounds.
 pub(crate) fn render(all: &[StoreResults]) -> String {
     let mut lines = vec![SPEED_HEADER.to_owned()];
     for clients in all.iter().flat_map(|results| results.by_clients.keys()).collect::<BTreeSet<_>>() {
@@ -102,7 +106,33 @@ pub(crate) fn render(all: &[StoreResults]) -> String {
             lines.push(format!("| {} | {phase} | {} |", store.name, phase_cells(&rounds)));
         }
     }
+    lines.extend(faults_table(all));
     lines.join("\n")
+}
+
+fn faults_table(all: &[StoreResults]) -> Vec<String> {
+    let stores: Vec<_> = all.iter().filter(|results| !results.faults.is_empty()).collect();
+    if stores.is_empty() {
+        return Vec::new();
+    }
+    let names: String = stores.iter().map(|results| format!(" {}: p99 ms | failed |", results.store.name)).collect();
+    let orders = ORDERS_PER_SECOND * WINDOW.as_secs_f64();
+    let mut lines = vec![
+        format!(
+            "\nThree nodes of one region, measured once: {orders} orders in {WINDOW:?}. The p99 is of those served.\n"
+        ),
+        format!("| a node that leads |{names}"),
+        format!("|---|{}", "--:|--:|".repeat(stores.len())),
+    ];
+    for (index, fault) in FAULTS.iter().enumerate() {
+        let cells = stores.iter().map(|results| match results.faults.get(index) {
+            Some(Some(figures)) => format!(" {} | {} |", cell(figures.p99_ms, 0), figures.failed),
+            Some(None) => " cannot be injected | – |".to_owned(),
+            None => " – | – |".to_owned(),
+        });
+        lines.push(format!("| {fault} |{}", cells.collect::<String>()));
+    }
+    lines
 }
 
 fn key_kinds_table(all: &[StoreResults]) -> Vec<String> {

@@ -3,6 +3,8 @@
 mod messages;
 
 use std::path::Path;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
 
 use anyhow::{Context as _, Result, bail};
 use async_trait::async_trait;
@@ -14,13 +16,12 @@ use tonic::transport::{Channel, Endpoint};
 use tonic_prost::ProstCodec;
 
 use self::messages::{Compare, RequestOp, StatusResponse, TxnRequest, TxnResponse};
-use crate::cluster::{Cluster, NODES_PER_REGION, Node};
+use crate::cluster::{Cluster, Node};
 use crate::driver::{Driver, Grant, Request, Reservation};
-use crate::program;
 
 const CONNECTIONS: usize = 4;
 /// With twice the default timeouts, a busy machine causes no election.
-const PATIENT: &str = "--heartbeat-interval 200 --election-timeout 2000";
+pub(super) const PATIENT: &str = "--heartbeat-interval 200 --election-timeout 2000";
 const SETTINGS: &str = "--data-dir . --logger zap --log-level error --quota-backend-bytes 8589934592";
 const TXN: &str = "/etcdserverpb.KV/Txn";
 const STATUS: &str = "/etcdserverpb.Maintenance/Status";
@@ -29,44 +30,57 @@ pub(super) struct Etcd {
     connections: Vec<Channel>,
 }
 
-pub(super) fn start(program: &Path, cluster: &Cluster) -> Result<()> {
-    let has_names = cluster.nodes.len() > NODES_PER_REGION;
-    let address = |node: &Node| if has_names { node.named_peer() } else { node.peer.to_string() };
+/// Calls one member, and the next one after an error. No call is sent again.
+pub(super) struct Failover {
+    members: Vec<Etcd>,
+    /// A position in `members`.
+    current: AtomicUsize,
+}
+
+pub(super) fn start(program: &Path, cluster: &Cluster, timeouts: &str) -> Result<()> {
     let members: Vec<_> =
-        cluster.nodes.iter().map(|node| format!("node{}=http://{}", node.id, address(node))).collect();
+        cluster.nodes.iter().map(|node| format!("node{}=http://{}", node.id, cluster.peer_address(node))).collect();
     let members = members.join(",");
-    for node @ Node { id, api, peer, peer_listen, .. } in &cluster.nodes {
-        // Between regions the length of an election is measured, so the defaults apply.
-        let timeouts = if peer == peer_listen { PATIENT } else { "" };
-        let peer = address(node);
+    for node @ Node { id, api, peer_listen, .. } in &cluster.nodes {
+        let peer = cluster.peer_address(node);
         let arguments = format!(
             "{SETTINGS} {timeouts} --name node{id} --initial-cluster {members} \
              --listen-client-urls http://{api} --advertise-client-urls http://{api} \
              --listen-peer-urls http://{peer_listen} --initial-advertise-peer-urls http://{peer}"
         );
-        let mut command = match has_names {
-            true => program::command_with_hosts(program, &arguments, &cluster.hosts_file(node)?)?,
-            false => program::command(program, &arguments),
-        };
-        cluster.spawn(node, &mut command, Signal::KILL)?;
+        cluster.spawn(node, &mut cluster.member_command(node, program, &arguments)?, Signal::KILL)?;
     }
     Ok(())
 }
 
 /// Connects to the leader, because a follower would forward every write.
 pub(super) async fn connect(cluster: &Cluster, clients: usize) -> Result<Etcd> {
+    let endpoint = endpoint(cluster.nodes.get(leader(cluster).await?).expect("the leader is a member"))?;
+    Ok(Etcd { connections: (0..CONNECTIONS.min(clients)).map(|_| endpoint.connect_lazy()).collect() })
+}
+
+/// Connects to all members, and begins with the leader.
+pub(super) async fn connect_with_failover(cluster: &Cluster) -> Result<Failover> {
+    let mut members = Vec::new();
     for node in &cluster.nodes {
-        let endpoint = Endpoint::from_shared(format!("http://{}", node.api))?;
-        let status: StatusResponse = call(&endpoint.connect().await?, STATUS, ()).await?;
+        members.push(connect_to(node).await?);
+    }
+    Ok(Failover { members, current: leader(cluster).await?.into() })
+}
+
+/// The leader's position in the cluster.
+pub(super) async fn leader(cluster: &Cluster) -> Result<usize> {
+    for (index, node) in cluster.nodes.iter().enumerate() {
+        let status: StatusResponse = call(&endpoint(node)?.connect().await?, STATUS, ()).await?;
         if status.header.member_id == status.leader {
-            return Ok(Etcd { connections: (0..CONNECTIONS.min(clients)).map(|_| endpoint.connect_lazy()).collect() });
+            return Ok(index);
         }
     }
     bail!("etcd has no leader")
 }
 
 pub(super) async fn connect_to(node: &Node) -> Result<Etcd> {
-    Ok(Etcd { connections: vec![Endpoint::from_shared(format!("http://{}", node.api))?.connect().await?] })
+    Ok(Etcd { connections: vec![endpoint(node)?.connect().await?] })
 }
 
 #[async_trait]
@@ -96,6 +110,35 @@ impl Driver for Etcd {
         let reply: TxnResponse = call(request.connection(&self.connections), TXN, transaction).await?;
         Ok(reply.succeeded)
     }
+}
+
+impl Failover {
+    /// Returns the member to call, and what its caller runs after an error.
+    fn member(&self) -> (&Etcd, impl FnOnce(&anyhow::Error)) {
+        let index = self.current.load(Relaxed);
+        // Calls that fail together move on by one member only.
+        let leave = move |_: &anyhow::Error| {
+            let _ = self.current.compare_exchange(index, (index + 1) % self.members.len(), Relaxed, Relaxed);
+        };
+        (self.members.get(index).expect("the position is that of a member"), leave)
+    }
+}
+
+#[async_trait]
+impl Driver for Failover {
+    async fn reserve(&self, request: &Request) -> Result<Reservation> {
+        let (member, leave) = self.member();
+        member.reserve(request).await.inspect_err(leave)
+    }
+
+    async fn complete(&self, request: &Request, grant: &Grant, response: Bytes) -> Result<bool> {
+        let (member, leave) = self.member();
+        member.complete(request, grant, response).await.inspect_err(leave)
+    }
+}
+
+fn endpoint(node: &Node) -> Result<Endpoint> {
+    Ok(Endpoint::from_shared(format!("http://{}", node.api))?)
 }
 
 async fn call<R>(channel: &Channel, method: &'static str, message: impl Message + 'static) -> Result<R>

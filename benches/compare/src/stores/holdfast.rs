@@ -9,13 +9,14 @@ use std::num::NonZeroU16;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use anyhow::{Result, bail};
+use anyhow::{Context as _, Result, bail, ensure};
 use async_trait::async_trait;
 use bytes::Bytes;
 use holdfast_client::client::{Builder, Client, Envelope, Outcome, Recorded, Reserve, Transport};
 use holdfast_client::tls::ClientTls;
 use rustix::process::Signal;
 
+use self::http::HttpDriver;
 use crate::cluster::{Cluster, NODES_PER_REGION, Node};
 use crate::driver::{Driver, Grant, Request, Reservation};
 use crate::program;
@@ -53,23 +54,27 @@ pub(super) async fn start_secure_node(program: &Path, cluster: &Cluster) -> Resu
 
 /// Starts a node in each of `regions`.
 pub(super) async fn start_cluster(program: &Path, cluster: &Cluster, regions: [&str; 3]) -> Result<()> {
-    write_region_file(cluster, &regions, PARTITIONS, |node| node.peer.to_string())?;
-    for node in &cluster.nodes {
-        spawn(program, cluster, node, &member_arguments(node))?;
-    }
-    ctl(program, cluster, &format!("http://{}", cluster.first_node().api), FINISH_UPGRADE).await.map(drop)
+    start_members(program, cluster, &regions, PARTITIONS).await
 }
 
-/// Starts three nodes in each of three regions. A node has one address for all its peers, so that address is a name. In
-/// the node's region it resolves to the node, and in the others to the proxy that delays its traffic.
+/// Starts three nodes in each of three regions.
 pub(super) async fn start_nine_nodes(program: &Path, cluster: &Cluster, partitions: NonZeroU16) -> Result<()> {
-    let regions = REGIONS.map(|region| [region; NODES_PER_REGION]).concat();
-    write_region_file(cluster, &regions, partitions, Node::named_peer)?;
-    for node in &cluster.nodes {
-        let file = cluster.hosts_file(node)?;
-        spawn_command(cluster, node, program::command_with_hosts(program, &member_arguments(node), &file)?)?;
-    }
-    ctl(program, cluster, &format!("http://{}", cluster.first_node().api), FINISH_UPGRADE).await.map(drop)
+    start_members(program, cluster, &REGIONS.map(|region| [region; NODES_PER_REGION]).concat(), partitions).await
+}
+
+/// The position of the node that leads most partitions.
+pub(super) async fn leader(cluster: &Cluster) -> Result<usize> {
+    let counts = http::count_leaderships(&cluster.nodes).await?;
+    let leaders = counts.into_iter().enumerate().filter(|(_, count)| *count > 0);
+    leaders.max_by_key(|(_, count)| *count).map(|(index, _)| index).context("no partition has a leader")
+}
+
+/// Fails while a new cluster still spreads its leaders.
+pub(super) async fn connect_when_balanced(cluster: &Cluster) -> Result<HttpDriver> {
+    let counts = http::count_leaderships(&cluster.nodes).await?;
+    let share = usize::from(PARTITIONS.get()) / counts.len();
+    ensure!(counts.iter().all(|count| *count >= share), "the nodes lead {counts:?} partitions");
+    HttpDriver::with_sessions(&cluster.nodes, PARTITIONS).await
 }
 
 pub(super) async fn connect(cluster: &Cluster, clients: usize) -> Result<Client> {
@@ -126,18 +131,17 @@ async fn create_certificates(program: &Path, cluster: &Cluster) -> Result<()> {
 }
 
 /// `regions` has the region of each node.
-fn write_region_file(
-    cluster: &Cluster,
-    regions: &[&str],
-    partitions: NonZeroU16,
-    peer: impl Fn(&Node) -> String,
-) -> Result<()> {
+async fn start_members(program: &Path, cluster: &Cluster, regions: &[&str], partitions: NonZeroU16) -> Result<()> {
     let mut text = format!("cluster_id = 'bench'\npartitions = {partitions}\n");
     for (node, region) in cluster.nodes.iter().zip(regions) {
-        let Node { id, api, .. } = node;
-        text += &format!("[[node]]\nid = {id}\nregion = '{region}'\napi = '{api}'\npeer = '{}'\n", peer(node));
+        let (Node { id, api, .. }, peer) = (node, cluster.peer_address(node));
+        text += &format!("[[node]]\nid = {id}\nregion = '{region}'\napi = '{api}'\npeer = '{peer}'\n");
     }
-    Ok(fs::write(cluster.dir().join("region.toml"), text)?)
+    fs::write(cluster.dir().join("region.toml"), text)?;
+    for node in &cluster.nodes {
+        spawn_command(cluster, node, cluster.member_command(node, program, &member_arguments(node))?)?;
+    }
+    ctl(program, cluster, &format!("http://{}", cluster.first_node().api), FINISH_UPGRADE).await.map(drop)
 }
 
 fn member_arguments(node: &Node) -> String {

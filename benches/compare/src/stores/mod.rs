@@ -40,9 +40,12 @@ pub(crate) enum Kind {
     Holdfast3,
     /// One node in each of three regions
     HoldfastRegions,
-    /// Three regions of three nodes over HTTP/JSON, from idle to overloaded. It ignores --clients and --rate, and needs
-    /// root or user namespaces
+    /// Three regions of three nodes over sessions in JSON, from idle to overloaded. It ignores --clients and --rate,
+    /// and needs root or user namespaces
     Holdfast9,
+    /// Three nodes, of which one is slow or killed. It runs once, for three minutes, whatever the other flags say. It
+    /// needs root or user namespaces, and root for stalls of a disk
+    HoldfastFaults,
     Redis,
     /// A primary and two replicas, with WAIT 1
     Redis3,
@@ -54,6 +57,8 @@ pub(crate) enum Kind {
     EtcdRegions,
     /// Three regions of three members, under the loads of holdfast9
     Etcd9,
+    /// Three members, under the faults of holdfast-faults
+    EtcdFaults,
     /// Protected requests through `holdfast gateway --embedded`
     Gateway,
     /// Plain requests through nginx
@@ -64,6 +69,7 @@ impl Kind {
     pub(crate) fn node_count(self) -> usize {
         match self {
             Self::Holdfast3 | Self::Redis3 | Self::Etcd3 | Self::HoldfastRegions | Self::EtcdRegions => 3,
+            Self::HoldfastFaults | Self::EtcdFaults => 3,
             Self::Holdfast9 | Self::Etcd9 => holdfast::REGIONS.len() * NODES_PER_REGION,
             // With the upstream.
             Self::Gateway | Self::Nginx => 2,
@@ -91,7 +97,9 @@ impl Kind {
     /// What has happened to an acknowledged write.
     pub(crate) fn durability(self) -> &'static str {
         match self {
-            Self::Holdfast3 | Self::Etcd3 | Self::EtcdRegions => "synced on 2 of 3 nodes (Raft)",
+            Self::Holdfast3 | Self::HoldfastFaults | Self::Etcd3 | Self::EtcdRegions | Self::EtcdFaults => {
+                "synced on 2 of 3 nodes (Raft)"
+            }
             Self::HoldfastRegions => "synced in its region; a grant is registered in 2 of 3 regions",
             Self::Holdfast9 => "synced on 2 of 3 nodes of its region; a grant is registered in 2 of 3 regions",
             Self::Etcd9 => "synced on 5 of 9 nodes (Raft)",
@@ -106,7 +114,7 @@ impl Kind {
         match self {
             Self::Redis | Self::Redis3 | Self::Nginx => None,
             Self::Postgres => Some("pg_wal"),
-            Self::Etcd | Self::Etcd3 | Self::EtcdRegions | Self::Etcd9 => Some("wal"),
+            Self::Etcd | Self::Etcd3 | Self::EtcdRegions | Self::Etcd9 | Self::EtcdFaults => Some("wal"),
             _ => Some("log"),
         }
     }
@@ -116,7 +124,9 @@ impl Kind {
         let (path, package) = match self {
             Self::Redis | Self::Redis3 => (program::find("redis-server"), "redis-server"),
             Self::Postgres => (postgres::find(), "postgresql"),
-            Self::Etcd | Self::Etcd3 | Self::EtcdRegions | Self::Etcd9 => (program::find("etcd"), "etcd-server"),
+            Self::Etcd | Self::Etcd3 | Self::EtcdRegions | Self::Etcd9 | Self::EtcdFaults => {
+                (program::find("etcd"), "etcd-server")
+            }
             Self::Nginx => (proxies::find_nginx(), "nginx"),
             _ => return holdfast_builds.iter().map(Build::find_holdfast).collect(),
         };
@@ -186,12 +196,16 @@ impl Store {
             }
             Kind::HoldfastEncrypted => holdfast::start_encrypting_node(&self.program, cluster),
             Kind::HoldfastSecure => holdfast::start_secure_node(&self.program, cluster).await,
-            Kind::Holdfast3 => holdfast::start_cluster(&self.program, cluster, ["local"; 3]).await,
+            Kind::Holdfast3 | Kind::HoldfastFaults => {
+                holdfast::start_cluster(&self.program, cluster, ["local"; 3]).await
+            }
             Kind::HoldfastRegions => holdfast::start_cluster(&self.program, cluster, holdfast::REGIONS).await,
             Kind::Holdfast9 => holdfast::start_nine_nodes(&self.program, cluster, self.partitions).await,
             Kind::Redis | Kind::Redis3 => redis::start(&self.program, cluster).await,
             Kind::Postgres => postgres::start(&self.program, cluster).await,
-            Kind::Etcd | Kind::Etcd3 | Kind::EtcdRegions | Kind::Etcd9 => etcd::start(&self.program, cluster),
+            Kind::Etcd | Kind::Etcd3 => etcd::start(&self.program, cluster, etcd::PATIENT),
+            // The length of an election is measured, so the default timeouts apply.
+            Kind::EtcdRegions | Kind::Etcd9 | Kind::EtcdFaults => etcd::start(&self.program, cluster, ""),
         }
     }
 
@@ -206,11 +220,14 @@ impl Store {
             Kind::HoldfastHttp => Arc::new(HttpDriver::new(&cluster.nodes, holdfast::PARTITIONS)),
             Kind::HoldfastJson => Arc::new(HttpDriver::with_sessions(&cluster.nodes, holdfast::PARTITIONS).await?),
             Kind::Holdfast9 => {
-                let regions = cluster.nodes.chunks(NODES_PER_REGION);
-                Arc::new(Regions(
-                    regions.map(|nodes| Arc::new(HttpDriver::new(nodes, self.partitions)) as Arc<dyn Driver>).collect(),
-                ))
+                let mut drivers = Vec::<Arc<dyn Driver>>::new();
+                for nodes in cluster.nodes.chunks(NODES_PER_REGION) {
+                    drivers.push(Arc::new(HttpDriver::with_sessions(nodes, self.partitions).await?));
+                }
+                Arc::new(Regions(drivers))
             }
+            Kind::HoldfastFaults => Arc::new(holdfast::connect_when_balanced(cluster).await?),
+            Kind::EtcdFaults => Arc::new(etcd::connect_with_failover(cluster).await?),
             Kind::HoldfastSecure => Arc::new(holdfast::connect_securely(cluster, clients).await?),
             Kind::Redis | Kind::Redis3 => Arc::new(redis::connect(cluster, clients).await?),
             Kind::Postgres => Arc::new(postgres::connect(cluster, clients).await?),
@@ -219,6 +236,14 @@ impl Store {
                 Arc::new(self.connect_in_regions(cluster).await?)
             }
         })
+    }
+
+    /// The position in the cluster of etcd's leader, or of the node that leads most of Holdfast's partitions.
+    pub(crate) async fn leader(&self, cluster: &Cluster) -> Result<usize> {
+        match self.kind {
+            Kind::EtcdFaults => etcd::leader(cluster).await,
+            _ => holdfast::leader(cluster).await,
+        }
     }
 
     /// Returns the latency of an order in ms for each of [`KeyKind::ALL`], if the store offers that choice.

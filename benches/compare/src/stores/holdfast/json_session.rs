@@ -1,9 +1,10 @@
-//! A session in JSON, as the clients for Python, TypeScript and Java use it under load. The node's limit of calls in
-//! flight is left to TCP.
+//! A session in JSON, as the clients for Python, TypeScript and Java use it under load. Unlike them, it holds no call
+//! back for the node's limits: the node refuses what it cannot take, or stops reading.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
@@ -53,15 +54,19 @@ impl JsonSession {
         Ok(Self { shared, _task: task })
     }
 
-    /// Returns the line of the answer.
-    pub(super) async fn call(&self, method: &str, body: &str) -> Result<Value> {
+    pub(super) fn has_ended(&self) -> bool {
+        self.shared.calls().has_ended
+    }
+
+    /// Returns the line of the answer, which the node sends within `time_limit`.
+    pub(super) async fn call(&self, method: &str, body: &str, time_limit: Duration) -> Result<Value> {
         let (caller, answer) = oneshot::channel();
         {
             let mut calls = self.shared.calls();
             ensure!(!calls.has_ended, "the session has ended");
             calls.last_id += 1;
-            let id = calls.last_id;
-            calls.unsent += &format!("{{\"id\":{id},\"method\":\"{method}\",\"timeout_ms\":3000,\"body\":{body}}}\n");
+            let (id, ms) = (calls.last_id, time_limit.as_millis());
+            calls.unsent += &format!("{{\"id\":{id},\"method\":\"{method}\",\"timeout_ms\":{ms},\"body\":{body}}}\n");
             calls.callers.insert(id, caller);
         }
         self.shared.has_unsent.notify_one();
