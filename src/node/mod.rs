@@ -579,7 +579,8 @@ async fn open_store(settings: &NodeSettings, expected: pb::Identity) -> Result<(
         write_buffer_bytes: settings.write_buffer_bytes,
     };
     let spare_files = platform::open_file_limit().saturating_sub(settings.max_connections as u64);
-    let resources = StoreResources::new(settings.background_threads, spare_files);
+    let memory = platform::Machine::detect().memory;
+    let resources = StoreResources::new(settings.background_threads, spare_files).with_memory(memory);
     let (path, partitions) = (settings.data_dir.clone(), partitions(&expected)?);
     let opened =
         platform::run_blocking(move || Store::open_with(&path, &store_settings, resources, partitions, expected));

@@ -78,3 +78,28 @@ async fn a_node_without_a_majority_replays_and_says_that_its_word_is_unconfirmed
     })
     .await
 }
+
+#[tokio::test]
+async fn a_node_that_restarts_alone_calls_no_key_unused_that_its_log_completes() -> anyhow::Result<()> {
+    cluster::with_cluster(ClusterConfig::default(), async |cluster| {
+        reserve_and(cluster.addresses(1)?.api, "earlier", "complete").await?;
+        cluster.until_caught_up().await?;
+        let marks = cluster.data_dir(1).join("committed");
+        let earlier_marks = std::fs::read(&marks)?;
+        reserve_and(cluster.addresses(1)?.api, "last", "complete").await?;
+        cluster.until_caught_up().await?;
+        (1..=3).try_for_each(|node| cluster.kill(node))?;
+        // As if it had been killed before it marked the last commits.
+        std::fs::write(&marks, earlier_marks)?;
+        cluster.start(1)?;
+        let answers = async || Ok(cluster.topology(1).await.ok());
+        harness::until("node 1 answers", SERVING_DEADLINE, answers).await?;
+        let alone = cluster.addresses(1)?.api;
+        assert_eq!(at(&call(alone, "peek", &reserve("last", "a2")).await?, "outcome"), "in_use");
+        assert_eq!(call(alone, "peek", &reserve("new", "a2")).await?, unused(false, false));
+        cluster.start(2)?;
+        cluster.start(3)?;
+        cluster.until_serving(SERVING_DEADLINE).await
+    })
+    .await
+}

@@ -261,6 +261,11 @@ impl Group {
         !self.recovery.may_lack_config || self.is_recovered()
     }
 
+    /// Whether this node may have recorded a key's response before it crashed, and has not applied that again yet.
+    pub(crate) fn may_have_completed(&self, key: &RecordKey) -> bool {
+        self.recovery.may_lack_completion(key) && !self.is_recovered()
+    }
+
     /// Whether this node takes over a second to apply what the leader has committed, as after an absence.
     #[must_use]
     pub fn is_behind(&self) -> bool {

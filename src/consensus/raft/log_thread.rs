@@ -115,7 +115,11 @@ struct Round {
     needs_sync: bool,
     entries: usize,
     bytes: usize,
-    marks: BTreeMap<GroupId, pb::LogId>,
+    /// The first entry of each group in the batch.
+    first_indexes: BTreeMap<GroupId, u64>,
+    /// The commit marks for entries of earlier rounds, which need not wait for this sync, and those for the batch.
+    marks_before: BTreeMap<GroupId, pb::LogId>,
+    marks_after: BTreeMap<GroupId, pb::LogId>,
     callbacks: Vec<RequestCallback>,
     /// A read for one of the requests has failed.
     failure: Option<StoreError>,
@@ -148,6 +152,7 @@ impl Round {
             LogWrite::Entries { entries, flushed, durable } => {
                 self.entries = self.entries.saturating_add(entries.len());
                 for (index, entry) in entries {
+                    self.first_indexes.entry(group).and_modify(|first| *first = index.min(*first)).or_insert(index);
                     self.bytes = self.bytes.saturating_add(entry.len());
                     self.batch.put_entry(group, index, entry);
                 }
@@ -172,15 +177,23 @@ impl Round {
                 self.callbacks.push(RequestCallback::Purged(done));
             }
             LogWrite::Applied { mark, pending } => {
-                self.marks.extend(mark.map(|id| (group, id)));
+                if let Some(id) = mark {
+                    let is_in_batch = self.first_indexes.get(&group).is_some_and(|first| *first <= id.index);
+                    (if is_in_batch { &mut self.marks_after } else { &mut self.marks_before }).insert(group, id);
+                }
                 self.callbacks.extend(pending.map(RequestCallback::Applied));
             }
         }
     }
 
-    /// Writes the batch, notifies the callers of all its requests, and sets the marks.
+    /// Writes the batch and the marks, and notifies the callers of all its requests.
     fn write(self, store: &LogStore, broken: &OnceLock<String>) {
-        let Self { batch, needs_sync, entries, bytes, marks, callbacks, failure } = self;
+        let Self { batch, needs_sync, entries, bytes, marks_before, marks_after, callbacks, failure, .. } = self;
+        let set = |marks: BTreeMap<GroupId, pb::LogId>| {
+            let synced = marks.into_iter().filter(|_| broken.get().is_none());
+            synced.for_each(|(group, id)| store.commit_marks().set(group, id));
+        };
+        set(marks_before);
         if needs_sync && broken.get().is_none() {
             let begun = clock::monotonic();
             match failure.map_or_else(|| store.write(batch), Err) {
@@ -197,9 +210,7 @@ impl Round {
         for callback in callbacks.into_iter().rev() {
             notify_caller(callback, broken.get().map(String::as_str));
         }
-        if broken.get().is_none() {
-            marks.into_iter().for_each(|(group, id)| store.commit_marks().set(group, id));
-        }
+        set(marks_after);
     }
 }
 

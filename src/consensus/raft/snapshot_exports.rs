@@ -172,7 +172,7 @@ impl SnapshotExports {
             return Ok(Some(found));
         }
         let store = self.store.clone();
-        store.seal().await?;
+        // Entries that are not synced here stay out of it. To wait for them would hold up all applying.
         let pinned = platform::run_blocking(move || store.pin());
         let Some(pinned) = pinned.await.map_err(|error| StoreError::Disk(error.to_string()))?? else { return Ok(None) };
         let state = pinned.state();

@@ -45,6 +45,9 @@ impl KeyService {
             free => partition.remote_grants(key, free.as_ref())?.or(free),
         };
         let state = known.as_ref().map_or(RecordState::Absent, Record::state);
+        // Only a majority can say whether that completion counts. Until then the key must not pass for unused.
+        let is_undecided = state != RecordState::Completed && partition.group.may_have_completed(key);
+        let (state, own_grant) = if is_undecided { (RecordState::Held, None) } else { (state, own_grant) };
         let epoch = partition.group.open_epoch(&home).unwrap_or(LOCAL_EPOCH);
         Ok(Located { outcome: AppliedKey { state, own_grant }, location: partition.location(home, epoch) })
     }

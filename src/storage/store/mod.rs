@@ -247,7 +247,7 @@ impl Store {
             was_clean,
             writes_by_expiry: writes_by_expiry.into(),
             recent_bytes,
-            max_backlog_bytes: settings.write_buffer_bytes.min(limits::MAX_DISK_BACKLOG_BYTES),
+            max_backlog_bytes: resources.max_backlog_bytes(settings),
             readings: readings::Readings::default(),
             hints: expiry_hints::ExpiryHints::default(),
             reads: read_times::ReadTimes::default(),

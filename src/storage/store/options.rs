@@ -7,7 +7,8 @@ use rocksdb::{
 };
 
 use super::StoreSettings;
-use crate::base::{limits, platform};
+use crate::base::limits;
+use crate::base::platform::{self, Memory};
 
 /// RocksDB tunes the rate of table writes between its maximum and that divided by this number.
 const RATE_RANGE: u64 = 20;
@@ -24,12 +25,14 @@ const MOSTLY_DELETIONS: f64 = 0.75;
 /// Compactions move the live values out of this share of the blob files, the oldest ones.
 pub(super) const BLOB_GC_AGE_CUTOFF: f64 = 0.5;
 
-/// The threads and files that a store may use. The default fits the smallest machine.
+/// The threads, files and memory that a store may use. The default fits the smallest machine.
 #[derive(Clone, Copy, Debug)]
 pub struct StoreResources {
     pub(super) threads: u64,
     /// Further tables are opened when they are read.
     pub(super) open_tables: u64,
+    /// Bytes of memory beyond which the process is killed.
+    memory_limit: Option<u64>,
 }
 
 impl StoreResources {
@@ -40,7 +43,27 @@ impl StoreResources {
         Self {
             threads: threads.clamp(*limits::BACKGROUND_THREADS.start(), *limits::BACKGROUND_THREADS.end()),
             open_tables: (spare_files / 2).clamp(*limits::OPEN_TABLES.start(), *limits::OPEN_TABLES.end()),
+            memory_limit: None,
         }
+    }
+
+    pub(crate) const fn with_memory(self, memory: Memory) -> Self {
+        let memory_limit = match memory {
+            Memory::Limited(bytes) => Some(bytes),
+            Memory::Shared(_) | Memory::Unknown => None,
+        };
+        Self { memory_limit, ..self }
+    }
+
+    /// Bytes that may wait for the disk before the groups do. A node that waits is better than one that is killed.
+    pub(super) fn max_backlog_bytes(self, settings: &StoreSettings) -> usize {
+        let limit = self.memory_limit.and_then(|bytes| usize::try_from(bytes).ok()).unwrap_or(usize::MAX);
+        let beside_caches =
+            limit.saturating_sub(settings.block_cache_bytes).saturating_sub(settings.write_buffer_bytes);
+        settings
+            .write_buffer_bytes
+            .min(limits::MAX_DISK_BACKLOG_BYTES)
+            .min(beside_caches / limits::DISK_BACKLOG_DIVISOR)
     }
 }
 
@@ -174,4 +197,19 @@ impl SharedOptions {
 /// caches.
 fn parsed(text: &str) -> Options {
     Options::default().get_options_from_string(text).expect("the linked RocksDB knows these options")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_backlog_shrinks_under_a_tight_memory_limit() {
+        let backlog_mib = |buffer_mib: usize, memory| {
+            let settings = StoreSettings { block_cache_bytes: 128 << 20, write_buffer_bytes: buffer_mib << 20 };
+            StoreResources::default().with_memory(memory).max_backlog_bytes(&settings) >> 20
+        };
+        assert_eq!([96, 512].map(|buffer_mib| backlog_mib(buffer_mib, Memory::Shared(1 << 20))), [96, 128]);
+        assert_eq!([1_024, 512, 200].map(|mib| backlog_mib(96, Memory::Limited(mib << 20))), [96, 36, 0]);
+    }
 }

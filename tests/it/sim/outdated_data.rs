@@ -79,6 +79,9 @@ fn a_copy_that_lacks_only_the_last_order_is_refused() -> anyhow::Result<()> {
     for node in 1..=3 {
         run_scenario_in(&Setting::new(1, ONE_REGION), 1, async move |regions| {
             let world = &regions.world;
+            // The order has to rely on this node's disk. If the other two have synced it first, the copy does no harm.
+            environment::set_sync_duration(Duration::from_millis(20));
+            environment::set_sync_duration_of(host(node), Duration::ZERO);
             sleep(SEEN).await;
             world.keep(&[node]).await;
             order(regions.at(node)?, &uuid()).await?;
