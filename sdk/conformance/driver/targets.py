@@ -96,9 +96,9 @@ class Server:
         return any(process.has_process(pid) for process in self.processes.values())
 
     def has_logged(self, text: str) -> bool:
-        """Returns true if its output has a text. The tower server has no log; the gateway shows that of the layer."""
+        """Returns true if its output has a text."""
         logs = (process.log.read_bytes() for process in self.processes.values())
-        return self.target.name == "tower" or any(text.encode() in log for log in logs)
+        return any(text.encode() in log for log in logs)
 
     async def start(self) -> None:
         """Starts the server, also after `kill`, and waits until it is ready."""

@@ -273,9 +273,6 @@ class Clients(unittest.IsolatedAsyncioTestCase):
         self.assertLess(processor.connections, len(answers) / 4)
 
     async def an_observed_request_waits_for_one_send_of_its_contract(self, shop: Shop) -> None:
-        # The tower layer gets its rules from the application, which fetches the contract itself.
-        if shop.name == "tower":
-            return
         for relay in (shop.near, shop.far):
             relay.node_port = None
             relay.silence_connections()

@@ -6,7 +6,6 @@ use axum::http::{StatusCode, request::Parts};
 use axum::routing::post;
 use axum::{Extension, Json, Router};
 use holdfast_client::client::Client;
-use holdfast_client::http::{Rules, Severity, Stage};
 use holdfast_client::layer::{Execution, IdempotencyLayer};
 use serde_json::{Value, json};
 
@@ -35,9 +34,7 @@ async fn charge(
 #[expect(clippy::print_stdout, reason = "the example prints its address")]
 async fn main() -> anyhow::Result<()> {
     let client = Client::builder().nodes(["127.0.0.1:7400"]).connect().await?;
-    // The layer does not fetch the policy, so these rules repeat it.
-    let rules = Rules::of(Severity::Critical).with_stage(Stage::Strict);
-    let layer = IdempotencyLayer::builder(client).tenant("shop").scope_of(user_of).rules(rules).build();
+    let layer = IdempotencyLayer::builder(client).tenant("shop").scope_of(user_of).follow_policies().build();
     let router = Router::new().route("/charges", post(charge)).layer(layer);
     let listener = tokio::net::TcpListener::bind("127.0.0.1:8080").await?;
     println!("the shop listens on 127.0.0.1:8080");

@@ -3,15 +3,11 @@
 //!
 //! ```no_run
 //! use holdfast_client::client::{Client, OnDrop};
-//! use holdfast_client::http::{Rules, Severity, Stage};
 //! use holdfast_client::layer::IdempotencyLayer;
 //!
 //! # async fn layer() -> Result<(), Box<dyn std::error::Error>> {
 //! let client = Client::builder().nodes(["10.0.0.1:7400"]).on_drop(OnDrop::ReleaseUnstarted).connect().await?;
-//! let layer = IdempotencyLayer::builder(client)
-//!     .tenant("shop")
-//!     .rules(Rules::of(Severity::Critical).with_stage(Stage::Required))
-//!     .build();
+//! let layer = IdempotencyLayer::builder(client).tenant("shop").follow_policies().build();
 //! // axum: Router::new().route("/v1/charges", post(charge)).layer(layer)
 //! // tonic: Server::builder().layer(layer).add_service(charges)
 //! # drop(layer);
@@ -20,15 +16,14 @@
 //! ```
 //!
 //! Reading order: `service` (classifies and buffers a request), `comparison` (what the store gets of it),
-//! `receivers` (whose key a webhook's event has),
+//! `contracts` (the store's policies), `receivers` (whose key a webhook's event has),
 //! `protected_request` (from the store's outcome to the end of the execution), `completion` (stores and returns the
 //! response) with `late_response` and `completion_retry`;
 //! below them `body`, `buffering`, `memory_budget` and `tasks`. `shadow` implements
 //! [`Stage::Observe`](crate::http::Stage). `traffic` counts requests and reports the sums.
 //! Responses are encoded by [`crate::http`].
 //!
-//! Not included: retries of the application (one grant is one execution), and reading policies from the store: pass
-//! the rules of [`Client::contract`] to [`Builder::rules_of`].
+//! Not included: retries of the application. One grant is one execution.
 
 mod body;
 mod buffering;
@@ -36,6 +31,7 @@ mod builder;
 mod comparison;
 mod completion;
 mod completion_retry;
+mod contracts;
 mod cookies;
 mod events;
 mod execution;
@@ -68,6 +64,7 @@ use tower_layer::Layer;
 use tower_service::Service;
 
 use self::comparison::Comparison;
+use self::contracts::Contracts;
 use self::events::EventCallback;
 use self::hold_check::HoldCheck;
 use self::in_flight::InFlightExecutions;
@@ -92,6 +89,12 @@ type FromHead<T> = Arc<dyn Fn(&Parts) -> T + Send + Sync>;
 /// A function that returns the rules of a request.
 type RulesOf = Arc<dyn Fn(&Subject<'_>) -> Arc<Rules> + Send + Sync>;
 
+/// Where the rules of a request come from.
+enum RulesSource {
+    Application(RulesOf),
+    Store(Box<Contracts>),
+}
+
 /// Settings and shared state of a layer.
 struct Shared {
     client: Client,
@@ -100,7 +103,7 @@ struct Shared {
     has_one_tenant: bool,
     scope: Option<FromHead<Option<String>>>,
     endpoint: FromHead<String>,
-    rules: RulesOf,
+    rules: RulesSource,
     comparison: Comparison,
     methods: Vec<Method>,
     pages: String,

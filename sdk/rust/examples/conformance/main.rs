@@ -1,7 +1,6 @@
 //! The server that the conformance suite tests the tower layer with. sdk/conformance/README.md describes its
 //! configuration and its routes. It has no logic of its own: the suite's driver scripts every response.
 
-mod contracts;
 mod driver;
 mod gzip;
 mod handlers;
@@ -21,7 +20,6 @@ use holdfast_client::tls::ClientTls;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::JoinSet;
 
-use self::contracts::Contracts;
 use self::driver::Driver;
 use self::mount::MountOptions;
 
@@ -46,7 +44,6 @@ struct Config {
 #[derive(Clone)]
 struct App {
     client: Client,
-    contracts: Contracts,
     driver: Driver,
     saga: Saga,
     default_tenant: String,
@@ -93,8 +90,8 @@ async fn main() -> anyhow::Result<()> {
     }
     let client = builder.on_drop(OnDrop::ReleaseUnstarted).connect_lazy()?;
     let driver = Driver::new(config.driver);
-    let (contracts, saga) = (Contracts::new(client.clone()), handlers::order_saga(driver.clone())?);
-    let app = App { client, contracts, driver, saga, default_tenant: config.tenant };
+    let saga = handlers::order_saga(driver.clone())?;
+    let app = App { client, driver, saga, default_tenant: config.tenant };
 
     let mut router = Router::new()
         .route("/ready", get(async || ()))
@@ -107,7 +104,6 @@ async fn main() -> anyhow::Result<()> {
         layers.push(layer);
     }
     let mut background = JoinSet::new();
-    background.spawn(app.contracts.clone().renew_periodically());
     if let Some(pause_ms) = config.recover_every_ms {
         background.spawn(app.clone().recover_periodically(Duration::from_millis(pause_ms)));
     }

@@ -5,9 +5,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use axum::Router;
-use axum::extract::Request;
 use axum::http::request::Parts;
-use axum::middleware::{from_fn, map_request};
+use axum::middleware::from_fn;
 use axum::routing::{any, post};
 use holdfast_client::http::{InFlight, KeySource, OnFailure, Profile, Rules, Stage, WebhookSender, endpoint_name};
 use holdfast_client::layer::{Builder, IdempotencyLayer};
@@ -60,11 +59,11 @@ pub(crate) fn mount(app: &App, name: &str, options: MountOptions) -> anyhow::Res
     // Refuses invalid options at the start.
     options.apply_to_rules(Rules::default())?;
     let options = Arc::new(options);
-    let (tenants, endpoints) = (app.clone(), Arc::clone(&options));
+    let (tenants, endpoints, changes) = (app.clone(), Arc::clone(&options), Arc::clone(&options));
     let builder = IdempotencyLayer::builder(app.client.clone())
         .tenant_of(move |parts| tenants.tenant(&parts.headers))
         .endpoint_of(move |parts| endpoints.endpoint(parts))
-        .rules_of(|subject| subject.parts.extensions.get::<Arc<Rules>>().cloned().unwrap_or_default());
+        .follow_policies_with(move |rules| changes.apply_to_rules(rules).unwrap_or_default());
     let layer = options.apply_to_builder(builder)?.build();
 
     let mut routes = Router::new()
@@ -77,19 +76,7 @@ pub(crate) fn mount(app: &App, name: &str, options: MountOptions) -> anyhow::Res
         Some("outside") => routes.layer(layer.clone()).layer(from_fn(gzip::compress)),
         Some(other) => bail!("compress is {other:?}: write inside or outside"),
     };
-    let app = app.clone();
-    Ok((routes.layer(map_request(move |request| add_rules(app.clone(), Arc::clone(&options), request))), layer))
-}
-
-/// Adds the rules of a request to its extensions: those of the contract, changed by the options.
-async fn add_rules(app: App, options: Arc<MountOptions>, request: Request) -> Request {
-    let (mut parts, body) = request.into_parts();
-    let rules = match app.tenant(&parts.headers).filter(|_| !parts.method.is_safe()) {
-        Some(tenant) => app.contracts.rules(tenant, options.endpoint(&parts)).await,
-        None => Rules::default(),
-    };
-    parts.extensions.insert(Arc::new(options.apply_to_rules(rules).unwrap_or_default()));
-    Request::from_parts(parts, body)
+    Ok((routes, layer))
 }
 
 impl MountOptions {

@@ -40,14 +40,37 @@ impl Client {
     /// # Errors
     /// If no node responds, or the policy has a value that this version does not know.
     pub async fn contract(&self, tenant: &str, endpoint: &str) -> Result<Contract, Error> {
+        Ok(self.contract_with_path_prefixes(tenant, endpoint).await?.0)
+    }
+
+    /// Also returns how the method and path of a request begin if another policy may add `hold` for it.
+    pub(crate) async fn contract_with_path_prefixes(
+        &self,
+        tenant: &str,
+        endpoint: &str,
+    ) -> Result<(Contract, Vec<String>), Error> {
         let method = |channel, _| async move {
             let request = v1::GetContractRequest { tenant: tenant.to_owned(), endpoint: endpoint.to_owned() };
             QueriesClient::new(channel).get_contract(request).await
         };
-        let message = self.read(method).await?;
+        let mut message = self.read(method).await?;
         let is_local = message.consistency == "local" && message.on_lapse != "hold";
         self.0.view().local_endpoints.record(tenant, endpoint, is_local);
-        Contract::from_message(message).ok_or_else(|| SendError::unknown_outcome().into_error(Certainty::Definite))
+        let path_prefixes = std::mem::take(&mut message.path_prefixes);
+        let contract = Contract::from_message(message);
+        Ok((contract.ok_or_else(|| SendError::unknown_outcome().into_error(Certainty::Definite))?, path_prefixes))
+    }
+
+    /// Whether every node has failed, so that a wait for a contract is likely to be in vain.
+    #[cfg(feature = "tower")]
+    pub(crate) fn is_in_outage(&self) -> bool {
+        !self.0.view().has_untried_node(super::call::Reach::AnyRegion, &[], super::cluster_view::Standing::Trusted)
+    }
+
+    /// The time limit of a call with all its resends.
+    #[cfg(feature = "tower")]
+    pub(crate) fn deadline(&self) -> Duration {
+        self.0.settings.deadline
     }
 }
 

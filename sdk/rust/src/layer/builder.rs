@@ -7,6 +7,7 @@ use http::request::Parts;
 use http::{HeaderValue, Method};
 
 use super::comparison::Comparison;
+use super::contracts::Contracts;
 use super::events::RequestEvent;
 use super::hold_check::HoldCheck;
 use super::in_flight::InFlightExecutions;
@@ -14,7 +15,7 @@ use super::memory_budget::{self, MemoryBudget};
 use super::tasks::{self, TaskSet};
 use super::traffic::{REPORT_PERIOD, ReportSettings, Reporter};
 use super::warnings::Warnings;
-use super::{IdempotencyLayer, Shared, Subject};
+use super::{IdempotencyLayer, RulesSource, Shared, Subject};
 use crate::client::{Client, Error};
 use crate::http::{Rules, endpoint_name};
 
@@ -38,7 +39,7 @@ impl Builder {
             has_one_tenant: true,
             scope: None,
             endpoint: Arc::new(|parts| endpoint_name(parts.method.as_str(), parts.uri.path())),
-            rules: Arc::new(move |_| Arc::clone(&rules)),
+            rules: RulesSource::Application(Arc::new(move |_| Arc::clone(&rules))),
             comparison: Comparison::Automatic,
             methods: vec![Method::POST, Method::PATCH],
             pages: "/errors/".to_owned(),
@@ -96,23 +97,40 @@ impl Builder {
         self
     }
 
-    /// Sets the rules of all endpoints. Default: those of [`Severity::High`](crate::http::Severity).
+    /// Takes the rules of each endpoint from its policy in the store, in place of [`Builder::rules`].
+    ///
+    /// The first request of an endpoint waits for the policy, and later ones renew it in the background when it is 5 s
+    /// old. While the store is unreachable, the last policy applies. If none was fetched yet, the endpoint has the
+    /// rules of [`Severity::High`](crate::http::Severity): it fails closed, and a request without a key runs.
+    pub fn follow_policies(self) -> Self {
+        self.follow_policies_with(|rules| rules)
+    }
+
+    /// Like [`Builder::follow_policies`], with changes to the rules, such as `|rules| rules.with_profile(Profile::Ietf)`.
+    /// They also apply while no policy is known. The function is not called for each request, and must not block.
+    pub fn follow_policies_with(mut self, adjust: impl Fn(Rules) -> Rules + Send + Sync + 'static) -> Self {
+        self.0.rules = RulesSource::Store(Box::new(Contracts::new(Arc::new(adjust))));
+        self
+    }
+
+    /// Sets the rules of all endpoints, in place of [`Builder::follow_policies`]. Default: those of
+    /// [`Severity::High`](crate::http::Severity).
     ///
     /// If they hold keys and the store's policy for an endpoint does not, its first request logs a warning.
-    pub fn rules(mut self, rules: Rules) -> Self {
+    pub fn rules(self, rules: Rules) -> Self {
         let rules = Arc::new(rules);
-        self.0.rules = Arc::new(move |_| Arc::clone(&rules));
-        self
+        self.rules_of(move |_| Arc::clone(&rules))
     }
 
     /// Sets the function that returns the rules of a request, by its tenant and endpoint. It is called for every
     /// request, so the rules may change at run time. They are checked like those of [`Builder::rules`].
     pub fn rules_of(mut self, rules: impl Fn(&Subject<'_>) -> Arc<Rules> + Send + Sync + 'static) -> Self {
-        self.0.rules = Arc::new(rules);
+        self.0.rules = RulesSource::Application(Arc::new(rules));
         self
     }
 
-    /// Omits the check of [`Builder::rules`], for a program that takes its rules from the store's policies.
+    /// Omits the check of [`Builder::rules`], for a program that reads the store's policies itself. It fetches no
+    /// policy: [`Builder::follow_policies`] does.
     pub fn rules_follow_store(mut self) -> Self {
         self.0.hold_check = None;
         self
@@ -229,6 +247,7 @@ impl Builder {
     pub fn build(self) -> IdempotencyLayer {
         let Self(shared, reports) = self;
         let reporter = reports.is_enabled.then(|| Arc::new(Reporter::new(shared.client.clone(), reports)));
-        IdempotencyLayer(Arc::new(Shared { reporter, ..shared }))
+        let hold_check = shared.hold_check.filter(|_| matches!(shared.rules, RulesSource::Application(_)));
+        IdempotencyLayer(Arc::new(Shared { hold_check, reporter, ..shared }))
     }
 }

@@ -11,7 +11,9 @@ use http::{HeaderMap, Method, Uri};
 use super::memory_budget::MemoryShare;
 use super::service::Endpoint;
 use crate::client::{Error, FailsOpen, Reserve, ReserveResponse};
-use crate::http::{ComparedBody, FailMode, KeyHeader, describe, described_headers, endpoint_name, request_digest};
+use crate::http::{
+    ComparedBody, FailMode, KeyHeader, Rules, describe, described_headers, endpoint_name, request_digest,
+};
 
 /// The store's code for a key whose fingerprint cannot be compared with the one that was sent.
 pub(super) const NOT_COMPARABLE: &str = "request-not-comparable";
@@ -202,12 +204,12 @@ impl ComparedRequest {
     }
 }
 
-/// Whether the settings of an endpoint keep its requests, and so their paths, from the store.
-pub(super) fn sends_digests(endpoint: &Endpoint) -> bool {
-    endpoint.rules.key_source().is_webhook()
-        || match endpoint.shared.comparison {
+/// Whether these settings keep requests, and so their paths, from the store.
+pub(super) fn sends_digests(rules: &Rules, comparison: Comparison) -> bool {
+    rules.key_source().is_webhook()
+        || match comparison {
             Comparison::Local => true,
-            Comparison::Automatic => endpoint.rules.has_own_selection(),
+            Comparison::Automatic => rules.has_own_selection(),
             Comparison::InStore => false,
         }
 }

@@ -41,7 +41,8 @@ impl HoldCheck {
     pub(super) fn begin(&self, endpoint: &Endpoint, input: &ReserveInput) {
         let rules_hold = endpoint.rules.on_lapse() == OnLapse::Hold;
         let name = &endpoint.name;
-        let hides_path = sends_digests(endpoint) && input.compared.path_name() != *name;
+        let hides_path =
+            sends_digests(&endpoint.rules, endpoint.shared.comparison) && input.compared.path_name() != *name;
         if !rules_hold && !hides_path {
             return;
         }

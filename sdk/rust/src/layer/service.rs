@@ -18,7 +18,7 @@ use super::memory_budget::{EvictionSignal, MemoryShare};
 use super::protected_request::ProtectedRequest;
 use super::receivers::Delivery;
 use super::traffic::CountedRequest;
-use super::{Execution, Shared, Verdict, buffering, shadow};
+use super::{Execution, RulesSource, Shared, Verdict, buffering, shadow};
 use crate::client::Error;
 use crate::client::clock::wall_unix_ms;
 use crate::http::{
@@ -176,7 +176,11 @@ where
         return pass_through(&mut inner, parts, LayerBody::unbuffered(body)).await;
     }
     let (tenant, name) = ((shared.tenant)(&parts), (shared.endpoint)(&parts));
-    let rules = (shared.rules)(&Subject { tenant: tenant.as_deref(), endpoint: &name, parts: &parts });
+    let subject = Subject { tenant: tenant.as_deref(), endpoint: &name, parts: &parts };
+    let rules = match &shared.rules {
+        RulesSource::Application(rules_of) => rules_of(&subject),
+        RulesSource::Store(contracts) => Box::pin(contracts.rules(&shared, subject)).await,
+    };
     let counted = shared.reporter.as_ref().and_then(|to| CountedRequest::begin(to, &parts, method_is_protected));
     let (is_grpc, client_version) = (grpc::is_grpc(&parts.headers), rules.client_of(&parts.headers));
     let is_protobuf = is_grpc || grpc::web_format(&parts.headers).is_some();

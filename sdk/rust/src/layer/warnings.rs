@@ -20,6 +20,7 @@ pub(super) struct Warnings {
     unreadable_body: Once,
     unprotected_method: Once,
     unprotected_endpoint: Once,
+    hidden_path: Once,
 }
 
 impl Warnings {
@@ -33,6 +34,7 @@ impl Warnings {
             unreadable_body: Once::new(),
             unprotected_method: Once::new(),
             unprotected_endpoint: Once::new(),
+            hidden_path: Once::new(),
         }
     }
 
@@ -110,6 +112,18 @@ impl Warnings {
                 });
             }
         }
+    }
+
+    /// Reports a policy that would hold a request's key if the store saw its path.
+    pub(super) fn hidden_path(&self, endpoint: &str, policy: &str) {
+        self.hidden_path.call_once(|| {
+            tracing::warn!(
+                endpoint,
+                policy,
+                "the policy of a request's path is not in force for a webhook or a digest, so the retry of a failed \
+                 request runs again: add the endpoint's name to that policy"
+            );
+        });
     }
 
     /// Reports a replay to a request that may be another caller's.

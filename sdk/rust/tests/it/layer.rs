@@ -7,6 +7,7 @@ mod executions;
 mod grpc;
 mod outgoing;
 mod overload;
+mod policies;
 mod responses;
 mod routers;
 mod sagas;
