@@ -26,7 +26,23 @@ func (c *Client) Lookup(ctx context.Context, tenant, key string) (*pb.Record, er
 }
 
 // Keys lists a tenant's keys in one state, or in all if that is unspecified. An error ends the list.
+//
+// Keys that a policy holds have the state KEY_STATE_OUTCOME_UNKNOWN. KEY_STATE_HELD lists other keys than its name
+// says, so it logs a warning once: use [Client.KeysInProgress].
 func (c *Client) Keys(ctx context.Context, tenant string, state pb.KeyState) iter.Seq2[*pb.KeySummary, error] {
+	if state == pb.KeyState_KEY_STATE_HELD {
+		c.advice.Once("KEY_STATE_HELD lists the keys in progress: call KeysInProgress, " +
+			"or pass KEY_STATE_OUTCOME_UNKNOWN for keys that are held for an operator")
+	}
+	return c.keys(ctx, tenant, state)
+}
+
+// KeysInProgress lists a tenant's keys whose attempt is running. An error ends the list.
+func (c *Client) KeysInProgress(ctx context.Context, tenant string) iter.Seq2[*pb.KeySummary, error] {
+	return c.keys(ctx, tenant, pb.KeyState_KEY_STATE_HELD)
+}
+
+func (c *Client) keys(ctx context.Context, tenant string, state pb.KeyState) iter.Seq2[*pb.KeySummary, error] {
 	return func(yield func(*pb.KeySummary, error) bool) {
 		request := &pb.ListKeysRequest{Tenant: cmp.Or(tenant, c.tenant), State: state}
 		for {

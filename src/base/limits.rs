@@ -455,10 +455,14 @@ pub const FILTER_BITS_PER_ENTRY: f64 = 10.0;
 /// Size from which envelopes are in blob files before cluster version 14, so that compaction copies them less often.
 pub const BLOB_BYTES: u64 = 4 * 1024;
 
-/// Keys held at a time in one node, shared among its partitions: each costs [`HELD_KEY_BYTES`].
-pub const MAX_HELD_KEYS: usize = 1_000_000;
-/// Bytes of memory for a held key on the partition's leader: its lease, its place in the queue of expiries, its name.
-pub const HELD_KEY_BYTES: u64 = 600;
+/// Keys in progress at a time in one node, shared among its partitions: each costs [`KEY_IN_PROGRESS_BYTES`].
+pub const MAX_KEYS_IN_PROGRESS: usize = 1_000_000;
+/// Bytes of memory for such a key on the partition's leader: its lease, its place in the queue of expiries, its name.
+pub const KEY_IN_PROGRESS_BYTES: u64 = 600;
+/// The old name of [`MAX_KEYS_IN_PROGRESS`].
+pub const MAX_HELD_KEYS: usize = MAX_KEYS_IN_PROGRESS;
+/// The old name of [`KEY_IN_PROGRESS_BYTES`].
+pub const HELD_KEY_BYTES: u64 = KEY_IN_PROGRESS_BYTES;
 /// Bytes of one node's recent outcomes, for callers that watch keys: about half a million.
 pub const OUTCOME_FEED_BYTES: usize = 64 * 1024 * 1024;
 /// Calls of one node that wait for outcomes. Each reads all new ones, of every tenant.
@@ -480,7 +484,7 @@ pub const LIST_PAUSE_FACTOR: u32 = 9;
 /// Reserve calls of one node that wait for another attempt. Beyond it, and beyond a tenant's share, a call returns at
 /// once that the key is in progress.
 pub const MAX_WAITERS: usize = 16_384;
-/// A tenant may have this many times as many places as are free, both for waiting calls and for held keys. A single
+/// A tenant may have this many times as many places as are free, both for waiting calls and keys in progress. A single
 /// tenant gets four fifths of them, and there is always a place for a tenant that has none.
 pub const TENANT_SHARE_FACTOR: usize = 4;
 /// How often a Reserve is proposed again because another command of the same key was applied first.

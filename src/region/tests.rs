@@ -208,7 +208,7 @@ async fn a_grant_is_not_answered_in_another_term_than_it_was_proposed_in() {
 #[tokio::test]
 async fn a_follower_never_confirms_a_grant_that_it_has_applied() {
     let node = Fixture::follower(vec![open_operation(), grant_operation("a")]).await;
-    assert_eq!(first(&node).held_keys(), 0, "a follower tracks no leases");
+    assert_eq!(first(&node).keys_in_progress(), 0, "a follower tracks no leases");
     let deposed = call_in(&node, &PartitionLeader::new(5));
     let failure = deposed.revalidate(&key("a"), &[], &grant_of(&node, "a"), times(test_deadline())).await;
     assert!(indefinite(&failure.unwrap_err()));

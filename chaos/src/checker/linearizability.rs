@@ -202,7 +202,7 @@ impl Search<'_> {
             Call::Release { token } => release(state, token, answer),
             Call::Extend { token, lease_ms } => {
                 with_current_grant(state, token, answer, OperationOutcome::Extended, |next, last| {
-                    next.last = Some(LastGrant { phase: held_phase(op, lease_ms), ..last });
+                    next.last = Some(LastGrant { phase: running_phase(op, lease_ms), ..last });
                 })
             }
             Call::Checkpoint { token, checkpoint } => {
@@ -286,7 +286,7 @@ struct Attempt {
     lease_ms: u32,
 }
 
-fn held_phase(op: &Op, lease_ms: u32) -> Phase {
+fn running_phase(op: &Op, lease_ms: u32) -> Phase {
     Phase::Held { lapses_from_ns: op.invoked_ns.saturating_add(u64::from(lease_ms) * 1_000_000) }
 }
 
@@ -352,7 +352,7 @@ fn granted(state: &State, op: &Op, attempt: &Attempt, answer: Option<OperationOu
         request: attempt.request,
         token: None,
         flagged,
-        phase: held_phase(op, attempt.lease_ms),
+        phase: running_phase(op, attempt.lease_ms),
     };
     if let Some(answer) = answer {
         let OperationOutcome::Granted { token, repeated: false, flagged: reported, checkpoint } = answer else {

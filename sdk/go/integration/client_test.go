@@ -115,6 +115,19 @@ func TestMoreCallersThanASessionCarriesExecuteEachKeyOnce(t *testing.T) {
 	check.Equal(t, len(maps.Collect(client.Keys(t.Context(), "", pb.KeyState_KEY_STATE_COMPLETED))), 250)
 }
 
+func TestTheOldFilterForKeysInProgressWarnsOnce(t *testing.T) {
+	client, log := logging(t)
+	check.Must(client.Do(t.Context(), job("k"), func(ctx context.Context, _ *holdfast.Execution) (holdfast.Response, error) {
+		check.Equal(t, len(maps.Collect(client.KeysInProgress(ctx, ""))), 1)
+		check.Equal(t, log.count("KEY_STATE_OUTCOME_UNKNOWN"), 0)
+		for range 2 {
+			check.Equal(t, len(maps.Collect(client.Keys(ctx, "", pb.KeyState_KEY_STATE_HELD))), 1)
+			check.Equal(t, log.count("KEY_STATE_OUTCOME_UNKNOWN"), 1)
+		}
+		return holdfast.JSON(201, 1)
+	}))
+}
+
 func TestAGrantWhoseAnswerIsHeldBack(t *testing.T) {
 	for fault, want := range map[string]string{
 		"connection lost": "executed 1",

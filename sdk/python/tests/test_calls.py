@@ -217,3 +217,9 @@ def test_a_contract_is_renewed_with_its_tag_and_kept_while_the_store_is_away() -
         revisions.append(contract.revision if contract else None)
     assert revisions == [None, None, 3, 3, 3, 3]
     assert [dict(send.headers).get("if-none-match") for send in simulation.sends] == [None, None, '"3"', '"3"']
+
+
+def test_an_older_node_is_asked_for_keys_in_progress_by_their_old_name() -> None:
+    simulation = Simulation(in_turn(problem("input-invalid"), reply({"keys": [], "next": "0.a"})))
+    assert run_blocking(simulation.store.key_page("shop", "in_progress", None, None)) == ([], "0.a")
+    assert [send.target.partition("?")[2] for send in simulation.sends] == ["state=in_progress", "state=held"]

@@ -74,13 +74,22 @@ def test_only_the_last_claim_resolves_a_key(either: Client) -> None:
     assert not granted(either.reserve("k", REQUEST)).possible_duplicate
 
 
+def test_the_old_filter_for_keys_in_progress_warns_once(either: Client, caplog: pytest.LogCaptureFixture) -> None:
+    granted(either.reserve("k", REQUEST))
+    assert [key.key for key in either.list_keys(state="in_progress")] == ["k"]
+    assert "outcome_unknown" not in caplog.text
+    for _ in range(2):
+        assert [key.key for key in either.list_keys(state="held")] == ["k"]
+        assert caplog.text.count("outcome_unknown") == 1
+
+
 def test_list_watch_and_contract(either: Client) -> None:
     position, seen = either.watch().position, set[str]()
     keys = {f"k{number}" for number in range(7)}
     for key in keys:
         either.run(key, REQUEST, lambda _: PAID, endpoint="POST /a b&c")
     assert {key.key for key in either.list_keys(endpoint="POST /a b&c", page_size=2)} == keys
-    assert list(either.list_keys(state="held")) == []
+    assert list(either.list_keys(state="in_progress")) == []
     while seen != keys:
         changes = either.watch(position)
         position = changes.position

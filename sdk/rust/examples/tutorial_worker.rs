@@ -2,7 +2,7 @@
 
 mod bank;
 
-use holdfast_client::client::{Claim, ClaimOutcome, Client, Envelope, Grant, Held, KeyState, ListKeys};
+use holdfast_client::client::{Claim, ClaimOutcome, Client, Envelope, Grant, KeyState, ListKeys, UpdateOutcome};
 use serde_json::json;
 
 #[derive(serde::Deserialize)]
@@ -26,8 +26,8 @@ async fn resolve(client: &Client, claim: &Grant) -> anyhow::Result<&'static str>
             "charged"
         }
         Ok(Answer::Cancelled) => match client.resolve_not_executed(claim, "bank-check", "cancelled").await? {
-            Held::Done => "not charged",
-            Held::Stale(_) => "taken over",
+            UpdateOutcome::Done => "not charged",
+            UpdateOutcome::Stale(_) => "taken over",
         },
         Ok(Answer::Pending) | Err(_) => {
             let _done_or_stale = claim.release().await?;

@@ -102,10 +102,10 @@ pub(crate) use self::gate::FailsOpen;
 pub use self::grant::{Grant, GrantExpired};
 pub use self::key_queries::{KeyEvents, KeyPage, KeySummary, ListKeys};
 #[expect(deprecated, reason = "programs written for version 0.1 use them")]
-pub use self::renamed::{Asked, Begun, NoFencingToken, TooLate};
+pub use self::renamed::{Asked, Begun, Held, NoFencingToken, TooLate};
 pub use self::types::{
-    BeginResponse, Checkpoint, Claim, ClaimOutcome, Claimed, Completed, Envelope, FencingToken, Held, HomeEpoch,
-    KeyState, Outcome, ParseFencingTokenError, Recorded, Replay, Reserve, ReserveResponse,
+    BeginResponse, Checkpoint, Claim, ClaimOutcome, Claimed, Completed, Envelope, FencingToken, HomeEpoch, KeyState,
+    Outcome, ParseFencingTokenError, Recorded, Replay, Reserve, ReserveResponse, UpdateOutcome,
 };
 
 /// Maximum number of calls that continue in the background without their caller. Above it, dropped grants are left to
@@ -490,7 +490,7 @@ impl Client {
         receiver.await.unwrap_or_else(|_| Err(lost()))
     }
 
-    async fn release(&self, names: GrantId) -> Result<Held, Error> {
+    async fn release(&self, names: GrantId) -> Result<UpdateOutcome, Error> {
         let GrantId { tenant, key, token, partition, lost } = names;
         let call = Call::Release(v1::ReleaseRequest { tenant, key, token });
         let answered = self.call(call, CallOptions::on(partition)).await?;
@@ -498,8 +498,10 @@ impl Client {
             return Err(SendError::unknown_outcome().into_error(Certainty::Definite));
         };
         let held = match outcome {
-            v1::release_response::Outcome::Released(_) => Held::Done,
-            v1::release_response::Outcome::StaleToken(stale) => Held::Stale(KeyState::from_message(stale.state)),
+            v1::release_response::Outcome::Released(_) => UpdateOutcome::Done,
+            v1::release_response::Outcome::StaleToken(stale) => {
+                UpdateOutcome::Stale(KeyState::from_message(stale.state))
+            }
         };
         if let Some(lost) = lost.filter(|_| withdrawals::follows_release(held)) {
             self.0.withdrawals.add(lost);

@@ -23,7 +23,7 @@ pub(super) struct List {
     tenant: String,
 
     /// Only keys in this state. Keys that are held for an operator have `outcome_unknown`. Unfinished keys are lapsed,
-    /// have an unknown outcome, or were released with a checkpoint. The value `held` is the API's name of `in_progress`
+    /// have an unknown outcome, or were released with a checkpoint. The value `held` is the old name of `in_progress`
     #[arg(long, value_name = "STATE", value_parser = STATES)]
     state: Option<String>,
 

@@ -242,7 +242,9 @@ fn write_raft(page: &mut Page, groups: &[GroupValues<'_>]) {
 }
 
 fn write_store(page: &mut Page, groups: &[GroupValues<'_>]) {
-    write_each(page, &t::HELD_KEYS, groups, |group| group.partition.held_keys());
+    for metric in [&t::KEYS_IN_PROGRESS, &t::HELD_KEYS] {
+        write_each(page, metric, groups, |group| group.partition.keys_in_progress());
+    }
     write_each(page, &t::PARTITION_SERVING, groups, |group| u8::from(group.partition.group.stop_reason().is_none()));
     write_each(page, &t::CLOCK_HELD, groups, |group| u8::from(group.partition.is_clock_held()));
     write_each(page, &t::LOG_TIME, groups, |group| {

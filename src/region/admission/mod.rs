@@ -71,7 +71,7 @@ impl Admission {
     /// The checks for every new grant: free disk space, held keys.
     pub(crate) fn check_room(&self, leader: &PartitionLeader, tenant: &TenantId) -> Result<(), Failure> {
         self.disk.check()?;
-        if !leader.grant_leases.has_room(tenant, limits::MAX_HELD_KEYS / self.partitions.len()) {
+        if !leader.grant_leases.has_room(tenant, limits::MAX_KEYS_IN_PROGRESS / self.partitions.len()) {
             metrics::count_overload(Overload::HeldKeys);
             return Err(Failure::Overloaded { retry_after: Duration::from_secs(1) });
         }

@@ -40,8 +40,8 @@ struct LeaseTable {
     /// The keys that have changed while leases of earlier terms are loaded. What is known of them is newer than what is
     /// loaded. `None` once all are loaded.
     changed: Option<HashSet<RecordKey>>,
-    held: HashMap<RecordKey, GrantLease, KeyedHasher>,
-    /// The number of held keys of each tenant.
+    running: HashMap<RecordKey, GrantLease, KeyedHasher>,
+    /// The number of keys in progress of each tenant.
     counts: TenantCounts,
     due: BTreeMap<Due, RecordKey>,
     next_number: u64,
@@ -90,17 +90,17 @@ impl LeaseTable {
         let due = self.next_due(deadline);
         self.due.insert(due, key.clone());
         self.counts.add(&key.tenant);
-        self.held
+        self.running
             .insert(key, GrantLease { grant: holding, deadline, due, returned, returned_once: false, voided: false });
-        // A held key that is never due would never lapse.
-        debug_assert_eq!(self.due.len(), self.held.len(), "each held key is due once");
-        debug_assert_eq!(self.counts.total(), self.held.len(), "each held key counts once for its tenant");
+        // A key in progress that is never due would never lapse.
+        debug_assert_eq!(self.due.len(), self.running.len(), "each key in progress is due once");
+        debug_assert_eq!(self.counts.total(), self.running.len(), "each key in progress counts once for its tenant");
         lease < GrantLeases::CHECK_INTERVAL && self.due.first_key_value().is_some_and(|(first, _)| *first == due)
     }
 
     /// Ends the lease of a key, if there is one, and with it the proposals for it.
     fn end(&mut self, key: &RecordKey) {
-        if let Some(lease) = self.held.remove(key) {
+        if let Some(lease) = self.running.remove(key) {
             self.due.remove(&lease.due);
             self.counts.remove(&key.tenant);
         }
@@ -141,7 +141,7 @@ impl GrantLeases {
         if let Some(changed) = &mut table.changed {
             changed.insert(key.clone());
         }
-        let before = table.held.get(key).map(|lease| (lease.grant, lease.returned));
+        let before = table.running.get(key).map(|lease| (lease.grant, lease.returned));
         if before.map(|(known, _)| known) == holding {
             return;
         }
@@ -181,7 +181,7 @@ impl GrantLeases {
         now: Monotonic,
     ) -> GrantCheck {
         let mut table = self.table();
-        let Some(lease) = table.held.get_mut(key).filter(|lease| lease.grant.token == token) else {
+        let Some(lease) = table.running.get_mut(key).filter(|lease| lease.grant.token == token) else {
             return GrantCheck::Gone;
         };
         if lease.voided {
@@ -211,7 +211,7 @@ impl GrantLeases {
     /// would run beside it without a flag.
     pub(crate) fn take_back(&self, key: &RecordKey, token: FencingToken) -> bool {
         let mut table = self.table();
-        let Some(lease) = table.held.get_mut(key).filter(|lease| lease.grant.token == token && lease.returned_once)
+        let Some(lease) = table.running.get_mut(key).filter(|lease| lease.grant.token == token && lease.returned_once)
         else {
             return false;
         };
@@ -219,9 +219,9 @@ impl GrantLeases {
         true
     }
 
-    /// The time left of a key's lease, if the key is held.
+    /// The time left of a key's lease, if the key is in progress.
     pub(crate) fn time_left(&self, key: &RecordKey, now: Monotonic) -> Option<Duration> {
-        self.table().held.get(key).map(|lease| lease.deadline.since(now))
+        self.table().running.get(key).map(|lease| lease.deadline.since(now))
     }
 
     /// When the next lease expires.
@@ -239,7 +239,7 @@ impl GrantLeases {
             let (popped, key) = entry.remove_entry();
             let again = table.next_due(now.plus(retry));
             // The key may have another lease by now, which has its own entry.
-            let Some(lease) = table.held.get_mut(&key).filter(|lease| lease.due == popped) else { continue };
+            let Some(lease) = table.running.get_mut(&key).filter(|lease| lease.due == popped) else { continue };
             lease.due = again;
             lease.voided |= !lease.returned;
             // `Void` frees the key without a flag, which is safe only if no client can be executing the grant.
@@ -253,9 +253,9 @@ impl GrantLeases {
         lapsed
     }
 
-    /// The number of held keys.
-    pub(crate) fn held_count(&self) -> usize {
-        self.table().held.len()
+    /// The number of keys in progress.
+    pub(crate) fn running_count(&self) -> usize {
+        self.table().running.len()
     }
 
     /// Whether a tenant may hold one more key, if all tenants together may hold `most`.
@@ -412,7 +412,7 @@ mod tests {
         assert_eq!(leases.take_due(at(290), 9, RETRY).len(), 1, "proposed again without a result");
         leases.apply(&key("a"), None, at(300));
         assert_eq!(leases.next_expiry(), None);
-        assert_eq!(leases.held_count(), 0);
+        assert_eq!(leases.running_count(), 0);
     }
 
     #[test]
@@ -423,7 +423,7 @@ mod tests {
         leases.close();
         leases.apply(&key("b"), Some(grant), at(0));
         leases.load(key("c"), grant, at(0));
-        assert_eq!((leases.held_count(), leases.next_expiry()), (0, None));
+        assert_eq!((leases.running_count(), leases.next_expiry()), (0, None));
         for name in ["a", "b", "c"] {
             assert_eq!(leases.check_grant(&key(name), grant.token, (at(0), at(1)), at(1)), GrantCheck::Gone);
         }
@@ -447,7 +447,7 @@ mod tests {
         leases.load(key("extended"), holding(1, 100, 0), at(20));
         leases.finish_loading();
         leases.load(key("late"), holding(1, 100, 0), at(20));
-        assert_eq!(leases.held_count(), 1);
+        assert_eq!(leases.running_count(), 1);
         assert_eq!(leases.take_due(at(110), 9, RETRY)[0].lease_revision, 1);
     }
     /// Resident memory of this process, in bytes.
@@ -457,7 +457,7 @@ mod tests {
     }
 
     #[test]
-    fn a_held_key_costs_what_the_limits_say() {
+    fn a_key_in_progress_costs_what_the_limits_say() {
         const KEYS: u64 = 200_000;
         let leases = GrantLeases::default();
         let before = resident();
@@ -465,7 +465,7 @@ mod tests {
             let name = format!("order-018f7a2e-4b7c-{number:012}-9c4e-5d6f7a8b9c0d");
             leases.apply(&key(&name), Some(holding(number, 30_000, 0)), at(number));
         }
-        let (each, expected) = (resident().saturating_sub(before) / KEYS, crate::base::limits::HELD_KEY_BYTES);
-        assert!((expected * 3 / 4..=expected * 5 / 4).contains(&each), "{each} bytes a held key");
+        let (each, expected) = (resident().saturating_sub(before) / KEYS, crate::base::limits::KEY_IN_PROGRESS_BYTES);
+        assert!((expected * 3 / 4..=expected * 5 / 4).contains(&each), "{each} bytes a key in progress");
     }
 }

@@ -84,7 +84,7 @@ impl Region {
             }
         };
         partition.slot.serve(&leader);
-        tracing::info!(partition = %partition.id(), term, held = partition.held_keys(), "serving a partition");
+        tracing::info!(partition = %partition.id(), term, held = partition.keys_in_progress(), "serving a partition");
         let mut tasks = JoinSet::new();
         tasks.spawn(maintenance::lapse_leases(partition.clone(), Arc::clone(&leader)).boxed());
         let (accepts_clock_jump, turn) = (self.settings.accept_clock_jump, Arc::clone(&self.sweep_permit));

@@ -76,9 +76,9 @@ impl Partition {
         self.group.partition()
     }
 
-    /// Number of held keys. 0 while this node does not serve the partition.
-    pub(crate) fn held_keys(&self) -> usize {
-        self.slot.leader().map_or(0, |leader| leader.grant_leases.held_count())
+    /// Number of keys in progress. 0 while this node does not serve the partition.
+    pub(crate) fn keys_in_progress(&self) -> usize {
+        self.slot.leader().map_or(0, |leader| leader.grant_leases.running_count())
     }
 
     /// Home, partition, epoch, position and leader, as this node knows them now.

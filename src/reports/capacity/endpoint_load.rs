@@ -20,7 +20,7 @@ pub struct EndpointLoad {
     pub peak_operations_per_s: f64,
     /// The number of records that are stored at the same time.
     pub records: u64,
-    /// Keys that are held at the same time at the peak, if every attempt takes its whole lease.
+    /// Keys that are in progress at the same time at the peak, if every attempt takes its whole lease.
     pub held: u64,
     /// The size of a record.
     pub stored: StoredSize,

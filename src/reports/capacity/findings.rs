@@ -27,7 +27,7 @@ pub(super) fn of(workload: &Workload, plan: &CapacityPlan) -> Vec<PlanFinding> {
         speed(workload, plan),
         regions(workload, plan),
         bodies(workload),
-        held(plan),
+        in_progress(plan),
         buffers(plan),
         cache(plan),
     ]
@@ -123,15 +123,15 @@ fn bodies(workload: &Workload) -> Option<PlanFinding> {
     warning("large-responses", text)
 }
 
-fn held(plan: &CapacityPlan) -> Option<PlanFinding> {
-    let (held, most) = (memory::held(&plan.endpoints), limits::MAX_HELD_KEYS as u64);
-    if held <= most {
+fn in_progress(plan: &CapacityPlan) -> Option<PlanFinding> {
+    let (in_progress, most) = (memory::in_progress(&plan.endpoints), limits::MAX_KEYS_IN_PROGRESS as u64);
+    if in_progress <= most {
         return None;
     }
     let text = format!(
         "{} keys are in progress if every attempt takes its whole lease, and the limit is {}: beyond it calls get \
          `overloaded`. Use shorter leases, and extend them",
-        count(held),
+        count(in_progress),
         count(most)
     );
     warning("held-keys", text)

@@ -41,7 +41,7 @@ pub struct KeyRequest {
 pub struct KeyFootprint {
     /// The key.
     pub key: RecordKey,
-    /// The record while the key is held.
+    /// The record while the key is in progress.
     pub held: Record,
     /// The record with its answer.
     pub completed: Record,

@@ -33,8 +33,8 @@ pub(super) fn write_buffers(groups: u64) -> u64 {
     limits::DEFAULT_WRITE_BUFFER_BYTES.max(groups.saturating_mul(measurements::MIN_BUFFER_BYTES))
 }
 
-/// Keys that are held at the same time in the whole region.
-pub(super) fn held(carried: &[EndpointLoad]) -> u64 {
+/// Keys that are in progress at the same time in the whole region.
+pub(super) fn in_progress(carried: &[EndpointLoad]) -> u64 {
     carried.iter().fold(0, |sum, endpoint| sum.saturating_add(endpoint.held))
 }
 
@@ -47,7 +47,7 @@ pub(super) fn items(carried: &[EndpointLoad], workload: &Workload, machines: &No
     let entries = limits::SNAPSHOT_LOG_ENTRIES + retained / limits::MIN_LOG_ENTRY_BYTES as u64;
     // If one node fails, the others lead its partitions too.
     let leading = machines.nodes.saturating_sub(1).max(1);
-    let held = held(carried).min(limits::MAX_HELD_KEYS as u64).div_ceil(leading);
+    let in_progress = in_progress(carried).min(limits::MAX_KEYS_IN_PROGRESS as u64).div_ceil(leading);
     let item = SizeItem::new;
     vec![
         item("process", measurements::IDLE_NODE_BYTES, "an idle node".to_owned(), GUIDE),
@@ -64,8 +64,8 @@ pub(super) fn items(carried: &[EndpointLoad], workload: &Workload, machines: &No
         item("outcomes", limits::OUTCOME_FEED_BYTES as u64, "for callers that watch keys".to_owned(), LIMITS),
         item(
             "held keys",
-            held.saturating_mul(limits::HELD_KEY_BYTES),
-            format!("{} leases that one node tracks, {} bytes each", count(held), limits::HELD_KEY_BYTES),
+            in_progress.saturating_mul(limits::KEY_IN_PROGRESS_BYTES),
+            format!("{} leases that one node tracks, {} bytes each", count(in_progress), limits::KEY_IN_PROGRESS_BYTES),
             LIMITS,
         ),
         item(

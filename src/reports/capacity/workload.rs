@@ -82,7 +82,7 @@ impl EndpointWorkload {
         self.keys_per_day * days.floor() + rest.min(self.keys_per_day)
     }
 
-    /// Keys that are held at the same time at the peak, if every attempt takes its whole lease: at most one day's.
+    /// Keys in progress at the same time at the peak, if every attempt takes its whole lease: at most one day's.
     #[must_use]
     pub fn held(&self) -> f64 {
         (self.peak_per_s() * self.lease_ms as f64 / 1_000.0).min(self.keys_per_day)

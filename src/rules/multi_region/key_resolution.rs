@@ -178,9 +178,9 @@ pub fn listed_record(
 pub fn is_grant_valid(now: Option<&merge::MergedRecord>, known: &[GrantName], granted: &GrantName) -> bool {
     let Some(now) = now else { return true };
     let is_own = |token: &GrantName| token.fencing.epoch == granted.fencing.epoch && token.region == granted.region;
-    let is_held = now.get(granted).is_none_or(attempt::ReplicatedAttempt::is_held);
+    let is_running = now.get(granted).is_none_or(attempt::ReplicatedAttempt::is_held);
     let names_no_other = || now.attempts.iter().all(|one| is_own(&one.token) || known.contains(&one.token));
-    now.answer().is_none() && is_held && names_no_other()
+    now.answer().is_none() && is_running && names_no_other()
 }
 
 /// The merged answer, unless the regional one stands. Of two answers the merged one counts once it includes both. A

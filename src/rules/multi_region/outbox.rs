@@ -34,7 +34,7 @@ pub fn mutation_for(
             terms: effective_terms(after),
             fingerprint: attempt.fingerprint.clone(),
             nonce: attempt.nonce.clone(),
-            flagged: was(attempt).is_none().then_some(attempt.flagged).filter(|_| is_held(attempt)),
+            flagged: was(attempt).is_none().then_some(attempt.flagged).filter(|_| is_running(attempt)),
             phase: replicated_phase(was(attempt), attempt, |envelope| Completion {
                 envelope,
                 commit: commit.clone(),
@@ -53,7 +53,7 @@ pub fn mutation_for(
     KeyChange { key: key.clone(), attempts, checkpoint_update: placed, is_registered: after.is_registered() }
 }
 
-const fn is_held(attempt: &record::Attempt) -> bool {
+const fn is_running(attempt: &record::Attempt) -> bool {
     match attempt.phase {
         record::Phase::Held { .. } => true,
         record::Phase::Lapsed | record::Phase::Released | record::Phase::Completed { .. } => false,

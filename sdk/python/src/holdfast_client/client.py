@@ -240,11 +240,15 @@ class Client(BaseClient[ThreadRuntime]):
         self,
         *,
         tenant: str | None = None,
-        state: model.KeyState | Literal["unfinished"] | None = None,
+        state: model.KeyState | Literal["in_progress", "unfinished"] | None = None,
         endpoint: str | None = None,
         page_size: int | None = None,
     ) -> Iterator[model.KeySummary]:
-        """Yields the keys of a tenant, page by page."""
+        """Yields the keys of a tenant, page by page.
+
+        Keys that a policy holds have the state `outcome_unknown`. `held` is the old name of `in_progress`, and logs a
+        warning once.
+        """
         after = None
         while True:
             keys, after = run_blocking(self._store.key_page(self._tenant(tenant), state, endpoint, after, page_size))

@@ -14,6 +14,7 @@ Headers: TypeAlias = Sequence[tuple[str, str]]
 """Header lines in order. One character of a value is one byte (ISO 8859-1)."""
 
 KeyState: TypeAlias = Literal["absent", "held", "lapsed", "outcome_unknown", "released", "completed"]
+"""`held` means in progress. A key that a policy holds is `outcome_unknown`."""
 Disposition: TypeAlias = Literal["stored", "released", "lapses"]
 """What happens to a key after its execution."""
 Reason: TypeAlias = Literal[

@@ -11,8 +11,10 @@ use prost::Message as _;
 use super::call::CallOptions;
 use super::clock::Moment;
 use super::error::{Certainty, Error, SendError};
-use super::tenant_move::{held_in_both, in_both};
-use super::types::{Checkpoint, Completed, Envelope, FencingToken, Held, KeyState, Recorded, from_millis, millis};
+use super::tenant_move::{in_both, update_in_both};
+use super::types::{
+    Checkpoint, Completed, Envelope, FencingToken, KeyState, Recorded, UpdateOutcome, from_millis, millis,
+};
 use super::withdrawals::LostReserve;
 use super::{Client, OnDrop};
 use crate::http::FENCING_TOKEN;
@@ -313,14 +315,14 @@ impl Grant {
     ///
     /// # Errors
     /// If the store did not confirm.
-    pub async fn release(&self) -> Result<Held, Error> {
+    pub async fn release(&self) -> Result<UpdateOutcome, Error> {
         match &self.second {
             None => self.release_here().await,
-            Some(second) => Box::pin(held_in_both(self.release_here(), second.release_here())).await,
+            Some(second) => Box::pin(update_in_both(self.release_here(), second.release_here())).await,
         }
     }
 
-    async fn release_here(&self) -> Result<Held, Error> {
+    async fn release_here(&self) -> Result<UpdateOutcome, Error> {
         let held = self.client.release(self.id.clone()).await?;
         self.advance(FINISHED);
         Ok(held)
@@ -330,14 +332,14 @@ impl Grant {
     ///
     /// # Errors
     /// If the store did not confirm. Assume that the lease was not extended.
-    pub async fn extend(&self, lease: Duration) -> Result<Held, Error> {
+    pub async fn extend(&self, lease: Duration) -> Result<UpdateOutcome, Error> {
         match &self.second {
             None => self.extend_here(lease).await,
-            Some(second) => Box::pin(held_in_both(self.extend_here(lease), second.extend_here(lease))).await,
+            Some(second) => Box::pin(update_in_both(self.extend_here(lease), second.extend_here(lease))).await,
         }
     }
 
-    async fn extend_here(&self, lease: Duration) -> Result<Held, Error> {
+    async fn extend_here(&self, lease: Duration) -> Result<UpdateOutcome, Error> {
         let GrantId { tenant, key, token, .. } = self.id.clone();
         let call = Call::Extend(v1::ExtendRequest { tenant, key, token, lease_ms: millis(lease) });
         let answered = self.client.call(call, self.call_options()).await?;
@@ -348,9 +350,11 @@ impl Grant {
             v1::extend_response::Outcome::Extended(extended) => {
                 let until = answered.sent.plus(from_millis(extended.lease_ms));
                 *self.finish_by.lock().unwrap_or_else(PoisonError::into_inner) = until;
-                Ok(Held::Done)
+                Ok(UpdateOutcome::Done)
             }
-            v1::extend_response::Outcome::StaleToken(stale) => Ok(Held::Stale(KeyState::from_message(stale.state))),
+            v1::extend_response::Outcome::StaleToken(stale) => {
+                Ok(UpdateOutcome::Stale(KeyState::from_message(stale.state)))
+            }
         }
     }
 
@@ -365,17 +369,17 @@ impl Grant {
     ///
     /// # Errors
     /// If the store did not confirm.
-    pub async fn checkpoint(&self, checkpoint: Checkpoint) -> Result<Held, Error> {
+    pub async fn checkpoint(&self, checkpoint: Checkpoint) -> Result<UpdateOutcome, Error> {
         match &self.second {
             None => self.checkpoint_here(checkpoint).await,
             Some(second) => {
-                Box::pin(held_in_both(self.checkpoint_here(checkpoint.clone()), second.checkpoint_here(checkpoint)))
+                Box::pin(update_in_both(self.checkpoint_here(checkpoint.clone()), second.checkpoint_here(checkpoint)))
                     .await
             }
         }
     }
 
-    async fn checkpoint_here(&self, checkpoint: Checkpoint) -> Result<Held, Error> {
+    async fn checkpoint_here(&self, checkpoint: Checkpoint) -> Result<UpdateOutcome, Error> {
         let GrantId { tenant, key, token, .. } = self.id.clone();
         let Checkpoint { name, data } = checkpoint;
         let checkpoint = Some(v1::CheckpointData { name: name.clone(), data });
@@ -392,8 +396,10 @@ impl Grant {
             return Err(unknown_outcome());
         };
         Ok(match outcome {
-            v1::checkpoint_response::Outcome::Checkpointed(_) => Held::Done,
-            v1::checkpoint_response::Outcome::StaleToken(stale) => Held::Stale(KeyState::from_message(stale.state)),
+            v1::checkpoint_response::Outcome::Checkpointed(_) => UpdateOutcome::Done,
+            v1::checkpoint_response::Outcome::StaleToken(stale) => {
+                UpdateOutcome::Stale(KeyState::from_message(stale.state))
+            }
         })
     }
 }

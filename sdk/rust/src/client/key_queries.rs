@@ -1,5 +1,6 @@
 //! Lists the keys of a tenant, and watches what becomes of them. Both call the client's own region only.
 
+use std::sync::Once;
 use std::time::Duration;
 
 use super::call::Reach;
@@ -22,9 +23,25 @@ impl ListKeys {
         Self(v1::ListKeysRequest { tenant: tenant.into(), ..v1::ListKeysRequest::default() })
     }
 
-    /// Lists only keys in this state.
+    /// Lists only keys in this state. Those that the policy holds are [`KeyState::OutcomeUnknown`].
+    ///
+    /// [`KeyState::Held`] lists other keys than its name says, so it logs a warning once: use [`ListKeys::in_progress`].
     pub fn state(self, state: KeyState) -> Self {
+        static WARNED: Once = Once::new();
+        if state == KeyState::Held {
+            WARNED.call_once(|| {
+                tracing::warn!(
+                    "KeyState::Held lists the keys in progress: write ListKeys::in_progress, or \
+                     KeyState::OutcomeUnknown for keys that are held for an operator"
+                );
+            });
+        }
         Self(v1::ListKeysRequest { state: state.into_message(), unfinished: false, ..self.0 })
+    }
+
+    /// Lists only keys whose attempt is running. Replaces [`ListKeys::state`].
+    pub fn in_progress(self) -> Self {
+        Self(v1::ListKeysRequest { state: v1::KeyState::Held.into(), unfinished: false, ..self.0 })
     }
 
     /// Lists only keys that a claim can take: lapsed, with an unknown outcome, or released with a checkpoint. Replaces

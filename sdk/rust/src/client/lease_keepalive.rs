@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::future::{Either, select};
 
 use super::clock::Moment;
-use super::{Grant, Held};
+use super::{Grant, UpdateOutcome};
 
 /// Minimum pause between two tries to extend a lease.
 const MIN_PAUSE: Duration = Duration::from_millis(5);
@@ -29,7 +29,7 @@ pub(crate) async fn with_keepalive<T>(grant: &Grant, until: Moment, work: impl F
 pub(crate) async fn extend_to(grant: &Grant, lease: Duration) {
     while !grant.remaining().is_zero() && grant.remaining() < lease {
         match grant.extend(lease.min(MAX_LEASE)).await {
-            Ok(Held::Done | Held::Stale(_)) => return,
+            Ok(UpdateOutcome::Done | UpdateOutcome::Stale(_)) => return,
             Err(_) => tokio::time::sleep(pause(grant, grant.remaining())).await,
         }
     }
@@ -44,10 +44,10 @@ async fn keep_alive(grant: &Grant, until: Moment) -> std::convert::Infallible {
             return std::future::pending().await;
         }
         match grant.extend(lease).await {
-            Ok(Held::Done) => {}
+            Ok(UpdateOutcome::Done) => {}
             // The grant is stale: the key may have been granted again. The running work cannot be aborted safely, so it
             // continues, and its outcome is still reported to the store.
-            Ok(Held::Stale(_)) => return std::future::pending().await,
+            Ok(UpdateOutcome::Stale(_)) => return std::future::pending().await,
             Err(_) => {
                 let left = grant.remaining();
                 let left = if left.is_zero() { lease } else { left };

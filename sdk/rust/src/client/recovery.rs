@@ -3,7 +3,7 @@
 use super::call::{CallOptions, CallResponse};
 use super::error::{Certainty, Error, SendError};
 use super::grant::{Grant, GrantId};
-use super::types::{Claim, ClaimOutcome, Claimed, FencingToken, Held, KeyState, from_millis};
+use super::types::{Claim, ClaimOutcome, Claimed, FencingToken, KeyState, UpdateOutcome, from_millis};
 use super::{Client, OnDrop};
 use crate::proto::v1;
 use crate::proto::v1::session_answer::Answer;
@@ -56,12 +56,12 @@ impl Client {
     /// Releases a claim, and records that no attempt up to it was executed or will be: the next retry runs, without a
     /// flag. [`Grant::release`] alone covers only the claim, so it leaves a held key held. Needs the role `operator`.
     ///
-    /// Returns [`Held::Stale`], and records nothing, if the key has a later grant or is resolved already.
+    /// Returns [`UpdateOutcome::Stale`], and records nothing, if the key has a later grant or is resolved already.
     ///
     /// # Errors
     /// If the store did not confirm. The key may still be held, for the next claim.
-    pub async fn resolve_not_executed(&self, claim: &Grant, actor: &str, reason: &str) -> Result<Held, Error> {
-        if let stale @ Held::Stale(_) = claim.release().await? {
+    pub async fn resolve_not_executed(&self, claim: &Grant, actor: &str, reason: &str) -> Result<UpdateOutcome, Error> {
+        if let stale @ UpdateOutcome::Stale(_) = claim.release().await? {
             return Ok(stale);
         }
         let FencingToken { epoch, sequence } = claim.fencing();
@@ -79,8 +79,10 @@ impl Client {
             return Err(SendError::unknown_outcome().into_error(Certainty::Indefinite));
         };
         Ok(match outcome {
-            v1::resolve_response::Outcome::Resolved(_) => Held::Done,
-            v1::resolve_response::Outcome::StaleToken(stale) => Held::Stale(KeyState::from_message(stale.state)),
+            v1::resolve_response::Outcome::Resolved(_) => UpdateOutcome::Done,
+            v1::resolve_response::Outcome::StaleToken(stale) => {
+                UpdateOutcome::Stale(KeyState::from_message(stale.state))
+            }
         })
     }
 }

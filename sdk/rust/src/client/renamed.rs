@@ -1,4 +1,4 @@
-//! Names of version 0.1 for items that have a better name now. Programs that use them still compile.
+//! Names of earlier versions for items that have a better name now. Programs that use them still compile.
 
 use super::{BeginResponse, Builder, Checkpoint, Client, Error, Grant, Reserve, ReserveResponse};
 
@@ -8,8 +8,8 @@ pub type Asked = ReserveResponse;
 /// Renamed to [`BeginResponse`].
 #[deprecated(note = "renamed to `BeginResponse`")]
 pub type Begun = BeginResponse;
-// A type alias does not name the value of a unit struct.
-pub use super::{GrantExpired as TooLate, ParseFencingTokenError as NoFencingToken};
+// A type alias does not name the value of a unit struct, and `use` finds no variants through it.
+pub use super::{GrantExpired as TooLate, ParseFencingTokenError as NoFencingToken, UpdateOutcome as Held};
 
 impl Client {
     /// Renamed to [`Client::reserve_with_details`].

@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::future::join;
 
 use super::error::SendError;
-use super::{Certainty, Client, Error, Held, Outcome, Reserve, ReserveResponse};
+use super::{Certainty, Client, Error, Outcome, Reserve, ReserveResponse, UpdateOutcome};
 use crate::keys::{BOTH_CLUSTERS_NONCE, IdempotencyKey, KeyKind};
 use crate::proto::v1::{self, KeyState};
 
@@ -88,8 +88,11 @@ pub(super) async fn in_both<T, F: Future<Output = Result<T, Error>>>(old: F, new
 }
 
 /// Like [`in_both`], for a call that needs a current grant. The grant is stale if it is so in either cluster.
-pub(super) async fn held_in_both<F: Future<Output = Result<Held, Error>>>(old: F, new: F) -> Result<Held, Error> {
+pub(super) async fn update_in_both<F: Future<Output = Result<UpdateOutcome, Error>>>(
+    old: F,
+    new: F,
+) -> Result<UpdateOutcome, Error> {
     Ok(match in_both(old, new).await? {
-        (Held::Done, held) | (held @ Held::Stale(_), _) => held,
+        (UpdateOutcome::Done, held) | (held @ UpdateOutcome::Stale(_), _) => held,
     })
 }

@@ -373,8 +373,8 @@ pub struct Completed {
 
 /// The result of a call that needs the key's current grant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[must_use = "a grant that is not held any more must not be used"]
-pub enum Held {
+#[must_use = "a grant that is stale must not be used"]
+pub enum UpdateOutcome {
     /// The call took effect.
     Done,
     /// The grant is no longer the key's current one.
@@ -386,7 +386,7 @@ pub enum Held {
 pub enum KeyState {
     /// The key has no record.
     Absent,
-    /// An attempt is in progress.
+    /// An attempt is in progress. A key that the policy holds is [`KeyState::OutcomeUnknown`].
     Held,
     /// The attempt's lease ended, and the key can be granted again.
     Lapsed,

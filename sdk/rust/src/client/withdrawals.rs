@@ -17,7 +17,7 @@ use prost::Message as _;
 use super::call::{CallOptions, CallResponse};
 use super::clock::Moment;
 use super::error::{Certainty, Error, codes};
-use super::{Client, Held, Inner};
+use super::{Client, Inner, UpdateOutcome};
 use crate::proto::v1::reserve_response::Outcome;
 use crate::proto::v1::session_answer::Answer;
 use crate::proto::v1::session_call::Call;
@@ -118,8 +118,8 @@ pub(super) fn may_leave_grant(result: &Result<CallResponse, Error>) -> bool {
 /// Whether a lost Reserve is withdrawn after this answer to the release of its grant. A resent Release is stale if that
 /// Reserve was granted in between. Other states do not count: after a completion the request has run, and a failover may
 /// bring its grant back.
-pub(super) fn follows_release(answer: Held) -> bool {
-    matches!(answer, Held::Done | Held::Stale(super::KeyState::Held))
+pub(super) fn follows_release(answer: UpdateOutcome) -> bool {
+    matches!(answer, UpdateOutcome::Done | UpdateOutcome::Stale(super::KeyState::Held))
 }
 
 /// Runs until the client is dropped.
@@ -180,13 +180,13 @@ async fn check(client: &Client, reserve: &[u8]) -> Result<KeyState, Error> {
 #[cfg(test)]
 mod tests {
     use super::follows_release;
-    use crate::client::{Held, KeyState};
+    use crate::client::{KeyState, UpdateOutcome};
 
     #[test]
     fn a_stale_release_starts_a_withdrawal_only_if_the_key_is_in_progress() {
-        assert!(follows_release(Held::Stale(KeyState::Held)));
+        assert!(follows_release(UpdateOutcome::Stale(KeyState::Held)));
         for state in [KeyState::Completed, KeyState::Absent, KeyState::Unknown] {
-            assert!(!follows_release(Held::Stale(state)), "{state:?}");
+            assert!(!follows_release(UpdateOutcome::Stale(state)), "{state:?}");
         }
     }
 }

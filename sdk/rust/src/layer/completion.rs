@@ -24,7 +24,7 @@ use super::service::Endpoint;
 use super::{cookies, redirect};
 use crate::client::clock::Moment;
 use crate::client::lease_keepalive::{extend_to, with_keepalive};
-use crate::client::{Envelope, Error, Grant, Held};
+use crate::client::{Envelope, Error, Grant, UpdateOutcome};
 use crate::http::{
     Disposition, Ending, Grace, OnLapse, ResponseHeaders, Rules, Status, TriedBefore, Unavailable, WebStatus,
     encode_outcome, encode_response, grpc,
@@ -328,9 +328,9 @@ impl ExecutedRequest {
             false => Either::Right(self.grant.release()),
         };
         match tokio::time::timeout(self.endpoint.shared.record_limit, releasing).await {
-            Ok(Ok(Held::Done)) => Status::Released,
+            Ok(Ok(UpdateOutcome::Done)) => Status::Released,
             // The result is unknown; if the key was not released, its lease expires.
-            Ok(Ok(Held::Stale(_)) | Err(_)) | Err(_) => Status::Unknown,
+            Ok(Ok(UpdateOutcome::Stale(_)) | Err(_)) | Err(_) => Status::Unknown,
         }
     }
 
@@ -380,7 +380,7 @@ impl ExecutedRequest {
 }
 
 /// Ends the lease of an attempt that may have had its effect, so that the policy applies to the next one at once.
-async fn end_as_failed(grant: &Grant, rules: &Rules) -> Result<Held, Error> {
+async fn end_as_failed(grant: &Grant, rules: &Rules) -> Result<UpdateOutcome, Error> {
     let is_flagged_anyway = grant.possible_duplicate() && grant.attempt() > MAX_LAPSING_ATTEMPT;
     match is_flagged_anyway && rules.on_lapse() == OnLapse::Regrant {
         true => grant.release().await,

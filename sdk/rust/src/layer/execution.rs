@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use http::HeaderMap;
 
-use crate::client::{Checkpoint, Error, FencingToken, Grant, Held};
+use crate::client::{Checkpoint, Error, FencingToken, Grant, UpdateOutcome};
 use crate::keys::IdempotencyKey;
 
 /// The execution of a protected request, stored in the extensions of that request. A request without it is executed
@@ -109,7 +109,7 @@ impl Execution {
     ///
     /// # Errors
     /// If the store does not respond.
-    pub async fn checkpoint(&self, checkpoint: Checkpoint) -> Result<Held, Error> {
+    pub async fn checkpoint(&self, checkpoint: Checkpoint) -> Result<UpdateOutcome, Error> {
         self.grant.checkpoint(checkpoint).await
     }
 }

@@ -14,7 +14,7 @@ use serde_json::value::RawValue;
 use super::progress::{MAX_STEP_NAME_BYTES, Progress, RefusalRecord};
 use super::steps::RETRY_AFTER;
 use super::{Saga, SagaResponse, Step, StepError, Steps};
-use crate::client::{Checkpoint, Envelope, Grant, Held};
+use crate::client::{Checkpoint, Envelope, Grant, UpdateOutcome};
 
 /// Prefix of the name from which the key of an undo is derived.
 const UNDO_PREFIX: &str = "undo:";
@@ -162,8 +162,8 @@ impl Attempt {
         // An input that does not fit has no steps, so there is nothing to record.
         let Some(data) = self.state().progress.encode() else { return Ok(()) };
         match self.grant.checkpoint(Checkpoint { name: self.checkpoint_name.clone(), data: data.into() }).await {
-            Ok(Held::Done) => Ok(()),
-            Ok(Held::Stale(_)) => Err("this attempt no longer holds the key".to_owned()),
+            Ok(UpdateOutcome::Done) => Ok(()),
+            Ok(UpdateOutcome::Stale(_)) => Err("this attempt no longer holds the key".to_owned()),
             Err(error) => Err(format!("the checkpoint was not stored: {error}")),
         }
     }

@@ -22,7 +22,7 @@ async fn a_list_is_followed_to_its_end_also_past_a_failing_node() -> anyhow::Res
     region.suspend("c", "saga:order", "{}");
     region.fault(1, Fault::Unavailable);
     let client = connect(&nodes).await?;
-    let list = ListKeys::new("shop").state(KeyState::Held).endpoint("POST /a").limit(7);
+    let list = ListKeys::new("shop").in_progress().endpoint("POST /a").limit(7);
     let first = client.list_keys(list.clone()).await?;
     let last = client.list_keys(list.unfinished().after(first.next.context("no cursor")?)).await?;
     let keys =

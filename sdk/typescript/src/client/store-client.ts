@@ -1,7 +1,7 @@
 // The calls of the store's API, one method each. `Client` adds what is built from several calls.
 
 import { formatTag, mintTag, parseKey, type TaggedKey } from "../keys.js";
-import { guardedLog, type Log } from "../log.js";
+import { guardedLog, type Log, onceEach } from "../log.js";
 import { hex, randomBytes } from "../platform/bytes.js";
 import { abortable } from "../platform/timers.js";
 import { TrafficReporter } from "../traffic/reporter.js";
@@ -16,6 +16,8 @@ import type * as types from "./types.js";
 import * as wire from "./wire.js";
 import { type KeyCall, Withdrawals } from "./withdrawals.js";
 
+const OLD_FILTER =
+  'the state "held" lists the keys in progress: pass "in_progress", or "outcome_unknown" for keys that are held for an operator';
 const NONCE_BYTES = 16;
 const WATCH_WAIT_MS = 30_000;
 
@@ -41,6 +43,8 @@ export class StoreClient {
   readonly defaultTenant: string;
   /** @internal */
   readonly log: Log;
+  /** @internal For mistakes that recur with every call. */
+  readonly logOnce: Log;
   readonly #caller: Caller;
   readonly #withdrawals: Withdrawals;
   readonly #localEndpoints = new LocalEndpoints();
@@ -56,6 +60,7 @@ export class StoreClient {
     this.#withdrawals = new Withdrawals(this.#caller, (tenant, key) => this.lookup(tenant, key));
     this.#clientVersion = options.clientVersion;
     this.log = guardedLog(options.log);
+    this.logOnce = onceEach(this.log);
   }
 
   /** Waits for the first node that responds, and rejects if none does. Calls work without it. */
@@ -148,6 +153,7 @@ export class StoreClient {
   /** Lists the keys of a tenant, without their responses. Pages are fetched as the iteration needs them. */
   list(tenant: string, options: types.ListOptions = {}): AsyncGenerator<types.KeySummary, void> {
     const { state, endpoint, pageSize: limit, signal } = options;
+    if (state === "held") this.logOnce(OLD_FILTER, {});
     const path = `/v1/keys/${encodeURIComponent(tenant)}`;
     return this.#pages(path, { state, endpoint, limit }, ({ keys }) => wire.list(keys, wire.summary), signal);
   }
@@ -315,8 +321,16 @@ export class StoreClient {
   ): AsyncGenerator<T, void> {
     let after: string | undefined;
     do {
-      const request = () => ({ path: wire.withQuery(path, { ...parameters, after }) });
-      const { message } = await this.#caller.call({ request, isRegional: true, signal });
+      const page = (changes = {}) => {
+        const request = () => ({ path: wire.withQuery(path, { ...parameters, ...changes, after }) });
+        return this.#caller.call({ request, isRegional: true, signal });
+      };
+      const { message } = await page().catch((error) => {
+        const isRefused = error instanceof HoldfastError && error.code === "input-invalid";
+        // Nodes before 0.9.0 know only the old name. Each page may come from another node.
+        if (isRefused && parameters.state === "in_progress") return page({ state: "held" });
+        throw error;
+      });
       yield* read(message);
       after = wire.optional(message.next, wire.text);
     } while (after !== undefined);

@@ -64,7 +64,7 @@ export class FencingToken {
   }
 }
 
-/** The state of a key. */
+/** The state of a key. `held` means in progress. A key that a policy holds is `outcome_unknown`. */
 export type KeyState = "absent" | "held" | "lapsed" | "outcome_unknown" | "released" | "completed";
 
 /** A request for the store to fingerprint by the endpoint's policy. */
@@ -187,8 +187,11 @@ export interface KeySummary extends KeyFacts {
 
 /** Selects the keys of a list. */
 export interface ListOptions {
-  /** `unfinished`: lapsed, outcome unknown, or released with a checkpoint. */
-  state?: Exclude<KeyState, "absent"> | "unfinished" | undefined;
+  /**
+   * Keys that a policy holds are `outcome_unknown`. `held` is the old name of `in_progress`, and logs a warning once.
+   * `unfinished`: lapsed, outcome unknown, or released with a checkpoint.
+   */
+  state?: Exclude<KeyState, "absent"> | "in_progress" | "unfinished" | undefined;
   endpoint?: string | undefined;
   /** Keys of one call, up to 1,000. Default: 100. */
   pageSize?: number | undefined;

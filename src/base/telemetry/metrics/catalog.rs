@@ -135,8 +135,10 @@ table! {
             "Alarms for key storms: a client sends the same requests under new keys, or uses many times as many keys as ever before. At most one per client and minute, on each node. The number of label sets is limited.";
         MODIFIED_REPLAYS = Counter, "holdfast_modified_replay_alarms_total" ["tenant" "endpoint"]
             "Alarms for clients that reused keys for other requests, 20 times or more in a minute. At most one per client and minute, on each node. Each case is counted in holdfast_reserves_total, as mismatch.";
+        KEYS_IN_PROGRESS = Gauge, "holdfast_keys_in_progress" ["partition"]
+            "Keys whose attempt is running, according to the leader of the partition. Held keys do not count: holdfast ctl status shows them.";
         HELD_KEYS = Gauge, "holdfast_held_keys" ["partition"]
-            "Keys in progress, according to the leader of the partition. Despite the name, keys that are held for an operator do not count.";
+            "The old name of holdfast_keys_in_progress.";
         VOTES = Gauge, "holdfast_votes" []
             "Registered keys on which the region has a vote, as applied by this node. A vote stays for about a second, and for longer while its region is lost. Only in multi-region clusters.";
         TENANT_KEYS = Gauge, "holdfast_tenant_keys" ["tenant"]

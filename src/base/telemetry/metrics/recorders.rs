@@ -123,7 +123,7 @@ label! {
         Bytes = "bytes",
         /// Reads that wait for a confirmation of leadership.
         Reads = "reads",
-        /// Held keys.
+        /// Keys in progress.
         HeldKeys = "held_keys",
         /// Reserve calls that wait for a key in progress.
         Waiters = "waiters",

@@ -45,7 +45,7 @@ pub(super) struct NodeState {
     pub(super) node_id: u64,
     /// Lower bound of the records, from RocksDB's estimate of its entries: each record has three.
     pub(super) records_at_least: u64,
-    /// Upper bound of the records: until it is merged, the tombstone of a key that is no longer held lowers the
+    /// Upper bound of the records: until it is merged, the tombstone of a key that is no longer in progress lowers the
     /// estimate by one.
     pub(super) records_at_most: u64,
     /// Bytes of tables and blob files.

@@ -35,16 +35,18 @@ struct ListQuery {
     limit: Option<u32>,
 }
 
-/// A state of keys. `unfinished` is `lapsed`, `outcome_unknown`, or `released` with a checkpoint.
+/// A state of keys. `unfinished` is `lapsed`, `outcome_unknown`, or `released` with a checkpoint. `held` is the
+/// old name of `in_progress`: keys that a policy holds have the state `outcome_unknown`.
 #[derive(Clone, Copy, Debug, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 enum ListedState {
-    Held,
+    InProgress,
     Lapsed,
     OutcomeUnknown,
     Released,
     Completed,
     Unfinished,
+    Held,
 }
 
 #[derive(Debug, Deserialize, utoipa::IntoParams)]
@@ -175,7 +177,11 @@ pub(super) async fn list_keys(
     let unfinished = matches!(state, Some(ListedState::Unfinished));
     let state = match state {
         None | Some(ListedState::Unfinished) => v1::KeyState::Unspecified,
-        Some(ListedState::Held) => v1::KeyState::Held,
+        Some(ListedState::InProgress) => v1::KeyState::Held,
+        Some(ListedState::Held) => {
+            warn_of_old_filter();
+            v1::KeyState::Held
+        }
         Some(ListedState::Lapsed) => v1::KeyState::Lapsed,
         Some(ListedState::OutcomeUnknown) => v1::KeyState::OutcomeUnknown,
         Some(ListedState::Released) => v1::KeyState::Released,
@@ -185,6 +191,17 @@ pub(super) async fn list_keys(
     let request = v1::ListKeysRequest { tenant, state: state.into(), unfinished, endpoint, after, limit };
     let page = app.queries.list(&caller, request).await?;
     Ok(Json(KeysAnswer { keys: summaries(page.keys)?, next: nonempty(page.next) }))
+}
+
+/// Warns once. A worker that takes `held` for the keys that a policy holds finds none, and no error tells it so.
+fn warn_of_old_filter() {
+    static WARNED: std::sync::Once = std::sync::Once::new();
+    WARNED.call_once(|| {
+        tracing::warn!(
+            "a client lists keys with state=held, which means state=in_progress: for keys that are held for an operator, \
+             it has to send state=outcome_unknown"
+        );
+    });
 }
 
 /// Returns the keys that were completed, were released or lapsed in this region after a position.

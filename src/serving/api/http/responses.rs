@@ -162,7 +162,7 @@ pub(super) struct Checkpoint {
 pub(super) enum KeyState {
     /// There is no record.
     Absent,
-    /// Granted, and the lease is running.
+    /// In progress: granted, and the lease is running. A key that a policy holds is `outcome_unknown`.
     Held,
     /// The lease expired, and the policy allows another grant.
     Lapsed,

@@ -78,7 +78,7 @@ pub(super) async fn tenants(visit: &Visit<'_>) -> Result<Markup, Refusal> {
     )
 }
 
-/// The state to list. Links of earlier versions have the API's name of `in_progress`.
+/// The state to list. Links of earlier versions have the old name of `in_progress`.
 fn wanted_state<'a>(visit: &'a Visit<'_>) -> &'a str {
     match visit.params.get("state") {
         "held" => "in_progress",

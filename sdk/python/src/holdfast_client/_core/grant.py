@@ -74,10 +74,10 @@ class GrantState:
     async def release(self, deadline: float | None = None) -> bool:
         # Even a release that fails may have given the key to another attempt.
         self.is_finished = True
-        is_released, is_held = (await self._call("/v1/release", {}, wire.released, deadline)).value
+        is_released, is_in_progress = (await self._call("/v1/release", {}, wire.released, deadline)).value
         # A resent Release is stale if a lost Reserve was granted in between. Other states do not count: after a
         # completion the request has run, and a failover may bring its grant back.
-        if (is_released or is_held) and self.on_release:
+        if (is_released or is_in_progress) and self.on_release:
             self.on_release()
         return is_released
 

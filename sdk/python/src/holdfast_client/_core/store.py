@@ -15,12 +15,16 @@ from .caller import Answer, Call, Caller
 from .grant import GrantState
 from .local_endpoints import LocalEndpoints
 from .recent_completions import RecentCompletions
-from .runtime import PerProcess
+from .runtime import PerProcess, log
 from .trail import Trail
 from .view import parse_epoch
 from .withdrawals import Withdrawals
 
 _NONCE_BYTES = 16
+_OLD_FILTER = (
+    'state="held" lists the keys in progress: pass "in_progress", '
+    'or "outcome_unknown" for keys that are held for an operator'
+)
 
 
 @dataclass(slots=True)
@@ -55,6 +59,7 @@ class Store:
         self.runtime = caller.runtime
         self.reporters = Reporters(caller)
         self._local_endpoints = LocalEndpoints()
+        self._has_warned_of_filter = False
         self._recent = PerProcess(lambda: RecentCompletions(caller))
         self._withdrawals = PerProcess(lambda: Withdrawals(caller, self.lookup))
 
@@ -167,8 +172,20 @@ class Store:
     async def key_page(
         self, tenant: str, state: str | None, endpoint: str | None, after: str | None, limit: int | None = None
     ) -> tuple[list[model.KeySummary], str | None]:
-        target = _target(f"/v1/keys/{_segment(tenant)}", state=state, endpoint=endpoint, after=after, limit=limit)
-        return (await self.caller.call(Call(target, is_regional=True), wire.key_page)).value
+        async def page(state: str | None) -> tuple[list[model.KeySummary], str | None]:
+            target = _target(f"/v1/keys/{_segment(tenant)}", state=state, endpoint=endpoint, after=after, limit=limit)
+            return (await self.caller.call(Call(target, is_regional=True), wire.key_page)).value
+
+        if state == "held" and not self._has_warned_of_filter:
+            self._has_warned_of_filter = True
+            log.warning(_OLD_FILTER)
+        try:
+            return await page(state)
+        except StoreError as error:
+            if state != "in_progress" or error.code != "input-invalid":
+                raise
+        # Nodes before 0.9.0 know only the old name. Each page may come from another node.
+        return await page("held")
 
     async def watch(self, tenant: str, after: str | None, wait: float) -> model.Changes:
         target = _target("/v1/watch", tenant=tenant, after=after)

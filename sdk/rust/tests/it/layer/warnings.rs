@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use anyhow::ensure;
+use holdfast_client::client::{KeyState, ListKeys};
 use holdfast_client::http::{KeySource, Rules, Severity, Stage};
 use holdfast_client::proto::v1;
 use tracing::span;
@@ -51,6 +52,18 @@ async fn a_key_on_a_write_that_is_off_is_reported_once() -> anyhow::Result<()> {
         );
     }
     Ok(())
+}
+
+#[test]
+fn the_old_filter_for_keys_in_progress_is_reported_once() {
+    let warnings = count();
+    let _counting = tracing::subscriber::set_default(CountedWarnings(Arc::clone(&warnings), "holdfast_client::client"));
+    let new = format!("{:?}", ListKeys::new("shop").state(KeyState::OutcomeUnknown).in_progress());
+    assert_eq!(ran(&warnings), 0);
+    for _ in 0..2 {
+        assert_eq!(format!("{:?}", ListKeys::new("shop").state(KeyState::Held)), new);
+        assert_eq!(ran(&warnings), 1);
+    }
 }
 
 async fn expect_one_warning(start: impl AsyncFn(Rules) -> anyhow::Result<Bench>) -> anyhow::Result<()> {

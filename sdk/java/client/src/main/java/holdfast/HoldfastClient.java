@@ -21,6 +21,7 @@ import java.util.List;
 import java.util.Locale;
 import java.util.Optional;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.function.Supplier;
 import java.util.stream.Stream;
 import javax.net.ssl.SSLContext;
@@ -41,6 +42,7 @@ public final class HoldfastClient implements AutoCloseable {
     private final Store store;
     private final String tenant;
     private final Duration deadline;
+    private final AtomicBoolean hasWarnedOfFilter = new AtomicBoolean();
 
     /** The work that is executed once. */
     @FunctionalInterface
@@ -84,6 +86,9 @@ public final class HoldfastClient implements AutoCloseable {
     /**
      * Lists the keys of a state and an endpoint; null selects all. Each iteration requests the pages as it reaches
      * them, and may throw a {@link StoreException}.
+     *
+     * <p>Keys that a policy holds have the state {@code OUTCOME_UNKNOWN}. {@code HELD} lists other keys than its name
+     * says, so it logs a warning once: use {@link #listKeysInProgress(String)}.
      */
     public Iterable<KeySummary> listKeys(KeyRecord.State state, String endpoint) {
         return listKeys(tenant, state, endpoint);
@@ -92,7 +97,23 @@ public final class HoldfastClient implements AutoCloseable {
     /** Lists the keys of another tenant. */
     public Iterable<KeySummary> listKeys(String tenant, KeyRecord.State state, String endpoint) {
         requireNonNull(tenant, "tenant");
-        return () -> new KeyPages(store.caller(), tenant, state, endpoint);
+        if (state == KeyRecord.State.HELD && !hasWarnedOfFilter.getAndSet(true)) {
+            Warnings.warn("the state HELD lists the keys in progress: call listKeysInProgress, or pass OUTCOME_UNKNOWN "
+                    + "for keys that are held for an operator");
+        }
+        String filter = state == null ? null : state.name().toLowerCase(Locale.ROOT);
+        return () -> new KeyPages(store.caller(), tenant, filter, endpoint);
+    }
+
+    /** Lists the keys whose attempt is running, like {@link #listKeys(KeyRecord.State, String)}. */
+    public Iterable<KeySummary> listKeysInProgress(String endpoint) {
+        return listKeysInProgress(tenant, endpoint);
+    }
+
+    /** Lists the keys in progress of another tenant. */
+    public Iterable<KeySummary> listKeysInProgress(String tenant, String endpoint) {
+        requireNonNull(tenant, "tenant");
+        return () -> new KeyPages(store.caller(), tenant, KeyPages.IN_PROGRESS, endpoint);
     }
 
     /**

@@ -17,6 +17,7 @@ public record KeyRecord(
      */
     public enum State {
         ABSENT,
+        /** In progress. A key that a policy holds is {@code OUTCOME_UNKNOWN}. */
         HELD,
         LAPSED,
         OUTCOME_UNKNOWN,

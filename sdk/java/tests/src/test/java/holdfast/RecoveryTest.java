@@ -10,6 +10,7 @@ import static org.assertj.core.api.Assertions.assertThat;
 import static org.assertj.core.api.Assertions.assertThatThrownBy;
 
 import holdfast.internal.Deadline;
+import holdfast.internal.Logged;
 import holdfast.junit.DevStore;
 import holdfast.support.Jobs;
 import holdfast.support.Policies;
@@ -24,12 +25,16 @@ import org.junit.jupiter.api.AfterAll;
 import org.junit.jupiter.api.AfterEach;
 import org.junit.jupiter.api.BeforeAll;
 import org.junit.jupiter.api.Test;
+import org.junit.jupiter.api.extension.RegisterExtension;
 
 class RecoveryTest {
     private static final String CHARGES = "POST /charges";
     private static final String KEY = "order-7";
     private static final Reservation CHARGE = job(KEY).withEndpoint(CHARGES);
     private static DevStore store;
+
+    @RegisterExtension
+    final Logged logged = new Logged();
 
     private final String tenant = "t" + UUID.randomUUID();
     private final HoldfastClient client =
@@ -70,6 +75,33 @@ class RecoveryTest {
                 .containsExactly(KEY);
         assertThat(client.listKeys(null, "a&b")).extracting(KeySummary::state).containsExactly(LAPSED);
         assertThat(client.listKeys(LAPSED, CHARGES)).isEmpty();
+    }
+
+    @Test
+    void theOldFilterForKeysInProgressWarnsOnce() {
+        client.run(CHARGE, execution -> {
+            assertThat(client.listKeysInProgress(CHARGES)).hasSize(1);
+            assertThat(logged.text()).isEmpty();
+            assertThat(client.listKeys(KeyRecord.State.HELD, CHARGES)).hasSize(1);
+            assertThat(client.listKeys(KeyRecord.State.HELD, null)).hasSize(1);
+            return PAID;
+        });
+        assertThat(logged.text()).containsOnlyOnce("OUTCOME_UNKNOWN");
+    }
+
+    @Test
+    void anOlderNodeIsAskedForKeysInProgressByTheirOldName() throws Exception {
+        ScriptedServer.Script script = request -> request.target().endsWith("state=in_progress")
+                ? Envelope.json(400, """
+                        {"code":"input-invalid","detail":"unknown variant","definite":true,"retryable":false}""")
+                : request.forward(store);
+        try (var node = new ScriptedServer(script);
+                var worker = HoldfastClient.builder(node.url()).build()) {
+            client.run(CHARGE, execution -> {
+                assertThat(worker.listKeysInProgress(tenant, null)).hasSize(1);
+                return PAID;
+            });
+        }
     }
 
     @Test

@@ -1,17 +1,20 @@
 package holdfast.internal;
 
-import holdfast.KeyRecord;
 import holdfast.KeySummary;
+import holdfast.StoreException;
 import java.util.Collections;
 import java.util.Iterator;
 import java.util.List;
-import java.util.Locale;
 import java.util.NoSuchElementException;
 
 /** Reads a list of keys, one page at a time. After a failure, the next call requests the same page again. */
 public final class KeyPages implements Iterator<KeySummary> {
+    public static final String IN_PROGRESS = "in_progress";
+
     private final Caller caller;
-    private final String target;
+    private final String tenant;
+    private final String state;
+    private final String endpoint;
     private Iterator<KeySummary> keys = Collections.emptyIterator();
     /** Empty before the first page, and null after the last. */
     private String after = "";
@@ -19,19 +22,18 @@ public final class KeyPages implements Iterator<KeySummary> {
     private record Page(List<KeySummary> keys, String next) {}
 
     /** A state or endpoint that is null selects all. */
-    public KeyPages(Caller caller, String tenant, KeyRecord.State state, String endpoint) {
+    public KeyPages(Caller caller, String tenant, String state, String endpoint) {
         this.caller = caller;
-        target = "/" + Call.escape(tenant)
-                + parameter("state", state == null ? null : state.name().toLowerCase(Locale.ROOT))
-                + parameter("endpoint", endpoint);
+        this.tenant = tenant;
+        this.state = state;
+        this.endpoint = endpoint;
     }
 
     @Override
     public boolean hasNext() {
         // A page may be empty though more follow.
         while (!keys.hasNext() && after != null) {
-            String rest = target + parameter("after", after.isEmpty() ? null : after);
-            Page page = caller.call(Call.get("keys", rest.replaceFirst("&", "?")), KeyPages::page);
+            Page page = nextPage();
             keys = page.keys().iterator();
             after = page.next();
         }
@@ -44,6 +46,25 @@ public final class KeyPages implements Iterator<KeySummary> {
             throw new NoSuchElementException();
         }
         return keys.next();
+    }
+
+    private Page nextPage() {
+        try {
+            return request(state);
+        } catch (StoreException e) {
+            if (!IN_PROGRESS.equals(state) || !e.code().equals("input-invalid")) {
+                throw e;
+            }
+            // Nodes before 0.9.0 know only the old name. Each page may come from another node.
+            return request("held");
+        }
+    }
+
+    private Page request(String filter) {
+        String query = parameter("state", filter)
+                + parameter("endpoint", endpoint)
+                + parameter("after", after.isEmpty() ? null : after);
+        return caller.call(Call.get("keys", "/" + Call.escape(tenant) + query.replaceFirst("&", "?")), KeyPages::page);
     }
 
     private static Page page(Caller.Answer answer) {
