@@ -70,7 +70,8 @@ func (g *Grant) complete(ctx context.Context, envelope *pb.Envelope) completion 
 	done := completion{err: err, unavailable: valueOf(envelope, unavailableHeader)}
 	if done.unavailable == "" && hasCode(err, "envelope-too-large", "envelope-invalid", "body-too-large", "input-invalid") {
 		// The limits of a node may be lower than those of the policy. The outcome alone always fits.
-		g.client.log.Warn("the store refuses a response, so retries learn only that it was executed", "error", err)
+		g.client.log.Warn("the store refuses a response, so retries learn only that it was executed: "+
+			"if it is too large, raise max_envelope_body_bytes on every node", "error", err)
 		status := int(envelope.Status)
 		if status < 100 || status > 599 {
 			status = http.StatusOK

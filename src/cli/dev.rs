@@ -76,6 +76,10 @@ pub(crate) struct Dev {
     #[arg(long, value_name = "VERSION")]
     initial_version: Option<u64>,
 
+    /// Largest body of a stored response, in bytes, up to 1048576. Without it: 262144, as for a server
+    #[arg(long, value_name = "BYTES")]
+    max_envelope_body_bytes: Option<u64>,
+
     /// Filter of the log on stderr: a level, or levels by module
     #[arg(long, value_name = "FILTER", default_value = "warn,openraft=error")]
     log: String,
@@ -101,6 +105,7 @@ pub(crate) fn run(dev: Dev) -> Result<Exit, CommandError> {
         tls_client_ca: tls_file("ca.pem"),
         auth: dev.auth.then(|| AuthMode::Require.to_string()),
         insecure: Some(dev.insecure),
+        max_envelope_body_bytes: dev.max_envelope_body_bytes,
         console: dev.console.or_else(|| (!dev.insecure).then(|| ConsoleMode::Act.to_string())),
         severity: Some(dev.severity.to_string()),
         fingerprint_version: dev.fingerprint_version,

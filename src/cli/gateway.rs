@@ -118,6 +118,8 @@ pub(crate) fn run(flags: Gateway) -> Result<Exit, CommandError> {
             console: Some(ConsoleMode::Off.to_string()),
             severity: Some(flags.severity.to_string()),
             fingerprint_version: flags.fingerprint_version,
+            // Nobody could raise a lower limit here, so only routes and policies limit the responses.
+            max_envelope_body_bytes: Some(crate::base::limits::MAX_ENVELOPE_BODY_BYTES as u64),
             ..Settings::default()
         };
         DevData::open(flags.data_dir, settings).map(|(data, resolved)| (data, resolved.node))

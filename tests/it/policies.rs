@@ -358,3 +358,23 @@ async fn policies_that_cannot_hold_are_refused_and_those_before_hold_on() -> any
     ensure!(policies.sources.first().is_some_and(|source| source.text == LOOSE), "{policies:?}");
     node.stop().await
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_policy_that_allows_larger_bodies_than_the_node_is_named() -> anyhow::Result<()> {
+    let place = TestFolder::new()?;
+    let node = place.start().run().await?;
+    let (file, address) = (place.root().join("policies.toml"), format!("http://{}", node.address()));
+    let apply = ["policy", "apply", &file.to_string_lossy(), "--actor", "ada", "--reason", "a test"].map(str::to_owned);
+    for (bytes, is_named) in [(262_144, false), (262_145, true)] {
+        let policy = "[policy.exports]\nendpoints = ['POST /exports']\nseverity = 'high'\nresponse.max_body_bytes";
+        std::fs::write(&file, format!("{policy} = {bytes}"))?;
+        for words in [&apply[..], &["status".to_owned()]] {
+            let mut command = tokio::process::Command::new(harness::binary()?);
+            let output = command.args(["ctl", "--address", &address]).args(words).output().await?;
+            let text = String::from_utf8([output.stdout, output.stderr].concat())?;
+            let names_both = text.contains("max_envelope_body_bytes") && text.contains("these policies: exports");
+            ensure!(output.status.success() && names_both == is_named, "{bytes}, {words:?}: {text}");
+        }
+    }
+    node.stop().await
+}

@@ -8,7 +8,9 @@ use crate::cli::client::NodeConnection;
 use crate::cli::ctl::health;
 use crate::cli::exit::{CommandError, Exit};
 use crate::cli::output::{self, Output};
-use crate::serving::api::{HELD_KEYS_HEADER, MAX_ABSENCE_HEADER, UNUSED_POLICIES_HEADER};
+use crate::serving::api::{
+    CAPPED_POLICIES_HEADER, HELD_KEYS_HEADER, MAX_ABSENCE_HEADER, MAX_BODY_HEADER, UNUSED_POLICIES_HEADER,
+};
 
 /// The state of a group that serves requests, as the API writes it.
 const SERVING: &str = "serving";
@@ -21,6 +23,9 @@ pub(super) async fn run(node: &NodeConnection, output: Output) -> Result<Exit, C
     let mut notes = header(UNUSED_POLICIES_HEADER).map(unused_policies_note).unwrap_or_default();
     if header(HELD_KEYS_HEADER).is_some() {
         notes += "\nnote: Held keys were not counted. See `holdfast ctl key list TENANT --state outcome_unknown`\n";
+    }
+    if let Some((policies, limit)) = header(CAPPED_POLICIES_HEADER).zip(header(MAX_BODY_HEADER)) {
+        notes += &format!("\nnote: {}\n", capped_policies_text(policies, limit));
     }
     let status = node.response(response)?;
     output.print(&(text(&status, max_absence_s) + &notes), &document(&status, max_absence_s))?;
@@ -98,6 +103,14 @@ fn unused_policies_note(names: &str) -> String {
     format!(
         "\nnote: No request has got these policies, which hold keys, since they were applied or the nodes started: {names}\n  \
          That is normal for a new policy or a rare endpoint. Otherwise see docs/guides/policies.md#check-what-requests-get\n"
+    )
+}
+
+/// Says that the limit of a node wins over that of these policies.
+pub(super) fn capped_policies_text(names: &str, limit: &str) -> String {
+    format!(
+        "This node stores bodies of up to {limit} bytes, but response.max_body_bytes allows more in these policies: {names}\n  \
+         The retries of a larger response get replay-unavailable. Raise the setting max_envelope_body_bytes on every node"
     )
 }
 

@@ -144,6 +144,11 @@ impl ConfigService {
         Ok(parsed.policies.clone().with_default_severity(self.unnamed_severity()))
     }
 
+    /// The active policies that set a limit above `bytes` for stored bodies.
+    pub(crate) fn policies_allowing_bodies_over(&self, bytes: u64) -> Result<Vec<String>, Failure> {
+        Ok(self.policies.current(&*self.recovered_config()?)?.policies.allowing_bodies_over(bytes))
+    }
+
     fn recovered_config(&self) -> Result<Arc<ClusterConfig>, Failure> {
         if !self.homes.is_recovered() {
             return Err(not_applied("all policies from before its start"));

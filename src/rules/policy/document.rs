@@ -149,7 +149,8 @@ pub struct ResponseFields {
     #[schemars(length(max = limits::MAX_HEADERS))]
     pub headers: Option<Vec<String>>,
 
-    /// Largest body that is stored, in bytes. If a body is larger, only the outcome is stored, and nothing is replayed
+    /// Largest body that is stored, in bytes. If a body is larger, only the outcome is stored, and nothing is replayed.
+    /// The setting `max_envelope_body_bytes` of the nodes has to be as high
     #[schemars(range(min = 1, max = limits::MAX_ENVELOPE_BODY_BYTES))]
     pub max_body_bytes: Option<u64>,
 

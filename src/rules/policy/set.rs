@@ -167,6 +167,15 @@ impl PolicySet {
         &self.policies
     }
 
+    /// The policies that set a limit above `bytes` for the bodies that they store.
+    pub(crate) fn allowing_bodies_over(&self, bytes: u64) -> Vec<String> {
+        let allows_more = |policy: &Policy| {
+            let response = &policy.document.response;
+            response.max_body_bytes > Some(bytes) && response.outcome_only != Some(true)
+        };
+        self.policies.iter().filter(|(_, policy)| allows_more(policy)).map(|(name, _)| name.to_string()).collect()
+    }
+
     /// The files without a policy, by name.
     pub fn empty_files(&self) -> impl Iterator<Item = &str> {
         self.files_without_policy.iter().map(String::as_str)

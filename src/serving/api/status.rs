@@ -22,6 +22,10 @@ pub const MAX_ABSENCE_HEADER: &str = "holdfast-max-absence-s";
 pub const UNUSED_POLICIES_HEADER: &str = "holdfast-unused-policies";
 /// In a response, if the node has not found out in time whether keys wait for an operator.
 pub const HELD_KEYS_HEADER: &str = "holdfast-held-keys";
+/// In a response: the node's setting `max_envelope_body_bytes`.
+pub(crate) const MAX_BODY_HEADER: &str = "holdfast-max-envelope-body-bytes";
+/// In a response: the first of the policies that allow larger bodies than that, as a text.
+pub(crate) const CAPPED_POLICIES_HEADER: &str = "holdfast-capped-policies";
 /// In a request: the name of a policy.
 pub const POLICY_HEADER: &str = "holdfast-policy";
 /// In its response, repeated: sentences on whether requests get that policy.
@@ -47,7 +51,7 @@ pub(super) async fn with_held_keys(region: &Region) -> (Status, bool) {
 }
 
 /// The response to a gRPC call with this metadata.
-pub(super) async fn respond(region: &Region, asked: &MetadataMap) -> Response<v1::StatusResponse> {
+pub(super) async fn respond(region: &Region, max_body_bytes: u64, asked: &MetadataMap) -> Response<v1::StatusResponse> {
     let (status, knows_held_keys) = with_held_keys(region).await;
     let mut metadata = MetadataMap::new();
     if !knows_held_keys {
@@ -63,6 +67,13 @@ pub(super) async fn respond(region: &Region, asked: &MetadataMap) -> Response<v1
         && let Ok(names) = humanize::first_of(&unused).parse()
     {
         metadata.insert(UNUSED_POLICIES_HEADER, names);
+    }
+    metadata.insert(MAX_BODY_HEADER, max_body_bytes.into());
+    let capped = region.config().policies_allowing_bodies_over(max_body_bytes).unwrap_or_default();
+    if !capped.is_empty()
+        && let Ok(names) = humanize::first_of(&capped).parse()
+    {
+        metadata.insert(CAPPED_POLICIES_HEADER, names);
     }
     let policy = asked.get(POLICY_HEADER).and_then(|name| PolicyName::parse(name.to_str().ok()?).ok());
     for sentence in policy.iter().flat_map(|policy| requests_of(&status.health.policies, policy)) {

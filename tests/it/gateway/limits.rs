@@ -285,3 +285,14 @@ async fn each_client_has_a_rate_of_its_own() -> anyhow::Result<()> {
     gateway.stop().await?;
     node.stop().await
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_embedded_store_keeps_every_response_that_a_route_allows() -> anyhow::Result<()> {
+    let place = TestFolder::new()?;
+    let upstream = Upstream::start(|_, _| Behaviour::Answer(answer("201 Created", &[], &"x".repeat(400_000)))).await?;
+    let gateway = Gateway::configured(&place, &file(upstream.address, "max_response_bytes = 1048576"), &[]).await?;
+    gateway.charge("order-1", "{}").await?;
+    let retry = gateway.charge("order-1", "{}").await?;
+    ensure!(retry.status == 201 && retry.body.len() == 400_000 && upstream.arrived().len() == 1, "{}", retry.status);
+    gateway.stop().await
+}

@@ -287,7 +287,8 @@ impl Grant {
         let envelope = Some(envelope.into_message());
         let request = v1::CompleteRequest { tenant, key, token, envelope, retention_ms };
         let kept = self.client.0.recent.as_ref().map(|recent| (recent, request.encode_to_vec()));
-        let answered = self.client.call(Call::Complete(request), self.call_options()).await?;
+        let answered =
+            self.client.call(Call::Complete(request), self.call_options()).await.inspect_err(warn_if_too_large)?;
         let Answer::Complete(v1::CompleteResponse { outcome: Some(outcome), epoch }) = answered.response else {
             return Err(unknown_outcome());
         };
@@ -418,6 +419,20 @@ impl Drop for Grant {
 
 fn unknown_outcome() -> Error {
     SendError::unknown_outcome().into_error(Certainty::Definite)
+}
+
+/// Warns once. The layer and sagas store the outcome alone in place of such a response, so no caller sees the error.
+fn warn_if_too_large(error: &Error) {
+    static WARNED: std::sync::Once = std::sync::Once::new();
+    if error.code() == "envelope-too-large" {
+        WARNED.call_once(|| {
+            tracing::warn!(
+                %error,
+                "the store refuses a response as too large, so retries will not get it: raise max_envelope_body_bytes \
+                 on every node"
+            );
+        });
+    }
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ import { sha256 } from "../platform/sha256.js";
 import type { SagaEnd } from "../saga/attempt.js";
 import { NotNow } from "../saga/signals.js";
 import { type Grant, lateGrant } from "./grant.js";
-import { completePersistently, isEnvelopeRefused, Keepalive, WORK_LIMIT_MS } from "./lease.js";
+import { completePersistently, ENVELOPE_REFUSED, isEnvelopeRefused, Keepalive, WORK_LIMIT_MS } from "./lease.js";
 import { digestOfOmitted, OMITTED_HEADER } from "./omitted.js";
 import type { StoreClient } from "./store-client.js";
 import type { Completed, Denial, Envelope, HeaderLines } from "./types.js";
@@ -193,6 +193,7 @@ async function store(
     const envelope = response.body.length > MAX_BODY_BYTES ? outcome() : { ...response, headers };
     const { recorded } = await complete(envelope).catch((error) => {
       if (!isEnvelopeRefused(error)) throw error;
+      client.warnOnce(ENVELOPE_REFUSED, { error });
       return complete(outcome());
     });
     if (recorded !== "late") return { status: "executed", response };

@@ -136,3 +136,7 @@ export function isEnvelopeRefused(error: unknown): boolean {
 function maySucceedLater(error: unknown): boolean {
   return error instanceof HoldfastError && (error.retryAfterMs !== undefined || isAccessDenied(error));
 }
+
+/** For callers that store the outcome alone in place of such an envelope, so that the application sees no error. */
+export const ENVELOPE_REFUSED =
+  "the store refuses a response, so retries will not get it: if it is too large, raise max_envelope_body_bytes on every node";

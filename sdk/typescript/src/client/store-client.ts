@@ -44,7 +44,7 @@ export class StoreClient {
   /** @internal */
   readonly log: Log;
   /** @internal For mistakes that recur with every call. */
-  readonly logOnce: Log;
+  readonly warnOnce: Log;
   readonly #caller: Caller;
   readonly #withdrawals: Withdrawals;
   readonly #localEndpoints = new LocalEndpoints();
@@ -60,7 +60,7 @@ export class StoreClient {
     this.#withdrawals = new Withdrawals(this.#caller, (tenant, key) => this.lookup(tenant, key));
     this.#clientVersion = options.clientVersion;
     this.log = guardedLog(options.log);
-    this.logOnce = onceEach(this.log);
+    this.warnOnce = onceEach(this.log);
   }
 
   /** Waits for the first node that responds, and rejects if none does. Calls work without it. */
@@ -153,7 +153,7 @@ export class StoreClient {
   /** Lists the keys of a tenant, without their responses. Pages are fetched as the iteration needs them. */
   list(tenant: string, options: types.ListOptions = {}): AsyncGenerator<types.KeySummary, void> {
     const { state, endpoint, pageSize: limit, signal } = options;
-    if (state === "held") this.logOnce(OLD_FILTER, {});
+    if (state === "held") this.warnOnce(OLD_FILTER, {});
     const path = `/v1/keys/${encodeURIComponent(tenant)}`;
     return this.#pages(path, { state, endpoint, limit }, ({ keys }) => wire.list(keys, wire.summary), signal);
   }

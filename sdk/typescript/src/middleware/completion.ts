@@ -2,7 +2,7 @@
 // caller.
 
 import type { Grant } from "../client/grant.js";
-import { completePersistently, isEnvelopeRefused, type Keepalive } from "../client/lease.js";
+import { completePersistently, ENVELOPE_REFUSED, isEnvelopeRefused, type Keepalive } from "../client/lease.js";
 import type { Envelope, Replay, Reserve } from "../client/types.js";
 import type { Execution } from "../execution.js";
 import { storedCookies } from "../http/cookies.js";
@@ -270,6 +270,7 @@ export class Completion {
       return { status: "unrecorded" };
     } catch (error) {
       if (unavailable || !isEnvelopeRefused(error)) return { status: "unrecorded", error };
+      this.#context.shared.warnOnce(ENVELOPE_REFUSED, { endpoint: this.#context.endpoint, error });
       // The outcome alone always fits.
       return this.#record(encodeOutcome(envelope.status, "size-exceeded"), "size-exceeded");
     }

@@ -8,15 +8,17 @@ use serde_json::{Value, json};
 
 use super::fetched_policies::FetchedPolicies;
 use super::{files, format};
+use crate::base::humanize;
 use crate::base::ids::PolicyName;
-use crate::cli::client::{CommonArgs, RESPONSE_TIMEOUT};
+use crate::cli::client::{CommonArgs, NodeConnection, RESPONSE_TIMEOUT};
 use crate::cli::ctl::actor_args::{ActorArgs, MISSING_ACTOR};
-use crate::cli::ctl::with_node;
+use crate::cli::ctl::{status, with_node};
 use crate::cli::exit::{CommandError, Exit};
 use crate::cli::output::{self, Output};
 use crate::rules::policy::diff::Change;
 use crate::rules::policy::lint::{self, Finding, Level};
-use crate::rules::policy::set::PolicyError;
+use crate::rules::policy::set::{PolicyError, PolicySet};
+use crate::serving::api::MAX_BODY_HEADER;
 
 /// What is applied, and what it may do.
 #[derive(Debug, clap::Args)]
@@ -94,6 +96,9 @@ pub(super) fn run(common: &CommonArgs, apply: Apply) -> Result<Exit, CommandErro
         if common.output == Output::Text && !plan.findings.is_empty() {
             output::emit_stderr(format::lint_text(&[], &plan.findings).trim_end());
         }
+        if let Some(warning) = capped_policies(&node, &set).await {
+            output::emit_stderr(&format!("warning: {warning}"));
+        }
         common.output.print(&plan.text(applied), &document(&[], &plan.findings, Some(&plan), applied))?;
         if missing.is_empty() { Ok(Exit::Ok) } else { Err(not_applied(unset, &missing)) }
     });
@@ -104,6 +109,18 @@ pub(super) fn run(common: &CommonArgs, apply: Apply) -> Result<Exit, CommandErro
         }
         ended => ended,
     }
+}
+
+/// Names the policies that allow larger bodies than the node stores. `None` also if the node does not state its limit:
+/// it is older than 0.9.0, or the caller may not read its status.
+async fn capped_policies(node: &NodeConnection, set: &PolicySet) -> Option<String> {
+    if set.allowing_bodies_over(0).is_empty() {
+        return None;
+    }
+    let response = node.admin().status(v1::StatusRequest {}).await.ok()?;
+    let limit = response.metadata().get(MAX_BODY_HEADER)?.to_str().ok()?;
+    let names = set.allowing_bodies_over(limit.parse().ok()?);
+    (!names.is_empty()).then(|| status::capped_policies_text(&humanize::first_of(&names), limit))
 }
 
 /// Returns the actor and the reason, or what is missing of them.

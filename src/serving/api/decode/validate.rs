@@ -165,7 +165,10 @@ pub(super) fn envelope(envelope: v1::Envelope, max_body_bytes: usize) -> Result<
         return Err(invalid(Code::EnvelopeInvalid, "envelope.status", detail));
     };
     if body.len() > max_body_bytes {
-        let detail = format!("envelope body has {} bytes: this node accepts at most {max_body_bytes}", body.len());
+        let detail = format!(
+            "envelope body has {} bytes: this node accepts at most {max_body_bytes}, by its setting max_envelope_body_bytes",
+            body.len()
+        );
         return Err(invalid(Code::EnvelopeTooLarge, "envelope.body", detail));
     }
     check_headers(&headers, ENVELOPE_HEADERS)?;

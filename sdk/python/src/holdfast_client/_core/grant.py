@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 from collections.abc import Callable
 from typing import TypeVar
 
@@ -64,7 +65,12 @@ class GrantState:
         retention_ms = None if retention is None else wire.millis(retention)
         fields = {"envelope": wire.encode_envelope(envelope), "retention_ms": retention_ms}
         call = self._prepare("/v1/complete", fields, deadline)
-        answer = await self.caller.call(call, wire.completed)
+        try:
+            answer = await self.caller.call(call, wire.completed)
+        except StoreError as error:
+            if error.code == "envelope-too-large":
+                _warn_of_size()
+            raise
         self.is_finished = True
         # Only its own region completes a `local` grant, which has epoch 0.
         if self.granted.fencing.epoch > 0:
@@ -177,3 +183,12 @@ class KeepAlive:
             self._schedule((grant.remaining() or grant.granted.lease) / (10 if grant.caller.try_resend() else 3))
         finally:
             extension.set()
+
+
+@functools.cache
+def _warn_of_size() -> None:
+    """Middleware and jobs store the outcome alone in place of such a response, so no caller sees the error."""
+    log.warning(
+        "the store refuses a response as too large, so retries will not get it: "
+        "raise max_envelope_body_bytes on every node"
+    )

@@ -65,6 +65,10 @@ public final class Completion {
         } catch (StoreException e) {
             if (ENVELOPE_REFUSALS.contains(e.code()) && unavailable() == null) {
                 // The limits of a node may be lower than those of the policy. The status alone always fits.
+                Warnings.warnOfFailure(
+                        "the store refuses a response, so retries will not get it. If it is too large, raise "
+                                + "max_envelope_body_bytes on every node",
+                        e);
                 dropBody();
                 attempt(limit);
             } else if ((e.retryAfter().isPresent() || e.isAccessDenied()) && !retryUntil.hasPassed()) {
