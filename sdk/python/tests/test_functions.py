@@ -18,7 +18,7 @@ import pytest
 from support import REQUEST, new_name, state_of
 from werkzeug.datastructures import MultiDict
 
-from holdfast_client import Client, Digest, Envelope, NotExecutedError, Request
+from holdfast_client import AsyncClient, Client, Digest, Envelope, NotExecutedError, Request
 
 
 class Currency(enum.Enum):
@@ -208,3 +208,21 @@ def test_an_annotation_may_be_imported_only_for_type_checking(client: Client) ->
     module: dict[str, Any] = {}
     exec("def refund(order: Order) -> Receipt: return order", module)
     assert client.idempotent("refund", key=str)(module["refund"])("7") == "7"
+
+
+def test_two_functions_with_one_name_are_reported_once(
+    client: Client, store: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    def mail(order: str, _to: str = "") -> None: ...
+
+    async def charge(order: str) -> None: ...
+
+    for same in (mail, functools.partial(mail, _to="ada"), functools.cache(mail)):
+        client.idempotent("order", key=str)(same)
+    async_client = AsyncClient(store, tenant=client.tenant)
+    async_client.idempotent("order", key=str, tenant=new_name())(charge)
+    assert not caplog.text
+    for _ in range(2):
+        async_client.idempotent("order", key=str)(charge)
+    assert caplog.text.count("two functions have one name") == 1
+    assert all(f"<locals>.{name} at" in caplog.text for name in ("mail", "charge"))

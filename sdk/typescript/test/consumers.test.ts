@@ -231,3 +231,15 @@ test("an endpoint that is named later runs no earlier key again, and the old nam
   assert.equal((await client.run(done, 1, never, earlier)).status, "replayed");
   assert.equal((await client.run(failed, 1, (execution) => execution.possibleDuplicate, earlier)).value, true);
 });
+
+test("two functions with one name are reported once", () => {
+  const logged: string[] = [];
+  const own = new Client({ nodes: [address], log: (message) => logged.push(message) });
+  const key = (id: number) => id;
+  for (const to of ["ada", "bob"]) own.idempotent("order", (id: number) => `mail ${id} to ${to}`, { key });
+  const charge = (id: number) => `charge ${id}`;
+  own.idempotent("order", charge, { key, tenant: "other" });
+  assert.equal(logged.length, 0);
+  for (let time = 0; time < 2; time++) own.idempotent("order", charge, { key });
+  assert.deepEqual(logged.map((message) => message.split(",")[0]), ["two functions have one name"]);
+});

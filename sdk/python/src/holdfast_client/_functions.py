@@ -10,13 +10,14 @@ import itertools
 import json
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any, TypeAlias, TypedDict
+from typing import Any, TypeAlias, TypedDict, cast
 
 from . import _typed_digest, _typed_json
 from ._core import jobs
 from ._core.named_errors import ErrorClasses, NamedErrors, excluded
 from ._core.runtime import log
 from ._http.envelopes import header
+from ._http.key_advice import CHANGES_KEYS
 from .errors import NotExecutedError
 from .keys import KeyPart, key_from_parts
 from .model import Digest, Envelope, ReplayUnavailable
@@ -26,6 +27,15 @@ KeyFunction: TypeAlias = Callable[..., KeyPart | tuple[KeyPart, ...]]
 # The ways to write one call that are compared after a mismatch: all of them for up to ten defaults.
 _MAX_SPELLINGS = 1024
 _NEW_PAYLOAD = "With another payload, retries of earlier calls get a mismatch"
+# Names may be made at run time. Those beyond this number are not checked.
+_MAX_CHECKED_NAMES = 4096
+_SAME_NAME = (
+    "two functions have one name, so only one of them runs for a key: rename one if it has another effect. "
+    f"A new name {CHANGES_KEYS}: name=%r functions=%s, %s"
+)
+
+_first_functions: dict[tuple[str, str], str | None] = {}
+"""Where the first function of a tenant and name is defined. `None` once the name was reported."""
 
 
 class RunOptions(TypedDict, total=False):
@@ -47,6 +57,26 @@ def check_options(key: object, payload: object, options: RunOptions) -> None:
     if unknown := options.keys() - RunOptions.__optional_keys__:
         raise TypeError(f"unknown options {sorted(unknown)}: known are {sorted(RunOptions.__optional_keys__)}")
     NamedErrors(options.get("release_for", ()), options.get("lapse_for", ()))
+
+
+def check_name(tenant: str, name: str, function: Callable[..., object]) -> None:
+    """Warns once if another function has the name. A closure that is decorated again is the same function."""
+    if (tenant, name) not in _first_functions and len(_first_functions) >= _MAX_CHECKED_NAMES:
+        return
+    place = _definition(function)
+    first = _first_functions.setdefault((tenant, name), place)
+    if first not in (None, place):
+        _first_functions[tenant, name] = None
+        log.warning(_SAME_NAME, name, first, place)
+
+
+def _definition(function: Any) -> str:
+    function = inspect.unwrap(function)
+    if isinstance(function, functools.partial):
+        return _definition(cast(Any, function).func)
+    name = getattr(function, "__qualname__", type(function).__qualname__)
+    code = getattr(function, "__code__", None)
+    return f"{name} at {code.co_filename}:{code.co_firstlineno}" if code else name
 
 
 class KeyedFunction:

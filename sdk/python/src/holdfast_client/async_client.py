@@ -13,7 +13,7 @@ from ._core import consumer, jobs
 from ._core.grant import GrantState
 from ._core.named_errors import ErrorClasses, NamedErrors
 from ._core.store import Reservation
-from ._functions import CallResult, KeyedFunction, KeyFunction, RunOptions, check_options
+from ._functions import CallResult, KeyedFunction, KeyFunction, RunOptions, check_name, check_options
 from ._io.tasks import TaskRuntime
 from .errors import StoreError
 from .execution import Execution
@@ -148,6 +148,7 @@ class AsyncClient(BaseClient[TaskRuntime]):
             keyed = KeyedFunction(name, function, key, payload)
             if not any(map(inspect.iscoroutinefunction, (function, inspect.unwrap(function)))):
                 raise TypeError(f"{name} is no async function: decorate it with a Client")
+            check_name(self._tenant(options.get("tenant")), name, function)
 
             @functools.wraps(function)
             async def once(*args: P.args, **kwargs: P.kwargs) -> T:

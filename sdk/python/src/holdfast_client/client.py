@@ -14,7 +14,7 @@ from ._core.grant import GrantState
 from ._core.named_errors import ErrorClasses, NamedErrors
 from ._core.runtime import run_blocking
 from ._core.store import Reservation
-from ._functions import CallResult, KeyedFunction, KeyFunction, RunOptions, check_options
+from ._functions import CallResult, KeyedFunction, KeyFunction, RunOptions, check_name, check_options
 from ._io.threads import ThreadRuntime
 from ._saga.attempt import as_async
 from .errors import StoreError
@@ -149,6 +149,7 @@ class Client(BaseClient[ThreadRuntime]):
             keyed = KeyedFunction(name, function, key, payload)
             if inspect.iscoroutinefunction(function):
                 raise TypeError(f"{name} is an async function: decorate it with an AsyncClient")
+            check_name(self._tenant(options.get("tenant")), name, function)
 
             @functools.wraps(function)
             def once(*args: P.args, **kwargs: P.kwargs) -> T:

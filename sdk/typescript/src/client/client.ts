@@ -1,6 +1,7 @@
 // The client: the calls of the store, and the procedures that are built from them for jobs and workers.
 
 import { type Execution, runInScope } from "../execution.js";
+import { CHANGES_KEYS } from "../http/key-advice.js";
 import { KeyError, type KeyPart, keyFromParts, parseKey } from "../keys.js";
 import type { Saga } from "../saga/saga.js";
 import { NotNow } from "../saga/signals.js";
@@ -10,6 +11,10 @@ import { execute, NoResultError, type RunOptions, runJob, type SagaRan, UNAVAILA
 import { decodeResult, encodeResult } from "./results.js";
 import { StoreClient } from "./store-client.js";
 import type { Conflict } from "./types.js";
+
+/** Names may be made at run time. Those beyond this number are not checked. */
+const MAX_CHECKED_NAMES = 4096;
+const SAME_NAME = `two functions have one name, so only one of them runs for a key: rename one if it has another effect. A new name ${CHANGES_KEYS}`;
 
 /** The result of a job. */
 export interface Ran<Value> {
@@ -47,6 +52,9 @@ export interface Compensation {
  * @example const client = new Client({ nodes: ["127.0.0.1:7400"] });
  */
 export class Client extends StoreClient {
+  /** The source of the first function of each tenant and name. */
+  readonly #functions = new Map<string, string>();
+
   /**
    * Executes `effect` once for a key, for jobs and queues: reserves, starts, extends the lease, and stores the result.
    * If the effect throws `NotNow` or has chosen `released`, the key is released; after any other exception it lapses.
@@ -127,6 +135,7 @@ export class Client extends StoreClient {
     if (typeof name !== "string" || !name || typeof effect !== "function" || typeof options?.key !== "function")
       throw new TypeError('an argument is missing: write idempotent("charge", charge, { key: (order) => order.id })');
     const { key: partsOf, payload = (...args) => args, ...rest } = options;
+    this.#checkName(rest.tenant ?? this.defaultTenant, name, effect);
     const client = this;
     return async function (...args) {
       const key = keyFromParts(name, ...[partsOf(...args)].flat());
@@ -220,5 +229,13 @@ export class Client extends StoreClient {
     const reason = compensated ? "undone by the worker" : "the worker found nothing to undo";
     await this.closeConflict(conflict.id, worker, { compensated, reason });
     return compensated ? "compensated" : "not-needed";
+  }
+
+  /** Warns if another function has the name. A closure that is wrapped again has the same source, and is no other. */
+  #checkName(tenant: string, name: string, effect: { readonly name: string }): void {
+    const [id, source] = [JSON.stringify([tenant, name]), `${effect.name} ${effect}`];
+    const first = this.#functions.get(id);
+    if (first === undefined && this.#functions.size < MAX_CHECKED_NAMES) this.#functions.set(id, source);
+    if (first !== undefined && first !== source) this.warnOnce(`${SAME_NAME}: ${name}`, { tenant });
   }
 }
