@@ -270,6 +270,8 @@ List the keys that are running or held. Check at the service whether one was exe
 /// The text that is printed after the start.
 fn welcome(gateway: &gateway::Gateway, store: &str, commands: &str) -> String {
     let routes = routes_text(&gateway.routes());
+    let promise = "A request with an Idempotency-Key is executed once, and every retry gets the first response";
+    let first_request = gateway.first_request().map(|request| format!("{promise}:\n\n  curl -i {request}\n\n"));
     format!(
         "\
 holdfast {version} gateway serves HTTP/1.1 and HTTP/2 on {address}
@@ -277,16 +279,12 @@ health and metrics on {admin}
 store {store}
 
 {routes}
-A request with an Idempotency-Key is executed once, and every retry gets the first response:
-
-  curl -i {scheme}://{address}/ -X POST -H 'Idempotency-Key: order-1' -d 'hello'
-
-{after_failure}
+{first_request}{after_failure}
 {commands}Press Ctrl-C to stop.
 ",
         version = env!("CARGO_PKG_VERSION"),
         after_failure = gateway.after_failure(),
-        scheme = gateway.scheme(),
+        first_request = first_request.unwrap_or_default(),
         address = gateway.local_addr(),
         admin = gateway.admin_addr(),
     )

@@ -24,6 +24,7 @@ mod disposition_header;
 pub mod dry_run;
 mod effective_rules;
 mod execution_headers;
+mod first_request;
 mod handler;
 mod header_filter;
 mod load_balancer;
@@ -281,6 +282,12 @@ impl Gateway {
     #[must_use]
     pub fn routes(&self) -> Vec<(String, Vec<String>)> {
         self.shared.config.snapshot().table.upstreams()
+    }
+
+    /// The arguments of `curl` for a request that a route protects, for the start's banner.
+    pub(crate) fn first_request(&self) -> Option<String> {
+        let origin = format!("{}://{}", self.scheme(), self.local_addr());
+        first_request::curl_arguments(&self.shared.config.snapshot(), &origin)
     }
 
     /// Says what happens to a retry after the upstream has failed, for the start's banner.

@@ -363,6 +363,28 @@ async fn the_banner_says_whether_a_failed_charge_runs_again() -> anyhow::Result<
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_request_of_the_banner_is_executed_and_replayed() -> anyhow::Result<()> {
+    for routes in [
+        &["path = '/{*rest}'"][..],
+        &["path = '/users/{id}/orders'\nmethods = ['GET', 'PATCH']\nhost = 'shop.test'\nscope_header = 'x-user'"],
+        &["path = '/off'\nstage = 'off'", "path = '/form'\nkey = { field = 'k' }", "path = '/charges'"],
+    ] {
+        let (place, upstream) = (TestFolder::new()?, Upstream::counting().await?);
+        let route = |lines| format!("[[route]]\nupstream = ['http://{}']\n{lines}\n", upstream.address);
+        let gateway = Gateway::configured(&place, &String::from_iter(routes.iter().map(route)), &[]).await?;
+        let banner = gateway.output();
+        let curl = banner.lines().find(|line| line.starts_with("  curl ")).unwrap_or("false");
+        for status in ["executed", "replayed"] {
+            let mut shell = tokio::process::Command::new("sh");
+            let response = String::from_utf8(shell.args(["-c", curl]).env("no_proxy", "*").output().await?.stdout)?;
+            ensure!(response.contains(&format!("idempotency-status: {status}")), "{curl}: {response}");
+        }
+        gateway.stop().await?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn credentials_without_a_scope_are_reported_once() -> anyhow::Result<()> {
     for (route, warnings) in [("", 1), ("scope_header = \"x-user\"", 0)] {
         let place = TestFolder::new()?;
