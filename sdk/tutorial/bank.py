@@ -98,6 +98,6 @@ class Handler(BaseHTTPRequestHandler):
 
 
 if __name__ == "__main__":
-    server = ThreadingHTTPServer(("127.0.0.1", 9000), Handler)
-    print("the bank listens on 127.0.0.1:9000", flush=True)
+    server = ThreadingHTTPServer(("127.0.0.1", 8082), Handler)
+    print("the bank listens on 127.0.0.1:8082", flush=True)
     server.serve_forever()

@@ -134,8 +134,14 @@ class Tutorial(unittest.IsolatedAsyncioTestCase):
             await lay_out(Path(root), language)
             terminal = await Terminal.open(Path(root))
             try:
+                # The README leaves its service running in the background.
+                port = re.findall(r"--upstream http://127.0.0.1:(\d+)", (REPOSITORY / "README.md").read_text())[0]
+                await terminal.run(f"python3 -u -m http.server --bind 127.0.0.1 {port} &", "Serving HTTP")
+                console = re.findall(r"\((http://[^)]+/console/[^)]+)\)", text)[0]
                 for command, shown in steps_of(text.replace("$ make dev", "$ target/debug/holdfast dev &")):
                     await terminal.run(command, shown)
+                    if "key list" in command:
+                        await terminal.run(f"curl -fsS '{console}'", shown)
                 await self.crash_before_the_charge(terminal, text.partition("\n## 4.")[2])
             finally:
                 await terminal.close()

@@ -4,7 +4,7 @@ import json
 from typing import Any
 from urllib.request import ProxyHandler, Request, build_opener
 
-BANK = "http://127.0.0.1:9000"
+BANK = "http://127.0.0.1:8082"
 STORE = "http://127.0.0.1:7400/v1"
 
 

@@ -23,7 +23,7 @@ def user_of(scope: Any) -> str | None:
     return Request(scope).headers.get("x-user-id")
 
 
-bank = httpx.AsyncClient(base_url="http://127.0.0.1:9000", timeout=60, trust_env=False)
+bank = httpx.AsyncClient(base_url="http://127.0.0.1:8082", timeout=60, trust_env=False)
 app = FastAPI()
 app.add_middleware(IdempotencyMiddleware, client=AsyncClient("127.0.0.1:7400"), tenant="shop", scope=user_of)
 

@@ -9,7 +9,7 @@ def ask_bank(claim: Grant) -> object:
     """Returns the bank's answer, or `None` if there is none."""
     inquiry = {"reference": claim.key, "token": str(claim.fencing)}
     try:
-        return httpx.post("http://127.0.0.1:9000/inquiries", json=inquiry, trust_env=False).raise_for_status().json()
+        return httpx.post("http://127.0.0.1:8082/inquiries", json=inquiry, trust_env=False).raise_for_status().json()
     except (httpx.HTTPError, ValueError):
         return None
 

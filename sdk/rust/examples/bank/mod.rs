@@ -11,7 +11,7 @@ use serde_json::Value;
 
 /// Posts JSON once, and returns the JSON of a success. After an error nobody knows what the bank has done.
 pub(crate) async fn post(path: &str, body: Value) -> anyhow::Result<Value> {
-    let request = http::Request::post(format!("http://127.0.0.1:9000{path}"));
+    let request = http::Request::post(format!("http://127.0.0.1:8082{path}"));
     let request = request.header("content-type", "application/json").body(Full::<Bytes>::from(body.to_string()))?;
     let call = async {
         let response = Client::builder(TokioExecutor::new()).build_http().request(request).await?;

@@ -30,7 +30,7 @@ func Post(path string, request Request) (answer Answer, err error) {
 	if err != nil {
 		return answer, err
 	}
-	response, err := client.Post("http://127.0.0.1:9000"+path, "application/json", bytes.NewReader(body))
+	response, err := client.Post("http://127.0.0.1:8082"+path, "application/json", bytes.NewReader(body))
 	if err != nil {
 		return answer, err
 	}

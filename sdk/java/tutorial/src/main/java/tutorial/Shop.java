@@ -28,7 +28,7 @@ public class Shop {
     // This client never repeats a POST. Buffering gives the request a Content-Length.
     private final RestClient bank = RestClient.builder()
             .requestFactory(new BufferingClientHttpRequestFactory(new JdkClientHttpRequestFactory()))
-            .baseUrl("http://127.0.0.1:9000")
+            .baseUrl("http://127.0.0.1:8082")
             .build();
 
     @Bean

@@ -52,7 +52,7 @@ public class Worker {
 
     static JsonNode askBank(Claim claim) {
         String token = claim.fencingToken().toString();
-        var request = HttpRequest.newBuilder(URI.create("http://127.0.0.1:9000/inquiries"))
+        var request = HttpRequest.newBuilder(URI.create("http://127.0.0.1:8082/inquiries"))
                 .header("content-type", "application/json")
                 .POST(BodyPublishers.ofString(
                         JSON.writeValueAsString(Map.of("reference", claim.key(), "token", token))));
