@@ -170,12 +170,11 @@ fn links_and_mentions_lead_somewhere() {
 #[test]
 fn released_names_are_kept() {
     let tree = repository();
+    assert!(tree.contains_key(released::RELEASED));
     report(released::missing(&tree));
-    if let Ok(version) = std::env::var("RELEASE") {
-        let names: String = released::names(&tree).into_iter().map(|name| name + "\n").collect();
-        let file = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/released/{version}-names.txt"));
-        assert!(!file.exists(), "{} is frozen", file.display());
-        fs::write(file, names).unwrap();
+    if std::env::var_os("RELEASE").is_some() {
+        let file = Path::new(env!("CARGO_MANIFEST_DIR")).join(released::RELEASED);
+        fs::write(file, released::with_this_release(&tree)).unwrap();
     }
 }
 

@@ -264,11 +264,13 @@ fn a_released_name_that_is_gone() {
         "proto/holdfast/v1/a.proto S: rpc Go(A) returns (B)",
     ];
     assert_eq!(names.iter().map(String::as_str).collect::<Vec<_>>(), expected);
-    tree.insert("tests/released/1-names.txt".to_owned(), names.into_iter().collect::<Vec<_>>().join("\n"));
+    tree.insert(released::RELEASED.to_owned(), released::with_this_release(&tree));
     finds(&released::missing(&tree), &[]);
     tree.insert("docs/reference/cli.md".to_owned(), page.replace("--tenant", "--of"));
     tree.insert("proto/holdfast/v1/a.proto".to_owned(), proto.replace("one = 1", "one = 2"));
-    finds(&released::missing(&tree), &["holdfast ctl key --tenant: is in tests/released/1-names.txt", "bytes one = 1"]);
+    // A later release forgets no name.
+    tree.insert(released::RELEASED.to_owned(), released::with_this_release(&tree));
+    finds(&released::missing(&tree), &["holdfast ctl key --tenant: is in tests/released/names.txt", "bytes one = 1"]);
 }
 
 #[test]

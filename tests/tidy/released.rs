@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 
 use crate::checks::Tree;
 
-/// The names of released versions, each file in the form of [`names`].
-const RELEASED: &str = "tests/released/";
+/// The names of all released versions, in the form of [`names`]. A release only adds to them.
+pub(crate) const RELEASED: &str = "tests/released/names.txt";
 
 /// Columns of the reference tables that hold names. The others hold texts and defaults, which may change.
 const NAME_COLUMNS: &[&str] = &["setting", "field", "metric", "labels", "code", "flag", "environment", "values"];
@@ -33,12 +33,19 @@ pub(crate) fn names(tree: &Tree) -> BTreeSet<String> {
 /// Returns a line for each released name that is gone.
 pub(crate) fn missing(tree: &Tree) -> Vec<String> {
     let now = names(tree);
-    let released = tree.iter().filter(|(path, _)| path.starts_with(RELEASED) && path.ends_with("-names.txt"));
-    released
-        .flat_map(|(path, text)| text.lines().map(move |name| (path, name)))
-        .filter(|(_, name)| !now.contains(*name))
-        .map(|(path, name)| format!("{name}: is in {path}, so programs may use it. Keep it beside the new name"))
-        .collect()
+    let gone = released(tree).filter(|name| !now.contains(*name));
+    gone.map(|name| format!("{name}: is in {RELEASED}, so programs may use it. Keep it beside the new name")).collect()
+}
+
+/// Returns the file of released names with those of this version.
+pub(crate) fn with_this_release(tree: &Tree) -> String {
+    let mut all = names(tree);
+    all.extend(released(tree).map(str::to_owned));
+    all.into_iter().map(|name| name + "\n").collect()
+}
+
+fn released(tree: &Tree) -> impl Iterator<Item = &str> {
+    tree.get(RELEASED).into_iter().flat_map(|text| text.lines())
 }
 
 /// Parts of a line in backticks.
