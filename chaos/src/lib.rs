@@ -20,6 +20,7 @@ pub mod client;
 pub mod clock;
 pub mod cluster;
 pub mod disk_corruption;
+mod first_loss;
 pub mod harness;
 pub mod history;
 mod home_moves;

@@ -107,6 +107,17 @@ impl RegionNemesis {
         Self { random, kinds, next, is_named, injected: Vec::new(), lost_periods: Vec::new() }
     }
 
+    /// Whether the run may begin with a staged loss of a region: no faults were named, and links can be cut.
+    pub(crate) fn can_stage_loss(&self) -> bool {
+        !self.is_named && !self.lacks_network_faults()
+    }
+
+    /// Takes a fault that was injected elsewhere in place of its own first one.
+    pub(crate) fn begin_after(&mut self, first: InjectedFault) {
+        self.next.clear();
+        self.injected.push(first);
+    }
+
     /// Injects one fault after the other, until the time is over and each named one was injected.
     ///
     /// # Errors

@@ -17,7 +17,6 @@ use tokio::time::{sleep, timeout};
 
 use crate::client::admin;
 use crate::cluster::{self, Cluster, ClusterConfig, SERVING_DEADLINE};
-use crate::harness;
 use crate::history::OnLapse;
 use crate::netns;
 use crate::payments::checker::{ConflictLedger, LedgerEntry, between_epochs, check_effects};
@@ -28,6 +27,7 @@ use crate::report::{Coverage, MAX_PRINTED, Report, RunResults};
 use crate::rng::SeededRng;
 use crate::workload::Target;
 use crate::workload_run::{BrokenPromises, OutcomeCounts, RunningWorkload};
+use crate::{clock, first_loss, harness};
 
 /// The regions. Each is also the name of a home.
 pub const REGIONS: [&str; 3] = ["eu", "us", "ap"];
@@ -130,7 +130,15 @@ async fn run_workloads(plan: &RunPlan, cluster: &mut Cluster) -> anyhow::Result<
     beside.spawn(Arc::clone(&payments).start_callers(plan.rate));
     beside.spawn(watch_failovers(cluster.target(), plan.seed, Arc::clone(&ended)));
 
-    let injected = nemesis.run(cluster, plan.duration).await;
+    let end = clock::now() + plan.duration;
+    let injected = async {
+        if nemesis.can_stage_loss() {
+            nemesis
+                .begin_after(first_loss::inject(cluster, &payments, plan.seed, || !ended.borrow().is_empty()).await?);
+        }
+        nemesis.run(cluster, end.saturating_sub(clock::now())).await
+    }
+    .await;
     let fault_seconds = payments.timeline.seconds().len();
     let ledger = match injected {
         Ok(()) => finish(cluster, &payments, &mut api_clients).await,

@@ -34,11 +34,7 @@ async fn faults_in_three_regions_break_no_promise() -> anyhow::Result<()> {
     // A region is away for long enough for a failover, with time for one more fault.
     let report = short(73, Duration::from_secs(33), &[], place.root()).await?;
     ensure!(report.broken.is_empty(), "{:#?}", report.broken);
-    // Whether the lost region hides an outcome that a client requests, or both sides execute the same order, depends on
-    // chance. In ten minutes it is more likely.
-    let is_luck = |lacks: &String| ["no conflicts", "no completions in a tail"].contains(&lacks.as_str());
-    let lacks: Vec<_> = report.lacks.iter().filter(|lacks| !is_luck(lacks)).collect();
-    ensure!(report.orders > 200 && lacks.is_empty(), "{} orders, {lacks:?}", report.orders);
+    ensure!(report.orders > 200 && report.lacks.is_empty(), "{} orders, {:?}", report.orders, report.lacks);
     report.write(place.root())?;
     let page = std::fs::read_to_string(place.root().join("report.html"))?;
     ensure!(

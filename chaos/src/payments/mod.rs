@@ -7,6 +7,7 @@
 pub mod checker;
 pub mod effect_log;
 pub mod retry_profiles;
+mod tail;
 pub mod timeline;
 
 use std::net::SocketAddr;
@@ -296,6 +297,16 @@ impl PaymentsWorkload {
     /// The service: executes an order once, however many requests it gets.
     async fn serve(self: &Arc<Self>, region: usize, order: Order, class: OrderKind, key: &str) -> ServiceResponse {
         let Some((_, client)) = self.regions.get(region) else { return ServiceResponse::Pending(Certainty::Definite) };
+        self.serve_with(client, order, class, key).await
+    }
+
+    async fn serve_with(
+        self: &Arc<Self>,
+        client: &Client,
+        order: Order,
+        class: OrderKind,
+        key: &str,
+    ) -> ServiceResponse {
         let is_done = self.update_order(order, |logged| !logged.completed.is_empty()) == Some(true);
         let (mut sent_order, mut sent_key) = (order, key.to_owned());
         if is_done && self.is_planted(PlantedBug::FalseMismatch) {

@@ -1,0 +1,65 @@
+//! Orders that a region completes while it is cut off, and whose callers then ask another region.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use anyhow::Context as _;
+use holdfast_client::client::Client;
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+use super::effect_log::{Order, OrderKind, OrderLog};
+use super::{DEADLINE, PaymentsWorkload, ServiceResponse, TENANT, locked, spawn};
+
+/// Their numbers, above those of all other orders. Some services die, so one order of each kind would not be enough.
+const ORDERS: std::ops::Range<Order> = 1 << 40..(1 << 40) + 12;
+
+impl PaymentsWorkload {
+    /// Executes payments and mails at the nodes of one region. Their keys are tagged, and so need no other region.
+    ///
+    /// # Errors
+    /// If an address or the name of the region is invalid.
+    pub(crate) async fn complete_tail(self: &Arc<Self>, region: usize, nodes: &[SocketAddr]) -> anyhow::Result<()> {
+        let (home, usual) = self.regions.get(region).context("there is no such region")?;
+        // A client that knows other regions repeats its completions there after a failover, which ends the doubt.
+        let nodes = nodes.iter().map(ToString::to_string);
+        let client = Client::builder().nodes(nodes).deadline(DEADLINE).connect_lazy()?;
+        let mut requests = JoinSet::new();
+        for order in ORDERS {
+            let class = if order % 2 == 0 { OrderKind::Payment } else { OrderKind::Mail };
+            let (key, client, workload) = (usual.mint_key(TENANT, home)?, client.clone(), Arc::clone(self));
+            locked(&self.effect_log).insert(order, OrderLog::new(class, "caller of a lost region", key.as_str()));
+            requests.spawn(async move { workload.serve_with(&client, order, class, key.as_str()).await });
+        }
+        // The responses are lost with the region.
+        requests.join_all().await;
+        Ok(())
+    }
+
+    /// Lets the callers of those orders retry in another region, until they have a response.
+    pub(crate) fn retry_tail(self: &Arc<Self>, region: usize) {
+        for order in ORDERS {
+            let Some((class, key)) = self.update_order(order, |logged| (logged.class, logged.key.clone())) else {
+                continue;
+            };
+            let workload = Arc::clone(self);
+            spawn(&self.callers, async move {
+                loop {
+                    if let ServiceResponse::Done(body) = workload.serve(region, order, class, &key).await {
+                        workload.update_order(order, |logged| logged.add_response(&body));
+                        return;
+                    }
+                    sleep(DEADLINE / 10).await;
+                }
+            });
+        }
+    }
+
+    /// Whether a completed payment of them was in doubt after the failover, and a mail was completed a second time.
+    pub(crate) fn has_met_tail(&self) -> bool {
+        let effect_log = locked(&self.effect_log);
+        let orders = || effect_log.range(ORDERS).map(|(_, logged)| logged);
+        orders().any(|logged| logged.unreplicated.as_ref().is_some_and(|hidden| hidden.is_done))
+            && orders().any(|logged| logged.class == OrderKind::Mail && logged.completed.len() > 1)
+    }
+}
