@@ -4,7 +4,7 @@
 import type { Pool, PoolClient } from "pg";
 import type { Grant } from "./client/grant.js";
 import { NoResultError } from "./client/job.js";
-import { isEnvelopeRefused } from "./client/lease.js";
+import { ENVELOPE_REFUSED, isEnvelopeRefused } from "./client/lease.js";
 import type { ClientOptions } from "./client/options.js";
 import { decodeResult, encodeResult } from "./client/results.js";
 import { StoreClient } from "./client/store-client.js";
@@ -12,6 +12,7 @@ import type { Envelope, EnvelopeInit } from "./client/types.js";
 import type { Execution } from "./execution.js";
 import { MAX_BODY_BYTES } from "./http/rules.js";
 import { decodeEnvelope, encodeOutcome, toEnvelope } from "./http/stored-response.js";
+import type { Log } from "./log.js";
 import { brand } from "./platform/brand.js";
 import {
   type Database,
@@ -185,7 +186,7 @@ export class ReceiptWorker {
     } finally {
       if (!receipt) await grant.release();
     }
-    if (receipt) return complete(grant, receipt).then(() => "completed");
+    if (receipt) return complete(grant, receipt, this.#client.warnOnce).then(() => "completed");
     const isResolved = await this.#client.resolveNotExecuted(grant, this.#name, "fenced, and there is no receipt");
     return isResolved ? "released" : "skipped";
   }
@@ -304,10 +305,11 @@ async function withLock<T>(
   }
 }
 
-async function complete(claim: Grant, receipt: Envelope): Promise<void> {
+async function complete(claim: Grant, receipt: Envelope, warn: Log): Promise<void> {
   const outcome = encodeOutcome(receipt.status, "size-exceeded");
   await claim.complete(receipt.body.length > MAX_BODY_BYTES ? outcome : receipt).catch((error) => {
     if (!isEnvelopeRefused(error)) throw error;
+    warn(ENVELOPE_REFUSED, { error });
     return claim.complete(outcome);
   });
 }
