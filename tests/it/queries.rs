@@ -332,7 +332,7 @@ async fn the_beginning_of_a_request_never_equals_a_whole_one() -> anyhow::Result
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn keys_in_progress_have_two_names_and_the_old_filter_warns_once() -> anyhow::Result<()> {
     let place = TestFolder::new()?;
-    let mut node = place.start().run().await?;
+    let node = place.start().run().await?;
     make(&Client::grpc(node.address())?, "held/1").await?;
     for (state, warnings) in [("in_progress", 0), ("held", 1), ("held", 1)] {
         ensure!(listed(node.address(), &format!("state={state}")).await?.len() == 1, "{state}");
