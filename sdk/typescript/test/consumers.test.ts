@@ -241,5 +241,8 @@ test("two functions with one name are reported once", () => {
   own.idempotent("order", charge, { key, tenant: "other" });
   assert.equal(logged.length, 0);
   for (let time = 0; time < 2; time++) own.idempotent("order", charge, { key });
-  assert.deepEqual(logged.map((message) => message.split(",")[0]), ["two functions have one name"]);
+  assert.deepEqual(
+    logged.map((message) => message.split(",")[0]),
+    ["two functions have one name"],
+  );
 });

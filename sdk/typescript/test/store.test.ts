@@ -81,7 +81,11 @@ test("a minted key has the epoch that the client has seen", async () => {
 
 test("the old filter for keys in progress warns once", async () => {
   await granted("running", "k");
-  for (const [state, warnings] of [["in_progress", 0], ["held", 1], ["held", 1]] as const) {
+  for (const [state, warnings] of [
+    ["in_progress", 0],
+    ["held", 1],
+    ["held", 1],
+  ] as const) {
     assert.equal((await all(client.list("running", { state }))).length, 1);
     assert.equal(logged.filter((message) => message.includes("outcome_unknown")).length, warnings);
   }
@@ -93,7 +97,10 @@ test("an older node is asked for keys in progress by their old name", async () =
     path.endsWith("state=held") ? { keys: [] } : problem(res, "input-invalid", { retryable: false }),
   );
   assert.deepEqual(await all(new Client({ nodes: [node.address] }).list("shop", { state: "in_progress" })), []);
-  assert.deepEqual(node.calls.map(({ path }) => path.split("?")[1]), ["state=in_progress", "state=held"]);
+  assert.deepEqual(
+    node.calls.map(({ path }) => path.split("?")[1]),
+    ["state=in_progress", "state=held"],
+  );
 });
 
 test("keys are listed in pages and watched", async () => {

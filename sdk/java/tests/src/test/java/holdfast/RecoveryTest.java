@@ -91,10 +91,9 @@ class RecoveryTest {
 
     @Test
     void anOlderNodeIsAskedForKeysInProgressByTheirOldName() throws Exception {
-        ScriptedServer.Script script = request -> request.target().endsWith("state=in_progress")
-                ? Envelope.json(400, """
-                        {"code":"input-invalid","detail":"unknown variant","definite":true,"retryable":false}""")
-                : request.forward(store);
+        ScriptedServer.Script script = request ->
+                request.target().endsWith("state=in_progress") ? Envelope.json(400, """
+                        {"code":"input-invalid","detail":"unknown variant","definite":true,"retryable":false}""") : request.forward(store);
         try (var node = new ScriptedServer(script);
                 var worker = HoldfastClient.builder(node.url()).build()) {
             client.run(CHARGE, execution -> {
