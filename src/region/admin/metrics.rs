@@ -2,7 +2,11 @@
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
+use std::sync::Arc;
+use std::time::Duration;
+
 use std::sync::atomic::Ordering;
+use tokio::time::timeout;
 
 use crate::base::ids::TenantId;
 use crate::base::telemetry::metrics::catalog as t;
@@ -18,6 +22,9 @@ use crate::rules::cluster_config::command::TenantLimits;
 use crate::rules::cluster_config::regions::Failover;
 use crate::rules::cluster_config::usage::Usage;
 use crate::storage::store::GroupSizes;
+
+/// How long a scrape waits for the disk: a small part of the 10 s that Prometheus allows by default.
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The values of one group, read once for all its metrics.
 struct GroupValues<'a> {
@@ -36,6 +43,11 @@ pub struct NodeGauges<'a> {
 }
 
 impl NodeGauges<'_> {
+    /// Brings the sizes of the store up to date, unless its disk stands still.
+    pub(crate) async fn refresh(self) {
+        let _else_the_last_ones = timeout(REFRESH_TIMEOUT, Arc::clone(&self.region.store).refresh_contents()).await;
+    }
+
     /// Writes the region's metrics. It never waits for the disk, but a page of many partitions and tenants takes too long for
     /// an async worker.
     pub fn write(self, page: &mut Page) {

@@ -41,13 +41,10 @@ impl Region {
         for is_contents_due in (1..=CONTENTS_BEATS).map(|beat| beat == CONTENTS_BEATS).cycle() {
             clock::beat(clock::BEAT).await;
             let region = Arc::clone(&self);
-            let _panic_is_logged = platform::run_blocking(move || {
-                region.disk().measure(&region.store);
-                if is_contents_due {
-                    region.store.read_contents();
-                }
-            })
-            .await;
+            let _panic_is_logged = platform::run_blocking(move || region.disk().measure(&region.store)).await;
+            if is_contents_due {
+                Arc::clone(&self.store).refresh_contents().await;
+            }
         }
     }
 

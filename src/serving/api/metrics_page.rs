@@ -18,7 +18,10 @@ static PAGE_LOCK: Mutex<()> = Mutex::const_new(());
 /// Returns the page. A node whose groups have not started has no `region`, and the metrics of its process only.
 pub(super) async fn metrics_page(region: Option<Arc<Region>>) -> Response {
     let _turn = PAGE_LOCK.lock().await;
-    // Runs on a blocking thread: it reads /proc, and RocksDB computes the size of every group.
+    if let Some(region) = &region {
+        region.gauges().refresh().await;
+    }
+    // Runs on a blocking thread: it reads /proc, and may be long.
     let written = platform::run_blocking(move || {
         let mut page = Page::default();
         metrics::write(&mut page);

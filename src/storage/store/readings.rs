@@ -2,14 +2,19 @@
 //! Status and metrics are needed most at that time, so they show these readings.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use super::last_backup::BackupRecord;
 use super::{GroupSizes, GroupStore, Store};
 use crate::base::ids::GroupId;
+use crate::base::platform;
 
 #[derive(Default)]
-pub(super) struct Readings(Mutex<Values>);
+pub(super) struct Readings {
+    values: Mutex<Values>,
+    /// Held during a reading of the contents, so that a disk that hangs blocks one thread, and not one for each scrape.
+    turn: Arc<tokio::sync::Mutex<()>>,
+}
 
 #[derive(Default)]
 pub(super) struct Values {
@@ -21,7 +26,7 @@ pub(super) struct Values {
 
 impl Readings {
     pub(super) fn values(&self) -> MutexGuard<'_, Values> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.values.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -33,8 +38,18 @@ impl Store {
         free_bytes
     }
 
-    /// Reads the sizes of all groups and the record of backups again. Blocks.
-    pub(crate) fn read_contents(&self) {
+    /// Reads the sizes of all groups and the record of backups again. The reading goes on if the caller leaves.
+    pub(crate) async fn refresh_contents(self: Arc<Self>) {
+        let turn = Arc::clone(&self.inner.readings.turn).lock_owned().await;
+        let _panic_is_logged = platform::run_blocking(move || {
+            self.read_contents();
+            drop(turn);
+        })
+        .await;
+    }
+
+    /// Blocks.
+    pub(super) fn read_contents(&self) {
         // Sizes that RocksDB does not return count as 0. Its errors show elsewhere.
         let sizes = self.groups.keys().map(|id| (*id, self.group(*id).sizes().unwrap_or_default())).collect();
         self.inner.readings.values().sizes = sizes;
