@@ -443,11 +443,6 @@ pub const DEFAULT_WRITE_BUFFER_BYTES: u64 = 96 * 1024 * 1024;
 pub const RECENT_ROWS_DIVISOR: usize = 16;
 /// Bytes of one table of recent rows: it stays in the processor's cache, and RocksDB takes it in about a millisecond.
 pub const MAX_RECENT_ROWS_BYTES: usize = 768 * 1024;
-/// Bytes of rows and log entries that wait for a node's disk, unless its write buffers are smaller: about six seconds of
-/// 10,000 orders a second. Beyond it, calls wait for the disk.
-pub(crate) const MAX_DISK_BACKLOG_BYTES: usize = 128 * 1024 * 1024;
-/// They also take at most one part in this number of what a memory limit leaves beside the caches.
-pub(crate) const DISK_BACKLOG_DIVISOR: usize = 8;
 /// Bytes of a table's block, the unit of disk reads.
 pub const BLOCK_BYTES: usize = 8 * 1024;
 /// Bits per entry in a table's Bloom filter: one in a hundred reads of absent keys reaches the disk.

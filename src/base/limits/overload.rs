@@ -46,6 +46,11 @@ pub const MAX_DISK_READ_WAIT_MS: u64 = 2_000;
 /// How long a disk counts as hanging after a read that has hung, in milliseconds. A follower hardly reads, so only leading
 /// shows whether the disk has recovered, and each failed try costs seconds. A single read stays below the alert's 5 minutes.
 pub(crate) const HUNG_READ_PAUSE_MS: u64 = 240_000;
+/// Bytes of rows and log entries that wait for a node's disk, unless its write buffers are smaller: about six seconds of
+/// 10,000 orders a second. Beyond it, calls wait for the disk.
+pub(crate) const MAX_DISK_BACKLOG_BYTES: usize = 128 * 1024 * 1024;
+/// They also take at most one part in this number of what a memory limit leaves beside the caches.
+pub(crate) const DISK_BACKLOG_DIVISOR: usize = 8;
 /// Syncs of the log that usually take this long make a disk slow, in milliseconds: ten times those of a modest volume.
 pub const SLOW_SYNC_MS: u64 = 100;
 /// They also have to take this many times as long as on a majority of the voters, or no other leader would be faster.

@@ -6,11 +6,11 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::task::Poll;
 use std::time::Duration;
 
-use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt as _, StreamExt as _};
 use openraft::Raft;
 use openraft::errors::{ClientWriteError, RaftError};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{RwLock, RwLockWriteGuard, mpsc, watch};
 use tokio::task::coop::unconstrained;
 use tokio::time::timeout;
 
@@ -40,6 +40,8 @@ pub(super) struct Batcher {
     not_before: watch::Sender<Option<Monotonic>>,
     /// Batches are written at the multiples of this many microseconds, unless it is zero.
     period_us: Arc<AtomicU64>,
+    /// Each batch in flight has a read lock.
+    in_flight: Arc<RwLock<()>>,
 }
 
 impl Batcher {
@@ -57,6 +59,7 @@ impl Batcher {
             backlog: Arc::default(),
             not_before: watch::Sender::new(None),
             period_us: Arc::default(),
+            in_flight: Arc::default(),
         };
         let pace = Pace {
             group,
@@ -64,7 +67,13 @@ impl Batcher {
             not_before: batcher.not_before.subscribe(),
             is_slow: false,
         };
-        (batcher, serve(raft, peers, waiting, leadership, pace))
+        let in_flight = Arc::clone(&batcher.in_flight);
+        (batcher, serve(raft, peers, waiting, leadership, pace, in_flight))
+    }
+
+    /// Waits for the outcomes of the batches in flight. No further one is written while the result exists.
+    pub(super) async fn drain(&self) -> RwLockWriteGuard<'_, ()> {
+        self.in_flight.write().await
     }
 
     /// The number of operations that wait for the log.
@@ -174,10 +183,11 @@ async fn serve(
     mut waiting: mpsc::Receiver<BatchWriter>,
     mut leadership: watch::Receiver<Leadership>,
     mut pace: Pace,
+    in_flight: Arc<RwLock<()>>,
 ) {
     let mut writes = FuturesUnordered::new();
     let mut first: Option<BatchWriter> = None;
-    let mut pause = Duration::ZERO;
+    let (mut pause, mut is_draining) = (Duration::ZERO, false);
     loop {
         tokio::select! {
             biased;
@@ -188,6 +198,7 @@ async fn serve(
                 }
             }
             _ = async { timeout(pause, pace.not_before.changed()).await }, if first.is_some() && !pause.is_zero() => {}
+            _ = in_flight.read(), if is_draining => {}
             next = after_scope(waiting.recv()), if first.is_none() => match next {
                 Some(next) => first = Some(next),
                 None => break,
@@ -200,10 +211,13 @@ async fn serve(
             }
         }
         pause = pace.pause();
-        if let Some(writer) = first.take_if(|_| pause.is_zero() && writes.len() < pace.most_in_flight()) {
+        let is_due = first.is_some() && pause.is_zero() && writes.len() < pace.most_in_flight();
+        let turn = is_due.then(|| in_flight.try_read().ok()).flatten();
+        is_draining = is_due && turn.is_none();
+        if let Some(writer) = first.take_if(|_| turn.is_some()) {
             // The first poll hands the batch to openraft, also if the task has used up its budget, so batches enter the
             // log in the order in which they were begun. The streams of other regions rely on that order.
-            let mut writing = Box::pin(unconstrained(write(&raft, &peers, writer)));
+            let mut writing = Box::pin(unconstrained(write(&raft, &peers, writer).inspect(move |_| drop(turn))));
             if std::future::poll_fn(|context| Poll::Ready(writing.as_mut().poll(context))).await.is_pending() {
                 writes.push(writing);
             }

@@ -282,6 +282,9 @@ impl Group {
         if !self.peers.replies(node_id).await {
             return Err(ProposeError::Definite(format!("node {node_id} does not respond")));
         }
+        // Once the successor asks for this node's vote, openraft does nothing until that is synced. With a hung disk, a batch
+        // that it still had would get no outcome. Operations that wait here go to the successor instead.
+        let _drained = tokio::time::timeout(self.peers.reply_timeout([node_id]), self.batcher.drain()).await;
         let triggered = self.raft.trigger().transfer_leader(node_id).await;
         triggered.map_err(|fatal| ProposeError::Definite(fatal.to_string()))?;
         let mut leadership = self.leadership();

@@ -13,6 +13,7 @@ use super::nodes::{leaders, three_nodes};
 use super::orders::{expect_replayed, order, uuid};
 use super::regions::{Regions, run_scenario_in};
 use super::world::{Setting, host};
+use crate::clock;
 use crate::rng::SeededRng;
 
 const STALL: Duration = Duration::from_millis(2_500);
@@ -54,6 +55,29 @@ fn a_disk_that_stands_still_delays_no_order_and_moves_no_leader() -> anyhow::Res
         })?;
     }
     Ok(())
+}
+
+#[test]
+fn no_order_is_left_behind_when_a_leader_with_a_hung_disk_hands_over() -> anyhow::Result<()> {
+    run_scenario_in(&Setting { partitions: 1, ..three_nodes() }, 3, async |regions| {
+        let leader = *leaders(&regions.world, 1).await?.first().context("no leader")?;
+        environment::set_sync_duration(SYNC);
+        environment::set_sync_duration_of(host(leader), 10 * SETTLED);
+        order(regions.at(leader)?, &uuid()).await?;
+        // The node hands over once that write has taken 3 s.
+        sleep(STALL).await;
+        let until = clock::now() + STALL / 2;
+        let one_after_the_other = async |_| {
+            while clock::now() < until {
+                let took = order(regions.at(leader)?, &uuid()).await?;
+                ensure!(took < Duration::from_millis(500), "{took:?}");
+            }
+            Ok(())
+        };
+        try_join_all((0..6).map(one_after_the_other)).await?;
+        ensure!(leaders(&regions.world, leader).await? != [leader]);
+        Ok(())
+    })
 }
 
 /// A leader answers orders after `fault` has struck its disk, flushes its state, and loses power. Once it has started
