@@ -2,6 +2,7 @@
 
 import assert from "node:assert/strict";
 import { createHmac, randomUUID } from "node:crypto";
+import type { ServerResponse } from "node:http";
 import { join } from "node:path";
 import { test } from "node:test";
 import { idempotency, type WebOptions } from "../src/adapters/web.js";
@@ -17,6 +18,7 @@ import {
   type Received,
   run,
   scriptedNode,
+  serve,
   startStore,
   temporaryFolder,
 } from "./support.js";
@@ -271,6 +273,31 @@ test("requests that fail together share one look, and its connection replaces th
   assert.ok(!socketsOf("/v1/peek").some((socket) => socketsOf("/v1/reserve").includes(socket)));
   assert.ok(topologies <= 3, `${topologies} topologies`);
 });
+
+for (const [name, ids, healthy, expected] of [
+  ["a look at a node's own address closes no connection", [1], true, { opened: 2, usable: 2 }],
+  ["nor does it try again if that node is unhealthy", [1], false, { opened: 2, usable: 2 }],
+  ["an address that several nodes publish counts as a balancer", [1, 2], true, { opened: 2, usable: 1 }],
+  ["so there may be a better node behind it", [1, 2], false, { opened: 9, usable: 1 }],
+] as const) {
+  test(name, async () => {
+    const sockets = new Set<unknown>();
+    const lookups: ServerResponse[] = [];
+    const address: string = await serve((req, res) => {
+      sockets.add(req.socket);
+      const nodes = ids.map((node_id) => ({ node_id, address }));
+      if (req.url === "/v1/topology") res.end(JSON.stringify({ partitions: 1, nodes, leaders: [null], healthy }));
+      else if (req.url === "/v1/peek") res.end(JSON.stringify({ ...UNUSED, healthy }));
+      else if (!req.url?.startsWith("/v1/keys/")) problem(res, "store-unavailable");
+      else if (lookups.push(res) === 2) for (const each of lookups) problem(each, "key-unknown", { retryable: false });
+    });
+    const client = await connected({ nodes: [address] });
+    assert.equal(await serviceOf(client)("k"), "unprotected");
+    const opened = sockets.size;
+    await Promise.all([client.lookup("shop", "a"), client.lookup("shop", "b")]);
+    assert.deepEqual({ opened, usable: 2 - (sockets.size - opened) }, expected);
+  });
+}
 
 test("a look tries further connections until a node can serve, and outlasts a pause of the process", async () => {
   const block = () => void Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 200);

@@ -30,6 +30,8 @@ export interface Member {
   readonly far: boolean;
   /** The application named it, so it is never removed. */
   readonly configured: boolean;
+  /** The topology lists the address for one node, so all its connections lead there. Any other may be a balancer. */
+  isDirect: boolean;
   standing: "trusted" | "suspect" | "new";
   probeAt: number;
   suspicionMs: number;
@@ -255,8 +257,12 @@ export class ClusterView {
       if (!this.#members.some(({ origin, isFailing }) => isFailing && origin === named))
         this.#leaders.set(partition, named);
     }
-    if (!this.#settings.discover) return;
-    const named = new Set(origins.values());
+    const listed = [...origins.values()];
+    if (this.#settings.discover) this.#discover(new Set(listed));
+    for (const node of this.#members) node.isDirect = listed.filter((origin) => origin === node.origin).length === 1;
+  }
+
+  #discover(named: Set<string>): void {
     this.#members = this.#members.filter(({ configured, origin }) => configured || named.has(origin));
     for (const { origin } of this.#members) named.delete(origin);
     for (const origin of named) this.#members.push(member(origin, { far: false, configured: false }));
@@ -291,6 +297,7 @@ function member(origin: string, kind: Pick<Member, "far" | "configured">): Membe
   return {
     origin,
     ...kind,
+    isDirect: false,
     standing: kind.configured ? "trusted" : "new",
     probeAt: 0,
     suspicionMs: 0,

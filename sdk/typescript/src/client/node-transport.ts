@@ -9,7 +9,14 @@ import { CERTIFICATE_REFUSED, connectionFailure, type SendFailure, timeoutFailur
 import type { Settings } from "./options.js";
 import { Session, type SessionHost } from "./session.js";
 import { tlsConnector } from "./tls.js";
-import { IDLE_MS, MAX_RESPONSE_BYTES, type Transport, type WireRequest, type WireResponse } from "./transport.js";
+import {
+  type FateOfLook,
+  IDLE_MS,
+  MAX_RESPONSE_BYTES,
+  type Transport,
+  type WireRequest,
+  type WireResponse,
+} from "./transport.js";
 
 /** The period of TCP keepalive. A balancer may silently forget a connection long before it is closed as idle. */
 const KEEPALIVE_MS = 5000;
@@ -23,6 +30,8 @@ interface Address {
   authority: string;
   /** The pool for calls that began with the connection of a look. */
   renewed?: Agent;
+  /** Has the connection of the last look that has replaced no other. An agent cannot pass one on to another agent. */
+  joined?: Agent;
 }
 
 export class NodeTransport implements Transport {
@@ -68,7 +77,8 @@ export class NodeTransport implements Transport {
 
   send(wire: WireRequest): Promise<WireResponse | SendFailure> {
     if (wire.isLook) return this.#look(wire);
-    const { host, port, renewed: prompt = this.#prompt } = this.#addressOf(wire.origin);
+    const { host, port, joined, renewed: prompt = this.#prompt } = this.#addressOf(wire.origin);
+    if (joined && !wire.mayWait && hasIdle(joined, host, port)) return this.#exchange(wire, joined);
     if (wire.isQuestion && isFull(prompt, host, port)) return this.#exchange(wire, this.#questions);
     return this.#exchange(wire, wire.mayWait ? this.#waiting : prompt);
   }
@@ -114,8 +124,10 @@ export class NodeTransport implements Transport {
   }
 
   get #pools(): Agent[] {
-    const renewed = [...this.#addresses.values()].flatMap(({ renewed }) => renewed ?? []);
-    return [this.#prompt, this.#waiting, this.#questions, ...renewed];
+    const ofLooks = [...this.#addresses.values()].flatMap(({ renewed, joined }) =>
+      [renewed ?? [], joined ?? []].flat(),
+    );
+    return [this.#prompt, this.#waiting, this.#questions, ...ofLooks];
   }
 
   /** An agent of its own has no connection yet. */
@@ -125,7 +137,18 @@ export class NodeTransport implements Transport {
     const result = await this.#exchange(wire, agent);
     this.#looking.delete(agent);
     if (!("status" in result)) return result;
-    return { ...result, endLook: (keeps) => (keeps ? this.#renew(wire.origin, agent) : agent.destroy()) };
+    const endLook = (fate: FateOfLook) => {
+      if (fate === "closes") agent.destroy();
+      else if (fate === "joins") this.#join(wire.origin, agent);
+      else this.#renew(wire.origin, agent);
+    };
+    return { ...result, endLook };
+  }
+
+  #join(origin: string, agent: Agent): void {
+    const address = this.#addressOf(origin);
+    if (address.joined) retire(address.joined);
+    address.joined = agent;
   }
 
   /** Behind a balancer, only the connection of `agent` is known to lead to a healthy node. Calls in flight keep theirs. */
@@ -134,7 +157,7 @@ export class NodeTransport implements Transport {
     for (const pool of this.#pools) {
       for (const socket of [...(pool.freeSockets[nameOf(pool, address.host, address.port)] ?? [])]) socket.destroy();
     }
-    if (address.renewed) address.renewed.maxFreeSockets = 0;
+    for (const older of [address.renewed, address.joined]) if (older) retire(older);
     address.renewed = agent;
     for (const session of [...this.#sessions]) if (session.origin === origin) session.retire();
   }
@@ -244,6 +267,16 @@ export class NodeTransport implements Transport {
 /** Questions share the connections of calls while they need not wait for one, or each would cost a handshake. */
 function isFull(agent: Agent, host: string, port: number): boolean {
   return (agent.sockets[nameOf(agent, host, port)]?.length ?? 0) >= agent.maxSockets;
+}
+
+function hasIdle(agent: Agent, host: string, port: number): boolean {
+  return agent.freeSockets[nameOf(agent, host, port)]?.some((socket) => !socket.destroyed) ?? false;
+}
+
+/** Closes each connection as soon as it has no call. */
+function retire(agent: Agent): void {
+  agent.maxFreeSockets = 0;
+  for (const socket of Object.values(agent.freeSockets).flat()) socket?.destroy();
 }
 
 function nameOf(agent: Agent, host: string, port: number): string {

@@ -21,7 +21,14 @@ import type { ClientOptions, Settings } from "./options.js";
 import { Places, type Waiter } from "./places.js";
 import { MAX_BODY_BYTES, Session } from "./session.js";
 import { bunFetch } from "./tls.js";
-import { fetchTransport, type RawAnswer, type Received, type SendSignal, type Transport } from "./transport.js";
+import {
+  type FateOfLook,
+  fetchTransport,
+  type RawAnswer,
+  type Received,
+  type SendSignal,
+  type Transport,
+} from "./transport.js";
 
 /** Sends in flight or in a queue. */
 const MAX_SENDS = 16_384;
@@ -196,7 +203,7 @@ export class Sender {
     if (!("status" in response)) return response;
     const { status, header, text, sentAt = began } = response;
     const message = status === 304 ? {} : parseJson(text);
-    response.endLook?.(!this.#isClosed && status === 200 && isTopology(message) && message.healthy === true);
+    response.endLook?.(this.#isClosed || status !== 200 ? "closes" : fateOfLook(node, message));
     if (status === 400 && text.startsWith("this port requires TLS")) {
       return connectionFailure("unreachable", true, `${origin} requires TLS: write https://HOST:PORT`);
     }
@@ -252,6 +259,15 @@ function transportOf(options: ClientOptions, settings: Settings): Transport {
   // The `node:http` of Bun ignores the connections that it is given, and opens its own without TLS.
   if (IS_BUN && options.tls) return fetchTransport(bunFetch(options.tls));
   return IS_NODE || options.tls ? new NodeTransport(settings) : fetchTransport((...args) => fetch(...args));
+}
+
+/**
+ * Behind a balancer, only the connection of a look is known to lead to a healthy node. At a direct address the others are
+ * as good, and a node that recovers from a stall has little time for the handshakes that would replace them.
+ */
+function fateOfLook({ isDirect }: Member, message: unknown): FateOfLook {
+  if (!isTopology(message)) return "closes";
+  return isDirect ? "joins" : message.healthy ? "replaces" : "closes";
 }
 
 /** A character has at most three bytes, so most calls need no counting. */

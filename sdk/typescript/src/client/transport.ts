@@ -39,9 +39,12 @@ export interface WireResponse {
   text: string;
   /** When the request was written, if the transport knows that. */
   sentAt?: number;
-  /** Must be called after a look. A connection that is kept replaces the older ones to its address. */
-  endLook?: ((keepsConnection: boolean) => void) | undefined;
+  /** Must be called after a look. */
+  endLook?: ((fate: FateOfLook) => void) | undefined;
 }
+
+/** What becomes of the connection of a look: it is closed, joins the others to its address, or replaces them. */
+export type FateOfLook = "closes" | "joins" | "replaces";
 
 export interface Received {
   status: number;
