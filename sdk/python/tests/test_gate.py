@@ -262,6 +262,29 @@ def test_a_renewal_gets_past_connections_that_hang() -> None:
     assert asyncio.run(renew()) is Finding.HEALTHY
 
 
+@pytest.mark.parametrize(
+    ("nodes", "is_healthy", "connections", "drops_others"),
+    [(1, True, 1, False), (1, False, 1, False), (2, True, 1, True), (2, False, 8, False)],
+)
+def test_a_look_wastes_no_handshake_at_the_address_of_one_node(
+    nodes: int, is_healthy: bool, connections: int, drops_others: bool
+) -> None:
+    class Counting(Simulation):
+        async def send(self, send: Send) -> Reply:
+            opened.append(send.needs_new_connection)
+            return await super().send(send)
+
+    opened, simulation = list[bool](), Counting(in_turn())
+    simulation.drop_connections = dropped = Mock()
+    listed = [{"node_id": node_id, "address": "a"} for node_id in range(nodes)]
+    simulation.topology |= {"nodes": listed, "healthy": is_healthy}
+    caller = simulation.store.caller
+    run_blocking(caller.refresh())
+    finding = caller.looks.find(caller.view.nodes()[0]).finding
+    assert finding is (Finding.HEALTHY if is_healthy else Finding.UNHEALTHY)
+    assert (sum(opened), dropped.called) == (connections, drops_others)
+
+
 def test_a_full_default_executor_is_no_outage(store: str) -> None:
     with proxy(store, {}) as address, ThreadPoolExecutor(1) as executor:
         shop, is_done = Shop("tasks", address.replace("127.0.0.1", "localhost"), retry=NO_BUDGET), threading.Event()

@@ -118,7 +118,8 @@ class Looks:
     async def _connect_in_turn(self, node: Node, look: Look, least: int) -> Finding:
         """At the only address, which may be a balancer, each wait adds a connection while the others hang.
 
-        At several addresses, those handshakes would keep busy nodes from recovering.
+        At several addresses, those handshakes would keep busy nodes from recovering. A direct address has no better
+        node than the first that answers.
         """
         runtime, period = self._runtime, self._limit / _WAITS
         findings: list[Finding] = []
@@ -130,10 +131,12 @@ class Looks:
                 finding = await self._connect(node, look)
             finally:
                 findings.append(finding)
-                if finding >= Finding.OLD or len(findings) == started:
+                if is_decided() or len(findings) == started:
                     ended.set()
 
         def is_decided() -> bool:
+            if node.is_direct and Finding.UNHEALTHY in findings:
+                return True
             return len(findings) == started >= least or max(findings, default=Finding.SILENT) >= Finding.OLD
 
         while True:
@@ -159,7 +162,9 @@ class Looks:
             is_healthy = await self._ask(node, Watch(now, lambda: look.is_over or None))
         except StoreError as error:
             return finding_of(error)
-        if is_healthy and not look.is_over:
+        # Behind a balancer, only this connection is known to lead to a healthy node. At a direct address the others are
+        # as good, and a node that recovers from a stall has little time for the handshakes that would replace them.
+        if is_healthy and not look.is_over and not node.is_direct:
             self._runtime.drop_connections(node.url, now)
         return Finding.OLD if is_healthy is None else Finding.HEALTHY if is_healthy else Finding.UNHEALTHY
 

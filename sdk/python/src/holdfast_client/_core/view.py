@@ -89,6 +89,8 @@ class Node:
     """When anything last came from a node at this address. A proxy's status is not from a node."""
     silent_at: float = -math.inf
     """When a send last failed while the node answered no other."""
+    is_direct: bool = False
+    """The topology lists the address for one node, so all its connections lead there. Any other may be a balancer."""
     running_look: Look | None = None
     last_look: Look | None = None
 
@@ -301,6 +303,9 @@ class View:
             self._published = set(urls.values())
             kept = {node.url: node for node in self._nodes if node.is_configured or node.url in urls.values()}
             self._nodes = [*kept.values(), *(Node(url, standing="new") for url in set(urls.values()) - kept.keys())]
+            listed = [urls.get(address) for address in addresses[:_MAX_NODES]]
+            for node in self._nodes:
+                node.is_direct = listed.count(node.url) == 1
             named = {partition: urls[leader] for partition, leader in enumerate(leaders) if leader in urls}
             # A hung node never learns that it was replaced. Its topology would draw the calls back to it.
             self._leaders = {
