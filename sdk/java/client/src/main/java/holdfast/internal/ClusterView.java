@@ -3,6 +3,7 @@ package holdfast.internal;
 import holdfast.Keys;
 import java.net.URI;
 import java.time.Duration;
+import java.util.Collections;
 import java.util.Comparator;
 import java.util.HashMap;
 import java.util.LinkedHashMap;
@@ -76,6 +77,8 @@ final class ClusterView {
         final Findings.State looks = new Findings.State();
         /** When anything last came from a node at this address, on any connection; null before that. */
         volatile Deadline heardAt;
+        /** The topology lists it for one node, so all its connections lead there. Any other may be a balancer. */
+        volatile boolean isDirect;
 
         Standing standing = Standing.NEW;
         private Deadline probeAt = Deadline.now();
@@ -390,6 +393,7 @@ final class ClusterView {
             byId.put(listed.get("node_id").unsigned(), published.get(address));
         }
         nodes.values().removeIf(node -> !isConfigured(node) && !published.containsValue(node));
+        nodes.values().forEach(node -> node.isDirect = Collections.frequency(byId.values(), node) == 1);
         Map<Integer, Node> known = new HashMap<>(leaders);
         leaders.clear();
         for (Long id : topology.get("leaders").list(leader -> leader.orNull(Json::unsigned))) {

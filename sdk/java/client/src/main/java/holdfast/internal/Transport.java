@@ -168,8 +168,13 @@ final class Transport implements AutoCloseable {
                 .forEach(each -> each.isOutdated = true);
         idle.stream().filter(each -> each.isOutdated).forEach(Connection::close);
         idle.removeIf(each -> each.isOutdated);
-        if (!(isReusable && keep(newer))) {
-            newer.close();
+        adopt(newer, isReusable);
+    }
+
+    /** Takes over a connection for the next call to its address. */
+    void adopt(Connection connection, boolean isReusable) {
+        if (!(isReusable && keep(connection))) {
+            connection.close();
         }
     }
 

@@ -3,6 +3,7 @@ package holdfast.internal;
 import static org.assertj.core.api.Assertions.assertThat;
 
 import holdfast.HoldfastClient;
+import holdfast.StoreException;
 import holdfast.internal.ClusterView.Node;
 import holdfast.internal.Look.Finding;
 import holdfast.support.Program;
@@ -17,6 +18,7 @@ import java.nio.file.Path;
 import java.time.Duration;
 import java.util.ArrayList;
 import java.util.List;
+import java.util.StringJoiner;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.atomic.AtomicInteger;
 import java.util.function.Supplier;
@@ -49,10 +51,53 @@ class LookTest {
             return Finding.valueOf(way);
         };
         try (var tasks = new Tasks()) {
-            assertThat(Look.run(tasks, greet, Look.CONNECTIONS, Duration.ofSeconds(2), true))
+            assertThat(Look.run(tasks, greet, Look.CONNECTIONS, Duration.ofSeconds(2), true, false))
                     .isEqualTo(expected);
         }
         assertThat(opened).hasValue(connections);
+    }
+
+    @ParameterizedTest
+    @CsvSource({
+        // How many nodes have the address, their health, the connections of a look, and all that stay usable.
+        "1, true,  1, 2",
+        "1, false, 1, 2",
+        "2, true,  1, 1",
+        "2, false, 8, 1",
+    })
+    void aLookWastesNoHandshakeAtTheAddressOfOneNode(int nodes, boolean isHealthy, int opened, int usable)
+            throws Exception {
+        try (var node = new ScriptedNode();
+                var client = HoldfastClient.builder(node.address()).build()) {
+            var listed = new StringJoiner(",");
+            for (int id = 1; id <= nodes; id++) {
+                listed.add("{\"node_id\":%d,\"address\":\"%s\"}".formatted(id, node.address()));
+            }
+            node.topology =
+                    "{\"partitions\":1,\"nodes\":[%s],\"leaders\":[],\"healthy\":%b}".formatted(listed, isHealthy);
+            Caller caller = client.store().caller();
+            Node address = caller.view().addresses().get(0);
+            byte[] question = caller.encode(address, "topology", null);
+            Reply topology = caller.transport().send(address.url, question, Deadline.in(Waiting.LIMIT));
+            caller.view().apply(topology.json(), false);
+            caller.findings().of(address).get();
+            assertThat(node.peers).hasSize(1 + opened);
+            // A call that is not answered keeps its connection, so the next one needs another.
+            byte[] request = caller.encode(address, "contract", null);
+            for (int calls = 1; calls <= usable + 1; calls++) {
+                caller.tasks().supplyAtOnce(() -> unanswered(caller, address, request), null);
+                node.next();
+                assertThat(node.peers).hasSize(1 + opened + (calls > usable ? 1 : 0));
+            }
+        }
+    }
+
+    private static Reply unanswered(Caller caller, Node address, byte[] request) {
+        try {
+            return caller.transport().send(address.url, request, Deadline.in(Waiting.LIMIT));
+        } catch (StoreException closed) {
+            return null;
+        }
     }
 
     @Test
@@ -66,7 +111,8 @@ class LookTest {
             return Finding.SILENT;
         };
         try (var tasks = new Tasks()) {
-            assertThat(Look.run(tasks, greet, 1, Duration.ofSeconds(2), true)).isEqualTo(Finding.HEALTHY);
+            assertThat(Look.run(tasks, greet, 1, Duration.ofSeconds(2), true, false))
+                    .isEqualTo(Finding.HEALTHY);
         }
     }
 

@@ -29,6 +29,7 @@ final class ScriptedNode implements AutoCloseable {
     final List<Peer> peers = new CopyOnWriteArrayList<>();
     final BlockingQueue<Received> calls = new LinkedBlockingQueue<>();
     volatile String upgradeResponse = UPGRADED + "{\"max_in_flight\":8,\"max_new_calls\":7,\"later\":0}\n";
+    volatile String topology = "{\"partitions\":1,\"nodes\":[],\"leaders\":[]}";
     /** Sessions read no further line once this is set. */
     volatile boolean isDeaf;
 
@@ -94,7 +95,7 @@ final class ScriptedNode implements AutoCloseable {
                 in.skip(Long.parseLong(headers.getOrDefault("content-length", "0")));
                 var request = new Received(peer, first.split("[/ ]")[3], null, headers.get("authorization"));
                 switch (request.method()) {
-                    case "topology" -> request.answer(200, "{\"partitions\":1,\"nodes\":[],\"leaders\":[]}");
+                    case "topology" -> request.answer(200, topology);
                     case "session" -> serveSession(request, in);
                     default -> calls.add(request);
                 }
