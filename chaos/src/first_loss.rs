@@ -9,11 +9,14 @@ use std::time::Duration;
 use anyhow::Context as _;
 
 use crate::cluster::{Cluster, SERVING_DEADLINE};
+use crate::home_moves::move_home;
 use crate::payments::PaymentsWorkload;
 use crate::region_fault::RegionFault;
 use crate::region_nemesis::InjectedFault;
 use crate::{clock, harness};
 
+/// How often the region is cut off at most. On a busy machine its home lease can end before it completes an order.
+const CUTS: u32 = 3;
 /// How long the region stays away at most: several home leases.
 const FAILOVER_DEADLINE: Duration = Duration::from_secs(60);
 
@@ -36,10 +39,17 @@ pub(crate) async fn inject(
     let what = format!("KillRegion, {target}, with an unreplicated tail");
     harness::report(&format!("first: {what}"));
     cluster.note(what);
-    for other in cluster.nodes().into_iter().filter(|node| !inside.contains(node)) {
-        inside.iter().try_for_each(|node| cluster.cut(*node, other))?;
+    for _ in 0..CUTS {
+        for other in cluster.nodes().into_iter().filter(|node| !inside.contains(node)) {
+            inside.iter().try_for_each(|node| cluster.cut(*node, other))?;
+        }
+        if payments.complete_tail(number, &addresses).await? {
+            break;
+        }
+        cluster.repair_network()?;
+        cluster.until_serving(SERVING_DEADLINE).await?;
+        move_home(cluster, target, target).await?;
     }
-    payments.complete_tail(number, &addresses).await?;
     inside.iter().try_for_each(|node| cluster.kill(*node))?;
     cluster.repair_network()?;
     payments.retry_tail((number + 1) % regions.len());

@@ -11,21 +11,25 @@ use tokio::time::sleep;
 use super::effect_log::{Order, OrderKind, OrderLog};
 use super::{DEADLINE, PaymentsWorkload, ServiceResponse, TENANT, locked, spawn};
 
-/// Their numbers, above those of all other orders. Some services die, so one order of each kind would not be enough.
-const ORDERS: std::ops::Range<Order> = 1 << 40..(1 << 40) + 12;
+/// Their numbers, above those of all other orders.
+const ORDERS: std::ops::RangeFrom<Order> = 1 << 40..;
+/// Some services die, so one order of each kind would not be enough.
+const ORDERS_AT_ONCE: usize = 12;
 
 impl PaymentsWorkload {
     /// Executes payments and mails at the nodes of one region. Their keys are tagged, and so need no other region.
+    /// Returns whether one of each kind was completed.
     ///
     /// # Errors
     /// If an address or the name of the region is invalid.
-    pub(crate) async fn complete_tail(self: &Arc<Self>, region: usize, nodes: &[SocketAddr]) -> anyhow::Result<()> {
+    pub(crate) async fn complete_tail(self: &Arc<Self>, region: usize, nodes: &[SocketAddr]) -> anyhow::Result<bool> {
         let (home, usual) = self.regions.get(region).context("there is no such region")?;
         // A client that knows other regions repeats its completions there after a failover, which ends the doubt.
         let nodes = nodes.iter().map(ToString::to_string);
         let client = Client::builder().nodes(nodes).deadline(DEADLINE).connect_lazy()?;
         let mut requests = JoinSet::new();
-        for order in ORDERS {
+        let earlier = locked(&self.effect_log).range(ORDERS).count();
+        for order in ORDERS.skip(earlier).take(ORDERS_AT_ONCE) {
             let class = if order % 2 == 0 { OrderKind::Payment } else { OrderKind::Mail };
             let (key, client, workload) = (usual.mint_key(TENANT, home)?, client.clone(), Arc::clone(self));
             locked(&self.effect_log).insert(order, OrderLog::new(class, "caller of a lost region", key.as_str()));
@@ -33,15 +37,18 @@ impl PaymentsWorkload {
         }
         // The responses are lost with the region.
         requests.join_all().await;
-        Ok(())
+        let effect_log = locked(&self.effect_log);
+        let completed = || effect_log.range(ORDERS).skip(earlier).filter(|(_, logged)| !logged.completed.is_empty());
+        Ok([OrderKind::Payment, OrderKind::Mail]
+            .iter()
+            .all(|kind| completed().any(|(_, logged)| logged.class == *kind)))
     }
 
     /// Lets the callers of those orders retry in another region, until they have a response.
     pub(crate) fn retry_tail(self: &Arc<Self>, region: usize) {
-        for order in ORDERS {
-            let Some((class, key)) = self.update_order(order, |logged| (logged.class, logged.key.clone())) else {
-                continue;
-            };
+        let effect_log = locked(&self.effect_log);
+        for (&order, logged) in effect_log.range(ORDERS) {
+            let (class, key) = (logged.class, logged.key.clone());
             let workload = Arc::clone(self);
             spawn(&self.callers, async move {
                 loop {
