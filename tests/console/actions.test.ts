@@ -39,6 +39,8 @@ before(async () => {
     "not-run",
     "ran",
     "unsigned",
+    "mistyped",
+    "no-content",
     "completed-late",
     "granted-again",
     "mixed-1",
@@ -83,6 +85,24 @@ test("a key that ran replays the response that was typed", async () => {
   const envelope = { status: 201, headers: [["content-type", "text/plain"]], body_base64: btoa("paid\nin full") };
   assert.deepEqual((await reserve(node, "ran")).envelope, envelope);
   assert.deepEqual(await decisionsOn("ran"), [["ada: ticket 812"]]);
+});
+
+test("a body that is not of its content type is refused", async () => {
+  const form = await resolveForm("mistyped");
+  const ran = { ...RAN, content_type: "application/json", body: "" };
+  const mismatches: Fields[] = [
+    {},
+    { body: "paid" },
+    { content_type: "Application/Problem+JSON; charset=utf-8", body: '{"paid":' },
+    { content_type: "text/xml", body: "paid" },
+  ];
+  for (const fields of mismatches) (await visitor.submit(form, { ...ran, ...fields })).expect(400, /body is not/);
+  assert.equal((await recordOf(node, "mistyped")).state, "outcome_unknown");
+  const untyped = await visitor.submit(form, { ...ran, content_type: "", confirm: "" });
+  assert.match(untyped.html, /name="content_type" value=""/);
+  (await visitor.submit(untyped, { ...ran, content_type: "" })).expect(200, /It is now completed ?\. It ran\./);
+  assert.deepEqual((await reserve(node, "mistyped")).envelope.headers ?? [], []);
+  (await visitor.submit(await resolveForm("no-content"), { ...ran, status: "204" })).expect(200);
 });
 
 test("a form without a name, a reason, a verdict or the typed word changes nothing", async () => {

@@ -40,6 +40,7 @@ test("unusual names stay text, and break no layout", NEEDS_CHROMIUM, async () =>
   await node.ctl("conflict", "take", id, "--actor", actor);
 
   const resolved = after(resolveForm(node, unknown), async (page) => {
+    await page.getByLabel("Content type").fill("text/plain");
     await page.getByLabel("Body").fill(reason);
     await page.getByLabel("This cannot be undone").fill("no");
     await sign(page, actor, reason);

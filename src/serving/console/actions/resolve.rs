@@ -68,7 +68,8 @@ pub(super) async fn form(visit: &Visit<'_>) -> Result<Form, Refusal> {
         }
         (table([Text("Key"), Text("Tenant"), Optional("Endpoint"), Optional("Checkpoint"), Text("Grant")], rows, ""))
     };
-    let or = |name, default| Some(params.get(name)).filter(|value| !value.is_empty()).unwrap_or(default);
+    // A field that the operator has emptied stays empty when the form comes back.
+    let or = |name, default| params.all(name).next().unwrap_or(default);
     let fields = html! {
         fieldset {
             legend { "What happened?" }
@@ -120,14 +121,37 @@ fn verdict(visit: &Visit<'_>) -> Result<Verdict, Refusal> {
             let content_type = Some(params.get("content_type").trim()).filter(|text| !text.is_empty());
             let header = |text: &str| v1::Header { name: "content-type".to_owned(), value: text.to_owned().into() };
             // Browsers send every line end of a text area as CR LF.
-            let body = params.get("body").replace("\r\n", "\n").into();
+            let body = params.get("body").replace("\r\n", "\n");
+            if let Some(why) = content_type.and_then(|content_type| body_mismatch(status, content_type, &body)) {
+                return Err(invalid(format!(
+                    "Nothing was done. {why}, so callers could not read the response to any retry. Enter the body that \
+                     the service would have sent, or change or empty the content type."
+                )));
+            }
             Ok(Verdict::Executed(v1::Envelope {
                 status,
                 headers: content_type.map(header).into_iter().collect(),
-                body,
+                body: body.into(),
             }))
         }
         _ => Err(invalid("Choose whether it ran.")),
+    }
+}
+
+/// Why a body is not of its type. A verdict cannot be corrected, so every retry would get that body until the key expires.
+fn body_mismatch(status: u32, content_type: &str, body: &str) -> Option<String> {
+    // Callers read no body after these statuses.
+    if body.is_empty() && matches!(status, 204 | 205 | 304) {
+        return None;
+    }
+    let essence = content_type.split(';').next().unwrap_or_default().trim().to_ascii_lowercase();
+    match essence.rsplit(['/', '+']).next() {
+        Some("json" | "xml") if body.trim().is_empty() => Some(format!("An empty body is not {essence}")),
+        Some("json") => {
+            serde_json::from_str::<serde::de::IgnoredAny>(body).err().map(|why| format!("The body is not JSON ({why})"))
+        }
+        Some("xml") => (!body.trim_start().starts_with('<')).then(|| "The body is not XML".to_owned()),
+        Some(_) | None => None,
     }
 }
 
@@ -165,7 +189,7 @@ impl KeyResult {
     fn of(answer: Result<v1::ResolveResponse, ApiError>) -> Self {
         let now = |state| {
             let (word, meaning) = key_state(state);
-            html! { div { "It is now " (word) " " (meaning) } }
+            html! { div { "It is now " (word) ". " (meaning) } }
         };
         let outcome = answer.and_then(|response| response.outcome.ok_or(ApiError::ResponseIncomplete));
         let is_unknown = outcome.as_ref().is_err_and(|error| !error.to_problem().definite);
