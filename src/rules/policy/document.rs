@@ -113,7 +113,7 @@ pub struct FingerprintFields {
     pub keep: Option<Vec<String>>,
 
     /// Members of a JSON body that the fingerprint omits, as JSON Pointers (RFC 6901): those that change with every
-    /// attempt
+    /// attempt. `*` is no wildcard here
     #[schemars(length(max = holdfast_client::fingerprint::MAX_MEMBERS))]
     pub leave_out: Option<Vec<String>>,
 

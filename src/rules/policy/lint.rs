@@ -115,13 +115,14 @@ codes! {
     RetryWindowUnknown = "retry-window-unknown", Note,
         "A critical endpoint without a `retry_window`: whether the retention is long enough cannot be checked";
     FingerprintVolatile = "fingerprint-volatile", Warning,
-        "The fingerprint covers a header that changes with every attempt: each retry is a mismatch";
+        "The fingerprint covers a header that changes with every attempt, or what a name with `*` was meant to leave \
+         out: each retry is a mismatch";
     FingerprintIgnoresMoney = "fingerprint-ignores-money", Warning,
         "The fingerprint omits a member or parameter that names an amount or a recipient: a retry with another \
          value gets the old response";
     FingerprintNarrow = "fingerprint-narrow", Note,
         "The fingerprint covers only the members in `keep`: requests that differ in others are the same, also in \
-         members that are added later";
+         members that are added later, or that a name with `*` was meant to cover";
     StoresPassingFailure = "stores-passing-failure", Warning,
         "A status of a temporary failure is stored: every retry gets it until the retention ends";
     ClientRateWithoutEffect = "client-rate-without-effect", Warning,
@@ -192,6 +193,7 @@ pub fn lint(set: &PolicySet) -> Vec<Finding> {
         let found = &mut |code, field, text| findings.push(finding(name, policy, code, field, text));
         matching(name, policy, &rules, found);
         endpoints(&policy.document, found);
+        wildcards(&policy.document, found);
     }
     findings.sort_by(|a, b| (&a.policy, a.code).cmp(&(&b.policy, b.code)));
     findings
@@ -382,6 +384,27 @@ fn fingerprint(document: &Document, found: Reporter<'_>) {
         if keep.is_some() {
             let text = "requests that differ only in other parts are the same: leave_out lists those, and is safer";
             found(Code::FingerprintNarrow, field, text.to_owned());
+        }
+    }
+}
+
+/// Finds names with `*` in a fingerprint. `response.leave_out` has such wildcards, but here `*` is only a character.
+///
+/// A member can have that name, so this is not part of [`lint_contract`], whose findings fail `governance check`.
+fn wildcards(document: &Document, found: Reporter<'_>) {
+    let fields = &document.fingerprint;
+    let omits = (Code::FingerprintVolatile, "leaves nothing out, and a retry with another value there is a mismatch");
+    let covers =
+        (Code::FingerprintNarrow, "covers nothing, and a request with another value there gets the old response");
+    for (field, names, (code, effect)) in [
+        ("fingerprint.leave_out", &fields.leave_out, omits),
+        ("fingerprint.leave_out_query", &fields.leave_out_query, omits),
+        ("fingerprint.keep", &fields.keep, covers),
+        ("fingerprint.keep_query", &fields.keep_query, covers),
+        ("fingerprint.headers", &fields.headers, covers),
+    ] {
+        for name in names.iter().flatten().filter(|name| name.contains('*')) {
+            found(code, field, format!("* is no wildcard here, so {name:?} {effect}: list each name or index"));
         }
     }
 }

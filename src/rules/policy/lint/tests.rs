@@ -91,6 +91,24 @@ fn good_policies_have_no_findings() {
 }
 
 #[test]
+fn a_wildcard_in_a_fingerprint_is_found_and_fails_no_check() {
+    for (field, name) in [
+        ("fingerprint.leave_out", "/items/*/sent_at"),
+        ("fingerprint.leave_out_query", "utm_*"),
+        ("fingerprint.keep", "/items/*/sku"),
+        ("fingerprint.keep_query", "filter*"),
+        ("fingerprint.headers", "x-shop-*"),
+    ] {
+        let set = PolicySet::parse(&[Source { name: "f", text: &format!("{HIGH}{field} = [{name:?}]") }]).unwrap();
+        let is_of_wildcard = |finding: &Finding| finding.field == Some(field) && finding.text.contains(name);
+        let found = lint(&set).into_iter().find(is_of_wildcard).unwrap_or_else(|| panic!("{field}"));
+        assert_ne!(found.code.level(), Level::Error);
+        assert!(!set.policies().iter().flat_map(|(name, policy)| lint_contract(name, policy)).any(|one| one == found));
+    }
+    assert_eq!(codes(&format!("{HIGH}response.leave_out = [\"/items/*/iban\"]")), []);
+}
+
+#[test]
 fn codes_are_unlike_and_worst_first() {
     let mut texts: Vec<&str> = Code::ALL.iter().map(|code| code.as_str()).collect();
     texts.sort_unstable();
