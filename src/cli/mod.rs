@@ -32,6 +32,7 @@ mod settings;
 mod setup;
 mod tenant_keys;
 mod trace_flags;
+mod usage;
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -160,7 +161,7 @@ pub fn main(arguments: impl IntoIterator<Item = OsString>) -> u8 {
 }
 
 fn parse_arguments(arguments: impl IntoIterator<Item = OsString>) -> Result<Cli, clap::Error> {
-    let matches = command().try_get_matches_from(arguments)?;
+    let matches = usage::matches(command(), &Vec::from_iter(arguments))?;
     // To the system, `s3://bucket` is a path within the local folder `s3:`.
     if let Some(scheme) = scheme_among_paths(&matches) {
         let text = format!("{scheme}:// URLs are no paths: name a local file or folder\n");

@@ -13,6 +13,9 @@ use crate::node::settings::{ClusterSource, NodeSettings};
 
 /// Flags of `holdfast server`.
 #[derive(Debug, clap::Args)]
+#[command(override_usage = "\
+holdfast server [OPTIONS] --config <FILE>
+       holdfast server [OPTIONS] --data-dir <DIR> --region <NAME>")]
 #[command(after_help = "\
 Examples:
   holdfast server --config /etc/holdfast.toml

@@ -32,6 +32,9 @@ pub(super) struct Doubt {
 
 /// Flags of `holdfast ctl region lost`.
 #[derive(Debug, clap::Args)]
+#[command(override_usage = "\
+holdfast ctl region lost [OPTIONS] --reason <TEXT> <REGION>
+       holdfast ctl region lost [OPTIONS] --dry-run <REGION>")]
 pub(super) struct Lost {
     /// Name of the region
     region: String,

@@ -44,6 +44,10 @@ const SEAL: &str = "After a restore";
 
 /// Flags of `holdfast reconcile`.
 #[derive(Debug, clap::Args)]
+#[command(override_usage = "\
+holdfast reconcile [OPTIONS] --tenant <TENANT> --endpoint <NAME> --effects <FILE> --from <TIME>
+       holdfast reconcile [OPTIONS] --tenant <TENANT> --endpoint <NAME> --effects <FILE> --seal --reason <TEXT>
+       holdfast reconcile [OPTIONS] --apply <PLAN> --reason <TEXT>")]
 #[command(after_help = "\
 Examples:
   holdfast reconcile --tenant shop --endpoint 'POST /v1/charges' \\
