@@ -16,7 +16,8 @@ pub struct Facts {
     pub status: StatusCode,
     /// The gRPC code.
     pub grpc: Code,
-    /// Whether a retry of the same request may get another response.
+    /// Whether to retry the same request soon. `false` does not mean that it has failed: after `outcome-unknown`, a later
+    /// retry gets the outcome once that is recorded.
     pub retryable: bool,
     /// The value of `Stripe-Should-Retry`; `None` if the status is sufficient.
     pub should_retry: Option<bool>,
