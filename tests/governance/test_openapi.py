@@ -1,10 +1,12 @@
 """`holdfast openapi`, with the documents of other programs, a validator, and a generated client.
 
-`documents/` has the output of springdoc 3.2.0 for a small controller.
+`documents/` has the output of springdoc 3.2.0 for a small controller. `described-by-0.8.0.yaml` is what that release
+made of a document under `LOW`.
 """
 
 import importlib
 import json
+import subprocess
 import sys
 import tarfile
 import time
@@ -27,6 +29,7 @@ from test_inventory import GITHUB_PACKAGE
 
 HERE = Path(__file__).parent
 POLICY = '[policy.all]\nendpoints = ["*"]\nseverity = "critical"\nstage = "required"\nowner = "payments"\n'
+LOW = POLICY.replace("critical", "low")
 DOCUMENTS = {
     "fastapi.json": json.dumps(app.openapi()),
     "fastapi.yaml": yaml.safe_dump(app.openapi()),
@@ -35,10 +38,14 @@ DOCUMENTS = {
 }
 
 
-def describe(holdfast: Path, document: Path, *flags: str, policy: str = POLICY) -> int:
+def openapi(holdfast: Path, document: Path, *flags: str, policy: str = POLICY) -> subprocess.CompletedProcess[str]:
     policies = document.with_name("policies.toml")
     policies.write_text(policy)
-    done = run([holdfast, "openapi", document, "--policies", policies, *flags], check=False)
+    return run([holdfast, "openapi", document, "--policies", policies, *flags], check=False)
+
+
+def describe(holdfast: Path, document: Path, *flags: str, policy: str = POLICY) -> int:
+    done = openapi(holdfast, document, *flags, policy=policy)
     assert done.returncode in (0, 1), done.stderr
     return done.returncode
 
@@ -63,7 +70,7 @@ def check_round_trip(holdfast: Path, document: Path) -> None:
     assert describe(holdfast, document, "--write") == 0
     described = document.read_bytes()
     assert described.count(b"\r\n") in (0, described.count(b"\n"))
-    validate(load(document))
+    validate(load(document), base_uri=document.as_uri())
     assert describe(holdfast, document, "--check") == describe(holdfast, document, "--write") == 0
     assert describe(holdfast, document, "--check", policy=POLICY + 'retention = "9d"') == 1
     assert describe(holdfast, document, "--check", "--profile", "ietf") == 1
@@ -76,6 +83,89 @@ def check_round_trip(holdfast: Path, document: Path) -> None:
 def test_the_result_is_valid_and_drift_is_found(holdfast: Path, tmp_path: Path, name: str) -> None:
     (tmp_path / name).write_bytes(DOCUMENTS[name].encode())
     check_round_trip(holdfast, tmp_path / name)
+
+
+@pytest.fixture
+def shop(tmp_path: Path) -> Path:
+    """A small document with a base path."""
+    operation = {"responses": {"200": {"description": "Done."}, "409": {"description": "Sold out."}}}
+    paths = {"/charges": {"post": operation, "put": operation}}
+    document = {"openapi": "3.0.3", "servers": [{"url": "https://api.example.com/v1"}], "paths": paths}
+    (tmp_path / "shop.json").write_text(json.dumps(document))
+    return tmp_path / "shop.json"
+
+
+@pytest.mark.parametrize(
+    ("endpoint", "more", "advice"),
+    [
+        ("POST /charges", "", "--base-path /"),
+        ("POST /api/v2/charges", "", "--base-path /api/v2"),
+        ("PUT /v1/charges", "", "--methods POST,PATCH,PUT"),
+        ("POST /v1/charges", 'tenants = ["acme"]', "--tenant acme"),
+    ],
+)
+def test_a_policy_without_an_operation_is_named_with_the_flag_that_helps(
+    holdfast: Path, shop: Path, endpoint: str, more: str, advice: str
+) -> None:
+    policy = f'[policy.charges]\nendpoints = ["{endpoint}"]\nseverity = "high"\n{more}\n'
+    policy += '[policy.jobs]\nendpoints = ["refund"]\nseverity = "high"\n'
+    missed = openapi(holdfast, shop, "--check", policy=policy)
+    assert missed.returncode == 0
+    assert "policy charges" in missed.stderr
+    assert advice in missed.stderr
+    advised = openapi(holdfast, shop, *advice.split(), policy=policy).stderr
+    assert "protected operations: 1" in advised
+    assert ("policy charges" in advised, "no operation: jobs" in advised) == (False, True)
+
+
+@pytest.mark.parametrize(
+    ("fields", "expected"),
+    [
+        ('severity = "critical"', ["the first response", "is not executed again"]),
+        ('severity = "critical"\nresponse.outcome_only = true', ["replay-unavailable", "is not executed again"]),
+        ('severity = "high"', ["breaks off"]),
+        ('severity = "medium"', ["breaks off", "unavailable"]),
+        ('severity = "low"', ["breaks off", "unavailable", "another region"]),
+    ],
+)
+def test_the_key_promises_what_its_policy_does(holdfast: Path, shop: Path, fields: str, expected: list[str]) -> None:
+    describe(holdfast, shop, "--write", policy=f'[policy.all]\nendpoints = ["*"]\n{fields}\n')
+    promise = load(shop)["paths"]["/charges"]["post"]["parameters"][0]["description"]
+    assert all(words in promise for words in expected)
+    for words in ["is not executed again", "breaks off", " unavailable", "another region"]:
+        assert (words in promise) == (words.strip() in expected), promise
+
+
+def test_a_held_key_is_explained_where_the_service_describes_its_status(holdfast: Path, shop: Path) -> None:
+    members = json.loads(openapi(holdfast, shop).stdout)["components"]["schemas"]["HoldfastProblem"]["properties"]
+    assert all("`outcome-unknown`" in members[name]["description"] for name in ["code", "retryable"])
+
+
+def test_a_second_key_is_pointed_out(holdfast: Path, shop: Path) -> None:
+    document = load(shop)
+    document["paths"]["/charges"]["parameters"] = [{"name": "X-Idempotency-Key", "in": "header", "required": True}]
+    shop.write_text(json.dumps(document))
+    done = openapi(holdfast, shop)
+    assert (done.returncode, "X-Idempotency-Key" in done.stderr) == (0, True)
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le", "utf-16-be"])
+def test_a_file_keeps_its_byte_order_mark(holdfast: Path, shop: Path, encoding: str) -> None:
+    expected = openapi(holdfast, shop).stdout
+    shop.write_text("\ufeff" + shop.read_text(), encoding)
+    describe(holdfast, shop, "--write")
+    assert shop.read_bytes() == ("\ufeff" + expected).encode(encoding)
+
+
+def test_what_the_last_release_wrote_passes_until_a_policy_changes(holdfast: Path, tmp_path: Path) -> None:
+    document, released = tmp_path / "api.yaml", (HERE / "described-by-0.8.0.yaml").read_text()
+    document.write_text(released)
+    assert describe(holdfast, document, "--check", policy=LOW) == 0
+    assert describe(holdfast, document, "--check", policy=LOW + 'retention = "2h"') == 1
+    assert describe(holdfast, document, "--check", "--profile", "ietf", policy=LOW) == 1
+    describe(holdfast, document, "--write", policy=LOW)
+    assert "is not executed again" not in document.read_text()
+    assert describe(holdfast, document, "--check", policy=LOW + 'fail = "closed"') == 1
 
 
 @pytest.mark.soak

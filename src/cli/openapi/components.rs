@@ -6,7 +6,7 @@ use holdfast_client::http::{Limit, Profile, Refusal, Rules, Unavailable};
 use holdfast_client::keys::MAX_KEY_BYTES;
 use serde_json::{Map, Value, json};
 
-use super::contract::Terms;
+use super::terms::{Edition, Exceptions, Terms};
 
 /// The beginning of the name of each component that is added.
 pub(super) const PREFIX: &str = "Holdfast";
@@ -35,12 +35,13 @@ pub(super) fn component_name(name: &str) -> String {
 }
 
 /// The headers that a caller sends.
-pub(super) fn parameters(terms: Terms, profile: Profile) -> Vec<Value> {
+pub(super) fn parameters(terms: Terms, profile: Profile, edition: Edition) -> Vec<Value> {
     let header = |name: &str, description: &str, schema: Value| json!({ "name": name, "in": "header", "required": terms.is_key_required, "description": description, "schema": schema });
     let key = format!(
         "A unique value for each operation, such as a UUID. Send the same key and the same request with every retry: \
-         for {} it gets the first response, and is not executed again.",
-        in_words(terms.retention_ms)
+         for {} {}",
+        in_words(terms.retention_ms),
+        promise(if edition == Edition::First { Exceptions::default() } else { terms.exceptions })
     );
     let schema = json!({ "type": "string", "minLength": 1, "maxLength": MAX_KEY_BYTES });
     match profile {
@@ -62,7 +63,20 @@ pub(super) fn headers(of_success: bool, profile: Profile) -> impl Iterator<Item 
 }
 
 /// The schema of a refusal. `code` is no enumeration, since a generated client would crash on a code of a later release.
-pub(super) fn problem() -> Value {
+pub(super) fn problem(edition: Edition) -> Value {
+    let (code, retryable) = match edition {
+        Edition::First => (
+            "The stable name of the problem, such as `key-reused`.".to_owned(),
+            "Whether a retry with the same key may get another response.",
+        ),
+        // A status that the service describes itself keeps its description, so only this list has all codes.
+        Edition::Current => (
+            format!("The stable name of the problem. {}", meanings(&possible_refusals())),
+            "Whether to retry soon, with the same key. `false` does not mean that the request has failed. After \
+             `outcome-unknown` it may have been executed: keep the key, and retry much later. After \
+             `replay-unavailable` it was executed.",
+        ),
+    };
     let member = |kind: &str, description: &str| json!({ "type": kind, "description": description });
     json!({
         "description": "A refusal that concerns the idempotency key, as in RFC 9457.",
@@ -73,8 +87,8 @@ pub(super) fn problem() -> Value {
             "title": member("string", "A short description."),
             "status": member("integer", "The HTTP status."),
             "detail": member("string", "What happened, and what to do."),
-            "code": member("string", "The stable name of the problem, such as `key-reused`."),
-            "retryable": member("boolean", "Whether a retry with the same key may get another response."),
+            "code": member("string", &code),
+            "retryable": member("boolean", retryable),
         },
     })
 }
@@ -86,10 +100,8 @@ pub(super) fn refusals(rules: &Rules) -> BTreeMap<String, Value> {
         by_status.entry(refusal.status(rules).as_str().to_owned()).or_default().push(refusal);
     }
     let response = |refusals: Vec<Refusal>| {
-        let line = |refusal: &Refusal| format!("`{}`: {}.", refusal.code(), refusal.facts().title);
-        let lines: Vec<String> = refusals.iter().map(line).collect();
         let mut response = Map::new();
-        response.insert("description".to_owned(), lines.join(" ").into());
+        response.insert("description".to_owned(), meanings(&refusals).into());
         response.insert("content".to_owned(), json!({ PROBLEM_TYPE: { "schema": reference("schemas", "Problem") } }));
         if refusals.iter().any(|refusal| refusal.retry_after_ms().is_some()) {
             response.insert("headers".to_owned(), json!({ "Retry-After": reference("headers", "Retry-After") }));
@@ -127,6 +139,28 @@ pub(super) fn possible_refusals() -> Vec<Refusal> {
         Refusal::UpstreamBroken,
         Refusal::GatewayOverloaded { retry_after_ms },
     ]
+}
+
+fn meanings(refusals: &[Refusal]) -> String {
+    let line = |refusal: &Refusal| format!("`{}`: {}.", refusal.code(), refusal.facts().title);
+    refusals.iter().map(line).collect::<Vec<_>>().join(" ")
+}
+
+/// What a retry gets within the retention, as the end of a sentence.
+fn promise(exceptions: Exceptions) -> String {
+    let Exceptions { has_no_replay, regrants, fails_open, is_local } = exceptions;
+    let answer =
+        if has_no_replay { "`replay-unavailable` in place of the first response" } else { "the first response" };
+    let cases = [
+        (regrants, "if the first attempt fails or breaks off before its response is stored"),
+        (fails_open, "if the store of keys is unavailable or has lost a region"),
+        (is_local, "if the retry reaches another region"),
+    ];
+    let cases: Vec<&str> = cases.into_iter().filter_map(|(applies, case)| applies.then_some(case)).collect();
+    match cases.is_empty() {
+        true => format!("it gets {answer}, and is not executed again."),
+        false => format!("it gets {answer}. It may be executed again {}.", cases.join(", or ")),
+    }
 }
 
 /// A retention in its largest whole unit.

@@ -4,39 +4,38 @@
 //! depends only on the service's own description and on the policies.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, bail, ensure};
 use holdfast_client::http::Rules;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
-use super::components::{self, PREFIX, PROBLEM_TYPE, component_name, reference};
-use super::operations::local_pointer;
-use crate::base::limits;
+use super::additions::{self, ADDED, Object, REPLACES, TERMS, with};
+use super::components::{self, PROBLEM_TYPE, component_name, reference};
+use super::pointers::{self, local_pointer};
+use super::resolver::{Resolver, how_to_bundle, reference_of};
+use super::terms::{Edition, Terms};
 
-/// The terms of an operation, or `false` from an author who wants it left alone.
-const TERMS: &str = "x-holdfast";
-/// Marks an object that was added.
-const ADDED: &str = "x-holdfast-added";
-/// Has the parameter or the reference of which an object is a changed copy.
-const REPLACES: &str = "x-holdfast-replaces";
-const SECTIONS: [&str; 3] = ["headers", "responses", "schemas"];
+/// The name and the terms of each operation that changes something, by its pointer.
+pub(super) type Operations = BTreeMap<String, (String, Option<Terms>)>;
 
-type Object = Map<String, Value>;
-
-/// What a policy promises the callers of an operation.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Terms {
-    pub(super) is_key_required: bool,
-    pub(super) retention_ms: u64,
+/// A document with its contract.
+pub(super) struct Stated {
+    pub(super) value: Value,
+    /// The operations that each warning is about.
+    pub(super) warnings: BTreeMap<String, Vec<String>>,
 }
 
 struct Writer<'a> {
     /// The document without earlier additions.
     own: &'a Value,
+    resolver: Resolver<'a>,
     rules: &'a Rules,
-    refusals: BTreeMap<String, Value>,
-    /// The statuses whose shared response is referred to.
-    used: BTreeSet<String>,
+    edition: Edition,
+    /// The responses that operations share, by their names without the prefix.
+    shared: BTreeMap<String, Value>,
+    /// Those about the current operation.
+    warnings: BTreeSet<String>,
 }
 
 /// Whether the author has excluded this operation.
@@ -44,42 +43,63 @@ pub(super) fn is_exempt(operation: &Value) -> bool {
     operation.get(TERMS) == Some(&Value::Bool(false))
 }
 
-/// Returns the document with the contract. `operations` has the name and the terms of each operation, by its pointer.
+/// Returns the document with the contract. Its references to other files are relative to `folder`.
 ///
 /// # Errors
-/// If a protected operation is malformed, or refers to another file for something that has to change.
+/// If a protected operation is malformed, or has a reference in place of something that has to change.
 pub(super) fn state(
     document: &Value,
-    operations: &BTreeMap<String, (String, Option<Terms>)>,
+    folder: &Path,
+    operations: &Operations,
     rules: &Rules,
-) -> anyhow::Result<Value> {
-    let mut own = document.clone();
-    for pointer in operations.keys() {
-        own.pointer_mut(pointer).and_then(Value::as_object_mut).into_iter().for_each(remove_from_operation);
-    }
-    let mut stated = own.clone();
-    let mut writer = Writer { own: &own, rules, refusals: components::refusals(rules), used: BTreeSet::new() };
+    edition: Edition,
+) -> anyhow::Result<Stated> {
+    let mut own = additions::remove(document, operations.keys());
+    pointers::remove_moves(&mut own, document)?;
+    let (mut stated, mut warnings) = (own.clone(), BTreeMap::<_, Vec<_>>::new());
+    let (resolver, refusals) = (Resolver::new(&own, folder), components::refusals(rules));
+    let mut writer = Writer { own: &own, resolver, rules, edition, shared: BTreeMap::new(), warnings: BTreeSet::new() };
     for (pointer, (name, terms)) in operations {
         let Some(terms) = terms else { continue };
+        refuse_references(document, pointer).with_context(|| name.clone())?;
         let operation = stated.pointer_mut(pointer).and_then(Value::as_object_mut);
         let operation = operation.with_context(|| format!("{name}: write the method in lower case"))?;
         let before = document.pointer(&format!("{pointer}/parameters"));
-        writer.add_to_operation(operation, pointer, *terms, before).with_context(|| name.clone())?;
-    }
-    let root = stated.as_object_mut().context("it is no map")?;
-    edit(root, "components", |components| {
-        for section in SECTIONS {
-            edit(components, section, |named| named.retain(|_, component| component.get(ADDED).is_none()));
+        writer.add_terms(operation, pointer, *terms, before).with_context(|| name.clone())?;
+        let responses = map_at(operation, "responses");
+        responses.and_then(|responses| writer.add_responses(responses, &refusals)).with_context(|| name.clone())?;
+        for warning in std::mem::take(&mut writer.warnings) {
+            warnings.entry(warning).or_default().push(name.clone());
         }
-    });
-    if operations.values().any(|(_, terms)| terms.is_some()) {
-        writer.add_components(map_at(root, "components")?)?;
     }
-    Ok(stated)
+    if operations.values().any(|(_, terms)| terms.is_some()) {
+        writer.add_components(map_at(stated.as_object_mut().context("it is no map")?, "components")?)?;
+    }
+    if edition == Edition::Current {
+        writer.detach_referrers(&mut stated, operations)?;
+    }
+    let value = pointers::add_moves(&stated)?;
+    pointers::check_targets(document, &value)?;
+    Ok(Stated { value, warnings })
+}
+
+/// Refuses a `$ref` in place of an operation or of all its responses. A bundler lets what is added beside it replace the
+/// target's members, so the operation would lose its own responses and parameters.
+fn refuse_references(document: &Value, operation: &str) -> anyhow::Result<()> {
+    for (what, pointer) in [("the operation", operation.to_owned()), ("`responses`", format!("{operation}/responses"))]
+    {
+        let Some(reference) = document.pointer(&pointer).and_then(reference_of) else { continue };
+        let first = match document.pointer(&format!("{operation}/{TERMS}")) {
+            Some(_) => "an earlier run has added members that hide the target's. Remove them, and then ",
+            None => "",
+        };
+        bail!("{what} is a reference to {reference:?}, which cannot be changed: {first}{}", how_to_bundle(reference));
+    }
+    Ok(())
 }
 
 impl Writer<'_> {
-    fn add_to_operation(
+    fn add_terms(
         &mut self,
         operation: &mut Object,
         pointer: &str,
@@ -90,51 +110,75 @@ impl Writer<'_> {
         operation
             .insert(TERMS.to_owned(), json!({ "keyRequired": terms.is_key_required, "retentionSeconds": seconds }));
         let item = pointer.rsplit_once('/').map_or("", |(item, _)| item);
-        let inherited = self.own.pointer(&format!("{item}/parameters")).and_then(Value::as_array);
-        let mut parameters = match operation.remove("parameters") {
-            Some(Value::Array(parameters)) => parameters,
-            None | Some(Value::Null) => Vec::new(),
-            Some(_) => bail!("its parameters are no list"),
-        };
-        for wanted in components::parameters(terms, self.rules.profile()) {
-            self.add_parameter(&mut parameters, wanted, inherited, parameters_before)?;
+        let inherited = self.own.pointer(&format!("{item}/parameters"));
+        let mut parameters = parameter_list(operation.remove("parameters"))?;
+        // The list of the path item does not change, so it may be a reference itself.
+        let inherited = inherited.map(|list| self.inherited_parameters(list)).unwrap_or_default();
+        let wanted = components::parameters(terms, self.rules.profile(), self.edition);
+        for declared in parameters.iter().chain(&inherited) {
+            self.check_parameter(declared, &wanted)?;
+        }
+        for wanted in wanted {
+            self.add_parameter(&mut parameters, wanted, &inherited, parameters_before)?;
         }
         if !parameters.is_empty() || self.own.pointer(&format!("{pointer}/parameters")).is_some() {
             operation.insert("parameters".to_owned(), parameters.into());
         }
-        self.add_responses(map_at(operation, "responses")?)
+        Ok(())
+    }
+
+    fn inherited_parameters(&mut self, list: &Value) -> Vec<Value> {
+        match self.copy(list) {
+            Ok(list) => list.as_array().cloned().unwrap_or_default(),
+            Err(error) => {
+                self.warnings
+                    .insert(format!("if the path's parameters have the key's header, it is there twice: {error:#}"));
+                Vec::new()
+            }
+        }
+    }
+
+    /// Looks for a parameter with which the operation would ask for two keys.
+    fn check_parameter(&mut self, declared: &Value, wanted: &[Value]) -> anyhow::Result<()> {
+        let names_key = |text: &str| ["idempot", "repeatab"].iter().any(|word| text.to_lowercase().contains(word));
+        match self.resolver.resolve(declared) {
+            Ok(found) if wanted.iter().any(|wanted| is_same_parameter(&found.value, wanted)) => {}
+            Ok(found) => {
+                let name = found.value.get("name").and_then(Value::as_str).filter(|name| names_key(name));
+                self.warnings.extend(name.map(|name| {
+                    format!(
+                        "callers are asked for two keys, since {name:?} looks like one too. If the gateway or \
+                         middleware reads the key from it, set `{TERMS}: false` on the operation; otherwise remove it"
+                    )
+                }));
+            }
+            Err(error) if reference_of(declared).is_some_and(names_key) => return Err(error),
+            Err(error) => {
+                self.warnings.insert(format!("if this parameter is the key's header, it is there twice: {error:#}"));
+            }
+        }
+        Ok(())
     }
 
     /// The service's own declaration of the header stays, unless it is optional and the policy requires a key.
     fn add_parameter(
-        &self,
+        &mut self,
         parameters: &mut Vec<Value>,
         wanted: Value,
-        inherited: Option<&Vec<Value>>,
+        inherited: &[Value],
         before: Option<&Value>,
     ) -> anyhow::Result<()> {
-        let name = |parameter: &Value| parameter.get("name").and_then(Value::as_str).map(str::to_ascii_lowercase);
-        let is_same = |parameter: &Value| {
-            self.resolve(parameter)
-                .is_ok_and(|found| found.get("in") == wanted.get("in") && name(found) == name(&wanted))
-        };
-        let required_copy = |declared: &Value| {
-            let declared = self.resolve(declared)?;
-            let is_enough =
-                declared.get("required") == Some(&true.into()) || wanted.get("required") != Some(&true.into());
-            anyhow::Ok((!is_enough).then(|| with(declared.clone(), "required", true.into())))
-        };
-        if let Some(declared) = parameters.iter_mut().find(|parameter| is_same(parameter)) {
-            if let Some(copy) = required_copy(declared)? {
+        if let Some(declared) = self.find_parameter(parameters, &wanted).and_then(|at| parameters.get_mut(at)) {
+            if let Some(copy) = self.required_copy(declared, &wanted)? {
                 *declared = with(copy, REPLACES, declared.take());
             }
             return Ok(());
         }
         // It keeps its place, in case the author has added parameters after it.
-        let place = before.and_then(Value::as_array).and_then(|before| before.iter().position(is_same));
-        let added = match inherited.into_iter().flatten().find(|parameter| is_same(parameter)) {
-            Some(declared) => required_copy(declared)?,
-            None => Some(wanted.clone()),
+        let place = before.and_then(Value::as_array).and_then(|before| self.find_parameter(before, &wanted));
+        let added = match self.find_parameter(inherited, &wanted).and_then(|at| inherited.get(at)) {
+            Some(declared) => self.required_copy(declared, &wanted)?,
+            None => Some(wanted),
         };
         if let Some(added) = added {
             parameters.insert(place.unwrap_or(usize::MAX).min(parameters.len()), with(added, ADDED, true.into()));
@@ -142,57 +186,122 @@ impl Writer<'_> {
         Ok(())
     }
 
-    fn add_responses(&mut self, responses: &mut Object) -> anyhow::Result<()> {
+    fn find_parameter(&mut self, parameters: &[Value], wanted: &Value) -> Option<usize> {
+        let is_same =
+            |one: &Value| self.resolver.resolve(one).is_ok_and(|found| is_same_parameter(&found.value, wanted));
+        parameters.iter().position(is_same)
+    }
+
+    /// Returns `None` if the declaration asks for enough.
+    fn required_copy(&mut self, declared: &Value, wanted: &Value) -> anyhow::Result<Option<Value>> {
+        let is_required = |parameter: &Value| parameter.get("required") == Some(&true.into());
+        if !is_required(wanted) || is_required(&self.resolver.resolve(declared)?.value) {
+            return Ok(None);
+        }
+        Ok(Some(with(self.copy(declared)?, "required", true.into())))
+    }
+
+    fn add_responses(&mut self, responses: &mut Object, refusals: &BTreeMap<String, Value>) -> anyhow::Result<()> {
         for (_, success) in responses.iter_mut().filter(|(status, _)| status.starts_with(['2', '3'])) {
             let headers = map_at(self.own_copy(success)?, "headers")?;
             for (name, _) in components::headers(true, self.rules.profile()) {
                 add_header(headers, name, &reference("headers", name));
             }
         }
-        for (status, refusal) in &self.refusals {
-            if !responses.contains_key(status) {
-                // A new status would hide what the service has declared for its whole class.
-                let class = format!("{status:.1}XX");
-                let Some(fallback) = responses.get(&class).or_else(|| responses.get("default")) else {
-                    self.used.insert(status.clone());
-                    responses.insert(status.clone(), reference("responses", status));
-                    continue;
-                };
-                responses.insert(status.clone(), with(self.resolve(fallback)?.clone(), ADDED, true.into()));
-            }
+        for (status, refusal) in refusals {
             if let Some(response) = responses.get_mut(status) {
                 add_refusal(self.own_copy(response)?, refusal)?;
+                continue;
+            }
+            // A new status would hide what the service has declared for its whole class.
+            let response = match responses.get(&format!("{status:.1}XX")).or_else(|| responses.get("default")) {
+                Some(fallback) => self.refusal_or(fallback, status, refusal)?,
+                None => self.share(status, refusal.clone()),
+            };
+            responses.insert(status.clone(), response);
+        }
+        Ok(())
+    }
+
+    /// The response of a status that is a refusal, or else the service's `fallback`.
+    fn refusal_or(&mut self, fallback: &Value, status: &str, refusal: &Value) -> anyhow::Result<Value> {
+        let mut both = self.copy(fallback)?;
+        let name = fallback_name(fallback, &both);
+        add_refusal(both.as_object_mut().context("one of its responses is no map")?, refusal)?;
+        if self.edition == Edition::First {
+            return Ok(with(both, ADDED, true.into()));
+        }
+        let [ours, own] =
+            [refusal, &both].map(|one| one.get("description").and_then(Value::as_str).unwrap_or_default());
+        let description =
+            format!("{ours} Or the service's own response{}{own}", if own.is_empty() { "." } else { ": " });
+        Ok(self.share(&format!("{status}_{name}"), with(both, "description", description.into())))
+    }
+
+    /// Returns a reference to a component with this response. If another one has the name, it gets a number.
+    fn share(&mut self, name: &str, response: Value) -> Value {
+        let (mut numbered, mut number) = (name.to_owned(), 1);
+        while self.shared.get(&numbered).is_some_and(|other| *other != response) {
+            number += 1;
+            numbered = format!("{name}_{number}");
+        }
+        let reference = reference("responses", &numbered);
+        self.shared.insert(numbered, response);
+        reference
+    }
+
+    /// Replaces a reference by a copy, since other operations may share its target.
+    fn own_copy<'v>(&mut self, response: &'v mut Value) -> anyhow::Result<&'v mut Object> {
+        if response.get("$ref").is_some() {
+            *response = with(self.copy(response)?, REPLACES, response.take());
+        }
+        response.as_object_mut().context("one of its responses is no map")
+    }
+
+    fn copy(&mut self, value: &Value) -> anyhow::Result<Value> {
+        let mut resolved = self.resolver.resolve(value)?;
+        if self.edition == Edition::First {
+            resolved.description = None;
+        }
+        resolved.into_copy()
+    }
+
+    /// Replaces each reference to a changed response or parameter by a copy of what it was. A GET that shares them with
+    /// a protected operation would otherwise seem to need a key, and to be refused.
+    fn detach_referrers(&mut self, stated: &mut Value, operations: &Operations) -> anyhow::Result<()> {
+        let mut copies = Vec::new();
+        for (place, reference) in pointers::references(stated) {
+            let Some(pointer) = local_pointer(reference) else { continue };
+            let ends = pointer.match_indices('/').map(|(at, _)| at).chain([pointer.len()]);
+            let mut splits = ends.filter_map(|at| pointer.split_at_checked(at));
+            let Some((_, within)) = splits.find(|(operation, _)| operations.contains_key(*operation)) else { continue };
+            let now = local_pointer(&pointers::with_moves(reference, stated)).and_then(|moved| stated.pointer(&moved));
+            if self.own.pointer(&pointer).is_none_or(|before| Some(before) == now) {
+                continue;
+            }
+            ensure!(
+                matches!(within.split('/').collect::<Vec<_>>().as_slice(), ["", "responses" | "parameters", _]),
+                "{place} refers to {reference:?}, which has to change: {}",
+                how_to_bundle(reference)
+            );
+            let referrer = stated.pointer(&place).cloned().unwrap_or_default();
+            copies.push((place, with(self.copy(&referrer)?, REPLACES, referrer)));
+        }
+        for (place, copy) in copies {
+            if let Some(referrer) = stated.pointer_mut(&place) {
+                *referrer = copy;
             }
         }
         Ok(())
     }
 
-    /// Replaces a reference by a copy, since other operations may share its target.
-    fn own_copy<'v>(&self, response: &'v mut Value) -> anyhow::Result<&'v mut Object> {
-        if response.get("$ref").is_some() {
-            *response = with(self.resolve(response)?.clone(), REPLACES, response.take());
-        }
-        response.as_object_mut().context("one of its responses is no map")
-    }
-
-    fn resolve<'v>(&'v self, mut value: &'v Value) -> anyhow::Result<&'v Value> {
-        for _ in 0..=limits::MAX_OPENAPI_REFERENCES {
-            let Some(reference) = value.get("$ref").and_then(Value::as_str) else { return Ok(value) };
-            let target = local_pointer(reference).and_then(|pointer| self.own.pointer(&pointer));
-            value =
-                target.with_context(|| format!("{reference:?} is not in this file: bundle the document into one"))?;
-        }
-        bail!("its references form a circle: remove one")
-    }
-
     fn add_components(&self, components: &mut Object) -> anyhow::Result<()> {
         let headers =
             [true, false].into_iter().flat_map(|of_success| components::headers(of_success, self.rules.profile()));
-        let responses = self.refusals.iter().filter(|(status, _)| self.used.contains(*status));
         let all = headers
             .map(|(name, header)| ("headers", name, header))
-            .chain(responses.map(|(status, response)| ("responses", status.as_str(), response.clone())))
-            .chain([("schemas", "Problem", components::problem())]);
+            .chain(self.shared.iter().map(|(name, response)| ("responses", name.as_str(), response.clone())))
+            .chain([("schemas", "Problem", components::problem(self.edition))]);
         for (section, name, component) in all {
             let name = component_name(name);
             if map_at(components, section)?.insert(name.clone(), with(component, ADDED, true.into())).is_some() {
@@ -201,6 +310,30 @@ impl Writer<'_> {
         }
         Ok(())
     }
+}
+
+/// The name of the component that a response or its schema refers to. Code generators make the name of a type of it.
+fn fallback_name(written: &Value, resolved: &Value) -> String {
+    let media = resolved.get("content").and_then(Value::as_object).into_iter().flat_map(Object::values);
+    let mut named = [written].into_iter().chain(media.filter_map(|media| media.get("schema")));
+    let name = named.find_map(|value| reference_of(value)?.strip_prefix("#/components/")?.rsplit('/').next());
+    name.unwrap_or("Default").chars().filter(char::is_ascii_alphanumeric).collect()
+}
+
+fn parameter_list(parameters: Option<Value>) -> anyhow::Result<Vec<Value>> {
+    match parameters {
+        Some(Value::Array(parameters)) => Ok(parameters),
+        None | Some(Value::Null) => Ok(Vec::new()),
+        Some(other) => match reference_of(&other) {
+            Some(reference) => bail!("`parameters` is a reference to {reference:?}: {}", how_to_bundle(reference)),
+            None => bail!("its parameters are no list"),
+        },
+    }
+}
+
+fn is_same_parameter(one: &Value, other: &Value) -> bool {
+    let name = |parameter: &Value| parameter.get("name").and_then(Value::as_str).map(str::to_ascii_lowercase);
+    one.get("in") == other.get("in") && name(one) == name(other)
 }
 
 /// Adds a refusal to a response that the service gives with the same status.
@@ -212,6 +345,9 @@ fn add_refusal(response: &mut Object, refusal: &Value) -> anyhow::Result<()> {
         add_header(map_at(response, "headers")?, name, header);
     }
     let (content, problem) = (map_at(response, "content")?, reference("schemas", "Problem"));
+    if let Some(reference) = content.get("$ref").and_then(Value::as_str) {
+        bail!("the `content` of a response is a reference to {reference:?}: {}", how_to_bundle(reference));
+    }
     for (_, media) in content.iter_mut().filter(|(name, _)| name.contains("json") || name.ends_with("/*")) {
         if let Some(schema) = media.get_mut("schema") {
             *schema = json!({ "anyOf": [problem, schema.take()] });
@@ -229,62 +365,6 @@ fn add_header(headers: &mut Object, name: &str, header: &Value) {
     }
 }
 
-fn remove_from_operation(operation: &mut Object) {
-    operation.retain(|name, terms| name != TERMS || !terms.is_object());
-    if let Some(parameters) =
-        operation.get_mut("parameters").and_then(Value::as_array_mut).filter(|list| !list.is_empty())
-    {
-        parameters.retain_mut(restore);
-        if parameters.is_empty() {
-            operation.remove("parameters");
-        }
-    }
-    edit(operation, "responses", |responses| {
-        responses.retain(|_, response| restore(response));
-        for response in responses.values_mut().filter_map(Value::as_object_mut) {
-            edit(response, "headers", |headers| headers.retain(|_, header| !is_added_reference(header)));
-            edit(response, "content", |content| {
-                content.retain(|_, media| !media.get("schema").is_some_and(is_added_reference));
-                for schema in content.values_mut().filter_map(|media| media.get_mut("schema")) {
-                    if let Some([first, own]) =
-                        schema.get_mut("anyOf").and_then(Value::as_array_mut).map(Vec::as_mut_slice)
-                        && is_added_reference(first)
-                    {
-                        *schema = own.take();
-                    }
-                }
-            });
-        }
-    });
-}
-
-/// Puts back what a copy has replaced. Returns false if the value was added.
-fn restore(value: &mut Value) -> bool {
-    if let Some(original) = value.get_mut(REPLACES) {
-        *value = original.take();
-    }
-    value.get(ADDED).is_none() && !is_added_reference(value)
-}
-
-fn is_added_reference(value: &Value) -> bool {
-    let target = value.get("$ref").and_then(Value::as_str).and_then(|text| text.strip_prefix("#/components/"));
-    match target.and_then(|target| target.split_once('/')) {
-        Some(("schemas", name)) => name == component_name("Problem"),
-        Some((_, name)) => name.starts_with(PREFIX),
-        None => false,
-    }
-}
-
-/// Changes a map within another, and removes it if that empties it.
-fn edit(parent: &mut Object, name: &str, change: impl FnOnce(&mut Object)) {
-    if let Some(map) = parent.get_mut(name).and_then(Value::as_object_mut).filter(|map| !map.is_empty()) {
-        change(map);
-        if map.is_empty() {
-            parent.remove(name);
-        }
-    }
-}
-
 /// Returns a map within another, which is created if it is missing.
 fn map_at<'a>(parent: &'a mut Object, name: &str) -> anyhow::Result<&'a mut Object> {
     let value = parent.entry(name).or_insert(Value::Null);
@@ -292,11 +372,4 @@ fn map_at<'a>(parent: &'a mut Object, name: &str) -> anyhow::Result<&'a mut Obje
         *value = Object::new().into();
     }
     value.as_object_mut().with_context(|| format!("`{name}` is no map"))
-}
-
-fn with(mut object: Value, name: &str, value: Value) -> Value {
-    if let Some(members) = object.as_object_mut() {
-        members.insert(name.to_owned(), value);
-    }
-    object
 }

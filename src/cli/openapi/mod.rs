@@ -1,26 +1,33 @@
 //! `holdfast openapi`: states in a service's OpenAPI document what its callers have to send, and what they can get.
 //!
 //! `source` reads the text, `operations` lists its operations, `contract` changes the value, and `splice` writes only
-//! those changes back into the text.
+//! those changes back into the text. `additions` undoes an earlier run, `resolver` follows references, and `pointers`
+//! keeps them valid.
 
+mod additions;
 mod components;
 mod contract;
 mod operations;
+mod pointers;
+mod resolver;
 mod source;
 mod splice;
+mod terms;
 #[cfg(test)]
 mod tests;
+mod unmatched;
 
-use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, ensure};
 use clap::builder::{PossibleValuesParser, TypedValueParser as _};
 use holdfast_client::http::{InFlight, Profile, Rules, Stage, endpoint_name};
 use serde_json::Value;
 
-use self::contract::Terms;
+use self::contract::{Operations, Stated};
 use self::source::Source;
+use self::terms::{Edition, Terms};
+use self::unmatched::Matcher;
 use crate::base::ids::{EndpointName, TenantId};
 use crate::base::{files, limits};
 use crate::cli::ctl::policy::files::parse_valid;
@@ -56,6 +63,11 @@ pub(crate) struct OpenApi {
     #[arg(long, value_name = "TENANT", allow_hyphen_values = true, value_parser = TenantId::parse)]
     tenant: Option<TenantId>,
 
+    /// What precedes the document's paths where the gateway or the middleware sees them: `/` for nothing. Without it, the
+    /// path of the first URL in `servers`
+    #[arg(long, value_name = "PATH", value_parser = base_path)]
+    base_path: Option<String>,
+
     /// Methods that the gateway or the middleware protects
     #[arg(long, value_name = "METHODS", value_delimiter = ',', default_value = "POST,PATCH", ignore_case = true)]
     #[arg(value_parser = ["POST", "PATCH", "PUT", "DELETE"])]
@@ -87,6 +99,7 @@ struct Described {
     /// Operations of a protected method that no policy names.
     without_policy: Vec<String>,
     changed: Vec<String>,
+    warnings: Vec<String>,
 }
 
 /// Runs the command.
@@ -96,8 +109,11 @@ pub(crate) fn run(flags: &OpenApi) -> Result<Exit, CommandError> {
     let text = written.replace("\r\n", "\n");
     let in_document = |error: anyhow::Error| CommandError::usage(error.context(flags.document.display().to_string()));
     let source = Source::parse(&text).map_err(in_document)?;
-    let Described { value, protected, without_policy, changed } =
-        flags.describe(source.value(), &policies).map_err(in_document)?;
+    let Described { value, protected, without_policy, changed, warnings } =
+        flags.describe(source.value(), &policies, Edition::Current).map_err(in_document)?;
+    for warning in warnings {
+        output::emit_stderr(&format!("holdfast: warning: {warning}"));
+    }
     if !without_policy.is_empty() {
         output::emit_stderr(&format!(
             "holdfast: not described, because no policy names them: {}",
@@ -106,6 +122,14 @@ pub(crate) fn run(flags: &OpenApi) -> Result<Exit, CommandError> {
     }
     let is_current = value == *source.value();
     if flags.check && !is_current {
+        if flags.describe(source.value(), &policies, Edition::First).is_ok_and(|first| first.value == *source.value()) {
+            output::emit_stderr(
+                "holdfast: warning: 0.8.0 wrote this document, and its descriptions may promise more than the policies \
+                 do: run this with --write",
+            );
+            output::emit_stderr(&format!("protected operations: {protected}; changed: 0"));
+            return Ok(Exit::Ok);
+        }
         let places = if changed.is_empty() { "components".to_owned() } else { list(&changed) };
         output::emit_stderr(&format!(
             "holdfast: the document differs from the policies in {places}: run this with --write"
@@ -138,12 +162,13 @@ impl OpenApi {
         Ok(files::read_text_from(std::io::stdin(), path, most)?)
     }
 
-    fn describe(&self, document: &Value, policies: &PolicySet) -> anyhow::Result<Described> {
+    fn describe(&self, document: &Value, policies: &PolicySet, edition: Edition) -> anyhow::Result<Described> {
         ensure!(document.is_object(), "it is no OpenAPI document: it has to begin with a map");
         ensure!(document.get("swagger").is_none(), "it is OpenAPI 2: convert it to version 3");
-        let (mut all, mut without_policy) = (BTreeMap::new(), Vec::new());
-        for ListedOperation { method, path, item } in operations::operations_of(document)? {
-            let (name, pointer) = (endpoint_name(method, &path), format!("{item}/{}", method.to_ascii_lowercase()));
+        let (mut all, mut without_policy) = (Operations::new(), Vec::new());
+        let operations = operations::operations_of(document, self.base_path.as_deref())?;
+        for ListedOperation { method, path, item, .. } in &operations {
+            let (name, pointer) = (endpoint_name(method, path), format!("{item}/{}", method.to_ascii_lowercase()));
             let is_wanted = self.methods.iter().any(|named| named.eq_ignore_ascii_case(method))
                 && !document.pointer(&pointer).is_some_and(contract::is_exempt);
             let endpoint = EndpointName::parse(&name).ok();
@@ -153,16 +178,22 @@ impl OpenApi {
                 without_policy.push(name.clone());
             }
             let contract = rule.map(|rule| &rule.policy.complete.contract);
-            let terms = contract.filter(|contract| is_wanted && contract.stage > Stage::Observe).map(|contract| {
-                Terms { is_key_required: contract.stage >= Stage::Required, retention_ms: contract.retention_ms }
-            });
-            if let Some((other, _)) = all.insert(pointer, (name.clone(), terms)).filter(|(_, other)| *other != terms) {
-                anyhow::bail!("{other} and {name} are one operation with two policies: give each path its own");
+            let mut terms = contract.filter(|contract| is_wanted && contract.stage > Stage::Observe).map(Terms::of);
+            // Paths that share a path item share its description.
+            if let Some((other, others)) = all.get(&pointer).filter(|(_, others)| *others != terms) {
+                let common = terms.zip(*others).and_then(|(terms, others)| terms.common(others));
+                terms = Some(common.with_context(|| {
+                    format!("{other} and {name} are one operation with two policies: give each path its own")
+                })?);
             }
+            all.insert(pointer, (name, terms));
         }
         let in_flight = if self.in_flight == "locked" { InFlight::Locked } else { InFlight::Conflict };
         let rules = Rules::default().with_profile(self.profile).with_in_flight(in_flight);
-        let value = contract::state(document, &all, &rules)?;
+        let folder = self.document.parent().unwrap_or(Path::new(""));
+        let Stated { value, warnings } = contract::state(document, folder, &all, &rules, edition)?;
+        let matcher = Matcher { operations: &operations, methods: &self.methods, tenant: self.tenant.as_ref() };
+        let warnings = warnings.into_iter().map(|(warning, names)| format!("{}: {warning}", list(&names)));
         let changed = all.iter().filter(|(pointer, _)| value.pointer(pointer) != document.pointer(pointer));
         let changed = changed.map(|(_, (name, _))| name.clone()).collect();
         Ok(Described {
@@ -170,17 +201,36 @@ impl OpenApi {
             protected: all.values().filter(|(_, terms)| terms.is_some()).count(),
             without_policy,
             changed,
+            warnings: matcher.warnings(policies).into_iter().chain(warnings).collect(),
         })
     }
 
-    /// Keeps the file's permissions. A write that fails halfway leaves the old file.
+    /// Keeps the file's permissions and encoding. A write that fails halfway leaves the old file.
     fn replace_file(&self, text: &str) -> anyhow::Result<()> {
         let path = self.document.canonicalize()?;
         let new = tempfile::NamedTempFile::new_in(path.parent().context("it is in no folder")?)?;
-        std::fs::write(&new, text)?;
+        std::fs::write(&new, encoded_like(&std::fs::read(&path)?, text))?;
         new.as_file().set_permissions(path.metadata()?.permissions())?;
         new.persist(&path)?;
         Ok(())
+    }
+}
+
+fn base_path(text: &str) -> Result<String, String> {
+    match text.starts_with('/') && !text.contains(['?', '#']) {
+        true => Ok(text.to_owned()),
+        false => Err("write only a path, such as /v1, or / for none".to_owned()),
+    }
+}
+
+/// Encodes a text with the byte-order mark of `old`, if that has one.
+fn encoded_like(old: &[u8], text: &str) -> Vec<u8> {
+    let marked = || format!("\u{feff}{text}");
+    match old {
+        [0xef, 0xbb, 0xbf, ..] => marked().into_bytes(),
+        [0xff, 0xfe, ..] => marked().encode_utf16().flat_map(u16::to_le_bytes).collect(),
+        [0xfe, 0xff, ..] => marked().encode_utf16().flat_map(u16::to_be_bytes).collect(),
+        _ => text.into(),
     }
 }
 

@@ -11,6 +11,7 @@ use serde::de::{Error as _, IgnoredAny, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 use serde_saphyr::{DuplicateKeyPolicy, NonFiniteFloatPolicy};
 
+use super::pointers::local_pointer;
 use crate::base::limits;
 
 #[derive(Debug, Deserialize)]
@@ -76,6 +77,8 @@ pub(in crate::cli) struct ListedOperation {
     pub(in crate::cli) method: &'static str,
     /// It begins with the base path, or with the path of the operation's first server.
     pub(in crate::cli) path: String,
+    /// The path without that beginning.
+    pub(super) own_path: String,
     /// The JSON Pointer (RFC 6901) of the path item that has the operation.
     pub(super) item: String,
 }
@@ -85,15 +88,18 @@ pub(in crate::cli) struct ListedOperation {
 /// # Errors
 /// If the text is no OpenAPI document, is beyond a limit, or refers to a path item that it does not have.
 pub(in crate::cli) fn operations(text: impl BufRead) -> anyhow::Result<Vec<ListedOperation>> {
-    list(&parse(text, limits::MAX_OPENAPI_BYTES)?)
+    list(&parse(text, limits::MAX_OPENAPI_BYTES)?, None)
 }
 
-/// Like [`operations`], of a document that is in memory.
-pub(super) fn operations_of(document: &serde_json::Value) -> anyhow::Result<Vec<ListedOperation>> {
-    list(&Document::deserialize(document).context("cannot read it as OpenAPI")?)
+/// Like [`operations`], of a document that is in memory. `base_path` takes the place of the paths of its servers.
+pub(super) fn operations_of(
+    document: &serde_json::Value,
+    base_path: Option<&str>,
+) -> anyhow::Result<Vec<ListedOperation>> {
+    list(&Document::deserialize(document).context("cannot read it as OpenAPI")?, base_path)
 }
 
-fn list(document: &Document) -> anyhow::Result<Vec<ListedOperation>> {
+fn list(document: &Document, base_path: Option<&str>) -> anyhow::Result<Vec<ListedOperation>> {
     ensure!(document.openapi.is_some(), "it is no OpenAPI document: it has no field `openapi` or `swagger`");
     let targets = document.targets();
     let mut operations = Vec::new();
@@ -105,7 +111,8 @@ fn list(document: &Document) -> anyhow::Result<Vec<ListedOperation>> {
                 let servers = [&operation.servers].into_iter().chain(items.iter().map(|(_, item)| &item.servers));
                 let server = servers.chain([&document.servers]).flatten().flatten().next();
                 let base = server.map(Server::path).or_else(|| document.base_path.clone()).unwrap_or_default();
-                operations.push(ListedOperation { method, path: request_path(&base, path), item: pointer.clone() });
+                let (own_path, path) = (request_path("", path), request_path(base_path.unwrap_or(&base), path));
+                operations.push(ListedOperation { method, path, own_path, item: pointer.clone() });
             }
         }
     }
@@ -114,11 +121,6 @@ fn list(document: &Document) -> anyhow::Result<Vec<ListedOperation>> {
 
 fn pointer(place: &str, name: &str) -> String {
     format!("/{place}/{}", name.replace('~', "~0").replace('/', "~1"))
-}
-
-/// The JSON Pointer in a reference within the document.
-pub(super) fn local_pointer(reference: &str) -> Option<String> {
-    Some(reference.strip_prefix('#')?.replace("%7B", "{").replace("%7D", "}"))
 }
 
 impl Document {

@@ -68,7 +68,7 @@ fn stated(text: &str, policy: &str, flags: &str) -> anyhow::Result<String> {
     let line = Line::try_parse_from(format!("openapi - --policies - {flags}").split_whitespace())?;
     let policies = PolicySet::parse(&[PolicySource { name: "a.toml", text: policy }]).unwrap();
     let source = Source::parse(text)?;
-    splice::rewrite(&source, &line.flags.describe(source.value(), &policies)?.value)
+    splice::rewrite(&source, &line.flags.describe(source.value(), &policies, Edition::Current)?.value)
 }
 
 fn value_of(text: &str) -> Value {
@@ -94,7 +94,8 @@ fn a_protected_operation_gets_its_key_its_headers_and_each_refusal() {
     let own_header = json!([{ "name": "idempotency-key", "in": "header", "required": true, "x-holdfast-added": true }]);
     assert_eq!(refund["parameters"], own_header);
     let under_default = json!({ "*/*": { "schema": { "anyOf": [problem, { "type": "object" }] } } });
-    assert_eq!(refund["responses"]["409"]["content"], under_default);
+    assert_eq!(refund["responses"]["409"]["$ref"], "#/components/responses/Holdfast409_Default");
+    assert_eq!(document["components"]["responses"]["Holdfast409_Default"]["content"], under_default);
     let before = value_of(YAML);
     for unprotected in ["/paths/~1gifts", "/paths/~1charges/get", "/components/responses/Invalid"] {
         assert_eq!(document.pointer(unprotected), before.pointer(unprotected));
@@ -120,7 +121,7 @@ fn a_schema_keeps_its_text_in_a_union_and_its_values_in_a_copy() {
     );
     let described = stated(&text, CHARGES, "").unwrap();
     assert!(described.contains(&format!("- {}", schema.replace('\n', "\n    "))), "{described}");
-    let copy = "/paths/~1v1~1charges/post/responses/503/content/application~1json/schema/anyOf/1/example";
+    let copy = "/components/responses/Holdfast503_Default/content/application~1json/schema/anyOf/1/example";
     assert_eq!(value_of(&described).pointer(copy), Some(&json!({ "z": 0.5, "a": 255, "id": "12" })));
     assert_eq!(stated(&described, OFF, "").unwrap(), text);
 }

@@ -32,7 +32,7 @@ pub mod schema;
 pub mod set;
 mod severity;
 mod target_index;
-mod unmatchable;
+pub(crate) mod unmatchable;
 
 pub use holdfast_client::http::{FailMode, Stage};
 

@@ -12,7 +12,7 @@ const METHODS: [&str; 10] = ["GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "O
 
 /// Returns why no request can match the pattern, and what to write instead; `None` if one can.
 #[must_use]
-pub(super) fn advice(pattern: &Pattern) -> Option<String> {
+pub(crate) fn advice(pattern: &Pattern) -> Option<String> {
     let text = pattern.as_endpoint().as_str().trim_matches(' ');
     let (before, path) = text.split_once('/').map(|(before, path)| (before, format!("/{path}")))?;
     // `https:` and `//host` of a whole URL.
