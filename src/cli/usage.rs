@@ -16,7 +16,8 @@ pub(super) fn matches(mut command: Command, arguments: &[OsString]) -> Result<Ar
     };
     let flags = list_flags(&command);
     let lists = arguments.iter().enumerate().filter(|(_, argument)| flags.contains(argument));
-    match lists.rev().find_map(|(at, _)| with_operand_first(arguments, at)) {
+    let lists: Vec<usize> = lists.map(|(at, _)| at).collect();
+    match lists.iter().rev().find_map(|at| with_operand_first(arguments, *lists.first()?, *at)) {
         Some(reordered) => command.try_get_matches_from_mut(reordered),
         None => Err(error),
     }
@@ -32,14 +33,15 @@ fn takes_list(flag: &Arg) -> bool {
     flag.get_num_args().is_some_and(|count| count.max_values() > 1)
 }
 
-/// Moves the last value of the flag at this place before the flag. `None` if it is the only one, or a policy file.
-fn with_operand_first(arguments: &[OsString], flag: usize) -> Option<Vec<OsString>> {
+/// Moves the last value of `flag` before the `first` list, which could take it too. Both are places among the arguments.
+/// `None` if the value is the only one, or a policy file.
+fn with_operand_first(arguments: &[OsString], first: usize, flag: usize) -> Option<Vec<OsString>> {
     let is_value = |argument: &&OsString| *argument == "-" || !argument.as_encoded_bytes().starts_with(b"-");
     let count = arguments.iter().skip(flag + 1).take_while(is_value).count();
     // Any text can be an endpoint. If the user has forgotten it, `policy explain` must not explain a file's name.
     let is_operand = count > 1 && !arguments.get(flag + count)?.as_encoded_bytes().ends_with(b".toml");
     let mut reordered = arguments.to_vec();
-    reordered.get_mut(flag..=flag + count)?.rotate_right(1);
+    reordered.get_mut(first..=flag + count)?.rotate_right(1);
     is_operand.then_some(reordered)
 }
 
