@@ -77,7 +77,7 @@ mod tests {
         let mut parts = Vec::new();
         while !usage.is_empty() {
             let end = usage.match_indices(' ').map(|(at, _)| at).find(|at| {
-                let part = &usage[..*at];
+                let (part, _) = usage.split_at(*at);
                 let lacks_value =
                     part.starts_with("--") && !part.contains(' ') && flag(part).get_action().takes_values();
                 part.matches('<').count() == part.matches('>').count() && !lacks_value
@@ -91,7 +91,7 @@ mod tests {
                 let lists = command.get_opts().filter(varies).filter(|flag| !flag.is_require_equals_set());
                 lists.map(typed).chain([String::new()]).collect()
             } else if part.starts_with("<--") {
-                part[1..].split("|--").map(|choice| typed(flag(choice))).collect()
+                part.trim_start_matches('<').split("|--").map(|choice| typed(flag(choice))).collect()
             } else if part.starts_with("--") {
                 vec![typed(flag(part))]
             } else if part == "[COMMAND]" {

@@ -19,7 +19,8 @@ async fn bench_with(stage: &str, fail: &str, also: impl FnOnce(Builder) -> Build
 
 #[tokio::test]
 async fn the_last_source_of_rules_decides_whether_a_key_is_required() -> anyhow::Result<()> {
-    let cases: [(fn(Builder) -> Builder, u16); 4] = [
+    type Source = fn(Builder) -> Builder;
+    let cases: [(Source, u16); 4] = [
         (|builder| builder, 201),
         (Builder::follow_policies, 400),
         (|builder| builder.follow_policies().rules(Rules::default()), 201),
