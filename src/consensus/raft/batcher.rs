@@ -211,7 +211,9 @@ async fn serve(
             }
         }
         pause = pace.pause();
-        let is_due = first.is_some() && pause.is_zero() && writes.len() < pace.most_in_flight();
+        // openraft would refuse the batch too, but not before this node has synced its vote for the successor.
+        let has_successor = || matches!(*leadership.borrow(), Leadership { leads: false, leader: Some(_), .. });
+        let is_due = first.is_some() && pause.is_zero() && writes.len() < pace.most_in_flight() && !has_successor();
         let turn = is_due.then(|| in_flight.try_read().ok()).flatten();
         is_draining = is_due && turn.is_none();
         if let Some(writer) = first.take_if(|_| turn.is_some()) {
