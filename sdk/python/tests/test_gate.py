@@ -264,9 +264,9 @@ def test_a_renewal_gets_past_connections_that_hang() -> None:
 
 @pytest.mark.parametrize(
     ("nodes", "is_healthy", "connections", "drops_others"),
-    [(1, True, 1, False), (1, False, 1, False), (2, True, 1, True), (2, False, 8, False)],
+    [(1, True, 1, False), (1, False, 8, False), (2, True, 1, True), (2, False, 8, False)],
 )
-def test_a_look_wastes_no_handshake_at_the_address_of_one_node(
+def test_a_look_goes_on_until_a_node_is_healthy_and_keeps_the_connections_to_a_direct_address(
     nodes: int, is_healthy: bool, connections: int, drops_others: bool
 ) -> None:
     class Counting(Simulation):

@@ -276,7 +276,7 @@ test("requests that fail together share one look, and its connection replaces th
 
 for (const [name, ids, healthy, expected] of [
   ["a look at a node's own address closes no connection", [1], true, { opened: 2, usable: 2 }],
-  ["nor does it try again if that node is unhealthy", [1], false, { opened: 2, usable: 2 }],
+  ["it goes on after an unhealthy node, because the address may be a balancer", [1], false, { opened: 9, usable: 1 }],
   ["an address that several nodes publish counts as a balancer", [1, 2], true, { opened: 2, usable: 1 }],
   ["so there may be a better node behind it", [1, 2], false, { opened: 9, usable: 1 }],
 ] as const) {

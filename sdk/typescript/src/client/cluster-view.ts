@@ -30,7 +30,7 @@ export interface Member {
   readonly far: boolean;
   /** The application named it, so it is never removed. */
   readonly configured: boolean;
-  /** The topology lists the address for one node, so all its connections lead there. Any other may be a balancer. */
+  /** The topology lists the address for one node. That makes a balancer unlikely, but does not rule it out. */
   isDirect: boolean;
   standing: "trusted" | "suspect" | "new";
   probeAt: number;

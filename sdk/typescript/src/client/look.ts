@@ -83,8 +83,7 @@ export class Looks {
       findingOf(await this.#caller.sendOnce(node, { ...TOPOLOGY, isLook: true, signal }, sendLimitMs), view.hasPeek);
     const connections = recent && showsOutage(recent, node) ? 1 : CONNECTIONS;
     const isPoolFull = watchThreadPool(sendLimitMs / WAITS);
-    const address = { isOnlyAddress: view.members().length === 1, isDirect: node.isDirect };
-    const finding = look(greet, connections, sendLimitMs, address).then((seen) => {
+    const finding = look(greet, connections, sendLimitMs, view.members().length === 1).then((seen) => {
       const found = seen === "silent" && isPoolFull() ? "unknown" : seen;
       if (state.running?.finding === finding) state.running = undefined;
       state.last = { finding: found, began, ended: now() };
@@ -111,13 +110,13 @@ export class Looks {
 /**
  * Opens one connection after the other, until a node answers that can serve calls, or `connections` have all ended. At the
  * only address, which may be a balancer, each wait adds one while they hang. At several addresses, those handshakes would
- * keep busy nodes from recovering. A direct address has no better node than the first that answers. Never rejects.
+ * keep busy nodes from recovering. Never rejects.
  */
 export function look(
   greet: (signal: AbortSignal) => Promise<Finding>,
   connections: number,
   limitMs: number,
-  { isOnlyAddress = true, isDirect = false } = {},
+  isOnlyAddress = true,
 ): Promise<Finding> {
   const waitMs = limitMs / WAITS;
   // One for each connection, because Node.js warns of a signal with more than ten listeners.
@@ -134,7 +133,7 @@ export function look(
       if (connection.signal.aborted) return;
       open.delete(connection);
       if (FINDINGS.indexOf(found) > FINDINGS.indexOf(best)) best = found;
-      if (found === "healthy" || found === "old" || (found === "unhealthy" && isDirect)) return end();
+      if (found === "healthy" || found === "old") return end();
       if (open.size > 0) return;
       if (opened >= connections) return end();
       cancelTimer();

@@ -266,8 +266,8 @@ function transportOf(options: ClientOptions, settings: Settings): Transport {
  * as good, and a node that recovers from a stall has little time for the handshakes that would replace them.
  */
 function fateOfLook({ isDirect }: Member, message: unknown): FateOfLook {
-  if (!isTopology(message)) return "closes";
-  return isDirect ? "joins" : message.healthy ? "replaces" : "closes";
+  if (!isTopology(message) || message.healthy !== true) return "closes";
+  return isDirect ? "joins" : "replaces";
 }
 
 /** A character has at most three bytes, so most calls need no counting. */

@@ -118,8 +118,7 @@ class Looks:
     async def _connect_in_turn(self, node: Node, look: Look, least: int) -> Finding:
         """At the only address, which may be a balancer, each wait adds a connection while the others hang.
 
-        At several addresses, those handshakes would keep busy nodes from recovering. A direct address has no better
-        node than the first that answers.
+        At several addresses, those handshakes would keep busy nodes from recovering.
         """
         runtime, period = self._runtime, self._limit / _WAITS
         findings: list[Finding] = []
@@ -131,12 +130,10 @@ class Looks:
                 finding = await self._connect(node, look)
             finally:
                 findings.append(finding)
-                if is_decided() or len(findings) == started:
+                if finding >= Finding.OLD or len(findings) == started:
                     ended.set()
 
         def is_decided() -> bool:
-            if node.is_direct and Finding.UNHEALTHY in findings:
-                return True
             return len(findings) == started >= least or max(findings, default=Finding.SILENT) >= Finding.OLD
 
         while True:

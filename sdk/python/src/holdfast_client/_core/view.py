@@ -90,7 +90,7 @@ class Node:
     silent_at: float = -math.inf
     """When a send last failed while the node answered no other."""
     is_direct: bool = False
-    """The topology lists the address for one node, so all its connections lead there. Any other may be a balancer."""
+    """The topology lists the address for one node. That makes a balancer unlikely, but does not rule it out."""
     running_look: Look | None = None
     last_look: Look | None = None
 

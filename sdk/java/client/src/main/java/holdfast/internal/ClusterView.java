@@ -77,7 +77,7 @@ final class ClusterView {
         final Findings.State looks = new Findings.State();
         /** When anything last came from a node at this address, on any connection; null before that. */
         volatile Deadline heardAt;
-        /** The topology lists it for one node, so all its connections lead there. Any other may be a balancer. */
+        /** The topology lists it for one node. That makes a balancer unlikely, but does not rule it out. */
         volatile boolean isDirect;
 
         Standing standing = Standing.NEW;

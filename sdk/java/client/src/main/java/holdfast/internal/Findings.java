@@ -74,7 +74,7 @@ final class Findings {
         Tasks tasks = caller.tasks();
         boolean isOnlyAddress = caller.view().addresses().size() == 1;
         var look = tasks.supplyAtOnce(
-                () -> Look.run(tasks, () -> Look.greet(caller, node), connections, limit, isOnlyAddress, node.isDirect),
+                () -> Look.run(tasks, () -> Look.greet(caller, node), connections, limit, isOnlyAddress),
                 Finding.UNKNOWN);
         var shared = new CompletableFuture<Finding>();
         state.running = shared;

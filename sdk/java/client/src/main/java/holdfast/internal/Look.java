@@ -55,16 +55,9 @@ final class Look {
     /**
      * Opens one connection after the other, until a node answers that can serve calls, or so many have all ended. At
      * the only address, which may be a balancer, each wait adds one while they hang. At several addresses, those
-     * handshakes would keep busy nodes from recovering. A direct address has no better node than the first that
-     * answers.
+     * handshakes would keep busy nodes from recovering.
      */
-    static Finding run(
-            Tasks tasks,
-            Supplier<Finding> greet,
-            int connections,
-            Duration limit,
-            boolean isOnlyAddress,
-            boolean isDirect) {
+    static Finding run(Tasks tasks, Supplier<Finding> greet, int connections, Duration limit, boolean isOnlyAddress) {
         Duration wait = limit.dividedBy(WAITS);
         BlockingQueue<Finding> results = new LinkedBlockingQueue<>();
         List<Future<?>> opened = new ArrayList<>();
@@ -85,8 +78,7 @@ final class Look {
                         return found;
                     }
                     best = found.compareTo(best) > 0 ? found : best;
-                    boolean isLast = ++ended == opened.size() && ended >= connections;
-                    if (isLast || (isDirect && found == Finding.UNHEALTHY)) {
+                    if (++ended == opened.size() && ended >= connections) {
                         return best;
                     }
                     if (ended == opened.size() && found != Finding.UNHEALTHY) {
@@ -113,7 +105,7 @@ final class Look {
             connection.out.write(request);
             Reply reply = Reply.read(connection.in);
             Finding finding = read(caller, node, reply);
-            if (node.isDirect && (finding == Finding.HEALTHY || finding == Finding.UNHEALTHY)) {
+            if (node.isDirect && finding == Finding.HEALTHY) {
                 // The others are as good, and a node that recovers from a stall has little time for handshakes.
                 caller.transport().adopt(connection, reply.isReusable());
                 connection = null;

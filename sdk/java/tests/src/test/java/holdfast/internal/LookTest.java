@@ -51,7 +51,7 @@ class LookTest {
             return Finding.valueOf(way);
         };
         try (var tasks = new Tasks()) {
-            assertThat(Look.run(tasks, greet, Look.CONNECTIONS, Duration.ofSeconds(2), true, false))
+            assertThat(Look.run(tasks, greet, Look.CONNECTIONS, Duration.ofSeconds(2), true))
                     .isEqualTo(expected);
         }
         assertThat(opened).hasValue(connections);
@@ -61,12 +61,12 @@ class LookTest {
     @CsvSource({
         // How many nodes have the address, their health, the connections of a look, and all that stay usable.
         "1, true,  1, 2",
-        "1, false, 1, 2",
+        "1, false, 8, 1",
         "2, true,  1, 1",
         "2, false, 8, 1",
     })
-    void aLookWastesNoHandshakeAtTheAddressOfOneNode(int nodes, boolean isHealthy, int opened, int usable)
-            throws Exception {
+    void aLookGoesOnUntilANodeIsHealthyAndKeepsTheConnectionsToADirectAddress(
+            int nodes, boolean isHealthy, int opened, int usable) throws Exception {
         try (var node = new ScriptedNode();
                 var client = HoldfastClient.builder(node.address()).build()) {
             var listed = new StringJoiner(",");
@@ -111,8 +111,7 @@ class LookTest {
             return Finding.SILENT;
         };
         try (var tasks = new Tasks()) {
-            assertThat(Look.run(tasks, greet, 1, Duration.ofSeconds(2), true, false))
-                    .isEqualTo(Finding.HEALTHY);
+            assertThat(Look.run(tasks, greet, 1, Duration.ofSeconds(2), true)).isEqualTo(Finding.HEALTHY);
         }
     }
 
