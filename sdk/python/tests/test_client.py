@@ -76,7 +76,7 @@ def test_only_the_last_claim_resolves_a_key(either: Client) -> None:
 
 def test_the_old_filter_for_keys_in_progress_warns_once(either: Client, caplog: pytest.LogCaptureFixture) -> None:
     granted(either.reserve("k", REQUEST))
-    assert [key.key for key in either.list_keys(state="in_progress")] == ["k"]
+    assert [key.key for key in either.list_keys_in_progress()] == ["k"]
     assert "outcome_unknown" not in caplog.text
     for _ in range(2):
         assert [key.key for key in either.list_keys(state="held")] == ["k"]
@@ -89,7 +89,7 @@ def test_list_watch_and_contract(either: Client) -> None:
     for key in keys:
         either.run(key, REQUEST, lambda _: PAID, endpoint="POST /a b&c")
     assert {key.key for key in either.list_keys(endpoint="POST /a b&c", page_size=2)} == keys
-    assert list(either.list_keys(state="in_progress")) == []
+    assert list(either.list_keys_in_progress()) == []
     while seen != keys:
         changes = either.watch(position)
         position = changes.position

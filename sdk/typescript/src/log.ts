@@ -21,3 +21,12 @@ export function onceEach(log: Log): Log {
     logged.add(message);
   };
 }
+
+const onceLogs = new WeakMap<object, Log>();
+
+/** Logs each message once for a client. As a member, it could collide with one of an application's subclass. */
+export function warnOnce(client: { log: Log }, ...entry: Parameters<Log>): void {
+  const log = onceLogs.get(client) ?? onceEach(client.log);
+  onceLogs.set(client, log);
+  log(...entry);
+}

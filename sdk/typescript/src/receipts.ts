@@ -12,7 +12,7 @@ import type { Envelope, EnvelopeInit } from "./client/types.js";
 import type { Execution } from "./execution.js";
 import { MAX_BODY_BYTES } from "./http/rules.js";
 import { decodeEnvelope, encodeOutcome, toEnvelope } from "./http/stored-response.js";
-import type { Log } from "./log.js";
+import { type Log, warnOnce } from "./log.js";
 import { brand } from "./platform/brand.js";
 import {
   type Database,
@@ -186,7 +186,8 @@ export class ReceiptWorker {
     } finally {
       if (!receipt) await grant.release();
     }
-    if (receipt) return complete(grant, receipt, this.#client.warnOnce).then(() => "completed");
+    if (receipt)
+      return complete(grant, receipt, (...entry) => warnOnce(this.#client, ...entry)).then(() => "completed");
     const isResolved = await this.#client.resolveNotExecuted(grant, this.#name, "fenced, and there is no receipt");
     return isResolved ? "released" : "skipped";
   }

@@ -86,7 +86,10 @@ test("the old filter for keys in progress warns once", async () => {
     ["held", 1],
     ["held", 1],
   ] as const) {
-    assert.equal((await all(client.list("running", { state }))).length, 1);
+    assert.equal(
+      (await all(state === "held" ? client.list("running", { state }) : client.listInProgress("running"))).length,
+      1,
+    );
     assert.equal(logged.filter((message) => message.includes("outcome_unknown")).length, warnings);
   }
   logged.length = 0;
@@ -96,7 +99,7 @@ test("an older node is asked for keys in progress by their old name", async () =
   const node = await scriptedNode(({ path, res }) =>
     path.endsWith("state=held") ? { keys: [] } : problem(res, "input-invalid", { retryable: false }),
   );
-  assert.deepEqual(await all(new Client({ nodes: [node.address] }).list("shop", { state: "in_progress" })), []);
+  assert.deepEqual(await all(new Client({ nodes: [node.address] }).listInProgress("shop")), []);
   assert.deepEqual(
     node.calls.map(({ path }) => path.split("?")[1]),
     ["state=in_progress", "state=held"],

@@ -240,15 +240,28 @@ class AsyncClient(BaseClient[TaskRuntime]):
         self,
         *,
         tenant: str | None = None,
-        state: model.KeyState | Literal["in_progress", "unfinished"] | None = None,
+        state: model.KeyState | Literal["unfinished"] | None = None,
         endpoint: str | None = None,
         page_size: int | None = None,
     ) -> AsyncIterator[model.KeySummary]:
         """Yields the keys of a tenant, page by page.
 
-        Keys that a policy holds have the state `outcome_unknown`. `held` is the old name of `in_progress`, and logs a
-        warning once.
+        Keys that a policy holds have the state `outcome_unknown`. `held` lists the keys in progress, and logs a warning
+        once: use `list_keys_in_progress`.
         """
+        async for key in self.__keys(tenant, state, endpoint, page_size):
+            yield key
+
+    async def list_keys_in_progress(
+        self, *, tenant: str | None = None, endpoint: str | None = None, page_size: int | None = None
+    ) -> AsyncIterator[model.KeySummary]:
+        """Yields the keys whose attempt is running, page by page."""
+        async for key in self.__keys(tenant, "in_progress", endpoint, page_size):
+            yield key
+
+    async def __keys(
+        self, tenant: str | None, state: str | None, endpoint: str | None, page_size: int | None
+    ) -> AsyncIterator[model.KeySummary]:
         after = None
         while True:
             keys, after = await self._store.key_page(self._tenant(tenant), state, endpoint, after, page_size)

@@ -241,15 +241,26 @@ class Client(BaseClient[ThreadRuntime]):
         self,
         *,
         tenant: str | None = None,
-        state: model.KeyState | Literal["in_progress", "unfinished"] | None = None,
+        state: model.KeyState | Literal["unfinished"] | None = None,
         endpoint: str | None = None,
         page_size: int | None = None,
     ) -> Iterator[model.KeySummary]:
         """Yields the keys of a tenant, page by page.
 
-        Keys that a policy holds have the state `outcome_unknown`. `held` is the old name of `in_progress`, and logs a
-        warning once.
+        Keys that a policy holds have the state `outcome_unknown`. `held` lists the keys in progress, and logs a warning
+        once: use `list_keys_in_progress`.
         """
+        yield from self.__keys(tenant, state, endpoint, page_size)
+
+    def list_keys_in_progress(
+        self, *, tenant: str | None = None, endpoint: str | None = None, page_size: int | None = None
+    ) -> Iterator[model.KeySummary]:
+        """Yields the keys whose attempt is running, page by page."""
+        yield from self.__keys(tenant, "in_progress", endpoint, page_size)
+
+    def __keys(
+        self, tenant: str | None, state: str | None, endpoint: str | None, page_size: int | None
+    ) -> Iterator[model.KeySummary]:
         after = None
         while True:
             keys, after = run_blocking(self._store.key_page(self._tenant(tenant), state, endpoint, after, page_size))

@@ -3,6 +3,7 @@
 import { type Execution, runInScope } from "../execution.js";
 import { CHANGES_KEYS } from "../http/key-advice.js";
 import { KeyError, type KeyPart, keyFromParts, parseKey } from "../keys.js";
+import { warnOnce } from "../log.js";
 import type { Saga } from "../saga/saga.js";
 import { NotNow } from "../saga/signals.js";
 import { type Decision, decisionAfterHandler, decisionBeforeHandler } from "./decision.js";
@@ -236,6 +237,6 @@ export class Client extends StoreClient {
     const [id, source] = [JSON.stringify([tenant, name]), `${effect.name} ${effect}`];
     const first = this.#functions.get(id);
     if (first === undefined && this.#functions.size < MAX_CHECKED_NAMES) this.#functions.set(id, source);
-    if (first !== undefined && first !== source) this.warnOnce(`${SAME_NAME}: ${name}`, { tenant });
+    if (first !== undefined && first !== source) warnOnce(this, `${SAME_NAME}: ${name}`, { tenant });
   }
 }

@@ -4,6 +4,7 @@ import { Execution, runInScope } from "../execution.js";
 import { isNeverStored, valuesOf } from "../http/headers.js";
 import { MAX_BODY_BYTES } from "../http/rules.js";
 import { decodeEnvelope, encodeOutcome } from "../http/stored-response.js";
+import { warnOnce } from "../log.js";
 import { brand } from "../platform/brand.js";
 import { hex } from "../platform/bytes.js";
 import { sha256 } from "../platform/sha256.js";
@@ -193,7 +194,7 @@ async function store(
     const envelope = response.body.length > MAX_BODY_BYTES ? outcome() : { ...response, headers };
     const { recorded } = await complete(envelope).catch((error) => {
       if (!isEnvelopeRefused(error)) throw error;
-      client.warnOnce(ENVELOPE_REFUSED, { error });
+      warnOnce(client, ENVELOPE_REFUSED, { error });
       return complete(outcome());
     });
     if (recorded !== "late") return { status: "executed", response };

@@ -1,7 +1,7 @@
 // The calls of the store's API, one method each. `Client` adds what is built from several calls.
 
 import { formatTag, mintTag, parseKey, type TaggedKey } from "../keys.js";
-import { guardedLog, type Log, onceEach } from "../log.js";
+import { guardedLog, type Log, warnOnce } from "../log.js";
 import { hex, randomBytes } from "../platform/bytes.js";
 import { abortable } from "../platform/timers.js";
 import { TrafficReporter } from "../traffic/reporter.js";
@@ -17,7 +17,7 @@ import * as wire from "./wire.js";
 import { type KeyCall, Withdrawals } from "./withdrawals.js";
 
 const OLD_FILTER =
-  'the state "held" lists the keys in progress: pass "in_progress", or "outcome_unknown" for keys that are held for an operator';
+  'the state "held" lists the keys in progress: call listInProgress, or pass "outcome_unknown" for keys that are held for an operator';
 const NONCE_BYTES = 16;
 const WATCH_WAIT_MS = 30_000;
 
@@ -43,8 +43,6 @@ export class StoreClient {
   readonly defaultTenant: string;
   /** @internal */
   readonly log: Log;
-  /** @internal For mistakes that recur with every call. */
-  readonly warnOnce: Log;
   readonly #caller: Caller;
   readonly #withdrawals: Withdrawals;
   readonly #localEndpoints = new LocalEndpoints();
@@ -60,7 +58,6 @@ export class StoreClient {
     this.#withdrawals = new Withdrawals(this.#caller, (tenant, key) => this.lookup(tenant, key));
     this.#clientVersion = options.clientVersion;
     this.log = guardedLog(options.log);
-    this.warnOnce = onceEach(this.log);
   }
 
   /** Waits for the first node that responds, and rejects if none does. Calls work without it. */
@@ -152,8 +149,19 @@ export class StoreClient {
 
   /** Lists the keys of a tenant, without their responses. Pages are fetched as the iteration needs them. */
   list(tenant: string, options: types.ListOptions = {}): AsyncGenerator<types.KeySummary, void> {
-    const { state, endpoint, pageSize: limit, signal } = options;
-    if (state === "held") this.warnOnce(OLD_FILTER, {});
+    if (options.state === "held") warnOnce(this, OLD_FILTER, {});
+    return this.#list(tenant, options.state, options);
+  }
+
+  /** Lists the keys whose attempt is running, like {@link StoreClient.list}. */
+  listInProgress(
+    tenant: string,
+    options: Omit<types.ListOptions, "state"> = {},
+  ): AsyncGenerator<types.KeySummary, void> {
+    return this.#list(tenant, "in_progress", options);
+  }
+
+  #list(tenant: string, state: string | undefined, { endpoint, pageSize: limit, signal }: types.ListOptions) {
     const path = `/v1/keys/${encodeURIComponent(tenant)}`;
     return this.#pages(path, { state, endpoint, limit }, ({ keys }) => wire.list(keys, wire.summary), signal);
   }

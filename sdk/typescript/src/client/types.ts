@@ -188,10 +188,10 @@ export interface KeySummary extends KeyFacts {
 /** Selects the keys of a list. */
 export interface ListOptions {
   /**
-   * Keys that a policy holds are `outcome_unknown`. `held` is the old name of `in_progress`, and logs a warning once.
-   * `unfinished`: lapsed, outcome unknown, or released with a checkpoint.
+   * Keys that a policy holds are `outcome_unknown`. `held` lists the keys in progress, and logs a warning once: use
+   * `listInProgress`. `unfinished`: lapsed, outcome unknown, or released with a checkpoint.
    */
-  state?: Exclude<KeyState, "absent"> | "in_progress" | "unfinished" | undefined;
+  state?: Exclude<KeyState, "absent"> | "unfinished" | undefined;
   endpoint?: string | undefined;
   /** Keys of one call, up to 1,000. Default: 100. */
   pageSize?: number | undefined;

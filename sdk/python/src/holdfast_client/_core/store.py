@@ -22,8 +22,8 @@ from .withdrawals import Withdrawals
 
 _NONCE_BYTES = 16
 _OLD_FILTER = (
-    'state="held" lists the keys in progress: pass "in_progress", '
-    'or "outcome_unknown" for keys that are held for an operator'
+    'state="held" lists the keys in progress: call list_keys_in_progress, '
+    'or pass "outcome_unknown" for keys that are held for an operator'
 )
 
 
