@@ -204,16 +204,15 @@ async fn serve(
                 None => break,
             },
             // Batches in flight may stay open until the new leader is known. Waiting operations do not wait for them.
-            leader = wait_until_deposed(&mut leadership), if first.is_some() => {
-                while let Some(unwritten) = first.take().or_else(|| waiting.try_recv().ok()) {
-                    unwritten.finish(Err(ProposeError::NotLeader { leader }));
-                }
-            }
+            leader = wait_until_deposed(&mut leadership), if first.is_some() => refuse(first.take(), &mut waiting, leader),
+        }
+        // openraft would refuse them too, but not before this node has synced its vote for the successor.
+        let now = *leadership.borrow();
+        if !now.leads && now.leader.is_some() {
+            refuse(first.take(), &mut waiting, now.leader);
         }
         pause = pace.pause();
-        // openraft would refuse the batch too, but not before this node has synced its vote for the successor.
-        let has_successor = || matches!(*leadership.borrow(), Leadership { leads: false, leader: Some(_), .. });
-        let is_due = first.is_some() && pause.is_zero() && writes.len() < pace.most_in_flight() && !has_successor();
+        let is_due = first.is_some() && pause.is_zero() && writes.len() < pace.most_in_flight();
         let turn = is_due.then(|| in_flight.try_read().ok()).flatten();
         is_draining = is_due && turn.is_none();
         if let Some(writer) = first.take_if(|_| turn.is_some()) {
@@ -226,6 +225,13 @@ async fn serve(
         }
     }
     while writes.next().await.is_some() {}
+}
+
+/// Ends the batches that are not written yet, because this node does not lead.
+fn refuse(mut first: Option<BatchWriter>, waiting: &mut mpsc::Receiver<BatchWriter>, leader: Option<NodeId>) {
+    while let Some(unwritten) = first.take().or_else(|| waiting.try_recv().ok()) {
+        unwritten.finish(Err(ProposeError::NotLeader { leader }));
+    }
 }
 
 /// Waits until this node is not the leader. Returns the leader, if it is known.
