@@ -48,14 +48,14 @@ describe("a key is resolved", NEEDS_CHROMIUM, () => {
     await enter(page.getByRole("button", { name: "Resolve the selected keys" }), "Enter");
     await enter(page.getByLabel("It did not run."), "ArrowDown");
     await enter(page.getByLabel("Status"), ..."201");
-    await enter(page.getByLabel("Body"), ..."paid");
+    await enter(page.getByLabel("Body"), ...'{"paid":true}');
     await enter(page.getByLabel("Your name"), ..."ada");
     await enter(page.getByLabel("Reason"), ..."ticket 812");
     await enter(page.getByLabel("This cannot be undone"), ..."resolve", "Enter");
     await page.getByText("Resolved 1 key.").waitFor();
 
     const { outcome, envelope } = await reserve(node, charge("order-1"));
-    assert.deepEqual([outcome, envelope.status, atob(envelope.body_base64)], ["replay", 201, "paid"]);
+    assert.deepEqual([outcome, envelope.status, atob(envelope.body_base64)], ["replay", 201, '{"paid":true}']);
     assert.deepEqual(takeErrors(page), []);
   });
 
