@@ -6,7 +6,8 @@ use std::time::Duration;
 use anyhow::Context as _;
 use tokio::runtime::Handle;
 use tokio::signal::unix::{Signal, SignalKind, signal};
-use tokio::time::timeout;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
 
 use crate::base::limits;
 use crate::base::platform;
@@ -20,6 +21,8 @@ use crate::storage::store::StoreError;
 
 /// How long a shutdown may take besides lingering and draining.
 const SHUTDOWN_MARGIN: Duration = Duration::from_millis(limits::SHUTDOWN_MARGIN_MS);
+/// How often freed memory goes back to the system. A busy node soon needs it again, and pays for each page.
+const TRIM_PERIOD: Duration = Duration::from_secs(30);
 
 /// Starts the health port and a node, calls `announce` with the node, and serves.
 ///
@@ -45,13 +48,21 @@ pub(crate) fn run_server(server: impl Future<Output = Result<Exit, CommandError>
     if let Err(error) = platform::raise_open_file_limit() {
         tracing::warn!(%error, "cannot raise the limit of open files: connections may fail below max_connections");
     }
-    platform::return_freed_buffers();
     let runtime = tokio::runtime::Builder::new_multi_thread().thread_name("holdfast").enable_all().build();
     let runtime = runtime.context("cannot start the threads of the node")?;
+    let mut background = JoinSet::new();
+    background.spawn_on(return_freed_memory(), runtime.handle());
     let ended = runtime.block_on(server);
     // If a signal ended the start, it may still be opening the store. That is safe to interrupt, so it is not awaited.
     runtime.shutdown_background();
     ended
+}
+
+async fn return_freed_memory() {
+    loop {
+        sleep(TRIM_PERIOD).await;
+        let _ended_with_the_runtime = platform::run_blocking(platform::return_freed_memory).await;
+    }
 }
 
 async fn run(

@@ -1,28 +1,22 @@
-//! Tunes the allocator of the C library. Only RocksDB uses it: the Rust code has its own.
+//! The allocator of the C library. Only RocksDB uses it: the Rust code has its own.
 
-/// Has large buffers go back to the system when they are freed.
+/// Gives the free pages of its heaps back to the system. Blocks.
 ///
-/// glibc maps them separately at first, but raises its threshold for that to the largest one that was freed. Write buffers
-/// then come from its heaps, between small blocks that live long, and a node keeps its peak memory for good. Setting the
-/// threshold turns that off.
+/// By itself glibc returns only the end of a heap. Write buffers lie between small blocks that live long, so a node would
+/// keep its peak memory for good. Mapping each buffer separately would return them too, but doubles a busy node's page faults.
 #[cfg(target_env = "gnu")]
 #[expect(unsafe_code, reason = "no dependency wraps this function of the C library")]
-pub(crate) fn return_freed_buffers() {
-    use std::ffi::c_int;
-
-    const M_MMAP_THRESHOLD: c_int = -3;
-    /// The threshold with which glibc begins.
-    const THRESHOLD_BYTES: c_int = 128 * 1024;
+pub(crate) fn return_freed_memory() {
     unsafe extern "C" {
-        safe fn mallopt(parameter: c_int, value: c_int) -> c_int;
+        safe fn malloc_trim(kept_bytes: usize) -> std::ffi::c_int;
     }
-    // If the call fails, the node only keeps more memory.
-    mallopt(M_MMAP_THRESHOLD, THRESHOLD_BYTES);
+    // The result says only whether there was anything to return.
+    malloc_trim(0);
 }
 
-/// Other C libraries have no such threshold.
+/// Other C libraries do that by themselves.
 #[cfg(not(target_env = "gnu"))]
-pub(crate) fn return_freed_buffers() {}
+pub(crate) fn return_freed_memory() {}
 
 #[cfg(test)]
 mod tests {
@@ -39,11 +33,12 @@ mod tests {
     /// Unit tests use the allocator of the C library for everything.
     #[test]
     fn buffers_between_blocks_that_live_on_return_to_the_system() {
-        return_freed_buffers();
+        // From now on glibc takes smaller buffers than this from its heaps.
         drop(std::hint::black_box(vec![1_u8; 8 * MIB]));
         let (buffers, blocks): (Vec<_>, Vec<_>) = (0..256).map(|_| (vec![1_u8; MIB], vec![1_u8; 8 * 1024])).unzip();
         let peak = resident_bytes();
         drop(std::hint::black_box(buffers));
+        return_freed_memory();
         assert!(resident_bytes() < peak - 128 * MIB, "{} blocks keep the buffers resident", blocks.len());
     }
 }
