@@ -167,6 +167,7 @@ struct Inner {
     writes_by_expiry: AtomicBool,
     /// Bytes at which a group seals its table of recent rows.
     recent_bytes: usize,
+    spare_table: recent_rows::SpareTable,
     /// Bytes that may wait for the disk before the groups do.
     max_backlog_bytes: usize,
     readings: readings::Readings,
@@ -247,6 +248,7 @@ impl Store {
             was_clean,
             writes_by_expiry: writes_by_expiry.into(),
             recent_bytes,
+            spare_table: recent_rows::SpareTable::default(),
             max_backlog_bytes: resources.max_backlog_bytes(settings),
             readings: readings::Readings::default(),
             hints: expiry_hints::ExpiryHints::default(),

@@ -11,7 +11,7 @@
 use std::collections::VecDeque;
 use std::hash::BuildHasher as _;
 use std::ops::{Range, RangeInclusive};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
 use hashbrown::HashTable;
@@ -39,6 +39,11 @@ pub(super) struct SealedTable {
     pub(super) needed_log_end: u64,
     _waiting: WaitingBytes,
 }
+
+/// The memory of a table that RocksDB has got, for the next one that any group opens. New memory costs a page fault for
+/// every few rows.
+#[derive(Default)]
+pub(super) struct SpareTable(Mutex<Option<Table>>);
 
 #[derive(Default)]
 struct Table {
@@ -106,16 +111,12 @@ impl RecentRows {
         }
     }
 
-    /// Seals the open table, unless it is empty. The next one gets room for as many rows, up to `most_bytes`.
-    pub(super) fn seal(&mut self, most_bytes: usize, backlog: &DiskBacklog) {
+    /// Seals the open table, unless it is empty.
+    pub(super) fn seal(&mut self, spare: &SpareTable, backlog: &DiskBacklog) {
         if self.open.rows.is_empty() {
             return;
         }
-        let next = Table {
-            // A table ends with the batch that takes it beyond its limit.
-            bytes: Vec::with_capacity(self.open.bytes.len().min(most_bytes).saturating_mul(5) / 4),
-            rows: HashTable::with_capacity(self.open.rows.len().min(most_bytes / size_of::<Row>() / 2)),
-        };
+        let next = spare.0.lock().unwrap_or_else(PoisonError::into_inner).take().unwrap_or_default();
         let table = std::mem::replace(&mut self.open, next);
         let _waiting = backlog.add(table.size());
         self.sealed.push_back(Arc::new(SealedTable { table, needed_log_end: self.needed_log_end, _waiting }));
@@ -193,6 +194,18 @@ impl SealedTable {
     }
 }
 
+impl SpareTable {
+    /// Keeps memory for about `kept_bytes` of rows, unless the table is still being read.
+    pub(super) fn keep(&self, written: Arc<SealedTable>, kept_bytes: usize) {
+        let Some(SealedTable { mut table, .. }) = Arc::into_inner(written) else { return };
+        table.rows.clear();
+        table.rows.shrink_to(kept_bytes / size_of::<Row>() / 2, |row| row.hash);
+        table.bytes.clear();
+        table.bytes.shrink_to(kept_bytes);
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(table);
+    }
+}
+
 impl Table {
     /// `None` if the table says nothing about the row.
     fn get(&self, hash: u64, key: &[u8]) -> Option<Option<&[u8]>> {
@@ -224,7 +237,7 @@ mod tests {
     use super::*;
 
     fn seal(rows: &mut RecentRows) {
-        rows.seal(0, &DiskBacklog::default());
+        rows.seal(&SpareTable::default(), &DiskBacklog::default());
     }
 
     fn oldest_changes(rows: &RecentRows) -> Vec<Change<'_>> {
@@ -256,6 +269,18 @@ mod tests {
         assert_eq!(rows.get(b"index").ok(), Some(None));
         rows.remove_oldest_sealed();
         assert_eq!(oldest_changes(&rows), [(&b"index"[..], None)]);
+    }
+
+    #[test]
+    fn a_table_that_is_used_again_has_none_of_its_old_rows() {
+        let (mut first, mut second, spare) = (RecentRows::default(), RecentRows::default(), SpareTable::default());
+        first.set(b"a", Some(&[0; 4_000]), true);
+        seal(&mut first);
+        spare.keep(first.sealed.pop_front().unwrap(), 1_000);
+        second.set(b"b", Some(b""), true);
+        second.seal(&spare, &DiskBacklog::default());
+        assert_eq!((second.open.bytes.capacity(), second.open_size()), (1_000, 0));
+        assert!(second.get(b"a").is_err());
     }
 
     #[test]

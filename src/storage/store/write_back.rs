@@ -64,7 +64,7 @@ impl GroupStore {
         self.wait_for_log(needed_log_end).await
     }
 
-    /// Writes sealed tables back as soon as they may be, until the disk fails. The next [`Self::wait_for_room`] reports that.
+    /// Writes sealed tables back as soon as they may be, until the disk fails. [`Self::has_room`] reports that.
     pub(crate) async fn write_back_continually(self) {
         loop {
             self.current.sealed_notify.notified().await;
@@ -76,16 +76,25 @@ impl GroupStore {
         }
     }
 
+    /// Whether [`Self::wait_for_room`] would return at once.
+    ///
+    /// # Errors
+    /// If the disk has failed.
+    pub(crate) fn has_room(&self) -> Result<bool, StoreError> {
+        let synced_end = self.current.synced_log_end.borrow().clone()?;
+        let recent = self.current.recent();
+        Ok(!self.is_backlog_full() || (recent.needed_log_end <= synced_end && recent.sealed_count() == 0))
+    }
+
     /// Waits for the disk, if more waits for it in the node's memory than may.
     ///
     /// # Errors
     /// If the disk fails.
     pub async fn wait_for_room(&self) -> Result<(), StoreError> {
-        let is_full = || self.inner.log.backlog().bytes() > self.inner.max_backlog_bytes;
         // If the backlog is that of other groups, this one adds at most a table to it.
-        let needed_log_end = if is_full() { self.current.recent().needed_log_end } else { 0 };
+        let needed_log_end = if self.is_backlog_full() { self.current.recent().needed_log_end } else { 0 };
         self.wait_for_log(needed_log_end).await?;
-        while is_full() && self.current.recent().sealed_count() > 0 {
+        while self.is_backlog_full() && self.current.recent().sealed_count() > 0 {
             self.wait_and_write_oldest().await?;
         }
         Ok(())
@@ -102,9 +111,13 @@ impl GroupStore {
     /// Returns the end of the log that the rows so far need.
     pub(super) fn seal_open_table(&self) -> u64 {
         let mut recent = self.current.recent_mut();
-        recent.seal(self.inner.recent_bytes, self.inner.log.backlog());
+        recent.seal(&self.inner.spare_table, self.inner.log.backlog());
         self.current.sealed_notify.notify_one();
         recent.needed_log_end
+    }
+
+    fn is_backlog_full(&self) -> bool {
+        self.inner.log.backlog().bytes() > self.inner.max_backlog_bytes
     }
 
     async fn wait_for_log(&self, needed_log_end: u64) -> Result<(), StoreError> {
@@ -142,6 +155,7 @@ impl GroupStore {
         }
         self.write_to_memtable(writes)?;
         self.current.recent_mut().remove_oldest_sealed();
+        self.inner.spare_table.keep(table, self.inner.recent_bytes);
         Ok(())
     }
 
