@@ -15,7 +15,6 @@ use tokio::task::coop::unconstrained;
 use tokio::time::timeout;
 
 use crate::base::clock::{self, Monotonic};
-use crate::base::ids::GroupId;
 use crate::base::limits;
 use crate::base::telemetry::metrics::{self, Overload};
 use crate::base::telemetry::traces::{Span, SpanKind};
@@ -28,6 +27,9 @@ use crate::consensus::raft::shared_batch::{Backlog, BatchWriter, Proposal, Share
 use crate::consensus::raft::types::{LoggedBatch, NodeId, Types};
 use crate::consensus::state_machine::OperationReply;
 use crate::storage::codec::batch::{Batch, LogOperation};
+use crate::storage::store::GroupStore;
+
+const PROPOSE_TIMEOUT: Duration = Duration::from_millis(limits::PROPOSE_TIMEOUT_MS);
 
 /// Accepts operations for a group. Cheap to clone.
 #[derive(Clone)]
@@ -47,7 +49,7 @@ pub(super) struct Batcher {
 impl Batcher {
     /// Creates the handle and the task that serves it. The task ends when every clone is dropped.
     pub(super) fn new(
-        group: GroupId,
+        store: GroupStore,
         raft: Raft<Types, EntryApplier>,
         peers: Arc<Peers>,
         leadership: watch::Receiver<Leadership>,
@@ -62,7 +64,7 @@ impl Batcher {
             in_flight: Arc::default(),
         };
         let pace = Pace {
-            group,
+            store,
             backlog: Arc::clone(&batcher.backlog),
             not_before: batcher.not_before.subscribe(),
             is_slow: false,
@@ -152,7 +154,7 @@ fn overloaded(limit: Overload) -> ProposeError {
 
 /// Decides when the next batch is written.
 struct Pace {
-    group: GroupId,
+    store: GroupStore,
     backlog: Arc<Backlog>,
     not_before: watch::Receiver<Option<Monotonic>>,
     /// Whether the last commit within the region has waited for a processor or for the disk.
@@ -168,7 +170,7 @@ impl Pace {
     /// How many batches may be in flight. More entries would make slow commits slower, so a small batch then fills
     /// until the previous one is committed.
     fn most_in_flight(&self) -> usize {
-        if self.group.is_global() {
+        if self.store.id().is_global() {
             return limits::MAX_GLOBAL_BATCHES_IN_FLIGHT;
         }
         let is_small = self.backlog.operations.load(Ordering::Relaxed) < limits::SMALL_BATCH_OPERATIONS
@@ -187,32 +189,43 @@ async fn serve(
 ) {
     let mut writes = FuturesUnordered::new();
     let mut first: Option<BatchWriter> = None;
-    let (mut pause, mut is_draining) = (Duration::ZERO, false);
+    let (mut pause, mut is_draining, mut lacks_room) = (Duration::ZERO, false, false);
     loop {
         tokio::select! {
             biased;
             Some(took) = writes.next() => {
-                if !pace.group.is_global() {
+                if !pace.store.id().is_global() {
                     pace.is_slow = took > Duration::from_millis(limits::PIPELINED_COMMIT_MS);
                     peers.commit_delay().record(took, clock::monotonic());
                 }
             }
             _ = async { timeout(pause, pace.not_before.changed()).await }, if first.is_some() && !pause.is_zero() => {}
             _ = in_flight.read(), if is_draining => {}
+            room = async { timeout(PROPOSE_TIMEOUT, pace.store.wait_for_room()).await }, if lacks_room => {
+                if room.is_err() {
+                    refuse(first.take(), &mut waiting, &overloaded(Overload::Bytes));
+                }
+            }
             next = after_scope(waiting.recv()), if first.is_none() => match next {
                 Some(next) => first = Some(next),
                 None => break,
             },
             // Batches in flight may stay open until the new leader is known. Waiting operations do not wait for them.
-            leader = wait_until_deposed(&mut leadership), if first.is_some() => refuse(first.take(), &mut waiting, leader),
+            leader = wait_until_deposed(&mut leadership), if first.is_some() => {
+                refuse(first.take(), &mut waiting, &ProposeError::NotLeader { leader });
+            }
         }
         // openraft would refuse them too, but not before this node has synced its vote for the successor.
         let now = *leadership.borrow();
         if !now.leads && now.leader.is_some() {
-            refuse(first.take(), &mut waiting, now.leader);
+            refuse(first.take(), &mut waiting, &ProposeError::NotLeader { leader: now.leader });
         }
         pause = pace.pause();
         let is_due = first.is_some() && pause.is_zero() && writes.len() < pace.most_in_flight();
+        // While too much waits for the disk, operations stay out of the log: from here they can still go to another leader.
+        // A disk that has failed is left to the write, which reports it.
+        lacks_room = is_due && pace.store.has_room() == Ok(false);
+        let is_due = is_due && !lacks_room;
         let turn = is_due.then(|| in_flight.try_read().ok()).flatten();
         is_draining = is_due && turn.is_none();
         if let Some(writer) = first.take_if(|_| turn.is_some()) {
@@ -227,10 +240,10 @@ async fn serve(
     while writes.next().await.is_some() {}
 }
 
-/// Ends the batches that are not written yet, because this node does not lead.
-fn refuse(mut first: Option<BatchWriter>, waiting: &mut mpsc::Receiver<BatchWriter>, leader: Option<NodeId>) {
+/// Ends the batches that are not written yet.
+fn refuse(mut first: Option<BatchWriter>, waiting: &mut mpsc::Receiver<BatchWriter>, error: &ProposeError) {
     while let Some(unwritten) = first.take().or_else(|| waiting.try_recv().ok()) {
-        unwritten.finish(Err(ProposeError::NotLeader { leader }));
+        unwritten.finish(Err(error.clone()));
     }
 }
 
@@ -249,9 +262,8 @@ async fn write(raft: &Raft<Types, EntryApplier>, peers: &Peers, writer: BatchWri
     let voters: Vec<u64> = raft.voter_ids().collect();
     let batch = Batch { clock_unix_ms: peers.bounded_clock_unix_ms(&voters), operations };
     let batch = LoggedBatch { traces, ..LoggedBatch::new(batch) };
-    let limit = Duration::from_millis(limits::PROPOSE_TIMEOUT_MS);
     let begun = clock::monotonic();
-    let outcome = match timeout(limit, raft.client_write(batch)).await {
+    let outcome = match timeout(PROPOSE_TIMEOUT, raft.client_write(batch)).await {
         Ok(Ok(response)) => {
             metrics::count_batch(response.data.0.len(), clock::monotonic().since(begun));
             Ok(response.data.0)

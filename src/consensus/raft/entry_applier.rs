@@ -85,7 +85,7 @@ impl EntryApplier {
     }
 
     /// Writes what was applied to memory, and sends the replies. A majority has synced these entries, so no call waits for
-    /// this node's own disk, unless too much waits for it already.
+    /// this node's own disk.
     async fn write(&mut self, replies: &mut WaitingReplies) -> io::Result<()> {
         if replies.is_empty() {
             return Ok(());
@@ -97,6 +97,7 @@ impl EntryApplier {
             self.log.after_sync(self.needs_commit_mark().then_some(applied), pending).await?;
         }
         self.machine.write().map_err(io::Error::other)?;
+        let is_proposed_here = replies.last().is_some_and(|(responder, _)| responder.is_some());
         for (responder, replies) in replies.drain(..) {
             if let Some(responder) = responder {
                 responder.send(replies);
@@ -105,7 +106,13 @@ impl EntryApplier {
         if let Some(applied) = applied {
             self.log.mark_applied(applied.index);
         }
-        self.machine.reader().store().wait_for_room().await.map_err(io::Error::other)
+        // A leader's batches wait for room before they enter the log. If they waited here, behind a hung disk, their callers
+        // would never learn the outcome, although the entries are committed.
+        let store = self.machine.reader().store();
+        if !store.has_room().map_err(io::Error::other)? && !is_proposed_here {
+            store.wait_for_room().await.map_err(io::Error::other)?;
+        }
+        Ok(())
     }
 }
 

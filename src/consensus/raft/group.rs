@@ -194,7 +194,8 @@ impl Group {
         let recovery = Recovery::new(was_clean, &log, last, applied.state().position());
         exports.start();
         let (leadership_sender, leadership) = watch::channel(Leadership::default());
-        let (batcher, serve) = Batcher::new(id, raft.clone(), Arc::clone(&peers), leadership.clone());
+        let (batcher, serve) =
+            Batcher::new(applied.store().clone(), raft.clone(), Arc::clone(&peers), leadership.clone());
         tasks().spawn(serve.boxed());
         let (reads, serve) = LinearizableReads::new(batcher.clone());
         tasks().spawn(serve.boxed());
@@ -243,7 +244,8 @@ impl Group {
     /// If openraft refuses the voters.
     pub async fn initialize(&self, founders: &BTreeMap<NodeId, Address>) -> Result<(), StoreError> {
         if !founders.is_empty() && !self.raft.is_initialized().await.map_err(disk_error)? {
-            self.raft.initialize(founders.clone()).await.map_err(disk_error)?;
+            let founders: BTreeMap<_, _> = founders.iter().map(|(id, at)| (*id, Arc::new(at.clone()))).collect();
+            self.raft.initialize(founders).await.map_err(disk_error)?;
         }
         Ok(())
     }

@@ -16,9 +16,9 @@ use crate::consensus::raft::ProposeError;
 use crate::consensus::raft::entry_applier::EntryApplier;
 use crate::consensus::raft::group::{Group, Membership};
 use crate::consensus::raft::leadership::Leadership;
-use crate::consensus::raft::types::{Address, NodeId, Types};
+use crate::consensus::raft::types::{Address, Members, NodeId, Types};
 
-type Configuration = openraft::Membership<NodeId, Address>;
+type Change = ChangeMembers<NodeId, Arc<Address>>;
 
 /// Timeout of a membership change: a learner has to catch up before it can vote.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -79,12 +79,12 @@ pub(super) async fn publish_changes(
 }
 
 /// The members according to the last configuration in the log, which a new leader may still replace by the committed one.
-fn members_of(last: &Configuration, committed: &Configuration) -> Membership {
+fn members_of(last: &Members, committed: &Members) -> Membership {
     let is_new = |id: &NodeId| committed.get_joint_config().first().is_some_and(|old| !old.contains(id));
     Membership {
         voters: last.voter_ids().collect(),
         joining: last.voter_ids().filter(is_new).collect(),
-        nodes: last.nodes().map(|(id, node)| (*id, node.clone())).collect(),
+        nodes: last.nodes().map(|(id, node)| (*id, Address::clone(node))).collect(),
         // A change of one voter takes one entry, without a joint configuration.
         changing: last.get_joint_config().len() > 1 || last.get_joint_config() != committed.get_joint_config(),
     }
@@ -153,7 +153,7 @@ impl Group {
     }
 
     /// Proposes a change of the members. openraft refuses it until a new leader has committed an entry of its own.
-    async fn propose_change(&self, change: ChangeMembers<NodeId, Address>, retain: bool) -> Result<(), ProposeError> {
+    async fn propose_change(&self, change: Change, retain: bool) -> Result<(), ProposeError> {
         let proposed = async {
             loop {
                 match self.raft.change_membership(change.clone(), retain).await {
@@ -168,7 +168,7 @@ impl Group {
         tokio::time::timeout(CHANGE_TIMEOUT, proposed).await.unwrap_or_else(late)
     }
 
-    async fn change(&self, change: ChangeMembers<NodeId, Address>, retain: bool) -> Result<(), ProposeError> {
+    async fn change(&self, change: Change, retain: bool) -> Result<(), ProposeError> {
         let now = self.leader();
         if !now.leads {
             return Err(ProposeError::NotLeader { leader: now.leader });
@@ -190,7 +190,7 @@ impl Group {
         if self.members().nodes.get(&node_id) == Some(&at) {
             return Ok(());
         }
-        self.propose_change(ChangeMembers::AddNodes(BTreeMap::from([(node_id, at)])), true).await
+        self.propose_change(ChangeMembers::AddNodes(BTreeMap::from([(node_id, Arc::new(at))])), true).await
     }
 
     /// Promotes a learner to voter and removes a voter from the group, in one change. With neither, completes a change
@@ -217,7 +217,7 @@ impl Group {
     /// # Errors
     /// If this node does not lead, or the change is not committed.
     pub async fn move_member(&self, node_id: NodeId, at: Address) -> Result<(), ProposeError> {
-        self.change(ChangeMembers::SetNodes(BTreeMap::from([(node_id, at)])), true).await
+        self.change(ChangeMembers::SetNodes(BTreeMap::from([(node_id, Arc::new(at))])), true).await
     }
 
     /// Removes a learner from the group.
@@ -305,7 +305,7 @@ mod tests {
 
     #[test]
     fn a_voter_joins_until_the_end_of_the_change_is_committed() {
-        let of = |voters: Vec<BTreeSet<NodeId>>| Configuration::new_with_defaults(voters, [1, 2]);
+        let of = |voters: Vec<BTreeSet<NodeId>>| Members::new_with_defaults(voters, [1, 2]);
         let (old, joint, new) = (of(vec![[1].into()]), of(vec![[1].into(), [1, 2].into()]), of(vec![[1, 2].into()]));
         for (last, committed) in [(&joint, &old), (&joint, &joint), (&new, &joint)] {
             assert_eq!(members_of(last, committed).joining, BTreeSet::from([2]));

@@ -53,14 +53,14 @@ impl NetworkFactory {
 impl RaftNetworkFactory<Types> for NetworkFactory {
     type Network = PeerClient;
 
-    async fn new_client(&mut self, target: NodeId, at: &Address) -> PeerClient {
+    async fn new_client(&mut self, target: NodeId, at: &Arc<Address>) -> PeerClient {
         self.peers.update_peer(&at.node(target));
         let (peers, retention) = (Arc::clone(&self.peers), Arc::clone(&self.retention));
         let target = Target { group: self.group, peers, node_id: target, retention };
         PeerClient { target, heartbeats: None }
     }
 
-    async fn new_heartbeat_client(&mut self, target: NodeId, at: &Address) -> PeerClient {
+    async fn new_heartbeat_client(&mut self, target: NodeId, at: &Arc<Address>) -> PeerClient {
         PeerClient { heartbeats: Some(Heartbeats::default()), ..self.new_client(target, at).await }
     }
 }

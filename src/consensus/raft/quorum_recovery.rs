@@ -7,6 +7,7 @@
 //! Deliberately absent: whether the other members are really lost. No code can know that.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use openraft::EntryPayload;
 
@@ -159,7 +160,7 @@ impl RecoveredGroup {
     /// The members, voters and learners.
     #[must_use]
     pub fn members(&self) -> BTreeMap<NodeId, Address> {
-        self.members.nodes().map(|(node_id, at)| (*node_id, at.clone())).collect()
+        self.members.nodes().map(|(node_id, at)| (*node_id, Address::clone(at))).collect()
     }
 
     /// The latest epoch that was opened for any home.
@@ -216,7 +217,7 @@ impl RecoveredGroup {
         operations: Vec<LogOperation>,
         batch: &mut LogBatch,
     ) -> Result<(), StoreError> {
-        let sole_voter = Members::new(vec![BTreeSet::from([me])], BTreeMap::from([(me, at)]))
+        let sole_voter = Members::new(vec![BTreeSet::from([me])], BTreeMap::from([(me, Arc::new(at))]))
             .map_err(|_| CodecError::Field { what: "a log entry", field: "membership" })?;
         // A clock of 0 leaves log time unchanged. The next leader advances it.
         let batches = operations

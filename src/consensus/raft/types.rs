@@ -21,7 +21,8 @@ openraft::declare_raft_types!(
     pub(crate) Types:
         D = LoggedBatch,
         R = Replies,
-        Node = Address,
+        // Shared, because openraft copies all members into its metrics after every event.
+        Node = Arc<Address>,
 );
 
 /// The addresses of a group member, and the id of its data directory.
@@ -78,7 +79,7 @@ pub(crate) type LogEntry = openraft::Entry<Leader, EntryPayload<LoggedBatch, Mem
 /// A node's vote.
 pub(crate) type Vote = openraft::impls::Vote<Leader>;
 /// Voters and learners.
-pub(crate) type Members = Membership<NodeId, Address>;
+pub(crate) type Members = Membership<NodeId, Arc<Address>>;
 /// A membership, and the entry that set it.
 pub(crate) type StoredMembers = StoredMembership<Leader, Members>;
 
@@ -210,7 +211,7 @@ pub(crate) fn members_to(members: &Members) -> pb::Membership {
 pub(crate) fn members_from(members: pb::Membership) -> Result<Members, CodecError> {
     let configs: Vec<BTreeSet<NodeId>> =
         members.configs.into_iter().map(|voters| voters.node_ids.into_iter().collect()).collect();
-    let nodes: BTreeMap<NodeId, Address> = members.nodes.iter().map(|node| (node.node_id, node.into())).collect();
+    let nodes: BTreeMap<_, _> = members.nodes.iter().map(|node| (node.node_id, Arc::new(node.into()))).collect();
     Members::new(configs, nodes).map_err(|_| CodecError::Field { what: WHAT, field: "membership" })
 }
 

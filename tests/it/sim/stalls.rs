@@ -13,8 +13,9 @@ use super::nodes::{leaders, three_nodes};
 use super::orders::{expect_replayed, order, uuid};
 use super::regions::{Regions, run_scenario_in};
 use super::world::{Setting, host};
-use crate::clock;
+use crate::key_calls::{self, ReserveCall};
 use crate::rng::SeededRng;
+use crate::{clock, payload};
 
 const STALL: Duration = Duration::from_millis(2_500);
 const SYNC: Duration = Duration::from_millis(2);
@@ -57,12 +58,18 @@ fn a_disk_that_stands_still_delays_no_order_and_moves_no_leader() -> anyhow::Res
     Ok(())
 }
 
+/// Stops the disk of the only leader for good. Returns that node.
+async fn hang_the_leaders_disk(regions: &Regions) -> anyhow::Result<u64> {
+    let leader = *leaders(&regions.world, 1).await?.first().context("no leader")?;
+    environment::set_sync_duration(SYNC);
+    environment::set_sync_duration_of(host(leader), 10 * SETTLED);
+    Ok(leader)
+}
+
 #[test]
 fn no_order_is_left_behind_when_a_leader_with_a_hung_disk_hands_over() -> anyhow::Result<()> {
     run_scenario_in(&Setting { partitions: 1, ..three_nodes() }, 3, async |regions| {
-        let leader = *leaders(&regions.world, 1).await?.first().context("no leader")?;
-        environment::set_sync_duration(SYNC);
-        environment::set_sync_duration_of(host(leader), 10 * SETTLED);
+        let leader = hang_the_leaders_disk(&regions).await?;
         order(regions.at(leader)?, &uuid()).await?;
         // The node hands over once that write has taken 3 s.
         sleep(STALL).await;
@@ -76,6 +83,28 @@ fn no_order_is_left_behind_when_a_leader_with_a_hung_disk_hands_over() -> anyhow
         };
         try_join_all((0..6).map(one_after_the_other)).await?;
         ensure!(leaders(&regions.world, leader).await? != [leader]);
+        Ok(())
+    })
+}
+
+#[test]
+fn no_order_is_left_behind_when_the_backlog_fills_up_before_the_handover() -> anyhow::Result<()> {
+    run_scenario_in(&Setting { partitions: 1, ..three_nodes() }, 1, async |regions| {
+        let leader = hang_the_leaders_disk(&regions).await?;
+        let (client, response) = (regions.at(leader)?, payload::envelope(1, 200_000));
+        let began = clock::now();
+        // Entries and rows of 60 such orders are more than the 16 MiB that may wait for the disk.
+        let ten_orders = async |_| {
+            for _ in 0..10 {
+                let key = uuid();
+                let grant = ReserveCall::new(&key, 1).granted(client).await?;
+                key_calls::complete(client, &key, &grant, &response).await?;
+            }
+            anyhow::Ok(())
+        };
+        try_join_all((0..6).map(ten_orders)).await?;
+        let took = clock::now() - began;
+        ensure!((STALL..2 * STALL).contains(&took), "the last orders wait for the handover, and all took {took:?}");
         Ok(())
     })
 }

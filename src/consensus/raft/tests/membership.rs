@@ -95,7 +95,7 @@ fn a_change_that_an_earlier_leader_began_is_finished() {
     cluster.wait_applied(4, 1);
     let removed = old % 3 + 1;
     let after = &BTreeSet::from([1, 2, 3, 4]) - &BTreeSet::from([removed]);
-    let nodes: BTreeMap<u64, _> = cluster.nodes.iter().map(|(id, node)| (*id, node.at.clone())).collect();
+    let nodes: BTreeMap<u64, _> = cluster.nodes.iter().map(|(id, node)| (*id, node.at.clone().into())).collect();
     let both = Members::new(vec![BTreeSet::from([1, 2, 3]), after.clone()], nodes).unwrap();
     cluster.wait("the first entry", group.raft.append_membership(both, EntryPayload::Blank, [])).unwrap();
     cluster.kill(old);

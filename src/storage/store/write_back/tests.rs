@@ -77,13 +77,16 @@ async fn all_groups_wait_for_the_disk_once_the_backlog_of_the_node_is_full() {
     let (backlog, mut pending) = (store.log().backlog().clone(), Vec::new());
     for index in 1.. {
         pending.push(apply_unsynced(&group, index));
-        if group.wait_for_room().now_or_never().is_none() {
+        let has_room = group.has_room().unwrap();
+        assert_eq!(group.wait_for_room().now_or_never().is_some(), has_room);
+        if !has_room {
             break;
         }
     }
     let most_bytes = SETTINGS.write_buffer_bytes;
     assert!((most_bytes..most_bytes + 2 * group.inner.recent_bytes).contains(&backlog.bytes()));
     let other = store.group(GroupId(1));
+    assert_eq!(other.has_room(), Ok(true), "nothing of it waits");
     pending.push(apply_unsynced(&other, 1));
     assert_eq!(other.wait_for_room().now_or_never(), None);
 
