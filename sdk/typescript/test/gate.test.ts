@@ -10,7 +10,7 @@ import { type Finding, look } from "../src/client/look.js";
 import { isOwnError } from "../src/client/own-errors.js";
 import { Client, type ClientOptions, HoldfastError, keyFromParts } from "../src/index.js";
 import { receiverKey } from "../src/middleware/receivers.js";
-import { within } from "../src/platform/timers.js";
+import { deferred, within } from "../src/platform/timers.js";
 import {
   atEnd,
   eventually,
@@ -175,13 +175,31 @@ async function withFrozenStore(body: string): Promise<string> {
   return (await run(process.execPath, ["--input-type=module", "-e", script])).stdout;
 }
 
-test("a look that no request waits for keeps no process alive", async () => {
-  // The second request fails at once, runs on the first one's finding, and starts a renewal.
-  const body = `server.on("connection", (socket) => socket.on("data", (data) => /reserve/.test(data) && socket.destroy()));
-    console.log("%d %d", await post(), await post());
-    setTimeout(() => console.log("still running"), 300).unref();`;
-  assert.equal(await withFrozenStore(body), "200 200\n");
-});
+for (const [name, connects] of [
+  ["a look", true],
+  ["a refresh of the topology", false],
+] as const) {
+  test(`${name} that no request waits for keeps no process alive`, async () => {
+    // Without a topology, the Reserve starts a refresh. With one, it starts a look when it is late. The node leaves that
+    // request open, and answers the Reserve only after it has arrived.
+    const asked = deferred();
+    let topologies = 0;
+    const node = await serve((req, res) => {
+      if (req.url !== "/v1/topology") void asked.promise.then(() => res.end(JSON.stringify({ outcome: "mismatch" })));
+      else if (!connects || ++topologies > 1) asked.resolve();
+      else res.end(JSON.stringify({ partitions: 1, nodes: [], leaders: [null], healthy: true }));
+    });
+    // No time limit ends during the test, so a process that waits for one hangs.
+    const limits = { attemptTimeoutMs: 3_600_000, deadlineMs: 3_600_000, connectTimeoutMs: 3_600_000 };
+    const script = `import { Client } from "${new URL("../src/index.js", import.meta.url)}";
+      const client = new Client(${JSON.stringify({ nodes: [node], attempts: 1, ...limits })});
+      if (${connects}) await client.connect();
+      const reserve = { tenant: "shop", key: "k", digest: Uint8Array.of(1), failsOpen: ${connects} ? {} : undefined };
+      console.log((await client.reserve(reserve)).outcome);`;
+    const { stdout } = await run(process.execPath, ["--input-type=module", "-e", script], { timeout: 25_000 });
+    assert.equal(stdout, "mismatch\n");
+  });
+}
 
 test("a process whose thread pool is too full to resolve a name runs no key", async () => {
   const fifo = join(temporaryFolder(), "fifo");

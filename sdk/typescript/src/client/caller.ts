@@ -3,7 +3,7 @@
 // docs/reference/clients.md has the rules.
 
 import { now } from "../platform/clock.js";
-import { sleep, within } from "../platform/timers.js";
+import { keepingAlive, sleep, within } from "../platform/timers.js";
 import { backoffMs, RetryBudget } from "../retry.js";
 import { AccessToken } from "./access-token.js";
 import { ClusterView, isTopology, type Member } from "./cluster-view.js";
@@ -105,7 +105,7 @@ export class Caller {
     const upkeepLimitMs = Math.min(this.settings.attemptTimeoutMs, deadlineMs / 4);
     if (this.token.isDue) await within(upkeepLimitMs, this.token.reload());
     this.#startUpkeep();
-    if (this.#refreshing && this.view.lacksPartitions) await within(upkeepLimitMs, this.#refreshing);
+    if (this.#refreshing && this.view.lacksPartitions) await keepingAlive(within(upkeepLimitMs, this.#refreshing));
     const partition = route && this.view.partition(route.tenant, route.key);
     const tried = new Set<Member>();
     let [resends, isFirstEffect, hasChangedToken, hasLeftSession] = [0, true, false, false];
@@ -210,8 +210,8 @@ export class Caller {
 
   /** Like {@link refresh}, and gives the discovered nodes a moment to respond. */
   async connect(): Promise<SendFailure | undefined> {
-    const failure = await this.refresh();
-    await within(FIRST_PROBES_MS, this.#discovering);
+    const failure = await keepingAlive(this.refresh());
+    await keepingAlive(within(FIRST_PROBES_MS, this.#discovering));
     return failure;
   }
 

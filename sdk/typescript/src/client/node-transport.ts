@@ -163,7 +163,7 @@ export class NodeTransport implements Transport {
   }
 
   #exchange(wire: WireRequest, agent: Agent): Promise<WireResponse | SendFailure> {
-    const { origin, path, headers, body, limitMs, isQuestion, isLook, signal } = wire;
+    const { origin, path, headers, body, limitMs, isQuestion, isBackground, signal } = wire;
     const { host, port, authority } = this.#addressOf(origin);
     return new Promise((resolve) => {
       const request = this.#http.request({
@@ -193,13 +193,13 @@ export class NodeTransport implements Transport {
       request.on("socket", (socket) => {
         assignedAt = now();
         // The socket of a mock may lack the method. An agent reverses this when it uses the connection again.
-        if (isLook) socket.unref?.();
+        if (isBackground) socket.unref?.();
       });
       const onLimit = () => {
         if (wasSent()) this.#closeIdle(origin, began);
         expire();
       };
-      const cancelTimer = afterLimit(limitMs, onLimit, { keepsAlive: !isLook });
+      const cancelTimer = afterLimit(limitMs, onLimit, { keepsAlive: !isBackground });
       signal?.addEventListener("abort", expire);
       request.on("error", fail).on("response", (response) => {
         this.#answeredAt.set(response.socket, now());

@@ -198,6 +198,8 @@ export class Sender {
       mayWait: waitMs > 0,
       isQuestion: call.isQuestion || call.isPeek,
       isLook: call.isLook,
+      // In other runtimes, nothing keeps the process alive for a caller that waits for the topology.
+      isBackground: IS_NODE ? call.isQuestion : call.isLook,
       signal,
     });
     if (!("status" in response)) return response;

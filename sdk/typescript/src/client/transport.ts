@@ -28,8 +28,10 @@ export interface WireRequest {
   mayWait: boolean;
   /** It must not wait behind calls for a connection, because a busy node would then look silent. */
   isQuestion?: boolean | undefined;
-  /** It is to go on a new connection that keeps no process alive, if the transport can choose that. */
+  /** It is to go on a new connection, if the transport can choose that. */
   isLook?: boolean | undefined;
+  /** It is to keep no process alive, if the transport can choose that. Whoever waits for it has to. */
+  isBackground?: boolean | undefined;
   signal: SendSignal | undefined;
 }
 

@@ -78,6 +78,11 @@ export function within<T>(ms: number, work: Promise<T>): Promise<T | undefined> 
   });
 }
 
+/** The result of `work` that keeps no process alive itself. Node.js would exit during the wait, also with fake timers. */
+export function keepingAlive<T>(work: Promise<T>): Promise<T> {
+  return IS_NODE ? work.finally(afterRealTime(MAX_DELAY_MS, () => {})) : work;
+}
+
 /** Resolves when `work` has ended, or after `ms`. Unlike with {@link within}, the limit keeps no process alive. */
 export function untilGivenUp(ms: number, work: Promise<unknown>): Promise<void> {
   return new Promise((resolve) => {
