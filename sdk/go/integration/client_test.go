@@ -8,6 +8,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"iter"
 	"maps"
 	"os"
 	"path/filepath"
@@ -117,11 +118,20 @@ func TestMoreCallersThanASessionCarriesExecuteEachKeyOnce(t *testing.T) {
 
 func TestTheOldFilterForKeysInProgressWarnsOnce(t *testing.T) {
 	client, log := logging(t)
-	check.Must(client.Do(t.Context(), job("k"), func(ctx context.Context, _ *holdfast.Execution) (holdfast.Response, error) {
-		check.Equal(t, len(maps.Collect(client.KeysInProgress(ctx, ""))), 1)
+	names := func(list iter.Seq2[*pb.KeySummary, error]) (listed []string) {
+		for key, err := range list {
+			check.OK(t, err)
+			listed = append(listed, key.GetKey())
+		}
+		return listed
+	}
+	check.Must(client.Do(t.Context(), job("completed"), respond("paid")))
+	check.Must(client.Do(t.Context(), job("running"), func(ctx context.Context, _ *holdfast.Execution) (holdfast.Response, error) {
+		check.Equal(t, names(client.KeysInProgress(ctx, "")), []string{"running"})
+		check.Equal(t, names(client.Keys(ctx, "", pb.KeyState_KEY_STATE_COMPLETED)), []string{"completed"})
 		check.Equal(t, log.count("KEY_STATE_OUTCOME_UNKNOWN"), 0)
 		for range 2 {
-			check.Equal(t, len(maps.Collect(client.Keys(ctx, "", pb.KeyState_KEY_STATE_HELD))), 1)
+			check.Equal(t, names(client.Keys(ctx, "", pb.KeyState_KEY_STATE_HELD)), []string{"running"})
 			check.Equal(t, log.count("KEY_STATE_OUTCOME_UNKNOWN"), 1)
 		}
 		return holdfast.JSON(201, 1)

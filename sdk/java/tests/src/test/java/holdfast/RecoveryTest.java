@@ -79,11 +79,14 @@ class RecoveryTest {
 
     @Test
     void theOldFilterForKeysInProgressWarnsOnce() {
+        client.run(CHARGE.withKey("completed"), execution -> PAID);
         client.run(CHARGE, execution -> {
-            assertThat(client.listKeysInProgress(CHARGES)).hasSize(1);
+            assertHasOnly(client.listKeysInProgress(CHARGES), KEY);
+            assertHasOnly(client.listKeys(COMPLETED, CHARGES), "completed");
             assertThat(logged.text()).isEmpty();
-            assertThat(client.listKeys(KeyRecord.State.HELD, CHARGES)).hasSize(1);
-            assertThat(client.listKeys(KeyRecord.State.HELD, null)).hasSize(1);
+            assertHasOnly(client.listKeys(KeyRecord.State.HELD, CHARGES), KEY);
+            logged.allowRepeats();
+            assertHasOnly(client.listKeys(KeyRecord.State.HELD, null), KEY);
             return PAID;
         });
         assertThat(logged.text()).containsOnlyOnce("OUTCOME_UNKNOWN");
@@ -96,8 +99,9 @@ class RecoveryTest {
                         {"code":"input-invalid","detail":"unknown variant","definite":true,"retryable":false}""") : request.forward(store);
         try (var node = new ScriptedServer(script);
                 var worker = HoldfastClient.builder(node.url()).build()) {
+            client.run(CHARGE.withKey("completed"), execution -> PAID);
             client.run(CHARGE, execution -> {
-                assertThat(worker.listKeysInProgress(tenant, null)).hasSize(1);
+                assertHasOnly(worker.listKeysInProgress(tenant, null), KEY);
                 return PAID;
             });
         }
@@ -221,5 +225,9 @@ class RecoveryTest {
         Execution attempt = Jobs.begin(client, job);
         Jobs.expire(client, attempt);
         return attempt;
+    }
+
+    private static void assertHasOnly(Iterable<KeySummary> list, String key) {
+        assertThat(list).extracting(KeySummary::key).containsExactly(key);
     }
 }

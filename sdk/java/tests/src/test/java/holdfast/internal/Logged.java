@@ -29,6 +29,11 @@ public final class Logged implements BeforeEachCallback, AfterEachCallback {
         LOGGER.setFilter(null);
     }
 
+    /** Ends the minute in which a warning is not repeated. Within it, every warning seems to be logged only once. */
+    public void allowRepeats() {
+        Warnings.forget();
+    }
+
     public String text() {
         return messages.toString();
     }
