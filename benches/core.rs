@@ -10,7 +10,7 @@ use holdfast::rules::reservation::{KeyReply, decide};
 
 fn decisions(criterion: &mut Criterion) {
     let (reserve, complete, context) = (subject::reserve(), subject::complete(), subject::context());
-    let (held, completed) = (subject::held(), subject::completed());
+    let (in_progress, completed) = (subject::in_progress(), subject::completed());
     let is_replay = matches!(decide(Some(&completed), &reserve, &context).reply, KeyReply::Replay(_));
     assert!(is_replay, "the benchmark must measure a replay");
 
@@ -19,7 +19,7 @@ fn decisions(criterion: &mut Criterion) {
         bencher.iter(|| decide(None, black_box(&reserve), black_box(&context)));
     });
     group.bench_function("complete", |bencher| {
-        bencher.iter(|| decide(black_box(Some(&held)), black_box(&complete), black_box(&context)));
+        bencher.iter(|| decide(black_box(Some(&in_progress)), black_box(&complete), black_box(&context)));
     });
     group.bench_function("replay", |bencher| {
         bencher.iter(|| decide(black_box(Some(&completed)), black_box(&reserve), black_box(&context)));

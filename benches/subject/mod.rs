@@ -63,13 +63,13 @@ pub(crate) fn complete() -> KeyCommand {
 }
 
 /// The record after the grant.
-pub(crate) fn held() -> Record {
+pub(crate) fn in_progress() -> Record {
     decide(None, &reserve(), &context()).record.expect("a new key is granted")
 }
 
 /// The record after the completion.
 pub(crate) fn completed() -> Record {
-    decide(Some(&held()), &complete(), &context()).record.expect("a held key is completed")
+    decide(Some(&in_progress()), &complete(), &context()).record.expect("a key in progress is completed")
 }
 
 /// The nonce of the attempt.

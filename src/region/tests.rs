@@ -137,8 +137,8 @@ async fn a_comparison_grants_a_key_only_while_it_is_bound_to_a_request() {
     assert!(is_refused("a").await, "no request has had the key");
 
     let granted = token(&node.region.keys().reserve(&reserve("a"), test_deadline()).await.unwrap().outcome);
-    let held = node.region.keys().reserve(&compares("a"), test_deadline()).await.unwrap().outcome;
-    assert!(matches!(held, ReserveOutcome::InProgress { .. }), "{held:?}");
+    let retry = node.region.keys().reserve(&compares("a"), test_deadline()).await.unwrap().outcome;
+    assert!(matches!(retry, ReserveOutcome::InProgress { .. }), "{retry:?}");
     let release = ReleaseCall(GrantCall { key: key("a"), token: granted });
     node.region.keys().release(&release, test_deadline()).await.unwrap();
     assert!(is_refused("a").await, "the request was not executed");
@@ -275,7 +275,7 @@ async fn a_follower_replays_what_is_completed_if_the_caller_has_not_seen_more() 
     assert_eq!(
         node.region.keys().reserve(&reserve("b"), test_deadline()).await,
         not_leader,
-        "held: only the leader knows for how long"
+        "in progress: only the leader knows for how long"
     );
     assert_eq!(node.region.keys().reserve(&reserve("c"), test_deadline()).await, not_leader, "absent here");
     let lookup = node.region.keys().lookup(&LookupCall(key("a")), test_deadline()).await;

@@ -330,10 +330,12 @@ async fn the_local_leader_is_tried_before_another_region() {
         electorate: None,
     }))
     .await;
-    let held = v1::Record { state: v1::KeyState::Held.into(), endpoint: "default".into(), ..v1::Record::default() };
-    let held = ScriptedReply::Answer(Answer::Lookup(v1::LookupResponse { record: Some(held), epoch: epoch() }));
+    let record = v1::Record { state: v1::KeyState::Held.into(), endpoint: "default".into(), ..v1::Record::default() };
+    let in_progress =
+        ScriptedReply::Answer(Answer::Lookup(v1::LookupResponse { record: Some(record), epoch: epoch() }));
     let silent = std::iter::repeat_n(ScriptedReply::NotLeader(0), 4);
-    let script = [held].into_iter().chain(silent).chain(std::iter::repeat_n(ScriptedReply::OtherRegion("us"), 10));
+    let script =
+        [in_progress].into_iter().chain(silent).chain(std::iter::repeat_n(ScriptedReply::OtherRegion("us"), 10));
     let bench = Bench::around(node, FakeLeader::new(script), true).await;
     let response = bench.router.call(&LookupCall(key("a")), test_deadline()).await.unwrap();
     assert!(response.record.is_some());

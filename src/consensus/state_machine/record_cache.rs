@@ -82,7 +82,7 @@ mod tests {
         RecordKey { tenant: TenantId::parse("acme").unwrap(), key: IdempotencyKey::parse(name).unwrap() }
     }
 
-    fn held() -> Record {
+    fn in_progress() -> Record {
         let terms = GrantTerms { policy_revision: 0, lease_ms: 1_000, on_lapse: OnLapse::Hold, retention_ms: 1_000 };
         let attempt = Attempt {
             token: FencingToken { epoch: Epoch::FIRST, sequence: 1 },
@@ -100,7 +100,7 @@ mod tests {
         let mut cache = RecordCache::default();
         let put = |cache: &mut RecordCache, name: &str, keys: usize| {
             for number in 0..keys {
-                cache.put(&key(&format!("{name}-{number}")), (held(), RecordSize(100)));
+                cache.put(&key(&format!("{name}-{number}")), (in_progress(), RecordSize(100)));
             }
             cache.evict_after_write();
         };

@@ -106,7 +106,7 @@ pub struct GroupStatus {
     pub log_time: LogTime,
     /// Whether the clock is too far ahead of log time, and no operator has accepted that.
     pub clock_held: bool,
-    /// The number of held keys.
+    /// The number of keys in progress, not of held keys, whose outcome is unknown.
     pub held_keys: u64,
 }
 

@@ -68,7 +68,7 @@ impl Admission {
         }
     }
 
-    /// The checks for every new grant: free disk space, held keys.
+    /// The checks for every new grant: free disk space, keys in progress.
     pub(crate) fn check_room(&self, leader: &PartitionLeader, tenant: &TenantId) -> Result<(), Failure> {
         self.disk.check()?;
         if !leader.grant_leases.has_room(tenant, limits::MAX_KEYS_IN_PROGRESS / self.partitions.len()) {

@@ -264,7 +264,7 @@ impl<'a> LeaderCall<'a> {
     }
 
     /// Removes the regional record of another home, which is left from an earlier life of the key (R21). Fails if it is
-    /// that of the present life: the record is then all that keeps this region from granting a held key again.
+    /// that of the present life: the record is then all that keeps this region from granting the key again.
     pub(crate) async fn discard(&self, key: &RecordKey, own: &Record) -> Result<(), Failure> {
         let partition = self.partition;
         let in_use = || Cause::other("the key has a record in another home: retry", RETRY).definite();

@@ -118,8 +118,8 @@ impl KeyService {
         permit.ok_or_else(|| overloaded(Overload::Delay))
     }
 
-    /// The checks for every new grant, which no other call needs: home lease, replication lag, free disk space, held
-    /// keys, root key, erasures, cluster key.
+    /// The checks for every new grant, which no other call needs: home lease, replication lag, free disk space, keys
+    /// in progress, root key, erasures, cluster key.
     pub(crate) fn admit_grant(&self, served: &LeaderCall<'_>, key: &RecordKey) -> Result<(), Failure> {
         if let Some(view) = served.lease_view() {
             served.leader.admit(&served.home, served.scope.epoch(), view.replication_limits())?;

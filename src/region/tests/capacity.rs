@@ -29,10 +29,10 @@ fn other_nonce(call: ReserveCall) -> ReserveCall {
 async fn calls_that_wait_take_no_room_from_those_that_do_not() {
     let node = Fixture::sole_voter().await;
     complete(&node, &reserve("done")).await;
-    node.region.keys().reserve(&reserve("held"), test_deadline()).await.unwrap();
-    node.region.keys().reserve(&of_another("held"), test_deadline()).await.unwrap();
+    node.region.keys().reserve(&reserve("running"), test_deadline()).await.unwrap();
+    node.region.keys().reserve(&of_another("running"), test_deadline()).await.unwrap();
     let with_wait = |call| ReserveCall { wait: Duration::from_secs(600), ..other_nonce(call) };
-    let wait = with_wait(reserve("held"));
+    let wait = with_wait(reserve("running"));
     let region = &node.region;
     let mut waiting: FuturesUnordered<_> =
         (0..limits::MAX_WAITERS).map(|_| region.keys().reserve(&wait, test_deadline())).collect();
@@ -43,7 +43,7 @@ async fn calls_that_wait_take_no_room_from_those_that_do_not() {
     }
     let in_progress = |outcome: &ReserveOutcome| matches!(outcome, ReserveOutcome::InProgress { .. });
     assert!(returned.iter().all(in_progress), "calls without a place to wait get the current state");
-    let other = with_wait(of_another("held"));
+    let other = with_wait(of_another("running"));
     let mut other = std::pin::pin!(region.keys().reserve(&other, test_deadline()));
     let short = Duration::from_millis(300);
     assert!(tokio::time::timeout(short, &mut other).await.is_err(), "another tenant's call waits");
@@ -65,7 +65,7 @@ async fn a_tenant_that_holds_many_keys_leaves_room_for_others() {
     assert!(may(&of_another("b"), 10) && may(&of_another("b"), 9) && !may(&of_another("b"), 8));
     let back = ReleaseCall(GrantCall { key: key("a0"), token: token_of(&node, "a0").await });
     node.region.keys().release(&back, test_deadline()).await.unwrap();
-    assert!(may(&reserve("b"), 10), "a released key is not held any more");
+    assert!(may(&reserve("b"), 10), "a released key is not in progress any more");
 }
 
 async fn token_of(node: &Fixture, name: &str) -> String {

@@ -63,7 +63,7 @@ async fn configure_single_region(node: &Fixture) {
 async fn records_and_configuration_are_replicated_before_a_second_region_joins() {
     let node = Fixture::extensible(1).await;
     let region = &node.region;
-    let (done, held) = (reserve_with(&node, "done", b"n1").await, reserve_with(&node, "held", b"n1").await);
+    let (done, running) = (reserve_with(&node, "done", b"n1").await, reserve_with(&node, "running", b"n1").await);
     complete(&node, "done", token(&done)).await;
     assert!(region.is_single_region(), "the cluster can be extended, and no region is being added");
     assert!(region.expansion().backfill_pending().is_some());
@@ -94,11 +94,14 @@ async fn records_and_configuration_are_replicated_before_a_second_region_joins()
     node.wait_for_backfill().await;
     let replica = region.global().unwrap().replica(PartitionId(0)).unwrap();
     assert!(replica.record(&key("done")).unwrap().unwrap().answer().is_some());
-    assert!(replica.record(&key("held")).unwrap().unwrap().attempts[0].is_held());
+    assert!(replica.record(&key("running")).unwrap().unwrap().attempts[0].is_held());
     assert!(matches!(reserve_with(&node, "done", b"n2").await, ReserveOutcome::Replay(_)));
-    assert!(matches!(reserve_with(&node, "held", b"n2").await, ReserveOutcome::InProgress { .. }));
-    complete(&node, "held", token(&held)).await;
-    assert!(matches!(reserve_with(&node, "held", b"n2").await, ReserveOutcome::Replay(_)), "earlier grants stay valid");
+    assert!(matches!(reserve_with(&node, "running", b"n2").await, ReserveOutcome::InProgress { .. }));
+    complete(&node, "running", token(&running)).await;
+    assert!(
+        matches!(reserve_with(&node, "running", b"n2").await, ReserveOutcome::Replay(_)),
+        "earlier grants stay valid"
+    );
     let ReserveOutcome::Granted(new) = reserve_with(&node, "new", b"n1").await else { panic!("a new key is granted") };
     assert_eq!((new.fencing.epoch, new.possible_duplicate), (Epoch(2), false));
 }

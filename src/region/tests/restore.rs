@@ -63,7 +63,7 @@ async fn a_key_that_a_restore_may_have_forgotten_is_not_reported_as_absent() {
     assert_eq!(is_known(reserve("a")).await, Err(Failure::GrantUnknown));
     assert_eq!(is_known(minted(7)).await, Ok(false), "the key is newer than the restore");
     assert!(is_flagged(&node, reserve("a")).await);
-    assert_eq!(is_known(reserve("a")).await, Ok(true), "it is held");
+    assert_eq!(is_known(reserve("a")).await, Ok(true), "it is in progress");
 }
 
 /// A second region expects this one in its first epochs, and would not flag the grants that this one has forgotten.

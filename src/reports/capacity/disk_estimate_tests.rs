@@ -118,7 +118,7 @@ impl Writer {
         .unwrap()
     }
 
-    /// Writes a key as the state machine does: first held, then completed.
+    /// Writes a key as the state machine does: first in progress, then completed.
     fn write(&mut self) -> KeyFootprint {
         let life = self.life();
         let mut batch = GroupBatch::default();

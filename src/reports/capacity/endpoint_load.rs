@@ -21,6 +21,7 @@ pub struct EndpointLoad {
     /// The number of records that are stored at the same time.
     pub records: u64,
     /// Keys that are in progress at the same time at the peak, if every attempt takes its whole lease.
+    /// These are not held keys, whose outcome is unknown.
     pub held: u64,
     /// The size of a record.
     pub stored: StoredSize,

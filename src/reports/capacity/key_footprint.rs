@@ -41,7 +41,7 @@ pub struct KeyRequest {
 pub struct KeyFootprint {
     /// The key.
     pub key: RecordKey,
-    /// The record while the key is in progress.
+    /// The record while the key is in progress, not that of a held key, whose outcome is unknown.
     pub held: Record,
     /// The record with its answer.
     pub completed: Record,
@@ -77,12 +77,12 @@ impl KeyFootprint {
                 expected_token: None,
             })),
         };
-        let held = decide(None, &reserve, &context(0)).record?;
+        let in_progress = decide(None, &reserve, &context(0)).record?;
         let (envelope, digest) = record::encode_envelope(&request.envelope);
         let complete = KeyCommand {
             epoch: Epoch::FIRST,
             kind: CommandKind::Complete(Box::new(Complete {
-                token: held.last_token()?,
+                token: in_progress.last_token()?,
                 fingerprint,
                 endpoint: request.endpoint.clone(),
                 nonce,
@@ -92,7 +92,7 @@ impl KeyFootprint {
                 answered_elsewhere: false,
             })),
         };
-        let mut completed = decide(Some(&held), &complete, &context(1)).record?;
+        let mut completed = decide(Some(&in_progress), &complete, &context(1)).record?;
         completed.envelope_bytes = envelope.len() as u64;
         let operation = |command, envelope| {
             let (key, home) = (request.key.clone(), request.home.clone());
@@ -106,7 +106,7 @@ impl KeyFootprint {
             }))
         };
         let commands = [operation(reserve, Bytes::new()), operation(complete, envelope.clone())];
-        Some(Self { key: request.key.clone(), held, completed, digest, envelope, commands })
+        Some(Self { key: request.key.clone(), held: in_progress, completed, digest, envelope, commands })
     }
 }
 

@@ -83,6 +83,7 @@ impl EndpointWorkload {
     }
 
     /// Keys in progress at the same time at the peak, if every attempt takes its whole lease: at most one day's.
+    /// These are not held keys, whose outcome is unknown.
     #[must_use]
     pub fn held(&self) -> f64 {
         (self.peak_per_s() * self.lease_ms as f64 / 1_000.0).min(self.keys_per_day)

@@ -7,7 +7,7 @@
 //! | released | matches | `complete`, by a seal |
 //! | none | | `complete`, by a seal |
 //! | listed as in doubt | `look` | `complete` |
-//! | held, with a checkpoint, of another endpoint, no answer | `look` | `look` |
+//! | in progress, with a checkpoint, of another endpoint, no answer | `look` | `look` |
 //!
 //! A key with several effects gets `compensate` too.
 

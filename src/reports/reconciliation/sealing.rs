@@ -4,7 +4,7 @@
 //! |---|---|
 //! | completed | none |
 //! | absent or released | seal it: reserve it with the fingerprint of a seal, and complete that grant |
-//! | held | wait for the end of its lease, which began anew when the restored node started |
+//! | in progress | wait for the end of its lease, which began anew when the restored node started |
 //! | lapsed, or its outcome is unknown | record the response for its request |
 //! | unfinished with a checkpoint, or of another endpoint | report it |
 //!

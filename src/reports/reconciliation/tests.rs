@@ -76,12 +76,12 @@ fn actions(ids: &[&str], found: &Found, scope: &Scope) -> String {
 
 #[test]
 fn each_state_has_its_actions() {
-    let [held, lapsed, unknown, released, completed] = STATES.map(record);
+    let [in_progress, lapsed, unknown, released, completed] = STATES.map(record);
     let cases = [
         (Found::Record(KeyRecord { has_checkpoint: true, ..lapsed.clone() }), ["look", "look", "compensate look"]),
         (Found::Record(KeyRecord { endpoint: "other".to_owned(), ..lapsed.clone() }), ["look", "look", "look"]),
         (Found::Record(KeyRecord { has_failed: true, ..completed.clone() }), ["", "", "compensate"]),
-        (Found::Record(held), ["look", "look", "compensate look"]),
+        (Found::Record(in_progress), ["look", "look", "compensate look"]),
         (Found::Record(lapsed), ["release", "complete", "compensate complete"]),
         (Found::Record(unknown), ["release", "complete", "compensate complete"]),
         (Found::Record(released), ["", "complete", "compensate complete"]),

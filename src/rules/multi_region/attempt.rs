@@ -99,7 +99,7 @@ pub struct Completion {
 /// The phase of a grant. The merge keeps the later one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ReplicatedPhase {
-    /// The request may be executing.
+    /// In progress (not a held key, whose outcome is unknown): the request may be executing.
     Held {
         /// The lease in milliseconds. It starts again where the record is imported (R7).
         lease_ms: u32,
@@ -162,7 +162,7 @@ impl ReplicatedAttempt {
         }
     }
 
-    /// Whether the request may be executing now.
+    /// Whether the grant is in progress (not a held key, whose outcome is unknown): the request may be executing now.
     #[must_use]
     pub fn is_held(&self) -> bool {
         match self.phase {

@@ -186,10 +186,10 @@ mod tests {
     }
 
     #[test]
-    fn held_lapsed_and_released_grants_are_replicated_with_their_checkpoint() {
+    fn running_lapsed_and_released_grants_are_replicated_with_their_checkpoint() {
         let checkpoint = Checkpoint::new("booked".into(), [1].into());
         let placed = CommandKind::Checkpoint { token: token(1), checkpoint: checkpoint.clone() };
-        let held = after(vec![reserve(None), placed]);
+        let in_progress = after(vec![reserve(None), placed]);
         let lapsed = after(vec![reserve(None), lapse(1), reserve(Some(token(1)))]);
         let released = after(vec![reserve(None), CommandKind::Release { token: token(1) }]);
         let phases = |record: &Record| {
@@ -197,7 +197,7 @@ mod tests {
             (all.attempts.into_iter().map(|one| (one.phase, one.flagged)).collect::<Vec<_>>(), all.checkpoint_update)
         };
         let running = ReplicatedPhase::Held { lease_ms: 500, lease_revision: 0 };
-        let (attempts, placed) = phases(&held);
+        let (attempts, placed) = phases(&in_progress);
         assert_eq!((attempts, placed.unwrap().checkpoint), (vec![(running.clone(), Some(false))], Some(checkpoint)));
         let both = vec![(ReplicatedPhase::Lapsed, Some(false)), (running, Some(true))];
         assert_eq!(phases(&lapsed), (both, None));

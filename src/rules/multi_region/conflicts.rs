@@ -6,7 +6,7 @@
 //!
 //! * A grant has one task, whatever is reported for it and in whatever order.
 //! * A task is withdrawn only if the grant turns out to be the winner or to be released. A lapse proves neither, so a
-//!   held loser stays one when its lease expires.
+//!   loser in progress stays one when its lease expires.
 //! * A task that was closed as not needed opens again when more is known of what the grant did. One that was
 //!   compensated stays closed, and its grant is the answer only if there is no other.
 //! * A task's ID is derived from its key and its grant, not from the log. A worker that uses it as its own idempotency

@@ -8,9 +8,9 @@
 //! completion is late is part of its data: the region that recorded it decides that.
 //!
 //! **Dependent on the order of the global log:** when a loser was found, its place in the ledger and the state of its
-//! task ([`conflicts`](super::conflicts)); that a held grant in the unreplicated tail of a `global` epoch is void
-//! (`stream_merge`); which grants a full record keeps ([`MergedRecord::merge_attempt`]); when the record last changed,
-//! and so when it expires.
+//! task ([`conflicts`](super::conflicts)); that a grant in progress in the unreplicated tail of a `global` epoch is
+//! void (`stream_merge`); which grants a full record keeps ([`MergedRecord::merge_attempt`]); when the record last
+//! changed, and so when it expires.
 
 use std::cmp::{Ordering, Reverse};
 use std::collections::{BTreeMap, BTreeSet};
@@ -197,21 +197,21 @@ impl MergedRecord {
         self.answer().is_none() && (has_checkpoint || has_lapsed())
     }
 
-    /// The winning grant: that of the answer, else the highest held one.
+    /// The winning grant: that of the answer, else the highest one in progress.
     #[must_use]
     pub fn winner(&self) -> Option<Winner> {
         if let Some((token, completion)) = self.answer() {
             return Some(Winner { token: token.clone(), envelope: Some(completion.envelope) });
         }
-        let held = self.attempts.iter().rev().find(|attempt| attempt.is_held())?;
-        Some(Winner { token: held.token.clone(), envelope: None })
+        let in_progress = self.attempts.iter().rev().find(|attempt| attempt.is_held())?;
+        Some(Winner { token: in_progress.token.clone(), envelope: None })
     }
 
     /// The losing grants that may have been executed without a warning to their holder:
     ///
     /// * every completion that is not the answer, including a second envelope of the winning grant;
     /// * every grant above the winner that may have been executed: without home leases it may have been executed first;
-    /// * every held grant that is unflagged;
+    /// * every grant in progress that is unflagged;
     /// * every lapsed grant that is unflagged, if another unflagged one wins or precedes it. An earlier attempt of a
     ///   key that was granted again is none: its successor was flagged;
     /// * of two regions' grants, one of them `local`, the one that does not win, even if it is flagged or lapsed,
@@ -304,9 +304,9 @@ impl MergedRecord {
     /// When the record expires (R15): one retention after the last change, the completion or the key's own time,
     /// whichever is latest. `key_time_ms` is in milliseconds since the Unix epoch.
     ///
-    /// `None` while a grant of a key without an answer is held, or lapsed under `on_lapse = "hold"`. Beside an answer,
-    /// a held grant keeps the record for one lease at the most. A `local` grant counts as lapsed: if its region is
-    /// lost, no outcome is ever reported (R17).
+    /// `None` while a grant of a key without an answer is in progress, or lapsed under `on_lapse = "hold"`. Beside an
+    /// answer, a grant in progress keeps the record for one lease at the most. A `local` grant counts as lapsed: if its
+    /// region is lost, no outcome is ever reported (R17).
     #[must_use]
     pub fn expires_at(&self, key_time_ms: Option<u64>) -> Option<LogTime> {
         let terms = self.terms()?;

@@ -156,9 +156,9 @@ mod tests {
     /// Another region may have a recovery point of an earlier epoch that is not merged yet.
     #[test]
     fn a_not_executed_verdict_is_replicated_without_a_checkpoint_too() {
-        let (held, _) = then(None, granted(), 1);
+        let (in_progress, _) = then(None, granted(), 1);
         let token = FencingToken { epoch: Epoch::FIRST, sequence: 1 };
-        let (lapsed, change) = then(Some(&held), CommandKind::Lapse { token, lease_revision: 0 }, 2);
+        let (lapsed, change) = then(Some(&in_progress), CommandKind::Lapse { token, lease_revision: 0 }, 2);
         assert_eq!(change.checkpoint_update, None);
         let kind =
             CommandKind::Resolve { token, verdict: KeyVerdict::NotExecuted, actor: "ada".into(), reason: "".into() };
@@ -171,27 +171,29 @@ mod tests {
 
     #[test]
     fn a_change_is_replicated_once_with_its_position() {
-        let (held, change) = then(None, granted(), 1);
+        let (in_progress, change) = then(None, granted(), 1);
         assert_eq!(change.attempts[0].phase, ReplicatedPhase::Held { lease_ms: 500, lease_revision: 0 });
         assert_eq!(change.attempts[0].flagged, Some(true));
         assert_eq!((change.attempts[0].token.region.as_ref(), change.checkpoint_update), (None, None));
         let checkpoint = Checkpoint::new("booked".into(), [1].into());
         let token = FencingToken { epoch: Epoch::FIRST, sequence: 1 };
-        let (held, change) = then(Some(&held), CommandKind::Checkpoint { token, checkpoint: checkpoint.clone() }, 2);
+        let (in_progress, change) =
+            then(Some(&in_progress), CommandKind::Checkpoint { token, checkpoint: checkpoint.clone() }, 2);
         assert_eq!(
             change.checkpoint_update,
             Some(CheckpointUpdate { commit: commit(2), checkpoint: Some(checkpoint.clone()) })
         );
         assert!(change.attempts.is_empty(), "the grant did not change");
         // Storing the same checkpoint again takes a position too.
-        let (held, change) = then(Some(&held), CommandKind::Checkpoint { token, checkpoint: checkpoint.clone() }, 3);
+        let (in_progress, change) =
+            then(Some(&in_progress), CommandKind::Checkpoint { token, checkpoint: checkpoint.clone() }, 3);
         assert_eq!(
             change.checkpoint_update,
             Some(CheckpointUpdate { commit: commit(3), checkpoint: Some(checkpoint) })
         );
 
         // A longer retention is in the terms. The mutation for a second envelope holds only that one, marked late.
-        let (done, change) = then(Some(&held), of(completion(1, 1, 5_000)), 4);
+        let (done, change) = then(Some(&in_progress), of(completion(1, 1, 5_000)), 4);
         let report = |envelope: u8, position, late| Completion {
             envelope: Digest([envelope; 32]),
             commit: commit(position),

@@ -73,7 +73,7 @@ pub enum RetainReason {
     OtherHome,
     /// An epoch that may have granted the key is neither settled nor retired.
     Unsettled,
-    /// A grant is held, or its outcome is unknown.
+    /// A grant is in progress, or its outcome is unknown.
     Unended,
     /// One of its compensation tasks is open.
     OpenTask,

@@ -55,7 +55,7 @@ fn void_epoch(record: Option<&Record>, command: &KeyCommand, context: &KeyContex
 /// 1. completed: `Mismatch` or `Replay`; `Raced` if the response is another region's, which the proposer has to read
 /// 2. key epoch later than the open one: `Superseded`; a `local` key is granted whatever its key epoch is
 /// 3. absent and at or below the endpoint's horizon: `Expired`
-/// 4. held: `Mismatch`, else the same grant for the same nonce, else `InProgress`
+/// 4. in progress: `Mismatch`, else the same grant for the same nonce, else `InProgress`
 /// 5. lapsed under `hold`: `OutcomeUnknown`, or `Mismatch` if a grant of the key is presumed
 /// 6. lapsed under `regrant`, or released with a checkpoint: `Mismatch` (a request that may have been executed, even in
 ///    part, stays bound to its key)
@@ -127,7 +127,7 @@ fn reply_if_completed(record: &Record, reserve: &Reserve) -> Option<KeyReply> {
     })
 }
 
-/// Returns the reply for a key that is held or may have been executed; `None` if it may be granted.
+/// Returns the reply for a key that is in progress or may have been executed; `None` if it may be granted.
 fn reply_if_unavailable(record: &Record, reserve: &Reserve) -> Option<KeyReply> {
     let current = record.current_attempt()?;
     let is_presumed = record.attempts.iter().any(|attempt| attempt.token.is_presumed());
@@ -165,7 +165,7 @@ pub(super) fn may_have_executed(record: &Record) -> impl Iterator<Item = &Attemp
     })
 }
 
-/// Repeats a held grant, for a request with the same nonce.
+/// Repeats a grant in progress, for a request with the same nonce.
 pub(super) fn same_grant(record: &Record, attempt: &Attempt, flagged: bool) -> Option<Grant> {
     match attempt.phase {
         Phase::Held { lease_ms, lease_revision } => Some(Grant {
@@ -218,7 +218,7 @@ pub(super) fn next_number(record: Option<&Record>) -> u32 {
     record.and_then(Record::last).map_or(1, |last| last.number.saturating_add(1))
 }
 
-/// Adds a held grant to a record, and removes the released ones.
+/// Adds a grant in progress to a record, and removes the released ones.
 pub(super) fn add_attempt(
     record: &mut Record,
     attempt: Attempt,

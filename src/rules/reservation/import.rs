@@ -162,7 +162,7 @@ mod tests {
     use crate::rules::reservation::record::{OnLapse, RecordState, StoredAnswer};
     use crate::rules::reservation::{CommandKind, KeyCommand, KeyReply, decide};
 
-    const HELD: Phase = Phase::Held { lease_ms: 500, lease_revision: 2 };
+    const IN_PROGRESS: Phase = Phase::Held { lease_ms: 500, lease_revision: 2 };
 
     fn attempt(epoch: u64, sequence: u64, phase: Phase) -> Attempt {
         Attempt {
@@ -198,10 +198,10 @@ mod tests {
 
     #[test]
     fn an_imported_grant_lapses_like_any_other() {
-        let record = import(None, &of(vec![attempt(1, 7, HELD)]), &context(2)).unwrap();
+        let record = import(None, &of(vec![attempt(1, 7, IN_PROGRESS)]), &context(2)).unwrap();
         assert_eq!(record.state(), RecordState::Held);
         assert_eq!(record.checkpoint.as_ref().map(|checkpoint| &*checkpoint.name), Some("booked"));
-        let lapse = CommandKind::Lapse { token: attempt(1, 7, HELD).token, lease_revision: 3 };
+        let lapse = CommandKind::Lapse { token: attempt(1, 7, IN_PROGRESS).token, lease_revision: 3 };
         let lapsed = decide(Some(&record), &KeyCommand { epoch: Epoch(2), kind: lapse }, &context(2));
         assert_eq!((lapsed.reply, lapsed.record.unwrap().state()), (KeyReply::Lapsed, RecordState::OutcomeUnknown));
     }
@@ -212,11 +212,11 @@ mod tests {
     fn an_imported_grant_is_repeated_with_a_warning_if_another_one_may_have_executed() {
         let nonce = Nonce::parse(b"n1").unwrap();
         let repeated = |others: Vec<Attempt>| {
-            let held = Attempt { nonce: Some(nonce.clone()), ..attempt(1, 7, HELD) };
-            let record = import(None, &of([vec![held], others].concat()), &context(3)).unwrap();
+            let in_progress = Attempt { nonce: Some(nonce.clone()), ..attempt(1, 7, IN_PROGRESS) };
+            let record = import(None, &of([vec![in_progress], others].concat()), &context(3)).unwrap();
             let reserve = Reserve {
                 endpoint: EndpointName::parse("pay").unwrap(),
-                fingerprint: attempt(1, 7, HELD).fingerprint,
+                fingerprint: attempt(1, 7, IN_PROGRESS).fingerprint,
                 nonce: Some(nonce.clone()),
                 terms: record.terms,
                 expected_token: record.last_token(),
@@ -242,10 +242,10 @@ mod tests {
 
     #[test]
     fn phases_never_go_back_and_nothing_is_imported_twice() {
-        let own = import(None, &of(vec![attempt(1, 7, HELD), attempt(2, 1, HELD)]), &context(3)).unwrap();
-        assert_eq!(import(Some(&own), &of(vec![attempt(1, 7, HELD)]), &context(3)), None);
+        let own = import(None, &of(vec![attempt(1, 7, IN_PROGRESS), attempt(2, 1, IN_PROGRESS)]), &context(3)).unwrap();
+        assert_eq!(import(Some(&own), &of(vec![attempt(1, 7, IN_PROGRESS)]), &context(3)), None);
         let lapsed = import(Some(&own), &of(vec![attempt(1, 7, Phase::Lapsed)]), &context(3)).unwrap();
-        assert_eq!(import(Some(&lapsed), &of(vec![attempt(1, 7, HELD)]), &context(3)), None);
+        assert_eq!(import(Some(&lapsed), &of(vec![attempt(1, 7, IN_PROGRESS)]), &context(3)), None);
         let all = of(vec![attempt(1, 7, Phase::Released), attempt(2, 1, Phase::Released)]);
         let back = import(Some(&lapsed), &all, &context(3)).unwrap();
         assert_eq!((back.state(), back.expires_at()), (RecordState::Released, Some(LogTime::from_unix_ms(1_100))));
@@ -275,9 +275,10 @@ mod tests {
     /// Two running grants, one of them imported: their leases expire one after the other, and no new grant is made
     /// before.
     #[test]
-    fn every_held_grant_lapses_in_its_turn() {
-        let mut record = import(None, &of(vec![attempt(1, 7, HELD), attempt(2, 1, HELD)]), &context(3)).unwrap();
-        for token in [attempt(2, 1, HELD).token, attempt(1, 7, HELD).token] {
+    fn every_grant_in_progress_lapses_in_its_turn() {
+        let mut record =
+            import(None, &of(vec![attempt(1, 7, IN_PROGRESS), attempt(2, 1, IN_PROGRESS)]), &context(3)).unwrap();
+        for token in [attempt(2, 1, IN_PROGRESS).token, attempt(1, 7, IN_PROGRESS).token] {
             let holding = record.active_grant().unwrap();
             assert_eq!((holding.token, record.state()), (token, RecordState::Held));
             let lapse = CommandKind::Lapse { token, lease_revision: holding.lease_revision };
@@ -288,8 +289,8 @@ mod tests {
 
     #[test]
     fn what_another_region_answered_waits_for_no_grant() {
-        let own = import(None, &of(vec![attempt(2, 1, HELD)]), &context(3)).unwrap();
-        let answered = Import { answered: true, ..of(vec![attempt(1, 7, HELD)]) };
+        let own = import(None, &of(vec![attempt(2, 1, IN_PROGRESS)]), &context(3)).unwrap();
+        let answered = Import { answered: true, ..of(vec![attempt(1, 7, IN_PROGRESS)]) };
         assert_eq!(import(None, &answered, &context(3)), None);
         let known = import(Some(&own), &answered, &context(3)).unwrap();
         assert_eq!((known.state(), known.active_grant(), known.attempts.len()), (RecordState::Completed, None, 1));
@@ -309,23 +310,23 @@ mod tests {
     /// Two calls read the merged record at the same time, and the first has stored a checkpoint since.
     #[test]
     fn an_outdated_import_keeps_a_newer_checkpoint() {
-        let old = import(None, &of(vec![attempt(1, 7, HELD)]), &context(1)).unwrap();
+        let old = import(None, &of(vec![attempt(1, 7, IN_PROGRESS)]), &context(1)).unwrap();
         let merged = Import { checkpoint: None, ..of(Vec::new()) };
         assert_eq!(import(Some(&old), &merged, &context(3)).unwrap().checkpoint, None);
         let checkpoint = Checkpoint::new("paid".into(), [2].into());
-        let place = CommandKind::Checkpoint { token: attempt(1, 7, HELD).token, checkpoint };
+        let place = CommandKind::Checkpoint { token: attempt(1, 7, IN_PROGRESS).token, checkpoint };
         let own = decide(Some(&old), &KeyCommand { epoch: Epoch(3), kind: place }, &context(3)).record.unwrap();
         assert_eq!(import(Some(&own), &merged, &context(3)), None);
     }
 
     #[test]
     fn an_answered_key_imports_no_grant() {
-        let (token, envelope) = (attempt(1, 3, HELD).token, Digest([1; 32]));
-        let mut own = import(None, &of(vec![attempt(1, 3, HELD)]), &context(2)).unwrap();
+        let (token, envelope) = (attempt(1, 3, IN_PROGRESS).token, Digest([1; 32]));
+        let mut own = import(None, &of(vec![attempt(1, 3, IN_PROGRESS)]), &context(2)).unwrap();
         own.attempts[0].phase = Phase::Completed { envelopes: vec![envelope], late: false };
         let (completed_at, expires_at) = (LogTime::default(), LogTime::from_unix_ms(9));
         own.answer = Some(StoredAnswer { token, envelope, completed_at, expires_at });
-        assert_eq!(import(Some(&own), &of(vec![attempt(1, 7, HELD)]), &context(2)), None);
+        assert_eq!(import(Some(&own), &of(vec![attempt(1, 7, IN_PROGRESS)]), &context(2)), None);
         assert_eq!(import(Some(&own), &of(vec![attempt(1, 3, Phase::Released)]), &context(2)), None);
     }
 }

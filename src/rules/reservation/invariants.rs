@@ -20,7 +20,7 @@ pub fn check_grant(before: Option<&Record>, reply: &KeyReply) -> Result<(), Inva
     let (Some(before), KeyReply::Granted(grant) | KeyReply::Claimed(grant)) = (before, reply) else { return Ok(()) };
     require(
         !before.is_answered() && before.active_grant().is_none(),
-        "a key is not granted while it is held or answered",
+        "a key is not granted while it is in progress or answered",
     )?;
     require(
         grant.possible_duplicate || before.attempts.iter().all(|attempt| attempt.phase == Phase::Released),

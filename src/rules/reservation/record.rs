@@ -46,7 +46,7 @@ impl GrantTerms {
 /// The phase of a grant. Merging keeps the later one in this order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Phase {
-    /// The grant may be executing.
+    /// In progress (not a held key, whose outcome is unknown): the grant may be executing.
     Held {
         /// The lease in milliseconds, counted by the leader of the region.
         lease_ms: u32,
@@ -237,7 +237,7 @@ pub struct Record {
 pub enum RecordState {
     /// No record.
     Absent,
-    /// Granted, and the lease is running.
+    /// In progress (not a held key, whose outcome is unknown): granted, and the lease is running.
     Held,
     /// The lease expired under `on_lapse = "regrant"`.
     Lapsed,
@@ -348,7 +348,7 @@ impl Record {
         self.answer.is_some() || self.answered_elsewhere
     }
 
-    /// The grant that determines the state of the key: the last one that is held, else the last one that was not
+    /// The grant that determines the state of the key: the last one in progress, else the last one that was not
     /// released, else the last one. Releasing a grant restores the state before it, so an unknown outcome stays unknown
     /// when a claim of the key is released or voided.
     ///
@@ -423,7 +423,7 @@ impl Record {
         }
     }
 
-    /// When the record may be removed. `None` while it is held or its outcome is unknown.
+    /// When the record may be removed. `None` while it is in progress or its outcome is unknown.
     #[must_use]
     pub fn expires_at(&self) -> Option<LogTime> {
         self.answer.map(|answer| answer.expires_at).or(self.idle_expires_at)

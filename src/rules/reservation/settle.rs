@@ -76,7 +76,7 @@ fn release_grant(record: &Record, token: FencingToken, event: EventKind, context
     next
 }
 
-/// Sets the expiry of a record without an answer. One that is held or whose outcome is unknown does not expire.
+/// Sets the expiry of a record without an answer. It has none while it is in progress or its outcome is unknown.
 pub(super) fn set_idle_expiry(record: &mut Record, context: &KeyContext) {
     record.idle_expires_at = match record.state() {
         RecordState::Released | RecordState::Lapsed => Some(expiry(record.terms.retention_ms, context)),

@@ -10,8 +10,8 @@ use crate::rules::reservation::record::{Record, StoredHome};
 /// The decision on a record whose time in the expiry index has passed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SweepDecision {
-    /// The record stays: it is held, its outcome is unknown, its expiry was postponed, or an unsettled epoch may have
-    /// granted the key.
+    /// The record stays: it is in progress, its outcome is unknown, its expiry was postponed, or an unsettled epoch may
+    /// have granted the key.
     Keep,
     /// The record is removed. For a tagged key, the endpoint's horizon rises to the key's time, in milliseconds since
     /// the Unix epoch.

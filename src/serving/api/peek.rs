@@ -22,7 +22,7 @@ use crate::router::proto_convert::{epoch, fencing, key_state};
 /// The state of a key, and who says so.
 struct Reading {
     state: v1::KeyState,
-    /// The key is held by the grant of the Reserve that the client has given up.
+    /// The key is in progress under the grant of the Reserve that the client has given up.
     is_own_grant: bool,
     is_confirmed: bool,
     epoch: Option<v1::Epoch>,

@@ -479,7 +479,7 @@ mod tests {
         }
     }
 
-    /// A gateway that is killed during its shutdown leaves keys held until their leases expire.
+    /// A gateway that is killed during its shutdown leaves keys in progress until their leases expire.
     #[test]
     fn the_unit_for_systemd_waits_for_a_stop() {
         let unit = include_str!("../../../deploy/gateway/holdfast-gateway.service");

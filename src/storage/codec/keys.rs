@@ -13,7 +13,7 @@
 //! | `pNNNN` | `10` tenant `00` key | [`pb::Record`](super::pb::Record), or a pointer to its row `30` |
 //! | `pNNNN` | `20` tenant `00` key `00` digest (32 bytes) | [`pb::Envelope`](super::pb::Envelope) or [`pb::Protected`](super::pb::Protected) |
 //! | `pNNNN` | `30` expiry (8 bytes) tenant `00` key | [`EndedRow`](super::ended::EndedRow), or empty: the record expires after that log time |
-//! | `pNNNN` | `40` tenant `00` key | empty: the key is held |
+//! | `pNNNN` | `40` tenant `00` key | empty: the key is in progress |
 //! | `pNNNN` | `41` tenant `00` key | empty: the key is unfinished |
 //! | `pNNNN` | `42` tenant `00` key | [`pb::KeyVotes`](super::pb::KeyVotes) |
 //! | `pNNNN` | `50` tenant `00` endpoint | the horizon, 8 bytes |
@@ -83,7 +83,7 @@ pub const KEYRING: &[u8] = &[0x7d];
 const RECORD: u8 = 0x10;
 const ENVELOPE: u8 = 0x20;
 const EXPIRY: u8 = 0x30;
-const HELD: u8 = 0x40;
+const IN_PROGRESS: u8 = 0x40;
 const UNFINISHED: u8 = 0x41;
 const VOTES: u8 = 0x42;
 const HORIZON: u8 = 0x50;
@@ -167,7 +167,7 @@ pub fn entry_index(key: &[u8]) -> Option<u64> {
 pub enum RecordRow<'a> {
     /// The record itself.
     Record,
-    /// The mark of a held key.
+    /// The mark of a key in progress, not of a held key, whose outcome is unknown.
     Held,
     /// The mark of an unfinished key.
     Unfinished,
@@ -184,7 +184,7 @@ impl RecordRow<'_> {
     pub fn append_key(self, key: &RecordKey, bytes: &mut Vec<u8>) {
         match self {
             Self::Record => bytes.push(RECORD),
-            Self::Held => bytes.push(HELD),
+            Self::Held => bytes.push(IN_PROGRESS),
             Self::Unfinished => bytes.push(UNFINISHED),
             Self::Votes => bytes.push(VOTES),
             Self::Envelope(_) => bytes.push(ENVELOPE),
@@ -219,7 +219,7 @@ pub fn record(key: &RecordKey) -> Vec<u8> {
     RecordRow::Record.of(key)
 }
 
-/// Key of the mark of a held key.
+/// Key of the mark of a key in progress, not of a held key, whose outcome is unknown.
 #[must_use]
 pub fn held(key: &RecordKey) -> Vec<u8> {
     RecordRow::Held.of(key)
@@ -345,7 +345,7 @@ pub enum KeyedRows {
     Records,
     /// Merged records, in a global group.
     MergedRecords,
-    /// Marks of held keys.
+    /// Marks of keys in progress, not of held keys, whose outcome is unknown.
     Held,
     /// Marks of unfinished keys.
     Unfinished,
@@ -358,7 +358,7 @@ impl KeyedRows {
         match self {
             Self::Records => RECORD,
             Self::MergedRecords => global::RECORD,
-            Self::Held => HELD,
+            Self::Held => IN_PROGRESS,
             Self::Unfinished => UNFINISHED,
             Self::Votes => VOTES,
         }
@@ -510,10 +510,10 @@ pub fn expiries(from: LogTime, until: LogTime) -> (Vec<u8>, Vec<u8>) {
     (at(from), at(until))
 }
 
-/// The range of all marks of held keys.
+/// The range of all marks of keys in progress, not of held keys, whose outcome is unknown.
 #[must_use]
 pub fn all_held() -> (Vec<u8>, Vec<u8>) {
-    (vec![HELD], vec![HELD + 1])
+    (vec![IN_PROGRESS], vec![IN_PROGRESS + 1])
 }
 
 fn parse_named(bytes: &[u8]) -> Option<RecordKey> {
@@ -523,10 +523,10 @@ fn parse_named(bytes: &[u8]) -> Option<RecordKey> {
     Some(RecordKey { tenant: TenantId::parse(tenant).ok()?, key: IdempotencyKey::parse(key).ok()? })
 }
 
-/// The name in the key of a held mark.
+/// The name in the mark of a key in progress, not of a held key, whose outcome is unknown.
 #[must_use]
 pub fn parse_held(bytes: &[u8]) -> Option<RecordKey> {
-    parse_named(bytes.strip_prefix(&[HELD])?)
+    parse_named(bytes.strip_prefix(&[IN_PROGRESS])?)
 }
 
 /// The time and the name in the key of an expiry.
@@ -551,7 +551,7 @@ mod tests {
         let at = LogTime::from_unix_ms(77);
         assert_eq!(parse_expiry(&expiry(at, &key())), Some((at, key())));
         assert_eq!(entry_index(&entry(GroupId(3), 99)), Some(99));
-        assert_eq!(parse_held(&[HELD]), None);
+        assert_eq!(parse_held(&[IN_PROGRESS]), None);
         for (group, generation) in [(GroupId(3), 0), (GroupId(12_345), 1), (GroupId(0), u64::MAX)] {
             assert_eq!(parse_family(&family(group, generation)), Some((group, generation)));
         }

@@ -263,8 +263,8 @@ pub(super) fn attempt_from(attempt: pb::Attempt, what: &'static str) -> Result<A
         nonce: nonce_from(&attempt.nonce, what)?,
         flagged: attempt.flagged,
         phase: match required(attempt.phase, what, "phase")? {
-            pb::attempt::Phase::Held(held) => {
-                Phase::Held { lease_ms: held.lease_ms, lease_revision: held.lease_revision }
+            pb::attempt::Phase::Held(lease) => {
+                Phase::Held { lease_ms: lease.lease_ms, lease_revision: lease.lease_revision }
             }
             pb::attempt::Phase::Lapsed(_) => Phase::Lapsed,
             pb::attempt::Phase::Released(_) => Phase::Released,

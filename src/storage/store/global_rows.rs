@@ -208,11 +208,11 @@ impl GroupBatch {
     /// Writes or removes a merged record with its index rows. Removing it removes its envelopes too.
     fn put_merged(&mut self, key: &RecordKey, before: Option<&MergedRecord>, after: Option<&MergedRecord>) {
         let expires_at = |record: &MergedRecord| -> Option<LogTime> { record.expires_at(key.time_ms()) };
-        let is_held =
+        let is_in_progress =
             |record: &MergedRecord| record.answer().is_none() && record.attempts.iter().any(|one| one.is_held());
         let is_unfinished = |record: Option<&MergedRecord>| record.is_some_and(MergedRecord::may_be_unfinished);
         self.index_unfinished(key, is_unfinished(before), is_unfinished(after));
-        match (before.is_some_and(is_held), after.is_some_and(is_held)) {
+        match (before.is_some_and(is_in_progress), after.is_some_and(is_in_progress)) {
             (false, true) => self.put_part(key, RecordRow::Held, &[]),
             (true, false) => self.delete_part(key, RecordRow::Held),
             (true, true) | (false, false) => {}

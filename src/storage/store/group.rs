@@ -311,7 +311,7 @@ impl GroupStore {
         Ok(stored.map(|bytes| codec::decode_message("a group's state", bytes)).transpose()?)
     }
 
-    /// The keys that are held, in ascending order.
+    /// The keys in progress (not the held keys, whose outcome is unknown), in ascending order.
     ///
     /// # Errors
     /// If the disk fails or stored data is damaged.

@@ -262,7 +262,7 @@ table! {
         LOG_TIME = Gauge, "holdfast_log_time_seconds" ["partition"]
             "Log time, in seconds since the Unix epoch.";
         STORE_KEYS = Gauge, "holdfast_store_keys" ["partition"]
-            "An estimate of the group's entries, in memory and in RocksDB. A completed record has three: the record, its envelope and its entry in the index of expiry; one in progress has two. Until compaction, replaced entries count too, and each removed marker of a held key subtracts one.";
+            "An estimate of the group's entries, in memory and in RocksDB. A completed record has three: the record, its envelope and its entry in the index of expiry; one in progress has two. Until compaction, replaced entries count too, and each removed marker of a key in progress subtracts one.";
         STORE_LIVE_BYTES = Gauge, "holdfast_store_live_bytes" ["partition"]
             "RocksDB's estimate of the bytes of live data in the group's tables, without blob files.";
         STORE_TABLE_BYTES = Gauge, "holdfast_store_table_bytes" ["partition"]

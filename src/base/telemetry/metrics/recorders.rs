@@ -123,7 +123,7 @@ label! {
         Bytes = "bytes",
         /// Reads that wait for a confirmation of leadership.
         Reads = "reads",
-        /// Keys in progress.
+        /// Keys in progress, not held keys, whose outcome is unknown.
         HeldKeys = "held_keys",
         /// Reserve calls that wait for a key in progress.
         Waiters = "waiters",

@@ -3,7 +3,7 @@ use std::collections::BTreeMap;
 use super::*;
 use crate::base::ids::{Digest, FencingToken};
 use crate::rules::multi_region::attempt::{CheckpointUpdate, CommitPosition, ReplicatedPhase as Replicated};
-use crate::rules::multi_region::regional_epoch::tests::{HELD, merged, replicated};
+use crate::rules::multi_region::regional_epoch::tests::{IN_PROGRESS, merged, replicated};
 use crate::rules::multi_region::state::UnsettledEpoch;
 use crate::rules::reservation::command::{KeyContext, KeyFacts};
 use crate::rules::reservation::record::{Checkpoint, RecordState};
@@ -128,13 +128,13 @@ fn an_answer_of_a_single_region_stands_during_the_backfill() {
 
 #[test]
 fn grants_of_settled_epochs_are_imported_and_the_rest_is_in_doubt() {
-    let held = merged(&[replicated(1, 4, HELD)]);
-    let Resolution::NeedsImport(import) = read_with(&home(&[2]), None, &held) else {
+    let in_progress = merged(&[replicated(1, 4, IN_PROGRESS)]);
+    let Resolution::NeedsImport(import) = read_with(&home(&[2]), None, &in_progress) else {
         panic!("there is something to import")
     };
     assert_eq!(import.attempts.len(), 1);
     assert_eq!(
-        read_with(&home(&[1]), None, &held),
+        read_with(&home(&[1]), None, &in_progress),
         Resolution::UseRegional(EarlierEpochs::Unsettled),
         "the epoch may have more grants"
     );
@@ -151,7 +151,8 @@ fn later_phases_of_a_grant_are_imported_once() {
         key: KeyFacts { mint_epoch: Epoch::FIRST, time_ms: None },
         horizon_ms: None,
     };
-    let Resolution::NeedsImport(granted) = read_with(&home(&[]), None, &merged(&[replicated(1, 4, HELD)])) else {
+    let Resolution::NeedsImport(granted) = read_with(&home(&[]), None, &merged(&[replicated(1, 4, IN_PROGRESS)]))
+    else {
         panic!("there is something to import")
     };
     let own = import::import(None, &granted, &context(1)).unwrap();
@@ -197,14 +198,17 @@ fn later_phases_of_a_grant_are_imported_once() {
 
 #[test]
 fn a_grant_is_valid_only_without_an_unknown_one_beside_it() {
-    let token = |epoch| replicated(epoch, 1, HELD).token;
-    let now = merged(&[replicated(1, 1, HELD), replicated(3, 1, HELD)]);
+    let token = |epoch| replicated(epoch, 1, IN_PROGRESS).token;
+    let now = merged(&[replicated(1, 1, IN_PROGRESS), replicated(3, 1, IN_PROGRESS)]);
     assert!(is_grant_valid(None, &[], &token(3)));
     assert!(is_grant_valid(Some(&now), &[token(1)], &token(3)), "one was known, the other is the grant");
     assert!(!is_grant_valid(Some(&now), &[], &token(3)), "another grant was made in between");
-    let earlier = merged(&[replicated(3, 1, Replicated::Released), replicated(3, 2, HELD)]);
-    assert!(is_grant_valid(Some(&earlier), &[], &replicated(3, 2, HELD).token), "the regional log has the first");
-    let done = merged(&[replicated(1, 1, completed(7, 2)), replicated(3, 1, HELD)]);
+    let earlier = merged(&[replicated(3, 1, Replicated::Released), replicated(3, 2, IN_PROGRESS)]);
+    assert!(
+        is_grant_valid(Some(&earlier), &[], &replicated(3, 2, IN_PROGRESS).token),
+        "the regional log has the first"
+    );
+    let done = merged(&[replicated(1, 1, completed(7, 2)), replicated(3, 1, IN_PROGRESS)]);
     assert!(!is_grant_valid(Some(&done), &[token(1)], &token(3)), "the one that was known has completed");
     let back = merged(&[replicated(1, 1, Replicated::Released)]);
     assert!(
@@ -234,7 +238,8 @@ fn a_removed_key_is_not_revived_by_a_running_lease() {
         key: KeyFacts { mint_epoch: Epoch::FIRST, time_ms: None },
         horizon_ms: None,
     };
-    let Resolution::NeedsImport(granted) = read_with(&home(&[]), None, &merged(&[replicated(1, 4, HELD)])) else {
+    let Resolution::NeedsImport(granted) = read_with(&home(&[]), None, &merged(&[replicated(1, 4, IN_PROGRESS)]))
+    else {
         panic!("there is something to import")
     };
     let own = import::import(None, &granted, &context(1)).unwrap();
@@ -288,14 +293,14 @@ fn a_local_key_that_an_epoch_may_hide_is_granted_with_a_warning() {
 #[test]
 fn a_local_grant_of_another_region_flags_the_next_grant() {
     let [eu, us] = ["eu", "us"].map(|name| RegionName::parse(name).unwrap());
-    let held = merged(&[replicated(0, 4, HELD)]);
+    let in_progress = merged(&[replicated(0, 4, IN_PROGRESS)]);
     assert_eq!(
-        read_with(&home(&[]), None, &held),
+        read_with(&home(&[]), None, &in_progress),
         Resolution::UseRegional(EarlierEpochs::Lost),
         "in the acting region"
     );
     assert_eq!(
-        read_with(&home(&[2]), None, &held),
+        read_with(&home(&[2]), None, &in_progress),
         Resolution::UseRegional(EarlierEpochs::Unsettled),
         "an epoch may hide more"
     );
@@ -311,14 +316,14 @@ fn a_local_grant_of_another_region_flags_the_next_grant() {
         };
         resolve_local(&look, me)
     };
-    assert_eq!(local(None, &held, &us), Resolution::UseRegional(EarlierEpochs::Lost));
-    let own = record_of_foreign_grants(None, &held, &us).unwrap();
+    assert_eq!(local(None, &in_progress, &us), Resolution::UseRegional(EarlierEpochs::Lost));
+    let own = record_of_foreign_grants(None, &in_progress, &us).unwrap();
     assert_eq!(
-        (own.state(), local(Some(&own), &held, &eu)),
+        (own.state(), local(Some(&own), &in_progress, &eu)),
         (RecordState::Held, Resolution::UseRegional(EarlierEpochs::Settled)),
         "its own"
     );
-    assert_eq!(record_of_foreign_grants(Some(&own), &held, &eu), None, "the regional record has the grant");
+    assert_eq!(record_of_foreign_grants(Some(&own), &in_progress, &eu), None, "the regional record has the grant");
     let back = merged(&[replicated(0, 4, Replicated::Released)]);
     assert_eq!(local(None, &back, &us), Resolution::UseRegional(EarlierEpochs::Settled), "it was not executed");
     assert!(matches!(local(None, &merged(&[replicated(0, 4, completed(7, 0))]), &us), Resolution::Replay(_)));
@@ -326,17 +331,19 @@ fn a_local_grant_of_another_region_flags_the_next_grant() {
     // The same sequence number in two regions names two grants: the holder of one is returned only if the other was
     // known.
     let granted = GrantName::new(FencingToken { epoch: LOCAL_EPOCH, sequence: 4 }, &us);
-    assert!(!is_grant_valid(Some(&held), &[], &granted));
-    assert!(is_grant_valid(Some(&held), &[GrantName::new(granted.fencing, &eu)], &granted));
+    assert!(!is_grant_valid(Some(&in_progress), &[], &granted));
+    assert!(is_grant_valid(Some(&in_progress), &[GrantName::new(granted.fencing, &eu)], &granted));
 }
 
 #[test]
 fn a_key_that_was_granted_in_an_epoch_is_not_local_any_more() {
-    let (held, back) =
-        (merged(&[replicated(0, 4, HELD)]), merged(&[replicated(0, 4, HELD), replicated(1, 1, Replicated::Released)]));
+    let (in_progress, back) = (
+        merged(&[replicated(0, 4, IN_PROGRESS)]),
+        merged(&[replicated(0, 4, IN_PROGRESS), replicated(1, 1, Replicated::Released)]),
+    );
     let us = RegionName::parse("us").unwrap();
     let own = |merged| record_of_foreign_grants(None, merged, &us).unwrap();
-    assert!(has_only_local_grants(None, None) && has_only_local_grants(Some(&own(&held)), Some(&held)));
-    assert!(!has_only_local_grants(Some(&own(&held)), Some(&back)), "another region has granted it in an epoch");
+    assert!(has_only_local_grants(None, None) && has_only_local_grants(Some(&own(&in_progress)), Some(&in_progress)));
+    assert!(!has_only_local_grants(Some(&own(&in_progress)), Some(&back)), "another region has granted it in an epoch");
     assert!(!has_only_local_grants(Some(&self::own(7, 1)), None), "this region has granted it in an epoch");
 }

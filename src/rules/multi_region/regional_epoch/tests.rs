@@ -143,7 +143,7 @@ pub(in crate::rules::multi_region) fn replicated(
 }
 
 /// A grant that may be executing.
-pub(in crate::rules::multi_region) const HELD: ReplicatedPhase =
+pub(in crate::rules::multi_region) const IN_PROGRESS: ReplicatedPhase =
     ReplicatedPhase::Held { lease_ms: 500, lease_revision: 0 };
 
 /// The merged record of these grants.
@@ -167,13 +167,13 @@ fn tokens(import: Option<&Import>) -> Vec<(u64, u64)> {
 }
 
 #[test]
-fn held_grants_of_trusted_epochs_are_imported_once() {
+fn grants_in_progress_of_trusted_epochs_are_imported_once() {
     let all = merged(&[
-        replicated(0, 1, HELD),
-        replicated(1, 1, HELD),
+        replicated(0, 1, IN_PROGRESS),
+        replicated(1, 1, IN_PROGRESS),
         replicated(1, 2, ReplicatedPhase::Lapsed),
         replicated(1, 3, ReplicatedPhase::Released),
-        replicated(2, 1, HELD),
+        replicated(2, 1, IN_PROGRESS),
     ]);
     let settled = missing_import(None, &all, true, |attempt| attempt.token.fencing.epoch == Epoch(1));
     assert_eq!(tokens(settled.as_ref()), [(1, 1), (1, 2)], "neither local, nor released, nor of an epoch in doubt");
@@ -193,7 +193,7 @@ fn held_grants_of_trusted_epochs_are_imported_once() {
 
 #[test]
 fn the_recovery_point_comes_when_the_region_has_no_later_one() {
-    let mut all = merged(&[replicated(1, 1, HELD), replicated(2, 1, HELD)]);
+    let mut all = merged(&[replicated(1, 1, IN_PROGRESS), replicated(2, 1, IN_PROGRESS)]);
     let commit = CommitPosition { epoch: Epoch(2), position: 2, region: RegionName::parse("us").unwrap() };
     let checkpoint = Checkpoint::new("booked".into(), [1].into());
     all.merge_checkpoint(CheckpointUpdate { commit, checkpoint: Some(checkpoint.clone()) });
@@ -223,13 +223,16 @@ fn an_answer_is_imported_if_the_region_has_a_record() {
         late: false,
         completed_at: LogTime::default(),
     };
-    let own =
-        import(None, &missing_import(None, &merged(&[replicated(2, 1, HELD)]), true, |_| true).unwrap(), &context())
-            .unwrap();
+    let own = import(
+        None,
+        &missing_import(None, &merged(&[replicated(2, 1, IN_PROGRESS)]), true, |_| true).unwrap(),
+        &context(),
+    )
+    .unwrap();
     let all = merged(&[
         replicated(1, 3, ReplicatedPhase::Completed(vec![completion])),
-        replicated(1, 4, HELD),
-        replicated(2, 1, HELD),
+        replicated(1, 4, IN_PROGRESS),
+        replicated(2, 1, IN_PROGRESS),
     ]);
     assert_eq!(missing_import(None, &all, true, |_| true), None, "it is read from the merged record");
     let answer = missing_import(Some(&own), &all, false, |_| false).unwrap();

@@ -97,10 +97,10 @@ async fn forwarded_calls_on_a_grant_have_the_same_responses_as_local_ones() {
     assert_eq!(stored.outcome, Some(checkpoint_response::Outcome::Checkpointed(v1::Checkpointed {})));
     let extended = served(&node, &ExtendCall { grant: named, lease_ms: 70_000 }).await;
     assert_eq!(extended.outcome, Some(extend_response::Outcome::Extended(v1::Extended { lease_ms: 70_000 })));
-    let held = served(&node, &LookupCall(key("a"))).await;
-    assert_eq!(held, LookupCall(key("a")).serve(&node.region, test_deadline()).await.unwrap());
+    let found = served(&node, &LookupCall(key("a"))).await;
+    assert_eq!(found, LookupCall(key("a")).serve(&node.region, test_deadline()).await.unwrap());
     let checkpoint = v1::CheckpointData { name: "half".into(), data: vec![1, 2].into() };
-    assert_eq!(held.record.unwrap().checkpoint, Some(checkpoint));
+    assert_eq!(found.record.unwrap().checkpoint, Some(checkpoint));
 
     let complete = CompleteCall { key: key("a"), token, envelope: envelope(), retention_ms: Some(90_000) };
     for recorded in [v1::Recorded::Answer, v1::Recorded::Repeated] {
@@ -129,13 +129,13 @@ async fn every_other_outcome_is_returned() {
     let received = clock::monotonic();
     let claim =
         ClaimCall { key: key("a"), worker: "w".into(), nonce: None, include_released: false, lease_ms: None, received };
-    let held = i32::from(v1::KeyState::Held);
-    let not_claimable = claim_response::Outcome::NotClaimable(v1::NotClaimable { state: held });
+    let in_progress = i32::from(v1::KeyState::Held);
+    let not_claimable = claim_response::Outcome::NotClaimable(v1::NotClaimable { state: in_progress });
     assert_eq!(served(&node, &claim).await.outcome, Some(not_claimable));
     let (actor, reason) = ("ada".to_owned(), "looked".to_owned());
     let fencing = FencingToken { epoch: Epoch(fencing.epoch), sequence: fencing.sequence };
     let resolve = ResolveCall { key: key("a"), fencing, verdict: OperatorVerdict::Executed(envelope()), actor, reason };
-    let stale = resolve_response::Outcome::StaleToken(v1::StaleToken { state: held });
+    let stale = resolve_response::Outcome::StaleToken(v1::StaleToken { state: in_progress });
     assert_eq!(served(&node, &resolve).await.outcome, Some(stale));
     let release = ReleaseCall(GrantCall { key: key("a"), token });
     assert_eq!(served(&node, &release).await.outcome, Some(release_response::Outcome::Released(v1::Released {})));
@@ -193,11 +193,11 @@ async fn a_follower_names_the_leader_and_forwards_nothing() {
 #[tokio::test]
 async fn many_calls_are_served_at_a_time_and_the_stream_ends_with_the_last_answer() {
     let node = Fixture::sole_voter().await;
-    let (token, _) = grant(served(&node, &reserve("held")).await);
-    // One call waits for the held key, and must not delay the others.
-    let waits = ReserveCall { nonce: None, wait: Duration::from_secs(60), ..reserve("held") };
+    let (token, _) = grant(served(&node, &reserve("running")).await);
+    // One call waits for the key in progress, and must not delay the others.
+    let waits = ReserveCall { nonce: None, wait: Duration::from_secs(60), ..reserve("running") };
     // Resends get their grant again. So many new keys could be refused on a slow machine.
-    let mut calls = vec![reserve("held").to_message(); 600];
+    let mut calls = vec![reserve("running").to_message(); 600];
     calls.insert(0, waits.to_message());
     for (id, call) in (1..).zip(&mut calls) {
         if let Some(call) = &mut call.call {
@@ -210,7 +210,7 @@ async fn many_calls_are_served_at_a_time_and_the_stream_ends_with_the_last_answe
     );
     let mut replies = std::pin::pin!(replies.flat_map(|reply| stream::iter(reply.unwrap().answers)));
     let answers: Vec<_> = replies.as_mut().take(600).collect().await;
-    served(&node, &CompleteCall { key: key("held"), token, envelope: envelope(), retention_ms: None }).await;
+    served(&node, &CompleteCall { key: key("running"), token, envelope: envelope(), retention_ms: None }).await;
     let rest: Vec<_> = replies.map(|last| last.answer.unwrap().id).collect().await;
     assert_eq!(rest, [1], "the waiting call is answered last");
     let granted = |answer: &&ForwardAnswer| match answer.answer.as_ref().and_then(|answer| answer.answer.as_ref()) {

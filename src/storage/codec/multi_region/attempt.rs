@@ -64,7 +64,9 @@ pub(super) fn attempt_from(attempt: pb::Evidence, what: &'static str) -> Result<
         nonce: nonce_from(&attempt.nonce, what)?,
         flagged: attempt.flagged,
         phase: match required(attempt.phase, what, "phase")? {
-            From::Held(held) => ReplicatedPhase::Held { lease_ms: held.lease_ms, lease_revision: held.lease_revision },
+            From::Held(lease) => {
+                ReplicatedPhase::Held { lease_ms: lease.lease_ms, lease_revision: lease.lease_revision }
+            }
             From::Lapsed(_) => ReplicatedPhase::Lapsed,
             From::Released(_) => ReplicatedPhase::Released,
             From::Completed(all) => ReplicatedPhase::Completed(

@@ -30,7 +30,7 @@ impl ReserveAnswer {
                 fencing_token: fencing_text(replay.fencing?),
             },
             Outcome::Mismatch(_) => Self::Mismatch,
-            Outcome::InProgress(held) => Self::InProgress { retry_after_ms: held.retry_after_ms },
+            Outcome::InProgress(in_progress) => Self::InProgress { retry_after_ms: in_progress.retry_after_ms },
             Outcome::OutcomeUnknown(unknown) => {
                 Self::OutcomeUnknown { attempt: unknown.attempt, checkpoint: unknown.checkpoint.map(checkpoint) }
             }
