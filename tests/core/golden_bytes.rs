@@ -263,7 +263,7 @@ fn tokens() {
 fn rows() {
     let (key, partition) = (samples::key(), GroupId(513));
     let (from, until) = keys::expiries(LogTime::from_unix_ms(1), LogTime::from_unix_ms(samples::AT));
-    let (held_from, held_until) = keys::all_held();
+    let (marks_from, marks_until) = keys::all_held();
     let digest = Digest([0xe1; 32]);
     let table: [(&str, Vec<u8>); 21] = [
         ("family", keys::family(partition, 0).into_bytes()),
@@ -280,7 +280,7 @@ fn rows() {
         ("expiries-from", from),
         ("expiries-until", until),
         ("held", keys::held(&key)),
-        ("all-held", [held_from, held_until].concat()),
+        ("all-held", [marks_from, marks_until].concat()),
         ("horizon", keys::horizon(&samples::tenant(), &samples::endpoint())),
         ("later-family", keys::family(partition, 7).into_bytes()),
         ("generation", keys::generation(partition)),

@@ -186,8 +186,8 @@ impl HistoryChecker {
         hold(life.reported.iter().all(|(token, digest)| kept(token, digest)), "no reported outcome is dropped")?;
         hold(record.answer == life.answer.as_ref().map(|(_, answer)| *answer), "the first answer stays the answer")?;
         let running = record.answer.is_none().then(|| life.valid.first().copied()).flatten();
-        let held = record.active_grant().map(|holding| holding.token);
-        hold(held == running, "the held grant is the one that was returned")
+        let active = record.active_grant().map(|holding| holding.token);
+        hold(active == running, "the grant in progress is the one that was returned")
     }
 }
 
@@ -367,7 +367,10 @@ fn well_formed(record: &Record) -> Result<(), String> {
     let sorted = record.attempts.is_sorted_by(|one, other| one.token < other.token);
     hold(sorted, "attempts are in the order of their tokens")?;
     hold(record.history.len() <= limits::MAX_HISTORY, "the history is bounded")?;
-    hold(record.active_grant().is_some() == (record.state() == RecordState::Held), "a held key has a running lease")?;
+    hold(
+        record.active_grant().is_some() == (record.state() == RecordState::Held),
+        "a key in progress has a running lease",
+    )?;
     hold(record.answer.is_some() == (record.state() == RecordState::Completed), "a completed key has an answer")?;
     let ends = match record.state() {
         RecordState::Completed | RecordState::Released | RecordState::Lapsed => true,

@@ -199,8 +199,8 @@ caught! {
         decision
     };
 
-    /// A second grant is made while the first is held.
-    grants_what_is_held, "at most one valid grant at a time": |record, command, context| {
+    /// A second grant is made while the first is in progress.
+    grants_what_is_in_progress, "at most one valid grant at a time": |record, command, context| {
         let mut lapsed = record.filter(|record| record.state() == RecordState::Held).cloned();
         if let Some(last) = lapsed.as_mut().and_then(|record| record.attempts.last_mut()) {
             last.phase = Phase::Lapsed;
@@ -418,7 +418,7 @@ caught_sweeps! {
     /// A record is removed a millisecond late.
     goes_too_late, "an expired record is removed": |record, key, now| sweep(record, key, LogTime::from_unix_ms(now.unix_ms().saturating_sub(1)));
 
-    /// A record is removed that is held, or whose outcome is unknown.
+    /// A record is removed that is in progress, or whose outcome is unknown.
     takes_what_is_unclear, "only an ended record is removed": |record, key, now| match record.expires_at() {
         None if now.unix_ms() > 0 => SweepDecision::Remove { raise_horizon_ms: key.time_ms },
         Some(_) | None => sweep(record, key, now),

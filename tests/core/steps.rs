@@ -189,8 +189,8 @@ pub(crate) fn command(world: &World, issued: &Issued, key: &str, behind: bool, a
             reason: "reason".into(),
         },
         Ask::Lapse { token: named, older_by } => {
-            let held = world.records.get(key).and_then(|record| record.active_grant());
-            let current = held.map_or(0, |holding| holding.lease_revision);
+            let active = world.records.get(key).and_then(|record| record.active_grant());
+            let current = active.map_or(0, |holding| holding.lease_revision);
             CommandKind::Lapse { token: token(*named), lease_revision: current.wrapping_sub(*older_by) }
         }
         Ask::Void { token: named } => CommandKind::Void { token: token(*named) },

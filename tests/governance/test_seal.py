@@ -143,21 +143,21 @@ def test_a_key_in_any_state_is_protected_or_named(
     shop.complete("paid")
     shop.finish("release", "released", shop.reserve("released"))
     shop.abandon(["lapsed"])
-    shop.reserve("held-for-long")
+    shop.reserve("running-for-long")
     shop.reserve("refund", endpoint="POST /v1/refunds")
-    grants = {key: shop.reserve(key) for key in ["saga", "suspended", "held"]}
+    grants = {key: shop.reserve(key) for key in ["saga", "suspended", "running"]}
     for key in ["saga", "suspended"]:
         shop.finish("checkpoint", key, grants[key], checkpoint={"name": "charged", "data_base64": ""})
     shop.finish("release", "suspended", grants["suspended"])
     shop.finish("extend", "saga", grants["saga"], lease_ms=50)
-    shop.finish("extend", "held", grants["held"], lease_ms=2_500)
-    # What a killed run leaves: seals that are held, or whose lease has ended.
-    for key, lease_ms in [("held-seal", 2_500), ("lapsed-seal", 50)]:
+    shop.finish("extend", "running", grants["running"], lease_ms=2_500)
+    # What a killed run leaves: seals that are in progress, or whose lease has ended.
+    for key, lease_ms in [("running-seal", 2_500), ("lapsed-seal", 50)]:
         request = {"tenant": "shop", "key": key, "endpoint": ENDPOINT, "fingerprint": b"holdfast reconcile".hex()}
         shop.finish("extend", key, shop.node.post("/v1/reserve", request), lease_ms=lease_ms)
     shop = restore(shop, processes, back_up(shop), severity)
-    replayed, refused = ["paid", "lapsed", "held"], ["lost", "released", "held-seal", "lapsed-seal"]
-    named = ["held-for-long", "refund", "saga", "suspended", CHILD, SCOPED + "lost", '"quoted"']
+    replayed, refused = ["paid", "lapsed", "running"], ["lost", "released", "running-seal", "lapsed-seal"]
+    named = ["running-for-long", "refund", "saga", "suspended", CHILD, SCOPED + "lost", '"quoted"']
 
     export(shop, replayed + refused + named)
     predicted = shop.seal("--dry-run")

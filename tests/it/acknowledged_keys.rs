@@ -43,7 +43,7 @@ pub(crate) enum Finding {
     Unserved(CallError),
     /// The node has no record of the key: it granted it as a new one.
     Forgotten,
-    /// The key is held, and its acknowledged completion is missing.
+    /// The key is in progress, and its acknowledged completion is missing.
     Unfinished,
     /// Any other answer, such as different bytes.
     Wrong(String),
@@ -121,8 +121,11 @@ pub(crate) async fn fill(
     kept.into_iter().collect()
 }
 
-/// Grants keys and leaves them held.
-pub(crate) async fn hold(client: &Client, numbers: std::ops::Range<u64>) -> anyhow::Result<Vec<AcknowledgedKey>> {
+/// Grants keys and leaves them in progress.
+pub(crate) async fn leave_in_progress(
+    client: &Client,
+    numbers: std::ops::Range<u64>,
+) -> anyhow::Result<Vec<AcknowledgedKey>> {
     let mut kept = Vec::new();
     for number in numbers {
         kept.push(grant(client, number).await?.map_err(|failure| anyhow::anyhow!("{failure:?}"))?);
@@ -139,7 +142,7 @@ pub(crate) async fn check_all(address: SocketAddr, kept: &[AcknowledgedKey]) -> 
 
 async fn check_key(client: &Client, kept: &AcknowledgedKey) -> Finding {
     use api::reserve_response::Outcome;
-    // A completed key is requested as by a retry, a held one as by the same attempt.
+    // A completed key is requested as by a retry, one in progress as by the same attempt.
     let nonce = if kept.completed.is_some() { kept.number + 1_000_000 } else { kept.number };
     let outcome = match client.reserve(reserve(kept.number, nonce)).await {
         Ok(answer) => answer.outcome,

@@ -261,20 +261,20 @@ async fn soak_three_regions_of_the_last_release_are_upgraded_under_load() -> any
     upgrade_under_load(ClusterConfig::default().one_node_each(REGIONS), "0.8.0").await
 }
 
-/// Untagged keys from before a switch to registration: completed ones with their responses, and held ones.
+/// Untagged keys from before a switch to registration: completed ones with their responses, and ones in progress.
 struct KeysOfFixedHomes {
     answered: Vec<(String, api::Envelope)>,
-    held: Vec<String>,
+    in_progress: Vec<String>,
 }
 
 impl KeysOfFixedHomes {
     async fn make(cluster: &Cluster, random: &mut SeededRng) -> anyhow::Result<Self> {
-        let mut keys = Self { answered: Vec::new(), held: Vec::new() };
+        let mut keys = Self { answered: Vec::new(), in_progress: Vec::new() };
         for number in 0..60 {
             let (client, key) = (Client::grpc(cluster.addresses(number % 3 + 1)?.api)?, payload::uuid(random.random()));
             let grant = ReserveCall::new(&key, 1).lease_ms(10 * key_calls::LONG_MS).granted(&client).await?;
             if number % 2 == 0 {
-                keys.held.push(key);
+                keys.in_progress.push(key);
                 continue;
             }
             let answer = payload::envelope(number, 100);
@@ -288,9 +288,9 @@ impl KeysOfFixedHomes {
         for (key, answer) in &self.answered {
             ensure!(ReserveCall::new(key, 2).replayed(client).await? == *answer, "{key} has another answer");
         }
-        for key in &self.held {
+        for key in &self.in_progress {
             let outcome = ReserveCall::new(key, 2).outcome(client).await?;
-            ensure!(matches!(outcome, Outcome::InProgress(_)), "{key} is held: {outcome:?}");
+            ensure!(matches!(outcome, Outcome::InProgress(_)), "{key} is in progress: {outcome:?}");
         }
         Ok(())
     }

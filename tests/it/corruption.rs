@@ -55,7 +55,7 @@ async fn specimen(place: &TestFolder, end: StopKind, version: ClusterVersion) ->
         let node = start.run().await?;
         let client = Client::grpc(node.address())?;
         old.extend(acknowledged_keys::fill(&client, from..from + 150, &sizes).await?);
-        old.extend(acknowledged_keys::hold(&client, from + 150..from + 160).await?);
+        old.extend(acknowledged_keys::leave_in_progress(&client, from + 150..from + 160).await?);
         node.stop().await?;
     }
     if end == StopKind::Stopped {
@@ -67,7 +67,7 @@ async fn specimen(place: &TestFolder, end: StopKind, version: ClusterVersion) ->
     for number in 1_000..1_080 {
         new.extend(acknowledged_keys::fill(&client, number..number + 1, &sizes[..4]).await?);
     }
-    new.extend(acknowledged_keys::hold(&client, 1_080..1_090).await?);
+    new.extend(acknowledged_keys::leave_in_progress(&client, 1_080..1_090).await?);
     node.kill()?;
     Ok(Specimen { data: place.data().to_owned(), old, new })
 }

@@ -223,8 +223,8 @@ async fn a_drill_releases_the_local_grants_that_it_refuses() -> anyhow::Result<(
     let (ended, text) = drill(&address.to_string(), &[]).await?;
     ensure!(ended.code() == Some(2) && text.contains("POST /drill is `local`"), "{ended}: {text}");
     let page = String::from_utf8(crate::http::get(node.address(), "/metrics").await?.body)?;
-    let held: Vec<_> = page.lines().filter(|line| line.starts_with("holdfast_keys_in_progress{")).collect();
-    ensure!(!held.is_empty() && held.iter().all(|line| line.ends_with(" 0")), "{held:?}");
+    let gauges: Vec<_> = page.lines().filter(|line| line.starts_with("holdfast_keys_in_progress{")).collect();
+    ensure!(!gauges.is_empty() && gauges.iter().all(|line| line.ends_with(" 0")), "{gauges:?}");
     node.stop().await
 }
 

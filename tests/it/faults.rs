@@ -283,7 +283,7 @@ async fn a_full_disk_refuses_grants_early_and_keeps_what_was_acknowledged() -> a
     let clients = Client::both(node.address())?;
     let [grpc, _] = &clients;
     let done = acknowledged_keys::fill(grpc, 0..200, &[0, 300, 16 * 1024, 256 * 1024]).await?;
-    let mut held = acknowledged_keys::hold(grpc, 1_000..1_300).await?;
+    let mut granted = acknowledged_keys::leave_in_progress(grpc, 1_000..1_300).await?;
 
     disk.leave_free(100 * MIB)?;
     for (number, client) in (2_000..).step_by(1_000).zip(&clients) {
@@ -292,7 +292,7 @@ async fn a_full_disk_refuses_grants_early_and_keeps_what_was_acknowledged() -> a
     let health = http::get(node.address(), "/healthz").await?;
     ensure!(health.status == 200, "a nearly full disk does not make a node unhealthy: {health:?}");
     acknowledged_keys::expect_all(node.address(), &done).await?;
-    let (now, later) = held.split_at_mut(20);
+    let (now, later) = granted.split_at_mut(20);
     for (kept, client) in now.iter_mut().zip(clients.iter().cycle()) {
         let completed = acknowledged_keys::complete(client, kept, 64 * 1024).await?;
         ensure!(completed.is_ok(), "a completion was refused while there was room: {completed:?}");
@@ -311,16 +311,16 @@ async fn a_full_disk_refuses_grants_early_and_keeps_what_was_acknowledged() -> a
     expect_stop_with_error(&mut node, &["space", "disk"]).await?;
     node.check_no_panic()?;
     // The key whose completion failed is indefinite: the completion may be recorded.
-    let unsure = held.iter().position(|kept| kept.number() >= 1_020 && kept.completed.is_none());
+    let unsure = granted.iter().position(|kept| kept.number() >= 1_020 && kept.completed.is_none());
     if let Some(unsure) = unsure {
-        held.remove(unsure);
+        granted.remove(unsure);
     }
 
     drop(node);
     disk.leave_free(400 * MIB)?;
     let node = start.run().await?;
     acknowledged_keys::expect_all(node.address(), &done).await?;
-    acknowledged_keys::expect_all(node.address(), &held).await?;
+    acknowledged_keys::expect_all(node.address(), &granted).await?;
     let client = Client::grpc(node.address())?;
     ensure!(acknowledged_keys::grant(&client, 5_000).await?.is_ok(), "there is room again, and a grant is refused");
     node.stop().await

@@ -96,24 +96,24 @@ async fn a_crash_in_between_changes_nothing() -> anyhow::Result<()> {
     let place = TestFolder::new()?;
     let mut node = place.start().run().await?;
     let client = Client::grpc(node.address())?;
-    let held = ReserveCall::new("held", 1).granted(&client).await?;
-    ensure!(checkpoint(&client, "held", &held.token).await == Ok(Ok(())));
+    let running = ReserveCall::new("running", 1).granted(&client).await?;
+    ensure!(checkpoint(&client, "running", &running.token).await == Ok(Ok(())));
     let back = ReserveCall::new("back", 1).granted(&client).await?;
     ensure!(release(&client, "back", &back.token).await == Ok(Ok(())));
     node.kill()?;
 
     let mut node = place.start().run().await?;
     let client = Client::grpc(node.address())?;
-    let again = ReserveCall::new("held", 1).granted(&client).await?;
-    ensure!(again.token == held.token && again.repeated && again.checkpoint == Some(step()), "{again:?}");
+    let again = ReserveCall::new("running", 1).granted(&client).await?;
+    ensure!(again.token == running.token && again.repeated && again.checkpoint == Some(step()), "{again:?}");
     let next = ReserveCall::new("back", 2).granted(&client).await?;
     ensure!(next.attempt == 2 && fencing(&next) > fencing(&back), "{next:?}");
-    ensure!(complete(&client, "held", &held, &payload::envelope(1, 70_000)).await? == api::Recorded::Answer);
+    ensure!(complete(&client, "running", &running, &payload::envelope(1, 70_000)).await? == api::Recorded::Answer);
     node.kill()?;
 
     let node = place.start().run().await?;
     let clients = Client::both(node.address())?;
-    ensure!(replayed_by_both(&clients, &ReserveCall::new("held", 2)).await? == payload::envelope(1, 70_000));
+    ensure!(replayed_by_both(&clients, &ReserveCall::new("running", 2)).await? == payload::envelope(1, 70_000));
     node.stop().await
 }
 

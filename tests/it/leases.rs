@@ -58,7 +58,11 @@ async fn an_inherited_lease_ends_its_own_grant_only() -> anyhow::Result<()> {
     for (number, grant) in (0..KEYS).zip(&again) {
         ensure!(grant.possible_duplicate && grant.attempt == 2, "{grant:?}");
         let other = ReserveCall::new(&key(number), 3).outcome(client).await?;
-        ensure!(matches!(other, Outcome::InProgress(_)), "{} is held for {LONG_MS} ms, and: {other:?}", key(number));
+        ensure!(
+            matches!(other, Outcome::InProgress(_)),
+            "{} is in progress for {LONG_MS} ms, and: {other:?}",
+            key(number)
+        );
         let same = ReserveCall::new(&key(number), 2).granted(client).await?;
         ensure!(same.repeated && fencing(&same) == fencing(grant), "{same:?}");
     }

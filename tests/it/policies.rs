@@ -108,8 +108,8 @@ async fn a_request_that_waits_for_a_key_with_a_digest_gets_it_when_it_is_release
             ..ReserveCall::new(&key, 1).message()
         };
         let grant = granted(&client, holder).await?;
-        let held = outcome(&client, described(&key, 2, 5, 1)).await?;
-        ensure!(matches!(held, Outcome::InProgress(_)), "the requests are the same: {held:?}");
+        let running = outcome(&client, described(&key, 2, 5, 1)).await?;
+        ensure!(matches!(running, Outcome::InProgress(_)), "the requests are the same: {running:?}");
         let waits = api::ReserveRequest { wait_ms: Some(20_000), ..described(&key, 3, 5, 1) };
         let released = async {
             // The call waits by then. If it does not, it is granted as well.
@@ -122,13 +122,13 @@ async fn a_request_that_waits_for_a_key_with_a_digest_gets_it_when_it_is_release
     node.stop().await
 }
 
-/// Checks retries of keys that were reserved under another selection, while they are held and after they are completed.
-async fn retries_stand(client: &Client, held: &str, completed: &str, least_expiry: u64) -> anyhow::Result<()> {
+/// Checks retries of keys that were reserved under another selection, while in progress and after their completion.
+async fn retries_stand(client: &Client, running: &str, completed: &str, least_expiry: u64) -> anyhow::Result<()> {
     let name = client.name();
-    let retry = outcome(client, described(held, 2, 5, 99)).await?;
-    ensure!(matches!(retry, Outcome::InProgress(_)), "{held} over {name}, sent again with another time: {retry:?}");
-    let other = outcome(client, described(held, 3, 6, 1)).await?;
-    ensure!(matches!(other, Outcome::Mismatch(_)), "{held} over {name}, another amount: {other:?}");
+    let retry = outcome(client, described(running, 2, 5, 99)).await?;
+    ensure!(matches!(retry, Outcome::InProgress(_)), "{running} over {name}, sent again with another time: {retry:?}");
+    let other = outcome(client, described(running, 3, 6, 1)).await?;
+    ensure!(matches!(other, Outcome::Mismatch(_)), "{running} over {name}, another amount: {other:?}");
     let retry = outcome(client, described(completed, 2, 5, 99)).await?;
     let Outcome::Replay(replay) = retry else { anyhow::bail!("{completed} over {name} is not replayed: {retry:?}") };
     ensure!(replay.envelope == Some(payload::envelope(7, 10)), "another answer over {name}");
@@ -144,17 +144,17 @@ async fn a_change_of_policies_affects_no_existing_key() -> anyhow::Result<()> {
     let node = place.start().run().await?;
     let client = Client::grpc(node.address())?;
     ensure!(apply(node.address(), 0, LOOSE).await? == 1);
-    granted(&client, described("held", 1, 5, 1)).await?;
+    granted(&client, described("running", 1, 5, 1)).await?;
     let grant = granted(&client, described("done", 1, 5, 1)).await?;
     let expires = complete_at(&client, "done", &grant, &payload::envelope(7, 10)).await?;
     let back = granted(&client, described("back", 1, 5, 1)).await?;
     ensure!(apply(node.address(), 1, TIGHT).await? == 2);
     for client in &Client::both(node.address())? {
-        retries_stand(client, "held", "done", expires).await?;
+        retries_stand(client, "running", "done", expires).await?;
     }
     // A grant of the old policy that is completed now is kept for the old retention.
-    let held = granted(&client, described("held", 1, 5, 1)).await?;
-    let kept = complete_at(&client, "held", &held, &payload::envelope(7, 10)).await?;
+    let running = granted(&client, described("running", 1, 5, 1)).await?;
+    let kept = complete_at(&client, "running", &running, &payload::envelope(7, 10)).await?;
     ensure!(kept + 60_000 >= expires, "kept until {kept}, and the other until {expires}");
     // A released key is granted under the new policy, but is kept no shorter than under the old one.
     key_calls::release(&client, "back", &back.token)
@@ -174,7 +174,7 @@ async fn a_change_of_policies_affects_no_existing_key() -> anyhow::Result<()> {
         Ok(matches!(again, Outcome::Granted(_)).then_some(()))
     })
     .await?;
-    retries_stand(&client, "held2", "done", expires).await.expect_err("the check can fail");
+    retries_stand(&client, "running2", "done", expires).await.expect_err("the check can fail");
     node.stop().await
 }
 
@@ -188,7 +188,7 @@ async fn policies_and_usage_survive_a_restart_and_a_new_leader() -> anyhow::Resu
         let client = Client::grpc(address(2, cluster)?)?;
         let mut expires = u64::MAX;
         for number in 0..8 {
-            granted(&client, described(&format!("held-{number}"), 1, 5, 1)).await?;
+            granted(&client, described(&format!("running-{number}"), 1, 5, 1)).await?;
             let key = format!("done-{number}");
             let grant = granted(&client, described(&key, 1, 5, 1)).await?;
             expires = expires.min(complete_at(&client, &key, &grant, &payload::envelope(7, 10)).await?);
@@ -225,7 +225,7 @@ async fn policies_and_usage_survive_a_restart_and_a_new_leader() -> anyhow::Resu
         for node in cluster.running() {
             let client = Client::grpc(address(node, cluster)?)?;
             for number in 0..8 {
-                retries_stand(&client, &format!("held-{number}"), &format!("done-{number}"), expires).await?;
+                retries_stand(&client, &format!("running-{number}"), &format!("done-{number}"), expires).await?;
             }
             let mut admin = admin(address(node, cluster)?)?;
             let policies = admin.get_policies(api::GetPoliciesRequest { revision: None }).await?.into_inner();
@@ -234,7 +234,7 @@ async fn policies_and_usage_survive_a_restart_and_a_new_leader() -> anyhow::Resu
         }
         cluster.start(first)?;
         cluster.until_serving(SERVING_DEADLINE).await?;
-        retries_stand(&Client::grpc(address(first, cluster)?)?, "held-3", "done-3", expires).await?;
+        retries_stand(&Client::grpc(address(first, cluster)?)?, "running-3", "done-3", expires).await?;
         over.store(true, Ordering::Relaxed);
         let (mut answered, mut unanswered) = (0, 0);
         while let Some(counts) = retrying.join_next().await {
@@ -263,9 +263,9 @@ async fn retries_meanwhile(address: SocketAddr, over: Arc<AtomicBool>) -> anyhow
     while !over.load(Ordering::Relaxed) {
         for number in 0..8 {
             sent_at += 1;
-            for key in [format!("held-{number}"), format!("done-{number}")] {
+            for key in [format!("running-{number}"), format!("done-{number}")] {
                 match client.reserve(described(&key, 2, 5, sent_at)).await.map(|answer| answer.outcome) {
-                    Ok(Some(Outcome::InProgress(_))) if key.starts_with("held") => answered += 1,
+                    Ok(Some(Outcome::InProgress(_))) if key.starts_with("running") => answered += 1,
                     Ok(Some(Outcome::Replay(replay))) if key.starts_with("done") => {
                         ensure!(replay.envelope == Some(payload::envelope(7, 10)), "{key}: another answer");
                         answered += 1;

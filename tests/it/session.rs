@@ -177,7 +177,7 @@ async fn what_is_wrong_with_one_call_is_its_own_failure() -> anyhow::Result<()> 
     let place = TestFolder::new()?;
     let node = place.start().run().await?;
     let client = Client::grpc(node.address())?;
-    let held = ReserveCall::new("held", 1).granted(&client).await?;
+    let running = ReserveCall::new("running", 1).granted(&client).await?;
     let mut talk = RawSession::open(node.address()).await?;
 
     // A call whose tenant is not valid UTF-8, among others.
@@ -201,12 +201,12 @@ async fn what_is_wrong_with_one_call_is_its_own_failure() -> anyhow::Result<()> 
     ensure!(id == 3 && failure(&answer)?.code == "key-invalid" && failure(&answer)?.retry_after_ms == 0);
 
     // A reused id that is in flight: the later call is refused, and the earlier one continues.
-    talk.send([reserve(4, "held", 30_000)]).await?;
+    talk.send([reserve(4, "running", 30_000)]).await?;
     talk.send([lookup(4, "k")]).await?;
     let (id, answer) = talk.answer().await?;
     let refused = failure(&answer)?;
     ensure!(id == 4 && refused.code == "body-invalid" && refused.message.contains("id 4"), "{refused:?}");
-    release(&client, "held", &held.token)
+    release(&client, "running", &running.token)
         .await
         .map_err(|failure| anyhow::anyhow!("{failure:?}"))?
         .ok()
@@ -215,7 +215,7 @@ async fn what_is_wrong_with_one_call_is_its_own_failure() -> anyhow::Result<()> 
     ensure!(id == 4 && granted(answer)?.attempt == 2);
 
     // A call whose timeout is too short has an indefinite outcome.
-    talk.send([api::SessionCall { timeout_ms: 50, ..reserve(5, "held", 30_000) }]).await?;
+    talk.send([api::SessionCall { timeout_ms: 50, ..reserve(5, "running", 30_000) }]).await?;
     let (id, answer) = talk.answer().await?;
     let late = failure(&answer)?;
     ensure!(id == 5 && late.code == "outcome-indefinite" && !late.definite && late.retry_after_ms > 0, "{late:?}");
@@ -227,10 +227,10 @@ async fn what_is_sent_beyond_the_limit_waits_unread() -> anyhow::Result<()> {
     let place = TestFolder::new()?;
     let node = place.start().run().await?;
     let client = Client::grpc(node.address())?;
-    let held = ReserveCall::new("held", 1).granted(&client).await?;
+    let running = ReserveCall::new("running", 1).granted(&client).await?;
     let mut talk = RawSession::open(node.address()).await?;
     let waiters = u64::try_from(talk.most_in_flight)?;
-    talk.send((0..waiters).map(|id| reserve(id, "held", 50_000))).await?;
+    talk.send((0..waiters).map(|id| reserve(id, "running", 50_000))).await?;
     talk.send([lookup(waiters, "k")]).await?;
     // Other sessions and their calls are served meanwhile. The lookup would be answered at once if the node read it.
     let mut other = RawSession::open(node.address()).await?;
@@ -238,7 +238,7 @@ async fn what_is_sent_beyond_the_limit_waits_unread() -> anyhow::Result<()> {
         other.send([lookup(id, "k")]).await?;
         ensure!(other.answer().await?.0 == id);
     }
-    let done = complete(&client, "held", &held, &payload::envelope(1, 10)).await;
+    let done = complete(&client, "running", &running, &payload::envelope(1, 10)).await;
     done.map_err(|failure| anyhow::anyhow!("{failure:?}"))?;
     let mut order = Vec::new();
     while order.len() <= talk.most_in_flight {
@@ -312,10 +312,10 @@ async fn a_shutdown_answers_what_is_in_flight_and_ends_the_session() -> anyhow::
     let place = TestFolder::new()?;
     let mut node = place.start().run().await?;
     let client = Client::grpc(node.address())?;
-    ReserveCall::new("held", 1).granted(&client).await?;
+    ReserveCall::new("running", 1).granted(&client).await?;
     let mut talk = RawSession::open(node.address()).await?;
     // The call would wait much longer than a shutdown may take.
-    talk.send([reserve(1, "held", 55_000)]).await?;
+    talk.send([reserve(1, "running", 55_000)]).await?;
     talk.send([reserve(2, "free", 0)]).await?;
     ensure!(talk.answer().await?.0 == 2);
     node.signal(Signal::TERM)?;

@@ -1,9 +1,9 @@
 //! Checks that the calls of a key are linearizable: searches for an order of them, each at a point within its interval,
 //! that explains every response (the algorithm of Wing and Gong, with Lowe's memoization of visited configurations).
 //!
-//! The model of a key is written from the docs, not from the server's code: absent, held, lapsed, released, answered.
-//! Two transitions are not calls. A lapse may happen at any time once the lease can have ended. The store may void a
-//! grant that it has returned to no client. A release returns the key to its state before the grant.
+//! The model of a key is written from the docs, not from the server's code: absent, in progress, lapsed, released,
+//! answered. Two transitions are not calls. A lapse may happen at any time once the lease can have ended. The store may
+//! void a grant that it has returned to no client. A release returns the key to its state before the grant.
 
 use std::collections::HashSet;
 
@@ -15,7 +15,7 @@ const MAX_VISITED: usize = 400_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Phase {
-    Held { lapses_from_ns: u64 },
+    InProgress { lapses_from_ns: u64 },
     Lapsed,
     Released,
 }
@@ -74,7 +74,7 @@ pub fn check(of_key: &KeyHistory<'_>) -> Vec<(Rule, String)> {
 }
 
 /// A `Reserve` whose grant ends before it is returned, because an earlier holder completes the key, returns that
-/// completion. It held the key meanwhile, as a call without a response may.
+/// completion. It had the grant meanwhile, as a call without a response may.
 fn unreturned_grants(ops: &[Op]) -> impl Iterator<Item = Op> {
     let is_replay = |op: &Op| matches!(op.answer, OperationOutcome::Replay(_));
     let answers = ops.iter().filter(|op| is_replay(op) || matches!(op.answer, OperationOutcome::Completed(_)));
@@ -225,9 +225,9 @@ impl Search<'_> {
         }
         let Some(last) = state.last else { return granted(state, op, attempt, answer) };
         match last.phase {
-            Phase::Held { .. } if last.request != attempt.request => unchanged(OperationOutcome::Mismatch),
-            Phase::Held { .. } if last.nonce == attempt.nonce => repeated(state, last, answer),
-            Phase::Held { .. } => unchanged(OperationOutcome::InProgress),
+            Phase::InProgress { .. } if last.request != attempt.request => unchanged(OperationOutcome::Mismatch),
+            Phase::InProgress { .. } if last.nonce == attempt.nonce => repeated(state, last, answer),
+            Phase::InProgress { .. } => unchanged(OperationOutcome::InProgress),
             Phase::Lapsed if self.of_key.on_lapse == OnLapse::Hold => unchanged(OperationOutcome::OutcomeUnknown),
             Phase::Lapsed if last.request != attempt.request => unchanged(OperationOutcome::Mismatch),
             Phase::Released if state.checkpoint.is_some() && last.request != attempt.request => {
@@ -248,9 +248,9 @@ impl Search<'_> {
         let refused = || answer.is_none_or(|answer| answer == OperationOutcome::NotClaimable).then(|| state.clone());
         let (Some(last), None) = (state.last, state.answer) else { return refused() };
         match last.phase {
-            Phase::Held { .. } if last.nonce == nonce => repeated(state, last, answer),
+            Phase::InProgress { .. } if last.nonce == nonce => repeated(state, last, answer),
             Phase::Lapsed => granted(state, op, &Attempt { nonce, request: last.request, lease_ms }, answer),
-            Phase::Held { .. } | Phase::Released => refused(),
+            Phase::InProgress { .. } | Phase::Released => refused(),
         }
     }
 
@@ -287,19 +287,19 @@ struct Attempt {
 }
 
 fn running_phase(op: &Op, lease_ms: u32) -> Phase {
-    Phase::Held { lapses_from_ns: op.invoked_ns.saturating_add(u64::from(lease_ms) * 1_000_000) }
+    Phase::InProgress { lapses_from_ns: op.invoked_ns.saturating_add(u64::from(lease_ms) * 1_000_000) }
 }
 
-/// The earliest time at which the lease can have ended; `None` if the key is not held.
+/// The earliest time at which the lease can have ended; `None` if the key is not in progress.
 fn lapses_from_ns(state: &State) -> Option<u64> {
-    let Phase::Held { lapses_from_ns } = state.last?.phase else { return None };
+    let Phase::InProgress { lapses_from_ns } = state.last?.phase else { return None };
     Some(lapses_from_ns)
 }
 
 /// The state after a lapse, if one can have happened by `until_ns`.
 fn lapse(state: &State, until_ns: u64) -> Option<State> {
     let last = state.last.filter(|_| state.answer.is_none())?;
-    let Phase::Held { lapses_from_ns } = last.phase else { return None };
+    let Phase::InProgress { lapses_from_ns } = last.phase else { return None };
     (lapses_from_ns <= until_ns).then(|| State {
         last: Some(LastGrant { phase: Phase::Lapsed, ..last }),
         not_before_ns: state.not_before_ns.max(lapses_from_ns),
@@ -310,7 +310,7 @@ fn lapse(state: &State, until_ns: u64) -> Option<State> {
 /// The state after the store voided the last grant, if no client has it.
 fn void(state: &State) -> Option<State> {
     let last = state.last.filter(|last| state.answer.is_none() && last.token.is_none())?;
-    matches!(last.phase, Phase::Held { .. }).then(|| {
+    matches!(last.phase, Phase::InProgress { .. }).then(|| {
         let mut next = state.clone();
         release_last(&mut next, last);
         next
@@ -390,9 +390,9 @@ fn with_current_grant(
     done: OperationOutcome,
     change: impl FnOnce(&mut State, LastGrant),
 ) -> Option<State> {
-    let current = state
-        .last
-        .filter(|last| state.answer.is_none() && last.token == Some(token) && matches!(last.phase, Phase::Held { .. }));
+    let current = state.last.filter(|last| {
+        state.answer.is_none() && last.token == Some(token) && matches!(last.phase, Phase::InProgress { .. })
+    });
     match current {
         Some(last) if answer.is_none_or(|answer| answer == done) => {
             let mut next = state.clone();

@@ -31,7 +31,7 @@ use crate::history::{History, KeyId, OnLapse, Op};
 pub enum Rule {
     /// A second token was granted while the first grant could neither have lapsed nor been released.
     GrantedTwice,
-    /// A completed key was granted or held again, or its response was missing.
+    /// A completed key was granted or in progress again, or its response was missing.
     CompletionLost,
     /// Two attempts got the same token.
     TokenShared,

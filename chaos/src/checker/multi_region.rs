@@ -5,7 +5,7 @@
 //!   [`normalize_resends`].
 //! * If a region fails before it has replicated an outcome, the key may get a second one. When the region returns, the
 //!   two are a conflict, which may explain what the checker finds: [`can_be_conflict`].
-//! * While such a region is declared lost, its successor shows the key as still held: [`normalize_lost_tails`].
+//! * While such a region is declared lost, its successor shows the key as in progress: [`normalize_lost_tails`].
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Range;
@@ -86,8 +86,8 @@ pub fn normalize_resends(mut history: History) -> History {
 }
 
 /// Replaces `InProgress` by `Refused` where a lost region had replicated a grant but not its completion: the grant
-/// counts as held then (R6). The answer is from a later epoch than the grant's, while a region is declared lost, and
-/// no call that began after that region's end has shown the key as completed.
+/// counts as in progress then (R6). The answer is from a later epoch than the grant's, while a region is declared lost,
+/// and no call that began after that region's end has shown the key as completed.
 pub fn normalize_lost_tails(mut history: History, lost: &[LostPeriod]) -> History {
     let mut completed: HashMap<KeyId, Vec<Op>> = HashMap::new();
     let shows_completion = |op: &&Op| matches!(op.answer, OperationOutcome::Completed(_) | OperationOutcome::Replay(_));

@@ -134,7 +134,7 @@ const ANSWER: OperationOutcome = OperationOutcome::Completed(Recorded::Answer);
 
 /// A `Reserve` is granted, the lapsed holder completes before that is returned, and the `Reserve` returns the replay.
 #[test]
-fn a_replayed_call_may_have_held_the_key_before_the_completion() {
+fn a_replayed_call_may_have_had_the_grant_before_the_completion() {
     let with = |replayed_from_ms| {
         let mut history = HistoryBuilder::default();
         history

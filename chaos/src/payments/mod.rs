@@ -582,7 +582,7 @@ fn outcome_kind(response: &Result<ReserveResponse, Error>) -> OutcomeKind {
         Ok(Outcome::Granted(_)) => OutcomeKind::Granted,
         Ok(Outcome::Replay(_)) => OutcomeKind::Replayed,
         Ok(Outcome::InProgress { .. } | Outcome::OutcomeUnknown { .. } | Outcome::Mismatch | Outcome::Expired) => {
-            OutcomeKind::Held
+            OutcomeKind::Refused
         }
         Ok(Outcome::InDoubt { .. }) => OutcomeKind::InDoubt,
         Ok(Outcome::Superseded { .. } | Outcome::Limited { .. }) | Err(_) => OutcomeKind::Failed,

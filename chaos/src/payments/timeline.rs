@@ -18,7 +18,7 @@ pub enum OutcomeKind {
     Granted,
     Replayed,
     /// Another attempt is in progress, or its outcome is unknown; or the key is refused for this request.
-    Held,
+    Refused,
     InDoubt,
     /// An error or a limit, or the region is behind.
     Failed,
@@ -29,7 +29,8 @@ pub enum OutcomeKind {
 pub struct Second {
     pub granted: u32,
     pub replayed: u32,
-    pub held: u32,
+    #[serde(rename = "held")]
+    pub refused: u32,
     pub in_doubt: u32,
     pub failed: u32,
     /// The 99th percentile of the latency of grants and replays, in milliseconds.
@@ -118,7 +119,7 @@ impl Timeline {
         match met {
             OutcomeKind::Granted => second.granted += 1,
             OutcomeKind::Replayed => second.replayed += 1,
-            OutcomeKind::Held => second.held += 1,
+            OutcomeKind::Refused => second.refused += 1,
             OutcomeKind::InDoubt => second.in_doubt += 1,
             OutcomeKind::Failed => second.failed += 1,
         }

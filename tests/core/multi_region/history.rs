@@ -255,7 +255,7 @@ impl History {
         let stream = self.stream_of(of, epoch);
         let position = stream.position_before_first() + self.streams.get(&stream).map_or(0, Vec::len) as u64 + 1;
         let own = self.regions[of].records.entry(key.clone()).or_insert_with(|| MergedRecord::new(home())).clone();
-        let held: Vec<&ReplicatedAttempt> = own.attempts.iter().filter(|attempt| attempt.is_held()).collect();
+        let in_progress: Vec<&ReplicatedAttempt> = own.attempts.iter().filter(|attempt| attempt.is_held()).collect();
         let open: Vec<&ReplicatedAttempt> = own.attempts.iter().filter(|one| one.completions().is_empty()).collect();
         let all = self.tokens(key);
         let picked = |list: &[&ReplicatedAttempt]| {
@@ -267,7 +267,9 @@ impl History {
                 let token = GrantName::new(fencing, &region(REGIONS[of]));
                 Some(attempt(token, flagged, ReplicatedPhase::Held { lease_ms: 500, lease_revision: 0 }))
             }
-            What::Lapse => picked(&held).map(|attempt| ReplicatedAttempt { phase: ReplicatedPhase::Lapsed, ..attempt }),
+            What::Lapse => {
+                picked(&in_progress).map(|attempt| ReplicatedAttempt { phase: ReplicatedPhase::Lapsed, ..attempt })
+            }
             What::Release => {
                 picked(&open).map(|attempt| ReplicatedAttempt { phase: ReplicatedPhase::Released, ..attempt })
             }
@@ -364,7 +366,7 @@ impl History {
         })
     }
 
-    /// The region removes the records without a held attempt, and reports them.
+    /// The region removes the records without an attempt in progress, and reports them.
     fn sweep(&mut self, of: usize) -> GlobalCommand {
         let epoch = self.home_row().epoch;
         let stream = self.stream_of(of, epoch);

@@ -189,8 +189,8 @@ impl HomeHistoryChecker {
             let record = &applied.before.records[key];
             let lapsed = record.attempts.iter().any(|attempt| attempt.phase == ReplicatedPhase::Lapsed);
             let ran = record.completions().next().is_some();
-            let held = record.attempts.iter().any(|one| one.is_held() && one.token.region.is_none());
-            let ended = ran || !(held || lapsed);
+            let in_progress = record.attempts.iter().any(|one| one.is_held() && one.token.region.is_none());
+            let ended = ran || !(in_progress || lapsed);
             let home = home_of(after).ok_or("a record without a home")?;
             let settled = home.ended.iter().all(|ended| ended.epoch.0 < key.key.mint_epoch());
             let completed_at = record.completions().map(|(_, one)| one.completed_at).max().unwrap_or_default();

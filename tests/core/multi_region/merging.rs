@@ -136,7 +136,7 @@ pub(crate) struct ReferenceMerge {
 
 struct Grant {
     flagged: bool,
-    held: bool,
+    in_progress: bool,
     may_have_run: bool,
     reports: Vec<Completion>,
 }
@@ -154,7 +154,7 @@ impl ReferenceMerge {
             let grant = Grant {
                 flagged: all.iter().any(|attempt| attempt.flagged == Some(true))
                     && all.iter().all(|attempt| attempt.flagged != Some(false)),
-                held: reports.is_empty() && !released && !lapsed,
+                in_progress: reports.is_empty() && !released && !lapsed,
                 may_have_run: !reports.is_empty() || !released,
                 reports,
             };
@@ -185,8 +185,8 @@ impl ReferenceMerge {
         if let Some((token, report)) = first {
             return Some(Winner { token: token.clone(), envelope: Some(report.envelope) });
         }
-        let held = self.grants.iter().rfind(|(_, grant)| grant.held);
-        held.map(|(token, _)| Winner { token: token.clone(), envelope: None })
+        let in_progress = self.grants.iter().rfind(|(_, grant)| grant.in_progress);
+        in_progress.map(|(token, _)| Winner { token: token.clone(), envelope: None })
     }
 
     pub(crate) fn losers(&self) -> Losers {
@@ -202,7 +202,7 @@ impl ReferenceMerge {
             }
             let above = winner.as_ref().is_some_and(|winner| *token > winner.token);
             let is_open = grant.may_have_run && grant.reports.is_empty();
-            if is_open && !wins && (above || (grant.held && !grant.flagged)) {
+            if is_open && !wins && (above || (grant.in_progress && !grant.flagged)) {
                 losers.entry(token.clone()).or_default();
             }
         }
@@ -219,7 +219,7 @@ impl ReferenceMerge {
             .or(unwarned.first())
             .copied();
         for token in unwarned {
-            let reported = self.grants.get(token).is_some_and(|grant| !grant.reports.is_empty() || grant.held);
+            let reported = self.grants.get(token).is_some_and(|grant| !grant.reports.is_empty() || grant.in_progress);
             if !reported && Some(token) != spared {
                 losers.entry(token.clone()).or_default();
             }

@@ -204,7 +204,7 @@ caught! {
         })
     };
 
-    /// A held grant counts that first arrives in the unreplicated tail of a `global` epoch (R12).
+    /// A grant in progress counts that first arrives in the unreplicated tail of a `global` epoch (R12).
     keeps_the_void, AMPLE, "a record matches the second implementation": |world, command, context| {
         let mut world = world.clone();
         if matches!(command, GlobalCommand::Ship(_)) {
@@ -291,8 +291,8 @@ caught! {
         without(core(world, command, context), |write| matches!(write, RowWrite::Envelope(..)))
     };
 
-    /// A record is removed while a grant is held (R15).
-    sweeps_what_is_held, AMPLE, "a record is removed only when the rules allow it": |world, command, context| {
+    /// A record is removed while a grant is in progress (R15).
+    sweeps_what_is_in_progress, AMPLE, "a record is removed only when the rules allow it": |world, command, context| {
         let mut world = world.clone();
         if matches!(command, GlobalCommand::Sweep(_)) {
             let attempts = world.records.values_mut().flat_map(|record| &mut record.attempts);

@@ -161,8 +161,8 @@ fn any_order_of_deliveries_ends_in_the_same_state() {
             for conflict in record.conflicts.iter().chain(&twin.conflicts) {
                 proptest::prop_assert_eq!(conflict.task, TaskId::of(key, conflict.subject.token()));
             }
-            // A grant that was named while it was held stays named, so this depends on the order: see the module
-            // `ledger`.
+            // A grant that was named while it was in progress stays named, so this depends on the order: see the
+            // module `ledger`.
             let differ = standing[0].symmetric_difference(&standing[1]);
             for subject in differ {
                 let Subject::Loser { token, envelopes } = subject else { panic!("{subject:?}") };

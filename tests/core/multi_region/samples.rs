@@ -60,12 +60,15 @@ fn attempt(token: GrantName, phase: ReplicatedPhase) -> ReplicatedAttempt {
 /// A grant in every phase, in ascending order of tokens. The first one is `local`.
 fn attempts() -> Vec<ReplicatedAttempt> {
     let completion = |late| Completion { envelope: ENVELOPE, commit: commit(3, 52), late, completed_at: at(2) };
-    let held = ReplicatedPhase::Held { lease_ms: 30_000, lease_revision: 2 };
+    let in_progress = ReplicatedPhase::Held { lease_ms: 30_000, lease_revision: 2 };
     vec![
         attempt(token(0, 7, "us-2"), ReplicatedPhase::Completed(vec![completion(false), completion(true)])),
         attempt(token(3, 10, "eu-1"), ReplicatedPhase::Lapsed),
         attempt(token(3, 20, "eu-1"), ReplicatedPhase::Released),
-        ReplicatedAttempt { nonce: full_record().attempts[0].nonce.clone(), ..attempt(token(4, 1, "eu-1"), held) },
+        ReplicatedAttempt {
+            nonce: full_record().attempts[0].nonce.clone(),
+            ..attempt(token(4, 1, "eu-1"), in_progress)
+        },
     ]
 }
 

@@ -51,9 +51,9 @@ async fn every_way_to_stored_data_is_audited_for_an_operator_only() -> anyhow::R
         let token = admin(place.data(), &format!("token create {name} --role {role}"))?;
         let [a, b, c, d, new] = ["a", "b", "c", "d", "new"].map(|key| format!("{name}-{key}"));
         for key in [&a, &b, &c, &d] {
-            let held = ReserveCall::new(key, 9).granted(&anonymous).await?;
-            ensure!(matches!(key_calls::checkpoint(&anonymous, key, &held.token).await, Ok(Ok(()))));
-            ensure!(matches!(key_calls::release(&anonymous, key, &held.token).await, Ok(Ok(()))));
+            let granted = ReserveCall::new(key, 9).granted(&anonymous).await?;
+            ensure!(matches!(key_calls::checkpoint(&anonymous, key, &granted.token).await, Ok(Ok(()))));
+            ensure!(matches!(key_calls::release(&anonymous, key, &granted.token).await, Ok(Ok(()))));
         }
         grpc.reserve(request(paid.message(), Some(&token))?).await?;
         grpc.lookup(request(lookup("paid"), Some(&token))?).await?;

@@ -109,16 +109,16 @@ async fn a_refusal_does_not_show_whether_a_tenant_or_a_key_exists() -> anyhow::R
     admin(place.data(), "tenant create acme --reason contract")?;
     let owner = admin(place.data(), "token create shop --role service --tenant acme")?;
     let other = admin(place.data(), "token create other --role service --tenant other")?;
-    grant(&mut session(node.address(), &owner).await?, "held").await?;
+    grant(&mut session(node.address(), &owner).await?, "running").await?;
     let mut foreign = JsonSession::open(node.address(), Some(&other)).await?;
-    let refused = foreign.call("reserve", &json_session::reserve("held", "a1")).await?;
+    let refused = foreign.call("reserve", &json_session::reserve("running", "a1")).await?;
     ensure!(refused.pointer("/body/code") == Some(&json!("forbidden")), "{refused}");
     drop(foreign);
     for (token, status) in [(None, 401), (Some(other.as_str()), 403)] {
         let lookup = async |key| send(node.address(), &format!("GET /v1/keys/{key}"), &Value::Null, token).await;
-        let existing = lookup("acme/held").await?;
+        let existing = lookup("acme/running").await?;
         ensure!(existing.status == status && existing.header("www-authenticate").is_some() == (status == 401));
-        for key in ["acme/absent", "absent/held", "%61cme/held"] {
+        for key in ["acme/absent", "absent/running", "%61cme/running"] {
             ensure!(lookup(key).await?.body == existing.body, "{key}");
         }
     }

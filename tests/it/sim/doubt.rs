@@ -269,10 +269,10 @@ fn a_scan_has_the_keys_of_all_regions_also_of_a_lost_one() -> anyhow::Result<()>
     run_scenario_in(&Setting::new(1, &["eu", "us", "ap"]), 1, async |regions| {
         let mut expected = BTreeMap::new();
         for node in 1..=3 {
-            let (completed, held) = (uuid(), uuid());
+            let (completed, running) = (uuid(), uuid());
             order(regions.at(node)?, &completed).await?;
-            ReserveCall::new(&held, 1).granted(regions.at(node)?).await?;
-            expected.extend([(completed, true), (held, false)]);
+            ReserveCall::new(&running, 1).granted(regions.at(node)?).await?;
+            expected.extend([(completed, true), (running, false)]);
         }
         sleep(REPLICATED).await;
         lose_eu(&regions).await?;

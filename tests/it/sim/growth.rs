@@ -28,7 +28,7 @@ const QUIET: Duration = Duration::from_secs(1);
 /// Results that callers got from a region while the cluster was single-region.
 struct EarlierKeys {
     answered: Vec<(String, api::Envelope)>,
-    held: String,
+    in_progress: String,
     forgotten: String,
     local: String,
 }
@@ -48,8 +48,8 @@ impl EarlierKeys {
             key_calls::complete(&client, &key, &grant, &answer).await?;
             answered.push((key, answer));
         }
-        let (held, forgotten) = (tagged("eu", 1)?, tagged("eu", 1)?);
-        ReserveCall::new(&held, 1).lease_ms(10 * key_calls::LONG_MS).granted(&client).await?;
+        let (in_progress, forgotten) = (tagged("eu", 1)?, tagged("eu", 1)?);
+        ReserveCall::new(&in_progress, 1).lease_ms(10 * key_calls::LONG_MS).granted(&client).await?;
         let short = |nonce| ReserveCall::new(&forgotten, nonce).endpoint("short");
         let grant = short(1).granted(&client).await?;
         key_calls::complete(&client, &forgotten, &grant, &payload::envelope(1, 10)).await?;
@@ -59,7 +59,7 @@ impl EarlierKeys {
         let grant = ReserveCall::new(&local, 1).endpoint("local").granted(&client).await?;
         ensure!(key_calls::fencing(&grant).0 == 1, "where there is one region it has an epoch as any other: {grant:?}");
         key_calls::complete(&client, &local, &grant, &payload::envelope(1, 10)).await?;
-        Ok(Self { answered, held, forgotten, local })
+        Ok(Self { answered, in_progress, forgotten, local })
     }
 
     /// Checks that another region replays the same responses, and grants none of these keys.
@@ -67,8 +67,8 @@ impl EarlierKeys {
         for (key, answer) in &self.answered {
             ensure!(ReserveCall::new(key, 99).replayed(client).await? == *answer, "{key} has another answer");
         }
-        let held = ReserveCall::new(&self.held, 99).outcome(client).await?;
-        ensure!(matches!(held, Outcome::InProgress(_)), "its holder may be at work: {held:?}");
+        let retry = ReserveCall::new(&self.in_progress, 99).outcome(client).await?;
+        ensure!(matches!(retry, Outcome::InProgress(_)), "its holder may be at work: {retry:?}");
         let forgotten = ReserveCall::new(&self.forgotten, 99).endpoint("short").outcome(client).await?;
         ensure!(matches!(forgotten, Outcome::Expired(_)), "it was done, and is forgotten: {forgotten:?}");
         let local = ReserveCall::new(&self.local, 99).endpoint("local").replayed(client).await?;

@@ -44,7 +44,7 @@ async fn with_unknown_outcome(regions: &Regions) -> anyhow::Result<String> {
 }
 
 /// Repeats a claim at `us` until it is answered, and expects that another worker holds the key.
-async fn expect_held(regions: &Regions, key: &str, nonce: u64) -> anyhow::Result<()> {
+async fn expect_in_progress(regions: &Regions, key: &str, nonce: u64) -> anyhow::Result<()> {
     let claim = async || Ok(key_calls::claim(regions.at(2)?, key, nonce).await.ok());
     let answer = harness::until("the claim is answered", AGREEMENT_TIMEOUT, claim).await?;
     ensure!(matches!(&answer, Claimed::NotClaimable(not) if not.state() == api::KeyState::Held), "{answer:?}");
@@ -57,19 +57,19 @@ fn a_global_home_leaves_no_key_in_doubt() -> anyhow::Result<()> {
     run_scenario(THREE, None, async |regions| {
         let (eu, us) = (regions.at(1)?, regions.at(2)?);
         operator::make_global(&regions.world, 1, "eu").await?;
-        let [done, held, unsent] = [tagged("eu", 1)?, tagged("eu", 1)?, tagged("eu", 1)?];
-        let still = ReserveCall::new(&held, 1).granted(eu).await?;
+        let [done, running, unsent] = [tagged("eu", 1)?, tagged("eu", 1)?, tagged("eu", 1)?];
+        let still = ReserveCall::new(&running, 1).granted(eu).await?;
         order(eu, &done).await?;
         regions.world.crash(&[1]).await;
         regions.until_granted(2, "eu").await?;
         ensure!(ReserveCall::new(&done, 2).replayed(us).await? == receipt());
         let fresh = ReserveCall::new(&unsent, 1).granted(us).await?;
         ensure!(!fresh.possible_duplicate && fresh.attempt == 1, "{fresh:?}");
-        let outcome = regions.reserve_again(2, &held).await?;
+        let outcome = regions.reserve_again(2, &running).await?;
         ensure!(matches!(outcome, Outcome::InProgress(_)), "another attempt is in progress: {outcome:?}");
         // The service is still running, and completes the key in another region.
-        key_calls::complete(us, &held, &still, &receipt()).await?;
-        ensure!(ReserveCall::new(&held, 3).replayed(us).await? == receipt());
+        key_calls::complete(us, &running, &still, &receipt()).await?;
+        ensure!(ReserveCall::new(&running, 3).replayed(us).await? == receipt());
         Ok(())
     })
 }
@@ -128,7 +128,7 @@ fn a_key_that_an_unreachable_region_may_know_is_not_granted() -> anyhow::Result<
         let hidden = looked_up(&regions, 2, &unsent).await?;
         ensure!(hidden == "store-unavailable", "eu may have granted it: {hidden}");
         regions.world.start(&[1]).await;
-        expect_held(&regions, &key, 5).await
+        expect_in_progress(&regions, &key, 5).await
     })
 }
 
@@ -168,7 +168,7 @@ fn no_other_region_returns_a_claim_of_a_lost_region() -> anyhow::Result<()> {
         until_replicated(&[world.api(1)?], &[world.api(2)?]).await?;
         fail_over(&regions).await?;
         operator::declare_lost(world, 2, "eu").await?;
-        expect_held(&regions, &key, 3).await
+        expect_in_progress(&regions, &key, 3).await
     })
 }
 

@@ -90,8 +90,8 @@ fn an_endpoint_that_fails_open_grants_without_a_home_lease() -> anyhow::Result<(
     run_scenario_with(Severity::Medium, THREE, None, async |regions| {
         let (eu, us) = (regions.at(1)?, regions.at(2)?);
         let [first, second, third] = [1, 2, 3].map(|number| payload::envelope(number, 100));
-        let [leased, twice, silent, held] = [(); 4].map(|()| tagged("eu", 1));
-        let (leased, twice, silent, held) = (leased?, twice?, silent?, held?);
+        let [leased, twice, silent, running] = [(); 4].map(|()| tagged("eu", 1));
+        let (leased, twice, silent, running) = (leased?, twice?, silent?, running?);
         let grant = ReserveCall::new(&leased, 1).granted(us).await?;
         ensure!(key_calls::fencing(&grant).0 > 0 && !grant.possible_duplicate, "while there is a lease: {grant:?}");
         regions.world.links(&[2], turmoil::partition);
@@ -99,7 +99,7 @@ fn an_endpoint_that_fails_open_grants_without_a_home_lease() -> anyhow::Result<(
         ensure!(key_calls::fencing(&beside).0 == 0 && beside.possible_duplicate, "{beside:?}");
         key_calls::complete(us, &twice, &beside, &second).await?;
         ReserveCall::new(&silent, 1).granted(us).await?;
-        let alone = ReserveCall::new(&held, 1).lease_ms(120_000).granted(us).await?;
+        let alone = ReserveCall::new(&running, 1).lease_ms(120_000).granted(us).await?;
         for key in [&twice, &silent] {
             let grant = ReserveCall::new(key, 2).granted(eu).await?;
             ensure!(!grant.possible_duplicate, "no other grant is known: {grant:?}");
@@ -107,12 +107,12 @@ fn an_endpoint_that_fails_open_grants_without_a_home_lease() -> anyhow::Result<(
         }
         regions.world.links(&[2], turmoil::repair);
         regions.until_granted(2, "eu").await?;
-        let again = ReserveCall::new(&held, 1).granted(us).await?;
+        let again = ReserveCall::new(&running, 1).granted(us).await?;
         ensure!(
             again.repeated && key_calls::fencing(&again) == key_calls::fencing(&alone),
             "it is this region's: {again:?}"
         );
-        key_calls::complete(us, &held, &alone, &third).await?;
+        key_calls::complete(us, &running, &alone, &third).await?;
         let mut found = Vec::new();
         for node in regions.world.nodes() {
             let both = async || Ok(regions.conflicts(node).await.ok().filter(|found| found.len() == 2));
@@ -124,7 +124,7 @@ fn an_endpoint_that_fails_open_grants_without_a_home_lease() -> anyhow::Result<(
         for key in [&twice, &silent] {
             regions.until_replayed(key, &first).await?;
         }
-        regions.until_replayed(&held, &third).await
+        regions.until_replayed(&running, &third).await
     })
 }
 

@@ -131,7 +131,7 @@ fn a_rolling_restart_delays_calls_by_one_handover_at_most() -> anyhow::Result<()
 #[test]
 fn leaders_that_restart_at_once_revoke_no_grant() -> anyhow::Result<()> {
     run_scenario_in(&three_nodes(), 2, async |regions| {
-        let (client, keys) = (regions.at(1)?, Vec::from_iter((0..200).map(|number| format!("held-{number}"))));
+        let (client, keys) = (regions.at(1)?, Vec::from_iter((0..200).map(|number| format!("busy-{number}"))));
         for key in &keys {
             ReserveCall::new(key, 1).lease_ms(2_000).granted(client).await?;
         }

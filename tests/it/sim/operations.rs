@@ -32,7 +32,7 @@ impl TenantKey {
 
 /// A grant, as a service holds it.
 #[derive(Clone, Debug)]
-pub(super) struct HeldGrant {
+pub(super) struct ReceivedGrant {
     pub(super) token: Token,
     text: String,
     /// The effect must not start after this time.
@@ -46,17 +46,17 @@ pub(super) struct HeldGrant {
 pub(super) enum Operation<'a> {
     Reserve(Nonce),
     Claim(Nonce),
-    Release(&'a HeldGrant),
-    Extend(&'a HeldGrant),
+    Release(&'a ReceivedGrant),
+    Extend(&'a ReceivedGrant),
     /// With the number of the effect, which determines the response.
-    Complete(&'a HeldGrant, u64),
+    Complete(&'a ReceivedGrant, u64),
 }
 
 /// The result of a call.
 #[derive(Clone, Debug)]
 pub(super) struct OperationResult {
     pub(super) answer: OperationOutcome,
-    pub(super) permit: Option<HeldGrant>,
+    pub(super) permit: Option<ReceivedGrant>,
     /// The call was refused because a lost region may have granted the key.
     pub(super) is_in_doubt: bool,
     /// The epoch in which the store decided, if the response has it.
@@ -164,7 +164,7 @@ fn granted(grant: api::Granted, sent: Duration) -> OperationResult {
     let (epoch, sequence) = key_calls::fencing(&grant);
     let (token, is_flagged) = (Token { epoch, sequence }, grant.possible_duplicate);
     let start_by = sent + Duration::from_millis(u64::from(grant.start_within_ms));
-    let permit = Some(HeldGrant { token, text: grant.token, start_by, is_flagged });
+    let permit = Some(ReceivedGrant { token, text: grant.token, start_by, is_flagged });
     let answer = OperationOutcome::Granted { token, repeated: grant.repeated, flagged: is_flagged, checkpoint: None };
     OperationResult { permit, ..answer.into() }
 }

@@ -24,7 +24,7 @@ const FIVE: &[&str] = &["eu", "us", "ap", "sa", "af"];
 #[derive(Default)]
 struct Keys {
     completed: Vec<String>,
-    held: Vec<(String, api::Granted)>,
+    in_progress: Vec<(String, api::Granted)>,
     /// Lapsed and released ones, and those that were not sent.
     others: Vec<String>,
 }
@@ -35,15 +35,15 @@ impl Keys {
         for (node, is_tagged) in nodes.iter().flat_map(|node| [(*node, true), (*node, false)]) {
             let (client, home) = (regions.at(node)?, regions.world.region(node).unwrap_or_default());
             let key = async || if is_tagged { regions.minted(node, home).await } else { Ok(uuid()) };
-            let [completed, held, lapsed, released] = [key().await?, key().await?, key().await?, key().await?];
+            let [completed, in_progress, lapsed, released] = [key().await?, key().await?, key().await?, key().await?];
             order(client, &completed).await?;
-            let grant = ReserveCall::new(&held, 1).lease_ms(10 * LONG_MS).granted(client).await?;
+            let grant = ReserveCall::new(&in_progress, 1).lease_ms(10 * LONG_MS).granted(client).await?;
             ReserveCall::new(&lapsed, 1).lease_ms(SHORT_MS).granted(client).await?;
             let token = ReserveCall::new(&released, 1).granted(client).await?.token;
             let outcome = key_calls::release(client, &released, &token).await;
             ensure!(matches!(outcome, Ok(Ok(()))), "{released} is not released: {outcome:?}");
             keys.completed.push(completed);
-            keys.held.push((held, grant));
+            keys.in_progress.push((in_progress, grant));
             keys.others.extend([lapsed, released, key().await?]);
         }
         sleep(SETTLED).await;
@@ -56,9 +56,9 @@ impl Keys {
         for key in &self.completed {
             ensure!(ReserveCall::new(key, 2).replayed(client).await? == receipt(), "{key} has another answer");
         }
-        for (key, grant) in &self.held {
+        for (key, grant) in &self.in_progress {
             let outcome = ReserveCall::new(key, 2).outcome(client).await?;
-            ensure!(matches!(outcome, Outcome::InProgress(_)), "{key} is held: {outcome:?}");
+            ensure!(matches!(outcome, Outcome::InProgress(_)), "{key} is in progress: {outcome:?}");
             key_calls::complete(client, key, grant, &receipt()).await?;
             ensure!(ReserveCall::new(key, 3).replayed(client).await? == receipt(), "{key} has another answer");
         }
@@ -67,8 +67,8 @@ impl Keys {
 
     /// Checks keys that the restored data lacks.
     async fn check_unknown(&self, regions: &Regions, node: u64) -> anyhow::Result<()> {
-        let held = self.held.iter().map(|(key, _)| key);
-        require_flagged(regions, node, self.completed.iter().chain(held).chain(&self.others)).await
+        let in_progress = self.in_progress.iter().map(|(key, _)| key);
+        require_flagged(regions, node, self.completed.iter().chain(in_progress).chain(&self.others)).await
     }
 }
 

@@ -412,22 +412,23 @@ fn votes_do_not_pile_up() -> anyhow::Result<()> {
 /// Keys that a tenant had before it was switched to registration.
 struct OldKeys {
     done: Vec<TenantKey>,
-    held: Vec<TenantKey>,
+    in_progress: Vec<TenantKey>,
 }
 
 impl OldKeys {
-    /// Completes some keys, and leaves as many held. Each region receives some, and each home is likely to have some.
+    /// Completes some keys, and leaves as many in progress. Each region receives some, and each home is likely to
+    /// have some.
     async fn create(regions: &Regions, tenant: &'static str) -> anyhow::Result<Self> {
-        const HELD_MS: u32 = 300_000;
-        let mut keys = Self { done: Vec::new(), held: Vec::new() };
+        const RUNNING_MS: u32 = 300_000;
+        let mut keys = Self { done: Vec::new(), in_progress: Vec::new() };
         for number in 0..12 {
             let (client, key) = (regions.at(number % 3 + 1)?, TenantKey { tenant, text: uuid() });
-            let answer = client.reserve(key.reserve_request(1, HELD_MS)).await;
+            let answer = client.reserve(key.reserve_request(1, RUNNING_MS)).await;
             let Ok(api::ReserveResponse { outcome: Some(Outcome::Granted(grant)), .. }) = answer else {
                 bail!("{key:?} is new: {answer:?}")
             };
             if number % 2 == 0 {
-                keys.held.push(key);
+                keys.in_progress.push(key);
                 continue;
             }
             let (tenant, text, envelope) = (tenant.to_owned(), key.text.clone(), Some(receipt()));
@@ -439,9 +440,9 @@ impl OldKeys {
         Ok(keys)
     }
 
-    /// Checks that every region replays the completed keys, and finds the others held.
+    /// Checks that every region replays the completed keys, and finds the others in progress.
     async fn check(&self, regions: &Regions) -> anyhow::Result<()> {
-        let keys = self.done.iter().map(|key| (key, true)).chain(self.held.iter().map(|key| (key, false)));
+        let keys = self.done.iter().map(|key| (key, true)).chain(self.in_progress.iter().map(|key| (key, false)));
         let calls = keys.flat_map(|key| regions.world.nodes().map(move |node| (key, node)));
         let calls = calls.map(async |((key, is_done), node)| {
             let answer = regions.at(node)?.reserve(key.reserve_request(2, SHORT_LEASE_MS)).await;

@@ -24,16 +24,16 @@ use crate::{clock, harness, payload, policies};
 fn a_region_is_lost_before_it_has_replicated_its_grants() -> anyhow::Result<()> {
     run_scenario(THREE, None, async |regions| {
         let (eu, us) = (regions.at(1)?, regions.at(2)?);
-        let [done, held, unsent] = [tagged("eu", 1)?, tagged("eu", 1)?, tagged("eu", 1)?];
+        let [done, running, unsent] = [tagged("eu", 1)?, tagged("eu", 1)?, tagged("eu", 1)?];
         let answer = payload::envelope(1, 100);
         regions.world.links(&[1], turmoil::partition);
-        let still = ReserveCall::new(&held, 1).granted(eu).await?;
+        let still = ReserveCall::new(&running, 1).granted(eu).await?;
         let grant = ReserveCall::new(&done, 1).granted(eu).await?;
         key_calls::complete(eu, &done, &grant, &answer).await?;
         regions.world.crash(&[1]).await;
         regions.world.links(&[1], turmoil::repair);
         regions.until_granted(2, "eu").await?;
-        for key in [&done, &held, &unsent] {
+        for key in [&done, &running, &unsent] {
             let outcome = regions.reserve_again(3, key).await?;
             ensure!(matches!(outcome, Outcome::InDoubt(_)), "{key} may have been granted: {outcome:?}");
         }
@@ -41,8 +41,8 @@ fn a_region_is_lost_before_it_has_replicated_its_grants() -> anyhow::Result<()> 
         regions.until_replayed(&done, &answer).await?;
         let fresh = ReserveCall::new(&unsent, 1).until(us, "granted", granted).await?;
         ensure!(!fresh.possible_duplicate, "it was never granted: {fresh:?}");
-        key_calls::complete(us, &held, &still, &answer).await?;
-        regions.until_replayed(&held, &answer).await
+        key_calls::complete(us, &running, &still, &answer).await?;
+        regions.until_replayed(&running, &answer).await
     })
 }
 
@@ -50,18 +50,18 @@ fn a_region_is_lost_before_it_has_replicated_its_grants() -> anyhow::Result<()> 
 fn a_region_is_lost_after_it_has_replicated_its_grants() -> anyhow::Result<()> {
     run_scenario(THREE, None, async |regions| {
         let (eu, us) = (regions.at(1)?, regions.at(2)?);
-        let [done, held] = [tagged("eu", 1)?, tagged("eu", 1)?];
+        let [done, running] = [tagged("eu", 1)?, tagged("eu", 1)?];
         let answer = payload::envelope(1, 100);
-        let still = ReserveCall::new(&held, 1).granted(eu).await?;
+        let still = ReserveCall::new(&running, 1).granted(eu).await?;
         let grant = ReserveCall::new(&done, 1).granted(eu).await?;
         key_calls::complete(eu, &done, &grant, &answer).await?;
         sleep(Duration::from_secs(2)).await;
         regions.world.crash(&[1]).await;
         ensure!(ReserveCall::new(&done, 2).replayed(us).await? == answer, "it is known at once");
         regions.until_granted(2, "eu").await?;
-        key_calls::complete(us, &held, &still, &answer).await?;
+        key_calls::complete(us, &running, &still, &answer).await?;
         regions.world.start(&[1]).await;
-        regions.until_replayed(&held, &answer).await?;
+        regions.until_replayed(&running, &answer).await?;
         regions.until_replayed(&done, &answer).await
     })
 }
@@ -167,23 +167,23 @@ fn two_epochs_are_unsettled_at_the_same_time() -> anyhow::Result<()> {
 fn a_region_is_cut_off_and_keeps_running() -> anyhow::Result<()> {
     run_scenario(THREE, None, async |regions| {
         let (eu, us) = (regions.at(1)?, regions.at(2)?);
-        let [done, held, unsent] = [tagged("eu", 1)?, tagged("eu", 1)?, tagged("eu", 1)?];
+        let [done, running, unsent] = [tagged("eu", 1)?, tagged("eu", 1)?, tagged("eu", 1)?];
         let answer = payload::envelope(1, 100);
         let grant = ReserveCall::new(&done, 1).granted(eu).await?;
         key_calls::complete(eu, &done, &grant, &answer).await?;
         regions.world.links(&[1], turmoil::partition);
-        let still = ReserveCall::new(&held, 1).granted(eu).await?;
+        let still = ReserveCall::new(&running, 1).granted(eu).await?;
         sleep(LEASE).await;
         let late = ReserveCall::new(&unsent, 1).send(eu).await;
         ensure!(late.is_err(), "it has no lease any more: {late:?}");
         ensure!(ReserveCall::new(&done, 2).replayed(eu).await? == answer, "replays continue");
         regions.until_granted(2, "eu").await?;
-        let outcome = regions.reserve_again(2, &held).await?;
+        let outcome = regions.reserve_again(2, &running).await?;
         ensure!(matches!(outcome, Outcome::InDoubt(_)), "{outcome:?}");
         // At the region that was succeeded and does not know it yet.
-        key_calls::complete(eu, &held, &still, &answer).await?;
+        key_calls::complete(eu, &running, &still, &answer).await?;
         regions.world.links(&[1], turmoil::repair);
-        regions.until_replayed(&held, &answer).await?;
+        regions.until_replayed(&running, &answer).await?;
         ReserveCall::new(&unsent, 2).until(us, "granted", granted).await?;
         Ok(())
     })
@@ -337,7 +337,7 @@ fn a_home_moves_and_comes_back_with_grants_in_flight() -> anyhow::Result<()> {
                 ensure!(again == api::Recorded::Repeated, "its service reports it again: {again:?}");
             }
             let outcome = regions.reserve_again(2, &key).await?;
-            ensure!(matches!(outcome, Outcome::InProgress(_)), "it is held, and not in doubt: {outcome:?}");
+            ensure!(matches!(outcome, Outcome::InProgress(_)), "it is in progress, and not in doubt: {outcome:?}");
             let answer = payload::envelope(to, 100);
             key_calls::complete(regions.at(3)?, &key, &grant, &answer).await?;
             regions.until_replayed(&key, &answer).await?;

@@ -19,7 +19,7 @@ use tokio::task::JoinSet;
 use tokio::time::error::Elapsed;
 use tokio::time::{sleep, timeout};
 
-use super::operations::{HeldGrant, Operation, OperationResult, TenantKey, exchange};
+use super::operations::{Operation, OperationResult, ReceivedGrant, TenantKey, exchange};
 use super::world::World;
 use crate::call_error::CallError;
 use crate::checker::multi_region::LatestEpochs;
@@ -300,7 +300,7 @@ impl Service {
     }
 
     /// What the holder of a grant does, with random failures.
-    async fn work(&mut self, key: KeyId, permit: &HeldGrant) {
+    async fn work(&mut self, key: KeyId, permit: &ReceivedGrant) {
         self.pause(key).await;
         match self.random.random_range(0..100) {
             _ if self.is_steady => {}
@@ -327,7 +327,7 @@ impl Service {
 
     /// Executes the effect, unless the time to start is over. With a flagged grant, the service may first check what
     /// was executed, and always does if the key is critical. Returns the number of the effect that counts.
-    fn execute(&mut self, key: KeyId, permit: &HeldGrant) -> Option<u64> {
+    fn execute(&mut self, key: KeyId, permit: &ReceivedGrant) -> Option<u64> {
         if clock::now() >= permit.start_by {
             return None;
         }
@@ -354,7 +354,7 @@ impl Service {
     }
 
     /// Makes one call to a node, and records it.
-    async fn send(&mut self, key: KeyId, operation: &Operation<'_>) -> (OperationOutcome, Option<HeldGrant>) {
+    async fn send(&mut self, key: KeyId, operation: &Operation<'_>) -> (OperationOutcome, Option<ReceivedGrant>) {
         let (node, text) = (self.at, self.crowd.books.borrow().keys.get(key.0 as usize).cloned().unwrap_or_default());
         let Some(client) = self.client(node) else { return (OperationOutcome::Refused, None) };
         let invoked_ns = clock::now_ns();
@@ -380,7 +380,7 @@ impl Service {
         key: KeyId,
         operation: &Operation<'_>,
         result: Result<Result<OperationResult, CallError>, Elapsed>,
-    ) -> (OperationOutcome, Option<HeldGrant>) {
+    ) -> (OperationOutcome, Option<ReceivedGrant>) {
         let is_lost = !self.is_steady && self.random.random_bool(0.05);
         let books = &mut *self.crowd.books.borrow_mut();
         match result {

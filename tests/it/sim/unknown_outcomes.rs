@@ -123,8 +123,8 @@ fn an_operator_resolves_a_key_and_the_audit_has_it() -> anyhow::Result<()> {
             let second = ReserveCall::new(key, 3).granted(client).await?;
             ensure!(second.attempt == 2 && fencing(&second) > fencing(&first), "{second:?}");
             ensure!(!second.possible_duplicate, "the key was resolved as not executed: {second:?}");
-            let held = resolve(client, key, second.fencing, None).await?;
-            ensure!(held == Err(api::KeyState::Held), "a running grant was resolved: {held:?}");
+            let refused = resolve(client, key, second.fencing, None).await?;
+            ensure!(refused == Err(api::KeyState::Held), "a running grant was resolved: {refused:?}");
         }
         world.crash(&[1]).await;
         world.start(&[1]).await;

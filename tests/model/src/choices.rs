@@ -92,15 +92,15 @@ impl Config {
         let own = &here.leading().state;
         let view = state.view(region, here.leader, self);
         let mut commands = Vec::new();
-        // Held grants that the region does not have, and further phases of those that it has.
+        // Grants in progress that the region does not have, and further phases of those that it has.
         let is_news = |attempt: &&Attempt| match own.record.get(attempt.token) {
-            None => attempt.phase == Phase::Held,
+            None => attempt.phase == Phase::InProgress,
             Some(known) => {
                 let further = known.phase < attempt.phase && !matches!(attempt.phase, Phase::Completed(_));
                 further && self.rules.on(Rule::R7ImportEnds)
             }
         };
-        let held = || {
+        let importable = || {
             let ended = view.record.0.iter().filter(|attempt| (1..view.epoch).contains(&attempt.token.epoch));
             let in_log = |at| self.scope().is_global(at) && self.rules.on(Rule::R12Trust);
             let settled = ended.filter(|attempt| view.is_settled(attempt.token.epoch) || in_log(attempt.token.epoch));
@@ -119,13 +119,13 @@ impl Config {
             && !view.is_lost(view.epoch)
             && (!own.is_open() || !self.rules.on(Rule::R5Seal))
         {
-            commands.push(Command::Open { epoch: view.epoch, records: held() });
+            commands.push(Command::Open { epoch: view.epoch, records: importable() });
         }
-        if acts && own.open == view.epoch && !held().0.is_empty() {
-            commands.push(Command::Import(held()));
+        if acts && own.open == view.epoch && !importable().0.is_empty() {
+            commands.push(Command::Import(importable()));
         }
         for token in &state.out {
-            if own.record.get(*token).is_some_and(|attempt| attempt.phase == Phase::Held)
+            if own.record.get(*token).is_some_and(|attempt| attempt.phase == Phase::InProgress)
                 && (token.epoch == 0 || own.is_open())
             {
                 commands.push(Command::Lapse(*token));
@@ -136,9 +136,9 @@ impl Config {
         }
         let settled = (1..own.open).all(|epoch| view.is_settled(epoch));
         let past = settled || !self.rules.on(Rule::R15Settled);
-        let holds = own.record.0.iter().any(|attempt| attempt.phase == Phase::Held);
+        let holds = own.record.0.iter().any(|attempt| attempt.phase == Phase::InProgress);
         let ripe = state.left.sweeps > 0 && view.record.has_completed() && !own.forgot && !holds;
-        if self.rules.on(Rule::R15Held) && acts && own.is_open() && past && ripe {
+        if self.rules.on(Rule::R15InProgress) && acts && own.is_open() && past && ripe {
             commands.push(Command::Forget);
         }
         let sure = (1..own.open).all(|epoch| view.is_settled(epoch) || view.is_lost(epoch));
@@ -171,7 +171,7 @@ impl Config {
         }
         let acting = &state.regions[usize::from(latest.acting[usize::from(latest.epoch)])].leading().state;
         let forgot = acting.forgot && acting.open == latest.epoch;
-        if state.left.sweeps > 0 && (forgot || !self.rules.on(Rule::R15Held)) {
+        if state.left.sweeps > 0 && (forgot || !self.rules.on(Rule::R15InProgress)) {
             actions.push(Action::Append { entry: Entry::Sweep });
         }
     }

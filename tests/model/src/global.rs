@@ -179,7 +179,7 @@ impl Global {
                 let mut attempt = attempt.clone();
                 let is_tail = stream != 0 && stream < self.epoch;
                 let void = is_tail && scope.is_global(stream) && scope.rules.on(Rule::R12Tail);
-                if void && attempt.phase == Phase::Held {
+                if void && attempt.phase == Phase::InProgress {
                     attempt.phase = Phase::Released;
                 }
                 self.record.add(attempt, scope.rules);

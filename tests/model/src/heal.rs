@@ -237,7 +237,7 @@ fn retry_ends(config: &Config, state: &State, mut healed: State, target: u8, act
 }
 
 /// Whether an attempt that holds the key, and waits for its response, gets the grant when it is sent again. Otherwise
-/// the key is held without an execution.
+/// the key is in progress without an execution.
 fn gets_grant_again(config: &Config, state: &State, own: &Regional, view: &Global, target: u8, token: Token) -> bool {
     let known = own.record.get(token).or_else(|| view.record.get(token));
     let waits = |nonce: &Nonce| {

@@ -30,7 +30,7 @@ pub(crate) struct Completion {
 /// The phase of a grant. Merging keeps the later one in this order.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, PartialOrd, Ord)]
 pub(crate) enum Phase {
-    Held,
+    InProgress,
     Lapsed,
     Released,
     Completed(Vec<Completion>),
@@ -75,7 +75,7 @@ impl Record {
         match self.0.iter_mut().find(|known| known.token == attempt.token) {
             Some(known) => {
                 known.flagged &= attempt.flagged;
-                let phase = std::mem::replace(&mut known.phase, Phase::Held);
+                let phase = std::mem::replace(&mut known.phase, Phase::InProgress);
                 known.phase = join(phase, attempt.phase, rules);
             }
             None => {
@@ -94,14 +94,14 @@ impl Record {
         self.0.iter().flat_map(|attempt| {
             let completions: &[Completion] = match &attempt.phase {
                 Phase::Completed(completions) => completions,
-                Phase::Held | Phase::Lapsed | Phase::Released => &[],
+                Phase::InProgress | Phase::Lapsed | Phase::Released => &[],
             };
             completions.iter().map(|completion| (attempt.token, *completion))
         })
     }
 
     /// The winner: the best completion that is not late, by the highest epoch, and in it the lowest sequence of its
-    /// commit; else the best late one; else the highest held grant.
+    /// commit; else the best late one; else the highest grant in progress.
     pub(crate) fn winner(&self, rules: Rules) -> Option<Winner> {
         let counts = |(_, at): &(Token, Completion)| !at.late || rules.on(Rule::R11OnlyLate);
         let completed = self
@@ -111,11 +111,11 @@ impl Record {
         if let Some((token, completion)) = completed {
             return Some(Winner { token, envelope: Some(completion.envelope) });
         }
-        let held = self.0.iter().rev().find(|attempt| attempt.phase == Phase::Held)?;
-        Some(Winner { token: held.token, envelope: None })
+        let in_progress = self.0.iter().rev().find(|attempt| attempt.phase == Phase::InProgress)?;
+        Some(Winner { token: in_progress.token, envelope: None })
     }
 
-    /// The entries of the ledger: each completion that is not the answer, and each unflagged held loser.
+    /// The entries of the ledger: each completion that is not the answer, and each unflagged loser in progress.
     ///
     /// A grant above the winner that may have executed is named even if it is flagged: without home leases it may have
     /// executed first. Of unflagged grants that lapsed, all but one are named, and the exception is the winner if it is
@@ -125,7 +125,7 @@ impl Record {
         let winner = self.winner(rules);
         let won = |attempt: &Attempt| winner.is_some_and(|winner| winner.token == attempt.token);
         let higher = |attempt: &Attempt| {
-            winner.is_some_and(|winner| attempt.token > winner.token) && rules.on(Rule::R11HigherHeld)
+            winner.is_some_and(|winner| attempt.token > winner.token) && rules.on(Rule::R11HigherInProgress)
         };
         let ran = || self.0.iter().filter(|attempt| attempt.phase != Phase::Released);
         let unwarned = || ran().filter(|attempt| !attempt.flagged);
@@ -138,7 +138,7 @@ impl Record {
             unordered && stands != Some(attempt.token) && rules.on(Rule::R17Order)
         };
         let loses = |attempt: &&Attempt| match &attempt.phase {
-            Phase::Held => !won(attempt) && (!attempt.flagged || higher(attempt) || beside(attempt)),
+            Phase::InProgress => !won(attempt) && (!attempt.flagged || higher(attempt) || beside(attempt)),
             Phase::Lapsed => {
                 let another = !attempt.flagged && spared != Some(attempt.token);
                 rules.on(Rule::R11Lapsed) && (another || higher(attempt) || beside(attempt))
@@ -182,7 +182,7 @@ mod tests {
     /// All records of two tokens, each of them absent or in one of these phases.
     fn records() -> Vec<Record> {
         let (a, b) = (completion(1, false), completion(2, true));
-        let phases = [Phase::Held, Phase::Lapsed, Phase::Released]
+        let phases = [Phase::InProgress, Phase::Lapsed, Phase::Released]
             .into_iter()
             .chain([vec![a], vec![b], vec![a, b]].map(Phase::Completed))
             .map(Some)

@@ -131,11 +131,11 @@ impl Regional {
         self.streams[usize::from(stream)].push(Change::Of(attempt.clone()));
     }
 
-    /// Moves a held attempt to another phase.
+    /// Moves an attempt in progress to another phase.
     fn turn(&mut self, token: Token, phase: Phase, rules: Rules) {
         let Some(attempt) = self.record.get(token).cloned() else { return };
         let stream = if token.epoch == 0 { 0 } else { self.open };
-        if attempt.phase == Phase::Held && self.streams_open(stream) {
+        if attempt.phase == Phase::InProgress && self.streams_open(stream) {
             self.note(stream, &Attempt { phase, ..attempt }, rules);
         }
     }
@@ -160,7 +160,7 @@ impl Regional {
                 self.sequence += 1;
                 let region = if rules.on(Rule::R17Region) { region } else { 0 };
                 let token = Token { epoch: *epoch, sequence: self.sequence, region };
-                let attempt = Attempt { token, nonce: *nonce, flagged: *flagged, phase: Phase::Held };
+                let attempt = Attempt { token, nonce: *nonce, flagged: *flagged, phase: Phase::InProgress };
                 self.note(*epoch, &attempt, rules);
                 return Some(token);
             }

@@ -50,7 +50,7 @@ fn known(state: &Regional, view: &Global, config: &Config) -> Record {
 fn of_others(known: &mut Record, region: u8) {
     for attempt in &mut known.0 {
         let local = attempt.token.epoch == 0 && attempt.token.region != region;
-        if local && attempt.phase == Phase::Held {
+        if local && attempt.phase == Phase::InProgress {
             attempt.phase = Phase::Lapsed;
         }
     }
@@ -213,7 +213,7 @@ pub(crate) fn may_answer(
     }
     let stands = record.winner(rules).is_some_and(|winner| winner.token == token && winner.envelope.is_none());
     let unnamed = view.record.tokens().any(|shown| shown != token && !waiter.named.contains(&shown));
-    let shown = view.record.get(token).is_some_and(|attempt| attempt.phase == Phase::Held);
+    let shown = view.record.get(token).is_some_and(|attempt| attempt.phase == Phase::InProgress);
     let global = config.scope().is_global(epoch);
     let still_local = epoch != 0 || waiter.flagged || is_local_endpoint(view, token.region, config);
     (in_epoch || !rules.on(Rule::R8Epoch))

@@ -31,7 +31,7 @@ pub enum Rule {
     R7Named,
     /// Apply does not read the replica of its node.
     R7Entry,
-    /// Held grants of settled epochs are imported.
+    /// Grants in progress of settled epochs are imported.
     R7Import,
     /// An import also has the further phases of grants that the region knows.
     R7ImportEnds,
@@ -66,18 +66,18 @@ pub enum Rule {
     R11LateReplica,
     /// If all known completions are late, the best of them is the answer.
     R11OnlyLate,
-    /// A flagged held loser is in the ledger if its token is higher than the winner's.
-    R11HigherHeld,
+    /// A flagged loser in progress is in the ledger if its token is higher than the winner's.
+    R11HigherInProgress,
     /// Of the unflagged grants that lapsed, all but one are in the ledger.
     R11Lapsed,
-    /// `global`: held grants of ended epochs that are in the global log are trusted, and imported by `Open`, before
-    /// their epoch is settled.
+    /// `global`: grants in progress of ended epochs that are in the global log are trusted, and imported by `Open`,
+    /// before their epoch is settled.
     R12Trust,
     /// `global`: a response waits until the replica shows the grant or the completion.
     R12Wait,
     /// `global`: a response requires that the replica still shows the epoch of its entry.
     R12Epoch,
-    /// `global`: a held grant that first arrives with an unreplicated tail is void.
+    /// `global`: a grant in progress that first arrives with an unreplicated tail is void.
     R12Tail,
     /// `global`: the region's own grants of older epochs count only if the replica shows them.
     R12Own,
@@ -106,9 +106,9 @@ pub enum Rule {
     R15Apply,
     /// A record is removed only when every epoch of its key is settled or retired.
     R15Settled,
-    /// The acting region first removes the record from its regional state, if no attempt is held there, and keeps the
-    /// horizon. The global sweep follows.
-    R15Held,
+    /// The acting region first removes the record from its regional state, if no attempt is in progress there, and
+    /// keeps the horizon. The global sweep follows.
+    R15InProgress,
     /// Only completed records are removed.
     R15Completed,
     /// A restored region has a new incarnation: the stream of the old one is refused, and its current epoch is lost.
@@ -170,7 +170,7 @@ impl Rule {
         Rule::R11Late,
         Rule::R11LateReplica,
         Rule::R11OnlyLate,
-        Rule::R11HigherHeld,
+        Rule::R11HigherInProgress,
         Rule::R11Lapsed,
         Rule::R12Trust,
         Rule::R12Wait,
@@ -189,7 +189,7 @@ impl Rule {
         Rule::R15Horizon,
         Rule::R15Apply,
         Rule::R15Settled,
-        Rule::R15Held,
+        Rule::R15InProgress,
         Rule::R15Completed,
         Rule::R16Incarnation,
         Rule::R17Region,

@@ -76,7 +76,7 @@ impl Model for World {
                 .regions
                 .iter()
                 .flat_map(|region| region.leading().state.record.0.iter())
-                .filter(|attempt| attempt.phase == Phase::Held)
+                .filter(|attempt| attempt.phase == Phase::InProgress)
                 .map(|attempt| attempt.token)
                 .filter(|token| !state.out.contains(token))
                 .collect();

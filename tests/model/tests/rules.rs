@@ -113,7 +113,7 @@ rules_carry! {
     r9_fresh: Nonce, R9Fresh, "P1";
     r11_keep: FailOpen, R11Keep, "P2";
     r11_envelopes: Tail, R11Envelopes, "P3 epoch";
-    r11_higher_held: Tail, R11HigherHeld, "P2";
+    r11_higher_in_progress: Tail, R11HigherInProgress, "P2";
     r11_lapsed: HomeLater, R11Lapsed, "P2";
     r12_trust: Global, R12Trust, "P1";
     r12_wait: Global, R12Wait, "P4";
@@ -128,7 +128,7 @@ rules_carry! {
     r15_horizon: Retention, R15Horizon, "P5";
     r15_apply: Retention, R15Apply, "P1";
     r15_settled: Expiry, R15Settled, "P5";
-    r15_held: Expiry, R15Held, "P5";
+    r15_in_progress: Expiry, R15InProgress, "P5";
     r16_incarnation: Restore, R16Incarnation, "P5";
     r17_region: Local, R17Region, "P2";
     r17_others: Local, R17Others, "P5";
@@ -177,7 +177,7 @@ rules_guard! {
     revalidation_of_the_grants_lease: Lapse, Limits::SMALL, [R8Winner, R13Start], "P2", [];
     /// A record is removed only if it has an answer, and only after the acting region has removed it from its own
     /// state.
-    conditions_of_a_sweep: Retention, Limits::SMALL, [R15Completed, R15Held], "P5", [];
+    conditions_of_a_sweep: Retention, Limits::SMALL, [R15Completed, R15InProgress], "P5", [];
     /// Process 0 has a grant and no response. Another region takes over, and the epoch is sealed. The successor has to
     /// consider the grants of that epoch.
     grants_of_a_sealed_epoch: Takeover, Limits::SMALL, [R8Epoch, R6Replica], "P1", [

@@ -86,15 +86,15 @@ fn a_key_whose_completion_a_lost_region_had_not_replicated_is_in_progress() {
 
 #[test]
 fn a_lost_region_excuses_no_other_lost_completion() {
-    let held = OperationOutcome::InProgress;
+    let in_progress = OperationOutcome::InProgress;
     // Before the declaration, after the merge, in a home that did not fail over, and with another answer.
-    for retry in [(500, 2, held), (2_500, 2, held), (1_500, 1, held), (1_500, 2, granted(8))] {
+    for retry in [(500, 2, in_progress), (2_500, 2, in_progress), (1_500, 1, in_progress), (1_500, 2, granted(8))] {
         retry_after_a_loss(|calls| calls, retry).violates(OnLapse::Regrant, Rule::CompletionLost);
     }
     // The other regions have shown that they have the completion.
     let replay = (reserve(2), OperationOutcome::Replay(envelope(1)));
     for (call, answer) in [replay, (complete(7, 1), OperationOutcome::Completed(Recorded::Repeated))] {
-        retry_after_a_loss(|calls| calls.between(200, 201, call, answer), (1_500, 2, held))
+        retry_after_a_loss(|calls| calls.between(200, 201, call, answer), (1_500, 2, in_progress))
             .violates(OnLapse::Regrant, Rule::CompletionLost);
     }
 }

@@ -438,8 +438,8 @@ impl System {
         let Some((token, flagged)) = call.granted.clone() else { return };
         let here = &self.regions[call.of];
         let in_epoch = self.place(call.of).is_some_and(|(epoch, _)| epoch == call.epoch) && self.may_reply(call.of);
-        let held = here.record.as_ref().and_then(reservation::Record::active_grant);
-        let stands = held.is_some_and(|holding| holding.token == token.fencing);
+        let active = here.record.as_ref().and_then(reservation::Record::active_grant);
+        let stands = active.is_some_and(|holding| holding.token == token.fencing);
         let still_stands = key_resolution::is_grant_valid(here.view.records.get(&key()), &call.named, &token);
         let granted_in = token.fencing.epoch;
         let may_repeat = granted_in == call.epoch || row(&here.view).may_repeat(granted_in);

@@ -32,7 +32,7 @@ pub(super) fn may_grant(leader: &Leader<'_>, epoch: usize, answers: [Option<Yes>
         return false;
     }
     // A grant of another home only flags the next one (R21).
-    let is_held = leader.executed(home).iter().any(|grant| state.home_of(grant) == home);
+    let is_granted = leader.executed(home).iter().any(|grant| state.home_of(grant) == home);
     let voters = (0..MAX_REGIONS).filter(|region| *region == leader.region || leader.on(Rule::R22Voters));
     let counts = |number: &usize| {
         let is_here = state.epochs[state.registrations[*number].epoch].home == home;
@@ -41,7 +41,7 @@ pub(super) fn may_grant(leader: &Leader<'_>, epoch: usize, answers: [Option<Yes>
     let voted = voters.filter_map(|region| answers[region]).flat_map(|yes| yes.earlier.iter()).filter(counts);
     state.latest().status[epoch] == Status::Current
         && !is_in_doubt
-        && !is_held
+        && !is_granted
         && precaution(leader, home, voted.collect()) == Precaution::None
 }
 

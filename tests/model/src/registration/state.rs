@@ -49,7 +49,8 @@ impl fmt::Debug for Set {
     }
 }
 
-/// A regional or a merged record. A grant that is not released may have executed: it is held, lapsed or completed.
+/// A regional or a merged record. A grant that is not released may have executed: it is in progress, lapsed or
+/// completed.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(super) struct Record {
     pub(super) home: usize,
