@@ -21,7 +21,7 @@ use crate::consensus::raft::tests::cluster::{open_store, region};
 use crate::consensus::raft::types::{Leader, LoggedBatch, Members, encode_entry, entry_id_to};
 use crate::consensus::state_machine::ApplyHooks;
 use crate::storage::codec::batch::{Batch, LogOperation};
-use crate::storage::store::LogBatch;
+use crate::storage::store::{LogBatch, Store};
 
 const PARTITION: GroupId = GroupId(0);
 
@@ -117,15 +117,19 @@ fn waiting_for_a_sync_ends_when_the_entry_is_on_the_disk() {
     now(log.wait_synced(7)).unwrap();
 }
 
+fn applier_with_manual_log(store: &Store) -> (ManualLogWriter, GroupLog, EntryApplier) {
+    let (thread, handle) = ManualLogWriter::new(store.log());
+    let log = GroupLog::open(PARTITION, handle).unwrap();
+    let hooks = ApplyHooks { before: Box::new(|_| ()), after: Box::new(|_| ()), state_replaced: Box::new(|| ()) };
+    let applier = EntryApplier::open(store.group(PARTITION), hooks, log.clone(), region(), Default::default()).unwrap();
+    (thread, log, applier)
+}
+
 #[tokio::test]
 async fn a_committed_entry_is_applied_at_once_and_flushed_or_marked_only_after_its_sync() {
     let directory = TempDir::new().unwrap();
     let store = open_store(directory.path());
-    let (mut thread, handle) = ManualLogWriter::new(store.log());
-    let mut log = GroupLog::open(PARTITION, handle).unwrap();
-    let hooks = ApplyHooks { before: Box::new(|_| ()), after: Box::new(|_| ()), state_replaced: Box::new(|| ()) };
-    let group = store.group(PARTITION);
-    let mut machine = EntryApplier::open(group.clone(), hooks, log.clone(), region(), Default::default()).unwrap();
+    let (group, (mut thread, mut log, mut machine)) = (store.group(PARTITION), applier_with_manual_log(&store));
     machine.exports.start();
     let members = Members::new_with_defaults(vec![[1, 2, 3].into()], []);
     let entry = LogEntry { log_id: id(1, 0), payload: EntryPayload::Membership(members) };
@@ -150,11 +154,7 @@ async fn a_committed_entry_is_applied_at_once_and_flushed_or_marked_only_after_i
 fn a_change_of_the_configuration_is_applied_only_after_its_sync() {
     let directory = TempDir::new().unwrap();
     let store = open_store(directory.path());
-    let (mut thread, handle) = ManualLogWriter::new(store.log());
-    let mut log = GroupLog::open(PARTITION, handle).unwrap();
-    let hooks = ApplyHooks { before: Box::new(|_| ()), after: Box::new(|_| ()), state_replaced: Box::new(|| ()) };
-    let group = store.group(PARTITION);
-    let mut machine = EntryApplier::open(group.clone(), hooks, log.clone(), region(), Default::default()).unwrap();
+    let (group, (mut thread, mut log, mut machine)) = (store.group(PARTITION), applier_with_manual_log(&store));
     let batch = Batch { clock_unix_ms: 1, operations: vec![LogOperation::ForgetKeyring] };
     let entry = LogEntry { log_id: id(1, 0), payload: EntryPayload::Normal(LoggedBatch::new(batch)) };
     append(&mut log, vec![entry.clone()]);
