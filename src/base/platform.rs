@@ -29,7 +29,7 @@ use tokio::task::{JoinError, JoinHandle};
 use tonic::transport::{Channel, Endpoint};
 
 pub use self::machine::{Machine, Memory};
-pub(crate) use self::system_allocator::return_freed_memory;
+pub(crate) use self::system_allocator::{limit_heaps, return_freed_memory};
 use crate::base::limits;
 
 /// A simulated machine.

@@ -48,6 +48,7 @@ pub(crate) fn run_server(server: impl Future<Output = Result<Exit, CommandError>
     if let Err(error) = platform::raise_open_file_limit() {
         tracing::warn!(%error, "cannot raise the limit of open files: connections may fail below max_connections");
     }
+    platform::limit_heaps();
     let runtime = tokio::runtime::Builder::new_multi_thread().thread_name("holdfast").enable_all().build();
     let runtime = runtime.context("cannot start the threads of the node")?;
     let mut background = JoinSet::new();
